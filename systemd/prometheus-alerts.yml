@@ -77,7 +77,7 @@ groups:
         annotations:
           summary: The snapshot store of {{ $labels.device }} on {{ $labels.instance }} is nearly full
           description: >-
-            When the store is full, the oldest snapshot is dropped.
+            When the store is full, snapshots are dropped.
             To enlarge the store, run: dmio resize {{ $labels.device }} --snapshot-space SIZE
 
       - alert: DmiodSnapshotDropped

@@ -10,13 +10,21 @@ import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { appendRange, describeUnreadable, type ByteRange } from '../../core/control/snapshots.ts';
+import {
+  appendRange,
+  describeUnreadable,
+  snapshotError,
+  type ByteRange,
+  type CheckpointInfo,
+  type SnapshotRemoveReport,
+} from '../../core/control/snapshots.ts';
 import { CommandContext, withExample } from '../context.ts';
 import {
   formatBorgMap,
   formatDiff,
   formatSnapshotCreated,
   formatSnapshotList,
+  formatSnapshotRemoved,
 } from '../format/snapshots.ts';
 import { addRetentionOptions } from '../retention-options.ts';
 
@@ -26,6 +34,12 @@ interface CreateOptions extends RetentionPolicy {
   label?: string;
   bookmark?: boolean;
   ifActive?: boolean;
+}
+
+/** A device, and the name or ID of one of its checkpoints. */
+interface Target {
+  readonly name: string;
+  readonly snapshot: string;
 }
 
 /** Registers `dmio snapshot` and its subcommands. */
@@ -38,7 +52,7 @@ export function addSnapshot(program: Command): void {
         Manage the snapshots of a mirror. The snapshot "mon" of the device "data" is the read-only NBD
         export data@mon, which can also be attached and mounted. Before a block is overwritten, its old
         content is copied to a snapshot store inside the mirror. If the store fills up and cannot
-        grow, the oldest snapshot is dropped and writes continue.
+        grow, writes continue and snapshots are dropped: first those with a label, and held ones last.
 
         A removed snapshot leaves a bookmark, which keeps no data but still records which blocks have
         changed since then.
@@ -53,6 +67,9 @@ export function addSnapshot(program: Command): void {
   addSnapshotCreate(snapshot);
   addSnapshotLs(snapshot);
   addSnapshotRemove(snapshot);
+  addSnapshotHold(snapshot, 'hold');
+  addSnapshotHold(snapshot, 'release');
+  addSnapshotAcknowledge(snapshot);
   addSnapshotRollback(snapshot);
   addSnapshotDiff(snapshot);
 }
@@ -64,13 +81,17 @@ function addSnapshotCreate(parent: Command): void {
     .description(
       reflow(`
         Take a crash-consistent snapshot, which contains every write that was acknowledged before the
-        command started. Filesystems on an attached device are synced first, but not frozen.
+        command started. Filesystems on an attached device are synced first, but not frozen. The snapshots
+        of several devices capture a single point in time.
 
         If the device has no snapshot store, the command adds one with 20% of the device's size. That
         needs legs that are files or have spare space, and all legs must be in sync.
       `),
     )
-    .argument('<NAME|NAME@SNAPSHOT>', 'the device, and a name (default: the label and the time)')
+    .argument(
+      '<NAME|NAME@SNAPSHOT...>',
+      'each device, and a name (default: the label and the time)',
+    )
     .option('--label <LABEL>', 'put the snapshot in a group, such as "hourly"')
     .option('--bookmark', 'create only a bookmark, which tracks changes but keeps no data')
     .option(
@@ -81,23 +102,45 @@ function addSnapshotCreate(parent: Command): void {
   withExample(
     command,
     'dmio snapshot create data@before-upgrade',
+    'dmio snapshot create db@mon db-log@mon',
     'dmio snapshot create data --label hourly --keep 24',
     'dmio snapshot create data --label auto --keep-hourly 24 --keep-daily 7',
   );
-  command.action(async (target: string, { ifActive, ...options }: CreateOptions) => {
-    const context = new CommandContext(command);
+  command.action(async (targets: [string, ...string[]], options: CreateOptions) => {
+    await createSnapshots(new CommandContext(command), targets, options);
+  });
+}
+
+async function createSnapshots(
+  context: CommandContext,
+  targets: readonly [string, ...string[]],
+  { ifActive, ...options }: CreateOptions,
+): Promise<void> {
+  const toMember = (target: string) => {
     const { device: name, snapshot } = splitSnapshotName(target);
-    if (ifActive === true && !(await isServedHere(context, name))) {
-      const skipped = `this host does not serve ${name}, so no snapshot was created`;
-      context.print({ name, snapshot: null }, [skipped]);
+    return { name, snapshot: snapshot ?? undefined };
+  };
+  const [first, members] = [toMember(targets[0]), targets.map(toMember)];
+  const isGroup = members.length > 1;
+  const names = members.map(({ name }) => name);
+  if (ifActive === true) {
+    const served = await Promise.all(names.map((name) => isServedHere(context, name)));
+    if (!served.includes(true)) {
+      const skipped = `this host does not serve ${names.join(', ')}, so no snapshot was created`;
+      context.print(isGroup ? { snapshots: [] } : { name: first.name, snapshot: null }, [skipped]);
       return;
     }
-    const warnings = await syncFilesystems(context, name);
-    const args = { name, snapshot: snapshot ?? undefined, ...options };
-    const report = await context.call('snapshot-create', args);
+  }
+  const warnings: string[] = [];
+  for (const name of names) warnings.push(...(await syncFilesystems(context, name)));
+  if (isGroup) {
+    const { snapshots } = await context.call('snapshot-create-group', { members, ...options });
+    context.print({ snapshots, warnings }, snapshots.flatMap(formatSnapshotCreated));
+  } else {
+    const report = await context.call('snapshot-create', { ...first, ...options });
     context.print({ ...report, warnings }, formatSnapshotCreated(report));
-    for (const warning of warnings) process.stderr.write(`dmio: warning: ${warning}\n`);
-  });
+  }
+  for (const warning of warnings) process.stderr.write(`dmio: warning: ${warning}\n`);
 }
 
 /** Returns false if the device does not exist here, or if another host has taken it over. */
@@ -135,38 +178,142 @@ function addSnapshotLs(parent: Command): void {
     .description(
       reflow(`
         List the snapshots and bookmarks, oldest first, and the usage of the snapshot store. USED is the
-        old data that was overwritten between a snapshot and the next one.
+        old data that was overwritten between a snapshot and the next one. The internal bookmarks, which
+        backups, replication and schedules leave behind, appear only with --all or --json.
       `),
     )
-    .argument('[NAME]', 'name of the device (default: all devices)');
+    .argument('[NAME]', 'name of the device (default: all devices)')
+    .option('--all', 'also list the internal bookmarks');
   withExample(command, 'dmio snapshot ls data');
-  command.action(async (name: string | undefined) => {
+  command.action(async (name: string | undefined, options: { all?: boolean }) => {
     const context = new CommandContext(command);
     const report = await context.call('snapshot-ls', { name });
-    context.print(report, formatSnapshotList(report, Date.now()));
+    context.print(report, formatSnapshotList(report, Date.now(), options.all === true));
   });
 }
 
 function addSnapshotRemove(parent: Command): void {
   const command = parent
     .command('remove')
-    .summary('remove a snapshot or a bookmark')
+    .summary('remove snapshots or bookmarks')
     .description(
       reflow(`
         Remove a snapshot and free its space in the store. A bookmark with the same name remains, so
-        that incremental backups can continue. Removing a bookmark deletes it.
+        that incremental backups can continue. Removing a bookmark deletes it. Nothing is removed if one
+        of the snapshots is held or does not exist.
       `),
     )
-    .argument('<NAME@SNAPSHOT>', 'the device, and the name or ID of the snapshot')
+    .argument('<NAME@SNAPSHOT...>', 'the device, and the name or ID of each snapshot')
     .option('--no-bookmark', 'do not keep a bookmark')
     .option('--force', 'remove the snapshot even if clients are reading it; their reads then fail');
-  withExample(command, 'dmio snapshot remove data@mon');
-  command.action(async (target: string, options: { bookmark: boolean; force?: boolean }) => {
+  withExample(command, 'dmio snapshot remove data@mon data@tue');
+  command.action(async (texts: string[], options: { bookmark: boolean; force?: boolean }) => {
     const context = new CommandContext(command);
-    const args = { ...parseTarget(target), keepBookmark: options.bookmark, force: options.force };
-    const report = await context.call('snapshot-remove', args);
-    const note = report.isBookmarkKept ? '; a bookmark remains' : '';
-    context.print(report, [`removed ${report.kind} ${report.name}@${report.snapshot}${note}`]);
+    const targets = texts.map(parseTarget);
+    const isSingle = targets.length === 1;
+    const removed: SnapshotRemoveReport[] = [];
+    try {
+      for (const target of isSingle ? targets : await resolveRemovals(context, targets)) {
+        const args = { ...target, keepBookmark: options.bookmark, force: options.force };
+        removed.push(await context.call('snapshot-remove', args));
+      }
+    } finally {
+      if (removed.length > 0)
+        context.print(isSingle ? removed[0] : { removed }, removed.map(formatSnapshotRemoved));
+    }
+  });
+}
+
+/**
+ * Returns each target once, by ID, so that a repeated name does not remove the bookmark as well.
+ * @throws ControlError if a target does not exist or is held, before anything has been removed
+ */
+async function resolveRemovals(
+  context: CommandContext,
+  targets: readonly Target[],
+): Promise<Target[]> {
+  const resolved = new Map<string, Target>();
+  for (const target of targets) {
+    const { name, snapshot } = target;
+    const { id, isHeld } = await findCheckpoint(context, target, 'remove');
+    if (isHeld)
+      throw snapshotError(`remove ${name}@${snapshot}`, name, {
+        code: 'held',
+        checkpoint: snapshot,
+      });
+    resolved.set(`${name}@${id}`, { name, snapshot: id });
+  }
+  return [...resolved.values()];
+}
+
+/**
+ * Returns the checkpoint with the target's ID, or the newest one with its name.
+ * @param verb completes "cannot ... NAME@SNAPSHOT"
+ */
+async function findCheckpoint(
+  context: CommandContext,
+  { name, snapshot }: Target,
+  verb: string,
+): Promise<CheckpointInfo> {
+  const [device] = (await context.call('snapshot-ls', { name })).devices;
+  const found = device?.checkpoints.findLast((entry) => [entry.id, entry.name].includes(snapshot));
+  if (found !== undefined) return found;
+  throw snapshotError(`${verb} ${name}@${snapshot}`, name, {
+    code: 'not-found',
+    checkpoint: snapshot,
+  });
+}
+
+const HOLD_COMMANDS = {
+  hold: {
+    summary: 'protect a snapshot from removal',
+    description: `
+      Hold a snapshot, so that neither "dmio snapshot remove", nor a --keep option, nor a restore or
+      replication removes it. If clients fill the store, held snapshots are dropped last.
+    `,
+  },
+  release: {
+    summary: 'allow a held snapshot to be removed again',
+    description: 'Release a held snapshot. The next run with a --keep option may then remove it.',
+  },
+};
+
+function addSnapshotHold(parent: Command, verb: keyof typeof HOLD_COMMANDS): void {
+  const command = parent
+    .command(verb)
+    .summary(HOLD_COMMANDS[verb].summary)
+    .description(reflow(HOLD_COMMANDS[verb].description))
+    .argument('<NAME@SNAPSHOT>', 'the device, and the name or ID of the snapshot');
+  withExample(command, `dmio snapshot ${verb} data@before-upgrade`);
+  command.action(async (target: string) => {
+    const context = new CommandContext(command);
+    const isHeld = verb === 'hold';
+    const report = await context.call('snapshot-hold', { ...parseTarget(target), isHeld });
+    context.print(report, [
+      `${isHeld ? 'held' : 'released'} snapshot ${report.name}@${report.snapshot.name}`,
+    ]);
+  });
+}
+
+function addSnapshotAcknowledge(parent: Command): void {
+  const command = parent
+    .command('acknowledge')
+    .summary('clear the warning about dropped snapshots')
+    .description(
+      reflow(`
+        Acknowledge the loss of the snapshots that dmiod had to drop, so that "dmio status" no longer
+        reports them. Their bookmarks remain.
+      `),
+    )
+    .argument('<NAME>', 'name of the device');
+  withExample(command, 'dmio snapshot acknowledge data');
+  command.action(async (name: string) => {
+    const context = new CommandContext(command);
+    const report = await context.call('snapshot-acknowledge', { name });
+    const lost = report.acknowledged.join(', ');
+    context.print(report, [
+      `${name}: ${lost === '' ? 'no loss to acknowledge' : `acknowledged the loss of ${lost}`}`,
+    ]);
   });
 }
 
@@ -263,7 +410,7 @@ function addSnapshotDiff(parent: Command): void {
 }
 
 /** Splits an argument that must name a snapshot. */
-function parseTarget(text: string): { name: string; snapshot: string } {
+function parseTarget(text: string): Target {
   const { device, snapshot } = splitSnapshotName(text);
   if (snapshot !== null && snapshot !== '') return { name: device, snapshot };
   throw new ControlError(

@@ -7,18 +7,37 @@ import type {
   SnapshotCreateReport,
   SnapshotDiffReport,
   SnapshotListReport,
+  SnapshotRemoveReport,
   SnapshotSummary,
   StoreUsage,
 } from '../../core/control/snapshots.ts';
 import { formatColumns, formatDuration, pluralize } from './text.ts';
 
 const DAY_SECONDS = 86_400;
+const MAX_LISTED_NAMES = 3;
 
-/** Returns the output of `dmio snapshot ls`: for each device, a table and the store's usage. */
-export function formatSnapshotList({ devices }: SnapshotListReport, nowMs: number): string[] {
+/**
+ * Returns true for a bookmark that a backup, a replication or a schedule has left behind, unless it
+ * records a loss that has not been acknowledged.
+ */
+export function isInternalBookmark({ kind, label, dropCause }: CheckpointInfo): boolean {
+  return kind === 'bookmark' && label !== null && dropCause === null;
+}
+
+/**
+ * Returns the output of `dmio snapshot ls`: for each device, a table and the store's usage.
+ * @param showsAll includes the internal bookmarks
+ */
+export function formatSnapshotList(
+  { devices }: SnapshotListReport,
+  nowMs: number,
+  showsAll: boolean,
+): string[] {
   if (devices.length === 0) return ['no snapshots'];
   return devices.flatMap((device, index) => {
-    const rows = device.checkpoints.map((entry) => [
+    const shown = device.checkpoints.filter((entry) => showsAll || !isInternalBookmark(entry));
+    const hidden = device.checkpoints.length - shown.length;
+    const rows = shown.map((entry) => [
       `${device.name}@${entry.name}`,
       formatKind(entry),
       formatAge(Math.max(0, nowMs - entry.timeMs) / 1000),
@@ -29,13 +48,15 @@ export function formatSnapshotList({ devices }: SnapshotListReport, nowMs: numbe
     return [
       ...(index > 0 ? [''] : []),
       ...(rows.length > 0 ? table : []),
+      ...(hidden > 0 ? [`(${pluralize(hidden, 'internal bookmark')} not shown; use --all)`] : []),
       `${device.name}: ${formatUsage(device)}, in chunks of ${formatBytes(device.chunkBytes)}${formatPending(device)}`,
     ];
   });
 }
 
-/** Returns "snapshot" or "bookmark", and the cause if dmiod had to drop the snapshot. */
-export function formatKind({ kind, dropCause }: CheckpointInfo): string {
+/** Returns "snapshot" or "bookmark", and whether the snapshot is held or was dropped. */
+export function formatKind({ kind, isHeld, dropCause }: CheckpointInfo): string {
+  if (isHeld) return `${kind} (held)`;
   return dropCause === null ? kind : `${kind} (dropped: ${dropCause.replaceAll('-', ' ')})`;
 }
 
@@ -60,8 +81,22 @@ function formatPending({ pending }: StoreUsage): string {
 export function formatSnapshotSummary(summary: SnapshotSummary): string {
   const { count, bookmarks, dropped } = summary;
   const counts = `${pluralize(count, 'snapshot')}, ${pluralize(bookmarks, 'bookmark')}`;
-  const lost = dropped.length === 0 ? '' : `; had to drop ${dropped.join(', ')}`;
+  const lost = dropped.length === 0 ? '' : `; had to drop ${formatNewest(dropped)}`;
   return `${counts}, ${formatUsage(summary)}${lost}${formatPending(summary)}`;
+}
+
+/** Returns the warning about snapshots whose loss has not been acknowledged, or null if there are none. */
+export function formatDropWarning(name: string, summary: SnapshotSummary | null): string | null {
+  if (summary === null || summary.dropped.length === 0) return null;
+  const command = `dmio snapshot acknowledge ${shellQuote(name)}`;
+  return `${name} has lost ${pluralize(summary.dropped.length, 'snapshot')} (${formatNewest(summary.dropped)}). To acknowledge the loss, run: ${command}`;
+}
+
+function formatNewest(names: readonly string[]): string {
+  const newest = names.slice(-MAX_LISTED_NAMES).join(', ');
+  return names.length > MAX_LISTED_NAMES
+    ? `${newest} and ${names.length - MAX_LISTED_NAMES} older`
+    : newest;
 }
 
 /** Returns the output of `dmio snapshot create`. */
@@ -70,6 +105,11 @@ export function formatSnapshotCreated(report: SnapshotCreateReport): string[] {
   const lines = [`created ${snapshot.kind} ${name}@${snapshot.name}  ${snapshot.uri ?? ''}`.trim()];
   if (addedStoreBytes !== null) lines.unshift(formatAddedStore(name, addedStoreBytes));
   return [...lines, ...removed.map((old) => `removed snapshot ${name}@${old}`)];
+}
+
+export function formatSnapshotRemoved(report: SnapshotRemoveReport): string {
+  const note = report.isBookmarkKept ? '; a bookmark remains' : '';
+  return `removed ${report.kind} ${report.name}@${report.snapshot}${note}`;
 }
 
 export function formatAddedStore(name: string, storeBytes: number): string {

@@ -22,7 +22,7 @@ import type {
   RegionsStatus,
   ResyncStatus,
 } from '../../core/control/status.ts';
-import { formatSnapshotSummary } from './snapshots.ts';
+import { formatDropWarning, formatSnapshotSummary } from './snapshots.ts';
 import { formatTransferStatus } from './transfers.ts';
 import { formatCorruptionAdvice, formatScrubSummary } from './scrub-resync.ts';
 import { formatHealthLines } from './health.ts';
@@ -76,6 +76,7 @@ export function formatStatus(
   return [
     ...formatHealthLines(devices),
     ...warnings,
+    ...devices.flatMap(({ name, snapshots }) => formatDropWarning(name, snapshots) ?? []),
     ...devices.flatMap((device) => ['', ...formatDeviceStatus(device, isVerbose)]),
   ];
 }

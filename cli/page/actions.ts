@@ -310,7 +310,7 @@ export function getSnapshotAction({ name, snapshots, sizeBytes }: DeviceStatus):
  */
 export function getCheckpointActions(
   device: string,
-  { id, name, kind }: CheckpointInfo,
+  { id, name, kind, isHeld }: CheckpointInfo,
 ): readonly Action[] {
   const operands = [`${device}@${id}`];
   const remove: Action = {
@@ -330,5 +330,30 @@ export function getCheckpointActions(
     isDestructive: true,
     buildCommand: () => ({ name: 'snapshot rollback', operands }),
   };
-  return kind === 'snapshot' ? [rollBack, remove] : [remove];
+  const hold: Action = {
+    label: 'Hold',
+    title: `Hold the snapshot ${name}?`,
+    description:
+      'No command or schedule can remove a held snapshot. If the snapshot space fills up, held snapshots are dropped last.',
+    buildCommand: () => ({ name: 'snapshot hold', operands }),
+  };
+  const release: Action = {
+    label: 'Release',
+    title: `Release the snapshot ${name}?`,
+    description: 'Commands and schedules can then remove the snapshot again.',
+    buildCommand: () => ({ name: 'snapshot release', operands }),
+  };
+  if (isHeld) return [rollBack, release];
+  return kind === 'snapshot' ? [rollBack, hold, remove] : [remove];
+}
+
+/** Returns the action that clears the warning about dropped snapshots. */
+export function getAcknowledgeAction(device: string): Action {
+  return {
+    label: 'Acknowledge',
+    title: 'Acknowledge the loss of the dropped snapshots?',
+    description:
+      'The warning disappears. The snapshots cannot be recovered, but their bookmarks remain.',
+    buildCommand: () => ({ name: 'snapshot acknowledge', operands: [device] }),
+  };
 }

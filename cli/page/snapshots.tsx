@@ -3,8 +3,13 @@ import { useState } from 'react';
 import { formatBytes } from '../../core/base/units.ts';
 import type { CheckpointInfo, SnapshotSummary } from '../../core/control/snapshots.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import { formatKind, formatSnapshotSummary, formatUsage } from '../format/snapshots.ts';
-import { getCheckpointActions, getSnapshotAction } from './actions.ts';
+import {
+  formatKind,
+  formatSnapshotSummary,
+  formatUsage,
+  isInternalBookmark,
+} from '../format/snapshots.ts';
+import { getAcknowledgeAction, getCheckpointActions, getSnapshotAction } from './actions.ts';
 import { Actions } from './dialog.tsx';
 import { capitalize, Section, Time } from './parts.tsx';
 import {
@@ -32,11 +37,18 @@ interface SnapshotsProps {
   readonly checkpoints: readonly CheckpointInfo[];
 }
 
-/** Renders the usage of the snapshot store, and the snapshots and bookmarks, newest first. */
+/**
+ * Renders the usage of the snapshot store, and the snapshots and bookmarks, newest first. Internal
+ * bookmarks appear only when the user asks for all rows.
+ */
 export function Snapshots({ device, checkpoints }: SnapshotsProps) {
   const { name, snapshots } = device;
   const [isExpanded, setExpanded] = useState(false);
-  const shown = checkpoints.toReversed().slice(0, isExpanded ? Infinity : COLLAPSED_ROWS);
+  const collapsed = checkpoints
+    .filter((entry) => !isInternalBookmark(entry))
+    .slice(-COLLAPSED_ROWS);
+  const shown = (isExpanded ? checkpoints : collapsed).toReversed();
+  const acknowledge = (snapshots?.dropped.length ?? 0) > 0 ? [getAcknowledgeAction(name)] : [];
   if (device.state === 'starting')
     return (
       <Section title="Snapshots">
@@ -46,10 +58,10 @@ export function Snapshots({ device, checkpoints }: SnapshotsProps) {
   return (
     <Section
       title="Snapshots"
-      actions={<Actions actions={[getSnapshotAction(device)]} subject={name} />}
+      actions={<Actions actions={[getSnapshotAction(device), ...acknowledge]} subject={name} />}
     >
       {snapshots !== null && <StoreUsage summary={snapshots} />}
-      {checkpoints.length === 0 ? (
+      {shown.length === 0 ? (
         <CardBody>
           <EmptyState variant="xs" titleText="No snapshots" headingLevel="h3">
             <EmptyStateBody>
@@ -61,7 +73,7 @@ export function Snapshots({ device, checkpoints }: SnapshotsProps) {
       ) : (
         <CheckpointTable device={device} checkpoints={shown} />
       )}
-      {checkpoints.length > COLLAPSED_ROWS && (
+      {checkpoints.length > collapsed.length && (
         <CardBody>
           <Button variant="link" isInline onClick={() => setExpanded(!isExpanded)}>
             {isExpanded ? 'Show fewer' : `Show all ${checkpoints.length}`}

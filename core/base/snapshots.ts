@@ -29,7 +29,9 @@ export interface Checkpoint extends CheckpointIdentity {
   readonly era: number;
   /** The size of the origin at the checkpoint. */
   readonly sectors: number;
-  /** Set on a bookmark that was a snapshot until the layer had to drop it. */
+  /** True for a snapshot that neither a command nor retention may remove. */
+  readonly isHeld: boolean;
+  /** Set on a bookmark that was a snapshot until the layer had to drop it, until that is acknowledged. */
   readonly dropCause: SnapshotDropCause | null;
 }
 
@@ -94,6 +96,7 @@ export type SnapshotEvent =
       readonly id: string;
       readonly name: string;
       readonly cause: SnapshotDropCause;
+      readonly wasHeld: boolean;
     }
   /** All snapshots and all bookmarks are gone, so the next backup cannot be incremental. */
   | { readonly kind: 'checkpoints-dropped'; readonly cause: 'store-damaged' | 'store-io-error' }
@@ -118,7 +121,7 @@ export type SnapshotFailure =
       readonly argument: 'id' | 'name' | 'label' | 'time' | 'keep' | 'progress' | 'chunk-size';
       readonly rule: string;
     }
-  | { readonly code: 'not-found' | 'is-bookmark' | 'pinned'; readonly checkpoint: string }
+  | { readonly code: 'not-found' | 'is-bookmark' | 'pinned' | 'held'; readonly checkpoint: string }
   /** A snapshot already has this name or ID. */
   | { readonly code: 'exists'; readonly checkpoint: string }
   /** The origin has been written since the snapshot that a transfer wanted to pin. */

@@ -161,9 +161,9 @@ export const EVENT_TYPES: {
     'quiet',
     ({ name }, device) => `device ${device} was rolled back to snapshot ${name}`,
   ),
-  'snapshot-dropped': define(0x53, 'warn', 'alert', ({ name, cause }, device) => {
+  'snapshot-dropped': define(0x53, 'warn', 'alert', ({ name, cause, wasHeld }, device) => {
     const hint = cause === 'store-full' ? `. ${formatEnlargeHint(device)}` : '';
-    return `snapshot ${device}@${name} was dropped because ${DROP_CAUSES[cause]}${hint}`;
+    return `${wasHeld ? 'held ' : ''}snapshot ${device}@${name} was dropped because ${DROP_CAUSES[cause]}${hint}`;
   }),
   'checkpoints-dropped': define(
     0x54,
@@ -186,7 +186,7 @@ export const EVENT_TYPES: {
     'alert',
     ({ usedBytes, capacityBytes }, device) =>
       `the snapshot store is nearly full (${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)}). ` +
-      `When it is full, the oldest snapshot is dropped. ${formatEnlargeHint(device)}`,
+      `When it is full, snapshots are dropped. ${formatEnlargeHint(device)}`,
   ),
   'snapshot-store-grown': define(
     0x5f,

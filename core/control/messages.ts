@@ -297,6 +297,17 @@ const COMMAND_ARGS = {
     /** Uses the label BACKUP_LABEL, so that the snapshot lasts only as long as this connection. */
     forBackup: z.boolean().optional(),
   }),
+  /** Captures several devices at one point in time. After a failure, none of the snapshots remains. */
+  'snapshot-create-group': z.strictObject({
+    members: z.array(z.strictObject({ name: z.string(), snapshot: z.string().optional() })).min(1),
+    label: z.string().optional(),
+    ...retentionArgs,
+    bookmark: z.boolean().optional(),
+  }),
+  /** Holds or releases a snapshot. */
+  'snapshot-hold': z.strictObject({ name: z.string(), snapshot: z.string(), isHeld: z.boolean() }),
+  /** Removes the dropped snapshots from the status. Their bookmarks remain. */
+  'snapshot-acknowledge': nameArgs,
   'snapshot-ls': optionalNameArgs,
   'snapshot-remove': z.strictObject({
     name: z.string(),
@@ -425,6 +436,9 @@ export interface CommandResults {
   'leg-re-add': LegReAddReport;
   'leg-replace': LegAddReport;
   'snapshot-create': SnapshotCreateReport;
+  'snapshot-create-group': { readonly snapshots: readonly SnapshotCreateReport[] };
+  'snapshot-hold': SnapshotReport;
+  'snapshot-acknowledge': { readonly name: string; readonly acknowledged: readonly string[] };
   'snapshot-ls': SnapshotListReport;
   'snapshot-remove': SnapshotRemoveReport;
   'snapshot-rollback': SnapshotRollbackReport;

@@ -27,7 +27,9 @@ export interface CheckpointInfo {
   readonly sizeBytes: number;
   /** The space of the chunks that were overwritten between this snapshot and the next. */
   readonly usedBytes: number;
-  /** Set on a bookmark that was a snapshot until dmiod had to drop it. */
+  /** True for a snapshot that neither a command nor retention may remove. */
+  readonly isHeld: boolean;
+  /** Set on a bookmark that was a snapshot until dmiod had to drop it, until that is acknowledged. */
   readonly dropCause: SnapshotDropCause | null;
   /** The NBD URI of a snapshot. Null for a bookmark. */
   readonly uri: string | null;
@@ -58,7 +60,7 @@ export interface SnapshotSummary extends StoreUsage {
   readonly newestTimeMs: number | null;
   /** The time of the newest checkpoint that `dmio backup` has created, or null. */
   readonly newestBackupTimeMs: number | null;
-  /** The names of the snapshots that dmiod had to drop since the last checkpoint was created. */
+  /** The names of the snapshots that dmiod had to drop, and whose loss nobody has acknowledged. */
   readonly dropped: readonly string[];
   /** The number of snapshots that dmiod had to drop since the device was started. */
   readonly droppedCount: number;
@@ -198,6 +200,11 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
       return ['no-snapshot', `${failure.checkpoint} is a bookmark, which has no data. ${list}`];
     case 'pinned':
       return ['busy', `an unfinished rollback or transfer needs ${failure.checkpoint}. ${list}`];
+    case 'held':
+      return [
+        'would-lose-data',
+        `${failure.checkpoint} is held. To release it, run: dmio snapshot release ${device}@${failure.checkpoint}`,
+      ];
     case 'exists':
       return [
         'exists',

@@ -87,6 +87,16 @@ export function checkCreate(
   return { code: 'too-many-snapshots', limit: MAX_CHECKPOINTS };
 }
 
+/**
+ * Returns the snapshot that a full store gives up first: the oldest scheduled one, which is one with
+ * a label, or else the oldest manual one, or else the oldest held one.
+ */
+export function chooseSnapshotToDrop(list: readonly Checkpoint[]): Checkpoint | undefined {
+  const snapshots = list.filter(isSnapshot);
+  const unheld = snapshots.filter(({ isHeld }) => !isHeld);
+  return unheld.find(({ label }) => label !== '') ?? unheld[0] ?? snapshots[0];
+}
+
 /** Returns `list` with the given snapshots turned into bookmarks. */
 export function convertToBookmarks(
   list: readonly Checkpoint[],
@@ -94,7 +104,7 @@ export function convertToBookmarks(
   dropCause: SnapshotDropCause | null,
 ): Checkpoint[] {
   return list.map((entry) =>
-    snapshots.includes(entry) ? { ...entry, kind: 'bookmark', dropCause } : entry,
+    snapshots.includes(entry) ? { ...entry, kind: 'bookmark', isHeld: false, dropCause } : entry,
   );
 }
 
@@ -115,12 +125,19 @@ export function addCheckpoint(
   return convertToBookmarks(result, selectExpired(labeled, retention), null);
 }
 
-/** Returns the index of the oldest bookmark of the label that has the most bookmarks. */
+/**
+ * Returns the index of the oldest bookmark of the label that has the most bookmarks. The record of a
+ * dropped snapshot goes last, because the operator may not have seen it yet.
+ */
 function findExpendableBookmark(list: readonly Checkpoint[]): number {
   const counts = new Map<string, number>();
   for (const entry of list) {
     if (!isSnapshot(entry)) counts.set(entry.label, (counts.get(entry.label) ?? 0) + 1);
   }
   const highest = Math.max(...counts.values());
-  return list.findIndex((entry) => !isSnapshot(entry) && counts.get(entry.label) === highest);
+  const candidates = list.filter(
+    (entry) => !isSnapshot(entry) && counts.get(entry.label) === highest,
+  );
+  const chosen = candidates.find(({ dropCause }) => dropCause === null) ?? candidates[0];
+  return list.findIndex((entry) => entry === chosen);
 }

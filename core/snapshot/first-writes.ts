@@ -10,7 +10,7 @@
  * meanwhile form the next batch.
  *
  * The origin takes priority over its snapshots. If the store is full and cannot grow, or the lower
- * device has no space for a slot, the oldest snapshot is dropped. If the tables or slots cannot be
+ * device has no space for a slot, one snapshot is dropped. If the tables or slots cannot be
  * written for another reason although the header can, all snapshots are dropped, and then all
  * bookmarks. If not even the header can be written, the whole lower device is failing: the clients
  * get the error, and the checkpoints survive the outage.
@@ -19,7 +19,7 @@
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import type { SnapshotFailure } from '../base/snapshots.ts';
-import { isSnapshot } from './checkpoints.ts';
+import { chooseSnapshotToDrop, isSnapshot } from './checkpoints.ts';
 import { NO_SLOT, SLOT, type EraRange } from './exceptions.ts';
 import { appendRange, ChunkBuffers, DURABLE, type IoBuffer, type Range } from './io.ts';
 import type { StoreSpace } from './space.ts';
@@ -212,17 +212,22 @@ export class FirstWrites {
   }
 
   /**
-   * Drops the oldest snapshot that is not pinned. If only a pinned one is left, the writes come from
-   * a transfer and not from clients, and they fail with ENOSPC.
+   * Drops one snapshot, which can be the one that is being created. While there is an intent, the
+   * writes come from a command and not from clients. They then fail with ENOSPC rather than cost
+   * the pinned snapshot or a held one.
    */
   private *makeSpace(): Task {
     const { store } = this;
     const { checkpoints, intent } = store.header;
-    const oldest = checkpoints.find(
-      (entry) => isSnapshot(entry) && entry.id !== intent?.snapshotId,
+    const { pending } = store;
+    const victim = chooseSnapshotToDrop(
+      [...checkpoints, ...(pending === null ? [] : [pending])].filter(
+        ({ id, isHeld }) => intent === null || (id !== intent.snapshotId && !isHeld),
+      ),
     );
-    if (oldest !== undefined) yield* store.dropSnapshots([oldest], 'store-full');
-    else if (store.pending !== null) store.setPending(null);
+    if (victim !== undefined && victim !== pending)
+      yield* store.dropSnapshots([victim], 'store-full');
+    else if (pending !== null) store.setPending(null);
     else this.path.failWaiting(ERRNO.ENOSPC);
     // The freed slots are likely to be reused at once, so they are discarded only later.
     this.onCleaningNeeded();
@@ -238,7 +243,10 @@ export class FirstWrites {
     const { checkpoints, intent, formerOriginSectors } = store.header;
     if (intent !== null || formerOriginSectors !== 0) throw new SnapshotError(failure);
     const isFull = toErrno(failure) === ERRNO.ENOSPC;
-    const snapshots = checkpoints.filter(isSnapshot).slice(0, isFull ? 1 : Infinity);
+    const victim = chooseSnapshotToDrop(checkpoints);
+    const snapshots = checkpoints.filter((entry) =>
+      isFull ? entry === victim : isSnapshot(entry),
+    );
     if (store.pending !== null) store.setPending(null);
     else if (snapshots.length > 0) yield* store.dropSnapshots(snapshots, 'store-io-error');
     else if (checkpoints.length > 0) {

@@ -25,7 +25,7 @@ const OFFSET = { CHECKSUM: 8, VERSION: 12, LENGTH: 16, FIELDS: 20 } as const;
 export const HEADER_BYTES = HEADER_SECTORS * SECTOR_SIZE;
 
 // The position of a value in one of these lists is its code on disk.
-const KINDS = ['snapshot', 'bookmark'] as const;
+const KINDS = ['snapshot', 'bookmark', 'held'] as const;
 const DROP_CAUSES = [null, 'store-full', 'store-damaged', 'store-io-error'] as const;
 const INTENTS = [null, 'rollback', 'incoming'] as const;
 
@@ -116,7 +116,7 @@ export function encodeHeader(header: Header, bytes: Uint8Array): number {
     cursor.putNumber(4, checkpoint.era);
     cursor.putNumber(8, checkpoint.sectors);
     cursor.putNumber(8, checkpoint.timeMs);
-    cursor.putNumber(1, KINDS.indexOf(checkpoint.kind));
+    cursor.putNumber(1, KINDS.indexOf(checkpoint.isHeld ? 'held' : checkpoint.kind));
     cursor.putNumber(1, DROP_CAUSES.indexOf(checkpoint.dropCause));
     for (const text of [checkpoint.id, checkpoint.name, checkpoint.label]) cursor.putText(text);
   }
@@ -182,12 +182,16 @@ function decodeCheckpoint(cursor: Cursor): Checkpoint {
     era: cursor.getNumber(4),
     sectors: cursor.getNumber(8),
     timeMs: cursor.getNumber(8),
-    kind: cursor.getCode(KINDS),
+    ...decodeKind(cursor.getCode(KINDS)),
     dropCause: cursor.getCode(DROP_CAUSES),
     id: cursor.getText(),
     name: cursor.getText(),
     label: cursor.getText(),
   };
+}
+
+function decodeKind(code: (typeof KINDS)[number]): Pick<Checkpoint, 'kind' | 'isHeld'> {
+  return code === 'held' ? { kind: 'snapshot', isHeld: true } : { kind: code, isHeld: false };
 }
 
 function decodeIntent(cursor: Cursor): SnapshotIntent | null {

@@ -192,14 +192,15 @@ export class SnapshotLayer extends OriginDevice {
   /**
    * Creates a checkpoint that contains every write completed before this call, and no write
    * submitted after `done`. Writes pause only until those in flight have completed.
+   * @param onEraBegun is called once no further write can become part of the checkpoint
    */
-  create(request: CreateRequest, done: Done<Checkpoint>): void {
-    this.enqueue(this.createCheckpoint(request, null), done);
+  create(request: CreateRequest, done: Done<Checkpoint>, onEraBegun?: () => void): void {
+    this.enqueue(this.createCheckpoint(request, null, onEraBegun), done);
   }
 
   /**
    * Turns a snapshot into a bookmark, or deletes it without `keepBookmark`. Deletes a bookmark, or
-   * with `onlySnapshot` fails instead.
+   * with `onlySnapshot` fails instead. Refuses a held snapshot.
    */
   remove(
     ref: string,
@@ -211,6 +212,7 @@ export class SnapshotLayer extends OriginDevice {
       if (removed.id === intent?.snapshotId) {
         throw new SnapshotError({ code: 'pinned', checkpoint: removed.name });
       }
+      if (removed.isHeld) throw new SnapshotError({ code: 'held', checkpoint: removed.name });
       if (onlySnapshot === true && !isSnapshot(removed)) {
         throw new SnapshotError({ code: 'is-bookmark', checkpoint: removed.name });
       }
@@ -218,6 +220,29 @@ export class SnapshotLayer extends OriginDevice {
         ? { checkpoints: convertToBookmarks(checkpoints, [removed], null) }
         : { checkpoints: checkpoints.filter((entry) => entry !== removed) };
     };
+    this.enqueue(this.changeHeader(change), done);
+  }
+
+  /** Holds or releases a snapshot. */
+  setHeld(ref: string, isHeld: boolean, done: Done<void>): void {
+    const change = ({ checkpoints }: Header): Partial<Header> => {
+      const snapshot = this.requireSnapshot(ref);
+      return {
+        checkpoints: checkpoints.map((entry) =>
+          entry === snapshot ? { ...entry, isHeld } : entry,
+        ),
+      };
+    };
+    this.enqueue(this.changeHeader(change), done);
+  }
+
+  /** Turns the dropped snapshots with these IDs into ordinary bookmarks. */
+  acknowledgeDrops(ids: readonly string[], done: Done<void>): void {
+    const change = ({ checkpoints }: Header): Partial<Header> => ({
+      checkpoints: checkpoints.map((entry) =>
+        ids.includes(entry.id) ? { ...entry, dropCause: null } : entry,
+      ),
+    });
     this.enqueue(this.changeHeader(change), done);
   }
 
@@ -409,13 +434,18 @@ export class SnapshotLayer extends OriginDevice {
    * Begins a new era, makes everything before it durable, and then adds the checkpoint to the
    * header. The write path protects the pending checkpoint from the start of its era.
    */
-  private *createCheckpoint(request: CreateRequest, intent: 'incoming' | null): Task<Checkpoint> {
+  private *createCheckpoint(
+    request: CreateRequest,
+    intent: 'incoming' | null,
+    onEraBegun?: () => void,
+  ): Task<Checkpoint> {
     const { store } = this;
     this.requireIntent(intent);
     const remaining = this.checkpoints.filter(({ id }) => intent === null || id !== request.id);
     throwIfFailed(checkCreate(remaining, request));
     if (intent !== null) yield* this.closeDevices();
     const checkpoint = yield* store.lock.run(this.beginEra(request));
+    onEraBegun?.();
     try {
       yield* store.io.flush();
       yield* store.saveEraMap(false);
@@ -449,6 +479,8 @@ export class SnapshotLayer extends OriginDevice {
       kind: kind ?? 'snapshot',
       era: store.era,
       sectors: this.sectors,
+      // A transfer can replace a snapshot with one of the same ID.
+      isHeld: kind !== 'bookmark' && this.find(id)?.isHeld === true,
       dropCause: null,
     };
     store.setPending(checkpoint);

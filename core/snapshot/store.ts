@@ -281,8 +281,8 @@ export class Store {
   *dropSnapshots(snapshots: readonly Checkpoint[], cause: SnapshotDropCause): Task {
     const checkpoints = convertToBookmarks(this.header.checkpoints, snapshots, cause);
     yield* this.commit({ checkpoints });
-    for (const { id, name } of snapshots) {
-      this.options.onEvent({ kind: 'snapshot-dropped', id, name, cause });
+    for (const { id, name, isHeld } of snapshots) {
+      this.options.onEvent({ kind: 'snapshot-dropped', id, name, cause, wasHeld: isHeld });
     }
   }
 

@@ -259,6 +259,11 @@ const COMMANDS: Commands = {
   /** Pauses or resumes a mirror's resync, and returns the resync status. */
   resync: ({ name, action }, { manager }) => manager.resync(name, { action }),
   'snapshot-create': (args, { manager }, signal) => manager.snapshots.create(args, signal),
+  'snapshot-create-group': async (args, { manager }) => ({
+    snapshots: await manager.snapshots.createGroup(args),
+  }),
+  'snapshot-hold': (args, { manager }) => manager.snapshots.hold(args),
+  'snapshot-acknowledge': ({ name }, { manager }) => manager.snapshots.acknowledge(name),
   'snapshot-ls': ({ name }, { manager }) => manager.snapshots.list(name),
   'snapshot-remove': (args, { manager }) => manager.snapshots.remove(args),
   'snapshot-rollback': ({ name, snapshot, force }, { manager }) =>

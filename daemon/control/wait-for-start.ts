@@ -25,6 +25,7 @@ const IMMEDIATE_COMMANDS: ReadonlySet<CommandName> = new Set([
 /** The arguments by which commands refer to devices and legs. */
 export interface DeviceReferences {
   readonly name?: string | undefined;
+  readonly members?: readonly { readonly name: string }[] | undefined;
   readonly leg?: string | undefined;
   readonly mirror?: readonly string[] | undefined;
   readonly table?: string | undefined;
@@ -40,11 +41,12 @@ export interface DeviceReferences {
  */
 export function selectAwaitedDevices(
   command: CommandName,
-  { name, leg, mirror = [], table, cwd = '/', waitForStart = false }: DeviceReferences,
+  { name, members, leg, mirror = [], table, cwd = '/', waitForStart = false }: DeviceReferences,
 ): (device: StartingDevice) => boolean {
   const isImmediate =
     IMMEDIATE_COMMANDS.has(command) || (command === 'stats' && name === undefined);
   if (isImmediate && !waitForStart) return () => false;
+  if (members !== undefined) return (device) => members.some((one) => one.name === device.name);
   if (name === undefined || command === 'assemble') return () => true;
   const { device: ownName } = splitSnapshotName(name);
   return (device) => {

@@ -97,6 +97,10 @@ const RULES: Rules = {
   'confirm-fenced': rule('confirm fencing for', OWNED, NATIVE),
 
   'snapshot-create': rule('take a snapshot of', ACTIVE, NATIVE),
+  // `checkCommand` applies the rule of `snapshot-create` to each member.
+  'snapshot-create-group': ALWAYS,
+  'snapshot-hold': rule('hold or release a snapshot of', ACTIVE, NATIVE),
+  'snapshot-acknowledge': rule('acknowledge the dropped snapshots of', ACTIVE, NATIVE),
   'snapshot-remove': rule('remove a snapshot of', ACTIVE, NATIVE),
   'snapshot-rollback': rule('roll back', ACTIVE, NATIVE),
   'snapshot-abandon': rule('reopen', ACTIVE, NATIVE),
@@ -126,7 +130,11 @@ export function checkCommand<C extends CommandName>(
   command: C,
   args: CommandArgs<C>,
 ): void {
-  // TypeScript cannot correlate the command with its arguments. `Rules` guarantees both casts.
+  // TypeScript cannot correlate the command with its arguments. `Rules` guarantees the casts.
+  if (command === 'snapshot-create-group') {
+    const { members } = args as CommandArgs<'snapshot-create-group'>;
+    for (const member of members) checkCommand(host, 'snapshot-create', member);
+  }
   const entry = RULES[command] as Rule | ((args: unknown) => Rule) | null;
   if (entry === ALWAYS) return;
   const { name } = args as { name: string };

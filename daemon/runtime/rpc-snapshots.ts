@@ -60,6 +60,16 @@ export interface SnapshotCalls {
   'snapshot-remove-store': Call<null, void>;
   /** `removed` names the snapshots that the request's `keep` has turned into bookmarks. */
   'snapshot-create': Call<CreateRequest, { created: Checkpoint; removed: readonly string[] }>;
+  /** Makes new writes wait for the checkpoint `id`, but at most `timeoutMs` (devices/snapshots/group.ts). */
+  'snapshot-pause': Call<{ readonly id: string; readonly timeoutMs: number }, null>;
+  /** Ends the pause without a checkpoint. */
+  'snapshot-unpause': Call<{ readonly id: string }, null>;
+  /** Creates a checkpoint, and ends its pause. `isInTime` is false if the pause had already ended. */
+  'snapshot-create-paused': Call<CreateRequest, { created: Checkpoint; isInTime: boolean }>;
+  /** Holds or releases a snapshot, and returns it. */
+  'snapshot-hold': Call<{ readonly ref: string; readonly isHeld: boolean }, Checkpoint>;
+  /** Turns the dropped snapshots into ordinary bookmarks, and returns their names. */
+  'snapshot-acknowledge': Call<null, readonly string[]>;
   /** Returns the checkpoint as it was. Without `force`, refuses a snapshot that has clients. */
   'snapshot-remove': Call<
     {
@@ -137,11 +147,59 @@ export const SNAPSHOT_HANDLERS: Handlers = {
     (name, request) => `create snapshot ${name}@${request.name}`,
     (layer, request, done, parts) => layer.create(request, reportCreation(parts, done)),
   ),
+  'snapshot-pause': ({ top }, { id, timeoutMs }, reply) => {
+    top.pauseWrites(id, timeoutMs);
+    reply.done(null);
+  },
+  'snapshot-unpause': ({ top }, { id }, reply) => {
+    top.resumeWrites(id);
+    reply.done(null);
+  },
+  'snapshot-create-paused': operation(
+    (name, request) => `create snapshot ${name}@${request.name}`,
+    (layer, request, done, parts) => {
+      let isInTime = false;
+      const onCreated: Done<Checkpoint> = (result) => {
+        if (result.ok) report(parts, 'snapshot-created', result.value);
+        done(result.ok ? { ok: true, value: { created: result.value, isInTime } } : result);
+      };
+      layer.create(request, onCreated, () => {
+        isInTime = parts.top.resumeWrites(request.id);
+      });
+    },
+  ),
+  'snapshot-hold': operation(
+    (name, { ref, isHeld }) => `${isHeld ? 'hold' : 'release'} ${name}@${ref}`,
+    (layer, { ref, isHeld }, done, parts) => {
+      const checkpoint = requireCheckpoint(parts, ref, isHeld ? 'hold' : 'release');
+      if (isHeld && checkpoint.label === BACKUP_LABEL && isSnapshot(checkpoint)) {
+        const reason = 'it lasts only as long as its backup. Create another snapshot';
+        throw new ControlError('busy', `cannot hold ${layer.name}@${ref}: ${reason}`);
+      }
+      layer.setHeld(checkpoint.id, isHeld, (result) => {
+        done(result.ok ? { ok: true, value: { ...checkpoint, isHeld } } : result);
+      });
+    },
+  ),
+  'snapshot-acknowledge': operation(
+    (name) => `acknowledge the dropped snapshots of ${name}`,
+    (layer, _, done) => {
+      const dropped = listDropped(layer);
+      layer.acknowledgeDrops(
+        dropped.map(({ id }) => id),
+        (result) => {
+          done(result.ok ? { ok: true, value: dropped.map(({ name }) => name) } : result);
+        },
+      );
+    },
+  ),
   'snapshot-remove': operation(
     (name, { ref }) => `remove ${name}@${ref}`,
     (layer, { ref, keepBookmark, force, onlySnapshot }, done, parts) => {
       const checkpoint = requireCheckpoint(parts, ref, 'remove');
-      if (!force && (parts.exported.snapshots.find(checkpoint.id)?.connections ?? 0) > 0) {
+      const isRead = (parts.exported.snapshots.find(checkpoint.id)?.connections ?? 0) > 0;
+      // The layer refuses a held snapshot, for which --force would be the wrong advice.
+      if (isRead && !force && !checkpoint.isHeld) {
         const reason = 'clients are reading it. To remove it anyway, use --force';
         throw new ControlError('busy', `cannot remove ${layer.name}@${ref}: ${reason}`);
       }
@@ -276,6 +334,10 @@ function requireCheckpoint(parts: BuiltDevice, ref: string, verb: string): Check
   throw snapshotError(`${verb} ${name}@${ref}`, name, { code: 'not-found', checkpoint: ref });
 }
 
+function listDropped({ checkpoints }: SnapshotLayer): Checkpoint[] {
+  return checkpoints.filter(({ dropCause }) => dropCause !== null);
+}
+
 function report(
   { top }: BuiltDevice,
   kind: 'snapshot-created' | 'snapshot-removed' | 'snapshot-rolled-back',
@@ -337,7 +399,7 @@ export function getSnapshotSummary({ top }: BuiltDevice): SnapshotSummary | null
     bookmarks: checkpoints.length - count,
     newestTimeMs: checkpoints.at(-1)?.timeMs ?? null,
     newestBackupTimeMs: checkpoints.findLast(({ label }) => label === BACKUP_LABEL)?.timeMs ?? null,
-    dropped: [...top.dropped],
+    dropped: listDropped(top.layer).map(({ name }) => name),
     droppedCount: top.droppedCount,
   };
 }

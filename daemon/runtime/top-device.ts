@@ -6,7 +6,7 @@
  * needs I/O to load, and can be added to a running device. Users therefore get this one object for
  * the lifetime of the device, and it routes each bio:
  *
- * - into a queue, while the layer loads or rolls back;
+ * - into a queue, while the layer loads or rolls back, or while writes are paused for a snapshot of several devices;
  * - to the layer, once there is one;
  * - otherwise directly to the mapped device.
  *
@@ -14,12 +14,14 @@
  */
 import { randomInt } from 'node:crypto';
 import { ERRNO } from '../../core/base/errno.ts';
+import type { Timer } from '../../core/base/ports.ts';
 import type { SnapshotFailure } from '../../core/base/snapshots.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { Extent } from '../../core/block/extent.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
+import { isWriteOp } from '../../core/block/op.ts';
 import type { SnapshotEventData } from '../../core/control/snapshots.ts';
 import type { MappedDevice } from '../../core/dm/mapped-device.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
@@ -55,8 +57,7 @@ export class TopDevice implements BlockDevice {
   layer: SnapshotLayer | null = null;
   /** Why the store could not be opened. All I/O then fails, because it would bypass the layer. */
   failure: SnapshotFailure | null = null;
-  /** The snapshots that the layer had to drop since the last checkpoint was created. */
-  dropped: string[] = [];
+  /** The number of snapshots that the layer had to drop since the device was started. */
   droppedCount = 0;
   private readonly mapped: MappedDevice;
   private readonly options: TopDeviceOptions;
@@ -68,6 +69,9 @@ export class TopDevice implements BlockDevice {
   /** The callbacks that wait for the layer to be loaded or formatted, or null if neither runs. */
   private waiters: (() => void)[] | null = null;
   private readonly spaceRequests: (() => void)[] = [];
+  /** The time limit of each pause of the writes, by the ID of the snapshot that it waits for. */
+  private readonly pauses = new Map<string, Timer>();
+  private readonly pausedWrites: Bio[] = [];
 
   constructor(mapped: MappedDevice, storeStart: StoreStart, options: TopDeviceOptions) {
     this.name = mapped.name;
@@ -103,6 +107,7 @@ export class TopDevice implements BlockDevice {
 
   submit(bio: Bio): void {
     if (this.held !== null) this.held.push(bio);
+    else if (this.pauses.size > 0 && isWriteOp(bio.op)) this.pausedWrites.push(bio);
     else if (this.failure !== null) {
       bio.error = ERRNO.EIO;
       this.loop.defer(bio);
@@ -231,6 +236,22 @@ export class TopDevice implements BlockDevice {
     for (const bio of held ?? []) this.submit(bio);
   }
 
+  /** Makes new writes wait until `resumeWrites` is called with the same ID, or for `timeoutMs`. */
+  pauseWrites(id: string, timeoutMs: number): void {
+    this.pauses.set(
+      id,
+      this.options.clock.after(timeoutMs, () => void this.resumeWrites(id)),
+    );
+  }
+
+  /** Ends a pause. Returns false if the pause has already ended. */
+  resumeWrites(id: string): boolean {
+    this.pauses.get(id)?.cancel();
+    const wasPaused = this.pauses.delete(id);
+    for (const bio of this.pausedWrites.splice(0)) this.submit(bio);
+    return wasPaused;
+  }
+
   /** Calls `done`, possibly at once, when the layer is neither being loaded nor formatted. */
   whenSettled(done: () => void): void {
     if (this.waiters === null) done();
@@ -247,11 +268,7 @@ export class TopDevice implements BlockDevice {
 
   /** Counts the event for the status, and passes it on. */
   report(event: SnapshotEventData): void {
-    if (event.kind === 'snapshot-created') this.dropped = [];
-    if (event.kind === 'snapshot-dropped') {
-      this.dropped.push(event.name);
-      this.droppedCount += 1;
-    }
+    if (event.kind === 'snapshot-dropped') this.droppedCount += 1;
     this.options.onEvent(event);
   }
 

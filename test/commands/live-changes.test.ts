@@ -132,6 +132,28 @@ const COMMANDS: Record<
       expect(['a.img', 'b.img'].map(readFirstByte)).toEqual([7, 7]);
     },
   },
+  'snapshot-create-group': {
+    'preserves the content of each device': async () => {
+      await create();
+      await ok('create log --mirror c.img d.img --size 4M --assume-clean');
+      await write(7, 0, 1);
+      await ok('snapshot create data@mon log@mon');
+      await write(8, 0, 1);
+      await expectIo('log', 'write -P 8 0 4096');
+      await expectIo('data@mon', 'read -P 7 0 1048576');
+      await expectIo('log@mon', 'read -P 0 0 4096');
+    },
+  },
+  'snapshot-hold': {
+    'keeps the snapshot readable although retention would remove it': async () => {
+      await create('--snapshot-space', '4M');
+      await ok('snapshot create data@mon --label daily');
+      await ok('snapshot hold data@mon');
+      await ok('snapshot create data@tue --label daily --keep 1');
+      await expectIo('data@mon', 'read -P 0 0 4096');
+    },
+  },
+  'snapshot-acknowledge': 'see snapshots.test.ts',
   'snapshot-abandon': 'see snapshots.test.ts',
   'transfer-report': 'changes no running device',
   'incoming-open': 'see replicate.test.ts',

@@ -21,7 +21,7 @@ import { crc32c } from '../../core/base/crc32c.ts';
 import type { SnapshotDiffReport, SnapshotListReport } from '../../core/control/snapshots.ts';
 import type { EventsReport } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
-import { call } from '../../cli/client/connection.ts';
+import { call, ControlConnection } from '../../cli/client/connection.ts';
 import { expectError } from '../support/daemon/command-error.ts';
 import {
   create,
@@ -344,6 +344,70 @@ describe('with the default engine', () => {
       'bookmark mark',
     ]);
     expect(await ok('snapshot create absent --if-active')).toContain('does not serve absent');
+  });
+
+  it('refuses to remove a held snapshot until it is released', async () => {
+    await create();
+    for (const name of ['mon', 'tue']) await ok(`snapshot create data@${name}`);
+    await ok('snapshot hold data@tue');
+    await restart();
+    expect(await ok('snapshot ls')).toMatch(/data@tue +snapshot \(held\)/);
+    const refusal = { code: 'would-lose-data', message: /dmio snapshot release data@tue/ } as const;
+    await expectError(refusal, 'snapshot remove data@tue --force');
+    await expectError(refusal, 'snapshot remove data@mon data@tue');
+    await expectError({ code: 'no-snapshot' }, 'snapshot remove data@mon data@wed');
+    expect(await listKinds()).toEqual(['snapshot mon', 'snapshot tue']);
+    await ok('snapshot release data@tue');
+    await ok('snapshot remove data@mon data@tue data@mon');
+    expect(await listKinds()).toEqual(['bookmark mon', 'bookmark tue']);
+    await expectError({ code: 'no-snapshot', message: /is a bookmark/ }, 'snapshot hold data@mon');
+  });
+
+  it('reports a dropped snapshot until the loss is acknowledged', async () => {
+    await create('--snapshot-space', '2M');
+    await write(1, 0, 4);
+    await ok('snapshot create data@mon --label daily');
+    await write(2, 0, 4);
+    await ok('snapshot create data@tue');
+    await restart();
+    expect(await ok('status')).toMatch(/lost 1 snapshot \(mon\).*dmio snapshot acknowledge data/);
+    expect(await ok('snapshot ls')).toMatch(/data@mon +bookmark \(dropped: store full\)/);
+    expect(await ok('snapshot acknowledge data')).toContain('loss of mon');
+    await restart();
+    expect((await status()).snapshots).toMatchObject({ dropped: [], bookmarks: 1 });
+    expect(await ok('snapshot ls')).not.toContain('data@mon');
+    expect(await ok('snapshot ls --all')).toContain('data@mon');
+  });
+
+  it('gives the snapshots of a group one name and time, and applies retention to each device', async () => {
+    await create();
+    await ok('create log --mirror c.img d.img --size 4M --assume-clean');
+    for (let i = 0; i < 3; i += 1) await ok('snapshot create data log --label auto --keep 2');
+    const { devices } = JSON.parse(await ok('snapshot ls --json')) as SnapshotListReport;
+    const [data, log] = devices.map(({ checkpoints }) =>
+      checkpoints.map(({ name, timeMs, kind }) => ({ name, timeMs, kind })),
+    );
+    expect(data?.map(({ kind }) => kind)).toEqual(['bookmark', 'snapshot', 'snapshot']);
+    expect(log).toEqual(data);
+  });
+
+  it('leaves nothing behind and no device paused if one snapshot of a group fails', async () => {
+    await create();
+    await ok('create log --mirror c.img d.img --size 4M --assume-clean');
+    await ok('snapshot create data@old log@old --label auto');
+    await expectError({ code: 'bad-argument', message: /twice/ }, 'snapshot create data@a data@b');
+    await expectError({ code: 'exists' }, 'snapshot create data@new log@old');
+    await ok('suspend log');
+    await expectError({ code: 'busy', message: /suspended/ }, 'snapshot create data@new log@new');
+    await ok('resume log');
+    // An unfinished transfer is noticed only by the snapshot layer, after the writes were paused.
+    const transfer = new ControlConnection(path('control.sock'));
+    await transfer.call('incoming-open', { name: 'log' });
+    await transfer.call('incoming-begin', { name: 'log', sizeBytes: 0, preserveAs: null });
+    await expectError({ code: 'busy' }, 'snapshot create data@new log@new --label auto --keep 1');
+    transfer.close();
+    await write(1, 0, 1);
+    expect(await listKinds()).toEqual(['snapshot old']);
   });
 
   it('joins the pages of a diff', async () => {

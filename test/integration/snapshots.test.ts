@@ -138,6 +138,48 @@ async function createMirror(sizeBytes: number, storeBytes?: number, dir = sandbo
   await control('create', { name: 'data', mirror, sizeBytes, ...store });
 }
 
+it('no pair of 100 group snapshots has a later write without an earlier one', async () => {
+  await startDaemon(sandbox.dir);
+  const names = ['first', 'second'];
+  for (const name of names) {
+    const mirror = [`${name}-a.img`, `${name}-b.img`].map((leg) => sandbox.path(leg));
+    await control('create', { name, mirror, sizeBytes: MIB, snapshotSpaceBytes: 4 * MIB });
+  }
+  const clients = await Promise.all(names.map(connect));
+  const counter = { value: 0, isRunning: true };
+  const writeInTurn = async (): Promise<void> => {
+    while (counter.isRunning) {
+      for (const client of clients) {
+        client.send(encodeRequest({ type: COMMAND.WRITE, length: BLOCK }, fill(counter.value + 1)));
+        expect((await client.readReply()).error).toBe(0);
+      }
+      counter.value += 1;
+    }
+  };
+  const writer = writeInTurn();
+  for (let i = 0; i < 100; i += 1) {
+    const { value } = counter;
+    await pollUntil(() => counter.value > value + 1, { intervalMs: 1 });
+    const members = names.map((name) => ({ name, snapshot: `s${i}` }));
+    // A snapshot that is in progress delays one device, so that the two eras begin far apart.
+    await Promise.all([
+      control('snapshot-create', { name: prng.pick(names), bookmark: true }),
+      control('snapshot-create-group', { members }),
+    ]);
+  }
+  counter.isRunning = false;
+  await writer;
+  for (const client of clients) client.socket.destroy();
+  const leads = new Set<number>();
+  for (let i = 0; i < 100; i += 1) {
+    const tags = await Promise.all(names.map((name) => readTags(`${name}@s${i}`, 1)));
+    const [first = 0, second = 0] = tags.flat();
+    expect(second).toBeGreaterThan(i);
+    leads.add(first - second);
+  }
+  expect([...leads].filter((lead) => lead !== 0 && lead !== 1)).toEqual([]);
+});
+
 it(`each of 100 snapshots contains every write acknowledged before it and none sent after it (seed ${seed})`, async () => {
   const blocks = 256;
   await startDaemon(sandbox.dir);

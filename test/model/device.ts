@@ -146,6 +146,14 @@ export class Device {
       ...extraFacts,
       ...toOptionFacts(status.options),
       ...Object.fromEntries(checkpoints.map(({ name, kind }) => [`checkpoint ${name}`, kind])),
+      ...Object.fromEntries(
+        checkpoints.filter(({ isHeld }) => isHeld).map(({ name }) => [`held ${name}`, 'true']),
+      ),
+      ...Object.fromEntries(
+        checkpoints
+          .filter(({ dropCause }) => dropCause !== null)
+          .map(({ name }) => [`dropped ${name}`, 'true']),
+      ),
       device: 'present',
       size: String(status.sizeBytes),
       suspended: String(status.state === 'suspended' && status.waitsFor.length === 0),
@@ -184,6 +192,10 @@ export class Device {
     if (type === 'leg' && to === 'failed-manually') return this.hasInSyncSuccessor(name);
     if (type === 'leg') return to === ABSENT && this.getValues(`replaced ${name}`).has('true');
     if (type === 'replaced') return this.is(`leg ${name}`, ABSENT);
+    // The record of a loss ends with an acknowledgment, or when its bookmark is deleted or replaced.
+    if (type === 'dropped') return to !== ABSENT || !this.is(`checkpoint ${name}`, 'bookmark');
+    if (type === 'held')
+      return to === ABSENT && this.isExplained(`checkpoint ${name}`, 'snapshot', 'bookmark');
     if (type !== 'checkpoint' || from !== 'snapshot') return false;
     const bookmark = this.checkpoints.find((checkpoint) => checkpoint.name === name);
     // A crash can lose the event, but not the cause in the bookmark.

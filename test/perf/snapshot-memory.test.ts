@@ -36,7 +36,7 @@ function* writeFullStore(options: SnapshotOptions): Task {
   yield* store.tables.write(new Array(layout.tableBlocks).keys(), store.buffer);
   const checkpoints = Array.from({ length: SNAPSHOTS }, (_, i) => ({
     ...{ id: makeId(i), name: `s${i}`, label: '', timeMs: 0, kind: 'snapshot' as const },
-    ...{ era: i + 1, sectors: options.originSectors, dropCause: null },
+    ...{ era: i + 1, sectors: options.originSectors, isHeld: false, dropCause: null },
   }));
   yield* store.writeHeader({ checkpoints });
 }

@@ -29,6 +29,7 @@ import { toStoreUsage } from '../../runtime/rpc-snapshots.ts';
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
 import { growStoreAutomatically } from './auto-grow.ts';
+import { checkGroup, createTogether, removeExpired, type GroupMember } from './group.ts';
 import { formatStore, getStoreStatus, hasStoreSpace, resizeWithStore } from './store.ts';
 
 /** What the snapshot commands need from the device manager. */
@@ -50,6 +51,12 @@ export interface SnapshotHost {
   getUri(exportName: string): string | null;
   /** Returns the writable /dev/nbdN of the device, even if it is currently disconnected. */
   getAttachedPath(name: string): string | undefined;
+}
+
+type CreateArgs = CommandArgs<'snapshot-create'>;
+
+interface NewCheckpoint extends GroupMember {
+  readonly isNameGenerated: boolean;
 }
 
 /** How long the start of a device waits for its store. A long rollback continues afterward. */
@@ -97,45 +104,89 @@ export class SnapshotCommands {
     disconnected: AbortSignal,
   ): Promise<SnapshotCreateReport> {
     const { name, forBackup = false } = args;
+    const member = await this.prepare(args, args, Date.now());
+    const { device } = member;
+    const addedStoreBytes = await this.ensureStore(device);
+    const { created, removed } = await withFreeNames([member], (rename) =>
+      device.runner.call('snapshot-create', { ...rename(member), ...pickRetention(args) }),
+    );
+    // The added space is resynced. That is normally quick, and the next command may depend on it.
+    if (addedStoreBytes !== null) await this.host.waitForSync(name, SYNC_WAIT_MS);
+    const release = (): void => void releaseBackupSnapshot(device, created.id);
+    if (forBackup && disconnected.aborted) release();
+    else if (forBackup) disconnected.addEventListener('abort', release);
+    return { name, snapshot: this.describe(name, created), addedStoreBytes, removed, warnings: [] };
+  }
+
+  /** Like `create`, but for several devices at one point in time. */
+  async createGroup(args: CommandArgs<'snapshot-create-group'>): Promise<SnapshotCreateReport[]> {
+    const timeMs = Date.now();
+    const members = await Promise.all(args.members.map((one) => this.prepare(one, args, timeMs)));
+    checkGroup(members.map(({ device }) => device));
+    const addedBytes = new Map<Device, number | null>();
+    for (const { device } of members) addedBytes.set(device, await this.ensureStore(device));
+    const results = await withFreeNames(members, (rename) =>
+      createTogether(members.map((member) => ({ ...member, request: rename(member) }))),
+    );
+    const reports = results.map(async ({ device, created }) => {
+      const { name } = device;
+      // Retention comes last, so that a group that has failed costs no older snapshot.
+      const removed = await removeExpired(device, created.label, args);
+      const addedStoreBytes = addedBytes.get(device) ?? null;
+      if (addedStoreBytes !== null) await this.host.waitForSync(name, SYNC_WAIT_MS);
+      return {
+        name,
+        snapshot: this.describe(name, created),
+        addedStoreBytes,
+        removed,
+        warnings: [],
+      };
+    });
+    return Promise.all(reports);
+  }
+
+  /** Returns the request for one device. Refuses an invalid one before a store is added for it. */
+  private async prepare(
+    { name, snapshot }: Pick<CreateArgs, 'name' | 'snapshot'>,
+    args: Omit<CreateArgs, 'name' | 'snapshot'>,
+    timeMs: number,
+  ): Promise<NewCheckpoint> {
     if (args.label === BACKUP_LABEL)
       throw new ControlError(
         'bad-argument',
         `the label ${BACKUP_LABEL} is reserved. Choose another`,
       );
-    const label = forBackup ? BACKUP_LABEL : (args.label ?? '');
+    const label = args.forBackup === true ? BACKUP_LABEL : (args.label ?? '');
     const device = await this.getActive(name);
-    const timeMs = Date.now();
     const time = new Date(timeMs).toISOString().replace(/\.\d+/, '');
     const request: CreateRequest = {
       id: randomUUID(),
-      name: args.snapshot ?? (label === '' ? time : `${label}-${time}`),
+      name: snapshot ?? (label === '' ? time : `${label}-${time}`),
       label,
       timeMs,
       kind: args.bookmark === true ? 'bookmark' : 'snapshot',
-      ...pickRetention(args),
     };
-    checkRequest(name, request);
-    const addedStoreBytes = await this.ensureStore(device);
-    for (let attempt = 1; ; attempt += 1) {
-      const numbered = attempt === 1 ? request.name : `${request.name}.${attempt}`;
-      const isGenerated = args.snapshot === undefined;
-      // A generated name does not hide a bookmark from the same second either.
-      if (isGenerated && device.exported.bitmaps?.some((bitmap) => bitmap.name === numbered))
-        continue;
-      try {
-        const result = await device.runner.call('snapshot-create', { ...request, name: numbered });
-        // The added space is resynced. That is normally quick, and the next command may depend on it.
-        if (addedStoreBytes !== null) await this.host.waitForSync(name, SYNC_WAIT_MS);
-        const snapshot = this.describe(name, result.created);
-        const release = (): void => void releaseBackupSnapshot(device, snapshot.id);
-        if (forBackup && disconnected.aborted) release();
-        else if (forBackup) disconnected.addEventListener('abort', release);
-        return { name, snapshot, addedStoreBytes, removed: result.removed, warnings: [] };
-      } catch (error) {
-        if (!isGenerated || !(error instanceof ControlError) || error.code !== 'exists')
-          throw error;
-      }
-    }
+    const existing = snapshot === undefined ? null : await getStoreStatus(device);
+    checkRequest(name, existing?.checkpoints ?? [], { ...request, ...pickRetention(args) });
+    return { device, request, isNameGenerated: snapshot === undefined };
+  }
+
+  /** Holds or releases a snapshot. */
+  async hold({
+    name,
+    snapshot: ref,
+    isHeld,
+  }: CommandArgs<'snapshot-hold'>): Promise<SnapshotReport> {
+    const device = await this.getActive(name);
+    const changed = await device.runner.call('snapshot-hold', { ref, isHeld });
+    const listed = (await getStoreStatus(device))?.checkpoints.find(({ id }) => id === changed.id);
+    return { name, snapshot: this.describe(name, { ...listed, ...changed }) };
+  }
+
+  /** Removes the dropped snapshots from the status, and returns their names. */
+  async acknowledge(name: string): Promise<{ name: string; acknowledged: readonly string[] }> {
+    const { runner } = await this.getActive(name);
+    return { name, acknowledged: await runner.call('snapshot-acknowledge', null) };
   }
 
   /**
@@ -295,7 +346,7 @@ export class SnapshotCommands {
     device: string,
     checkpoint: Checkpoint & { readonly usedBytes?: number },
   ): CheckpointInfo {
-    const { id, name, label, kind, timeMs, sectors, usedBytes = 0, dropCause } = checkpoint;
+    const { id, name, label, kind, timeMs, sectors, usedBytes = 0, isHeld, dropCause } = checkpoint;
     return {
       id,
       name,
@@ -304,18 +355,47 @@ export class SnapshotCommands {
       timeMs,
       sizeBytes: sectorsToBytes(sectors),
       usedBytes,
+      isHeld,
       dropCause,
       uri: kind === 'snapshot' ? this.host.getUri(`${device}@${name}`) : null,
     };
   }
 }
 
-/** Refuses an invalid request before a store is added for it. */
-function checkRequest(device: string, request: CreateRequest): void {
+/**
+ * Calls `create` with a function that returns the request of a member. If a generated name is taken,
+ * all generated names get the same number, such as ".2".
+ */
+async function withFreeNames<T>(
+  members: readonly NewCheckpoint[],
+  create: (rename: (member: NewCheckpoint) => CreateRequest) => Promise<T>,
+): Promise<T> {
+  const generated = members.filter(({ isNameGenerated }) => isNameGenerated);
+  for (let attempt = 1; ; attempt += 1) {
+    const rename = ({ request, isNameGenerated }: NewCheckpoint): CreateRequest =>
+      isNameGenerated && attempt > 1 ? { ...request, name: `${request.name}.${attempt}` } : request;
+    // A generated name does not hide a bookmark from the same second either.
+    const isTaken = (member: NewCheckpoint): boolean =>
+      member.device.exported.bitmaps?.some(({ name }) => name === rename(member).name) === true;
+    if (generated.some(isTaken)) continue;
+    try {
+      return await create(rename);
+    } catch (error) {
+      const isDuplicate = error instanceof ControlError && error.code === 'exists';
+      if (!isDuplicate || generated.length < members.length) throw error;
+    }
+  }
+}
+
+function checkRequest(
+  device: string,
+  existing: readonly Checkpoint[],
+  request: CreateRequest,
+): void {
   const action = `create snapshot ${device}@${request.name}`;
   const refuse = (reason: string): ControlError =>
     new ControlError('bad-argument', `cannot ${action}: ${reason}`);
-  const failure = checkCreate([], request);
+  const failure = checkCreate(existing, request);
   if (failure !== null) throw snapshotError(action, device, failure);
   if (request.name === INCOMING_NAME) throw refuse('that name is reserved. Choose another name');
   // Without a label, retention would remove snapshots that were taken manually.

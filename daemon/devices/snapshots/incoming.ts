@@ -185,9 +185,12 @@ class IncomingTransfer {
   }
 
   async dropSnapshots(): Promise<IncomingReport> {
-    const { runner } = this.device;
-    await runner.call('incoming-unpin', null);
+    const { name, runner } = this.device;
     const status = await getStoreStatus(this.device);
+    const held = status?.checkpoints.find(({ isHeld }) => isHeld);
+    if (held !== undefined)
+      throw snapshotError(`make space in ${name}`, name, { code: 'held', checkpoint: held.name });
+    await runner.call('incoming-unpin', null);
     for (const { id } of status?.checkpoints.filter(isSnapshot) ?? [])
       await runner.call('snapshot-remove', { ref: id, keepBookmark: true, force: true });
     return this.describe();

@@ -116,6 +116,75 @@ export const SNAPSHOT_ACTIONS = {
       };
     },
   },
+  'snapshot create group': {
+    commands: ['snapshot-create-group'],
+    weight: 3,
+    needs: 'mirror',
+    plan: ({ world, device, prng, uniqueName }) => {
+      const others = world.devices.filter(
+        (other) => other !== device && other.host === device.host && other.isMirror && other.isOpen,
+      );
+      const other = pickAny(prng, others);
+      if (other === undefined) return null;
+      const group = [device, other];
+      if (group.some(({ snapshots }) => snapshots.length >= MAX_SNAPSHOTS)) return null;
+      const members = group.map(({ name }) => ({ name, snapshot: uniqueName }));
+      const isOwn: ChangeRule = (fact) => fact === `checkpoint ${uniqueName}`;
+      let hasSucceeded = false;
+      return {
+        text: `${other.name} ${uniqueName}`,
+        isAlone: true,
+        refusals: ['no-space', 'timeout'],
+        run: async () => {
+          for (const member of group) member.changeRules.push(isOwn);
+          await device.host.call('snapshot-create-group', { members, label: 'group' });
+          hasSucceeded = true;
+        },
+        verify: async () => {
+          for (const member of group) {
+            const created = member.checkpoints.find(({ name }) => name === uniqueName);
+            check(
+              (created !== undefined) === hasSucceeded,
+              `${member.name} disagrees with the outcome of the group`,
+            );
+            if (created?.kind === 'snapshot') await verifySnapshot(world, member, created);
+          }
+        },
+      };
+    },
+  },
+  'snapshot hold': {
+    commands: ['snapshot-hold'],
+    weight: 3,
+    needs: 'mirror',
+    plan: ({ device, prng }) => {
+      const snapshot = pickAny(prng, device.snapshots);
+      if (snapshot === undefined) return null;
+      const args = { name: device.name, snapshot: snapshot.id, isHeld: !snapshot.isHeld };
+      return {
+        text: `${snapshot.name}${args.isHeld ? '' : ', releasing it'}`,
+        effects: { [`held ${snapshot.name}`]: args.isHeld ? 'true' : ABSENT },
+        // The store may just have dropped the snapshot.
+        refusals: ['no-snapshot'],
+        run: () => device.host.call('snapshot-hold', args),
+      };
+    },
+  },
+  'snapshot acknowledge': {
+    commands: ['snapshot-acknowledge'],
+    weight: 3,
+    needs: 'mirror',
+    plan: ({ device }) => {
+      const dropped = device.checkpoints.filter(({ dropCause }) => dropCause !== null);
+      if (dropped.length === 0) return null;
+      return {
+        effects: Object.fromEntries(dropped.map(({ name }) => [`dropped ${name}`, ABSENT])),
+        // Without a crash, the event still explains a drop that is acknowledged at once.
+        isAlone: true,
+        run: () => device.host.call('snapshot-acknowledge', { name: device.name }),
+      };
+    },
+  },
   'snapshot read': {
     commands: [],
     weight: 4,
@@ -142,7 +211,7 @@ export const SNAPSHOT_ACTIONS = {
       return {
         text: `${name}${keepBookmark ? ', keeping a bookmark' : ''}`,
         effects: { [`checkpoint ${name}`]: keepBookmark ? 'bookmark' : ABSENT },
-        refusals: ['busy'],
+        refusals: checkpoint.isHeld ? ['busy', 'would-lose-data'] : ['busy'],
         // The store may just have dropped the snapshot, in which case the bookmark is deleted.
         mayChange: (fact, _, to) =>
           fact === `checkpoint ${name}` && to === ABSENT && device.wasDropped(name),

@@ -5,10 +5,12 @@ import type { Checkpoint } from '../../../core/base/snapshots.ts';
 import type { Extent } from '../../../core/block/extent.ts';
 import { REQ_FLAG, type ReqOp } from '../../../core/block/op.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
+import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
 import { EraMap } from '../../../core/snapshot/era-map.ts';
 import { Exceptions } from '../../../core/snapshot/exceptions.ts';
 import { FirstWrites } from '../../../core/snapshot/first-writes.ts';
 import { Growth } from '../../../core/snapshot/grow.ts';
+import type { Header } from '../../../core/snapshot/header.ts';
 import { DeviceIo, IoBuffer, type Range } from '../../../core/snapshot/io.ts';
 import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { getHeaderSector } from '../../../core/snapshot/layout.ts';
@@ -22,11 +24,12 @@ import { SnapshotView } from '../../../core/snapshot/view.ts';
 import { WritePath } from '../../../core/snapshot/write-path.ts';
 import { MirrorTarget } from '../../../daemon/runtime/mirror-target.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
-import { runSnapshots } from '../snapshots/scenario.ts';
+import { runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 const mutant = mutantFactory(runSnapshots);
 const damageMutant = mutantFactory(runSnapshotDamage);
+const holdMutant = mutantFactory(runSnapshotHolds);
 const corruptionMutant = mutantFactory(runSnapshotCorruption);
 
 /** A task that does nothing. */
@@ -320,7 +323,35 @@ const DAMAGE_MUTANTS: readonly Mutant[] = [
   ),
 ];
 
+const HOLD_MUTANTS: readonly Mutant[] = [
+  holdMutant('keep a hold only in memory', 1, () =>
+    patchMethod<Store, [Partial<Header>]>(
+      Store.prototype,
+      'writeHeader',
+      function* ({ header }, call, [changes]) {
+        const { checkpoints = header.checkpoints } = changes;
+        const stored = checkpoints.map((entry) => ({ ...entry, isHeld: false }));
+        return {
+          ...(yield* call({ ...changes, checkpoints: stored }) as Task<Header>),
+          checkpoints,
+        };
+      },
+    ),
+  ),
+  holdMutant('drop the oldest snapshot even if it is held', 1, () =>
+    patchMethod<Store, [Checkpoint[], string]>(
+      Store.prototype,
+      'dropSnapshots',
+      ({ header }, call, [, cause]) =>
+        header.intent === null && cause === 'store-full'
+          ? call([header.checkpoints.find(isSnapshot)], cause)
+          : call(),
+    ),
+  ),
+];
+
 export const SNAPSHOT_MUTANTS = [
+  ...HOLD_MUTANTS,
   ...ORDERING_MUTANTS,
   ...ERA_MAP_MUTANTS,
   ...OTHER_MUTANTS,

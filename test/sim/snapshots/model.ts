@@ -52,6 +52,10 @@ export interface CheckpointModel {
   /** What the layer must still have. Null unless creation was acknowledged and not undone. */
   required: Checkpoint['kind'] | null;
   isRemovalAcknowledged: boolean;
+  /** Whether the snapshot must be held. Null while a change may or may not have taken effect. */
+  isHeld?: boolean | null;
+  /** What is known about a drop: `seen` until the operator acknowledges it. */
+  loss?: 'seen' | 'acknowledging' | 'acknowledged';
 }
 
 /** Tracks the origin and the checkpoints, and checks the layer against them. */
@@ -145,6 +149,34 @@ export class SnapshotModel {
       const isKept = required === null || found?.kind === required;
       if (!isKept && !isExplained) throw new SimFailure('checkpoints', `${id} is lost`);
     }
+  }
+
+  /** Checks that holds, and the records of dropped snapshots, change only on request. */
+  checkHolds(layer: SnapshotLayer): void {
+    for (const { id, name, kind, isHeld, dropCause } of layer.checkpoints) {
+      const known = this.checkpoints.get(id);
+      if (known === undefined) continue;
+      if (kind === 'snapshot' && known.isHeld !== null && isHeld !== (known.isHeld ?? false))
+        throw new SimFailure('holds', `the hold of ${name} has changed`);
+      if (known.loss === (dropCause === null ? 'seen' : 'acknowledged'))
+        throw new SimFailure('holds', `the record of the loss of ${name} has changed`);
+      if (dropCause !== null) known.loss ??= 'seen';
+    }
+  }
+
+  /** Checks the order of drops, right after a full store has dropped the snapshot `id`. */
+  checkDrop(layer: SnapshotLayer, id: string, wasHeld: boolean): void {
+    const rank = (label: string, isHeld: boolean): number => (isHeld ? 2 : Number(label === ''));
+    const { intent, checkpoints } = layer;
+    const dropped = rank(layer.find(id)?.label ?? '', wasHeld);
+    const spared = checkpoints.find(
+      (other) =>
+        other.kind === 'snapshot' &&
+        other.id !== intent?.snapshotId &&
+        rank(other.label, other.isHeld) < dropped,
+    );
+    if (spared !== undefined) throw new SimFailure('holds', `${id} went before ${spared.name}`);
+    if (wasHeld && intent !== null) throw new SimFailure('holds', `a command cost the held ${id}`);
   }
 
   /** Checks that the layer reports every sector in which the two states must differ. */

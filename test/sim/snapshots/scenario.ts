@@ -8,12 +8,13 @@
  * - `changes`: Every changed-block map contains all changes.
  * - `origin`, `rollback`: The origin loses no write, and a partial rollback is never visible.
  * - `checkpoints`, `transfer`: Acknowledged operations survive a crash.
+ * - `holds`: Holds and unacknowledged losses survive a crash, and a full store drops held snapshots last.
  * - `space` (space.ts): A slot is used only for data that a snapshot needs and the origin lacks.
  * - `errors`: Clients get no errors unless the whole lower device fails.
  */
 
 import { Prng } from '../../../core/base/prng.ts';
-import type { Checkpoint, SnapshotResult } from '../../../core/base/snapshots.ts';
+import type { Checkpoint, SnapshotEvent, SnapshotResult } from '../../../core/base/snapshots.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { isWriteOp, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
@@ -33,11 +34,19 @@ import { getOpenDevice, SPOT_SECTORS, Workload } from './workload.ts';
 const TURNS = 300;
 const MAX_WAIT_MS = 600_000;
 /** The failures that an operation may report although nothing is broken. */
-const REFUSALS = ['no-space', 'dropped', 'is-bookmark', 'pinned', 'origin-written', 'closed'];
+const REFUSALS = [
+  'no-space',
+  'dropped',
+  'is-bookmark',
+  'pinned',
+  'held',
+  'origin-written',
+  'closed',
+];
 
-/** Runs the scenario for one seed. */
-export function runSnapshots(seed: number, trace: Trace = null): SimResult {
-  const scenario = new SnapshotScenario(seed, trace);
+/** Runs the scenario for one seed. `hasHolds` adds labels, holds and the acknowledgment of losses. */
+export function runSnapshots(seed: number, trace: Trace = null, hasHolds = false): SimResult {
+  const scenario = new SnapshotScenario(seed, trace, hasHolds);
   try {
     scenario.run();
   } catch (error) {
@@ -45,6 +54,9 @@ export function runSnapshots(seed: number, trace: Trace = null): SimResult {
   }
   return { failure: null, events: scenario.stack.clock.eventCount };
 }
+
+export const runSnapshotHolds = (seed: number, trace: Trace = null): SimResult =>
+  runSnapshots(seed, trace, true);
 
 /** One run. Each seed enables its own mixture of actions, so that rare combinations occur too. */
 class SnapshotScenario {
@@ -57,6 +69,7 @@ class SnapshotScenario {
   private readonly bookmarkPercent: number;
   /** True if the layer may ask for more space. */
   private readonly isGrowable: boolean;
+  private readonly hasHolds: boolean;
   /** The boundary as the mirror's superblock would record it. */
   private originSectors: number;
   private lower: LowerDevice;
@@ -68,7 +81,8 @@ class SnapshotScenario {
   /** The least progress that an incoming transfer must report, or null if none has to exist. */
   private savedProgress: number | null = null;
 
-  constructor(seed: number, trace: Trace) {
+  constructor(seed: number, trace: Trace, hasHolds: boolean) {
+    this.hasHolds = hasHolds;
     const prng = new Prng(seed);
     this.prng = prng;
     this.trace = trace;
@@ -135,6 +149,10 @@ class SnapshotScenario {
       [[0, 0, 0, 3], () => this.corruptStore()],
       [[0, 0, 1], () => this.stop()],
     ];
+    if (this.hasHolds) {
+      weighted.push([[4, 8], () => this.operate(() => this.toggleHold())]);
+      weighted.push([[0, 2], () => this.operate(() => this.acknowledgeDrops())]);
+    }
     return weighted.flatMap(([weights, action]) =>
       new Array<() => void>(prng.pick(weights)).fill(action),
     );
@@ -220,7 +238,7 @@ class SnapshotScenario {
     const request = {
       id: makeUuid(number),
       name: `c${number}`,
-      label: '',
+      label: this.hasHolds ? this.prng.pick(['', 'hourly']) : '',
       timeMs: 0,
       kind,
     } as const;
@@ -239,15 +257,52 @@ class SnapshotScenario {
   }
 
   private remove(): void {
-    const { id = '', name = '' } = this.pickCheckpoint() ?? {};
+    const { id = '', name = '', isHeld } = this.pickCheckpoint() ?? {};
     const checkpoint = this.model.checkpoints.get(id);
     if (checkpoint === undefined) return;
     checkpoint.required = null;
     const done = this.expect<undefined>(`remove ${name}`, ({ ok }) => {
       checkpoint.isRemovalAcknowledged ||= ok;
+      if (ok && isHeld === true && checkpoint.loss === undefined && !this.model.hasStoreFaults)
+        throw new SimFailure('holds', `the held snapshot ${name} was removed`);
       this.space.checkSlots();
     });
     this.layer.remove(id, { keepBookmark: this.prng.ratio(3, 4) }, done as Done<void>);
+  }
+
+  private toggleHold(): void {
+    const snapshot = this.pickCheckpoint(this.layer.checkpoints.filter(isSnapshot));
+    const known = this.model.checkpoints.get(snapshot?.id ?? '');
+    if (snapshot === undefined || known === undefined) return;
+    const isHeld = !snapshot.isHeld;
+    known.isHeld = null;
+    const done: Done<void> = this.expect(
+      `${isHeld ? 'hold' : 'release'} ${snapshot.name}`,
+      ({ ok }) => {
+        if (ok) known.isHeld = isHeld;
+      },
+    );
+    this.layer.setHeld(snapshot.id, isHeld, done);
+  }
+
+  private acknowledgeDrops(): void {
+    const ids = this.layer.checkpoints.flatMap(({ id, dropCause }) =>
+      dropCause === null ? [] : [id],
+    );
+    const losses = ids.flatMap((id) => this.model.checkpoints.get(id) ?? []);
+    for (const known of losses) Object.assign(known, { loss: 'acknowledging', required: null });
+    const done: Done<void> = this.expect('acknowledge the losses', ({ ok }) => {
+      if (ok) for (const known of losses) known.loss = 'acknowledged';
+    });
+    this.layer.acknowledgeDrops(ids, done);
+  }
+
+  private onEvent(event: SnapshotEvent): void {
+    this.log(JSON.stringify(event));
+    if (event.kind !== 'snapshot-dropped' || event.cause !== 'store-full') return;
+    const known = this.model.checkpoints.get(event.id);
+    if (known !== undefined) known.loss = 'seen';
+    if (this.opened !== null) this.model.checkDrop(this.opened, event.id, event.wasHeld);
   }
 
   private rollBack(): void {
@@ -419,6 +474,7 @@ class SnapshotScenario {
       throw new SimFailure('transfer', 'the intent or the saved progress is lost');
     }
     model.checkList(layer);
+    model.checkHolds(layer);
     workload.readSpots(getOpenDevice(layer), (observation) => {
       model.observeOrigin(observation);
     });
@@ -447,10 +503,7 @@ class SnapshotScenario {
       clock: this.stack.clock,
       allocateBytes: (lengthBytes) => new Uint8Array(lengthBytes),
       randomU32: () => this.prng.u32(),
-      onEvent: (event) => {
-        this.model.hasLostChunks ||= event.kind === 'snapshot-store-damaged';
-        this.log(JSON.stringify(event));
-      },
+      onEvent: (event) => this.onEvent(event),
       ...(this.isGrowable && { requestSpace: (done) => this.provideSpace(done) }),
     };
   }

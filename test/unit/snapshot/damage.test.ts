@@ -192,6 +192,7 @@ describe('the header', () => {
         kind: 'snapshot' as const,
         era: i + 1,
         sectors: 2 ** 35,
+        isHeld: i % 2 === 0,
         dropCause: null,
       },
     }));

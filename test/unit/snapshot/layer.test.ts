@@ -96,6 +96,52 @@ describe('snapshots', () => {
     expect(f.names).toEqual(['manual', '#h1', 'h2', 'h3']);
   });
 
+  it('are dropped in the order scheduled, manual, held', () => {
+    const f = new SnapshotFixture({ slots: 5 });
+    f.write(0, 1, 10);
+    f.create('held', { label: 'hourly' });
+    f.run((done) => f.layer.setHeld('held', true, done));
+    f.create('manual');
+    for (const name of ['h1', 'h2']) f.create(name, { label: 'hourly' });
+    f.reopen();
+    expect(f.write(0, 2, 10)).toBe(0);
+    expect(f.events.filter(({ kind }) => kind === 'snapshot-dropped')).toMatchObject([
+      ...['h1', 'h2', 'manual'].map((name) => ({ name, wasHeld: false })),
+      { name: 'held', wasHeld: true },
+    ]);
+  });
+
+  it('survive removal and retention while they are held', () => {
+    const f = new SnapshotFixture();
+    f.create('h1', { label: 'hourly' });
+    f.run((done) => f.layer.setHeld('h1', true, done));
+    const failure = f.getFailure((done) => f.layer.remove('h1', { keepBookmark: false }, done));
+    expect(failure).toEqual({ code: 'held', checkpoint: 'h1' });
+    for (const name of ['h2', 'h3']) f.create(name, { label: 'hourly', keep: 1 });
+    expect(f.names).toEqual(['h1', '#h2', 'h3']);
+    f.run((done) => f.layer.setHeld('h1', false, done));
+    f.create('h4', { label: 'hourly', keep: 1 });
+    expect(f.names).toEqual(['#h1', '#h2', '#h3', 'h4']);
+  });
+
+  it('stay held when a transfer fills the store, or delivers them again', () => {
+    const f = new SnapshotFixture({ slots: 5 });
+    f.write(0, 1, 10);
+    const { id } = f.create('mon');
+    f.run((done) => f.layer.setHeld('mon', true, done));
+    f.run((done) => f.layer.beginIncoming({ pinnedRef: null }, done));
+    expect(f.write(0, 1, 10, f.layer.incoming)).toBe(ERRNO.ENOSPC);
+    f.run<Checkpoint>((done) => f.layer.commitIncoming(f.makeRequest('mon', { id }), done));
+    expect(f.layer.checkpoints).toMatchObject([{ id, kind: 'snapshot', isHeld: true }]);
+  });
+
+  it('expire by age', () => {
+    const f = new SnapshotFixture();
+    for (const [name, day] of Object.entries({ a: 1, b: 2, c: 2, d: 3, e: 3 }))
+      f.create(name, { label: 'auto', timeMs: day * 86_400_000, keepDaily: 2 });
+    expect(f.names).toEqual(['#a', '#b', 'c', '#d', 'e']);
+  });
+
   it('may reuse the name of a bookmark, which stays available by ID', () => {
     const f = new SnapshotFixture();
     const old = f.create('mon');
@@ -175,7 +221,7 @@ describe('bookmarks', () => {
   it('give way in a full list, starting with the oldest of the most frequent label', () => {
     const make = (era: number): Checkpoint => ({
       ...{ id: makeId(era), name: `c${era}`, label: era < 3 ? 'weekly' : 'hourly', timeMs: 0 },
-      ...{ kind: 'bookmark', era, sectors: 8, dropCause: null },
+      ...{ kind: 'bookmark', era, sectors: 8, isHeld: false, dropCause: null },
     });
     const list = addCheckpoint(range(1, MAX_CHECKPOINTS).map(make), make(2000));
     expect(list.map(({ era }) => era)).toEqual([1, 2, ...range(4, MAX_CHECKPOINTS - 3), 2000]);

@@ -154,7 +154,7 @@ tests:
             exp_annotations:
               summary: The snapshot store of data on store is nearly full
               description: >-
-                When the store is full, the oldest snapshot is dropped.
+                When the store is full, snapshots are dropped.
                 To enlarge the store, run: dmio resize data --snapshot-space SIZE
       - eval_time: 4m
         alertname: DmiodSnapshotDropped

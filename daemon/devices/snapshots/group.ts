@@ -1,0 +1,110 @@
+/**
+ * Takes snapshots of several devices at one point in time. The devices can be in different threads.
+ *
+ * 1. Pause the new writes of all devices.
+ * 2. Create each checkpoint. A device resumes its writes as soon as its own era has begun.
+ *
+ * A write that is missing from its device's snapshot is acknowledged after step 1. Any write that
+ * depends on it therefore finds its own device paused or already in the new era, and is missing too.
+ *
+ * No device waits for another in step 2, so concurrent groups cannot deadlock. Each pause has a time
+ * limit in the device's own thread. A crash can leave some of the snapshots, but the command has then
+ * not reported success.
+ */
+import { selectExpired, type RetentionPolicy } from '../../../core/base/retention.ts';
+import type { Checkpoint } from '../../../core/base/snapshots.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { isSnapshot, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
+import type { Device } from '../device.ts';
+import { getStoreStatus } from './store.ts';
+
+const MAX_PAUSE_MS = 10_000;
+
+export interface GroupMember {
+  readonly device: Device;
+  readonly request: CreateRequest;
+}
+
+interface Created {
+  readonly device: Device;
+  readonly created: Checkpoint;
+}
+
+/** Refuses a device that appears twice, or whose paused writes another member would wait for. */
+export function checkGroup(devices: readonly Device[]): void {
+  for (const [index, device] of devices.entries()) {
+    const { name, holder } = device;
+    const problem =
+      (devices.indexOf(device) < index && 'it is named twice') ||
+      (devices.some((other) => other.name === holder) && `it is a leg of ${holder}. Omit ${name}`);
+    if (problem !== false)
+      throw new ControlError('bad-argument', `cannot take a snapshot of ${name}: ${problem}`);
+  }
+}
+
+/**
+ * Creates the checkpoints, and returns them in the order of `members`. If one fails, deletes the others.
+ * @throws ControlError with code `timeout` if a device was too slow, or the error of a device
+ */
+export async function createTogether(members: readonly GroupMember[]): Promise<Created[]> {
+  const paused = Promise.all(
+    members.map(({ device, request: { id } }) =>
+      device.runner.call('snapshot-pause', { id, timeoutMs: MAX_PAUSE_MS }),
+    ),
+  );
+  const creations = members.map((member) => createMember(member, paused));
+  const results = await Promise.allSettled(creations);
+  if (results.some(({ status }) => status === 'rejected')) {
+    // The first error is the one to report. A device that cannot delete its checkpoint still lists it.
+    await Promise.allSettled(
+      members.map(({ device, request: { id } }) =>
+        device.runner.call('snapshot-remove', { ref: id, keepBookmark: false, force: true }),
+      ),
+    );
+  }
+  return Promise.all(creations);
+}
+
+async function createMember(
+  { device, request }: GroupMember,
+  paused: Promise<unknown>,
+): Promise<Created> {
+  const { name, runner } = device;
+  try {
+    await paused;
+    const { created, isInTime } = await runner.call('snapshot-create-paused', request);
+    if (isInTime) return { device, created };
+  } catch (error) {
+    await runner.call('snapshot-unpause', { id: request.id }).catch(() => undefined);
+    throw error;
+  }
+  throw new ControlError(
+    'timeout',
+    `cannot take the snapshots at one point in time, because ${name} was not ready within ` +
+      `${MAX_PAUSE_MS / 1000} seconds. To check its legs, run: dmio status ${shellQuote(name)}`,
+  );
+}
+
+/** Turns the snapshots with this label that the policy does not keep into bookmarks, and returns their names. */
+export async function removeExpired(
+  device: Device,
+  label: string,
+  policy: RetentionPolicy,
+): Promise<string[]> {
+  const checkpoints = (await getStoreStatus(device))?.checkpoints ?? [];
+  const labeled = checkpoints.filter((entry) => isSnapshot(entry) && entry.label === label);
+  const removed: string[] = [];
+  for (const { id, name } of selectExpired(labeled, policy)) {
+    const args = { ref: id, keepBookmark: true, force: true, onlySnapshot: true };
+    try {
+      await device.runner.call('snapshot-remove', args);
+      removed.push(name);
+    } catch (error) {
+      // Another command may have removed or held the snapshot meanwhile.
+      const code = error instanceof ControlError ? error.code : null;
+      if (code !== 'no-snapshot' && code !== 'would-lose-data') throw error;
+    }
+  }
+  return removed;
+}
