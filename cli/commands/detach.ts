@@ -12,6 +12,7 @@ import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../context.ts';
 import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
+import { unmountSnapshotsOn } from './snapshot-mount.ts';
 
 /**
  * Delay between attempts with `--unmount`. Retries are needed at shutdown, when the processes that
@@ -165,6 +166,7 @@ async function unmountAndDetach(
       // Unmount in reverse order, because a later mount can cover an earlier one. If umount fails,
       // the detach below reports that the device is busy.
       for (const path of [...mounts].reverse()) spawnSync('umount', [path], { stdio: 'ignore' });
+      if (splitSnapshotName(name).snapshot !== null) await unmountSnapshotsOn(device);
       stopStackedDevices(device);
     }
     if (forced !== undefined) {

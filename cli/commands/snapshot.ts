@@ -15,9 +15,9 @@ import {
   describeUnreadable,
   snapshotError,
   type ByteRange,
-  type CheckpointInfo,
   type SnapshotRemoveReport,
 } from '../../core/control/snapshots.ts';
+import { findCheckpoint, type Target } from '../client/checkpoints.ts';
 import { CommandContext, withExample } from '../context.ts';
 import {
   formatBorgMap,
@@ -27,6 +27,7 @@ import {
   formatSnapshotRemoved,
 } from '../format/snapshots.ts';
 import { addRetentionOptions } from '../retention-options.ts';
+import { addSnapshotMount, addSnapshotUnmount } from './snapshot-mount.ts';
 
 const SYNC_TIMEOUT_MS = 120_000;
 
@@ -36,17 +37,11 @@ interface CreateOptions extends RetentionPolicy {
   ifActive?: boolean;
 }
 
-/** A device, and the name or ID of one of its checkpoints. */
-interface Target {
-  readonly name: string;
-  readonly snapshot: string;
-}
-
 /** Registers `dmio snapshot` and its subcommands. */
 export function addSnapshot(program: Command): void {
   const snapshot = program
     .command('snapshot')
-    .summary('create, list, remove, compare or roll back to snapshots')
+    .summary('create, list, mount, remove, compare or roll back to snapshots')
     .description(
       reflow(`
         Manage the snapshots of a mirror. The snapshot "mon" of the device "data" is the read-only NBD
@@ -66,6 +61,8 @@ export function addSnapshot(program: Command): void {
   );
   addSnapshotCreate(snapshot);
   addSnapshotLs(snapshot);
+  addSnapshotMount(snapshot);
+  addSnapshotUnmount(snapshot);
   addSnapshotRemove(snapshot);
   addSnapshotHold(snapshot, 'hold');
   addSnapshotHold(snapshot, 'release');
@@ -244,24 +241,6 @@ async function resolveRemovals(
     resolved.set(`${name}@${id}`, { name, snapshot: id });
   }
   return [...resolved.values()];
-}
-
-/**
- * Returns the checkpoint with the target's ID, or the newest one with its name.
- * @param verb completes "cannot ... NAME@SNAPSHOT"
- */
-async function findCheckpoint(
-  context: CommandContext,
-  { name, snapshot }: Target,
-  verb: string,
-): Promise<CheckpointInfo> {
-  const [device] = (await context.call('snapshot-ls', { name })).devices;
-  const found = device?.checkpoints.findLast((entry) => [entry.id, entry.name].includes(snapshot));
-  if (found !== undefined) return found;
-  throw snapshotError(`${verb} ${name}@${snapshot}`, name, {
-    code: 'not-found',
-    checkpoint: snapshot,
-  });
 }
 
 const HOLD_COMMANDS = {

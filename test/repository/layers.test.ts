@@ -54,6 +54,7 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/serve.ts', to: 'daemon/serve.ts' },
   { from: 'cli/commands/doctor.ts', to: 'daemon/tools/doctor.ts' },
   { from: 'cli/client/content-copies.ts', to: 'daemon/tools/content-copies.ts' },
+  { from: 'cli/commands/snapshot-mount.ts', to: 'daemon/mount/mount.ts' },
   { from: 'cli/commands/examine.ts', to: 'daemon/tools/examine.ts' },
   { from: 'cli/commands/verify.ts', to: 'daemon/tools/verify.ts' },
   { from: 'cli/commands/assemble.ts', to: 'daemon/tools/scan.ts' },

@@ -16,19 +16,11 @@ function quoteManual(pattern: RegExp): string {
   return text;
 }
 
-/** The manual's two ways to copy /home/alice/thesis from the ext4 snapshot data@mon. */
-const WITHOUT_REPLAY = quoteManual(/```\n(mount -o [^`]*)```/);
-const WITH_REPLAY = quoteManual(/```\n(snapshot=[^`]*)```/);
+/** The manual's way to copy /home/alice/thesis from the snapshot data@mon. */
+const RECOVER = quoteManual(/```\n(dmio snapshot mount [^`]*)```/);
 
-/** Adapts one of the manual's recipes to the XFS snapshot xfs@mon, with the given mount options. */
-function adaptToXfs(recipe: string, mountOptions: string): string {
-  return recipe.replaceAll('data@', 'xfs@').replace(/^mount (-o \S+ )?/m, `mount ${mountOptions} `);
-}
-
-/** Makes the recipe with the overlay run `command` after it has unmounted the overlay. */
-function addCheck(recipe: string, command: string): string {
-  return recipe.replace(/^umount .*$/m, `$&\n${command} /dev/mapper/mon`);
-}
+/** Returns the manual's commands for another snapshot or an image, followed by a check of the copy. */
+const recoverFrom = (source: string): string => `${RECOVER.replace('data@mon', source)} recovered`;
 
 /**
  * Shell functions for both boots.
@@ -36,6 +28,7 @@ function addCheck(recipe: string, command: string): string {
  * - `create NAME SIZE [OPTION...]` creates and attaches a mirror of two files.
  * - `churn DIRECTORY` creates, syncs, renames and deletes files forever.
  * - `recovered` requires that a recipe has copied the thesis, and deletes the copy.
+ * - `nothing_left` requires that no device of `dmio snapshot mount` exists, and no snapshot is attached.
  * - `only_link PATH` requires that PATH is the only link that udev has given to its device.
  */
 const HELPERS = `set -E
@@ -47,6 +40,7 @@ churn() {
     rename "new", "file" . $n % 50 or die; select undef, undef, undef, 0.02 }' $1 || echo "FAILED: writer in $1"
 }
 recovered() { cmp /home/alice/thesis /usr/bin/bash; rm /home/alice/thesis; }
+nothing_left() { [ -z "$(losetup --list; ls /run/dmiod_mount; dmsetup ls | grep dmiod_mount; dmio attached | grep @)" ]; }
 only_link() { [ "/dev/$(udevadm info --query=symlink $1)" = $1 ]; }`;
 
 /**
@@ -56,7 +50,7 @@ only_link() { [ "/dev/$(udevadm info --query=symlink $1)" = $1 ]; }`;
  */
 const LVM_SCRIPT = `
   step LVM
-  create lvm 16M
+  create lvm 16M --snapshot-space 16M
   printf 'label: gpt\\n,\\n' | sfdisk -q /dev/dmiod/lvm; udevadm settle
   vgcreate -q vg /dev/dmiod/lvm-part1; lvcreate -qy -an -Zn -n lv -L 4M vg; udevadm settle
   dmio snapshot create lvm@mon
@@ -69,7 +63,19 @@ const LVM_SCRIPT = `
   dmio attach lvm
   ${quoteManual(/`(dmio doctor .*?)`/)} | grep '^ok *LVM'
   lvcreate -qy -an -Zn -n second -L 4M vg
-  dmio detach lvm@mon`;
+  dmio detach lvm@mon
+
+  step mount LVM beside the live volume group
+  for lv in lv second; do lvchange -qay vg/$lv; mkfs.ext4 -q -L $lv /dev/vg/$lv; done
+  mount /dev/vg/lv /srv/data; echo synced > /srv/data/note
+  dmio backup lvm /var/backups/lvm; dmio snapshot create lvm@tue
+  for source in lvm@tue /var/backups/lvm/*.img; do
+    dmio snapshot mount $source /mnt/mon; udevadm settle
+    grep -x synced /mnt/mon/vg-lv/note; [ -d /mnt/mon/vg-second/lost+found ]
+    [ /dev/disk/by-label/lv -ef /dev/vg/lv ]; [ "$(vgs --noheadings -o name 2>&1 | xargs)" = vg ]
+    dmio snapshot unmount /mnt/mon; nothing_left
+  done
+  umount /srv/data; vgchange -qan vg`;
 
 /** Ends with both filesystems busy, and with their theses deleted after the snapshots `mon`. */
 const FIRST_BOOT = `${HELPERS}
@@ -80,9 +86,6 @@ const FIRST_BOOT = `${HELPERS}
   create xfs 300M; mkfs.xfs -q -L xfs /dev/dmiod/xfs
   for name in data xfs; do
     mount /dev/dmiod/$name /srv/$name; mkdir -p /srv/$name/{busy,home/alice}
-    cp /usr/bin/bash /srv/$name/home/alice/thesis
-    # Write the log back, because the mount without replay does not see what is only in the log.
-    fsfreeze --freeze /srv/$name; fsfreeze --unfreeze /srv/$name
     churn /srv/$name/busy &
     until [ -e /srv/$name/busy/file9 ]; do sleep 0.1; done
   done
@@ -97,6 +100,7 @@ const FIRST_BOOT = `${HELPERS}
 
   step snapshots
   for name in data xfs; do
+    cp /usr/bin/bash /srv/$name/home/alice/thesis; sync /srv/$name/home/alice{/thesis,}
     dmio snapshot create $name@mon; rm /srv/$name/home/alice/thesis
   done
 
@@ -107,9 +111,14 @@ const FIRST_BOOT = `${HELPERS}
   [ /dev/disk/by-uuid/$(blkid -po value -s UUID /dev/dmiod/data) -ef /dev/dmiod/data ]
 
   step mount beside the live filesystems
-  ${WITHOUT_REPLAY} recovered
-  ${adaptToXfs(WITHOUT_REPLAY, quoteManual(/For XFS, use `(.*?)`/))} recovered
-  ${addCheck(adaptToXfs(WITH_REPLAY, quoteManual(/the overlay with `(.*?)`/)), 'xfs_repair -n')} recovered
+  ${recoverFrom('data@mon')}
+  # An attachment that the mount has not made must stay.
+  dmio detach data@mon
+  # Without the replay of the log, the thesis is missing.
+  mount -o ro,norecovery,nouuid "$(dmio attach xfs@mon)" /mnt/mon; [ ! -e /mnt/mon/home/alice/thesis ]
+  dmio detach xfs@mon --unmount
+  ${recoverFrom('xfs@mon')}
+  nothing_left
 
   # The power fails right after this snapshot.
   sync; dmio snapshot create xfs@last
@@ -118,8 +127,10 @@ const FIRST_BOOT = `${HELPERS}
 const SECOND_BOOT = `${HELPERS}
   step after the power cut
   dmio wait data --in-sync; dmio wait xfs --in-sync
-  ${addCheck(WITH_REPLAY, 'e2fsck -fn')} recovered
-  ${WITH_REPLAY.replaceAll('data@mon', '$(cat /root/hourly)').replace(/^cp .*/m, 'grep -x unsynced /mnt/mon/note')}
+  ${recoverFrom('data@mon')}
+  dmio snapshot mount $(cat /root/hourly) /mnt/mon; grep -x unsynced /mnt/mon/note
+  # At shutdown, this command must get rid of the overlay.
+  dmio detach --all --unmount; nothing_left
   dmio snapshot ls | tee /run/list; grep '^xfs@last  *snapshot' /run/list
 
   step rollback

@@ -1,0 +1,109 @@
+// `dmio snapshot mount` and `unmount`. daemon/mount does the work, and needs no daemon for an image.
+
+import type { Command } from 'commander';
+import { ControlError } from '../../core/control/error.ts';
+import { splitSnapshotName } from '../../core/control/name.ts';
+import { reflow } from '../../core/control/reflow.ts';
+import { snapshotError } from '../../core/control/snapshots.ts';
+import { findCheckpoint } from '../client/checkpoints.ts';
+import { CommandContext, withExample } from '../context.ts';
+
+/** The import is dynamic to keep the other commands fast to start. */
+const loadMounts = () => import('../../daemon/mount/mount.ts');
+
+/** Registers `mount` below `dmio snapshot`. */
+export function addSnapshotMount(parent: Command): void {
+  const command = parent
+    .command('mount')
+    .summary('mount a snapshot or a backup image to recover files')
+    .description(
+      reflow(`
+        Mount the filesystem in a snapshot or a backup image read-only. The journal is replayed in a
+        temporary overlay, so that all synced files appear and the source stays unchanged. If there are
+        several filesystems in partitions or LVM volumes, each gets a subdirectory. This requires root.
+      `),
+    )
+    .argument('<NAME@SNAPSHOT|IMAGE>', 'the snapshot, or the path of a raw image')
+    .argument('<DIR>', 'the mount point, which is created if necessary');
+  withExample(
+    command,
+    'dmio snapshot mount data@mon /mnt/old',
+    'dmio snapshot mount /backup/data/data-2026-03-01T020000.000Z.img /mnt/old',
+  );
+  command.action(async (source: string, directory: string) => {
+    const context = new CommandContext(command);
+    const { device, snapshot } = splitSnapshotName(source);
+    const isImage = snapshot === null || source.includes('/');
+    const copy = isImage ? source : await openSnapshot(context, device, snapshot);
+    const { mountCopy } = await loadMounts();
+    const report = await mountCopy(copy, directory, (nbd) => detach(context, nbd)).catch(
+      explain(`mount ${source} at ${directory}`),
+    );
+    const lines = report.mounts.map(({ path, type }) => `mounted ${type} at ${path}`);
+    context.print({ source, ...report }, lines);
+    for (const warning of report.warnings) process.stderr.write(`dmio: warning: ${warning}\n`);
+  });
+}
+
+/** Registers `unmount` below `dmio snapshot`. */
+export function addSnapshotUnmount(parent: Command): void {
+  const command = parent
+    .command('unmount')
+    .summary('undo "dmio snapshot mount"')
+    .description('Unmount a snapshot or a backup image, and remove its temporary overlay.')
+    .argument('<DIR>', 'the directory that was given to "dmio snapshot mount"');
+  withExample(command, 'dmio snapshot unmount /mnt/old');
+  command.action(async (directory: string) => {
+    const context = new CommandContext(command);
+    const { unmountCopy } = await loadMounts();
+    await unmountCopy(directory, (nbd) => detach(context, nbd)).catch(
+      explain(`unmount ${directory}`),
+    );
+    context.print({ unmounted: directory }, [`unmounted ${directory}`]);
+  });
+}
+
+/** Tries to undo each `dmio snapshot mount` that uses the /dev/nbdN, which stays attached. */
+export async function unmountSnapshotsOn(device: string): Promise<void> {
+  const { listUsers, unmountCopy } = await loadMounts();
+  await Promise.allSettled(
+    listUsers(device).map((path) => unmountCopy(path, () => Promise.resolve())),
+  );
+}
+
+async function openSnapshot(context: CommandContext, device: string, ref: string) {
+  const { name, kind, uri } = await findCheckpoint(
+    context,
+    { name: device, snapshot: ref },
+    'mount',
+  );
+  if (kind === 'bookmark')
+    throw snapshotError(`mount ${device}@${ref}`, device, {
+      code: 'is-bookmark',
+      checkpoint: name,
+    });
+  const attach = async () => {
+    const { attached } = await context.call('attached', {});
+    const report = await context.call('attach', { name: `${device}@${name}`, connections: 1 });
+    return { ...report, wasAttached: attached.some((entry) => entry.device === report.device) };
+  };
+  return { uri, attach };
+}
+
+/** Leaves a device alone that is gone, or that someone else has begun to use. */
+async function detach(context: CommandContext, device: string): Promise<void> {
+  await context.call('detach', { target: device }).catch((error: unknown) => {
+    if (!(error instanceof ControlError) || !['no-device', 'busy'].includes(error.code))
+      throw error;
+  });
+}
+
+function explain(action: string): (error: unknown) => never {
+  return (error) => {
+    const code = error instanceof ControlError ? error.code : 'io';
+    throw new ControlError(
+      code,
+      `cannot ${action}: ${error instanceof Error ? error.message : String(error)}`,
+    );
+  };
+}

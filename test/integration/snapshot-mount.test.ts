@@ -1,0 +1,112 @@
+// Tests `dmio snapshot mount` with the overlay that this host supports. test/vm/snapshots.test.ts
+// covers dm-snapshot, LVM and udev.
+import { execFileSync } from 'node:child_process';
+import {
+  closeSync,
+  existsSync,
+  mkdirSync,
+  openSync,
+  readdirSync,
+  readFileSync,
+  writeFileSync,
+} from 'node:fs';
+
+import { dmio as runDmio, startDaemon } from '../support/process/programs.ts';
+import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
+
+const MIB = 2 ** 20;
+
+describeAsRoot('dmio snapshot mount', () => {
+  const dmio = (...args: readonly string[]) => runDmio(sandbox.dir, ...args);
+  const read = (path: string): string => readFileSync(sandbox.path(path), 'utf8');
+  // Registered first, so that the overlay is gone before the sandbox stops the daemon.
+  afterEach(() => void dmio('snapshot', 'unmount', 'old'));
+  const sandbox = new Sandbox();
+
+  /** Creates an ext4 image that has the file "note" only in its journal. */
+  function createCrashedImage(name: string): void {
+    const [live, mountPoint] = [sandbox.path('live.img'), sandbox.path('live')];
+    runProgram('mke2fs', '-qt', 'ext4', live, '16M');
+    runProgram('mount', '--mkdir', '-o', 'loop', live, mountPoint);
+    try {
+      writeFileSync(`${mountPoint}/note`, 'synced', { flush: true });
+      runProgram('cp', live, sandbox.path(name));
+    } finally {
+      runProgram('umount', mountPoint);
+    }
+    expect(runProgram('debugfs', '-cR', 'ls', sandbox.path(name))).not.toContain('note');
+  }
+
+  it('replays the journal of a snapshot in an overlay, and releases the snapshot afterward', async () => {
+    createCrashedImage('fs.img');
+    await startDaemon(sandbox.dir);
+    sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M', '--assume-clean');
+    runProgram('nbdcopy', sandbox.path('fs.img'), sandbox.exportUri('data'));
+    sandbox.ok('snapshot', 'create', 'data@mon');
+    sandbox.ok('snapshot', 'mount', 'data@mon', 'old');
+    expect(read('old/note')).toBe('synced');
+    expect(() => writeFileSync(sandbox.path('old/new'), '')).toThrow('EROFS');
+    expect(() => sandbox.ok('snapshot', 'remove', 'data@mon')).toThrow('clients are reading it');
+    sandbox.ok('snapshot', 'unmount', 'old');
+    expect(readdirSync(sandbox.path('old'))).toEqual([]);
+  });
+
+  it('leaves an image unchanged, and can be repeated after a busy unmount', () => {
+    createCrashedImage('fs.img');
+    const before = readFileSync(sandbox.path('fs.img'));
+    const { mounts } = JSON.parse(sandbox.ok('--json', 'snapshot', 'mount', 'fs.img', 'old')) as {
+      mounts: [{ device: string }];
+    };
+    const backingFile = runProgram('losetup', '-nO', 'BACK-FILE', mounts[0].device);
+    expect(dmio('snapshot', 'mount', 'fs.img', 'old').code).toBe(5);
+    const fd = openSync(sandbox.path('old/note'), 'r');
+    expect(dmio('snapshot', 'unmount', 'old').code).toBe(5);
+    closeSync(fd);
+    runProgram('umount', sandbox.path('old'));
+    sandbox.ok('snapshot', 'unmount', 'old');
+    expect(runProgram('losetup', '--list')).not.toContain(backingFile);
+    expect(existsSync(backingFile)).toBe(false);
+    expect(readFileSync(sandbox.path('fs.img')).equals(before)).toBe(true);
+  });
+
+  it.each([512, 4096])(
+    'mounts each partition of a disk with sectors of %i bytes',
+    (sectorBytes) => {
+      const image = sandbox.path('disk.img');
+      runProgram('truncate', '-s', '16M', image);
+      const loop = runProgram('losetup', '--find', '--show', `--sector-size=${sectorBytes}`, image);
+      try {
+        const input = 'label: gpt\n1MiB,4MiB\n5MiB,4MiB\n9MiB,4MiB\n';
+        execFileSync('sfdisk', ['-q', '--no-reread', '--no-tell-kernel', loop], { input });
+      } finally {
+        runProgram('losetup', '--detach', loop);
+      }
+      mkdirSync(sandbox.path('files'));
+      for (const startMib of [1, 9]) {
+        writeFileSync(sandbox.path('files/note'), String(startMib));
+        runProgram(
+          'mke2fs',
+          '-qFt',
+          'ext4',
+          `-Eoffset=${startMib * MIB}`,
+          '-d',
+          sandbox.path('files'),
+          image,
+          '4M',
+        );
+      }
+      sandbox.ok('snapshot', 'mount', 'disk.img', 'old');
+      expect(readdirSync(sandbox.path('old'))).toEqual(['part1', 'part3']);
+      expect([read('old/part1/note'), read('old/part3/note')]).toEqual(['1', '9']);
+    },
+  );
+
+  it('leaves nothing behind if there is no filesystem', () => {
+    runProgram('truncate', '-s', '1M', sandbox.path('blank.img'));
+    const { code, stderr } = dmio('snapshot', 'mount', 'blank.img', 'old');
+    expect([code, stderr]).toEqual([1, expect.stringContaining('no filesystem')]);
+    expect(dmio('snapshot', 'mount', 'absent.img', 'old').code).toBe(4);
+    expect(dmio('snapshot', 'unmount', 'old').code).toBe(4);
+  });
+});
