@@ -6,7 +6,8 @@
  * in /var/tmp, and the source is opened read-only.
  *
  * Every object is named after the overlay: its device-mapper devices begin with `name`, and its loop
- * devices are backed by paths in `directory`, which are bind mounts if necessary. `remove` thus finds
+ * devices are backed by paths in `directory`, which are bind mounts if necessary, or by the file
+ * for the changes. `remove` thus finds
  * what exists from the kernel, even after a killed command. The udev rules use the same names to keep
  * the content from being taken for that of the live device.
  */

@@ -338,7 +338,7 @@ const HOLD_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  holdMutant('drop the oldest snapshot even if it is held', 1, () =>
+  holdMutant('drop the oldest snapshot even if it is held', 2, () =>
     patchMethod<Store, [Checkpoint[], string]>(
       Store.prototype,
       'dropSnapshots',

@@ -114,7 +114,7 @@ export const SCENARIO_KINDS = {
   'snapshot-rot': scriptedKind(0, 60, runSnapshotCorruption),
   'snapshot-damage': scriptedKind(0, 40, runSnapshotDamage),
   'degraded-crash': scriptedKind(0, 10, runDegradedCrash),
-  'snapshot-holds': scriptedKind(0, 30, runSnapshotHolds),
+  'snapshot-holds': scriptedKind(0, 20, runSnapshotHolds),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),

@@ -299,6 +299,7 @@ class SnapshotScenario {
 
   private onEvent(event: SnapshotEvent): void {
     this.log(JSON.stringify(event));
+    this.model.hasLostChunks ||= event.kind === 'snapshot-store-damaged';
     if (event.kind !== 'snapshot-dropped' || event.cause !== 'store-full') return;
     const known = this.model.checkpoints.get(event.id);
     if (known !== undefined) known.loss = 'seen';
