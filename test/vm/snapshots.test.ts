@@ -40,7 +40,10 @@ churn() {
     rename "new", "file" . $n % 50 or die; select undef, undef, undef, 0.02 }' $1 || echo "FAILED: writer in $1"
 }
 recovered() { cmp /home/alice/thesis /usr/bin/bash; rm /home/alice/thesis; }
-nothing_left() { [ -z "$(losetup --list; ls /run/dmiod_mount; dmsetup ls | grep dmiod_mount; dmio attached | grep @)" ]; }
+nothing_left() {
+  { losetup --list; ls /run/dmiod_mount; dmsetup ls; dmio attached; } > /run/left
+  fails grep -E 'loop|dmiod_mount|@|^[0-9a-f]{12}$' /run/left
+}
 only_link() { [ "/dev/$(udevadm info --query=symlink $1)" = $1 ]; }`;
 
 /**
