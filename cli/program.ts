@@ -12,6 +12,7 @@ import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
 import { addAttach } from './commands/attach.ts';
 import { addBackup } from './commands/backup.ts';
+import { addClients } from './commands/clients.ts';
 import { addComplete, addCompletion, addManual } from './commands/completion.ts';
 import { addCreate } from './commands/create.ts';
 import { addDetach } from './commands/detach.ts';
@@ -75,6 +76,7 @@ const COMMAND_GROUPS = {
   'Inspection and integrity:': [
     addLs,
     addAttached,
+    addClients,
     addPair,
     addOwner,
     addEvents,

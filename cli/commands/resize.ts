@@ -11,6 +11,7 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseSizeOption, withExample } from '../context.ts';
+import { pluralize } from '../format/text.ts';
 import { addStoreFlags, toStoreArgs, type StoreFlags } from '../store-options.ts';
 import { showProgressUntilSynced } from '../terminal/progress.ts';
 
@@ -22,6 +23,7 @@ const METADATA_SHARE = 0.01;
 
 interface ResizeOptions extends StoreFlags {
   size?: RequestedSize;
+  reconnect?: boolean;
 }
 
 interface RequestedSize {
@@ -48,7 +50,8 @@ export function addResize(program: Command): void {
 
         An attached /dev/nbdN grows immediately; grow its filesystem afterward with resize2fs or
         xfs_growfs. Other NBD clients see the new size when they reconnect, because NBD cannot change
-        the size of an open connection.
+        the size of an open connection. --reconnect makes a virtual machine do that without an I/O error,
+        provided that QEMU has the option reconnect-delay.
 
         The new space is usable while it is being resynced. On a terminal, the command shows the
         progress of that resync. Ctrl-C stops the progress display but not the resync.
@@ -60,7 +63,11 @@ export function addResize(program: Command): void {
       'the new size, such as 2G, or an increment, such as +1G (default: as large as the legs allow)',
       parseRequestedSize,
     )
-    .option('--size <SIZE>', 'same as the SIZE argument', parseRequestedSize);
+    .option('--size <SIZE>', 'same as the SIZE argument', parseRequestedSize)
+    .option(
+      '--reconnect',
+      'afterward, close the connections of NBD clients so that they reconnect; a client that does not reconnect automatically gets I/O errors',
+    );
   addStoreFlags(
     command,
     'add a snapshot store of this size, or enlarge the store to this size; 0 removes an empty store and gives its space to the device',
@@ -74,7 +81,7 @@ export function addResize(program: Command): void {
     const context = new CommandContext(command);
     const requested = size ?? options.size;
     const report = await (requested === undefined
-      ? context.call('resize', { name, ...toStoreArgs(options) })
+      ? context.call('resize', { name, reconnect: options.reconnect, ...toStoreArgs(options) })
       : resizeTo(name, requested, options, context));
     context.print(report, formatResize(report, options));
     if (report.sizeBytes > report.beforeBytes) await showProgressUntilSynced(context, name);
@@ -87,7 +94,8 @@ function formatResize(report: ResizeReport, flags: StoreFlags): string[] {
   const store = formatStore(report, flags);
   const isStoreRequested =
     (flags.snapshotSpace ?? flags.snapshotLimit ?? flags.chunkSize) !== undefined;
-  if (isStoreRequested && sizeBytes === beforeBytes) return [...store, ...warnings];
+  if (isStoreRequested && sizeBytes === beforeBytes)
+    return [...store, ...formatReconnect(report), ...warnings];
   return [
     sizeBytes > beforeBytes
       ? `${name}: resized from ${formatBytes(beforeBytes)} to ${formatBytes(sizeBytes)}`
@@ -97,7 +105,17 @@ function formatResize(report: ResizeReport, flags: StoreFlags): string[] {
       (device) =>
         `${device} has the new size. To grow its filesystem, use xfs_growfs (XFS) or run: resize2fs ${device}`,
     ),
+    ...formatReconnect(report),
     ...warnings,
+  ];
+}
+
+/** Returns the steps with which a virtual machine adopts the size after `--reconnect`. */
+function formatReconnect({ name, sizeBytes, closedConnections }: ResizeReport): string[] {
+  if (closedConnections === undefined) return [];
+  return [
+    `${name}: closed ${pluralize(closedConnections, 'connection')}. QEMU reconnects at its next request, so let an idle guest read from the disk.`,
+    `Then use block_resize in QEMU's monitor, or run: virsh blockresize GUEST DISK ${sizeBytes}B`,
   ];
 }
 
@@ -128,14 +146,19 @@ function parseRequestedSize(text: string): RequestedSize {
 async function resizeTo(
   name: string,
   { bytes, isRelative }: RequestedSize,
-  store: StoreFlags,
+  options: ResizeOptions,
   context: CommandContext,
 ): Promise<ResizeReport> {
   const { devices } = await context.call('status', { name, waitForStart: true });
   const currentBytes = devices[0]?.sizeBytes ?? 0;
   const sizeBytes = isRelative ? currentBytes + bytes : bytes;
   try {
-    return await context.call('resize', { name, sizeBytes, ...toStoreArgs(store) });
+    return await context.call('resize', {
+      name,
+      sizeBytes,
+      reconnect: options.reconnect,
+      ...toStoreArgs(options),
+    });
   } catch (error) {
     if (!(error instanceof ControlError) || error.refusal?.code !== 'legs-too-small') throw error;
     const legs = (devices[0]?.legs ?? []).map(({ leg }) => leg).filter((leg) => !isLegUri(leg));

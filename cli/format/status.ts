@@ -172,7 +172,12 @@ function formatLegLetters(legs: readonly LegStatus[]): string {
  * Returns the NBD URI, the number of client connections, and each attached /dev/nbdN with its mount
  * points.
  */
-function formatExport({ connections, attached, mounts }: DeviceStatus, uri: string): string {
+function formatExport(
+  { connections, expectedClients = 0, attached, mounts }: DeviceStatus,
+  uri: string,
+): string {
+  const expected =
+    expectedClients === 0 ? '' : `, ${pluralize(expectedClients, 'client')} expected to reconnect`;
   const clients = connections === 0 ? '' : `, ${pluralize(connections, 'connection')}`;
   const attachments = attached.map((device) => {
     const points = mounts
@@ -180,7 +185,7 @@ function formatExport({ connections, attached, mounts }: DeviceStatus, uri: stri
       .map(({ path, source }) => (source === device ? path : `${path} (${source})`));
     return `, attached as ${device}${points.length === 0 ? '' : ` on ${points.join(', ')}`}`;
   });
-  return `${uri}${clients}${attachments.join('')}`;
+  return `${uri}${clients}${expected}${attachments.join('')}`;
 }
 
 /** Returns the table that `dmio attached` prints, with a row for each /dev/nbdN. */

@@ -15,6 +15,7 @@
  * by name or by index. status.ts defines the results.
  */
 import * as z from 'zod';
+import type { ClientsReport } from './clients.ts';
 import { ControlError } from './error.ts';
 import type { OwnerReport } from './owner.ts';
 import type { PairReport } from './pair.ts';
@@ -177,6 +178,14 @@ const COMMAND_ARGS = {
     /** Also forgets the writer epoch. */
     resetEpoch: z.boolean().optional(),
   }),
+  /**
+   * Reports the clients of a device. `admit-one` first lets a second writer into an exclusive device, and `forget`
+   * first forgets the clients that are expected to reconnect.
+   */
+  clients: z.strictObject({
+    name: z.string(),
+    action: z.enum(['list', 'admit-one', 'forget']).optional(),
+  }),
   table: optionalNameArgs,
   info: optionalNameArgs,
   targets: noArgs,
@@ -212,6 +221,8 @@ const COMMAND_ARGS = {
   resize: z.strictObject({
     name: z.string(),
     sizeBytes: z.int().positive().optional(),
+    /** Closes the connections of NBD clients afterward, so that they learn the size when they reconnect. */
+    reconnect: z.boolean().optional(),
     ...storeArgs,
   }),
   /** Changes the given options of a running device. */
@@ -416,6 +427,7 @@ export interface CommandResults {
   pair: PairReport;
   owner: OwnerReport;
   'clear-owner': OwnerReport;
+  clients: ClientsReport;
   table: LinesReport;
   info: InfoReport;
   targets: TargetsReport;

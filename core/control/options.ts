@@ -201,6 +201,16 @@ const OPTIONS = {
     change: 'live',
     superblockByte: 2,
   }),
+  exclusive: declare({
+    type: FLAG_TYPE,
+    default: false,
+    help: `admit one writer at a time. The device is read-only for a new client while another client
+      has it open for writing, so that a virtual machine cannot be started twice. See "dmio clients"`,
+    defaultHelp: 'off',
+    needs: 'any-device',
+    change: 'live',
+    superblockByte: 3,
+  }),
 };
 
 export type OptionKey = keyof typeof OPTIONS;

@@ -163,6 +163,8 @@ export interface DeviceStatus {
   readonly uri: string | null;
   /** The number of open NBD connections to the device. */
   readonly connections: number;
+  /** The number of writers that are expected to reconnect (`dmio clients`). Absent if there are none. */
+  readonly expectedClients?: number;
   /** Each /dev/nbdN on this host that is connected to the device. */
   readonly attached: readonly string[];
   /** The mount points of the `attached` devices, in the daemon's mount namespace. */
@@ -378,6 +380,8 @@ export interface ResizeReport {
   readonly snapshotLimitBytes: number | null;
   /** Each /dev/nbdN on this host that has the new size. */
   readonly attached: readonly string[];
+  /** The number of connections that `reconnect` has closed. Absent without that argument. */
+  readonly closedConnections?: number;
   readonly warnings: Warnings;
 }
 

@@ -88,8 +88,8 @@ export interface ClientPolicy {
     mayWrite: boolean,
   ): WriterDecision;
   /**
-   * Returns true if a mirror owns the export or is taking it over. The export is then read-only for
-   * clients that did not send WRITER.
+   * Returns true if a mirror owns the export or is taking it over, or if another client is the writer of an
+   * exclusive device. The export is then read-only for clients that did not send WRITER.
    */
   isReserved?(target: NegotiableExport): boolean;
   /**

@@ -623,10 +623,9 @@ export class ServerHandshake<E extends NegotiableExport> {
       this.policy.onDenied?.(reason);
       this.fail(reason);
     } else {
-      this.sink.write(
-        reply.exportName(found, this.getTransmissionFlags(found, name), this.sendsZeroPadding),
-      );
-      this.selectExport(found, name);
+      const flags = this.getTransmissionFlags(found, name);
+      this.sink.write(reply.exportName(found, flags, this.sendsZeroPadding));
+      this.selectExport(found, name, flags);
     }
   }
 
@@ -659,8 +658,9 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
     const found = this.findAccessibleExport(request.exportName);
     if (found === undefined || (this.option === OPTION.GO && !this.checkWriter(found))) return;
-    this.sendExportInfo(found, request);
-    if (this.option === OPTION.GO) this.selectExport(found, request.exportName);
+    const flags = this.getTransmissionFlags(found, request.exportName);
+    this.sendExportInfo(found, request, flags);
+    if (this.option === OPTION.GO) this.selectExport(found, request.exportName, flags);
     else this.nextOption();
   }
 
@@ -696,10 +696,9 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   /** Sends the INFO replies that answer an INFO or GO option, followed by the ACK. */
-  private sendExportInfo(found: E, request: InfoRequest): void {
+  private sendExportInfo(found: E, request: InfoRequest, flags: number): void {
     // Always send INFO_EXPORT, because the specification requires it before the ACK even if the
     // client did not ask for it.
-    const flags = this.getTransmissionFlags(found, request.exportName);
     this.sink.write(reply.infoExport(this.option, found, flags));
     if (request.wantsName) this.sink.write(reply.infoName(this.option, found));
     if (request.wantsDescription && found.description !== '') {
@@ -713,10 +712,10 @@ export class ServerHandshake<E extends NegotiableExport> {
    * Finalizes the negotiated settings, including whether the connection is read-only, and enters
    * TRANSMISSION. Drops any metadata contexts that were selected for another export name.
    */
-  private selectExport(found: E, name: string): void {
+  private selectExport(found: E, name: string, flags: number): void {
     // A connection that was announced as read-only stays read-only, even if the export becomes
     // writable.
-    const readOnly = (this.getTransmissionFlags(found, name) & TRANSMISSION_FLAG.READ_ONLY) !== 0;
+    const readOnly = (flags & TRANSMISSION_FLAG.READ_ONLY) !== 0;
     this.negotiatedOptions = {
       ...this.negotiatedOptions,
       contexts: this.getSelectedContexts(name),

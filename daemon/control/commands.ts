@@ -136,7 +136,10 @@ const COMMANDS: Commands = {
     return { safe: devices.every(({ safe }) => safe), devices };
   },
   /** Connects a running device to the kernel's nbd driver as /dev/nbdN. */
-  attach: (args, { attachments }) => attachments.attach(args),
+  attach: (args, { manager, attachments }) =>
+    args.readOnly === true
+      ? attachments.attach(args)
+      : manager.server.clients.admitAttachment(args.name, () => attachments.attach(args)),
   detach: ({ target, force }, { attachments }) => attachments.detach(target, force === true),
   /** Lists the /dev/nbdN attachments. */
   attached: (_, { attachments }) => attachments.report(),
@@ -150,6 +153,7 @@ const COMMANDS: Commands = {
   owner: ({ name }, { manager }) => manager.owners(name),
   'clear-owner': ({ name, force = false, resetEpoch = false }, { manager }) =>
     manager.clearOwner(name, { force, resetEpoch }),
+  clients,
   table: async ({ name }, { manager }) => ({ devices: await manager.tables(name) }),
   info: async ({ name }, { manager }) => ({ devices: await manager.info(name) }),
   /** Lists the supported device-mapper target types and their versions, sorted by name. */
@@ -208,7 +212,16 @@ const COMMANDS: Commands = {
   set: async ({ name, options }, { manager, getOptionWarnings }, signal) => {
     const device = await manager.runExclusive(name, (found) => setOptions(found, options), signal);
     const status = await device.status(null, 0);
-    return { name, options: status.options, warnings: getOptionWarnings(name, status.options) };
+    const writers = options.exclusive === true ? manager.server.clients.describeWriters(name) : [];
+    const shared =
+      writers.length > 1
+        ? [`${writers.join(' and ')} can all write to ${name} until they close it`]
+        : [];
+    return {
+      name,
+      options: status.options,
+      warnings: [...getOptionWarnings(name, status.options), ...shared],
+    };
   },
   /** Sends `words` to the target at `sector` (default 0), as `dmsetup message` does. */
   message: async ({ name, sector, words }, { manager }) => ({
@@ -378,7 +391,7 @@ function reportTables(
  * while the mirror has suspended I/O because it lost a remote leg.
  */
 async function resize(
-  { name, ...request }: CommandArgs<'resize'>,
+  { name, reconnect, ...request }: CommandArgs<'resize'>,
   { manager, attachments, getWarnings }: CommandContext,
   signal: AbortSignal,
 ): Promise<CommandResults['resize']> {
@@ -387,7 +400,24 @@ async function resize(
   );
   const notified = attachments.propagateSize(name, sizes.sizeBytes);
   const warnings = [...notified.warnings, ...getWarnings(name)];
-  return { name, ...sizes, ...notified, warnings };
+  const closed = reconnect === true && {
+    closedConnections: await manager.server.forceReconnect(name),
+  };
+  return { name, ...sizes, ...notified, ...closed, warnings };
+}
+
+/** Performs the action, and then lists the clients of a device, which may have failed. */
+async function clients(
+  { name, action }: CommandArgs<'clients'>,
+  { manager }: CommandContext,
+): Promise<CommandResults['clients']> {
+  // An admission needs a running device, and the other actions need a device that exists.
+  if (action === 'admit-one' || !manager.isFailed(name)) manager.gate.getRunning(name);
+  const registry = manager.server.clients;
+  if (action === 'admit-one') registry.admitOne(name);
+  const forgotten = action === 'forget' ? await registry.forget(name) : [];
+  const [exclusive, admitsOneForMs] = [manager.isExclusive(name), registry.getAdmissionMs(name)];
+  return { name, exclusive, admitsOneForMs, clients: registry.list(name), forgotten };
 }
 
 /** Creates and starts a device. Returns its size, its URI and the leg files that were created. */

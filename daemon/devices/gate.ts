@@ -57,6 +57,7 @@ const RULES: Rules = {
   pair: ALWAYS,
   owner: ALWAYS,
   'clear-owner': ALWAYS,
+  clients: ALWAYS,
   table: ALWAYS,
   info: ALWAYS,
   targets: ALWAYS,

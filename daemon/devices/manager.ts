@@ -114,9 +114,11 @@ export class DeviceManager {
   readonly closing: ClosingDevices;
   readonly snapshots: SnapshotCommands;
   readonly transfers: TransferLog;
+  readonly server: NbdServer;
 
   constructor(options: ManagerOptions) {
     this.options = options;
+    this.server = options.server;
     this.closing = new ClosingDevices(options.log);
     this.events = new EventLog(options.store?.eventsPath ?? null);
     this.context = {
@@ -128,6 +130,7 @@ export class DeviceManager {
         getAttachedPath: (name) => options.getAttachedPath(name),
         checkMirrorUnclaimed: (setUuid, name) => this.devices.checkMirrorUnclaimed(setUuid, name),
         owners: options.server.owners,
+        checkNoneExpected: (name, action) => options.server.clients.checkNoneExpected(name, action),
       },
       onDisksReturned: async (name) => {
         await this.stopWithoutLegs(this.devices.getRunning(name));
@@ -310,6 +313,12 @@ export class DeviceManager {
     }
   }
 
+  /** Returns true if the device is running and has the option `exclusive`. */
+  isExclusive(name: string): boolean {
+    const entry = this.devices.get(name);
+    return entry instanceof Device && entry.definition.options.exclusive === true;
+  }
+
   isFailed(name: string): boolean {
     return this.devices.getFailed(name) !== undefined;
   }
@@ -389,6 +398,8 @@ export class DeviceManager {
     detach: DetachCallback,
   ): Promise<{ readonly lastState: DeviceRecord['mirror']; readonly warnings: readonly string[] }> {
     const entry = this.devices.getOrThrow(name);
+    const { clients } = this.server;
+    if (!force) clients.checkNoneExpected(name, `remove device ${name} without --force`);
     let warnings: readonly string[] = [];
     if (entry instanceof FailedDevice) {
       await this.withNameLock(name, async () => {
@@ -396,6 +407,7 @@ export class DeviceManager {
         if (entry.hasRecord) await removeDeviceRecord(this.options, name, null, force);
         warnings = await releaseRecordedLegs(entry.record, this.context);
         await this.options.server.owners.onExportRemoved(name);
+        await clients.forget(name);
         this.devices.delete(name);
         this.publish(name, { kind: 'device-removed', leg: null });
       });
@@ -421,6 +433,7 @@ export class DeviceManager {
       await Promise.all(disks.map((disk) => tagReleasedDisk(disk, this.context.environment)));
       warnings = await entry.currentLegs.releaseClaims();
       await this.options.server.owners.onExportRemoved(name);
+      await clients.forget(name);
       this.publish(name, { kind: 'device-removed', leg: null });
     });
     return { lastState: lastState ?? this.closing.finalStates.get(name) ?? null, warnings };
@@ -436,6 +449,7 @@ export class DeviceManager {
     const entry = this.devices.getOrThrow(name);
     const isFailed = entry instanceof FailedDevice;
     if (!isFailed && (entry.connections > 0 || entry.holder !== null)) return false;
+    this.server.clients.checkNoneExpected(name, `stop device ${name}`);
     await this.withNameLock(name, async () => {
       if (isFailed) this.devices.delete(name);
       else {
@@ -454,7 +468,9 @@ export class DeviceManager {
    */
   async stopEarly(name: string, drainMs: number): Promise<void> {
     const entry = this.devices.get(name);
-    if (entry instanceof Device) await this.unexportAndClose(entry, drainMs);
+    if (!(entry instanceof Device)) return;
+    await this.server.disconnectAll(name, drainMs);
+    await this.unexportAndClose(entry, drainMs);
   }
 
   /** Returns the paths of the legs that each running device has open, by device name. */
@@ -518,6 +534,7 @@ export class DeviceManager {
     if (attached !== undefined) {
       throw new ControlError('busy', `leg dm:${name}: device ${name} is attached as ${attached}`);
     }
+    this.server.clients.checkNoneExpected(name, `use dm:${name} as a leg`);
     return entry;
   }
 
@@ -607,7 +624,9 @@ export class DeviceManager {
     const listed = await this.devices.query(name, async (entry) => {
       const status = await entry.status(this.options.getUri(entry.name), cells);
       const state = this.starting.get(entry.name) === undefined ? status.state : 'starting';
-      return { ...status, state, transfers: this.transfers.getStatus(status) };
+      const expectedClients = this.server.clients.listExpected(entry.name).length;
+      const transfers = this.transfers.getStatus(status);
+      return { ...status, state, transfers, ...(expectedClients > 0 && { expectedClients }) };
     });
     return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
   }

@@ -123,6 +123,8 @@ export interface DeviceStack {
    * none. A /dev/nbdN that has lost its connection to the daemon still counts.
    */
   getAttachedPath(name: string): string | undefined;
+  /** See `ClientRegistry.checkNoneExpected`. */
+  checkNoneExpected(name: string, action: string): void;
   /**
    * Throws if a device other than `name` already uses the mirror whose superblocks have the UUID
    * `setUuid`.

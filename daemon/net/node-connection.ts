@@ -40,6 +40,7 @@ import {
   countFlushedBytes,
   getStreamFds,
   QUIESCE,
+  THREAD_FAILED_REASON,
   isHandoffTarget,
   type HandoffTarget,
   type HandedOffClient,
@@ -76,13 +77,18 @@ export interface ConnectionContext {
   rulesFor(client: ClientIdentity, peer: string): ClientPolicy;
   /** See `NbdServerOptions.findExportDelay`. */
   findExportDelay(exportName: string): Promise<void> | undefined;
+  /**
+   * Called when the client has selected an export. The last reply of the handshake is held back until the returned
+   * promise, if any, has resolved.
+   */
+  onExportSelected(connection: NodeConnection, name: string): Promise<void> | undefined;
   /** Performs the server side of TLS. If undefined, the server does not offer TLS. */
   readonly tls: TlsTerminator | undefined;
   /**
    * Called once, when the connection has closed. Requests of the connection may still be in flight
-   * on the device.
+   * on the device. `byRequest` is true if the client sent NBD_CMD_DISC.
    */
-  onConnectionClosed(connection: NodeConnection): void;
+  onConnectionClosed(connection: NodeConnection, byRequest: boolean): void;
 }
 
 /**
@@ -114,6 +120,8 @@ export class NodeConnection implements SessionStream, ByteSink {
   identity: ClientIdentity;
   /** The result of the handshake, or undefined until the client has selected an export. */
   negotiated: NegotiatedOptions | undefined;
+  /** True if the connection ends for a reason that lies in the daemon, so that the client may return. */
+  isEndedByServer = false;
   /**
    * The connection's handle in the TLS thread. The handle is kept after the TLS handshake, so that
    * the thread can be notified when the connection closes.
@@ -251,7 +259,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Closes a connection from the kernel's nbd driver without failing any request. The driver
+   * Closes the connection without failing any request. The kernel's nbd driver needs the most care: it
    * immediately retries a request whose send failed, but it retries a request that was sent and not
    * answered only after a timeout.
    *
@@ -264,6 +272,7 @@ export class NodeConnection implements SessionStream, ByteSink {
    * handshake, or has no descriptor, is simply closed with `close`.
    */
   quiesce(): void {
+    this.isEndedByServer = true;
     if (this.handoff !== undefined) {
       this.handoff.quiesce();
       return;
@@ -337,8 +346,9 @@ export class NodeConnection implements SessionStream, ByteSink {
     if (!this.output.writableFinished) this.output.destroy();
     this.unconsumed = undefined;
     this.session?.abandon();
-    this.context.onConnectionClosed(this);
-    this.resolveClosed(this.session?.hasReceivedDisc === true);
+    const byRequest = this.session?.hasReceivedDisc === true;
+    this.context.onConnectionClosed(this, byRequest);
+    this.resolveClosed(byRequest);
   }
 
   /**
@@ -365,7 +375,7 @@ export class NodeConnection implements SessionStream, ByteSink {
    * client is started or answered.
    */
   abort(reason: string): void {
-    (this.handoff ?? this).drop(reason);
+    if (!this.isClosed) (this.handoff ?? this).drop(reason);
   }
 
   /** Sends reply bytes of the handshake (`ByteSink`). */
@@ -471,7 +481,14 @@ export class NodeConnection implements SessionStream, ByteSink {
     const handshake = this.handshake;
     assert(handshake !== undefined, 'a connection with neither handshake nor session');
     if (this.isAwaitingExport) return 0;
+    const { output } = this;
+    output.cork();
     const consumed = handshake.consume(chunk, offset, chunk.length);
+    const selected = handshake.selectedExport;
+    if (selected !== undefined) this.negotiated = handshake.negotiated;
+    const registered = selected && this.context.onExportSelected(this, selected.name);
+    if (registered === undefined) output.uncork();
+    else void registered.then(() => output.uncork());
     if (handshake.awaitedExport !== undefined) {
       void this.awaitExport(handshake.awaitedExport);
     } else if (handshake.state === 'TRANSMISSION') {
@@ -479,7 +496,6 @@ export class NodeConnection implements SessionStream, ByteSink {
       clearTimeout(this.handshakeTimer);
       this.handshake = undefined;
       const { selectedExport } = handshake;
-      this.negotiated = handshake.negotiated;
       this.context.log.info({ peer: this.peer, export: selectedExport.name }, 'client connected');
       if (isHandoffTarget(selectedExport)) {
         this.handOff(
@@ -648,7 +664,8 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.isClosed = true;
     this.tlsAttempt?.abandon();
     if (reason !== '') this.context.log.info({ peer: this.peer, why: reason }, 'client dropped');
-    this.context.onConnectionClosed(this);
+    this.isEndedByServer ||= reason === THREAD_FAILED_REASON;
+    this.context.onConnectionClosed(this, byRequest);
     this.resolveClosed(byRequest);
   }
 

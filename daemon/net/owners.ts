@@ -85,6 +85,8 @@ export interface ExportOwnersOptions {
   readonly log: Log;
   /** Without a store, owners are kept only in memory. */
   readonly store: OwnerStore | undefined;
+  /** Names the writer of an exclusive device, which a mirror must not displace. */
+  findExclusiveWriter(name: string): string | undefined;
   /** Returns the /dev/nbdN at which an export is attached for writing, if any. */
   getAttachedPath(name: string): string | undefined;
 }
@@ -281,8 +283,13 @@ export class ExportOwners {
     }
     // Refuse instead of disconnecting the kernel, which would damage a mounted filesystem.
     const attached = this.options.getAttachedPath(name);
-    if (attached === undefined) return undefined;
-    return `the export is attached for writing as ${attached} on its server. There, run: dmio detach ${shellQuote(name)}`;
+    if (attached !== undefined)
+      return `the export is attached for writing as ${attached} on its server. There, run: dmio detach ${shellQuote(name)}`;
+    const writer = this.options.findExclusiveWriter(name);
+    return (
+      writer &&
+      `the export is exclusive, and is in use by ${writer} on its server. Stop that client first`
+    );
   }
 
   /** Runs `change` as the export's change in progress, of which there must be none yet. */

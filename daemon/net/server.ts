@@ -36,6 +36,7 @@ import {
   STDIO_CLIENT,
 } from './client.ts';
 import type { ClientIdentity } from './client.ts';
+import { ClientRegistry, type WriterStore } from './client-registry.ts';
 import { DEFAULT_SERVER_LIMITS, type ServerLimits } from './limits.ts';
 import { listen, type Listener } from './listener.ts';
 import { NodeConnection, type ConnectionContext } from './node-connection.ts';
@@ -67,6 +68,10 @@ export interface NbdServerOptions {
    * data there (owners.ts). By default, owners are kept only in memory.
    */
   readonly ownerStore?: OwnerStore | undefined;
+  /** Passes the clients that can write on to the next daemon (client-registry.ts). */
+  readonly writerStore?: WriterStore | undefined;
+  /** Returns true if the device admits only one writer at a time. */
+  readonly isExclusive?: (name: string) => boolean;
   /**
    * Returns the /dev/nbdN at which an export is attached for writing, even if that device is
    * currently disconnected. No mirror can take over such an export.
@@ -98,6 +103,7 @@ const STALL_CHECKS = 4;
 
 /** The prefix of the `peer` name that marks a connection from the kernel's nbd driver. */
 const KERNEL_PEER_PREFIX = '/dev/nbd';
+const STDIO_PEER = 'stdio';
 
 type Defaulted = 'loop' | 'log';
 type ServerOptions = NbdServerOptions & Required<Pick<NbdServerOptions, Defaulted>>;
@@ -105,6 +111,7 @@ type ServerOptions = NbdServerOptions & Required<Pick<NbdServerOptions, Defaulte
 /** Serves the exports of an `ExportTable` on any number of listeners. */
 export class NbdServer {
   readonly owners: ExportOwners;
+  readonly clients: ClientRegistry;
   private readonly options: ServerOptions;
   private policy: AccessPolicy;
   /**
@@ -146,11 +153,20 @@ export class NbdServer {
     const arena = new Arena(bytes, loop, arenaBytes, maxConnections);
     const arenaBuffer = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
     this.rejectedClients = new RejectedClients(exports);
+    this.clients = new ClientRegistry({
+      connections: this.connections,
+      log,
+      store: options.writerStore,
+      isExclusive: (name) => options.isExclusive?.(name) === true,
+      getAttachedPath: (name) => options.getAttachedPath?.(name),
+    });
     this.owners = new ExportOwners({
       exports,
       connections: this.connections,
       log,
       store: options.ownerStore,
+      findExclusiveWriter: (name) =>
+        options.isExclusive?.(name) === true ? this.clients.describeWriters(name)[0] : undefined,
       getAttachedPath: (name) =>
         options.getAttachedPath?.(name) ??
         this.kernelConnections.find(
@@ -165,10 +181,13 @@ export class NbdServer {
       handshakeLog: new RateLimitedLog(log),
       getLimits: () => this.limits,
       rulesFor: (client, peer) => this.rulesFor(client, peer),
-      findExportDelay: (name) => options.findExportDelay?.(name),
+      findExportDelay: (name) =>
+        options.findExportDelay?.(name) ?? this.clients.findDeparture(name),
+      onExportSelected: (connection, name) => this.clients.onConnected(connection, name),
       tls: options.tls,
-      onConnectionClosed: (connection) => {
+      onConnectionClosed: (connection, byRequest) => {
         this.connections.delete(connection);
+        this.clients.onClosed(connection, byRequest);
         this.adjustClientCount(connection.identity, -1);
         this.stallStates.delete(connection);
       },
@@ -209,7 +228,8 @@ export class NbdServer {
       onDenied,
       authorizeWriter: ({ name }, writer, mayWrite) =>
         this.owners.admitWriter(name, writer, mayWrite, client),
-      isReserved: ({ name }) => this.owners.isReserved(name),
+      isReserved: ({ name }) =>
+        this.owners.isReserved(name) || this.clients.isLockedOut(name, client),
       isStarting: (name) => this.context.findExportDelay(name) !== undefined,
     };
   }
@@ -318,7 +338,7 @@ export class NbdServer {
   /** Serves one client on stdin and stdout. Resolves when the connection has closed. */
   async serveStdio(): Promise<void> {
     const { input, output } = openStdioStreams();
-    await this.serve(input, output, 'stdio');
+    await this.serve(input, output, STDIO_PEER);
   }
 
   private get isClosed(): boolean {
@@ -339,8 +359,33 @@ export class NbdServer {
     const exported = name === '' ? undefined : this.options.exports.find(name);
     if (exported === undefined) return false;
     this.options.exports.remove(name);
+    for (const connection of this.listConnectionsTo(exported)) connection.isEndedByServer = true;
     await this.drain(exported.beginShutdown(), () => this.listConnectionsTo(exported), drainMs);
     return true;
+  }
+
+  /**
+   * Closes all connections to an export and its snapshots without failing a request, as the shutdown does.
+   * Connections that remain after `drainMs` are aborted.
+   */
+  async disconnectAll(name: string, drainMs: number): Promise<void> {
+    const exported = this.options.exports.find(name);
+    if (exported !== undefined) await disconnectAll(this.listConnectionsTo(exported), drainMs);
+  }
+
+  /**
+   * Closes connections in the same way so that their clients learn the export's new size, and returns their number.
+   * Spares attachments and mirrors, which have their own ways to do that, and the clients of snapshots.
+   */
+  async forceReconnect(name: string): Promise<number> {
+    const outdated = [...this.connections].filter(
+      ({ target, identity, negotiated }) =>
+        target?.name === name &&
+        !isInternalClient(identity) &&
+        negotiated?.activation === undefined,
+    );
+    await disconnectAll(outdated, DEFAULTS.drainMs);
+    return outdated.length;
   }
 
   /**
@@ -351,9 +396,11 @@ export class NbdServer {
    *    requests, and waits up to `drainMs` for them to close.
    * 3. Runs `stopOwnClients`, which stops the devices of this daemon that are clients of this
    *    server, and therefore need their connections for a final flush.
-   * 4. Fails new requests with ESHUTDOWN, waits up to `drainMs` for requests in flight, and
-   *    disconnects all clients.
-   * 5. Waits up to `FINAL_IO_GRACE_MS` for the remaining device I/O, and stops the TLS thread.
+   * 4. Closes the other connections in the same way, and aborts those that remain after `drainMs`.
+   * 5. Waits for the remaining device I/O, and stops the TLS thread.
+   *
+   * No client on a socket receives ESHUTDOWN. QEMU resends a request after a lost connection, but passes every error
+   * reply on to its guest.
    *
    * Repeated calls return the same promise.
    */
@@ -366,15 +413,22 @@ export class NbdServer {
     for (const listener of this.listeners) listener.close();
     this.rejectedClients.close();
     clearInterval(this.stallTimer);
-    const startMs = performance.now();
-    for (const connection of this.kernelConnections) connection.quiesce();
-    while (this.kernelConnections.length > 0 && performance.now() - startMs < drainMs) {
-      await delay(DRAIN_POLL_MS);
-    }
+    for (const connection of this.connections) if (connection.isNegotiating) connection.close();
+    await quiesceAll(this.kernelConnections, drainMs);
     await stopOwnClients?.();
+    const deadlineMs = performance.now() + drainMs;
+    // A pipe cannot be shut down for reading, and its client cannot reconnect anyway.
+    await disconnectAll(
+      [...this.connections].filter(({ peer }) => peer !== STDIO_PEER),
+      drainMs,
+    );
     const idle = this.options.exports.beginShutdown();
-    await this.drain(idle, () => [...this.connections], drainMs);
-    await this.options.tls?.close();
+    await this.drain(
+      idle,
+      () => [...this.connections],
+      Math.max(0, deadlineMs - performance.now()),
+    );
+    await Promise.all([this.options.tls?.close(), this.clients.waitForSave()]);
   }
 
   /**
@@ -424,7 +478,7 @@ export class NbdServer {
 
   /**
    * The connections of this machine's /dev/nbdN devices. They need special care at shutdown,
-   * because an error reply would become a filesystem error.
+   * because their requests may depend on a device that `stopOwnClients` stops.
    */
   private get kernelConnections(): readonly NodeConnection[] {
     return [...this.connections].filter(({ peer }) => peer.startsWith(KERNEL_PEER_PREFIX));
@@ -504,6 +558,24 @@ export class NbdServer {
       }
     }
   }
+}
+
+/** Closes connections without failing any request, and waits for that up to `drainMs`. */
+async function quiesceAll(connections: readonly NodeConnection[], drainMs: number): Promise<void> {
+  for (const connection of connections) connection.quiesce();
+  let timer: NodeJS.Timeout | undefined;
+  const timeout = new Promise((resolve) => (timer = setTimeout(resolve, drainMs)));
+  await Promise.race([Promise.all(connections.map(({ closed }) => closed)), timeout]);
+  clearTimeout(timer);
+}
+
+/** Like `quiesceAll`, and then cuts off the clients that keep sending or whose requests hang. */
+async function disconnectAll(
+  connections: readonly NodeConnection[],
+  drainMs: number,
+): Promise<void> {
+  await quiesceAll(connections, drainMs);
+  for (const connection of connections) connection.abort('its requests did not end in time');
 }
 
 /**

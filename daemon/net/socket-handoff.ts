@@ -14,7 +14,7 @@ export interface HandedOffClient {
   /** Stops reading requests, answers those already received, and then closes the connection. */
   hangUp(): void;
   /**
-   * Closes a connection from the kernel's nbd driver without failing any request, in the same way
+   * Closes the connection without failing any request, in the same way
    * as `NodeConnection.quiesce`.
    */
   quiesce(): void;
@@ -32,6 +32,9 @@ export interface HandedOffClient {
  * sending.
  */
 export const QUIESCE = { POLL_MS: 10, MAX_POLLS: 100 } as const;
+
+/** The reason with which connections close when their I/O thread has failed. */
+export const THREAD_FAILED_REASON = 'the I/O thread of the device has failed';
 
 /**
  * An export that runs in another thread and takes over the sockets of its clients after the

@@ -158,6 +158,8 @@ export class Daemon {
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
       ownerStore: store?.owners,
+      writerStore: store?.clients,
+      isExclusive: (name) => this.manager.isExclusive(name),
       findExportDelay: (name) => this.manager.starting.findExportDelay(name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
     });
@@ -223,6 +225,7 @@ export class Daemon {
     const daemon = new Daemon(settings, store, engine.name, log);
     try {
       daemon.attachments.loadState();
+      daemon.server.clients.load();
       const devices = await daemon.listKnownDevices();
       daemon.markStarting(devices);
       await daemon.startServing(settings);
@@ -416,7 +419,7 @@ export class Daemon {
   }
 
   /**
-   * Refuses new requests, completes those in flight, flushes all devices, and marks mirrors as
+   * Stops reading requests, completes those in flight, flushes all devices, and marks mirrors as
    * clean. Also closes all sockets and unlocks the state directory. Repeated calls return the same
    * promise.
    * @param drainMs the time that in-flight NBD requests get to complete

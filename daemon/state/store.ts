@@ -7,6 +7,7 @@
  *     STATE/devices/-N NAME.json  record of a removed device (tombstones.ts)
  *     STATE/sets/UUID             mirror state file: which legs are in sync (mirror-state-files.ts)
  *     STATE/owners/NAME.json      the mirror that uses this export as a leg (owner-files.ts)
+ *     STATE/clients.json          the NBD clients that can write (client-file.ts)
  *     STATE/spare/NAME.json       space reserved for the next device record (atomic-file.ts)
  *     STATE/transfers/NAME.json   the last backups and replications (transfer-log.ts)
  *     STATE/events                recent events (daemon/monitoring/event-log.ts)
@@ -24,6 +25,7 @@ import {
   loadDeviceRecord,
   removeDeviceFile,
 } from './device-record.ts';
+import { ClientFile } from './client-file.ts';
 import { OwnerFiles } from './owner-files.ts';
 import { TEMPORARY_SUFFIX } from './atomic-file.ts';
 import { StateFileDir } from './mirror-state-files.ts';
@@ -48,6 +50,7 @@ export interface LoadedRecord {
 export class StateStore {
   readonly stateFiles: StateFileDir;
   readonly owners: OwnerFiles;
+  readonly clients: ClientFile;
   readonly eventsPath: string;
   readonly transfersDir: string;
   private readonly dir: string;
@@ -65,6 +68,7 @@ export class StateStore {
     this.stateFiles = stateFiles;
     this.dir = dir;
     this.owners = new OwnerFiles(join(dirname(dir), 'owners'));
+    this.clients = new ClientFile(join(dirname(dir), 'clients.json'));
     this.eventsPath = join(dirname(dir), 'events');
     this.transfersDir = join(dirname(dir), 'transfers');
     this.lockFd = lockFd;

@@ -29,6 +29,7 @@ import {
   OPCODE_WITH_FLAGS,
   SHUT,
 } from './abi.ts';
+import { THREAD_FAILED_REASON } from '../net/socket-handoff.ts';
 import { closeClient, isPeerClosed } from './client-fds.ts';
 import { ReplyCoalescer } from './reply-coalescing.ts';
 import type { ScratchBuffer } from './memory.ts';
@@ -729,6 +730,6 @@ export class UringStream implements SessionStream, StreamOpOwner {
    */
   abort(): void {
     closeClient(this.fds);
-    this.onClosed('the I/O thread of the device has failed', false);
+    this.onClosed(THREAD_FAILED_REASON, false);
   }
 }

@@ -223,7 +223,7 @@ export class WorkerDevice {
   }
 
   /**
-   * Disconnects a client, normally the kernel's nbd driver, without leaving a request unanswered.
+   * Disconnects a client without leaving a request unanswered.
    * Replies are held back until the client has stopped sending and its requests have completed, or
    * until that has been checked `QUIESCE.MAX_POLLS` times. The input is then shut down and the
    * replies are sent.

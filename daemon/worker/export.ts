@@ -13,7 +13,12 @@ import { listDirtyBitmaps, SnapshotExports } from '../../core/export/snapshot-ex
 import type { DirtyBitmap } from '../../core/nbd/directory.ts';
 import { CONTEXT, TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
-import type { ClientFds, HandoffTarget, HandedOffClient } from '../net/socket-handoff.ts';
+import {
+  THREAD_FAILED_REASON,
+  type ClientFds,
+  type HandoffTarget,
+  type HandedOffClient,
+} from '../net/socket-handoff.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { close, dup } from '../uring/syscall.ts';
 import type { WorkerRunner } from './runner.ts';
@@ -29,8 +34,6 @@ interface WorkerClient {
 
 /** What a client has opened: a snapshot, `DEVICE@incoming`, or the device itself (null). */
 type View = Checkpoint | typeof INCOMING_NAME | null;
-
-const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
 
 /**
  * Tracks the clients of an export, and forwards operations to the I/O thread through a
@@ -163,7 +166,7 @@ export class WorkerExport implements HandoffTarget {
     this.runner.connect(id, copies, earlyData, agreement, ref);
     // If the I/O thread is dead, report the client as closed from here, because the thread cannot
     // do so. The runner has already closed the descriptors.
-    if (this.isDead) setImmediate(() => this.onClientClosed(id, WORKER_DIED_MESSAGE));
+    if (this.isDead) setImmediate(() => this.onClientClosed(id, THREAD_FAILED_REASON));
     return {
       hangUp: () => this.runner.hangUp(id),
       quiesce: () => this.runner.quiesce(id),
@@ -190,7 +193,7 @@ export class WorkerExport implements HandoffTarget {
     this.isDead = true;
     for (const [id, { fds }] of [...this.clients]) {
       closeClient(fds);
-      this.onClientClosed(id, WORKER_DIED_MESSAGE);
+      this.onClientClosed(id, THREAD_FAILED_REASON);
     }
   }
 }

@@ -135,6 +135,7 @@ function listSystemFiles(prefix) {
     ...[
       'order-leg-mounts',
       'attach-when-started',
+      'libvirt-hook',
       'udev/dmiod-probe',
       'udev/forget-physical-volume',
     ].map((script) => relocate(script, `${prefix}/lib/dmiod/${basename(script)}`, 0o755)),

@@ -355,6 +355,7 @@ const COMMANDS: Record<
   overview: 'changes no running device',
   owner: 'changes no running device',
   'clear-owner': 'changes no running device',
+  clients: 'changes no running device',
   pair: 'changes no running device',
   stats: 'changes no running device',
   status: 'changes no running device',

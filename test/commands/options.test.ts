@@ -42,8 +42,10 @@ import {
   waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import { effectiveEngine } from '../support/process/programs.ts';
+import { runAsync } from '../support/process/run.ts';
 
 /** The server of leg 1 for the rows of `CASES` that have a remote leg. */
 let server: ServerProcess;
@@ -221,6 +223,17 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
       await server.start();
       await written;
       await waitForSync();
+    },
+  },
+  exclusive: {
+    args: '--exclusive',
+    value: true,
+    expectEffect: async () => {
+      const first = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'data');
+      const uri = `nbd+unix:///data?socket=${path('nbd.sock')}`;
+      expect((await runAsync('.', 'nbdinfo', '--is', 'read-only', uri)).code).toBe(0);
+      first.socket.destroy();
+      await waitUntil(async () => (await status()).connections === 0);
     },
   },
 };

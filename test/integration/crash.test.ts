@@ -13,7 +13,6 @@ import { join } from 'node:path';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import { NBD_ERROR } from '../../core/nbd/proto.ts';
 import { createFaultyLeg, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
@@ -84,7 +83,7 @@ describe('SIGTERM under traffic', () => {
     expect(await daemon.stop('SIGTERM')).toBe(0);
     for (const writer of writers) {
       await writer.stop();
-      expect([...writer.errors.keys()].filter((e) => e !== NBD_ERROR.ESHUTDOWN)).toEqual([]);
+      expect([...writer.errors.keys()]).toEqual([]);
     }
     expectEqualLegs(path('a.img'), path('b.img'));
     await startDaemon(sandbox.dir);
@@ -118,7 +117,7 @@ describeAsRoot('a state directory on a full disk', () => {
     await waitForWrites(faultWriter);
     await daemon.stop('SIGKILL');
     await faultWriter.stop();
-    expect([...faultWriter.errors.keys()].filter((e) => e !== NBD_ERROR.ESHUTDOWN)).toEqual([]);
+    expect([...faultWriter.errors.keys()]).toEqual([]);
     leg.clearFault();
     renameSync(path('good.img'), path('good.away'));
     await startDaemon(sandbox.dir, ...state);

@@ -20,7 +20,7 @@ import { CHILD_ENV, runAsync, runOrThrow } from '../support/process/run.ts';
 import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
-const RECIPES = readFileSync(join(ROOT, 'docs/recipes.md'), 'utf8');
+const VM_PAGE = readFileSync(join(ROOT, 'docs/virtual-machines.md'), 'utf8');
 /**
  * The pages in docs/ that show at least one command, each with its commands and their documented
  * output.
@@ -96,10 +96,10 @@ it('the documented webhook commands post JSON that ntfy and chat services unders
 it('the documented QEMU drive options keep I/O waiting while the daemon restarts', async () => {
   const dir = createTempDir();
   const daemon = await startDaemon(dir);
-  expect(dmio(dir, 'create', 'data', '--table', '0 2048 zero').stderr).toBe('');
-  // Take the -drive options from docs/recipes.md and adapt them for qemu-io, which needs neither
+  expect(dmio(dir, 'create', 'vm1', '--table', '0 2048 zero').stderr).toBe('');
+  // Take the -drive options from the page and adapt them for qemu-io, which needs neither
   // the "file." prefix nor the options for the guest device.
-  const [, drive = ''] = /-drive (file\.driver=\S+),format=raw/.exec(RECIPES) ?? [];
+  const [, drive = ''] = /-drive (file\.driver=\S+),format=raw/.exec(VM_PAGE) ?? [];
   const options = drive.replaceAll('file.', '').replace('/run/dmiod', dir);
   const qemuIo = spawn('qemu-io', ['--image-opts', options], { env: CHILD_ENV });
   const output = qemuIo.stdout.setEncoding('utf8')[Symbol.asyncIterator]();

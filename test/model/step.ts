@@ -79,6 +79,12 @@ export async function runStep(
   for (const task of tasks) checkError(task, isCalm, state.mayDisconnect);
   for (const device of world.devices) applyEffects(device, tasks, before.get(device));
   await world.observe();
+  // A client of this test does not return after a disconnect, although its process lives on.
+  for (const { name, host, status } of world.devices) {
+    if (status?.expectedClients === undefined) continue;
+    check(state.mayDisconnect || hasClaim('clients'), `${name} expects a client that has left`);
+    await host.call('clients', { name, action: 'forget' });
+  }
   for (const task of tasks) {
     const verifying = Promise.resolve(task.plan.verify?.());
     await watch(world.waitFor(`checking ${describeTask(task)}`, verifying));

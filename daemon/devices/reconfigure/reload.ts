@@ -207,6 +207,7 @@ function checkShrinkAllowed(device: Device, next: DeviceSpec, { stack }: DeviceC
   const { name, connections, holder } = device;
   const live = device.definition.spec;
   if (next.sectors >= live.sectors) return;
+  stack.checkNoneExpected(name, `shrink device ${name}`);
   const attached = stack.getAttachedPath(name);
   const blocker =
     (holder !== null && `${holder} uses it as a leg`) ||

@@ -317,7 +317,7 @@ export class SnapshotCommands {
     action: (device: Device) => Promise<T>,
   ): Promise<T> {
     const device = await this.getActive(name);
-    return this.host.withLock(name, () => {
+    return this.host.withLock(name, (_, { stack }) => {
       const attached = this.host.getAttachedPath(name);
       const blocker =
         (device.holder !== null && `${device.holder} uses it as a leg. Remove that device first`) ||
@@ -327,6 +327,7 @@ export class SnapshotCommands {
           `it is attached as ${attached}. Unmount it, and then run: dmio detach ${shellQuote(name)}`) ||
         (device.exported.connections > 0 && 'clients are connected. Disconnect them first');
       if (blocker !== false) throw new ControlError('busy', `cannot ${verb} ${name}: ${blocker}`);
+      stack.checkNoneExpected(name, `${verb} ${name}`);
       if (device.definition.readOnly)
         throw snapshotError(`${verb} ${name}`, name, { code: 'read-only' });
       return action(device);

@@ -4,7 +4,9 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Prng } from '../../../core/base/prng.ts';
 import { mergeOptions, type GivenOptions } from '../../../core/control/options.ts';
+import { runAsync } from '../../support/process/run.ts';
 import type { Action, Context, Plan } from '../action.ts';
+import { Client } from '../client.ts';
 import { SECTOR_BYTES } from '../content.ts';
 import { ABSENT, toOptionFacts, type Device } from '../device.ts';
 import { createDurableFile, enlargeFile, type Leg } from '../storage/legs.ts';
@@ -32,6 +34,8 @@ const OPTION_CHANGES: readonly GivenOptions[] = [
   { readPolicy: 'least-pending' },
   { maxDirty: 256 * KIB },
   { maxReadErrors: 1000 },
+  { exclusive: true },
+  { exclusive: false },
   SLOW_RATES,
   FAST_RATES,
 ];
@@ -169,8 +173,10 @@ export const DEVICE_ACTIONS = {
       if (sizeBytes > MAX_SIZE_BYTES) return null;
       const isSound = !device.legs.some((leg) => world.isFaulty(leg));
       const files = isSound && device.status?.snapshots === null ? device.legs : [];
+      const reconnect = prng.ratio(1, 3);
       return {
-        text: String(sizeBytes),
+        text: `${sizeBytes}${reconnect ? ' --reconnect' : ''}`,
+        claims: reconnect ? ['clients'] : [],
         effects: { size: String(sizeBytes) },
         // A store limits the possible sizes, and the space that a client writes to has to resync.
         refusals: ['bad-argument', 'busy'],
@@ -178,7 +184,36 @@ export const DEVICE_ACTIONS = {
           for (const leg of files)
             if (leg.kind === 'file') await enlargeFile(leg, extraBytes + MIB);
         },
-        run: () => device.host.call('resize', { name: device.name, sizeBytes }),
+        run: () => device.host.call('resize', { name: device.name, sizeBytes, reconnect }),
+      };
+    },
+  },
+  clients: {
+    commands: ['clients'],
+    weight: 3,
+    plan: ({ device, prng }) => {
+      if (!device.isOpen) return null;
+      const { name, host } = device;
+      const action = prng.pick(['list', 'admit-one'] as const);
+      const isLockedOut = device.is('option exclusive', 'true') && action === 'list';
+      const uri = `nbd+unix:///${name}?socket=${host.nbdSocket}`;
+      return {
+        text: action,
+        isAlone: true,
+        // All clients of the test are one process, so nbdinfo plays the second writer.
+        run: () =>
+          Client.use(device, async () => {
+            const { clients } = await host.call('clients', { name, action });
+            check(
+              clients.some(({ pid }) => pid === process.pid),
+              `${name} does not list its client`,
+            );
+            const { code } = await runAsync('/', 'nbdinfo', '--is', 'read-only', uri);
+            check(
+              code === (isLockedOut ? 0 : 2),
+              `nbdinfo --is read-only ${uri} has exited with ${code}`,
+            );
+          }),
       };
     },
   },

@@ -266,6 +266,7 @@ describe('another activation of the owner', () => {
       log: SILENT_LOG,
       store: { read: () => ({ ...A, isReleased: false }), write: () => Promise.resolve() },
       getAttachedPath: () => undefined,
+      findExclusiveWriter: () => undefined,
     });
     expect(owners.admitWriter('disk', claim(A2), true, client(to)).kind).toBe(kind);
   });

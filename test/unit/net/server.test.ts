@@ -104,8 +104,11 @@ describe('a listener', () => {
     // Fields: local address, remote address, state (01 is established), queues, timer (02 is
     // keepalive), and expiry in 1/100 s.
     const line = new RegExp(`: 0100007F:${port} \\S+ 01 \\S+ 02:(\\S+)`);
-    const [, when = ''] = line.exec(readFileSync('/proc/net/tcp', 'utf8')) ?? [];
-    expect(parseInt(when, 16)).toBeLessThanOrEqual(6000);
+    const findExpiry = () => line.exec(readFileSync('/proc/net/tcp', 'utf8'))?.[1];
+    // Until the client has acknowledged the last reply, the table shows the retransmission timer instead.
+    let when: string | undefined;
+    await pollUntil(() => (when = findExpiry()) !== undefined);
+    expect(parseInt(when ?? '', 16)).toBeLessThanOrEqual(6000);
   });
 
   it('replaces the stale socket of a dead server, and removes its own socket on close', async () => {
@@ -429,7 +432,7 @@ describe('a client that never reads', () => {
 });
 
 describe('stopping', () => {
-  it('the server completes requests in flight, and answers new ones with ESHUTDOWN', async () => {
+  it('the server completes all requests that it has received, and fails none', async () => {
     const { server, device } = serve();
     const address = await server.listen(unixAddress());
     const client = await RawClient.open(address, '');
@@ -437,14 +440,43 @@ describe('stopping', () => {
     client.send(encodeRequest({ type: WRITE, cookie: 1 }, new Uint8Array(512).fill(9)));
     await pollUntil(() => device.stalledCount === 1);
     const closed = server.close(NEVER_MS);
+    client.send(encodeRequest({ type: WRITE, cookie: 2, offset: 4096 }, new Uint8Array(512)));
     await expect(RawClient.connect(address)).rejects.toThrow();
+    await pollUntil(() => device.stalledCount === 2);
+    device.release();
+    expect(await client.readReply()).toMatchObject({ cookieLow: 1, error: 0 });
+    expect(await client.readReply()).toMatchObject({ cookieLow: 2, error: 0 });
+    await Promise.all([closed, client.closed]);
+    expect(device.bytes[0]).toBe(9);
+    expect(server.arenaUsedBytes).toBe(0);
+  });
+
+  it('the server cuts off a TCP client that never stops sending, without an error reply', async () => {
+    const { server } = serve();
+    const client = await RawClient.open(await server.listen(LOOPBACK), '');
+    const burst = Buffer.concat(Array.from({ length: 64 }, () => encodeRequest({ type: FLUSH })));
+    const timer = setInterval(() => client.send(burst), 1);
+    await client.readReply();
+    await server.close(1500);
+    await client.closed;
+    clearInterval(timer);
+    const errors = new Set<number>();
+    for (let reply; (reply = await client.readReply().catch(() => null));) errors.add(reply.error);
+    expect([...errors]).toEqual([0]);
+  });
+
+  it('an export that is removed answers new requests with ESHUTDOWN', async () => {
+    const { server, device } = serve();
+    const client = await RawClient.open(await server.listen(unixAddress()), '');
+    device.stall();
+    client.send(encodeRequest({ type: WRITE, cookie: 1 }, new Uint8Array(512)));
+    await pollUntil(() => device.stalledCount === 1);
+    const removed = server.removeExport('disk', NEVER_MS);
     client.send(encodeRequest({ type: READ, cookie: 2, length: 512 }));
     expect(await client.readReply()).toMatchObject({ cookieLow: 2, error: NBD_ERROR.ESHUTDOWN });
     device.release();
     expect(await client.readReply()).toMatchObject({ cookieLow: 1, error: 0 });
-    await Promise.all([closed, client.closed]);
-    expect(device.bytes[0]).toBe(9);
-    expect(server.arenaUsedBytes).toBe(0);
+    await removed;
   });
 
   it('the server finishes within its timeout even if the device hangs', async () => {

@@ -75,7 +75,8 @@ it('starts the enabled monitor again on a reinstall', () => {
 
 it('refuses a removal, and detaches nothing, while a device is mounted or has NBD clients', () => {
   const names = ['idle', 'mounted', 'manual', 'vm'];
-  const devices = names.map((name) => ({ name, connections: 2 }));
+  const idleGuest = { name: 'idle-vm', connections: 0, expectedClients: 1 };
+  const devices = [...names.map((name) => ({ name, connections: 2 })), idleGuest];
   const attached = [
     { name: 'idle', connections: 1, mounts: [], byHand: false },
     { name: 'idle@monday', connections: 1, mounts: [], byHand: false },
@@ -84,7 +85,9 @@ it('refuses a removal, and detaches nothing, while a device is mounted or has NB
   ];
   machine.write('status.json', JSON.stringify({ devices }));
   machine.write('attached.json', JSON.stringify({ attached }));
-  expect(() => machine.dpkg('--remove', 'dmiod')).toThrow('NBD clients: mounted, manual, vm.');
+  expect(() => machine.dpkg('--remove', 'dmiod')).toThrow(
+    'NBD clients: mounted, manual, vm, idle-vm.',
+  );
   expect(machine.isRunning).toBe(true);
   expect(existsSync(machine.path('dmio.log'))).toBe(false);
 });
