@@ -31,6 +31,7 @@ const SLOW = [
   'cluster/*',
   'commands/stacked-unavailable',
   'commands/change-in-place',
+  'commands/clients',
   'commands/damaged-leg-files',
   'commands/hot-plug',
   'commands/missing-first-leg',
@@ -88,8 +89,8 @@ const ON_BOTH_ENGINES = [
 const project = {
   roots: ['<rootDir>/dist/test'],
   testMatch: toPatterns(['**/*']),
-  // The guest tests run only in the `vm` tier.
-  testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/vm/'],
+  // The guest tests run only in the `vm` and `qemu` tiers.
+  testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/(vm|qemu)/'],
   testEnvironment: '<rootDir>/dist/test/support/environment.js',
   transform: {},
   // The engine that test daemons use; see test/support/process/programs.ts.
@@ -152,6 +153,15 @@ const TIERS = {
     testPathIgnorePatterns: ['/node_modules/'],
     // This only catches a guest that prints forever. The harness stops a silent guest much sooner.
     testTimeout: 2_700_000,
+  },
+  // npm run test:qemu
+  qemu: {
+    ...run,
+    ...project,
+    roots: ['<rootDir>/dist/test/qemu'],
+    testPathIgnorePatterns: ['/node_modules/'],
+    maxWorkers: 1,
+    testTimeout: 1_800_000,
   },
 };
 
