@@ -14,6 +14,7 @@
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
 // the expected exit code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
 import {
+  appendFileSync,
   copyFileSync,
   readFileSync,
   renameSync,
@@ -95,6 +96,50 @@ describe('legs that have grown since their metadata was written', () => {
     await expectPattern(2, 0, 1);
     setLegSizes(2 * DEVICE_BYTES);
     await ok('remove data --force');
+  });
+
+  describe('on a host without the device record', () => {
+    async function writeAndRemove(): Promise<void> {
+      await write(1, 0, 1);
+      await ok('remove data');
+    }
+
+    it('are assembled from files, and can then be resized', async () => {
+      for (const leg of ['a.img', 'b.img']) createSparseFile(leg, DEVICE_BYTES + MIB + 1536);
+      await startMirror();
+      await writeAndRemove();
+      setLegSizes(5000 * MIB);
+      await ok('assemble a.img b.img');
+      expect(await status()).toMatchObject({
+        state: 'in-sync',
+        grownLegs: [path('a.img'), path('b.img')],
+      });
+      await ok('resize data 32M');
+      await expectPattern(1, 0, 1);
+    });
+
+    it('are assembled from exports', async () => {
+      await startMirror();
+      await writeAndRemove();
+      setLegSizes(5000 * MIB);
+      for (const name of ['a', 'b'])
+        await ok(`create ${name} --table`, `0 ${5000 * 2048} linear ${name}.img 0`);
+      await ok(
+        'assemble',
+        ...['a', 'b'].map((name) => `nbd+unix:///${name}?socket=${path('nbd.sock')}`),
+      );
+      expect((await status()).state).toBe('in-sync');
+      await expectPattern(1, 0, 1);
+    });
+
+    it('are found behind old data only by the size of another leg', async () => {
+      await startMirror();
+      await writeAndRemove();
+      appendFileSync('b.img', Buffer.alloc(MIB, 7));
+      await expectRefused(1, /superblock/, 'assemble b.img');
+      await ok('assemble a.img b.img');
+      expect((await status()).state).toBe('in-sync');
+    });
   });
 
   it('are reported by the status after a restart, until a resize has moved the metadata', async () => {

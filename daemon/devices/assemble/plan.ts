@@ -34,6 +34,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
 import { isActiveState, type LegState } from '../../../core/mirror/legs/leg.ts';
+import { findAtFormerEnds } from '../../legs/former-end.ts';
 import { assembleLegs, readLegsMetadata, readMirrorBitmap } from '../../legs/metadata.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
@@ -76,6 +77,8 @@ export interface KnownMirrorState {
    * `record` is null.
    */
   readonly formattedSectors?: ReadonlyMap<string, number>;
+  /** True to search legs without a superblock for one at a former end (legs/former-end.ts). */
+  readonly searchesFormerEnds?: boolean;
   /** The name of the recorded device, for error messages. */
   readonly device?: string;
 }
@@ -127,7 +130,7 @@ export async function planRecordedMirror(
  */
 async function readLegInputs(
   devices: LegDevices,
-  { record, formattedSectors }: KnownMirrorState,
+  { record, formattedSectors, searchesFormerEnds = false }: KnownMirrorState,
 ): Promise<readonly NativeLegInput[]> {
   const lengths = new Map(
     record?.legs.map((leg) => [leg.path, leg.deviceSectors]) ?? formattedSectors,
@@ -138,7 +141,8 @@ async function readLegInputs(
     knownSectors: lengths.get(path),
     otherSectors,
   }));
-  const found = await readLegsMetadata(candidates);
+  const atEnds = await readLegsMetadata(candidates);
+  const found = searchesFormerEnds ? await findAtFormerEnds([...devices.values()], atEnds) : atEnds;
   return [...devices].map(([name, { sectors }], i) => {
     return { name, metadata: found[i] ?? { kind: 'none' }, sectors };
   });

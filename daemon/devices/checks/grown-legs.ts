@@ -3,7 +3,8 @@
  *
  * A mirror with the native log, dmiod's own metadata format, stores the superblock and bitmaps at
  * the end of each leg. If a leg grows, the metadata stays at the old end. Only the device record,
- * the JSON file in the state directory that describes the device, stores that position. Removing a
+ * the JSON file in the state directory that describes the device, stores that position. Without the
+ * record, `dmio assemble` cannot always find the metadata (legs/former-end.ts). Removing a
  * device with a grown leg therefore requires `--force`, and creating a device also searches the
  * recorded positions for existing metadata.
  */

@@ -105,7 +105,13 @@ export const NATIVE_MODE: MetadataMode = {
         `no usable leg was found: ${[...missing.values()].join('; ')}`,
       );
     const { setUuid = null, mirror = null } = record ?? {};
-    const known = { setUuid, record: mirror, externallyWritten, limitsMemory: !force };
+    const known = {
+      setUuid,
+      record: mirror,
+      externallyWritten,
+      limitsMemory: !force,
+      searchesFormerEnds: true,
+    };
     const plan = await planNativeMirror(blocks, known).catch(async (error: unknown) => {
       if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;
       const message = error.message + (await describeRemovedLegs(blocks));

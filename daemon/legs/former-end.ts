@@ -1,0 +1,91 @@
+/**
+ * Finds the metadata of legs that have been enlarged, on a host that has no record of their former sizes.
+ *
+ * The superblock is the last block of a leg, and the space that is added to a file or a thin volume reads as zeros. The
+ * superblock of an enlarged leg is therefore its last block that is not zero. The search never looks further back, because
+ * the data of a mirror can contain the superblock of another mirror. A superblock records the size of its device, so a
+ * block that is found at the wrong place is rejected.
+ */
+import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
+import type { BlockDevice } from '../../core/block/device.ts';
+import { Extent, EXTENT_FLAG, MAX_QUERY_SECTORS, ZeroQuery } from '../../core/block/extent.ts';
+import { SUPERBLOCK_SECTORS, UNIT_SECTORS } from '../../core/mirror/format/layout.ts';
+import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
+import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
+import { readLegsMetadata } from './metadata.ts';
+import { readRange } from './sector-io.ts';
+
+const CHUNK_SECTORS = sectorsFloor(2 ** 20);
+/** Limits the zeros that are read, so that a blank disk does not delay a failover. Holes do not count. */
+const MAX_CHUNKS = 256;
+
+/**
+ * Returns `found`, which is the metadata at the ends of `devices`, completed by the metadata at their former ends. Also
+ * tries the sizes of the other legs, which works even if the added space contains old data.
+ */
+export async function findAtFormerEnds(
+  devices: readonly BlockDevice[],
+  found: readonly LegMetadata[],
+): Promise<readonly LegMetadata[]> {
+  const retry = (
+    known: readonly LegMetadata[],
+    listSizes: (device: BlockDevice) => Promise<number[]>,
+  ) =>
+    Promise.all(
+      devices.map(async (device, i) => {
+        const metadata = known[i] ?? ({ kind: 'none' } as const);
+        if (metadata.kind !== 'none') return metadata;
+        const [retried] = await readLegsMetadata([
+          { device, otherSectors: await listSizes(device) },
+        ]);
+        return retried ?? metadata;
+      }),
+    );
+  const searched = await retry(found, async (device) => {
+    const end = await findEndOfData(device).catch(() => 0);
+    // A superblock can end with a block of zeros, and the former size need not have been a multiple of 4 KiB.
+    return Array.from({ length: end === 0 ? 0 : SUPERBLOCK_SECTORS }, (_, extra) => end + extra);
+  });
+  const sizes = searched.flatMap((leg) =>
+    leg.kind === 'superblock' ? [leg.superblock.deviceSectors] : [],
+  );
+  return retry(searched, () => Promise.resolve(sizes));
+}
+
+/** Returns the sector after the last block of 4 KiB that is not zero, or 0 if that block is out of reach. */
+async function findEndOfData(device: BlockDevice): Promise<number> {
+  let end = device.sectors - (device.sectors % UNIT_SECTORS);
+  let step = MAX_QUERY_SECTORS;
+  for (let chunks = 0; end > 0 && chunks < MAX_CHUNKS;) {
+    const start = Math.max(0, end - step);
+    if (await isHole(device, start, end - start)) {
+      end = start;
+      step = Math.min(2 * step, MAX_QUERY_SECTORS);
+    } else if (step > CHUNK_SECTORS) step /= 2;
+    else {
+      const bytes = await readRange(device, start, end);
+      for (; end > start; end -= UNIT_SECTORS) {
+        const block = bytes.subarray(
+          sectorsToBytes(end - start - UNIT_SECTORS),
+          sectorsToBytes(end - start),
+        );
+        if (!isZero(block, block.length)) return end;
+      }
+      chunks += 1;
+    }
+  }
+  return 0;
+}
+
+/** Returns true if the device reports that the whole range reads as zeros. */
+async function isHole(device: BlockDevice, sector: number, sectors: number): Promise<boolean> {
+  const extent = new Extent();
+  device.getAllocation?.(sector, sectors, extent);
+  if (device.queryZeroes !== undefined) {
+    const answered = await new Promise<ZeroQuery>((onZeroQueryDone) => {
+      device.queryZeroes?.(Object.assign(new ZeroQuery({ onZeroQueryDone }), { sector, sectors }));
+    });
+    answered.getExtent(sector, sectors, extent);
+  }
+  return (extent.flags & EXTENT_FLAG.ZERO) !== 0 && extent.sectors === sectors;
+}
