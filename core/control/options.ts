@@ -207,7 +207,7 @@ const OPTIONS = {
     help: `admit one writer at a time. The device is read-only for a new client while another client
       has it open for writing, so that a virtual machine cannot be started twice. See "dmio clients"`,
     defaultHelp: 'off',
-    needs: 'any-device',
+    needs: 'superblocks',
     change: 'live',
     superblockByte: 3,
   }),

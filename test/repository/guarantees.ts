@@ -119,6 +119,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     wait: ['commands/cli', 'waits for the next event, or until the timeout expires'],
     monitor: ['commands/monitor', 'reports existing problems at startup'],
     leg: ['commands/legs', 'changes legs under traffic without client errors'],
+    clients: ['commands/clients', 'has one entry for all connections of a client'],
     owner: ['integration/takeover', 'refuses a clone of a running host'],
     pair: [
       'integration/takeover',
