@@ -9,11 +9,10 @@ apt-get download -qq "$(apt-cache depends linux-image-cloud-amd64 | sed -n 's/.*
 dpkg -x linux-image-*.deb package
 cp package/boot/vmlinuz-* vmlinuz
 # init.c loads the modules in the order of their names.
-order=0
-for module in virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci virtio_blk; do
-  cp "$(find package -name "$module.ko")" "root/$order-$module.ko"
-  order=$((order + 1))
-done
+version=$(ls package/lib/modules)
+depmod -b package "$version"
+modprobe -d package -S "$version" --show-depends -a virtio_pci virtio_blk | awk '!seen[$2]++ { print ++n, $2 }' |
+  while read -r order module; do cp "$module" "root/$order.ko"; done
 gcc -static -O1 -Wall -o root/init "$source/init.c"
 (cd root && find . | cpio --quiet -o -H newc) > initrd
 rm -r root package linux-image-*.deb

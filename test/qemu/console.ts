@@ -3,7 +3,7 @@ import { existsSync, readFileSync } from 'node:fs';
 
 import { pollUntil } from '../support/util/poll.ts';
 
-const ERROR_LINE = /^.*(FAILED|I\/O error|EXT4-fs error|Kernel panic).*$/m;
+const ERROR_LINE = /^.*(FAILED|I\/O error|EXT4-fs error|Kernel panic).*(?=\r)/m;
 
 /** Every method throws if the guest has reported an I/O error or wrong data. */
 export class GuestConsole {

@@ -88,11 +88,16 @@ export class QemuGuest {
    */
   async migrate(diskArgs: readonly string[]): Promise<QemuGuest> {
     const destination = await this.startMigration(diskArgs, 2 ** 30);
-    const status = await this.waitForMigration();
-    await (status === 'completed' ? this : destination).kill();
-    if (status !== 'completed')
-      throw new Error(`the migration has ended as ${status}: ${destination.stderr}`);
-    return destination;
+    const isSent = (await this.waitForMigration()) === 'completed';
+    // The destination notices only at the very end that its disk is read-only, and then stays paused.
+    if (isSent) await pollUntil(async () => (await destination.getStatus()) !== 'inmigrate');
+    if (isSent && (await destination.getStatus()) === 'running') {
+      await this.kill();
+      return destination;
+    }
+    await destination.kill();
+    await this.execute('cont');
+    throw new Error(`the migration has failed: ${destination.stderr}`);
   }
 
   /** Starts a slow migration, cancels it after it has sent data, and ends the destination process. */

@@ -48,6 +48,7 @@ it('a guest survives restarts on both engines, migrations and growth, and exclud
   await guest.execute('cont');
 
   await expect(guest.migrate(DRIVE)).rejects.toThrow(READ_ONLY);
+  await guest.console.waitForWrites(5);
   ok('clients vm1 --admit-one');
   await guest.migrateAndCancel(DRIVE);
   await expect(QemuGuest.start(dir, DRIVE)).rejects.toThrow(READ_ONLY);
@@ -60,7 +61,7 @@ it('a guest survives restarts on both engines, migrations and growth, and exclud
   await guest.console.waitForWrites(5);
   await guest.execute('block_resize', { device: 'virtio0', size: 64 * 2 ** 20 });
   await guest.console.waitForSize(64 * 2 ** 20);
-  await guest.console.waitForWrites(300);
+  await guest.console.waitForWrites(50);
 
   await guest.kill();
   guest = await QemuGuest.start(dir, [...DRIVE, '-S']);

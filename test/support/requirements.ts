@@ -132,13 +132,8 @@ export const VM_REQUIREMENTS: readonly Requirement[] = [
 /** The additional programs that `npm run test:qemu` requires. */
 export const QEMU_REQUIREMENTS: readonly Requirement[] = [
   { command: 'qemu-system-x86_64', debianPackage: 'qemu-system-x86', reason: 'runs the guest' },
+  { command: 'depmod', debianPackage: 'kmod', reason: "orders the guest's kernel modules" },
   { command: 'cpio', debianPackage: 'cpio', reason: "packs the guest's initrd" },
-  {
-    command: 'libvirtd',
-    debianPackage: 'libvirt-daemon-system',
-    reason: 'starts and migrates the guest',
-  },
-  { command: 'virsh', debianPackage: 'libvirt-clients', reason: 'controls libvirtd' },
 ];
 
 /** The additional programs that `npm run test:integration` requires. */
