@@ -1,6 +1,6 @@
 // Identifies the filesystem or disk on which an open file is stored.
 
-import type { BigIntStats } from 'node:fs';
+import type { BigIntStats, StatsFs } from 'node:fs';
 import { statfs } from 'node:fs/promises';
 
 /** The filesystem that holds a regular file, or the disk that a device node refers to. */
@@ -27,6 +27,11 @@ const REMOTE_FS_MAGICS = new Set([
  */
 export function isRemoteFilesystem(fsMagic: number): boolean {
   return REMOTE_FS_MAGICS.has(fsMagic);
+}
+
+/** Returns the space that backups and growing snapshot stores leave free: 10%, but at most 10 GiB. */
+export function getReserveBytes({ blocks, bsize }: StatsFs): number {
+  return Math.min(10 * 2 ** 30, Math.floor((blocks * bsize) / 10));
 }
 
 /** Returns the storage of the open file `fd`, whose status is `stats`. */

@@ -6,15 +6,12 @@ import { fstat } from 'node:fs';
 import { statfs } from 'node:fs/promises';
 import { promisify } from 'node:util';
 import { sectorsCeil, sectorsFloor, sectorsToBytes } from '../../../core/base/units.ts';
-import { BLOCK_SECTORS } from '../../../core/snapshot/layout.ts';
+import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
 import { NO_LONGER_FULL } from '../../../core/snapshot/space.ts';
 import type { FileDevice } from '../../fsio/file-device.ts';
+import { getReserveBytes } from '../../os/filesystem.ts';
 import type { Device } from '../device.ts';
 import { getLegFiles, getStoreStatus, StoreGrowth, withStoreLock } from './store.ts';
-
-/** Automatic growth leaves this fraction of a filesystem free, or `RESERVE_BYTES` if that is less. */
-const RESERVE_FRACTION = 0.1;
-const RESERVE_BYTES = 10 * 2 ** 30;
 
 /**
  * Enlarges the store by at least `neededBytes`. Returns the new size of the store in bytes, or null
@@ -33,8 +30,11 @@ export function growStoreAutomatically(device: Device, neededBytes = 0): Promise
     // The allowance covers the tables for the added slots.
     const neededSectors = sectorsCeil(Math.ceil(neededBytes * 1.01) + status.chunkBytes);
     const maxSectors = Math.min(limitSectors, storeSectors + (await measureSpareSectors(files)));
-    let sectors = Math.min(maxSectors, storeSectors + Math.max(storeSectors, neededSectors));
-    sectors -= sectors % BLOCK_SECTORS;
+    const wantedSectors = storeSectors + Math.max(storeSectors, neededSectors);
+    const sectors = Math.min(
+      maxSectors - (maxSectors % BLOCK_SECTORS),
+      roundUp(wantedSectors, BLOCK_SECTORS),
+    );
     if (sectors < storeSectors + neededSectors) return null;
     const plan = await device.runner.call('snapshot-plan-growth', {
       originSectors,
@@ -52,9 +52,8 @@ async function measureSpareSectors(files: readonly FileDevice[]): Promise<number
   const found = await Promise.all(
     files.map(async (file) => {
       const { dev } = await file.runCall((fd) => promisify(fstat)(fd));
-      const { blocks, bavail, bsize } = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`));
-      const reserveBytes = Math.min(RESERVE_BYTES, blocks * bsize * RESERVE_FRACTION);
-      return { dev, spareBytes: Math.max(0, bavail * bsize - reserveBytes) };
+      const stats = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`));
+      return { dev, spareBytes: Math.max(0, stats.bavail * stats.bsize - getReserveBytes(stats)) };
     }),
   );
   const shares = found.map(
