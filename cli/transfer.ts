@@ -4,6 +4,8 @@
  */
 
 import { InvalidArgumentError, Option, type Command } from 'commander';
+import { escapeControlChars } from '../core/base/control-chars.ts';
+import type { RetentionPolicy } from '../core/base/retention.ts';
 import { parseSize } from '../core/base/units.ts';
 import { ControlError } from '../core/control/error.ts';
 import type { CommandArgs } from '../core/control/messages.ts';
@@ -12,7 +14,7 @@ import {
   type TransferKey,
   type TransferProgressReport,
 } from '../core/control/transfers.ts';
-import { parseCountOption, type CommandContext } from './context.ts';
+import type { CommandContext } from './context.ts';
 import { formatProgress } from './format/text.ts';
 import { shouldShowProgress } from './terminal/progress.ts';
 import { ProgressLine } from './terminal/screen.ts';
@@ -20,7 +22,7 @@ import { ProgressLine } from './terminal/screen.ts';
 const UNIT_SECONDS: Readonly<Record<string, number>> = { s: 1, m: 60, h: 3600, d: 86400 };
 const MIN_BYTES_PER_SECOND = 4096;
 
-export interface TransferCliOptions {
+export interface TransferCliOptions extends RetentionPolicy {
   compare?: boolean;
   /** In bytes per second. */
   bandwidthLimit?: number;
@@ -52,7 +54,10 @@ export function addTransferOptions(command: Command): Command {
     'raise an alert when the last copy is older than this, such as 36h or 8d, or "off"; ' +
     'remembered for later runs (initially 2d)';
   return command
-    .option('--compare', 'read both sides completely, and repair and report any difference')
+    .option(
+      '--compare',
+      'read both sides completely, report any difference, and repair the new copy',
+    )
     .option(
       '--bandwidth-limit <SIZE>',
       'read at most SIZE per second, such as 50M',
@@ -64,13 +69,6 @@ export function addTransferOptions(command: Command): Command {
       ),
     )
     .option('--forget', 'copy nothing, and remove this transfer from the status and the alerts');
-}
-
-/** Parses the number of copies to keep. */
-export function parseKeepOption(text: string): number {
-  const count = parseCountOption(text);
-  if (count === 0) throw new InvalidArgumentError('Expected at least 1.');
-  return count;
 }
 
 /** Parses a limit in bytes per second. The minimum catches a number without its unit. */
@@ -131,6 +129,11 @@ export async function trackTransfer<T>(
       await report({ code: 'failed', error: (error as Error).message }).catch(() => undefined);
     throw error;
   }
+}
+
+export function printWarnings(warnings: readonly string[]): void {
+  for (const warning of warnings)
+    process.stderr.write(`dmio: warning: ${escapeControlChars(warning)}\n`);
 }
 
 /** Implements `--forget`. */

@@ -3,18 +3,19 @@
 import { statSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import type { Command } from 'commander';
-import { escapeControlChars } from '../../core/base/control-chars.ts';
+import { pickRetention } from '../../core/base/retention.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { CommandContext, parseSocketOption, withExample } from '../context.ts';
-import { formatBackup } from '../format/transfers.ts';
+import { formatBackup, formatBackupList } from '../format/transfers.ts';
+import { addRetentionOptions } from '../retention-options.ts';
 import {
   addTransferOptions,
   forgetTransfer,
   parseDurationOption,
-  parseKeepOption,
+  printWarnings,
   trackTransfer,
   withTransferProgress,
   type TransferCliOptions,
@@ -22,10 +23,12 @@ import {
 import { isServedHere, syncFilesystems } from './snapshot.ts';
 
 interface BackupOptions extends TransferCliOptions {
-  keep?: number;
   /** In seconds. */
   compareEvery?: number;
   ifActive?: boolean;
+  list?: string;
+  hold?: string;
+  release?: string;
 }
 
 /** Registers `dmio backup`. */
@@ -39,6 +42,9 @@ export function addBackup(program: Command): void {
         can mount or copy. After the first backup, only the changed blocks are read from the device. On
         a filesystem with reflinks, such as XFS or Btrfs, the images share their unchanged blocks.
 
+        After a success, the --keep options remove the images that none of them keeps. Without them,
+        all images stay. --list, --hold and --release take no other arguments, and need no daemon.
+
         An interrupted backup resumes at the next run. A failure never affects the existing images. If
         the device has no snapshot store, the command adds one, as "dmio snapshot create" does.
 
@@ -46,13 +52,12 @@ export function addBackup(program: Command): void {
         was found to be damaged or wrong.
       `),
     )
-    .argument('<NAME|NAME@SNAPSHOT>', 'the device, or an existing snapshot of it')
-    .argument('<DIR>', 'a directory for this device alone, created if necessary', parseSocketOption)
-    .option(
-      '--keep <COUNT>',
-      'after a success, remove all but the newest COUNT images',
-      parseKeepOption,
-    );
+    .argument('[NAME|NAME@SNAPSHOT]', 'the device, or an existing snapshot of it')
+    .argument('[DIR]', 'a directory for this device alone, created if necessary', parseSocketOption)
+    .option('--list <DIR>', 'list the backups in DIR', parseSocketOption)
+    .option('--hold <IMAGE>', 'protect an image from the --keep options', parseSocketOption)
+    .option('--release <IMAGE>', 'end the hold of an image', parseSocketOption);
+  addRetentionOptions(command, 'backups');
   addTransferOptions(command)
     .option(
       '--compare-every <TIME>',
@@ -65,12 +70,42 @@ export function addBackup(program: Command): void {
     );
   withExample(
     command,
-    'dmio backup data /backup/data --keep 14',
+    'dmio backup data /backup/data --keep-daily 14 --keep-monthly 6',
     'dmio backup data /backup/data --compare --bandwidth-limit 100M',
+    'dmio backup --list /backup/data',
   );
-  command.action((target: string, directory: string, options: BackupOptions) =>
-    runBackup(new CommandContext(command), target, resolve(directory), options),
+  command.action(
+    (target: string | undefined, directory: string | undefined, options: BackupOptions) => {
+      const context = new CommandContext(command);
+      const { list, hold, release } = options;
+      const path = list ?? hold ?? release;
+      if (path === undefined) {
+        if (target !== undefined && directory !== undefined)
+          return runBackup(context, target, resolve(directory), options);
+        return command.error(
+          `error: missing required argument '${target === undefined ? 'NAME' : 'DIR'}'`,
+        );
+      }
+      if (target !== undefined || Object.keys(options).length > 1)
+        command.error('error: --list, --hold and --release take no other arguments or options');
+      if (list !== undefined) return listBackups(context, resolve(path));
+      return setHold(context, resolve(path), hold !== undefined);
+    },
   );
+}
+
+async function listBackups(context: CommandContext, directory: string): Promise<void> {
+  const catalog = await import('../../daemon/transfer/catalog.ts');
+  const warnings: string[] = [];
+  const backups = await catalog.listBackups(directory, (warning) => warnings.push(warning));
+  context.print({ directory, backups, warnings }, formatBackupList(directory, backups));
+  printWarnings(warnings);
+}
+
+async function setHold(context: CommandContext, path: string, isHeld: boolean): Promise<void> {
+  const catalog = await import('../../daemon/transfer/catalog.ts');
+  const backup = await catalog.setHold(path, isHeld);
+  context.print(backup, [`${isHeld ? 'held' : 'released'} ${backup.image}`]);
 }
 
 async function runBackup(
@@ -102,7 +137,7 @@ async function runBackup(
         name,
         snapshot,
         directory,
-        keep: options.keep,
+        ...pickRetention(options),
         compare: options.compare,
         compareEverySeconds: options.compareEvery,
         bytesPerSecond: options.bandwidthLimit,
@@ -112,8 +147,7 @@ async function runBackup(
       }),
     ).finally(() => daemon.close());
     context.print({ ...report, warnings }, formatBackup({ ...report, warnings }));
-    for (const warning of warnings)
-      process.stderr.write(`dmio: warning: ${escapeControlChars(warning)}\n`);
+    printWarnings(warnings);
     await tracker.succeeded(report.snapshot.timeMs, mountPoint);
     if (damage !== null) throw damage;
   });

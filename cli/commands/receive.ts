@@ -5,12 +5,12 @@
 
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
-import { escapeControlChars } from '../../core/base/control-chars.ts';
+import { pickRetention } from '../../core/base/retention.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { chooseStoreBytes } from '../../core/control/snapshots.ts';
-import type { ReplicationReport } from '../../core/control/transfers.ts';
+import type { DeviceSettings, ReplicationReport } from '../../core/control/transfers.ts';
 import {
   collectLegsOption,
   CommandContext,
@@ -19,12 +19,13 @@ import {
   withExample,
 } from '../context.ts';
 import { formatReplication, formatRestore } from '../format/transfers.ts';
+import { addRetentionOptions } from '../retention-options.ts';
 import { addStoreFlags, toStoreArgs, type StoreFlags } from '../store-options.ts';
 import {
   addTransferOptions,
   forgetTransfer,
   parseBandwidthOption,
-  parseKeepOption,
+  printWarnings,
   trackTransfer,
   withTransferProgress,
   type TransferCliOptions,
@@ -34,7 +35,6 @@ import { isServedHere } from './snapshot.ts';
 interface ReceiveOptions extends StoreFlags, TransferCliOptions {
   mirror?: string[];
   force?: boolean;
-  keep?: number;
   ifActive?: boolean;
 }
 
@@ -86,21 +86,22 @@ export function addReplicate(program: Command): void {
         read access, so the source must take its own snapshots. The replica grows with the source.
 
         The replica is closed to clients during a transfer, but its earlier snapshots remain readable.
-        An interrupted transfer resumes at the next run. To fail over, just use the replica. To fail
-        back, run this command on the original host with --force.
+        The source can never change them. An interrupted transfer resumes at the next run. A warning
+        says if the source has been written since the snapshot. To fail over, just use the replica. To
+        fail back, run this command on the original host with --force.
 
         Exit status: 0 on success. 5 means that the device is in use or holds other data. 13 means that
-        --compare found and repaired differences.
+        --compare found differences.
       `),
     )
     .argument('<URI>', 'the source, such as nbds://HOST/DEVICE or nbds://HOST/DEVICE@SNAPSHOT')
     .argument('<NAME>', 'the device to update or create')
-    .option('--keep <COUNT>', 'keep only the newest COUNT received snapshots', parseKeepOption)
     .option(
       '--force',
       'overwrite data that did not come from the source, after taking a snapshot of it; ' +
         'with --mirror, overwrite used legs',
     );
+  addRetentionOptions(command, 'received snapshots');
   addTransferOptions(addCreationFlags(command)).option(
     '--if-active',
     'do nothing if this host does not serve the device, as on a standby node',
@@ -117,7 +118,7 @@ export function addReplicate(program: Command): void {
 }
 
 function addCreationFlags(command: Command): Command {
-  const help = 'if the device does not exist, create it with these legs and the size of the source';
+  const help = 'if the device does not exist, create it on these legs, like the source';
   command.option('--mirror <LEG...>', help, collectLegsOption);
   addStoreFlags(
     command,
@@ -155,7 +156,7 @@ async function runRestore(
       runPass: (pass, action) => withTransferProgress(context, `${name}: ${pass}`, action),
     };
     const checkedBytes = created ? await checkImage(image, request) : 0;
-    if (created) await createDevice(context, name, image.sizeBytes, options);
+    if (created) await createDevice(context, name, image, options);
     const result = await restore(daemon, image, request);
     const readBytes = checkedBytes + result.readBytes;
     const report = { ...result, readBytes, created, durationMs: Date.now() - startMs };
@@ -190,13 +191,13 @@ async function runReplicate(
     const daemon = context.connect();
     try {
       const created = await mustCreateDevice(context, name, options);
-      if (created) await createDevice(context, name, source.sizeBytes, options);
+      if (created) await createDevice(context, name, source, options);
       const result = await withTransferProgress(context, name, (onProgress) =>
         replicate(daemon, source, {
           name,
           force: options.force === true,
           isNew: created,
-          keep: options.keep,
+          ...pickRetention(options),
           compare: options.compare,
           bytesPerSecond: options.bandwidthLimit,
           onAccepted: () => tracker.started(),
@@ -251,7 +252,7 @@ async function mustCreateDevice(
 async function createDevice(
   context: CommandContext,
   name: string,
-  sizeBytes: number,
+  { sizeBytes, settings }: { sizeBytes: number; settings: DeviceSettings },
   options: ReceiveOptions,
 ): Promise<void> {
   const mirror = options.mirror?.map(resolveLegPath);
@@ -259,19 +260,24 @@ async function createDevice(
   const store = toStoreArgs(
     options.snapshotSpace === undefined ? { ...defaults, ...options } : options,
   );
-  await context.call('create', { name, mirror, sizeBytes, force: options.force, ...store });
+  await context.call('create', {
+    name,
+    mirror,
+    sizeBytes,
+    force: options.force,
+    ...settings,
+    ...store,
+  });
 }
 
-function printWarnings(warnings: readonly string[]): void {
-  for (const warning of warnings)
-    process.stderr.write(`dmio: warning: ${escapeControlChars(warning)}\n`);
-}
-
-function mismatchError({ name, mismatchedBytes }: ReplicationReport): ControlError {
+function mismatchError({ name, mismatchedBytes, writtenBytes }: ReplicationReport): ControlError {
+  const remedy =
+    writtenBytes > 0
+      ? 'The new snapshot has been repaired, but older ones may be wrong'
+      : 'A received snapshot is never changed, so take a new one on the source and repeat the command';
   return new ControlError(
     'untracked-change',
     `${formatBytes(mismatchedBytes)} of ${name} differed from the source although no change was tracked. ` +
-      'The newest snapshot has been repaired, but older ones may be wrong. Check the disks of both hosts, ' +
-      'and whether another program writes to their legs',
+      `${remedy}. Check the disks of both hosts, and whether another program writes to their legs`,
   );
 }

@@ -1,28 +1,65 @@
-// The part of `dmio verify` that checks a backup image. The report resembles that for a leg.
+// The part of `dmio verify` that checks backup images. The report resembles that for a leg.
 
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import type { ByteRange } from '../../core/control/snapshots.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { CommandContext } from '../context.ts';
-import { formatProgressBar } from '../format/text.ts';
+import { formatProgressBar, pluralize } from '../format/text.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
 
 const MAX_RANGES_SHOWN = 20;
+const REMEDY = 'To make a correct backup, run: dmio backup NAME DIR --compare';
 
-/** An open backup image (daemon/transfer/image.ts). */
-interface Image {
-  readonly path: string;
-  readonly sizeBytes: number;
-  verify(onProgress: (doneBytes: number, totalBytes: number) => void): Promise<ByteRange[]>;
-  close(): Promise<void>;
+/**
+ * Verifies one image, and prints the result.
+ * @throws ControlError with code `bad-image` if any block is corrupt or unreadable
+ */
+export async function verifyImage(context: CommandContext, path: string): Promise<void> {
+  const { report, lines } = await checkImage(context, path);
+  context.print(report, lines);
+  if (report.wrong.length === 0) return;
+  throw new ControlError(
+    'bad-image',
+    `backup image ${report.image} is damaged, and other images in its directory may have the same damage. ${REMEDY}`,
+  );
 }
 
 /**
- * Verifies and closes the image, and prints the result.
- * @throws ControlError with code `bad-image` if any block is corrupt or unreadable
+ * Verifies every image in a directory, and prints the results.
+ * @throws ControlError with code `bad-image` if any image is damaged or cannot be verified, or
+ *   `no-snapshot` if there is none
  */
-export async function verifyImage(context: CommandContext, image: Image): Promise<void> {
+export async function verifyDirectory(context: CommandContext, directory: string): Promise<void> {
+  const { listImagePaths } = await import('../../daemon/transfer/catalog.ts');
+  const results = [];
+  for (const image of await listImagePaths(directory)) {
+    try {
+      const { report, lines } = await checkImage(context, image);
+      results.push({ report: { ...report, error: null }, lines });
+    } catch (error) {
+      if (!(error instanceof ControlError)) throw error;
+      // A backup that is running may have removed the image.
+      if (!(await listImagePaths(directory)).includes(image)) continue;
+      results.push({ report: { image, wrong: [], error: error.message }, lines: [error.message] });
+    }
+  }
+  if (results.length === 0) {
+    const remedy = `To make one, run: dmio backup NAME ${shellQuote(directory)}`;
+    throw new ControlError('no-snapshot', `${directory} contains no backups. ${remedy}`);
+  }
+  const images = results.map(({ report }) => report);
+  const text = results.flatMap(({ lines }) => lines);
+  context.print({ directory, images }, text);
+  const bad = images.filter(({ wrong, error }) => wrong.length > 0 || error !== null).length;
+  if (bad === 0) return;
+  const count = `${bad} of ${pluralize(images.length, 'backup')}`;
+  throw new ControlError('bad-image', `${count} in ${directory} failed verification. ${REMEDY}`);
+}
+
+async function checkImage(context: CommandContext, pathOrLink: string) {
+  const { BackupImage } = await import('../../daemon/transfer/image.ts');
+  const image = await BackupImage.open(pathOrLink);
   const { path, sizeBytes } = image;
   const line = shouldShowProgress(context) ? new ProgressLine() : null;
   const onProgress = (done: number, total: number): void =>
@@ -40,17 +77,12 @@ export async function verifyImage(context: CommandContext, image: Image): Promis
   const wrongBytes = wrong.reduce((sum, { bytes }) => sum + bytes, 0);
   const result = wrongBytes === 0 ? 'no corruption found' : `${formatBytes(wrongBytes)} corrupt`;
   const rest = wrong.length - MAX_RANGES_SHOWN;
-  context.print({ image: path, dataBytes: sizeBytes, checkedBytes: sizeBytes, wrong }, [
+  const lines = [
     `${path}: ${formatBytes(sizeBytes)} verified, ${result}`,
     ...wrong
       .slice(0, MAX_RANGES_SHOWN)
       .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}`),
     ...(rest > 0 ? [`  and ${rest} more`] : []),
-  ]);
-  if (wrong.length === 0) return;
-  throw new ControlError(
-    'bad-image',
-    `backup image ${path} is damaged, and other images in its directory may have the same damage. ` +
-      'To make a correct backup, run: dmio backup NAME DIR --compare',
-  );
+  ];
+  return { report: { image: path, dataBytes: sizeBytes, checkedBytes: sizeBytes, wrong }, lines };
 }

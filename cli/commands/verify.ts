@@ -4,6 +4,7 @@
  * without the daemon, except for a `dm:NAME` leg, which is another device of the daemon.
  */
 
+import { stat } from 'node:fs/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
@@ -13,7 +14,7 @@ import { resolveLegPath, CommandContext, withExample } from '../context.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
 import { formatProgressBar } from '../format/text.ts';
-import { verifyImage } from './verify-image.ts';
+import { verifyDirectory, verifyImage } from './verify-image.ts';
 import { resolveLegLocation } from './examine.ts';
 
 /** Maximum number of corrupt ranges to list in the human-readable output. */
@@ -32,11 +33,12 @@ const CHECKSUM_BLOCK_BYTES = 4096;
 export function addVerify(program: Command): void {
   const command = program
     .command('verify')
-    .summary('verify a backup image or a single leg against its checksums')
+    .summary('verify backup images or a single leg against their checksums')
     .description(
       reflow(`
-        Read an image that "dmio backup" has written, or a leg that is not part of a running mirror, and
-        verify its data against its checksums. For a running mirror, use "dmio scrub".
+        Read an image that "dmio backup" has written, all images in a backup directory, or a leg that is
+        not part of a running mirror, and verify the data against its checksums. For a running mirror,
+        use "dmio scrub".
 
         This command does not modify the leg. It works without the daemon, except for dm:NAME legs.
 
@@ -44,19 +46,21 @@ export function addVerify(program: Command): void {
         mismatch was found but some written data has no valid checksum.
       `),
     )
-    .argument('<LEG|IMAGE>', 'a file, a block device, an NBD URI or dm:NAME');
+    .argument('<LEG|IMAGE|DIR>', 'a file, a directory, a block device, an NBD URI or dm:NAME');
   withExample(
     command,
     'dmio verify /srv/a.img',
     'dmio verify /backup/data/data-2026-03-01T020000.000Z.img',
+    'dmio verify /backup/data',
     'dmio --json verify /dev/sdb1',
   );
   command.action(async (legArg: string) => {
     const context = new CommandContext(command);
     const leg = resolveLegPath(legArg);
+    if ((await stat(leg).catch(() => null))?.isDirectory() === true)
+      return verifyDirectory(context, leg);
     const images = await import('../../daemon/transfer/image.ts');
-    if (images.isBackupImage(images.resolveImage(leg)))
-      return verifyImage(context, await images.BackupImage.open(leg));
+    if (images.isBackupImage(images.resolveImage(leg))) return verifyImage(context, leg);
     const location = await resolveLegLocation(context, leg);
     const { verifyLeg } = await import('../../daemon/tools/verify.ts');
     const line = shouldShowProgress(context) ? new ProgressLine() : null;

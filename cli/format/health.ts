@@ -25,6 +25,7 @@ const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
   RESYNCING: 'yellow',
   DEGRADED: 'yellow',
   SUSPENDED: 'yellow',
+  CLOSED: 'yellow',
   STARTING: 'yellow',
   INCONSISTENT: 'red',
   FAILED: 'red',
@@ -78,6 +79,8 @@ export function formatHealth(device: DeviceStatus): string {
   switch (health) {
     case 'FAILED':
       return `${head} ${reason ?? 'writes fail on every leg'}`;
+    case 'CLOSED':
+      return `${head} ${reason ?? ''}`;
     case 'STARTING':
       return `${head} ${reason ?? 'its legs are being opened'}, and clients wait. To wait for the start, run: dmio wait ${shellQuote(name)} --started`;
     case 'SUSPENDED':

@@ -4,13 +4,14 @@ import { formatBytes } from '../../core/base/units.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import {
   describeTransfer,
+  type BackupInfo,
   type BackupReport,
   type ReplicationReport,
   type RestoreReport,
   type TransferStatus,
 } from '../../core/control/transfers.ts';
 import { formatAddedStore } from './snapshots.ts';
-import { formatDuration } from './text.ts';
+import { formatColumns, formatDuration } from './text.ts';
 
 const DAY_SECONDS = 86400;
 
@@ -29,6 +30,24 @@ export function formatBackup(report: BackupReport): string[] {
   ];
 }
 
+/** Returns the output of `dmio backup --list`. The times are local, like the periods of retention. */
+export function formatBackupList(directory: string, backups: readonly BackupInfo[]): string[] {
+  if (backups.length === 0) return [`${directory} contains no backups`];
+  const rows = backups.map(({ snapshot, sizeBytes, allocatedBytes, image, isHeld, isModified }) => [
+    formatLocalTime(snapshot.timeMs),
+    formatBytes(sizeBytes),
+    formatBytes(allocatedBytes),
+    [...(isHeld ? ['held'] : []), ...(isModified ? ['modified'] : [])].join(',') || '-',
+    image,
+  ]);
+  return formatColumns([['CONTENT OF', 'SIZE', 'DATA', 'STATE', 'IMAGE'], ...rows]);
+}
+
+function formatLocalTime(timeMs: number): string {
+  // The Swedish locale has the format of ISO 8601.
+  return new Date(timeMs).toLocaleString('sv');
+}
+
 /** Returns the output of `dmio restore`. */
 export function formatRestore(report: RestoreReport): string[] {
   const { name, snapshot, writtenBytes, zeroedBytes, sizeBytes } = report;
@@ -44,7 +63,8 @@ export function formatRestore(report: RestoreReport): string[] {
 /** Returns the output of `dmio replicate`. */
 export function formatReplication(report: ReplicationReport): string[] {
   const { name, snapshot, readBytes, sizeBytes, comparedBytes } = report;
-  if (report.upToDate) return [`${name} is up to date: it holds ${snapshot.name}`];
+  const state = report.newerBytes === 0 ? 'is up to date' : 'has no newer snapshot to receive';
+  if (report.upToDate) return [`${name} ${state}: it holds ${snapshot.name}`];
   const kind = report.resumed ? 'resumed' : report.incremental ? 'incremental' : 'full';
   const amount = `${formatBytes(readBytes)} of ${formatBytes(sizeBytes)}`;
   const duration = formatDuration(report.durationMs / 1000);

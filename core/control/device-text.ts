@@ -66,6 +66,13 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
         'a rollback could not finish, so client I/O fails. Check the legs, and repeat the rollback. ' +
         `To keep the partial result instead, run: dmio snapshot rollback --abandon ${device}`
       );
+    case 'transfer-unfinished': {
+      const alternative =
+        reason.snapshot === null
+          ? `To keep the partial content instead, run: dmio snapshot rollback --abandon ${device}`
+          : `To return to the last complete state instead, run: dmio snapshot rollback ${shellQuote(`${name}@${reason.snapshot}`)}`;
+      return `a restore or replication was interrupted, so client I/O fails. To finish it, repeat that command. ${alternative}`;
+    }
     case 'start-failed':
       // Do not suggest a retry after another host has taken over the mirror, because a retry would
       // take the legs back from that host.

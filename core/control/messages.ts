@@ -27,7 +27,7 @@ import type {
   SnapshotRemoveReport,
   SnapshotRollbackReport,
 } from './snapshots.ts';
-import { TRANSFER_KINDS } from './transfers.ts';
+import { BLOCK_SIZES, TRANSFER_KINDS } from './transfers.ts';
 import { formatZodError, parseJson } from './reply.ts';
 import type {
   ConfirmFencedReport,
@@ -136,6 +136,8 @@ const COMMAND_ARGS = {
     table: z.string().optional(),
     ...deviceArgs,
     ...storeArgs,
+    /** The logical block size of a new mirror. The default depends on the legs. */
+    blockBytes: z.literal(BLOCK_SIZES).optional(),
     /** The leg in `mirror` whose data is kept. It becomes the first leg. */
     from: z.string().optional(),
     /** Accepts legs that contain other data. All legs but the first are overwritten. */
@@ -374,6 +376,8 @@ const COMMAND_ARGS = {
     /** The label of the snapshot to create if none holds the present content. Null discards it. */
     preserveAs: z.string().nullable(),
   }),
+  /** Enlarges the store by at least `bytes`, if its limit and the filesystems allow that. */
+  'incoming-grow-store': z.strictObject({ name: z.string(), bytes: z.int().positive() }),
   /** Turns all snapshots into bookmarks, including the one that holds the earlier content. */
   'incoming-drop-snapshots': nameArgs,
   /** Flushes the device, and then stores `progress`. Must precede the first write. */
@@ -459,6 +463,7 @@ export interface CommandResults {
   'transfer-report': { readonly name: string };
   'incoming-open': IncomingReport;
   'incoming-begin': IncomingReport;
+  'incoming-grow-store': IncomingReport;
   'incoming-drop-snapshots': IncomingReport;
   'incoming-progress': { readonly name: string };
   'incoming-commit': Pick<SnapshotCreateReport, 'name' | 'snapshot' | 'removed'>;

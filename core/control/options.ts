@@ -250,6 +250,13 @@ export function omitOptions(options: GivenOptions, omitted: GivenOptions = {}): 
   return buildOptions(({ key }) => (key in omitted ? undefined : options[key]));
 }
 
+/** Returns those of `options` that are safety options, which travel with the data. */
+export function pickSafetyOptions(options: GivenOptions): GivenOptions {
+  return buildOptions(({ key, superblockByte }) =>
+    superblockByte === undefined ? undefined : options[key],
+  );
+}
+
 export function withDefaults(options: GivenOptions): DeviceOptions {
   return buildOptions((option) => options[option.key] ?? option.default) as DeviceOptions;
 }

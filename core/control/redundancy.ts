@@ -38,10 +38,12 @@ export function listUnscrubbedLegs(legs: readonly LegStatus[]): readonly LegStat
 
 /**
  * The health of a device in one word. `ONLINE` is a working device that is not a mirror. `INCONSISTENT` is a mirror
- * with known or suspected corruption.
+ * with known or suspected corruption. `CLOSED` is an otherwise healthy mirror that clients cannot use, because a
+ * restore or replication was interrupted.
  */
 export type Health =
   | 'HEALTHY'
+  | 'CLOSED'
   | 'ONLINE'
   | 'RESYNCING'
   | 'DEGRADED'
@@ -53,7 +55,7 @@ export type Health =
 /**
  * Returns the first of these that applies: `FAILED`, `STARTING`, `SUSPENDED`, `ONLINE` (no legs),
  * `INCONSISTENT` (two or more healthy legs, and `mayBeCorrupt`), `RESYNCING`,
- * `HEALTHY` (two or more legs, all in sync and reachable), and otherwise `DEGRADED`.
+ * `CLOSED` or `HEALTHY` (two or more legs, all in sync and reachable), and otherwise `DEGRADED`.
  */
 export function classifyHealth(device: DeviceStatus): Health {
   const { state, legs } = device;
@@ -64,7 +66,8 @@ export function classifyHealth(device: DeviceStatus): Health {
   const inSync = getHealthyLegs(device).length;
   if (inSync > 1 && mayBeCorrupt(device)) return 'INCONSISTENT';
   if (state === 'resyncing') return 'RESYNCING';
-  return inSync > 1 && inSync === legs.length ? 'HEALTHY' : 'DEGRADED';
+  if (inSync < 2 || inSync < legs.length) return 'DEGRADED';
+  return device.cause?.code === 'transfer-unfinished' ? 'CLOSED' : 'HEALTHY';
 }
 
 /**

@@ -106,6 +106,8 @@ export interface IncomingReport {
   /** The Unix socket on which the transfer can open `NAME@incoming` and the other exports. */
   readonly socket: string;
   readonly sizeBytes: number;
+  /** The logical block size. */
+  readonly blockBytes: number;
   /** Null if the device has no store. */
   readonly store: StoreUsage | null;
   /** Oldest first. */

@@ -100,6 +100,8 @@ export type DeviceReason =
   | { readonly code: 'snapshot-store-loading' }
   /** A rollback has failed, so the device holds a mixture of two states. */
   | { readonly code: 'rollback-unfinished' }
+  /** An interrupted restore or replication has closed the device. `snapshot` has the earlier content. */
+  | { readonly code: 'transfer-unfinished'; readonly snapshot: string | null }
   | { readonly code: 'start-failed'; readonly error: ErrorInfo }
   /** The thread that performs the device's I/O has crashed. */
   | { readonly code: 'data-plane-died' }

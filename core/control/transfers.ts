@@ -4,16 +4,33 @@
  * transfer that has failed or has stopped running. As in status.ts, the keys are a stable interface.
  */
 
+import { buildOptions, listGivenOptions, pickSafetyOptions, type GivenOptions } from './options.ts';
+
 /**
  * The label of the snapshots that `dmio backup` takes. Such a snapshot becomes a bookmark when the
  * control connection that created it closes, or at the next start of the device.
  */
 export const BACKUP_LABEL = 'dmio-backup';
-/** The label of the snapshots that `dmio replicate` has received, to which `--keep` applies. */
+/** The label of the snapshots that `dmio replicate` has received, to which retention applies. */
 export const REPLICA_LABEL = 'replica';
+/** The labels of the snapshots that preserve what a restore or a forced replication has discarded. */
+export const DISCARDED_LABELS = {
+  RESTORE: 'before-restore',
+  REPLICATE: 'before-replicate',
+} as const;
+/** The logical block sizes that a device with snapshots can have. */
+export const BLOCK_SIZES = [512, 1024, 2048, 4096] as const;
 /** Allows one nightly run to be late, or to take most of a day. */
 export const DEFAULT_MAX_AGE_SECONDS = 2 * 86400;
 export const TRANSFER_KINDS = ['backup', 'replication'] as const;
+
+/** What a copy of a device needs besides the data. */
+export interface DeviceSettings {
+  /** The logical block size, in which partition tables count. */
+  readonly blockBytes: (typeof BLOCK_SIZES)[number];
+  /** The safety options. */
+  readonly options: GivenOptions;
+}
 
 /** Identifies a recurring transfer of one device. */
 export interface TransferKey {
@@ -82,9 +99,21 @@ export interface BackupReport {
   /** The size of the snapshot store if the command had to add one, and otherwise null. */
   readonly addedStoreBytes: number | null;
   readonly durationMs: number;
-  /** The images that `--keep` has removed. */
+  /** The images that retention has removed. */
   readonly removed: readonly string[];
   readonly warnings: readonly string[];
+}
+
+/** One image in the result of `dmio backup --list`. `snapshot.timeMs` is the time of its content. */
+export interface BackupInfo extends Pick<
+  BackupReport,
+  'name' | 'image' | 'snapshot' | 'sizeBytes'
+> {
+  /** The space of the image, including blocks that it shares with other images. */
+  readonly allocatedBytes: number;
+  readonly isHeld: boolean;
+  /** True if the size or the modification time has changed since the backup. */
+  readonly isModified: boolean;
 }
 
 /** The result of `dmio restore`. */
@@ -111,14 +140,16 @@ export interface RestoreReport extends Pick<
 export interface ReplicationReport extends Omit<RestoreReport, 'image'> {
   /** The export of the source's snapshot, as DEVICE@NAME. */
   readonly source: string;
-  /** True if there was nothing to transfer. */
+  /** True if there was nothing to transfer. The source can still have `newerBytes`. */
   readonly upToDate: boolean;
+  /** What has been written on the source since the snapshot, or null if the source did not tell. */
+  readonly newerBytes: number | null;
   /** False if the source knows no state that any part of the device holds. */
   readonly incremental: boolean;
   readonly comparedBytes: number;
-  /** Found to differ although no change was tracked, and repaired. */
+  /** Found to differ although no change was tracked. Only a newly received snapshot is repaired. */
   readonly mismatchedBytes: number;
-  /** The snapshots that `--keep` has turned into bookmarks. */
+  /** The snapshots that retention has turned into bookmarks. */
   readonly removed: readonly string[];
 }
 
@@ -126,4 +157,31 @@ export interface ReplicationReport extends Omit<RestoreReport, 'image'> {
 export function describeTransfer({ kind, peer }: Pick<TransferStatus, 'kind' | 'peer'>): string {
   if (peer === null) return kind;
   return `${kind} ${kind === 'backup' ? 'to' : 'from'} ${peer}`;
+}
+
+/** The options of a new mirror with superblocks, which differ from the declared defaults. */
+const NEW_MIRROR_OPTIONS: GivenOptions = { checksums: 'on' };
+
+/**
+ * Returns the fields that follow the identity in the NBD description of a snapshot, such as
+ * " block-size=4096 verify-reads=true". Omits the values that a new mirror on files has anyway.
+ */
+export function formatSettings(blockBytes: number, options: GivenOptions): string {
+  const fields = listGivenOptions(pickSafetyOptions(options))
+    .filter((option) => options[option.key] !== (NEW_MIRROR_OPTIONS[option.key] ?? option.default))
+    .map(({ key, name }) => ` ${name}=${String(options[key])}`);
+  return (blockBytes === BLOCK_SIZES[0] ? '' : ` block-size=${blockBytes}`) + fields.join('');
+}
+
+/** Reverses `formatSettings` for an untrusted description. Ignores unknown fields and values. */
+export function parseSettings(description: string): DeviceSettings {
+  const fields = description.split(' ');
+  const findValue = <T>(name: string, choices: readonly T[]): T | undefined =>
+    choices.find((choice) => fields.includes(`${name}=${String(choice)}`));
+  return {
+    blockBytes: findValue('block-size', BLOCK_SIZES) ?? BLOCK_SIZES[0],
+    options: buildOptions(({ name, type, superblockByte }) =>
+      superblockByte === undefined ? undefined : findValue(name, type.choices ?? []),
+    ),
+  };
 }

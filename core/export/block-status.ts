@@ -26,7 +26,7 @@ import {
   writeExtent,
   type ReplyStyle,
 } from '../nbd/chunk.ts';
-import { CHUNK_FLAG, COMMAND_FLAG } from '../nbd/proto.ts';
+import { CHUNK_FLAG, COMMAND_FLAG, LIVE_BITMAP } from '../nbd/proto.ts';
 import { readU64 } from '../nbd/wire.ts';
 import type { Export } from './export.ts';
 import { REJECTION } from './rejections.ts';
@@ -64,8 +64,11 @@ export class BlockStatusHandler {
   private readonly style: ReplyStyle;
   /** Bitmask of the contexts that the client selected during the handshake. */
   private readonly contexts: number;
-  /** The checkpoint of each selected dirty bitmap, unless it was deleted during the handshake. */
-  private readonly checkpoints: readonly (Checkpoint | undefined)[];
+  /**
+   * The checkpoint of each selected dirty bitmap, unless it was deleted during the handshake. Null
+   * stands for the live device.
+   */
+  private readonly checkpoints: readonly (Checkpoint | null | undefined)[];
   /** MAX_LOOKUPS, or less if that many extents for each context would not fit in the slot. */
   private readonly maxLookups: number;
   private readonly view: DataView;
@@ -83,7 +86,7 @@ export class BlockStatusHandler {
     const shareBytes = BLOCK_STATUS_REPLY_BYTES / (FIRST_BITMAP_ID - 1 + bitmaps.length);
     const listBytes = shareBytes - chunkHeaderBytes(style) - statusHeaderBytes(style);
     this.maxLookups = Math.min(MAX_LOOKUPS, Math.floor(listBytes / extentBytes(style)));
-    this.checkpoints = bitmaps.map((id) => target.history?.find(id));
+    this.checkpoints = bitmaps.map((id) => (id === LIVE_BITMAP ? null : target.history?.find(id)));
     this.target = target;
     this.style = style;
     this.contexts = negotiated.contexts;
@@ -243,7 +246,9 @@ export class BlockStatusHandler {
   private lookUpChanges(id: number, sector: number, sectors: number): void {
     const { history, snapshot = null } = this.target;
     const since = this.checkpoints[id - FIRST_BITMAP_ID];
-    if (history === null || since === undefined) this.extent.set(sectors, STATE_DIRTY);
-    else history.getChanges(since, snapshot, sector, sectors, this.extent);
+    const from = since === null ? snapshot : since;
+    if (history === null || from === undefined || from === null)
+      this.extent.set(sectors, STATE_DIRTY);
+    else history.getChanges(from, since === null ? null : snapshot, sector, sectors, this.extent);
   }
 }

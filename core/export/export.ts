@@ -95,7 +95,7 @@ type MirrorStateDevice = BlockDevice & { readonly hasMirrorState?: boolean };
  */
 export class Export implements ServedExport {
   readonly name: string;
-  readonly description: string;
+  describeSettings?: () => string;
   readonly device: BlockDevice;
   readonly metrics: RequestMetrics | null;
   readonly parent: Export | undefined;
@@ -140,6 +140,7 @@ export class Export implements ServedExport {
    */
   onShutdown: (() => void) | null = null;
 
+  private readonly ownDescription: string;
   private readonly forcedReadOnly: boolean;
   private readonly getHistory: ExportOptions['getHistory'];
   private incomingExport: Export | undefined;
@@ -150,7 +151,7 @@ export class Export implements ServedExport {
   constructor(options: ExportOptions) {
     if (options.name === '') throw new ExportError('an export name must not be empty');
     this.name = checkNbdString('name', options.name);
-    this.description = checkNbdString('description', options.description ?? '');
+    this.ownDescription = checkNbdString('description', options.description ?? '');
     this.device = options.device;
     this.parent = options.parent;
     this.snapshot = options.snapshot;
@@ -160,6 +161,10 @@ export class Export implements ServedExport {
     this.zeroing = new ZeroingThrottle(this.metrics?.clock ?? null);
     this.forcedReadOnly = options.readOnly ?? false;
     assert(this.sizeBytes <= MAX_BYTES, 'an export larger than 2^53 - 1 bytes');
+  }
+
+  get description(): string {
+    return this.ownDescription + ((this.snapshot && this.parent?.describeSettings?.()) ?? '');
   }
 
   /**

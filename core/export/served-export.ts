@@ -19,6 +19,8 @@ export interface ServedExport extends NegotiableExport {
   readonly incoming?: ServedExport | undefined;
   /** The snapshot that this export serves, if any. */
   readonly snapshot?: Checkpoint | undefined;
+  /** Returns the end of each snapshot's description. The device's owner may set this. */
+  describeSettings?: () => string;
   /** The smallest unit that can be written without a read-modify-write. */
   readonly logicalBlockBytes: number;
   /** The number of connections that have completed the handshake. */

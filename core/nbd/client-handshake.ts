@@ -169,10 +169,11 @@ const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> =
 };
 
 /**
- * Limits on the number and the size of replies to one option. Exceeding either fails the handshake.
+ * Limits on the number and the size of replies to one option. Exceeding one fails the handshake.
  */
 const MAX_REPLIES = 64;
 const MAX_LIST_REPLIES = 65536;
+const MAX_LIST_BYTES = 16 * 2 ** 20;
 const MAX_REPLY_BYTES = 2 * LIMIT.STRING_BYTES;
 const DEFAULT_BLOCK_SIZES = { minimum: 1, preferred: 4096, maximum: LIMIT.PAYLOAD_BYTES };
 /**
@@ -213,6 +214,7 @@ export class ClientHandshake {
   private replyBytes = -1;
   private replyType = 0;
   private replyCount = 0;
+  private totalReplyBytes = 0;
   private noZeroes = false;
   private isStructured = false;
   private allocationId: number | null = null;
@@ -303,6 +305,7 @@ export class ClientHandshake {
     this.expectedBytes = expectedBytes;
     this.replyBytes = -1;
     this.replyCount = 0;
+    this.totalReplyBytes = 0;
   }
 
   private fail(reason: string): void {
@@ -376,6 +379,7 @@ export class ClientHandshake {
     const isList = this.currentState === 'LIST' || this.currentState === 'LIST_CONTEXTS';
     const maxReplies = isList ? MAX_LIST_REPLIES : MAX_REPLIES;
     this.replyCount += 1;
+    this.totalReplyBytes += lengthBytes;
     if (!isOptionReply(view, 0)) this.fail('invalid option reply magic');
     else if (readOptionReplyOption(view, 0) !== pendingOption) {
       this.fail(
@@ -385,6 +389,8 @@ export class ClientHandshake {
       this.fail(`option reply is too long (${lengthBytes} bytes)`);
     } else if (this.replyCount > maxReplies) {
       this.fail(`more than ${maxReplies} replies to one option`);
+    } else if (this.totalReplyBytes > MAX_LIST_BYTES) {
+      this.fail(`more than ${MAX_LIST_BYTES} bytes of replies to one option`);
     } else {
       this.replyType = readOptionReplyType(view, 0);
       this.replyBytes = lengthBytes;

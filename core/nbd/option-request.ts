@@ -7,7 +7,7 @@
 
 import type { NegotiableExport } from './directory.ts';
 import { FIRST_BITMAP_ID } from './negotiated.ts';
-import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX, LIMIT, INFO } from './proto.ts';
+import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX, LIMIT, LIVE_BITMAP, INFO } from './proto.ts';
 import { decodeUtf8 } from '../base/utf8.ts';
 
 /** The decoded data of a LIST_META_CONTEXT or SET_META_CONTEXT option. */
@@ -96,12 +96,13 @@ interface SelectedContext {
  * beyond LIMIT.DIRTY_BITMAPS.
  */
 export function selectContexts(
-  { contexts, bitmaps = [] }: NegotiableExport,
+  { contexts, bitmaps = [], parent }: NegotiableExport,
   queries: readonly string[],
 ): SelectedContext[] {
   const asked = new Set(queries);
   const isAsked = ({ name }: { name: string }): boolean => asked.has(name);
-  const offered = bitmaps.flatMap(({ id, name }) =>
+  const live = parent === undefined ? [] : [{ id: LIVE_BITMAP, name: null }];
+  const offered = [...bitmaps, ...live].flatMap(({ id, name }) =>
     (name === null ? [id] : [name, id]).map((ref) => ({
       name: DIRTY_BITMAP_PREFIX + ref,
       checkpointId: id,

@@ -155,6 +155,8 @@ export const CONTEXT = { ALLOCATION: 'base:allocation', MIRROR: 'x-dmiod:mirror'
 export const DIRTY_BITMAP_PREFIX = 'qemu:dirty-bitmap:';
 /** A query of dmiod for LIST_META_CONTEXT that lists the dirty bitmaps by ID instead of by name. */
 export const CHECKPOINTS_QUERY = 'x-dmiod:checkpoints';
+/** Names the unlisted dirty bitmap of a snapshot's export that shows the writes since the snapshot. */
+export const LIVE_BITMAP = '@live';
 
 /** "Error values" (u32). */
 export const NBD_ERROR = {

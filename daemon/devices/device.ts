@@ -19,6 +19,7 @@ import type {
   LegRecovery,
   LegStatus,
 } from '../../core/control/status.ts';
+import { formatSettings } from '../../core/control/transfers.ts';
 import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
@@ -86,6 +87,8 @@ export class Device {
   definition: DeviceDefinition;
   /** The name of the upper device that uses this device as a leg, if any. */
   holder: string | null = null;
+  /** True while a restore or replication has reserved the device. */
+  isReceiving = false;
   readonly log: Log;
   private currentState: ManagementState = { kind: 'active' };
   private readonly autoReAdd: AutoReAdd;
@@ -106,6 +109,11 @@ export class Device {
     this.definition = definition;
     this.log = log;
     this.exported = options.exported;
+    this.exported.describeSettings = () =>
+      formatSettings(
+        this.exported.logicalBlockBytes,
+        this.capabilities.isOnLegs ? this.definition.options : {},
+      );
     this.runner = runner;
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
@@ -214,7 +222,8 @@ export class Device {
       canAssemble: this.capabilities.isOnLegs,
     } as const;
     const failure = reason === null ? noLegsMessage : this.withConnectError(reason);
-    const warning = regions === null ? null : reason;
+    const isExpected = reason?.code === 'transfer-unfinished' && this.isReceiving;
+    const warning = regions === null || isExpected ? null : reason;
     const { awaitedLegs } = this.removedDisks;
     const removal =
       awaitedLegs.length === 0 ? null : ({ code: 'disks-removed', legs: awaitedLegs } as const);

@@ -108,6 +108,7 @@ const RULES: Rules = {
   'snapshot-diff': rule('compare snapshots of', RUNNING, ['native-log', 'read-only']),
   'incoming-open': rule('overwrite', ACTIVE, NATIVE),
   'incoming-begin': rule('overwrite', ACTIVE, NATIVE),
+  'incoming-grow-store': rule('overwrite', ACTIVE, NATIVE),
   // A transfer that has begun waits for the resume, like any other client.
   'incoming-drop-snapshots': rule('overwrite', OWNED, NATIVE),
   'incoming-progress': rule('overwrite', OWNED, NATIVE),

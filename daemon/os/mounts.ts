@@ -8,6 +8,8 @@ export interface Mount {
    * belongs to no disk.
    */
   readonly device: string;
+  /** The directory of the filesystem that is mounted, which is `/` except for a bind mount. */
+  readonly root: string;
   readonly mountPoint: string;
   /** The mount source, such as `/dev/sda2`. */
   readonly source: string;
@@ -19,11 +21,11 @@ export interface Mount {
 export function parseMounts(text: string): readonly Mount[] {
   return text.split('\n').flatMap((line) => {
     const fields = line.split(' ').map(unescapeOctal);
-    const [id, , device, , mountPoint] = fields;
+    const [id, , device, root = '/', mountPoint] = fields;
     // A `-` ends the optional fields, and is followed by the filesystem type and then the source.
     const source = fields[fields.indexOf('-') + 2] ?? '';
     if (id === undefined || device === undefined || mountPoint === undefined) return [];
-    return [{ id, device, mountPoint, source }];
+    return [{ id, device, root, mountPoint, source }];
   });
 }
 

@@ -9,9 +9,9 @@ import { ERRNO } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 
 /**
- * The available system calls. `flock`, `flockAsync`, `setDirect` and `setMtime` return 0 or a
- * positive errno, and `fallocateAsync` passes the same to its callback. The other calls that return
- * a number return their result or a negative errno. The remaining calls ignore errors.
+ * The available system calls. `flock`, `flockAsync`, `cloneFile`, `setDirect` and `setMtime` return
+ * 0 or a positive errno, and `fallocateAsync` passes the same to its callback. The other calls that
+ * return a number return their result or a negative errno. The remaining calls ignore errors.
  */
 export interface SystemCalls {
   /** Calls flock(2). `operation` combines `LOCK` values. */
@@ -41,6 +41,8 @@ export interface SystemCalls {
     lengthBytes: number,
     done: (errno: number) => void,
   ): void;
+  /** Makes `fd` a reflink of `sourceFd` with the FICLONE ioctl, on the thread pool. */
+  cloneFile(fd: number, sourceFd: number): Promise<number>;
   /** Evicts the file's clean pages from the page cache with posix_fadvise(2), on the thread pool. */
   evictFromCache(fd: number): Promise<void>;
   /** Sets the modification time, in nanoseconds since the Unix epoch, on the thread pool. */
@@ -134,6 +136,7 @@ type AsyncDone = (error: Error | null, result: number) => void;
 
 const PAGE_BYTES = 4096n;
 const POSIX_FADV_DONTNEED = 4;
+const FICLONE = 0x40049409;
 
 let loaded: SystemCalls | undefined;
 
@@ -259,6 +262,7 @@ const PROTOTYPES = {
   shutdown: 'int shutdown(int fd, int how)',
   poll: 'int poll(int32_t *fds, ulong count, int timeout)',
   fcntl: 'int fcntl(int fd, int command, int argument)',
+  ioctl: 'int ioctl(int fd, ulong request, int argument)',
   memfdCreate: 'int memfd_create(const char *name, uint32_t flags)',
   close: 'int close(int fd)',
   execv: 'int execv(const char *path, const char **argv)',
@@ -300,6 +304,7 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
       c.fallocate.async(fd, mode, offsetBytes, lengthBytes, (error, value) =>
         done(error === null ? errno(value) : ERRNO.EAGAIN),
       ),
+    cloneFile: (fd, sourceFd) => callAsync(c.ioctl, fd, FICLONE, sourceFd),
     evictFromCache: async (fd) => {
       await callAsync(c.fadvise, fd, 0, 0, POSIX_FADV_DONTNEED);
     },

@@ -116,7 +116,15 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
   if (storeError !== null) return { ...all, state: suspendedState ?? 'failed', reason: storeError };
   if (parts.top.isLoading && suspendedState === null && state !== 'failed')
     return { ...all, state: 'starting', reason: { code: 'snapshot-store-loading' } };
-  return { ...all, state: suspendedState ?? state, reason };
+  const transfer = state === 'failed' ? null : findTransfer(parts);
+  return { ...all, state: suspendedState ?? state, reason: reason ?? transfer };
+}
+
+/** Returns the reason for a device that a restore or replication has closed, or null. */
+function findTransfer({ top: { layer } }: BuiltDevice): DeviceReason | null {
+  if (layer?.intent?.kind !== 'incoming') return null;
+  const snapshot = layer.find(layer.intent.snapshotId ?? '')?.name ?? null;
+  return { code: 'transfer-unfinished', snapshot };
 }
 
 /** Says for each mismatch without a correct copy what it holds, if it starts in the snapshot store. */

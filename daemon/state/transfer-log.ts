@@ -68,7 +68,8 @@ export class TransferLog {
       entries = [{ ...createEntry('backup', null), error: describeError(error) }];
     }
     return entries.map(({ firstAttemptMs, ...entry }) => {
-      const ageMs = Math.max(0, Date.now() - (entry.dataTimeMs ?? firstAttemptMs));
+      // A time in the future stems from a wrong clock, and must not postpone the alert.
+      const ageMs = Math.abs(Date.now() - (entry.dataTimeMs ?? firstAttemptMs));
       const overdue = ageMs > (entry.maxAgeSeconds ?? Infinity) * 1000;
       return { ...entry, ageSeconds: Math.floor(ageMs / 1000), overdue };
     });

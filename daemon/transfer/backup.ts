@@ -8,6 +8,7 @@
  * failure leaves every finished image intact.
  */
 
+import { hasRetention, selectExpired, type RetentionPolicy } from '../../core/base/retention.ts';
 import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -17,8 +18,10 @@ import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import { BACKUP_LABEL, type BackupReport } from '../../core/control/transfers.ts';
 import { parseNbdUri } from '../../core/nbd/uri.ts';
 import { describeError, getErrorCode } from '../os/system-error.ts';
-import { BackupDirectory, type ListedImage, type Owner, type WorkImage } from './directory.ts';
+import type { ListedImage } from './catalog.ts';
+import { BackupDirectory, ReserveError, type WorkImage } from './directory.ts';
 import { BackupImage } from './image.ts';
+import { MAX_SEQUENCE, type Owner } from './manifest.ts';
 import { NbdSource } from './nbd-source.ts';
 import { beginState, type TargetState, type TransferSource } from './plan.ts';
 import { transfer, type TransferOptions } from './transfer.ts';
@@ -31,14 +34,13 @@ interface Daemon {
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]>;
 }
 
-export interface BackupRequest extends Pick<TransferOptions, 'compare' | 'bytesPerSecond'> {
+export interface BackupRequest
+  extends Pick<TransferOptions, 'compare' | 'bytesPerSecond'>, RetentionPolicy {
   readonly name: string;
   /** An existing snapshot to back up, or null to take one. */
   readonly snapshot: string | null;
   /** An absolute path. */
   readonly directory: string;
-  /** The number of images to keep. The default is all. */
-  readonly keep?: number | undefined;
   /** Implies `compare` if the whole device was last read at least this long ago. */
   readonly compareEverySeconds?: number | undefined;
   /** Called when the directory has been accepted, just before the snapshot is taken. */
@@ -55,26 +57,30 @@ export interface BackupOutcome {
 
 /**
  * Makes one backup.
- * @throws ControlError. Finished images are then unchanged, and the next run resumes this one.
+ * @throws ControlError. Finished images are then unchanged. The next run resumes this one, unless the
+ *   directory was full.
  */
 export async function backUp(daemon: Daemon, request: BackupRequest): Promise<BackupOutcome> {
   const { name } = request;
   const [info] = (await daemon.call('info', { name })).devices;
   let directory: BackupDirectory | undefined;
   try {
-    directory = new BackupDirectory(request.directory);
+    directory = await BackupDirectory.open(request.directory);
     const owner = { device: name, mirrorUuid: info?.uuid ?? null };
     return await new Backup(daemon, request, directory, owner).run();
   } catch (error) {
-    const isFull = ['ENOSPC', 'EDQUOT'].includes(getErrorCode(error) ?? '');
+    const isFull =
+      error instanceof ReserveError || ['ENOSPC', 'EDQUOT'].includes(getErrorCode(error) ?? '');
+    // Other programs need the space more than the next run needs the progress.
+    if (isFull) await directory?.removeWork().catch(() => undefined);
     const remedy = isFull
-      ? 'The existing backups are intact. Free some space, and then repeat the command to resume'
+      ? 'The existing backups are intact. Free some space or keep fewer backups, and then repeat the command'
       : 'Check that the directory is mounted and writable, and then repeat the command';
     const prefix = `cannot back up ${name} to ${request.directory}: ${describeError(error)}`;
     if (error instanceof ControlError) throw new ControlError(error.code, prefix, error.refusal);
     throw new ControlError(isFull ? 'no-space' : 'io', `${prefix}. ${remedy}`);
   } finally {
-    directory?.close();
+    await directory?.close();
   }
 }
 
@@ -99,12 +105,13 @@ class Backup {
     const { daemon, request } = this;
     const { name } = request;
     this.images = await this.directory.listImages(request.onWarning);
-    const previousIds = this.listCheckpointIds();
+    const previousIds = await this.listCheckpointIds();
     await this.checkOwner(previousIds);
-    const hasRetention = request.keep !== undefined && this.images.length > 0;
-    const order = hasRetention ? (await this.listCheckpoints()).map(({ id }) => id) : [];
-    if (hasRetention) await this.checkNotOlder(order);
+    const mayExpire = hasRetention(request) && this.images.length > 0;
+    const order = mayExpire ? (await this.listCheckpoints()).map(({ id }) => id) : [];
+    if (mayExpire) await this.checkNotOlder(order);
     await request.onStart();
+    await this.directory.checkSpace(0);
     const snapshot = await this.getSnapshot();
     let report: Omit<BackupReport, 'warnings' | 'removed' | 'durationMs' | 'addedStoreBytes'>;
     try {
@@ -117,7 +124,9 @@ class Backup {
       if (request.snapshot === null)
         await daemon.call('snapshot-remove', removal).catch(() => undefined);
     }
-    const removed = this.damage === null ? await this.applyRetention(order) : [];
+    // An image may have been held or written while the backup was running.
+    this.images = await this.directory.listImages(() => undefined);
+    const removed = this.damage === null ? await this.applyRetention(report.image, order) : [];
     await this.removeBookmarks(previousIds).catch((error: unknown) =>
       request.onWarning(`cannot delete the bookmarks of older backups: ${describeError(error)}`),
     );
@@ -131,7 +140,7 @@ class Backup {
    * UUID, but knows the checkpoint of an image.
    */
   private async checkOwner(ids: readonly string[]): Promise<void> {
-    const last = this.images.at(-1)?.manifest ?? this.directory.readWork();
+    const last = this.images.at(-1)?.manifest ?? (await this.directory.readWork());
     if (last === null || last.mirrorUuid === this.owner.mirrorUuid) return;
     if ((await this.listCheckpoints()).some(({ id }) => ids.includes(id))) return;
     throw new ControlError(
@@ -140,7 +149,7 @@ class Backup {
     );
   }
 
-  /** Refuses `keep` for a snapshot whose image would displace an image with newer content. */
+  /** Refuses retention for a snapshot whose image would displace an image with newer content. */
   private async checkNotOlder(order: readonly string[]): Promise<void> {
     if (this.request.snapshot === null) return;
     const snapshot = await this.findCheckpoint(this.request.snapshot);
@@ -150,7 +159,7 @@ class Backup {
     throw new ControlError(
       'would-lose-data',
       `snapshot ${snapshot.name} is older than the content of ${newer.path}, which --keep could remove. ` +
-        'Omit --keep, or use another directory',
+        'Omit --keep and its variants, or use another directory',
     );
   }
 
@@ -171,35 +180,37 @@ class Backup {
   private async writeImage(snapshot: CheckpointInfo) {
     const { request, directory, owner } = this;
     const newest = this.images.at(-1)?.manifest;
-    const compareDueMs =
-      (newest?.comparedTimeMs ?? Infinity) + (request.compareEverySeconds ?? Infinity) * 1000;
-    const compare = request.compare === true || Date.now() >= compareDueMs;
+    // A time in the future stems from a wrong clock, and must not postpone the comparison.
+    const uncomparedMs = Math.abs(Date.now() - (newest?.comparedTimeMs ?? Date.now()));
+    const compare =
+      request.compare === true || uncomparedMs >= (request.compareEverySeconds ?? Infinity) * 1000;
     const source = await openSnapshot(request.name, snapshot);
-    const { result, ...origin } = await this.updateWork(source, compare).finally(() =>
+    const { result, seal, ...origin } = await this.updateWork(source, compare).finally(() =>
       source.close(),
     );
     const { damagedBytes, ...counts } = result;
-    const sequence = (newest?.sequence ?? 0) + 1;
-    const isSuspect =
-      request.compare === true || result.mismatchedBytes > 0 || this.damage !== null;
+    const sequence = Math.min(MAX_SEQUENCE, (newest?.sequence ?? 0) + 1);
+    // Reading the whole device vouches only for the new image, so the older ones lose their trust.
+    const hasReadAll = compare || !origin.incremental;
     const time = new Date().toISOString().replaceAll(':', '');
     const image = await directory.publish(`${request.name}-${time}.img`, {
       format: 1,
       ...owner,
       checkpoint: source.checkpoint,
       sizeBytes: source.sizeBytes,
+      ...source.settings,
       sequence,
-      trustedSequence: isSuspect ? sequence : (newest?.trustedSequence ?? 0),
-      comparedTimeMs:
-        compare || !origin.incremental ? Date.now() : (newest?.comparedTimeMs ?? Date.now()),
+      trustedSequence:
+        hasReadAll || this.damage !== null ? sequence : (newest?.trustedSequence ?? 0),
+      comparedTimeMs: hasReadAll ? Date.now() : (newest?.comparedTimeMs ?? Date.now()),
+      ...seal,
     });
-    this.images = [...this.images, image];
     if (result.mismatchedBytes > 0)
-      this.damage = mismatchError(image.path, result.mismatchedBytes, damagedBytes);
+      this.damage = mismatchError(image, result.mismatchedBytes, damagedBytes);
     const { id, name, timeMs, sizeBytes } = snapshot;
     return {
       name: request.name,
-      image: image.path,
+      image,
       snapshot: { id, name, timeMs },
       sizeBytes,
       ...origin,
@@ -213,16 +224,17 @@ class Backup {
     const isKnown = (state: TargetState): boolean =>
       beginState(state, source).ranges.some(({ checkpointId }) => checkpointId !== null);
     const base = this.selectBase();
-    const found = directory.readWork()?.state;
+    const found = (await directory.readWork())?.state;
     const resumed = found !== undefined && found.copyingId !== null && isKnown(found);
     const reflinked = base !== undefined && (await directory.canReflink(base));
-    if (reflinked && !resumed) await directory.cloneToWork(base, owner);
+    if (reflinked && !resumed)
+      await this.useBase(base, (image) => directory.cloneToWork(image, owner));
     const work = await directory.openWork(owner);
     try {
       const copiedBytes =
         base === undefined || reflinked ? 0 : await this.copyBase(base, source, work);
       const incremental = isKnown(work.state);
-      if (!incremental && base !== undefined) {
+      if (!incremental && base !== undefined && this.damage === null) {
         request.onWarning(
           `reading the whole device, because it has no checkpoint for ${base.path} before this snapshot. ` +
             'The bookmark may have been removed or dropped, or the mirror was assembled from an older leg',
@@ -231,9 +243,16 @@ class Backup {
       await work.resize(source.sizeBytes);
       const { bytesPerSecond, onProgress } = request;
       const result = await transfer(source, work, { compare, bytesPerSecond, onProgress });
-      return { incremental, resumed, reflinked, copiedBytes, result };
+      return {
+        incremental,
+        resumed,
+        reflinked,
+        copiedBytes,
+        result,
+        seal: await work.files.seal(),
+      };
     } finally {
-      await work.close();
+      await work.files.close();
     }
   }
 
@@ -254,58 +273,83 @@ class Backup {
   }
 
   /**
-   * Brings the work image up to `base` without reading the device, and returns the number of bytes
-   * written. If `base` turns out to be damaged, the rest is left to the transfer from the device.
+   * Runs `action` on the open image. If the image turns out to be damaged, records that and returns
+   * undefined, which leaves the rest to the transfer from the device.
    */
-  private async copyBase(base: ListedImage, source: NbdSource, work: WorkImage): Promise<number> {
-    const position = source.history.indexOf(base.manifest.checkpoint.id);
-    const laterIds = source.history.slice(position + 1);
-    if (position < 0 || listStateIds(work.state).some((id) => laterIds.includes(id))) return 0;
-    const image = await BackupImage.open(base.path);
-    const imageWithHistory: TransferSource = {
-      checkpoint: image.checkpoint,
-      sizeBytes: image.sizeBytes,
-      history: source.history.slice(0, position + 1),
-      // The changes up to the new snapshot include those up to the image.
-      listChanges: (id, range) =>
-        id === image.checkpoint.id ? image.listChanges() : source.listChanges(id, range),
-      listData: (ranges) => image.listData(ranges),
-      read: (buffer, offsetBytes) => image.read(buffer, offsetBytes),
-    };
+  private async useBase<T>(base: ListedImage, action: (image: BackupImage) => Promise<T>) {
     try {
-      await work.resize(image.sizeBytes);
-      const { onProgress } = this.request;
-      return (await transfer(imageWithHistory, work, { onProgress })).writtenBytes;
+      const image = await BackupImage.openIn(this.directory.files, base.name);
+      return await action(image).finally(() => image.close());
     } catch (error) {
       if (!(error instanceof ControlError) || error.code !== 'bad-image') throw error;
       this.damage = new ControlError(
         error.code,
         `the new backup is complete, but ${error.message}`,
       );
-      return 0;
-    } finally {
-      await image.close();
+      return undefined;
     }
   }
 
-  /** Removes all but the `keep` images with the newest content, and returns their paths. */
-  private async applyRetention(order: readonly string[]): Promise<string[]> {
-    const { directory, images } = this;
-    // The new image always stays, because `checkNotOlder` has refused older content.
-    const earlier = sortByContent(images.slice(0, -1), order);
-    const expired = earlier.slice(0, Math.max(0, images.length - (this.request.keep ?? Infinity)));
-    const [last, newest] = [expired.at(-1), images.at(-1)];
-    if (last === undefined || newest === undefined) return [];
-    const isTrusted = last.manifest.sequence >= newest.manifest.trustedSequence;
-    if (!(await directory.canReflink(newest))) await directory.recycle(last, this.owner, isTrusted);
-    for (const image of expired) await directory.removeImage(image);
-    this.images = images.filter((image) => !expired.includes(image));
-    return expired.map(({ path }) => path);
+  /** Brings the work image up to `base` without reading the device, and returns the bytes written. */
+  private async copyBase(base: ListedImage, source: NbdSource, work: WorkImage): Promise<number> {
+    const position = source.history.indexOf(base.manifest.checkpoint.id);
+    const laterIds = source.history.slice(position + 1);
+    if (position < 0 || listStateIds(work.state).some((id) => laterIds.includes(id))) return 0;
+    await this.directory.checkSpaceForCopy(base);
+    const result = await this.useBase(base, async (image) => {
+      const imageWithHistory: TransferSource = {
+        checkpoint: image.checkpoint,
+        sizeBytes: image.sizeBytes,
+        history: source.history.slice(0, position + 1),
+        // The changes up to the new snapshot include those up to the image.
+        listChanges: (id, range) =>
+          id === image.checkpoint.id ? image.listChanges() : source.listChanges(id, range),
+        listData: (ranges) => image.listData(ranges),
+        read: (buffer, offsetBytes) => image.read(buffer, offsetBytes),
+      };
+      await work.resize(image.sizeBytes);
+      return transfer(imageWithHistory, work, { onProgress: this.request.onProgress });
+    });
+    return result?.writtenBytes ?? 0;
+  }
+
+  /**
+   * Removes the images that the policy does not keep, and returns their paths. An image that cannot
+   * be removed, such as an immutable one, causes only a warning.
+   */
+  private async applyRetention(newestPath: string, order: readonly string[]): Promise<string[]> {
+    const { directory, images, request } = this;
+    const newest = images.find(({ path }) => path === newestPath);
+    if (newest === undefined) throw new Error(`${newestPath} has disappeared`);
+    // The new image comes last, because `checkNotOlder` has refused older content.
+    const earlier = images.filter((image) => image !== newest);
+    const dated = [...sortByContent(earlier, order), newest].map((image) => ({
+      ...image,
+      timeMs: image.manifest.checkpoint.timeMs,
+    }));
+    const removed: string[] = [];
+    let needsWork: boolean | undefined;
+    for (const image of selectExpired(dated, request).reverse()) {
+      try {
+        needsWork ??= !(await directory.canReflink(newest));
+        const isTrusted = image.manifest.sequence >= newest.manifest.trustedSequence;
+        if (needsWork) needsWork = !(await directory.recycle(image, this.owner, isTrusted));
+        await directory.removeImage(image);
+        removed.unshift(image.path);
+      } catch (error) {
+        request.onWarning(
+          `cannot remove the expired image ${image.path}: ${describeError(error)}. ` +
+            `To keep it without this warning, run: dmio backup --hold ${shellQuote(image.path)}`,
+        );
+      }
+    }
+    this.images = images.filter(({ path }) => !removed.includes(path));
+    return removed;
   }
 
   /** Deletes those of the given bookmarks that a backup has created and nothing needs any longer. */
   private async removeBookmarks(ids: readonly string[]): Promise<void> {
-    const neededIds = this.listCheckpointIds();
+    const neededIds = await this.listCheckpointIds();
     for (const { id, kind, label } of await this.listCheckpoints()) {
       const isObsolete = ids.includes(id) && !neededIds.includes(id);
       if (isObsolete && kind === 'bookmark' && label === BACKUP_LABEL)
@@ -327,8 +371,8 @@ class Backup {
   }
 
   /** Returns the checkpoints to which the finished images and the work image refer. */
-  private listCheckpointIds(): string[] {
-    const work = this.directory.readWork();
+  private async listCheckpointIds(): Promise<string[]> {
+    const work = await this.directory.readWork();
     const ids = this.images.map(({ manifest }) => manifest.checkpoint.id);
     return work === null ? ids : [...ids, ...listStateIds(work.state)];
   }

@@ -4,195 +4,251 @@
  * A finished image is never written. The work image counts only while its state file exists, so
  * that file is removed before the work image is replaced, and written afterward. A crash at any
  * point therefore loses at most the work image.
+ *
+ * Another user may be able to write to the directory. Data therefore goes only to files that this
+ * process has just created, or that pass `isOwnFile`.
  */
 
-import { closeSync, constants, fstatSync, openSync } from 'node:fs';
-import { copyFile, readdir, rename, rm, stat } from 'node:fs/promises';
-import { join } from 'node:path';
+import { constants } from 'node:fs';
+import { readFile, statfs, type FileHandle } from 'node:fs/promises';
 import * as z from 'zod';
-import { ERRNO, errnoName } from '../../core/base/errno.ts';
+import { ERRNO } from '../../core/base/errno.ts';
+import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { parseJson } from '../../core/control/reply.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
-import { makeDirectory } from '../os/mkdir.ts';
-import { LOCK, systemCalls } from '../os/syscalls.ts';
-import { describeError } from '../os/system-error.ts';
-import { readStateJson } from '../os/state-reader.ts';
-import { syncDir, writeFileAtomic } from '../state/atomic-file.ts';
-import {
-  CHECKSUMS_SUFFIX,
-  getChecksumFileBytes,
-  ImageFiles,
-  isBackupImage,
-  MANIFEST_SUFFIX,
-  readManifest,
-  type Manifest,
-} from './image.ts';
+import { getReserveBytes } from '../os/filesystem.ts';
+import { findMountPoint, parseMounts } from '../os/mounts.ts';
+import { systemCalls } from '../os/syscalls.ts';
+import { listImages, type ListedImage } from './catalog.ts';
+import { DirectoryHandle, resolveLinks } from './directory-handle.ts';
+import { CHECKSUMS_SUFFIX, ImageFiles, MANIFEST_SUFFIX, type BackupImage } from './image.ts';
+import { lockDirectory, type Lock } from './lock.ts';
+import { ownerSchema, type Manifest, type Owner } from './manifest.ts';
 import { holdingState, UNKNOWN_STATE, type TargetState, type TransferTarget } from './plan.ts';
 
 const WORK_IMAGE = 'next.part';
-const LOCK_FILE = '.lock';
+const WORK_STATE = WORK_IMAGE + MANIFEST_SUFFIX;
+const PROBE_FILE = `${WORK_IMAGE}.probe`;
+const DATA_SUFFIXES = ['', CHECKSUMS_SUFFIX];
+/** The free space is measured again after this much data, because other programs write too. */
+const SPACE_CHECK_BYTES = 16 * 2 ** 20;
 
 const workSchema = z.object({
-  device: z.string(),
-  mirrorUuid: z.string().nullable(),
+  ...ownerSchema.shape,
   state: z.object({
-    ranges: z.array(z.object({ endBytes: z.int(), checkpointId: z.string().nullable() })),
-    copyingId: z.string().nullable(),
+    ranges: z.array(z.object({ endBytes: z.int().positive(), checkpointId: z.guid().nullable() })),
+    copyingId: z.guid().nullable(),
   }),
+  /** The digest from the manifest of an expired image, until the first write. */
+  checksumsDigest: z.string().optional(),
 });
+type WorkRecord = Owner & { readonly state: TargetState; readonly checksumsDigest?: string };
 
-/** The device whose backups a directory holds. */
-export type Owner = Pick<Manifest, 'device' | 'mirrorUuid'>;
-
-export interface ListedImage {
-  readonly path: string;
-  readonly manifest: Manifest;
-  /** False if a file has changed since the backup, for example through a read-write mount. */
-  readonly isUnmodified: boolean;
-}
+/** A write was refused because it would have used the filesystem's reserve. */
+export class ReserveError extends Error {}
 
 /** A locked backup directory. The caller must close it. Methods throw filesystem errors. */
 export class BackupDirectory {
-  readonly path: string;
-  private readonly workPath: string;
-  private readonly lockFd: number;
+  readonly files: DirectoryHandle;
+  private readonly lock: Lock;
+  /** How much may be written before the free space has to be measured again. */
+  private allowedBytes = 0;
 
   /**
-   * Creates the directory if necessary, and locks it until `close` or the end of the process.
-   * @throws ControlError with code `busy` if another backup holds the lock
+   * Creates the directory if necessary, and locks it.
+   * @throws ControlError with code `busy` if another backup holds the lock, or `io` if the path
+   *   is unsafe
    */
-  constructor(path: string) {
-    makeDirectory(path, 0o700);
-    this.path = path;
-    this.workPath = join(path, WORK_IMAGE);
-    this.lockFd = openSync(join(path, LOCK_FILE), 'a', 0o600);
-    const errno = systemCalls().flock(this.lockFd, LOCK.EX | LOCK.NB);
-    if (errno === ERRNO.OK) return;
-    this.close();
-    if (errno !== ERRNO.EAGAIN) throw new Error(`cannot lock it (${errnoName(errno)})`);
-    throw new ControlError('busy', 'another backup is writing to it. Wait for that one to finish');
-  }
-
-  close(): void {
-    closeSync(this.lockFd);
-  }
-
-  /** Lists the backups, oldest first. Other files are ignored, and so are never deleted. */
-  async listImages(onWarning: (warning: string) => void): Promise<ListedImage[]> {
-    const images: ListedImage[] = [];
-    for (const name of await readdir(this.path)) {
-      const path = join(this.path, name);
-      if (!name.endsWith('.img') || !isBackupImage(path)) continue;
-      try {
-        const manifest = await readManifest(path);
-        const { size, mtimeMs } = await stat(path);
-        const checksums = await stat(path + CHECKSUMS_SUFFIX).catch(() => null);
-        const hasSizes =
-          size === manifest.sizeBytes && checksums?.size === getChecksumFileBytes(size);
-        images.push({ path, manifest, isUnmodified: hasSizes && mtimeMs === manifest.mtimeMs });
-      } catch (error) {
-        onWarning(`${describeError(error)}. That image is neither used nor deleted`);
-      }
+  static async open(path: string): Promise<BackupDirectory> {
+    await checkNotPrivate(path);
+    const files = await DirectoryHandle.create(path);
+    try {
+      return new BackupDirectory(files, await lockDirectory(files));
+    } catch (error) {
+      await files.close();
+      throw error;
     }
-    return images.sort((a, b) => a.manifest.sequence - b.manifest.sequence);
   }
 
-  /** Returns the content of the work image's state file, or null if there is none. */
-  readWork(): (Owner & { readonly state: TargetState }) | null {
-    const path = this.workPath + MANIFEST_SUFFIX;
-    const remedy = 'To discard the unfinished image, delete the file';
-    return readStateJson({ path, kind: 'the state of the unfinished image', remedy }, workSchema);
+  private constructor(files: DirectoryHandle, lock: Lock) {
+    this.files = files;
+    this.lock = lock;
   }
 
-  /** Opens the work image, or creates an empty one if there is none or its files do not match. */
+  async close(): Promise<void> {
+    await Promise.all([this.lock.close(), this.files.close()]);
+  }
+
+  listImages(onWarning: (warning: string) => void): Promise<ListedImage[]> {
+    return listImages(this.files, onWarning);
+  }
+
+  /** Returns the content of the work image's state file, or null if there is no valid one. */
+  async readWork() {
+    const text = await this.files.readText(WORK_STATE).catch(() => '');
+    return workSchema.safeParse(parseJson(text)).data ?? null;
+  }
+
+  /** Opens the work image, or creates an empty one if there is none or it cannot be trusted. */
   async openWork(owner: Owner): Promise<WorkImage> {
-    const state = this.readWork()?.state;
-    const files =
-      state && (await ImageFiles.open(this.workPath, constants.O_RDWR).catch(() => null));
-    if (state !== undefined && files) {
-      const sizeBytes = (await files.getSize()) ?? -1;
-      if (sizeBytes >= (state.ranges.at(-1)?.endBytes ?? 0))
-        return new WorkImage(this.workPath, files, owner, state);
+    const record = await this.readWork();
+    const files = record && (await this.openOwnImage(WORK_IMAGE));
+    if (record !== null && files !== null) {
+      const { state, checksumsDigest: digest } = record;
+      const isIntact =
+        ((await files.getSize()) ?? -1) >= (state.ranges.at(-1)?.endBytes ?? 0) &&
+        (digest === undefined || digest === (await files.digestChecksums().catch(() => '')));
+      if (isIntact) return new WorkImage(this, files, owner, state);
       await files.close();
     }
-    await this.removeWork();
-    const created = await ImageFiles.open(this.workPath, constants.O_RDWR | constants.O_CREAT);
-    return new WorkImage(this.workPath, created, owner, UNKNOWN_STATE);
+    return new WorkImage(this, await this.createWork(), owner, UNKNOWN_STATE);
   }
 
   /** Returns true if the filesystem can share blocks between files. */
-  async canReflink({ path }: ListedImage): Promise<boolean> {
-    const probe = `${this.workPath}.probe`;
-    const result = await reflink(path + MANIFEST_SUFFIX, probe).then(
-      () => true,
-      () => false,
-    );
-    await rm(probe, { force: true });
-    return result;
+  async canReflink({ name }: ListedImage): Promise<boolean> {
+    const manifest = await this.files.openFile(name + MANIFEST_SUFFIX);
+    const cloning = this.withProbe((probe) => systemCalls().cloneFile(probe.fd, manifest.fd));
+    return (await cloning.finally(() => manifest.close())) === ERRNO.OK;
   }
 
-  /** Replaces the work image with a reflink of a finished image. */
-  async cloneToWork({ path, manifest }: ListedImage, owner: Owner): Promise<void> {
+  /** Replaces the work image with a reflink of `image`, unless that is being written. */
+  async cloneToWork(image: BackupImage, owner: Owner): Promise<void> {
+    const files = await this.createWork();
+    try {
+      await files.cloneFrom(image.files);
+      await files.flush();
+    } finally {
+      await files.close();
+    }
+    if (!(await image.files.isUnwritten(image.manifest))) return;
+    await this.writeWork({ ...owner, state: holdingState(image.checkpoint.id, image.sizeBytes) });
+  }
+
+  /** Turns the sealed and closed work image into a finished image, and returns its path. */
+  async publish(name: string, manifest: Manifest): Promise<string> {
+    const { files } = this;
+    await files.writeText(name + MANIFEST_SUFFIX, formatJson(manifest));
+    await files.rename(WORK_IMAGE + CHECKSUMS_SUFFIX, name + CHECKSUMS_SUFFIX);
+    await files.sync();
+    await files.rename(WORK_IMAGE, name);
     await this.removeWork();
-    for (const suffix of ['', CHECKSUMS_SUFFIX])
-      await reflink(path + suffix, this.workPath + suffix);
-    const files = await ImageFiles.open(this.workPath, constants.O_RDWR);
-    await files.flush().finally(() => files.close());
-    await writeWorkState(
-      this.workPath,
-      owner,
-      holdingState(manifest.checkpoint.id, manifest.sizeBytes),
-    );
+    return files.getPath(name);
   }
 
-  /** Turns the closed and flushed work image into a finished image. */
-  async publish(name: string, fields: Omit<Manifest, 'mtimeMs'>): Promise<ListedImage> {
-    const path = join(this.path, name);
-    const manifest = { ...fields, mtimeMs: (await stat(this.workPath)).mtimeMs };
-    await writeJson(path + MANIFEST_SUFFIX, manifest);
-    await rename(this.workPath + CHECKSUMS_SUFFIX, path + CHECKSUMS_SUFFIX);
-    await syncDir(this.path);
-    await rename(this.workPath, path);
-    await this.removeWork();
-    return { path, manifest, isUnmodified: true };
-  }
-
-  async removeImage({ path }: ListedImage): Promise<void> {
-    await removeFiles(path, ['', CHECKSUMS_SUFFIX, MANIFEST_SUFFIX]);
+  /** Removes the image first, so that an image that cannot be removed keeps its other files. */
+  async removeImage({ name }: ListedImage): Promise<void> {
+    for (const suffix of [...DATA_SUFFIXES, MANIFEST_SUFFIX])
+      await this.files.remove(name + suffix);
   }
 
   /**
-   * Makes an expired image the work image, so that the next backup only has to update it. Does
-   * nothing if the image is still in use, for example as a loop device or through a hard link.
+   * Makes an expired image the work image, so that the next backup only has to update it. Returns
+   * false for an image that is protected, has been written, or is in use, as by a loop device.
    * @param isTrusted false if the next backup has to compare the whole image
    */
-  async recycle(image: ListedImage, owner: Owner, isTrusted: boolean): Promise<void> {
-    const { path, manifest, isUnmodified } = image;
-    if (!isUnmodified || isShared(path)) return;
+  async recycle({ name, manifest }: ListedImage, owner: Owner, isTrusted: boolean) {
+    const files = await this.openOwnImage(name);
+    if (files === null) return false;
+    const isUsable = !files.isOpenElsewhere() && (await files.isUnwritten(manifest));
+    await files.close();
+    if (!isUsable) return false;
     await this.removeWork();
-    for (const suffix of ['', CHECKSUMS_SUFFIX])
-      await rename(path + suffix, this.workPath + suffix);
-    await syncDir(this.path);
-    const state = holdingState(manifest.checkpoint.id, manifest.sizeBytes);
-    await writeWorkState(this.workPath, owner, isTrusted ? state : UNKNOWN_STATE);
+    for (const suffix of DATA_SUFFIXES) await this.files.rename(name + suffix, WORK_IMAGE + suffix);
+    await this.files.sync();
+    const { checkpoint, sizeBytes, checksumsDigest } = manifest;
+    const state = isTrusted ? holdingState(checkpoint.id, sizeBytes) : UNKNOWN_STATE;
+    await this.writeWork({ ...owner, state, checksumsDigest });
+    return true;
   }
 
-  private async removeWork(): Promise<void> {
-    await removeFiles(this.workPath, [MANIFEST_SUFFIX]);
-    await syncDir(this.path);
-    await removeFiles(this.workPath, ['', CHECKSUMS_SUFFIX]);
+  writeWork(record: WorkRecord): Promise<void> {
+    return this.files.writeText(WORK_STATE, formatJson(record));
+  }
+
+  async removeWork(): Promise<void> {
+    await this.files.remove(WORK_STATE);
+    await this.files.sync();
+    for (const suffix of DATA_SUFFIXES) await this.files.remove(WORK_IMAGE + suffix);
+  }
+
+  /**
+   * Checks that `bytes` more fit without using the reserve. The filesystem may also hold sparse
+   * legs, whose clients would get errors if a backup filled it.
+   * @throws ReserveError
+   */
+  async checkSpace(bytes: number): Promise<void> {
+    const stats = await statfs(this.files.locate());
+    const [freeBytes, reserveBytes] = [stats.bavail * stats.bsize, getReserveBytes(stats)];
+    // Some FUSE filesystems report no size.
+    const spareBytes = stats.blocks === 0 ? Infinity : freeBytes - reserveBytes;
+    this.allowedBytes = Math.min(SPACE_CHECK_BYTES, spareBytes);
+    if (bytes <= spareBytes) return;
+    throw new ReserveError(
+      `no space left for the image: the filesystem has ${formatBytes(freeBytes)} free, ` +
+        `and a backup leaves ${formatBytes(reserveBytes)} for other programs`,
+    );
+  }
+
+  /** Checks that the work image can grow to the space that `image` takes. @throws ReserveError */
+  async checkSpaceForCopy(image: ListedImage): Promise<void> {
+    const workBytes = ((await this.files.stat(WORK_IMAGE))?.blocks ?? 0) * 512;
+    await this.checkSpace(image.allocatedBytes - workBytes);
+  }
+
+  private readonly claimSpace = async (bytes: number): Promise<void> => {
+    if (bytes > this.allowedBytes) await this.checkSpace(bytes);
+    this.allowedBytes -= bytes;
+  };
+
+  private async createWork(): Promise<ImageFiles> {
+    await this.removeWork();
+    return ImageFiles.open((suffix) => this.files.createFile(WORK_IMAGE + suffix), this.claimSpace);
+  }
+
+  /** Opens an image for writing, or returns null if that is impossible or unsafe. */
+  private async openOwnImage(name: string): Promise<ImageFiles | null> {
+    // The owner of new files is not this user on NFS with root_squash, or on FAT.
+    const { uid } = await this.withProbe((probe) => probe.stat());
+    const openFile = async (suffix: string): Promise<FileHandle> => {
+      const file = await this.files.openFile(name + suffix, constants.O_RDWR);
+      if (await this.isOwnFile(name + suffix, file, uid).catch(() => false)) return file;
+      await file.close();
+      throw new Error(`${name}${suffix} is shared`);
+    };
+    return ImageFiles.open(openFile, this.claimSpace).catch(() => null);
+  }
+
+  /**
+   * Returns true if the file belongs to `uid` and has no other name. Otherwise, a write could reveal
+   * the device's data to the file's owner, or destroy a file elsewhere through a hard link.
+   */
+  private async isOwnFile(name: string, file: FileHandle, uid: number): Promise<boolean> {
+    const [opened, named] = [await file.stat(), await this.files.stat(name)];
+    return named?.ino === opened.ino && named.nlink <= 1 && opened.uid === uid;
+  }
+
+  private async withProbe<T>(action: (probe: FileHandle) => Promise<T>): Promise<T> {
+    await this.files.remove(PROBE_FILE);
+    const probe = await this.files.createFile(PROBE_FILE);
+    try {
+      return await action(probe);
+    } finally {
+      await probe.close();
+      await this.files.remove(PROBE_FILE);
+    }
   }
 }
 
 /** The work image as the target of a transfer. */
 export class WorkImage implements TransferTarget {
   state: TargetState;
-  private readonly path: string;
-  private readonly files: ImageFiles;
+  readonly files: ImageFiles;
+  private readonly directory: BackupDirectory;
   private readonly owner: Owner;
 
-  constructor(path: string, files: ImageFiles, owner: Owner, state: TargetState) {
-    this.path = path;
+  constructor(directory: BackupDirectory, files: ImageFiles, owner: Owner, state: TargetState) {
+    this.directory = directory;
     this.files = files;
     this.owner = owner;
     this.state = state;
@@ -222,41 +278,23 @@ export class WorkImage implements TransferTarget {
 
   async saveState(state: TargetState): Promise<void> {
     await this.files.flush();
-    await writeWorkState(this.path, this.owner, state);
+    await this.directory.writeWork({ ...this.owner, state });
     this.state = state;
   }
-
-  close(): Promise<void> {
-    return this.files.close();
-  }
 }
 
-function writeWorkState(path: string, owner: Owner, state: TargetState): Promise<void> {
-  return writeJson(path + MANIFEST_SUFFIX, { ...owner, state });
+/** Refuses the /tmp or /var/tmp of a unit with PrivateTmp=yes, which systemd deletes afterward. */
+async function checkNotPrivate(path: string): Promise<void> {
+  const mounts = parseMounts(await readFile('/proc/self/mountinfo', 'utf8'));
+  const mountPoint = findMountPoint(mounts, await resolveLinks(path));
+  const mount = mounts.findLast((entry) => entry.mountPoint === mountPoint);
+  if (mount?.root.includes('/systemd-private-') !== true) return;
+  throw new ControlError(
+    'io',
+    `${mountPoint} is private to this systemd service, and is deleted when the service ends. Use another directory`,
+  );
 }
 
-function writeJson(path: string, value: object): Promise<void> {
-  return writeFileAtomic(path, Buffer.from(`${JSON.stringify(value, null, 2)}\n`));
-}
-
-function reflink(from: string, to: string): Promise<void> {
-  return copyFile(from, to, constants.COPYFILE_FICLONE_FORCE);
-}
-
-async function removeFiles(path: string, suffixes: readonly string[]): Promise<void> {
-  for (const suffix of suffixes) await rm(path + suffix, { force: true });
-}
-
-/** Returns true if the file has another name or another user, or is a symbolic link. */
-function isShared(path: string): boolean {
-  try {
-    const fd = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW);
-    try {
-      return fstatSync(fd).nlink > 1 || systemCalls().isOpenElsewhere(fd);
-    } finally {
-      closeSync(fd);
-    }
-  } catch {
-    return true;
-  }
+function formatJson(value: object): string {
+  return `${JSON.stringify(value, null, 2)}\n`;
 }

@@ -3,18 +3,22 @@
  * the three files.
  */
 
-import { constants, existsSync, realpathSync, writeSync } from 'node:fs';
-import { open, readFile, stat, type FileHandle } from 'node:fs/promises';
-import * as z from 'zod';
+import { createHash } from 'node:crypto';
+import { existsSync, realpathSync, writeSync, type Stats } from 'node:fs';
+import type { FileHandle } from 'node:fs/promises';
+import { basename, dirname } from 'node:path';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { allocateHashableMemory, computeBlockChecksum } from '../../core/base/nh.ts';
 import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
+import type { DeviceSettings } from '../../core/control/transfers.ts';
 import { CHECKSUM } from '../../core/mirror/checksums/block-checksum.ts';
 import { FALLOC_FL, SEEK, systemCalls } from '../os/syscalls.ts';
 import { describeError, getErrorCode } from '../os/system-error.ts';
+import { DirectoryHandle, ignore, resolveLinks } from './directory-handle.ts';
+import { parseManifest, type Manifest } from './manifest.ts';
 import { BLOCK_BYTES, WINDOW_BYTES, type TransferSource } from './plan.ts';
 import { addRange, alignRanges, getEnd, intersect, splitRange, toRange, unite } from './ranges.ts';
 
@@ -26,27 +30,11 @@ const CHECKSUM_RATIO = BLOCK_BYTES / CHECKSUM_BYTES;
 /** Zeros between data become a hole only from this size, which limits fragmentation. */
 const MIN_HOLE_BYTES = 64 * 1024;
 const BUFFER_BYTES = 4 * 2 ** 20;
+/** The coarsest resolution of timestamps, that of FAT. */
+const TIMESTAMP_MS = 2000;
+/** Further corrupt ranges are merged into the last one, so that a crafted image cannot exhaust memory. */
+const MAX_CORRUPT_RANGES = 65536;
 let zeros: Uint8Array | undefined;
-
-const count = z.int().nonnegative();
-const manifestSchema = z.object({
-  format: z.literal(1),
-  device: z.string(),
-  mirrorUuid: z.string().nullable(),
-  checkpoint: z.object({ id: z.uuid(), name: z.string(), label: z.string(), timeMs: count }),
-  sizeBytes: count,
-  /** Orders the backups in a directory, even if the clock has been set back. */
-  sequence: count,
-  /** Images with a lower `sequence` may be wrong, so no later backup is based on them. */
-  trustedSequence: count,
-  /** When the whole device was last read for this directory. */
-  comparedTimeMs: count,
-  /** The modification time of the finished image, which reveals later writes. */
-  mtimeMs: z.number(),
-});
-
-/** The content of IMAGE.json. */
-export type Manifest = Readonly<z.infer<typeof manifestSchema>>;
 
 /** Returns true if `path` has a manifest or a checksum file next to it. */
 export function isBackupImage(path: string): boolean {
@@ -59,19 +47,23 @@ export function resolveImage(path: string): string {
 }
 
 /**
- * Reads the manifest of the image at `path`.
+ * Reads the manifest of the image `name`.
  * @throws ControlError with code `bad-image` if the manifest is missing or invalid, or `io`
  */
-export async function readManifest(path: string): Promise<Manifest> {
-  const file = path + MANIFEST_SUFFIX;
-  const text = await readFile(file, 'utf8').catch((error: unknown) => {
-    throw toOpenError(path, file, error);
+export async function readManifest(directory: DirectoryHandle, name: string): Promise<Manifest> {
+  const path = directory.getPath(name);
+  const text = await directory.readText(name + MANIFEST_SUFFIX).catch((error: unknown) => {
+    throw toOpenError(path, MANIFEST_SUFFIX, error);
   });
-  try {
-    return manifestSchema.parse(JSON.parse(text));
-  } catch {
-    throw unverifiableError(path, `${file} is invalid, or was written by a newer version of dmiod`);
-  }
+  const manifest = parseManifest(text);
+  if (manifest !== null) return manifest;
+  const reason = 'is invalid, or was written by another version of dmiod';
+  throw unverifiableError(path, `${path}${MANIFEST_SUFFIX} ${reason}`);
+}
+
+/** Returns true if an image has the size and the possibly rounded time that its manifest records. */
+export function isUnwritten({ size, mtimeMs }: Stats, manifest: Manifest): boolean {
+  return size === manifest.sizeBytes && Math.abs(mtimeMs - manifest.mtimeMs) <= TIMESTAMP_MS;
 }
 
 function badImageError(path: string, reason: string): ControlError {
@@ -87,10 +79,11 @@ function unverifiableError(path: string, reason: string): ControlError {
   );
 }
 
-function toOpenError(path: string, file: string, error: unknown): ControlError {
-  return getErrorCode(error) === 'ENOENT' && existsSync(path)
-    ? unverifiableError(path, `${file} is missing`)
-    : new ControlError('io', `cannot open ${file}: ${describeError(error)}`);
+function toOpenError(path: string, suffix: string, error: unknown): ControlError {
+  if (error instanceof ControlError) return error;
+  return getErrorCode(error) === 'ENOENT' && suffix !== ''
+    ? unverifiableError(path, `${path}${suffix} is missing`)
+    : new ControlError('io', `cannot open ${path}${suffix}: ${describeError(error)}`);
 }
 
 export function getChecksumFileBytes(sizeBytes: number): number {
@@ -101,23 +94,78 @@ export function getChecksumFileBytes(sizeBytes: number): number {
 export class ImageFiles {
   private readonly data: FileHandle;
   private readonly checksums: FileHandle;
+  private readonly claimSpace: ((bytes: number) => Promise<void>) | undefined;
   /** Resolves when all writes that have been queued so far have ended. Never rejects. */
   private lastWrite: Promise<unknown> = Promise.resolve();
 
-  /** @param flags for open(2). New files are readable only by their owner. */
-  static async open(path: string, flags: number): Promise<ImageFiles> {
-    const data = await open(path, flags, 0o600);
+  /**
+   * @param openFile opens the file whose name is that of the image followed by `suffix`
+   * @param claimSpace is called before each write of data, and can refuse it by rejecting
+   */
+  static async open(
+    openFile: (suffix: string) => Promise<FileHandle>,
+    claimSpace?: ImageFiles['claimSpace'],
+  ): Promise<ImageFiles> {
+    const data = await openFile('');
     try {
-      return new ImageFiles(data, await open(path + CHECKSUMS_SUFFIX, flags, 0o600));
+      return new ImageFiles(data, await openFile(CHECKSUMS_SUFFIX), claimSpace);
     } catch (error) {
       await data.close();
       throw error;
     }
   }
 
-  private constructor(data: FileHandle, checksums: FileHandle) {
+  private constructor(data: FileHandle, checksums: FileHandle, claim: ImageFiles['claimSpace']) {
     this.data = data;
     this.checksums = checksums;
+    this.claimSpace = claim;
+  }
+
+  async isUnwritten(manifest: Manifest): Promise<boolean> {
+    return isUnwritten(await this.data.stat(), manifest);
+  }
+
+  isOpenElsewhere(): boolean {
+    return systemCalls().isOpenElsewhere(this.data.fd);
+  }
+
+  /** Makes these empty files share the blocks of another image. */
+  async cloneFrom(other: ImageFiles): Promise<void> {
+    for (const file of ['data', 'checksums'] as const) {
+      const errno = await systemCalls().cloneFile(this[file].fd, other[file].fd);
+      if (errno !== ERRNO.OK) throw systemError(errno);
+    }
+  }
+
+  /** Returns the digest of the checksum file, which README.md defines. Skips the holes. */
+  async digestChecksums(): Promise<string> {
+    const hash = createHash('sha256');
+    const [buffer, position] = [Buffer.alloc(BUFFER_BYTES), Buffer.alloc(8)];
+    const whole = toRange(0, (await this.checksums.stat()).size);
+    for (const extent of alignRanges(listAllocated(this.checksums, whole), BLOCK_BYTES, [whole])) {
+      for (const { offsetBytes, lengthBytes } of splitRange(extent, BUFFER_BYTES)) {
+        const piece = buffer.subarray(0, lengthBytes);
+        await readFully(this.checksums, piece, offsetBytes);
+        for (let at = 0; at < lengthBytes; at += BLOCK_BYTES) {
+          const block = piece.subarray(at, at + BLOCK_BYTES);
+          position.writeBigUInt64LE(BigInt(offsetBytes + at));
+          if (!isZero(block)) hash.update(position).update(block);
+        }
+      }
+    }
+    return hash.digest('hex');
+  }
+
+  /**
+   * Returns what the manifest records about the finished files. Sets the modification time back, so
+   * that even an immediate write changes that time by more than a filesystem or a copy can round it.
+   */
+  async seal(): Promise<Pick<Manifest, 'mtimeMs' | 'checksumsDigest'>> {
+    const time = new Date((await this.data.stat()).mtimeMs - 3 * TIMESTAMP_MS);
+    await this.data.utimes(time, time).catch(ignore('EPERM', 'EACCES', 'ENOTSUP', 'ENOSYS'));
+    await this.data.sync();
+    const { mtimeMs } = await this.data.stat();
+    return { mtimeMs, checksumsDigest: await this.digestChecksums() };
   }
 
   /** Returns the size of the image, or null if the size of the checksum file does not match it. */
@@ -192,7 +240,10 @@ export class ImageFiles {
    * to one file anyway, and concurrent ones would waste CPU time by spinning on the inode lock.
    */
   private queueWrite(data: Uint8Array, offsetBytes: number): Promise<void> {
-    const write = this.lastWrite.then(() => writeFully(this.data, data, offsetBytes));
+    const write = this.lastWrite.then(async () => {
+      if (data.length > 0) await this.claimSpace?.(data.length);
+      await writeFully(this.data, data, offsetBytes);
+    });
     this.lastWrite = write.catch(() => undefined);
     return write;
   }
@@ -228,31 +279,51 @@ export class BackupImage implements TransferSource {
   readonly checkpoint: CheckpointIdentity;
   readonly sizeBytes: number;
   readonly history: readonly string[];
-  private readonly files: ImageFiles;
+  readonly settings: DeviceSettings;
+  readonly files: ImageFiles;
 
   /**
-   * @throws ControlError with code `bad-image` if a file is missing or has the wrong size,
-   *   `bad-argument` if the path is a directory, or `io`
+   * Opens an image, or the one that a symbolic link of root or this user points to.
+   * @throws ControlError as `openIn`, or with code `bad-argument` if the path is a directory
    */
   static async open(pathOrLink: string): Promise<BackupImage> {
-    const path = resolveImage(pathOrLink);
-    const stats = await stat(path).catch((error: unknown) => {
-      throw toOpenError(path, path, error);
-    });
+    try {
+      const path = await resolveLinks(pathOrLink);
+      const directory = await DirectoryHandle.open(dirname(path));
+      return await BackupImage.openIn(directory, basename(path)).finally(() => directory.close());
+    } catch (error) {
+      throw toOpenError(pathOrLink, '', error);
+    }
+  }
+
+  /** @throws ControlError with code `bad-image` if the three files do not belong together, or `io` */
+  static async openIn(directory: DirectoryHandle, name: string): Promise<BackupImage> {
+    const path = directory.getPath(name);
+    const stats = await directory.stat(name);
+    if (stats === null) throw toOpenError(path, '', systemError(ERRNO.ENOENT));
     if (stats.isDirectory()) {
-      const remedy = `To list its images, run: ls ${shellQuote(path)}/*.img`;
+      const remedy = `To list its images, run: dmio backup --list ${shellQuote(path)}`;
       throw new ControlError('bad-argument', `${path} is a directory, not an image. ${remedy}`);
     }
-    const manifest = await readManifest(path);
-    const files = await ImageFiles.open(path, constants.O_RDONLY).catch((error: unknown) => {
-      throw toOpenError(path, (error as NodeJS.ErrnoException).path ?? path, error);
-    });
-    if ((await files.getSize()) === manifest.sizeBytes)
+    const manifest = await readManifest(directory, name);
+    const files = await ImageFiles.open((suffix) =>
+      directory.openFile(name + suffix).catch((error: unknown) => {
+        throw toOpenError(path, suffix, error);
+      }),
+    );
+    try {
+      const { sizeBytes, checksumsDigest } = manifest;
+      if (stats.size !== sizeBytes)
+        throw badImageError(path, `its size is ${stats.size} bytes instead of ${sizeBytes}`);
+      if ((await files.getSize()) !== sizeBytes)
+        throw unverifiableError(path, `${path}${CHECKSUMS_SUFFIX} has the wrong size`);
+      if ((await files.digestChecksums().catch(() => '')) !== checksumsDigest)
+        throw unverifiableError(path, `${path}${CHECKSUMS_SUFFIX} is corrupt or unreadable`);
       return new BackupImage(path, manifest, files);
-    await files.close();
-    if (stats.size === manifest.sizeBytes)
-      throw unverifiableError(path, `${path}${CHECKSUMS_SUFFIX} has the wrong size`);
-    throw badImageError(path, `its size is ${stats.size} bytes instead of ${manifest.sizeBytes}`);
+    } catch (error) {
+      await files.close();
+      throw error;
+    }
   }
 
   private constructor(path: string, manifest: Manifest, files: ImageFiles) {
@@ -261,6 +332,7 @@ export class BackupImage implements TransferSource {
     this.checkpoint = manifest.checkpoint;
     this.sizeBytes = manifest.sizeBytes;
     this.history = [manifest.checkpoint.id];
+    this.settings = { blockBytes: manifest.blockBytes, options: manifest.options };
     this.files = files;
   }
 
@@ -291,7 +363,7 @@ export class BackupImage implements TransferSource {
       for (const extent of alignRanges(await this.listData([window]), BLOCK_BYTES, [window])) {
         for (const { offsetBytes, lengthBytes } of splitRange(extent, BUFFER_BYTES)) {
           for (const range of await this.check(buffer.subarray(0, lengthBytes), offsetBytes))
-            addRange(wrong, range.offsetBytes, getEnd(range));
+            addRange(wrong, (wrong[MAX_CORRUPT_RANGES] ?? range).offsetBytes, getEnd(range));
           onProgress(offsetBytes + lengthBytes, this.sizeBytes);
         }
       }
@@ -363,7 +435,7 @@ async function punchHole(file: FileHandle, range: ByteRange): Promise<void> {
     systemCalls().fallocateAsync(file.fd, mode, range.offsetBytes, range.lengthBytes, resolve);
   });
   if (errno === ERRNO.OK) return;
-  if (errno !== ERRNO.EOPNOTSUPP) throw Object.assign(new Error(), { code: errnoName(errno) });
+  if (errno !== ERRNO.EOPNOTSUPP) throw systemError(errno);
   for (const extent of listAllocated(file, range)) {
     for (const { offsetBytes, lengthBytes } of splitRange(extent, BUFFER_BYTES))
       await writeFully(
@@ -372,6 +444,10 @@ async function punchHole(file: FileHandle, range: ByteRange): Promise<void> {
         offsetBytes,
       );
   }
+}
+
+function systemError(errno: number): Error {
+  return Object.assign(new Error(), { code: errnoName(errno) });
 }
 
 async function readFully(file: FileHandle, buffer: Uint8Array, offsetBytes: number): Promise<void> {

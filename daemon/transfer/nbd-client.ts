@@ -3,6 +3,7 @@
  * never reconnects or repeats a request: a transfer fails, and the next run resumes it.
  */
 
+import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Discovery, ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { REPLY_FRAME, REPLY_KIND, ReplyFramer } from '../../core/nbd/client-replies.ts';
 import { ALLOCATION, COMMAND, getConstantName, NBD_ERROR, SIZE } from '../../core/nbd/proto.ts';
@@ -12,12 +13,14 @@ import { ControlError } from '../../core/control/error.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
 import { connectNbd, describeSocketError, type NbdConnection } from '../remote/connect.ts';
 import type { RemoteSocket } from '../remote/socket.ts';
-import { WINDOW_BYTES } from './plan.ts';
+import { BLOCK_BYTES, WINDOW_BYTES } from './plan.ts';
 import { addRange, getEnd, intersect, toRange } from './ranges.ts';
 
 /** Data that arrives together with a header has to be copied, so headers get a small buffer. */
 const HEADER_BUFFER_BYTES = 20 * 1024;
 const TICK_MS = 1000;
+/** A slower server counts as silent, so that a trickle cannot keep a transfer alive. */
+const MIN_BYTES_PER_SECOND = 2048;
 const CLOSED_CODES = ['', 'ECONNRESET', 'EPIPE'];
 
 interface Request extends ByteRange {
@@ -50,11 +53,13 @@ export class NbdClient {
   private destination: Uint8Array | null = null;
   private failure: ControlError | null = null;
   private silentTicks = 0;
+  /** The bytes of the export that replies have covered since `silentTicks` was last reset. */
+  private progressBytes = 0;
   private readonly timer: NodeJS.Timeout;
 
   /**
-   * Connects to an export. The connection fails if the server sends nothing for the URI's timeout
-   * while a request is outstanding.
+   * Connects to an export. The connection fails if requests are outstanding for the URI's timeout
+   * while the server answers at less than MIN_BYTES_PER_SECOND.
    * @throws ControlError with code `io`
    */
   static async connect(uri: NbdUri, discovery?: Discovery): Promise<NbdClient> {
@@ -83,9 +88,13 @@ export class NbdClient {
     });
     // Count ticks instead of time, so that the time during which this process was stopped is ignored.
     this.timer = setInterval(() => {
-      this.silentTicks = this.pending.size === 0 ? 0 : this.silentTicks + 1;
-      if ((this.silentTicks - 1) * TICK_MS >= uri.timeoutMs)
-        this.fail(`no response within ${uri.timeoutMs / 1000} s`);
+      const seconds = uri.timeoutMs / 1000;
+      this.silentTicks += 1;
+      if (this.pending.size === 0 || this.progressBytes >= MIN_BYTES_PER_SECOND * seconds)
+        [this.silentTicks, this.progressBytes] = [0, 0];
+      if (this.silentTicks * TICK_MS < uri.timeoutMs + TICK_MS) return;
+      const problem = this.progressBytes === 0 ? 'no response' : 'almost no progress';
+      this.fail(`${problem} within ${seconds} s`);
     }, TICK_MS).unref();
   }
 
@@ -112,7 +121,8 @@ export class NbdClient {
 
   /**
    * Returns the parts of `ranges` whose flags in the connection's metadata context satisfy
-   * `isWanted`. Returns all of `ranges` if the server has not agreed to the context.
+   * `isWanted`, widened to whole blocks. Returns all of `ranges` if the server has not agreed to the
+   * context.
    */
   async listExtents(
     ranges: readonly ByteRange[],
@@ -123,8 +133,10 @@ export class NbdClient {
     const found: ByteRange[] = [];
     let position = 0;
     const onExtent = (lengthBytes: number, flags: number): void => {
-      if (isWanted(flags)) addRange(found, position, position + lengthBytes);
+      // Whole blocks bound the length of the list.
+      const start = position - (position % BLOCK_BYTES);
       position += lengthBytes;
+      if (isWanted(flags)) addRange(found, start, Math.ceil(position / BLOCK_BYTES) * BLOCK_BYTES);
     };
     // Each query extends across the gaps between the ranges, so that one reply can cover many.
     for (const range of ranges) {
@@ -163,7 +175,6 @@ export class NbdClient {
 
   private onData(bytes: Uint8Array, count: number): void {
     const { framer } = this;
-    this.silentTicks = 0;
     for (let at = 0; at < count && this.failure === null;) {
       const { destination } = this;
       if (destination === null) {
@@ -175,6 +186,7 @@ export class NbdClient {
       const taken = Math.min(count - at, destination.length);
       if (bytes !== destination) destination.set(bytes.subarray(at, at + taken));
       at += taken;
+      this.progressBytes += taken;
       framer.onDataConsumed(taken);
       this.destination = taken < destination.length ? destination.subarray(taken) : null;
       if (this.destination === null && framer.isLast) this.complete();
@@ -195,18 +207,26 @@ export class NbdClient {
     if (kind === REPLY_KIND.DATA || kind === REPLY_KIND.HOLE) {
       const start = framer.offset - request.offsetBytes;
       const part = request.buffer?.subarray(start, start + lengthBytes);
-      if (start < 0 || part?.length !== lengthBytes) {
+      const isExcess = request.receivedBytes + lengthBytes > request.lengthBytes;
+      if (start < 0 || part?.length !== lengthBytes || isExcess) {
         framer.kill('data outside the requested range');
         return;
       }
       if (kind === REPLY_KIND.DATA) this.destination = part;
-      else request.receivedBytes += part.fill(0).length;
+      else {
+        request.receivedBytes += part.fill(0).length;
+        this.progressBytes += lengthBytes;
+      }
     }
     if (kind === REPLY_KIND.EXTENT && framer.contextId === this.contextId) {
+      if (lengthBytes % SECTOR_SIZE !== 0) {
+        framer.kill('an extent does not consist of whole sectors');
+        return;
+      }
       // Ignore what lies beyond the query, so that a server cannot make the list grow without bound.
-      if (request.receivedBytes < request.lengthBytes)
-        request.onExtent?.(lengthBytes, framer.flags);
-      request.receivedBytes += lengthBytes;
+      const coveredBytes = Math.min(lengthBytes, request.lengthBytes - request.receivedBytes);
+      if (coveredBytes > 0) request.onExtent?.(coveredBytes, framer.flags);
+      request.receivedBytes += coveredBytes;
     }
     request.receivedBytes += this.destination?.length ?? 0;
     const isComplete = framer.isLast && this.destination === null;
@@ -229,6 +249,8 @@ export class NbdClient {
       return;
     }
     this.pending.delete(cookieLow);
+    if (type !== COMMAND.READ)
+      this.progressBytes += type === COMMAND.BLOCK_STATUS ? receivedBytes : lengthBytes;
     if (error === 0) {
       request.resolve();
       return;

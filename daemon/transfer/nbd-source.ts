@@ -11,16 +11,32 @@ import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
-import { BACKUP_LABEL } from '../../core/control/transfers.ts';
-import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX } from '../../core/nbd/proto.ts';
+import {
+  BACKUP_LABEL,
+  DISCARDED_LABELS,
+  parseSettings,
+  type DeviceSettings,
+} from '../../core/control/transfers.ts';
+import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX, LIVE_BITMAP } from '../../core/nbd/proto.ts';
 import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
-import { checkIdentity } from '../../core/snapshot/checkpoints.ts';
+import { checkIdentity, MAX_CHECKPOINTS } from '../../core/snapshot/checkpoints.ts';
 import { tryRealpath } from '../remote/socket.ts';
 import { describeExport, NbdClient } from './nbd-client.ts';
-import type { TransferSource } from './plan.ts';
+import { WINDOW_BYTES, type TransferSource } from './plan.ts';
+import { countBytes, splitRange, toRange } from './ranges.ts';
 
 /** The flag of a changed range in a dirty bitmap (qemu's NBD_STATE_DIRTY). */
 const STATE_DIRTY = 1;
+/**
+ * Snapshots with these labels are never the default. That of a running backup can disappear at any
+ * time, and the others hold content that the source has discarded.
+ */
+const SKIPPED_LABELS: readonly string[] = [BACKUP_LABEL, ...Object.values(DISCARDED_LABELS)];
+
+interface ListedSnapshot {
+  readonly checkpoint: CheckpointIdentity;
+  readonly settings: DeviceSettings;
+}
 
 /**
  * Parses the URI of a device or snapshot that the user has given.
@@ -37,6 +53,7 @@ export function parseSourceUri(text: string): NbdUri {
 export class NbdSource implements TransferSource {
   readonly checkpoint: CheckpointIdentity;
   readonly sizeBytes: number;
+  readonly settings: DeviceSettings;
   /** The IDs of all checkpoints of the source device, oldest first, including later ones. */
   readonly checkpointIds: readonly string[];
   readonly history: readonly string[];
@@ -57,26 +74,30 @@ export class NbdSource implements TransferSource {
     const { device, snapshot } = splitSnapshotName(uri.exportName);
     const checkpointIds: string[] = [];
     // An object, because the handshake fills it in through a callback.
-    const found: { isListed?: boolean; checkpoint?: CheckpointIdentity | undefined } = {};
+    const found: { isListed?: boolean; snapshot?: ListedSnapshot | undefined } = {};
     const selectExport = (exports: ReadonlyMap<string, string>): string | undefined => {
       found.isListed = true;
-      // The snapshot of a running backup can disappear at any time, so it is never the default.
-      found.checkpoint = listSnapshots(exports, device).findLast(({ id, name, label }) =>
-        snapshot === null ? label !== BACKUP_LABEL : snapshot === id || snapshot === name,
+      found.snapshot = listSnapshots(exports, device).findLast(
+        ({ checkpoint: { id, name, label } }) =>
+          snapshot === null
+            ? !SKIPPED_LABELS.includes(label)
+            : snapshot === id || snapshot === name,
       );
-      return found.checkpoint && `${device}@${found.checkpoint.id}`;
+      return found.snapshot && `${device}@${found.snapshot.checkpoint.id}`;
     };
-    const onContext = (name: string): void =>
-      void checkpointIds.push(name.slice(DIRTY_BITMAP_PREFIX.length));
+    const onContext = (name: string): void => {
+      if (checkpointIds.length < MAX_CHECKPOINTS)
+        checkpointIds.push(name.slice(DIRTY_BITMAP_PREFIX.length));
+    };
     const listing = { query: CHECKPOINTS_QUERY, onContext };
     const client = await NbdClient.connect(uri, { selectExport, listing }).catch(
       (error: unknown) => {
-        if (found.isListed !== true || found.checkpoint !== undefined) throw error;
+        if (found.isListed !== true || found.snapshot !== undefined) throw error;
         return null;
       },
     );
-    if (client !== null && found.checkpoint !== undefined)
-      return new NbdSource(uri, client, found.checkpoint, checkpointIds);
+    if (client !== null && found.snapshot !== undefined)
+      return new NbdSource(uri, client, found.snapshot, checkpointIds);
     client?.close();
     throw new ControlError(
       'no-snapshot',
@@ -88,7 +109,7 @@ export class NbdSource implements TransferSource {
   private constructor(
     uri: NbdUri,
     client: NbdClient,
-    checkpoint: CheckpointIdentity,
+    { checkpoint, settings }: ListedSnapshot,
     checkpointIds: readonly string[],
   ) {
     const { device, snapshot } = splitSnapshotName(uri.exportName);
@@ -96,6 +117,7 @@ export class NbdSource implements TransferSource {
     const earlierCount = Math.max(0, checkpointIds.indexOf(checkpoint.id));
     this.checkpoint = checkpoint;
     this.sizeBytes = client.sizeBytes;
+    this.settings = settings;
     this.checkpointIds = checkpointIds;
     this.history = [...checkpointIds.slice(0, earlierCount), checkpoint.id];
     this.exportName = `${device}@${checkpoint.name}`;
@@ -125,6 +147,14 @@ export class NbdSource implements TransferSource {
     return this.bitmap.client.listExtents([range], (flags) => (flags & STATE_DIRTY) !== 0);
   }
 
+  /** Returns how much of the device may have been written since the snapshot. */
+  async countNewerBytes(): Promise<number> {
+    let bytes = 0;
+    for (const window of splitRange(toRange(0, this.sizeBytes), WINDOW_BYTES))
+      bytes += countBytes(await this.listChanges(LIVE_BITMAP, window));
+    return bytes;
+  }
+
   listData(ranges: readonly ByteRange[]): Promise<ByteRange[]> {
     return this.client.listData(ranges);
   }
@@ -140,12 +170,13 @@ export class NbdSource implements TransferSource {
 }
 
 /** Returns the snapshots of `device` among the listed exports, in the server's order: oldest first. */
-function listSnapshots(exports: ReadonlyMap<string, string>, device: string): CheckpointIdentity[] {
+function listSnapshots(exports: ReadonlyMap<string, string>, device: string): ListedSnapshot[] {
   return [...exports].flatMap(([exportName, description]) => {
     const { device: listedDevice, snapshot: name } = splitSnapshotName(exportName);
     if (listedDevice !== device || name === null) return [];
     const checkpoint = parseSnapshotDescription(name, description);
-    return checkpoint !== undefined && checkIdentity(checkpoint) === null ? [checkpoint] : [];
+    if (checkpoint === undefined || checkIdentity(checkpoint) !== null) return [];
+    return [{ checkpoint, settings: parseSettings(description) }];
   });
 }
 

@@ -3,6 +3,7 @@
  * the steps that make such a transfer atomic, are in daemon/devices/snapshots/incoming.ts.
  */
 
+import { pickRetention, type RetentionPolicy } from '../../core/base/retention.ts';
 import { INCOMING_NAME, type CheckpointIdentity } from '../../core/base/snapshots.ts';
 import type { TransferProgress } from '../../core/base/snapshots.ts';
 import { formatBytes, sectorsCeil, sectorsToBytes } from '../../core/base/units.ts';
@@ -15,6 +16,7 @@ import type {
   IncomingReport,
   StoreUsage,
 } from '../../core/control/snapshots.ts';
+import type { DeviceSettings } from '../../core/control/transfers.ts';
 import { NbdClient } from './nbd-client.ts';
 import {
   WINDOW_BYTES,
@@ -111,11 +113,21 @@ export class Receiver {
     return this.device.checkpoints.find((checkpoint) => checkpoint.id === id);
   }
 
+  /** Refuses a device that would misread the source's partition table and filesystems. */
+  checkBlockSize({ blockBytes }: DeviceSettings): void {
+    if (this.device.blockBytes === blockBytes) return;
+    throw new ControlError(
+      'unsupported',
+      `cannot overwrite ${this.name}: its logical block size is ${this.device.blockBytes} bytes, but the data needs ` +
+        `${blockBytes}. To create a suitable device, repeat the command with a new name and --mirror LEG LEG`,
+    );
+  }
+
   /** Returns true if the device has no checkpoints and contains only zeros. */
   async isBlank(): Promise<boolean> {
     const { checkpoints, store, sizeBytes } = this.device;
     if (checkpoints.length > 0) return false;
-    const client = await this.connect(store?.pending?.kind === 'incoming');
+    const client = await this.connect(store?.pending?.kind === 'incoming' ? INCOMING_NAME : null);
     try {
       const [buffer, zeros] = [Buffer.alloc(READ_BYTES), Buffer.alloc(READ_BYTES)];
       for (const window of splitRange(toRange(0, sizeBytes), WINDOW_BYTES)) {
@@ -144,6 +156,19 @@ export class Receiver {
     return extendWithZeros(source, this.device.sizeBytes);
   }
 
+  /** Tries to enlarge the store, within its limit, so that `neededBytes` fit in `availableBytes`. */
+  async growStore(neededBytes: number, availableBytes: number): Promise<void> {
+    if (neededBytes <= availableBytes) return;
+    const args = { name: this.name, bytes: neededBytes - availableBytes };
+    this.device = await this.control.call('incoming-grow-store', args);
+  }
+
+  /** Runs `action` on a snapshot of the device. */
+  async readSnapshot<T>(id: string, action: (client: NbdClient) => Promise<T>): Promise<T> {
+    const client = await this.connect(id);
+    return action(client).finally(() => client.close());
+  }
+
   /** Gives up all snapshots, so that the transfer needs no space in the store. */
   async dropSnapshots(): Promise<void> {
     this.device = await this.control.call('incoming-drop-snapshots', { name: this.name });
@@ -157,16 +182,10 @@ export class Receiver {
     state: TargetState,
     toSaved: (state: TargetState) => SavedProgress,
   ): Promise<TransferTarget> {
-    const client = (this.client ??= await this.connect(true));
+    const client = (this.client ??= await this.connect(INCOMING_NAME));
     return {
       state,
-      listData: (ranges) => client.listData(ranges),
-      // Unreadable blocks are rewritten. If the connection is at fault, that write reports it.
-      read: (buffer, offsetBytes) =>
-        client.read(buffer, offsetBytes).then(
-          () => [],
-          () => [{ offsetBytes, lengthBytes: buffer.length }],
-        ),
+      ...toReadable(client),
       write: (buffer, offsetBytes) => client.write(buffer, offsetBytes),
       zero: (range) => client.zero(range),
       saveState: async (next) => {
@@ -180,11 +199,15 @@ export class Receiver {
   }
 
   /**
-   * Returns the parts of `range` that were written between the checkpoint `from` and the beginning
-   * of the transfer. Without a pinned snapshot, the transfer's own writes are included.
+   * Returns the parts of `range` that were written between the checkpoints `from` and `to`. Without
+   * `to`, the writes of transfers up to now are included.
    */
-  async listOwnChanges(from: string, range: ByteRange): Promise<ByteRange[]> {
-    const [name, to] = [this.name, this.pinned?.id];
+  async listOwnChanges(
+    from: string,
+    to: string | undefined,
+    range: ByteRange,
+  ): Promise<ByteRange[]> {
+    const { name } = this;
     const changes: ByteRange[] = [];
     let offsetBytes = from === to ? null : range.offsetBytes;
     while (offsetBytes !== null && offsetBytes < getEnd(range)) {
@@ -198,12 +221,12 @@ export class Receiver {
   /** Ends the transfer, and opens the device to clients. */
   async commit(
     { id, name, timeMs }: CheckpointIdentity,
-    {
-      label,
-      ...options
-    }: { label: string; kind: CheckpointInfo['kind']; keep?: number | undefined },
+    label: string,
+    kind: CheckpointInfo['kind'],
+    retention: RetentionPolicy = {},
   ): Promise<CommandResults['incoming-commit']> {
-    const args = { name: this.name, checkpoint: { id, name, label, timeMs }, ...options };
+    const checkpoint = { id, name, label, timeMs };
+    const args = { name: this.name, checkpoint, kind, ...pickRetention(retention) };
     const report = await this.control.call('incoming-commit', args);
     this.isTouched = false;
     return report;
@@ -230,10 +253,11 @@ export class Receiver {
     return [`${this.name} is ${excess} larger than the source, and the rest now contains zeros`];
   }
 
-  private connect(isIncoming: boolean): Promise<NbdClient> {
+  /** @param ref what follows the `@` in the name of the export, or null for the device itself */
+  private connect(ref: string | null): Promise<NbdClient> {
     return NbdClient.connect({
       address: { kind: 'unix', path: this.device.socket },
-      exportName: isIncoming ? `${this.name}@${INCOMING_NAME}` : this.name,
+      exportName: ref === null ? this.name : `${this.name}@${ref}`,
       tls: null,
       timeoutMs: LOCAL_TIMEOUT_MS,
       connections: 1,
@@ -255,6 +279,19 @@ export class Receiver {
   }
 }
 
+/** Returns the reading half of a target, which reports an unreadable range as damaged. */
+export function toReadable(client: NbdClient): Pick<TransferTarget, 'listData' | 'read'> {
+  return {
+    listData: (ranges) => client.listData(ranges),
+    // Unreadable blocks are rewritten. If the connection is at fault, that write reports it.
+    read: (buffer, offsetBytes) =>
+      client.read(buffer, offsetBytes).then(
+        () => [],
+        () => [{ offsetBytes, lengthBytes: buffer.length }],
+      ),
+  };
+}
+
 /**
  * Encodes the progress for the store's header. The first two entries carry only an ID. They cannot
  * be confused with ranges, which end at multiples of 4 KiB.
@@ -274,7 +311,7 @@ function encodeProgress({ copyingId, baseId, ranges }: SavedProgress): TransferP
  * Returns `source` followed by zeros. Checkpoints with the same ID must have the same content on
  * all devices, so a larger target cannot keep its old data at the end.
  */
-function extendWithZeros(source: TransferSource, sizeBytes: number): TransferSource {
+export function extendWithZeros(source: TransferSource, sizeBytes: number): TransferSource {
   const whole = [toRange(0, source.sizeBytes)];
   return {
     checkpoint: source.checkpoint,

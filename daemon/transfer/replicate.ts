@@ -5,42 +5,57 @@
  * base of a transfer is the newest such checkpoint. The transfer copies every range that either side
  * has changed since the base. A routine update and a failback thus differ only in whether the target
  * has changes of its own, which are never overwritten without `force`.
+ *
+ * The source is not trusted, because a replica is what people restore from after an attack. It can
+ * add a snapshot, but can never supply the content of a snapshot that the device already has.
  */
 
+import type { RetentionPolicy } from '../../core/base/retention.ts';
+import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ByteRange, CheckpointInfo } from '../../core/control/snapshots.ts';
-import { REPLICA_LABEL, type ReplicationReport } from '../../core/control/transfers.ts';
+import {
+  DISCARDED_LABELS,
+  REPLICA_LABEL,
+  type ReplicationReport,
+} from '../../core/control/transfers.ts';
 import type { NbdSource } from './nbd-source.ts';
+import { ChunkSet, measurePreserved, selectAllocated, toDryRun } from './overwritten.ts';
 import {
   holdingState,
   planTransfer,
   UNKNOWN_STATE,
-  type PlanOptions,
+  type TargetState,
   type TransferSource,
   type TransferTarget,
 } from './plan.ts';
-import { alignRanges, countBytes, intersect, toRange } from './ranges.ts';
-import { Receiver, type Control, type SavedProgress } from './receiver.ts';
-import { transfer, type TransferOptions } from './transfer.ts';
+import {
+  extendWithZeros,
+  Receiver,
+  toReadable,
+  type Control,
+  type SavedProgress,
+} from './receiver.ts';
+import { transfer, type TransferOptions, type TransferResult } from './transfer.ts';
 
-/** The label of a snapshot that preserves what `force` overwrites. */
-const OVERWRITTEN_LABEL = 'before-replicate';
+/** A smaller correction of a snapshot's time is not reported. */
+const CLOCK_TOLERANCE_MS = 60_000;
 
-interface ReplicateOptions extends Omit<TransferOptions, 'listTargetChanges'> {
+interface ReplicateOptions
+  extends Pick<TransferOptions, 'compare' | 'bytesPerSecond' | 'onProgress'>, RetentionPolicy {
   /** The device to update. */
   readonly name: string;
   /** Overwrites content that did not come from the source, after taking a snapshot of it. */
   readonly force: boolean;
   /** True if the device has just been created, so that its content is of no value. */
   readonly isNew: boolean;
-  /** The number of received snapshots to keep. */
-  readonly keep?: number | undefined;
   /** Called once the device is known to be a replica of this source, or is about to become one. */
   onAccepted(): Promise<void>;
 }
 
 type Report = Omit<ReplicationReport, 'created' | 'durationMs'>;
+type Outcome = Omit<Report, 'newerBytes'>;
 
 /** How a transfer begins. */
 interface Start extends SavedProgress {
@@ -53,59 +68,166 @@ interface Start extends SavedProgress {
  * @throws ControlError with code `would-lose-data`, `no-space` or `busy` if the run is refused; with
  *   code `bad-argument` if the source is the device itself
  */
-export function replicate(
+export async function replicate(
   control: Control,
   snapshot: NbdSource,
   options: ReplicateOptions,
 ): Promise<Report> {
-  return Receiver.run(control, options.name, (receiver) =>
-    receiveSnapshot(receiver, snapshot, options),
-  );
+  const outcome = await Receiver.run(control, options.name, async (receiver) => {
+    checkNotSameDevice(snapshot, receiver);
+    receiver.checkBlockSize(snapshot.settings);
+    const own = receiver.find(snapshot.checkpoint.id);
+    if (own?.kind !== 'snapshot') return receiveSnapshot(receiver, snapshot, undefined, options);
+    const counts =
+      options.compare === true && (await compareWith(own, receiver, snapshot, options));
+    const received = await receiveSnapshot(receiver, snapshot, own, { ...options, compare: false });
+    return { ...received, ...counts };
+  });
+  // The source cannot tell if the device holds a later snapshot, which the source has removed.
+  const isSame = outcome.snapshot.id === snapshot.checkpoint.id;
+  const newerBytes = isSame ? await snapshot.countNewerBytes().catch(() => null) : null;
+  const warnings = [...outcome.warnings, ...warnIfNewer(outcome, newerBytes)];
+  return { ...outcome, newerBytes, warnings };
 }
 
+/** @param own the device's snapshot with the ID of the source's snapshot, if there is one */
 async function receiveSnapshot(
   receiver: Receiver,
   snapshot: NbdSource,
+  own: CheckpointInfo | undefined,
   options: ReplicateOptions,
-): Promise<Report> {
-  checkNotSameDevice(snapshot, receiver);
+): Promise<Outcome> {
   const current = findCurrentCopy(snapshot, receiver, options);
   if (current !== undefined) {
     await options.onAccepted();
-    return toReport(snapshot, receiver, current);
+    return toOutcome(snapshot, receiver, current);
   }
   const resumed = receiver.savedProgress !== null;
   const start = await chooseStart(snapshot, receiver, options);
   await options.onAccepted();
-  const hadSnapshots = receiver.device.checkpoints.some(({ kind }) => kind === 'snapshot');
-  const label = start.content === 'replicated' ? REPLICA_LABEL : OVERWRITTEN_LABEL;
-  const source = await receiver.begin(snapshot, start.content === 'worthless' ? null : label);
+  const { damagedBytes: _, ...counts } =
+    own === undefined
+      ? await copyFromSource(receiver, snapshot, start, options)
+      : await copyFromOwn(receiver, own, start, options);
+  const timeMs = chooseTime(snapshot, receiver, options);
+  const checkpoint = { ...snapshot.checkpoint, timeMs };
+  const report = await receiver.commit(checkpoint, REPLICA_LABEL, 'snapshot', options);
+  const { pinned } = receiver;
+  const isOverwritten = start.content === 'foreign' || pinned?.label === DISCARDED_LABELS.REPLICATE;
+  return {
+    ...toOutcome(snapshot, receiver, report.snapshot),
+    ...counts,
+    upToDate: false,
+    incremental: start.ranges.some(({ checkpointId: id }) => snapshot.history.includes(id ?? '')),
+    resumed,
+    previous: isOverwritten ? (pinned?.name ?? null) : null,
+    removed: report.removed,
+    warnings: [...receiver.warnIfLarger(snapshot), ...warnIfRedated(snapshot, report.snapshot)],
+  };
+}
+
+async function copyFromSource(
+  receiver: Receiver,
+  snapshot: NbdSource,
+  start: Start,
+  options: ReplicateOptions,
+): Promise<TransferResult> {
   const { baseId } = start;
-  const target = await receiver.openTarget(start, (state) => ({ ...state, baseId }));
   const listTargetChanges = async (range: ByteRange): Promise<ByteRange[]> => {
     // An earlier run has already overwritten the device's own changes in the other ranges.
     const holdsBase = start.ranges.find(({ endBytes }) => endBytes > range.offsetBytes);
     if (baseId === null || holdsBase?.checkpointId !== baseId) return [];
-    return receiver.listOwnChanges(baseId, range);
+    return receiver.listOwnChanges(baseId, receiver.pinned?.id, range);
   };
-  const neededBytes = await measureOverwritten(source, target, receiver, { listTargetChanges });
+  return copy(receiver, snapshot, start, { ...options, listTargetChanges });
+}
+
+/** Returns the device to one of its snapshots, as when the source has returned to that snapshot. */
+function copyFromOwn(
+  receiver: Receiver,
+  { id, name, timeMs, sizeBytes }: CheckpointInfo,
+  { content }: Start,
+  options: ReplicateOptions,
+): Promise<TransferResult> {
+  return receiver.readSnapshot(id, (client) => {
+    const source: TransferSource = {
+      checkpoint: { id, name, timeMs, label: '' },
+      sizeBytes,
+      history: [id],
+      listChanges: () => Promise.resolve([]),
+      listData: (ranges) => client.listData(ranges),
+      read: (buffer, offsetBytes) => client.read(buffer, offsetBytes),
+    };
+    const listTargetChanges = (range: ByteRange) => receiver.listOwnChanges(id, undefined, range);
+    const start = { ...holdingState(id, sizeBytes), baseId: null, content };
+    // A later run cannot reconstruct these changes, so the saved progress must not rely on them.
+    const unknown = { ranges: [], copyingId: id, baseId: null };
+    return copy(receiver, source, start, { ...options, listTargetChanges }, () => unknown);
+  });
+}
+
+/** Closes the device to clients, makes space for its present content, and writes the source to it. */
+async function copy(
+  receiver: Receiver,
+  snapshot: TransferSource,
+  start: Start,
+  options: ReplicateOptions & TransferOptions,
+  toSaved = (state: TargetState): SavedProgress => ({ ...state, baseId: start.baseId }),
+): Promise<TransferResult> {
+  const hadSnapshots = receiver.device.checkpoints.some(({ kind }) => kind === 'snapshot');
+  const label = start.content === 'replicated' ? REPLICA_LABEL : DISCARDED_LABELS.REPLICATE;
+  const source = await receiver.begin(snapshot, start.content === 'worthless' ? null : label);
+  const target = await receiver.openTarget(start, toSaved);
+  const neededBytes = await measureOverwritten(source, target, receiver, options);
   await makeSpace(receiver, neededBytes, options.force && !hadSnapshots);
-  const result = await transfer(source, target, { ...options, listTargetChanges });
-  const retention = { label: REPLICA_LABEL, kind: 'snapshot', keep: options.keep } as const;
-  const { snapshot: received, removed } = await receiver.commit(snapshot.checkpoint, retention);
-  const { pinned } = receiver;
-  const isOverwritten = start.content === 'foreign' || pinned?.label === OVERWRITTEN_LABEL;
-  const { damagedBytes: _, ...counts } = result;
-  return {
-    ...toReport(snapshot, receiver, received),
-    ...counts,
-    upToDate: false,
-    incremental: start.ranges.some(({ checkpointId: id }) => source.history.includes(id ?? '')),
-    resumed,
-    previous: isOverwritten ? (pinned?.name ?? null) : null,
-    removed,
-    warnings: receiver.warnIfLarger(snapshot),
-  };
+  return transfer(source, target, { ...options, skipsEqual: receiver.pinned !== undefined });
+}
+
+/** Compares the source with the device's snapshot of the same ID, and writes nothing. */
+function compareWith(
+  own: CheckpointInfo,
+  receiver: Receiver,
+  snapshot: NbdSource,
+  options: ReplicateOptions,
+) {
+  return receiver.readSnapshot(own.id, async (client) => {
+    const source = extendWithZeros(snapshot, own.sizeBytes);
+    const dryRun = toDryRun(source, toReadable(client), () => undefined);
+    const { readBytes, comparedBytes, mismatchedBytes } = await transfer(source, dryRun, options);
+    return { readBytes, comparedBytes, mismatchedBytes };
+  });
+}
+
+/**
+ * Returns the time for a received snapshot, which lies between that of the earlier ones and now.
+ * Retention and the lag alert depend on this time, so the source must not choose it freely.
+ */
+function chooseTime(source: NbdSource, { device }: Receiver, { force }: ReplicateOptions): number {
+  const nowMs = Date.now();
+  const earlier = device.checkpoints
+    .filter(({ label, timeMs }) => !force && label === REPLICA_LABEL && timeMs <= nowMs)
+    .map(({ timeMs }) => timeMs);
+  return Math.min(nowMs, Math.max(source.checkpoint.timeMs, ...earlier));
+}
+
+function warnIfRedated(
+  { exportName, checkpoint }: NbdSource,
+  { timeMs }: CheckpointInfo,
+): string[] {
+  if (Math.abs(checkpoint.timeMs - timeMs) <= CLOCK_TOLERANCE_MS) return [];
+  const [claimed, used] = [checkpoint.timeMs, timeMs].map((ms) => new Date(ms).toISOString());
+  return [
+    `the source dates ${exportName} ${claimed}, but its copy is dated ${used}. Check the clocks of both hosts`,
+  ];
+}
+
+function warnIfNewer({ name, snapshot }: Outcome, newerBytes: number | null): string[] {
+  if (newerBytes === 0) return [];
+  const amount = newerBytes === null ? 'any data' : `the ${formatBytes(newerBytes)}`;
+  return [
+    `${name} lacks ${amount} written on the source since snapshot ${snapshot.name}. Before a switchover, ` +
+      'stop the clients, take another snapshot on the source, and replicate again',
+  ];
 }
 
 /** Compares addresses, because a real replica can have the same name and the same checkpoints. */
@@ -173,32 +295,45 @@ async function chooseStart(
 }
 
 /**
- * Returns the space that the pinned snapshot needs for the chunks that the transfer overwrites.
- * Ranges that have to be compared first are not included. Reads no data.
+ * Returns the space that the pinned snapshot needs for the chunks that the transfer overwrites, or
+ * an upper bound if that fits in the store. Ranges that the source cannot list changes for are not
+ * included, and a resumed transfer is not measured again.
  */
 async function measureOverwritten(
   source: TransferSource,
   target: TransferTarget,
-  { pinned, store }: Receiver,
-  options: PlanOptions,
+  { pinned, store, savedProgress }: Receiver,
+  { listTargetChanges, bytesPerSecond, onProgress }: TransferOptions,
 ): Promise<number> {
-  if (pinned === undefined) return 0;
-  const preserved = [toRange(0, pinned.sizeBytes)];
-  let bytes = 0;
-  for await (const steps of planTransfer(source, target, options)) {
-    const overwritten = steps.filter(({ action }) => action === 'copy' || action === 'zero');
-    bytes += countBytes(
-      alignRanges(intersect(overwritten, preserved), store.chunkBytes, preserved),
-    );
-  }
-  return bytes;
+  if (pinned === undefined || savedProgress !== null) return 0;
+  const changed = new ChunkSet(store.chunkBytes, source.sizeBytes);
+  for await (const steps of planTransfer(source, target, { listTargetChanges }))
+    for (const step of steps) if (step.action !== 'compare') changed.add(step);
+  const { allocated, allocatedBytes } = await selectAllocated(changed, target, pinned.sizeBytes);
+  if (allocatedBytes <= store.capacityBytes) return allocatedBytes;
+  // After a crash, the source reports far more than has changed, so look at the data.
+  const differing = new ChunkSet(store.chunkBytes, source.sizeBytes);
+  await transfer(
+    source,
+    toDryRun(source, target, (range) => differing.add(range)),
+    {
+      listTargetChanges: (range) => Promise.resolve(allocated.list(range)),
+      skipsEqual: true,
+      bytesPerSecond,
+      onProgress,
+    },
+  );
+  return measurePreserved(differing, target, pinned.sizeBytes, store.capacityBytes);
 }
 
 /**
- * Refuses a transfer that would not fit in the store. As for any writer, the store drops older
- * snapshots when it is full, because a replica would otherwise stop being updated.
+ * Enlarges the store for a transfer that would not fit, or else refuses the transfer. As for any
+ * writer, a full store drops older snapshots, because a replica would otherwise stop being updated.
  */
 async function makeSpace(receiver: Receiver, neededBytes: number, mayDrop: boolean): Promise<void> {
+  if (neededBytes <= receiver.store.capacityBytes) return;
+  await receiver.growStore(neededBytes, receiver.store.capacityBytes - receiver.store.usedBytes);
+  await receiver.growStore(neededBytes, receiver.store.capacityBytes);
   const { name, store } = receiver;
   if (neededBytes <= store.capacityBytes) return;
   if (mayDrop) return receiver.dropSnapshots();
@@ -207,7 +342,7 @@ async function makeSpace(receiver: Receiver, neededBytes: number, mayDrop: boole
 }
 
 /** Returns the report of a run that had nothing to do. */
-function toReport(source: NbdSource, receiver: Receiver, held: CheckpointInfo): Report {
+function toOutcome(source: NbdSource, receiver: Receiver, held: CheckpointInfo): Outcome {
   return {
     name: receiver.name,
     source: source.exportName,

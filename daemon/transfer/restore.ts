@@ -11,12 +11,17 @@
  * touched. The second pass then does the comparison.
  */
 
+import { randomUUID } from 'node:crypto';
 import { formatBytes } from '../../core/base/units.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
-import type { RestoreReport, TransferProgressReport } from '../../core/control/transfers.ts';
+import {
+  DISCARDED_LABELS,
+  type RestoreReport,
+  type TransferProgressReport,
+} from '../../core/control/transfers.ts';
 import type { BackupImage } from './image.ts';
+import { ChunkSet, measurePreserved, toDryRun } from './overwritten.ts';
 import { holdingState, UNKNOWN_STATE, type TransferTarget } from './plan.ts';
-import { addRange, getEnd, intersect } from './ranges.ts';
 import { Receiver, type Control } from './receiver.ts';
 import { transfer } from './transfer.ts';
 
@@ -78,36 +83,31 @@ async function receiveImage(
   options: RestoreOptions,
 ): Promise<Report> {
   const { bytesPerSecond, isNew } = options;
+  receiver.checkBlockSize(image.settings);
   const resumed = receiver.savedProgress !== null;
   const isWorthless = isNew || (await receiver.isBlank());
-  const source = await receiver.begin(image, isWorthless ? null : 'before-restore');
+  const source = await receiver.begin(image, isWorthless ? null : DISCARDED_LABELS.RESTORE);
   // Both passes treat the device as a copy of the image that has deviated. The saved progress must
   // not claim that, because a replication could rely on the claim.
   const state = holdingState(source.checkpoint.id, source.sizeBytes);
   const target = await receiver.openTarget(state, () => ({ ...UNKNOWN_STATE, baseId: null }));
   const differences = new ChunkSet(receiver.store.chunkBytes, source.sizeBytes);
-  const dryRun = {
-    ...target,
-    write: ({ length }: Uint8Array, offsetBytes: number) => {
-      differences.add({ offsetBytes, lengthBytes: length });
-      return Promise.resolve();
-    },
-    saveState: () => Promise.resolve(),
-  };
+  const dryRun = toDryRun(source, target, (range) => differences.add(range));
   const checked = isNew
     ? { readBytes: 0 }
     : await options.runPass('checking', (onProgress) =>
         transfer(source, dryRun, { compare: true, bytesPerSecond, onProgress }),
       );
-  const neededBytes = differences.countBytesBelow(receiver.pinned?.sizeBytes ?? 0);
-  const warnings = await makeSpace(receiver, neededBytes, options.force);
+  const warnings = await makeSpace(receiver, differences, target, options.force);
   const listTargetChanges = (range: ByteRange) => Promise.resolve(differences.list(range));
   const copied = await options.runPass('restoring', (onProgress) =>
     transfer(source, target, { compare: isNew, listTargetChanges, bytesPerSecond, onProgress }),
   );
   // A bookmark is enough to keep the next backup incremental, and does not slow down writes.
   const { label, id, name, timeMs } = image.checkpoint;
-  await receiver.commit(image.checkpoint, { label, kind: 'bookmark' });
+  // An image must not be able to replace a snapshot by claiming its ID.
+  const freeId = receiver.find(id)?.kind === 'snapshot' ? randomUUID() : id;
+  await receiver.commit({ ...image.checkpoint, id: freeId }, label, 'bookmark');
   return {
     name: receiver.name,
     image: image.path,
@@ -122,10 +122,19 @@ async function receiveImage(
   };
 }
 
-/** Ensures that the store can take `neededBytes` of overwritten data. Returns warnings. */
-async function makeSpace(receiver: Receiver, neededBytes: number, force: boolean) {
-  const { name, store } = receiver;
-  const freeBytes = store.capacityBytes - store.usedBytes;
+/** Ensures that the store can take the present content of the chunks. Returns warnings. */
+async function makeSpace(
+  receiver: Receiver,
+  chunks: ChunkSet,
+  target: TransferTarget,
+  force: boolean,
+) {
+  const getFreeBytes = (): number => receiver.store.capacityBytes - receiver.store.usedBytes;
+  const endBytes = receiver.pinned?.sizeBytes ?? 0;
+  const neededBytes = await measurePreserved(chunks, target, endBytes, getFreeBytes());
+  await receiver.growStore(neededBytes, getFreeBytes());
+  if (force) await receiver.growStore(neededBytes, receiver.store.capacityBytes);
+  const [{ name, store }, freeBytes] = [receiver, getFreeBytes()];
   if (neededBytes <= freeBytes) return [];
   if (!force) {
     const alternative = 'With --force, snapshots are dropped and the restore may not be reversible';
@@ -139,37 +148,4 @@ async function makeSpace(receiver: Receiver, neededBytes: number, force: boolean
   return [
     `all snapshots of ${name} were removed, because the restore overwrote more than ${capacity}`,
   ];
-}
-
-/** A set of chunks, whose memory use does not depend on how scattered they are. */
-class ChunkSet {
-  private readonly chunkBytes: number;
-  private readonly isMember: Uint8Array;
-
-  constructor(chunkBytes: number, sizeBytes: number) {
-    this.chunkBytes = chunkBytes;
-    this.isMember = new Uint8Array(Math.ceil(sizeBytes / chunkBytes));
-  }
-
-  add(range: ByteRange): void {
-    this.isMember.fill(1, ...this.toChunks(range));
-  }
-
-  list(range: ByteRange): ByteRange[] {
-    const { chunkBytes, isMember } = this;
-    const ranges: ByteRange[] = [];
-    for (let [chunk, end] = this.toChunks(range); chunk < end; chunk += 1)
-      if (isMember[chunk] === 1) addRange(ranges, chunk * chunkBytes, (chunk + 1) * chunkBytes);
-    return intersect(ranges, [range]);
-  }
-
-  countBytesBelow(endBytes: number): number {
-    const chunks = this.isMember.subarray(0, Math.ceil(endBytes / this.chunkBytes));
-    return chunks.reduce((sum, member) => sum + member, 0) * this.chunkBytes;
-  }
-
-  private toChunks(range: ByteRange): [first: number, end: number] {
-    const { chunkBytes } = this;
-    return [Math.floor(range.offsetBytes / chunkBytes), Math.ceil(getEnd(range) / chunkBytes)];
-  }
 }

@@ -39,6 +39,8 @@ const REPORT_INTERVAL_MS = 250;
 const BURST_MS = 100;
 
 export interface TransferOptions extends PlanOptions {
+  /** Compares even the changed ranges, for a target on which each write costs space. */
+  readonly skipsEqual?: boolean | undefined;
   /** The limit on reads from the source. */
   readonly bytesPerSecond?: number | undefined;
   /** If given, the plan is computed twice, because the report needs the total in advance. */
@@ -118,6 +120,8 @@ class Transfer {
   /** All steps below this offset have completed. */
   private doneBytes = 0;
   private failure: { readonly error: unknown } | null = null;
+  /** The first save, which waits until the source has delivered something to write. */
+  private beginning: Promise<void> | null = null;
   private saving: Promise<void> | null = null;
   private hasFailedSave = false;
   private readonly startMs = performance.now();
@@ -148,7 +152,6 @@ class Transfer {
 
   async run(): Promise<TransferResult> {
     const { source, target } = this;
-    await target.saveState(this.state);
     await this.startAll().catch((error: unknown) => this.fail(error));
     await Promise.all(this.requests.map(({ outcome }) => outcome));
     await this.saving;
@@ -157,7 +160,7 @@ class Transfer {
       return this.result;
     }
     // The first error is the one to report, even if the progress cannot be saved either.
-    if (!this.hasFailedSave)
+    if (this.doneBytes > 0 && !this.hasFailedSave)
       await target.saveState(advanceState(this.state, this.doneBytes)).catch(() => undefined);
     throw this.failure.error;
   }
@@ -217,6 +220,7 @@ class Transfer {
     const { source, target, result } = this;
     const { action, offsetBytes, lengthBytes } = step;
     if (action === 'zero') {
+      await this.begin();
       await target.zero({ offsetBytes, lengthBytes });
       result.zeroedBytes += lengthBytes;
       return;
@@ -224,8 +228,9 @@ class Transfer {
     const data = this.ring.subarray(ringOffset, ringOffset + lengthBytes);
     await source.read(data, offsetBytes);
     result.readBytes += lengthBytes;
+    await this.begin();
     let needed: readonly ByteRange[] = [step];
-    if (action !== 'copy') {
+    if (action !== 'copy' || this.options.skipsEqual === true) {
       this.targetRing ??= allocateHashableMemory(RING_BYTES);
       const present = this.targetRing.subarray(ringOffset, ringOffset + lengthBytes);
       const damaged = await target.read(present, offsetBytes);
@@ -241,6 +246,11 @@ class Transfer {
       await target.write(data.subarray(start, start + range.lengthBytes), range.offsetBytes);
       result.writtenBytes += range.lengthBytes;
     }
+  }
+
+  /** Records the checkpoint that is being copied, which must precede the first write. */
+  private begin(): Promise<void> {
+    return (this.beginning ??= this.target.saveState(this.state));
   }
 
   private fail(error: unknown): void {

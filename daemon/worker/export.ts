@@ -42,6 +42,7 @@ type View = Checkpoint | typeof INCOMING_NAME | null;
 export class WorkerExport implements HandoffTarget {
   readonly name: string;
   readonly description = '';
+  describeSettings?: () => string;
   readonly snapshots = new SnapshotExports<WorkerChildExport>(
     () => this.checkpoints,
     (snapshot) => new WorkerChildExport(this, snapshot),
@@ -204,7 +205,6 @@ export class WorkerExport implements HandoffTarget {
  */
 class WorkerChildExport implements HandoffTarget {
   readonly name: string;
-  readonly description: string;
   readonly sizeBytes: number;
   readonly transmissionFlags: number;
   readonly logicalBlockBytes: number;
@@ -218,7 +218,6 @@ class WorkerChildExport implements HandoffTarget {
     this.parent = parent;
     this.snapshot = snapshot;
     this.name = `${parent.name}@${snapshot?.name ?? INCOMING_NAME}`;
-    this.description = snapshot ? formatSnapshotDescription(snapshot) : '';
     this.readOnly = snapshot !== undefined;
     this.transmissionFlags =
       parent.transmissionFlags | (snapshot ? TRANSMISSION_FLAG.READ_ONLY : 0);
@@ -226,6 +225,13 @@ class WorkerChildExport implements HandoffTarget {
     this.preferredBlockBytes = parent.preferredBlockBytes;
     const bytes = snapshot ? sectorsToBytes(snapshot.sectors) : parent.sizeBytes;
     this.sizeBytes = bytes - (bytes % this.logicalBlockBytes);
+  }
+
+  get description(): string {
+    const { snapshot, parent } = this;
+    return snapshot
+      ? formatSnapshotDescription(snapshot) + (parent.describeSettings?.() ?? '')
+      : '';
   }
 
   get bitmaps(): readonly DirtyBitmap[] {

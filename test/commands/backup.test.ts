@@ -8,18 +8,28 @@ import { execFileSync } from 'node:child_process';
 import {
   closeSync,
   existsSync,
+  linkSync,
+  mkdirSync,
   openSync,
   readFileSync,
+  readlinkSync,
   rmSync,
   statSync,
+  symlinkSync,
   truncateSync,
+  utimesSync,
   writeFileSync,
 } from 'node:fs';
+import { open, type FileHandle } from 'node:fs/promises';
 
 import { call } from '../../cli/client/connection.ts';
 import { followAlerts } from '../../cli/monitor/alerts.ts';
+import { ERRNO } from '../../core/base/errno.ts';
 import type { SnapshotListReport } from '../../core/control/snapshots.ts';
-import type { BackupReport } from '../../core/control/transfers.ts';
+import type { BackupInfo, BackupReport } from '../../core/control/transfers.ts';
+import { systemCalls } from '../../daemon/os/syscalls.ts';
+import { BackupDirectory } from '../../daemon/transfer/directory.ts';
+import type { Manifest } from '../../daemon/transfer/manifest.ts';
 import { listImages } from '../support/daemon/backups.ts';
 import { expectError } from '../support/daemon/command-error.ts';
 import {
@@ -69,6 +79,99 @@ function corrupt(file: string, offset: number): void {
   overwrite(file, offset, 'corrupt');
   execFileSync('touch', ['-r', 'time', file]);
 }
+
+function editManifest(image: string, edit: (manifest: Manifest) => Partial<Manifest>): void {
+  const manifest = JSON.parse(readFileSync(`${image}.json`, 'utf8')) as Manifest;
+  writeFileSync(`${image}.json`, JSON.stringify({ ...manifest, ...edit(manifest) }));
+}
+
+async function listBackups(): Promise<BackupInfo[]> {
+  return (JSON.parse(await ok('backup --list bk --json')) as { backups: BackupInfo[] }).backups;
+}
+
+describe('retention', () => {
+  it('keeps the history of earlier days, however many backups are made today', async () => {
+    const images = [];
+    for (const days of [30, 20, 10]) {
+      const { image } = await backUp();
+      const timeMs = Date.now() - days * DAY_MS;
+      editManifest(image, ({ checkpoint }) => ({ checkpoint: { ...checkpoint, timeMs } }));
+      images.push(image);
+    }
+    for (let i = 0; i < 5; i += 1) await expectCurrent(await backUp('--keep-daily 4'));
+    expect(listImages(path('bk'))).toEqual(expect.arrayContaining(images.slice(1)));
+    expect(listImages(path('bk'))).toHaveLength(4);
+  });
+
+  it('keeps a held image until it is released', async () => {
+    const { image, snapshot } = await backUp();
+    await ok('backup --hold', image);
+    await backUp('--keep 1');
+    const newest = await backUp('--keep 1');
+    await stop();
+    expect(await listBackups()).toMatchObject([
+      { image, snapshot, isHeld: true, isModified: false },
+      { image: newest.image, isHeld: false },
+    ]);
+    expect(await ok('backup --list bk')).toMatch(/^\d{4}-\d\d-\d\d [\d:]{8} +16 MiB .* held /m);
+    await ok('backup --release', image);
+    await start();
+    expect((await backUp('--keep 1')).removed).toEqual([image, newest.image]);
+    await expectError({ code: 'io', message: /does not exist/ }, 'backup --hold', image);
+    for (const args of ['', 'data', 'data --list bk', '--list bk --keep 1'])
+      expect((await dmio(`backup ${args}`)).code).toBe(2);
+  });
+});
+
+describe('the directory', () => {
+  it('cannot redirect a write through a link, or block the backup with a FIFO', async () => {
+    writeFileSync('victim', 'secret');
+    mkdirSync('bk');
+    for (const name of ['', '.checksums', '.json', '.json.tmp', '.probe'])
+      symlinkSync(path('victim'), `bk/next.part${name}`);
+    await backUp();
+    const { image } = await backUp('--keep 1');
+    // The work image of a filesystem without reflinks, with a second name outside the directory.
+    const work = existsSync('bk/next.part') ? 'bk/next.part' : image;
+    linkSync(work, 'other');
+    const content = readFileSync('other');
+    symlinkSync(path('victim'), 'bk/link.img');
+    execFileSync('sh', ['-c', 'touch bk/link.img.json bk/fifo.img && mkfifo bk/fifo.img.json']);
+    await write(2, 0, 1);
+    const report = await backUp('--keep 1');
+    expect(report.warnings).toHaveLength(2);
+    await expectCurrent(report);
+    expect(readFileSync('other').equals(content)).toBe(true);
+    rmSync('bk/.lock');
+    symlinkSync(path('missing'), 'bk/.lock');
+    await expectError({ code: 'io', message: /not a regular file/ }, 'backup data bk');
+    expect([readFileSync('victim', 'utf8'), existsSync('missing')]).toEqual(['secret', false]);
+  });
+
+  it('may reject flock and the fsync of a directory, and round timestamps', async () => {
+    const isInside = (fd: number) => readlinkSync(`/proc/self/fd/${fd}`).startsWith(path('bk'));
+    const file = await open('a.img');
+    await file.close();
+    const [calls, handles] = [systemCalls(), Object.getPrototypeOf(file) as FileHandle];
+    const flock = calls.flock.bind(calls);
+    const sync = Reflect.get<FileHandle, 'sync'>(handles, 'sync');
+    calls.flock = (fd, operation) => (isInside(fd) ? ERRNO.EOPNOTSUPP : flock(fd, operation));
+    handles.sync = async function (this: FileHandle) {
+      if (!isInside(this.fd) || !(await this.stat()).isDirectory()) return sync.call(this);
+      throw Object.assign(new Error(), { code: 'EINVAL' });
+    };
+    try {
+      const { image } = await backUp();
+      const seconds = Math.floor(statSync(image).mtimeMs / 2000) * 2;
+      utimesSync(image, seconds, seconds);
+      expect(await backUp()).toMatchObject({ incremental: true, warnings: [] });
+      const other = await BackupDirectory.open(path('bk'));
+      await expectError({ code: 'busy' }, 'backup data bk').finally(() => other.close());
+    } finally {
+      [calls.flock, handles.sync] = [flock, sync];
+    }
+  });
+});
 
 describe('dmio backup', () => {
   it('does not leave the image in the page cache', async () => {
@@ -236,6 +339,43 @@ describe('damage', () => {
     await expectError({ code: 'bad-image', message: /json is invalid/ }, 'verify', image);
   });
 
+  it('is found if the data and its checksums were both zeroed, and does not spread', async () => {
+    const { image } = await backUp();
+    const zero = 'fallocate -p -l 4M "$0" && fallocate -p -l 4K "$0.checksums"';
+    execFileSync('sh', ['-c', `touch -r "$0" time && ${zero} && touch -r time "$0"`, image]);
+    await expectError({ code: 'bad-image', message: /checksums is corrupt/ }, 'verify', image);
+    await expectError({ code: 'bad-image' }, 'restore', image, 'data');
+    await expectCurrent(await backUp('', 13));
+  });
+
+  it('is found in any image of a directory', async () => {
+    const [first, second, third] = [await backUp(), await backUp(), await backUp()];
+    await stop();
+    expect((await ok('verify bk')).match(/no corruption found/g)).toHaveLength(3);
+    overwrite(first.image, 0, 'x');
+    writeFileSync(`${second.image}.json`, '{');
+    const { code, stdout } = await dmio('verify bk --json');
+    expect(code).toBe(13);
+    expect(JSON.parse(stdout)).toMatchObject({
+      images: [
+        { image: first.image, wrong: [{ byte: 0 }] },
+        { image: second.image, error: expect.stringContaining('is invalid') as string },
+        { image: third.image, wrong: [], error: null },
+      ],
+    });
+    mkdirSync('empty');
+    await expectError({ code: 'no-snapshot' }, 'verify empty');
+  });
+
+  it('in an old image does not return after a comparison, even one that a wrong clock made due', async () => {
+    const { image } = await backUp('--keep 2');
+    const comparedTimeMs = Date.now() + 3650 * DAY_MS;
+    editManifest((await backUp('--keep 2')).image, () => ({ comparedTimeMs }));
+    corrupt(image, MIB);
+    expect((await backUp('--keep 2 --compare-every 30d')).comparedBytes).toBe(4 * MIB);
+    for (let i = 0; i < 3; i += 1) await expectCurrent(await backUp('--keep 2'));
+  });
+
   it('does not spread from an image that has been written', async () => {
     overwrite((await backUp()).image, 0, 'journal replay');
     const report = await backUp();
@@ -267,9 +407,7 @@ describe('damage', () => {
     for (const leg of ['a.img', 'b.img']) overwrite(leg, MIB, 'untracked');
     const { image, mismatchedBytes } = await backUp('--keep 2 --compare-every 30d');
     expect(mismatchedBytes).toBe(0);
-    const manifest = JSON.parse(readFileSync(`${image}.json`, 'utf8')) as object;
-    const comparedTimeMs = Date.now() - 31 * DAY_MS;
-    writeFileSync(`${image}.json`, JSON.stringify({ ...manifest, comparedTimeMs }));
+    editManifest(image, () => ({ comparedTimeMs: Date.now() - 31 * DAY_MS }));
     const report = await backUp('--keep 2 --compare-every 30d', 13);
     expect(report.mismatchedBytes).toBe(4096);
     expect(JSON.parse(report.stderr)).toMatchObject({ error: { code: 'untracked-change' } });
@@ -304,6 +442,13 @@ describe('a recurring transfer', () => {
       expect((await alerts.next()).value).toMatchObject([{ kind: 'transfer-current' }]);
     },
   );
+
+  it('is overdue if its time lies far in the future', async () => {
+    const outcome = { code: 'succeeded', dataTimeMs: Date.now() + 3650 * DAY_MS } as const;
+    const report = { name: 'data', kind: 'backup', peer: 'far', outcome } as const;
+    await call(path('control.sock'), 'transfer-report', report);
+    expect((await status()).transfers).toMatchObject([{ overdue: true }]);
+  });
 
   it('records the failure if a degraded mirror cannot get a snapshot store', async () => {
     await ok('leg fail data b.img');

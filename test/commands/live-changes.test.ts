@@ -161,6 +161,7 @@ const COMMANDS: Record<
   'incoming-progress': 'see replicate.test.ts',
   'incoming-commit': 'see replicate.test.ts',
   'incoming-close': 'see replicate.test.ts',
+  'incoming-grow-store': 'see restore.test.ts',
   'incoming-drop-snapshots': 'see restore.test.ts',
   'snapshot-ls': 'changes no running device',
   'snapshot-diff': 'changes no running device',

@@ -1,5 +1,6 @@
 // Tests `dmio replicate` between devices of one daemon. test/integration/replication.test.ts uses
 // two hosts, TLS and SIGKILL.
+import { randomUUID } from 'node:crypto';
 import { copyFileSync } from 'node:fs';
 
 import { call, ControlConnection } from '../../cli/client/connection.ts';
@@ -18,6 +19,7 @@ import {
   start,
   status,
   waitForSync,
+  waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
 import {
@@ -27,6 +29,7 @@ import {
   uri,
   waitForProgress,
 } from '../support/daemon/receive.ts';
+import { withHostileSource, type Lies } from '../support/nbd/hostile-source.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { effectiveEngine } from '../support/process/programs.ts';
 import { runAsync, runOrThrow } from '../support/process/run.ts';
@@ -38,6 +41,13 @@ const PARTLY_DONE = 4;
 
 async function replicate(args = 'copy', source = 'data'): Promise<ReplicationReport> {
   return JSON.parse(await ok(`replicate ${uri(source)} ${args} --json`)) as ReplicationReport;
+}
+
+/** Runs a replication that must warn about writes that the replica lacks. */
+async function replicateBehind(args = 'copy', source = 'data'): Promise<ReplicationReport> {
+  const { code, stdout, stderr } = await dmio(`replicate ${uri(source)} ${args} --json`);
+  expect([code, stderr]).toEqual([0, expect.stringMatching(/lacks .* written on the source/)]);
+  return JSON.parse(stdout) as ReplicationReport;
 }
 
 async function expectSame(copy: string, source: string): Promise<void> {
@@ -67,6 +77,24 @@ describe('the first run', () => {
     expect((await listCheckpoints('copy'))[0]?.id).toBe((await listCheckpoints('data'))[0]?.id);
     expect(await replicate(NEW_COPY)).toMatchObject({ created: false, upToDate: true });
     await expectRefused(5, 'other legs', `replicate ${uri('data')} copy --mirror e.img f.img`);
+  });
+
+  it('gives the replica the block size and the safety options of the source', async () => {
+    const mirror = [path('e.img'), path('f.img')];
+    const options = { verifyReads: true };
+    const args = { name: 'large', mirror, sizeBytes: MIB, blockBytes: 4096, options } as const;
+    await call(path('control.sock'), 'create', args);
+    await ok('snapshot create large@mon');
+    await replicate(NEW_COPY, 'large');
+    await restart();
+    expect((await status('copy')).options).toMatchObject(options);
+    await expectRefused(
+      1,
+      /4096 bytes, but the data needs 512/,
+      'replicate --force',
+      uri('data'),
+      'copy',
+    );
   });
 
   it('can create a replica with one leg, which later grows with the source', async () => {
@@ -106,6 +134,99 @@ describe('the first run', () => {
     await ok('snapshot remove data@mon');
     await expectRefused(4, 'dmio snapshot create data', 'replicate', uri('data'), 'copy');
     await expectRefused(2, 'invalid source', 'replicate host:data copy');
+  });
+});
+
+describe('a store of 4 MiB', () => {
+  const expectUpdate = async (): Promise<void> => {
+    await ok('snapshot create data@tue');
+    await replicate();
+    for (const day of ['mon', 'tue']) await expectSame(`copy@${day}`, `data@${day}`);
+  };
+
+  it('takes any amount of new data in empty space', async () => {
+    await replicate(`${NEW_COPY} --snapshot-space 4M`);
+    await write(2, 4, 12);
+    await expectUpdate();
+  });
+
+  it('takes changes that are only reported as large, as after a crash of the source', async () => {
+    await write(1, 0, 8);
+    await ok('snapshot remove data@mon');
+    await ok('snapshot create data@mon');
+    await replicate(`${NEW_COPY} --snapshot-space 4M`);
+    await write(1, 0, 8);
+    await write(2, 3, 1);
+    await expectUpdate();
+    expect((await status('copy')).snapshots?.usedBytes).toBe(MIB);
+  });
+
+  it('grows up to its limit for changes that do not fit', async () => {
+    await write(1, 0, 8);
+    await ok('snapshot remove data@mon');
+    await ok('snapshot create data@mon');
+    await replicate(`${NEW_COPY} --snapshot-space 4M --snapshot-limit 16M`);
+    await write(2, 0, 8);
+    await expectUpdate();
+  });
+});
+
+describe('a hostile source', () => {
+  let mondayId = '';
+  const attack = (lies: Partial<Lies>, flags = '', query = '') =>
+    withHostileSource(
+      path('evil.sock'),
+      { id: randomUUID(), earlierIds: [mondayId], ...lies },
+      (evil) => dmio(`replicate ${evil}${query} copy ${flags}`),
+    );
+
+  beforeEach(async () => {
+    mondayId = (await replicate(NEW_COPY)).snapshot.id;
+  });
+
+  it('cannot change a snapshot by offering its ID again', async () => {
+    await write(2, 8, 1);
+    await ok('snapshot create data@tue');
+    const lies = { id: mondayId, earlierIds: [(await replicate()).snapshot.id] };
+    expect((await attack(lies)).code).toBe(0);
+    expect((await attack(lies, '--compare --force')).code).toBe(13);
+    for (const day of ['mon', 'tue']) await expectSame(`copy@${day}`, `data@${day}`);
+    await replicate();
+    await expectSame('copy', 'data@tue');
+  });
+
+  it('cannot date a snapshot in the future, or before the earlier ones', async () => {
+    const startMs = (await listCheckpoints('copy'))[0]?.timeMs ?? Infinity;
+    for (const time of ['2001-01-01', '2099-01-01']) {
+      const earlierIds = (await listCheckpoints('copy')).map(({ id }) => id);
+      expect((await attack({ time, earlierIds })).stderr).toContain('Check the clocks');
+      const timeMs = (await listCheckpoints('copy')).at(-1)?.timeMs;
+      expect(timeMs).toBeGreaterThanOrEqual(startMs);
+      expect(timeMs).toBeLessThanOrEqual(Date.now());
+    }
+  });
+
+  it('cannot exhaust memory with tiny extents or a long list of exports', async () => {
+    expect((await attack({ getExtentBytes: () => 1 })).stderr).toContain('whole sectors');
+    const send: Lies['send'] = (socket, reply) => {
+      const entry = reply.subarray(0, -20);
+      socket.write(Buffer.concat([...new Array<Buffer>(2100).fill(entry), reply.subarray(-20)]));
+    };
+    const { stderr } = await attack({ fields: ' '.repeat(8000), send }, '', '&timeout=120');
+    expect(stderr).toContain('bytes of replies');
+    expect(await listSnapshotNames('copy')).toEqual(['mon']);
+  });
+
+  it('cannot keep the replica closed by sending slowly', async () => {
+    const send: Lies['send'] = (socket, reply, what) => {
+      if (what !== 'read') return void socket.write(reply);
+      let at = 0;
+      const timer = setInterval(() => socket.write(reply.subarray(at, (at += 8))), 50);
+      socket.on('close', () => clearInterval(timer));
+    };
+    const { code, stderr } = await attack({ send }, '', '&timeout=3');
+    expect([code, stderr]).toEqual([1, expect.stringContaining('almost no progress')]);
+    await expectSame('copy', 'data@mon');
   });
 });
 
@@ -171,9 +292,9 @@ describe('a later run', () => {
     await ok('snapshot create data@tue');
     await replicate();
     await ok('snapshot remove data@tue');
-    expect(await replicate()).toMatchObject({ upToDate: true, snapshot: { name: 'tue' } });
+    expect(await replicateBehind()).toMatchObject({ upToDate: true, snapshot: { name: 'tue' } });
     await expectRefused(5, '--force', 'replicate', uri('data@mon'), 'copy');
-    await replicate('copy --force', 'data@mon');
+    await replicateBehind('copy --force', 'data@mon');
     await expectSame('copy', 'data@mon');
   });
 
@@ -203,21 +324,67 @@ describe('a later run', () => {
     client.socket.destroy();
   });
 
-  it('refuses changes that do not fit in the store, and names a size that is enough', async () => {
+  /** Replicates 14 MiB of data as the snapshot "full", and then overwrites that data on the source. */
+  async function overwriteMoreThanFits(): Promise<void> {
+    await write(1, 0, 14);
+    await ok('snapshot create data@full');
+    await replicate();
     await write(2, 0, 14);
+  }
+
+  it('warns about writes since the snapshot, so that a switchover loses none', async () => {
+    await write(2, 4, 1);
+    expect(await replicateBehind()).toMatchObject({ upToDate: true, newerBytes: MIB });
+    await ok('snapshot create data@tue');
+    await write(3, 4, 2);
+    expect(await replicateBehind()).toMatchObject({ upToDate: false, newerBytes: 2 * MIB });
+    await ok('snapshot create data@final');
+    expect(await replicate()).toMatchObject({ newerBytes: 0 });
+    await expectSame('copy', 'data');
+  });
+
+  it('does not receive the content that a restore has discarded', async () => {
+    const { image } = JSON.parse(await ok('backup data backups --json')) as { image: string };
+    await write(9, 0, 1);
+    await ok('restore', image, 'data');
+    await replicateBehind();
+    await expectSame('copy', 'data');
+  });
+
+  it('does not pin the snapshot of a backup of the replica', async () => {
+    await write(2, 0, 1);
+    await ok('snapshot create data@tue');
+    const backup = new ControlConnection(path('control.sock'));
+    await backup.call('snapshot-create', { name: 'copy', forBackup: true });
+    await interrupt('data@tue', 'copy');
+    backup.close();
+    await waitUntil(async () => (await listSnapshotNames('copy')).length === 1);
+    expect(await listSnapshotNames('copy')).toEqual(['mon']);
+  });
+
+  it('applies retention by age', async () => {
+    for (const day of ['tue', 'wed', 'thu']) {
+      await ok(`snapshot create data@${day}`);
+      await replicate('copy --keep-monthly 1');
+    }
+    expect(await listSnapshotNames('copy')).toEqual(['thu']);
+  });
+
+  it('refuses changes that do not fit in the store, and names a size that is enough', async () => {
+    await overwriteMoreThanFits();
     await ok('snapshot create data@tue');
     const { code, stderr } = await dmio('replicate', uri('data'), 'copy', '--force');
     expect([code, (await status('copy')).snapshots?.pending]).toEqual([1, null]);
-    await expectSame('copy', 'data@mon');
+    await expectSame('copy', 'data@full');
     await ok(/run: dmio (resize .*)/.exec(stderr)?.[1] ?? '');
     await replicate();
-    for (const day of ['mon', 'tue']) await expectSame(`copy@${day}`, `data@${day}`);
+    for (const day of ['full', 'tue']) await expectSame(`copy@${day}`, `data@${day}`);
   });
 
   it('does without an earlier state if forced after its snapshots were removed', async () => {
-    await write(2, 0, 14);
+    await overwriteMoreThanFits();
     await ok('snapshot create data@tue');
-    await ok('snapshot remove copy@mon');
+    for (const name of ['mon', 'full']) await ok(`snapshot remove copy@${name}`);
     await expectRefused(1, '--force', 'replicate', uri('data'), 'copy');
     expect(await listSnapshotNames('copy')).toEqual([]);
     await replicate('copy --force');
@@ -244,7 +411,7 @@ describe('a later run', () => {
     await expectSame('other', 'data@tue');
   });
 
-  it('finds and repairs an untracked change with --compare', async () => {
+  it('finds an untracked change with --compare, and repairs only a new snapshot', async () => {
     await waitForSync('copy');
     for (const leg of ['c.img', 'd.img']) overwrite(leg, 8192, 'corrupt');
     const { code, stdout } = await dmio(`replicate ${uri('data')} copy --compare --json`);
@@ -252,7 +419,9 @@ describe('a later run', () => {
     expect(
       (JSON.parse(stdout.split('\n')[0] ?? '') as ReplicationReport).mismatchedBytes,
     ).toBeGreaterThan(0);
-    await expectSame('copy@mon', 'data@mon');
+    await ok('snapshot create data@tue');
+    expect((await dmio(`replicate ${uri('data')} copy --compare`)).stderr).toContain('repaired');
+    await expectSame('copy@tue', 'data@tue');
     expect(await replicate('copy --compare')).toMatchObject({
       mismatchedBytes: 0,
       comparedBytes: 2 * MIB,
@@ -307,8 +476,12 @@ describe('a later run', () => {
 
     it('can be rolled back for a failover', async () => {
       await interrupt('data@tue', 'copy');
-      await ok('snapshot rollback copy@mon');
+      const [, command = ''] =
+        /^copy is CLOSED: .*run: dmio (.*)/.exec(await ok('status copy')) ?? [];
+      expect(command).toBe('snapshot rollback copy@mon');
+      await ok(command);
       await expectSame('copy', 'data@mon');
+      expect(await ok('status copy')).toContain('copy is HEALTHY');
     });
 
     it("still overwrites the target's own changes when it resumes", async () => {
@@ -338,6 +511,7 @@ describe('a later run', () => {
     it('excludes a second run, other control connections and NBD clients', async () => {
       const running = dmio(`replicate ${uri('data')} copy --bandwidth-limit 64K`);
       await waitForProgress('copy', 1);
+      expect((await status('copy')).cause).toBeNull();
       await expectRefused(5, 'is running', 'replicate', uri('data'), 'copy');
       await expectRefused(5, /client|connect/, 'remove copy');
       await expect(

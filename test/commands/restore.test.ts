@@ -1,6 +1,15 @@
 // Tests `dmio restore`. test/integration/replication.test.ts also kills the daemon during a restore.
-import { existsSync, readdirSync, rmSync, symlinkSync, truncateSync } from 'node:fs';
+import {
+  existsSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  truncateSync,
+  writeFileSync,
+} from 'node:fs';
 
+import { call } from '../../cli/client/connection.ts';
 import type { BackupReport, RestoreReport } from '../../core/control/transfers.ts';
 import {
   dmio,
@@ -82,6 +91,42 @@ it('creates the device on a machine that has only the backup directory', async (
   expectEqualData(image, 'c.img', 'd.img');
   await write(2, 8, 1);
   expect(await backUp()).toMatchObject({ incremental: true, readBytes: MIB });
+});
+
+it('restores the block size and the safety options, and refuses another block size', async () => {
+  const mirror = [path('e.img'), path('f.img')];
+  const options = { checksums: 'off', onPeerLoss: 'wait' } as const;
+  const args = { name: 'large', mirror, sizeBytes: MIB, blockBytes: 4096, options } as const;
+  await call(path('control.sock'), 'create', args);
+  const large = (JSON.parse(await ok('backup large large --json')) as BackupReport).image;
+  await expectRefused(1, /512 bytes, but the data needs 4096/, 'restore', large, 'data');
+  await ok(`restore ${large} copy --mirror c.img d.img`);
+  expect((await status('copy')).options).toMatchObject(options);
+  await expectRefused(1, /4096 bytes, but the data needs 512/, 'restore', image, 'copy');
+});
+
+it('does not replace a snapshot whose ID the image claims', async () => {
+  await write(2, 0, 1);
+  await ok('snapshot create data@mon');
+  const manifest = JSON.parse(readFileSync(`${image}.json`, 'utf8')) as { checkpoint: object };
+  const checkpoint = { ...manifest.checkpoint, id: (await listCheckpoints('data')).at(-1)?.id };
+  writeFileSync(`${image}.json`, JSON.stringify({ ...manifest, checkpoint }));
+  await restore();
+  await expectRestored();
+  await expectIo('data@mon', 'read -P 2 0 1M');
+});
+
+it('needs no space for overwritten zeros, and enlarges the store up to its limit', async () => {
+  await write(1, 0, 12);
+  ({ image } = await backUp());
+  await write(0, 0, 12);
+  expect(await restore()).toMatchObject({ writtenBytes: 12 * MIB, warnings: [] });
+  expect((await status()).snapshots?.usedBytes).toBe(0);
+  for (const name of await listSnapshotNames('data')) await ok(`snapshot remove data@${name}`);
+  await write(2, 0, 12);
+  await ok('resize data --snapshot-limit 16M');
+  await expectIo(`data@${(await restore()).previous}`, 'read -P 2 0 12M');
+  await expectRestored();
 });
 
 it('fills an empty mirror without taking a snapshot of it', async () => {

@@ -107,7 +107,7 @@ function followWithReplica(name: string): Follower {
         incremental: true,
         resumed: wasInterrupted,
         mismatchedBytes: 0,
-        warnings: [],
+        warnings: report.newerBytes === 0 ? [] : [expect.stringContaining('lacks')],
       });
       wasInterrupted = false;
       expected.set(snapshot, content);

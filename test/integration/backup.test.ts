@@ -1,6 +1,18 @@
 // Tests `dmio backup` against a real daemon process, where a test needs kills, signals, mounts or a
 // large device. commands/backup.test.ts covers the rest.
-import { copyFileSync, readFileSync, rmSync, statfsSync, statSync, writeFileSync } from 'node:fs';
+import {
+  chownSync,
+  copyFileSync,
+  existsSync,
+  lchownSync,
+  mkdirSync,
+  symlinkSync,
+  readFileSync,
+  rmSync,
+  statfsSync,
+  statSync,
+  writeFileSync,
+} from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
@@ -15,7 +27,7 @@ import { readExport, runQemuIo } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { runOrThrow } from '../support/process/run.ts';
+import { runAsync, runOrThrow } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO, pauseProcess, type TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -155,7 +167,73 @@ describeAsRoot('on a separate filesystem', () => {
     expect(listImages(directory)).toHaveLength(1);
   });
 
-  it('keeps every image if the target is full or read-only, and resumes afterward', async () => {
+  it('leaves a reserve on the filesystem, and no unfinished image if that is too small', async () => {
+    await createMirror();
+    const directory = mountSmallTmpfs(sandbox.dir, 14);
+    await io('write -q -P 2 0 13M');
+    await expect(backUpHere(sandbox, directory)).rejects.toMatchObject({ code: 'no-space' });
+    expect(existsSync(join(directory, 'next.part'))).toBe(false);
+  });
+
+  it('refuses the private /var/tmp of a systemd service', async () => {
+    await createMirror();
+    const backUp = `${process.execPath} ${DMIO} --control control.sock backup data tmp/data`;
+    const script = `mkdir -p systemd-private-1/tmp tmp && mount --bind systemd-private-1/tmp tmp && ${backUp}`;
+    const { code, stderr } = await runAsync(sandbox.dir, 'unshare', '--mount', 'sh', '-c', script);
+    expect([code, stderr]).toEqual([1, expect.stringContaining('deleted when the service ends')]);
+  });
+
+  it("neither follows another user's link to the directory, nor writes to that user's file", async () => {
+    const directory = await createMirror();
+    symlinkSync(sandbox.dir, sandbox.path('link'));
+    lchownSync(sandbox.path('link'), 65534, 65534);
+    await expect(backUpHere(sandbox, sandbox.path('link/x'))).rejects.toThrow('another user');
+    await (await startSlowBackup(sandbox, directory)).stop('SIGKILL');
+    chownSync(join(directory, 'next.part'), 65534, 65534);
+    expect(statSync((await backUpHere(sandbox, directory)).image).uid).toBe(0);
+  });
+
+  it.each(['ext4', 'xfs'] as const)(
+    'on %s, never reuses an image that was mounted and modified, and passes over protected ones',
+    async (type) => {
+      await createMirror();
+      const directory = mountLoopFilesystem(sandbox.dir, type);
+      runProgram('mke2fs', '-q', '-t', 'ext4', sandbox.path('fs'), '4M');
+      await runOrThrow('nbdcopy', [sandbox.path('fs'), sandbox.exportUri('data')]);
+      const backUp = async () => {
+        const report = await backUpHere(sandbox, directory, { keep: 2 });
+        await expectCurrent(report.image);
+        return report;
+      };
+      const mount = sandbox.path('old');
+      mkdirSync(mount);
+      const modify = (image: string) =>
+        runProgram(
+          'sh',
+          '-c',
+          'mount -o loop "$0" "$1" && { echo x > "$1/x"; umount "$1"; }',
+          image,
+          mount,
+        );
+      // The first image is modified just before it expires, and the third while it is the base.
+      const [first, second] = [await backUp(), await backUp()];
+      modify(first.image);
+      modify((await backUp()).image);
+      runProgram('chattr', '+i', second.image);
+      expect((await backUp()).warnings).toEqual([
+        expect.stringContaining('has been modified'),
+        expect.stringContaining('cannot remove the expired image'),
+      ]);
+      runProgram('sh', '-c', 'chmod a-w "$0"*', (await backUp()).image);
+      const args = [DMIO, '--control', sandbox.path('control.sock'), 'backup', 'data', directory];
+      runProgram('setpriv', '--bounding-set=-all', process.execPath, ...args, '--keep', '1');
+      const [kept, newest = '', ...others] = listImages(directory);
+      expect([kept, others]).toEqual([second.image, []]);
+      await expectCurrent(newest);
+    },
+  );
+
+  it('keeps every image if the target is full or read-only, and continues afterward', async () => {
     await createMirror();
     const mount = mountSmallTmpfs(sandbox.dir, 14);
     const directory = join(mount, 'data');

@@ -24,8 +24,9 @@ async function followAdvice(
 ): Promise<[string, Plan] | null> {
   const { device } = context;
   const { name, host } = device;
-  const [, command = ''] =
-    /run: dmio (.*?)(\. |$)/.exec(formatHealth(status).replaceAll("'", '')) ?? [];
+  const isClosed = status.cause?.code === 'transfer-unfinished';
+  const advice = formatHealth(isClosed ? { ...status, cause: null, reason: null } : status);
+  const [, command = ''] = /run: dmio (.*?)(\. |$)/.exec(advice.replaceAll("'", '')) ?? [];
   const leg = device.legs.find((other) => new RegExp(`${other.label}\\b`).test(command));
   const send = (run: () => Promise<unknown>): [string, Plan] => [
     command.replace(` ${name}`, ''),
@@ -65,7 +66,8 @@ async function waitUntilHealthy(context: Context, perform: Perform): Promise<voi
       const { status } = device;
       check(status !== null, `${device.name} has disappeared`);
       const isReplacing = status.legs.some(({ replaces }) => replaces !== null);
-      if (classifyHealth(status) === 'HEALTHY' && !isReplacing) return;
+      // `reopen` deals with an interrupted transfer.
+      if (['HEALTHY', 'CLOSED'].includes(classifyHealth(status)) && !isReplacing) return;
       const remedy = await followAdvice(context, status);
       if (remedy !== null) await perform(...remedy);
       await sleep(pauseMs);

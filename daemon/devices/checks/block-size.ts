@@ -19,9 +19,10 @@ import type { DeviceRequest } from '../create/spec.ts';
 import type { LegWithMetadata } from './foreign-metadata.ts';
 
 /**
- * Sets `legs.blockBytes` to the block size of the first leg if that leg has data to keep, and adapts
- * the other legs. A blank mirror instead gets the largest size of its legs, which allows O_DIRECT on
- * all of them. Call this before anything is written. Returns true if legs were reopened.
+ * Sets `legs.blockBytes` to the requested block size, or to that of the first leg if that leg has data
+ * to keep, and adapts the other legs. A blank mirror instead gets the largest size of its legs, which
+ * allows O_DIRECT on all of them. Call this before anything is written. Returns true if legs were
+ * reopened.
  * @param metadata the superblock of an earlier mirror on the first leg, whose size takes precedence
  * @throws ControlError with code `bad-leg` if a leg cannot use that block size
  */
@@ -34,11 +35,13 @@ export async function keepSourceBlockSize(
   const [source = ''] = paths;
   const isFile = getExtendableFile(legs, source) !== undefined;
   const recorded = metadata?.kind === 'superblock' ? metadata.superblock.blockBytes : undefined;
-  const blockBytes = recorded ?? (isFile ? SECTOR_SIZE : getBlockBytes(legs, source));
+  const blockBytes =
+    request.blockBytes ?? recorded ?? (isFile ? SECTOR_SIZE : getBlockBytes(legs, source));
   const larger = paths.filter((path) => getBlockBytes(legs, path) > blockBytes);
   // Content that cannot be probed counts as data.
   const hasData = async (): Promise<boolean> =>
-    request.from !== undefined || (await probeLeg(legs, source).catch(() => null)) !== undefined;
+    (request.from ?? request.blockBytes) !== undefined ||
+    (await probeLeg(legs, source).catch(() => null)) !== undefined;
   if (larger.length > 0 && !(await hasData())) return false;
   legs.blockBytes = blockBytes;
   const direct = larger.find((path) => legs.requiresDirect(path));

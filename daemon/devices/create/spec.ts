@@ -49,6 +49,8 @@ export interface DeviceRequest extends StoreRequest {
   /** The mode that `--log` and `--metadata` select. See `getRequestedMetadata` for the default. */
   readonly metadataSpec?: MetadataSpec | undefined;
   readonly regionSizeBytes?: number | undefined;
+  /** The logical block size of a new mirror, which otherwise depends on the legs. */
+  readonly blockBytes?: number | undefined;
   readonly options: GivenOptions;
   /** The legs in `mirror` that serve reads only when no other leg has the data. */
   readonly writeMostly?: readonly string[] | undefined;

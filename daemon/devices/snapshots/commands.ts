@@ -232,7 +232,7 @@ export class SnapshotCommands {
   }
 
   /** Tries to enlarge the store by at least `neededBytes`. Returns true if the store has grown. */
-  private async growStore(device: Device, neededBytes?: number): Promise<boolean> {
+  async growStore(device: Device, neededBytes?: number): Promise<boolean> {
     const storeBytes = await growStoreAutomatically(device, neededBytes).catch((error: unknown) => {
       const fields = { device: device.name, error: String(error) };
       this.host.log.warn(fields, 'cannot enlarge the snapshot store automatically');

@@ -28,6 +28,7 @@ import {
   snapshotError,
   type IncomingReport,
 } from '../../../core/control/snapshots.ts';
+import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
 import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
 import type { NbdServer } from '../../net/server.ts';
 import { toStoreUsage } from '../../runtime/rpc-snapshots.ts';
@@ -83,6 +84,7 @@ export class IncomingTransfers {
       // If this fails, the device stays closed, as after any other interrupted transfer.
       await transfer.undoIfUntouched().catch(() => undefined);
       this.reservations.delete(device);
+      device.isReceiving = false;
     };
     const close = (): void => {
       signal.removeEventListener('abort', close);
@@ -91,6 +93,7 @@ export class IncomingTransfers {
     };
     const reservation = { signal, transfer, close, isClosing: false, idle: Promise.resolve() };
     this.reservations.set(device, reservation);
+    device.isReceiving = true;
     signal.addEventListener('abort', close);
     const prepare = async (): Promise<IncomingReport> => {
       await listening;
@@ -151,6 +154,7 @@ class IncomingTransfer {
     return {
       socket: this.socket,
       sizeBytes: exported.sizeBytes,
+      blockBytes: exported.logicalBlockBytes,
       store: status && toStoreUsage(status),
       checkpoints: status?.checkpoints.map((entry) => this.snapshots.describe(name, entry)) ?? [],
       currentIds: await runner.call('snapshot-list-current', null),
@@ -181,6 +185,12 @@ class IncomingTransfer {
       );
       this.undo.isClosed = true;
     }
+    return this.describe();
+  }
+
+  async growStore(bytes: number): Promise<IncomingReport> {
+    await this.waitForResync();
+    await this.snapshots.growStore(this.device, bytes);
     return this.describe();
   }
 
@@ -231,15 +241,14 @@ class IncomingTransfer {
   }
 
   private async grow(minSizeBytes: number, needsStore: boolean): Promise<void> {
-    const { name, exported, runner } = this.device;
+    const { name, exported } = this.device;
     const sizeBytes = Math.max(minSizeBytes, exported.sizeBytes);
     const request = {
       sizeBytes: sizeBytes > exported.sizeBytes ? sizeBytes : undefined,
       snapshotSpaceBytes: needsStore ? chooseStoreBytes(sizeBytes) : undefined,
       snapshotLimitBytes: needsStore ? sizeBytes : undefined,
     };
-    const { state } = await runner.call('status', null);
-    if (state === 'resyncing') await this.snapshots.host.waitForSync(name, SYNC_WAIT_MS);
+    await this.waitForResync();
     const resized = this.snapshots.host.withLock(name, (device, context) =>
       resizeDevice(device, request, context, NEVER_ABORTED),
     );
@@ -250,10 +259,21 @@ class IncomingTransfer {
     });
   }
 
-  /** Returns the ID of a snapshot of the present content, which is created if necessary. */
+  private async waitForResync(): Promise<void> {
+    const { name, runner } = this.device;
+    const { state } = await runner.call('status', null);
+    if (state === 'resyncing') await this.snapshots.host.waitForSync(name, SYNC_WAIT_MS);
+  }
+
+  /**
+   * Returns the ID of a snapshot of the present content, which is created if necessary. The snapshot
+   * of a running backup is not used, because that backup could not remove a pinned snapshot.
+   */
   private async preserve(label: string): Promise<string> {
     const { checkpoints, currentIds } = await this.describe();
-    const newest = checkpoints.findLast(({ kind }) => kind === 'snapshot');
+    const newest = checkpoints.findLast(
+      (entry) => entry.kind === 'snapshot' && entry.label !== BACKUP_LABEL,
+    );
     if (newest !== undefined && currentIds.includes(newest.id)) return newest.id;
     const { snapshot } = await this.snapshots.create(
       { name: this.device.name, label },

@@ -17,6 +17,7 @@ const MAX_STORE_BYTES = 6 * 2 ** 20;
 const RECEIVE_COMMANDS = [
   'incoming-open',
   'incoming-begin',
+  'incoming-grow-store',
   'incoming-drop-snapshots',
   'incoming-progress',
   'incoming-commit',
@@ -329,6 +330,7 @@ export const SNAPSHOT_ACTIONS = {
         verify: async () => {
           for (const backup of world.backups.get(directory) ?? [])
             await verifyBackup(world, backup);
+          if (world.backups.has(directory)) await device.host.dmio('verify', directory);
         },
       };
     },
