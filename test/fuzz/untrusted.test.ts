@@ -8,7 +8,7 @@
 import { closeSync, openSync, writeSync } from 'node:fs';
 
 import { crc32c } from '../../core/base/crc32c.ts';
-import { Prng } from '../../core/base/prng.ts';
+import type { Prng } from '../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { computeMirrorTag, sealBitmapSector } from '../../core/mirror/format/bitmap-format.ts';
 import { countRegions } from '../../core/mirror/format/describe.ts';
@@ -32,54 +32,8 @@ import { dmio, log, start } from '../support/daemon/in-process.ts';
 import { concatBytes } from '../support/util/hex.ts';
 import { makeLegEntry, makeSuperblock } from '../unit/mirror/superblock-builders.ts';
 import { assertThat, FuzzStats } from './finding.ts';
+import { checkStrings, fuzz, generateText, runChecked } from './limits.ts';
 import { mutateBytes, randomBytes } from './mutate.ts';
-
-const SCALE = Number(process.env['DMIOD_FUZZ_SCALE'] ?? 1);
-/** CPU time instead of elapsed time, so that a busy machine does not fail the test. */
-const MAX_CPU_SECONDS = 10;
-const MAX_MEMORY_GROWTH_MIB = 300;
-
-/** Spelled out here so that the check does not depend on the code under test. */
-const FORBIDDEN = /[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/;
-const TEXT_PARTS = [
-  ...['data', '/dev/x', 'ü', ' ', '$(x)', "'", '\\', '\nBcc: x', '\r', '\t', '\u001b[2J', '\u007f'],
-  ...['\u0085', '\u009b', '\u061c', '\u200f', '\u2028', '\u202e', '\u2066'],
-];
-
-function generateText(prng: Prng): string {
-  return Array.from({ length: prng.pick([1, 2, 4, 20]) }, () => prng.pick(TEXT_PARTS)).join('');
-}
-
-/** Throws if any string in `value` contains a control character. */
-function checkStrings(value: unknown): void {
-  JSON.stringify(value, (_, item: unknown) => {
-    if (typeof item === 'string' && FORBIDDEN.test(item))
-      throw new Error(`control character in ${encodeURI(item)}`);
-    return item;
-  });
-}
-
-/** Runs the seeds within the limits, and returns the labels of the situations that they reached. */
-async function fuzz(
-  seeds: number,
-  run: (prng: Prng, stats: FuzzStats) => void | Promise<void>,
-): Promise<readonly string[]> {
-  const stats = new FuzzStats();
-  for (let seed = 1; seed <= seeds * SCALE; seed += 1) {
-    const before = process.resourceUsage();
-    try {
-      await run(new Prng(seed), stats);
-      const after = process.resourceUsage();
-      const cpuUs = after.userCPUTime - before.userCPUTime;
-      assertThat(cpuUs < MAX_CPU_SECONDS * 1e6, `used ${cpuUs} µs of CPU time`);
-      const growthKib = after.maxRSS - before.maxRSS;
-      assertThat(growthKib < MAX_MEMORY_GROWTH_MIB * 1024, `used ${growthKib} KiB more memory`);
-    } catch (error) {
-      throw new Error(`seed ${seed}: ${String(error)}`, { cause: error });
-    }
-  }
-  return [...stats.coverage.keys()];
-}
 
 function generateSuperblock(prng: Prng): Superblock {
   const isHuge = prng.ratio(1, 25);
@@ -122,16 +76,6 @@ function writeRandomAreas(prng: Prng, file: string, superblock: Superblock): voi
   const area = locateChecksums(deviceSectors, superblock);
   if (area !== null) writeSync(fd, randomBytes(prng, 64), 0, 64, area.firstSector * SECTOR_SIZE);
   closeSync(fd);
-}
-
-/** Runs a command, checks its output, and counts its exit code. Returns true on success. */
-async function runChecked(stats: FuzzStats, command: string, ...args: string[]): Promise<boolean> {
-  const { code, stdout, stderr } = await dmio(command, ...args);
-  checkStrings(`${stdout}${stderr}`.split('\n'));
-  if (args.includes('--json') && stdout !== '') checkStrings(JSON.parse(stdout));
-  assertThat(!/internal error|assertion/i.test(stderr + stdout), `${command}: ${stderr}${stdout}`);
-  stats.count(`${command} ${code}`);
-  return code === 0;
 }
 
 it('decodes crafted superblocks into printable text and counters that can still grow', async () => {
