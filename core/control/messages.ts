@@ -25,6 +25,7 @@ import type {
   SnapshotDiffReport,
   SnapshotListReport,
   SnapshotRemoveReport,
+  SnapshotReport,
   SnapshotRollbackReport,
 } from './snapshots.ts';
 import { BLOCK_SIZES, TRANSFER_KINDS } from './transfers.ts';

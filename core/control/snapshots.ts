@@ -74,7 +74,7 @@ export interface SnapshotListReport {
   })[];
 }
 
-interface SnapshotReport {
+export interface SnapshotReport {
   readonly name: string;
   readonly snapshot: CheckpointInfo;
 }

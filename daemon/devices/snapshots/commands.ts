@@ -20,6 +20,7 @@ import {
   type SnapshotEventData,
   type SnapshotListReport,
   type SnapshotRemoveReport,
+  type SnapshotReport,
   type SnapshotRollbackReport,
 } from '../../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
