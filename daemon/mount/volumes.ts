@@ -12,7 +12,7 @@ interface Content {
 }
 
 export interface Volume extends Content {
-  /** `disk`, `partN`, or `GROUP-VOLUME` for a logical volume. It contains no slash. */
+  /** `whole`, `partN`, or `GROUP-VOLUME` for a logical volume. It contains no slash. */
   readonly name: string;
   readonly device: string;
 }
@@ -60,7 +60,7 @@ function findRanges(disk: string): (Range & Content)[] {
   const layouts = [
     () => listPartitions(disk, 512),
     () => listPartitions(disk, 4096),
-    () => [{ name: 'disk', offsetBytes: 0, lengthBytes: 0 }],
+    () => [{ name: 'whole', offsetBytes: 0, lengthBytes: 0 }],
   ];
   for (const listRanges of layouts) {
     const found = listRanges().flatMap((range) => {

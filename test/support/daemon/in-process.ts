@@ -183,8 +183,15 @@ export async function restart(config?: string): Promise<void> {
  */
 export async function kill(): Promise<void> {
   const files = readdirSync('.', { recursive: true, encoding: 'utf8' });
-  const regularFiles = files.filter((name) => statSync(name).isFile());
-  const contents = regularFiles.map((name) => [name, readFileSync(name)] as const);
+  const contents = files.flatMap((name) => {
+    try {
+      return statSync(name).isFile() ? [[name, readFileSync(name)] as const] : [];
+    } catch (error) {
+      // The daemon renames and deletes state files in the background, such as the list of clients.
+      if ((error as NodeJS.ErrnoException).code === 'ENOENT') return [];
+      throw error;
+    }
+  });
   await stop();
   for (const [name, bytes] of contents) {
     if (!existsSync(name) || !readFileSync(name).equals(bytes)) writeFileSync(name, bytes);
