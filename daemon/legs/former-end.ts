@@ -2,9 +2,9 @@
  * Finds the metadata of legs that have been enlarged, on a host that has no record of their former sizes.
  *
  * The superblock is the last block of a leg, and the space that is added to a file or a thin volume reads as zeros. The
- * superblock of an enlarged leg is therefore its last block that is not zero. The search never looks further back, because
- * the data of a mirror can contain the superblock of another mirror. A superblock records the size of its device, so a
- * block that is found at the wrong place is rejected.
+ * superblock of an enlarged leg is therefore its last block that is not zero. The search never looks further back,
+ * because the data of a mirror can contain the superblock of another mirror. A superblock records the size of its
+ * device, so a block that is found at the wrong place is rejected.
  */
 import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';

@@ -229,7 +229,10 @@ export class ClientRegistry {
   waitForSave(): Promise<void> {
     return new Promise((resolve) => {
       const timer = setTimeout(resolve, SAVE_WAIT_MS);
-      void this.lastSave.then(() => resolve(clearTimeout(timer)));
+      void this.lastSave.then(() => {
+        clearTimeout(timer);
+        resolve();
+      });
     });
   }
 

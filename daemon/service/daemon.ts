@@ -192,12 +192,16 @@ export class Daemon {
       describe: (name) => this.store?.find(name)?.record ?? listSpecPaths(this.devices[name] ?? {}),
     });
     this.lateLegs = new LateLegWatcher({ ...retrying, manager: this.manager });
+    this.attachments = this.createAttachments(settings, exports);
+  }
+
+  private createAttachments(settings: DaemonSettings, exports: ExportTable): Attachments {
     const { control, stateDir } = settings;
-    this.attachments = new Attachments({
+    return new Attachments({
       server: this.server,
       exports,
       sysfs: settings.nbdBlocks ?? new NbdSysfs(),
-      log,
+      log: this.log,
       socketDir: control === null ? tmpdir() : dirname(control),
       statePath: stateDir === null ? null : getAttachStatePath(stateDir),
       reconfigure: reconfigureNbd,

@@ -97,6 +97,7 @@ it('a guest on the documented vhost-user bridge survives a restart', async () =>
     await daemon.stop();
     await startDaemon(dir);
     await guest.console.waitForWrites(20);
+    expect(bridge.exitCode).toBeNull();
   } finally {
     bridge.kill('SIGKILL');
   }

@@ -48,7 +48,7 @@ export async function withHostileSource<T>(
 }
 
 function serve(socket: Socket, lies: Lies): void {
-  const { send = (_, reply) => void socket.write(reply) } = lies;
+  const send = lies.send ?? ((_: Socket, reply: Buffer): void => void socket.write(reply));
   let input: Buffer = Buffer.alloc(0);
   let [phase, isBitmap] = ['flags', false];
   socket.write('NBDMAGICIHAVEOPT\0\x03');
