@@ -99,7 +99,7 @@ export default defineConfig(
     },
   },
   {
-    files: ['{core,daemon,cli}/**/*.{ts,tsx}'],
+    files: ['{core,daemon,cli,kubernetes}/**/*.{ts,tsx}'],
     plugins: { jsdoc },
     rules: {
       // A short function is exempt, because its name and types often say everything.

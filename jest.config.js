@@ -47,6 +47,7 @@ const SLOW = [
   'fuzz/*',
   'integration/*',
   'interop/*',
+  'kubernetes/api/*',
   'page/*',
   'perf/*',
   'sim/main',

@@ -8,7 +8,7 @@ const dist = join(root, 'dist');
 
 for (const entry of existsSync(dist) ? readdirSync(dist, { recursive: true }) : []) {
   const emitted = /^(.*)\.(?:d\.ts|js|js\.map)$/.exec(entry);
-  if (/^(bin|cockpit)\//.test(entry)) continue; // bundle.js manages these directories.
+  if (/^(bin|cockpit|csi|csi-test)\//.test(entry)) continue; // These directories hold bundles.
   const hasSource = ['ts', 'tsx'].some((kind) => existsSync(join(root, `${emitted?.[1]}.${kind}`)));
   if (emitted !== null && !hasSource) {
     const path = join(dist, entry);

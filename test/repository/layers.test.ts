@@ -39,6 +39,7 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
   core: { layers: ['core/*'], packages: [] },
   daemon: { layers: ['core', 'core/*'], packages: ['*'] },
   cli: { layers: ['core/base', 'core/control'], packages: ['*'] },
+  kubernetes: { layers: ['core/base', 'core/control'], packages: ['*'] },
   test: { layers: ['*'], packages: ['*'] },
 };
 
@@ -168,9 +169,10 @@ function findViolations(file: SourceFile): readonly string[] {
 
 /**
  * Returns whether the file `path` in the layer `from` may have this import. Imports within a layer
- * are allowed, and `rule` decides about other layers and packages, with three exceptions:
+ * are allowed, and `rule` decides about other layers and packages, with these exceptions:
  * - Only tests may use a computed specifier or import the package `dmiod` by name.
  * - Only KOFFI_DIRS may import koffi.
+ * - The CSI driver may import the client of the control socket.
  * - The dynamic imports in DYNAMIC_IMPORT_EXCEPTIONS are allowed.
  */
 function isAllowed(path: string, from: string, rule: LayerRule, imported: Import): boolean {
@@ -189,13 +191,14 @@ function isAllowed(path: string, from: string, rule: LayerRule, imported: Import
     )
   )
     return true;
+  if (from === 'kubernetes' && target === 'cli/client/connection.ts') return true;
   const to = getLayer(target);
   return to === from || (to in LAYERS && matchesAny(rule.layers, to));
 }
 
 /** Returns the files in core/, daemon/ and cli/ that import themselves, directly or indirectly. */
 function findImportCycles(sources: readonly SourceFile[]): readonly string[] {
-  const product = sources.filter(({ path }) => /^(core|daemon|cli)\//.test(path));
+  const product = sources.filter(({ path }) => /^(core|daemon|cli|kubernetes)\//.test(path));
   const imports = new Map(
     product.map((file) => {
       const relativeImports = getImports(file).filter(({ specifier }) => specifier.startsWith('.'));
@@ -285,6 +288,8 @@ describe('the layer rule', () => {
     ['core/block/bio.ts', 'const a = await import(name);'],
     ['core/dm/table.ts', "import { a } from '../../daemon/serve.ts';"],
     ['core/nouveau/a.ts', ''],
+    ['daemon/main.ts', "import { a } from '../kubernetes/program.ts';"],
+    ['kubernetes/main.ts', "import { a } from '../daemon/serve.ts';"],
     ['daemon/main.ts', "import koffi from 'koffi';"],
     ['daemon/main.ts', "import { a } from '../support/root.ts';"],
     ['cli/main.ts', "const a = await import('../../daemon/serve.ts');"],

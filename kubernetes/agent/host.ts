@@ -1,0 +1,137 @@
+// The agent's access to its node: programs, mounts, filesystems, dmiod and the nbd driver.
+import { execFile } from 'node:child_process';
+import { existsSync, readFileSync, realpathSync } from 'node:fs';
+import { basename, dirname, join } from 'node:path';
+
+import { call } from '../../cli/client/connection.ts';
+import { ControlError, type ErrorCode } from '../../core/control/error.ts';
+import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
+import { DriverError } from '../rules/error.ts';
+
+/** The longest time that dmiod allows I/O to wait for a restart of the daemon. */
+const DEAD_CONNECTION_SECONDS = 86_400;
+const BLKID_NOTHING_FOUND = 2;
+
+/** The dmiod of this node. Commands have no timeout, because most may wait for a suspended mirror. */
+export class Daemon {
+  readonly socket: string;
+
+  constructor(socket: string) {
+    this.socket = socket;
+  }
+
+  call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
+    return call(this.socket, command, args);
+  }
+
+  async find(name: string): Promise<DeviceStatus | undefined> {
+    return (await ignoreCode('no-device', this.call('status', { name })))?.devices[0];
+  }
+
+  async remove(name: string): Promise<void> {
+    await ignoreCode('no-device', this.call('remove', { name, force: true }));
+  }
+}
+
+/** Resolves with undefined if dmiod fails the command with this code. */
+export function ignoreCode<T>(code: ErrorCode, command: Promise<T>): Promise<T | undefined> {
+  return command.catch((error: unknown) => {
+    if (error instanceof ControlError && error.code === code) return undefined;
+    throw error;
+  });
+}
+
+/** Turns mirrors into block devices. Tests on kernels without the nbd driver bring their own. */
+export interface Attacher {
+  /** Returns the block device that is connected to this run of the mirror, if there is one. */
+  find(mirror: DeviceStatus): string | undefined;
+  attach(name: string): Promise<string>;
+  /** Does nothing if the mirror is not attached, or does not exist. */
+  detach(name: string): Promise<void>;
+}
+
+/** Returns the attacher that uses the kernel's nbd driver. */
+export function createNbdAttacher(daemon: Daemon): Attacher {
+  return {
+    find: (mirror) => mirror.attached[0],
+    async attach(name) {
+      // If this fails, `attach` explains what is missing.
+      if (!existsSync('/sys/module/nbd')) await run('modprobe', 'nbd').catch(() => undefined);
+      const args = { name, connections: 1, deadSeconds: DEAD_CONNECTION_SECONDS };
+      return (await daemon.call('attach', args)).device;
+    },
+    async detach(name) {
+      const attached = (await daemon.find(name))?.attached ?? [];
+      if (attached.length > 0) await daemon.call('detach', { target: name });
+    },
+  };
+}
+
+/** Runs a program and returns its output. If the program fails, the error's cause is its exit code. */
+export function run(program: string, ...args: readonly string[]): Promise<string> {
+  return new Promise((resolve, reject) => {
+    execFile(program, args, (error, stdout, stderr) => {
+      if (error === null) return resolve(stdout.trim());
+      const message = `${[program, ...args].join(' ')}: ${stderr.trim() || error.message}`;
+      reject(new Error(message, { cause: error.code }));
+    });
+  });
+}
+
+export interface Mount {
+  readonly source: string;
+  readonly path: string;
+  readonly type: string;
+}
+
+/** Returns the mounts of the agent's namespace, without touching a filesystem that may hang. */
+export function listMounts(): Mount[] {
+  const unescape = (text: string) =>
+    text.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(parseInt(code, 8)));
+  return readFileSync('/proc/self/mounts', 'utf8')
+    .split('\n')
+    .map((line) => {
+      const [source = '', path = '', type = ''] = line.split(' ').map(unescape);
+      return { source, path, type };
+    });
+}
+
+/** Returns what is mounted at `path`, whose directory may contain symbolic links. */
+export function findMount(path: string): Mount | undefined {
+  if (!existsSync(dirname(path))) return undefined;
+  const realPath = join(realpathSync(dirname(path)), basename(path));
+  return listMounts().findLast((mount) => mount.path === realPath);
+}
+
+export async function unmount(path: string): Promise<void> {
+  while (findMount(path) !== undefined) await run('umount', path);
+}
+
+/**
+ * Creates a filesystem, unless the device has recognizable content.
+ * @throws Error if the device cannot be read, for which blkid has the same exit code as for a blank one
+ */
+export async function formatIfBlank(device: string, type: 'ext4' | 'xfs'): Promise<void> {
+  const hasContent = await run('blkid', '-p', device).then(
+    () => true,
+    (error: unknown) => {
+      if (error instanceof Error && error.cause === BLKID_NOTHING_FOUND) return false;
+      throw error;
+    },
+  );
+  if (hasContent) return;
+  // Both filesystems have their superblock in the first 4 KiB, which mkfs.ext4 writes last.
+  await run('cmp', '--bytes=4096', device, '/dev/zero').catch((error: unknown) => {
+    const reason = `${device} is unreadable or holds unknown data (${String(error)})`;
+    throw new DriverError('FAILED_PRECONDITION', `refusing to run mkfs, because ${reason}`);
+  });
+  // A new volume is empty, so the initial discard would only keep the legs busy.
+  if (type === 'xfs') await run('mkfs.xfs', '-q', '-K', device);
+  else await run('mkfs.ext4', '-q', '-F', '-b', '4096', '-m', '0', '-E', 'nodiscard', device);
+}
+
+/** Grows a mounted filesystem to the size of its device. */
+export async function growFilesystem({ source, path, type }: Mount): Promise<void> {
+  await (type === 'xfs' ? run('xfs_growfs', path) : run('resize2fs', source));
+}

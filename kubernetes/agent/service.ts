@@ -1,0 +1,164 @@
+// The CSI Node service, which the kubelet calls to give a pod its volume.
+import { mkdir, rm, rmdir, stat, statfs, writeFile } from 'node:fs/promises';
+import { dirname } from 'node:path';
+import * as z from 'zod';
+
+import { NODE_TOPOLOGY_KEY, SHARED_TOPOLOGY } from '../api/resources.ts';
+import { capability, capacityRange, defineMethod, objectName, required } from '../csi/server.ts';
+import type { Capability, Service } from '../csi/server.ts';
+import { describeError, DriverError } from '../rules/error.ts';
+import { updateAsPrimary } from '../rules/protocol.ts';
+import { log } from '../runtime.ts';
+import { findMount, formatIfBlank, growFilesystem, listMounts, run, unmount } from './host.ts';
+import type { Mount } from './host.ts';
+import { LocalVolume, type AgentContext } from './volume.ts';
+
+const CAPABILITIES = [
+  'STAGE_UNSTAGE_VOLUME',
+  'GET_VOLUME_STATS',
+  'EXPAND_VOLUME',
+  'SINGLE_NODE_MULTI_WRITER',
+];
+const UNSTAGE = { volumeId: objectName, stagingTargetPath: required };
+const STAGE = { ...UNSTAGE, volumeCapability: capability };
+const PUBLISH = { ...STAGE, targetPath: required, readonly: z.boolean().default(false) };
+const INSPECT = { volumeId: objectName, volumePath: required };
+
+/** Returns the methods of the service. */
+export function createNodeService(context: AgentContext): Service {
+  const { scheduler, options } = context;
+  const inLane = <T>(name: string, task: () => Promise<T>) =>
+    scheduler.enqueue(`${name} stage`, task);
+  return {
+    NodeGetInfo: () => ({
+      nodeId: options.nodeName,
+      accessibleTopology: {
+        segments: { [NODE_TOPOLOGY_KEY]: options.nodeName, ...SHARED_TOPOLOGY },
+      },
+    }),
+    NodeGetCapabilities: () => ({ capabilities: CAPABILITIES.map((type) => ({ rpc: { type } })) }),
+    NodeStageVolume: defineMethod(STAGE, ({ volumeId, stagingTargetPath, volumeCapability }) =>
+      inLane(volumeId, async () => {
+        await stage(context, volumeId, stagingTargetPath, volumeCapability);
+      }),
+    ),
+    NodeUnstageVolume: defineMethod(UNSTAGE, async ({ volumeId, stagingTargetPath }) => {
+      await inLane(volumeId, async () => {
+        await unmount(stagingTargetPath);
+        await context.attacher.detach(volumeId);
+      });
+      // The next node can then stage the volume at once. After a failure, a later pass does this.
+      await scheduler
+        .enqueue(`${volumeId} role`, () => new LocalVolume(context, volumeId).updateRole())
+        .catch((error: unknown) => log.warn({ volume: volumeId }, describeError(error)));
+    }),
+    NodePublishVolume: defineMethod(PUBLISH, (request) =>
+      inLane(request.volumeId, () => publish(context, request)),
+    ),
+    NodeUnpublishVolume: defineMethod({ volumeId: required, targetPath: required }, (request) =>
+      inLane(request.volumeId, () => unpublish(request.targetPath)),
+    ),
+    NodeGetVolumeStats: defineMethod(INSPECT, ({ volumePath }) => measure(volumePath)),
+    NodeExpandVolume: defineMethod(
+      { ...INSPECT, capacityRange: capacityRange.prefault({}) },
+      ({ volumePath, capacityRange: range }) => expand(volumePath, range.requiredBytes),
+    ),
+  };
+}
+
+/** Attaches the volume and mounts its filesystem, if it has one. Returns what to bind to a pod. */
+async function stage(
+  context: AgentContext,
+  name: string,
+  path: string,
+  { mount }: Capability,
+): Promise<string> {
+  const { attacher } = context;
+  const local = new LocalVolume(context, name);
+  const { volume, mirror } = await local.acquire();
+  let device = attacher.find(mirror);
+  if (device === undefined) {
+    // A mount that is still there belongs to an earlier mirror, and only returns errors.
+    await unmount(path);
+    await attacher.detach(name);
+    device = await attacher.attach(name);
+  }
+  if (mount !== undefined && findMount(path) !== undefined) return path;
+  try {
+    if (!volume.status.formatted) {
+      if (mount !== undefined) await formatIfBlank(device, mount.fsType);
+      await updateAsPrimary(local, mirror.epoch, () => ({ formatted: true }));
+    }
+    if (mount === undefined) return device;
+    // A restored volume has the UUID of its source, which XFS would refuse.
+    const flags = ['defaults', ...mount.mountFlags, ...(mount.fsType === 'xfs' ? ['nouuid'] : [])];
+    await mkdir(path, { recursive: true });
+    await run('mount', '-t', mount.fsType, '-o', flags.join(','), device, path);
+  } catch (error) {
+    // The kubelet may never unstage a volume that it could not stage.
+    await attacher.detach(name).catch(() => undefined);
+    throw error;
+  }
+  // A restored volume can be larger than its filesystem.
+  if (!mount.mountFlags.includes('ro'))
+    await growFilesystem({ source: device, path, type: mount.fsType });
+  return path;
+}
+
+async function publish(
+  context: AgentContext,
+  request: z.output<z.ZodObject<typeof PUBLISH>>,
+): Promise<void> {
+  const { volumeId, stagingTargetPath, targetPath, volumeCapability } = request;
+  // The kubelet skips NodeStageVolume if it believes that the volume is still staged, for example
+  // when a pod returns to a node that has been deposed meanwhile.
+  const source = await stage(context, volumeId, stagingTargetPath, volumeCapability);
+  if (findMount(targetPath) !== undefined) return;
+  const isBlock = volumeCapability.mount === undefined;
+  await mkdir(isBlock ? dirname(targetPath) : targetPath, { recursive: true });
+  if (isBlock) await writeFile(targetPath, '', { flag: 'a' });
+  const isReadOnly = request.readonly || volumeCapability.accessMode.mode.endsWith('READER_ONLY');
+  await run('mount', '-o', isReadOnly ? 'bind,ro' : 'bind', source, targetPath);
+}
+
+async function unpublish(path: string): Promise<void> {
+  await unmount(path);
+  const stats = await stat(path).catch(() => undefined);
+  await (stats?.isDirectory() === true ? rmdir(path) : rm(path, { force: true }));
+}
+
+function requireMount(path: string): Mount {
+  const mount = findMount(path);
+  if (mount === undefined) throw new DriverError('NOT_FOUND', `no volume is mounted at ${path}`);
+  return mount;
+}
+
+async function readDeviceBytes(path: string): Promise<number> {
+  return Number(await run('blockdev', '--getsize64', path));
+}
+
+async function measure(path: string): Promise<object> {
+  requireMount(path);
+  if ((await stat(path)).isBlockDevice())
+    return { usage: [{ unit: 'BYTES', total: await readDeviceBytes(path) }] };
+  const { bsize, blocks, bfree, bavail, files, ffree } = await statfs(path);
+  const bytes = { total: blocks * bsize, used: (blocks - bfree) * bsize, available: bavail * bsize };
+  const inodes = { total: files, used: files - ffree, available: ffree };
+  return {
+    usage: [
+      { unit: 'BYTES', ...bytes },
+      { unit: 'INODES', ...inodes },
+    ],
+  };
+}
+
+async function expand(path: string, requiredBytes: number): Promise<object> {
+  const mount = requireMount(path);
+  const isBlock = (await stat(path)).isBlockDevice();
+  const capacityBytes = await readDeviceBytes(isBlock ? path : mount.source);
+  if (capacityBytes < requiredBytes)
+    throw new DriverError('ABORTED', `the device at ${path} still has ${capacityBytes} bytes`);
+  // The first mount of the device is the staging mount, which is writable even if `path` is not.
+  if (!isBlock) await growFilesystem(listMounts().find((m) => m.source === mount.source) ?? mount);
+  return { capacityBytes };
+}

@@ -1,0 +1,353 @@
+/**
+ * Carries out the decisions of rules/node.ts for one volume on this node.
+ *
+ * The work is divided into lanes that never wait for each other. An unmount, a resize or a snapshot
+ * can hang on a suspended mirror, and only the `record` and `role` lanes can end that suspension.
+ */
+import { mkdir, open, rm } from 'node:fs/promises';
+import { dirname, join } from 'node:path';
+
+import type { DeviceStatus } from '../../core/control/status.ts';
+import { REPLICA_LABEL } from '../../core/control/transfers.ts';
+import type { Api } from '../api/client.ts';
+import type { Leg, Nodes, Volume } from '../api/resources.ts';
+import { describeError, DriverError } from '../rules/error.ts';
+import * as rules from '../rules/node.ts';
+import * as protocol from '../rules/protocol.ts';
+import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
+import { toExportName } from '../rules/volume.ts';
+import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
+import { ignoreCode, listMounts, run, type Attacher, type Daemon } from './host.ts';
+
+/** The memory of a store grows with its number of chunks. */
+const CHUNK_BYTES = 65_536;
+const PSK_IDENTITY = 'dmiod';
+
+export interface AgentOptions {
+  readonly nodeName: string;
+  readonly host: string;
+  readonly port: number;
+  readonly dataDir: string;
+  readonly kubeletDir: string;
+  readonly control: string;
+  readonly nbdSocket: string;
+  readonly pskFile: string;
+  readonly readyFile: string;
+  readonly dmio: string;
+}
+
+export interface AgentContext {
+  readonly options: AgentOptions;
+  readonly api: Api;
+  readonly daemon: Daemon;
+  readonly attacher: Attacher;
+  readonly scheduler: Scheduler;
+}
+
+export function getLegDir({ dataDir }: AgentOptions): string {
+  return join(dataDir, 'legs');
+}
+
+/** This node's part of a volume. The object has no state, so that the agent can crash at any time. */
+export class LocalVolume implements protocol.Ports {
+  readonly node: string;
+  private readonly name: string;
+  private readonly context: AgentContext;
+
+  constructor(context: AgentContext, name: string) {
+    this.context = context;
+    this.name = name;
+    this.node = context.options.nodeName;
+  }
+
+  /** Starts the tasks that the cached volume and the daemon's devices call for. */
+  schedule(volume: Volume, nodes: Nodes, devices: ReadonlyMap<string, DeviceStatus>): void {
+    const start = (lane: string, task: () => Promise<unknown>) =>
+      this.context.scheduler.start(`${this.name} ${lane}`, task);
+    const mirror = devices.get(this.name);
+    const view = this.toView(volume, nodes, mirror, this.isStaging());
+    for (const leg of volume.spec.legs.filter(({ node }) => node === this.node)) {
+      if (rules.planLegFile(view, leg, devices.get(toExportName(volume, leg))) !== undefined)
+        start(leg.id, () => this.updateLegFile(leg));
+    }
+    if (rules.planRole(view) !== undefined) start('role', () => this.updateRole());
+    if (mirror === undefined || !protocol.isPrimary(volume, this.node, mirror.epoch)) return;
+    if (protocol.needsRecord(volume, mirror)) start('record', () => protocol.recordLegs(this));
+    if (mirror.legStatesToken === null) return;
+    const startAsPrimary = (lane: string, task: (view: PrimaryView) => Promise<unknown>) =>
+      start(lane, () => this.runAsPrimary(lane, task));
+    const legActions = rules.planLegs(view, mirror);
+    for (const { leg } of legActions) startAsPrimary(`leg ${leg.id}`, (v) => this.changeLeg(v, leg));
+    if (!rules.isServing(mirror)) return;
+    const needsContent = !volume.status.provisioned || rules.needsSnapshotUpdate(volume, mirror);
+    if (needsContent) startAsPrimary('content', (v) => this.updateContent(v));
+    const needsResize = rules.needsResize(volume, mirror) && mirror.state === 'in-sync';
+    if (needsResize) startAsPrimary('resize', (v) => this.resize(v));
+    const readPolicy = rules.chooseReadPolicy(mirror);
+    if (readPolicy !== mirror.options.readPolicy)
+      start('reads', () => this.context.daemon.call('set', { name: this.name, options: { readPolicy } }));
+    const cleared = legActions.length === 0 && !needsContent && !needsResize && { error: '' };
+    const report = (now: Volume) =>
+      ifChanged(now.status, { ...rules.reportMirror(now, mirror), ...cleared });
+    // dmiod has no event for the progress of a resync.
+    if (report(volume) !== undefined || mirror.resync !== null)
+      start('report', () => protocol.updateAsPrimary(this, mirror.epoch, report));
+  }
+
+  /** Removes a mirror whose DmiodVolume is gone, unless a pod still uses it. This deletes no data. */
+  async removeOrphan(): Promise<void> {
+    const mirror = await this.readMirror();
+    if (mirror === undefined || (await this.context.api.findVolume(this.name)) !== undefined) return;
+    const isUsable = rules.isServing(mirror) && mirror.legs.some((leg) => leg.recovery === null);
+    if (!isUsable || this.context.attacher.find(mirror) === undefined) await this.removeMirror();
+  }
+
+  /**
+   * Makes this node the primary of a staged volume, and waits until the mirror serves I/O. The caller
+   * must be in the `stage` lane, which keeps `updateRole` from clearing `staged`.
+   */
+  async acquire(): Promise<{ volume: Volume; mirror: DeviceStatus }> {
+    const { api, scheduler } = this.context;
+    const markStaged: protocol.StatusChange = ({ spec, status }) => {
+      if (spec.deleted) throw new DriverError('NOT_FOUND', `volume ${this.name} has been deleted`);
+      if (!status.provisioned) throw new DriverError('ABORTED', `${this.name} is being created`);
+      return ifChanged(status, { staged: true });
+    };
+    const volume = await scheduler.enqueue(`${this.name} role`, async () => {
+      const view = await this.readView();
+      protocol.checkMayTakeOver(view.volume, this.node);
+      markStaged(view.volume);
+      const { epoch = null } = view.mirror ?? {};
+      // A restart would fail the I/O of the pods that already use the mirror.
+      const isKept = view.isAttached && view.mirror?.state !== 'failed';
+      if (isKept ? protocol.isPrimary(view.volume, this.node, epoch) : !rules.needsRestart(view))
+        return protocol.updateAsPrimary(this, epoch, markStaged);
+      if (rules.canStart(view.volume, view.nodes)) return this.takeOver(markStaged);
+      const reason = describeMissingLegs(view.volume);
+      throw new DriverError('FAILED_PRECONDITION', `cannot start volume ${this.name}: ${reason}`);
+    });
+    const mirror = await waitFor(
+      async () => [await this.readMirror()].find(rules.isServing),
+      () => `volume ${this.name} waits: ${describeMissingLegs(api.volumes.get(this.name) ?? volume)}`,
+    );
+    return { volume, mirror };
+  }
+
+  /** Starts or stops the mirror, or corrects `staged`. The caller must be in the `role` lane. */
+  async updateRole(): Promise<void> {
+    const view = await this.readView();
+    const { epoch } = view.volume.status;
+    const action = rules.planRole(view);
+    if (action === undefined) return;
+    log.info({ volume: this.name, epoch }, action);
+    if (action === 'take-over') {
+      await this.takeOver(({ status }) => {
+        if (status.epoch === epoch) return undefined;
+        throw new DriverError('ABORTED', `node ${status.primary} was faster`);
+      });
+    } else if (action === 'mark-staged' || action === 'mark-unstaged') {
+      await protocol.updateAsPrimary(this, epoch, () => ({ staged: action === 'mark-staged' }));
+    } else {
+      await this.removeMirror();
+      if (action === 'release') await protocol.updateAsPrimary(this, epoch, () => ({ primary: '' }));
+    }
+  }
+
+  update(change: protocol.StatusChange): Promise<Volume> {
+    return this.context.api.updateStatus(this.name, change);
+  }
+
+  readMirror(): Promise<DeviceStatus | undefined> {
+    return this.context.daemon.find(this.name);
+  }
+
+  removeMirror(): Promise<void> {
+    return this.context.daemon.remove(this.name);
+  }
+
+  async startMirror(volume: Volume, onPeerLoss: 'wait-for-fence' | 'continue'): Promise<void> {
+    const { api, daemon } = this.context;
+    const { spec, status } = volume;
+    const legs = rules.chooseStartLegs(volume, api.getNodes()).map((l) => this.toLegUri(volume, l));
+    const options = { onPeerLoss, verifyReads: spec.verifyReads };
+    const common = { name: this.name, epoch: status.epoch, options };
+    if (!Object.values(status.legs).includes('member')) {
+      const store = { snapshotSpaceBytes: computeStoreBytes(volume), chunkSizeBytes: CHUNK_BYTES };
+      const args = { ...common, ...store, mirror: legs, sizeBytes: spec.sizeBytes };
+      // dmiod refuses legs that have a superblock, as after the loss of the status.
+      const creation = daemon.call('create', { ...args, assumeClean: true });
+      if ((await ignoreCode('would-lose-data', creation)) !== undefined) return;
+    }
+    await daemon.call('assemble', { ...common, legs });
+  }
+
+  async confirmFenced(args: Parameters<protocol.Ports['confirmFenced']>[0]): Promise<void> {
+    await this.context.daemon.call('confirm-fenced', { ...args, name: this.name });
+    log.info({ volume: this.name, legs: args.legs }, 'continuing without the lost legs');
+  }
+
+  async removeLeg(leg: string): Promise<void> {
+    await this.context.daemon.call('leg-remove', { name: this.name, leg });
+  }
+
+  private isStaging(): boolean {
+    return this.context.scheduler.isBusy(`${this.name} stage`);
+  }
+
+  private toView(volume: Volume, nodes: Nodes, mirror: DeviceStatus | undefined, isStaging: boolean) {
+    const isAttached = mirror !== undefined && this.context.attacher.find(mirror) !== undefined;
+    return { node: this.node, nodes, volume, mirror, isAttached, isStaging };
+  }
+
+  private async readView(): Promise<rules.View> {
+    // Ask this first, because a call that ends during the reads may have attached the mirror.
+    const isStaging = this.isStaging();
+    const volume = await this.context.api.readVolume(this.name);
+    return this.toView(volume, this.context.api.getNodes(), await this.readMirror(), isStaging);
+  }
+
+  private async takeOver(prepare: protocol.StatusChange): Promise<Volume> {
+    try {
+      return await protocol.takeOver(this, Date.now(), (v) => ({ ...prepare(v), resyncing: [] }));
+    } catch (error) {
+      return this.reportError('role', error);
+    }
+  }
+
+  private async runAsPrimary(lane: string, task: (view: PrimaryView) => Promise<unknown>) {
+    const { mirror, ...view } = await this.readView();
+    if (mirror === undefined || !protocol.isPrimary(view.volume, this.node, mirror.epoch)) return;
+    await task({ ...view, mirror }).catch((error: unknown) => this.reportError(lane, error));
+  }
+
+  /** Shows an error in the status if it keeps recurring, and throws the error. */
+  private async reportError(lane: string, error: unknown): Promise<never> {
+    // A new leg often needs a few attempts, because its node has not created the export yet.
+    if (this.context.scheduler.isStuck(`${this.name} ${lane}`)) {
+      await this.update(({ status }) =>
+        status.primary === this.node ? ifChanged(status, { error: describeError(error) }) : undefined,
+      );
+    }
+    throw error;
+  }
+
+  /** The primary reaches its own leg through NBD too, so that all legs are fenced in the same way. */
+  private toUri(node: string, exportName: string): string {
+    const { options, api } = this.context;
+    if (node === this.node) return `nbd+unix:///${exportName}?socket=${options.nbdSocket}`;
+    const address = api.dmiodNodes.get(node)?.status.address ?? '';
+    if (address === '') throw new DriverError('ABORTED', `node ${node} has no address`);
+    return `nbds://${PSK_IDENTITY}@${address}/${exportName}?tls-psk-file=${options.pskFile}`;
+  }
+
+  private toLegUri(volume: Volume, leg: Leg): string {
+    return this.toUri(leg.node, toExportName(volume, leg));
+  }
+
+  private async updateLegFile(leg: Leg): Promise<void> {
+    const { daemon, options } = this.context;
+    const view = await this.readView();
+    if (!view.volume.spec.legs.some(({ id }) => id === leg.id)) return;
+    const name = toExportName(view.volume, leg);
+    const path = join(getLegDir(options), name);
+    const action = rules.planLegFile(view, leg, await daemon.find(name));
+    if (action === undefined) return;
+    log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
+    if (action === 'delete') {
+      await daemon.remove(name);
+      await rm(path, { force: true });
+      await ignoreCode('no-device', daemon.call('clear-owner', { name, resetEpoch: true }));
+      await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
+      return;
+    }
+    const sizeBytes = await extendFile(path, action === 'create', computeLegBytes(view.volume));
+    if (action === 'grow') await daemon.call('resize', { name, sizeBytes });
+    else await daemon.call('create', { name, table: `0 ${sizeBytes / 512} linear ${path} 0` });
+  }
+
+  private async changeLeg(view: PrimaryView, { id }: Leg): Promise<void> {
+    const action = rules.planLegs(view, view.mirror).find(({ leg }) => leg.id === id);
+    if (action === undefined) return;
+    const { kind, leg } = action;
+    if (kind === 'retire') await protocol.retireLeg(this, id);
+    else await this.context.daemon.call(kind, { name: this.name, leg: this.toLegUri(view.volume, leg) });
+    log.info({ volume: this.name, leg: id }, kind);
+  }
+
+  /** Fails until the agents of all legs have grown their files. */
+  private async resize({ volume, mirror }: PrimaryView): Promise<void> {
+    if (!rules.needsResize(volume, mirror)) return;
+    const sizes = { sizeBytes: volume.spec.sizeBytes, snapshotSpaceBytes: computeStoreBytes(volume) };
+    await this.context.daemon.call('resize', { name: this.name, ...sizes });
+  }
+
+  private async updateContent(view: PrimaryView): Promise<void> {
+    const { volume, mirror } = view;
+    if (volume.status.provisioned) return this.updateSnapshots(view);
+    // Without a member, a takeover would still require all legs.
+    if (volume.status.inSync.length === 0) return;
+    const formatted = await this.copySource(volume);
+    await protocol.updateAsPrimary(this, mirror.epoch, () => ({ provisioned: true, formatted }));
+  }
+
+  /** Copies the source if there is one, and returns true if the content must never be formatted. */
+  private async copySource({ spec: { source } }: Volume): Promise<boolean> {
+    const { api, options } = this.context;
+    if (source === undefined || source.isCopied === true) return false;
+    const { status } = await api.readVolume(source.volume);
+    const snapshot = status.snapshots[source.snapshot];
+    if (snapshot === undefined || snapshot.lost)
+      throw new DriverError('ABORTED', `${source.volume} has no snapshot ${source.snapshot}`);
+    const uri = this.toUri(status.primary, `${source.volume}@${snapshot.id}`);
+    const args = ['--control', options.control, 'replicate', uri, this.name];
+    try {
+      await run(options.dmio, ...args);
+    } finally {
+      // The daemon would otherwise report the replication as failed or overdue.
+      await run(options.dmio, ...args, '--forget').catch(() => undefined);
+    }
+    return snapshot.formatted;
+  }
+
+  private async updateSnapshots({ volume, mirror }: PrimaryView): Promise<void> {
+    const { daemon, attacher } = this.context;
+    const { name } = this;
+    const list = async () => {
+      const [store] = (await daemon.call('snapshot-ls', { name })).devices;
+      // A store that is still loading is not listed, which does not mean that snapshots are lost.
+      if (store === undefined) throw new DriverError('ABORTED', 'the snapshot store is loading');
+      return store.checkpoints;
+    };
+    const existing = await list();
+    const { snapshots: wanted } = volume.spec;
+    for (const { id, name: snapshot, label } of existing) {
+      // Other labels belong to an administrator's `dmio backup` or schedule.
+      if (label === REPLICA_LABEL || (label === null && !wanted.includes(snapshot)))
+        await daemon.call('snapshot-remove', { name, snapshot: id, keepBookmark: false, force: true });
+    }
+    const known = rules.reportSnapshots(volume, existing, false);
+    for (const snapshot of wanted.filter((item) => !Object.hasOwn(known, item))) {
+      const mount = listMounts().find(({ source }) => source === attacher.find(mirror));
+      if (mount !== undefined) await run('sync', '--file-system', mount.path);
+      await daemon.call('snapshot-create', { name, snapshot });
+    }
+    const snapshots = rules.reportSnapshots(volume, await list(), volume.status.formatted);
+    await protocol.updateAsPrimary(this, mirror.epoch, (v) => ifChanged(v.status, { snapshots }));
+  }
+}
+
+type PrimaryView = rules.View & { readonly mirror: DeviceStatus };
+
+/** Durably gives a sparse file at least `minBytes`, and returns its size. */
+async function extendFile(path: string, mayCreate: boolean, minBytes: number): Promise<number> {
+  await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+  const file = await open(path, mayCreate ? 'a' : 'r+', 0o600);
+  try {
+    const sizeBytes = Math.max(minBytes, (await file.stat()).size);
+    await file.truncate(sizeBytes);
+    await run('sync', path, dirname(path));
+    return sizeBytes;
+  } finally {
+    await file.close();
+  }
+}

@@ -1,0 +1,200 @@
+// The driver's access to the Kubernetes API: cached lists, fresh reads and compare-and-swap updates.
+import * as k8s from '@kubernetes/client-node';
+
+import { describeError, DriverError } from '../rules/error.ts';
+import type { StatusChange } from '../rules/protocol.ts';
+import { log } from '../runtime.ts';
+import { API_VERSION, GROUP, nodeSchema, volumeSchema } from './resources.ts';
+import type { DmiodNode, NodeInfo, Nodes, Volume, VolumeSpec } from './resources.ts';
+
+const REQUEST_TIMEOUT_MS = 10_000;
+const WATCH_RETRY_MS = 1000;
+const MAX_CONFLICTS = 20;
+const VOLUMES = { group: GROUP, version: API_VERSION, plural: 'dmiodvolumes' };
+const NODES = { ...VOLUMES, plural: 'dmiodnodes' };
+
+/** The options of every request. The client has no timeout of its own. */
+export const TIMEOUT: k8s.ConfigurationOptions = {
+  middlewareMergeStrategy: 'append',
+  middleware: [
+    {
+      pre(request) {
+        request.setSignal(AbortSignal.timeout(REQUEST_TIMEOUT_MS));
+        return new k8s.Observable(Promise.resolve(request));
+      },
+      post: (response) => new k8s.Observable(Promise.resolve(response)),
+    },
+  ],
+};
+
+/** Resolves with undefined if the request fails with this HTTP status. */
+export function ignoreStatus<T>(status: number, request: Promise<T>): Promise<T | undefined> {
+  return request.catch((error: unknown) => {
+    if (error instanceof k8s.ApiException && error.code === status) return undefined;
+    throw error;
+  });
+}
+
+/** A connection to the API server, with caches that may lag behind it by any amount. */
+export class Api {
+  readonly core: k8s.CoreV1Api;
+  readonly volumes = new Map<string, Volume>();
+  readonly dmiodNodes = new Map<string, DmiodNode>();
+  private readonly kubeNodes = new Map<string, Pick<NodeInfo, 'isReady' | 'labels'>>();
+  private readonly config = new k8s.KubeConfig();
+  private readonly custom: k8s.CustomObjectsApi;
+
+  constructor() {
+    this.config.loadFromDefault();
+    this.core = this.config.makeApiClient(k8s.CoreV1Api);
+    this.custom = this.config.makeApiClient(k8s.CustomObjectsApi);
+  }
+
+  /** Fills the caches, however long that takes, and calls `onChange` after each change of them. */
+  async watch(onChange: () => void): Promise<void> {
+    const follow = <T>(
+      path: string,
+      list: () => Promise<unknown>,
+      cache: Map<string, T>,
+      parse: (object: k8s.V1Node) => T,
+    ) =>
+      this.inform(path, list, (object, isDeleted) => {
+        const name = object.metadata?.name ?? '';
+        if (isDeleted) cache.delete(name);
+        else cache.set(name, parse(object));
+        onChange();
+      });
+    const base = `/apis/${GROUP}/${API_VERSION}`;
+    const listCustom = (kind: typeof NODES) => () =>
+      this.custom.listClusterCustomObject(kind, TIMEOUT);
+    await Promise.all([
+      follow(`${base}/dmiodvolumes`, listCustom(VOLUMES), this.volumes, parseVolume),
+      follow(`${base}/dmiodnodes`, listCustom(NODES), this.dmiodNodes, (o) => nodeSchema.parse(o)),
+      follow('/api/v1/nodes', () => this.core.listNode({}, TIMEOUT), this.kubeNodes, parseNode),
+    ]);
+  }
+
+  getNodes(): Nodes {
+    const nodes = new Map<string, NodeInfo>();
+    for (const [name, { spec, status }] of this.dmiodNodes) {
+      const node = this.kubeNodes.get(name);
+      if (node !== undefined) nodes.set(name, { name, ...node, ...spec, status });
+    }
+    return nodes;
+  }
+
+  /** Reads a volume from the server, and never from the cache. */
+  async findVolume(name: string): Promise<Volume | undefined> {
+    const request = this.custom.getClusterCustomObject({ ...VOLUMES, name }, TIMEOUT);
+    const object: unknown = await ignoreStatus(404, request);
+    return object === undefined ? undefined : parseVolume(object);
+  }
+
+  async readVolume(name: string): Promise<Volume> {
+    const volume = await this.findVolume(name);
+    if (volume === undefined) throw new DriverError('NOT_FOUND', `volume ${name} does not exist`);
+    return volume;
+  }
+
+  /** Creates a volume, unless one with this name exists. */
+  async createVolume(name: string, spec: VolumeSpec): Promise<void> {
+    await this.create(VOLUMES, 'DmiodVolume', name, spec);
+  }
+
+  /** Deletes the object, unless it has changed since it was read. */
+  async deleteVolume({ metadata: { name, resourceVersion = '' } }: Volume): Promise<void> {
+    const request = { ...VOLUMES, name, body: { preconditions: { resourceVersion } } };
+    await ignoreStatus(404, this.custom.deleteClusterCustomObject(request, TIMEOUT));
+  }
+
+  /** Changes the status by compare-and-swap. After a conflict, `change` is called again. */
+  updateStatus(name: string, change: StatusChange): Promise<Volume> {
+    return this.compareAndSwap(name, (volume) => {
+      const fields = change(volume);
+      if (fields === undefined) return undefined;
+      const status = { ...volume.status, ...fields, revision: volume.status.revision + 1 };
+      const request = { ...VOLUMES, name, body: { ...volume, status } };
+      return this.custom.replaceClusterCustomObjectStatus(request, TIMEOUT);
+    });
+  }
+
+  /** Like `updateStatus`, for the spec. `change` may also edit the annotations in place. */
+  updateSpec(
+    name: string,
+    change: (volume: Volume) => Partial<VolumeSpec> | undefined,
+  ): Promise<Volume> {
+    return this.compareAndSwap(name, (volume) => {
+      const fields = change(volume);
+      if (fields === undefined) return undefined;
+      const body = { ...volume, spec: { ...volume.spec, ...fields } };
+      return this.custom.replaceClusterCustomObject({ ...VOLUMES, name, body }, TIMEOUT);
+    });
+  }
+
+  /** Sets the status of a DmiodNode, which is created if necessary. */
+  async reportNode(name: string, status: DmiodNode['status']): Promise<void> {
+    if (!this.dmiodNodes.has(name)) await this.create(NODES, 'DmiodNode', name, {});
+    const node: unknown = await this.custom.getClusterCustomObject({ ...NODES, name }, TIMEOUT);
+    const body = { ...nodeSchema.parse(node), status };
+    await this.custom.replaceClusterCustomObjectStatus({ ...NODES, name, body }, TIMEOUT);
+  }
+
+  async deleteDmiodNode(name: string): Promise<void> {
+    await ignoreStatus(404, this.custom.deleteClusterCustomObject({ ...NODES, name }, TIMEOUT));
+  }
+
+  private async create(type: typeof NODES, kind: string, name: string, spec: object) {
+    const body = { apiVersion: `${GROUP}/${API_VERSION}`, kind, metadata: { name }, spec };
+    await ignoreStatus(409, this.custom.createClusterCustomObject({ ...type, body }, TIMEOUT));
+  }
+
+  private async compareAndSwap(
+    name: string,
+    write: (volume: Volume) => Promise<unknown> | undefined,
+  ): Promise<Volume> {
+    for (let attempt = 0; attempt < MAX_CONFLICTS; attempt++) {
+      const volume = await this.readVolume(name);
+      const request = write(volume);
+      if (request === undefined) return volume;
+      const result = await ignoreStatus(409, request);
+      if (result !== undefined) return parseVolume(result);
+    }
+    throw new DriverError('ABORTED', `volume ${name} is being changed by others`);
+  }
+
+  /** Starts an informer, and resolves after its first list. The client's informers stop after any error. */
+  private inform(
+    path: string,
+    list: () => Promise<unknown>,
+    onObject: (object: k8s.V1Node, isDeleted: boolean) => void,
+  ): Promise<void> {
+    return new Promise((resolve) => {
+      const informer = k8s.makeInformer(this.config, path, async () => {
+        const result = (await list()) as k8s.V1NodeList;
+        setImmediate(resolve);
+        return result;
+      });
+      let timer: NodeJS.Timeout | undefined;
+      const start = (): void => void informer.start().catch(restart);
+      const restart = (error: unknown): void => {
+        log.warn(`cannot watch ${path}: ${describeError(error)}`);
+        clearTimeout(timer);
+        timer = setTimeout(start, WATCH_RETRY_MS);
+      };
+      informer.on('add', (object) => onObject(object, false));
+      informer.on('update', (object) => onObject(object, false));
+      informer.on('delete', (object) => onObject(object, true));
+      informer.on('error', restart);
+      start();
+    });
+  }
+}
+
+function parseVolume(object: unknown): Volume {
+  return volumeSchema.parse(object);
+}
+
+function parseNode({ metadata, status }: k8s.V1Node): Pick<NodeInfo, 'isReady' | 'labels'> {
+  const isReady = status?.conditions?.find(({ type }) => type === 'Ready')?.status === 'True';
+  return { isReady, labels: metadata?.labels ?? {} };
+}

@@ -1,0 +1,133 @@
+/**
+ * Declares the driver's two custom resources. crds.ts generates their definitions from these
+ * schemas, and `kubectl explain` shows the descriptions.
+ */
+import * as z from 'zod';
+
+/** Every PersistentVolume stores this domain, so it cannot change after a release. */
+export const GROUP = 'dmiod.io';
+export const API_VERSION = 'v1alpha1';
+export const DRIVER = `csi.${GROUP}`;
+/** Tells CreateVolume which node the scheduler has chosen. */
+export const NODE_TOPOLOGY_KEY = `${DRIVER}/node`;
+/** The topology of every node and volume, so that no volume is pinned to the nodes of its legs. */
+export const SHARED_TOPOLOGY = { [`${DRIVER}/enabled`]: 'true' };
+export const ACCEPT_DATA_LOSS = `${GROUP}/accept-data-loss`;
+
+const count = z.int().nonnegative();
+const names = z.array(z.string()).default([]);
+
+const legSchema = z.object({
+  id: z.string().describe('Random, and never reused.'),
+  node: z.string(),
+  retiring: z.boolean().optional().describe('The leg is being replaced.'),
+});
+
+export const volumeSpecSchema = z.object({
+  sizeBytes: count,
+  legCount: z.int().min(1).max(3),
+  legs: z.array(legSchema),
+  failover: z.enum(['automatic', 'manual']),
+  verifyReads: z.boolean(),
+  claim: z.string().optional().describe('NAMESPACE/NAME of the claim that receives the events.'),
+  source: z
+    .object({ volume: z.string(), snapshot: z.string(), isCopied: z.boolean().optional() })
+    .optional()
+    .describe('The snapshot from which the volume gets its first content.'),
+  snapshots: names,
+  deleted: z.boolean().default(false).describe('The legs go with the last snapshot.'),
+});
+
+const snapshotSchema = z.object({
+  id: z.string(),
+  sizeBytes: count,
+  timeMs: count,
+  formatted: z.boolean(),
+  lost: z.boolean().describe('dmiod had to drop the snapshot.'),
+});
+
+export const volumeStatusSchema = z.object({
+  epoch: count.default(0).describe('The writer epoch of the primary.'),
+  primary: z.string().default('').describe('The node that runs the mirror.'),
+  staged: z.boolean().default(false).describe('The primary has attached the mirror for a pod.'),
+  inSync: names.describe('The legs from which a new primary may continue.'),
+  revision: count.default(0).describe('Makes every write a change with a new resourceVersion.'),
+  legs: z
+    .record(z.string(), z.enum(['member', 'retired', 'removed', 'deleted']))
+    .default({})
+    .describe(
+      'A leg without an entry has never been in sync. A retired leg is never listed again, ' +
+        'a removed leg has left the mirror, and a deleted leg has no file.',
+    ),
+  resyncing: names.describe('The legs that are being resynced.'),
+  resync: z.string().default('').describe('The progress of the resync.'),
+  provisioned: z.boolean().default(false).describe('The mirror has its first content.'),
+  formatted: z.boolean().default(false).describe('The driver will never run mkfs again.'),
+  sizeBytes: count.default(0),
+  storeBytes: count.default(0).describe('The size that the snapshot store should have at least.'),
+  snapshots: z.record(z.string(), snapshotSchema).default({}),
+  error: z.string().default('').describe("Why the primary's last operation has failed."),
+  summary: z
+    .object({
+      state: z.enum(['Creating', 'Healthy', 'Resyncing', 'Degraded', 'Unavailable', 'Deleting']),
+      message: z.string(),
+      size: z.string(),
+      inSync: z.string(),
+    })
+    .optional()
+    .describe('What the controller derives from the other fields, for people to read.'),
+});
+
+export const nodeSpecSchema = z.object({
+  evacuate: z.boolean().default(false).describe('Moves all legs to other nodes.'),
+});
+
+export const nodeStatusSchema = z.object({
+  address: z.string().default('').describe('HOST:PORT of the NBD server.'),
+  capacityBytes: count.default(0),
+  capacity: z.string().default(''),
+  provisioned: z.string().default('').describe('The total size of the volumes with a leg here.'),
+  used: z.string().default(''),
+  legs: count.default(0),
+  lostLegs: names.describe('The IDs of the legs whose file or export has disappeared.'),
+  unknownFiles: names.describe('The leg files of no volume. The driver never deletes them.'),
+  conditions: z
+    .array(z.object({ type: z.string(), status: z.enum(['True', 'False']), message: z.string() }))
+    .default([]),
+});
+
+/** Keeps unknown keys, because an update replaces the whole object. */
+const metadataSchema = z.looseObject({
+  name: z.string(),
+  uid: z.string().optional(),
+  resourceVersion: z.string().optional(),
+  annotations: z.record(z.string(), z.string()).optional(),
+});
+
+export const volumeSchema = z.looseObject({
+  metadata: metadataSchema,
+  spec: volumeSpecSchema,
+  status: volumeStatusSchema.prefault({}),
+});
+export const nodeSchema = z.looseObject({
+  metadata: metadataSchema,
+  spec: nodeSpecSchema.prefault({}),
+  status: nodeStatusSchema.prefault({}),
+});
+
+export type Leg = z.infer<typeof legSchema>;
+export type Volume = z.infer<typeof volumeSchema>;
+export type VolumeSpec = Volume['spec'];
+export type VolumeStatus = Volume['status'];
+export type DmiodNode = z.infer<typeof nodeSchema>;
+
+/** What the rules know about a node that has both a Node and a DmiodNode. */
+export interface NodeInfo {
+  readonly name: string;
+  /** The Ready condition of the Node. */
+  readonly isReady: boolean;
+  readonly labels: Readonly<Record<string, string>>;
+  readonly evacuate: boolean;
+  readonly status: DmiodNode['status'];
+}
+export type Nodes = ReadonlyMap<string, NodeInfo>;

@@ -1,0 +1,232 @@
+/**
+ * The controller's background work: failover, the replacement of legs, cleanup and events. Every
+ * change is a compare-and-swap, so several controllers can run at once.
+ */
+import { isDeepStrictEqual } from 'node:util';
+import type { V1PersistentVolume, V1Pod } from '@kubernetes/client-node';
+
+import { Api, ignoreStatus, TIMEOUT } from '../api/client.ts';
+import { ACCEPT_DATA_LOSS, DRIVER } from '../api/resources.ts';
+import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
+import { IDENTITY, serve } from '../csi/server.ts';
+import * as rules from '../rules/cluster.ts';
+import { describeError } from '../rules/error.ts';
+import { CLONE_PREFIX, isDisposable, isNodeReady } from '../rules/volume.ts';
+import { ifChanged, log, Scheduler } from '../runtime.ts';
+import { ControllerService, createLegId } from './service.ts';
+
+const IDLE_MS = 5000;
+
+export interface ControllerOptions {
+  readonly endpoint: string;
+  /** In seconds. */
+  readonly replaceLegAfter: number;
+  readonly storageNodeSelector: Readonly<Record<string, string>>;
+}
+
+/** The `controller` mode of dmiod-csi. */
+export class Controller {
+  private readonly options: ControllerOptions;
+  private readonly api = new Api();
+  private readonly scheduler = new Scheduler();
+  /** When each leg was first seen to be down. A restart of the controller only delays the replacement. */
+  private downSinceMs = new Map<string, number>();
+  /** The last reason for not deleting the pods of each volume, so that the event is not repeated. */
+  private readonly obstacles = new Map<string, string>();
+
+  constructor(options: ControllerOptions) {
+    this.options = options;
+  }
+
+  async run(): Promise<never> {
+    const { api, scheduler } = this;
+    await api.watch(scheduler.wake);
+    const { methods } = new ControllerService(api, scheduler, () => this.getCluster());
+    await serve(this.options.endpoint, {
+      'csi.v1.Identity': IDENTITY,
+      'csi.v1.Controller': methods,
+    });
+    log.info('ready');
+    return scheduler.loop(() => this.runPass(), IDLE_MS);
+  }
+
+  private getCluster(): rules.Cluster {
+    const volumes = [...this.api.volumes.values()];
+    return { nodes: this.api.getNodes(), volumes, selector: this.options.storageNodeSelector };
+  }
+
+  private runPass(): void {
+    const cluster = this.getCluster();
+    this.trackDownLegs(cluster);
+    for (const volume of cluster.volumes) {
+      const { metadata, spec, status } = volume;
+      const { name } = metadata;
+      const start = (kind: string, task: () => Promise<unknown>) =>
+        this.scheduler.start(`${name} ${kind}`, task);
+      if (spec.legs.length === 0 && isDisposable(volume)) {
+        start('delete', () => this.api.deleteVolume(volume));
+        continue;
+      }
+      if (this.planSpec(cluster, volume) !== undefined)
+        start('spec', () => this.api.updateSpec(name, (v) => this.planSpec(this.getCluster(), v)));
+      if (status.staged && !isNodeReady(cluster.nodes, status.primary))
+        start('failover', () => this.failOver(name));
+      else this.obstacles.delete(name);
+      if (metadata.annotations?.[ACCEPT_DATA_LOSS] !== undefined)
+        start('accept', () => this.acceptDataLoss(name));
+      if (!isDeepStrictEqual(status.summary, rules.summarize(volume, cluster.nodes)))
+        start('summary', () => this.updateSummary(name));
+      for (const snapshot of spec.snapshots.filter((item) => item.startsWith(CLONE_PREFIX))) {
+        if (isCloneDone(this.api.volumes.get(snapshot.slice(CLONE_PREFIX.length))))
+          start(snapshot, () => this.removeCloneSnapshot(name, snapshot));
+      }
+    }
+    for (const name of this.api.dmiodNodes.keys()) {
+      if (!cluster.nodes.has(name))
+        this.scheduler.start(`node ${name}`, () => this.api.deleteDmiodNode(name));
+    }
+  }
+
+  private trackDownLegs({ volumes, nodes }: rules.Cluster): void {
+    const down = volumes.flatMap((volume) =>
+      // No leg can be in sync while the mirror has nowhere to start.
+      volume.status.summary?.state === 'Unavailable'
+        ? []
+        : volume.spec.legs.filter((leg) => rules.isLegDown(volume, nodes, leg)),
+    );
+    const nowMs = performance.now();
+    this.downSinceMs = new Map(down.map(({ id }) => [id, this.downSinceMs.get(id) ?? nowMs]));
+  }
+
+  private planSpec(cluster: rules.Cluster, volume: Volume): Partial<VolumeSpec> | undefined {
+    const { spec, status } = volume;
+    const deadlineMs = performance.now() - 1000 * this.options.replaceLegAfter;
+    const isOverdue = (leg: Leg): boolean =>
+      (this.downSinceMs.get(leg.id) ?? Infinity) < deadlineMs &&
+      rules.isLegDown(volume, cluster.nodes, leg);
+    const legs = rules.planSpecLegs(cluster, volume, isOverdue, createLegId());
+    // The spec records the end of the copy too, because backup tools restore objects without a status.
+    const copied = status.provisioned && spec.source && { source: { ...spec.source, isCopied: true } };
+    return ifChanged(spec, { legs, ...copied });
+  }
+
+  private async removeCloneSnapshot(name: string, snapshot: string): Promise<void> {
+    if (!isCloneDone(await this.api.findVolume(snapshot.slice(CLONE_PREFIX.length)))) return;
+    await this.api.updateSpec(name, ({ spec }) => ({
+      snapshots: spec.snapshots.filter((other) => other !== snapshot),
+    }));
+  }
+
+  /** Deletes the volume's pods on a primary that is not Ready, and then clears `staged` (rule 6). */
+  private async failOver(name: string): Promise<void> {
+    const { core } = this.api;
+    const volume = await this.api.readVolume(name);
+    const { staged, primary, epoch } = volume.status;
+    if (!staged || isNodeReady(this.api.getNodes(), primary)) return;
+    const [{ items: pods }, { items: pvs }] = await Promise.all([
+      core.listPodForAllNamespaces({ fieldSelector: `spec.nodeName=${primary}` }, TIMEOUT),
+      core.listPersistentVolume({}, TIMEOUT),
+    ]);
+    const isOurs = (pv: V1PersistentVolume) => pv.spec?.csi?.driver === DRIVER;
+    const users = pods.filter(
+      (pod) =>
+        !['Succeeded', 'Failed'].includes(pod.status?.phase ?? '') &&
+        findPodVolumes(pod, pvs).some((pv) => isOurs(pv) && pv.spec?.csi?.volumeHandle === name),
+    );
+    for (const pod of users) {
+      const obstacle = rules.findFailoverObstacle(volume, this.api.getNodes(), {
+        hasController: pod.metadata?.ownerReferences?.some((o) => o.controller) === true,
+        hasForeignVolume: findPodVolumes(pod, pvs).some(
+          (pv) => !isOurs(pv) && pv.spec?.accessModes?.every((m) => m.includes('Once')) === true,
+        ),
+      });
+      if (obstacle === undefined) continue;
+      const message =
+        `Node ${primary} is not ready, but pod ${pod.metadata?.name} stays there, because ${obstacle}. ` +
+        `If the node is down, run: kubectl taint node ${primary} node.kubernetes.io/out-of-service=:NoExecute`;
+      if (this.obstacles.get(name) !== message) await this.emit(volume, 'FailoverWaits', message);
+      this.obstacles.set(name, message);
+      return;
+    }
+    for (const { metadata: { name: pod = '', namespace = '', uid = '' } = {} } of users) {
+      const body = { gracePeriodSeconds: 0, preconditions: { uid } };
+      await ignoreStatus(404, core.deleteNamespacedPod({ name: pod, namespace, body }, TIMEOUT));
+      await this.emit(volume, 'Failover', `Deleted pod ${pod}, because ${primary} is not ready`);
+    }
+    await this.api.updateStatus(name, ({ status }) =>
+      status.epoch === epoch ? { staged: false } : undefined,
+    );
+  }
+
+  private async acceptDataLoss(name: string): Promise<void> {
+    let id: string | undefined;
+    const volume = await this.api.updateStatus(name, (current) => {
+      id = current.metadata.annotations?.[ACCEPT_DATA_LOSS];
+      return rules.acceptDataLoss(current, this.api.getNodes(), id ?? '');
+    });
+    if (id === undefined) return;
+    await this.api.updateSpec(name, ({ metadata }) => {
+      Reflect.deleteProperty(metadata.annotations ?? {}, ACCEPT_DATA_LOSS);
+      return {};
+    });
+    const message =
+      String(volume.status.inSync) === id
+        ? `The volume continues from leg ${id}`
+        : `Ignored ${ACCEPT_DATA_LOSS}=${id}: that is no stale leg, or an up-to-date leg is available`;
+    await this.emit(volume, 'AcceptDataLoss', message);
+  }
+
+  /** Only the controller whose write succeeds reports the change. */
+  private async updateSummary(name: string): Promise<void> {
+    let previous: string | undefined;
+    const volume = await this.api.updateStatus(name, (current) => {
+      previous = current.status.summary?.message;
+      return ifChanged(current.status, { summary: rules.summarize(current, this.api.getNodes()) });
+    });
+    const { summary, error, snapshots } = volume.status;
+    if (summary === undefined || summary.message === previous) return;
+    const isWarning =
+      ['Degraded', 'Unavailable'].includes(summary.state) ||
+      error !== '' ||
+      Object.values(snapshots).some(({ lost }) => lost);
+    await this.emit(volume, summary.state, summary.message, isWarning ? 'Warning' : 'Normal');
+  }
+
+  /** Logs a message, and adds it to the events of the volume's claim. A failure is only logged. */
+  private async emit(volume: Volume, reason: string, message: string, type = 'Warning') {
+    log.info({ volume: volume.metadata.name, reason }, message);
+    const [namespace, name] = volume.spec.claim?.split('/') ?? [];
+    if (namespace === undefined || name === undefined || volume.spec.deleted) return;
+    const { core } = this.api;
+    try {
+      // `kubectl describe` selects events by the UID.
+      const claim = await core.readNamespacedPersistentVolumeClaim({ namespace, name }, TIMEOUT);
+      const { uid = '' } = claim.metadata ?? {};
+      const involvedObject = { apiVersion: 'v1', kind: 'PersistentVolumeClaim', namespace, name, uid };
+      const times = { firstTimestamp: new Date(), lastTimestamp: new Date(), count: 1 };
+      const metadata = { generateName: `${name}-` };
+      const source = { component: DRIVER };
+      const body = { metadata, involvedObject, type, reason, message, source, ...times };
+      await core.createNamespacedEvent({ namespace, body }, TIMEOUT);
+    } catch (error) {
+      log.warn(`cannot add an event to claim ${namespace}/${name}: ${describeError(error)}`);
+    }
+  }
+}
+
+function isCloneDone(clone: Volume | undefined): boolean {
+  return clone === undefined || clone.status.provisioned || clone.spec.deleted;
+}
+
+/** Returns the PersistentVolumes of a pod's claims, including generic ephemeral volumes. */
+function findPodVolumes(
+  { metadata, spec }: V1Pod,
+  pvs: readonly V1PersistentVolume[],
+): V1PersistentVolume[] {
+  const claims = (spec?.volumes ?? []).map((volume) =>
+    volume.ephemeral ? `${metadata?.name}-${volume.name}` : volume.persistentVolumeClaim?.claimName,
+  );
+  return pvs.filter(({ spec: { claimRef } = {} }) => {
+    return claimRef?.namespace === metadata?.namespace && claims.includes(claimRef?.name ?? '');
+  });
+}

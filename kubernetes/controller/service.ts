@@ -1,0 +1,347 @@
+/**
+ * The CSI Controller service. Each method changes the spec of a DmiodVolume and waits for the
+ * primary's report. A sidecar repeats a call while the first is still running, so all are idempotent.
+ */
+import { randomBytes } from 'node:crypto';
+import * as z from 'zod';
+
+import type { Api } from '../api/client.ts';
+import { NODE_TOPOLOGY_KEY, SHARED_TOPOLOGY } from '../api/resources.ts';
+import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
+import { capability, capacityRange, defineMethod, objectName, required } from '../csi/server.ts';
+import { toObjectName, type Service } from '../csi/server.ts';
+import { chooseNode, findObstacle, getUnprovisionedBytes, type Cluster } from '../rules/cluster.ts';
+import { DriverError } from '../rules/error.ts';
+import { CLONE_PREFIX, formatQuantity, MIB } from '../rules/volume.ts';
+import { waitFor, type Scheduler } from '../runtime.ts';
+
+const DEFAULT_BYTES = 2 ** 30;
+const MIN_BYTES = 16 * MIB;
+/** mkfs.xfs refuses a smaller device. */
+const MIN_XFS_BYTES = 300 * MIB;
+/** dmiod's limit for a store with chunks of 64 KiB. */
+const MAX_BYTES = 4 * 2 ** 40;
+const MAX_SNAPSHOTS = 250;
+const SIDECAR_PREFIX = 'csi.storage.k8s.io/';
+const CAPABILITIES = [
+  'CREATE_DELETE_VOLUME',
+  'CREATE_DELETE_SNAPSHOT',
+  'LIST_SNAPSHOTS',
+  'CLONE_VOLUME',
+  'EXPAND_VOLUME',
+  'SINGLE_NODE_MULTI_WRITER',
+];
+
+/** Returns the schema of a class's parameters. Only the sidecars may add other keys. */
+function defineParameters<Shape extends z.ZodRawShape>(shape: Shape) {
+  const known = Object.keys(shape);
+  const schema = z.looseObject(shape).superRefine((parameters, context) => {
+    for (const key of Object.keys(parameters)) {
+      if (known.includes(key) || key.startsWith(SIDECAR_PREFIX)) continue;
+      context.addIssue(`unknown parameter "${key}" (known: ${known.join(', ') || 'none'})`);
+    }
+  });
+  return z.preprocess((value) => value ?? {}, schema);
+}
+
+const CREATE_VOLUME = {
+  name: objectName,
+  capacityRange: capacityRange.prefault({}),
+  volumeCapabilities: z.array(capability).min(1),
+  parameters: defineParameters({
+    legs: z.enum(['1', '2', '3']).default('2'),
+    failover: z.enum(['automatic', 'manual']).default('automatic'),
+    verifyReads: z.enum(['true', 'false']).default('false'),
+  }),
+  volumeContentSource: z
+    .object({
+      snapshot: z.object({ snapshotId: required }).optional(),
+      volume: z.object({ volumeId: required }).optional(),
+    })
+    .optional(),
+  accessibilityRequirements: z
+    .object({ preferred: z.array(z.object({ segments: z.record(z.string(), z.string()) })) })
+    .partial()
+    .optional(),
+};
+type CreateRequest = z.output<z.ZodObject<typeof CREATE_VOLUME>>;
+type Range = z.output<typeof capacityRange>;
+type Source = NonNullable<VolumeSpec['source']>;
+
+const LIST_SNAPSHOTS = {
+  maxEntries: z.number().nonnegative().default(0),
+  startingToken: z.string().default(''),
+  sourceVolumeId: z.string().default(''),
+  snapshotId: z.string().default(''),
+};
+
+export function createLegId(): string {
+  return randomBytes(4).toString('hex');
+}
+
+/** Answers the calls of the provisioner, the resizer and the snapshotter. */
+export class ControllerService {
+  private readonly api: Api;
+  private readonly scheduler: Scheduler;
+  private readonly getCluster: () => Cluster;
+
+  constructor(api: Api, scheduler: Scheduler, getCluster: () => Cluster) {
+    this.api = api;
+    this.scheduler = scheduler;
+    this.getCluster = getCluster;
+  }
+
+  readonly methods: Service = {
+    ControllerGetCapabilities: () => ({
+      capabilities: CAPABILITIES.map((type) => ({ rpc: { type } })),
+    }),
+    CreateVolume: defineMethod(CREATE_VOLUME, (request) => this.createVolume(request)),
+    DeleteVolume: defineMethod({ volumeId: objectName }, ({ volumeId }) =>
+      this.updateIfPresent(volumeId, () => ({ deleted: true })),
+    ),
+    ValidateVolumeCapabilities: defineMethod(
+      { volumeId: objectName, volumeCapabilities: z.array(z.unknown()).min(1) },
+      async ({ volumeId, volumeCapabilities }) => {
+        checkNotDeleted(await this.api.readVolume(volumeId));
+        const { error } = z.array(capability).safeParse(volumeCapabilities);
+        return error ? { message: error.issues[0]?.message } : { confirmed: { volumeCapabilities } };
+      },
+    ),
+    ControllerExpandVolume: defineMethod({ volumeId: objectName, capacityRange }, (request) =>
+      this.expandVolume(request.volumeId, request.capacityRange),
+    ),
+    CreateSnapshot: defineMethod(
+      { sourceVolumeId: objectName, name: objectName, parameters: defineParameters({}) },
+      ({ sourceVolumeId, name }) => this.createSnapshot(sourceVolumeId, name),
+    ),
+    DeleteSnapshot: defineMethod({ snapshotId: required }, ({ snapshotId }) =>
+      this.deleteSnapshot(parseSnapshotId(snapshotId)),
+    ),
+    ListSnapshots: defineMethod(LIST_SNAPSHOTS, (request) => this.listSnapshots(request)),
+  };
+
+  private async createVolume(request: CreateRequest): Promise<object> {
+    const { name, capacityRange: range, volumeContentSource: contentSource } = request;
+    const source = toSource(request);
+    // One placement at a time, so that each one sees the space that the previous one has taken.
+    const { spec } = await this.scheduler.enqueue('placement', async () => {
+      const existing = await this.api.findVolume(name);
+      if (existing !== undefined) return existing;
+      await this.api.createVolume(name, await this.buildSpec(request, source));
+      return this.waitForVolume(name, () => true);
+    });
+    if (spec.deleted) throw new DriverError('ABORTED', `an earlier ${name} is still being deleted`);
+    const isSame =
+      spec.sizeBytes >= range.requiredBytes &&
+      spec.sizeBytes <= (range.limitBytes || Infinity) &&
+      spec.legCount === Number(request.parameters.legs) &&
+      spec.source?.volume === source?.volume &&
+      spec.source?.snapshot === source?.snapshot;
+    if (!isSame) throw new DriverError('ALREADY_EXISTS', `volume ${name} has other settings`);
+    if (source !== undefined) await this.prepareSource(name, source);
+    await this.waitForVolume(name, ({ status }) => status.provisioned);
+    const accessibleTopology = [{ segments: SHARED_TOPOLOGY }];
+    const capacityBytes = spec.sizeBytes;
+    return { volume: { volumeId: name, capacityBytes, contentSource, accessibleTopology } };
+  }
+
+  private async buildSpec(request: CreateRequest, source?: Source): Promise<VolumeSpec> {
+    const { parameters, capacityRange: range, volumeCapabilities } = request;
+    const sourceBytes = source === undefined ? 0 : await this.measureSource(source);
+    const isXfs = volumeCapabilities.some(({ mount }) => mount?.fsType === 'xfs');
+    const sizeBytes = chooseSize(
+      { ...range, requiredBytes: range.requiredBytes || sourceBytes },
+      Math.max(sourceBytes, isXfs ? MIN_XFS_BYTES : MIN_BYTES),
+    );
+    const selected = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
+    const legCount = Number(parameters.legs);
+    const claim = ['namespace', 'name'].map((key) => parameters[`${SIDECAR_PREFIX}pvc/${key}`]);
+    return {
+      sizeBytes,
+      legCount,
+      legs: placeLegs(this.getCluster(), legCount, sizeBytes, selected),
+      failover: parameters.failover,
+      verifyReads: parameters.verifyReads === 'true',
+      claim: claim.includes(undefined) ? undefined : claim.join('/'),
+      source,
+      snapshots: [],
+      deleted: false,
+    };
+  }
+
+  /** Returns the size of a source. Throws NOT_FOUND if the source cannot be copied. */
+  private async measureSource({ volume: name, snapshot }: Source): Promise<number> {
+    const volume = await this.api.readVolume(name);
+    const reported = volume.status.snapshots[snapshot];
+    if (reported === undefined && snapshot.startsWith(CLONE_PREFIX)) {
+      if (!volume.spec.snapshots.includes(snapshot)) checkNotDeleted(volume);
+      return volume.spec.sizeBytes;
+    }
+    if (reported === undefined || !volume.spec.snapshots.includes(snapshot))
+      throw new DriverError('NOT_FOUND', `snapshot ${name}@${snapshot} does not exist`);
+    if (!reported.lost) return reported.sizeBytes;
+    throw new DriverError(
+      'NOT_FOUND',
+      `snapshot ${name}@${snapshot} is lost, because its store was full or damaged. Use another snapshot`,
+    );
+  }
+
+  /** Takes the snapshot for a clone, and gives up a volume whose source has disappeared. */
+  private async prepareSource(name: string, source: Source): Promise<void> {
+    if ((await this.api.readVolume(name)).status.provisioned) return;
+    try {
+      if (source.snapshot.startsWith(CLONE_PREFIX))
+        await this.addSnapshot(source.volume, source.snapshot);
+      await this.measureSource(source);
+    } catch (error) {
+      // The provisioner does not call DeleteVolume after a final error.
+      if (error instanceof DriverError && error.code !== 'ABORTED')
+        await this.updateIfPresent(name, ({ status }) => ({ deleted: !status.provisioned }));
+      throw error;
+    }
+  }
+
+  private async expandVolume(name: string, range: Range): Promise<object> {
+    const sizeBytes = chooseSize({ ...range, requiredBytes: range.requiredBytes || 1 }, MIN_BYTES);
+    await this.api.updateSpec(name, (volume) => {
+      checkNotDeleted(volume);
+      const addedBytes = sizeBytes - volume.spec.sizeBytes;
+      if (addedBytes <= 0) return undefined;
+      const cluster = this.getCluster();
+      for (const { node } of volume.spec.legs) {
+        const info = cluster.nodes.get(node);
+        if (info === undefined || getUnprovisionedBytes(cluster, info) >= addedBytes) continue;
+        const reason = `node ${node} has no space for another ${formatQuantity(addedBytes)}`;
+        throw new DriverError('OUT_OF_RANGE', `cannot expand volume ${name}: ${reason}`);
+      }
+      return { sizeBytes };
+    });
+    const { status } = await this.waitForVolume(name, (v) => v.status.sizeBytes >= sizeBytes);
+    return { capacityBytes: status.sizeBytes, nodeExpansionRequired: true };
+  }
+
+  private async createSnapshot(volume: string, name: string): Promise<object> {
+    for (const [other, { spec }] of this.api.volumes) {
+      if (other !== volume && spec.snapshots.includes(name))
+        throw new DriverError('ALREADY_EXISTS', `snapshot ${name} belongs to volume ${other}`);
+    }
+    await this.addSnapshot(volume, name);
+    const find = (reported: Volume) => describeSnapshots(reported).find((s) => s.name === name);
+    return { snapshot: find(await this.waitForVolume(volume, (v) => find(v) !== undefined)) };
+  }
+
+  private async addSnapshot(name: string, snapshot: string): Promise<void> {
+    await this.api.updateSpec(name, (volume) => {
+      const { snapshots } = volume.spec;
+      if (snapshots.includes(snapshot)) return undefined;
+      checkNotDeleted(volume);
+      if (Object.hasOwn(volume.status.snapshots, snapshot))
+        throw new DriverError('ABORTED', `an earlier snapshot ${snapshot} is still being deleted`);
+      if (snapshots.length < MAX_SNAPSHOTS) return { snapshots: [...snapshots, snapshot] };
+      const message = `volume ${name} already has ${MAX_SNAPSHOTS} snapshots. Delete some first`;
+      throw new DriverError('RESOURCE_EXHAUSTED', message);
+    });
+  }
+
+  private async deleteSnapshot({ volume, snapshot }: Source): Promise<void> {
+    for (const [name, { spec, status }] of this.api.volumes) {
+      const isReader = spec.source?.volume === volume && spec.source.snapshot === snapshot;
+      if (isReader && !status.provisioned && !spec.deleted)
+        throw new DriverError('FAILED_PRECONDITION', `${snapshot} is being restored to ${name}`);
+    }
+    await this.updateIfPresent(volume, ({ spec }) => ({
+      snapshots: spec.snapshots.filter((name) => name !== snapshot),
+    }));
+    // ListSnapshots answers from the cache.
+    await waitFor(
+      () => (this.api.volumes.get(volume)?.spec.snapshots.includes(snapshot) ? undefined : true),
+      () => `snapshot ${snapshot} is still being deleted`,
+    );
+  }
+
+  private listSnapshots(request: z.output<z.ZodObject<typeof LIST_SNAPSHOTS>>): object {
+    const all = [...this.api.volumes.values()]
+      .flatMap(describeSnapshots)
+      .filter(({ sourceVolumeId }) => ['', sourceVolumeId].includes(request.sourceVolumeId))
+      .filter(({ snapshotId }) => ['', snapshotId].includes(request.snapshotId))
+      .sort((a, b) => (a.snapshotId < b.snapshotId ? -1 : 1));
+    const start = Number(request.startingToken);
+    if (!/^\d*$/.test(request.startingToken) || start > all.length)
+      throw new DriverError('ABORTED', `invalid starting token ${request.startingToken}`);
+    const end = start + (request.maxEntries || all.length);
+    const entries = all.slice(start, end).map((snapshot) => ({ snapshot }));
+    return { entries, nextToken: end < all.length ? String(end) : '' };
+  }
+
+  private async updateIfPresent(name: string, change: (volume: Volume) => Partial<VolumeSpec>) {
+    await this.api.updateSpec(name, change).catch((error: unknown) => {
+      if (!(error instanceof DriverError && error.code === 'NOT_FOUND')) throw error;
+    });
+  }
+
+  private waitForVolume(name: string, isDone: (volume: Volume) => boolean): Promise<Volume> {
+    const get = () => this.api.volumes.get(name);
+    return waitFor(
+      () => [get()].find((volume) => volume !== undefined && isDone(volume)),
+      () => `still waiting for volume ${name}. ${get()?.status.summary?.message ?? ''}`,
+    );
+  }
+}
+
+function checkNotDeleted({ metadata, spec }: Volume): void {
+  if (spec.deleted) throw new DriverError('NOT_FOUND', `volume ${metadata.name} has been deleted`);
+}
+
+function parseSnapshotId(id: string): Source {
+  const [volume = '', snapshot = ''] = id.split('@');
+  return { volume: toObjectName(volume), snapshot: toObjectName(snapshot) };
+}
+
+function toSource({ name, volumeContentSource: content }: CreateRequest): Source | undefined {
+  if (content?.snapshot !== undefined) return parseSnapshotId(content.snapshot.snapshotId);
+  if (content?.volume === undefined) return undefined;
+  return { volume: toObjectName(content.volume.volumeId), snapshot: CLONE_PREFIX + name };
+}
+
+/** Returns the smallest possible size within the range, in whole MiB. */
+function chooseSize({ requiredBytes, limitBytes }: Range, minBytes: number): number {
+  const maxBytes = Math.min(limitBytes || Infinity, MAX_BYTES);
+  const wanted = requiredBytes || Math.min(DEFAULT_BYTES, Math.floor(maxBytes / MIB) * MIB);
+  const sizeBytes = Math.ceil(Math.max(wanted, minBytes) / MIB) * MIB;
+  if (sizeBytes <= maxBytes) return sizeBytes;
+  const message = `the volume needs ${formatQuantity(sizeBytes)}, but the limit is ${formatQuantity(maxBytes)}`;
+  throw new DriverError('OUT_OF_RANGE', message);
+}
+
+function placeLegs(cluster: Cluster, count: number, sizeBytes: number, selected?: string): Leg[] {
+  const taken: string[] = [];
+  while (taken.length < count) {
+    const node = chooseNode(cluster, sizeBytes, taken, (name) => Number(name === selected));
+    if (node === undefined) {
+      const reasons = [...cluster.nodes.values()]
+        .filter(({ name }) => !taken.includes(name))
+        .map((info) => `; ${info.name} ${findObstacle(cluster, info, sizeBytes)}`);
+      throw new DriverError(
+        'RESOURCE_EXHAUSTED',
+        `only ${taken.length} of the ${count} required nodes can store a leg of ${formatQuantity(sizeBytes)}` +
+          `${reasons.slice(0, 10).join('')}. Add nodes or space, or use a class with fewer legs`,
+      );
+    }
+    taken.push(node);
+  }
+  return taken.map((node) => ({ id: createLegId(), node }));
+}
+
+/** Returns a volume's snapshots as CSI messages, without the temporary snapshots of clones. */
+function describeSnapshots({ metadata, spec, status }: Volume) {
+  return Object.entries(status.snapshots)
+    .filter(([name]) => spec.snapshots.includes(name) && !name.startsWith(CLONE_PREFIX))
+    .map(([name, { sizeBytes, timeMs, lost }]) => ({
+      name,
+      snapshotId: `${metadata.name}@${name}`,
+      sourceVolumeId: metadata.name,
+      sizeBytes,
+      creationTime: { seconds: Math.floor(timeMs / 1000), nanos: (timeMs % 1000) * 1e6 },
+      readyToUse: !lost,
+    }));
+}

@@ -1,0 +1,57 @@
+// The command line of dmiod-csi, the CSI driver. README.md explains the design.
+import { Command, InvalidArgumentError } from 'commander';
+
+import { VERSION } from '../core/control/version.ts';
+import { Agent } from './agent/agent.ts';
+import type { Attacher, Daemon } from './agent/host.ts';
+import type { AgentOptions } from './agent/volume.ts';
+import { formatCrds } from './api/crds.ts';
+import { Controller, type ControllerOptions } from './controller/controller.ts';
+
+/** Runs the command that the process was started with. */
+export async function runProgram(createAttacher: (daemon: Daemon) => Attacher): Promise<void> {
+  // Neither mode has state to save. As the first process of a container, Node ignores the signal.
+  process.on('SIGTERM', () => process.exit(0));
+  const program = new Command('dmiod-csi').version(VERSION);
+  program
+    .command('controller')
+    .description('serve the CSI Controller service, fail volumes over and replace legs')
+    .option('--endpoint <PATH>', 'the socket for the sidecars', '/csi/csi.sock')
+    .option('--replace-leg-after <SECONDS>', 'replace a leg that is down', parseCount, 1800)
+    .option('--storage-node-selector <LABELS>', 'KEY=VALUE,... of storage nodes', parseLabels, {})
+    .action((options: ControllerOptions) => new Controller(options).run());
+  program
+    .command('agent')
+    .description("serve the CSI Node service, and manage this node's legs and mirrors")
+    .requiredOption('--node-name <NAME>', 'the name of the Node')
+    .requiredOption('--host <ADDRESS>', 'the address at which other nodes reach dmiod')
+    .option('--port <PORT>', 'the TCP port of dmiod', parseCount, 10810)
+    .option('--data-dir <DIR>', 'the directory for the legs', '/var/lib/dmiod-csi')
+    .option('--kubelet-dir <DIR>', "the kubelet's root directory", '/var/lib/kubelet')
+    .option('--control <PATH>', 'the control socket of dmiod', '/run/dmiod/control.sock')
+    .option('--nbd-socket <PATH>', 'the NBD socket of dmiod', '/run/dmiod/nbd.sock')
+    .option('--psk-file <PATH>', 'the key of the identity "dmiod"', '/etc/dmiod/keys')
+    .option('--ready-file <PATH>', 'created once the legs are in sync', '/tmp/ready')
+    .option('--dmio <PROGRAM>', 'the dmio program', 'dmio')
+    .action((options: AgentOptions) => new Agent(options, createAttacher).run());
+  program
+    .command('crds')
+    .description('print the custom resource definitions')
+    .action(() => void process.stdout.write(formatCrds()));
+  await program.parseAsync();
+}
+
+function parseCount(text: string): number {
+  if (!/^\d+$/.test(text)) throw new InvalidArgumentError('Expected a whole number.');
+  return Number(text);
+}
+
+function parseLabels(text: string): Record<string, string> {
+  const labels: Record<string, string> = {};
+  for (const pair of text.split(',').filter((item) => item !== '')) {
+    const [key = '', value] = pair.split('=');
+    if (value === undefined) throw new InvalidArgumentError('Expected KEY=VALUE.');
+    labels[key] = value;
+  }
+  return labels;
+}

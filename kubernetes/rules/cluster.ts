@@ -1,0 +1,191 @@
+// The controller's decisions: placement, the replacement of legs, failover and the summary.
+import type { Leg, NodeInfo, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
+import { ACCEPT_DATA_LOSS } from '../api/resources.ts';
+import {
+  describeMissingLegs,
+  formatQuantity,
+  getAvailableListedLegs,
+  getZone,
+  isDisposable,
+  isLegAvailable,
+  isLegLost,
+  isNodeReady,
+  isRetired,
+  sumProvisionedBytes,
+} from './volume.ts';
+
+export interface Cluster {
+  readonly nodes: Nodes;
+  readonly volumes: readonly Volume[];
+  /** The labels that a node must have to store legs. */
+  readonly selector: Readonly<Record<string, string>>;
+}
+
+export function getUnprovisionedBytes({ volumes }: Cluster, node: NodeInfo): number {
+  return node.status.capacityBytes - sumProvisionedBytes(volumes, node.name);
+}
+
+/** Returns why a node cannot take another leg of this size, or undefined if it can. */
+export function findObstacle(
+  cluster: Cluster,
+  node: NodeInfo,
+  sizeBytes: number,
+): string | undefined {
+  const hasDaemon = node.status.conditions.some((c) => c.type === 'Ready' && c.status === 'True');
+  if (!node.isReady || !hasDaemon) return 'is not ready';
+  if (node.evacuate) return 'is being evacuated';
+  if (Object.entries(cluster.selector).some(([key, value]) => node.labels[key] !== value))
+    return 'does not match storageNodeSelector';
+  const freeBytes = Math.max(0, getUnprovisionedBytes(cluster, node));
+  return freeBytes < sizeBytes ? `has only ${formatQuantity(freeBytes)} left` : undefined;
+}
+
+/**
+ * Returns the best node for another leg: the preferred node, then a node in another zone, then the
+ * node with the most unprovisioned space.
+ * @param taken the nodes of the volume's other legs
+ * @param getPreference is positive for a node to prefer, and negative for a last resort
+ */
+export function chooseNode(
+  cluster: Cluster,
+  sizeBytes: number,
+  taken: readonly string[],
+  getPreference: (name: string) => number,
+): string | undefined {
+  const zones = taken.map((name) => getZone(cluster.nodes, name));
+  const isZoneTaken = ({ name }: NodeInfo) => Number(zones.includes(getZone(cluster.nodes, name)));
+  return [...cluster.nodes.values()]
+    .filter((node) => !taken.includes(node.name) && !findObstacle(cluster, node, sizeBytes))
+    .sort(
+      (a, b) =>
+        getPreference(b.name) - getPreference(a.name) ||
+        isZoneTaken(a) - isZoneTaken(b) ||
+        getUnprovisionedBytes(cluster, b) - getUnprovisionedBytes(cluster, a),
+    )[0]?.name;
+}
+
+/** Returns true if the leg is neither in sync nor on its way there. */
+export function isLegDown({ status }: Volume, nodes: Nodes, leg: Leg): boolean {
+  const isActive = status.inSync.includes(leg.id) || status.resyncing.includes(leg.id);
+  return !isActive || !isLegAvailable(nodes, leg);
+}
+
+/**
+ * Returns the legs that the spec should have next. A call replaces at most one leg, and only if a
+ * node can take the new leg.
+ * @param isOverdue says whether a leg has been down for longer than `replaceLegAfter`
+ */
+export function planSpecLegs(
+  cluster: Cluster,
+  volume: Volume,
+  isOverdue: (leg: Leg) => boolean,
+  newId: string,
+): Leg[] {
+  const { nodes } = cluster;
+  const { spec, status } = volume;
+  const isGone = ({ id, node }: Leg): boolean =>
+    status.legs[id] === 'deleted' ||
+    (!nodes.has(node) && (status.legs[id] === 'removed' || isDisposable(volume)));
+  const legs = spec.legs.filter((leg) => !isGone(leg));
+  const hasSource = status.inSync.length === 0 || getAvailableListedLegs(volume, nodes).length > 0;
+  if (isDisposable(volume) || !hasSource) return legs;
+  const current = legs.filter(({ retiring }) => retiring !== true);
+  for (const old of current) {
+    const isUnwanted = nodes.get(old.node)?.evacuate !== false || isRetired(status, old.id);
+    if (!isUnwanted && !isLegLost(nodes, old) && !isOverdue(old)) continue;
+    const taken = current.filter((leg) => leg !== old).map(({ node }) => node);
+    const node = chooseNode(cluster, spec.sizeBytes, taken, (name) => -Number(name === old.node));
+    if (node === undefined) continue;
+    const marked = legs.map((leg) => (leg === old ? { ...leg, retiring: true } : leg));
+    return [...marked, { id: newId, node }];
+  }
+  return legs;
+}
+
+/**
+ * Returns the change that makes a stale leg the volume's only copy, or undefined if `id` is no such
+ * leg or an up-to-date leg is available. The other legs are retired, because they will have diverged.
+ */
+export function acceptDataLoss(
+  volume: Volume,
+  nodes: Nodes,
+  id: string,
+): Partial<VolumeStatus> | undefined {
+  const { status } = volume;
+  if (status.legs[id] !== 'member' || status.inSync.includes(id)) return undefined;
+  if (getAvailableListedLegs(volume, nodes).length > 0) return undefined;
+  const legs = { ...status.legs };
+  for (const [other, state] of Object.entries(legs))
+    if (other !== id && state === 'member') legs[other] = 'retired';
+  return { inSync: [id], legs, primary: '', staged: false };
+}
+
+/** What rule 6 needs to know about a pod that uses the volume on a node that is not Ready. */
+export interface PodInfo {
+  readonly hasController: boolean;
+  /** True if the pod also uses another driver's ReadWriteOnce volume, which cannot follow it. */
+  readonly hasForeignVolume: boolean;
+}
+
+/** Returns why the controller must not delete the pod, or undefined if it may (rule 6). */
+export function findFailoverObstacle(
+  volume: Volume,
+  nodes: Nodes,
+  pod: PodInfo,
+): string | undefined {
+  const readyCount = [...nodes.values()].filter(({ isReady }) => isReady).length;
+  if (volume.spec.failover === 'manual') return 'the failover policy is manual';
+  if (getAvailableListedLegs(volume, nodes).length === 0) return 'no up-to-date leg is available';
+  if (2 * readyCount < nodes.size) return 'most nodes are not ready';
+  if (!pod.hasController) return 'no controller would create the pod again';
+  return pod.hasForeignVolume ? "the pod also uses another driver's volume" : undefined;
+}
+
+type Summary = NonNullable<VolumeStatus['summary']>;
+
+/** Returns the columns for kubectl, and the message that the claim gets as an event. */
+export function summarize(volume: Volume, nodes: Nodes): Summary {
+  const { spec, status } = volume;
+  const [state, text] = describeState(volume, nodes);
+  const lost = Object.keys(status.snapshots).filter((name) => status.snapshots[name]?.lost);
+  const isExpanding = status.provisioned && status.sizeBytes < spec.sizeBytes;
+  const sentences = [
+    text,
+    isExpanding && state !== 'Healthy' ? 'The expansion waits until all legs are in sync' : '',
+    lost.length > 0 ? `These snapshots are lost: ${lost.join(', ')}` : '',
+    status.error === '' ? '' : `Last error: ${status.error}`,
+  ];
+  return {
+    state,
+    message: sentences.filter((sentence) => sentence !== '').join('. '),
+    size: formatQuantity(spec.sizeBytes),
+    inSync: `${getAvailableListedLegs(volume, nodes).length}/${spec.legCount}`,
+  };
+}
+
+function describeState(volume: Volume, nodes: Nodes): [Summary['state'], string] {
+  const { metadata, spec, status } = volume;
+  const join = (legs: readonly Leg[]) => legs.map(({ node }) => node).join(', ');
+  const current = spec.legs.filter(({ retiring }) => retiring !== true);
+  if (isDisposable(volume)) return ['Deleting', `Deleting the legs on ${join(spec.legs)}`];
+  if (!status.provisioned) {
+    const copy = spec.source ? `, and copying ${spec.source.volume}@${spec.source.snapshot}` : '';
+    return ['Creating', `Creating legs on ${join(current)}${copy}`];
+  }
+  const inSync = getAvailableListedLegs(volume, nodes);
+  if (inSync.length === 0) {
+    const stale = spec.legs.find((l) => status.legs[l.id] === 'member' && isLegAvailable(nodes, l));
+    const command = `kubectl annotate dmiodvolume ${metadata.name} ${ACCEPT_DATA_LOSS}=${stale?.id}`;
+    const remedy = stale ? `. To continue with the older data on ${stale.node}, run: ${command}` : '';
+    return ['Unavailable', `The volume waits, because ${describeMissingLegs(volume)}${remedy}`];
+  }
+  if (status.staged && !isNodeReady(nodes, status.primary))
+    return ['Unavailable', `The volume is in use on ${status.primary}, which is not ready`];
+  const behind = current.filter((leg) => !inSync.includes(leg));
+  const down = behind.filter((leg) => isLegDown(volume, nodes, leg));
+  const good = `The legs on ${join(inSync)} are in sync`;
+  if (down.length > 0 && inSync.length < spec.legCount)
+    return ['Degraded', `${good}, but not those on ${join(down)}`];
+  if (behind.length > 0) return ['Resyncing', `${good}. Resyncing the legs on ${join(behind)}`];
+  return ['Healthy', good];
+}

@@ -1,0 +1,191 @@
+/**
+ * Decides what an agent has to do for a volume. The agent first asks with cached objects, and then
+ * asks again with fresh ones before it acts.
+ */
+import type { CheckpointInfo } from '../../core/control/snapshots.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
+import type { Leg, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
+import { isBlocked, isPrimary, mayRetire } from './protocol.ts';
+import {
+  computeLegBytes,
+  computeStoreBytes,
+  getAvailableListedLegs,
+  isDisposable,
+  isLegAvailable,
+  isLegLost,
+  isNodeReady,
+  isRetired,
+  MIB,
+  parseLegId,
+} from './volume.ts';
+
+/** The store stops growing once it has this multiple of the volume's size. */
+const MAX_STORE_FACTOR = 4;
+
+/** What one node knows about one volume. */
+export interface View {
+  readonly node: string;
+  readonly nodes: Nodes;
+  readonly volume: Volume;
+  readonly mirror: DeviceStatus | undefined;
+  readonly isAttached: boolean;
+  /** True while a CSI call may be about to attach the mirror. */
+  readonly isStaging: boolean;
+}
+
+export type RoleAction = 'step-down' | 'release' | 'take-over' | 'mark-staged' | 'mark-unstaged';
+
+/** Decides whether this node starts or stops the mirror, or corrects `staged`. */
+export function planRole(view: View): RoleAction | undefined {
+  const { node, nodes, volume, mirror, isAttached, isStaging } = view;
+  const { spec, status } = volume;
+  if (status.primary !== node) {
+    if (mirror !== undefined) return 'step-down';
+    if (status.staged || isDisposable(volume) || isNodeReady(nodes, status.primary)) return;
+    const candidates = status.inSync.length > 0 ? getAvailableListedLegs(volume, nodes) : spec.legs;
+    const first = candidates.find((l) => isLegAvailable(nodes, l) && !isRetired(status, l.id));
+    return first?.node === node ? 'take-over' : undefined;
+  }
+  if (isAttached || isStaging) {
+    if (status.staged || !isAttached) return;
+    // The controller has cleared `staged` while this node was away.
+    return isDisposable(volume) ? 'release' : 'mark-staged';
+  }
+  if (status.staged) return 'mark-unstaged';
+  const hasLeg = spec.legs.some((leg) => leg.node === node && !isRetired(status, leg.id));
+  if (isDisposable(volume) || !hasLeg) return 'release';
+  return needsRestart(view) && canStart(volume, nodes) ? 'take-over' : undefined;
+}
+
+/** Returns false if an assembly could only find stale legs. */
+export function canStart(volume: Volume, nodes: Nodes): boolean {
+  return volume.status.inSync.length === 0 || getAvailableListedLegs(volume, nodes).length > 0;
+}
+
+/**
+ * Returns true unless the local mirror belongs to the record and can make progress. A mirror that
+ * has started from a stale leg cannot re-add a newer leg, so only a new assembly helps.
+ */
+export function needsRestart({ node, nodes, volume, mirror }: View): boolean {
+  if (mirror === undefined || !isPrimary(volume, node, mirror.epoch)) return true;
+  const hasMoved = ({ leg: uri, state }: DeviceStatus['legs'][number]): boolean => {
+    const host = volume.spec.legs.find(({ id }) => id === parseLegId(uri))?.node ?? node;
+    const address = nodes.get(host)?.status.address ?? '';
+    return state !== 'in-sync' || (host !== node && !uri.includes(address));
+  };
+  if (mirror.state === 'starting' && mirror.legStatesToken === null) return false;
+  return mirror.state === 'failed' || isBlocked(volume, mirror) || mirror.legs.every(hasMoved);
+}
+
+/** Returns true if the mirror runs and waits for nothing. */
+export function isServing(mirror: DeviceStatus | undefined): mirror is DeviceStatus {
+  return ['in-sync', 'degraded', 'resyncing'].includes(mirror?.state ?? '');
+}
+
+/**
+ * Returns the legs from which to start the mirror. Leaving a leg out is as safe as not reaching it,
+ * and saves the wait for a dead node.
+ */
+export function chooseStartLegs({ spec, status }: Volume, nodes: Nodes): Leg[] {
+  const members = spec.legs.filter(({ id }) => status.legs[id] === 'member');
+  if (members.length === 0) return spec.legs.filter((leg) => leg.retiring !== true);
+  return members.filter((leg) => isLegAvailable(nodes, leg));
+}
+
+/** Decides what happens to a leg file of this node. `device` is the leg's export. */
+export function planLegFile(
+  { volume, nodes, mirror }: View,
+  leg: Leg,
+  device: DeviceStatus | undefined,
+): 'create' | 'grow' | 'delete' | undefined {
+  const state = volume.status.legs[leg.id];
+  if (state === 'deleted') return undefined;
+  if (state === 'removed') return 'delete';
+  if (isDisposable(volume))
+    return mirror !== undefined || isNodeReady(nodes, volume.status.primary) ? undefined : 'delete';
+  // A new file for a member would have forgotten its writer epoch, so the leg is replaced instead.
+  if (device === undefined) return state === undefined ? 'create' : undefined;
+  const isTooSmall = (device.sizeBytes ?? Infinity) < computeLegBytes(volume);
+  return isTooSmall && isServing(device) && !isLegLost(nodes, leg) ? 'grow' : undefined;
+}
+
+export interface LegAction {
+  readonly kind: 'leg-add' | 'leg-re-add' | 'retire';
+  readonly leg: Leg;
+}
+
+/** Returns the changes that bring the legs of the primary's mirror in line with the spec. */
+export function planLegs({ volume, nodes }: View, mirror: DeviceStatus): LegAction[] {
+  return volume.spec.legs.flatMap((leg): LegAction[] => {
+    const { status } = volume;
+    if (leg.retiring === true && status.legs[leg.id] !== 'removed' && mayRetire(volume, leg.id))
+      return isServing(mirror) ? [{ kind: 'retire', leg }] : [];
+    if (isRetired(status, leg.id) || !isLegAvailable(nodes, leg)) return [];
+    const state = mirror.legs.find((item) => parseLegId(item.leg) === leg.id)?.state;
+    if (state === undefined) return isServing(mirror) ? [{ kind: 'leg-add', leg }] : [];
+    return state === 'in-sync' || state === 'resyncing' ? [] : [{ kind: 'leg-re-add', leg }];
+  });
+}
+
+/** Returns the read policy that keeps reads off the network if this node has a leg. */
+export function chooseReadPolicy(mirror: DeviceStatus): string {
+  const local = mirror.legs.find((l) => l.state === 'in-sync' && l.leg.startsWith('nbd+unix:'));
+  return local === undefined ? 'least-pending' : `prefer=${local.index}`;
+}
+
+/** Returns the fields of the status that only repeat the mirror's status. */
+export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<VolumeStatus> {
+  const { resync, snapshots: store } = mirror;
+  const resyncing = mirror.legs.filter(({ state }) => state === 'resyncing');
+  // Steps of 5% limit the number of writes, each of which reaches every node.
+  const percent = resync && 5 * Math.floor((20 * resync.doneBytes) / (resync.totalBytes || 1));
+  let storeBytes = Math.max(computeStoreBytes(volume), store?.storeBytes ?? 0);
+  const isNearlyFull = store !== null && store.usedBytes > 0.75 * store.capacityBytes;
+  const mayGrow = storeBytes < MAX_STORE_FACTOR * volume.spec.sizeBytes;
+  if (isNearlyFull && mayGrow && storeBytes === store.storeBytes)
+    storeBytes += volume.spec.sizeBytes;
+  return {
+    resyncing: resyncing.map(({ leg }) => parseLegId(leg)).sort(),
+    resync: percent === null ? '' : `${percent}%`,
+    sizeBytes: mirror.sizeBytes ?? 0,
+    storeBytes: Math.max(volume.status.storeBytes, storeBytes),
+  };
+}
+
+/** Returns true if the mirror or its store is smaller than the volume asks for. */
+export function needsResize(volume: Volume, mirror: DeviceStatus): boolean {
+  const storeBytes = mirror.snapshots?.storeBytes ?? 0;
+  return (
+    (mirror.sizeBytes ?? 0) < volume.spec.sizeBytes || storeBytes + MIB <= computeStoreBytes(volume)
+  );
+}
+
+/** Returns true if the spec, the status and the mirror may disagree about the snapshots. */
+export function needsSnapshotUpdate({ spec, status }: Volume, mirror: DeviceStatus): boolean {
+  const intact = Object.values(status.snapshots).filter(({ lost }) => !lost);
+  return (
+    String(spec.snapshots.toSorted()) !== String(Object.keys(status.snapshots).sort()) ||
+    mirror.snapshots?.count !== intact.length
+  );
+}
+
+/**
+ * Returns the status of the wanted snapshots that exist or have existed. A lost snapshot keeps its
+ * entry, so that it is never created again with newer content.
+ */
+export function reportSnapshots(
+  { spec, status }: Volume,
+  checkpoints: readonly CheckpointInfo[],
+  formatted: boolean,
+): VolumeStatus['snapshots'] {
+  const snapshots: VolumeStatus['snapshots'] = {};
+  for (const name of spec.snapshots) {
+    const found = checkpoints.find((checkpoint) => checkpoint.name === name);
+    const known = status.snapshots[name] ?? found;
+    if (known === undefined) continue;
+    const lost = found?.id !== known.id || found.kind !== 'snapshot';
+    const { id, sizeBytes, timeMs } = known;
+    snapshots[name] = { formatted, ...status.snapshots[name], id, sizeBytes, timeMs, lost };
+  }
+  return snapshots;
+}

@@ -1,0 +1,85 @@
+// Names, sizes and facts that follow from a DmiodVolume and the nodes.
+import type { Leg, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
+
+export const MIB = 2 ** 20;
+/** The prefix of a clone's temporary snapshot, which the name of the clone follows. */
+export const CLONE_PREFIX = 'clone.';
+const ZONE_LABEL = 'topology.kubernetes.io/zone';
+
+export function toExportName({ metadata }: Volume, leg: Leg): string {
+  return `${metadata.name}.${leg.id}`;
+}
+
+/** Returns the ID in a leg's URI. Nothing else identifies a leg, because each node uses other URIs. */
+export function parseLegId(uri: string): string {
+  return /\.([0-9a-f]{8})\?/.exec(uri)?.[1] ?? '';
+}
+
+/** Returns a store size that holds one snapshot even if the whole volume is overwritten. */
+export function computeStoreBytes({ spec, status }: Volume): number {
+  return Math.max(status.storeBytes, addMargin(spec.sizeBytes, 4));
+}
+
+/** Returns the apparent size of a leg file: the data, the store, and room for dmiod's metadata. */
+export function computeLegBytes(volume: Volume): number {
+  return addMargin(volume.spec.sizeBytes + computeStoreBytes(volume), 16);
+}
+
+function addMargin(bytes: number, extraMib: number): number {
+  return (Math.ceil((bytes * 1.01) / MIB) + extraMib) * MIB;
+}
+
+/** Formats a size as Kubernetes does, with up to three significant digits. */
+export function formatQuantity(bytes: number): string {
+  const units = ['Mi', 'Gi', 'Ti', 'Pi'];
+  const power = Math.max(0, Math.floor(Math.log2(bytes / MIB) / 10));
+  const value = bytes / MIB / 1024 ** power;
+  return `${value < 100 ? Number(value.toFixed(1)) : Math.round(value)}${units[power] ?? ''}`;
+}
+
+/** Returns true if nothing needs the volume's data anymore. This never becomes false again. */
+export function isDisposable({ spec, status }: Volume): boolean {
+  return spec.deleted && spec.snapshots.length === 0 && !status.staged;
+}
+
+/** Returns true if the leg has been unlisted permanently. */
+export function isRetired(status: VolumeStatus, id: string): boolean {
+  return (status.legs[id] ?? 'member') !== 'member';
+}
+
+export function isNodeReady(nodes: Nodes, name: string): boolean {
+  return nodes.get(name)?.isReady === true;
+}
+
+export function isLegLost(nodes: Nodes, leg: Leg): boolean {
+  return nodes.get(leg.node)?.status.lostLegs.includes(leg.id) === true;
+}
+
+/** Returns true if the leg can probably be reached. Safety never depends on the answer. */
+export function isLegAvailable(nodes: Nodes, leg: Leg): boolean {
+  return isNodeReady(nodes, leg.node) && !isLegLost(nodes, leg);
+}
+
+export function getListedLegs({ spec, status }: Volume): Leg[] {
+  return spec.legs.filter(({ id }) => status.inSync.includes(id));
+}
+
+export function getAvailableListedLegs(volume: Volume, nodes: Nodes): Leg[] {
+  return getListedLegs(volume).filter((leg) => isLegAvailable(nodes, leg));
+}
+
+export function getZone(nodes: Nodes, name: string): string | undefined {
+  return nodes.get(name)?.labels[ZONE_LABEL];
+}
+
+/** Returns the total size of the legs on a node. */
+export function sumProvisionedBytes(volumes: readonly Volume[], node: string): number {
+  const countLegs = ({ spec }: Volume) => spec.legs.filter((leg) => leg.node === node).length;
+  return volumes.reduce((sum, volume) => sum + countLegs(volume) * volume.spec.sizeBytes, 0);
+}
+
+/** Says which nodes must return before the volume can start, and what else can be done. */
+export function describeMissingLegs(volume: Volume): string {
+  const required = getListedLegs(volume).map(({ node }) => node);
+  return `no up-to-date leg is available. Bring back one of these nodes: ${required.join(', ')}`;
+}
