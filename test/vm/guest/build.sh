@@ -52,7 +52,7 @@ copy_modules() {
   local modules=$root/lib/modules/$version
   mkdir -p "$modules/kernel"
   (cd "$1/usr/lib/uml/modules/$version" && cp modules.builtin* modules.order "$modules/" && cd kernel &&
-    for path in block drivers/block drivers/md drivers/scsi fs/xfs fs/ext4 fs/jbd2 lib crypto security/keys; do [ ! -e $path ] || cp -r --parents $path "$modules/kernel/"; done)
+    for path in block drivers/block drivers/md drivers/scsi fs/xfs fs/ext4 fs/jbd2 fs/overlayfs lib crypto security/keys; do [ ! -e $path ] || cp -r --parents $path "$modules/kernel/"; done)
   depmod -b "$root" "$version"
 }
 copy_modules uml
