@@ -1,6 +1,7 @@
 // Prints a paragraph in Debian's machine-readable copyright format for each npm package that dmiod
 // ships. debian/rules appends the output to the package's copyright file. The list of packages comes
-// from the bundler, so a new dependency needs no change here.
+// from the bundler, so a new dependency needs no change here. Each argument names a further list, such
+// as that of the CSI driver.
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { readPackageLists, ROOT } from './system/files.js';
@@ -12,7 +13,8 @@ const APACHE_REFERENCE = 'The full text is in /usr/share/common-licenses/Apache-
 const LICENSE_FILE = /(^|\/)(licen[cs]e|copying|notice)(-\w+)?(\.md|\.txt)?$/i;
 
 const { bundled, external, fonts } = readPackageLists();
-for (const dir of [...new Set([...bundled, ...external])].sort()) printPackage(dir);
+const further = process.argv.slice(2).flatMap((file) => readPackageLists(file).bundled);
+for (const dir of [...new Set([...bundled, ...external, ...further])].sort()) printPackage(dir);
 // The license of an npm package does not apply to its fonts. In this format, the last paragraph that
 // matches a file takes precedence.
 if (fonts.length > 0) {

@@ -150,8 +150,8 @@ function listSystemFiles(prefix) {
  * `bundled` are part of the bundles, and `external` are loaded from node_modules at run time.
  * `fonts` are the bundled font files.
  */
-export function readPackageLists() {
-  return JSON.parse(readText('dist/packages.json'));
+export function readPackageLists(file = 'dist/packages.json') {
+  return JSON.parse(readText(file));
 }
 
 /**

@@ -1,0 +1,94 @@
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: dmiod-node
+  namespace: {{ .Release.Namespace }}
+spec:
+  selector:
+    matchLabels: {{ include "dmiod.labels" "node" }}
+  # A pod is Ready only when its legs are in sync, so an update never stops a leg while its peer is still resyncing.
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 1}
+  template:
+    metadata:
+      labels: {{ include "dmiod.labels" "node" }}
+      annotations:
+        kubectl.kubernetes.io/default-container: dmiod
+    spec:
+      serviceAccountName: dmiod-node
+      priorityClassName: system-node-critical
+      # The kernel's nbd driver accepts netlink requests only from the host's network namespace.
+      hostNetwork: true
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.node.nodeSelector | toJson }}
+      tolerations: {{ toJson .Values.node.tolerations }}
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      containers:
+        # The daemon has its own container, so that a crash of the agent does not pause I/O. It has no liveness probe,
+        # because killing a busy daemon only adds delay.
+        - name: dmiod
+          {{- include "dmiod.image" . | nindent 10 }}
+          # The daemon listens on the node's address, which needs brackets if it is an IPv6 address.
+          command:
+            - sh
+            - -c
+            - |
+              case $NODE_IP in *:*) NODE_IP=[$NODE_IP] ;; esac
+              exec dmiod --listen unix:/run/dmiod/nbd.sock --listen "tcp:$NODE_IP:$0" --state-dir "$1"
+            - {{ .Values.port | quote }}
+            - {{ printf "%s/state" .Values.dataDir | quote }}
+          env:
+            - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+          ports:
+            - {name: nbd, containerPort: {{ .Values.port }}}
+          # The default path is in /dev, where the runtime would create a file on the host.
+          terminationMessagePath: /tmp/termination-log
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext: {privileged: true}
+          resources: {{ toJson .Values.node.dmiodResources }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/dmiod, readOnly: true}
+            - {name: run, mountPath: /run/dmiod}
+            - {name: data, mountPath: {{ quote .Values.dataDir }}}
+            - {name: dev, mountPath: /dev}
+            - {name: modules, mountPath: /lib/modules, readOnly: true}
+        - name: agent
+          {{- include "dmiod.image" . | nindent 10 }}
+          command: [dmiod-csi, agent]
+          args:
+            - --node-name=$(NODE_NAME)
+            - --host=$(NODE_IP)
+            - --port={{ .Values.port }}
+            - --data-dir={{ .Values.dataDir }}
+            - --kubelet-dir={{ .Values.kubeletDir }}
+          env:
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+          readinessProbe:
+            exec:
+              command: [test, -e, /tmp/ready]
+            periodSeconds: 5
+            timeoutSeconds: 5
+          terminationMessagePath: /tmp/termination-log
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext: {privileged: true}
+          resources: {{ toJson .Values.node.agentResources }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/dmiod, readOnly: true}
+            - {name: run, mountPath: /run/dmiod}
+            - {name: data, mountPath: {{ quote .Values.dataDir }}}
+            - {name: dev, mountPath: /dev}
+            - {name: modules, mountPath: /lib/modules, readOnly: true}
+            - {name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: Bidirectional}
+      volumes:
+        - name: config
+          projected:
+            defaultMode: 0600
+            sources:
+              - configMap: {name: dmiod-config}
+              - secret: {name: {{ .Values.existingSecret | default "dmiod-keys" }}}
+        # The host's /run/dmiod belongs to the Debian package, which may be installed as well.
+        - {name: run, hostPath: {path: /run/dmiod-csi, type: DirectoryOrCreate}}
+        - {name: data, hostPath: {path: {{ quote .Values.dataDir }}, type: DirectoryOrCreate}}
+        - {name: dev, hostPath: {path: /dev}}
+        - {name: modules, hostPath: {path: {{ quote .Values.modulesDir }}}}
+        - {name: kubelet, hostPath: {path: {{ quote .Values.kubeletDir }}, type: Directory}}
