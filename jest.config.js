@@ -89,8 +89,8 @@ const ON_BOTH_ENGINES = [
 const project = {
   roots: ['<rootDir>/dist/test'],
   testMatch: toPatterns(['**/*']),
-  // The guest tests run only in the `vm` and `qemu` tiers.
-  testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/(vm|qemu)/'],
+  // Tests in guests and with kubelets run only in their own tiers.
+  testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/(vm|qemu|kubernetes/cluster)/'],
   testEnvironment: '<rootDir>/dist/test/support/environment.js',
   transform: {},
   // The engine that test daemons use; see test/support/process/programs.ts.
@@ -159,6 +159,15 @@ const TIERS = {
     ...run,
     ...project,
     roots: ['<rootDir>/dist/test/qemu'],
+    testPathIgnorePatterns: ['/node_modules/'],
+    maxWorkers: 1,
+    testTimeout: 1_800_000,
+  },
+  // npm run test:kubernetes
+  kubernetes: {
+    ...run,
+    ...project,
+    roots: ['<rootDir>/dist/test/kubernetes/cluster'],
     testPathIgnorePatterns: ['/node_modules/'],
     maxWorkers: 1,
     testTimeout: 1_800_000,

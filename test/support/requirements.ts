@@ -136,6 +136,16 @@ export const QEMU_REQUIREMENTS: readonly Requirement[] = [
   { command: 'cpio', debianPackage: 'cpio', reason: "packs the guest's initrd" },
 ];
 
+/** The programs that `npm run test:kubernetes` requires, apart from those that it caches itself. */
+export const KUBERNETES_REQUIREMENTS: readonly Requirement[] = [
+  { command: 'buildah', debianPackage: 'buildah', reason: 'builds the container image' },
+  { command: 'mmdebstrap', debianPackage: 'mmdebstrap', reason: 'builds the base image' },
+  { command: 'ip', debianPackage: 'iproute2', reason: "creates the cluster's network" },
+  { command: 'openssl', debianPackage: 'openssl', reason: "creates the API server's certificate" },
+  { command: 'pgrep', debianPackage: 'procps', reason: 'finds the processes of the nodes' },
+  { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a volume' },
+];
+
 /** The additional programs that `npm run test:integration` requires. */
 const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,

@@ -1,0 +1,56 @@
+// The two scenarios that CI runs.
+import { listFiles, listTraces, readDriverLog } from './checks.ts';
+import { listLegNodes, NODES } from './cluster.ts';
+import { withCluster } from './scenario.ts';
+import { Writer } from './writer.ts';
+
+it('binds a claim, follows its pod to a node without a leg, and deletes everything', () =>
+  withCluster(async (cluster) => {
+    const writer = new Writer(cluster, 'writer');
+    await writer.start();
+    const volume = await writer.readVolume();
+    const legNodes = listLegNodes(volume);
+    expect(new Set(legNodes).size).toBe(2);
+    expect(legNodes).toContain(writer.node);
+
+    const nodeWithoutLeg = NODES.find((node) => !legNodes.includes(node)) ?? '';
+    await writer.moveTo(nodeWithoutLeg);
+    expect(writer.findLostWrites()).toEqual([]);
+    expect((await writer.readVolume()).status?.primary).toBe(nodeWithoutLeg);
+    await cluster.waitUntilHealthy();
+    const { name } = volume.metadata;
+    expect(await listTraces(cluster, nodeWithoutLeg, name)).not.toEqual([]);
+
+    await cluster.kubectl('delete', 'statefulset,pvc', '--all');
+    await cluster.waitUntil('the objects of the volume are gone', async () => {
+      const volumes = await cluster.listVolumes();
+      return volumes.length + (await cluster.list('/api/v1/persistentvolumes')).length === 0;
+    });
+    for (const node of NODES) {
+      expect(listFiles(cluster, node, name)).toEqual([]);
+      expect(await listTraces(cluster, node, name)).toEqual([]);
+    }
+  }));
+
+it('restarts the pod elsewhere when the primary loses power, and resyncs the old leg', () =>
+  withCluster(async (cluster) => {
+    const writer = new Writer(cluster, 'writer');
+    await writer.start();
+    await writer.waitForWrites();
+    const oldPrimary = writer.node;
+
+    await writer.restartBy(() => cluster.control('power-off', oldPrimary));
+    expect(writer.node).not.toBe(oldPrimary);
+    expect(writer.findLostWrites()).toEqual([]);
+    const degraded = await writer.readVolume();
+    expect(degraded.status?.inSync).toHaveLength(1);
+
+    await cluster.control('power-on', oldPrimary);
+    await cluster.waitUntilHealthy();
+    expect((await writer.readVolume()).spec.legs).toEqual(degraded.spec.legs);
+    expect(readDriverLog(cluster, writer.node, 'dmiod')).toMatch(/bitmap/);
+
+    // The old primary prefers its own leg for reads, so this checks the result of the resync.
+    await writer.moveTo(oldPrimary);
+    expect(writer.findLostWrites()).toEqual([]);
+  }));
