@@ -35,7 +35,10 @@ export async function waitFor<T>(
 }
 
 /** Returns `fields` if one of them differs from that of `current`. */
-export function ifChanged<T extends object>(current: T, fields: Partial<T>): Partial<T> | undefined {
+export function ifChanged<T extends object>(
+  current: T,
+  fields: Partial<T>,
+): Partial<T> | undefined {
   return isDeepStrictEqual(current, { ...current, ...fields }) ? undefined : fields;
 }
 

@@ -46,7 +46,10 @@ for (const [dir, entry] of Object.entries(ENTRIES)) {
     (input) => /^.*node_modules\/(?:@[^/]+\/)?[^/]+/.exec(input) ?? [],
   );
   writeFileSync(join(root, dir, 'package.json'), JSON.stringify({ type: 'module' }));
-  writeFileSync(join(root, dir, 'packages.json'), JSON.stringify({ bundled: [...new Set(packages)] }));
+  writeFileSync(
+    join(root, dir, 'packages.json'),
+    JSON.stringify({ bundled: [...new Set(packages)] }),
+  );
 }
 
 for (const dir of [...Object.keys(ENTRIES), 'dist/kubernetes/csi']) {

@@ -7,7 +7,13 @@ import * as z from 'zod';
 
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { Api } from '../api/client.ts';
-import { DRIVER, nodeStatusSchema, type DmiodNode, type Leg, type Volume } from '../api/resources.ts';
+import {
+  DRIVER,
+  nodeStatusSchema,
+  type DmiodNode,
+  type Leg,
+  type Volume,
+} from '../api/resources.ts';
 import { defineMethod, IDENTITY, serve } from '../csi/server.ts';
 import { describeError } from '../rules/error.ts';
 import * as rules from '../rules/volume.ts';
@@ -47,7 +53,12 @@ export class Agent {
     await serve(endpoint, { 'csi.v1.Identity': IDENTITY, 'csi.v1.Node': node });
     await serve(join(options.kubeletDir, 'plugins_registry', `${DRIVER}.sock`), {
       'pluginregistration.Registration': {
-        GetInfo: () => ({ type: 'CSIPlugin', name: DRIVER, endpoint, supportedVersions: ['1.0.0'] }),
+        GetInfo: () => ({
+          type: 'CSIPlugin',
+          name: DRIVER,
+          endpoint,
+          supportedVersions: ['1.0.0'],
+        }),
         NotifyRegistrationStatus: defineMethod({ error: z.string().default('') }, ({ error }) => {
           if (error === '') return undefined;
           // The kubelet tries again when the restarted agent creates a new socket.
@@ -125,7 +136,10 @@ export class Agent {
     const files = new Set(await readdir(getLegDir(options)).catch(() => []));
     const { bsize, blocks, bfree, bavail } = await statfs(options.dataDir);
     if (performance.now() > this.usage.timeMs + USAGE_INTERVAL_MS)
-      this.usage = { used: rules.formatQuantity((blocks - bfree) * bsize), timeMs: performance.now() };
+      this.usage = {
+        used: rules.formatQuantity((blocks - bfree) * bsize),
+        timeMs: performance.now(),
+      };
     // The blocks that are reserved for root do not count.
     const capacityBytes = Math.floor(((blocks - bfree + bavail) * bsize) / rules.MIB) * rules.MIB;
     const legs = volumes.flatMap((volume) =>

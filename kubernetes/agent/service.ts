@@ -142,7 +142,11 @@ async function measure(path: string): Promise<object> {
   if ((await stat(path)).isBlockDevice())
     return { usage: [{ unit: 'BYTES', total: await readDeviceBytes(path) }] };
   const { bsize, blocks, bfree, bavail, files, ffree } = await statfs(path);
-  const bytes = { total: blocks * bsize, used: (blocks - bfree) * bsize, available: bavail * bsize };
+  const bytes = {
+    total: blocks * bsize,
+    used: (blocks - bfree) * bsize,
+    available: bavail * bsize,
+  };
   const inodes = { total: files, used: files - ffree, available: ffree };
   return {
     usage: [

@@ -77,7 +77,8 @@ export class LocalVolume implements protocol.Ports {
     const startAsPrimary = (lane: string, task: (view: PrimaryView) => Promise<unknown>) =>
       start(lane, () => this.runAsPrimary(lane, task));
     const legActions = rules.planLegs(view, mirror);
-    for (const { leg } of legActions) startAsPrimary(`leg ${leg.id}`, (v) => this.changeLeg(v, leg));
+    for (const { leg } of legActions)
+      startAsPrimary(`leg ${leg.id}`, (v) => this.changeLeg(v, leg));
     if (!rules.isServing(mirror)) return;
     const needsContent = !volume.status.provisioned || rules.needsSnapshotUpdate(volume, mirror);
     if (needsContent) startAsPrimary('content', (v) => this.updateContent(v));
@@ -85,7 +86,9 @@ export class LocalVolume implements protocol.Ports {
     if (needsResize) startAsPrimary('resize', (v) => this.resize(v));
     const readPolicy = rules.chooseReadPolicy(mirror);
     if (readPolicy !== mirror.options.readPolicy)
-      start('reads', () => this.context.daemon.call('set', { name: this.name, options: { readPolicy } }));
+      start('reads', () =>
+        this.context.daemon.call('set', { name: this.name, options: { readPolicy } }),
+      );
     const cleared = legActions.length === 0 && !needsContent && !needsResize && { error: '' };
     const report = (now: Volume) =>
       ifChanged(now.status, { ...rules.reportMirror(now, mirror), ...cleared });
@@ -97,7 +100,8 @@ export class LocalVolume implements protocol.Ports {
   /** Removes a mirror whose DmiodVolume is gone, unless a pod still uses it. This deletes no data. */
   async removeOrphan(): Promise<void> {
     const mirror = await this.readMirror();
-    if (mirror === undefined || (await this.context.api.findVolume(this.name)) !== undefined) return;
+    if (mirror === undefined || (await this.context.api.findVolume(this.name)) !== undefined)
+      return;
     const isUsable = rules.isServing(mirror) && mirror.legs.some((leg) => leg.recovery === null);
     if (!isUsable || this.context.attacher.find(mirror) === undefined) await this.removeMirror();
   }
@@ -128,7 +132,8 @@ export class LocalVolume implements protocol.Ports {
     });
     const mirror = await waitFor(
       async () => [await this.readMirror()].find(rules.isServing),
-      () => `volume ${this.name} waits: ${describeMissingLegs(api.volumes.get(this.name) ?? volume)}`,
+      () =>
+        `volume ${this.name} waits: ${describeMissingLegs(api.volumes.get(this.name) ?? volume)}`,
     );
     return { volume, mirror };
   }
@@ -149,7 +154,8 @@ export class LocalVolume implements protocol.Ports {
       await protocol.updateAsPrimary(this, epoch, () => ({ staged: action === 'mark-staged' }));
     } else {
       await this.removeMirror();
-      if (action === 'release') await protocol.updateAsPrimary(this, epoch, () => ({ primary: '' }));
+      if (action === 'release')
+        await protocol.updateAsPrimary(this, epoch, () => ({ primary: '' }));
     }
   }
 
@@ -194,7 +200,12 @@ export class LocalVolume implements protocol.Ports {
     return this.context.scheduler.isBusy(`${this.name} stage`);
   }
 
-  private toView(volume: Volume, nodes: Nodes, mirror: DeviceStatus | undefined, isStaging: boolean) {
+  private toView(
+    volume: Volume,
+    nodes: Nodes,
+    mirror: DeviceStatus | undefined,
+    isStaging: boolean,
+  ) {
     const isAttached = mirror !== undefined && this.context.attacher.find(mirror) !== undefined;
     return { node: this.node, nodes, volume, mirror, isAttached, isStaging };
   }
@@ -225,7 +236,9 @@ export class LocalVolume implements protocol.Ports {
     // A new leg often needs a few attempts, because its node has not created the export yet.
     if (this.context.scheduler.isStuck(`${this.name} ${lane}`)) {
       await this.update(({ status }) =>
-        status.primary === this.node ? ifChanged(status, { error: describeError(error) }) : undefined,
+        status.primary === this.node
+          ? ifChanged(status, { error: describeError(error) })
+          : undefined,
       );
     }
     throw error;
@@ -270,14 +283,21 @@ export class LocalVolume implements protocol.Ports {
     if (action === undefined) return;
     const { kind, leg } = action;
     if (kind === 'retire') await protocol.retireLeg(this, id);
-    else await this.context.daemon.call(kind, { name: this.name, leg: this.toLegUri(view.volume, leg) });
+    else
+      await this.context.daemon.call(kind, {
+        name: this.name,
+        leg: this.toLegUri(view.volume, leg),
+      });
     log.info({ volume: this.name, leg: id }, kind);
   }
 
   /** Fails until the agents of all legs have grown their files. */
   private async resize({ volume, mirror }: PrimaryView): Promise<void> {
     if (!rules.needsResize(volume, mirror)) return;
-    const sizes = { sizeBytes: volume.spec.sizeBytes, snapshotSpaceBytes: computeStoreBytes(volume) };
+    const sizes = {
+      sizeBytes: volume.spec.sizeBytes,
+      snapshotSpaceBytes: computeStoreBytes(volume),
+    };
     await this.context.daemon.call('resize', { name: this.name, ...sizes });
   }
 
@@ -323,7 +343,12 @@ export class LocalVolume implements protocol.Ports {
     for (const { id, name: snapshot, label } of existing) {
       // Other labels belong to an administrator's `dmio backup` or schedule.
       if (label === REPLICA_LABEL || (label === null && !wanted.includes(snapshot)))
-        await daemon.call('snapshot-remove', { name, snapshot: id, keepBookmark: false, force: true });
+        await daemon.call('snapshot-remove', {
+          name,
+          snapshot: id,
+          keepBookmark: false,
+          force: true,
+        });
     }
     const known = rules.reportSnapshots(volume, existing, false);
     for (const snapshot of wanted.filter((item) => !Object.hasOwn(known, item))) {

@@ -106,7 +106,8 @@ export class Controller {
       rules.isLegDown(volume, cluster.nodes, leg);
     const legs = rules.planSpecLegs(cluster, volume, isOverdue, createLegId());
     // The spec records the end of the copy too, because backup tools restore objects without a status.
-    const copied = status.provisioned && spec.source && { source: { ...spec.source, isCopied: true } };
+    const copied = status.provisioned &&
+      spec.source && { source: { ...spec.source, isCopied: true } };
     return ifChanged(spec, { legs, ...copied });
   }
 
@@ -202,7 +203,13 @@ export class Controller {
       // `kubectl describe` selects events by the UID.
       const claim = await core.readNamespacedPersistentVolumeClaim({ namespace, name }, TIMEOUT);
       const { uid = '' } = claim.metadata ?? {};
-      const involvedObject = { apiVersion: 'v1', kind: 'PersistentVolumeClaim', namespace, name, uid };
+      const involvedObject = {
+        apiVersion: 'v1',
+        kind: 'PersistentVolumeClaim',
+        namespace,
+        name,
+        uid,
+      };
       const times = { firstTimestamp: new Date(), lastTimestamp: new Date(), count: 1 };
       const metadata = { generateName: `${name}-` };
       const source = { component: DRIVER };

@@ -104,7 +104,9 @@ export class ControllerService {
       async ({ volumeId, volumeCapabilities }) => {
         checkNotDeleted(await this.api.readVolume(volumeId));
         const { error } = z.array(capability).safeParse(volumeCapabilities);
-        return error ? { message: error.issues[0]?.message } : { confirmed: { volumeCapabilities } };
+        return error
+          ? { message: error.issues[0]?.message }
+          : { confirmed: { volumeCapabilities } };
       },
     ),
     ControllerExpandVolume: defineMethod({ volumeId: objectName, capacityRange }, (request) =>

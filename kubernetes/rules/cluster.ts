@@ -176,7 +176,9 @@ function describeState(volume: Volume, nodes: Nodes): [Summary['state'], string]
   if (inSync.length === 0) {
     const stale = spec.legs.find((l) => status.legs[l.id] === 'member' && isLegAvailable(nodes, l));
     const command = `kubectl annotate dmiodvolume ${metadata.name} ${ACCEPT_DATA_LOSS}=${stale?.id}`;
-    const remedy = stale ? `. To continue with the older data on ${stale.node}, run: ${command}` : '';
+    const remedy = stale
+      ? `. To continue with the older data on ${stale.node}, run: ${command}`
+      : '';
     return ['Unavailable', `The volume waits, because ${describeMissingLegs(volume)}${remedy}`];
   }
   if (status.staged && !isNodeReady(nodes, status.primary))
