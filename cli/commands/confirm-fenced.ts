@@ -9,6 +9,11 @@ import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, resolveLegOrIndex, withExample } from '../context.ts';
 
+interface ConfirmOptions {
+  readonly force?: boolean;
+  readonly ifToken?: string;
+}
+
 /**
  * Registers `dmio confirm-fenced`. The command prints the legs that the mirror has stopped waiting
  * for, and the legs that the mirror is still waiting for. If the mirror was not waiting for any
@@ -34,14 +39,19 @@ export function addConfirmFenced(program: Command): void {
       '[LEG...]',
       'legs to stop waiting for, by path, URI or index (default: every leg that the mirror is waiting for)',
     )
-    .option('--force', 'resume I/O even if the mirror uses --on-peer-loss wait');
+    .option('--force', 'resume I/O even if the mirror uses --on-peer-loss wait')
+    .option(
+      '--if-token <TOKEN>',
+      'refuse unless "dmio status --json" still shows this legStatesToken; for cluster managers',
+    );
   withExample(command, 'dmio confirm-fenced data', 'dmio confirm-fenced data 1 --force');
-  command.action(async (name: string, legs: string[], { force }: { force?: boolean }) => {
+  command.action(async (name: string, legs: string[], { force, ifToken }: ConfirmOptions) => {
     const context = new CommandContext(command);
     const report = await context.call('confirm-fenced', {
       name,
       legs: legs.map(resolveLegOrIndex),
       force,
+      ifToken,
     });
     const { givenUp, waitsFor } = report;
     const lines = [

@@ -298,6 +298,8 @@ const COMMAND_ARGS = {
     name: z.string(),
     legs: z.array(z.string()).optional(),
     force: z.boolean().optional(),
+    /** Refuses the command unless the mirror's status still has this `legStatesToken`. */
+    ifToken: z.string().optional(),
   }),
   /** In these commands, `snapshot`, `from` and `to` are the name or the ID of a checkpoint. */
   'snapshot-create': z.strictObject({

@@ -52,6 +52,8 @@ export type Refusal =
   | { readonly code: 'data-too-large'; readonly leg: string }
   /** The leg still has I/O in flight or is not responding. The same command may succeed later. */
   | { readonly code: 'leg-not-ready' }
+  /** The token given to `dmio confirm-fenced` is no longer the mirror's `legStatesToken`. */
+  | { readonly code: 'leg-states-changed' }
   /** The legs have no space for the size that `dmio resize` requested. */
   | { readonly code: 'legs-too-small' }
   /** The leg cannot be extended, and has no space for a snapshot store. */

@@ -161,6 +161,13 @@ export interface DeviceStatus {
    * return or an operator runs `dmio confirm-fenced`.
    */
   readonly waitsFor: readonly string[];
+  /**
+   * An opaque value for `dmio confirm-fenced --if-token`, which changes whenever a leg changes state
+   * or the mirror restarts. Null unless the device is a running mirror.
+   */
+  readonly legStatesToken: string | null;
+  /** The writer epoch with which a mirror claims legs that a dmiod exports. Null for other devices. */
+  readonly epoch: number | null;
   /** The NBD URI under which clients reach the device, or null if there is none. */
   readonly uri: string | null;
   /** The number of open NBD connections to the device. */

@@ -232,8 +232,8 @@ const COMMANDS: Commands = {
    * Resumes a mirror that suspended I/O when it lost contact with the remote `legs`. With this
    * command, the operator confirms that the host of those legs can no longer write.
    */
-  'confirm-fenced': ({ name, legs = [], force }, { manager }) =>
-    manager.getLegManager(name).confirmFenced(legs, force === true),
+  'confirm-fenced': ({ name, legs = [], force, ifToken }, { manager }) =>
+    manager.getLegManager(name).confirmFenced(legs, force === true, ifToken),
   'leg-add': ({ name, leg, ...options }, context, signal) =>
     addLeg(name, { leg, replaces: null }, options, context, signal),
   /** Adds `leg`. The mirror removes the leg `old` once the new leg is in sync. */

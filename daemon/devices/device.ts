@@ -240,6 +240,8 @@ export class Device {
       onPeerLoss: options.onPeerLoss,
       options,
       waitsFor: runtimeStatus.waitsFor,
+      legStatesToken: runtimeStatus.legStatesToken,
+      epoch: regions === null ? null : this.currentLegs.writer.number,
       uri,
       connections: this.connections,
       attached: [],

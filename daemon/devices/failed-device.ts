@@ -174,6 +174,8 @@ export function getRecordedStatus(
     onPeerLoss: options.onPeerLoss,
     options,
     waitsFor: [],
+    legStatesToken: null,
+    epoch: record?.mirror ? (record.writer?.number ?? null) : null,
     uri: null,
     connections: 0,
     attached: [],

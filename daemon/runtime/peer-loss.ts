@@ -9,9 +9,12 @@
  *
  * The policy also decides whether a mirror survives the takeover of a remote leg.
  */
+import { createHash, randomUUID } from 'node:crypto';
+
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { formatPeerLossMessage, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import type { Leg } from '../../core/mirror/legs/leg.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 
 /**
@@ -20,6 +23,20 @@ import type { MirrorDevice } from '../../core/mirror/mirror.ts';
  */
 export function listAwaitedLegs(mirror: MirrorDevice | null): readonly string[] {
   return mirror?.peerLossGate.awaitedLegs.map(({ name }) => name) ?? [];
+}
+
+/** A random ID for each leg object, which differs after a restart and when a slot is reused. */
+const legObjectIds = new WeakMap<Leg, string>();
+
+/** Returns `DeviceStatus.legStatesToken`. The token differs even if a leg returns and is lost again. */
+export function computeLegStatesToken({ legs }: MirrorDevice): string {
+  const hash = createHash('sha256');
+  for (const leg of legs) {
+    const id = legObjectIds.get(leg) ?? randomUUID();
+    legObjectIds.set(leg, id);
+    hash.update(`${id} ${leg.transitionCount}\n`);
+  }
+  return hash.digest('hex').slice(0, 32);
 }
 
 /** Returns the error that explains the suspension, or null if I/O is not suspended. */

@@ -41,6 +41,7 @@ import type { BuiltDevice } from './build-device.ts';
 import {
   ioSuspendedError,
   checkIoNotSuspended,
+  computeLegStatesToken,
   listAwaitedLegs,
   survivesTakeover,
 } from './peer-loss.ts';
@@ -80,7 +81,11 @@ export interface LegCalls {
    * those that are still awaited.
    */
   'confirm-fenced': {
-    readonly args: { readonly legs: readonly string[]; readonly force: boolean };
+    readonly args: {
+      readonly legs: readonly string[];
+      readonly force: boolean;
+      readonly ifToken: string | undefined;
+    };
     readonly value: ConfirmFencedReport;
   };
   /** Submits one bio directly to a leg (leg-proxy.ts). */
@@ -237,8 +242,16 @@ export const LEG_HANDLERS: LegHandlers = {
     reply.done(null);
   },
 
-  'confirm-fenced': (parts, { legs, force }, reply) => {
+  'confirm-fenced': (parts, { legs, force, ifToken }, reply) => {
     const mirror = requireMirror(parts);
+    if (ifToken !== undefined && ifToken !== computeLegStatesToken(mirror)) {
+      const reason = 'a leg has changed state or the mirror has restarted since the token was read';
+      throw new ControlError(
+        'busy',
+        `cannot confirm fencing for ${mirror.name}: ${reason}. Read the status again`,
+        { code: 'leg-states-changed' },
+      );
+    }
     const named = legs.map((leg) => requireLeg(mirror, leg));
     const fenced = mirror.peerLossGate.awaitedLegs.filter(
       (leg) => named.length === 0 || named.includes(leg),

@@ -11,7 +11,7 @@ import { formatLiveTable } from '../table/print.ts';
 import { listRemoteDevices, type BuiltDevice } from './build-device.ts';
 import { locateRanges } from './store-repair.ts';
 import { getSnapshotSummary } from './rpc-snapshots.ts';
-import { listAwaitedLegs } from './peer-loss.ts';
+import { computeLegStatesToken, listAwaitedLegs } from './peer-loss.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { describeScrubFailure } from '../../core/control/device-text.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
@@ -23,6 +23,7 @@ export interface RuntimeStatus extends Pick<
   DeviceStatus,
   | 'state'
   | 'waitsFor'
+  | 'legStatesToken'
   | 'eventNr'
   | 'regions'
   | 'bitmap'
@@ -66,6 +67,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
   const common = {
     keepsChecksums: (mirror?.checksums ?? null) !== null,
     waitsFor: listAwaitedLegs(mirror),
+    legStatesToken: mirror && computeLegStatesToken(mirror),
     sizeBytes: sectorsToBytes(parts.top.sectors),
     snapshots: getSnapshotSummary(parts),
     spec: withLegs(parts.spec, currentLegs ?? []),

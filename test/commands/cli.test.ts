@@ -66,6 +66,8 @@ describe('a mirror', () => {
       onPeerLoss: 'continue',
       options: withDefaults({ checksums: 'on' }),
       waitsFor: [],
+      legStatesToken: expect.any(String) as string,
+      epoch: expect.any(Number) as number,
       uri: formatUri('data'),
       connections: 0,
       attached: [],
@@ -144,7 +146,14 @@ it('accepts a multi-line table with relative paths, and prints it in a reusable 
   const table = await ok('table t');
   expect(table).toBe(`0 8 linear ${path('a\\ b.img')} 16\n8 8 zero\n`);
   expect(await ok('deps t')).toBe(`1 dependencies  : (${path('a b.img')})\n`);
-  const noMirrorFields = { regions: null, resync: null, scrub: null, regionMap: null, legs: [] };
+  const noMirrorFields = {
+    epoch: null,
+    regions: null,
+    resync: null,
+    scrub: null,
+    regionMap: null,
+    legs: [],
+  };
   const target = 'linear+zero';
   expect(await status('t')).toMatchObject({
     target,

@@ -90,6 +90,35 @@ it('suspends I/O and refuses changes until the peer is confirmed as fenced', asy
   });
 });
 
+it('refuses a token from before the leg returned or the mirror restarted', async () => {
+  const loseLeg = async (): Promise<{ token: string; written: Promise<unknown> }> => {
+    // A restart disconnects the waiting client.
+    const written = runIo('data', 'write -P 1 0 4k').catch(() => undefined);
+    await waitForIoSuspended();
+    return { token: (await status()).legStatesToken ?? '', written };
+  };
+  const expectOutdated = async (token: string): Promise<void> => {
+    await expectRefused(5, 'since the token was read', `confirm-fenced data --if-token ${token}`);
+    expect((await status()).waitsFor).toEqual([remoteUri()]);
+  };
+  await startAndKillPeer('wait-for-fence');
+  const first = await loseLeg();
+  await server.start();
+  await first.written;
+  await waitForSync();
+  await server.kill();
+  const second = await loseLeg();
+  await expectOutdated(first.token);
+  await restart();
+  await second.written;
+  const afterRestart = (await status()).legStatesToken ?? '';
+  await expectOutdated(second.token);
+  await restart();
+  await expectOutdated(afterRestart);
+  await ok(`confirm-fenced data --if-token ${(await status()).legStatesToken}`);
+  await write(2, 0, 1);
+});
+
 it('accepts confirm-fenced before the mirror has noticed the loss of the peer', async () => {
   await startAndKillPeer('wait-for-fence');
   expect(await ok('confirm-fenced data')).toBe(`data is no longer waiting for ${remoteUri()}\n`);

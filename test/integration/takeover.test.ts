@@ -327,6 +327,7 @@ it('orders takeovers by the epoch that the caller gives', async () => {
   }
   await a.write(new WriteOracle(MIB));
   await b.ok(`assemble ${a.leg} ${b.leg} --epoch 6`);
+  expect([(await a.status()).epoch, (await b.status()).epoch]).toEqual([5, 6]);
   expect(JSON.parse(await a.ok('--json owner disk'))).toEqual({
     exports: [{ name: 'disk', state: 'connected', host: hostname(), epoch: 6 }],
   });

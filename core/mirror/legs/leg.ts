@@ -127,6 +127,8 @@ export class Leg {
   // The state of the leg as a whole.
 
   private currentMembership: LegMembership;
+  /** The number of membership events so far, which reveals a change that has since been undone. */
+  transitionCount = 0;
   readonly health = new LegHealth();
   readonly latency = new LegLatency();
   readonly metadata = new LegMetadataState();
@@ -245,6 +247,7 @@ export class Leg {
    */
   transition(event: LegEvent, promotionGeneration = 0): void {
     this.currentMembership = applyLegEvent(this.currentMembership, event, promotionGeneration);
+    this.transitionCount += 1;
   }
 
   get membership(): LegMembership {

@@ -203,14 +203,19 @@ export class LegManager {
    * change queue, because the change in progress may itself be waiting for the confirmation.
    * @throws ControlError with code `no-leg`, `busy` or `io`
    */
-  async confirmFenced(legNames: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
+  async confirmFenced(
+    legNames: readonly string[],
+    force: boolean,
+    ifToken?: string,
+  ): Promise<ConfirmFencedReport> {
     const legs = await Promise.all(legNames.map((leg) => this.resolveLegName(leg)));
     const { runner } = this.context;
     // Write the superblocks to all legs first, so that the mirror notices the loss of the other
     // host. The operator may have learned of that loss before the mirror. An error from the write
-    // is ignored.
-    await runner.call('force-superblock-update', null).catch(() => undefined);
-    return runner.call('confirm-fenced', { legs, force });
+    // is ignored. A caller with a token confirms only the losses that the status has already shown.
+    if (ifToken === undefined)
+      await runner.call('force-superblock-update', null).catch(() => undefined);
+    return runner.call('confirm-fenced', { legs, force, ifToken });
   }
 
   /** Starts detecting external writes to a leg that was inactive when the device started. */

@@ -58,6 +58,8 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
     bitmap: null,
     resync: null,
     scrub: null,
+    legStatesToken: null,
+    epoch: null,
     checksumCoverage: null,
     snapshots: null,
     transfers: [],
