@@ -21,7 +21,6 @@ import {
   isOwned,
   withHigherEpoch,
   type Owner,
-  type Writer,
   type WriterRequest,
 } from '../../core/nbd/writer.ts';
 import type { WriteStamp } from '../state/device-record.ts';
@@ -40,7 +39,7 @@ import type { LegDevice, LegHandle, OpenLegOptions } from './open-leg.ts';
 import { addOpenHint, classifyOpenFailure, isDispensable } from './open-purpose.ts';
 import type { OpenPurpose, RequireAll } from './open-purpose.ts';
 import { LegTimeouts, TimedFile } from './timeouts.ts';
-import { createWriter, releaseLegs } from './writer.ts';
+import { createWriter, releaseLegs, type MirrorWriter } from './writer.ts';
 import { isUnconfirmedKey, type LegKey } from '../state/leg-keys.ts';
 
 /** The device on which a mirror with a dm-mirror `disk` log stores its write-intent bitmap. */
@@ -70,7 +69,7 @@ export interface OpenLegsOptions {
   /** Marks one of the paths as a dirty log device instead of a leg. */
   readonly dirtyLog?: DirtyLogFile | undefined;
   /** The stored writer identity. If omitted, a new identity is generated. */
-  readonly writer?: Writer;
+  readonly writer?: MirrorWriter;
   /** The writer epoch from `--epoch`. By default, `takeOver` chooses one that displaces any owner. */
   readonly epoch?: number | undefined;
 }
@@ -125,7 +124,7 @@ export class OpenLegs {
    */
   blockBytes: number | undefined;
   /** The ID and writer epoch that this device presents to the servers of its legs. */
-  writer: Writer;
+  writer: MirrorWriter;
   /** The event loop of the control thread, which opened the legs. */
   readonly loop: Loop;
   readonly isReadOnly: boolean;
@@ -410,12 +409,15 @@ export class OpenLegs {
    * before the mirror writes to the leg or relies on data read from the leg. Does nothing for a file or
    * block device.
    * @param force use an epoch above that of the current owner, so that a newer writer is displaced
-   *   too
+   *   too. Ignored if a cluster manager has chosen the epoch.
    * @throws ControlError with code `taken-over` if a writer with a higher epoch owns the leg
    */
   async claim(path: string, force: boolean): Promise<void> {
     const owner = this.getOwner(path);
-    const writer = force ? withHigherEpoch(this.writer, [owner]) : this.writer;
+    const { isEpochFixed = false } = this.writer;
+    const remedy = 'Use another export, or assemble the mirror with a higher --epoch';
+    if (isEpochFixed) this.checkEpoch(path, remedy);
+    const writer = force && !isEpochFixed ? withHigherEpoch(this.writer, [owner]) : this.writer;
     await this.send(path, { ...writer, intent: 'claim' });
     if (owner === undefined) return;
     const leg = this.getLeg(path);
@@ -633,18 +635,22 @@ export class OpenLegs {
 
   /** Gives `writer` the epoch that the caller has chosen, or throws as described at `takeOver`. */
   private useEpoch(epoch: number): void {
-    const owners = this.openPaths.map((path) => [path, this.getOwner(path)] as const);
-    if (owners.every(([, owner]) => owner === undefined)) throw unusedEpochError();
-    this.writer = { ...this.writer, number: epoch };
-    for (const [path, owner = null] of owners) {
-      if (owner === null) continue;
-      if (arbitrateWriter(owner, { ...this.writer, intent: 'claim' }) !== 'refused') continue;
-      throw new ControlError(
-        'taken-over',
-        `cannot claim leg ${path} with epoch ${epoch}: host ${owner.host} has already used ` +
-          `epoch ${owner.number}. If this host is meant to take over, use a higher --epoch`,
-      );
-    }
+    if (this.openPaths.every((path) => this.getOwner(path) === undefined)) throw unusedEpochError();
+    this.writer = { ...this.writer, number: epoch, isEpochFixed: true };
+    for (const path of this.openPaths)
+      this.checkEpoch(path, 'If this host is meant to take over, use a higher --epoch');
+  }
+
+  /** Throws an error with code `taken-over` if the epoch of `writer` is too low to claim the leg. */
+  private checkEpoch(path: string, remedy: string): void {
+    const owner = this.getOwner(path) ?? null;
+    if (owner === null) return;
+    if (arbitrateWriter(owner, { ...this.writer, intent: 'claim' }) !== 'refused') return;
+    throw new ControlError(
+      'taken-over',
+      `cannot claim leg ${path} with epoch ${this.writer.number}: host ${owner.host} has already ` +
+        `used epoch ${owner.number}. ${remedy}`,
+    );
   }
 
   /**

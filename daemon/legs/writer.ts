@@ -12,7 +12,10 @@ import { isRemoteLeg, parseStackedDeviceName } from '../../core/control/leg-name
 import type { Writer } from '../../core/nbd/writer.ts';
 import { describeError } from '../os/system-error.ts';
 import { releaseExport } from '../remote/leg.ts';
+import type { RecordedWriter } from '../state/device-record.ts';
 import type { DeviceStack } from './stack.ts';
+
+export type MirrorWriter = Writer & RecordedWriter;
 
 /**
  * Returns a new activation of a writer, with this host's name and with the ID and epoch in `recorded`, which were
@@ -20,7 +23,7 @@ import type { DeviceStack } from './stack.ts';
  * current time in milliseconds. Of two hosts that start a mirror, the later one then has the higher
  * epoch, even if it could not ask a server for the current epoch.
  */
-export function createWriter(recorded?: Pick<Writer, 'id' | 'number'>): Writer {
+export function createWriter(recorded?: RecordedWriter): MirrorWriter {
   const [id, activation] = [randomBytes(8).toString('hex'), randomBytes(8).toString('hex')];
   return { id, number: Date.now(), ...recorded, activation, host: hostname() };
 }

@@ -74,7 +74,9 @@ const deviceRecordSchema = z.strictObject({
   options: optionsSchema,
   configOptions: optionsSchema.optional(),
   blockBytes: count.optional(),
-  writer: z.strictObject({ id: z.string(), number: count }).optional(),
+  writer: z
+    .strictObject({ id: z.string(), number: count, isEpochFixed: z.literal(true).optional() })
+    .optional(),
   takenOver: z.strictObject({ leg: z.string(), detail: z.string().nullable() }).optional(),
   restart: z.literal(false).optional(),
   setUuid: z.string().nullable(),
@@ -114,7 +116,7 @@ export interface DeviceDefinition {
    * server accepts writes only from the mirror with the highest `number`, which fences a host that
    * ran the mirror earlier (core/nbd/writer.ts).
    */
-  readonly writer?: Pick<Writer, 'id' | 'number'> | undefined;
+  readonly writer?: RecordedWriter | undefined;
   /**
    * Set if the mirror has stopped because another host took it over. The daemon then does not start
    * the mirror from this record. The legs cannot enforce that: if the remote leg was marked as
@@ -457,4 +459,10 @@ export class DeviceRecordWriter {
 
 function toListedLeg({ uuid = '', path, startSector, deviceSectors = 0 }: KnownLeg): ListedLeg {
   return { uuid, path, startSector, deviceSectors };
+}
+
+/** The part of a mirror's writer identity that stays the same when the daemon restarts. */
+export interface RecordedWriter extends Pick<Writer, 'id' | 'number'> {
+  /** Set if the epoch came from `--epoch`. The mirror then never claims a leg with a higher epoch. */
+  readonly isEpochFixed?: true | undefined;
 }

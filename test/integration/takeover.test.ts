@@ -335,6 +335,26 @@ it('orders takeovers by the epoch that the caller gives', async () => {
   expect(local.stderr).toContain('cannot enforce --epoch');
 });
 
+it('never raises a given epoch to add a leg, even by force or after a restart', async () => {
+  const [a, b] = await startTwoHosts();
+  await b.ok(`create newer --size 32M --assume-clean --epoch 5 --mirror ${b.leg}`);
+  await b.ok('remove newer');
+  await a.ok(`create data --size 32M --assume-clean --epoch 1 --mirror dm:disk`);
+  const expectRefusal = async (): Promise<void> => {
+    const { code, stderr } = await a.dmio(`leg add data ${b.leg} --force`);
+    expect(stderr).toContain('has already used epoch 5');
+    expect(code).toBe(5);
+  };
+  await expectRefusal();
+  await a.stop();
+  await a.start();
+  await expectRefusal();
+  await a.write(new WriteOracle(MIB));
+  await b.ok('owner disk --clear --reset-epoch');
+  await a.ok(`leg add data ${b.leg} --force`);
+  expect(await b.ok('owner disk')).toContain('(writer epoch 1), which is connected');
+});
+
 it('takes over no leg if the server of one leg cannot record the new owner', async () => {
   const [a, b] = await startTwoHosts();
   await create(a, a.leg, b.leg);

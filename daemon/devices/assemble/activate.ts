@@ -316,6 +316,6 @@ function completeDefinition({ definition, legs, plan }: Activation): DeviceDefin
     plan?.assembly.authoritative.blockBytes ??
     legs.blockBytes ??
     logicalBlockSize;
-  const { id, number } = legs.writer;
-  return { ...definition, spec, blockBytes, writer: { id, number } };
+  const { id, number, isEpochFixed } = legs.writer;
+  return { ...definition, spec, blockBytes, writer: { id, number, isEpochFixed } };
 }
