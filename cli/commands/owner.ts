@@ -38,7 +38,7 @@ export function addOwner(program: Command): void {
     .option('--force', 'with --clear, disconnect an owner that is still connected')
     .option(
       '--reset-epoch',
-      'with --clear, also reset the writer epoch to 1, which lets former owners claim the export',
+      'with --clear, also forget the writer epoch, which lets former owners claim the export; works for a removed device too',
     );
   withExample(command, 'dmio owner', 'dmio owner disk --clear');
   command.action(async (name: string | undefined, options: OwnerOptions) => {

@@ -178,7 +178,7 @@ const COMMAND_ARGS = {
     name: z.string(),
     /** Disconnects the mirror if it is still connected. */
     force: z.boolean().optional(),
-    /** Also forgets the writer epoch. */
+    /** Also deletes the stored writer epoch. The device may already have been removed. */
     resetEpoch: z.boolean().optional(),
   }),
   /**

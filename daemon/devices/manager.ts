@@ -8,6 +8,7 @@
  */
 import { ControlError } from '../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../core/control/leg-name.ts';
+import { validateDeviceName } from '../../core/control/name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { OwnerReport } from '../../core/control/owner.ts';
 import type { Pair } from '../../core/control/pair.ts';
@@ -656,17 +657,24 @@ export class DeviceManager {
   }
 
   /**
-   * Clears the owner of a device's export, and returns the result of `owners`.
+   * Clears the owner of a device's export, and returns the result of `owners`. The stored owner outlives
+   * its device, so `resetEpoch` also accepts the name of a removed device.
    * @throws ControlError with code `no-device`; with code `busy` if the device has a holder; any
    *   error of `ExportOwners.clear`
    */
   async clearOwner(name: string, options: ClearOwnerOptions): Promise<OwnerReport> {
+    const { owners } = this.options.server;
+    const isRemoved = validateDeviceName(name) === undefined && !this.has(name);
+    if (isRemoved && options.resetEpoch && owners.getOwner(name) !== null) {
+      await owners.clear(name, options);
+      return { exports: [{ name, state: 'unowned', host: null, epoch: null }] };
+    }
     const entry = this.devices.getOrThrow(name);
     if (entry instanceof Device && entry.holder !== null) {
       const reason = `it is a leg of device ${entry.holder}. Remove that device or the leg first`;
       throw new ControlError('busy', `cannot clear the owner of ${name}: ${reason}`);
     }
-    await this.options.server.owners.clear(name, options);
+    await owners.clear(name, options);
     return this.owners(name);
   }
 

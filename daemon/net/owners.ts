@@ -60,6 +60,8 @@ export interface OwnerStore {
   read(name: string): StoredOwner | null;
   /** Stores the owner, and resolves when the record is durable. */
   write(name: string, owner: StoredOwner): Promise<void>;
+  /** Deletes the stored owner, and resolves when the deletion is durable. */
+  remove(name: string): Promise<void>;
 }
 
 interface Ownership {
@@ -94,7 +96,7 @@ export interface ExportOwnersOptions {
 export interface ClearOwnerOptions {
   /** Disconnect an owner that is still connected, instead of refusing. */
   readonly force: boolean;
-  /** Also forget the owner's epoch, so that a claim with any epoch succeeds. */
+  /** Also delete the stored owner with its epoch, so that a claim with any epoch succeeds. */
   readonly resetEpoch: boolean;
 }
 
@@ -200,14 +202,17 @@ export class ExportOwners {
     // Record a writer that does not exist, with the next epoch, so that the former owner can
     // neither reconnect nor claim the export when it restarts.
     const id = randomBytes(8).toString('hex');
-    const number = resetEpoch ? 1 : owner.number + 1;
+    const number = owner.number + 1;
     const cleared = { id, activation: id, number, host: owner.host, isReleased: true };
     await this.runExclusive(name, async () => {
-      await this.options.store?.write(name, cleared).catch((error: unknown) => {
-        throw new ControlError('io', `${failure}: ${describeError(error)}`);
-      });
+      const { store } = this.options;
+      await (resetEpoch ? store?.remove(name) : store?.write(name, cleared))?.catch(
+        (error: unknown) => {
+          throw new ControlError('io', `${failure}: ${describeError(error)}`);
+        },
+      );
       if (isOwned(owner)) await this.replaceOwner(name, cleared, 'the owner was cleared');
-      else this.load(name).owner = cleared;
+      this.load(name).owner = resetEpoch ? null : cleared;
       this.log.info({ export: name, from: owner.host }, 'export owner cleared');
     });
   }

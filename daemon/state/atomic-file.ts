@@ -103,8 +103,8 @@ export async function writeFileAtomic(path: string, bytes: Buffer): Promise<void
  * the spare file is ignored.
  * @throws the error from the filesystem, including ENOENT if the file does not exist
  */
-export async function removeFileDurably(path: string): Promise<void> {
-  await unlink(getSparePath(path)).catch(() => undefined);
+export async function removeFileDurably(path: string, spareName?: string): Promise<void> {
+  await unlink(getSparePath(path, spareName)).catch(() => undefined);
   await unlink(path);
   await syncDir(dirname(path));
 }

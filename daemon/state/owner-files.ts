@@ -13,7 +13,7 @@ import * as z from 'zod';
 import { UNREACHABLE_WRITER_NUMBER, type StoredOwner } from '../../core/nbd/writer.ts';
 import type { OwnerStore } from '../net/owners.ts';
 import { readStateJson } from '../os/state-reader.ts';
-import { AtomicFile, syncDir } from './atomic-file.ts';
+import { AtomicFile, removeFileDurably, syncDir } from './atomic-file.ts';
 
 const ownerSchema = z.strictObject({
   id: z.string(),
@@ -46,11 +46,19 @@ export class OwnerFiles implements OwnerStore {
   async write(name: string, owner: StoredOwner): Promise<void> {
     const createdDir = await mkdir(this.dir, { recursive: true, mode: 0o700 });
     if (createdDir !== undefined) await syncDir(dirname(this.dir));
-    const file = new AtomicFile(this.getPath(name), `${name}+owner.json`);
+    const file = new AtomicFile(this.getPath(name), getSpareName(name));
     await file.replace(`${JSON.stringify(owner)}\n`, () => undefined);
+  }
+
+  remove(name: string): Promise<void> {
+    return removeFileDurably(this.getPath(name), getSpareName(name));
   }
 
   private getPath(name: string): string {
     return join(this.dir, `${name}.json`);
   }
+}
+
+function getSpareName(name: string): string {
+  return `${name}+owner.json`;
 }

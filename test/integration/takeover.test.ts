@@ -10,7 +10,7 @@
 // or, with `--metadata external:DIR`, in a state file in DIR. `dm:disk` refers to a host's own disk
 // directly instead of through NBD. `dmio pair` shows which host serves the mirror. To fence a host
 // is to make sure that it can no longer write.
-import { cpSync, mkdirSync, writeFileSync } from 'node:fs';
+import { cpSync, mkdirSync, readdirSync, writeFileSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
 
@@ -353,6 +353,22 @@ it('never raises a given epoch to add a leg, even by force or after a restart', 
   await b.ok('owner disk --clear --reset-epoch');
   await a.ok(`leg add data ${b.leg} --force`);
   expect(await b.ok('owner disk')).toContain('(writer epoch 1), which is connected');
+});
+
+it('deletes the owner file of a removed device with --reset-epoch', async () => {
+  const [a, b] = await startTwoHosts();
+  const listOwnerFiles = (): string[] =>
+    readdirSync(join(b.dir, 'state'), { recursive: true, encoding: 'utf8' }).filter((file) =>
+      /^owners\/|\+owner/.test(file),
+    );
+  await create(a, a.leg, b.leg);
+  await a.ok('remove data');
+  expect((await b.dmio('remove disk')).code).toBe(0);
+  expect(listOwnerFiles()).toHaveLength(2);
+  expect(await b.ok('owner disk --clear --reset-epoch')).toBe('disk has no owner.\n');
+  expect(listOwnerFiles()).toEqual([]);
+  for (const name of ['disk', '../owners/disk'])
+    expect((await b.dmio(`owner ${name} --clear --reset-epoch`)).code).toBe(4);
 });
 
 it('takes over no leg if the server of one leg cannot record the new owner', async () => {

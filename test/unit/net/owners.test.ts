@@ -145,7 +145,7 @@ it.each(['claim', 'check'] as const)(
   async (intent) => {
     let isFull = false;
     const store = () => (isFull ? Promise.reject(new Error('disk full')) : Promise.resolve());
-    const { connectWriter } = await serve({ read: () => null, write: store });
+    const { connectWriter } = await serve({ read: () => null, write: store, remove: store });
     const old = await connectWriter(A);
     isFull = true;
     await expect(connectWriter(B, intent)).rejects.toThrow(
@@ -163,6 +163,7 @@ it('keeps no backlog of claims that arrive during a takeover', async () => {
   const { server, connectWriter } = await serve({
     read: () => null,
     write: (_, { number }) => Promise.resolve(void stored.push(number)),
+    remove: () => Promise.resolve(),
   });
   for (let number = 1; number <= 1000; number += 1) {
     const id = number.toString(16).padStart(16, '0');
@@ -264,7 +265,11 @@ describe('another activation of the owner', () => {
       exports: new ExportTable(),
       connections: [{ target, negotiated, ...state }],
       log: SILENT_LOG,
-      store: { read: () => ({ ...A, isReleased: false }), write: () => Promise.resolve() },
+      store: {
+        read: () => ({ ...A, isReleased: false }),
+        write: () => Promise.resolve(),
+        remove: () => Promise.resolve(),
+      },
       getAttachedPath: () => undefined,
       findExclusiveWriter: () => undefined,
     });
