@@ -92,7 +92,8 @@ it('suspends I/O and refuses changes until the peer is confirmed as fenced', asy
 
 it('refuses a token from before the leg returned or the mirror restarted', async () => {
   const loseLeg = async (): Promise<{ token: string; written: Promise<unknown> }> => {
-    const written = runIo('data', 'write -P 1 0 4k');
+    // A restart disconnects the waiting client.
+    const written = runIo('data', 'write -P 1 0 4k').catch(() => undefined);
     await waitForIoSuspended();
     return { token: (await status()).legStatesToken ?? '', written };
   };
