@@ -8,9 +8,11 @@ import { escapeControlChars } from '../core/base/control-chars.ts';
 import type { RetentionPolicy } from '../core/base/retention.ts';
 import { parseSize } from '../core/base/units.ts';
 import { ControlError } from '../core/control/error.ts';
+import { describeUnreadable, RANGES_IN_ERROR } from '../core/control/snapshots.ts';
 import type { CommandArgs } from '../core/control/messages.ts';
 import {
   describeTransfer,
+  type BackupReport,
   type TransferKey,
   type TransferProgressReport,
 } from '../core/control/transfers.ts';
@@ -42,10 +44,13 @@ interface Tracker {
   /** From this call on, the transfer is listed in the status and can become overdue. */
   started(): Promise<void>;
   /**
-   * @param dataTimeMs the time of the snapshot that the target now holds
+   * Records the result. An incomplete copy counts as a failure, so that it ends no alert.
    * @param mountPoint for a backup, where the filesystem of the directory is mounted
    */
-  succeeded(dataTimeMs: number, mountPoint?: string): Promise<void>;
+  finished(
+    result: Pick<BackupReport, 'snapshot' | 'unreadable'>,
+    mountPoint?: string,
+  ): Promise<void>;
 }
 
 /** Adds the options of `TransferCliOptions`, and returns the command. */
@@ -119,10 +124,15 @@ export async function trackTransfer<T>(
     return await run({
       started: async () => {
         progress.hasStarted = true;
-        // A full state directory must not prevent the transfer. `succeeded` reports that problem.
+        // A full state directory must not prevent the transfer. `finished` reports that problem.
         await report({ code: 'started' }).catch(() => undefined);
       },
-      succeeded: (dataTimeMs, mountPoint) => report({ code: 'succeeded', dataTimeMs, mountPoint }),
+      finished: ({ snapshot, unreadable }, mountPoint) => {
+        if (unreadable.totalBytes === 0)
+          return report({ code: 'succeeded', dataTimeMs: snapshot.timeMs, mountPoint });
+        const error = `the run was incomplete: ${describeUnreadable(unreadable, RANGES_IN_ERROR)}`;
+        return report({ code: 'failed', error });
+      },
     });
   } catch (error) {
     if (progress.hasStarted || !(error instanceof ControlError && error.code === 'busy'))

@@ -25,6 +25,7 @@ import { isServedHere, syncFilesystems } from './snapshot.ts';
 interface BackupOptions extends TransferCliOptions {
   /** In seconds. */
   compareEvery?: number;
+  force?: boolean;
   ifActive?: boolean;
   list?: string;
   hold?: string;
@@ -59,6 +60,10 @@ export function addBackup(program: Command): void {
     .option('--release <IMAGE>', 'end the hold of an image', parseSocketOption);
   addRetentionOptions(command, 'backups');
   addTransferOptions(command)
+    .option(
+      '--force',
+      'skip and list corrupt or unreadable ranges, and mark the image as incomplete',
+    )
     .option(
       '--compare-every <TIME>',
       'act like --compare if the last comparison is at least this old, such as 30d',
@@ -138,6 +143,7 @@ async function runBackup(
         snapshot,
         directory,
         ...pickRetention(options),
+        force: options.force,
         compare: options.compare,
         compareEverySeconds: options.compareEvery,
         bytesPerSecond: options.bandwidthLimit,
@@ -148,7 +154,7 @@ async function runBackup(
     ).finally(() => daemon.close());
     context.print({ ...report, warnings }, formatBackup({ ...report, warnings }));
     printWarnings(warnings);
-    await tracker.succeeded(report.snapshot.timeMs, mountPoint);
+    await tracker.finished(report, mountPoint);
     if (damage !== null) throw damage;
   });
 }

@@ -52,7 +52,8 @@ export function addRestore(program: Command): void {
         Clients never see a partial restore. After an interruption, the device stays closed until you
         repeat the command or roll back.
 
-        Exit status: 0 on success. 13 means that the image is damaged.
+        Exit status: 0 on success. 13 means that the image is damaged or incomplete. With --force, the
+        rest of the image has then been restored.
       `),
     )
     .argument('<IMAGE>', 'an image that "dmio backup" has written', parseSocketOption)
@@ -60,7 +61,8 @@ export function addRestore(program: Command): void {
   addCreationFlags(command)
     .option(
       '--force',
-      'drop snapshots if the store is too small; with --mirror, overwrite used legs',
+      'accept a damaged or incomplete image; drop snapshots if the store is too small; ' +
+        'with --mirror, overwrite used legs',
     )
     .option('--bandwidth-limit <SIZE>', 'read at most SIZE per second', parseBandwidthOption);
   withExample(
@@ -99,7 +101,7 @@ export function addReplicate(program: Command): void {
     .option(
       '--force',
       'overwrite data that did not come from the source, after taking a snapshot of it; ' +
-        'with --mirror, overwrite used legs',
+        'skip and list what the source cannot read; with --mirror, overwrite used legs',
     );
   addRetentionOptions(command, 'received snapshots');
   addTransferOptions(addCreationFlags(command)).option(
@@ -162,6 +164,14 @@ async function runRestore(
     const report = { ...result, readBytes, created, durationMs: Date.now() - startMs };
     context.print(report, formatRestore(report));
     printWarnings(report.warnings);
+    // The user may have given --force for one of its other meanings.
+    if (report.unreadable.totalBytes > 0) {
+      const message = `${name} was restored only in part, because ${path} is damaged or incomplete`;
+      throw new ControlError(
+        'bad-image',
+        `${message}. Check its filesystem, or restore another image`,
+      );
+    }
   } finally {
     daemon.close();
     await image.close();
@@ -207,7 +217,7 @@ async function runReplicate(
       const report = { ...result, created, durationMs: Date.now() - startMs };
       context.print(report, formatReplication(report));
       printWarnings(report.warnings);
-      await tracker.succeeded(report.snapshot.timeMs);
+      await tracker.finished(report);
       if (report.mismatchedBytes > 0) throw mismatchError(report);
     } finally {
       daemon.close();

@@ -3,6 +3,7 @@
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import { formatRanges } from '../../core/control/snapshots.ts';
 import type { CommandContext } from '../context.ts';
 import { formatProgressBar, pluralize } from '../format/text.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
@@ -13,12 +14,16 @@ const REMEDY = 'To make a correct backup, run: dmio backup NAME DIR --compare';
 
 /**
  * Verifies one image, and prints the result.
- * @throws ControlError with code `bad-image` if any block is corrupt or unreadable
+ * @throws ControlError with code `bad-image` if the image is damaged or incomplete
  */
 export async function verifyImage(context: CommandContext, path: string): Promise<void> {
   const { report, lines } = await checkImage(context, path);
   context.print(report, lines);
-  if (report.wrong.length === 0) return;
+  if (report.wrong.length === 0) {
+    if (report.missing.length === 0) return;
+    const remedy = 'Repair or overwrite those ranges on the device, and make another backup';
+    throw new ControlError('bad-image', `backup image ${report.image} is incomplete. ${remedy}`);
+  }
   throw new ControlError(
     'bad-image',
     `backup image ${report.image} is damaged, and other images in its directory may have the same damage. ${REMEDY}`,
@@ -41,7 +46,10 @@ export async function verifyDirectory(context: CommandContext, directory: string
       if (!(error instanceof ControlError)) throw error;
       // A backup that is running may have removed the image.
       if (!(await listImagePaths(directory)).includes(image)) continue;
-      results.push({ report: { image, wrong: [], error: error.message }, lines: [error.message] });
+      results.push({
+        report: { image, wrong: [], missing: [], error: error.message },
+        lines: [error.message],
+      });
     }
   }
   if (results.length === 0) {
@@ -51,7 +59,9 @@ export async function verifyDirectory(context: CommandContext, directory: string
   const images = results.map(({ report }) => report);
   const text = results.flatMap(({ lines }) => lines);
   context.print({ directory, images }, text);
-  const bad = images.filter(({ wrong, error }) => wrong.length > 0 || error !== null).length;
+  const bad = images.filter(
+    ({ wrong, missing, error }) => wrong.length + missing.length > 0 || error !== null,
+  ).length;
   if (bad === 0) return;
   const count = `${bad} of ${pluralize(images.length, 'backup')}`;
   throw new ControlError('bad-image', `${count} in ${directory} failed verification. ${REMEDY}`);
@@ -59,8 +69,9 @@ export async function verifyDirectory(context: CommandContext, directory: string
 
 async function checkImage(context: CommandContext, pathOrLink: string) {
   const { BackupImage } = await import('../../daemon/transfer/image.ts');
+  const { toUnreadable } = await import('../../daemon/transfer/transfer.ts');
   const image = await BackupImage.open(pathOrLink);
-  const { path, sizeBytes } = image;
+  const { path, sizeBytes, missing } = image;
   const line = shouldShowProgress(context) ? new ProgressLine() : null;
   const onProgress = (done: number, total: number): void =>
     line?.show(
@@ -83,6 +94,14 @@ async function checkImage(context: CommandContext, pathOrLink: string) {
       .slice(0, MAX_RANGES_SHOWN)
       .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}`),
     ...(rest > 0 ? [`  and ${rest} more`] : []),
+    ...(missing.length > 0
+      ? [
+          `  INCOMPLETE: the backup could not read ${formatRanges(toUnreadable(missing), MAX_RANGES_SHOWN)}`,
+        ]
+      : []),
   ];
-  return { report: { image: path, dataBytes: sizeBytes, checkedBytes: sizeBytes, wrong }, lines };
+  return {
+    report: { image: path, dataBytes: sizeBytes, checkedBytes: sizeBytes, wrong, missing },
+    lines,
+  };
 }

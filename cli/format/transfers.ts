@@ -2,6 +2,7 @@
 
 import { formatBytes } from '../../core/base/units.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
+import { describeUnreadable } from '../../core/control/snapshots.ts';
 import {
   describeTransfer,
   type BackupInfo,
@@ -26,18 +27,27 @@ export function formatBackup(report: BackupReport): string[] {
     `created ${image}`,
     `${kind} backup: read ${formatBytes(readBytes)} of ${formatBytes(report.sizeBytes)}, ` +
       `wrote ${formatBytes(writtenBytes)}${copied}, in ${formatDuration(report.durationMs / 1000)}`,
+    ...formatSkipped(report, 'The image is INCOMPLETE'),
     ...report.removed.map((path) => `removed ${path}`),
   ];
+}
+
+function formatSkipped({ unreadable }: Pick<BackupReport, 'unreadable'>, result: string): string[] {
+  return unreadable.totalBytes === 0 ? [] : [`${describeUnreadable(unreadable)}. ${result}`];
 }
 
 /** Returns the output of `dmio backup --list`. The times are local, like the periods of retention. */
 export function formatBackupList(directory: string, backups: readonly BackupInfo[]): string[] {
   if (backups.length === 0) return [`${directory} contains no backups`];
-  const rows = backups.map(({ snapshot, sizeBytes, allocatedBytes, image, isHeld, isModified }) => [
+  const rows = backups.map(({ snapshot, sizeBytes, allocatedBytes, image, ...state }) => [
     formatLocalTime(snapshot.timeMs),
     formatBytes(sizeBytes),
     formatBytes(allocatedBytes),
-    [...(isHeld ? ['held'] : []), ...(isModified ? ['modified'] : [])].join(',') || '-',
+    [
+      ...(state.isHeld ? ['held'] : []),
+      ...(state.isModified ? ['modified'] : []),
+      ...(state.missing.length > 0 ? ['incomplete'] : []),
+    ].join(',') || '-',
     image,
   ]);
   return formatColumns([['CONTENT OF', 'SIZE', 'DATA', 'STATE', 'IMAGE'], ...rows]);
@@ -64,7 +74,11 @@ export function formatRestore(report: RestoreReport): string[] {
 export function formatReplication(report: ReplicationReport): string[] {
   const { name, snapshot, readBytes, sizeBytes, comparedBytes } = report;
   const state = report.newerBytes === 0 ? 'is up to date' : 'has no newer snapshot to receive';
-  if (report.upToDate) return [`${name} ${state}: it holds ${snapshot.name}`];
+  if (report.upToDate)
+    return [
+      `${name} ${state}: it holds ${snapshot.name}`,
+      ...formatSkipped(report, 'That part was not compared'),
+    ];
   const kind = report.resumed ? 'resumed' : report.incremental ? 'incremental' : 'full';
   const amount = `${formatBytes(readBytes)} of ${formatBytes(sizeBytes)}`;
   const duration = formatDuration(report.durationMs / 1000);
@@ -83,6 +97,7 @@ function formatReceived(report: Omit<RestoreReport, 'image'>, summary: string): 
   return [
     ...(created ? [`created device ${name} of ${formatBytes(sizeBytes)}`] : []),
     summary,
+    ...formatSkipped(report, `${name} may have wrong content there`),
     ...(previous === null
       ? []
       : [`the earlier content is kept as a snapshot. To return to it, run: ${rollback}`]),

@@ -175,10 +175,15 @@ export function snapshotError(
   return new ControlError(code, `cannot ${action}: ${reason}`, { code: 'snapshot', failure });
 }
 
-const RANGES_IN_ERROR = 4;
+export const RANGES_IN_ERROR = 4;
 
 /** Returns a sentence without a period that names the unreadable bytes, in at most `maxRanges` ranges. */
-export function describeUnreadable(
+export function describeUnreadable(unreadable: UnreadableRanges, maxRanges = Infinity): string {
+  return `${formatBytes(unreadable.totalBytes)} of the snapshot cannot be read (${formatRanges(unreadable, maxRanges)})`;
+}
+
+/** Returns a phrase such as "bytes 0-4095, 8192-12287 and others". */
+export function formatRanges(
   { ranges, totalBytes }: UnreadableRanges,
   maxRanges = Infinity,
 ): string {
@@ -187,7 +192,7 @@ export function describeUnreadable(
     ({ offsetBytes, lengthBytes }) => `${offsetBytes}-${offsetBytes + lengthBytes - 1}`,
   );
   const isComplete = listed.reduce((sum, { lengthBytes }) => sum + lengthBytes, 0) === totalBytes;
-  return `${formatBytes(totalBytes)} of the snapshot cannot be read (bytes ${texts.join(', ')}${isComplete ? '' : ' and others'})`;
+  return `bytes ${texts.join(', ')}${isComplete ? '' : ' and others'}`;
 }
 
 function explainFailure(failure: SnapshotFailure, device: string): readonly [ErrorCode, string] {

@@ -4,6 +4,7 @@
  * transfer that has failed or has stopped running. As in status.ts, the keys are a stable interface.
  */
 
+import type { UnreadableRanges } from '../base/snapshots.ts';
 import { buildOptions, listGivenOptions, pickSafetyOptions, type GivenOptions } from './options.ts';
 
 /**
@@ -13,6 +14,8 @@ import { buildOptions, listGivenOptions, pickSafetyOptions, type GivenOptions } 
 export const BACKUP_LABEL = 'dmio-backup';
 /** The label of the snapshots that `dmio replicate` has received, to which retention applies. */
 export const REPLICA_LABEL = 'replica';
+/** The label of a received snapshot in which `--force` has skipped unreadable ranges. */
+export const INCOMPLETE_LABEL = 'incomplete';
 /** The labels of the snapshots that preserve what a restore or a forced replication has discarded. */
 export const DISCARDED_LABELS = {
   RESTORE: 'before-restore',
@@ -96,6 +99,8 @@ export interface BackupReport {
   readonly comparedBytes: number;
   /** Found to differ although no change was tracked, and repaired in the new image. */
   readonly mismatchedBytes: number;
+  /** What `--force` has skipped. The copy may have wrong content there. */
+  readonly unreadable: UnreadableRanges;
   /** The size of the snapshot store if the command had to add one, and otherwise null. */
   readonly addedStoreBytes: number | null;
   readonly durationMs: number;
@@ -114,12 +119,14 @@ export interface BackupInfo extends Pick<
   readonly isHeld: boolean;
   /** True if the size or the modification time has changed since the backup. */
   readonly isModified: boolean;
+  /** The ranges that `--force` has skipped. The image is incomplete if there are any. */
+  readonly missing: UnreadableRanges['ranges'];
 }
 
 /** The result of `dmio restore`. */
 export interface RestoreReport extends Pick<
   BackupReport,
-  'name' | 'snapshot' | 'sizeBytes' | 'durationMs' | 'warnings'
+  'name' | 'snapshot' | 'sizeBytes' | 'unreadable' | 'durationMs' | 'warnings'
 > {
   readonly image: string;
   /** True if the command has created the device. */

@@ -24,7 +24,7 @@ import { BackupImage } from './image.ts';
 import { MAX_SEQUENCE, type Owner } from './manifest.ts';
 import { NbdSource } from './nbd-source.ts';
 import { beginState, type TargetState, type TransferSource } from './plan.ts';
-import { transfer, type TransferOptions } from './transfer.ts';
+import { transfer, UnreadableError, type TransferOptions } from './transfer.ts';
 
 /** The daemon is local, so silence means slow disks or a suspended device rather than a lost link. */
 const TIMEOUT_MS = 600_000;
@@ -39,6 +39,8 @@ export interface BackupRequest
   readonly name: string;
   /** An existing snapshot to back up, or null to take one. */
   readonly snapshot: string | null;
+  /** Skips what the device cannot read, which makes the image incomplete. */
+  readonly force?: boolean | undefined;
   /** An absolute path. */
   readonly directory: string;
   /** Implies `compare` if the whole device was last read at least this long ago. */
@@ -204,6 +206,7 @@ class Backup {
         hasReadAll || this.damage !== null ? sequence : (newest?.trustedSequence ?? 0),
       comparedTimeMs: hasReadAll ? Date.now() : (newest?.comparedTimeMs ?? Date.now()),
       ...seal,
+      missing: result.unreadable.ranges,
     });
     if (result.mismatchedBytes > 0)
       this.damage = mismatchError(image, result.mismatchedBytes, damagedBytes);
@@ -241,8 +244,9 @@ class Backup {
         );
       }
       await work.resize(source.sizeBytes);
-      const { bytesPerSecond, onProgress } = request;
-      const result = await transfer(source, work, { compare, bytesPerSecond, onProgress });
+      const { bytesPerSecond, onProgress, force: skipsUnreadable } = request;
+      const options = { compare, skipsUnreadable, bytesPerSecond, onProgress };
+      const result = await transfer(source, work, options);
       return {
         incremental,
         resumed,
@@ -300,6 +304,7 @@ class Backup {
       const imageWithHistory: TransferSource = {
         checkpoint: image.checkpoint,
         sizeBytes: image.sizeBytes,
+        missing: image.missing,
         history: source.history.slice(0, position + 1),
         // The changes up to the new snapshot include those up to the image.
         listChanges: (id, range) =>
@@ -308,7 +313,10 @@ class Backup {
         read: (buffer, offsetBytes) => image.read(buffer, offsetBytes),
       };
       await work.resize(image.sizeBytes);
-      return transfer(imageWithHistory, work, { onProgress: this.request.onProgress });
+      const { onProgress } = this.request;
+      return transfer(imageWithHistory, work, { onProgress }).catch((error: unknown) => {
+        throw image.explainDamage(error, 'Check the backup disk');
+      });
     });
     return result?.writtenBytes ?? 0;
   }
@@ -327,9 +335,15 @@ class Backup {
       ...image,
       timeMs: image.manifest.checkpoint.timeMs,
     }));
+    // Only complete images can displace a complete one.
+    const complete = dated.filter(({ manifest }) => manifest.missing.length === 0);
+    const displaced = selectExpired(complete, request);
+    const expired = selectExpired(dated, request).filter(
+      (image) => displaced.includes(image) || !complete.includes(image),
+    );
     const removed: string[] = [];
     let needsWork: boolean | undefined;
-    for (const image of selectExpired(dated, request).reverse()) {
+    for (const image of expired.reverse()) {
       try {
         needsWork ??= !(await directory.canReflink(newest));
         const isTrusted = image.manifest.sequence >= newest.manifest.trustedSequence;
@@ -357,8 +371,15 @@ class Backup {
     }
   }
 
-  /** Replaces the read error of a snapshot that had to be dropped with the reason. */
+  /** Adds the remedy to a read error, or replaces the error if the snapshot had to be dropped. */
   private async explainFailure(snapshot: CheckpointInfo, error: unknown): Promise<unknown> {
+    if (error instanceof UnreadableError) {
+      return new ControlError(
+        'io',
+        `${error.message}. The existing backups are intact. A failed leg may have a good copy, so re-add it first. ` +
+          'To make an incomplete backup of everything else, use --force',
+      );
+    }
     if (!(error instanceof ControlError) || error.code !== 'io') return error;
     const resume = 'The existing backups are intact, and the next run resumes this one';
     if ((await this.findCheckpoint(snapshot.id))?.dropCause !== 'store-full')

@@ -121,6 +121,7 @@ function toBackupInfo({ path, manifest, ...image }: ListedImage): BackupInfo {
     allocatedBytes: image.allocatedBytes,
     isHeld: image.isHeld,
     isModified: !image.isUnmodified,
+    missing: manifest.missing,
   };
 }
 

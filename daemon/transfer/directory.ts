@@ -122,7 +122,8 @@ export class BackupDirectory {
       await files.close();
     }
     if (!(await image.files.isUnwritten(image.manifest))) return;
-    await this.writeWork({ ...owner, state: holdingState(image.checkpoint.id, image.sizeBytes) });
+    const state = holdingState(image.checkpoint.id, image.sizeBytes, image.missing);
+    await this.writeWork({ ...owner, state });
   }
 
   /** Turns the sealed and closed work image into a finished image, and returns its path. */
@@ -156,8 +157,8 @@ export class BackupDirectory {
     await this.removeWork();
     for (const suffix of DATA_SUFFIXES) await this.files.rename(name + suffix, WORK_IMAGE + suffix);
     await this.files.sync();
-    const { checkpoint, sizeBytes, checksumsDigest } = manifest;
-    const state = isTrusted ? holdingState(checkpoint.id, sizeBytes) : UNKNOWN_STATE;
+    const { checkpoint, sizeBytes, checksumsDigest, missing } = manifest;
+    const state = isTrusted ? holdingState(checkpoint.id, sizeBytes, missing) : UNKNOWN_STATE;
     await this.writeWork({ ...owner, state, checksumsDigest });
     return true;
   }

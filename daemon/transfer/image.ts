@@ -12,7 +12,7 @@ import { allocateHashableMemory, computeBlockChecksum } from '../../core/base/nh
 import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import type { ByteRange } from '../../core/control/snapshots.ts';
+import { formatRanges, RANGES_IN_ERROR, type ByteRange } from '../../core/control/snapshots.ts';
 import type { DeviceSettings } from '../../core/control/transfers.ts';
 import { CHECKSUM } from '../../core/mirror/checksums/block-checksum.ts';
 import { FALLOC_FL, SEEK, systemCalls } from '../os/syscalls.ts';
@@ -21,6 +21,7 @@ import { DirectoryHandle, ignore, resolveLinks } from './directory-handle.ts';
 import { parseManifest, type Manifest } from './manifest.ts';
 import { BLOCK_BYTES, WINDOW_BYTES, type TransferSource } from './plan.ts';
 import { addRange, alignRanges, getEnd, intersect, splitRange, toRange, unite } from './ranges.ts';
+import { UnreadableError } from './transfer.ts';
 
 export const MANIFEST_SUFFIX = '.json';
 export const CHECKSUMS_SUFFIX = '.checksums';
@@ -279,6 +280,7 @@ export class BackupImage implements TransferSource {
   readonly checkpoint: CheckpointIdentity;
   readonly sizeBytes: number;
   readonly history: readonly string[];
+  readonly missing: readonly ByteRange[];
   readonly settings: DeviceSettings;
   readonly files: ImageFiles;
 
@@ -332,6 +334,7 @@ export class BackupImage implements TransferSource {
     this.checkpoint = manifest.checkpoint;
     this.sizeBytes = manifest.sizeBytes;
     this.history = [manifest.checkpoint.id];
+    this.missing = manifest.missing;
     this.settings = { blockBytes: manifest.blockBytes, options: manifest.options };
     this.files = files;
   }
@@ -347,12 +350,20 @@ export class BackupImage implements TransferSource {
     });
   }
 
-  /** @throws ControlError with code `bad-image` unless the data matches its checksums */
-  async read(buffer: Uint8Array, offsetBytes: number): Promise<void> {
-    const [wrong] = await this.check(buffer, offsetBytes);
-    if (wrong === undefined) return;
-    const remedy = `To list the damage, run: dmio verify ${shellQuote(this.path)}`;
-    throw badImageError(this.path, `byte ${wrong.offsetBytes} is corrupt or unreadable. ${remedy}`);
+  /** Reads and returns the corrupt ranges. After a read error, that is the whole range. */
+  read(buffer: Uint8Array, offsetBytes: number): Promise<ByteRange[]> {
+    const whole = { offsetBytes, lengthBytes: buffer.length };
+    return this.files.read(buffer, offsetBytes).catch(() => [whole]);
+  }
+
+  /** Replaces the error of a transfer that has found corruption in this image. */
+  explainDamage(error: unknown, remedy: string): unknown {
+    if (!(error instanceof UnreadableError)) return error;
+    const ranges = formatRanges(error.unreadable, RANGES_IN_ERROR);
+    return badImageError(
+      this.path,
+      `${ranges} are corrupt or unreadable. ${remedy}. To list all damage, run: dmio verify ${shellQuote(this.path)}`,
+    );
   }
 
   /** Returns all ranges that are unreadable or do not match their checksums. Skips the holes. */
@@ -362,7 +373,7 @@ export class BackupImage implements TransferSource {
     for (const window of splitRange(toRange(0, this.sizeBytes), WINDOW_BYTES)) {
       for (const extent of alignRanges(await this.listData([window]), BLOCK_BYTES, [window])) {
         for (const { offsetBytes, lengthBytes } of splitRange(extent, BUFFER_BYTES)) {
-          for (const range of await this.check(buffer.subarray(0, lengthBytes), offsetBytes))
+          for (const range of await this.read(buffer.subarray(0, lengthBytes), offsetBytes))
             addRange(wrong, (wrong[MAX_CORRUPT_RANGES] ?? range).offsetBytes, getEnd(range));
           onProgress(offsetBytes + lengthBytes, this.sizeBytes);
         }
@@ -373,12 +384,6 @@ export class BackupImage implements TransferSource {
 
   close(): Promise<void> {
     return this.files.close();
-  }
-
-  /** Reads and returns the corrupt ranges. After a read error, that is the whole range. */
-  private check(buffer: Uint8Array, offsetBytes: number): Promise<ByteRange[]> {
-    const whole = { offsetBytes, lengthBytes: buffer.length };
-    return this.files.read(buffer, offsetBytes).catch(() => [whole]);
   }
 }
 

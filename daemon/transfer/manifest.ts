@@ -10,6 +10,8 @@ import { pickSafetyOptions } from '../../core/control/options.ts';
 import { parseJson } from '../../core/control/reply.ts';
 import { BLOCK_SIZES } from '../../core/control/transfers.ts';
 import { checkIdentity } from '../../core/snapshot/checkpoints.ts';
+import { MAX_UNREADABLE_RANGES } from './plan.ts';
+import { getEnd } from './ranges.ts';
 
 export const MAX_SEQUENCE = 2 ** 52;
 const count = z.int().nonnegative();
@@ -42,8 +44,17 @@ const manifestSchema = z
     mtimeMs: z.number(),
     /** Reveals a range that was zeroed in both files, because zeros are the checksums of zeros. */
     checksumsDigest: z.string().regex(/^[0-9a-f]{64}$/),
+    /** The ranges that `--force` has skipped, in ascending order. They make the image incomplete. */
+    missing: z
+      .array(z.object({ offsetBytes: count, lengthBytes: z.int().positive() }))
+      .max(MAX_UNREADABLE_RANGES)
+      .readonly()
+      .default([]),
   })
   .refine(({ sequence, trustedSequence }) => trustedSequence <= sequence)
+  .refine(({ missing, sizeBytes }) =>
+    missing.every((range, i) => getEnd(range) <= (missing[i + 1]?.offsetBytes ?? sizeBytes)),
+  )
   .refine(({ sizeBytes, blockBytes }) => sizeBytes % blockBytes === 0);
 
 /** The content of IMAGE.json. */

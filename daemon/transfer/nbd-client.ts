@@ -38,6 +38,9 @@ interface PendingRequest extends Request {
   error: number;
 }
 
+/** The server has answered a request with EIO. The connection is still usable. */
+export class RemoteIoError extends ControlError {}
+
 /** One connection to an export. Every method rejects with a ControlError if the request fails. */
 export class NbdClient {
   readonly sizeBytes: number;
@@ -257,9 +260,8 @@ export class NbdClient {
     }
     const what = `${getConstantName(COMMAND, type)} at byte ${offsetBytes} of ${this.subject}`;
     const code = error === NBD_ERROR.ENOSPC ? 'no-space' : 'io';
-    request.reject(
-      new ControlError(code, `${what} failed with ${getConstantName(NBD_ERROR, error)}`),
-    );
+    const Failure = error === NBD_ERROR.EIO ? RemoteIoError : ControlError;
+    request.reject(new Failure(code, `${what} failed with ${getConstantName(NBD_ERROR, error)}`));
   }
 
   private fail(reason: string): void {

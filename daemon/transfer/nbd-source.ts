@@ -14,6 +14,7 @@ import type { ByteRange } from '../../core/control/snapshots.ts';
 import {
   BACKUP_LABEL,
   DISCARDED_LABELS,
+  INCOMPLETE_LABEL,
   parseSettings,
   type DeviceSettings,
 } from '../../core/control/transfers.ts';
@@ -21,17 +22,21 @@ import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX, LIVE_BITMAP } from '../../core/
 import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { checkIdentity, MAX_CHECKPOINTS } from '../../core/snapshot/checkpoints.ts';
 import { tryRealpath } from '../remote/socket.ts';
-import { describeExport, NbdClient } from './nbd-client.ts';
-import { WINDOW_BYTES, type TransferSource } from './plan.ts';
-import { countBytes, splitRange, toRange } from './ranges.ts';
+import { describeExport, NbdClient, RemoteIoError } from './nbd-client.ts';
+import { BLOCK_BYTES, WINDOW_BYTES, type TransferSource } from './plan.ts';
+import { countBytes, splitRange, toRange, unite } from './ranges.ts';
 
 /** The flag of a changed range in a dirty bitmap (qemu's NBD_STATE_DIRTY). */
 const STATE_DIRTY = 1;
 /**
  * Snapshots with these labels are never the default. That of a running backup can disappear at any
- * time, and the others hold content that the source has discarded.
+ * time, and the others hold content that is incomplete, or that the source has discarded.
  */
-const SKIPPED_LABELS: readonly string[] = [BACKUP_LABEL, ...Object.values(DISCARDED_LABELS)];
+const SKIPPED_LABELS: readonly string[] = [
+  BACKUP_LABEL,
+  INCOMPLETE_LABEL,
+  ...Object.values(DISCARDED_LABELS),
+];
 
 interface ListedSnapshot {
   readonly checkpoint: CheckpointIdentity;
@@ -65,6 +70,8 @@ export class NbdSource implements TransferSource {
   private readonly uri: NbdUri;
   private readonly client: NbdClient;
   private bitmap: { readonly id: string; readonly client: NbdClient } | null = null;
+  /** Makes the checks of `read` run one at a time, because each needs a connection. */
+  private lastCheck = Promise.resolve();
 
   /**
    * Opens the snapshot that the URI names, or the newest snapshot if the URI names a device.
@@ -159,8 +166,31 @@ export class NbdSource implements TransferSource {
     return this.client.listData(ranges);
   }
 
-  read(buffer: Uint8Array, offsetBytes: number): Promise<void> {
-    return this.client.read(buffer, offsetBytes);
+  /** After EIO, reads each block separately, and returns the blocks that fail again. */
+  async read(buffer: Uint8Array, offsetBytes: number): Promise<ByteRange[]> {
+    const tryRead = (range: ByteRange): Promise<RemoteIoError | null> => {
+      const start = range.offsetBytes - offsetBytes;
+      const part = buffer.subarray(start, start + range.lengthBytes);
+      return this.client.read(part, range.offsetBytes).then(
+        () => null,
+        (error: unknown) => {
+          if (error instanceof RemoteIoError) return error;
+          throw error;
+        },
+      );
+    };
+    const whole = { offsetBytes, lengthBytes: buffer.length };
+    const failure = await tryRead(whole);
+    if (failure === null) return [];
+    const blocks = [...splitRange(whole, BLOCK_BYTES)];
+    const failures = await Promise.all(blocks.map(tryRead));
+    // A snapshot that has been removed or dropped also returns EIO, but cannot be opened again.
+    this.lastCheck = this.lastCheck.then(async () => (await NbdClient.connect(this.uri)).close());
+    await this.lastCheck.catch(() => Promise.reject(failure));
+    return unite(
+      blocks.filter((_, index) => failures[index] !== null),
+      [],
+    );
   }
 
   close(): void {

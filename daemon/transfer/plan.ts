@@ -16,13 +16,24 @@
 import { NH_BYTES } from '../../core/base/nh.ts';
 import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
-import { alignRanges, intersect, splitRange, subtract, toRange, unite } from './ranges.ts';
+import {
+  alignRanges,
+  coarsen,
+  getEnd,
+  intersect,
+  splitRange,
+  subtract,
+  toRange,
+  unite,
+} from './ranges.ts';
 
 /** The alignment of all transferred ranges, and the unit of comparisons and checksums. */
 export const BLOCK_BYTES = NH_BYTES;
 /** The range that is planned at a time. It bounds the memory use, and fits in one NBD request. */
 export const WINDOW_BYTES = 2 ** 30;
 const MAX_STATE_RANGES = 32;
+/** A longer list of unreadable ranges is coarsened, so that it fits in a manifest. */
+export const MAX_UNREADABLE_RANGES = 512;
 
 /** One unchanging state of a device: a snapshot or a backup image. */
 export interface TransferSource {
@@ -34,7 +45,10 @@ export interface TransferSource {
   listChanges(sinceId: string, range: ByteRange): Promise<ByteRange[]>;
   /** Returns the parts of `ranges` that may contain something other than zeros. */
   listData(ranges: readonly ByteRange[]): Promise<ByteRange[]>;
-  read(buffer: Uint8Array, offsetBytes: number): Promise<void>;
+  /** Fills the buffer, and returns the ranges that are corrupt or unreadable. */
+  read(buffer: Uint8Array, offsetBytes: number): Promise<readonly ByteRange[]>;
+  /** Where the source can be read but does not hold the checkpoint, because it is an incomplete copy. */
+  readonly missing?: readonly ByteRange[] | undefined;
 }
 
 /** What a target holds. */
@@ -78,9 +92,27 @@ export interface Step extends ByteRange {
 
 export const UNKNOWN_STATE: TargetState = { ranges: [], copyingId: null };
 
-/** Returns the state of a target that holds exactly one checkpoint. */
-export function holdingState(checkpointId: string, sizeBytes: number): TargetState {
-  return { ranges: [{ endBytes: sizeBytes, checkpointId }], copyingId: null };
+/**
+ * Returns the state of a target that holds one checkpoint. The content of the `missing` ranges counts
+ * as unknown, so that the next transfer reads them even if they have not changed.
+ */
+export function holdingState(
+  checkpointId: string,
+  sizeBytes: number,
+  missing: readonly ByteRange[] = [],
+): TargetState {
+  const unknown = coarsen(
+    alignRanges(missing, BLOCK_BYTES, [toRange(0, sizeBytes)]),
+    MAX_STATE_RANGES / 4,
+  );
+  const entries = unknown.flatMap((range) => [
+    { endBytes: range.offsetBytes, checkpointId },
+    { endBytes: getEnd(range), checkpointId: null },
+  ]);
+  const ranges = [...entries, { endBytes: sizeBytes, checkpointId }].filter(
+    ({ endBytes }, index) => endBytes > (entries[index - 1]?.endBytes ?? 0),
+  );
+  return { ranges, copyingId: null };
 }
 
 /**

@@ -68,6 +68,14 @@ export function alignRanges(ranges: Ranges, blockBytes: number, limits: Ranges):
   return intersect(result, limits);
 }
 
+/** Returns at most `maxCount` ranges that cover `ranges`, by filling the smallest gaps. */
+export function coarsen(ranges: Ranges, maxCount: number): ByteRange[] {
+  const [first, last] = [ranges[0], ranges.at(-1)];
+  if (first === undefined || last === undefined) return [];
+  const gaps = subtract([toRange(first.offsetBytes, getEnd(last))], ranges);
+  return unite(ranges, gaps.sort((a, b) => b.lengthBytes - a.lengthBytes).slice(maxCount - 1));
+}
+
 /** Yields the range in pieces, which end at multiples of `pieceBytes` or at the range's end. */
 export function* splitRange(range: ByteRange, pieceBytes: number): Generator<ByteRange> {
   for (let start = range.offsetBytes; start < getEnd(range);) {

@@ -316,6 +316,7 @@ export function extendWithZeros(source: TransferSource, sizeBytes: number): Tran
   return {
     checkpoint: source.checkpoint,
     history: source.history,
+    missing: source.missing,
     sizeBytes,
     listChanges: async (sinceId, range) => {
       const [part] = intersect([range], whole);
@@ -325,7 +326,7 @@ export function extendWithZeros(source: TransferSource, sizeBytes: number): Tran
     read: async (buffer, offsetBytes) => {
       const lengthBytes = Math.max(0, Math.min(buffer.length, source.sizeBytes - offsetBytes));
       buffer.fill(0, lengthBytes);
-      if (lengthBytes > 0) await source.read(buffer.subarray(0, lengthBytes), offsetBytes);
+      return lengthBytes > 0 ? source.read(buffer.subarray(0, lengthBytes), offsetBytes) : [];
     },
   };
 }

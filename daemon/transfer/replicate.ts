@@ -8,15 +8,22 @@
  *
  * The source is not trusted, because a replica is what people restore from after an attack. It can
  * add a snapshot, but can never supply the content of a snapshot that the device already has.
+ *
+ * If `force` has skipped unreadable ranges, the result is not the source's snapshot, and gets an ID
+ * and a label of its own. It is therefore never a base, so the next run reads those ranges again,
+ * and its retention never removes a complete snapshot.
  */
 
+import { randomUUID } from 'node:crypto';
 import type { RetentionPolicy } from '../../core/base/retention.ts';
+import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ByteRange, CheckpointInfo } from '../../core/control/snapshots.ts';
 import {
   DISCARDED_LABELS,
+  INCOMPLETE_LABEL,
   REPLICA_LABEL,
   type ReplicationReport,
 } from '../../core/control/transfers.ts';
@@ -37,16 +44,27 @@ import {
   type Control,
   type SavedProgress,
 } from './receiver.ts';
-import { transfer, type TransferOptions, type TransferResult } from './transfer.ts';
+import {
+  toUnreadable,
+  transfer,
+  UnreadableError,
+  type TransferOptions,
+  type TransferResult,
+} from './transfer.ts';
 
 /** A smaller correction of a snapshot's time is not reported. */
 const CLOCK_TOLERANCE_MS = 60_000;
+/** The ID of an incomplete snapshot shares this many characters with the ID on the source. */
+const SHARED_ID_LENGTH = 18;
 
 interface ReplicateOptions
   extends Pick<TransferOptions, 'compare' | 'bytesPerSecond' | 'onProgress'>, RetentionPolicy {
   /** The device to update. */
   readonly name: string;
-  /** Overwrites content that did not come from the source, after taking a snapshot of it. */
+  /**
+   * Overwrites content that did not come from the source, after taking a snapshot of it. Also skips
+   * what the source cannot read.
+   */
   readonly force: boolean;
   /** True if the device has just been created, so that its content is of no value. */
   readonly isNew: boolean;
@@ -73,7 +91,7 @@ export async function replicate(
   snapshot: NbdSource,
   options: ReplicateOptions,
 ): Promise<Report> {
-  const outcome = await Receiver.run(control, options.name, async (receiver) => {
+  const receive = async (receiver: Receiver): Promise<Outcome> => {
     checkNotSameDevice(snapshot, receiver);
     receiver.checkBlockSize(snapshot.settings);
     const own = receiver.find(snapshot.checkpoint.id);
@@ -82,9 +100,19 @@ export async function replicate(
       options.compare === true && (await compareWith(own, receiver, snapshot, options));
     const received = await receiveSnapshot(receiver, snapshot, own, { ...options, compare: false });
     return { ...received, ...counts };
-  });
+  };
+  const outcome = await Receiver.run(control, options.name, (receiver) =>
+    receive(receiver).catch((error: unknown) => {
+      if (!(error instanceof UnreadableError)) throw error;
+      throw new ControlError(
+        'io',
+        `cannot replicate ${snapshot.exportName} to ${options.name}: ${error.message}. A failed leg of the source ` +
+          'may have a good copy, so re-add it first. To receive everything else, use --force',
+      );
+    }),
+  );
   // The source cannot tell if the device holds a later snapshot, which the source has removed.
-  const isSame = outcome.snapshot.id === snapshot.checkpoint.id;
+  const isSame = !outcome.upToDate || outcome.snapshot.id === snapshot.checkpoint.id;
   const newerBytes = isSame ? await snapshot.countNewerBytes().catch(() => null) : null;
   const warnings = [...outcome.warnings, ...warnIfNewer(outcome, newerBytes)];
   return { ...outcome, newerBytes, warnings };
@@ -110,8 +138,9 @@ async function receiveSnapshot(
       ? await copyFromSource(receiver, snapshot, start, options)
       : await copyFromOwn(receiver, own, start, options);
   const timeMs = chooseTime(snapshot, receiver, options);
-  const checkpoint = { ...snapshot.checkpoint, timeMs };
-  const report = await receiver.commit(checkpoint, REPLICA_LABEL, 'snapshot', options);
+  const complete = { ...snapshot.checkpoint, timeMs, label: REPLICA_LABEL };
+  const checkpoint = counts.unreadable.totalBytes === 0 ? complete : toIncomplete(complete);
+  const report = await receiver.commit(checkpoint, checkpoint.label, 'snapshot', options);
   const { pinned } = receiver;
   const isOverwritten = start.content === 'foreign' || pinned?.label === DISCARDED_LABELS.REPLICATE;
   return {
@@ -124,6 +153,26 @@ async function receiveSnapshot(
     removed: report.removed,
     warnings: [...receiver.warnIfLarger(snapshot), ...warnIfRedated(snapshot, report.snapshot)],
   };
+}
+
+/** The ID is partly random, so that a repeated run cannot replace the snapshot. */
+function toIncomplete({ id, name, timeMs }: CheckpointIdentity): CheckpointIdentity {
+  return {
+    id: id.slice(0, SHARED_ID_LENGTH) + randomUUID().slice(SHARED_ID_LENGTH),
+    name: `${name.slice(0, 50)}.${INCOMPLETE_LABEL}`,
+    label: INCOMPLETE_LABEL,
+    timeMs,
+  };
+}
+
+/** Returns true if the device is an unchanged incomplete copy of the snapshot or of an earlier one. */
+function holdsIncompleteCopy({ history }: NbdSource, { device }: Receiver): boolean {
+  return device.checkpoints.some(
+    ({ id, label }) =>
+      label === INCOMPLETE_LABEL &&
+      device.currentIds.includes(id) &&
+      history.some((sourceId) => sourceId.startsWith(id.slice(0, SHARED_ID_LENGTH))),
+  );
 }
 
 async function copyFromSource(
@@ -156,7 +205,7 @@ function copyFromOwn(
       history: [id],
       listChanges: () => Promise.resolve([]),
       listData: (ranges) => client.listData(ranges),
-      read: (buffer, offsetBytes) => client.read(buffer, offsetBytes),
+      read: (buffer, offsetBytes) => client.read(buffer, offsetBytes).then(() => []),
     };
     const listTargetChanges = (range: ByteRange) => receiver.listOwnChanges(id, undefined, range);
     const start = { ...holdingState(id, sizeBytes), baseId: null, content };
@@ -178,9 +227,10 @@ async function copy(
   const label = start.content === 'replicated' ? REPLICA_LABEL : DISCARDED_LABELS.REPLICATE;
   const source = await receiver.begin(snapshot, start.content === 'worthless' ? null : label);
   const target = await receiver.openTarget(start, toSaved);
-  const neededBytes = await measureOverwritten(source, target, receiver, options);
+  const skipping = { ...options, skipsUnreadable: options.force };
+  const neededBytes = await measureOverwritten(source, target, receiver, skipping);
   await makeSpace(receiver, neededBytes, options.force && !hadSnapshots);
-  return transfer(source, target, { ...options, skipsEqual: receiver.pinned !== undefined });
+  return transfer(source, target, { ...skipping, skipsEqual: receiver.pinned !== undefined });
 }
 
 /** Compares the source with the device's snapshot of the same ID, and writes nothing. */
@@ -193,8 +243,9 @@ function compareWith(
   return receiver.readSnapshot(own.id, async (client) => {
     const source = extendWithZeros(snapshot, own.sizeBytes);
     const dryRun = toDryRun(source, toReadable(client), () => undefined);
-    const { readBytes, comparedBytes, mismatchedBytes } = await transfer(source, dryRun, options);
-    return { readBytes, comparedBytes, mismatchedBytes };
+    const result = await transfer(source, dryRun, { ...options, skipsUnreadable: options.force });
+    const { readBytes, comparedBytes, mismatchedBytes, unreadable } = result;
+    return { readBytes, comparedBytes, mismatchedBytes, unreadable };
   });
 }
 
@@ -281,8 +332,10 @@ async function chooseStart(
     return { ...(isUsable ? saved : { ...UNKNOWN_STATE, baseId: null }), content };
   }
   const base = device.checkpoints.findLast(({ id }) => source.history.includes(id));
+  const isIncomplete = holdsIncompleteCopy(source, receiver);
   if (base === undefined) {
     const start = { ...UNKNOWN_STATE, baseId: null };
+    if (isIncomplete) return { ...start, content: 'replicated' };
     if (isNew || (await receiver.isBlank())) return { ...start, content: 'worthless' };
     const reason =
       `${name} is not empty and has no earlier snapshot or bookmark in common with the source, ` +
@@ -290,7 +343,7 @@ async function chooseStart(
     return { ...start, content: check(false, reason) };
   }
   const reason = `${name} has changed since ${base.name}, the last state that it shares with this snapshot`;
-  const content = check(device.currentIds.includes(base.id), reason);
+  const content = check(isIncomplete || device.currentIds.includes(base.id), reason);
   return { ...holdingState(base.id, base.sizeBytes), baseId: base.id, content };
 }
 
@@ -303,7 +356,7 @@ async function measureOverwritten(
   source: TransferSource,
   target: TransferTarget,
   { pinned, store, savedProgress }: Receiver,
-  { listTargetChanges, bytesPerSecond, onProgress }: TransferOptions,
+  { listTargetChanges, skipsUnreadable, bytesPerSecond, onProgress }: TransferOptions,
 ): Promise<number> {
   if (pinned === undefined || savedProgress !== null) return 0;
   const changed = new ChunkSet(store.chunkBytes, source.sizeBytes);
@@ -319,6 +372,7 @@ async function measureOverwritten(
     {
       listTargetChanges: (range) => Promise.resolve(allocated.list(range)),
       skipsEqual: true,
+      skipsUnreadable,
       bytesPerSecond,
       onProgress,
     },
@@ -357,6 +411,7 @@ function toOutcome(source: NbdSource, receiver: Receiver, held: CheckpointInfo):
     zeroedBytes: 0,
     comparedBytes: 0,
     mismatchedBytes: 0,
+    unreadable: toUnreadable([]),
     removed: [],
     warnings: [],
   };

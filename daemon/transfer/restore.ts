@@ -13,7 +13,8 @@
 
 import { randomUUID } from 'node:crypto';
 import { formatBytes } from '../../core/base/units.ts';
-import type { ByteRange } from '../../core/control/snapshots.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { formatRanges, RANGES_IN_ERROR, type ByteRange } from '../../core/control/snapshots.ts';
 import {
   DISCARDED_LABELS,
   type RestoreReport,
@@ -22,13 +23,14 @@ import {
 import type { BackupImage } from './image.ts';
 import { ChunkSet, measurePreserved, toDryRun } from './overwritten.ts';
 import { holdingState, UNKNOWN_STATE, type TransferTarget } from './plan.ts';
+import { unite } from './ranges.ts';
 import { Receiver, type Control } from './receiver.ts';
-import { transfer } from './transfer.ts';
+import { toUnreadable, transfer } from './transfer.ts';
 
 interface RestoreOptions {
   /** The device to overwrite. */
   readonly name: string;
-  /** Drops snapshots if the store cannot hold the overwritten data. */
+  /** Accepts a damaged or incomplete image, and drops snapshots if the store is too small. */
   readonly force: boolean;
   /** True if the device has just been created, after a successful `checkImage`. */
   readonly isNew: boolean;
@@ -40,16 +42,19 @@ interface RestoreOptions {
   ): Promise<T>;
 }
 
+const REMEDY = 'Choose another image, or use --force to restore everything else';
+
 type Report = Omit<RestoreReport, 'created' | 'durationMs'>;
 
 /**
  * Reads the whole image without using a device, and returns the number of bytes read.
- * @throws ControlError with code `bad-image` if the image is damaged
+ * @throws ControlError with code `bad-image` if the image is damaged or incomplete, unless forced
  */
 export async function checkImage(
   image: BackupImage,
-  options: Pick<RestoreOptions, 'bytesPerSecond' | 'runPass'>,
+  options: Pick<RestoreOptions, 'force' | 'bytesPerSecond' | 'runPass'>,
 ): Promise<number> {
+  checkComplete(image, options.force);
   const discard: TransferTarget = {
     state: UNKNOWN_STATE,
     listData: () => Promise.resolve([]),
@@ -58,11 +63,22 @@ export async function checkImage(
     zero: () => Promise.resolve(),
     saveState: () => Promise.resolve(),
   };
-  const { bytesPerSecond } = options;
-  const { readBytes } = await options.runPass('checking', (onProgress) =>
-    transfer(image, discard, { bytesPerSecond, onProgress }),
-  );
+  const { bytesPerSecond, force: skipsUnreadable } = options;
+  const { readBytes } = await options
+    .runPass('checking', (onProgress) =>
+      transfer(image, discard, { skipsUnreadable, bytesPerSecond, onProgress }),
+    )
+    .catch((error: unknown) => {
+      throw image.explainDamage(error, REMEDY);
+    });
   return readBytes;
+}
+
+function checkComplete({ path, missing }: BackupImage, force: boolean): void {
+  if (force || missing.length === 0) return;
+  const ranges = formatRanges(toUnreadable(missing), RANGES_IN_ERROR);
+  const reason = `the backup could not read ${ranges}`;
+  throw new ControlError('bad-image', `backup image ${path} is incomplete: ${reason}. ${REMEDY}`);
 }
 
 /**
@@ -74,7 +90,11 @@ export function restore(
   image: BackupImage,
   options: RestoreOptions,
 ): Promise<Report> {
-  return Receiver.run(control, options.name, (receiver) => receiveImage(receiver, image, options));
+  return Receiver.run(control, options.name, (receiver) =>
+    receiveImage(receiver, image, options).catch((error: unknown) => {
+      throw image.explainDamage(error, REMEDY);
+    }),
+  );
 }
 
 async function receiveImage(
@@ -82,7 +102,9 @@ async function receiveImage(
   image: BackupImage,
   options: RestoreOptions,
 ): Promise<Report> {
-  const { bytesPerSecond, isNew } = options;
+  const { bytesPerSecond, isNew, force } = options;
+  const reading = { bytesPerSecond, skipsUnreadable: force };
+  checkComplete(image, force);
   receiver.checkBlockSize(image.settings);
   const resumed = receiver.savedProgress !== null;
   const isWorthless = isNew || (await receiver.isBlank());
@@ -94,19 +116,22 @@ async function receiveImage(
   const differences = new ChunkSet(receiver.store.chunkBytes, source.sizeBytes);
   const dryRun = toDryRun(source, target, (range) => differences.add(range));
   const checked = isNew
-    ? { readBytes: 0 }
+    ? { readBytes: 0, unreadable: toUnreadable([]) }
     : await options.runPass('checking', (onProgress) =>
-        transfer(source, dryRun, { compare: true, bytesPerSecond, onProgress }),
+        transfer(source, dryRun, { ...reading, compare: true, onProgress }),
       );
-  const warnings = await makeSpace(receiver, differences, target, options.force);
+  const warnings = await makeSpace(receiver, differences, target, force);
   const listTargetChanges = (range: ByteRange) => Promise.resolve(differences.list(range));
   const copied = await options.runPass('restoring', (onProgress) =>
-    transfer(source, target, { compare: isNew, listTargetChanges, bytesPerSecond, onProgress }),
+    transfer(source, target, { ...reading, compare: isNew, listTargetChanges, onProgress }),
   );
+  const unreadable = toUnreadable(unite(checked.unreadable.ranges, copied.unreadable.ranges));
   // A bookmark is enough to keep the next backup incremental, and does not slow down writes.
   const { label, id, name, timeMs } = image.checkpoint;
-  // An image must not be able to replace a snapshot by claiming its ID.
-  const freeId = receiver.find(id)?.kind === 'snapshot' ? randomUUID() : id;
+  // An image must not be able to replace a snapshot by claiming its ID. An incomplete result must
+  // not have that ID either, because later transfers would take the skipped ranges for correct.
+  const needsNewId = receiver.find(id)?.kind === 'snapshot' || unreadable.totalBytes > 0;
+  const freeId = needsNewId ? randomUUID() : id;
   await receiver.commit({ ...image.checkpoint, id: freeId }, label, 'bookmark');
   return {
     name: receiver.name,
@@ -118,6 +143,7 @@ async function receiveImage(
     readBytes: checked.readBytes + copied.readBytes,
     writtenBytes: copied.writtenBytes,
     zeroedBytes: copied.zeroedBytes,
+    unreadable,
     warnings: [...warnings, ...receiver.warnIfLarger(image)],
   };
 }

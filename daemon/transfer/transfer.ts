@@ -5,17 +5,25 @@
  * The data of a request is received directly into one ring buffer, and is checksummed and written
  * from there. While copying continues, the target is flushed repeatedly and records the offset
  * below which all steps have completed. An interrupted transfer resumes from that offset.
+ * The offset never passes a range that has been skipped as unreadable.
  */
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import { allocateHashableMemory } from '../../core/base/nh.ts';
-import type { ByteRange } from '../../core/control/snapshots.ts';
+import type { UnreadableRanges } from '../../core/base/snapshots.ts';
+import { ControlError } from '../../core/control/error.ts';
+import {
+  describeUnreadable,
+  RANGES_IN_ERROR,
+  type ByteRange,
+} from '../../core/control/snapshots.ts';
 import type { TransferProgressReport } from '../../core/control/transfers.ts';
 import {
   advanceState,
   beginState,
   BLOCK_BYTES,
   holdingState,
+  MAX_UNREADABLE_RANGES,
   planTransfer,
   WINDOW_BYTES,
   type PlanOptions,
@@ -24,7 +32,7 @@ import {
   type TransferSource,
   type TransferTarget,
 } from './plan.ts';
-import { addRange, countBytes, getEnd, splitRange, unite } from './ranges.ts';
+import { addRange, coarsen, countBytes, getEnd, splitRange, subtract, unite } from './ranges.ts';
 
 const MAX_REQUEST_BYTES = 2 ** 20;
 const RING_BYTES = 16 * MAX_REQUEST_BYTES;
@@ -41,6 +49,8 @@ const BURST_MS = 100;
 export interface TransferOptions extends PlanOptions {
   /** Compares even the changed ranges, for a target on which each write costs space. */
   readonly skipsEqual?: boolean | undefined;
+  /** Continues where the source is unreadable, and leaves the target as it is there. */
+  readonly skipsUnreadable?: boolean | undefined;
   /** The limit on reads from the source. */
   readonly bytesPerSecond?: number | undefined;
   /** If given, the plan is computed twice, because the report needs the total in advance. */
@@ -59,12 +69,28 @@ export interface TransferResult {
   mismatchedBytes: number;
   /** The part of `mismatchedBytes` that also failed the target's own checksums. */
   damagedBytes: number;
+  /** Where the target may not hold the checkpoint: the skipped ranges, and the source's `missing`. */
+  unreadable: UnreadableRanges;
+}
+
+/** The first read that the source could not satisfy. The caller adds the remedy. */
+export class UnreadableError extends ControlError {
+  readonly unreadable: UnreadableRanges;
+
+  constructor(ranges: readonly ByteRange[]) {
+    super('io', describeUnreadable(toUnreadable(ranges), RANGES_IN_ERROR));
+    this.unreadable = toUnreadable(ranges);
+  }
+}
+
+export function toUnreadable(ranges: readonly ByteRange[]): UnreadableRanges {
+  return { ranges, totalBytes: countBytes(ranges) };
 }
 
 /**
  * Makes the target equal to the source, flushes the target, and records that it holds the source's
  * checkpoint. The target must be at least as large as the source.
- * @throws the first error of the source or the target, after trying to save the progress
+ * @throws UnreadableError, or the first error of the source or the target, after trying to save the progress
  */
 export async function transfer(
   source: TransferSource,
@@ -135,6 +161,7 @@ class Transfer {
     comparedBytes: 0,
     mismatchedBytes: 0,
     damagedBytes: 0,
+    unreadable: toUnreadable([]),
   };
 
   constructor(
@@ -148,6 +175,7 @@ class Transfer {
     this.options = options;
     this.totalBytes = totalBytes;
     this.state = beginState(target.state, source);
+    this.addUnreadable(source.missing ?? []);
   }
 
   async run(): Promise<TransferResult> {
@@ -156,12 +184,12 @@ class Transfer {
     await Promise.all(this.requests.map(({ outcome }) => outcome));
     await this.saving;
     if (this.failure === null) {
-      await target.saveState(holdingState(source.checkpoint.id, source.sizeBytes));
+      const { ranges } = this.result.unreadable;
+      await target.saveState(holdingState(source.checkpoint.id, source.sizeBytes, ranges));
       return this.result;
     }
     // The first error is the one to report, even if the progress cannot be saved either.
-    if (this.doneBytes > 0 && !this.hasFailedSave)
-      await target.saveState(advanceState(this.state, this.doneBytes)).catch(() => undefined);
+    if (this.doneBytes > 0 && !this.hasFailedSave) await this.saveProgress().catch(() => undefined);
     throw this.failure.error;
   }
 
@@ -226,15 +254,19 @@ class Transfer {
       return;
     }
     const data = this.ring.subarray(ringOffset, ringOffset + lengthBytes);
-    await source.read(data, offsetBytes);
+    const skipped = await source.read(data, offsetBytes);
+    if (skipped.length > 0) {
+      if (this.options.skipsUnreadable !== true) throw new UnreadableError(skipped);
+      this.addUnreadable(skipped);
+    }
     result.readBytes += lengthBytes;
     await this.begin();
-    let needed: readonly ByteRange[] = [step];
+    let needed = subtract([step], skipped);
     if (action !== 'copy' || this.options.skipsEqual === true) {
       this.targetRing ??= allocateHashableMemory(RING_BYTES);
       const present = this.targetRing.subarray(ringOffset, ringOffset + lengthBytes);
-      const damaged = await target.read(present, offsetBytes);
-      needed = unite(findDifferences(data, present, offsetBytes), damaged);
+      const damaged = subtract(await target.read(present, offsetBytes), skipped);
+      needed = unite(subtract(findDifferences(data, present, offsetBytes), skipped), damaged);
       result.comparedBytes += lengthBytes;
       if (action === 'check') {
         result.mismatchedBytes += countBytes(needed);
@@ -251,6 +283,16 @@ class Transfer {
   /** Records the checkpoint that is being copied, which must precede the first write. */
   private begin(): Promise<void> {
     return (this.beginning ??= this.target.saveState(this.state));
+  }
+
+  private saveProgress(): Promise<void> {
+    const firstSkipped = this.result.unreadable.ranges[0]?.offsetBytes ?? Infinity;
+    return this.target.saveState(advanceState(this.state, Math.min(this.doneBytes, firstSkipped)));
+  }
+
+  private addUnreadable(ranges: readonly ByteRange[]): void {
+    const all = unite(this.result.unreadable.ranges, ranges);
+    this.result.unreadable = toUnreadable(coarsen(all, MAX_UNREADABLE_RANGES));
   }
 
   private fail(error: unknown): void {
@@ -271,7 +313,7 @@ class Transfer {
       writtenBytes - this.lastSave.writtenBytes >= SAVE_INTERVAL.BYTES;
     if (isDue && this.saving === null && this.failure === null) {
       this.lastSave = { timeMs, writtenBytes };
-      this.saving = this.target.saveState(advanceState(this.state, this.doneBytes)).then(
+      this.saving = this.saveProgress().then(
         () => void (this.saving = null),
         (error: unknown) => {
           // After a failed flush, the completed writes may be lost even if a later flush succeeds.

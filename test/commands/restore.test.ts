@@ -11,6 +11,7 @@ import {
 
 import { call } from '../../cli/client/connection.ts';
 import type { BackupReport, RestoreReport } from '../../core/control/transfers.ts';
+import type { Manifest } from '../../daemon/transfer/manifest.ts';
 import {
   dmio,
   expectEqualData,
@@ -179,10 +180,21 @@ it('does not create a device or overwrite its legs for a damaged image', async (
   await ok('remove data');
   const before = hashFile('a.img');
   overwrite(image, 3 * MIB, 'corrupt');
-  await expectRefused(13, 'dmio verify', `restore ${image} new --force --mirror a.img c.img`);
+  await expectRefused(13, 'dmio verify', `restore ${image} new --mirror a.img c.img`);
   expect(hashFile('a.img')).toBe(before);
   expect(existsSync('c.img')).toBe(false);
   await expectRefused(4, 'new', 'status new');
+});
+
+it('restores the rest of a damaged image if forced, without claiming to hold its checkpoint', async () => {
+  await write(2, 2, 2);
+  overwrite(image, 3 * MIB, 'corrupt');
+  await expectRefused(13, /bytes 3145728-3149823 .*--force/, 'restore', image, 'data');
+  const { code, stdout } = await dmio('restore', image, 'data', '--force');
+  expect([code, stdout]).toEqual([13, expect.stringContaining('bytes 3145728-3149823')]);
+  await expectIo('data', 'read -P 1 0 3M', 'read -P 2 3M 4k', 'read -P 1 3076k 1020k');
+  const { id } = (JSON.parse(readFileSync(`${image}.json`, 'utf8')) as Manifest).checkpoint;
+  expect((await listCheckpoints('data')).at(-1)?.id).not.toBe(id);
 });
 
 it('follows a symbolic link to an image, and explains other paths', async () => {

@@ -38,8 +38,12 @@ const listNonzero = (content: Buffer, ranges: readonly ByteRange[]): Promise<Byt
     ),
   );
 
-/** Returns the last of `versions` as a source, whose reads fail after `maxReads`. */
-function createSource(versions: readonly Version[], maxReads = Infinity): TransferSource {
+/** Returns the last of `versions` as a source, whose reads fail after `maxReads`, and in the blocks `bad`. */
+function createSource(
+  versions: readonly Version[],
+  maxReads = Infinity,
+  bad: readonly number[] = [],
+): TransferSource {
   const { id, content } = versions.at(-1) as Version;
   const history = versions.map((version) => version.id);
   let reads = 0;
@@ -61,7 +65,15 @@ function createSource(versions: readonly Version[], maxReads = Infinity): Transf
       reads += 1;
       // Later reads succeed again, so that the target receives fragments beyond the saved progress.
       if (reads === maxReads + 1) return Promise.reject(new Error('interrupted'));
-      return Promise.resolve(void content.copy(buffer, 0, offset));
+      content.copy(buffer, 0, offset);
+      const whole = { offsetBytes: offset, lengthBytes: buffer.length };
+      const unreadable = intersect(
+        selectBlocks((block) => bad.includes(block)),
+        [whole],
+      );
+      for (const range of unreadable)
+        buffer.fill(0xee, range.offsetBytes - offset, getEnd(range) - offset);
+      return Promise.resolve(unreadable);
     },
   };
 }
@@ -94,10 +106,11 @@ it('computes unions, differences and intersections of ranges', () => {
   );
 });
 
-it('produces an exact copy after interruptions, even if the source loses its latest history', async () => {
+it('produces an exact copy after interruptions and skipped blocks, even if the source loses its latest history', async () => {
   const round = fc.record({
     lostVersions: fc.constantFrom(0, 0, 1, 2),
     written: blocks,
+    bad: fc.oneof(fc.constant([]), blocks),
     byte: fc.nat(3),
     maxReads: fc.constantFrom(0, 1, 3, Infinity),
   });
@@ -105,20 +118,28 @@ it('produces an exact copy after interruptions, even if the source loses its lat
     fc.asyncProperty(fc.array(round, { minLength: 4, maxLength: 10 }), async (rounds) => {
       const target = new MemoryTarget();
       const versions: Version[] = [];
-      for (const [i, { lostVersions, written, byte, maxReads }] of rounds.entries()) {
+      for (const [i, { lostVersions, written, bad, byte, maxReads }] of rounds.entries()) {
         versions.length = Math.max(0, versions.length - lostVersions);
         const content = Buffer.from(versions.at(-1)?.content ?? Buffer.alloc(BLOCKS * BLOCK_BYTES));
         for (const block of written)
           content.fill(byte, block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
         versions.push({ id: `v${i}`, content, written });
-        const outcome = await transfer(createSource(versions, maxReads), target).then(
-          () => (target.content.equals(content) ? 'equal' : 'different'),
+        const outcome = await transfer(createSource(versions, maxReads, bad), target, {
+          skipsUnreadable: true,
+        }).then(
+          ({ unreadable }) => {
+            const wrong = selectBlocks(
+              (i) => target.content[i * BLOCK_BYTES] !== content[i * BLOCK_BYTES],
+            );
+            return subtract(wrong, unreadable.ranges).length === 0 ? 'equal' : 'different';
+          },
           (error: unknown) => (error as Error).message,
         );
         expect(['equal', 'interrupted']).toContain(outcome);
+        expect(target.content.includes(0xee)).toBe(false);
       }
     }),
-    { numRuns: 40 },
+    { numRuns: 100 },
   );
 });
 
