@@ -11,8 +11,9 @@ import { getHealthyLegs } from '../../core/control/redundancy.ts';
 import type { ScrubReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { resolveLegPath, CommandContext, withExample } from '../context.ts';
+import { formatAdvice } from '../format/advice.ts';
 import {
-  formatMismatchAdvice,
+  describeMismatches,
   formatScrubReport,
   formatScrubProgress,
 } from '../format/scrub-resync.ts';
@@ -141,7 +142,9 @@ async function scrubDevice(
   context.print(report, formatScrubReport(name, report.scrub, legs));
   if (waits ? report.scrub?.state !== 'done' : report.scrub?.state === 'failed')
     process.exitCode = 1;
-  return report.scrub?.state === 'done' ? formatMismatchAdvice(name, report.scrub, legs) : null;
+  const advice =
+    report.scrub?.state === 'done' ? describeMismatches(name, report.scrub, legs) : null;
+  return advice === null ? null : formatAdvice(advice);
 }
 
 /**

@@ -16,7 +16,8 @@ import { formatConversion } from '../../core/control/device-text.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
-import { formatCorruptionAdvice, formatLostDataAdvice } from './scrub-resync.ts';
+import { formatAdvice, type Advice } from './advice.ts';
+import { describeCorruption, formatLostDataAdvice } from './scrub-resync.ts';
 import type { Color, Line } from './text.ts';
 
 const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
@@ -69,31 +70,50 @@ function markHealth(text: string, start: number, health: Health): Line {
  * pasted.
  */
 export function formatHealth(device: DeviceStatus): string {
+  return formatAdvice(describeHealth(device));
+}
+
+/** Returns the sentences of `formatHealth`. */
+export function describeHealth(device: DeviceStatus): Advice {
   const { name, legs, reason, scrub } = device;
   const health = classifyHealth(device);
-  if (health === 'SUSPENDED' && device.waitsFor.length > 0) return formatPeerLossMessage(device);
+  if (health === 'SUSPENDED' && device.waitsFor.length > 0) return [formatPeerLossMessage(device)];
   const head = `${name} is ${health}:`;
   const lostData = health === 'INCONSISTENT' ? null : formatLostDataAdvice(name, scrub, legs);
   const problem = reason ?? lostData;
   const warning = problem === null ? '' : ` Warning: ${problem}`;
   switch (health) {
     case 'FAILED':
-      return `${head} ${reason ?? 'writes fail on every leg'}`;
+      return [`${head} ${reason ?? 'writes fail on every leg'}`];
     case 'CLOSED':
-      return `${head} ${reason ?? ''}`;
+      return [`${head} ${reason ?? ''}`];
     case 'STARTING':
-      return `${head} ${reason ?? 'its legs are being opened'}, and clients wait. To wait for the start, run: dmio wait ${shellQuote(name)} --started`;
+      return [
+        `${head} ${reason ?? 'its legs are being opened'}, and clients wait.`,
+        {
+          text: `To wait for the start, run: dmio wait ${shellQuote(name)} --started`,
+          remedy: { kind: 'wait' },
+        },
+      ];
     case 'SUSPENDED':
-      return `${head} client requests are queued. To resume I/O, run: dmio resume ${shellQuote(name)}`;
+      return [
+        `${head} client requests are queued.`,
+        { text: `To resume I/O, run: dmio resume ${shellQuote(name)}`, remedy: { kind: 'resume' } },
+      ];
     case 'ONLINE':
-      return `${head} it is not a mirror, so it has no redundancy.${warning}`;
+      return [`${head} it is not a mirror, so it has no redundancy.${warning}`];
     case 'HEALTHY':
-      return `${head} ${describeRedundancy(device)}.${warning}`;
-    case 'INCONSISTENT':
-      return `${head} ${formatCorruptionAdvice(name, scrub, legs) ?? ''}${warning && `.${warning}`}`;
+      return [`${head} ${describeRedundancy(device)}.${warning}`];
+    case 'INCONSISTENT': {
+      const advice = [head, ...(describeCorruption(name, scrub, legs) ?? [])];
+      return warning === '' ? advice : [`${formatAdvice(advice)}.${warning}`];
+    }
     case 'RESYNCING':
     case 'DEGRADED':
-      return `${head} ${describeRedundancy(device)}.${warning && `${warning}.`} ${describeNextStep(device)}`;
+      return [
+        `${head} ${describeRedundancy(device)}.${warning && `${warning}.`}`,
+        ...describeNextStep(device),
+      ];
   }
 }
 
@@ -119,7 +139,7 @@ function describeRedundancy(device: DeviceStatus): string {
  * 3. A resync is running: how to wait for it.
  * 4. Otherwise, the mirror has too few legs: how to add one.
  */
-function describeNextStep(device: DeviceStatus): string {
+function describeNextStep(device: DeviceStatus): Advice {
   const { legs, resync, state } = device;
   const name = shellQuote(device.name);
   const inSync = getHealthyLegs(device);
@@ -129,16 +149,21 @@ function describeNextStep(device: DeviceStatus): string {
   const lost = unhealthy.find((leg) => leg.state !== 'resyncing');
   if (lost?.recovery?.code === 'needs-native-log') {
     const conversion = formatConversion(device.name, inSync[0]?.leg ?? 'IN_SYNC_LEG');
-    return `A mirror with a core or disk log cannot re-add ${lost.leg}. To restore redundancy, run ${conversion}`;
+    return [
+      `A mirror with a core or disk log cannot re-add ${lost.leg}. To restore redundancy, run ${conversion}`,
+    ];
   }
   if (lost !== undefined) return describeRemedy(name, lost);
-  if (resync?.paused === true)
-    return `The resync is paused. To resume it, run: dmio resync ${name}`;
+  if (resync?.paused === true) {
+    const text = `To resume it, run: dmio resync ${name}`;
+    return ['The resync is paused.', { text, remedy: { kind: 'resume-resync' } }];
+  }
   const [target] = unhealthy;
   if (target === undefined && state !== 'resyncing')
-    return `To add a leg, run: dmio leg add ${name} LEG`;
-  const wait = `To wait for the resync to finish, run: dmio wait ${name} --in-sync`;
-  return target === undefined ? wait : `${target.leg} is being resynced. ${wait}`;
+    return [{ text: `To add a leg, run: dmio leg add ${name} LEG`, remedy: { kind: 'add-leg' } }];
+  const text = `To wait for the resync to finish, run: dmio wait ${name} --in-sync`;
+  const wait = { text, remedy: { kind: 'wait' } } as const;
+  return target === undefined ? [wait] : [`${target.leg} is being resynced.`, wait];
 }
 
 /**
@@ -149,25 +174,37 @@ function describeNextStep(device: DeviceStatus): string {
  *
  * `name` is the device name, already quoted for the shell.
  */
-function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus): string {
-  if (state === 'in-sync') return `${leg} is unreachable. Check its server and the network.`;
+function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus): Advice {
+  if (state === 'in-sync') return [`${leg} is unreachable. Check its server and the network.`];
   if (recovery?.code === 'read-only')
-    return `To re-add ${leg}, first remove the device and start it without the read-only option.`;
+    return [`To re-add ${leg}, first remove the device and start it without the read-only option.`];
   const reAdd = `dmio leg re-add ${name} ${shellQuote(leg)}`;
   const replace = `dmio leg replace ${name} ${shellQuote(leg)} NEW`;
-  const orReplace = `To replace it, run: ${replace}`;
+  const orReplace = {
+    text: `To replace it, run: ${replace}`,
+    remedy: { kind: 'replace', leg },
+  } as const;
   if (recovery?.code === 'needs-path') {
-    return `The path of one leg is unknown. To re-add it, run: dmio leg re-add ${name} PATH. ${orReplace}`;
+    return [
+      `The path of one leg is unknown. To re-add it, run: dmio leg re-add ${name} PATH.`,
+      orReplace,
+    ];
   }
   if (recovery?.code === 'needs-confirmation') {
-    return `If ${leg} belongs to this mirror, run: ${reAdd}. ${orReplace}`;
+    return [
+      { text: `If ${leg} belongs to this mirror, run: ${reAdd}.`, remedy: { kind: 're-add', leg } },
+      orReplace,
+    ];
   }
   // If the leg failed with EIO, do not suggest re-adding it, because EIO indicates broken media
   // rather than a lost connection.
   if (cause?.code === 'io-error' && cause.errno === 'EIO')
-    return `${leg} has I/O errors. ${orReplace}`;
+    return [`${leg} has I/O errors.`, orReplace];
   if (recovery?.code !== 'retrying' && recovery?.code !== 'gave-up') {
-    return `To re-add ${leg}, run: ${reAdd}. ${orReplace}`;
+    return [
+      { text: `To re-add ${leg}, run: ${reAdd}.`, remedy: { kind: 're-add', leg } },
+      orReplace,
+    ];
   }
   if (recovery.lastError?.code === 'would-lose-data') {
     const { refusal } = recovery.lastError;
@@ -176,13 +213,13 @@ function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus
     const check = 'Check that the mirror has the data that you expect';
     // After a crash, the mirror can start from a reused disk, so the other data may be the real data.
     const restart = `dmio remove ${name} && dmio assemble --force ${shellQuote(disk)}`;
-    return (
-      `${disk} contains other data. ${check}. If that data is on the leg instead, run: ${restart}. ` +
-      `To overwrite the leg, run: ${overwrite}`
-    );
+    return [
+      `${disk} contains other data. ${check}. If that data is on the leg instead, run: ${restart}.`,
+      `To overwrite the leg, run: ${overwrite}`,
+    ];
   }
-  if (recovery.code === 'gave-up') return `${leg} could not be re-added. ${orReplace}`;
+  if (recovery.code === 'gave-up') return [`${leg} could not be re-added.`, orReplace];
   if (cause?.code === 'disk-removed')
-    return `Reconnect ${leg}, and dmiod re-adds it automatically. ${orReplace}`;
-  return `dmiod will try to re-add ${leg} automatically. ${orReplace}`;
+    return [`Reconnect ${leg}, and dmiod re-adds it automatically.`, orReplace];
+  return [`dmiod will try to re-add ${leg} automatically.`, orReplace];
 }

@@ -17,6 +17,7 @@ import type {
   ScrubMismatch,
   ScrubStatus,
 } from '../../core/control/status.ts';
+import type { Advice } from './advice.ts';
 import { pluralize, formatProgressParts, formatProgress } from './text.ts';
 
 /**
@@ -65,19 +66,31 @@ function formatComparedBytes({ doneBytes, outOfSyncSectors, holeSectors }: Scrub
   return parts.join(', ');
 }
 
-/** Like `formatMismatchAdvice`, but also describes the legs that await a scrub. */
-export function formatCorruptionAdvice(
+/** Like `describeMismatches`, but also describes the legs that await a scrub. */
+export function describeCorruption(
   name: string,
   scrub: ScrubStatus | null,
   legs: readonly LegStatus[],
-): string | null {
-  const advice = formatMismatchAdvice(name, scrub, legs);
+): Advice | null {
+  const advice = describeMismatches(name, scrub, legs);
   const suspects = listUnscrubbedLegs(legs).map(({ leg }) => leg);
   if (advice !== null || suspects.length === 0) return advice;
   const summary = `${suspects.join(' and ')} had corrupt data and may have more`;
   return scrub?.state === 'running'
-    ? `${summary}. A scrub is running. To follow it, run: dmio status ${shellQuote(name)} --watch`
-    : `${summary}. To check and repair the mirror, run: dmio scrub ${shellQuote(name)} --repair`;
+    ? [
+        `${summary}. A scrub is running.`,
+        {
+          text: `To follow it, run: dmio status ${shellQuote(name)} --watch`,
+          remedy: { kind: 'wait' },
+        },
+      ]
+    : offerRepair(name, summary, 'check and repair the mirror');
+}
+
+/** Returns the summary, followed by the command that repairs the mirror in order to achieve `purpose`. */
+function offerRepair(name: string, summary: string, purpose: string): Advice {
+  const text = `To ${purpose}, run: dmio scrub ${shellQuote(name)} --repair`;
+  return [`${summary}.`, { text, remedy: { kind: 'repair' } }];
 }
 
 /**
@@ -120,11 +133,11 @@ export function formatLostDataAdvice(
  *    independent copy, so it does not count until a scrub has found all legs identical.
  * 5. Otherwise: repair from a leg that the user chooses.
  */
-export function formatMismatchAdvice(
+export function describeMismatches(
   name: string,
   scrub: ScrubStatus | null,
   legs: readonly LegStatus[],
-): string | null {
+): Advice | null {
   if (scrub === null || scrub.mismatchedBytes === 0) return null;
   const summary = `the legs differ in ${formatBytes(scrub.mismatchedBytes)}`;
   const command = `dmio scrub ${shellQuote(name)} --repair`;
@@ -133,24 +146,29 @@ export function formatMismatchAdvice(
   );
   const source = legs.find(({ index }) => index === scrub.fromLeg)?.leg;
   if (hasChecksumVerdict && source !== undefined) {
-    return (
+    return [
       `${summary}, and the checksums show that ${source} does not have the correct copy. ` +
-      `To restore the correct copy, run: ${command}. To keep the data of ${source} anyway and overwrite ` +
-      `the other legs, run: ${command} --from ${shellQuote(source)} --force`
-    );
+        `To restore the correct copy, run: ${command}. To keep the data of ${source} anyway and overwrite ` +
+        `the other legs, run: ${command} --from ${shellQuote(source)} --force`,
+    ];
   }
   if (hasChecksumVerdict) {
-    return `${summary}, and the checksums identify the correct copy. To repair the mirror, run: ${command}`;
+    return offerRepair(
+      name,
+      `${summary}, and the checksums identify the correct copy`,
+      'repair the mirror',
+    );
   }
   const lostData = formatLostDataAdvice(name, scrub, legs);
-  if (lostData !== null) return lostData;
+  if (lostData !== null) return [lostData];
   if (scrub.mismatches.every(({ repaired }) => repaired)) {
-    return `an earlier scrub left ${formatBytes(scrub.mismatchedBytes)} of mismatched or corrupt data. To list it and repair what is possible, run: ${command}`;
+    const left = `an earlier scrub left ${formatBytes(scrub.mismatchedBytes)} of mismatched or corrupt data`;
+    return offerRepair(name, left, 'list it and repair what is possible');
   }
   const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
   const mayOutvote = inSyncLegs.length > 2 && scrub.voters.length > 1;
   if (mayOutvote && scrub.repair !== 'majority') {
-    return `${summary}. To repair the mirror by majority vote, run: ${command}`;
+    return offerRepair(name, summary, 'repair the mirror by majority vote');
   }
   const nonVoters = inSyncLegs
     .filter(({ index }) => !scrub.voters.includes(index))
@@ -160,7 +178,9 @@ export function formatMismatchAdvice(
       ? ` (${nonVoters.join(', ')} cannot count toward a majority until a scrub finds all legs identical)`
       : '';
   const candidates = inSyncLegs.map(({ leg }) => shellQuote(leg)).join(' or ');
-  return `${summary}, and dmiod cannot tell which copy is correct${nonVoterNote}. To overwrite the other legs from the one you trust (${candidates}), run: ${command} --from LEG`;
+  return [
+    `${summary}, and dmiod cannot tell which copy is correct${nonVoterNote}. To overwrite the other legs from the one you trust (${candidates}), run: ${command} --from LEG`,
+  ];
 }
 
 /** Summarizes the mismatches, repairs and unreadable sectors that a scrub has counted. */

@@ -24,7 +24,8 @@ import type {
 } from '../../core/control/status.ts';
 import { formatDropWarning, formatSnapshotSummary } from './snapshots.ts';
 import { formatTransferStatus } from './transfers.ts';
-import { formatCorruptionAdvice, formatScrubSummary } from './scrub-resync.ts';
+import { formatAdvice } from './advice.ts';
+import { describeCorruption, formatScrubSummary } from './scrub-resync.ts';
 import { formatHealthLines } from './health.ts';
 import {
   sortByIndex,
@@ -320,8 +321,8 @@ function formatSizeWithSectors(sizeBytes: number | null): string {
  */
 export function formatCheck(devices: readonly DeviceStatus[]): string[] {
   return devices.map(({ name, state, scrub, legs }) => {
-    const mismatchAdvice = formatCorruptionAdvice(name, scrub, legs);
-    return `${name}: ${state}${mismatchAdvice === null ? '' : `; ${mismatchAdvice}`}`;
+    const advice = describeCorruption(name, scrub, legs);
+    return `${name}: ${state}${advice === null ? '' : `; ${formatAdvice(advice)}`}`;
   });
 }
 

@@ -13,6 +13,7 @@ import { OPTION_LIST, withDefaults } from '../../core/control/options.ts';
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import { chooseStoreBytes } from '../../core/control/snapshots.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
+import type { Remedy } from '../format/advice.ts';
 import { splitList, type Field, type ReadField } from './fields.tsx';
 import { listDeviceOptions, toOptionField, toOptionFlags, validateLeg } from './options.ts';
 
@@ -73,8 +74,9 @@ const CREATE_FILE: Field = {
 const NEW_LEG: Field = {
   id: 'leg',
   kind: 'text',
-  label: 'File, block device or NBD URI',
-  placeholder: '/dev/sdc',
+  label: 'New leg',
+  placeholder: '/srv/c.img or nbd://HOST/NAME',
+  offersDisks: true,
   validate: validateLeg,
 };
 const describeLegOverwrite = (leg: string) => `Overwrite the existing data on ${leg}`;
@@ -95,6 +97,7 @@ export const CREATE_MIRROR: Action = {
       kind: 'list',
       label: 'Legs',
       itemLabel: 'Leg',
+      offersDisks: true,
       initial: '\n',
       help: 'A file (/srv/a.img), a disk (/dev/sdb) or a remote leg (nbd://HOST/NAME).',
       validate: (text) => {
@@ -158,19 +161,34 @@ export const CREATE_MIRROR: Action = {
   getDeviceToOpen: (read) => read('name'),
 };
 
-/** Returns the actions for a device: scrub (mirrors only), grow, and either attach or detach. */
-export function getDeviceActions({ name, attached, legs }: DeviceStatus): readonly Action[] {
-  const scrub: Action = {
-    label: 'Scrub',
+/** Returns the action that starts a scrub. `repairs` is the initial state of the checkbox. */
+function getScrubAction(name: string, repairs: boolean): Action {
+  return {
+    label: repairs ? 'Repair' : 'Scrub',
     title: `Scrub ${name}`,
     description:
       'Reads and compares all in-sync legs. Client I/O has priority, so a scrub can take hours.',
-    fields: [{ id: 'repair', kind: 'checkbox', label: 'Repair mismatches' }],
+    fields: [
+      { id: 'repair', kind: 'checkbox', label: 'Repair mismatches', initial: String(repairs) },
+    ],
     buildCommand: (read) => ({
       name: 'scrub',
       operands: [name],
       options: ['--background', ...flagIf('--repair', read('repair'))],
     }),
+  };
+}
+
+/**
+ * Returns the actions for a device: start or stop a scrub (mirrors only), grow, attach or detach,
+ * and remove.
+ */
+export function getDeviceActions({ name, attached, legs, scrub }: DeviceStatus): readonly Action[] {
+  const stopScrub: Action = {
+    label: 'Stop scrub',
+    title: `Stop the scrub of ${name}?`,
+    description: 'The next scrub continues from the same position.',
+    buildCommand: () => ({ name: 'scrub', operands: [name], options: ['--stop'] }),
   };
   const grow: Action = {
     label: 'Grow',
@@ -213,7 +231,46 @@ export function getDeviceActions({ name, attached, legs }: DeviceStatus): readon
     description: `Disconnects ${attached.join(', ')}. Unmount any filesystems first.`,
     buildCommand: () => ({ name: 'detach', operands: [name] }),
   };
-  return [...(legs.length > 0 ? [scrub] : []), grow, attached.length === 0 ? attach : detach];
+  const remove: Action = {
+    label: 'Remove',
+    title: `Remove ${name}?`,
+    description: `Stops ${name}, which must be detached and have no clients. The data is not erased, and "dmio assemble" starts a mirror again from its legs.`,
+    isDestructive: true,
+    buildCommand: () => ({ name: 'remove', operands: [name] }),
+  };
+  const scrubAction = scrub?.state === 'running' ? stopScrub : getScrubAction(name, false);
+  return [
+    ...(legs.length > 0 ? [scrubAction] : []),
+    grow,
+    attached.length === 0 ? attach : detach,
+    remove,
+  ];
+}
+
+/** Returns the action that carries out a remedy, or no action if the remedy is to wait. */
+export function getRemedyActions({ name }: DeviceStatus, remedy: Remedy): readonly Action[] {
+  const resume = (label: string, command: string, description: string): Action => ({
+    label,
+    title: `${label} of ${name}?`,
+    description,
+    buildCommand: () => ({ name: command, operands: [name] }),
+  });
+  switch (remedy.kind) {
+    case 're-add':
+      return [getReAddAction(name, remedy.leg)];
+    case 'replace':
+      return [getReplaceAction(name, remedy.leg)];
+    case 'add-leg':
+      return [getAddLegAction(name)];
+    case 'repair':
+      return [getScrubAction(name, true)];
+    case 'resume':
+      return [resume('Resume the I/O', 'resume', 'The queued client requests are processed.')];
+    case 'resume-resync':
+      return [resume('Resume the resync', 'resync', 'The resync continues where it was paused.')];
+    case 'wait':
+      return [];
+  }
 }
 
 /** Returns the action that gives the named mirror another leg. */
@@ -232,14 +289,10 @@ export function getAddLegAction(device: string): Action {
   };
 }
 
-/**
- * Returns the actions for a leg of the named device. Every leg can be replaced. A leg that is in
- * sync or resyncing can also be marked as failed, and any other leg can be re-added.
- */
-export function getLegActions(device: string, { leg, index, state }: LegStatus): readonly Action[] {
-  const replace: Action = {
+function getReplaceAction(device: string, leg: string): Action {
+  return {
     label: 'Replace',
-    title: `Replace leg ${index} of ${device}`,
+    title: `Replace a leg of ${device}`,
     description: `Resyncs the new leg and then removes ${leg} from the mirror.`,
     fields: [NEW_LEG, CREATE_FILE],
     buildCommand: (read) => ({
@@ -249,16 +302,13 @@ export function getLegActions(device: string, { leg, index, state }: LegStatus):
     }),
     describeOverwrite: (read) => describeLegOverwrite(read('leg')),
   };
-  const fail: Action = {
-    label: 'Mark as failed',
-    title: `Mark leg ${index} of ${device} as failed`,
-    description: `The mirror stops reading from and writing to ${leg} until you re-add the leg.`,
-    buildCommand: () => ({ name: 'leg fail', operands: [device, leg] }),
-  };
-  const reAdd: Action = {
+}
+
+function getReAddAction(device: string, leg: string): Action {
+  return {
     label: 'Re-add',
-    title: `Re-add leg ${index} of ${device}`,
-    description: `Returns ${leg} to the mirror and resyncs the regions that are out of sync.`,
+    title: `Re-add a leg of ${device}`,
+    description: `If ${leg} belongs to this mirror, returns it to service and resyncs the regions that are out of sync.`,
     fields: [CREATE_FILE],
     buildCommand: (read) => ({
       name: 'leg re-add',
@@ -267,7 +317,28 @@ export function getLegActions(device: string, { leg, index, state }: LegStatus):
     }),
     describeOverwrite: () => describeLegOverwrite(leg),
   };
-  return [replace, state === 'in-sync' || state === 'resyncing' ? fail : reAdd];
+}
+
+/**
+ * Returns the actions for a leg of the named device. Every leg can be replaced or removed. A leg
+ * that is in sync or resyncing can also be marked as failed, and any other leg can be re-added.
+ */
+export function getLegActions(device: string, { leg, index, state }: LegStatus): readonly Action[] {
+  const fail: Action = {
+    label: 'Mark as failed',
+    title: `Mark leg ${index} of ${device} as failed`,
+    description: `The mirror stops reading from and writing to ${leg} until you re-add the leg.`,
+    buildCommand: () => ({ name: 'leg fail', operands: [device, leg] }),
+  };
+  const remove: Action = {
+    label: 'Remove',
+    title: `Remove leg ${index} of ${device}?`,
+    description: `${leg} leaves the mirror permanently, so the mirror has one copy fewer. The data on the leg is not erased.`,
+    isDestructive: true,
+    buildCommand: () => ({ name: 'leg remove', operands: [device, leg] }),
+  };
+  const isActive = state === 'in-sync' || state === 'resyncing';
+  return [getReplaceAction(device, leg), isActive ? fail : getReAddAction(device, leg), remove];
 }
 
 /** Returns the action that changes a device's options. The command names only the changed options. */

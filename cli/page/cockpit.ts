@@ -97,6 +97,21 @@ export async function runDmio(
   return { result, warnings: warning === null ? warnings : [warning] };
 }
 
+/**
+ * Runs a program on the host without a shell, and returns its standard output.
+ * @throws Error if the program cannot run or fails.
+ */
+export async function runProgram(args: readonly string[]): Promise<string> {
+  try {
+    return await cockpit.spawn(args, { superuser: 'try', err: 'message' });
+  } catch (closeInfo) {
+    const { problem = 'unknown error', message = '' } = closeInfo as CloseInfo;
+    throw new Error(`${args[0] ?? ''} failed: ${message === '' ? problem : message}`, {
+      cause: closeInfo,
+    });
+  }
+}
+
 /** Returns the error of a failed `dmio --json`, which is the last line of its standard error. */
 function parseDmioError({ problem, message = '' }: CloseInfo): Error {
   try {

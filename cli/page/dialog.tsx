@@ -11,7 +11,8 @@ import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { toArguments, type Action } from './actions.ts';
 import { runDmio } from './cockpit.ts';
-import { FormField, type Field } from './fields.tsx';
+import { listUnusedDisks, type Disk } from './disks.ts';
+import { FormField, UnusedDisks, type Field } from './fields.tsx';
 import { toDeviceLink } from './parts.tsx';
 import {
   Alert,
@@ -76,11 +77,25 @@ export function DialogHost({ children }: { readonly children: ReactNode }) {
   const [action, setAction] = useState<Action | null>(null);
   const [notices, setNotices] = useState<readonly Notice[]>([]);
   const notify = (notice: Notice) => setNotices((before) => [...before, notice]);
+  const [disks, setDisks] = useState<readonly Disk[]>([]);
+  // The disks are listed first, so that the inputs do not change while the user is typing.
+  const open = async (next: Action): Promise<void> => {
+    try {
+      if (next.fields?.some(({ offersDisks }) => offersDisks) === true)
+        setDisks(await listUnusedDisks());
+    } catch (error) {
+      setDisks([]);
+      notify({ title: 'Cannot list the unused disks', text: String(error) });
+    }
+    setAction((shown) => shown ?? next);
+  };
   return (
-    <OpenDialog value={setAction}>
+    <OpenDialog value={(next) => void open(next)}>
       {children}
       {action !== null && (
-        <ActionDialog action={action} close={() => setAction(null)} notify={notify} />
+        <UnusedDisks value={disks}>
+          <ActionDialog action={action} close={() => setAction(null)} notify={notify} />
+        </UnusedDisks>
       )}
       <AlertGroup isToast isLiveRegion hasAnimations={false}>
         {notices.map((notice, i) => (

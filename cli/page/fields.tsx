@@ -2,6 +2,8 @@
  * The inputs of the dialogs on the Cockpit page. The value of every field is a string: a checkbox
  * holds `true` or `false`, and a list holds one item per line.
  */
+import { createContext, useContext, useState } from 'react';
+import type { Disk } from './disks.ts';
 import { capitalize } from './parts.tsx';
 import {
   Button,
@@ -26,6 +28,8 @@ export type Field = {
   readonly initial?: string;
   /** True if the field is hidden until the user expands the advanced options. */
   readonly isAdvanced?: boolean;
+  /** True if a text or list field holds legs, so that the user can choose from the unused disks. */
+  readonly offersDisks?: boolean;
   /** Returns what is wrong with a value, or undefined if the value is valid. */
   readonly validate?: (value: string) => string | undefined;
 } & (
@@ -34,6 +38,8 @@ export type Field = {
   | { readonly kind: 'select'; readonly choices: readonly string[] }
   | { readonly kind: 'list'; readonly itemLabel: string }
 );
+
+export const UnusedDisks = createContext<readonly Disk[]>([]);
 
 /** Returns the value of the field with the given ID, without surrounding white space. */
 export type ReadField = (id: string) => string;
@@ -72,15 +78,7 @@ export function FormField(props: FieldProps) {
   }
   return (
     <FormGroup label={label} fieldId={id}>
-      {field.kind === 'text' && (
-        <TextInput
-          {...getInputProps(props)}
-          id={id}
-          value={value}
-          placeholder={field.placeholder ?? ''}
-          onChange={(_, text) => onChange(text)}
-        />
-      )}
+      {field.kind === 'text' && <ItemInput {...props} id={id} label={label} />}
       {field.kind === 'select' && (
         <FormSelect
           {...getInputProps(props)}
@@ -115,7 +113,66 @@ function getInputProps({ field, error }: FieldProps) {
   } as const;
 }
 
-/** Renders a text box for each item, with buttons that add and remove items. Items count from 0, as legs do. */
+interface ItemProps extends FieldProps {
+  readonly id: string;
+  readonly label: string;
+  /** The other items of the list, which this input does not offer again. */
+  readonly taken?: readonly string[];
+}
+
+/** The choice in the list of disks that reveals the text box. */
+const OTHER = 'other';
+
+/** Renders a text box. For a leg, renders a list of the unused disks instead, if there are any. */
+function ItemInput(props: ItemProps) {
+  const { field, id, label, value, taken = [], onChange } = props;
+  const disks = useContext(UnusedDisks);
+  const [isOtherChosen, setOtherChosen] = useState(false);
+  const hasList = field.offersDisks === true && disks.length > 0;
+  const textBox = (
+    <TextInput
+      {...getInputProps(props)}
+      id={hasList ? `${id}-path` : id}
+      aria-label={hasList ? `${label}: path or URI` : label}
+      value={value}
+      placeholder={('placeholder' in field && field.placeholder) || ''}
+      onChange={(_, text) => {
+        setOtherChosen(true);
+        onChange(text);
+      }}
+    />
+  );
+  if (!hasList) return textBox;
+  const isOther = isOtherChosen || (value !== '' && !disks.some(({ path }) => path === value));
+  return (
+    <Flex direction={{ default: 'column' }} gap={{ default: 'gapXs' }} grow={{ default: 'grow' }}>
+      <FormSelect
+        {...getInputProps(props)}
+        id={id}
+        aria-label={label}
+        value={isOther ? OTHER : value}
+        onChange={(_, choice) => {
+          setOtherChosen(choice === OTHER);
+          onChange(choice === OTHER ? '' : choice);
+        }}
+      >
+        <FormSelectOption value="" label="Choose a disk" isPlaceholder />
+        {disks.map(({ path, label: text }) => (
+          <FormSelectOption
+            key={path}
+            value={path}
+            label={text}
+            isDisabled={taken.includes(path)}
+          />
+        ))}
+        <FormSelectOption value={OTHER} label="A file, a remote leg or another device" />
+      </FormSelect>
+      {isOther && textBox}
+    </Flex>
+  );
+}
+
+/** Renders an input for each item, with buttons that add and remove items. Items count from 0, as legs do. */
 function ListInput(props: FieldProps & { readonly itemLabel: string }) {
   const { field, value, itemLabel, onChange } = props;
   const items = value.split('\n');
@@ -124,12 +181,13 @@ function ListInput(props: FieldProps & { readonly itemLabel: string }) {
     <Flex direction={{ default: 'column' }} gap={{ default: 'gapSm' }}>
       {items.map((item, i) => (
         <Flex key={i} flexWrap={{ default: 'nowrap' }} gap={{ default: 'gapXs' }}>
-          <TextInput
-            {...getInputProps(props)}
+          <ItemInput
+            {...props}
             id={`field-${field.id}${i === 0 ? '' : `-${i}`}`}
-            aria-label={`${itemLabel} ${i}`}
+            label={`${itemLabel} ${i}`}
             value={item}
-            onChange={(_, text) => onChange(items.with(i, text).join('\n'))}
+            taken={items.toSpliced(i, 1)}
+            onChange={(text) => onChange(items.with(i, text).join('\n'))}
           />
           {items.length > 1 && (
             <Button

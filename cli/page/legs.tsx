@@ -74,12 +74,14 @@ function Leg({ device, leg }: { readonly device: DeviceStatus; readonly leg: Leg
 }
 
 /** Returns the sentences that explain a leg's role and state. */
-function listNotes({ replaces, writeMostly, reason, note }: LegStatus): string[] {
+function listNotes({ replaces, writeMostly, reason, note, recovery }: LegStatus): string[] {
+  // These notes only suggest the command behind the Re-add button.
+  const hasButton = recovery?.code === 'needs-re-add' || recovery?.code === 'gave-up';
   const notes = [
     replaces === null ? null : `replaces ${replaces}`,
     writeMostly ? 'write-mostly' : null,
     reason,
-    note,
+    hasButton ? 'not re-added automatically' : note,
   ];
   return notes.filter((text) => text !== null);
 }

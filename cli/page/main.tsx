@@ -9,7 +9,7 @@ import { useEffect, useState } from 'react';
 import { createRoot } from 'react-dom/client';
 import { needsAttention } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
-import { formatHealth, formatHealthLines } from '../format/health.ts';
+import { formatHealthLines } from '../format/health.ts';
 import { plainText, pluralize } from '../format/text.ts';
 import { CREATE_MIRROR } from './actions.ts';
 import { CockpitClient } from './cockpit.ts';
@@ -17,6 +17,7 @@ import { DeviceList } from './device-list.tsx';
 import { Device } from './device.tsx';
 import { Actions, DialogHost } from './dialog.tsx';
 import { Connecting, NoDevices, NotConnected, type ConnectionError } from './empty-states.tsx';
+import { HealthAlert } from './health-alert.tsx';
 import { Alert, Breadcrumb, BreadcrumbItem, Card, Flex, Grid, Title } from './patternfly.ts';
 import { getDeviceSeverity, type Severity } from './severity.ts';
 import { SharedPoll } from './shared-poll.ts';
@@ -200,13 +201,7 @@ function HealthAlerts({ devices, open }: HealthAlertsProps) {
   return (
     <>
       {troubled.slice(0, MAX_ALERTS).map((device) => (
-        <Alert
-          key={device.name}
-          isInline
-          variant={getDeviceSeverity(device)}
-          component="p"
-          title={formatHealth(device)}
-        />
+        <HealthAlert key={device.name} device={device} />
       ))}
       {troubled.length > MAX_ALERTS && (
         <p>

@@ -21,10 +21,17 @@ export async function openDialog(page: Page, label: string): Promise<void> {
   await page.waitForSelector('[role=dialog] :focus');
 }
 
-/** Replaces the content of a text field, as if the user had deleted it and pasted `text`. */
+/**
+ * Replaces the content of a text field, as if the user had deleted it and pasted `text`. If the host
+ * has unused disks, the text field of a leg has to be revealed first.
+ */
 export async function fill(page: Page, field: string, text: string): Promise<void> {
-  await page.focus(`#field-${field}`);
-  await page.$eval(`input#field-${field}`, (input) => input.select());
+  const hasList = (await page.$(`select#field-${field}`)) !== null;
+  if (hasList) await page.select(`#field-${field}`, 'other');
+  const selector = `input#field-${field}${hasList ? '-path' : ''}` as const;
+  await page.waitForSelector(selector);
+  await page.focus(selector);
+  await page.$eval(selector, (input) => input.select());
   await page.keyboard.press('Backspace');
   await page.keyboard.sendCharacter(text);
 }

@@ -4,6 +4,7 @@
 // The page polls the daemon once a second. If it is open in several windows, one of them polls for
 // all. The region map is the page's picture of which parts of a mirror are in sync. `sandbox.ok`
 // runs a `dmio` command that must succeed.
+import { execFileSync } from 'node:child_process';
 import { chmodSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -33,7 +34,10 @@ const RED = ':is(.pf-m-danger, [data-severity=danger])';
 
 const sandbox = new Sandbox();
 let cockpit: Cockpit | null = null;
+/** The commands that release a test's loop devices and mounts. They run in reverse order. */
+const cleanups: [string, ...string[]][] = [];
 afterEach(async () => {
+  for (const [command, ...args] of cleanups.splice(0).reverse()) execFileSync(command, args);
   await cockpit?.stop();
   const problems = cockpit?.problems ?? [];
   cockpit = null;
@@ -176,7 +180,7 @@ it('shows a leg failure under load promptly, replaces the leg from a dialog, and
   expect(await shown.evaluate(({ after }) => after)).toBeLessThanOrEqual(before + 1);
   const statusText = await page.$eval('[role=status]', ({ textContent }) => textContent);
   expect(statusText).toMatch(
-    /data is DEGRADED: \S+good\.img is the only in-sync leg\. \S+ has I\/O errors\. To replace it/,
+    /data is DEGRADED: \S+good\.img is the only in-sync leg\. \S+ has I\/O errors\.Replace$/,
   );
 
   // Record every state of the region map that the page displays.
@@ -395,6 +399,58 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
   await page.waitForSelector('[data-device]', { hidden: true });
   daemon.signal('SIGCONT');
   await page.waitForSelector('[data-device=data]');
+});
+
+it('offers the unused disks, has buttons for the suggested commands, stops a scrub, and removes a leg and a device', async () => {
+  const [a, b, mounted] = ['a', 'b', 'mounted'].map((name) => {
+    const image = sandbox.path(`${name}.img`);
+    writeFileSync(image, Buffer.alloc(32 * 2 ** 20));
+
+    const loop = execFileSync('losetup', ['--find', '--show', image], { encoding: 'utf8' }).trim();
+    cleanups.push(['losetup', '--detach', loop]);
+    return loop;
+  }) as [string, string, string];
+  mkdirSync(sandbox.path('mnt'));
+  execFileSync('mke2fs', ['-qt', 'ext4', mounted]);
+  execFileSync('mount', [mounted, sandbox.path('mnt')]);
+  cleanups.push(['umount', sandbox.path('mnt')]);
+  await startDaemon(sandbox.dir);
+  const page = await open();
+
+  await openDialog(page, 'Create mirror');
+  const labels = await page.$$eval('#field-legs option', (all) => all.map(({ text }) => text));
+  expect(labels).toEqual(expect.arrayContaining([`${a}: 32 MiB`, `${b}: 32 MiB`]));
+  expect(labels.filter((label) => label.startsWith(`${mounted}:`))).toEqual([]);
+  await fill(page, 'name', 'data');
+  await page.select('#field-legs', a);
+  await page.waitForSelector(`#field-legs-1 option[value='${a}']:disabled`);
+  await page.select('#field-legs-1', b);
+  await submit(page);
+  await page.waitForSelector('[data-device=data][data-state=in-sync]');
+  expect(sandbox.getStatus('data').legs).toMatchObject([{ leg: a }, { leg: b }]);
+
+  sandbox.ok('leg', 'fail', 'data', b);
+  await page.waitForSelector('[data-device=data][data-state=degraded]');
+  expect(await page.$eval('[role=main]', ({ textContent }) => textContent)).not.toContain('run: ');
+  await openDialog(page, 'Re-add: data');
+  await submit(page);
+  await page.waitForSelector('[data-device=data][data-state=in-sync]');
+
+  // The low rate keeps the scrub running.
+  sandbox.ok('resync', 'data', '--min-rate', '1K', '--max-rate', '1K');
+  await openDialog(page, 'Scrub: data');
+  await submit(page);
+  await openDialog(page, 'Stop scrub: data');
+  await submit(page);
+  await pollUntil(() => sandbox.getStatus('data').scrub?.state === 'stopped');
+
+  await openDialog(page, `Remove: ${b}`);
+  await submit(page);
+  expect(sandbox.getStatus('data').legs).toMatchObject([{ leg: a }]);
+  await page.waitForSelector(`[role=status] [aria-label='Add a leg: data']`);
+  await openDialog(page, 'Remove: data');
+  await submit(page);
+  await waitForText(page, '[role=status]', 'No mirrors');
 });
 
 /** Returns axe-core's findings for the page or its open dialog, and whether the page is too wide. */
