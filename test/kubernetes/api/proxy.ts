@@ -14,6 +14,8 @@ import type { ApiServer } from '../support/api-server.ts';
 export interface HeldWrite {
   /** Sends the request to the server, and returns the HTTP status. The agent gets no reply. */
   deliver(): Promise<number | undefined>;
+  /** Like `deliver`, but passes the reply on. */
+  answer(): Promise<number | undefined>;
   /** Breaks the agent's connection. */
   disconnect(): void;
 }
@@ -64,15 +66,20 @@ export class ApiProxy {
       outgoing.on('error', () => reply.destroy());
       return response;
     };
+    const answer = async (): Promise<number | undefined> => {
+      const response = await forward();
+      reply.writeHead(response.statusCode ?? 502, response.headers).flushHeaders();
+      pipeline(response, reply, () => undefined);
+      return response.statusCode;
+    };
     if (method === 'PUT' && url.includes('/dmiodvolumes/')) {
       const write = {
         deliver: async () => (await forward()).resume().statusCode,
+        answer,
         disconnect: () => void reply.destroy(),
       };
       if (this.intercept?.(volumeSchema.parse(JSON.parse(body.toString())), write)) return;
     }
-    const response = await forward();
-    reply.writeHead(response.statusCode ?? 502, response.headers).flushHeaders();
-    pipeline(response, reply, () => undefined);
+    await answer();
   }
 }
