@@ -131,7 +131,8 @@ export function mayRetire({ spec, status }: Volume, id: string): boolean {
 /** Unlists a leg permanently, and only then removes it from the mirror (rule 5). */
 export async function retireLeg(ports: Ports, id: string): Promise<void> {
   const mirror = await ports.readMirror();
-  if (mirror === undefined || mirror.legStatesToken === null) return;
+  // A waiting mirror may have started from a stale leg, and must keep waiting for this one.
+  if (mirror === undefined || mirror.legStatesToken === null || mirror.waitsFor.length > 0) return;
   const setState = (state: 'retired' | 'removed'): Promise<Volume> =>
     updateAsPrimary(ports, mirror.epoch, (volume) => {
       if (!mayRetire(volume, id)) throw new DriverError('ABORTED', `leg ${id} is still needed`);

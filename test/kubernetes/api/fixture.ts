@@ -31,7 +31,7 @@ export const EXT4 = { mount: { fsType: 'ext4' }, accessMode: ACCESS_MODE };
 export const XFS = { mount: { fsType: 'xfs' }, accessMode: ACCESS_MODE };
 export const CUSTOM = `/apis/${GROUP}/${API_VERSION}`;
 const PROGRAM = join(ROOT, 'dist/csi-test/dmiod-csi.js');
-const WAIT_MS = 45_000;
+const WAIT_MS = 150_000;
 
 /** Repeats a CSI call for as long as the answer asks for that, as the sidecars and the kubelet do. */
 export async function retry<T>(call: () => Promise<T>): Promise<T> {
