@@ -41,7 +41,6 @@ derive() {
   container=$(buildah from localhost/dmiod:test)
   buildah copy -q "$container" "$1" /
   buildah config --cmd '' --entrypoint '["/usr/lib/dmiod/node", "/usr/lib/dmiod/csi/sidecar.js"]' "${@:2}" "$container"
-  rm -f "$1.tar"
   buildah commit -q --rm "$container" "docker-archive:$1.tar:localhost/dmiod:$1"
 }
 mkdir -p loop/usr/lib/dmiod/csi && cp "$root"/dist/csi-test/* loop/usr/lib/dmiod/csi/

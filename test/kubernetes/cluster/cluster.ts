@@ -1,5 +1,5 @@
 // Controls a test cluster, which cluster.sh runs, and reads its objects.
-import { existsSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { request } from 'node:http';
 import { join } from 'node:path';
 import { text } from 'node:stream/consumers';
@@ -11,11 +11,9 @@ import { ROOT } from '../../support/root.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { imageDir } from '../../vm/support/image.ts';
 import { TOOLS_DIR } from '../support/tools.ts';
-import { IMAGE_DIR } from './images.ts';
+import { getImageDir, SIDECAR_DIR } from './images.ts';
 
 const SCRIPT_DIR = join(ROOT, 'test/kubernetes/cluster');
-/** A directory with image archives of the official sidecars, which then replace the stand-in. */
-const SIDECAR_DIR = process.env['DMIOD_SIDECAR_IMAGES'];
 /** This only catches hangs, so it is generous enough for a busy machine. */
 const WAIT_TIMEOUT_MS = 400_000;
 
@@ -55,9 +53,7 @@ export class Cluster {
 
   /** Starts the nodes and installs the chart. */
   async start(): Promise<void> {
-    const sidecars =
-      SIDECAR_DIR === undefined ? [] : readdirSync(SIDECAR_DIR).map((f) => join(SIDECAR_DIR, f));
-    await this.run('up', String(NODES.length), join(IMAGE_DIR, `${this.image}.tar`), ...sidecars);
+    await this.run('up', String(NODES.length), getImageDir());
     await this.kubectl('create', 'namespace', 'dmiod');
     await this.install();
   }

@@ -1,6 +1,6 @@
 // Builds the container images of the cluster tests.
-import { mkdirSync } from 'node:fs';
-import { join } from 'node:path';
+import { mkdtempSync, readdirSync, rmSync } from 'node:fs';
+import { join, resolve } from 'node:path';
 
 import { build } from 'esbuild';
 
@@ -9,12 +9,23 @@ import { ensureRequirements, KUBERNETES_REQUIREMENTS } from '../../support/requi
 import { VM_REQUIREMENTS } from '../../support/requirements.ts';
 import { ROOT } from '../../support/root.ts';
 import { buildImage, imageDir } from '../../vm/support/image.ts';
-import { CACHE_DIR, ensureClusterTools } from '../support/tools.ts';
+import { CACHE_DIR, ensureClusterTools, TOOLS_DIR } from '../support/tools.ts';
 
-/** The directory for the image archives. */
-export const IMAGE_DIR = join(ROOT, 'var/kubernetes-images');
+const SCRIPT_DIR = join(ROOT, 'test/kubernetes/cluster');
+/** A directory with image archives of the official sidecars, which then replace the stand-in. */
+export const SIDECAR_DIR = process.env['DMIOD_SIDECAR_IMAGES'];
 
-/** Installs the tools and builds the images. Exits with a message if a requirement is not met. */
+/** Returns the directory that `prepareImages` has filled, in this process or in its parent. */
+export function getImageDir(): string {
+  const dir = process.env['DMIOD_KUBERNETES_IMAGES'];
+  if (dir === undefined) throw new Error('the images are missing; run: npm run test:kubernetes');
+  return dir;
+}
+
+/**
+ * Installs the tools and builds the images, which last until this process exits. Exits with a
+ * message if a requirement is not met.
+ */
 export async function prepareImages({ hasGuest }: { hasGuest: boolean }): Promise<void> {
   try {
     if (process.getuid?.() !== 0) throw new Error('The test cluster needs root for its namespaces.');
@@ -22,21 +33,35 @@ export async function prepareImages({ hasGuest }: { hasGuest: boolean }): Promis
     if (!ensureRequirements(requirements)) process.exit(1);
     ensureClusterTools();
     if (hasGuest) buildImage();
-    console.log(`building the container images in ${IMAGE_DIR}`);
-    mkdirSync(IMAGE_DIR, { recursive: true });
-    await bundleSidecar();
-    const script = join(ROOT, 'test/kubernetes/cluster/build-images.sh');
-    await runOrThrow('bash', [script, CACHE_DIR, IMAGE_DIR, hasGuest ? imageDir() : '']);
+    console.log('building the container images');
+    // The clusters, which are in /var/tmp too, use hard links to these files.
+    const dir = mkdtempSync('/var/tmp/dmiod-images-');
+    process.env['DMIOD_KUBERNETES_IMAGES'] = dir;
+    process.on('exit', () => rmSync(dir, { recursive: true, force: true }));
+    await bundleSidecar(dir);
+    await runScript('build-images.sh', [CACHE_DIR, dir, hasGuest ? imageDir() : '']);
+    const archives = [dir, SIDECAR_DIR ?? []].flat().flatMap(listArchives);
+    await runScript('unpack-images.sh', [dir, ...archives]);
   } catch (error) {
     console.error(error instanceof Error ? error.message : error);
     process.exit(1);
   }
 }
 
-async function bundleSidecar(): Promise<void> {
+function runScript(name: string, args: readonly string[]): Promise<string> {
+  return runOrThrow('env', [`TOOLS=${TOOLS_DIR}`, 'bash', join(SCRIPT_DIR, name), ...args]);
+}
+
+function listArchives(dir: string): string[] {
+  return readdirSync(dir)
+    .filter((file) => file.endsWith('.tar'))
+    .map((file) => resolve(dir, file));
+}
+
+async function bundleSidecar(outdir: string): Promise<void> {
   await build({
     entryPoints: [join(import.meta.dirname, 'sidecar.js')],
-    outdir: IMAGE_DIR,
+    outdir,
     bundle: true,
     format: 'esm',
     platform: 'node',
