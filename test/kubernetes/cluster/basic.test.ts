@@ -16,7 +16,7 @@ it('binds a claim, follows its pod to a node without a leg, and deletes everythi
     const nodeWithoutLeg = NODES.find((node) => !legNodes.includes(node)) ?? '';
     await writer.moveTo(nodeWithoutLeg);
     expect(writer.findLostWrites()).toEqual([]);
-    expect((await writer.readVolume()).status?.primary).toBe(nodeWithoutLeg);
+    expect((await writer.readVolume()).status.primary).toBe(nodeWithoutLeg);
     await cluster.waitUntilHealthy();
     const { name } = volume.metadata;
     expect(await listTraces(cluster, nodeWithoutLeg, name)).not.toEqual([]);
@@ -43,7 +43,7 @@ it('restarts the pod elsewhere when the primary loses power, and resyncs the old
     expect(writer.node).not.toBe(oldPrimary);
     expect(writer.findLostWrites()).toEqual([]);
     const degraded = await writer.readVolume();
-    expect(degraded.status?.inSync).toHaveLength(1);
+    expect(degraded.status.inSync).toHaveLength(1);
 
     await cluster.control('power-on', oldPrimary);
     await cluster.waitUntilHealthy();

@@ -6,6 +6,7 @@ import { text } from 'node:stream/consumers';
 
 import type { CoreV1Event, V1Node, V1PersistentVolumeClaim, V1Pod } from '@kubernetes/client-node';
 
+import { type Volume, volumeSchema } from '../../../kubernetes/api/resources.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 import { ROOT } from '../../support/root.ts';
 import { pollUntil } from '../../support/util/poll.ts';
@@ -19,18 +20,6 @@ const WAIT_TIMEOUT_MS = 400_000;
 
 export const NODES = ['n1', 'n2', 'n3'];
 export const GUEST = 'n4';
-
-/** The parts of a DmiodVolume that the scenarios read. */
-export interface Volume {
-  readonly metadata: { readonly name: string };
-  readonly spec: { readonly legs: readonly { readonly id: string; readonly node: string }[] };
-  readonly status?: {
-    readonly state?: string;
-    readonly primary?: string;
-    readonly staged?: boolean;
-    readonly inSync?: readonly string[];
-  };
-}
 
 export interface ClusterOptions {
   /** `guest` has the real agent, which can attach volumes only on the node that `startGuest` adds. */
@@ -157,8 +146,9 @@ export class Cluster {
     });
   }
 
-  listVolumes(): Promise<readonly Volume[]> {
-    return this.list('/apis/dmiod.io/v1alpha1/dmiodvolumes');
+  async listVolumes(): Promise<readonly Volume[]> {
+    const objects = await this.list('/apis/dmiod.io/v1alpha1/dmiodvolumes');
+    return objects.map((object) => volumeSchema.parse(object));
   }
 
   listClaims(): Promise<readonly V1PersistentVolumeClaim[]> {
@@ -185,7 +175,7 @@ export class Cluster {
     return this.waitUntil('all volumes are healthy', async () =>
       (await this.listVolumes()).every(
         ({ spec, status }) =>
-          status?.state === 'Healthy' && status.inSync?.length === spec.legs.length,
+          status.summary?.state === 'Healthy' && status.inSync.length === spec.legs.length,
       ),
     );
   }

@@ -68,7 +68,7 @@ it('unmounts the volumes of a deposed primary, and stages them there again', asy
   // Only the guest can stage a volume, so the pods stay pending while other nodes take over.
   await cluster.control('disconnect', GUEST);
   await cluster.waitUntil('other nodes have taken over', async () =>
-    (await cluster.listVolumes()).every(({ status }) => NODES.includes(status?.primary ?? '')),
+    (await cluster.listVolumes()).every(({ status }) => NODES.includes(status.primary)),
   );
   await cluster.kubectl('cordon', GUEST);
   await cluster.control('reconnect', GUEST);

@@ -65,9 +65,9 @@ async function bundleSidecar(outdir: string): Promise<void> {
     bundle: true,
     format: 'esm',
     platform: 'node',
-    // Bundled CommonJS packages need `require`, which ES modules do not define.
+    // Bundled CommonJS packages need these, which ES modules do not define.
     banner: {
-      js: "import{createRequire as requireFrom}from'node:module';const require=requireFrom(import.meta.url);",
+      js: "import{createRequire as requireFrom}from'node:module';const require=requireFrom(import.meta.url),__dirname=import.meta.dirname;",
     },
     logLevel: 'warning',
   });

@@ -44,7 +44,7 @@ it('holds writes after the loss of a leg until the API server returns', () =>
 
     await cluster.controlApi('resume');
     await writer.waitForWrites();
-    expect((await writer.readVolume()).status?.inSync).toHaveLength(1);
+    expect((await writer.readVolume()).status.inSync).toHaveLength(1);
     expect(writer.countEvents('found')).toEqual([1]);
     expect(writer.countEvents('failed')).toEqual([0]);
 

@@ -13,7 +13,7 @@ it('keeps the key across an upgrade, and all data across an uninstallation', () 
     await writer.stop();
     await cluster.waitUntil(
       'the volume is unstaged',
-      async () => (await writer.readVolume()).status?.staged === false,
+      async () => !(await writer.readVolume()).status.staged,
     );
 
     const key = await readKey();

@@ -7,9 +7,9 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { CoreV1Api, KubeConfig, StorageV1Api } from '@kubernetes/client-node';
 import type { V1PersistentVolume, V1PersistentVolumeClaim } from '@kubernetes/client-node';
 
+import { DRIVER, NODE_TOPOLOGY_KEY, SHARED_TOPOLOGY } from '../../../kubernetes/api/resources.ts';
 import { callCsi } from '../support/csi-client.ts';
 
-const DRIVER = 'csi.dmiod.io';
 const CALL_TIMEOUT_MS = 3000;
 const FS_TYPE_PARAMETER = 'csi.storage.k8s.io/fstype';
 
@@ -35,7 +35,7 @@ async function provision({ metadata = {}, spec = {} }: V1PersistentVolumeClaim):
   const storageClass = await storage.readStorageClass({ name: storageClassName });
   const { [FS_TYPE_PARAMETER]: fsType = 'ext4', ...parameters } = storageClass.parameters ?? {};
   const size = spec.resources?.requests?.['storage'] ?? '';
-  const topology = [{ segments: { [`${DRIVER}/node`]: node, [`${DRIVER}/enabled`]: 'true' } }];
+  const topology = [{ segments: { [NODE_TOPOLOGY_KEY]: node, ...SHARED_TOPOLOGY } }];
   const accessType = volumeMode === 'Block' ? { block: {} } : { mount: { fsType } };
   const { volume } = (await call('CreateVolume', {
     name: `pvc-${uid}`,

@@ -50,7 +50,7 @@ it('never formats a volume again, even if blkid cannot read the device', () =>
     await writer.stop();
     await cluster.waitUntil(
       'the volume is unstaged',
-      async () => (await writer.readVolume()).status?.staged === false,
+      async () => !(await writer.readVolume()).status.staged,
     );
     await cluster.runInDriver(node, 'agent', 'rm /mkfs-has-run');
     await writer.start();

@@ -3,7 +3,8 @@
 import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import type { Cluster, Volume } from './cluster.ts';
+import type { Volume } from '../../../kubernetes/api/resources.ts';
+import type { Cluster } from './cluster.ts';
 import { findLostWrites, type JournalEntry, parseJournal } from './journal.ts';
 
 /** Defines `report STREAM EVENT NUMBER`, which appends a line to the journal of a stream. */
