@@ -48,6 +48,7 @@ const SLOW = [
   'integration/*',
   'interop/*',
   'kubernetes/api/*',
+  'kubernetes/chart',
   'page/*',
   'perf/*',
   'sim/main',

@@ -282,13 +282,10 @@ export class LocalVolume implements protocol.Ports {
     const action = rules.planLegs(view, view.mirror).find(({ leg }) => leg.id === id);
     if (action === undefined) return;
     const { kind, leg } = action;
-    if (kind === 'retire') await protocol.retireLeg(this, id);
-    else
-      await this.context.daemon.call(kind, {
-        name: this.name,
-        leg: this.toLegUri(view.volume, leg),
-      });
-    log.info({ volume: this.name, leg: id }, kind);
+    const report = await (kind === 'retire'
+      ? protocol.retireLeg(this, id).then(() => undefined)
+      : this.context.daemon.call(kind, { name: this.name, leg: this.toLegUri(view.volume, leg) }));
+    log.info({ volume: this.name, leg: id, outOfSyncBytes: report?.outOfSyncBytes }, kind);
   }
 
   /** Fails until the agents of all legs have grown their files. */

@@ -1,7 +1,8 @@
 // The cluster scenarios rely on this checker, so it is tested on journals with deliberate losses.
 import { findLostWrites, parseJournal } from './cluster/journal.ts';
 
-const check = (...lines: string[]): string[] => findLostWrites(parseJournal(lines.join('\n') + '\n'));
+const check = (...lines: string[]): string[] =>
+  findLostWrites(parseJournal(lines.join('\n') + '\n'));
 const FIRST_POD = ['a n1 1 found 0', 'a n1 2 acked 1', 'a n1 3 acked 2'];
 
 describe('findLostWrites', () => {

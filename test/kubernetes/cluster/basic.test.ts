@@ -48,7 +48,11 @@ it('restarts the pod elsewhere when the primary loses power, and resyncs the old
     await cluster.control('power-on', oldPrimary);
     await cluster.waitUntilHealthy();
     expect((await writer.readVolume()).spec.legs).toEqual(degraded.spec.legs);
-    expect(readDriverLog(cluster, writer.node, 'dmiod')).toMatch(/bitmap/);
+    const reAdd = /"outOfSyncBytes":(\d+).*leg-re-add/.exec(
+      readDriverLog(cluster, writer.node, 'agent'),
+    );
+    // A full resync would have to copy at least the 128 MiB of the volume.
+    expect(Number(reAdd?.[1])).toBeLessThan(64 * 2 ** 20);
 
     // The old primary prefers its own leg for reads, so this checks the result of the resync.
     await writer.moveTo(oldPrimary);

@@ -81,7 +81,8 @@ const options = { nodeGraceSeconds: 50 };
 await withCluster(async (cluster) => {
   const writer = new Writer(cluster, 'writer');
   await writer.start();
-  for (let round = 0; round < Number(values.rounds); round++) await measureFailover(cluster, writer);
+  for (let round = 0; round < Number(values.rounds); round++)
+    await measureFailover(cluster, writer);
 }, options);
 await withCluster(measureIdleNode, options);
 console.log(`load average of the last five minutes: ${loadavg()[1]?.toFixed(1)}`);

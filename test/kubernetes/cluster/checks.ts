@@ -8,7 +8,11 @@ import type { Cluster } from './cluster.ts';
 export async function listTraces(cluster: Cluster, node: string, name: string): Promise<string[]> {
   const output = [
     await cluster.runOnNode(node, `grep -e globalmount -e ${name} /proc/self/mounts || true`),
-    await cluster.runInDriver(node, 'dmiod', `dmio status --json | grep '"name": *"${name}' || true`),
+    await cluster.runInDriver(
+      node,
+      'dmiod',
+      `dmio status --json | grep '"name": *"${name}' || true`,
+    ),
   ];
   return output.flatMap((text) => text.split('\n')).filter((line) => line !== '');
 }

@@ -115,7 +115,17 @@ export class Cluster {
   /** Runs a shell script in a container of the driver's pod on a node, and returns its stdout. */
   async runInDriver(node: string, container: 'dmiod' | 'agent', script: string): Promise<string> {
     const pod = (await this.findNodePod(node))?.metadata?.name ?? '';
-    return this.kubectl('--namespace=dmiod', 'exec', pod, '-c', container, '--', 'sh', '-ec', script);
+    return this.kubectl(
+      '--namespace=dmiod',
+      'exec',
+      pod,
+      '-c',
+      container,
+      '--',
+      'sh',
+      '-ec',
+      script,
+    );
   }
 
   async apply(...items: readonly object[]): Promise<void> {

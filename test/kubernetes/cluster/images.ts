@@ -28,7 +28,8 @@ export function getImageDir(): string {
  */
 export async function prepareImages({ hasGuest }: { hasGuest: boolean }): Promise<void> {
   try {
-    if (process.getuid?.() !== 0) throw new Error('The test cluster needs root for its namespaces.');
+    if (process.getuid?.() !== 0)
+      throw new Error('The test cluster needs root for its namespaces.');
     const requirements = [...KUBERNETES_REQUIREMENTS, ...(hasGuest ? VM_REQUIREMENTS : [])];
     if (!ensureRequirements(requirements)) process.exit(1);
     ensureClusterTools();

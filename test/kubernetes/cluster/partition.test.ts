@@ -17,7 +17,8 @@ it('fences a disconnected primary, which cleans up when it returns and can run t
     await cluster.control('reconnect', oldPrimary);
     await cluster.waitUntil(
       'the old primary has unmounted the volume',
-      async () => !(await cluster.runOnNode(oldPrimary, 'cat /proc/mounts')).includes('globalmount'),
+      async () =>
+        !(await cluster.runOnNode(oldPrimary, 'cat /proc/mounts')).includes('globalmount'),
     );
     await cluster.waitUntilHealthy();
     await writer.moveTo(oldPrimary);
@@ -37,7 +38,9 @@ it('holds writes after the loss of a leg until the API server returns', () =>
     const [ackedBefore = 0] = writer.countEvents('acked');
     const logLength = readDriverLog(cluster, writer.node, 'agent').length;
     await cluster.waitUntil('the agent has failed to unlist the leg', () =>
-      /timeout|timed out|abort/i.test(readDriverLog(cluster, writer.node, 'agent').slice(logLength)),
+      /timeout|timed out|abort/i.test(
+        readDriverLog(cluster, writer.node, 'agent').slice(logLength),
+      ),
     );
     // The report of a write that completed just before the power failure may have been late.
     expect(writer.countEvents('acked')[0]).toBeLessThanOrEqual(ackedBefore + 1);

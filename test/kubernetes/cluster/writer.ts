@@ -82,7 +82,12 @@ export class Writer {
     const existing = (await this.cluster.listClaims()).map(({ metadata }) => metadata?.name);
     const claims = this.claimNames
       .filter((name) => !existing.includes(name))
-      .map((name) => ({ apiVersion: 'v1', kind: 'PersistentVolumeClaim', metadata: { name }, spec }));
+      .map((name) => ({
+        apiVersion: 'v1',
+        kind: 'PersistentVolumeClaim',
+        metadata: { name },
+        spec,
+      }));
     const labels = { app: this.name };
     await this.cluster.apply(...claims, {
       apiVersion: 'apps/v1',
@@ -113,7 +118,9 @@ export class Writer {
 
   /** Runs `action`, and waits until a new pod has acknowledged a write in every stream. */
   async restartBy(action: () => Promise<unknown>): Promise<void> {
-    const oldRuns = new Set(this.readJournals().flatMap((entries) => entries.map(({ run }) => run)));
+    const oldRuns = new Set(
+      this.readJournals().flatMap((entries) => entries.map(({ run }) => run)),
+    );
     await action();
     await this.cluster.waitUntil(`a new pod of ${this.name} writes`, () =>
       this.readJournals().every((entries) =>
