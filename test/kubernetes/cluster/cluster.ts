@@ -1,38 +1,25 @@
 // Controls a test cluster, which cluster.sh runs, and reads its objects.
-import { existsSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { request } from 'node:http';
 import { join } from 'node:path';
 import { text } from 'node:stream/consumers';
 
 import type { CoreV1Event, V1Node, V1PersistentVolumeClaim, V1Pod } from '@kubernetes/client-node';
 
+import { type Volume, volumeSchema } from '../../../kubernetes/api/resources.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 import { ROOT } from '../../support/root.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { imageDir } from '../../vm/support/image.ts';
 import { TOOLS_DIR } from '../support/tools.ts';
-import { IMAGE_DIR } from './images.ts';
+import { getImageDir, SIDECAR_DIR } from './images.ts';
 
 const SCRIPT_DIR = join(ROOT, 'test/kubernetes/cluster');
-/** A directory with image archives of the official sidecars, which then replace the stand-in. */
-const SIDECAR_DIR = process.env['DMIOD_SIDECAR_IMAGES'];
 /** This only catches hangs, so it is generous enough for a busy machine. */
 const WAIT_TIMEOUT_MS = 400_000;
 
 export const NODES = ['n1', 'n2', 'n3'];
 export const GUEST = 'n4';
-
-/** The parts of a DmiodVolume that the scenarios read. */
-export interface Volume {
-  readonly metadata: { readonly name: string };
-  readonly spec: { readonly legs: readonly { readonly id: string; readonly node: string }[] };
-  readonly status?: {
-    readonly state?: string;
-    readonly primary?: string;
-    readonly staged?: boolean;
-    readonly inSync?: readonly string[];
-  };
-}
 
 export interface ClusterOptions {
   /** `guest` has the real agent, which can attach volumes only on the node that `startGuest` adds. */
@@ -55,9 +42,7 @@ export class Cluster {
 
   /** Starts the nodes and installs the chart. */
   async start(): Promise<void> {
-    const sidecars =
-      SIDECAR_DIR === undefined ? [] : readdirSync(SIDECAR_DIR).map((f) => join(SIDECAR_DIR, f));
-    await this.run('up', String(NODES.length), join(IMAGE_DIR, `${this.image}.tar`), ...sidecars);
+    await this.run('up', String(NODES.length), getImageDir());
     await this.kubectl('create', 'namespace', 'dmiod');
     await this.install();
   }
@@ -130,7 +115,17 @@ export class Cluster {
   /** Runs a shell script in a container of the driver's pod on a node, and returns its stdout. */
   async runInDriver(node: string, container: 'dmiod' | 'agent', script: string): Promise<string> {
     const pod = (await this.findNodePod(node))?.metadata?.name ?? '';
-    return this.kubectl('--namespace=dmiod', 'exec', pod, '-c', container, '--', 'sh', '-ec', script);
+    return this.kubectl(
+      '--namespace=dmiod',
+      'exec',
+      pod,
+      '-c',
+      container,
+      '--',
+      'sh',
+      '-ec',
+      script,
+    );
   }
 
   async apply(...items: readonly object[]): Promise<void> {
@@ -161,8 +156,9 @@ export class Cluster {
     });
   }
 
-  listVolumes(): Promise<readonly Volume[]> {
-    return this.list('/apis/dmiod.io/v1alpha1/dmiodvolumes');
+  async listVolumes(): Promise<readonly Volume[]> {
+    const objects = await this.list('/apis/dmiod.io/v1alpha1/dmiodvolumes');
+    return objects.map((object) => volumeSchema.parse(object));
   }
 
   listClaims(): Promise<readonly V1PersistentVolumeClaim[]> {
@@ -189,7 +185,7 @@ export class Cluster {
     return this.waitUntil('all volumes are healthy', async () =>
       (await this.listVolumes()).every(
         ({ spec, status }) =>
-          status?.state === 'Healthy' && status.inSync?.length === spec.legs.length,
+          status.summary?.state === 'Healthy' && status.inSync.length === spec.legs.length,
       ),
     );
   }
