@@ -3,6 +3,7 @@
  * image, the other from a snapshot of another dmiod. The work is done in daemon/transfer.
  */
 
+import { rm } from 'node:fs/promises';
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
 import { pickRetention } from '../../core/base/retention.ts';
@@ -11,6 +12,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { chooseStoreBytes } from '../../core/control/snapshots.ts';
 import type { DeviceSettings, ReplicationReport } from '../../core/control/transfers.ts';
+import type { TransferSource } from '../../daemon/transfer/plan.ts';
 import {
   collectLegsOption,
   CommandContext,
@@ -158,8 +160,10 @@ async function runRestore(
       runPass: (pass, action) => withTransferProgress(context, `${name}: ${pass}`, action),
     };
     const checkedBytes = created ? await checkImage(image, request) : 0;
-    if (created) await createDevice(context, name, image, options);
-    const result = await restore(daemon, image, request);
+    const receive = () => restore(daemon, image, request);
+    const result = await (created
+      ? withNewDevice(context, name, image, options, receive)
+      : receive());
     const readBytes = checkedBytes + result.readBytes;
     const report = { ...result, readBytes, created, durationMs: Date.now() - startMs };
     context.print(report, formatRestore(report));
@@ -201,19 +205,22 @@ async function runReplicate(
     const daemon = context.connect();
     try {
       const created = await mustCreateDevice(context, name, options);
-      if (created) await createDevice(context, name, source, options);
-      const result = await withTransferProgress(context, name, (onProgress) =>
-        replicate(daemon, source, {
-          name,
-          force: options.force === true,
-          isNew: created,
-          ...pickRetention(options),
-          compare: options.compare,
-          bytesPerSecond: options.bandwidthLimit,
-          onAccepted: () => tracker.started(),
-          onProgress,
-        }),
-      );
+      const receive = () =>
+        withTransferProgress(context, name, (onProgress) =>
+          replicate(daemon, source, {
+            name,
+            force: options.force === true,
+            isNew: created,
+            ...pickRetention(options),
+            compare: options.compare,
+            bytesPerSecond: options.bandwidthLimit,
+            onAccepted: () => tracker.started(),
+            onProgress,
+          }),
+        );
+      const result = await (created
+        ? withNewDevice(context, name, source, options, receive)
+        : receive());
       const report = { ...result, created, durationMs: Date.now() - startMs };
       context.print(report, formatReplication(report));
       printWarnings(report.warnings);
@@ -259,18 +266,26 @@ async function mustCreateDevice(
   throw new ControlError('no-device', `device ${name} does not exist. ${remedy}`);
 }
 
-async function createDevice(
+/**
+ * Creates the device and runs `receive`, unless the data cannot fit. If the space runs out anyway,
+ * removes the device and its new leg files. After any other failure, the transfer can be resumed.
+ */
+async function withNewDevice<T>(
   context: CommandContext,
   name: string,
-  { sizeBytes, settings }: { sizeBytes: number; settings: DeviceSettings },
+  source: TransferSource & { readonly settings: DeviceSettings },
   options: ReceiveOptions,
-): Promise<void> {
-  const mirror = options.mirror?.map(resolveLegPath);
+  receive: () => Promise<T>,
+): Promise<T> {
+  const { sizeBytes, settings } = source;
+  const mirror = options.mirror?.map(resolveLegPath) ?? [];
   const defaults = { snapshotSpace: chooseStoreBytes(sizeBytes), snapshotLimit: sizeBytes };
   const store = toStoreArgs(
     options.snapshotSpace === undefined ? { ...defaults, ...options } : options,
   );
-  await context.call('create', {
+  const { checkLegSpace } = await import('../../daemon/transfer/leg-space.ts');
+  await checkLegSpace(name, mirror, source, store.snapshotSpaceBytes ?? 0);
+  const { createdLegs } = await context.call('create', {
     name,
     mirror,
     sizeBytes,
@@ -278,6 +293,20 @@ async function createDevice(
     ...settings,
     ...store,
   });
+  try {
+    return await receive();
+  } catch (error) {
+    if (!(error instanceof ControlError) || error.code !== 'no-space') throw error;
+    await context.call('remove', { name, force: true });
+    // The daemon's files may be out of this user's reach.
+    for (const leg of createdLegs)
+      await rm(leg).catch(() => printWarnings([`cannot delete ${leg}`]));
+    throw new ControlError(
+      'no-space',
+      `cannot fill the new device ${name}: its legs ran out of space, so the device has been removed. ` +
+        'Free some space or choose other legs, and repeat the command',
+    );
+  }
 }
 
 function mismatchError({ name, mismatchedBytes, writtenBytes }: ReplicationReport): ControlError {

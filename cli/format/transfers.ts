@@ -73,7 +73,10 @@ export function formatRestore(report: RestoreReport): string[] {
 /** Returns the output of `dmio replicate`. */
 export function formatReplication(report: ReplicationReport): string[] {
   const { name, snapshot, readBytes, sizeBytes, comparedBytes } = report;
-  const state = report.newerBytes === 0 ? 'is up to date' : 'has no newer snapshot to receive';
+  const state =
+    report.newerBytes === 0 && report.sourceWriters === 0
+      ? 'is up to date'
+      : 'has no newer snapshot to receive';
   if (report.upToDate)
     return [
       `${name} ${state}: it holds ${snapshot.name}`,

@@ -58,12 +58,13 @@ export function selectExpired<T extends RetainedItem>(
   const kept = new Set<number>();
   for (const rule of RETENTION_RULES) {
     let left = policy[rule] ?? 0;
-    let lastPeriod = NaN;
+    // A clock that jumps can return to a period, which must not count twice.
+    const seen = new Set<number>();
     for (const [index, { timeMs }] of newestFirst) {
       const period = PERIODS[rule](new Date(timeMs), index);
-      if (left <= 0 || (period === lastPeriod && index > 0)) continue;
+      if (left <= 0 || (seen.has(period) && index > 0)) continue;
       kept.add(index);
-      lastPeriod = period;
+      seen.add(period);
       left -= 1;
     }
   }

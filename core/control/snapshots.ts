@@ -103,6 +103,8 @@ export interface SnapshotRemoveReport {
 
 /** The state of a device that a restore or replication has reserved. */
 export interface IncomingReport {
+  /** A leg that is not in sync, and so keeps the device and its store from growing. */
+  readonly unsyncedLeg: { readonly path: string; readonly state: string } | null;
   /** The Unix socket on which the transfer can open `NAME@incoming` and the other exports. */
   readonly socket: string;
   readonly sizeBytes: number;

@@ -151,6 +151,8 @@ export interface ReplicationReport extends Omit<RestoreReport, 'image'> {
   readonly upToDate: boolean;
   /** What has been written on the source since the snapshot, or null if the source did not tell. */
   readonly newerBytes: number | null;
+  /** The clients that have the source open for writing after the run, or null if the source did not tell. */
+  readonly sourceWriters: number | null;
   /** False if the source knows no state that any part of the device holds. */
   readonly incremental: boolean;
   readonly comparedBytes: number;
@@ -178,6 +180,16 @@ export function formatSettings(blockBytes: number, options: GivenOptions): strin
     .filter((option) => options[option.key] !== (NEW_MIRROR_OPTIONS[option.key] ?? option.default))
     .map(({ key, name }) => ` ${name}=${String(options[key])}`);
   return (blockBytes === BLOCK_SIZES[0] ? '' : ` block-size=${blockBytes}`) + fields.join('');
+}
+
+/** Returns the field of a snapshot's NBD description that counts the writers of its device, if any. */
+export function formatWriters(count: number): string {
+  return count === 0 ? '' : ` writers=${count}`;
+}
+
+/** Reverses `formatWriters` for an untrusted description. */
+export function parseWriters(description: string): number {
+  return Number(/ writers=(\d{1,9})/.exec(description)?.[1] ?? 0);
 }
 
 /** Reverses `formatSettings` for an untrusted description. Ignores unknown fields and values. */

@@ -19,7 +19,7 @@ import type {
   LegRecovery,
   LegStatus,
 } from '../../core/control/status.ts';
-import { formatSettings } from '../../core/control/transfers.ts';
+import { formatSettings, formatWriters } from '../../core/control/transfers.ts';
 import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
@@ -113,7 +113,7 @@ export class Device {
       formatSettings(
         this.exported.logicalBlockBytes,
         this.capabilities.isOnLegs ? this.definition.options : {},
-      );
+      ) + formatWriters(stack.countWriters(name) + Number(this.holder !== null));
     this.runner = runner;
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;

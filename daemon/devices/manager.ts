@@ -131,6 +131,9 @@ export class DeviceManager {
         getAttachedPath: (name) => options.getAttachedPath(name),
         checkMirrorUnclaimed: (setUuid, name) => this.devices.checkMirrorUnclaimed(setUuid, name),
         owners: options.server.owners,
+        countWriters: (name) =>
+          options.server.clients.describeWriters(name).length +
+          Number(options.server.owners.isReserved(name)),
         checkNoneExpected: (name, action) => options.server.clients.checkNoneExpected(name, action),
       },
       onDisksReturned: async (name) => {

@@ -123,6 +123,8 @@ export interface DeviceStack {
    * none. A /dev/nbdN that has lost its connection to the daemon still counts.
    */
   getAttachedPath(name: string): string | undefined;
+  /** Returns the number of connected and expected writers, including an attachment and a remote mirror. */
+  countWriters(name: string): number;
   /** See `ClientRegistry.checkNoneExpected`. */
   checkNoneExpected(name: string, action: string): void;
   /**

@@ -20,7 +20,7 @@ export interface SystemCalls {
   flockAsync(fd: number, operation: number): Promise<number>;
   /**
    * Returns true if the file is open through another descriptor on this host, for example as a loop
-   * device. Returns false if that cannot be determined. `fd` must be this process's only one.
+   * device. Also returns true if that cannot be determined. `fd` must be this process's only one.
    */
   isOpenElsewhere(fd: number): boolean;
   /**
@@ -293,7 +293,7 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
       c.fcntl(fd, F_SETSIG, SIGURG);
       const error = errno(c.fcntl(fd, F_SETLEASE, F_WRLCK));
       c.fcntl(fd, F_SETLEASE, F_UNLCK);
-      return error === ERRNO.EAGAIN;
+      return error !== ERRNO.OK;
     },
     setDirect: (fd) => {
       const flags = c.fcntl(fd, F_GETFL, 0);

@@ -76,7 +76,10 @@ export async function backUp(daemon: Daemon, request: BackupRequest): Promise<Ba
     // Other programs need the space more than the next run needs the progress.
     if (isFull) await directory?.removeWork().catch(() => undefined);
     const remedy = isFull
-      ? 'The existing backups are intact. Free some space or keep fewer backups, and then repeat the command'
+      ? adviseOnSpace(
+          request.directory,
+          (await directory?.listImages(() => undefined).catch(() => [])) ?? [],
+        )
       : 'Check that the directory is mounted and writable, and then repeat the command';
     const prefix = `cannot back up ${name} to ${request.directory}: ${describeError(error)}`;
     if (error instanceof ControlError) throw new ControlError(error.code, prefix, error.refusal);
@@ -84,6 +87,19 @@ export async function backUp(daemon: Daemon, request: BackupRequest): Promise<Ba
   } finally {
     await directory?.close();
   }
+}
+
+/** Returns the remedy for a full disk. A lower `--keep` is none, because retention follows a success. */
+function adviseOnSpace(path: string, { length }: readonly ListedImage[]): string {
+  const remedy = 'Free some space, or use a larger filesystem';
+  if (length === 0) return remedy;
+  const intact = 'The existing backups are intact';
+  if (length === 1)
+    return `${intact}, but the new image has to fit next to the existing one. ${remedy}`;
+  return (
+    `${intact}. The --keep options remove images only after a success, so delete old images manually, each ` +
+    `with its other files, and keep fewer from now on. To list them, run: dmio backup --list ${shellQuote(path)}`
+  );
 }
 
 class Backup {

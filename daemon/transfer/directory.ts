@@ -98,7 +98,9 @@ export class BackupDirectory {
       const { state, checksumsDigest: digest } = record;
       const isIntact =
         ((await files.getSize()) ?? -1) >= (state.ranges.at(-1)?.endBytes ?? 0) &&
-        (digest === undefined || digest === (await files.digestChecksums().catch(() => '')));
+        // A program may have opened the expired image between the check in `recycle` and the rename.
+        (digest === undefined ||
+          (!files.isOpenElsewhere() && digest === (await files.digestChecksums().catch(() => ''))));
       if (isIntact) return new WorkImage(this, files, owner, state);
       await files.close();
     }

@@ -16,6 +16,7 @@ import {
   DISCARDED_LABELS,
   INCOMPLETE_LABEL,
   parseSettings,
+  parseWriters,
   type DeviceSettings,
 } from '../../core/control/transfers.ts';
 import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX, LIVE_BITMAP } from '../../core/nbd/proto.ts';
@@ -66,6 +67,8 @@ export class NbdSource implements TransferSource {
   readonly exportName: string;
   /** True if the URI named only the device, and thereby its newest snapshot. */
   readonly isNewest: boolean;
+  /** The local time at which the snapshot was chosen. */
+  readonly openedMs = Date.now();
   /** Names the snapshot by its ID. */
   private readonly uri: NbdUri;
   private readonly client: NbdClient;
@@ -160,6 +163,17 @@ export class NbdSource implements TransferSource {
     for (const window of splitRange(toRange(0, this.sizeBytes), WINDOW_BYTES))
       bytes += countBytes(await this.listChanges(LIVE_BITMAP, window));
     return bytes;
+  }
+
+  /** Returns the number of clients that can write to the device now, even if they are idle. */
+  async countWriters(): Promise<number> {
+    let count = 0;
+    const selectExport = (exports: ReadonlyMap<string, string>): string => {
+      count = parseWriters(exports.get(this.exportName) ?? '');
+      return this.uri.exportName;
+    };
+    (await NbdClient.connect(this.uri, { selectExport })).close();
+    return count;
   }
 
   listData(ranges: readonly ByteRange[]): Promise<ByteRange[]> {

@@ -237,11 +237,11 @@ export class Receiver {
     const spaceMib = Math.ceil(
       (this.store.storeBytes + (neededBytes - freeBytes) * 1.05) / 2 ** 20,
     );
+    const advice = this.adviseResize(`${spaceMib + 1}M`);
     return new ControlError(
       'no-space',
       `cannot ${action}: keeping the present content takes ${formatBytes(neededBytes)} in the snapshot ` +
-        `store, but only ${formatBytes(freeBytes)} is available. ${alternative}. To enlarge the store ` +
-        `instead, run: dmio resize ${shellQuote(this.name)} --snapshot-space ${spaceMib + 1}M`,
+        `store, but only ${formatBytes(freeBytes)} is available. ${alternative}. ${advice}`,
       { code: 'snapshot', failure: { code: 'no-space', neededBytes, freeBytes } },
     );
   }
@@ -264,16 +264,26 @@ export class Receiver {
     });
   }
 
+  private adviseResize(size: string): string {
+    const leg = this.device.unsyncedLeg;
+    const resize = `dmio resize ${shellQuote(this.name)} --snapshot-space ${size}`;
+    if (leg === null) return `To enlarge the store, run: ${resize}`;
+    return (
+      `The store cannot grow while leg ${leg.path} is ${leg.state}. Bring that leg back in sync or remove it, ` +
+      `and then run: ${resize}`
+    );
+  }
+
   private explainUnfinished({ code, refusal }: ControlError): string {
     const { name, pinned } = this;
-    const enlarge = `dmio resize ${shellQuote(name)} --snapshot-space SIZE`;
     const rollback = `dmio snapshot rollback ${shellQuote(`${name}@${pinned?.name}`)}`;
     // A refusal has already named its remedy, whereas a failed write has only an errno.
     const isFull = code === 'no-space' && refusal === undefined;
     return [
-      ...(isFull ? [`The snapshot store or a leg is full (to enlarge the store: ${enlarge})`] : []),
+      ...(isFull ? ['The snapshot store or a leg is full', this.adviseResize('SIZE')] : []),
       `Clients cannot use ${name} until the transfer is complete`,
-      'To resume it, repeat the command',
+      // The same command would be refused again.
+      ...(code === 'would-lose-data' ? [] : ['To resume it, repeat the command']),
       ...(pinned === undefined ? [] : [`To return to the earlier content, run: ${rollback}`]),
     ].join('. ');
   }

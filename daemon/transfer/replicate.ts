@@ -19,6 +19,7 @@ import type { RetentionPolicy } from '../../core/base/retention.ts';
 import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { splitSnapshotName } from '../../core/control/name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ByteRange, CheckpointInfo } from '../../core/control/snapshots.ts';
 import {
@@ -73,7 +74,7 @@ interface ReplicateOptions
 }
 
 type Report = Omit<ReplicationReport, 'created' | 'durationMs'>;
-type Outcome = Omit<Report, 'newerBytes'>;
+type Outcome = Omit<Report, 'newerBytes' | 'sourceWriters'>;
 
 /** How a transfer begins. */
 interface Start extends SavedProgress {
@@ -111,11 +112,17 @@ export async function replicate(
       );
     }),
   );
+  // The writers are counted first, so that one that writes and leaves meanwhile shows in `newerBytes`.
+  const sourceWriters = await snapshot.countWriters().catch(() => null);
   // The source cannot tell if the device holds a later snapshot, which the source has removed.
   const isSame = !outcome.upToDate || outcome.snapshot.id === snapshot.checkpoint.id;
   const newerBytes = isSame ? await snapshot.countNewerBytes().catch(() => null) : null;
-  const warnings = [...outcome.warnings, ...warnIfNewer(outcome, newerBytes)];
-  return { ...outcome, newerBytes, warnings };
+  const warnings = [
+    ...outcome.warnings,
+    ...warnIfNewer(outcome, newerBytes),
+    ...warnIfWritable(outcome, sourceWriters),
+  ];
+  return { ...outcome, newerBytes, sourceWriters, warnings };
 }
 
 /** @param own the device's snapshot with the ID of the source's snapshot, if there is one */
@@ -255,10 +262,15 @@ function compareWith(
  */
 function chooseTime(source: NbdSource, { device }: Receiver, { force }: ReplicateOptions): number {
   const nowMs = Date.now();
+  const claimedMs = source.checkpoint.timeMs;
   const earlier = device.checkpoints
     .filter(({ label, timeMs }) => !force && label === REPLICA_LABEL && timeMs <= nowMs)
     .map(({ timeMs }) => timeMs);
-  return Math.min(nowMs, Math.max(source.checkpoint.timeMs, ...earlier));
+  const newestMs = Math.max(0, ...earlier);
+  if (claimedMs >= newestMs) return Math.min(nowMs, claimedMs);
+  // With `newestMs`, all snapshots of a source whose clock was set back would fall into one period of
+  // retention. The start of the run precedes the source's next snapshot, so a correct time is accepted.
+  return Math.min(nowMs, Math.max(newestMs, source.openedMs));
 }
 
 function warnIfRedated(
@@ -278,6 +290,18 @@ function warnIfNewer({ name, snapshot }: Outcome, newerBytes: number | null): st
   return [
     `${name} lacks ${amount} written on the source since snapshot ${snapshot.name}. Before a switchover, ` +
       'stop the clients, take another snapshot on the source, and replicate again',
+  ];
+}
+
+function warnIfWritable({ name, source }: Outcome, count: number | null): string[] {
+  if (count === 0) return [];
+  const writers =
+    count === null
+      ? 'may still have writers'
+      : `still has ${count} writer${count === 1 ? '' : 's'}`;
+  return [
+    `the source ${writers}, whose next write ${name} will lack. Before a switchover, stop all writers. ` +
+      `To list them, run on the source: dmio clients ${shellQuote(splitSnapshotName(source).device)}`,
   ];
 }
 
@@ -326,7 +350,13 @@ async function chooseStart(
   if (saved !== null) {
     const ids = [saved.copyingId, saved.baseId];
     const isRelated = source.checkpointIds.some((id) => ids.includes(id));
-    const content = check(isRelated, `${name} holds an unfinished transfer from another source`);
+    // An unfinished first run has nothing to lose, because any earlier content remains pinned.
+    const isFirstRun =
+      saved.copyingId !== null &&
+      saved.baseId === null &&
+      !device.checkpoints.some(({ label }) => label === REPLICA_LABEL);
+    const reason = `${name} holds an unfinished restore, or an unfinished transfer of snapshots that the source does not know`;
+    const content = check(isRelated || isFirstRun, reason);
     // Without the base, the device's own changes since then are unknown.
     const isUsable = saved.baseId === null || receiver.find(saved.baseId) !== undefined;
     return { ...(isUsable ? saved : { ...UNKNOWN_STATE, baseId: null }), content };
@@ -339,12 +369,35 @@ async function chooseStart(
     if (isNew || (await receiver.isBlank())) return { ...start, content: 'worthless' };
     const reason =
       `${name} is not empty and has no earlier snapshot or bookmark in common with the source, ` +
-      'so it may be the replica of another device';
+      'so it may be the replica of another device, unless the shared ones have been deleted';
     return { ...start, content: check(false, reason) };
   }
-  const reason = `${name} has changed since ${base.name}, the last state that it shares with this snapshot`;
+  const reason = explainDivergence(source, receiver, base);
   const content = check(isIncomplete || device.currentIds.includes(base.id), reason);
   return { ...holdingState(base.id, base.sizeBytes), baseId: base.id, content };
+}
+
+/** Returns why the device does not hold `base`, the last state that it shares with the snapshot. */
+function explainDivergence(
+  source: NbdSource,
+  { name, device }: Receiver,
+  base: CheckpointInfo,
+): string {
+  const held = device.checkpoints.findLast(
+    ({ id, label }) => label === REPLICA_LABEL && device.currentIds.includes(id),
+  );
+  if (held === undefined) {
+    return (
+      `${name} has changed since ${base.name}, the last state that it shares with this snapshot. ` +
+      `Either ${name} has been written, or a later snapshot of it was deleted together with its bookmark`
+    );
+  }
+  if (source.checkpointIds.includes(held.id))
+    return `${name} holds ${held.name}, which is newer than this snapshot`;
+  return (
+    `the source no longer knows ${held.name}, which ${name} holds unchanged. Either that snapshot was deleted there ` +
+    'together with its bookmark, or the source has lost its latest writes, of which this may be the only copy'
+  );
 }
 
 /**

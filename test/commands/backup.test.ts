@@ -231,6 +231,23 @@ describe('dmio backup', () => {
     closeSync(fd);
   });
 
+  it('takes a file that supports no lease for one that is in use', () => {
+    const fd = openSync('/dev/null', 'r');
+    expect(systemCalls().isOpenElsewhere(fd)).toBe(true);
+    closeSync(fd);
+  });
+
+  it('does not write to an expired image that was opened just as it became the work image', async () => {
+    await backUp();
+    const { image } = await backUp('--keep 1');
+    // A filesystem with reflinks has no work image between backups.
+    const fd = openSync(existsSync('bk/next.part') ? 'bk/next.part' : image, 'r');
+    await write(2, 0, 1);
+    await expectCurrent(await backUp());
+    expect(readFileSync(fd)[0]).toBe(1);
+    closeSync(fd);
+  });
+
   it('backs up an existing snapshot, even one that is older than the last backup', async () => {
     await ok('snapshot create data@mon');
     const content = readLegData('a.img');

@@ -130,6 +130,16 @@ describe('the first run', () => {
     expect((await status()).transfers).toEqual([]);
   });
 
+  it('starts again if it was interrupted and the source has forgotten its snapshot', async () => {
+    await ok('create copy --mirror c.img d.img --size 16M --snapshot-space 4M');
+    await interrupt('data@mon', 'copy');
+    await ok('snapshot remove data@mon --no-bookmark');
+    await write(0, 0, 1);
+    await ok('snapshot create data@tue');
+    await replicate();
+    await expectSame('copy', 'data@tue');
+  });
+
   it('explains a source without snapshots, and an invalid URI', async () => {
     await ok('snapshot remove data@mon');
     await expectRefused(4, 'dmio snapshot create data', 'replicate', uri('data'), 'copy');
@@ -159,6 +169,21 @@ describe('a store of 4 MiB', () => {
     await write(2, 3, 1);
     await expectUpdate();
     expect((await status('copy')).snapshots?.usedBytes).toBe(MIB);
+  });
+
+  it('names the failed leg that keeps it from growing', async () => {
+    await write(1, 0, 8);
+    await ok('snapshot create data@full');
+    await replicate(`${NEW_COPY} --snapshot-space 4M --snapshot-limit 16M`);
+    await waitForSync('copy');
+    await ok('leg fail copy d.img');
+    await write(2, 0, 8);
+    await ok('snapshot create data@tue');
+    await expectRefused(1, /cannot grow while leg \S+d.img is/, 'replicate', uri('data'), 'copy');
+    await ok('leg re-add copy d.img');
+    await waitForSync('copy');
+    await replicate();
+    await expectSame('copy', 'data@tue');
   });
 
   it('grows up to its limit for changes that do not fit', async () => {
@@ -204,6 +229,12 @@ describe('a hostile source', () => {
       expect(timeMs).toBeGreaterThanOrEqual(startMs);
       expect(timeMs).toBeLessThanOrEqual(Date.now());
     }
+  });
+
+  it('cannot stop the calendar of retention with a clock that was set back', async () => {
+    const startMs = Date.now();
+    await attack({ time: '2001-01-01' });
+    expect((await listCheckpoints('copy')).at(-1)?.timeMs).toBeGreaterThanOrEqual(startMs);
   });
 
   it('cannot exhaust memory with tiny extents or a long list of exports', async () => {
@@ -293,7 +324,13 @@ describe('a later run', () => {
     await replicate();
     await ok('snapshot remove data@tue');
     expect(await replicateBehind()).toMatchObject({ upToDate: true, snapshot: { name: 'tue' } });
-    await expectRefused(5, '--force', 'replicate', uri('data@mon'), 'copy');
+    await expectRefused(
+      5,
+      /holds tue, which is newer.*--force/,
+      'replicate',
+      uri('data@mon'),
+      'copy',
+    );
     await replicateBehind('copy --force', 'data@mon');
     await expectSame('copy', 'data@mon');
   });
@@ -309,7 +346,7 @@ describe('a later run', () => {
     await ok('assemble a.old b.old --force');
     await write(3, 6, 1);
     await ok('snapshot create data@tue');
-    await expectRefused(5, 'changed since mon', 'replicate', uri('data'), 'copy');
+    await expectRefused(5, 'source no longer knows tue', 'replicate', uri('data'), 'copy');
     expect(await replicate('copy --force')).toMatchObject({ incremental: true, previous: 'tue' });
     await expectSame('copy', 'data@tue');
   });
@@ -341,6 +378,17 @@ describe('a later run', () => {
     await ok('snapshot create data@final');
     expect(await replicate()).toMatchObject({ newerBytes: 0 });
     await expectSame('copy', 'data');
+  });
+
+  it('warns about an idle writer, and about none once the source is read-only', async () => {
+    const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'data');
+    const { stdout, stderr } = await dmio('replicate', uri('data'), 'copy');
+    expect(stderr).toMatch(/still has 1 writer.*dmio clients data/);
+    expect(stdout).not.toContain('up to date');
+    client.socket.destroy();
+    await ok('remove data --force');
+    await ok('assemble a.img b.img --read-only');
+    expect(await replicate()).toMatchObject({ upToDate: true, newerBytes: 0, sourceWriters: 0 });
   });
 
   it('does not receive the content that a restore has discarded', async () => {
@@ -472,6 +520,15 @@ describe('a later run', () => {
       expect(report.resumed).toBe(true);
       expect(report.readBytes).toBeLessThan(9 * MIB);
       await expectSame('copy', 'data@wed');
+    });
+
+    it('refuses another source, without the advice to repeat the command', async () => {
+      await interrupt('data@tue', 'copy');
+      await ok('create other --mirror e.img f.img --size 16M --snapshot-space 4M');
+      await ok('snapshot create other@mon');
+      const { code, stderr } = await dmio('replicate', uri('other'), 'copy');
+      expect([code, stderr]).toEqual([5, expect.stringContaining('--force')]);
+      expect(stderr).not.toContain('repeat the command');
     });
 
     it('can be rolled back for a failover', async () => {

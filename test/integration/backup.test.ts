@@ -1,5 +1,6 @@
 // Tests `dmio backup` against a real daemon process, where a test needs kills, signals, mounts or a
 // large device. commands/backup.test.ts covers the rest.
+import { execFileSync } from 'node:child_process';
 import {
   chownSync,
   copyFileSync,
@@ -7,6 +8,7 @@ import {
   lchownSync,
   mkdirSync,
   symlinkSync,
+  readdirSync,
   readFileSync,
   rmSync,
   statfsSync,
@@ -25,7 +27,7 @@ import {
 } from '../support/daemon/backups.ts';
 import { readExport, runQemuIo } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
-import { startDaemon } from '../support/process/programs.ts';
+import { startDaemon, startProgram } from '../support/process/programs.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
 import { runAsync, runOrThrow } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -175,6 +177,76 @@ describeAsRoot('on a separate filesystem', () => {
     expect(existsSync(join(directory, 'next.part'))).toBe(false);
   });
 
+  it('creates no device on a filesystem that is too small for a restore or a replica', async () => {
+    const directory = await createMirror();
+    await io('write -q -P 2 0 8M');
+    await control('snapshot-create', { name: 'data', snapshot: 'mon' });
+    const { image } = await backUpHere(sandbox, directory);
+    const mount = mountSmallTmpfs(sandbox.dir, 14);
+    const legs = ['c.img', 'd.img'].map((leg) => join(mount, leg));
+    for (const source of [
+      ['restore', image],
+      ['replicate', sandbox.exportUri('data')],
+    ]) {
+      const args = [
+        '--control',
+        'control.sock',
+        ...source,
+        'new',
+        '--snapshot-space',
+        '2M',
+        '--mirror',
+        ...legs,
+      ];
+      const { code, stderr } = await runAsync(sandbox.dir, process.execPath, DMIO, ...args);
+      expect([code, stderr]).toEqual([1, expect.stringMatching(/needs .* only 14 MiB free/)]);
+      expect(readdirSync(mount)).toEqual([]);
+    }
+  });
+
+  it('removes the new device if another program fills the filesystem during a restore', async () => {
+    const { image } = await backUpHere(sandbox, await createMirror());
+    const mount = mountSmallTmpfs(sandbox.dir, 14);
+    const args = [
+      'restore',
+      image,
+      'new',
+      '--bandwidth-limit',
+      '2M',
+      '--mirror',
+      join(mount, 'c.img'),
+    ];
+    const run = startProgram(sandbox.dir, DMIO, '--control', 'control.sock', ...args);
+    await pollUntil(async () =>
+      (await control('status', {})).devices.some(
+        ({ name, snapshots }) => name === 'new' && snapshots?.pending,
+      ),
+    );
+    expect(() => writeFileSync(join(mount, 'filler'), Buffer.alloc(14 * MIB))).toThrow('ENOSPC');
+    expect([await run.exited, run.stderr]).toEqual([
+      1,
+      expect.stringContaining('has been removed'),
+    ]);
+    expect(readdirSync(mount)).toEqual(['filler']);
+    expect((await control('status', {})).devices).toHaveLength(1);
+  });
+
+  it('does not reuse an expired image that is attached to a loop device', async () => {
+    await createMirror();
+    const directory = mountLoopFilesystem(sandbox.dir, 'ext4');
+    const { image } = await backUpHere(sandbox, directory);
+    const loop = execFileSync('losetup', ['--find', '--show', '--read-only', image], {
+      encoding: 'utf8',
+    }).trim();
+    try {
+      await io('write -q -P 2 0 4M');
+      for (let i = 0; i < 2; i += 1) await backUpHere(sandbox, directory, { keep: 1 });
+      expect(readFileSync(loop)[0]).toBe(1);
+    } finally {
+      runProgram('losetup', '--detach', loop);
+    }
+  });
+
   it('refuses the private /var/tmp of a systemd service', async () => {
     await createMirror();
     const backUp = `${process.execPath} ${DMIO} --control control.sock backup data tmp/data`;
@@ -243,7 +315,9 @@ describeAsRoot('on a separate filesystem', () => {
     await io('write -q -P 2 2M 6M');
     writeFileSync(join(mount, 'filler'), Buffer.alloc(4 * MIB));
     const backUp = () => backUpHere(sandbox, directory, { keep: 1 });
-    const message = expect.stringMatching(/no space left.*intact/) as string;
+    const message = expect.stringMatching(
+      /no space left.*intact.*next to the existing one.*larger/,
+    ) as string;
     await expect(backUp()).rejects.toMatchObject({ code: 'no-space', message });
     rmSync(join(mount, 'filler'));
     runProgram('mount', '-o', 'remount,ro', mount);

@@ -151,7 +151,10 @@ class IncomingTransfer {
   async describe(): Promise<IncomingReport> {
     const { name, runner, exported } = this.device;
     const status = await getStoreStatus(this.device);
+    const legs = (await runner.call('get-leg-states', null))?.legs ?? [];
+    const unsynced = legs.find(({ state }) => state !== 'in-sync');
     return {
+      unsyncedLeg: unsynced === undefined ? null : { path: unsynced.path, state: unsynced.state },
       socket: this.socket,
       sizeBytes: exported.sizeBytes,
       blockBytes: exported.logicalBlockBytes,

@@ -52,6 +52,15 @@ describe('retention', () => {
     expect(listKept(times, { keep: 2 })).toEqual([times[0], times[2], times[3]]);
   });
 
+  it('counts a day only once if the clock keeps jumping back to it', () => {
+    const times = ['2026-01-01T08:00', '2026-01-02T08:00', '2026-01-03T08:00'];
+    const jumps = ['2020-01-01T08:00', '2026-01-03T09:00', '2020-01-01T09:00', '2026-01-03T10:00'];
+    expect(listKept([...times, ...jumps], { keepDaily: 4 })).toEqual([
+      ...times.slice(0, 2),
+      ...jumps.slice(2),
+    ]);
+  });
+
   it('keeps the last item although an earlier one has a time in the future', () => {
     const times = ['2099-01-01T08:00', '2026-01-04T08:00'];
     expect(listKept(times, { keepDaily: 1 })).toEqual([times[1]]);
