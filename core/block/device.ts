@@ -68,6 +68,13 @@ export interface RemoteControl {
    * after four times the timeout. This lets the caller decide when to give up on the device.
    */
   isTimeoutDeferred: boolean;
+  /**
+   * Set by a caller that defers the timeout. While the function returns true, requests wait for the
+   * server without any limit.
+   */
+  mustWait?: () => boolean;
+  /** True while the device completes every bio with an error. */
+  readonly isFailed: boolean;
   /** Makes all requests in flight fail promptly. */
   abort(reason: string): void;
 }

@@ -25,7 +25,8 @@
  * 1. A request is resent only after its link is fenced. Otherwise the first copy could arrive late
  *    and overwrite a newer write.
  * 2. If the last link is lost while there are unflushed writes, the device fails, because the
- *    server may have lost those writes.
+ *    server may have lost those writes. While `mustWait` applies, requests first wait until the
+ *    server is back.
  * 3. A new link is verified before use: the device reads some sectors whose contents it knows,
  *    and permanently rejects a server that returns different data. The device keeps hashes of
  *    those sectors, called fingerprints (fingerprints.ts).
@@ -83,9 +84,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   /**
    * Set by a mirror, which decides for itself when to give up on a slow leg and then calls `abort`.
    * Overdue requests (those older than the timeout) then keep waiting, for up to
-   * MAX_DEFERRED_TIMEOUTS timeouts.
+   * MAX_DEFERRED_TIMEOUTS timeouts, or for as long as `mustWait` returns true.
    */
   isTimeoutDeferred = false;
+  mustWait = (): boolean => false;
   private readonly options: RemoteDeviceOptions;
   private readonly hasFlush: boolean;
   /** True if the server may hold acknowledged writes in a volatile cache until the next FLUSH. */
@@ -125,6 +127,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   /** The number of lost links whose requests may still take effect. */
   private unfencedLinks = 0;
   private failed = false;
+  /** The reason with which the device will fail as soon as the server is back (rule 2), or null. */
+  private postponedFailure: string | null = null;
   /**
    * True if acknowledged writes may have been lost, and no FLUSH or FUA bio has failed to report
    * that yet.
@@ -440,6 +444,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    */
   onConnected(link: RemoteLink): void {
     assert(!this.isVerifying(link.slot), 'a slot was connected twice');
+    if (this.postponedFailure !== null) this.failDevice(this.postponedFailure);
     // eslint-disable-next-line no-restricted-syntax -- allocates once per connection
     const verifier = new LinkVerifier(link, this.fingerprints, this.sectors);
     verifier.isWaitingForFlush = this.mayCache && !this.failed && this.hasEstablishedLink;
@@ -570,12 +575,27 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     if (!this.links.remove(link)) this.pendingLinks.set(link.slot, null);
     this.unfencedLinks += 1;
     if (hasUnansweredSync) this.flushRound.interrupt(link.slot, this.parked[link.slot]!);
-    if (this.failed) return;
+    if (this.failed || this.postponedFailure !== null) return;
     this.options.logger.logLinkLost(reason);
     if (this.links.count > 0 && !hasUnansweredSync) return;
-    if (this.hasUnflushedWrites || !this.links.isIdle) this.failDevice(reason);
+    if (this.hasUnflushedWrites || !this.links.isIdle) this.onWritesAtRisk(reason);
     else if (this.links.count === 0) this.releaseWaitingLinks();
     else this.drainQueue();
+  }
+
+  /**
+   * Fails the device, unless its requests must wait for the server. In that case, drops the
+   * remaining links, so that their requests are resent too. That suffices if all acknowledged writes
+   * are durable. Otherwise the failure is only postponed.
+   */
+  private onWritesAtRisk(reason: string): void {
+    if (!this.mustWait()) {
+      this.failDevice(reason);
+      return;
+    }
+    if (this.hasUnflushedWrites) this.postponedFailure = reason;
+    this.pendingLinks.disconnectAll(reason);
+    this.links.disconnectAll(reason);
   }
 
   /**
@@ -662,6 +682,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.failureReason = reason;
     if (this.failed) return;
     this.failed = true;
+    this.postponedFailure = null;
     this.hasUnreportedLoss = this.hasUnflushedWrites;
     this.fingerprints.onDeviceFailed(this.flushedWrites);
     this.options.logger.logFailed(reason, this.hasUnreportedLoss);
@@ -756,12 +777,13 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * verified. If the device has already failed, pauses reconnecting until the next bio arrives.
    *
    * The exception is a device that has not failed and has `isTimeoutDeferred` set. Until some
-   * request is older than MAX_DEFERRED_TIMEOUTS timeouts, such a device keeps waiting, and only
-   * drops a link whose verification READ is overdue.
+   * request is older than MAX_DEFERRED_TIMEOUTS timeouts and `mustWait` returns false, such a device
+   * keeps waiting, and only drops a link whose verification READ is overdue.
    */
   private onOverdue(): void {
     const reason = `no response within ${this.options.timeoutMs} ms`;
-    const isPastHardLimit = this.deadlines.isAnyOlderThan(MAX_DEFERRED_TIMEOUTS);
+    const isPastHardLimit =
+      this.deadlines.isAnyOlderThan(MAX_DEFERRED_TIMEOUTS) && !this.mustWait();
     if (this.isTimeoutDeferred && !this.failed && !isPastHardLimit) {
       this.dropOverdueVerifier(reason);
       return;

@@ -414,6 +414,9 @@ export class DeviceManager {
       });
       return { lastState: entry.record?.mirror ?? null, warnings };
     }
+    // A command that waits for an unreachable leg would otherwise hold the lock indefinitely.
+    if (force && entry.holder === null && this.nameLock.has(name))
+      await entry.runner.call('abort-wait-for-last-legs', null);
     let lastState: DeviceRecord['mirror'] = null;
     await this.withNameLock(name, async () => {
       await checkNotInUse(entry, force);

@@ -42,7 +42,12 @@ export function computeLegStatesToken({ legs }: MirrorDevice): string {
 /** Returns the error that explains the suspension, or null if I/O is not suspended. */
 export function ioSuspendedError(mirror: MirrorDevice | null): ControlError | null {
   const waitsFor = listAwaitedLegs(mirror);
-  if (mirror === null || waitsFor.length === 0) return null;
+  if (mirror === null) return null;
+  if (waitsFor.length === 0) {
+    const legs = mirror.peerLossGate.awaitedLastLegs.map(({ name }) => name).join(' or ');
+    const reason = `no in-sync leg of ${mirror.name} responds, so I/O is waiting for ${legs}`;
+    return legs === '' ? null : new ControlError('busy', `${reason}. Restore the connection first`);
+  }
   return new ControlError(
     'busy',
     formatPeerLossMessage({ name: mirror.name, onPeerLoss: mirror.peerLossGate.policy, waitsFor }),

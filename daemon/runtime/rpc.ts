@@ -65,6 +65,8 @@ interface DeviceCalls extends ChangeCalls, LegCalls, SnapshotCalls {
    * work that must be followed by a superblock update.
    */
   'check-not-awaiting-peer': { readonly args: null; readonly value: null };
+  /** Fails the requests that wait for the last in-sync legs, and all others until a leg is back. */
+  'abort-wait-for-last-legs': { readonly args: null; readonly value: null };
   /**
    * Suspends the device. Replies when no request is in flight and, with `flush`, when all writes
    * are durable. The flush is skipped if `isFlushedByUpper` is true. Rejects if the flush fails, or
@@ -134,6 +136,11 @@ const HANDLERS: Handlers = {
   },
   'check-not-awaiting-peer': ({ mirror }, _, reply) => {
     checkIoNotSuspended(mirror);
+    reply.done(null);
+  },
+  'abort-wait-for-last-legs': ({ mirror }, _, reply) => {
+    for (const { device } of mirror?.peerLossGate.awaitedLastLegs ?? [])
+      device?.remote?.abort('the mirror is being removed');
     reply.done(null);
   },
   suspend: ({ mapped, mirror, exported }, { flush }, reply) => {

@@ -11,6 +11,8 @@
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
 // code: 2 (invalid usage), 5 (busy or data would be lost).
+import { setTimeout as sleep } from 'node:timers/promises';
+
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import {
   MIB,
@@ -155,4 +157,38 @@ it('can be stopped, started, removed and assembled while waiting for the peer', 
     'mirror with the native log and internal metadata',
     'create x --mirror a b --log core --on-peer-loss wait-for-fence',
   );
+});
+
+it('waits for the last leg beyond four timeouts, until it returns or the mirror is removed', async () => {
+  const uri = `nbd+unix:///?socket=${path('far.sock')}&timeout=1`;
+  const waitUntilUnreachable = (): Promise<void> =>
+    waitUntil(async () => (await status()).legs[0]?.cause?.code === 'timeout');
+  createSparseFile('far.img', 9 * MIB);
+  server = await createNbdkit(path('.'), 'far', 'file', path('far.img')).start();
+  await start('engine = "auto"\n');
+  await ok(
+    'create data --size 8M --assume-clean --checksums off --on-peer-loss wait --mirror',
+    uri,
+  );
+  await ok('suspend data');
+  await ok('resume data');
+  await server.kill();
+  const written = write(1, 0, 1);
+  await waitUntilUnreachable();
+  await expectRefused(5, `I/O is waiting for ${uri}`, 'resize data');
+  // The absence of a timeout has no event to wait for.
+  await sleep(4500);
+  await server.start();
+  await written;
+  await expectPattern(1, 0, 1);
+
+  await waitUntil(async () => (await status()).legs[0]?.cause === null);
+  await ok('suspend data');
+  await ok('resume data');
+  await server.kill();
+  const suspended = expectRefused(1, 'data', 'suspend data');
+  await waitUntilUnreachable();
+  await expectRefused(5, 'busy with another operation', 'remove data --force');
+  await suspended;
+  await ok('remove data --force');
 });

@@ -11,6 +11,9 @@
  *
  * I/O resumes when the leg is re-added, or when the mirror is told to continue without the leg
  * (`abandonLegs`), for example because the peer has been fenced.
+ *
+ * The last in-sync leg is never ejected, so the rules above do not cover its loss. Under these
+ * policies, requests to that leg wait for its server without a time limit instead (`mustWaitFor`).
  */
 
 import type { Leg } from './leg.ts';
@@ -59,6 +62,27 @@ export class PeerLossGate {
     return this.mirror.takeoverMessage === null ? this.mirror.legs.filter(isAwaited) : [];
   }
 
+  /** The in-sync legs if none of them responds and requests wait for them. Otherwise empty. */
+  get awaitedLastLegs(): readonly Leg[] {
+    const inSyncLegs = this.mirror.legs.filter(({ state }) => state === 'in-sync');
+    return inSyncLegs.filter(
+      (leg) =>
+        leg.health.isUnreachable && leg.device?.remote?.isFailed === false && this.mustWaitFor(leg),
+    );
+  }
+
+  /** Returns true if the policy requires waiting for this leg, because no other in-sync leg works. */
+  private mustWaitFor(leg: Leg): boolean {
+    if (this.policy === 'continue' || this.isShuttingDown || leg.state !== 'in-sync') return false;
+    return this.mirror.legs.every(
+      (other) =>
+        other === leg ||
+        other.state !== 'in-sync' ||
+        other.health.isUnreachable ||
+        other.device?.remote?.isFailed === true,
+    );
+  }
+
   /**
    * Records that the leg may from now on receive a superblock that lists it as in-sync. If the leg
    * is shared with another host and the policy is not `continue`, losing the leg will then suspend
@@ -74,6 +98,10 @@ export class PeerLossGate {
    */
   update(): void {
     const { updateQueue, legs, loop } = this.mirror;
+    for (const leg of legs) {
+      const remote = leg.device?.remote;
+      if (remote !== undefined) remote.mustWait = () => this.mustWaitFor(leg);
+    }
     const mustSuspend = legs.some(isAwaited);
     if (!mustSuspend && !updateQueue.isSuspended) return;
     if (mustSuspend) updateQueue.suspend();

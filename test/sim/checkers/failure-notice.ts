@@ -25,6 +25,8 @@ export const failureNoticeChecker: Checker = {
     for (const leg of daemon.mirror.legs) {
       if (leg.state !== 'failed' || leg.device === null) continue;
       if (leg.isRemoving || leg.metadata.needsFullResync) continue;
+      // A remote leg that was ejected during an outage of its server could not receive the notice.
+      if (options.remote?.waitsForLastLeg === true) continue;
       const metadata = native.readMetadata(getDiskIndex(leg.name));
       if (metadata.kind !== 'superblock') continue;
       const { superblock } = metadata;

@@ -115,6 +115,7 @@ export class SimDaemon {
       verifyReads: options.verifiesReads,
       avoidsSlowLegs: options.avoidsSlowLegs,
       slowLeg: options.slowLeg,
+      ...(options.remote?.waitsForLastLeg === true && { onPeerLoss: 'wait-for-fence' }),
       onEvent,
       clientStats: this.clientStats,
       resyncRate: options.resyncRate,

@@ -46,6 +46,8 @@ export interface RemoteConfig {
    * size.
    */
   readonly renewsConnections: boolean;
+  /** Whether the mirror runs with `--on-peer-loss wait-for-fence`, for legs that no peer can use. */
+  readonly waitsForLastLeg?: boolean;
 }
 
 /** The complete configuration of one run. Arrays are indexed by disk. */

@@ -7,6 +7,7 @@
 // read back after a reconnect to verify that the server still has the same data. In the `swaps`
 // scenario a server can return with different data, and in the `renewals` scenario working
 // connections are periodically replaced.
+import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
 import { RemoteDevice } from '../../../core/remote/device.ts';
 import type { RemoteLink } from '../../../core/remote/link.ts';
@@ -14,10 +15,12 @@ import { RemoteRequest } from '../../../core/remote/request.ts';
 import { ContentFingerprints } from '../../../core/remote/fingerprints.ts';
 import { genRemoteOptions } from '../harness/options.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
+import { runLastLegOutage } from '../scenarios/last-leg-outage.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 
 const remoteMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed)));
 const swapMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'swaps')));
+const outageMutant = mutantFactory(runLastLegOutage);
 const renewalMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'renewals')));
 
 /** The members of `RemoteDevice`, mostly private, that the mutants use. */
@@ -32,6 +35,19 @@ interface RemoteDeviceInternals {
 }
 
 export const REMOTE_MUTANTS: readonly Mutant[] = [
+  outageMutant('give up on the last leg despite the peer-loss policy', 1, () =>
+    patchMethod(PeerLossGate.prototype, 'mustWaitFor', () => false),
+  ),
+  outageMutant('forget the unflushed writes while waiting for the last leg', 4, () =>
+    patchMethod<{ postponedFailure: string | null }>(
+      RemoteDevice.prototype,
+      'onConnected',
+      (device, call) => {
+        device.postponedFailure = null;
+        call();
+      },
+    ),
+  ),
   swapMutant('trust a server regardless of its content', 724, () =>
     patchMethod(ContentFingerprints.prototype, 'matches', () => true),
   ),

@@ -454,7 +454,7 @@ export class RemoteSite {
    * Kills the server or cuts its power, and restarts it after `downMs`. Does nothing if the server
    * is already down. Records in `hasLostCache` and `hasChanged` whether data may have been lost.
    */
-  private crashServer(isPowerCut: boolean, downMs: number): void {
+  crashServer(isPowerCut: boolean, downMs: number): void {
     if (!this.server.isUp) return;
     this.hasChanged ||= this.server.disk.medium.hasLostBlocks;
     this.server.crash(isPowerCut);

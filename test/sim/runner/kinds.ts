@@ -21,6 +21,7 @@ import { runFlapping } from '../scenarios/flapping.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
+import { runLastLegOutage } from '../scenarios/last-leg-outage.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
 import {
@@ -122,6 +123,7 @@ export const SCENARIO_KINDS = {
   flapping: scriptedKind(0, 1, runFlapping),
   'late-leg': scriptedKind(0, 50, runLateLeg),
   'last-copy': scriptedKind(0, 100, runLastCopy),
+  'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),
   'live-copies': scriptedKind(0, 300, runLiveCopy),
   'slow-copies': scriptedKind(0, 4, runSlowResync),
   'sync-outage': scriptedKind(0, 100, runSyncOutage),

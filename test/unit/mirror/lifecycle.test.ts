@@ -6,7 +6,11 @@ import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { startFaultyFixture } from './faulty-fixture.ts';
 
 it('starts no I/O on a resume after the stop, because the legs may already be closed', () => {
-  const remote: RemoteControl = { isTimeoutDeferred: true, abort: () => undefined };
+  const remote: RemoteControl = {
+    isTimeoutDeferred: true,
+    isFailed: false,
+    abort: () => undefined,
+  };
   const prepare = (device: object): unknown =>
     Object.assign(device, { remote } satisfies Partial<BlockDevice>);
   const { a, b, mirror, advanceSeconds } = startFaultyFixture({ prepare });

@@ -53,7 +53,11 @@ it('stops writing and reports a takeover on finding the superblock of another ho
 
 it('detects a takeover of remote legs before the first write after an idle period', () => {
   const { fixture, first } = startTwice();
-  const remote: RemoteControl = { isTimeoutDeferred: false, abort: () => undefined };
+  const remote: RemoteControl = {
+    isTimeoutDeferred: false,
+    isFailed: false,
+    abort: () => undefined,
+  };
   for (const leg of fixture.legs) Object.assign(leg, { remote } satisfies Partial<BlockDevice>);
   fixture.mirror = first;
   fixture.submitted = [];

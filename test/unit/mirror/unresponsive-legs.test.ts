@@ -22,6 +22,7 @@ const BUFFER = new Uint8Array(512);
  */
 class FakeRemote implements RemoteControl {
   isTimeoutDeferred = false;
+  readonly isFailed = false;
   private readonly device: MemoryDevice;
 
   constructor(device: MemoryDevice) {

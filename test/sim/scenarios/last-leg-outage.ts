@@ -1,0 +1,91 @@
+// A simulator scenario for `--on-peer-loss wait-for-fence`, in which the servers of all legs are down
+// for much longer than the leg timeout. Requests must wait. If all acknowledged writes were durable,
+// the requests must then succeed. Otherwise the next flush must fail.
+import { ERRNO } from '../../../core/base/errno.ts';
+import { Prng } from '../../../core/base/prng.ts';
+import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { SimFailure } from '../harness/failure.ts';
+import { smallMirrorOptions } from '../harness/options.ts';
+import { runScenario, type SimResult } from '../harness/scenario.ts';
+import type { Simulation, Trace } from '../harness/simulation.ts';
+
+const REGIONS = 4;
+const TIMEOUT_MS = 1000;
+const DOWN_MS = 20 * TIMEOUT_MS;
+/** Several times the longest interval between connection attempts, of which one in five fails. */
+const RECOVERY_MS = 120_000;
+const FLUSH = { op: REQ_OP.FLUSH, flags: REQ_FLAG.NONE, sector: 0, sectors: 0 };
+
+/** Runs one outage. The seed selects the numbers of legs and links, the fault and the requests. */
+export function runLastLegOutage(seed: number, trace: Trace = null): SimResult {
+  const prng = new Prng(seed + 2 ** 45);
+  const legs = prng.pick([1, 2, 3]);
+  const remote = {
+    legs: new Array<boolean>(legs).fill(true),
+    links: prng.pick([1, 2]),
+    timeoutMs: TIMEOUT_MS,
+    faultEvery: 0,
+    swapsContent: false,
+    renewsConnections: false,
+    waitsForLastLeg: true,
+  };
+  const options = {
+    ...smallMirrorOptions({ seed, legs }),
+    // Regions are large, so that the client recognizes the servers by blocks that nothing overwrites.
+    regionSectors: 64,
+    sectors: REGIONS * 64,
+    atlas: 'broken' as const,
+    cleanAfterMs: 5000,
+    remote,
+  };
+  return runScenario(options, trace, (sim) => {
+    sim.start();
+    for (let region = 0; region < REGIONS; region += 1) writeBlock(sim, region);
+    sim.advanceTime(RECOVERY_MS);
+    const hasUnflushedWrite = prng.ratio(1, 2);
+    if (hasUnflushedWrite) writeBlock(sim, 0);
+    sim.advanceTime(100);
+
+    // The model of the checkers does not allow all legs to lose their caches, so only the server
+    // processes die. The client cannot tell the difference.
+    for (const site of sim.remoteSites) site?.crashServer(false, DOWN_MS);
+    for (const disk of sim.disks) disk.lastFaultStep = sim.step;
+    const upMs = sim.clock.nowMs() + DOWN_MS;
+    sim.onOpDone = (op) => {
+      const isExpected = hasUnflushedWrite
+        ? op.op !== REQ_OP.FLUSH || op.error !== ERRNO.OK
+        : op.error === ERRNO.OK;
+      if (sim.clock.nowMs() < upMs) throw new SimFailure('last leg', `${String(op)} did not wait`);
+      if (!isExpected) throw new SimFailure('last leg', `${String(op)} returned ${op.error}`);
+    };
+    const delayMs = prng.pick([0, 1, 8 * TIMEOUT_MS]);
+    sim.clock.schedule(delayMs * 1000, () => {
+      for (let left = 1 + prng.below(3); left > 0; left -= 1) {
+        if (prng.ratio(1, 3)) sim.submit({ ...FLUSH, op: REQ_OP.READ, sectors: 64 });
+        else writeBlock(sim, prng.below(REGIONS));
+      }
+      sim.submit(FLUSH);
+    });
+    sim.advanceTime(RECOVERY_MS);
+    sim.runUntilIdle();
+    checkRecovered(sim);
+  });
+}
+
+function writeBlock(sim: Simulation, region: number): void {
+  sim.submit({ op: REQ_OP.WRITE, flags: REQ_FLAG.NONE, sector: region * 64 + 16, sectors: 8 });
+}
+
+/** Checks that all requests succeed once each client has had the chance to receive a flush error. */
+function checkRecovered(sim: Simulation): void {
+  sim.onOpDone = () => undefined;
+  for (let left = sim.origins.length; left > 0; left -= 1) sim.submit(FLUSH);
+  sim.runUntilIdle();
+  sim.onOpDone = (op) => {
+    if (op.error !== ERRNO.OK) throw new SimFailure('I9', `${String(op)} failed after the outage`);
+  };
+  sim.readAll();
+  writeBlock(sim, 0);
+  sim.submit(FLUSH);
+  sim.runUntilIdle();
+}
