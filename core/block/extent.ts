@@ -54,6 +54,8 @@ export class ZeroQuery implements Completion {
    * device. The ranges are sorted and do not touch.
    */
   count = 0;
+  /** How many sectors, from `sector` on, the device has examined. A device may stop early. */
+  examinedSectors = 0;
   readonly starts = new Float64Array(MAX_ZERO_EXTENTS);
   readonly ends = new Float64Array(MAX_ZERO_EXTENTS);
   private readonly owner: ZeroQueryOwner;
@@ -93,11 +95,30 @@ export class ZeroQuery implements Completion {
     extent.set(sectors, EXTENT_FLAG.DATA);
   }
 
+  /** The sector at which the result ends. Later sectors may be zeros although no range lists them. */
+  get knownEnd(): number {
+    const isFull = this.count === MAX_ZERO_EXTENTS;
+    return isFull ? this.ends[this.count - 1]! : this.sector + this.examinedSectors;
+  }
+
   /** Notifies the owner. Called by the loop, the queue that delivers all I/O completions. */
   complete(): void {
     this.owner.onZeroQueryDone(this);
   }
 }
+
+/**
+ * The allocation state of the start of a range, from `fetchAllocation`. Each part of the state was
+ * true at some time during the fetch. It is valid only until the callback returns.
+ */
+export interface FetchedAllocation {
+  /** The end of the described range, which has at least one sector. */
+  readonly endSector: number;
+  /** Works like `ExtentSource.getAllocation`, for a range that ends at `endSector` or earlier. */
+  getAllocation(sector: number, sectors: number, extent: Extent): void;
+}
+
+export type FetchCallback = (fetched: FetchedAllocation) => void;
 
 /**
  * Optional methods through which a device describes its sectors. If `getAllocation` or
@@ -111,6 +132,11 @@ export interface ExtentSource {
    * return zeros, but the next write may change that.
    */
   getAllocation?(sector: number, sectors: number, extent: Extent): void;
+  /**
+   * Asks other hosts for an allocation state that `getAllocation` cannot know, and calls `done` from
+   * the loop. Returns false instead, and never calls `done`, if there is nothing to ask.
+   */
+  fetchAllocation?(sector: number, sectors: number, done: FetchCallback): boolean;
   /**
    * Finds zero ranges on a device that needs I/O to answer. The device owns the query until it
    * completes the query with `loop.defer(query)`, which the device must do even after an error. An

@@ -26,7 +26,7 @@ import type { BlockDevice } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Completion, Loop } from '../block/loop.ts';
 import { hasData, REQ_OP } from '../block/op.ts';
-import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
+import { EXTENT_FLAG, type Extent, type FetchCallback } from '../block/extent.ts';
 import { Table, type TableEntry } from './table.ts';
 import type { Target } from './target.ts';
 
@@ -227,6 +227,13 @@ export class MappedDevice implements BlockDevice, BioCounter {
     const inside = Math.min(sectors, entry.endSector - sector);
     if (entry.target.getAllocation === undefined) extent.set(inside, EXTENT_FLAG.DATA);
     else entry.target.getAllocation(sector, inside, extent);
+  }
+
+  /** Passes the call to the target at `sector`, unless the device is suspended and allows no I/O. */
+  fetchAllocation(sector: number, sectors: number, done: FetchCallback): boolean {
+    const entry = this.table.find(sector);
+    const inside = Math.min(sectors, entry.endSector - sector);
+    return !this.isSuspended && entry.target.fetchAllocation?.(sector, inside, done) === true;
   }
 
   /**

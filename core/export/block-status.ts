@@ -3,7 +3,8 @@
  * base:allocation reports holes and zeros, x-dmiod:mirror reports the state of a mirror's regions,
  * and qemu:dirty-bitmap:NAME reports the blocks that have changed since a checkpoint.
  *
- * The handler queries the device synchronously, without bios, and writes the finished reply chunks
+ * The handler queries the device synchronously, without bios, after the device has fetched the holes
+ * of any remote legs. The handler writes the finished reply chunks
  * into the request's slot, which is the request's buffer in the arena (the payload memory that all
  * connections share). Quoted names are sections of the NBD specification.
  */
@@ -12,7 +13,7 @@ import { assert } from '../base/assert.ts';
 import type { Checkpoint } from '../base/snapshots.ts';
 import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../base/units.ts';
 import type { Arena } from '../block/arena.ts';
-import { Extent, EXTENT_FLAG } from '../block/extent.ts';
+import { Extent, EXTENT_FLAG, type FetchedAllocation } from '../block/extent.ts';
 import { FIRST_BITMAP_ID, type NegotiatedOptions } from '../nbd/negotiated.ts';
 import {
   chunkHeaderBytes,
@@ -40,6 +41,7 @@ import { isWithinExport } from './validate.ts';
  */
 const MAX_LOOKUPS = 64;
 
+const ALLOCATION_ID = 1;
 /** The ID of x-dmiod:mirror, which follows base:allocation in `Export.contexts`. */
 const MIRROR_ID = 2;
 /** A selection mask has the bit `id - 1` for each context. */
@@ -53,6 +55,10 @@ const STATE_DIRTY = 1;
  */
 const EFFECT_BYTES = 8;
 const ID_BYTES = 4;
+
+interface RequestFinisher {
+  onRequestDone(request: ExportRequest): void;
+}
 
 /**
  * Builds the BLOCK_STATUS replies of one connection ("NBD_REPLY_TYPE_BLOCK_STATUS"). A reply has
@@ -80,6 +86,7 @@ export class BlockStatusHandler {
   private effectBytes = 0;
   private requestedContexts = 0;
   private isReqOne = false;
+  private fetched: FetchedAllocation | null = null;
 
   constructor(target: Export, negotiated: NegotiatedOptions, arena: Arena) {
     const { style, bitmaps = [] } = negotiated;
@@ -96,9 +103,35 @@ export class BlockStatusHandler {
   /**
    * Writes the reply into the request's slot and sets `request.statusBytes`. Instead sets the
    * request's error if the payload is invalid, or if the range is empty or extends beyond the
-   * export. The caller queues the reply in either case.
+   * export. Either way, calls `owner.onRequestDone`, possibly before returning.
    */
-  handle(request: ExportRequest): void {
+  handle(request: ExportRequest, owner: RequestFinisher): void {
+    if (this.parse(request)) {
+      if (this.fetchAllocation(request, owner)) return;
+      request.statusBytes = this.writeChunks(request);
+    }
+    owner.onRequestDone(request);
+  }
+
+  /** Returns true if the device has begun to fetch its allocation, after which the request is answered. */
+  private fetchAllocation(request: ExportRequest, owner: RequestFinisher): boolean {
+    if ((this.requestedContexts & (1 << (ALLOCATION_ID - 1))) === 0) return false;
+    const sector = sectorsFloor(this.offset);
+    const sectors = sectorsCeil(this.offset + this.effectBytes) - sector;
+    // eslint-disable-next-line no-restricted-syntax -- one closure per BLOCK_STATUS, which transfers no data
+    const onFetched = (fetched: FetchedAllocation): void => {
+      // Other requests may have replaced the parameters meanwhile.
+      this.parse(request);
+      this.fetched = fetched;
+      request.statusBytes = this.writeChunks(request);
+      this.fetched = null;
+      owner.onRequestDone(request);
+    };
+    return this.target.device.fetchAllocation?.(sector, sectors, onFetched) === true;
+  }
+
+  /** Sets the parameters of the current request and returns true, or else rejects the request. */
+  private parse(request: ExportRequest): boolean {
     this.offset = request.offset;
     this.effectBytes = request.lengthBytes;
     this.requestedContexts = this.contexts;
@@ -109,9 +142,8 @@ export class BlockStatusHandler {
       request.reject(REJECTION.NO_RANGE);
     } else if (!isWithinExport(this.target, this.offset, this.effectBytes)) {
       request.reject(REJECTION.READ_PAST_END);
-    } else {
-      request.statusBytes = this.writeChunks(request);
-    }
+    } else return true;
+    return false;
   }
 
   /**
@@ -201,7 +233,8 @@ export class BlockStatusHandler {
   private writeExtents(id: number, first: number): number {
     const size = extentBytes(this.style);
     const maxExtentBytes = this.style === REPLY_STYLE.EXTENDED ? Infinity : MAX_COMPACT_EXTENT;
-    const rangeEnd = this.offset + this.effectBytes;
+    const knownSectors = id === ALLOCATION_ID ? (this.fetched?.endSector ?? Infinity) : Infinity;
+    const rangeEnd = Math.min(this.offset + this.effectBytes, sectorsToBytes(knownSectors));
     let from = this.offset;
     let to = this.lookUpExtent(id, from, rangeEnd);
     let flags = this.extent.flags;
@@ -233,6 +266,7 @@ export class BlockStatusHandler {
     const sectors = sectorsCeil(rangeEnd) - sector;
     if (id >= FIRST_BITMAP_ID) this.lookUpChanges(id, sector, sectors);
     else if (id === MIRROR_ID) device.getMirrorState!(sector, sectors, this.extent);
+    else if (this.fetched !== null) this.fetched.getAllocation(sector, sectors, this.extent);
     else if (device.getAllocation === undefined) this.extent.set(sectors, EXTENT_FLAG.DATA);
     else device.getAllocation(sector, sectors, this.extent);
     assert(

@@ -505,8 +505,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Starts a fully received request, or queues the error reply if the request was rejected. If a
-   * shutdown has begun, rejects the request unless it already counts as in flight. BLOCK_STATUS is
-   * answered synchronously.
+   * shutdown has begun, rejects the request unless it already counts as in flight.
    */
   private execute(request: ExportRequest): void {
     const { isCountedInFlight, target } = this;
@@ -521,10 +520,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
       return;
     }
     if (!isCountedInFlight) target.onRequestStarted();
-    if (request.type === COMMAND.BLOCK_STATUS) {
-      this.blockStatus.handle(request);
-      this.onRequestDone(request);
-    } else request.start();
+    if (request.type === COMMAND.BLOCK_STATUS) this.blockStatus.handle(request, this);
+    else request.start();
   }
 
   /** Counts the request as completed in the export, and queues its reply. */

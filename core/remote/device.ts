@@ -242,7 +242,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * base:allocation or returns an error, if the device has failed, or if no request object is free.
    */
   queryZeroes(query: ZeroQuery): void {
-    query.count = 0;
+    query.count = query.examinedSectors = 0;
     const canAnswer = (this.options.serverInfo.allocationId ?? null) !== null && !this.failed;
     const request = canAnswer ? this.pool.get() : undefined;
     if (request === undefined) {
@@ -413,6 +413,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.freeRequest(request);
     if (query !== null) {
       if (errno !== 0) query.count = 0;
+      else query.examinedSectors = Math.floor(request.reportedBytes / SECTOR_SIZE);
       this.loop.defer(query);
     } else if (bio === null) this.onInternalFlushDone(errno);
     else {

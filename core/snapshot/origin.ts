@@ -3,7 +3,7 @@
 import { ERRNO } from '../base/errno.ts';
 import type { Bio } from '../block/bio.ts';
 import { bioError, type BlockDevice } from '../block/device.ts';
-import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
+import { EXTENT_FLAG, type Extent, type FetchCallback } from '../block/extent.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
 import { isWriteOp, REQ_OP } from '../block/op.ts';
@@ -61,6 +61,10 @@ export class OriginDevice implements BlockDevice {
   getAllocation(sector: number, sectors: number, extent: Extent): void {
     if (this.lower.getAllocation === undefined) extent.set(sectors, EXTENT_FLAG.DATA);
     else this.lower.getAllocation(sector, sectors, extent);
+  }
+
+  fetchAllocation(sector: number, sectors: number, done: FetchCallback): boolean {
+    return this.lower.fetchAllocation?.(sector, sectors, done) === true;
   }
 
   getMirrorState(sector: number, sectors: number, extent: Extent): void {

@@ -14,7 +14,7 @@ import type { Checkpoint } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
 import { bioError, type BlockDevice } from '../block/device.ts';
-import { Extent, EXTENT_FLAG } from '../block/extent.ts';
+import { Extent, EXTENT_FLAG, type ExtentSource, type FetchCallback } from '../block/extent.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Completion, Loop } from '../block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../block/op.ts';
@@ -70,11 +70,35 @@ export class SnapshotView implements BlockDevice {
     else this.reads.get()!.start(bio);
   }
 
-  getAllocation(sector: number, sectors: number, extent: Extent): void {
+  /** `origin` reports the allocation of the chunks that the snapshot shares with the origin. */
+  getAllocation(
+    sector: number,
+    sectors: number,
+    extent: Extent,
+    origin: ExtentSource = this.lower,
+  ): void {
     const limit = Math.min(sectors, MAX_CHUNKS_PER_QUERY * this.store.chunkSectors);
     const place = this.locateRun(sector, limit, extent);
     if (place === ZEROS) extent.flags = EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO;
-    else if (place === sector) this.lower.getAllocation?.(sector, extent.sectors, extent);
+    else if (place === sector) origin.getAllocation?.(sector, extent.sectors, extent);
+  }
+
+  /**
+   * Fetches the allocation of the origin. A chunk that is still in the origin afterward has not been
+   * written meanwhile, unless a rollback has moved the chunk back there.
+   */
+  fetchAllocation(sector: number, sectors: number, done: FetchCallback): boolean {
+    const { reversions } = this.store;
+    /* eslint-disable no-restricted-syntax -- block status over the network is not part of the data path */
+    const onFetched: FetchCallback = (fetched) => {
+      const origin = reversions === this.store.reversions ? fetched : this.lower;
+      done({
+        endSector: fetched.endSector,
+        getAllocation: (start, length, extent) => this.getAllocation(start, length, extent, origin),
+      });
+    };
+    /* eslint-enable no-restricted-syntax -- end of the exception above */
+    return this.lower.fetchAllocation?.(sector, sectors, onFetched) === true;
   }
 
   /**

@@ -4,13 +4,14 @@
  */
 import type { Bio } from '../../core/block/bio.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
-import type { Extent } from '../../core/block/extent.ts';
+import type { Extent, FetchCallback } from '../../core/block/extent.ts';
 import { escapeWord } from '../../core/dm/args.ts';
 import { formatMirrorArgs } from '../../core/dm/target-mirror.ts';
 import type { MirrorTargetConfig } from '../../core/dm/target-mirror.ts';
 import type { Target, TargetType } from '../../core/dm/target.ts';
 import { queryMirrorAllocation, queryMirrorStatus } from '../../core/mirror/block-status.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
+import { fetchMirrorAllocation } from '../../core/mirror/remote-allocation.ts';
 import { formatKernelStatus } from '../../core/mirror/status.ts';
 
 /** The `mirror` target, which forwards bios and suspend and resume requests to its mirror. */
@@ -40,6 +41,10 @@ export class MirrorTarget implements Target {
    */
   getAllocation(sector: number, sectors: number, run: Extent): void {
     queryMirrorAllocation(this.mirror, sector, sectors, run);
+  }
+
+  fetchAllocation(sector: number, sectors: number, done: FetchCallback): boolean {
+    return fetchMirrorAllocation(this.mirror, sector, sectors, done);
   }
 
   /**

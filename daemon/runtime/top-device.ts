@@ -18,7 +18,7 @@ import type { Timer } from '../../core/base/ports.ts';
 import type { SnapshotFailure } from '../../core/base/snapshots.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import type { Extent } from '../../core/block/extent.ts';
+import type { Extent, FetchCallback } from '../../core/block/extent.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { isWriteOp } from '../../core/block/op.ts';
@@ -120,6 +120,10 @@ export class TopDevice implements BlockDevice {
 
   getAllocation(sector: number, sectors: number, extent: Extent): void {
     this.mapped.getAllocation(sector, sectors, extent);
+  }
+
+  fetchAllocation(sector: number, sectors: number, done: FetchCallback): boolean {
+    return this.mapped.fetchAllocation(sector, sectors, done);
   }
 
   getMirrorState(sector: number, sectors: number, extent: Extent): void {

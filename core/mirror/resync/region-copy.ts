@@ -715,10 +715,11 @@ export class RegionCopy
     if (this.useWriteZeroes) {
       // A leg that gets the snapshot store also gets its space, so that copying a chunk is unlikely to
       // fill a filesystem. A repair must not allocate, because a full filesystem may have caused it.
+      // A remote leg stays sparse, as it does when the store is created.
       const { originSectors, settings } = this.mirror;
       const isInStore = originSectors > 0 && this.sector + this.sectors > originSectors;
-      if (settings.preallocate === true || (isInStore && !this.isInconsistent))
-        this.request.flags |= REQ_FLAG.NOUNMAP;
+      const reservesStore = isInStore && !this.isInconsistent && this.chunkTargets.every(isLocal);
+      if (settings.preallocate === true || reservesStore) this.request.flags |= REQ_FLAG.NOUNMAP;
       this.request.memory.setNone();
     } else {
       this.request.memory.setBytes(this.payload, 0);
@@ -873,4 +874,8 @@ export class RegionCopy
     this.isBusy = false;
     this.resync.onCopyDone(this, this.outcome);
   }
+}
+
+function isLocal({ device }: Leg): boolean {
+  return device?.remote === undefined;
 }
