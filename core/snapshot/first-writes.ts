@@ -52,6 +52,8 @@ export class FirstWrites {
   private isRunning = false;
   /** True if the last batch has found the store full, and the store may still grow. */
   private needsGrowth = false;
+  /** True if the current batch directly follows a wait for growth. */
+  private hasWaited = false;
   /** The number of consecutive batches that failed while the header was writable. */
   private failures = 0;
 
@@ -70,6 +72,7 @@ export class FirstWrites {
 
   private *run(): Task {
     while (this.path.waiting.length > 0) {
+      this.hasWaited = this.needsGrowth;
       this.needsGrowth = false;
       yield* this.store.lock.run(this.runBatch());
       if (this.needsGrowth) yield* this.space.waitForGrowth();
@@ -104,7 +107,7 @@ export class FirstWrites {
     );
     const copies = this.assignSlots(wanted);
     if (wanted.length > 0 && copies.length === 0) {
-      this.needsGrowth = this.space.requestGrowth();
+      this.needsGrowth = this.space.requestGrowth(!this.hasWaited);
       if (!this.needsGrowth) yield* this.makeSpace();
       return;
     }

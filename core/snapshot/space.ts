@@ -17,7 +17,7 @@ const NEARLY_FULL = 0.8;
 export const NO_LONGER_FULL = 0.7;
 /** The longest time for which writes wait for a full store to grow. */
 const GROWTH_WAIT_MS = 20_000;
-/** After a request that has not enlarged the store, the next one waits this long. */
+/** After a request that has not enlarged the store, the next one waits this long, unless it is urgent. */
 const GROWTH_RETRY_MS = 10_000;
 
 /** Watches the free space of one store. */
@@ -26,6 +26,8 @@ export class StoreSpace {
   private isNearlyFull = false;
   private isRequestPending = false;
   private nextRequestMs = 0;
+  /** False if the owner has left the last request unanswered, so that asking again would stall writes. */
+  private isOwnerResponsive = true;
   private waiter: { readonly resume: Completion; readonly timer: Timer } | null = null;
 
   constructor(store: Store) {
@@ -45,23 +47,28 @@ export class StoreSpace {
     const usedBytes = tables.exceptions.usedSlots * chunkSectors * SECTOR_SIZE;
     const capacityBytes = tables.layout.slots * chunkSectors * SECTOR_SIZE;
     if (usedBytes < capacityBytes * NO_LONGER_FULL) this.isNearlyFull = false;
-    if (usedBytes < capacityBytes * NEARLY_FULL || this.requestGrowth()) return;
+    if (usedBytes < capacityBytes * NEARLY_FULL || this.requestGrowth(false)) return;
     if (this.isNearlyFull) return;
     this.isNearlyFull = true;
     options.onEvent({ kind: 'snapshot-store-nearly-full', usedBytes, capacityBytes });
   }
 
-  /** Asks for more space if that is permitted. Returns true if it is worth waiting for the result. */
-  requestGrowth(): boolean {
+  /**
+   * Asks for more space if that is permitted. Returns true if it is worth waiting for the result.
+   * @param isUrgent asks despite a recent refusal, because a snapshot is about to be dropped, and the
+   *   reason for the refusal, such as a failed leg, may have gone
+   */
+  requestGrowth(isUrgent: boolean): boolean {
     const { store } = this;
     const { clock, requestSpace } = store.options;
     if (store.isClosing || requestSpace === undefined) return false;
     if (this.isRequestPending) return true;
     const { endSector, originSectors } = store.header;
     if (endSector - originSectors >= store.limitSectors) return false;
-    if (clock.nowMs() < this.nextRequestMs) return false;
+    if (clock.nowMs() < this.nextRequestMs && !(isUrgent && this.isOwnerResponsive)) return false;
     this.isRequestPending = true;
     requestSpace(() => {
+      this.isOwnerResponsive = true;
       this.endRequest(store.header.endSector > endSector);
     });
     return true;
@@ -69,7 +76,7 @@ export class StoreSpace {
 
   private endRequest(hasGrown: boolean): void {
     this.isRequestPending = false;
-    if (!hasGrown) this.nextRequestMs = this.store.options.clock.nowMs() + GROWTH_RETRY_MS;
+    this.nextRequestMs = hasGrown ? 0 : this.store.options.clock.nowMs() + GROWTH_RETRY_MS;
     this.stopWaiting();
     this.checkUsage();
   }
@@ -79,6 +86,7 @@ export class StoreSpace {
     if (!this.isRequestPending || this.store.isClosing) return;
     yield (resume) => {
       const timer = this.store.options.clock.after(GROWTH_WAIT_MS, () => {
+        this.isOwnerResponsive = false;
         this.endRequest(false);
       });
       this.waiter = { resume, timer };

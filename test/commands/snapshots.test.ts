@@ -319,6 +319,21 @@ describe('with the default engine', () => {
     expect((await status()).snapshots).toMatchObject({ storeBytes: 8 * MIB, usedBytes: 2 * MIB });
   });
 
+  it.each(['re-add', 'remove'])(
+    'enlarges the store of a degraded mirror right after "leg %s"',
+    async (remedy) => {
+      await create();
+      await write(1, 0, 16);
+      await ok('snapshot create data@mon');
+      await ok('leg fail data b.img');
+      await write(2, 0, 3);
+      await ok(`leg ${remedy} data b.img`);
+      if (remedy === 're-add') await waitForSync();
+      await write(2, 3, 6);
+      await expectIo('data@mon', 'read -P 1 0 16M');
+    },
+  );
+
   it('changes the chunk size of a store that has only bookmarks', async () => {
     await createWithSnapshot();
     await ok('snapshot remove data@mon');

@@ -378,6 +378,22 @@ describe('a full store', () => {
     expect([state.requests.length, state.results, state.f.names]).toEqual([1, [0], ['#mon']]);
   });
 
+  it.each([
+    ['asks again before the next drop after a refusal', true, 2, []],
+    ['does not stall writes again after a request without an answer', false, 1, [0]],
+  ])('%s', (_, isRefused, requestCount, expected) => {
+    const { f, requests } = overfill(5000);
+    if (isRefused) requests[0]?.();
+    else f.clock.advance(20_000);
+    runUntilIdle(f.loop);
+    f.create('tue');
+    const results: number[] = [];
+    const bytes = new Uint8Array(30 * CHUNK_BYTES).fill(3);
+    sendBio(f.layer, REQ_OP.WRITE, { sector: 0, bytes }, (errno) => results.push(errno));
+    runUntilIdle(f.loop);
+    expect([requests.length, results]).toEqual([requestCount, expected]);
+  });
+
   it('does not ask for space beyond its limit', () => {
     const { f, requests, results } = overfill(8);
     expect([requests, results, f.names]).toEqual([[], [0], ['#mon']]);
