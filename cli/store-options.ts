@@ -17,8 +17,8 @@ export function addStoreFlags(command: Command, spaceHelp: string): void {
   command.option(
     '--snapshot-limit <SIZE>',
     reflow(`
-      size up to which a snapshot store on leg files grows automatically (default: the size of the
-      device, but a store that was added with --snapshot-space keeps its size)
+      size up to which a snapshot store on leg files grows automatically (default: enough for a
+      copy of the whole device, but a store that was added with --snapshot-space keeps its size)
     `),
     parseSizeOption,
   );

@@ -37,7 +37,7 @@ export interface Header extends Geometry {
   readonly originSectors: number;
   /** The size of the origin before a growth whose old headers are not zeroed yet, or 0. */
   readonly formerOriginSectors: number;
-  /** The size up to which the store grows automatically. 0 stands for the size of the origin. */
+  /** The size up to which the store grows automatically. 0 stands for one slot per chunk. */
   readonly limitSectors: number;
   readonly checkpoints: readonly Checkpoint[];
   readonly intent: SnapshotIntent | null;

@@ -28,7 +28,7 @@ export interface FormatOptions {
   readonly chunkBytes?: number;
   /** Allocates the slots on the lower device, so that a full filesystem cannot fail a copy. */
   readonly preallocate?: boolean;
-  /** The size up to which the store grows automatically. The default is the size of the origin. */
+  /** The size up to which the store grows automatically. The default is one slot per chunk. */
   readonly limitSectors?: number | undefined;
 }
 

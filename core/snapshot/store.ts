@@ -20,7 +20,7 @@ import { REQ_FLAG } from '../block/op.ts';
 import { convertToBookmarks, isSnapshot } from './checkpoints.ts';
 import { encodeHeader, type Header } from './header.ts';
 import { DURABLE, IoBuffer, ZERO_STEP_SECTORS, type DeviceIo } from './io.ts';
-import { computeLayout, getHeaderSector } from './layout.ts';
+import { BLOCK_SECTORS, computeLayout, findEndSector, getHeaderSector, roundUp } from './layout.ts';
 import { Readers } from './readers.ts';
 import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from './tables.ts';
 import { Mutex, type Task } from '../block/task.ts';
@@ -102,10 +102,16 @@ export class Store {
     return this.header.chunkSectors;
   }
 
-  /** The size up to which the store grows automatically, which is at least its current size. */
+  /**
+   * The size up to which the store grows automatically, which is at least its current size. The
+   * default has a slot for every chunk, so that a single snapshot always fits.
+   */
   get limitSectors(): number {
     const { limitSectors, originSectors, endSector } = this.header;
-    return Math.max(limitSectors || originSectors, endSector - originSectors);
+    const storeSectors = endSector - originSectors;
+    if (limitSectors !== 0) return Math.max(limitSectors, storeSectors);
+    const neededSectors = findEndSector(this.header, this.tables.layout.chunks) - originSectors;
+    return neededSectors > storeSectors ? roundUp(neededSectors, BLOCK_SECTORS) : storeSectors;
   }
 
   /** The flags for zeroing a part of the origin. */

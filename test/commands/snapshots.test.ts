@@ -334,6 +334,14 @@ describe('with the default engine', () => {
     },
   );
 
+  it('keeps a single snapshot within the default limit while the whole device is overwritten', async () => {
+    await create();
+    await write(1, 0, 16);
+    await ok('snapshot create data@mon');
+    await write(2, 0, 16);
+    await expectIo('data@mon', 'read -P 1 0 16M');
+  });
+
   it('changes the chunk size of a store that has only bookmarks', async () => {
     await createWithSnapshot();
     await ok('snapshot remove data@mon');
