@@ -36,7 +36,7 @@ import { ChunkBuffers, type Range } from './io.ts';
 import { getHeaderSector } from './layout.ts';
 import { StoreLoader, type FormatOptions } from './load.ts';
 import { OriginDevice } from './origin.ts';
-import { checkFreeSpace, Rollback } from './rollback.ts';
+import { checkFreeSpace, Rollback, type RollbackOptions } from './rollback.ts';
 import { StoreSpace } from './space.ts';
 import type { SnapshotOptions, Store } from './store.ts';
 import { Mutex, type Task } from '../block/task.ts';
@@ -278,8 +278,8 @@ export class SnapshotLayer extends OriginDevice {
    * intent, so a rollback to the pinned snapshot aborts a transfer. With `force`, the chunks that the
    * snapshot cannot read stay as they are, and `done` receives their ranges.
    */
-  rollback(ref: string, done: Done<UnreadableRanges>, force = false): void {
-    this.enqueue(this.rollBack(ref, force), done);
+  rollback(ref: string, done: Done<UnreadableRanges>, options: RollbackOptions = {}): void {
+    this.enqueue(this.rollBack(ref, options), done);
   }
 
   /** Returns what a sector of the lower device holds, or undefined if it belongs to the origin. */
@@ -489,11 +489,11 @@ export class SnapshotLayer extends OriginDevice {
     return checkpoint;
   }
 
-  private *rollBack(ref: string, force = false): Task<UnreadableRanges> {
+  private *rollBack(ref: string, options: RollbackOptions = {}): Task<UnreadableRanges> {
     this.requireSnapshot(ref);
     yield* this.closeDevices();
     // Look again, because the last writes may have filled the store and dropped the snapshot.
-    return yield* this.rollbacks.run(this.requireSnapshot(ref), force);
+    return yield* this.rollbacks.run(this.requireSnapshot(ref), options);
   }
 
   private *abandonIntent(): Task {

@@ -10,10 +10,15 @@
  *
  * The snapshot is pinned and does not change meanwhile, so after a crash the steps simply run again.
  *
+ * The chunks that the snapshot shares with the origin are neither written nor, in general, read, so
+ * that the time depends on the changes and not on the size of the device. Step 1 reads only those
+ * in which the caller suspects damage.
+ *
  * A forced rollback skips the chunks that the snapshot cannot read. The intent does not record the
  * force, so a start never skips anything without an operator who sees the list.
  */
 
+import { assert } from '../base/assert.ts';
 import type { Checkpoint, UnreadableRanges } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { REQ_FLAG } from '../block/op.ts';
@@ -31,8 +36,15 @@ const CHUNKS_PER_RELEASE = 65_536;
 /** The number of unreadable ranges that a result lists. */
 const MAX_LISTED_RANGES = 1000;
 
-/** What the plan says about a chunk that the snapshot does not read from the origin. */
+/** What the plan says about a chunk. Only UNREADABLE applies to one that is shared with the origin. */
 const STEP = { RESTORE: 0, EQUAL: 1, UNREADABLE: 2 } as const;
+
+export interface RollbackOptions {
+  /** Skips the chunks that the snapshot cannot read, instead of failing. */
+  readonly force?: boolean;
+  /** Ranges of the lower device that have failed a read or a verification. They may be outdated. */
+  readonly suspects?: readonly Range[];
+}
 
 /** What step 4 has found to be equal to the origin. */
 interface Duplicates {
@@ -62,9 +74,13 @@ export class Rollback {
    * Performs the five steps, and returns what `force` has skipped. A failure after the first step
    * leaves the intent in the header.
    */
-  *run(snapshot: Checkpoint, force: boolean): Task<UnreadableRanges> {
+  *run(
+    snapshot: Checkpoint,
+    { force = false, suspects = [] }: RollbackOptions,
+  ): Task<UnreadableRanges> {
     const { store } = this;
     const { steps, copies } = yield* this.plan(snapshot);
+    yield* this.checkShared(snapshot, suspects, steps);
     const unreadable = listUnreadable(store, snapshot, steps);
     if (unreadable.totalBytes > 0 && !force) {
       throw new SnapshotError({ code: 'unreadable', checkpoint: snapshot.name, ...unreadable });
@@ -110,6 +126,25 @@ export class Rollback {
     return { steps, copies };
   }
 
+  /** Marks the suspect chunks that the snapshot shares with the origin, and that cannot be read. */
+  private *checkShared(snapshot: Checkpoint, suspects: readonly Range[], steps: Uint8Array): Task {
+    const { store } = this;
+    const [buffer] = this.buffers.list;
+    assert(buffer !== undefined, 'a rollback has no buffer');
+    const chunks = new Set<number>();
+    for (const { sector, sectors } of suspects) {
+      const end = Math.min(sector + sectors, snapshot.sectors) / store.chunkSectors;
+      for (let chunk = Math.floor(sector / store.chunkSectors); chunk < end; chunk += 1)
+        if (!isPreserved(store, snapshot, chunk)) chunks.add(chunk);
+    }
+    for (const chunk of chunks) {
+      if (store.isClosing) throw new SnapshotError({ code: 'closed' });
+      const sectors = getChunkSectors(store, snapshot, chunk);
+      const result = yield* attempt(store.readChunk(chunk, sectors, buffer));
+      if (!result.ok) steps[chunk] = STEP.UNREADABLE;
+    }
+  }
+
   /**
    * Visits the chunks from `first` to before `end` that the snapshot does not read from the origin.
    * The visits of a batch run concurrently, each with two buffers of its own.
@@ -121,7 +156,6 @@ export class Rollback {
     end = Infinity,
   ): Task {
     const { store } = this;
-    const { exceptions, zeroMap } = store.tables;
     const [buffers, others] = [this.buffers.list, this.otherBuffers.list];
     const chunks = Math.min(end, Math.ceil(snapshot.sectors / store.chunkSectors));
     for (let chunk = first; chunk < chunks;) {
@@ -131,9 +165,7 @@ export class Rollback {
         const buffer = buffers[batch.length];
         const other = others[batch.length];
         if (buffer === undefined || other === undefined) break;
-        const isPreserved =
-          exceptions.find(chunk, snapshot.era) !== NO_SLOT || zeroMap.getEra(chunk) >= snapshot.era;
-        if (isPreserved) batch.push(visit(chunk, buffer, other));
+        if (isPreserved(store, snapshot, chunk)) batch.push(visit(chunk, buffer, other));
       }
       yield* runAll(store.options.lower.loop, batch);
     }
@@ -244,6 +276,11 @@ export class Rollback {
     for (const slot of slots) store.freeException(slot);
     yield* store.repair();
   }
+}
+
+/** Returns true if the snapshot reads the chunk from a slot or from the zero map. */
+function isPreserved({ tables }: Store, { era }: Checkpoint, chunk: number): boolean {
+  return tables.exceptions.find(chunk, era) !== NO_SLOT || tables.zeroMap.getEra(chunk) >= era;
 }
 
 /**

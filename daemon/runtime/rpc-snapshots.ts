@@ -31,6 +31,7 @@ import type { Done } from '../../core/snapshot/task.ts';
 import type { BuiltDevice } from './build-device.ts';
 import { checkIoNotSuspended } from './peer-loss.ts';
 import type { RpcReply } from './rpc-legs.ts';
+import { listSuspectRanges } from './store-repair.ts';
 
 interface Call<A, V> {
   readonly args: A;
@@ -226,7 +227,7 @@ export const SNAPSHOT_HANDLERS: Handlers = {
           if (result.ok) report(parts, 'snapshot-rolled-back', checkpoint);
           done(result.ok ? { ok: true, value: { checkpoint, unreadable: result.value } } : result);
         },
-        force,
+        { force, suspects: listSuspectRanges(parts) },
       );
     },
   ),

@@ -4,6 +4,7 @@
  */
 import type { CorruptRanges } from '../../core/base/reasons.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
+import type { Range } from '../../core/snapshot/io.ts';
 import type { TopDevice } from './top-device.ts';
 
 type Ranges = CorruptRanges['ranges'];
@@ -22,6 +23,17 @@ export function listLostRanges({ mirror }: Parts): Ranges {
   return mismatches
     .filter(({ noCorrectCopy, repaired }) => noCorrectCopy === true && !repaired)
     .map(({ sector, sectors }) => ({ firstSector: sector, sectors }));
+}
+
+/** Returns the ranges in which a read, a resync or the last scrub has found damage on an active leg. */
+export function listSuspectRanges(parts: Parts): Range[] {
+  const { mirror } = parts;
+  if (mirror === null) return [];
+  const corrupt = mirror.legs.flatMap((leg) => (leg.isActive ? [...leg.corruptBlocks] : []));
+  return [
+    ...[...corrupt, ...mirror.badBlocks.list()].map((sector) => ({ sector, sectors: 1 })),
+    ...listLostRanges(parts).map(({ firstSector, sectors }) => ({ sector: firstSector, sectors })),
+  ];
 }
 
 /** Splits the ranges wherever their owner changes, and says what the parts in the store hold. */

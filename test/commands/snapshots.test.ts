@@ -573,6 +573,29 @@ describe('with the default engine', () => {
     await expectIo('data', 'read -P 1 0 1M', 'read -P 2 1M 16k', 'read -P 1 1040k 1008k');
   });
 
+  it.each([
+    ['a read', () => runIo('data@mon', 'read -P 1 64k 4k')],
+    ['a scrub', () => dmio('scrub data')],
+  ])('fails a rollback if %s has found a shared chunk corrupt', async (_, findDamage) => {
+    await createWithSnapshot();
+    await restart();
+    for (const leg of ['a.img', 'b.img']) overwrite(leg, 65_536, 'corrupt');
+    await findDamage();
+    await expectError({ code: 'io', message: /bytes 65536-81919/ }, 'snapshot rollback data@mon');
+    await expectPattern(2, 1, 1);
+    expect(await ok('snapshot rollback data@mon --force')).toContain('bytes 65536-81919');
+    await expectPattern(1, 1, 1);
+  });
+
+  it('rolls back although a shared chunk is corrupt on one leg', async () => {
+    await createWithSnapshot();
+    await restart();
+    overwrite('a.img', 65_536, 'corrupt');
+    await dmio('scrub data');
+    await ok('snapshot rollback data@mon');
+    await expectIo('data@mon', 'read -P 1 0 2M');
+  });
+
   it('names the snapshot that keeps a new leg from becoming in-sync, and repairs free slots', async () => {
     await createWithSnapshot('--preallocate');
     await ok('leg fail data b.img');

@@ -113,7 +113,7 @@ class CorruptionScenario {
     if (result.ok || result.failure.code !== 'unreadable' || layer.intent !== null)
       throw new SimFailure('rollback', 'the rollback to a corrupt snapshot is not refused');
     const { totalBytes } = this.perform<UnreadableRanges>('forced rollback', (done) =>
-      layer.rollback(SNAPSHOT_ID, done, true),
+      layer.rollback(SNAPSHOT_ID, done, { force: true }),
     );
     if (totalBytes !== CHUNK_SECTORS * SECTOR_SIZE)
       throw new SimFailure('rollback', `the forced rollback lists ${totalBytes} bytes`);

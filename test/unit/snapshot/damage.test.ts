@@ -260,7 +260,7 @@ describe('a failing snapshot store', () => {
       ...unreadable,
     });
     expect(f.read(f.layer, 0, 2)).toEqual([2, 2]);
-    expect(f.run((done) => f.layer.rollback('mon', done, true))).toEqual(unreadable);
+    expect(f.run((done) => f.layer.rollback('mon', done, { force: true }))).toEqual(unreadable);
     expect([f.read(f.layer, 0, 2), f.read('mon', 1)]).toEqual([[1, 2], ERRNO.EIO]);
   });
 
