@@ -22,7 +22,7 @@ import type {
   RegionsStatus,
   ResyncStatus,
 } from '../../core/control/status.ts';
-import { formatDropWarning, formatSnapshotSummary } from './snapshots.ts';
+import { formatDropWarning, formatSnapshotSummary, formatSpaceWarning } from './snapshots.ts';
 import { formatTransferStatus } from './transfers.ts';
 import { formatAdvice } from './advice.ts';
 import { describeCorruption, formatScrubSummary } from './scrub-resync.ts';
@@ -78,6 +78,7 @@ export function formatStatus(
     ...formatHealthLines(devices),
     ...warnings,
     ...devices.flatMap(({ name, snapshots }) => formatDropWarning(name, snapshots) ?? []),
+    ...devices.flatMap((device) => formatSpaceWarning(device) ?? []),
     ...devices.flatMap((device) => ['', ...formatDeviceStatus(device, isVerbose)]),
   ];
 }

@@ -7,6 +7,9 @@
 /** The export `DEVICE@incoming` receives a transfer, so no snapshot may have this name. */
 export const INCOMING_NAME = 'incoming';
 
+/** The share of the capacity at which the store asks for space, and the operator is warned. */
+export const NEARLY_FULL = 0.8;
+
 /** Why the layer gave up snapshots without being asked to. */
 export type SnapshotDropCause = 'store-full' | 'store-damaged' | 'store-io-error';
 

@@ -4,6 +4,7 @@
  */
 
 import type { Timer } from '../base/ports.ts';
+import { NEARLY_FULL } from '../base/snapshots.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Completion } from '../block/loop.ts';
 import type { Task } from '../block/task.ts';
@@ -12,7 +13,6 @@ import { appendRange, ZERO_STEP_SECTORS, type Range } from './io.ts';
 import type { Store } from './store.ts';
 import { attempt } from './task.ts';
 
-const NEARLY_FULL = 0.8;
 /** The store must fall below this level before it is reported as nearly full again. */
 export const NO_LONGER_FULL = 0.7;
 /** The longest time for which writes wait for a full store to grow. */

@@ -342,6 +342,25 @@ describe('with the default engine', () => {
     await expectIo('data@mon', 'read -P 1 0 16M');
   });
 
+  it('warns in the status while a leg keeps the store from growing', async () => {
+    await createWithSnapshot();
+    expect(await ok('status')).not.toContain('will lose snapshots');
+    await ok('leg fail data b.img');
+    expect((await dmio('status')).stdout).toMatch(
+      /will lose snapshots.*b\.img is failed.*remove it/,
+    );
+  });
+
+  it('warns in the status while the store is nearly full', async () => {
+    await create('--snapshot-space', '4M');
+    await write(1, 0, 4);
+    await ok('snapshot create data@mon');
+    await write(2, 0, 3);
+    expect(await ok('status')).toMatch(/will lose snapshots.*reached its limit.*dmio resize data/);
+    await ok('resize data --snapshot-space 8M');
+    expect(await ok('status')).not.toContain('will lose snapshots');
+  });
+
   it('changes the chunk size of a store that has only bookmarks', async () => {
     await createWithSnapshot();
     await ok('snapshot remove data@mon');
