@@ -24,6 +24,8 @@ const CHARACTERS = 'letters, digits and "_.:+-", starting with a letter, a digit
 export interface CreateRequest extends CheckpointIdentity, RetentionPolicy {
   /** The default is `snapshot`. */
   readonly kind?: Checkpoint['kind'];
+  /** The IDs of the snapshots that retention must keep for now, because clients are reading them. */
+  readonly busyIds?: readonly string[];
 }
 
 /**
@@ -116,13 +118,16 @@ export function convertToBookmarks(
 export function addCheckpoint(
   list: readonly Checkpoint[],
   added: Checkpoint,
-  retention: RetentionPolicy = {},
+  retention: RetentionPolicy & Pick<CreateRequest, 'busyIds'> = {},
 ): Checkpoint[] {
   const others = list.filter(({ id }) => id !== added.id);
   if (others.length === MAX_CHECKPOINTS) others.splice(findExpendableBookmark(others), 1);
   const result = [...others, added];
   const labeled = result.filter((entry) => isSnapshot(entry) && entry.label === added.label);
-  return convertToBookmarks(result, selectExpired(labeled, retention), null);
+  const expired = selectExpired(labeled, retention).filter(
+    ({ id }) => retention.busyIds?.includes(id) !== true,
+  );
+  return convertToBookmarks(result, expired, null);
 }
 
 /**

@@ -3,6 +3,7 @@
  * the device's I/O. A `ref` is the name or the ID of a checkpoint, which is a snapshot or a bookmark.
  */
 import { ERRNO } from '../../core/base/errno.ts';
+import { hasRetention } from '../../core/base/retention.ts';
 import type {
   Checkpoint,
   SnapshotResult,
@@ -146,7 +147,8 @@ export const SNAPSHOT_HANDLERS: Handlers = {
   ),
   'snapshot-create': operation(
     (name, request) => `create snapshot ${name}@${request.name}`,
-    (layer, request, done, parts) => layer.create(request, reportCreation(parts, done)),
+    (layer, request, done, parts) =>
+      layer.create(withBusyIds(parts, request), reportCreation(parts, done)),
   ),
   'snapshot-pause': ({ top }, { id, timeoutMs }, reply) => {
     top.pauseWrites(id, timeoutMs);
@@ -198,9 +200,8 @@ export const SNAPSHOT_HANDLERS: Handlers = {
     (name, { ref }) => `remove ${name}@${ref}`,
     (layer, { ref, keepBookmark, force, onlySnapshot }, done, parts) => {
       const checkpoint = requireCheckpoint(parts, ref, 'remove');
-      const isRead = (parts.exported.snapshots.find(checkpoint.id)?.connections ?? 0) > 0;
       // The layer refuses a held snapshot, for which --force would be the wrong advice.
-      if (isRead && !force && !checkpoint.isHeld) {
+      if (hasReaders(parts, checkpoint) && !force && !checkpoint.isHeld) {
         const reason = 'clients are reading it. To remove it anyway, use --force';
         throw new ControlError('busy', `cannot remove ${layer.name}@${ref}: ${reason}`);
       }
@@ -259,7 +260,8 @@ export const SNAPSHOT_HANDLERS: Handlers = {
   ),
   'incoming-commit': operation(
     (name) => `finish the transfer into ${name}`,
-    (layer, request, done, parts) => layer.commitIncoming(request, reportCreation(parts, done)),
+    (layer, request, done, parts) =>
+      layer.commitIncoming(withBusyIds(parts, request), reportCreation(parts, done)),
   ),
   'snapshot-diff': (parts, request, reply) => {
     const from = requireCheckpoint(parts, request.from, 'compare');
@@ -290,6 +292,17 @@ function moveBoundary({ mirror }: BuiltDevice, originSectors: number) {
     if (mirror === null) onCommitted(ERRNO.EIO);
     else mirror.commitOriginSectors(originSectors, onCommitted);
   };
+}
+
+function hasReaders({ exported }: BuiltDevice, { id }: Checkpoint): boolean {
+  return (exported.snapshots.find(id)?.connections ?? 0) > 0;
+}
+
+/** Keeps the request's retention from removing a snapshot that is mounted or otherwise being read. */
+function withBusyIds(parts: BuiltDevice, request: CreateRequest): CreateRequest {
+  if (!hasRetention(request) || parts.exported.snapshots.connections === 0) return request;
+  const busy = requireLayer(parts).checkpoints.filter((entry) => hasReaders(parts, entry));
+  return { ...request, busyIds: busy.map(({ id }) => id) };
 }
 
 /** Returns the callback for a new checkpoint, which also reports the snapshots that expired. */

@@ -361,6 +361,23 @@ describe('with the default engine', () => {
     expect(await ok('status')).not.toContain('will lose snapshots');
   });
 
+  it.each(['data', 'data log'])(
+    'spares a snapshot of "%s" from --keep until its reader has gone',
+    async (devices) => {
+      await create();
+      await ok('create log --mirror c.img d.img --size 4M --assume-clean');
+      await ok('snapshot create data@mon --label daily');
+      const reader = await connect('data@mon');
+      expect(await readSector(reader)).toBe(0);
+      const command = `snapshot create ${devices} --label daily --keep 1`;
+      await ok(command);
+      expect(await readSector(reader)).toBe(0);
+      reader.socket.destroy();
+      await waitUntil(async () => (await status()).connections === 0);
+      expect(await ok(command)).toContain('removed snapshot data@mon');
+    },
+  );
+
   it('changes the chunk size of a store that has only bookmarks', async () => {
     await createWithSnapshot();
     await ok('snapshot remove data@mon');

@@ -96,14 +96,14 @@ export async function removeExpired(
   const labeled = checkpoints.filter((entry) => isSnapshot(entry) && entry.label === label);
   const removed: string[] = [];
   for (const { id, name } of selectExpired(labeled, policy)) {
-    const args = { ref: id, keepBookmark: true, force: true, onlySnapshot: true };
+    const args = { ref: id, keepBookmark: true, force: false, onlySnapshot: true };
     try {
       await device.runner.call('snapshot-remove', args);
       removed.push(name);
     } catch (error) {
-      // Another command may have removed or held the snapshot meanwhile.
+      // Clients may be reading the snapshot, or another command may have removed or held it meanwhile.
       const code = error instanceof ControlError ? error.code : null;
-      if (code !== 'no-snapshot' && code !== 'would-lose-data') throw error;
+      if (code !== 'busy' && code !== 'no-snapshot' && code !== 'would-lose-data') throw error;
     }
   }
   return removed;
