@@ -5,7 +5,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { snapshotError } from '../../core/control/snapshots.ts';
-import { findCheckpoint } from '../client/checkpoints.ts';
+import { findCheckpoint, type Target } from '../client/checkpoints.ts';
 import { CommandContext, withExample } from '../context.ts';
 
 /** The import is dynamic to keep the other commands fast to start. */
@@ -36,6 +36,9 @@ export function addSnapshotMount(parent: Command): void {
     const isImage = snapshot === null || source.includes('/');
     const copy = isImage ? source : await openSnapshot(context, device, snapshot);
     const { mountCopy } = await loadMounts();
+    // A half-built overlay would keep the snapshot busy without appearing as a mount, so the first
+    // signal lets the command finish or clean up.
+    for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP']) process.once(signal, () => undefined);
     const report = await mountCopy(copy, directory, (nbd) => detach(context, nbd)).catch(
       explain(`mount ${source} at ${directory}`),
     );
@@ -71,8 +74,22 @@ export async function unmountSnapshotsOn(device: string): Promise<void> {
   );
 }
 
+/** Throws `error`, or a more useful one if the removal of `target` has failed because it is mounted. */
+export async function explainMounted(
+  context: CommandContext,
+  target: Target,
+  error: unknown,
+): Promise<never> {
+  if (!(error instanceof ControlError) || error.code !== 'busy') throw error;
+  const { id, name } = await findCheckpoint(context, target, 'remove');
+  const commands = (await loadMounts()).listUnmountCommands(`${target.name}@${id}`);
+  if (commands.length === 0) throw error;
+  const reason = `it is mounted. First run: ${commands.join('; ')}`;
+  throw new ControlError('busy', `cannot remove ${target.name}@${name}: ${reason}`);
+}
+
 async function openSnapshot(context: CommandContext, device: string, ref: string) {
-  const { name, kind, uri } = await findCheckpoint(
+  const { id, name, kind, uri } = await findCheckpoint(
     context,
     { name: device, snapshot: ref },
     'mount',
@@ -87,7 +104,11 @@ async function openSnapshot(context: CommandContext, device: string, ref: string
     const report = await context.call('attach', { name: `${device}@${name}`, connections: 1 });
     return { ...report, wasAttached: attached.some((entry) => entry.device === report.device) };
   };
-  return { uri, attach };
+  return {
+    exportName: `${device}@${id}`,
+    uri: uri?.replace(/@[^@/?]*(?=\?|$)/, `@${id}`) ?? null,
+    attach,
+  };
 }
 
 /** Leaves a device alone that is gone, or that someone else has begun to use. */

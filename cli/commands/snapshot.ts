@@ -27,7 +27,7 @@ import {
   formatSnapshotRemoved,
 } from '../format/snapshots.ts';
 import { addRetentionOptions } from '../retention-options.ts';
-import { addSnapshotMount, addSnapshotUnmount } from './snapshot-mount.ts';
+import { addSnapshotMount, addSnapshotUnmount, explainMounted } from './snapshot-mount.ts';
 
 const SYNC_TIMEOUT_MS = 120_000;
 
@@ -212,7 +212,11 @@ function addSnapshotRemove(parent: Command): void {
     try {
       for (const target of isSingle ? targets : await resolveRemovals(context, targets)) {
         const args = { ...target, keepBookmark: options.bookmark, force: options.force };
-        removed.push(await context.call('snapshot-remove', args));
+        removed.push(
+          await context
+            .call('snapshot-remove', args)
+            .catch((error: unknown) => explainMounted(context, target, error)),
+        );
       }
     } finally {
       if (removed.length > 0)

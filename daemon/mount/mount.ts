@@ -24,11 +24,15 @@ import { hasDeviceMapper, listMountPoints, Overlay, OVERLAYS_DIRECTORY } from '.
 import { run } from './programs.ts';
 import { openVolumes, type Volume } from './volumes.ts';
 
-/** The files in an overlay's directory that name its mount point, and the /dev/nbdN to detach. */
+/** The files in an overlay's directory that name its mount point, its snapshot and the /dev/nbdN to detach. */
 const MOUNT_POINT_FILE = 'mount-point';
+const SNAPSHOT_FILE = 'snapshot';
 const ATTACHMENT_FILE = 'attachment';
 
 interface SnapshotSource {
+  /** `DEVICE@ID`. */
+  readonly exportName: string;
+  /** Names the snapshot by its ID, because its name may belong to another one after a reconnect. */
   readonly uri: string | null;
   /** Attaches the snapshot, and returns its /dev/nbdN and whether it was attached before. */
   attach(): Promise<{ device: string; wasAttached: boolean }>;
@@ -100,13 +104,27 @@ export async function unmountCopy(directory: string, detach: Detach): Promise<vo
 
 /** Returns the mount points of the overlays that share an attachment which one of them has made. */
 export function listUsers(device: string): string[] {
+  return findMountPoints(ATTACHMENT_FILE, device);
+}
+
+/**
+ * Returns the commands that undo the mounts of the snapshot `DEVICE@ID`, including what a killed
+ * command or a manual umount has left. Only root can see the mounts.
+ */
+export function listUnmountCommands(exportName: string): string[] {
+  if (process.geteuid?.() !== 0) return [];
+  return findMountPoints(SNAPSHOT_FILE, exportName).map(formatUnmount);
+}
+
+function findMountPoints(record: string, value: string): string[] {
   return (existsSync(OVERLAYS_DIRECTORY) ? readdirSync(OVERLAYS_DIRECTORY) : [])
     .map((id) => join(OVERLAYS_DIRECTORY, id))
-    .filter((directory) => readRecord(directory, ATTACHMENT_FILE) === device)
+    .filter((directory) => readRecord(directory, record) === value)
     .flatMap((directory) => readRecord(directory, MOUNT_POINT_FILE) ?? []);
 }
 
 async function createOnSnapshot(overlay: Overlay, snapshot: SnapshotSource): Promise<void> {
+  writeFileSync(join(overlay.directory, SNAPSHOT_FILE), snapshot.exportName);
   const orNull = (error: unknown): null => {
     if (error instanceof ControlError && error.code === 'unsupported') return null;
     throw error;
@@ -118,7 +136,9 @@ async function createOnSnapshot(overlay: Overlay, snapshot: SnapshotSource): Pro
         'unsupported',
         'the daemon has no NBD socket, and cannot attach devices',
       );
-    return overlay.createWithFuse('nbd', `uri=${snapshot.uri}`);
+    // The retry filter reconnects after a restart of the daemon. It also delays every real error.
+    const retry = ['retries=2', 'retry-delay=1'];
+    return overlay.createWithFuse('--filter=retry', 'nbd', `uri=${snapshot.uri}`, ...retry);
   }
   const { device, wasAttached } = attached;
   if (!wasAttached || listUsers(device).length > 0)

@@ -13,7 +13,9 @@ import {
 
 import { dmio as runDmio, startDaemon } from '../support/process/programs.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
+import { DMIO } from '../support/process/test-process.ts';
 
 const MIB = 2 ** 20;
 
@@ -47,9 +49,51 @@ describeAsRoot('dmio snapshot mount', () => {
     sandbox.ok('snapshot', 'mount', 'data@mon', 'old');
     expect(read('old/note')).toBe('synced');
     expect(() => writeFileSync(sandbox.path('old/new'), '')).toThrow('EROFS');
-    expect(() => sandbox.ok('snapshot', 'remove', 'data@mon')).toThrow('clients are reading it');
+    expect(() => sandbox.ok('snapshot', 'remove', 'data@mon')).toThrow(
+      `dmio snapshot unmount ${sandbox.path('old')}`,
+    );
     sandbox.ok('snapshot', 'unmount', 'old');
     expect(readdirSync(sandbox.path('old'))).toEqual([]);
+  });
+
+  it('reads the same snapshot after a restart of the daemon, and never a newer one of that name', async () => {
+    mkdirSync(sandbox.path('files'));
+    // Readahead must not fetch one file together with the other.
+    for (const name of ['a', 'b'])
+      writeFileSync(sandbox.path(`files/${name}`), name.repeat(4 * MIB));
+    runProgram('mke2fs', '-qt', 'ext4', '-d', sandbox.path('files'), sandbox.path('fs.img'), '16M');
+    const daemon = await startDaemon(sandbox.dir);
+    sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '16M', '--assume-clean');
+    runProgram('nbdcopy', sandbox.path('fs.img'), sandbox.exportUri('data'));
+    sandbox.ok('snapshot', 'create', 'data@mon');
+    sandbox.ok('snapshot', 'mount', 'data@mon', 'old');
+    await daemon.stop();
+    await startDaemon(sandbox.dir);
+    expect(read('old/a') === 'a'.repeat(4 * MIB)).toBe(true);
+    sandbox.ok('snapshot', 'remove', 'data@mon', '--force');
+    sandbox.ok('snapshot', 'create', 'data@mon');
+    const dd = [
+      `if=${sandbox.path('old/b')}`,
+      'of=/dev/null',
+      'iflag=direct',
+      'bs=4k',
+      'skip=900',
+      'count=1',
+    ];
+    expect(() => runProgram('dd', ...dd)).toThrow('Input/output error');
+  });
+
+  it('finishes a mount that a signal interrupts', () => {
+    createCrashedImage('fs.img');
+    // The command runs blkid when the overlay exists but is not mounted yet.
+    mkdirSync(sandbox.path('bin'));
+    const script = `#!/bin/sh\nrm "$0"\nkill $PPID\nexec blkid "$@"\n`;
+    writeFileSync(sandbox.path('bin/blkid'), script, { mode: 0o755 });
+    const path = `PATH=${sandbox.path('bin')}:${process.env['PATH'] ?? ''}`;
+    const mount = [process.execPath, DMIO, 'snapshot', 'mount', 'fs.img', 'old'];
+    expect(runSync(sandbox.dir, 'env', path, ...mount).code).toBe(0);
+    expect(readdirSync(sandbox.path('bin'))).toEqual([]);
+    expect(read('old/note')).toBe('synced');
   });
 
   it('leaves an image unchanged, and can be repeated after a busy unmount', () => {
