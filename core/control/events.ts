@@ -244,7 +244,8 @@ const DROP_CAUSES = {
 } as const;
 
 function formatEnlargeHint(device: string): string {
-  return `To enlarge the store, make sure that all legs are in sync, and run: dmio resize ${shellQuote(device)} --snapshot-space SIZE`;
+  const command = `dmio resize ${shellQuote(device)} --snapshot-space SIZE`;
+  return `To enlarge the store, make sure that all legs are in sync, and run: ${command}`;
 }
 
 function describeLegFailure(event: Extract<EventData, { kind: 'leg-failed' }>): string {
