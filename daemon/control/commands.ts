@@ -100,12 +100,12 @@ const COMMANDS: Commands = {
         `cannot remove device ${name}: ${attached.name === name ? 'it' : attached.name} is attached as ${attached.path}. ${hint}`,
       );
     }
-    const { lastState, warnings } = await manager.remove(name, force === true, () =>
-      attachments.forceDetach(name),
-    );
+    const clientWarnings = force === true ? manager.server.clients.listRemovalWarnings(name) : [];
+    const removed = await manager.remove(name, force === true, () => attachments.forceDetach(name));
     await manager.transfers.remove(name);
     onRemoved();
-    const notInSync = listOutOfSyncLegs(lastState);
+    const notInSync = listOutOfSyncLegs(removed.lastState);
+    const warnings = [...removed.warnings, ...clientWarnings];
     return {
       name,
       inConfig: isConfigured(name),

@@ -213,6 +213,18 @@ export class ClientRegistry {
     );
   }
 
+  /**
+   * Returns a warning for each writer that a forced removal of the device would cut off. The daemon cannot keep such a
+   * writer out of a later device with the same name, because a reconnection looks like a deliberate new connection.
+   */
+  listRemovalWarnings(name: string): readonly string[] {
+    return this.listWriters(name).map(
+      ({ client }) =>
+        `${describeClient(client)} had ${name} open, and may reconnect and write to the next device with that name. ` +
+        'Stop that client before you use the name for other data.',
+    );
+  }
+
   /** Forgets the expected writers of a device and any unused admission, and returns those writers. */
   async forget(name: string): Promise<readonly ClientStatus[]> {
     const expected = this.listExpected(name);

@@ -136,13 +136,15 @@ describe('an expected client', () => {
     await ok('remove data');
   });
 
-  it('prevents a device from shrinking, and is forgotten by a forced removal', async () => {
+  it('prevents a device from shrinking, and is named and forgotten by a forced removal', async () => {
     await start();
     await ok('create data --table', '0 16 zero');
-    await startGuest();
+    const guest = await startGuest();
     await restart();
     await expectRefused(BUSY, 'expected to reconnect', 'reload data --table', '0 8 zero');
-    await ok('remove data --force');
+    expect(await ok('remove data --force')).toMatch(
+      new RegExp(`PID ${guest.pid},.* may reconnect and write to the next device`),
+    );
     await ok('create data --table', '0 16 zero');
     expect((await getReport()).clients).toEqual([]);
   });
@@ -211,6 +213,17 @@ describe('an exclusive device', () => {
     await source.close();
     await expect(startGuest()).rejects.toThrow(READ_ONLY);
     expect(await destination.run('write 0 4k')).toMatch(/^wrote 4096/);
+  });
+
+  it('warns that a probe uses up the admission, and admits again afterward', async () => {
+    await startMirror('--exclusive');
+    await startGuest();
+    expect(await ok('clients data --admit-one')).toContain('even a reader');
+    expect(await runAsync('.', 'qemu-img', 'info', getUri())).toMatchObject({ code: 0 });
+    await waitForClients(1);
+    await expect(startGuest()).rejects.toThrow(READ_ONLY);
+    await ok('clients data --admit-one');
+    expect(await (await startGuest()).run('write 0 4k')).toMatch(/^wrote 4096/);
   });
 
   it('admits only one writer if --admit-one found none', async () => {
