@@ -36,6 +36,9 @@ mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 echo booted
 # Run each line from the test as a background command. The loop ends when stdin closes, so the host exits
 # with the test even if the test is killed.
+exec 3<&0
 while read -r command; do
-	sh -c "$command" </dev/null &
-done
+	sh -c "$command" </dev/null 3<&- &
+done <&3 &
+# A shell reaps orphans only while it waits, and libvirt does not consider a zombie to have exited.
+wait $!

@@ -1,15 +1,12 @@
-// Takes commands and XML from docs/virtual-machines.md, so that the tests run what the page shows.
+// Takes commands and XML from the documentation, so that the tests run what the pages show.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
 
-const PAGE = readFileSync(join(ROOT, 'docs/virtual-machines.md'), 'utf8');
-
-/** Returns the first match in the page. @throws Error if there is none */
-export function findDocumented(pattern: RegExp): string {
-  const [text] = pattern.exec(PAGE) ?? [];
-  if (text === undefined)
-    throw new Error(`docs/virtual-machines.md has no match for ${String(pattern)}`);
+/** Returns the first match in a page of docs/. @throws Error if there is none */
+export function findDocumented(pattern: RegExp, page = 'virtual-machines.md'): string {
+  const [text] = pattern.exec(readFileSync(join(ROOT, 'docs', page), 'utf8')) ?? [];
+  if (text === undefined) throw new Error(`docs/${page} has no match for ${String(pattern)}`);
   return text;
 }

@@ -7,7 +7,6 @@ import { runOrThrow } from '../support/process/run.ts';
 import { ROOT } from '../support/root.ts';
 
 const SOURCE_DIR = join(ROOT, 'test/qemu');
-/** Outside the checkout, so that libvirt's user can read the files. */
 const CACHE_DIR = '/var/cache/dmiod-qemu';
 
 export const KERNEL_ARGS = 'console=ttyS0 quiet mitigations=off no_timer_check cryptomgr.notests';

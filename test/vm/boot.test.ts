@@ -14,6 +14,10 @@ import { Guest } from './support/guest.ts';
 let guest: Guest;
 afterEach(() => guest.destroy());
 
+/** Succeeds if an unprivileged user in libvirt's group can write to the mirror. */
+const OPEN_AS_QEMU =
+  "setpriv --reuid 64055 --regid libvirt-qemu --clear-groups nbdinfo --can write 'nbd+unix:///data?socket=/run/dmiod/nbd.sock'";
+
 /**
  * Requires /srv/data to be mounted, and starts a service that keeps writing copies of
  * /usr/bin/perl there until the shutdown terminates it. Continues once two copies exist.
@@ -60,11 +64,24 @@ function readReadmeScript(): string {
   return script;
 }
 
-it('unmounts a manually mounted filesystem before the daemon stops at a reboot', async () => {
+/** Runs the documented commands that give libvirt's group the NBD socket, and checks them across a restart. */
+function readLibvirtScript(): string {
+  const text = readFileSync(join(ROOT, 'docs/virtual-machines.md'), 'utf8');
+  const [commands = 'false'] = /chgrp libvirt-qemu [^`]*/.exec(text) ?? [];
+  return `groupadd --system libvirt-qemu
+      fails ${OPEN_AS_QEMU}
+      ${commands}
+      ${OPEN_AS_QEMU}
+      systemctl restart dmiod
+      ${OPEN_AS_QEMU}`;
+}
+
+it("unmounts a manually mounted filesystem before the daemon stops at a reboot, and keeps libvirt's access", async () => {
   guest = new Guest('boot-manual-mount');
   const { code, console } = await guest.boot(
     `if [ ! -e /host/rebooted ]; then
       dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean --force
+      ${readLibvirtScript()}
       dmio attach data /dev/nbd0
       mkfs.ext4 -q /dev/nbd0
       mount /dev/nbd0 /mnt
@@ -74,6 +91,7 @@ it('unmounts a manually mounted filesystem before the daemon stops at a reboot',
       sleep infinity
     fi
     attach
+    ${OPEN_AS_QEMU}
     mount /dev/nbd0 /mnt
     cmp /mnt/perl /usr/bin/perl
     fails grep 'EXT4-fs (nbd0).*recover' <(dmesg)
