@@ -162,3 +162,57 @@ export const CLUSTER_FAULTS = {
     await activeHost.sh('crm_resource -r data --refresh');
   },
 } satisfies Record<string, FaultScenario>;
+
+/** Waits until the active host counts this number of Corosync votes. */
+function waitForVotes({ activeHost }: Cluster, votes: number): Promise<void> {
+  const hasVotes = async (): Promise<boolean> =>
+    new RegExp(`Total votes: +${votes}`).test((await activeHost.run('corosync-quorumtool')).stdout);
+  return waitUntil(`${activeHost.name} counts ${votes} votes`, hasVotes, 500);
+}
+
+/**
+ * The scenarios of a cluster with an arbiter (`--qdevice`).
+ * - `link cut` also separates the host from the arbiter.
+ * - `link cut between the hosts`: both hosts still reach the arbiter, and exactly one must be fenced.
+ * - `arbiter killed`: the service must continue, and no host may be fenced.
+ * - `stale host boots alone`: the host gets quorum from the arbiter, and still must not serve.
+ */
+export const QDEVICE_FAULTS = {
+  'node killed': CLUSTER_FAULTS['node killed'],
+  'link cut': CLUSTER_FAULTS['link cut'],
+
+  'link cut between the hosts': async (cluster) => {
+    const { pair, activeHost } = cluster;
+    const route = `blackhole ${pair.peer(activeHost).address}`;
+    await cluster.measureOutage(() => activeHost.sh(`ip route add ${route}`));
+    const alive = pair.hosts.filter(({ isOn }) => isOn);
+    cluster.check(alive.length === 1, `${alive.length} hosts are running, expected 1`);
+    await cluster.waitForWrites(40);
+    if (activeHost.isOn) await activeHost.sh(`ip route del ${route}`);
+  },
+
+  'arbiter killed': (cluster) =>
+    expectNoFencing(cluster, async () => {
+      await waitForVotes(cluster, 3);
+      await cluster.pair.arbiter?.powerOff();
+      await waitForVotes(cluster, 2);
+      await cluster.waitForWrites(40);
+      await cluster.pair.bootArbiter();
+      await waitForVotes(cluster, 3);
+    }),
+
+  'stale host boots alone': async (cluster) => {
+    const staleHost = pickHost(cluster);
+    const survivor = cluster.pair.peer(staleHost);
+    await killHost(cluster, staleHost);
+    await survivor.powerOff();
+    await expectNoService(cluster, async () => {
+      await cluster.pair.boot(staleHost);
+      await cluster.waitForCrmStatus(
+        staleHost,
+        new RegExp(`with quorum[^]*data is waiting for ${survivor.name}, which may have newer`),
+      );
+    });
+    await cluster.measureOutage(() => cluster.pair.boot(survivor));
+  },
+} satisfies Record<string, FaultScenario>;

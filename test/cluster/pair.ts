@@ -33,6 +33,17 @@ function readShippedFile(file: string): string {
   return readFileSync(join(ROOT, 'systemd/pair', file), 'utf8');
 }
 
+/** Returns the shipped corosync.conf with the `quorum` section of docs/pair.md, but without TLS. */
+function readQdeviceConfig(): string {
+  const page = readFileSync(join(ROOT, 'docs/pair.md'), 'utf8');
+  const [quorum] = /quorum \{[^`]*/.exec(page) ?? [];
+  if (quorum === undefined) throw new Error('docs/pair.md has no quorum section');
+  return readShippedFile('corosync.conf').replace(
+    /^quorum \{[^}]*\}/m,
+    quorum.replace('tls: required', 'tls: off'),
+  );
+}
+
 /** The space-separated NBD URIs of the two legs, taken from cluster.xml. */
 export const LEGS =
   /name="legs" value="(.*)"/.exec(readShippedFile('cluster.xml'))?.[1]?.replaceAll('&amp;', '&') ??
@@ -53,13 +64,15 @@ exec ${process.execPath} ${DMIO} "$@"
 
 export class HostPair {
   readonly hosts: readonly [ClusterHost, ClusterHost];
+  /** The third machine, which runs corosync-qnetd, or null if the cluster has no QDevice. */
+  readonly arbiter: ClusterHost | null;
   /** The hosts that the fence agent has powered off so far, each with the time of completion. */
   readonly fencings: { readonly host: ClusterHost; readonly atMs: number }[] = [];
   private readonly dir: string;
   private readonly network: NetworkSwitch;
   private readonly powerSwitch: Server;
 
-  private constructor(dir: string, network: NetworkSwitch) {
+  private constructor(dir: string, network: NetworkSwitch, hasArbiter: boolean) {
     this.dir = dir;
     this.network = network;
     // These addresses match corosync.conf, and exist only inside the test's namespaces.
@@ -67,6 +80,7 @@ export class HostPair {
       new ClusterHost(dir, 'node-a', '192.0.2.1', network),
       new ClusterHost(dir, 'node-b', '192.0.2.2', network),
     ];
+    this.arbiter = hasArbiter ? new ClusterHost(dir, 'arbiter', '192.0.2.3', network) : null;
     this.powerSwitch = createServer((agent) => {
       // Ignore socket errors, because the host that runs the fence agent may itself be powered off.
       agent.on('error', () => undefined);
@@ -78,8 +92,8 @@ export class HostPair {
   }
 
   /** Starts the network and the power switch. Both hosts stay off until `setUp` is called. */
-  static async create(dir: string): Promise<HostPair> {
-    return new HostPair(dir, await NetworkSwitch.start());
+  static async create(dir: string, { hasArbiter = false } = {}): Promise<HostPair> {
+    return new HostPair(dir, await NetworkSwitch.start(), hasArbiter);
   }
 
   /**
@@ -94,10 +108,8 @@ export class HostPair {
     const authkey = randomBytes(256);
     for (const host of this.hosts) {
       this.install(host);
-      const corosync = readShippedFile('corosync.conf').replace(
-        'to_syslog',
-        'timestamp: on\n\tto_stderr',
-      );
+      const shipped = this.arbiter ? readQdeviceConfig() : readShippedFile('corosync.conf');
+      const corosync = shipped.replace('to_syslog', 'timestamp: on\n\tto_stderr');
       const token = (line: string): string => (tokenMs === null ? line : `token: ${tokenMs}`);
       host.putFile('etc/corosync/corosync.conf', corosync.replace(/token: \d+/, token));
       host.putFile('etc/corosync/authkey', authkey, 0o400);
@@ -128,7 +140,20 @@ export class HostPair {
       await host.sh(`cibadmin --empty >${cib} && CIB_file=${cib} ${cibLoadCommand('cluster.xml')}`);
       await host.sh('chown -R hacluster:haclient /var/lib/pacemaker /var/log/pacemaker');
     }
+    await this.bootArbiter();
     for (const host of this.hosts) this.startPacemaker(host);
+  }
+
+  /** Powers on the arbiter, if the cluster has one, and starts corosync-qnetd. */
+  async bootArbiter(): Promise<void> {
+    const { arbiter } = this;
+    if (arbiter === null) return;
+    this.install(arbiter);
+    arbiter.putFile('disk.img', Buffer.alloc(4096));
+    await arbiter.powerOn();
+    arbiter.startInBackground(
+      'mkdir /run/corosync-qnetd; corosync-qnetd -f -d -s off >>/var/log/qnetd.log 2>&1',
+    );
   }
 
   /** Powers on a host and starts dmiod, Corosync and Pacemaker, as systemd would. */
@@ -142,9 +167,12 @@ export class HostPair {
    * neither.
    */
   startPacemaker(host: ClusterHost): void {
+    const qdevice =
+      'mkdir -p /run/corosync-qdevice; corosync-qdevice -f >>/var/log/qdevice.log 2>&1 & ';
     host.startInBackground(
       'corosync -f >>/var/log/corosync.log 2>&1 & ' +
         'until corosync-cmapctl totem.version >/dev/null 2>&1; do sleep 0.2; done; ' +
+        (this.arbiter === null ? '' : qdevice) +
         'pacemakerd >/dev/null 2>&1; wait',
     );
   }
@@ -201,6 +229,7 @@ export class HostPair {
   async close(): Promise<void> {
     this.powerSwitch.close();
     await Promise.all(this.hosts.map((host) => host.powerOff()));
+    await this.arbiter?.powerOff();
     this.network.close();
   }
 
