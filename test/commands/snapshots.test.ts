@@ -319,6 +319,65 @@ describe('with the default engine', () => {
     expect((await status()).snapshots).toMatchObject({ storeBytes: 8 * MIB, usedBytes: 2 * MIB });
   });
 
+  it.each(['re-add', 'remove'])(
+    'enlarges the store of a degraded mirror right after "leg %s"',
+    async (remedy) => {
+      await create();
+      await write(1, 0, 16);
+      await ok('snapshot create data@mon');
+      await ok('leg fail data b.img');
+      await write(2, 0, 3);
+      await ok(`leg ${remedy} data b.img`);
+      if (remedy === 're-add') await waitForSync();
+      await write(2, 3, 6);
+      await expectIo('data@mon', 'read -P 1 0 16M');
+    },
+  );
+
+  it('keeps a single snapshot within the default limit while the whole device is overwritten', async () => {
+    await create();
+    await write(1, 0, 16);
+    await ok('snapshot create data@mon');
+    await write(2, 0, 16);
+    await expectIo('data@mon', 'read -P 1 0 16M');
+  });
+
+  it('warns in the status while a leg keeps the store from growing', async () => {
+    await createWithSnapshot();
+    expect(await ok('status')).not.toContain('will lose snapshots');
+    await ok('leg fail data b.img');
+    expect((await dmio('status')).stdout).toMatch(
+      /will lose snapshots.*b\.img is failed.*remove it/,
+    );
+  });
+
+  it('warns in the status while the store is nearly full', async () => {
+    await create('--snapshot-space', '4M');
+    await write(1, 0, 4);
+    await ok('snapshot create data@mon');
+    await write(2, 0, 3);
+    expect(await ok('status')).toMatch(/will lose snapshots.*reached its limit.*dmio resize data/);
+    await ok('resize data --snapshot-space 8M');
+    expect(await ok('status')).not.toContain('will lose snapshots');
+  });
+
+  it.each(['data', 'data log'])(
+    'spares a snapshot of "%s" from --keep until its reader has gone',
+    async (devices) => {
+      await create();
+      await ok('create log --mirror c.img d.img --size 4M --assume-clean');
+      await ok('snapshot create data@mon --label daily');
+      const reader = await connect('data@mon');
+      expect(await readSector(reader)).toBe(0);
+      const command = `snapshot create ${devices} --label daily --keep 1`;
+      await ok(command);
+      expect(await readSector(reader)).toBe(0);
+      reader.socket.destroy();
+      await waitUntil(async () => (await status()).connections === 0);
+      expect(await ok(command)).toContain('removed snapshot data@mon');
+    },
+  );
+
   it('changes the chunk size of a store that has only bookmarks', async () => {
     await createWithSnapshot();
     await ok('snapshot remove data@mon');
@@ -548,6 +607,29 @@ describe('with the default engine', () => {
     await expectPattern(2, 1, 1);
     expect(await ok('snapshot rollback data@mon --force')).toContain('bytes 1048576-1064959');
     await expectIo('data', 'read -P 1 0 1M', 'read -P 2 1M 16k', 'read -P 1 1040k 1008k');
+  });
+
+  it.each([
+    ['a read', () => runIo('data@mon', 'read -P 1 64k 4k')],
+    ['a scrub', () => dmio('scrub data')],
+  ])('fails a rollback if %s has found a shared chunk corrupt', async (_, findDamage) => {
+    await createWithSnapshot();
+    await restart();
+    for (const leg of ['a.img', 'b.img']) overwrite(leg, 65_536, 'corrupt');
+    await findDamage();
+    await expectError({ code: 'io', message: /bytes 65536-81919/ }, 'snapshot rollback data@mon');
+    await expectPattern(2, 1, 1);
+    expect(await ok('snapshot rollback data@mon --force')).toContain('bytes 65536-81919');
+    await expectPattern(1, 1, 1);
+  });
+
+  it('rolls back although a shared chunk is corrupt on one leg', async () => {
+    await createWithSnapshot();
+    await restart();
+    overwrite('a.img', 65_536, 'corrupt');
+    await dmio('scrub data');
+    await ok('snapshot rollback data@mon');
+    await expectIo('data@mon', 'read -P 1 0 2M');
   });
 
   it('names the snapshot that keeps a new leg from becoming in-sync, and repairs free slots', async () => {

@@ -111,6 +111,16 @@ export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   { command: 'jq', debianPackage: 'jq', reason: 'parses the device status for the resource agent' },
 ];
 
+/** The additional programs that `npm run test:cluster -- --qdevice` requires. */
+export const QDEVICE_REQUIREMENTS: readonly Requirement[] = [
+  { command: 'corosync-qnetd', debianPackage: 'corosync-qnetd', reason: 'runs the arbiter' },
+  {
+    command: 'corosync-qdevice',
+    debianPackage: 'corosync-qdevice',
+    reason: "casts the arbiter's vote",
+  },
+];
+
 /** The programs that `npm run test:vm` requires. */
 export const VM_REQUIREMENTS: readonly Requirement[] = [
   ...PACKAGE_REQUIREMENTS,
@@ -134,6 +144,9 @@ export const QEMU_REQUIREMENTS: readonly Requirement[] = [
   { command: 'qemu-system-x86_64', debianPackage: 'qemu-system-x86', reason: 'runs the guest' },
   { command: 'depmod', debianPackage: 'kmod', reason: "orders the guest's kernel modules" },
   { command: 'cpio', debianPackage: 'cpio', reason: "packs the guest's initrd" },
+  { command: 'libvirtd', debianPackage: 'libvirt-daemon-system', reason: 'manages the guest' },
+  { command: 'virsh', debianPackage: 'libvirt-clients', reason: 'sends commands to libvirtd' },
+  { command: 'jq', debianPackage: 'jq', reason: 'finds the ID of a snapshot in the clone recipe' },
 ];
 
 /** The programs that `npm run test:kubernetes` requires, apart from those that it caches itself. */
