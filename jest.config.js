@@ -47,7 +47,7 @@ const SLOW = [
   'fuzz/*',
   'integration/*',
   'interop/*',
-  'kubernetes/api/*',
+  'kubernetes/api/**/*',
   'kubernetes/chart',
   'page/*',
   'perf/*',
@@ -142,7 +142,11 @@ const TIERS = {
   integration: {
     ...run,
     projects: [
-      defineProject('integration', [...toPatterns(SLOW), ...toExclusions(SMOKE_TESTS)]),
+      defineProject('integration', [
+        ...toPatterns(SLOW),
+        // `npm run test:kubernetes-api` runs these scenarios, which take ten minutes.
+        ...toExclusions([...SMOKE_TESTS, 'kubernetes/api/scenarios/*']),
+      ]),
       nodeEngine,
     ],
   },

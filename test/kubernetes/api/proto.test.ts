@@ -1,11 +1,15 @@
 // Compares the hand-written csi.proto with the official descriptor that is compiled into the kubelet.
 import { readFileSync } from 'node:fs';
 import { inflateRawSync } from 'node:zlib';
-import { loadFileDescriptorSetFromBuffer } from '@grpc/proto-loader';
+import { loadFileDescriptorSetFromBuffer, loadSync } from '@grpc/proto-loader';
 import type { PackageDefinition, ServiceDefinition } from '@grpc/proto-loader';
 
 import { loadServices } from '../../../kubernetes/csi/server.ts';
 import { ensureTool } from '../support/tools.ts';
+
+interface MessageType {
+  readonly fileDescriptorProtos: readonly Buffer[];
+}
 
 interface Descriptor {
   readonly name: string;
@@ -16,9 +20,9 @@ interface Descriptor {
 const HEADER = Buffer.from('csi.proto\x12\x06csi.v1');
 const TRAILER = Buffer.from('b\x06proto3');
 
-/** Returns a FileDescriptorProto that a Go program embeds, either plainly or compressed with gzip. */
-function findDescriptor(binary: Buffer, header: Buffer): Buffer {
-  const plain = binary.indexOf(header);
+/** Returns the FileDescriptorProto of csi.v1, which a Go program embeds, either plainly or compressed with gzip. */
+function findDescriptor(binary: Buffer): Buffer {
+  const plain = binary.indexOf(HEADER);
   if (plain >= 0) {
     const end = binary.indexOf(TRAILER, plain) + TRAILER.length;
     return binary.subarray(binary.lastIndexOf('\n', plain - 2), end);
@@ -26,24 +30,23 @@ function findDescriptor(binary: Buffer, header: Buffer): Buffer {
   for (let at = 0; (at = binary.indexOf('1f8b0800', at + 1, 'hex')) > 0;) {
     try {
       const data = inflateRawSync(binary.subarray(at + 10, at + 200_000));
-      if (data.includes(header)) return data;
+      if (data.includes(HEADER)) return data;
     } catch {
       // These bytes only look like the start of a gzip stream.
     }
   }
-  throw new Error(`the kubelet has no descriptor with ${header.toString()}`);
+  throw new Error('the kubelet contains no CSI descriptor');
 }
 
 function loadOfficial(): PackageDefinition {
-  const binary = readFileSync(ensureTool('kubelet'));
-  const imports = ['timestamp', 'wrappers'].map((name) =>
-    Buffer.from(`google/protobuf/${name}.proto\x12\x0fgoogle.protobuf`),
-  );
+  // The specification imports these files, which proto-loader has built in.
+  const paths = ['descriptor', 'timestamp', 'wrappers'].map((n) => `google/protobuf/${n}.proto`);
+  const { fileDescriptorProtos } = loadSync(paths)['google.protobuf.Timestamp'] as MessageType;
+  const files = [...fileDescriptorProtos, findDescriptor(readFileSync(ensureTool('kubelet')))];
   // A FileDescriptorSet has the files in field 1, each after its length as a varint.
-  const parts = [...imports, HEADER].flatMap((header) => {
-    const file = findDescriptor(binary, header);
-    const length = [0, 7, 14].map((shift) => ((file.length >> shift) & 127) | (shift < 14 ? 128 : 0));
-    return [Buffer.from([0x0a, ...length]), file];
+  const parts = files.flatMap((file) => {
+    const { length } = file;
+    return [Buffer.from([0x0a, length | 128, (length >> 7) | 128, length >> 14]), file];
   });
   return loadFileDescriptorSetFromBuffer(Buffer.concat(parts));
 }

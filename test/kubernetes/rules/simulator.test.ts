@@ -18,7 +18,9 @@ function misread(getFields: (volume: Volume, ports: Ports) => Partial<Volume['st
 }
 
 /** Drops the writes for which `isSkipped` is true. */
-function skipWrites(isSkipped: (volume: Volume, fields: Partial<Volume['status']>) => boolean): Bug {
+function skipWrites(
+  isSkipped: (volume: Volume, fields: Partial<Volume['status']>) => boolean,
+): Bug {
   return {
     wrapPorts: (ports) => ({
       update: (change) =>

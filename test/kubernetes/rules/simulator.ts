@@ -233,7 +233,8 @@ export class Simulation {
         this.violation = 'a mirror serves from a leg that lacks an acknowledged write';
       if (epoch < this.newestWriter)
         this.violation = 'an old primary acknowledges a write after its successor has';
-      this.hasFailedOver ||= 0 < this.newestWriter && this.newestWriter < epoch && active < this.all;
+      this.hasFailedOver ||=
+        0 < this.newestWriter && this.newestWriter < epoch && active < this.all;
       this.complete &= active;
       this.newestWriter = epoch;
     });
@@ -244,11 +245,10 @@ export class Simulation {
     const active = mirror.inSync | mirror.resyncing;
     if (active & bit && canDoWithout(mirror, leg))
       add('loss', 'loses leg', () => this.deactivate(device, leg));
-    const hasRunAlone =
-      superblock.stamp > mirror.base &&
-      (superblock.inSync & bit) !== 0 &&
-      (superblock.inSync & mirror.inSync) === 0;
-    if (!(active & bit) && this.mayClaim(leg, device.epoch) && !hasRunAlone) {
+    // As `isAheadOfMirror` in daemon/devices/manage/resync-decision.ts. This includes a leg that was
+    // being resynced from a third leg, without which three legs would be unsafe.
+    const isAhead = superblock.stamp > mirror.base && (superblock.inSync & mirror.inSync) === 0;
+    if (!(active & bit) && this.mayClaim(leg, device.epoch) && !isAhead) {
       add('loss', 're-adds leg', () => {
         leg.owner = device.epoch;
         mirror.resyncing |= bit;
@@ -257,7 +257,8 @@ export class Simulation {
     }
     // dmiod updates the superblocks of returning legs first.
     const writable = getAwaited(device) === 0 ? mirror.guarded & mirror.resyncing || active : 0;
-    if (!(writable & bit) || leg.owner !== device.epoch || superblock.stamp === mirror.stamp) return;
+    if (!(writable & bit) || leg.owner !== device.epoch || superblock.stamp === mirror.stamp)
+      return;
     add('progress', 'writes the superblock of leg', () => {
       leg.superblock = { inSync: mirror.inSync, active, stamp: mirror.stamp };
       mirror.base = mirror.stamp;
@@ -336,7 +337,9 @@ export class Simulation {
       const fields = change(read);
       if (fields === undefined) return read;
       const label = `the write of ${JSON.stringify(fields)}`;
-      return (await send(label, () => this.volume === read && this.write(fields))) || update(change);
+      return (
+        (await send(label, () => this.volume === read && this.write(fields))) || update(change)
+      );
     };
     return {
       node,

@@ -238,7 +238,9 @@ describeAsRoot('a volume', () => {
     await cluster.restartController('--replace-leg-after=3');
     await second.powerOff();
     await fill(path, 2);
-    await cluster.waitForVolume('down', ({ status }) => Object.values(status.legs).includes('removed'));
+    await cluster.waitForVolume('down', ({ status }) =>
+      Object.values(status.legs).includes('removed'),
+    );
     await cluster.restartController();
     expect(third.listLegFiles('down')).toHaveLength(1);
     await cluster.recover();
