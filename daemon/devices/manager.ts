@@ -131,6 +131,9 @@ export class DeviceManager {
         getAttachedPath: (name) => options.getAttachedPath(name),
         checkMirrorUnclaimed: (setUuid, name) => this.devices.checkMirrorUnclaimed(setUuid, name),
         owners: options.server.owners,
+        countWriters: (name) =>
+          options.server.clients.describeWriters(name).length +
+          Number(options.server.owners.isReserved(name)),
         checkNoneExpected: (name, action) => options.server.clients.checkNoneExpected(name, action),
       },
       onDisksReturned: async (name) => {
@@ -414,6 +417,9 @@ export class DeviceManager {
       });
       return { lastState: entry.record?.mirror ?? null, warnings };
     }
+    // A command that waits for an unreachable leg would otherwise hold the lock indefinitely.
+    if (force && entry.holder === null && this.nameLock.has(name))
+      await entry.runner.call('abort-wait-for-last-legs', null);
     let lastState: DeviceRecord['mirror'] = null;
     await this.withNameLock(name, async () => {
       await checkNotInUse(entry, force);

@@ -105,6 +105,8 @@ export function planLegFile(
     return mirror !== undefined || isNodeReady(nodes, volume.status.primary) ? undefined : 'delete';
   // A new file for a member would have forgotten its writer epoch, so the leg is replaced instead.
   if (device === undefined) return state === undefined ? 'create' : undefined;
+  // An unlisted member first rejoins at its old size, because the mirror cannot grow without it anyway.
+  if (state !== undefined && !volume.status.inSync.includes(leg.id)) return undefined;
   const isTooSmall = (device.sizeBytes ?? Infinity) < computeLegBytes(volume);
   return isTooSmall && isServing(device) && !isLegLost(nodes, leg) ? 'grow' : undefined;
 }

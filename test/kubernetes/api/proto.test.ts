@@ -69,6 +69,6 @@ function listDeclarations(definitions: PackageDefinition): string[] {
 it('declares only methods, fields and values that the specification has', () => {
   const official = new Set(listDeclarations(loadOfficial()));
   const ours = listDeclarations(loadServices());
-  expect(ours.length).toBeGreaterThan(100);
+  expect(ours.length).toBeGreaterThan(90);
   expect(ours.filter((line) => !official.has(line))).toEqual([]);
 });

@@ -1,6 +1,7 @@
 // Snapshots, restores, clones and expansion, with real daemons and agents.
 import { statSync } from 'node:fs';
 
+import { findFreePort } from '../../../support/process/nbd-servers.ts';
 import { describeAsRoot } from '../../../support/process/root-only.ts';
 import { pauseProcess } from '../../../support/process/test-process.ts';
 import { expectFilled, fill, MIB, useCluster, type TestNode } from '../fixture.ts';
@@ -87,6 +88,8 @@ describeAsRoot('the content of a volume', () => {
     }
     await Promise.all([third.powerOff(), second.powerOff()]);
     await cluster.waitForVolume('grown', ({ status }) => status.inSync.length === 1);
+    // Under a new address, only its superblock identifies the grown leg.
+    second.port = await findFreePort();
     await second.powerOn();
     await expansion;
     await expectContent(second, 'grown', 1, 2048);
