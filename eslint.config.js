@@ -118,6 +118,11 @@ export default defineConfig(
       'jsdoc/check-tag-names': ['error', { typed: true }],
     },
   },
+  {
+    // The Kubernetes client declares its plain JSON objects as classes.
+    files: ['kubernetes/**/*.ts', 'test/kubernetes/**/*.ts'],
+    rules: { '@typescript-eslint/no-unsafe-class-instance-assignment': 'off' },
+  },
   { files: ['core/**/*.ts'], rules: coreRules },
   { files: LEG_FILES, rules: { 'no-restricted-syntax': ['error', blockingSyntax] } },
   {

@@ -80,7 +80,7 @@ const WEIGHTS = {
   loss: 0.3,
   abandon: 0.4,
   late: 0.15,
-  retire: 0.05,
+  retire: 0.4,
   crash: 0.03,
   takeover: 0.03,
   restore: 0.03,
