@@ -33,8 +33,8 @@ storageClass:
   verifyReads: false
   fsType: ext4
 
-# Whether to run the snapshotter and create the VolumeSnapshotClass: true, false, or auto to do so if the cluster has the
-# snapshot CRDs.
+# Whether to run the snapshotter and create the VolumeSnapshotClass: true, false, or auto to do so if the cluster has
+# the snapshot CRDs.
 snapshots: auto
 
 sidecars:

@@ -1,4 +1,4 @@
-{{- /* The flags of each sidecar. With --strict-topology, the provisioner names only the node that the scheduler chose. */}}
+{{- /* Each sidecar's flags. With --strict-topology, the provisioner names only the scheduler's node. */}}
 {{- $sidecars := dict
   "provisioner" (list "--extra-create-metadata" "--strict-topology" "--default-fstype=ext4")
   "resizer" (list "--handle-volume-inuse-error=false") }}
