@@ -113,7 +113,8 @@ function logError(error: unknown): never[] {
 }
 
 process.on('SIGTERM', () => process.exit(0));
-for (; ; await sleep(1000)) {
+for (;;) {
   const steps = await startSteps().catch(logError);
   await Promise.all(steps.map((step) => step.catch(logError)));
+  await sleep(1000);
 }
