@@ -10,9 +10,8 @@ import { pickRetention } from '../../core/base/retention.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { chooseStoreBytes } from '../../core/control/snapshots.ts';
+import { chooseStoreBytes, type ByteRange } from '../../core/control/snapshots.ts';
 import type { DeviceSettings, ReplicationReport } from '../../core/control/transfers.ts';
-import type { TransferSource } from '../../daemon/transfer/plan.ts';
 import {
   collectLegsOption,
   CommandContext,
@@ -38,6 +37,13 @@ interface ReceiveOptions extends StoreFlags, TransferCliOptions {
   mirror?: string[];
   force?: boolean;
   ifActive?: boolean;
+}
+
+/** The image or snapshot from which `--mirror` creates a device. */
+interface NewContent {
+  readonly sizeBytes: number;
+  readonly settings: DeviceSettings;
+  listData(ranges: readonly ByteRange[]): Promise<ByteRange[]>;
 }
 
 /** Registers `dmio restore`. */
@@ -273,7 +279,7 @@ async function mustCreateDevice(
 async function withNewDevice<T>(
   context: CommandContext,
   name: string,
-  source: TransferSource & { readonly settings: DeviceSettings },
+  source: NewContent,
   options: ReceiveOptions,
   receive: () => Promise<T>,
 ): Promise<T> {

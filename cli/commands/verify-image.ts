@@ -69,7 +69,6 @@ export async function verifyDirectory(context: CommandContext, directory: string
 
 async function checkImage(context: CommandContext, pathOrLink: string) {
   const { BackupImage } = await import('../../daemon/transfer/image.ts');
-  const { toUnreadable } = await import('../../daemon/transfer/transfer.ts');
   const image = await BackupImage.open(pathOrLink);
   const { path, sizeBytes, missing } = image;
   const line = shouldShowProgress(context) ? new ProgressLine() : null;
@@ -87,6 +86,8 @@ async function checkImage(context: CommandContext, pathOrLink: string) {
   }));
   const wrongBytes = wrong.reduce((sum, { bytes }) => sum + bytes, 0);
   const result = wrongBytes === 0 ? 'no corruption found' : `${formatBytes(wrongBytes)} corrupt`;
+  const totalBytes = missing.reduce((sum, { lengthBytes }) => sum + lengthBytes, 0);
+  const skipped = { ranges: missing, totalBytes };
   const rest = wrong.length - MAX_RANGES_SHOWN;
   const lines = [
     `${path}: ${formatBytes(sizeBytes)} verified, ${result}`,
@@ -95,9 +96,7 @@ async function checkImage(context: CommandContext, pathOrLink: string) {
       .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}`),
     ...(rest > 0 ? [`  and ${rest} more`] : []),
     ...(missing.length > 0
-      ? [
-          `  INCOMPLETE: the backup could not read ${formatRanges(toUnreadable(missing), MAX_RANGES_SHOWN)}`,
-        ]
+      ? [`  INCOMPLETE: the backup could not read ${formatRanges(skipped, MAX_RANGES_SHOWN)}`]
       : []),
   ];
   return {

@@ -18,7 +18,7 @@ const METADATA_FACTOR = 1.01;
 export async function checkLegSpace(
   name: string,
   legs: readonly string[],
-  source: TransferSource,
+  source: Pick<TransferSource, 'sizeBytes' | 'listData'>,
   storeBytes: number,
 ): Promise<void> {
   const examined = await Promise.all(legs.map((leg) => examineLeg(leg).catch(() => null)));

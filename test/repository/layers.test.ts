@@ -66,6 +66,7 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/backup.ts', to: 'daemon/transfer/backup.ts' },
   { from: 'cli/commands/backup.ts', to: 'daemon/transfer/catalog.ts' },
   { from: 'cli/commands/receive.ts', to: 'daemon/transfer/image.ts' },
+  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/leg-space.ts' },
   { from: 'cli/commands/receive.ts', to: 'daemon/transfer/nbd-source.ts' },
   { from: 'cli/commands/receive.ts', to: 'daemon/transfer/replicate.ts' },
   { from: 'cli/commands/receive.ts', to: 'daemon/transfer/restore.ts' },
