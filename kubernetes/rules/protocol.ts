@@ -82,7 +82,7 @@ export function isPrimary({ status }: Volume, node: string, epoch: number | null
 }
 
 /** Returns the in-sync legs of the mirror that may be listed. */
-export function getListableLegs({ status }: Volume, mirror: Mirror): string[] {
+function getListableLegs({ status }: Volume, mirror: Mirror): string[] {
   const ids = mirror.legs.filter((leg) => leg.state === 'in-sync').map((l) => parseLegId(l.leg));
   return ids.filter((id) => !isRetired(status, id)).sort();
 }
