@@ -77,6 +77,7 @@ const ON_BOTH_ENGINES = [
   'integration/few-descriptors',
   'integration/frozen-filesystem',
   'integration/full-store',
+  'integration/move',
   'integration/stuck-leg',
   'integration/takeover',
   'interop/conformance',

@@ -22,6 +22,7 @@ import { addEvents } from './commands/events.ts';
 import { addLeg } from './commands/leg.ts';
 import { addMessage } from './commands/message.ts';
 import { addMonitor } from './commands/monitor.ts';
+import { addMove } from './commands/move.ts';
 import { addOwner } from './commands/owner.ts';
 import { addPair } from './commands/pair.ts';
 import {
@@ -91,6 +92,7 @@ const COMMAND_GROUPS = {
     addServe,
     addResync,
     addZeroSuperblock,
+    addMove,
     addConfirmFenced,
     addCompletion,
     addComplete,

@@ -46,6 +46,7 @@ export const HOT_FILES = [
   'core/remote/age-list.ts',
   'core/remote/device.ts',
   'core/remote/digest.ts',
+  'core/remote/forwarder.ts',
   'core/remote/link.ts',
   'core/remote/request.ts',
   'core/remote/fingerprints.ts',

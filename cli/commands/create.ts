@@ -39,6 +39,7 @@ interface CreateOptions extends LayoutFlags, StoreFlags {
   mirror?: string[];
   /** The text of a device-mapper table, or `-` to read the table from standard input. */
   table?: string;
+  forward?: string;
   from?: string;
   shrink?: boolean;
   force?: boolean;
@@ -46,7 +47,7 @@ interface CreateOptions extends LayoutFlags, StoreFlags {
 }
 
 /**
- * Registers `dmio create`, which requires exactly one of `--mirror` and `--table`. The command
+ * Registers `dmio create`, which requires exactly one of `--mirror`, `--table` and `--forward`. The command
  * prints the leg files that were created, the device's size and NBD URI, and a warning if the new
  * files could outgrow their filesystem.
  */
@@ -69,6 +70,9 @@ export function addCreate(program: Command): void {
         the metadata takes about 0.1% at the end, and the command explains how to free that space if
         necessary. Other leg files that do not exist are created.
 
+        With --forward, the device passes its clients' requests to a mirror that another host serves, so
+        that a virtual machine can migrate between the hosts. "dmio move" later moves the mirror here.
+
         A LEG is a file, a block device, an NBD export (nbd://HOST[:PORT]/NAME or
         nbd+unix:///NAME?socket=PATH) or another device of this daemon (dm:NAME). A SIZE is in bytes
         unless it has a suffix: K, M, G and T (or KiB, MiB, GiB and TiB) are powers of 1024, and s means
@@ -85,7 +89,11 @@ export function addCreate(program: Command): void {
       '--shrink',
       'with --from, run e2fsck and resize2fs if an ext2/3/4 filesystem does not fit; make a backup first, because resize2fs must not be interrupted',
     )
-    .option('--table <TABLE>', TABLE_HELP);
+    .option('--table <TABLE>', TABLE_HELP)
+    .option(
+      '--forward <URI>',
+      'forward clients to the mirror that another dmiod serves at this NBD URI',
+    );
   addLayoutFlags(command);
   addStoreFlags(command, SNAPSHOT_SPACE_HELP);
   addOptionFlags(command);
@@ -102,8 +110,9 @@ export function addCreate(program: Command): void {
     "dmio create part --table '0 2048 linear /srv/a.img 0'",
   );
   command.action(async (name: string, options: CreateOptions) => {
-    if ((options.mirror === undefined) === (options.table === undefined)) {
-      command.error('error: specify either --mirror LEG LEG... or --table TABLE');
+    const kinds = [options.mirror, options.table, options.forward];
+    if (kinds.filter((kind) => kind !== undefined).length !== 1) {
+      command.error('error: specify either --mirror LEG LEG... or --table TABLE or --forward URI');
     }
     if (options.shrink === true && options.from === undefined)
       command.error('error: --shrink requires --from LEG');
@@ -131,6 +140,7 @@ async function create(
     ...toStoreArgs(options),
     options: readOptionFlags(options),
     mirror,
+    forward: options.forward,
     from: options.from === undefined ? undefined : resolveLegPath(options.from),
     table: table === '-' ? readFileSync(0, 'utf8') : table,
   };

@@ -80,6 +80,10 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
   const { restart = null } = infos[0] ?? {};
   // Give no hint if the table is unknown, which can happen for a failed device.
   if (restart === null) return [];
+  if (restart.options.includes('--forward'))
+    return [
+      `To start it again, run: dmio create ${[name, ...restart.options].map(shellQuote).join(' ')}`,
+    ];
   const { legs: allLegs = [], options = {}, cause } = devices[0] ?? {};
   if ((cause?.code === 'start-failed' ? cause.error.code : cause?.code) === 'taken-over') {
     return [

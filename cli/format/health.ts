@@ -96,11 +96,16 @@ export function describeHealth(device: DeviceStatus): Advice {
         },
       ];
     case 'SUSPENDED':
+      if (device.forward !== undefined) return [`${head} ${reason ?? ''}`];
       return [
         `${head} client requests are queued.`,
         { text: `To resume I/O, run: dmio resume ${shellQuote(name)}`, remedy: { kind: 'resume' } },
       ];
     case 'ONLINE':
+      if (device.forward !== undefined) {
+        const { host, uri } = device.forward;
+        return [`${head} it forwards its clients to host ${host} (${uri}).${warning}`];
+      }
       return [`${head} it is not a mirror, so it has no redundancy.${warning}`];
     case 'HEALTHY':
       return [`${head} ${describeRedundancy(device)}.${warning}`];

@@ -108,6 +108,8 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
   const targetSummary = legs.length === 0 ? what : `${what} ${formatLegLetters(legs)}`;
   const fields: string[][] = [];
   if (reason !== null) fields.push(['reason', reason]);
+  const { forward } = device;
+  if (forward !== undefined) fields.push(['server', `${forward.host}, ${forward.uri}`]);
   const firstLegRow = fields.length;
   for (const [i, text] of formatColumns(legs.map((leg) => formatLegRow(leg, legs))).entries()) {
     fields.push([`leg ${legs[i]?.index ?? i}`, text]);

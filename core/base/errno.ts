@@ -36,6 +36,8 @@ export const ERRNO = {
   EBADMSG: 74,
   EOVERFLOW: 75,
   EILSEQ: 84,
+  /** The bio must be submitted again when its device has resumed, like dm's DM_ENDIO_REQUEUE. */
+  ERESTART: 85,
   EOPNOTSUPP: 95,
   ENOTCONN: 107,
   ESHUTDOWN: 108,

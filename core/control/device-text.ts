@@ -57,6 +57,8 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
       return `every in-sync disk has been disconnected, so client I/O fails. Reconnect ${reason.legs.join(' and ')}, and dmiod restarts the mirror automatically`;
     case 'remote-leg-unavailable':
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
+    case 'no-serving-host':
+      return `clients wait, because ${reason.detail}. If the serving host has failed, power it off, and then run: dmio assemble LEG...`;
     case 'snapshot-store-unusable':
       return snapshotError('open the snapshot store', name, reason.failure).message;
     case 'snapshot-store-loading':

@@ -67,6 +67,10 @@ export const ERROR_EXIT = {
   'taken-over': EXIT.REFUSED,
   /** A mirror with a `core` or `disk` log was asked for something that dm-mirror cannot do. */
   'needs-native-log': EXIT.REFUSED,
+  /** The device only forwards its clients, and the command needs the host that serves the mirror. */
+  forwarded: EXIT.REFUSED,
+  /** The mirror, or the way in which the hosts reach each other, does not allow a move. */
+  'not-movable': EXIT.REFUSED,
   'would-lose-data': EXIT.REFUSED,
   'legs-differ': EXIT.DIFFER,
   /** A backup image does not match its checksums, or the files that accompany it are damaged. */

@@ -27,6 +27,13 @@ type DaemonEventData =
       readonly how: 'created' | 'assembled' | 'restarted';
     }
   | { readonly kind: 'device-removed'; readonly leg: null }
+  /** The mirror has moved here from `host` (role `serve`), or from here to `host` (role `forward`). */
+  | {
+      readonly kind: 'device-moved';
+      readonly leg: null;
+      readonly role: 'serve' | 'forward';
+      readonly host: string;
+    }
   /** Another program has disconnected `nbd`, the /dev/nbdN as which the device was attached. */
   | { readonly kind: 'device-disconnected'; readonly leg: null; readonly nbd: string }
   /**
@@ -121,6 +128,13 @@ export const EVENT_TYPES: {
       `device ${device} was ${how === 'assembled' ? 'assembled from its legs' : how}`,
   ),
   'device-removed': define(0x0d, 'info', 'quiet', (_, device) => `device ${device} was removed`),
+  'device-moved': define(
+    0x7a,
+    'info',
+    'quiet',
+    ({ role, host }, device) =>
+      `device ${device} has moved ${role === 'serve' ? 'here from' : 'to'} host ${host}`,
+  ),
   'device-failed': define(0x05, 'error', 'alert', ({ cause }, device) => {
     if (cause.code === 'start-failed')
       return `device ${device} failed to start: ${cause.error.message}`;

@@ -48,6 +48,7 @@ import type {
   LinesReport,
   ListReport,
   MessageReport,
+  MoveReport,
   RemoveReport,
   ResyncReport,
   ScrubReport,
@@ -128,13 +129,15 @@ const deviceArgs = {
 const COMMAND_ARGS = {
   create: z.strictObject({
     name: z.string(),
-    /** The legs of a new mirror. Exactly one of `mirror` and `table` must be given. */
+    /** The legs of a new mirror. Exactly one of `mirror`, `table` and `forward` must be given. */
     mirror: z.array(z.string()).optional(),
     /**
      * The lines of a device-mapper table, separated by newlines. Relative paths are resolved
      * against `cwd`.
      */
     table: z.string().optional(),
+    /** The URI of a mirror on another host, to which the device forwards its clients. */
+    forward: z.string().optional(),
     ...deviceArgs,
     ...storeArgs,
     /** The logical block size of a new mirror. The default depends on the legs. */
@@ -156,6 +159,14 @@ const COMMAND_ARGS = {
   }),
   /** With `force`, removes the device even if it is attached to a /dev/nbdN or has clients. */
   remove: z.strictObject({ name: z.string(), force: z.boolean().optional() }),
+  /** Moves the mirror of a forwarding device to this host. */
+  move: z.strictObject({
+    name: z.string(),
+    /** This host's names for the legs. By default, they are derived from those of the serving host. */
+    legs: z.array(z.string()).min(1).optional(),
+    /** The URI at which the serving host reaches the device, if that host cannot find it. */
+    uri: z.string().optional(),
+  }),
   ls: noArgs,
   /**
    * With `cells`, the result includes `regionMap`, a string of at most `cells` characters. Each
@@ -428,6 +439,7 @@ export interface CommandResults {
   create: CreateReport;
   assemble: AssembleReport;
   remove: RemoveReport;
+  move: MoveReport;
   ls: ListReport;
   status: StatusReport;
   'status-dm': LinesReport;

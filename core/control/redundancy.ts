@@ -86,9 +86,11 @@ export function needsAttention(device: DeviceStatus): boolean {
  */
 export function describeHealthyDevices(devices: readonly DeviceStatus[]): string {
   const mirrors = devices.filter(({ legs }) => legs.length > 0).length;
-  const others = devices.length - mirrors;
+  const forwarders = devices.filter(({ role }) => role === 'forward').length;
+  const others = devices.length - mirrors - forwarders;
   const parts = [];
   if (mirrors > 0) parts.push(`${mirrors} ${mirrors === 1 ? 'mirror' : 'mirrors'} in sync`);
+  if (forwarders > 0) parts.push(`${forwarders} forwarded to another host`);
   if (others > 0) parts.push(`${others} ${others === 1 ? 'device' : 'devices'} without redundancy`);
   return parts.join(', ');
 }

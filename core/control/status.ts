@@ -94,6 +94,8 @@ export type DeviceReason =
       readonly detail: string;
       readonly connectError: string | null;
     }
+  /** A forwarding device has no connection to a host that serves the mirror, so its clients wait. */
+  | { readonly code: 'no-serving-host'; readonly detail: string }
   /** The snapshot store cannot be opened, and no write may bypass it. */
   | { readonly code: 'snapshot-store-unusable'; readonly failure: SnapshotFailure }
   /** The device is starting, and its snapshots are not known yet. */
@@ -144,6 +146,10 @@ export interface DeviceStatus {
    */
   readonly target: string | null;
   readonly state: DeviceState;
+  /** Whether this host serves the mirror or forwards its clients. Absent for other devices. */
+  readonly role?: 'serve' | 'forward';
+  /** The host to which a forwarding device sends its clients' requests. Absent for other devices. */
+  readonly forward?: { readonly host: string; readonly uri: string };
   /**
    * Whether the mirror continues or suspends I/O when it loses a remote leg. Suspending prevents a
    * split brain, in which another host starts the same mirror from that leg.
@@ -321,6 +327,16 @@ export interface AssembleReport {
   readonly legs: readonly LegStatus[];
   /** The given legs that were skipped because they are not usable legs of this mirror. */
   readonly leftOut: readonly string[];
+}
+
+export interface MoveReport {
+  readonly name: string;
+  /** This host, which now serves the mirror. */
+  readonly host: string;
+  /** The host that served the mirror before, or null if the command had nothing to do. */
+  readonly from: string | null;
+  /** The time from the request for the mirror until this host served I/O. */
+  readonly pausedMs: number;
 }
 
 export interface ConfirmFencedReport {

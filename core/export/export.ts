@@ -125,6 +125,8 @@ export class Export implements ServedExport {
   owner: string | null = null;
   /** The number of requests that have started and not yet completed, including on snapshots. */
   requestsInFlight = 0;
+  /** The number of bios at the device, except flushes, which can also wait in a suspended device. */
+  biosInFlight = 0;
   /**
    * True while another dmiod device uses this device as its backing storage (is stacked on it),
    * which makes the export read-only for clients.
@@ -203,6 +205,12 @@ export class Export implements ServedExport {
     const device = this.parent === undefined ? this.history?.incoming : undefined;
     this.incomingExport ??= device && new Export({ name: device.name, device, parent: this });
     return this.incomingExport;
+  }
+
+  /** Forgets the exports of the previous snapshot layer, after the device has been replaced. */
+  resetHistory(): void {
+    this.incomingExport = undefined;
+    this.snapshots.refresh();
   }
 
   private exportSnapshot(snapshot: Checkpoint): Export {

@@ -496,8 +496,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
    * the block for writing: a WRITE merges the block with its payload, and a WRITE_ZEROES zeroes the
    * requested bytes in the block.
    *
-   * If the bio failed, there are three cases:
+   * If the bio failed, there are four cases:
    *
+   * - A forwarder has lost its connection (ERESTART). The request waits as for a suspended device.
    * - The bio is a read, and a timed-out I/O still pins the slot. The session quarantines the slot,
    *   and the request is retried in a new one.
    * - The bio is a read, and a timed-out I/O pinned the slot but has since completed. The request
@@ -506,10 +507,12 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
    */
   endIo(bio: Bio): void {
     assert(bio === this.bio, 'completion for a bio of another request');
+    if (bio.op !== REQ_OP.FLUSH) this.target.biosInFlight -= 1;
     if (this.isLong && !hasData(bio.op))
       this.target.zeroing.onComplete(bio.sectors, this.bioSubmittedMs);
     if (bio.error !== 0) {
-      if (bio.op !== REQ_OP.READ || !this.bufferRef.wasPinned) this.onError(bio.error);
+      if (bio.error === ERRNO.ERESTART) this.owner.onDeviceSuspended(this);
+      else if (bio.op !== REQ_OP.READ || !this.bufferRef.wasPinned) this.onError(bio.error);
       else if (this.bufferRef.isPinned) this.owner.onBufferQuarantined(this);
       else this.retry();
       return;
@@ -734,6 +737,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     if (!hasData(op)) bio.vecCount = 0;
     bio.error = 0;
     if (this.isLong && !hasData(op)) this.bioSubmittedMs = this.target.zeroing.onSubmit(sectors);
+    if (op !== REQ_OP.FLUSH) this.target.biosInFlight += 1;
     this.target.device.submit(bio);
   }
 

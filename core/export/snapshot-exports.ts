@@ -41,7 +41,7 @@ export class SnapshotExports<E extends { readonly connections: number }> {
   }
 
   /** Returns the current snapshots, and forgets the unused exports of all others. */
-  private refresh(): readonly Checkpoint[] {
+  refresh(): readonly Checkpoint[] {
     const snapshots = this.getCheckpoints().filter(({ kind }) => kind === 'snapshot');
     const eras = new Set(snapshots.map(({ era }) => era));
     for (const [era, { connections }] of this.byEra) {

@@ -8,7 +8,8 @@
  *
  * 1. STARTTLS, if the caller wants TLS.
  * 2. WRITER, if the caller is a mirror. This dmiod extension identifies the mirror, so that the
- *    server can keep a second host from writing to the same export (writer.ts).
+ *    server can keep a second host from writing to the same export (writer.ts). A forwarder
+ *    sends HANDOVER instead (core/handover).
  * 3. STRUCTURED_REPLY, and if the server agrees, SET_META_CONTEXT for base:allocation.
  *    A caller that passes a `Discovery` first receives the results of LIST and LIST_META_CONTEXT,
  *    and then chooses the export and the context.
@@ -93,6 +94,11 @@ export interface Discovery {
   readonly listing?: { readonly query: string; onContext(name: string): void };
   /** The context to select instead of base:allocation. Its ID is reported as `allocationId`. */
   readonly context?: string;
+  /**
+   * If present, HANDOVER is sent with this message. Unless `onAnswer` returns true, the handshake
+   * then ends with ABORT.
+   */
+  readonly handover?: { readonly message: Uint8Array; onAnswer(answer: Uint8Array): boolean };
 }
 
 /**
@@ -103,7 +109,13 @@ export interface Discovery {
 const CLIENT_HANDSHAKE_STATES = {
   GREETING: {
     comment: 'waiting for the 18-byte greeting',
-    next: { mirror: 'WRITER', plain: 'STRUCTURED', tls: 'STARTTLS', refused: 'CLOSED' },
+    next: {
+      mirror: 'WRITER',
+      forwarder: 'HANDOVER',
+      plain: 'STRUCTURED',
+      tls: 'STARTTLS',
+      refused: 'CLOSED',
+    },
   },
   STARTTLS: {
     comment: 'STARTTLS was sent; a refusal fails the handshake',
@@ -111,11 +123,15 @@ const CLIENT_HANDSHAKE_STATES = {
   },
   TLS: {
     comment: 'the caller runs the TLS handshake and then calls onTlsEstablished',
-    next: { mirror: 'WRITER', secured: 'STRUCTURED', refused: 'CLOSED' },
+    next: { mirror: 'WRITER', forwarder: 'HANDOVER', secured: 'STRUCTURED', refused: 'CLOSED' },
   },
   WRITER: {
     comment: 'WRITER was sent; only dmiod servers support it',
     next: { answered: 'STRUCTURED', refused: 'CLOSED' },
+  },
+  HANDOVER: {
+    comment: 'HANDOVER was sent; pieces of the answer arrive until the ACK',
+    next: { opened: 'STRUCTURED', ended: 'CLOSED' },
   },
   STRUCTURED: {
     comment: 'STRUCTURED_REPLY was sent; a refusal is not fatal',
@@ -161,6 +177,7 @@ const INACTIVE_STATES: ReadonlySet<ClientHandshakeState> = new Set([
 const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> = {
   STARTTLS: OPTION.STARTTLS,
   WRITER: OPTION.WRITER,
+  HANDOVER: OPTION.HANDOVER,
   STRUCTURED: OPTION.STRUCTURED_REPLY,
   LIST: OPTION.LIST,
   LIST_CONTEXTS: OPTION.LIST_META_CONTEXT,
@@ -198,6 +215,7 @@ export class ClientHandshake {
   private exportName: string;
   private readonly discovery: Discovery;
   private readonly exports = new Map<string, string>();
+  private readonly handoverAnswer: number[] = [];
   private readonly sink: ByteSink;
   private readonly wantsTls: boolean;
   private readonly writer: WriterRequest | undefined;
@@ -338,10 +356,16 @@ export class ClientHandshake {
   }
 
   /**
-   * Sends the first option after the greeting or TLS: WRITER for a mirror, otherwise
-   * STRUCTURED_REPLY.
+   * Sends the first option after the greeting or TLS: HANDOVER for a forwarder, WRITER for a
+   * mirror, otherwise STRUCTURED_REPLY.
    */
   private sendFirstOption(): void {
+    const { handover } = this.discovery;
+    if (handover !== undefined) {
+      this.sendOption(OPTION.HANDOVER, encodeHandoverRequest(this.exportName, handover.message));
+      this.transition('HANDOVER', SIZE.OPTION_REPLY);
+      return;
+    }
     if (this.writer === undefined) {
       this.requestStructuredReplies();
       return;
@@ -363,6 +387,21 @@ export class ClientHandshake {
     else if (type === REPLY.ERR_TLS_REQD) this.fail(TLS_REQUIRED);
     else if (isErrorReply(type)) this.refuseExport(lengthBytes);
     else this.fail(`unexpected reply ${getConstantName(REPLY, type)} to WRITER`);
+  }
+
+  /** Collects the answer to HANDOVER, and lets the caller decide whether to open the export. */
+  private onHandover(lengthBytes: number): void {
+    const type = this.replyType;
+    if (type === REPLY.HANDOVER) this.handoverAnswer.push(...this.buffer.subarray(0, lengthBytes));
+    else if (type === REPLY.ERR_UNSUP) this.fail('the server is not dmiod, or is an older version');
+    else if (type === REPLY.ERR_TLS_REQD) this.fail(TLS_REQUIRED);
+    else if (type !== REPLY.ACK) this.refuseExport(lengthBytes);
+    else if (this.discovery.handover?.onAnswer(Uint8Array.from(this.handoverAnswer)) === true)
+      this.requestStructuredReplies();
+    else {
+      this.sendOption(OPTION.ABORT, new Uint8Array(0));
+      this.fail('the export was not opened');
+    }
   }
 
   /** Sends the STRUCTURED_REPLY option, which asks the server to use structured replies. */
@@ -405,6 +444,7 @@ export class ClientHandshake {
     this.expectedBytes = SIZE.OPTION_REPLY;
     if (this.currentState === 'STARTTLS') this.onStartTls(lengthBytes);
     else if (this.currentState === 'WRITER') this.onWriter(lengthBytes);
+    else if (this.currentState === 'HANDOVER') this.onHandover(lengthBytes);
     else if (this.currentState === 'STRUCTURED') this.onStructured(lengthBytes);
     else if (this.currentState === 'LIST') this.onList(lengthBytes);
     else if (this.currentState === 'LIST_CONTEXTS') this.onListContexts(lengthBytes);
@@ -707,6 +747,16 @@ function encodeGoRequest(exportName: string): Uint8Array {
   data.set(name, 4);
   view.setUint16(4 + name.length, infos.length);
   for (const [i, info] of infos.entries()) view.setUint16(6 + name.length + 2 * i, info);
+  return data;
+}
+
+/** Returns the data of a HANDOVER option: u32 name length, export name, message. */
+function encodeHandoverRequest(exportName: string, message: Uint8Array): Uint8Array {
+  const name = encodeUtf8(exportName) ?? new Uint8Array(0);
+  const data = new Uint8Array(4 + name.length + message.length);
+  new DataView(data.buffer).setUint32(0, name.length);
+  data.set(name, 4);
+  data.set(message, 4 + name.length);
   return data;
 }
 

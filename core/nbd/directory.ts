@@ -94,9 +94,16 @@ export interface ClientPolicy {
   isReserved?(target: NegotiableExport): boolean;
   /**
    * Returns true if options that concern the export must wait, because its device is starting. The
-   * empty name stands for both the default export and the list of exports.
+   * empty name stands for both the default export and the list of exports. `mayOpen` is true for
+   * the options with which a client describes or opens the export.
    */
-  isStarting?(exportName: string): boolean;
+  isStarting?(exportName: string, mayOpen: boolean): boolean;
+  /**
+   * Returns the answer to the message in a HANDOVER option, or undefined if the answer is not ready.
+   * The handshake then waits as for a starting device, and calls this method again. If this method
+   * is absent, the server does not support the option.
+   */
+  answerHandover?(target: NegotiableExport, message: Uint8Array): Uint8Array | undefined;
 }
 
 /**

@@ -13,7 +13,7 @@
  *
  * Besides the standard options, the server supports WRITER. With this dmiod extension, a mirror
  * that uses the export as a leg identifies itself, so that only one host at a time can write
- * (writer.ts).
+ * (writer.ts). A second extension, HANDOVER, carries the messages of core/handover.
  */
 
 import { assert } from '../base/assert.ts';
@@ -44,6 +44,7 @@ import {
   type InfoRequest,
   listContexts,
   parseContextRequest,
+  parseHandoverRequest,
   selectContexts,
 } from './option-request.ts';
 import { decodeUtf8 } from '../base/utf8.ts';
@@ -237,6 +238,7 @@ export class ServerHandshake<E extends NegotiableExport> {
           this.awaitedExport = this.findStartingExport();
           if (this.awaitedExport !== undefined) return;
           this.onData();
+          if (this.isWaiting) return;
           break;
         case 'SKIP':
           this.onSkipped();
@@ -249,11 +251,16 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
   }
 
+  private get isWaiting(): boolean {
+    return this.awaitedExport !== undefined;
+  }
+
   /** Returns the name of the export that the buffered option concerns, if that export is starting. */
   private findStartingExport(): string | undefined {
     if (this.policy.isStarting === undefined) return undefined;
     const name = this.parseExportName();
-    return name !== undefined && this.policy.isStarting(name) ? name : undefined;
+    const mayOpen = this.option !== OPTION.LIST && this.option !== OPTION.HANDOVER;
+    return name !== undefined && this.policy.isStarting(name, mayOpen) ? name : undefined;
   }
 
   /** Returns the export name in the buffered option, '' for LIST, or undefined if there is none. */
@@ -261,6 +268,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     const { option, buffer, expectedBytes } = this;
     if (option === OPTION.LIST) return '';
     if (option === OPTION.EXPORT_NAME) return decodeUtf8(buffer, 0, expectedBytes);
+    if (option === OPTION.HANDOVER) return parseHandoverRequest(buffer, expectedBytes)?.exportName;
     const isInfo = option === OPTION.INFO || option === OPTION.GO;
     if (!isInfo && option !== OPTION.LIST_META_CONTEXT && option !== OPTION.SET_META_CONTEXT)
       return undefined;
@@ -362,10 +370,11 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   /**
-   * Returns true for a standard option that the server implements, and for WRITER if the policy has
-   * `authorizeWriter`.
+   * Returns true for a standard option that the server implements, and for an extension that the
+   * policy implements.
    */
   private isOptionSupported(): boolean {
+    if (this.option === OPTION.HANDOVER) return this.policy.answerHandover !== undefined;
     return this.option === OPTION.WRITER
       ? this.policy.authorizeWriter !== undefined
       : isStandardOption(this.option);
@@ -451,6 +460,9 @@ export class ServerHandshake<E extends NegotiableExport> {
       case OPTION.SET_META_CONTEXT:
         this.onContexts(lengthBytes);
         return;
+      case OPTION.HANDOVER:
+        this.onHandover(lengthBytes);
+        return;
       case OPTION.WRITER:
         this.writer = decodeWriter(this.buffer.subarray(0, lengthBytes));
         if (this.writer !== undefined) this.replyAndContinue(REPLY.ACK);
@@ -463,6 +475,31 @@ export class ServerHandshake<E extends NegotiableExport> {
         );
         this.onInfoOrGo(lengthBytes);
     }
+  }
+
+  /** Passes the message of a client with write access to the policy, and sends or awaits the answer. */
+  private onHandover(lengthBytes: number): void {
+    const request = parseHandoverRequest(this.buffer, lengthBytes);
+    if (request === undefined) {
+      this.replyAndContinue(REPLY.ERR_INVALID, 'HANDOVER: invalid export name');
+      return;
+    }
+    const found = this.findAccessibleExport(request.exportName);
+    if (found === undefined) return;
+    if (this.policy.getAccess(found) !== ACCESS.WRITE) {
+      this.deny(REPLY.ERR_POLICY, `this client may not write to export "${found.name}"`);
+      return;
+    }
+    const answer = this.policy.answerHandover?.(found, request.message);
+    if (answer === undefined) {
+      this.awaitedExport = request.exportName;
+      return;
+    }
+    for (let at = 0; at < answer.length; at += LIMIT.STRING_BYTES) {
+      const piece = answer.subarray(at, at + LIMIT.STRING_BYTES);
+      this.sink.write(reply.optionReply(this.option, REPLY.HANDOVER, piece));
+    }
+    this.replyAndContinue(REPLY.ACK);
   }
 
   private replyAndContinue(type: ReplyType, text = ''): void {

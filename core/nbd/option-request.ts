@@ -115,6 +115,21 @@ export function selectContexts(
   ];
 }
 
+/**
+ * Parses the data of a HANDOVER option: u32 name length, export name, message. Returns undefined if
+ * the data is malformed.
+ */
+export function parseHandoverRequest(
+  bytes: Uint8Array,
+  lengthBytes: number,
+): { readonly exportName: string; readonly message: Uint8Array } | undefined {
+  if (lengthBytes < WORD_BYTES) return undefined;
+  const nameEnd = WORD_BYTES + new DataView(bytes.buffer, bytes.byteOffset).getUint32(0);
+  const exportName = nameEnd > lengthBytes ? undefined : decodeUtf8(bytes, WORD_BYTES, nameEnd);
+  if (exportName === undefined) return undefined;
+  return { exportName, message: bytes.slice(nameEnd, lengthBytes) };
+}
+
 /** The decoded data of an INFO or GO option. Requests for unknown information types are ignored. */
 export interface InfoRequest {
   readonly exportName: string;

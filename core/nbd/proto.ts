@@ -64,6 +64,8 @@ export const OPTION = {
    * A dmiod extension with which a mirror identifies itself (writer.ts). The value is ASCII "DMIO".
    */
   WRITER: 0x444d494f,
+  /** A dmiod extension for forwarding and moves (core/handover). The value is ASCII "DMHO". */
+  HANDOVER: 0x444d484f,
 } as const;
 
 const REPLY_ERROR = 0x80000000;
@@ -74,6 +76,8 @@ export const REPLY = {
   SERVER: 2,
   INFO: 3,
   META_CONTEXT: 4,
+  /** A dmiod extension: one piece of the answer to HANDOVER. An ACK follows the last piece. */
+  HANDOVER: 0x444d04,
   ERR_UNSUP: REPLY_ERROR + 1,
   ERR_POLICY: REPLY_ERROR + 2,
   ERR_INVALID: REPLY_ERROR + 3,

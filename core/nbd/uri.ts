@@ -115,6 +115,28 @@ export function getExportKey({ address, exportName }: NbdUri): string {
   return `${endpoint}/${exportName}`;
 }
 
+/** Returns the text that `parseNbdUri` reads as `uri`, without the parameters that have their default. */
+export function formatUri({ address, tls, exportName, timeoutMs, connections }: NbdUri): string {
+  const isUnix = address.kind === 'unix';
+  const host = isUnix ? UNIX_SERVER_NAME : address.host;
+  const port = isUnix || address.port === DEFAULT_PORT ? '' : `:${address.port}`;
+  const user = tls?.psk ? `${encodeURIComponent(tls.psk.identity)}@` : '';
+  const authority = isUnix ? user : `${user}${host.includes(':') ? `[${host}]` : host}${port}`;
+  const parameters = Object.entries({
+    socket: isUnix ? address.path : null,
+    'tls-certificates': tls?.certificates ?? null,
+    'tls-hostname': tls?.psk === null && tls.serverName !== host ? tls.serverName : null,
+    'tls-psk-file': tls?.psk?.file ?? null,
+    timeout: timeoutMs === DEFAULT_TIMEOUT_MS ? null : timeoutMs / 1000,
+    connections: connections === DEFAULT_CONNECTIONS ? null : connections,
+  }).flatMap(([key, value]) =>
+    value === null ? [] : `${key}=${encodeURIComponent(value).replaceAll('%2F', '/')}`,
+  );
+  const scheme = `${tls === null ? 'nbd' : 'nbds'}${isUnix ? '+unix' : ''}`;
+  const query = parameters.length === 0 ? '' : `?${parameters.join('&')}`;
+  return `${scheme}://${authority}/${encodeURIComponent(exportName)}${query}`;
+}
+
 interface QueryOptions {
   readonly socket: string | undefined;
   readonly timeoutMs: number;

@@ -11,6 +11,7 @@ import { isLegUri } from '../../core/control/leg-name.ts';
 import { parseArgs } from '../../core/control/messages.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import { PROTOCOL_VERSION, VERSION } from '../../core/control/version.ts';
+import { parseNbdUri } from '../../core/nbd/uri.ts';
 import { resolvePathOptions, parseTableOption } from '../config/load.ts';
 import { validateLegs } from '../devices/create/spec.ts';
 import type { Attachments } from '../attach/attachments.ts';
@@ -113,6 +114,11 @@ const COMMANDS: Commands = {
       ...(warnings.length > 0 && { warnings }),
     };
   },
+  move: (args, { manager }) => {
+    for (const uri of [...(args.legs ?? []), ...(args.uri === undefined ? [] : [args.uri])])
+      checkNbdUri(uri);
+    return manager.handover.move(args);
+  },
   /** Returns the name, size, target type, state and URI of every device. */
   ls: async (_, { manager }) => {
     const found = await manager.status();
@@ -139,7 +145,9 @@ const COMMANDS: Commands = {
   attach: (args, { manager, attachments }) =>
     args.readOnly === true
       ? attachments.attach(args)
-      : manager.server.clients.admitAttachment(args.name, () => attachments.attach(args)),
+      : manager.handover.admitAttachment(args.name, () =>
+          manager.server.clients.admitAttachment(args.name, () => attachments.attach(args)),
+        ),
   detach: ({ target, force }, { attachments }) => attachments.detach(target, force === true),
   /** Lists the /dev/nbdN attachments. */
   attached: (_, { attachments }) => attachments.report(),
@@ -211,6 +219,8 @@ const COMMANDS: Commands = {
   /** Changes options of a running device, and returns the effective value of every option. */
   set: async ({ name, options }, { manager, getOptionWarnings }, signal) => {
     const device = await manager.runExclusive(name, (found) => setOptions(found, options), signal);
+    // Forwarders learn of the option when they reconnect.
+    if (options.exclusive !== undefined) manager.server.forwarding.dropForwarders(name);
     const status = await device.status(null, 0);
     const writers = options.exclusive === true ? manager.server.clients.describeWriters(name) : [];
     const shared =
@@ -400,6 +410,7 @@ async function resize(
   const sizes = await manager.withDeviceLock(name, (device, context) =>
     resizeDevice(device, request, context, signal),
   );
+  manager.server.forwarding.dropForwarders(name);
   const notified = attachments.propagateSize(name, sizes.sizeBytes);
   const warnings = [...notified.warnings, ...getWarnings(name)];
   const closed = reconnect === true && {
@@ -416,8 +427,12 @@ async function clients(
   // An admission needs a running device, and the other actions need a device that exists.
   if (action === 'admit-one' || !manager.isFailed(name)) manager.gate.getRunning(name);
   const registry = manager.server.clients;
-  if (action === 'admit-one') registry.admitOne(name);
+  if (action === 'admit-one') {
+    await manager.handover.relayAdmission(name);
+    registry.admitOne(name);
+  }
   const forgotten = action === 'forget' ? await registry.forget(name) : [];
+  manager.handover.onClientLeft(name);
   const [exclusive, admitsOneForMs] = [manager.isExclusive(name), registry.getAdmissionMs(name)];
   return { name, exclusive, admitsOneForMs, clients: registry.list(name), forgotten };
 }
@@ -428,12 +443,34 @@ async function create(
   { manager, getUri }: CommandContext,
 ): Promise<CommandResults['create']> {
   const { name } = args;
-  const { device, createdLegs } = await manager.create({
-    ...argsToDeviceRequest(args),
-    epoch: args.epoch,
-  });
+  const { device, createdLegs } = await (args.forward === undefined
+    ? manager.create({ ...argsToDeviceRequest(args), epoch: args.epoch })
+    : manager.createForwarder(name, checkForwardArgs(args)));
   const { sizeBytes } = device.exported;
   return { name, sizeBytes, uri: getUri(name), createdLegs };
+}
+
+/** Returns the URI of `create --forward`, which takes everything else from the serving host. */
+function checkForwardArgs({
+  forward = '',
+  name: _,
+  cwd: _cwd,
+  options,
+  ...rest
+}: CommandArgs<'create'>): string {
+  const isGiven = (value: unknown): boolean =>
+    value !== undefined && value !== false && JSON.stringify(value) !== '[]';
+  if (Object.values({ ...rest, ...options }).some(isGiven)) {
+    const reason = 'the device has the size and the options of the mirror on the serving host';
+    throw new ControlError('bad-argument', `--forward takes no other options, because ${reason}`);
+  }
+  checkNbdUri(forward);
+  return forward;
+}
+
+function checkNbdUri(text: string): void {
+  const uri = parseNbdUri(text);
+  if (typeof uri === 'string') throw new ControlError('bad-argument', `${text}: ${uri}`);
 }
 
 /**
@@ -524,7 +561,7 @@ function checkAbsolutePath(leg: string): void {
  *   path
  */
 function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
-  const { cwd, force, table: _, ...rest } = args;
+  const { cwd, force, table: _, forward: _forward, ...rest } = args;
   for (const leg of args.mirror ?? []) if (leg !== '') checkAbsolutePath(leg);
   return {
     ...rest,

@@ -14,7 +14,19 @@ import type { StateStore } from '../state/store.ts';
 import type { ReAddPolicy } from './manage/auto-re-add.ts';
 import type { DeviceStack } from '../legs/stack.ts';
 
+/** What a forwarding device (handover/forwarding.ts) needs from its daemon. */
+export interface ForwardingHost {
+  /** Returns true if a client has the device open, or is about to open it. */
+  hasClients(name: string): boolean;
+  /** Returns true if the device has a connected or expected writer, or is attached for writing. */
+  hasWriters(name: string): boolean;
+  /** Begins to take the granted mirror, unless the device is busy. Returns why clients wait meanwhile. */
+  startTake(name: string, epoch: number): string;
+  onResized(name: string): void;
+}
+
 export interface DeviceContext {
+  readonly forwardingHost: ForwardingHost;
   /** Finds other devices of this daemon, so that they can be used as legs (`dm:NAME`). */
   readonly stack: DeviceStack;
   /** The services that device-mapper targets need, such as the event loop and the logger. */

@@ -34,11 +34,13 @@ import { PersistedLegList } from './manage/context.ts';
 import { TruncationWatcher } from './manage/truncation-watch.ts';
 import { RemovedDiskWatcher } from './manage/removed-disks.ts';
 import { LegManager } from './manage/commands.ts';
+import { Forwarding } from './handover/forwarding.ts';
 import { AutoReAdd } from './manage/auto-re-add.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { formatPrintedTable, describeRestart } from '../table/print.ts';
 import { describeShutdownError, type Runner } from '../runtime/runner.ts';
 import { saveWriteStamps } from './checks/external-writes.ts';
+import { describeForwarder } from './failed-device.ts';
 import type { DeviceContext } from './context.ts';
 import {
   nextState,
@@ -55,10 +57,11 @@ import { mergeOptions, withDefaults } from '../../core/control/options.ts';
  * - `kernel-log`: a mirror with dm-mirror's `core` or `disk` log. It does only what dm-mirror does:
  *   serve, fail a leg and resync.
  * - `targets`: a table without a mirror.
+ * - `forward`: a device that passes its clients' requests to the host that serves the mirror.
  * - `read-only`: any device whose legs are open read-only. The layers below would report a change
  *   as successful without writing it.
  */
-export type DeviceKind = 'native-log' | 'kernel-log' | 'targets' | 'read-only';
+export type DeviceKind = 'native-log' | 'kernel-log' | 'targets' | 'forward' | 'read-only';
 
 export interface DeviceOptions {
   readonly definition: DeviceDefinition;
@@ -90,6 +93,8 @@ export class Device {
   /** True while a restore or replication has reserved the device. */
   isReceiving = false;
   readonly log: Log;
+  /** The connection to the serving host, or null unless the device forwards its clients. */
+  readonly forwarding: Forwarding | null;
   private currentState: ManagementState = { kind: 'active' };
   private readonly autoReAdd: AutoReAdd;
   private readonly removedDisks: RemovedDiskWatcher;
@@ -170,9 +175,11 @@ export class Device {
     if (definition.spec.kind === 'mirror') this.removedDisks.schedule();
     this.truncationWatcher = new TruncationWatcher(name, runner, currentLegs, log);
     this.legManager.beforeChange = () => this.truncationWatcher.poll();
+    this.forwarding = definition.forward ? new Forwarding(this, context.forwardingHost) : null;
   }
 
   get kind(): DeviceKind {
+    if (this.definition.forward !== undefined) return 'forward';
     if (this.currentLegs.isReadOnly) return 'read-only';
     if (this.definition.spec.kind !== 'mirror') return 'targets';
     return this.capabilities.canAssemble ? 'native-log' : 'kernel-log';
@@ -227,8 +234,13 @@ export class Device {
     const { awaitedLegs } = this.removedDisks;
     const removal =
       awaitedLegs.length === 0 ? null : ({ code: 'disks-removed', legs: awaitedLegs } as const);
+    const detail = this.forwarding?.problem ?? null;
+    const waiting = detail === null ? null : ({ code: 'no-serving-host', detail } as const);
     const cause =
-      removal ?? this.recordWriter?.writeError ?? (state === 'failed' ? failure : warning);
+      removal ??
+      waiting ??
+      this.recordWriter?.writeError ??
+      (state === 'failed' ? failure : warning);
     const checksums = runtimeStatus.keepsChecksums ? 'on' : 'off';
     const options = withDefaults(mergeOptions(this.definition.options, { checksums }));
     const grownLegs = listGrownLegs(this);
@@ -236,7 +248,9 @@ export class Device {
       name: this.name,
       sizeBytes,
       target: [...new Set(listTargetTypes(spec))].join('+'),
-      state: removal === null ? state : 'failed',
+      state: removal === null ? (waiting === null ? state : 'suspended') : 'failed',
+      ...(this.kind === 'native-log' && state !== 'failed' && { role: 'serve' }),
+      ...describeForwarder(this.definition),
       onPeerLoss: options.onPeerLoss,
       options,
       waitsFor: runtimeStatus.waitsFor,
@@ -325,7 +339,7 @@ export class Device {
     const { sizeBytes, spec, eventNr } = await this.runner.call('status', null);
     return {
       name: this.name,
-      uuid: this.definition.setUuid,
+      uuid: this.definition.forward?.mirrorUuid ?? this.definition.setUuid,
       state: this.isSuspended ? 'SUSPENDED' : 'ACTIVE',
       tables: this.inactiveTable === null ? ['live'] : ['live', 'inactive'],
       readOnly: this.exported.readOnly,
@@ -361,6 +375,7 @@ export class Device {
 
   /** Returns the paths of all backing devices, in table order and without duplicates. */
   async deps(): Promise<readonly string[]> {
+    if (this.forwarding !== null) return [this.forwarding.record.uri];
     return listDevicePaths((await this.runner.call('status', null)).spec);
   }
 
@@ -413,14 +428,14 @@ export class Device {
   }
 
   /**
-   * Permanently stops leg commands, automatic re-adds and the polling for truncated leg files, and
+   * Permanently stops leg commands, automatic re-adds, forwarding and the polling for truncated leg files, and
    * waits for the change in progress.
    */
   async stopLegChanges(): Promise<void> {
     this.autoReAdd.stop();
     this.removedDisks.stop();
     this.truncationWatcher.stop();
-    await this.legManager.stop();
+    await Promise.all([this.legManager.stop(), this.forwarding?.stop()]);
   }
 
   /**

@@ -171,6 +171,7 @@ export function getRecordedStatus(
     name,
     sizeBytes: record && getRecordedSizeBytes(record),
     target: record && [...new Set(listTargetTypes(record.spec))].join('+'),
+    ...(record && describeForwarder(record)),
     onPeerLoss: options.onPeerLoss,
     options,
     waitsFor: [],
@@ -191,6 +192,13 @@ export function getRecordedStatus(
     regionMap: null,
     legs: record?.mirror?.legs.map((leg, i) => toLegStatus(leg, i, missingLegs)) ?? [],
   };
+}
+
+/** Returns the status fields that only a forwarding device has. */
+export function describeForwarder({
+  forward,
+}: Pick<DeviceRecord, 'forward'>): Pick<DeviceStatus, 'role' | 'forward'> {
+  return forward ? { role: 'forward', forward: { host: forward.host, uri: forward.uri } } : {};
 }
 
 function getRecordedSizeBytes({ spec, mirror }: DeviceRecord): number {

@@ -51,6 +51,8 @@ const RULES: Rules = {
   create: ALWAYS,
   assemble: ALWAYS,
   remove: ALWAYS,
+  // A move waits for another move of the device, and then checks the device itself.
+  move: ALWAYS,
   ls: ALWAYS,
   status: ALWAYS,
   'status-dm': ALWAYS,
@@ -74,7 +76,7 @@ const RULES: Rules = {
   // A resume also starts a device that has failed.
   resume: ALWAYS,
 
-  attach: rule('attach', RUNNING, ANY_KIND),
+  attach: rule('attach', RUNNING, [...ANY_KIND, 'forward']),
   message: rule('send a message to', RUNNING, ANY_KIND),
   suspend: rule('suspend', OWNED, ANY_KIND),
   reload: rule('reload', OWNED, WRITABLE),
@@ -119,6 +121,8 @@ const RULES: Rules = {
 export interface GateHost {
   /** @throws ControlError if the device does not exist or is not running */
   getRunning(name: string): Pick<Device, 'state' | 'kind'>;
+  /** Returns the serving host if the device forwards its clients. */
+  findServingHost(name: string): string | undefined;
   /** Returns true while a command holds the name lock. */
   isLocked(name: string): boolean;
 }
@@ -137,6 +141,15 @@ export function checkCommand<C extends CommandName>(
     const { members } = args as CommandArgs<'snapshot-create-group'>;
     for (const member of members) checkCommand(host, 'snapshot-create', member);
   }
+  if (command === 'snapshot-ls' || command === 'wait') {
+    const { name = '', isStarted, eventNr } = args as Partial<CommandArgs<'wait'>>;
+    if (isStarted !== true && eventNr === undefined)
+      checkNotForwarded(
+        host,
+        name,
+        `cannot ${command === 'wait' ? 'wait for the legs' : 'list the snapshots'} of ${name}`,
+      );
+  }
   const entry = RULES[command] as Rule | ((args: unknown) => Rule) | null;
   if (entry === ALWAYS) return;
   const { name } = args as { name: string };
@@ -152,6 +165,7 @@ export function checkModifiable(host: GateHost, name: string): void {
 function checkRule(host: GateHost, name: string, { verb, states, kinds }: Rule): void {
   const { state, kind } = host.getRunning(name);
   const action = `cannot ${verb} ${name}`;
+  if (!kinds.includes('forward')) checkNotForwarded(host, name, action);
   if (!kinds.includes(kind)) throw wrongKindError(action, name, kind);
   if (states.includes(state.kind)) return;
   if (state.kind === 'taken-over')
@@ -163,6 +177,15 @@ function checkRule(host: GateHost, name: string, { verb, states, kinds }: Rule):
       ? `it is suspended. To resume it, run: dmio resume ${shellQuote(name)}`
       : 'it has an inactive table. Activate it with dmio resume, or discard it with dmio clear';
   throw new ControlError('busy', `${action}: ${reason}`);
+}
+
+function checkNotForwarded(host: GateHost, name: string, action: string): void {
+  const servingHost = host.findServingHost(name);
+  if (servingHost === undefined) return;
+  throw new ControlError(
+    'forwarded',
+    `${action}: it is served by ${servingHost}. Run the command there, or first run here: dmio move ${shellQuote(name)}`,
+  );
 }
 
 function wrongKindError(action: string, name: string, kind: DeviceKind): ControlError {

@@ -44,12 +44,14 @@ import {
   openMirror,
   type AssembleResult,
   type AssembleOptions,
+  type OpenedMirror,
 } from './assemble/assemble.ts';
 import { checkNoGrownLegs } from './checks/grown-legs.ts';
 import type { LegManager } from './manage/commands.ts';
 import type { DeviceRequest } from './create/spec.ts';
 import { removeDeviceRecord, checkRecordDisposable } from './checks/ownership.ts';
 import { listOwners, releaseRecordedLegs } from './export-owners.ts';
+import { Handover, type HandoverOptions } from './handover/handover.ts';
 import { listPairs } from './pairs.ts';
 import { SnapshotCommands, waitForStore } from './snapshots/commands.ts';
 import { formatStore, hasStoreSpace } from './snapshots/store.ts';
@@ -68,16 +70,20 @@ const REMOVE_DRAIN_MS = 5000;
 /** Disconnects the device from the kernel's /dev/nbdN, if attached. */
 type DetachCallback = () => Promise<void>;
 
-export interface ManagerOptions extends Omit<
-  DeviceContext,
-  | 'onDisksReturned'
-  | 'onEvent'
-  | 'onLegInactive'
-  | 'onSpaceRequest'
-  | 'onWorkerDeath'
-  | 'publish'
-  | 'stack'
-> {
+export interface ManagerOptions
+  extends
+    Omit<
+      DeviceContext,
+      | 'forwardingHost'
+      | 'onDisksReturned'
+      | 'onEvent'
+      | 'onLegInactive'
+      | 'onSpaceRequest'
+      | 'onWorkerDeath'
+      | 'publish'
+      | 'stack'
+    >,
+    Pick<HandoverOptions, 'listUris' | 'onResized'> {
   readonly server: NbdServer;
   readonly log: Log;
   /** Has a failed device started again as soon as its disks allow. */
@@ -110,20 +116,32 @@ export class DeviceManager {
   readonly gate: GateHost = {
     getRunning: (name) => this.devices.getRunning(name),
     isLocked: (name) => this.nameLock.has(name),
+    findServingHost: (name) => this.handover.findServingHost(name),
   };
   readonly starting = new StartingDevices((name) => this.notifier.notify(name));
   readonly closing: ClosingDevices;
   readonly snapshots: SnapshotCommands;
   readonly transfers: TransferLog;
   readonly server: NbdServer;
+  readonly handover: Handover;
 
   constructor(options: ManagerOptions) {
     this.options = options;
     this.server = options.server;
     this.closing = new ClosingDevices(options.log);
     this.events = new EventLog(options.store?.eventsPath ?? null);
+    this.handover = new Handover({
+      ...options,
+      devices: this.devices,
+      getContext: () => this.context,
+      withNameLock: (name, action) => this.withNameLock(name, action),
+      isLocked: (name) => this.nameLock.has(name),
+      addRunning: (device) => this.addRunning(device),
+      publish: (name, event) => this.publish(name, event),
+    });
     this.context = {
       ...options,
+      forwardingHost: this.handover,
       stack: {
         find: (name) => this.findLower(name),
         listRunning: () => this.devices.listRunning(),
@@ -171,13 +189,7 @@ export class DeviceManager {
    */
   async create(request: DeviceRequest): Promise<CreateResult> {
     const { name } = request;
-    if (this.devices.has(name)) {
-      throw new ControlError(
-        'exists',
-        `device ${name} already exists. Choose another name, or remove the device first: dmio remove ${shellQuote(name)}`,
-      );
-    }
-    checkRecordDisposable(this.options.store, name, request.content.kind === 'accept');
+    this.checkNameUnused(name, request.content.kind === 'accept');
     return this.withNameLock(name, async () => {
       const created = await createDevice(request, this.context);
       await this.addRunning(created.device);
@@ -192,10 +204,32 @@ export class DeviceManager {
     });
   }
 
+  /** Like `create`, for a device that forwards its clients to the mirror at `uri`. */
+  async createForwarder(name: string, uri: string): Promise<CreateResult> {
+    this.checkNameUnused(name, false);
+    return this.withNameLock(name, async () => {
+      const device = await this.handover.createForwarder(name, uri);
+      await this.addRunning(device);
+      this.publish(name, { kind: 'device-created', leg: null, how: 'created' });
+      return { device, createdLegs: [] };
+    });
+  }
+
+  private checkNameUnused(name: string, force: boolean): void {
+    if (this.devices.has(name)) {
+      throw new ControlError(
+        'exists',
+        `device ${name} already exists. Choose another name, or remove the device first: dmio remove ${shellQuote(name)}`,
+      );
+    }
+    checkRecordDisposable(this.options.store, name, force);
+  }
+
   /**
    * Starts a mirror from the metadata on the given legs, and publishes a `device-created` event.
    * The mirror may be unknown to this daemon, or be a failed device here. If the mirror is running
-   * but has lost all legs, it is stopped first, and its clients are disconnected.
+   * but has lost all legs, it is stopped first, and its clients are disconnected. If this host
+   * forwards to the mirror, the mirror replaces the forwarder, whose clients stay connected.
    * @param requestedName the device name, or null to use the name of the existing device or the
    *   name in the metadata
    * @throws ControlError with code `exists`, `busy`, `bad-leg` or `would-lose-data`
@@ -209,6 +243,9 @@ export class DeviceManager {
     const opened = await openMirror(paths, options, this.context);
     const { mirrorName, mirrorUuid } = opened.plan.assembly.authoritative;
     try {
+      const known = this.devices.findByMirror(mirrorUuid);
+      if (known instanceof Device && known.kind === 'forward')
+        return await this.failOver(known, opened, requestedName);
       await this.stopIfAllLegsLost(mirrorUuid);
       const { name, record } = this.devices.resolveAssembleTarget(
         mirrorUuid,
@@ -230,6 +267,30 @@ export class DeviceManager {
       await opened.legs.close();
       throw error;
     }
+  }
+
+  /** Takes the mirror over without asking the serving host, and puts it in the place of a forwarder. */
+  private async failOver(
+    forwarder: Device,
+    opened: OpenedMirror,
+    requestedName: string | null,
+  ): Promise<AssembleResult> {
+    const { name } = forwarder;
+    if (
+      (requestedName ?? name) !== name ||
+      opened.options.readOnly === true ||
+      opened.legs.stacked.size > 0
+    ) {
+      throw new ControlError(
+        'exists',
+        `device ${name} forwards to this mirror. To replace it, specify the legs by their NBD URIs, and omit --name and --read-only`,
+      );
+    }
+    const result = await this.withNameLock(name, () =>
+      this.handover.replaceForwarder(forwarder, opened),
+    );
+    this.publish(name, { kind: 'device-created', leg: null, how: 'assembled' });
+    return result;
   }
 
   /** Lists a device that has just started, and waits until its snapshots are exported. */
@@ -439,6 +500,7 @@ export class DeviceManager {
       }
       await Promise.all(disks.map((disk) => tagReleasedDisk(disk, this.context.environment)));
       warnings = await entry.currentLegs.releaseClaims();
+      await this.handover.onRemoved(entry);
       await this.options.server.owners.onExportRemoved(name);
       await clients.forget(name);
       this.publish(name, { kind: 'device-removed', leg: null });
@@ -530,6 +592,10 @@ export class DeviceManager {
         'no-leg',
         `leg dm:${name}: device ${name} has failed: ${entry.reason}`,
       );
+    }
+    if (entry.forwarding !== null) {
+      const reason = `device ${name} forwards its clients to ${entry.forwarding.servingHost}`;
+      throw new ControlError('forwarded', `leg dm:${name}: ${reason}`);
     }
     if (this.nameLock.has(name)) {
       throw new ControlError(

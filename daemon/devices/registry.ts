@@ -120,6 +120,14 @@ export class DeviceRegistry extends Map<string, Entry> {
     return failed.find(({ record }) => record?.setUuid === mirrorUuid);
   }
 
+  /** Returns the running or failed device that serves or forwards to the mirror with this UUID. */
+  findByMirror(mirrorUuid: string): Entry | undefined {
+    return [...this.values()].find((entry) => {
+      const definition = entry instanceof Device ? entry.definition : entry.record;
+      return (definition?.forward?.mirrorUuid ?? definition?.setUuid) === mirrorUuid;
+    });
+  }
+
   listRunning(): readonly Device[] {
     return [...this.values()].filter((entry) => entry instanceof Device);
   }

@@ -69,7 +69,7 @@ export interface OpenLegsOptions {
   /** Marks one of the paths as a dirty log device instead of a leg. */
   readonly dirtyLog?: DirtyLogFile | undefined;
   /** The stored writer identity. If omitted, a new identity is generated. */
-  readonly writer?: MirrorWriter;
+  readonly writer?: MirrorWriter | undefined;
   /** The writer epoch from `--epoch`. By default, `takeOver` chooses one that displaces any owner. */
   readonly epoch?: number | undefined;
 }
@@ -131,6 +131,8 @@ export class OpenLegs {
   readonly timeouts: LegTimeouts;
   private readonly options: OpenLegsOptions;
   private readonly legs = new Map<string, Leg>();
+  /** True once `checkTakeover` has fixed the epoch. */
+  private isTakeoverChecked = false;
 
   private constructor(options: OpenLegsOptions) {
     this.options = options;
@@ -376,6 +378,10 @@ export class OpenLegs {
    *   claimed a leg in the meantime; with code `bad-argument` if no leg can enforce a chosen epoch
    */
   async takeOver(): Promise<void> {
+    if (this.isTakeoverChecked) {
+      await settleAll(this.openPaths.map((path) => this.claim(path, false)));
+      return;
+    }
     const owners = this.openPaths.map((path) => this.getOwner(path));
     const { epoch } = this.options;
     if (epoch === undefined) this.writer = withHigherEpoch(this.writer, owners);
@@ -388,6 +394,23 @@ export class OpenLegs {
     for (const path of this.openPaths) await this.claim(path, false);
   }
 
+  /** The epochs of the writers that owned the open legs when they were opened. */
+  get ownerEpochs(): readonly number[] {
+    return this.openPaths.flatMap((path) => this.getOwner(path)?.number ?? []);
+  }
+
+  /**
+   * Asks the servers whether they would accept a claim with `epoch`, without disturbing the owner.
+   * A later `takeOver` uses that epoch, and asks no more.
+   * @throws ControlError with code `taken-over` if a server would refuse
+   */
+  async checkTakeover(epoch: number): Promise<void> {
+    this.writer = { ...this.writer, number: epoch };
+    const request = { ...this.writer, intent: 'check' } as const;
+    await settleAll(this.openPaths.map((path) => this.send(path, request)));
+    this.isTakeoverChecked = true;
+  }
+
   /**
    * Claims all legs of an existing mirror like `takeOver`, and then reopens the legs that a dmiod
    * exports. The previous host may have written until the claim, so the caller must read all
@@ -395,13 +418,16 @@ export class OpenLegs {
    */
   async takeOverAndReopen(): Promise<void> {
     await this.takeOver();
-    for (const [path, device] of this.devices) {
-      if (!(device instanceof RemoteLeg) || device.owner === undefined) continue;
+    const reopen = async ([path, device]: readonly [string, LegDevice]): Promise<void> => {
+      // In a move, the source has also written to the exports of other servers since they were opened.
+      if (!(device instanceof RemoteLeg) || (device.owner === undefined && !this.isTakeoverChecked))
+        return;
       // Bypass `closeOne`, so that a rollback still releases the leg.
       await this.closeDevice(path);
       const writer = { ...this.writer, intent: 'claim' } as const;
       await this.openOrSkip(path, { kind: 'require-all' }, { writer });
-    }
+    };
+    await settleAll([...this.devices].map(reopen));
   }
 
   /**
@@ -687,6 +713,12 @@ export class OpenLegs {
     const lower = this.stacked.get(path)?.lower.name;
     return lower === undefined ? undefined : this.options.stack?.owners.getOwner(lower);
   }
+}
+
+/** Like `Promise.all`, but also waits for the others after a failure, so that the caller can clean up. */
+async function settleAll(steps: readonly Promise<void>[]): Promise<void> {
+  await Promise.allSettled(steps);
+  await Promise.all(steps);
 }
 
 function unusedEpochError(): ControlError {

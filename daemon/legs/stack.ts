@@ -139,6 +139,7 @@ export interface DeviceStack {
    */
   readonly owners: {
     getOwner(name: string): Owner | null;
+    isReserved(name: string): boolean;
     request(name: string, writer: WriterRequest): Promise<WriterDecision>;
   };
 }

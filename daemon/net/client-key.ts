@@ -21,6 +21,8 @@ export const clientKeySchema = z.strictObject({
   address: z.string().nullable(),
   /** The name of the pre-shared key, or the subject of the certificate. */
   tlsName: z.string().nullable(),
+  /** A forwarding dmiod is known only by this identity, which outlives its process. */
+  forwarder: z.strictObject({ id: z.string(), host: z.string() }).optional(),
 });
 
 export type ClientKey = z.infer<typeof clientKeySchema>;
@@ -31,7 +33,16 @@ const START_TIME_FIELD = 19;
 let bootId: string | undefined;
 
 /** Returns the key of the client that has made a connection. */
-export function createClientKey({ credentials, address, tls }: ClientIdentity): ClientKey {
+export function createClientKey({
+  credentials,
+  address,
+  tls,
+  forwarder,
+}: ClientIdentity): ClientKey {
+  if (forwarder !== undefined) {
+    const { id, host } = forwarder;
+    return { process: null, uid: null, address: null, tlsName: null, forwarder: { id, host } };
+  }
   const pid = credentials?.pid ?? 0;
   const subject = Object.entries(tls?.subject ?? {}).map(
     ([key, values]) => `${key}=${values.join('+')}`,
@@ -51,7 +62,8 @@ export function hasExited({ process }: ClientKey): boolean {
 
 /** Returns the name of a client for messages, such as "qemu-system-x86 (PID 812, UID 64055)". */
 export function describeClient(key: ClientKey): string {
-  const { process, uid, address, tlsName } = key;
+  const { process, uid, address, tlsName, forwarder } = key;
+  if (forwarder !== undefined) return `the clients of host ${forwarder.host}`;
   const found = process && readProcess(process.pid);
   const command = found !== null && found.start === process?.start ? found.command : 'process';
   const details = [

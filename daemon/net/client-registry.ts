@@ -7,6 +7,8 @@
  * the daemon closed, or lost in a crash, is *expected*. An expected writer counts like a connected one until it has
  * returned and left again, its process has exited, or the operator forgets it.
  *
+ * A forwarder (forwarding.ts) stands for all its clients, and is expected until it reports that it has none.
+ *
  * Two kinds of writers have their own records and are not stored here: an attached /dev/nbdN (daemon/attach), and a
  * mirror that uses the export as a leg (owners.ts).
  */
@@ -81,8 +83,22 @@ export class ClientRegistry {
   /** Returns true if the device must be read-only for this client because of another writer. */
   isLockedOut(name: string, identity: ClientIdentity): boolean {
     if (isInternalClient(identity) || !this.options.isExclusive(name)) return false;
-    if (this.findWriter(name, createClientKey(identity)) !== undefined) return false;
+    if (identity.forwarder?.hasWriters === true || this.isWriter(name, identity)) return false;
     return this.listRivals(name).length > 0;
+  }
+
+  /** Returns true if the client is a connected or expected writer of the device. */
+  isWriter(name: string, identity: ClientIdentity): boolean {
+    return this.findWriter(name, createClientKey(identity)) !== undefined;
+  }
+
+  /** Forgets the forwarder with this ID, or all forwarders, as writers of a device. */
+  forgetForwarders(name: string, id?: string): void {
+    const remaining = this.writers.filter(
+      ({ device, client: { forwarder } }) =>
+        device !== name || forwarder === undefined || (id !== undefined && forwarder.id !== id),
+    );
+    if (remaining.length < this.writers.length) this.replaceWriters(remaining);
   }
 
   /**
@@ -127,6 +143,7 @@ export class ClientRegistry {
   onClosed(connection: NodeConnection, byRequest: boolean): void {
     const writer = this.writers.find(({ connections }) => connections.has(connection));
     writer?.connections.delete(connection);
+    if (writer?.client.forwarder !== undefined) return;
     if (writer?.connections.size === 0 && (byRequest || !connection.isEndedByServer))
       this.replaceWriters(this.writers.filter((other) => other !== writer));
   }

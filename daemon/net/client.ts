@@ -25,6 +25,15 @@ export interface ClientIdentity {
   readonly credentials: PeerCredentials | null;
   /** The identity that TLS established, or null if the connection is not encrypted. */
   readonly tls: TlsPeer | null;
+  /** Present once the client has identified itself as a forwarding dmiod (forwarding.ts). */
+  readonly forwarder?: ForwarderIdentity;
+}
+
+export interface ForwarderIdentity {
+  readonly id: string;
+  readonly host: string;
+  /** True if the forwarder has admitted writers earlier, which must not be locked out now. */
+  readonly hasWriters: boolean;
 }
 
 /** The identity of all internal clients. */

@@ -74,9 +74,9 @@ export interface ConnectionContext {
   readonly handshakeLog: Log;
   getLimits(): ServerLimits;
   /** Returns the TLS mode and access checks for the client's handshake. */
-  rulesFor(client: ClientIdentity, peer: string): ClientPolicy;
-  /** See `NbdServerOptions.findExportDelay`. */
-  findExportDelay(exportName: string): Promise<void> | undefined;
+  rulesFor(connection: NodeConnection): ClientPolicy;
+  /** Returns a promise if the connection's handshake must wait before it continues with the export. */
+  findExportDelay(exportName: string, connection: NodeConnection): Promise<void> | undefined;
   /**
    * Called when the client has selected an export. The last reply of the handshake is held back until the returned
    * promise, if any, has resolved.
@@ -175,7 +175,7 @@ export class NodeConnection implements SessionStream, ByteSink {
       this.resolveClosed = resolve;
     });
     this.handshakeTimer = this.startHandshakeTimer();
-    this.handshake = new ServerHandshake(context.exports, this, context.rulesFor(identity, peer));
+    this.handshake = new ServerHandshake(context.exports, this, context.rulesFor(this));
     this.attachStreams();
   }
 
@@ -532,7 +532,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   private async awaitExport(name: string): Promise<void> {
     this.isAwaitingExport = true;
     clearTimeout(this.handshakeTimer);
-    await this.context.findExportDelay(name);
+    await this.context.findExportDelay(name, this);
     this.isAwaitingExport = false;
     if (this.isCloseRequested) return;
     this.handshakeTimer = this.startHandshakeTimer();
@@ -651,7 +651,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.input = plain;
     this.output = plain;
     this.identity = { ...this.identity, tls: peer };
-    handshake.onTlsEstablished(this.context.rulesFor(this.identity, this.peer));
+    handshake.onTlsEstablished(this.context.rulesFor(this));
     this.attachStreams();
     if (this.isCloseRequested) this.output.end(() => this.drop(''));
   }

@@ -25,7 +25,7 @@ import { LIMIT } from '../../core/nbd/proto.ts';
 import { RateLimitedLog } from '../log/rate-limit.ts';
 import { createNodeLoop } from '../os/node-loop.ts';
 import { formatAddress, type ListenAddress } from './address.ts';
-import { TLS_MODE, type ClientPolicy } from '../../core/nbd/directory.ts';
+import { ACCESS, TLS_MODE, type ClientPolicy } from '../../core/nbd/directory.ts';
 import type { TlsTerminator } from '../tls/terminator.ts';
 import { AccessPolicy } from './access.ts';
 import {
@@ -37,6 +37,7 @@ import {
 } from './client.ts';
 import type { ClientIdentity } from './client.ts';
 import { ClientRegistry, type WriterStore } from './client-registry.ts';
+import { ForwardingHandshakes } from './forwarding.ts';
 import { DEFAULT_SERVER_LIMITS, type ServerLimits } from './limits.ts';
 import { listen, type Listener } from './listener.ts';
 import { NodeConnection, type ConnectionContext } from './node-connection.ts';
@@ -112,6 +113,7 @@ type ServerOptions = NbdServerOptions & Required<Pick<NbdServerOptions, Defaulte
 export class NbdServer {
   readonly owners: ExportOwners;
   readonly clients: ClientRegistry;
+  readonly forwarding: ForwardingHandshakes;
   private readonly options: ServerOptions;
   private policy: AccessPolicy;
   /**
@@ -160,6 +162,7 @@ export class NbdServer {
       isExclusive: (name) => options.isExclusive?.(name) === true,
       getAttachedPath: (name) => options.getAttachedPath?.(name),
     });
+    this.forwarding = new ForwardingHandshakes(this.connections, this.clients);
     this.owners = new ExportOwners({
       exports,
       connections: this.connections,
@@ -180,9 +183,11 @@ export class NbdServer {
       log,
       handshakeLog: new RateLimitedLog(log),
       getLimits: () => this.limits,
-      rulesFor: (client, peer) => this.rulesFor(client, peer),
-      findExportDelay: (name) =>
-        options.findExportDelay?.(name) ?? this.clients.findDeparture(name),
+      rulesFor: (connection) => this.rulesFor(connection),
+      findExportDelay: (name, connection) =>
+        options.findExportDelay?.(name) ??
+        this.forwarding.findDelay(connection) ??
+        this.clients.findDeparture(name),
       onExportSelected: (connection, name) => this.clients.onConnected(connection, name),
       tls: options.tls,
       onConnectionClosed: (connection, byRequest) => {
@@ -190,6 +195,7 @@ export class NbdServer {
         this.clients.onClosed(connection, byRequest);
         this.adjustClientCount(connection.identity, -1);
         this.stallStates.delete(connection);
+        this.forwarding.onClosed(connection);
       },
     };
     this.stallTimer = this.watchForStalls();
@@ -206,7 +212,9 @@ export class NbdServer {
    * if the client is a dmiod mirror, checks that no other mirror owns the export. Only the first
    * denial of the client is logged.
    */
-  private rulesFor(client: ClientIdentity, peer: string): ClientPolicy {
+  private rulesFor(connection: NodeConnection): ClientPolicy {
+    const { identity: client, peer } = connection;
+    const { forwarding } = this;
     let isLogged = false;
     const onDenied = (reason: string): void => {
       if (!isLogged) {
@@ -227,11 +235,30 @@ export class NbdServer {
       getAccess: (exported) => rules().getAccess(exported),
       onDenied,
       authorizeWriter: ({ name }, writer, mayWrite) =>
+        forwarding.refuseWriter(name, writer) ??
         this.owners.admitWriter(name, writer, mayWrite, client),
       isReserved: ({ name }) =>
-        this.owners.isReserved(name) || this.clients.isLockedOut(name, client),
-      isStarting: (name) => this.context.findExportDelay(name) !== undefined,
+        this.owners.isReserved(name) ||
+        this.clients.isLockedOut(name, connection.identity) ||
+        forwarding.isReadOnly(name),
+      isStarting: (name, mayOpen) => this.isDelayed(connection, name, mayOpen),
+      ...(forwarding.service !== null && {
+        answerHandover: ({ name }, message) => forwarding.answer(connection, name, message),
+      }),
     };
+  }
+
+  /** Returns true if the client's option must wait. See `ClientPolicy.isStarting`. */
+  private isDelayed(connection: NodeConnection, name: string, mayOpen: boolean): boolean {
+    if (this.context.findExportDelay(name, connection) !== undefined) return true;
+    const found = mayOpen ? this.options.exports.find(name) : undefined;
+    if (
+      found === undefined ||
+      this.policy.rulesFor(connection.identity).getAccess(found) < ACCESS.READ
+    )
+      return false;
+    this.forwarding.onClientArrived(connection, found.name);
+    return this.forwarding.findDelay(connection) !== undefined;
   }
 
   /** Starts a timer that calls `dropStalled` `STALL_CHECKS` times per stall timeout. */

@@ -17,15 +17,17 @@ import {
   type MirrorTargetConfig,
   createMirrorTargetSpec,
 } from '../../core/dm/target-mirror.ts';
+import { createForwardTargetType } from '../../core/dm/target-forward.ts';
 import { targetTypes } from '../../core/dm/target-types.ts';
 import { TableError } from '../../core/dm/target.ts';
-import type { TargetEnvironment } from '../../core/dm/target.ts';
+import type { TargetEnvironment, TargetType } from '../../core/dm/target.ts';
 import { Export } from '../../core/export/export.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { MirrorSettings } from '../../core/mirror/settings.ts';
 import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.ts';
 import { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
+import { Forwarder } from '../../core/remote/forwarder.ts';
 import { IoStats } from '../../core/stats/io-stats.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
@@ -36,7 +38,13 @@ import { RemoteLeg } from '../remote/leg.ts';
 import { tableErrorToControlError, MIRROR_TARGET_TYPE } from '../table/parse.ts';
 import type { DeviceSpec } from '../table/spec.ts';
 import { listLostRanges, repairStore } from './store-repair.ts';
-import { TopDevice, type SnapshotMessage, type StoreStart } from './top-device.ts';
+import { ForwardTarget } from './forward-target.ts';
+import {
+  TopDevice,
+  type SnapshotMessage,
+  type StoreStart,
+  type TopDeviceOptions,
+} from './top-device.ts';
 import { MirrorTarget } from './mirror-target.ts';
 import {
   getOptionCodes,
@@ -100,6 +108,8 @@ interface BuiltTable {
   spec: DeviceSpec;
   /** The mirror of the live table, or null if the table is not a mirror. */
   mirror: MirrorDevice | null;
+  /** The connection to the serving host, or null unless the table is a `forward` target. */
+  forwarder: Forwarder | null;
   /** The store that writes the superblocks on the legs, or null if the legs have no metadata. */
   legSuperblocks: LegSuperblockStore | null;
   /**
@@ -131,11 +141,17 @@ export interface BuiltDevice extends BuiltTable {
 /**
  * Builds a device and its NBD export. A mirror is constructed but not started. If this fails, the
  * caller remains responsible for closing the legs.
+ * @param predecessor a stopped mirror or a disconnected forwarder, whose export and clients the new
+ *   device inherits. A failure leaves the predecessor unchanged.
  * @throws ControlError
  */
-export function buildDevice(request: BuildRequest, environment: TargetEnvironment): BuiltDevice {
+export function buildDevice(
+  request: BuildRequest,
+  environment: TargetEnvironment,
+  predecessor?: BuiltDevice,
+): BuiltDevice {
   const { name, readOnly, legs, onExportChange } = request;
-  const clientStats = new IoStats();
+  const clientStats = predecessor?.clientStats ?? new IoStats();
   const onEvent = (event: MirrorEvent): void => {
     request.onEvent(event);
     if (event.kind === 'resync-finished') repairStore(parts, event.unreadable);
@@ -143,7 +159,8 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
   };
   const { table, ...built } = buildDeviceTable({ ...request, onEvent }, environment, clientStats);
   const mapped = new MappedDevice(name, table, environment.loop);
-  const top = new TopDevice(mapped, chooseStoreStart(request.plan), {
+  const storeStart = chooseStoreStart(request.plan);
+  const topOptions: TopDeviceOptions = {
     ...environment,
     getOriginSectors: () => built.mirror?.originSectors ?? 0,
     isPreallocated: request.options.preallocate === true,
@@ -152,15 +169,22 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
       onExportChange();
       repairStore(parts);
     },
-  });
+  };
+  const top =
+    predecessor?.top.replaceLower(mapped, storeStart, topOptions) ??
+    new TopDevice(mapped, storeStart, topOptions);
+  if (built.forwarder !== null) top.hold();
+  predecessor?.exported.resetHistory();
   const metrics = { clock: environment.clock, stats: clientStats };
-  const exported = new Export({
-    name,
-    device: top,
-    readOnly,
-    metrics,
-    getHistory: () => top.layer,
-  });
+  const exported =
+    predecessor?.exported ??
+    new Export({
+      name,
+      device: top,
+      readOnly,
+      metrics,
+      getHistory: () => top.layer,
+    });
   const attach: LegSource['attach'] = (leg) => legs.attach(leg);
   const { stateFile } = legs;
   const fixed = { mapped, top, exported, clientStats, attach, stateFile, onExportChange };
@@ -168,7 +192,12 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
   exported.onWritersGone = () => {
     for (const remote of listRemoteDevices(parts)) remote.onWritersGone();
   };
-  exported.onShutdown = () => parts.mirror?.stopWaitingForLegs();
+  exported.onShutdown = () => {
+    parts.mirror?.stopWaitingForLegs();
+    if (parts.forwarder === null) return;
+    parts.forwarder.isClosing = true;
+    top.release();
+  };
   builtDevices.set(top, parts);
   return parts;
 }
@@ -184,10 +213,13 @@ function chooseStoreStart(plan: MirrorPlan | null): StoreStart {
   return keepsExternalWrites(plan) ? 'distrust' : 'open';
 }
 
-/** Starts a mirror, which stores the leg states and begins any resync, and loads its snapshots. */
-export function startDevice({ mirror, top }: BuiltDevice): void {
+/**
+ * Starts a mirror, which stores the leg states and begins any resync, and loads its snapshots. The
+ * clients of a forwarder keep waiting until it is connected.
+ */
+export function startDevice({ mirror, forwarder, top }: BuiltDevice): void {
   mirror?.start();
-  top.start();
+  if (forwarder === null) top.start();
 }
 
 /**
@@ -222,7 +254,13 @@ export function buildDeviceTable(
   clientStats = new IoStats(),
 ): BuiltTable & { readonly table: Table } {
   const { spec, plan, legs, readOnly } = request;
-  const built: BuiltTable = { spec, mirror: null, legSuperblocks: null, lowerDevices: [] };
+  const built: BuiltTable = {
+    spec,
+    mirror: null,
+    forwarder: null,
+    legSuperblocks: null,
+    lowerDevices: [],
+  };
   const build: BuildMirror = (config, devices) => {
     assert(spec.kind === 'mirror' && plan !== null, 'cannot start a mirror without a plan');
     checkRegionSize(spec.regionSectors, devices.slice(0, spec.legs.length));
@@ -231,9 +269,13 @@ export function buildDeviceTable(
     built.mirror = createMirror(request, start, config, environment, clientStats);
     return new MirrorTarget(config, built.mirror);
   };
+  const forwardType = createForwardTargetType((type, uri) => {
+    built.forwarder = new Forwarder(environment.loop);
+    return new ForwardTarget(type, uri, built.forwarder, request.blockBytes);
+  });
   try {
     // A read-only device does not require writable legs.
-    const lines = listTableLines(spec, build).map((line) => {
+    const lines = listTableLines(spec, build, forwardType).map((line) => {
       const devices = line.spec.devices.map((device) => ({ ...device, writable: !readOnly }));
       return { ...line, spec: { ...line.spec, devices } };
     });
@@ -248,14 +290,18 @@ export function buildDeviceTable(
 }
 
 /** Converts a spec to the lines from which core/dm builds a table. `build` constructs a mirror. */
-function listTableLines(spec: DeviceSpec, build: BuildMirror): readonly TableLine[] {
+function listTableLines(
+  spec: DeviceSpec,
+  build: BuildMirror,
+  forwardType: TargetType,
+): readonly TableLine[] {
   if (spec.kind === 'mirror') {
     const range = { startSector: 0, sectors: spec.sectors };
     const config = { ...range, type: MIRROR_TARGET_TYPE, args: spec };
     return [{ ...range, lineNumber: 1, args: [], spec: createMirrorTargetSpec(config, build) }];
   }
   return spec.targets.map((line) => {
-    const type = targetTypes.find(({ name }) => name === line.type);
+    const type = [...targetTypes, forwardType].find(({ name }) => name === line.type);
     assert(type !== undefined, 'a spec has an unknown target type');
     return { ...line, spec: type.parse(line.startSector, line.sectors, line.args) };
   });

@@ -23,6 +23,7 @@ import type { BuiltDevice } from './build-device.ts';
 import { submitBlockCommand, type BlockResult, type BlockCommand } from '../legs/proxy-device.ts';
 import { ioSuspendedError, checkIoNotSuspended } from './peer-loss.ts';
 import { CHANGE_HANDLERS, type ChangeCalls } from './rpc-change.ts';
+import { HANDOVER_HANDLERS, type HandoverCalls } from './rpc-handover.ts';
 import { LEG_HANDLERS, type LegCalls, type RpcReply } from './rpc-legs.ts';
 import { SNAPSHOT_HANDLERS, type SnapshotCalls } from './rpc-snapshots.ts';
 import { runResyncCommand, runScrubCommand, getDeviceStats } from './rpc-sync.ts';
@@ -49,7 +50,7 @@ export interface ExportInfo {
 }
 
 /** The argument and result types of every call. */
-interface DeviceCalls extends ChangeCalls, LegCalls, SnapshotCalls {
+interface DeviceCalls extends ChangeCalls, HandoverCalls, LegCalls, SnapshotCalls {
   /**
    * Returns the current status. `cells` is the width in characters of a text map of the mirror's
    * regions, and 0 or null omits the map.
@@ -189,6 +190,7 @@ const HANDLERS: Handlers = {
     reply.done(message(mapped, sector, words));
   },
   ...CHANGE_HANDLERS,
+  ...HANDOVER_HANDLERS,
   ...LEG_HANDLERS,
   ...SNAPSHOT_HANDLERS,
   scrub: (parts, command, reply) => {

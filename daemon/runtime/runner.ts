@@ -7,7 +7,10 @@
  */
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
-import type { BuiltDevice } from './build-device.ts';
+import { NodeLink } from '../remote/node-link.ts';
+import type { RemoteSocket } from '../remote/socket.ts';
+import { startDevice, type BuiltDevice } from './build-device.ts';
+import { connectForwarder } from './rpc-handover.ts';
 import type { DeviceDefinition } from '../state/device-record.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { FLUSH_COMMAND, submitBlockCommand } from '../legs/proxy-device.ts';
@@ -26,6 +29,16 @@ export interface Runner {
    * @throws ControlError, in which case the device keeps its old table
    */
   swap(plan: SwapPlan): Promise<void>;
+  /**
+   * Builds a new device under the export of a stopped mirror or a disconnected forwarder. The clients
+   * stay connected, and wait until `start`.
+   * @throws ControlError, in which case nothing has changed
+   */
+  replace(plan: SwapPlan): Promise<void>;
+  /** Starts a mirror, which stores the leg states and begins any resync, and loads its snapshots. */
+  start(): void;
+  /** Lets a forwarder use a connection until it is lost. Then closes it, and returns the reason. */
+  forward(socket: RemoteSocket): Promise<string>;
   /** Returns what another device needs in order to use this device as a leg. */
   getLowerInfo(): LowerDeviceInfo;
   /**
@@ -59,18 +72,40 @@ export interface SwapPlan {
   readonly plan: MirrorPlan | null;
 }
 
+interface LocalBuilder {
+  swap(parts: BuiltDevice, plan: SwapPlan): void;
+  replace(parts: BuiltDevice, plan: SwapPlan): BuiltDevice;
+}
+
 /** The runner of a device whose I/O runs in the current thread. */
 export class LocalRunner implements Runner {
-  private readonly parts: BuiltDevice;
-  private readonly swapLocal: (plan: SwapPlan) => void;
+  private parts: BuiltDevice;
+  private readonly builder: LocalBuilder;
 
-  constructor(parts: BuiltDevice, swapLocal: (plan: SwapPlan) => void) {
+  constructor(parts: BuiltDevice, builder: LocalBuilder) {
     this.parts = parts;
-    this.swapLocal = swapLocal;
+    this.builder = builder;
   }
 
   async swap(plan: SwapPlan): Promise<void> {
-    this.swapLocal(plan);
+    this.builder.swap(this.parts, plan);
+  }
+
+  async replace(plan: SwapPlan): Promise<void> {
+    this.parts = this.builder.replace(this.parts, plan);
+  }
+
+  start(): void {
+    startDevice(this.parts);
+  }
+
+  async forward(socket: RemoteSocket): Promise<string> {
+    const transports: NodeLink[] = [];
+    const reason = await new Promise<string>((done) => {
+      connectForwarder(this.parts, (link) => transports.push(new NodeLink(socket, link)), done);
+    });
+    for (const { remnant } of transports) if (typeof remnant !== 'string') remnant.destroy();
+    return reason;
   }
 
   call<C extends CallName>(name: C, args: CallArgs<C>): Promise<CallValue<C>> {
@@ -105,8 +140,12 @@ export class LocalRunner implements Runner {
  * Closes the snapshot layer and stops a mirror cleanly, or flushes any other device, and then calls
  * `done` with 0 or an errno.
  */
-export function shutDownDevice({ top, mirror }: BuiltDevice, done: (errno: number) => void): void {
+export function shutDownDevice(
+  { top, mirror, forwarder }: BuiltDevice,
+  done: (errno: number) => void,
+): void {
   if (mirror !== null) top.close(() => mirror.lifecycle.stop(done));
+  else if (forwarder !== null) done(ERRNO.OK);
   else submitBlockCommand(top, FLUSH_COMMAND, ({ errno }) => done(errno));
 }
 

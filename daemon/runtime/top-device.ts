@@ -6,7 +6,8 @@
  * needs I/O to load, and can be added to a running device. Users therefore get this one object for
  * the lifetime of the device, and it routes each bio:
  *
- * - into a queue, while the layer loads or rolls back, or while writes are paused for a snapshot of several devices;
+ * - into a queue, while the layer loads or rolls back, while the mirror moves to another host, or while
+ *   writes are paused for a snapshot of several devices;
  * - to the layer, once there is one;
  * - otherwise directly to the mapped device.
  *
@@ -59,9 +60,9 @@ export class TopDevice implements BlockDevice {
   failure: SnapshotFailure | null = null;
   /** The number of snapshots that the layer had to drop since the device was started. */
   droppedCount = 0;
-  private readonly mapped: MappedDevice;
-  private readonly options: TopDeviceOptions;
-  private readonly storeStart: StoreStart;
+  private mapped: MappedDevice;
+  private options: TopDeviceOptions;
+  private storeStart: StoreStart;
   /** The bios that wait for `release`, or null while bios pass. */
   private held: Bio[] | null;
   /** True until the store that the device had at its start has been loaded, or has failed to load. */
@@ -81,6 +82,22 @@ export class TopDevice implements BlockDevice {
     this.storeStart = storeStart;
     this.isLoading = storeStart !== 'none';
     this.held = this.isLoading ? [] : null;
+  }
+
+  /**
+   * Puts another mapped device under this one, after the previous one has stopped. Bios wait until
+   * `start` or `release`.
+   */
+  replaceLower(mapped: MappedDevice, storeStart: StoreStart, options: TopDeviceOptions): this {
+    this.mapped = mapped;
+    this.options = options;
+    this.storeStart = storeStart;
+    this.isLoading = storeStart !== 'none';
+    this.layer = null;
+    this.failure = null;
+    this.droppedCount = 0;
+    this.hold();
+    return this;
   }
 
   get sectors(): number {
@@ -136,7 +153,10 @@ export class TopDevice implements BlockDevice {
 
   /** Begins to load the store, if there is one. Call this once the mirror has been started. */
   start(): void {
-    if (this.storeStart === 'none') return;
+    if (this.storeStart === 'none') {
+      this.release();
+      return;
+    }
     this.waiters = [];
     SnapshotLayer.open(this.getLayerOptions(), (opened) => {
       if (!opened.ok) this.finishLoading(null, opened.failure);

@@ -6,7 +6,7 @@
  * (a JSON file in the state directory), or by both. A "leg" is a file, block device or NBD export
  * that holds a device's data.
  */
-import { tmpdir } from 'node:os';
+import { hostname, tmpdir } from 'node:os';
 import { dirname } from 'node:path';
 import { createNodeLoop } from '../os/node-loop.ts';
 import { allocateAligned } from '../os/aligned-memory.ts';
@@ -175,6 +175,9 @@ export class Daemon {
       configured: () =>
         Object.entries(this.devices).map(([name, config]) => configToDeviceRequest(name, config)),
       getUri: (name) => this.findClientUri(name),
+      listUris: (name) => this.listPeerUris(name),
+      onResized: (name) =>
+        void this.attachments.propagateSize(name, exports.find(name)?.sizeBytes ?? 0),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
@@ -255,6 +258,15 @@ export class Daemon {
       if (uri !== null) return uri;
     }
     return null;
+  }
+
+  /** Returns the URIs at which another host may reach a device. A wildcard address becomes the host name. */
+  private listPeerUris(name: string): readonly string[] {
+    return this.addresses.flatMap((address) => {
+      const isWildcard = address.kind === 'tcp' && ['0.0.0.0', '::'].includes(address.host);
+      const named = isWildcard ? { ...address, host: hostname() } : address;
+      return formatClientUri(named, name, requiresTls(this.network, name, address)) ?? [];
+    });
   }
 
   /**

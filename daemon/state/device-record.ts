@@ -65,6 +65,19 @@ export interface LegIdentities {
   readonly writeStamps: ReadonlyMap<string, WriteStamp>;
 }
 
+/** What a forwarder knows about its mirror. `holderId` and `epoch` are its pointer (core/handover). */
+const forwardSchema = z.strictObject({
+  mirrorUuid: z.string(),
+  uri: z.string(),
+  /** The name of the host at `uri`, for messages. */
+  host: z.string(),
+  holderId: z.string(),
+  epoch: count,
+  /** This host's names for the legs, which the last `dmio move` stored before it asked for the mirror. */
+  legs: z.array(z.string()),
+});
+export type ForwardRecord = Readonly<z.infer<typeof forwardSchema>>;
+
 const deviceRecordSchema = z.strictObject({
   format: z.literal(2),
   name: z.string(),
@@ -79,6 +92,7 @@ const deviceRecordSchema = z.strictObject({
     .optional(),
   takenOver: z.strictObject({ leg: z.string(), detail: z.string().nullable() }).optional(),
   restart: z.literal(false).optional(),
+  forward: forwardSchema.optional(),
   setUuid: z.string().nullable(),
   legs: z.array(listedLegSchema),
   keys: z.record(z.string(), legKeySchema),
@@ -128,6 +142,8 @@ export interface DeviceDefinition {
    * which host runs it. The next daemon start deletes such a record.
    */
   readonly restart?: false | undefined;
+  /** Present if the device forwards its clients to another host. `writer.id` then identifies this host. */
+  readonly forward?: ForwardRecord | undefined;
   /**
    * The UUID of the mirror, which does not depend on the paths of the legs. Null for other devices.
    */
@@ -186,7 +202,7 @@ export function recordToDefinition(record: DeviceRecord): DeviceDefinition {
 export function parseDeviceFile(text: string, name: string): DeviceFile {
   const { table, ...file } = parseStateJson(text, deviceRecordSchema);
   if (file.name !== name) throw new Error(`it belongs to another device, "${file.name}"`);
-  return { ...file, spec: parseDeviceSpec(table.join('\n')) };
+  return { ...file, spec: parseDeviceSpec(table.join('\n'), file.forward !== undefined) };
 }
 
 /** Combines a parsed device file with the current content of its mirror state file. */
@@ -326,6 +342,7 @@ export class DeviceRecordWriter {
    * @throws ControlError with code `io`
    */
   saveTakeover({ leg, detail }: TakenOver): Promise<void> {
+    if (this.definition.forward !== undefined) return Promise.resolve();
     return this.replace({ ...this.definition, takenOver: { leg, detail } });
   }
 
@@ -351,7 +368,7 @@ export class DeviceRecordWriter {
    */
   replace(definition: DeviceDefinition, legs: readonly KnownLeg[] = this.legs): Promise<void> {
     const { takenOver } = this.definition;
-    this.definition = { ...definition, ...(takenOver && { takenOver }) };
+    this.definition = { ...definition, ...(takenOver && !definition.forward && { takenOver }) };
     this.legs = legs.map(toListedLeg);
     return this.save();
   }

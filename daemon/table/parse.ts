@@ -5,6 +5,7 @@
 import { resolve } from 'node:path';
 import { parseTable } from '../../core/dm/parse.ts';
 import { createMirrorTargetType, parseMirrorArgs } from '../../core/dm/target-mirror.ts';
+import { createForwardTargetType } from '../../core/dm/target-forward.ts';
 import { targetTypes } from '../../core/dm/target-types.ts';
 import { TableError, type TargetType } from '../../core/dm/target.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -14,9 +15,13 @@ import { getCapabilities } from './metadata.ts';
 import type { DeviceSpec, MirrorSpec } from './spec.ts';
 
 /** The `mirror` target type. runtime/build-device.ts supplies the constructor of the target. */
-export const MIRROR_TARGET_TYPE = createMirrorTargetType(() => {
+export const MIRROR_TARGET_TYPE = createMirrorTargetType(refuseToBuild);
+/** Only `dmio create --forward` makes this target, so it is not listed in `dmio targets`. */
+const FORWARD_TARGET_TYPE = createForwardTargetType(refuseToBuild);
+
+function refuseToBuild(): never {
   throw new Error('this target type can only parse table lines');
-});
+}
 
 /** All target types, for `dmio targets` and for parsing. */
 export const ALL_TARGET_TYPES: readonly TargetType[] = [...targetTypes, MIRROR_TARGET_TYPE];
@@ -24,11 +29,15 @@ export const ALL_TARGET_TYPES: readonly TargetType[] = [...targetTypes, MIRROR_T
 /**
  * Parses a table. If the table has a mirror, also checks that the mirror is the only target and
  * that any log device is a file or block device.
+ * @param isForwarder true for the device record of a forwarder, which alone may have that target
  * @throws ControlError with code `bad-table`
  */
-export function parseDeviceSpec(text: string): DeviceSpec {
+export function parseDeviceSpec(text: string, isForwarder = false): DeviceSpec {
   try {
-    const { lines, sectors } = parseTable(text, ALL_TARGET_TYPES);
+    const { lines, sectors } = parseTable(
+      text,
+      isForwarder ? [FORWARD_TARGET_TYPE] : ALL_TARGET_TYPES,
+    );
     const mirror = lines.find(({ spec }) => spec.type === MIRROR_TARGET_TYPE);
     if (mirror === undefined) {
       const targets = lines.map(({ spec: { type, devices }, ...line }) => {

@@ -45,8 +45,10 @@ export function formatPrintedTable(
 export function describeRestart(device: {
   spec: DeviceSpec;
   readOnly: boolean;
+  forward?: { readonly uri: string } | undefined;
 }): DeviceInfo['restart'] {
-  const { spec, readOnly } = device;
+  const { spec, readOnly, forward } = device;
+  if (forward !== undefined) return { command: 'create', options: ['--forward', forward.uri] };
   const { canAssemble, stateDir, isVolatile } = getCapabilities(spec.metadata);
   const options = stateDir === null ? [] : ['--metadata', EXTERNAL_PREFIX + stateDir];
   if (readOnly) options.push('--read-only');

@@ -5,6 +5,7 @@
  * converts that text to a spec where the text enters the daemon, and print.ts converts a spec back.
  * All other code works on the spec, which is plain data and can be sent to an I/O thread.
  */
+import { FORWARD_TARGET } from '../../core/dm/target-forward.ts';
 import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
 import { getCapabilities } from './metadata.ts';
 import type { TableLine } from '../../core/dm/parse.ts';
@@ -42,6 +43,13 @@ export interface TargetRange extends Omit<TableLine, 'spec'> {
 export function createLinearSpec(path: string, startSector: number, sectors: number): TargetsSpec {
   const range = { lineNumber: 1, startSector: 0, sectors, legs: [{ path, startSector }] };
   const targets = [{ ...range, type: 'linear', args: [path, String(startSector)] }];
+  return { kind: 'targets', sectors, metadata: null, targets };
+}
+
+/** Returns the spec of a device that forwards its clients to the export `uri`. */
+export function createForwardSpec(uri: string, sectors: number): TargetsSpec {
+  const range = { lineNumber: 1, startSector: 0, sectors, legs: [] };
+  const targets = [{ ...range, type: FORWARD_TARGET, args: [uri] }];
   return { kind: 'targets', sectors, metadata: null, targets };
 }
 

@@ -21,11 +21,13 @@ import { AbsentDevice } from '../legs/absent-device.ts';
 import { buildDevice, startDevice, swapTable } from '../runtime/build-device.ts';
 import type { BuiltDevice, BuildRequest } from '../runtime/build-device.ts';
 import { callDevice, getExportInfo, type ExportInfo } from '../runtime/rpc.ts';
+import { connectForwarder } from '../runtime/rpc-handover.ts';
 import { shutDownDevice, whenLegsIdle } from '../runtime/runner.ts';
 import type { RemoteLegSpec } from '../remote/leg.ts';
 import { allocateAligned } from '../os/aligned-memory.ts';
 import { UringDevice } from '../uring/engine.ts';
 import type { DataPlane } from '../uring/event-loop.ts';
+import { UringLink } from '../uring/remote-link.ts';
 import type { UringStream } from '../uring/stream.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { QUIESCE } from '../net/socket-handoff.ts';
@@ -61,7 +63,7 @@ export class WorkerDevice {
   private readonly plane: DataPlane;
   private readonly environment: TargetEnvironment;
   private readonly legs = new Map<string, AttachedLeg>();
-  private readonly assembled: BuiltDevice;
+  private assembled: BuiltDevice;
   private readonly streams = new Map<number, UringStream>();
   /** Remote legs by `RemoteLegSpec.id`. A reopened leg gets a new ID. */
   private readonly remoteLegs = new Map<number, WorkerRemoteLeg>();
@@ -153,8 +155,10 @@ export class WorkerDevice {
    * Replaces the table, forgets the legs that are no longer used, and returns the export's new
    * properties.
    */
-  private swap(next: WorkerTable): ExportInfo {
-    swapTable(this.assembled, this.buildRequest(next), this.environment);
+  private swap(kind: 'swap' | 'replace', next: WorkerTable): ExportInfo {
+    const request = this.buildRequest(next);
+    if (kind === 'swap') swapTable(this.assembled, request, this.environment);
+    else this.assembled = buildDevice(request, this.environment, this.assembled);
     const kept = new Set(next.legs.map(({ path }) => path));
     for (const path of this.legs.keys()) if (!kept.has(path)) this.legs.delete(path);
     return this.getExportInfo();
@@ -250,7 +254,8 @@ export class WorkerDevice {
    * Executes a call, and posts its `answer` or `refused` message with the same `id`. The calls are:
    *
    * - `device` runs a management call (daemon/runtime/rpc.ts).
-   * - `swap` replaces the table.
+   * - `swap` replaces the table, and `replace` the whole device.
+   * - `forward` gives a forwarder its connection, and answers when that is lost.
    * - `shut-down` makes new requests fail with ESHUTDOWN, and answers when no client request is in
    *   flight.
    * - `stop` stops a mirror cleanly or flushes any other device, answers with 0 or an errno, and
@@ -269,7 +274,15 @@ export class WorkerDevice {
         });
         return;
       case 'swap':
-        this.handleSwap(id, call.next);
+      case 'replace':
+        this.handleSwap(id, call.name, call.next);
+        return;
+      case 'forward':
+        connectForwarder(
+          this.assembled,
+          (link) => new UringLink(this.plane, call.fd, link),
+          (value) => this.post({ kind: 'answer', id, value }),
+        );
         return;
       case 'shut-down':
         exported.shutDown(() => {
@@ -295,9 +308,9 @@ export class WorkerDevice {
    * Replaces the table and posts the export's new properties as the `answer`. A ControlError is
    * posted as `refused`, and any other error is thrown.
    */
-  private handleSwap(id: number, next: WorkerTable): void {
+  private handleSwap(id: number, kind: 'swap' | 'replace', next: WorkerTable): void {
     try {
-      this.post({ kind: 'answer', id, value: this.swap(next) });
+      this.post({ kind: 'answer', id, value: this.swap(kind, next) });
     } catch (error) {
       if (!(error instanceof ControlError)) throw error;
       this.post({

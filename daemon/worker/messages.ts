@@ -148,6 +148,10 @@ export type WorkerCall =
    * ExportInfo.
    */
   | { readonly name: 'swap'; readonly next: WorkerTable }
+  /** See `Runner.replace`. The answer is the new ExportInfo. */
+  | { readonly name: 'replace'; readonly next: WorkerTable }
+  /** See `Runner.forward`. The control thread closes the descriptor after the answer. */
+  | { readonly name: 'forward'; readonly fd: number }
   /**
    * Makes new requests fail with ESHUTDOWN. Answered when the device has no client request in
    * flight.

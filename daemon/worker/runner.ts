@@ -14,7 +14,9 @@ import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
 import type { Runner, SwapPlan } from '../runtime/runner.ts';
-import type { ClientFds } from '../net/socket-handoff.ts';
+import { getSocketFd, type ClientFds } from '../net/socket-handoff.ts';
+import type { RemoteSocket } from '../remote/socket.ts';
+import { close, dup } from '../uring/syscall.ts';
 import type { FromWorker, ToWorker, WorkerCallResult, WorkerCall } from './messages.ts';
 import type { FromWorkerLeg, ToWorkerLeg, WorkerTable } from './messages.ts';
 import type { LowerDeviceInfo, DataThread } from '../legs/stack.ts';
@@ -34,6 +36,8 @@ export interface WorkerRunnerOptions {
    * thread.
    */
   toWorkerTable(plan: SwapPlan): WorkerTable;
+  /** Called when the thread has built the device of `Runner.replace`. */
+  onReplaced(plan: SwapPlan): void;
   readonly log: Log;
   /** Called for each state change that the device's mirror reports. */
   onEvent(event: MirrorEvent): void;
@@ -125,7 +129,7 @@ export class WorkerRunner implements Runner {
   }
 
   /** Starts the background work of a mirror, such as resync and metadata updates. */
-  startMirror(): void {
+  start(): void {
     this.post({ kind: 'start-mirror' });
   }
 
@@ -196,6 +200,23 @@ export class WorkerRunner implements Runner {
     } catch (error) {
       this.currentExportInfo = { ...this.currentExportInfo, sizeBytes };
       throw error;
+    }
+  }
+
+  async replace(plan: SwapPlan): Promise<void> {
+    const next = this.options.toWorkerTable(plan);
+    this.currentExportInfo = (await this.request({ name: 'replace', next })) as ExportInfo;
+    this.options.onReplaced(plan);
+  }
+
+  async forward(socket: RemoteSocket): Promise<string> {
+    const fd = dup(getSocketFd(socket.socket) ?? -1);
+    socket.destroy();
+    if (fd < 0) return 'the connection cannot be passed to the I/O thread';
+    try {
+      return (await this.request({ name: 'forward', fd })) as string;
+    } finally {
+      close(fd);
     }
   }
 

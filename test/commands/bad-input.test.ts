@@ -119,7 +119,7 @@ $ create x --mirror a.img b.img --read-policy prefer=2
 $ create x/y --mirror a.img b.img
 2 device name "x/y": a name must not contain "/"
 $ create x
-2 specify either --mirror LEG LEG... or --table TABLE
+2 specify either --mirror LEG LEG... or --table TABLE or --forward URI
 $ create x --table '0 8 raid5 a.img'
 1 table line 1: unknown target "raid5" (known: ${TARGETS})
 $ create x --table '0 4096 linear a.img 0'

@@ -62,6 +62,7 @@ describe('a mirror', () => {
       checksumCoverage: 1,
       sizeBytes: SIZE,
       target: 'mirror',
+      role: 'serve',
       state: 'in-sync',
       onPeerLoss: 'continue',
       options: withDefaults({ checksums: 'on' }),

@@ -77,7 +77,9 @@ const COMMANDS: Record<
   | 'see snapshots.test.ts'
   | 'see replicate.test.ts'
   | 'see restore.test.ts'
+  | 'see test/integration/move.test.ts'
 > = {
+  move: 'see test/integration/move.test.ts',
   // options.test.ts checks the effect of every option.
   set: {
     'checksums on stores checksums for old and new data': async () => {

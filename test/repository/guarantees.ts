@@ -110,6 +110,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     resize: ['commands/resize', 'log under traffic, and keeps the size after a crash'],
     snapshot: ['integration/snapshots', 'contains every write acknowledged before it'],
     backup: ['integration/backup-generations', 'every copy is identical to its snapshot'],
+    move: ['integration/move', 'moves a mirror there and back under the writes of both hosts'],
     set: ['commands/options', 'takes effect and persists'],
     resume: ['commands/recreate', 'once the legs are available, and keeps its identity'],
     clear: ['commands/reload', 'is discarded by clear and by a restart'],

@@ -30,6 +30,7 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
   'core/snapshot': { layers: ['core/base', 'core/block', 'core/dm-io'], packages: [] },
   'core/nbd': { layers: ['core/base'], packages: [] },
   'core/remote': { layers: ['core/base', 'core/block', 'core/nbd'], packages: [] },
+  'core/handover': { layers: ['core/nbd'], packages: [] },
   'core/export': {
     layers: ['core/base', 'core/block', 'core/dm', 'core/nbd', 'core/stats'],
     packages: [],

@@ -23,6 +23,7 @@ import {
   recordToDefinition,
   type DeviceDefinition,
   type DeviceRecord,
+  type DeviceRecordWriter,
 } from '../../state/device-record.ts';
 import { listLegs, withLegs } from '../../table/spec.ts';
 import { describeRecordedLog } from '../metadata/disk.ts';
@@ -34,7 +35,7 @@ import { locateLegs } from './renamed-disks.ts';
 import { checkContestedLegs } from '../checks/contested-legs.ts';
 import { checkSourceIntact, planWithoutReusedLegs } from '../checks/reused-legs.ts';
 import { getCapabilities } from '../../table/metadata.ts';
-import { Device } from '../device.ts';
+import { Device, type DeviceOptions } from '../device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { takenOverError } from '../../fsio/open-error.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
@@ -163,6 +164,8 @@ interface Activation extends SwapPlan {
   readonly confirmedLegs?: readonly string[];
   /** The required I/O thread, if any. */
   readonly thread?: DataThread | null;
+  /** A disconnected forwarder, whose export and clients the device inherits. */
+  readonly predecessor?: Device | undefined;
 }
 
 /**
@@ -199,10 +202,16 @@ export async function activateDevice(
       log,
     );
 
+  const { predecessor } = activation;
+  if (predecessor !== undefined) {
+    const recordWriter = await replaceForwarder(predecessor, { definition, legs, plan }, context);
+    const { exported, runner } = predecessor;
+    return startDevice({ definition, exported, runner, legs, recordWriter }, context);
+  }
+
   // 2. Build the table in the thread that will perform the I/O. Nothing runs yet.
   const startRuntime = context.engine === 'uring' ? startWorkerRuntime : startLocalRuntime;
-  const runtime = await startRuntime({ definition, legs, plan, thread }, context);
-  const { exported, runner } = runtime;
+  const { exported, runner } = await startRuntime({ definition, legs, plan, thread }, context);
 
   // 3. Make the device record durable before clients can use the device.
   const pendingStamps = keepEvidenceOfExternalWrites(activation, context);
@@ -225,15 +234,44 @@ export async function activateDevice(
 
   if (persistMode === 'new') await reprobeLegs(legs.devices.values());
 
-  // 4. Export and start the device. Capture the leg states first, because the mirror reports any
-  // later failure as an event of its own. The call fails if the device has already stopped.
+  // 4. Export and start the device.
   context.exports.add(exported);
-  const initialStatus = runner.call('status', null).catch(() => null);
-  runtime.start();
-
-  // 5. Start managing the legs, and report those that started inactive.
-  const device = new Device({ definition, exported, runner, legs, recordWriter }, context);
+  const device = startDevice({ definition, exported, runner, legs, recordWriter }, context);
   if (pendingStamps.length > 0) void forgetStampsOnceLoaded(device, pendingStamps);
+  return device;
+}
+
+/**
+ * Replaces the record of a forwarder, and then builds the mirror under its export. A failure restores
+ * the record. If that fails too, the next daemon starts the mirror, whose legs this host has claimed.
+ */
+async function replaceForwarder(
+  predecessor: Device,
+  next: SwapPlan & { readonly definition: DeviceDefinition },
+  { store }: DeviceContext,
+): Promise<DeviceRecordWriter | null> {
+  const recordWriter = store?.createWriter(next.definition, next.plan?.legs ?? [], next.legs);
+  try {
+    await recordWriter?.save();
+    await predecessor.runner.replace(next);
+    return recordWriter ?? null;
+  } catch (error) {
+    await predecessor.recordWriter?.save().catch(() => undefined);
+    throw error;
+  }
+}
+
+/** Starts a built device and the management of its legs, and reports the legs that start inactive. */
+function startDevice(options: DeviceOptions, context: DeviceContext): Device {
+  const {
+    runner,
+    definition: { name },
+  } = options;
+  // Capture the leg states first, because the mirror reports any later failure as an event of its
+  // own. The call fails if the device has already stopped.
+  const initialStatus = runner.call('status', null).catch(() => null);
+  runner.start();
+  const device = new Device(options, context);
   void initialStatus.then((status) => {
     for (const leg of status?.legs.filter(({ state }) => !isActiveState(state)) ?? []) {
       device.legManager.onInactiveAtStart(leg);

@@ -16,6 +16,7 @@ import { isDeepStrictEqual } from 'node:util';
 import { assert } from '../../../core/base/assert.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isRemoteLeg, isLegUri } from '../../../core/control/leg-name.ts';
+import type { Writer } from '../../../core/nbd/writer.ts';
 import type { MetadataSpec } from '../../../core/dm/target-mirror.ts';
 import {
   checkLegStatesKnown,
@@ -74,6 +75,8 @@ export interface AssembleOptions extends AssembleOverrides {
   readonly restart?: false | undefined;
   /** The writer epoch with which to claim the legs. See `OpenLegsOptions.epoch`. */
   readonly epoch?: number | undefined;
+  /** The identity with which to claim the legs. The default is a new one. */
+  readonly writer?: Writer | undefined;
 }
 
 /**
@@ -101,6 +104,7 @@ export async function openMirror(
     timeouts,
     purpose: { kind: 'assemble', force: options.force },
     epoch: options.epoch,
+    writer: options.writer,
   });
   const [unreachable] = legs.suspects.values();
   try {
@@ -195,6 +199,7 @@ function listExcludedLegs(legs: OpenLegs, plan: MirrorPlan): readonly string[] {
  * @param record the device record if this daemon already knows the mirror but is not running it,
  *   and otherwise null. The record's options are kept. Legs whose superblocks are older than the
  *   recorded leg states are refused.
+ * @param predecessor a disconnected forwarder, whose export and clients the mirror inherits
  * @throws ControlError if the mirror cannot start. All legs are then closed.
  */
 export async function assembleDevice(
@@ -202,6 +207,7 @@ export async function assembleDevice(
   opened: OpenedMirror,
   record: DeviceRecord | null,
   context: DeviceContext,
+  predecessor?: Device,
 ): Promise<AssembleResult> {
   const { legs, paths, options } = opened;
   const { metadata, restart, readOnly, writeMostly } = options;
@@ -252,6 +258,7 @@ export async function assembleDevice(
       legs,
       plan,
       record,
+      predecessor,
       confirmedLegs: paths.filter((path) => legs.missing.has(path)),
     };
     return { device: await activateDevice({ ...activation, persistMode }, context), leftOut };

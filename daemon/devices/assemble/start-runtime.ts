@@ -13,7 +13,6 @@ import type { ServedExport } from '../../../core/export/served-export.ts';
 import {
   buildDevice,
   buildDeviceTable,
-  startDevice,
   swapTable,
   type BuildRequest,
   type TableDefinition,
@@ -36,11 +35,6 @@ interface RuntimeOptions extends SwapPlan {
 interface DeviceRuntime {
   readonly exported: ServedExport;
   readonly runner: Runner;
-  /**
-   * Starts a mirror, which stores the leg states and begins any resync. Does nothing for other
-   * devices.
-   */
-  start(): void;
 }
 
 /**
@@ -79,23 +73,24 @@ function toBuildRequest(next: SwapPlan, handlers: EventHandlers): BuildRequest {
 
 /**
  * Builds a device that performs I/O in the control thread. A mirror runs only after the caller
- * calls `start`.
+ * calls `Runner.start`.
  * @throws ControlError if the table cannot be built
  */
 export function startLocalRuntime(options: RuntimeOptions, context: DeviceContext): DeviceRuntime {
   const { environment } = context;
   const handlers = forwardEvents(options.definition.name, context);
   const parts = buildDevice(toBuildRequest(options, handlers), environment);
-  const runner = new LocalRunner(parts, (next) => {
-    swapTable(parts, toBuildRequest(next, handlers), environment);
+  const runner = new LocalRunner(parts, {
+    swap: (current, next) => swapTable(current, toBuildRequest(next, handlers), environment),
+    replace: (current, next) => buildDevice(toBuildRequest(next, handlers), environment, current),
   });
-  return { exported: parts.exported, runner, start: () => startDevice(parts) };
+  return { exported: parts.exported, runner };
 }
 
 /**
  * Builds a device in a worker thread, and hands the connections of remote legs over to that thread.
  * Sets `legs.handOver`, so that legs added later can be handed over too. A mirror runs only after
- * the caller calls `start`.
+ * the caller calls `Runner.start`.
  * @throws ControlError if the table cannot be built
  */
 export async function startWorkerRuntime(
@@ -105,13 +100,19 @@ export async function startWorkerRuntime(
   const { WorkerRunner } = await import('../../worker/runner.ts');
   const { WorkerExport } = await import('../../worker/export.ts');
   const { createLinkHandoff } = await import('../../worker/link-handoff.ts');
-  const { definition, legs } = options;
-  const { name } = definition;
+  const { name } = options.definition;
+  let { legs } = options;
+  const adoptLegs = (plan: SwapPlan): void => {
+    ({ legs } = plan);
+    legs.handOver = (leg) => leg.handOffTo(createLinkHandoff(leg.spec.id, runner));
+    for (const leg of listRemoteLegs(legs)) legs.handOver(leg);
+  };
   const lower = [...legs.stacked.values()].map(({ lowerInfo }) => lowerInfo.placement?.thread);
   const runner = await WorkerRunner.start({
     thread: options.thread ?? lower[0] ?? null,
     spec: toWorkerTable(options),
     toWorkerTable,
+    onReplaced: adoptLegs,
     log: context.environment.log,
     ...forwardEvents(name, context),
     onLegMessage: (message) => onWorkerLegMessage(legs, message),
@@ -122,10 +123,9 @@ export async function startWorkerRuntime(
       context.onWorkerDeath(name, reason);
     },
   });
-  legs.handOver = (leg) => leg.handOffTo(createLinkHandoff(leg.spec.id, runner));
-  for (const leg of listRemoteLegs(legs)) legs.handOver(leg);
+  adoptLegs(options);
   const workerExport = new WorkerExport(name, runner);
-  return { exported: workerExport, runner, start: () => runner.startMirror() };
+  return { exported: workerExport, runner };
 }
 
 /** Converts a table and the open legs to data that can be sent to a worker thread. */

@@ -28,6 +28,7 @@ export const STEP_COMMANDS: readonly CommandName[] = [
 export const EXCLUDED_COMMANDS: Readonly<Partial<Record<CommandName, string>>> = {
   attach: 'needs the nbd driver of the kernel, which only the guest tests have',
   detach: 'needs the nbd driver of the kernel, which only the guest tests have',
+  move: 'replaces the mirror by a forwarder, which the model does not describe; see test/move',
   'clear-owner':
     'takes an export of a dmiod away from a mirror, and no leg of this test is such an export',
 };

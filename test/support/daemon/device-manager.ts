@@ -41,6 +41,8 @@ export function createDeviceManager(
   const exports = new ExportTable();
   const loop = createNodeLoop();
   return new DeviceManager({
+    listUris: () => [],
+    onResized: () => undefined,
     onCrashed: () => undefined,
     environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
     exports,

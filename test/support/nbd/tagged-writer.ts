@@ -1,5 +1,5 @@
 // Detects lost writes across daemon crashes and leg failures. The device is divided into slots of
-// SLOT_BYTES. Each write fills one slot with copies of a unique 32-bit number, its tag. Tag 0
+// equal size. Each write fills one slot with copies of a unique 32-bit number, its tag. Tag 0
 // stands for zeros.
 //
 // The oracle tracks which tags each slot may contain: the tag of the last acknowledged write, and
@@ -11,7 +11,7 @@ import { encodeRequest } from './messages.ts';
 import { ConnectionClosedError, RawClient } from './raw-client.ts';
 
 /**
- * Deliberately not a multiple of the sector size, so that neighboring slots share sectors and a
+ * The default is deliberately not a multiple of the sector size, so that neighboring slots share sectors and a
  * faulty read-modify-write destroys a neighbor's bytes.
  */
 const SLOT_BYTES = 1500;
@@ -28,6 +28,7 @@ interface PendingWrite {
  * Tracks the allowed content of an initially zeroed device, across all writers and daemon restarts.
  */
 export class WriteOracle {
+  readonly slotBytes: number;
   readonly slotCount: number;
   /**
    * The slots with a write in flight. Writers avoid these slots, because the order of the replies
@@ -37,8 +38,9 @@ export class WriteOracle {
   private readonly allowedTags: Set<number>[];
   private lastTag = 0;
 
-  constructor(bytes: number) {
-    this.slotCount = Math.floor(bytes / SLOT_BYTES);
+  constructor(bytes: number, slotBytes = SLOT_BYTES) {
+    this.slotBytes = slotBytes;
+    this.slotCount = Math.floor(bytes / this.slotBytes);
     this.allowedTags = Array.from({ length: this.slotCount }, () => new Set([0]));
   }
 
@@ -66,9 +68,11 @@ export class WriteOracle {
    */
   observe(image: Buffer): void {
     for (let slot = 0; slot < this.slotCount; slot += 1) {
-      const offset = slot * SLOT_BYTES;
+      const offset = slot * this.slotBytes;
       const actualTag = image.readUInt32LE(offset);
-      const isIntact = image.subarray(offset, offset + SLOT_BYTES).equals(makePayload(actualTag));
+      const isIntact = image
+        .subarray(offset, offset + this.slotBytes)
+        .equals(makePayload(actualTag, this.slotBytes));
       if (isIntact && this.allowedTags[slot]?.has(actualTag) === true)
         this.allowedTags[slot] = new Set([actualTag]);
     }
@@ -78,8 +82,8 @@ export class WriteOracle {
   findViolations(image: Buffer): readonly string[] {
     const violations: string[] = [];
     this.allowedTags.forEach((tags, slot) => {
-      for (let offset = 0; offset < SLOT_BYTES; offset += 4) {
-        const actualTag = image.readUInt32LE(slot * SLOT_BYTES + offset);
+      for (let offset = 0; offset < this.slotBytes; offset += 4) {
+        const actualTag = image.readUInt32LE(slot * this.slotBytes + offset);
         if (tags.has(actualTag)) continue;
         violations.push(`slot ${slot}+${offset}: ${actualTag}, wanted ${[...tags].join(' or ')}`);
         break;
@@ -182,11 +186,13 @@ export class TaggedWriter {
       type: isWriteZeroes ? COMMAND.WRITE_ZEROES : COMMAND.WRITE,
       cookie: this.cookie,
       flags: this.prng.ratio(1, 50) ? COMMAND_FLAG.FUA : 0,
-      offset: slot * SLOT_BYTES,
-      length: SLOT_BYTES,
+      offset: slot * this.oracle.slotBytes,
+      length: this.oracle.slotBytes,
     };
     this.client.send(
-      isWriteZeroes ? encodeRequest(fields) : encodeRequest(fields, makePayload(tag)),
+      isWriteZeroes
+        ? encodeRequest(fields)
+        : encodeRequest(fields, makePayload(tag, this.oracle.slotBytes)),
     );
   }
 
@@ -211,8 +217,8 @@ export class TaggedWriter {
 }
 
 /** Returns the content of a slot that holds `tag`. */
-function makePayload(tag: number): Uint8Array {
-  const bytes = Buffer.alloc(SLOT_BYTES);
-  for (let offset = 0; offset < SLOT_BYTES; offset += 4) bytes.writeUInt32LE(tag, offset);
+function makePayload(tag: number, slotBytes: number): Uint8Array {
+  const bytes = Buffer.alloc(slotBytes);
+  for (let offset = 0; offset < slotBytes; offset += 4) bytes.writeUInt32LE(tag, offset);
   return bytes;
 }

@@ -14,10 +14,10 @@ export class QemuIo {
   private hasExited = false;
   private output = '';
 
-  private constructor(server: string, name: string) {
+  private constructor(server: string, name: string, flags: readonly string[]) {
     const options = `driver=nbd,${server},export=${name},reconnect-delay=300`;
     // One pipe for both streams keeps an error message ahead of the next prompt.
-    const args = ['-c', 'exec qemu-io --image-opts "$0" 2>&1', options];
+    const args = ['-c', 'exec qemu-io "$@" --image-opts "$0" 2>&1', options, ...flags];
     this.child = spawn('sh', args, { env: CHILD_ENV });
     this.child.stdout.on('data', (data: Buffer) => (this.output += data.toString()));
     this.exited = once(this.child, 'close').then(() => (this.hasExited = true));
@@ -27,12 +27,16 @@ export class QemuIo {
    * Opens the export on a Unix socket or a loopback port.
    * @throws Error with QEMU's message if the export cannot be opened for writing
    */
-  static async open(socket: string | number, name: string): Promise<QemuIo> {
+  static async open(
+    socket: string | number,
+    name: string,
+    ...flags: readonly string[]
+  ): Promise<QemuIo> {
     const server =
       typeof socket === 'string'
         ? `server.type=unix,server.path=${socket}`
         : `server.type=inet,server.host=127.0.0.1,server.port=${socket}`;
-    const client = new QemuIo(server, name);
+    const client = new QemuIo(server, name, flags);
     await client.readAnswer();
     return client;
   }

@@ -90,6 +90,7 @@ class Harness {
       thread: null,
       toWorkerTable: () => linearTable(sectors / 2),
       log: { info: noop, warn: noop, error: noop },
+      onReplaced: noop,
       onEvent: noop,
       onSnapshotEvent: noop,
       onLegMessage: noop,

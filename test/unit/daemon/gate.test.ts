@@ -29,7 +29,11 @@ function findRefusal<C extends CommandName>(
 ): string | null {
   const device = { state, kind: 'native-log' } as const;
   try {
-    checkCommand({ getRunning: () => device, isLocked: () => isLocked }, command, args);
+    checkCommand(
+      { getRunning: () => device, isLocked: () => isLocked, findServingHost: () => undefined },
+      command,
+      args,
+    );
     return null;
   } catch (error) {
     if (error instanceof ControlError) return error.code;

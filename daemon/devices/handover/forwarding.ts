@@ -1,0 +1,295 @@
+/**
+ * Keeps a forwarding device connected to the host that serves its mirror.
+ *
+ * One loop asks the host that the device points to, and acts on the answer (`decideContact`). The
+ * same loop therefore finishes a move that a crash has interrupted, and follows the mirror to a third
+ * host. The device is connected only while it has clients, so that the serving host can count the
+ * connection like any other client. An idle device asks every few seconds.
+ */
+import { hostname } from 'node:os';
+import { isDeepStrictEqual } from 'node:util';
+
+import { assert } from '../../../core/base/assert.ts';
+import type { Log } from '../../../core/base/ports.ts';
+import { sectorsFloor } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { translateUri } from '../../../core/handover/addresses.ts';
+import { decideContact } from '../../../core/handover/rules.ts';
+import { TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
+import { hasTransmissionFlag } from '../../../core/remote/capabilities.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
+import { describeError } from '../../os/system-error.ts';
+import type { NbdConnection } from '../../remote/connect.ts';
+import type { Runner } from '../../runtime/runner.ts';
+import type {
+  DeviceDefinition,
+  DeviceRecordWriter,
+  ForwardRecord,
+} from '../../state/device-record.ts';
+import { createForwardSpec } from '../../table/spec.ts';
+import type { ForwardingHost } from '../context.ts';
+import { ask, type Contact, type HostState, type ServingState } from './messages.ts';
+
+const MIN_RETRY_MS = 5;
+const MAX_RETRY_MS = 1000;
+/** The interval at which a working forwarder looks for a moved mirror and for clients that have exited. */
+const POLL_MS = 5000;
+
+/** The members of `Device` that forwarding needs. */
+interface ForwardingDevice {
+  readonly name: string;
+  definition: DeviceDefinition;
+  readonly runner: Runner;
+  readonly recordWriter: DeviceRecordWriter | null;
+  readonly currentLegs: OpenLegs;
+  readonly log: Log;
+}
+
+/** Returns `definition` with the properties that a forwarder shares with the serving host. */
+export function withServedProperties(
+  definition: Omit<DeviceDefinition, 'spec'>,
+  uri: string,
+  { sizeBytes, blockBytes, exclusive }: ServingState,
+): DeviceDefinition {
+  const spec = createForwardSpec(uri, sectorsFloor(sizeBytes));
+  return { ...definition, spec, blockBytes, options: { ...definition.options, exclusive } };
+}
+
+/** The connection of one forwarding device. The constructor starts the loop. */
+export class Forwarding {
+  /** Why the clients have to wait, or null if the last contact found the serving host. */
+  problem: string | null = null;
+  private readonly device: ForwardingDevice;
+  private readonly host: ForwardingHost;
+  /** The table that the I/O thread has, which can change only while there is no connection. */
+  private liveSpec: DeviceDefinition['spec'];
+  private link: { readonly isReadOnly: boolean; readonly ended: Promise<void> } | null = null;
+  /** The new clients that wait for a connection. They receive false if the loop stops. */
+  private waiters: ((isReady: boolean) => void)[] = [];
+  /** The number of commands that need the connection as a client would. */
+  private pins = 0;
+  private running = new AbortController();
+  private loop: Promise<void> = Promise.resolve();
+  private loggedProblem: string | null = null;
+  private isWoken = false;
+  private endSleep = (): void => undefined;
+
+  constructor(device: ForwardingDevice, host: ForwardingHost) {
+    this.device = device;
+    this.host = host;
+    this.liveSpec = device.definition.spec;
+    this.start();
+  }
+
+  get record(): ForwardRecord {
+    const { forward } = this.device.definition;
+    assert(forward !== undefined, 'a forwarder has no pointer');
+    return forward;
+  }
+
+  /** The serving host and its address, for messages. */
+  get servingHost(): string {
+    return `host ${this.record.host} (${this.record.uri})`;
+  }
+
+  /** The fields with which this host signs its requests. */
+  get sender(): { readonly id: string; readonly host: string } {
+    return { id: this.device.currentLegs.writer.id, host: hostname() };
+  }
+
+  get isReadOnly(): boolean {
+    return this.link?.isReadOnly === true;
+  }
+
+  /** Starts the loop again after `stop`. */
+  start(): void {
+    this.running = new AbortController();
+    this.loop = this.run(this.running.signal);
+  }
+
+  /** Ends the loop and drops the connection. The requests of the clients then wait. */
+  async stop(): Promise<void> {
+    this.running.abort();
+    this.wake();
+    await this.loop;
+    await this.disconnect();
+    this.settleWaiters(false);
+  }
+
+  /** Makes the loop check whether the connection is still needed. */
+  onClientLeft(): void {
+    if (this.link !== null || this.waiters.length > 0) this.wake();
+  }
+
+  /**
+   * Waits until the serving host has decided whether this host's clients may write. Returns false if
+   * the loop has stopped. A device that already has writers keeps its access, and does not wait.
+   */
+  async prepareForClient(): Promise<boolean> {
+    if (this.running.signal.aborted) return false;
+    if (this.link?.isReadOnly === false) return true;
+    this.wake();
+    if (this.host.hasWriters(this.device.name)) return true;
+    return new Promise((resolve) => this.waiters.push(resolve));
+  }
+
+  /** Runs `action` while the device counts as having a client. */
+  async withClient<T>(action: () => Promise<T>): Promise<T> {
+    this.pins += 1;
+    try {
+      return await action();
+    } finally {
+      this.pins -= 1;
+      this.wake();
+    }
+  }
+
+  /**
+   * Applies `decideContact` to the state of the host at `uri`, durably updates the pointer, and
+   * returns the decision. A grant is not recorded, because the granting host keeps it.
+   * @throws ControlError if that host has another mirror, or the record cannot be written
+   */
+  async learn(uri: string, state: HostState): Promise<ReturnType<typeof decideContact>> {
+    const { record, device } = this;
+    if (state.mirrorUuid !== record.mirrorUuid)
+      throw new ControlError('bad-leg', `${uri} is now another mirror`);
+    if (uri !== record.uri) return { action: 'wait' };
+    const decision = decideContact({ ...record, id: this.sender.id }, state);
+    if (decision.action === 'wait' || decision.action === 'take') return decision;
+    const forward = { ...record, ...decision.pointer };
+    if (state.role === 'serve') {
+      const definition = { ...device.definition, forward: { ...forward, host: state.host } };
+      await this.save(withServedProperties(definition, uri, state));
+    } else {
+      const next = { ...forward, uri: translateUri(state.uri, uri), host: state.holderHost };
+      const spec = createForwardSpec(next.uri, device.definition.spec.sectors);
+      await this.save({ ...device.definition, spec, forward: next });
+    }
+    return decision;
+  }
+
+  /** Changes the definition, and writes the record if it differs. @throws ControlError with code `io` */
+  async save(definition: DeviceDefinition): Promise<void> {
+    const { device } = this;
+    if (isDeepStrictEqual(definition, device.definition) && !device.recordWriter?.writeError)
+      return;
+    device.definition = definition;
+    await device.recordWriter?.replace(definition);
+  }
+
+  private async run(signal: AbortSignal): Promise<void> {
+    // Let the caller finish registering the device.
+    await new Promise(setImmediate);
+    let retryMs = MIN_RETRY_MS;
+    while (!signal.aborted) {
+      this.isWoken = false;
+      const problem = await this.step(signal).catch(describeError);
+      if (this.running.signal.aborted) return;
+      // A move causes a few short retries, which are not worth a warning.
+      if (problem === null || retryMs === MAX_RETRY_MS) this.logProblem(problem);
+      this.problem = problem;
+      await this.sleep(problem === null ? POLL_MS : retryMs);
+      retryMs = problem === null ? MIN_RETRY_MS : Math.min(2 * retryMs, MAX_RETRY_MS);
+    }
+  }
+
+  /** Brings the connection in line with the clients. Returns why the clients must wait, or null. */
+  private async step(signal: AbortSignal): Promise<string | null> {
+    const { name } = this.device;
+    const hasWriters = this.host.hasWriters(name);
+    const isNeeded = hasWriters || this.pins > 0 || this.host.hasClients(name);
+    if (!isNeeded) this.settleWaiters(true);
+    // For a new client, ask again whether the other writer of an exclusive device is still there.
+    if (!isNeeded || (this.isReadOnly && (hasWriters || this.waiters.length > 0)))
+      await this.disconnect();
+    if (this.link !== null || signal.aborted) return null;
+    const { uri } = this.record;
+    const request = isNeeded
+      ? ({ action: 'open', ...this.sender, hasWriters } as const)
+      : ({ action: 'idle', ...this.sender } as const);
+    const contact = await ask(uri, request, { signal });
+    try {
+      return await this.onContact(uri, contact);
+    } catch (error) {
+      contact.connection?.socket.destroy();
+      throw error;
+    }
+  }
+
+  private async onContact(uri: string, { state, connection }: Contact): Promise<string | null> {
+    const decision = await this.learn(uri, state).catch((error: unknown) => {
+      // An outdated record only makes the next daemon ask an earlier host first.
+      if (state.role !== 'serve' || state.mirrorUuid !== this.record.mirrorUuid) throw error;
+      return { action: 'connect' } as const;
+    });
+    switch (decision.action) {
+      case 'connect':
+        await this.updateTable();
+        if (connection !== undefined) this.connect(connection);
+        return null;
+      case 'take':
+        return this.host.startTake(this.device.name, decision.pointer.epoch);
+      case 'follow':
+        return `the mirror has moved to ${this.servingHost}`;
+      case 'wait':
+        connection?.socket.destroy();
+        return `${this.servingHost} does not serve the mirror either`;
+    }
+  }
+
+  /** Gives the I/O thread the current size and address. There must be no connection. */
+  private async updateTable(): Promise<void> {
+    const { name, definition, runner, currentLegs } = this.device;
+    if (isDeepStrictEqual(definition.spec, this.liveSpec)) return;
+    await runner.replace({ definition, legs: currentLegs, plan: null });
+    if (definition.spec.sectors !== this.liveSpec.sectors) this.host.onResized(name);
+    this.liveSpec = definition.spec;
+  }
+
+  private connect({ socket, serverInfo }: NbdConnection): void {
+    const ended = this.device.runner
+      .forward(socket)
+      .catch(describeError)
+      .then(() => {
+        this.link = null;
+        this.wake();
+      });
+    this.link = { isReadOnly: hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.READ_ONLY), ended };
+    this.settleWaiters(true);
+  }
+
+  private async disconnect(): Promise<void> {
+    const { link } = this;
+    if (link === null) return;
+    // The call fails if the I/O thread has died, which also ends the connection.
+    await this.device.runner.call('forward-disconnect', null).catch(() => undefined);
+    await link.ended;
+  }
+
+  private settleWaiters(isReady: boolean): void {
+    for (const resolve of this.waiters.splice(0)) resolve(isReady);
+  }
+
+  private logProblem(problem: string | null): void {
+    const { log, name } = this.device;
+    if (problem === this.loggedProblem) return;
+    this.loggedProblem = problem;
+    if (problem === null) log.info({ device: name }, 'the serving host is reachable again');
+    else log.warn({ device: name, why: problem }, 'no serving host is reachable, so clients wait');
+  }
+
+  private wake(): void {
+    this.isWoken = true;
+    this.endSleep();
+  }
+
+  private async sleep(delayMs: number): Promise<void> {
+    if (this.isWoken) return;
+    let timer: NodeJS.Timeout | undefined;
+    await new Promise<void>((resolve) => {
+      this.endSleep = resolve;
+      timer = setTimeout(resolve, delayMs).unref();
+    });
+    clearTimeout(timer);
+  }
+}

@@ -1,0 +1,191 @@
+/**
+ * The source's side of a move: checks that the mirror can move, and replaces it by a forwarder.
+ *
+ * The only durable step is the replacement of the device record, which is the grant. A daemon that
+ * is killed earlier starts the mirror again, and one that is killed later starts as a forwarder.
+ */
+import { errnoName } from '../../../core/base/errno.ts';
+import { sectorsFloor } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { isRemoteLeg } from '../../../core/control/leg-name.ts';
+import { buildOptions, withDefaults, type GivenOptions } from '../../../core/control/options.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
+import { withExportName } from '../../../core/handover/addresses.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
+import { OpenLegs } from '../../legs/open-legs.ts';
+import { describeError } from '../../os/system-error.ts';
+import type { DeviceDefinition, ForwardRecord } from '../../state/device-record.ts';
+import { isUnconfirmedKey } from '../../state/leg-keys.ts';
+import { createForwardSpec } from '../../table/spec.ts';
+import { listGrownLegs } from '../checks/grown-legs.ts';
+import type { DeviceContext } from '../context.ts';
+import { Device } from '../device.ts';
+import { ask, type HandoverRequest, type MoveOffer } from './messages.ts';
+
+type Request<A> = Extract<HandoverRequest, { action: A }>;
+
+/**
+ * Returns the legs that the destination needs, by this host's names. `active` are those in use.
+ * @throws ControlError if the mirror cannot move now, with the remedy for this host
+ */
+async function checkMovable(
+  device: Device,
+  { stack }: DeviceContext,
+): Promise<{ readonly all: string[]; readonly active: string[] }> {
+  const { name, definition, exported, currentLegs } = device;
+  const quoted = shellQuote(name);
+  await device.runner.call('check-not-awaiting-peer', null);
+  const { legs, state, reason } = await device.status(null, 0);
+  const store = await device.runner.call('snapshot-status', null);
+  const active = legs.filter((leg) => isActiveState(leg.state)).map(({ leg }) => leg);
+  const local = active.find((leg) => !isRemoteLeg(leg));
+  const permanent =
+    (definition.source !== 'create' &&
+      'it is defined in the config file. Use dmio create or dmio assemble') ||
+    ((definition.restart === false || currentLegs.writer.isEpochFixed === true) &&
+      'it was assembled with --no-restart or --epoch, so a cluster manager must move it') ||
+    (definition.readOnly && 'it is read-only') ||
+    (!device.capabilities.isOnLegs && 'its metadata is not on the legs') ||
+    (local !== undefined &&
+      `leg ${local} is not an NBD export. Replace it with an export that both hosts can reach`) ||
+    (withDefaults(definition.options).onPeerLoss === 'continue' &&
+      `it would continue after the loss of a leg, so two hosts could run it. Run there: dmio set ${quoted} --on-peer-loss wait-for-fence`);
+  if (permanent !== false) throw new ControlError('not-movable', permanent);
+  const isBackedUp = store?.checkpoints.some(
+    ({ kind, label }) => kind === 'snapshot' && label === BACKUP_LABEL,
+  );
+  const blocker =
+    (device.state.kind !== 'active' && `it is suspended. Run there: dmio resume ${quoted}`) ||
+    ((device.isReceiving || (store?.intent ?? null) !== null) &&
+      'a restore, replication or rollback has not finished') ||
+    ((state === 'failed' || state === 'starting') && `it is not serving I/O: ${reason ?? state}`) ||
+    (isBackedUp === true && 'a backup is running. Try again when it has finished') ||
+    ((exported.snapshots?.connections ?? 0) > 0 &&
+      `clients are reading its snapshots. To list them, run there: dmio clients ${quoted}`) ||
+    ((device.holder !== null || stack.owners.isReserved(name)) &&
+      'it is a leg of another device') ||
+    (listGrownLegs(device).length > 0 &&
+      `a resize has not finished. Run there: dmio resize ${quoted}`);
+  if (blocker !== false) throw new ControlError('busy', blocker);
+  const known = legs.filter(
+    ({ leg }) => isRemoteLeg(leg) && !isUnconfirmedKey(currentLegs.keys.get(leg)),
+  );
+  return { all: known.map(({ leg }) => leg), active };
+}
+
+/** Returns the options that the superblocks do not carry to the next host, without those for one leg. */
+export function listPortableOptions(options: GivenOptions): GivenOptions {
+  return buildOptions(({ key, superblockByte }) => {
+    const value = superblockByte === undefined && key !== 'cache' ? options[key] : undefined;
+    return Array.isArray(value) ? (value as string[]).filter((one) => !one.includes('=')) : value;
+  });
+}
+
+/**
+ * Answers `check`, without disturbing any client.
+ * @throws ControlError if the mirror cannot move, or if this host could not forward to the destination
+ */
+export async function offerMirror(
+  device: Device,
+  { id, exportName, uris }: Request<'check'>,
+  context: DeviceContext,
+): Promise<MoveOffer> {
+  const legs = await checkMovable(device, context);
+  const probe = async (uri: string): Promise<string> => {
+    if ((await ask(uri, { action: 'identify' })).state.id !== id) throw new Error('another host');
+    return uri;
+  };
+  // The destination usually provides a leg, whose URI has the right address and credentials.
+  const besideLegs = legs.active.flatMap((leg) => withExportName(leg, exportName) ?? []);
+  for (const candidates of [besideLegs, uris]) {
+    const returnUri = await Promise.any(candidates.map(probe)).catch(() => null);
+    if (returnUri !== null)
+      return { legs: legs.all, options: listPortableOptions(device.definition.options), returnUri };
+  }
+  const tried = [...new Set([...besideLegs, ...uris])].join(', ');
+  throw new ControlError(
+    'not-movable',
+    `it could not forward its clients afterward, because it does not find this host at ${tried}. Specify this host's address with --uri`,
+  );
+}
+
+/**
+ * Pauses the clients, flushes the mirror, and records the grant. Returns the definition of the
+ * forwarder. The caller must hold the name lock, and must call `becomeForwarder` next.
+ * @throws ControlError, in which case the mirror serves its clients as before
+ */
+export function grantMirror(
+  device: Device,
+  request: Request<'give'>,
+  context: DeviceContext,
+): Promise<DeviceDefinition> {
+  const { runner, recordWriter } = device;
+  return device.legManager.runExclusive(async () => {
+    const legs = await checkMovable(device, context);
+    if (legs.all.join('\n') !== request.legs.join('\n'))
+      throw new ControlError('busy', 'its legs have just changed. Try again');
+    const next = defineForwarder(device, request);
+    const previousLegs = recordWriter?.current.mirror?.legs;
+    try {
+      await runner.call('hold-clients', null);
+      await runner.call('suspend', { flush: true });
+      await recordWriter?.replace(next, []).catch(async (error: unknown) => {
+        // If this fails too, a crash may complete the move, which is safe.
+        await recordWriter.replace(device.definition, previousLegs).catch(() => undefined);
+        throw error;
+      });
+    } catch (error) {
+      await runner.call('release-clients', null);
+      throw error;
+    }
+    // This refuses the leg commands that are queued behind the present one.
+    void device.stopLegChanges();
+    return next;
+  });
+}
+
+function defineForwarder(device: Device, request: Request<'give'>): DeviceDefinition {
+  const { definition, exported } = device;
+  const { id: holderId, host, epoch, returnUri: uri } = request;
+  const mirrorUuid = definition.setUuid ?? '';
+  const forward: ForwardRecord = { mirrorUuid, uri, host, holderId, epoch, legs: [] };
+  return {
+    ...definition,
+    spec: createForwardSpec(uri, sectorsFloor(exported.sizeBytes)),
+    options: { exclusive: definition.options.exclusive === true },
+    setUuid: null,
+    forward,
+  };
+}
+
+/** Stops the mirror after `grantMirror`, closes its legs, and returns the forwarder that inherits its clients. */
+export async function becomeForwarder(
+  device: Device,
+  definition: DeviceDefinition,
+  context: DeviceContext,
+): Promise<Device> {
+  const { name, runner, exported, recordWriter, currentLegs, log } = device;
+  await device.stopLegChanges();
+  const errno = await runner.call('stop-mirror', null);
+  // The data is durable already. The destination finds what it would find after a crash.
+  if (errno !== 0)
+    log.warn({ device: name, why: errnoName(errno) }, 'the mirror did not stop cleanly');
+  // The legs stay claimed, so that they are read-only for other clients until the destination has them.
+  await currentLegs.close();
+  const legs = await OpenLegs.open([], {
+    ...context.environment,
+    upper: name,
+    stack: context.stack,
+    readOnly: false,
+    cache: [],
+    purpose: { kind: 'require-all' },
+    writer: currentLegs.writer,
+  });
+  await runner.replace({ definition, legs, plan: null });
+  // The next start of the daemon deletes a leftover state file, and the next move replaces it.
+  await context.store?.stateFiles.remove(device.definition.setUuid).catch((error: unknown) => {
+    log.warn({ device: name, why: describeError(error) }, 'cannot delete the mirror state file');
+  });
+  return new Device({ definition, exported, runner, legs, recordWriter }, context);
+}

@@ -1,0 +1,508 @@
+/**
+ * Implements `dmio create --forward` and `dmio move`, and answers the HANDOVER messages of other
+ * hosts. core/handover/README.md explains the protocol.
+ *
+ * When a device changes its role, a new `Device` inherits the export and the runner of the old one,
+ * so that clients and /dev/nbdN stay connected. That change is called a switch. It holds the name
+ * lock, and messages wait for its end, so that no host learns of a grant before the source has
+ * stopped. A switch never waits for a message, which rules out a deadlock between two hosts.
+ */
+import { hostname } from 'node:os';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { ControlError } from '../../../core/control/error.ts';
+import type { EventData } from '../../../core/control/events.ts';
+import type { CommandArgs } from '../../../core/control/messages.ts';
+import { validateDeviceName } from '../../../core/control/name.ts';
+import { parseOptions } from '../../../core/control/options.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import type { MoveReport } from '../../../core/control/status.ts';
+import { translateUri } from '../../../core/handover/addresses.ts';
+import { chooseEpoch, mayGrant } from '../../../core/handover/rules.ts';
+import { OpenLegs } from '../../legs/open-legs.ts';
+import type { HandoverPeer, HandoverService } from '../../net/forwarding.ts';
+import type { NbdServer } from '../../net/server.ts';
+import { describeError, toErrorInfo } from '../../os/system-error.ts';
+import { activateDevice } from '../assemble/activate.ts';
+import { assembleDevice, type AssembleResult, type OpenedMirror } from '../assemble/assemble.ts';
+import type { DeviceContext, ForwardingHost } from '../context.ts';
+import { Device } from '../device.ts';
+import type { DeviceRegistry } from '../registry.ts';
+import { withServedProperties, type Forwarding } from './forwarding.ts';
+import { becomeForwarder, grantMirror, listPortableOptions, offerMirror } from './give.ts';
+import { ask, decodeRequest, encodeMessage, MAX_OFFERED_URIS, NoAnswerError } from './messages.ts';
+import type { HandoverAnswer, HandoverRequest, HostState, MoveOffer } from './messages.ts';
+import { inspectLegs } from './take.ts';
+
+/** The source probes addresses for `check`, and flushes for `give`. */
+const CHECK_TIMEOUT_MS = 30_000;
+const GIVE_TIMEOUT_MS = 300_000;
+/** How long `dmio attach` waits for the serving host. */
+const ATTACH_TIMEOUT_MS = 10_000;
+/** The number of hosts through which `dmio move` follows the mirror. */
+const MAX_HOPS = 8;
+
+/** The parts of the device manager that a move needs. */
+export interface HandoverOptions {
+  readonly devices: DeviceRegistry;
+  readonly server: NbdServer;
+  getContext(): DeviceContext;
+  withNameLock<T>(name: string, action: () => Promise<T>): Promise<T>;
+  isLocked(name: string): boolean;
+  /** Lists a device that has just started, and waits until its snapshots are exported. */
+  addRunning(device: Device): Promise<void>;
+  publish(name: string, event: EventData): void;
+  /** Returns the URIs at which other hosts may reach an export of this daemon. */
+  listUris(name: string): readonly string[];
+  /** Passes the size of a device on to its /dev/nbdN. */
+  onResized(name: string): void;
+}
+
+/** The forwarders and moves of one daemon. */
+export class Handover implements HandoverService, ForwardingHost {
+  private readonly options: HandoverOptions;
+  /** For each device that is changing its role, a promise that resolves afterward. */
+  private readonly switches = new Map<string, Promise<unknown>>();
+  /** Why a forwarder's last attempt to take a granted mirror has failed. */
+  private readonly takeErrors = new WeakMap<Forwarding, string>();
+
+  constructor(options: HandoverOptions) {
+    this.options = options;
+    options.server.forwarding.service = this;
+  }
+
+  /**
+   * Starts a device that forwards its clients to the mirror at `uri`. The caller holds the name lock.
+   * @throws ControlError if `uri` is not a mirror that another dmiod serves
+   */
+  async createForwarder(name: string, uri: string): Promise<Device> {
+    const context = this.options.getContext();
+    const nameError = validateDeviceName(name);
+    if (nameError !== undefined) throw new ControlError('bad-argument', nameError);
+    const { state } = await withAction(`cannot create ${name}`, ask(uri, { action: 'identify' }));
+    if (state.role === 'forward') {
+      throw new ControlError(
+        'forwarded',
+        `cannot create ${name}: ${uri} only forwards its clients. Specify the serving host ${state.holderHost}, probably as ${translateUri(state.uri, uri)}`,
+      );
+    }
+    const { mirrorUuid, host, id: holderId, epoch } = state;
+    const known = this.options.devices.findByMirror(mirrorUuid);
+    if (known !== undefined) {
+      const remedy =
+        known instanceof Device ? '' : `. First run: dmio remove ${shellQuote(known.name)}`;
+      throw new ControlError(
+        'exists',
+        `cannot create ${name}: this host already has the mirror as device ${known.name}${remedy}`,
+      );
+    }
+    const legs = await OpenLegs.open([], {
+      ...context.environment,
+      upper: name,
+      stack: context.stack,
+      readOnly: false,
+      cache: [],
+      purpose: { kind: 'require-all' },
+    });
+    const forward = { mirrorUuid, uri, host, holderId, epoch, legs: [] };
+    const definition = withServedProperties(
+      { name, source: 'create', readOnly: false, options: {}, setUuid: null, forward },
+      uri,
+      state,
+    );
+    return activateDevice({ definition, legs, plan: null, persistMode: 'new' }, context);
+  }
+
+  /**
+   * Moves the mirror of a forwarder to this host. Does nothing if this host already serves it.
+   * @throws ControlError. Unless the message says otherwise, the other host still serves the mirror.
+   */
+  async move({ name, ...addresses }: CommandArgs<'move'>): Promise<MoveReport> {
+    await this.waitForSwitch(name);
+    const device = this.options.devices.getRunning(name);
+    const { forwarding } = device;
+    if (forwarding === null) {
+      this.describeState(device);
+      return { name, host: hostname(), from: null, pausedMs: 0 };
+    }
+    const moved = this.options.withNameLock(name, () =>
+      this.fetchMirror(device, forwarding, addresses),
+    );
+    return { name, host: hostname(), ...(await withAction(`cannot move ${name}`, moved)) };
+  }
+
+  private async fetchMirror(
+    device: Device,
+    forwarding: Forwarding,
+    addresses: Omit<CommandArgs<'move'>, 'name'>,
+  ): Promise<Pick<MoveReport, 'from' | 'pausedMs'>> {
+    const found = await this.findSource(device, forwarding, addresses.uri);
+    const { uri, host: from } = forwarding.record;
+    if ('grantedEpoch' in found) {
+      const startMs = performance.now();
+      await withRetryNote(device, this.takeGranted(device, forwarding, found.grantedEpoch));
+      return { from, pausedMs: Math.round(performance.now() - startMs) };
+    }
+    const { offer, sourceEpoch } = found;
+    const legs = addresses.legs ?? offer.legs.map((leg) => translateUri(leg, uri));
+    const options = listPortableOptions(parseOptions(offer.options));
+    const getEpoch = (owners: readonly number[]): number => chooseEpoch(sourceEpoch, owners);
+    const opened = await inspectLegs(
+      forwarding,
+      { legs, options },
+      getEpoch,
+      this.options.getContext(),
+    ).catch((error: unknown) => {
+      const { code, message } = toErrorInfo(error);
+      throw new ControlError(
+        code,
+        `${message}. If the legs have other addresses on this host, specify them with --legs`,
+      );
+    });
+    let startMs: number;
+    try {
+      // After a crash, this host needs these in order to take a mirror that it has been granted.
+      const { exclusive = false } = device.definition.options;
+      const forward = { ...forwarding.record, legs };
+      await forwarding.save({ ...device.definition, options: { ...options, exclusive }, forward });
+      startMs = performance.now();
+      await this.requestGrant(forwarding, uri, offer, opened.legs.writer.number);
+    } catch (error) {
+      await opened.legs.close();
+      throw error;
+    }
+    await withRetryNote(device, this.take(device, forwarding, opened));
+    return { from, pausedMs: Math.round(performance.now() - startMs) };
+  }
+
+  /** Follows the pointers to a host that offers the mirror, or that has already granted it to this host. */
+  private async findSource(
+    { name }: Device,
+    forwarding: Forwarding,
+    ownUri: string | undefined,
+  ): Promise<
+    { readonly offer: MoveOffer; readonly sourceEpoch: number } | { readonly grantedEpoch: number }
+  > {
+    const uris =
+      ownUri === undefined ? this.options.listUris(name).slice(0, MAX_OFFERED_URIS) : [ownUri];
+    const request = { action: 'check', ...forwarding.sender, exportName: name, uris } as const;
+    for (let hops = 0; hops < MAX_HOPS; hops += 1) {
+      const { uri } = forwarding.record;
+      const { state, offer } = await ask(
+        uri,
+        { ...request, uris: [...uris] },
+        { timeoutMs: CHECK_TIMEOUT_MS },
+      ).catch((error: unknown) => {
+        if (!(error instanceof NoAnswerError)) throw error;
+        throw new ControlError(
+          'io',
+          `${error.message}. If that host has failed, power it off, and then run: dmio assemble LEG...`,
+        );
+      });
+      const decision = await forwarding.learn(uri, state);
+      if (decision.action === 'take') return { grantedEpoch: decision.pointer.epoch };
+      if (decision.action === 'connect' && offer !== undefined)
+        return { offer, sourceEpoch: state.epoch };
+      if (forwarding.record.uri === uri) break;
+    }
+    throw new ControlError(
+      'busy',
+      `${forwarding.servingHost} does not serve the mirror at the moment. If another move is in progress, try again`,
+    );
+  }
+
+  /** Returns when the source has granted `epoch` to this host, and has stopped the mirror. */
+  private async requestGrant(
+    { sender }: Forwarding,
+    uri: string,
+    { returnUri, legs }: MoveOffer,
+    epoch: number,
+  ): Promise<void> {
+    const request = { action: 'give', ...sender, epoch, returnUri, legs } as const;
+    const { state } = await ask(uri, request, { timeoutMs: GIVE_TIMEOUT_MS }).catch(
+      (error: unknown) => {
+        if (!(error instanceof NoAnswerError)) throw error;
+        throw new ControlError(
+          'io',
+          `${error.message}. If that host has already given up the mirror, the move completes when it is reachable again. To see the outcome, run: dmio status`,
+        );
+      },
+    );
+    if (state.role !== 'forward' || state.holderId !== sender.id || state.epoch !== epoch)
+      throw new ControlError('busy', 'another host has just moved the mirror. Try again');
+  }
+
+  /** Takes a mirror that was granted by an earlier `dmio move`. The caller holds the name lock. */
+  private async takeGranted(device: Device, forwarding: Forwarding, epoch: number): Promise<void> {
+    const stored = {
+      legs: forwarding.record.legs,
+      options: listPortableOptions(device.definition.options),
+    };
+    const opened = await inspectLegs(forwarding, stored, () => epoch, this.options.getContext());
+    await this.take(device, forwarding, opened);
+  }
+
+  private async take(device: Device, forwarding: Forwarding, opened: OpenedMirror): Promise<void> {
+    const { host } = forwarding.record;
+    await this.replaceForwarder(device, opened);
+    this.options.publish(device.name, { kind: 'device-moved', leg: null, role: 'serve', host });
+  }
+
+  /**
+   * Takes over the legs, and starts the mirror under the export of a forwarder. The caller holds the
+   * name lock.
+   * @throws ControlError, in which case the legs are closed and the device still forwards
+   */
+  replaceForwarder(device: Device, opened: OpenedMirror): Promise<AssembleResult> {
+    const { name, forwarding, exported } = device;
+    return this.switchRole(name, async () => {
+      const { sizeBytes } = exported;
+      await forwarding?.stop();
+      const result = await assembleDevice(
+        name,
+        opened,
+        null,
+        this.options.getContext(),
+        device,
+      ).catch((error: unknown) => {
+        forwarding?.start();
+        throw error;
+      });
+      await this.options.addRunning(result.device);
+      if (exported.sizeBytes !== sizeBytes) this.options.onResized(name);
+      return result;
+    });
+  }
+
+  startTake(name: string, epoch: number): string {
+    const device = this.findRunning(name);
+    const forwarding = device?.forwarding ?? null;
+    if (device === undefined || forwarding === null) return 'the device is stopping';
+    if (!this.options.isLocked(name)) {
+      this.options
+        .withNameLock(name, () => this.takeGranted(device, forwarding, epoch))
+        .catch((error: unknown) => this.takeErrors.set(forwarding, describeError(error)));
+    }
+    const why = this.takeErrors.get(forwarding);
+    return why === undefined
+      ? 'the mirror is moving to this host'
+      : `the mirror was granted to this host, but does not start: ${why}`;
+  }
+
+  async answer(name: string, message: Uint8Array, peer: HandoverPeer): Promise<Uint8Array> {
+    try {
+      const request = decodeRequest(message);
+      await this.waitForSwitch(name);
+      return encodeMessage(
+        await this.carryOut(this.options.devices.getRunning(name), request, peer),
+      );
+    } catch (error) {
+      const { code, message: why } = toErrorInfo(error);
+      return encodeMessage({ error: { code, message: `host ${hostname()} refuses: ${why}` } });
+    }
+  }
+
+  /** A forwarder only reports its state, from which the sender learns where the mirror is. */
+  private async carryOut(
+    device: Device,
+    request: HandoverRequest,
+    peer: HandoverPeer,
+  ): Promise<HandoverAnswer> {
+    const { name } = device;
+    const { server } = this.options;
+    const state = this.describeState(device);
+    if (state.role === 'forward') return { state };
+    switch (request.action) {
+      case 'identify':
+        return { state };
+      case 'idle':
+        server.forwarding.forgetForwarders(name, request.id);
+        return { state };
+      case 'open':
+        peer.admit({ id: request.id, host: request.host, hasWriters: request.hasWriters });
+        return { state };
+      case 'admit-one':
+        server.clients.admitOne(name);
+        return { state };
+      case 'check':
+        if (this.options.isLocked(name))
+          throw new ControlError(
+            'busy',
+            'another operation is in progress. Try again when it has finished',
+          );
+        return { state, offer: await offerMirror(device, request, this.options.getContext()) };
+      case 'give':
+        if (!mayGrant(state, { holderId: request.id, epoch: request.epoch })) return { state };
+        return { state: this.describeState(await this.give(device, request)) };
+    }
+  }
+
+  private give(
+    device: Device,
+    request: Extract<HandoverRequest, { action: 'give' }>,
+  ): Promise<Device> {
+    const { name } = device;
+    const { options } = this;
+    const becomeSource = async (): Promise<Device> => {
+      const definition = await grantMirror(device, request, options.getContext());
+      // The forwarders resend their waiting requests to the destination, so these must never start.
+      options.server.forwarding.forgetForwarders(name);
+      const forwarder = await becomeForwarder(device, definition, options.getContext());
+      await options.addRunning(forwarder);
+      options.publish(name, {
+        kind: 'device-moved',
+        leg: null,
+        role: 'forward',
+        host: request.host,
+      });
+      return forwarder;
+    };
+    return options.withNameLock(name, () => this.switchRole(name, becomeSource));
+  }
+
+  /** @throws ControlError if the device is neither a forwarder nor a working mirror with the native log */
+  private describeState(device: Device): HostState {
+    const { name, forwarding, definition, exported, kind, state } = device;
+    const { id, number: epoch } = device.currentLegs.writer;
+    const host = hostname();
+    if (forwarding !== null) {
+      const { host: holderHost, holderId, uri, mirrorUuid, epoch: holderEpoch } = forwarding.record;
+      return {
+        role: 'forward',
+        id,
+        host,
+        mirrorUuid,
+        holderId,
+        holderHost,
+        uri,
+        epoch: holderEpoch,
+      };
+    }
+    if (kind !== 'native-log' || definition.setUuid === null)
+      throw new ControlError(
+        'not-movable',
+        `device ${name} is not a writable mirror with the native log`,
+      );
+    if (state.kind === 'taken-over')
+      throw new ControlError('taken-over', `another host has taken over ${name}`);
+    return {
+      role: 'serve',
+      id,
+      host,
+      epoch,
+      mirrorUuid: definition.setUuid,
+      sizeBytes: exported.sizeBytes,
+      blockBytes: exported.logicalBlockBytes,
+      exclusive: definition.options.exclusive === true,
+    };
+  }
+
+  private switchRole<T>(name: string, change: () => Promise<T>): Promise<T> {
+    const result = change().finally(() => this.switches.delete(name));
+    this.switches.set(name, Promise.allSettled([result]));
+    return result;
+  }
+
+  private async waitForSwitch(name: string): Promise<void> {
+    while (this.switches.has(name)) await this.switches.get(name);
+  }
+
+  /**
+   * Runs `attach` once the serving host, if that is another one, lets this host's clients write.
+   * @throws ControlError with code `busy`
+   */
+  async admitAttachment<T>(name: string, attach: () => Promise<T>): Promise<T> {
+    const forwarding = this.findForwarding(name);
+    if (forwarding === null) return attach();
+    return forwarding.withClient(async () => {
+      const timeout = sleep(ATTACH_TIMEOUT_MS, false, { ref: false });
+      const isReady = await Promise.race([this.prepareForClient(name).then(() => true), timeout]);
+      if (isReady && !this.isReadOnly(name)) return attach();
+      const reason = isReady
+        ? `another client is using it on ${forwarding.servingHost}. Stop that client, or use --read-only`
+        : (forwarding.problem ?? `${forwarding.servingHost} does not answer`);
+      throw new ControlError('busy', `cannot attach ${name} for writing: ${reason}`);
+    });
+  }
+
+  /** Repeats `dmio clients --admit-one` on the serving host, if that is another one. */
+  async relayAdmission(name: string): Promise<void> {
+    await this.waitForSwitch(name);
+    const forwarding = this.findForwarding(name);
+    if (forwarding === null) return;
+    const { uri } = forwarding.record;
+    const action = `cannot admit another writer to ${name}`;
+    const { state } = await withAction(action, ask(uri, { action: 'admit-one' }));
+    await forwarding.learn(uri, state);
+    if (state.role !== 'serve')
+      throw new ControlError('busy', `${action}: the mirror is moving. Try again`);
+  }
+
+  /** Tells the serving host that a removed forwarder has no clients. A failure leaves them expected there. */
+  async onRemoved({ forwarding }: Device): Promise<void> {
+    if (forwarding === null) return;
+    await ask(forwarding.record.uri, { action: 'idle', ...forwarding.sender }).catch(
+      () => undefined,
+    );
+  }
+
+  async prepareForClient(name: string): Promise<void> {
+    do await this.waitForSwitch(name);
+    while (
+      (await this.findForwarding(name)?.prepareForClient()) === false &&
+      this.switches.has(name)
+    );
+  }
+
+  findServingHost(name: string): string | undefined {
+    return this.findForwarding(name)?.servingHost;
+  }
+
+  isReadOnly(name: string): boolean {
+    return this.findForwarding(name)?.isReadOnly === true;
+  }
+
+  onClientLeft(name: string): void {
+    this.findForwarding(name)?.onClientLeft();
+  }
+
+  hasClients(name: string): boolean {
+    return this.options.server.forwarding.hasClients(name);
+  }
+
+  hasWriters(name: string): boolean {
+    return this.options.server.clients.describeWriters(name).length > 0;
+  }
+
+  onResized(name: string): void {
+    this.options.onResized(name);
+  }
+
+  private findRunning(name: string): Device | undefined {
+    const entry = this.options.devices.get(name);
+    return entry instanceof Device ? entry : undefined;
+  }
+
+  private findForwarding(name: string): Forwarding | null {
+    return this.findRunning(name)?.forwarding ?? null;
+  }
+}
+
+/** Puts `action`, such as "cannot move data", in front of the message of a failure. */
+function withAction<T>(action: string, result: Promise<T>): Promise<T> {
+  return result.catch((error: unknown) => {
+    if (!(error instanceof ControlError)) throw error;
+    throw new ControlError(error.code, `${action}: ${error.message}`, error.refusal);
+  });
+}
+
+/** Explains a failure that follows the grant. */
+function withRetryNote({ name }: Device, result: Promise<void>): Promise<void> {
+  return result.catch((error: unknown) => {
+    throw new ControlError(
+      'io',
+      `the other host has stopped the mirror, but it does not start here: ${describeError(error)}. ` +
+        `Clients wait while dmiod retries. To see the outcome, run: dmio status ${shellQuote(name)}`,
+    );
+  });
+}

@@ -1,0 +1,54 @@
+/** The destination's side of a move: inspects the legs while the source still serves them. */
+import { ControlError } from '../../../core/control/error.ts';
+import type { GivenOptions } from '../../../core/control/options.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
+import { createWriter } from '../../legs/writer.ts';
+import { NATIVE_METADATA } from '../../table/metadata.ts';
+import { openMirror, type OpenedMirror } from '../assemble/assemble.ts';
+import type { DeviceContext } from '../context.ts';
+import type { Forwarding } from './forwarding.ts';
+
+/**
+ * Opens the legs of a forwarder's mirror, and checks that their servers would accept a claim.
+ *
+ * Every leg that the source uses must be reachable. A takeover could start without such a leg, but
+ * would suspend I/O until an operator has confirmed the fencing.
+ * @param getEpoch returns the epoch of the claim, given the epochs of the legs' owners
+ * @throws ControlError, in which case the legs are closed and their owner is undisturbed
+ */
+export async function inspectLegs(
+  { record, sender }: Forwarding,
+  { legs: paths, options }: { readonly legs: readonly string[]; readonly options: GivenOptions },
+  getEpoch: (ownerEpochs: readonly number[]) => number,
+  context: DeviceContext,
+): Promise<OpenedMirror> {
+  const writer = createWriter({ id: sender.id, number: record.epoch });
+  // `force` leaves out the failed legs that are unusable. The active legs are checked below.
+  const opened = await openMirror(
+    paths,
+    { force: true, metadata: NATIVE_METADATA, options, writer },
+    context,
+  );
+  const { legs, plan } = opened;
+  try {
+    const { authoritative } = plan.assembly;
+    if (authoritative.mirrorUuid !== record.mirrorUuid)
+      throw new ControlError(
+        'bad-leg',
+        `on this host, ${paths.join(' and ')} belong to another mirror`,
+      );
+    const absent = authoritative.legs.find(
+      ({ uuid, state }) =>
+        isActiveState(state) && plan.legs.find((leg) => leg.uuid === uuid)?.state === 'missing',
+    );
+    if (absent !== undefined) {
+      const reasons = [...legs.missing.values()].map((reason) => ` (${reason})`).join('');
+      throw new ControlError('not-movable', `this host cannot use leg ${absent.name}${reasons}`);
+    }
+    await legs.checkTakeover(getEpoch(legs.ownerEpochs));
+    return opened;
+  } catch (error) {
+    await legs.close();
+    throw error;
+  }
+}

@@ -1,0 +1,160 @@
+// Tests forwarding and `dmio move` with real daemons. A `TaggedWriter` cannot reconnect, so it also
+// proves that its connection has survived. test/move has the long scenarios.
+import { hostname } from 'node:os';
+import { join } from 'node:path';
+
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { killHosts, MoveHost, startPair, waitForProgress } from '../support/process/move-hosts.ts';
+import { TEST_ENGINE } from '../support/process/programs.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
+import { pollUntil } from '../support/util/poll.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
+
+const MIB = 2 ** 20;
+const root = createTempDir();
+const options = { engine: TEST_ENGINE };
+let testCount = 0;
+let dir = '';
+
+beforeEach(() => {
+  testCount += 1;
+  dir = join(root, String(testCount));
+});
+afterEach(killHosts);
+
+/** Expects that a command exits with status 5, and returns its message. */
+async function refuse(host: MoveHost, line: string): Promise<string> {
+  const { code, stderr } = await host.dmio(line);
+  expect({ line, code, stderr }).toMatchObject({ code: 5 });
+  return stderr;
+}
+
+it('moves a mirror there and back under the writes of both hosts, without a resync', async () => {
+  const [a, b] = await startPair(dir, options);
+  const guest = await QemuIo.open(b.socket, 'data');
+  expect(await guest.run('write -P 7 0 4k')).toContain('wrote 4096');
+  await a.ok('snapshot create data@before');
+  await guest.run('write -z 0 4k');
+  // As on any shared disk, two hosts must not write to parts of one sector at the same time.
+  const oracle = new WriteOracle(MIB, 1536);
+  const writers = [await a.startWriter(oracle, 1), await b.startWriter(oracle, 2)];
+  for (const [from, to] of [
+    [a, b],
+    [b, a],
+    [a, b],
+  ] as const) {
+    expect(await to.ok('move data')).toMatch(/^data: now served by .*; I\/O paused for [\d.]+ s; /);
+    expect(await to.status()).toMatchObject({ role: 'serve', state: 'in-sync', resync: null });
+    expect(await from.status()).toMatchObject({ role: 'forward', forward: { uri: to.uri } });
+    for (const writer of writers) await waitForProgress(writer);
+    expect((await to.read('data@before'))[0]).toBe(7);
+    expect(await guest.run('write -P 9 8M 4k')).toContain('wrote 4096');
+  }
+  for (const writer of writers) await writer.stop();
+  await guest.close();
+  expect(oracle.findViolations(await a.read())).toEqual([]);
+  expect(await b.ok('events')).not.toContain('resync started');
+  expect(await b.ok('scrub data')).toContain('no mismatches');
+  expect(await b.ok('move data')).toBe(`data: already served by ${hostname()}\n`);
+});
+
+it('describes a forwarder, and sends the commands for the mirror to the serving host', async () => {
+  const [a, b] = await startPair(dir, options);
+  expect(await b.ok('table data')).toContain(`0 131072 forward ${a.uri}`);
+  expect(await b.ok('status data')).toContain(
+    `forwards its clients to host ${hostname()} (${a.uri})`,
+  );
+  for (const line of [
+    'snapshot create data@x',
+    'snapshot ls data',
+    'snapshot rollback data@x',
+    'backup data backups',
+    'resize data 1G',
+    'leg fail data 0',
+    'wait data --in-sync',
+  ])
+    expect(await refuse(b, line)).toContain(`served by host ${hostname()} (${a.uri})`);
+  expect(await refuse(a, `create loop --forward ${b.uri}`)).toContain('only forwards');
+  expect(await refuse(a, `create loop --forward ${a.uri}`)).toContain('already has the mirror');
+  expect(await refuse(b, `create other --forward ${a.leg}`)).toContain('not a writable mirror');
+  expect((await b.dmio(`create other --forward ${a.uri} --size 1M`)).code).toBe(2);
+  expect(await b.ok('remove data')).toContain(`dmio create data --forward '${a.uri}'`);
+});
+
+it('refuses a move that cannot succeed, and the source keeps serving', async () => {
+  const [a, b] = await startPair(dir, options);
+  const writer = await b.startWriter(new WriteOracle(MIB));
+  await a.ok('set data --on-peer-loss continue');
+  expect(await refuse(b, 'move data')).toContain('--on-peer-loss wait-for-fence');
+  await a.ok('set data --on-peer-loss wait-for-fence');
+  expect(await refuse(b, `move data --legs ${b.leg}`)).toContain('cannot use leg');
+  await a.ok('snapshot create data@x');
+  const reader = await QemuIo.open(a.socket, 'data@x', '-r');
+  expect(await refuse(b, 'move data')).toContain('reading its snapshots');
+  await reader.close();
+  await a.ok(`leg add data ${a.dir}/local.img --create`);
+  expect(await refuse(b, 'move data')).toContain('is not an NBD export');
+  expect((await a.status()).role).toBe('serve');
+  await waitForProgress(writer);
+  await writer.stop();
+});
+
+it('counts the clients of a forwarder, also for an exclusive device and its live migration', async () => {
+  const [a, b] = await startPair(dir, options, '--size 64M --snapshot-space 8M --exclusive');
+  await a.ok('snapshot create data@x');
+  await a.ok('snapshot rollback data@x');
+  const source = await QemuIo.open(a.socket, 'data');
+  await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
+  await b.ok('clients data --admit-one');
+  const destination = await QemuIo.open(b.socket, 'data');
+  await b.ok('move data');
+  expect(await source.run('write -P 1 0 4k')).toContain('wrote 4096');
+  await destination.close();
+  expect(await b.ok('clients data')).toContain(`the clients of host ${hostname()}`);
+  await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
+  await refuse(b, 'snapshot rollback data@x');
+  await a.kill();
+  expect(await b.ok('clients data')).toContain('expected');
+  await source.kill();
+  await a.start();
+  await pollUntil(async () => (await b.ok('clients data')).includes('has no clients'));
+});
+
+it('keeps the clients of a forwarder through a crash of the serving daemon, and through a failover', async () => {
+  const [a, b] = await startPair(dir, options);
+  const oracle = new WriteOracle(MIB);
+  const writer = await b.startWriter(oracle);
+  await a.kill();
+  await pollUntil(async () => (await b.status()).cause?.code === 'no-serving-host');
+  await a.start();
+  await waitForProgress(writer);
+  await a.ok('wait data --in-sync');
+  await a.kill();
+  expect((await b.dmio('move data')).stderr).toContain('dmio assemble');
+  await b.ok(`assemble ${a.leg} ${b.leg}`);
+  await b.ok('confirm-fenced data');
+  await waitForProgress(writer);
+  await writer.stop();
+  expect(oracle.findViolations(await b.read())).toEqual([]);
+});
+
+it('moves a degraded mirror to a third host, which the other forwarder then finds', async () => {
+  const [a, b] = await startPair(dir, options);
+  const c = await new MoveHost(join(dir, 'c'), options).start();
+  const oracle = new WriteOracle(MIB);
+  const writer = await b.startWriter(oracle);
+  await c.ok(`create data --forward ${a.uri}`);
+  await a.ok(`leg add data ${c.leg}`);
+  await a.ok('wait data --in-sync');
+  await a.ok('leg fail data 0');
+  await c.ok('move data');
+  await waitForProgress(writer);
+  expect((await b.status()).forward?.uri).toBe(c.uri);
+  expect(await b.ok('table data')).toContain(c.uri);
+  await c.ok('leg remove data 0');
+  await a.kill();
+  await b.ok('move data');
+  await waitForProgress(writer);
+  await writer.stop();
+  expect(oracle.findViolations(await c.read())).toEqual([]);
+});

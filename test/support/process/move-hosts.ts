@@ -1,0 +1,142 @@
+// Real daemons between which the mirror "data" moves. Each exports the device "disk" as a leg.
+// This module does not depend on Jest, so that the benchmark can use it too.
+import assert from 'node:assert/strict';
+import { mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { call } from '../../../cli/client/connection.ts';
+import { Prng } from '../../../core/base/prng.ts';
+import type { DeviceStatus } from '../../../core/control/status.ts';
+import { TaggedWriter, type WriteOracle } from '../nbd/tagged-writer.ts';
+import { pollUntil } from '../util/poll.ts';
+import { runAsync, type RunResult } from './run.ts';
+import { DMIO, DMIOD, TestProcess } from './test-process.ts';
+
+export interface HostOptions {
+  readonly engine: string;
+  readonly diskBytes?: number;
+  /** Further lines for the top level of the config file. */
+  readonly config?: string;
+  /** A command that execs Node, such as `env NAME=VALUE`. */
+  readonly wrapper?: readonly string[];
+}
+
+const hosts = new Set<MoveHost>();
+
+/** Kills the daemons of all hosts. */
+export async function killHosts(): Promise<void> {
+  await Promise.all([...hosts].map((host) => host.kill()));
+  hosts.clear();
+}
+
+/** A daemon in its own directory. */
+export class MoveHost {
+  readonly dir: string;
+  readonly socket: string;
+  /** The URIs of this host's disk and of its device "data". */
+  readonly leg: string;
+  readonly uri: string;
+  daemon: TestProcess | undefined;
+  private readonly options: HostOptions;
+
+  /** Creates the directory, the disk file and the config file. Does not start the daemon. */
+  constructor(dir: string, options: HostOptions) {
+    const { diskBytes = 80 * 2 ** 20, config = '' } = options;
+    this.dir = dir;
+    this.options = options;
+    this.socket = join(dir, 'nbd.sock');
+    this.leg = `nbd+unix:///disk?socket=${this.socket}`;
+    this.uri = `nbd+unix:///data?socket=${this.socket}`;
+    mkdirSync(dir, { recursive: true });
+    writeFileSync(join(dir, 'disk.img'), '');
+    truncateSync(join(dir, 'disk.img'), diskBytes);
+    const disk = `[device.disk]\ntable = "0 ${diskBytes / 512} linear disk.img 0"\n`;
+    writeFileSync(join(dir, 'dmiod.toml'), `re-add-delay = 1\n${config}${disk}`);
+    hosts.add(this);
+  }
+
+  /** Starts the daemon, also after `kill`, and waits until it is ready. */
+  async start(): Promise<this> {
+    const paths = ['--control', 'control.sock', '--state-dir', 'state', '--config', 'dmiod.toml'];
+    const listen =
+      this.options.config?.includes('listen =') === true ? [] : ['--listen', 'unix:nbd.sock'];
+    const args = [DMIOD, ...paths, ...listen, '--engine', this.options.engine];
+    const daemon = new TestProcess(this.dir, args, this.options.wrapper ?? []);
+    this.daemon = daemon;
+    await daemon.waitUntil(() => daemon.stderr.includes('"msg":"ready"'));
+    return this;
+  }
+
+  async kill(signal: NodeJS.Signals = 'SIGKILL'): Promise<void> {
+    await this.daemon?.stop(signal);
+  }
+
+  /** Runs a `dmio` command against this host's daemon. `line` is split at spaces. */
+  dmio(line: string): Promise<RunResult> {
+    return runAsync(
+      this.dir,
+      process.execPath,
+      DMIO,
+      '--control',
+      'control.sock',
+      ...line.split(' '),
+    );
+  }
+
+  /** Runs a `dmio` command that must succeed, and returns its output. */
+  async ok(line: string): Promise<string> {
+    const { code, stdout, stderr } = await this.dmio(line);
+    assert.deepEqual({ line, code, stderr }, { line, code: 0, stderr: '' });
+    return stdout;
+  }
+
+  get control(): string {
+    return join(this.dir, 'control.sock');
+  }
+
+  async status(): Promise<DeviceStatus> {
+    const { devices } = await call(this.control, 'status', { name: 'data' });
+    return devices[0] as DeviceStatus;
+  }
+
+  /** Starts a client that cannot reconnect, and waits until it has written something. */
+  async startWriter(oracle: WriteOracle, seed = 1): Promise<TaggedWriter> {
+    const writer = await TaggedWriter.start(this.socket, 'data', oracle, new Prng(seed));
+    await waitForProgress(writer);
+    return writer;
+  }
+
+  /** Returns the first MiB of an export of this host. */
+  async read(name = 'data'): Promise<Buffer> {
+    const source = `if=nbd+unix:///${name}?socket=${this.socket}`;
+    const args = ['dd', '-f', 'raw', '-O', 'raw', 'bs=1M', 'count=1', source, 'of=copy.img'];
+    const { code, stderr } = await runAsync(this.dir, 'qemu-img', ...args);
+    assert.deepEqual({ code, stderr }, { code: 0, stderr: '' });
+    return readFileSync(join(this.dir, 'copy.img'));
+  }
+}
+
+/** Waits until further writes of a client have been acknowledged. */
+export async function waitForProgress(writer: TaggedWriter): Promise<void> {
+  const goal = writer.acknowledged + 32;
+  await pollUntil(() => {
+    assert.ok(!writer.isFinished, 'the client has lost its connection');
+    assert.deepEqual(writer.errors, new Map());
+    return writer.acknowledged >= goal;
+  });
+}
+
+/** Starts the hosts "a" and "b" in `dir`. The first serves a mirror of their disks, and the second forwards. */
+export async function startPair(
+  dir: string,
+  options: HostOptions,
+  createArgs = '--size 64M --snapshot-space 8M',
+): Promise<readonly [MoveHost, MoveHost]> {
+  const [a, b] = [new MoveHost(join(dir, 'a'), options), new MoveHost(join(dir, 'b'), options)];
+  await Promise.all([a.start(), b.start()]);
+  await a.ok(
+    `create data --mirror ${a.leg} ${b.leg} --assume-clean --on-peer-loss wait-for-fence ${createArgs}`,
+  );
+  await b.ok(`create data --forward ${a.uri}`);
+  return [a, b];
+}
