@@ -90,8 +90,8 @@ const ON_BOTH_ENGINES = [
 const project = {
   roots: ['<rootDir>/dist/test'],
   testMatch: toPatterns(['**/*']),
-  // The guest tests run only in the `vm` and `qemu` tiers.
-  testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/(vm|qemu)/'],
+  // The tests in these directories run only in the tiers of the same names.
+  testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/(vm|qemu|move)/'],
   testEnvironment: '<rootDir>/dist/test/support/environment.js',
   transform: {},
   // The engine that test daemons use; see test/support/process/programs.ts.
@@ -154,6 +154,14 @@ const TIERS = {
     testPathIgnorePatterns: ['/node_modules/'],
     // This only catches a guest that prints forever. The harness stops a silent guest much sooner.
     testTimeout: 2_700_000,
+  },
+  // npm run test:move
+  move: {
+    ...run,
+    ...project,
+    roots: ['<rootDir>/dist/test/move'],
+    testPathIgnorePatterns: ['/node_modules/'],
+    testTimeout: 1_800_000,
   },
   // npm run test:qemu
   qemu: {

@@ -62,3 +62,34 @@ END
   expect(console).toContain('I/O is suspended until nbd://127.0.0.1:10900/disk');
   expect(code).toBe(0);
 });
+
+// A second daemon in the guest stands in for the other host.
+it('keeps a filesystem mounted while its mirror moves to another daemon and back', async () => {
+  guest = new Guest('pair-move');
+  const { code, console } = await guest.boot(`
+    other() { dmio --control /run/other/control.sock "$@"; }
+    systemctl start dmiod
+    mkdir /run/other; : > /run/other/dmiod.toml
+    systemd-run --unit=other dmiod --config /run/other/dmiod.toml --control /run/other/control.sock \\
+      --listen unix:/run/other/nbd.sock --state-dir /run/other/state
+    until other ls; do sleep 1; done
+    dmio create disk --table "0 $(blockdev --getsz /dev/ubdb) linear /dev/ubdb 0"
+    other create disk --table "0 $(blockdev --getsz /dev/ubdc) linear /dev/ubdc 0"
+    dmio create data --size 64M --assume-clean --on-peer-loss wait-for-fence \\
+      --mirror 'nbd+unix:///disk?socket=/run/dmiod/nbd.sock' 'nbd+unix:///disk?socket=/run/other/nbd.sock'
+    other create data --forward 'nbd+unix:///data?socket=/run/dmiod/nbd.sock'
+    dmio attach data /dev/nbd0
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
+    until [ -e /run/stop ]; do rm -rf /mnt/udev; cp -r /usr/lib/udev /mnt; sync; done &
+    other move data
+    cp -r /usr/lib/udev /mnt/forwarded; sync
+    dmio move data
+    touch /run/stop; wait $!
+    umount /mnt; e2fsck -fn /dev/nbd0; mount /dev/nbd0 /mnt
+    diff -r /usr/lib/udev /mnt/udev; diff -r /usr/lib/udev /mnt/forwarded
+    umount /mnt
+    dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
+    dmio detach data; other remove data; dmio remove data`);
+  expect(console).toContain('data: now served by');
+  expect(code).toBe(0);
+});
