@@ -464,6 +464,9 @@ export class DeviceManager {
   ): Promise<{ readonly lastState: DeviceRecord['mirror']; readonly warnings: readonly string[] }> {
     const entry = this.devices.getOrThrow(name);
     const { clients } = this.server;
+    // Forwarding hosts send their clients to the host that has taken over.
+    if (entry instanceof FailedDevice ? entry.isTakenOver : entry.state.kind === 'taken-over')
+      this.server.forwarding.forgetForwarders(name);
     if (!force) clients.checkNoneExpected(name, `remove device ${name} without --force`);
     let warnings: readonly string[] = [];
     if (entry instanceof FailedDevice) {

@@ -223,9 +223,10 @@ export class ClientRegistry {
       [...connections].every(({ isEndedByServer }) => isEndedByServer),
     );
     if (first === undefined) return;
+    const article = first.client.forwarder === undefined ? 'the client' : 'one of';
     throw new ControlError(
       'busy',
-      `cannot ${action}: the client ${describeClient(first.client)} has not closed ${name}, and is expected to reconnect. ` +
+      `cannot ${action}: ${article} ${describeClient(first.client)} has not closed ${name}, and is expected to reconnect. ` +
         `Stop that client. If it no longer uses the device, run: dmio clients ${shellQuote(name)} --forget`,
     );
   }

@@ -134,6 +134,11 @@ it('keeps the clients of a forwarder through a crash of the serving daemon, and 
   await b.ok(`assemble ${a.leg} ${b.leg}`);
   await b.ok('confirm-fenced data');
   await waitForProgress(writer);
+  await a.start();
+  await pollUntil(async () => (await a.status()).state === 'failed');
+  await a.ok('remove data');
+  await a.ok(`create data --forward ${b.uri}`);
+  await waitForProgress(writer);
   await writer.stop();
   expect(oracle.findViolations(await b.read())).toEqual([]);
 });
