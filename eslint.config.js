@@ -99,7 +99,7 @@ export default defineConfig(
     },
   },
   {
-    files: ['{core,daemon,cli}/**/*.{ts,tsx}'],
+    files: ['{core,daemon,cli,kubernetes}/**/*.{ts,tsx}'],
     plugins: { jsdoc },
     rules: {
       // A short function is exempt, because its name and types often say everything.
@@ -117,6 +117,11 @@ export default defineConfig(
       'jsdoc/no-blank-blocks': 'error',
       'jsdoc/check-tag-names': ['error', { typed: true }],
     },
+  },
+  {
+    // The Kubernetes client declares its plain JSON objects as classes.
+    files: ['kubernetes/**/*.ts', 'test/kubernetes/**/*.ts'],
+    rules: { '@typescript-eslint/no-unsafe-class-instance-assignment': 'off' },
   },
   { files: ['core/**/*.ts'], rules: coreRules },
   { files: LEG_FILES, rules: { 'no-restricted-syntax': ['error', blockingSyntax] } },

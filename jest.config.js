@@ -47,6 +47,8 @@ const SLOW = [
   'fuzz/*',
   'integration/*',
   'interop/*',
+  'kubernetes/api/**/*',
+  'kubernetes/chart',
   'page/*',
   'perf/*',
   'sim/main',
@@ -90,8 +92,11 @@ const ON_BOTH_ENGINES = [
 const project = {
   roots: ['<rootDir>/dist/test'],
   testMatch: toPatterns(['**/*']),
-  // The tests in these directories run only in the tiers of the same names.
-  testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/(vm|qemu|move)/'],
+  // The tests in these directories run only in their own tiers.
+  testPathIgnorePatterns: [
+    '/node_modules/',
+    '<rootDir>/dist/test/(vm|qemu|move|kubernetes/cluster)/',
+  ],
   testEnvironment: '<rootDir>/dist/test/support/environment.js',
   transform: {},
   // The engine that test daemons use; see test/support/process/programs.ts.
@@ -141,7 +146,11 @@ const TIERS = {
   integration: {
     ...run,
     projects: [
-      defineProject('integration', [...toPatterns(SLOW), ...toExclusions(SMOKE_TESTS)]),
+      defineProject('integration', [
+        ...toPatterns(SLOW),
+        // `npm run test:kubernetes-api` runs these scenarios, which take ten minutes.
+        ...toExclusions([...SMOKE_TESTS, 'kubernetes/api/scenarios/*']),
+      ]),
       nodeEngine,
     ],
   },
@@ -168,6 +177,15 @@ const TIERS = {
     ...run,
     ...project,
     roots: ['<rootDir>/dist/test/qemu'],
+    testPathIgnorePatterns: ['/node_modules/'],
+    maxWorkers: 1,
+    testTimeout: 1_800_000,
+  },
+  // npm run test:kubernetes
+  kubernetes: {
+    ...run,
+    ...project,
+    roots: ['<rootDir>/dist/test/kubernetes/cluster'],
     testPathIgnorePatterns: ['/node_modules/'],
     maxWorkers: 1,
     testTimeout: 1_800_000,

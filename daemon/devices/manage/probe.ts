@@ -13,6 +13,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegMetadata, Superblock } from '../../../core/mirror/format/superblock.ts';
+import { findAtFormerEnds } from '../../legs/former-end.ts';
 import { readLegIdentity } from '../../legs/identity.ts';
 import { hasModifiedHead } from '../../legs/modified.ts';
 import { FLUSH_COMMAND, submitBlockCommand } from '../../legs/proxy-device.ts';
@@ -167,13 +168,15 @@ function requireBlockDevice({ currentLegs }: LegContext, path: string): BlockDev
 
 /**
  * Reads the metadata at the end of one device. `knownSectors` is the earlier size, in case the
- * device has grown since.
+ * device has grown since. After a takeover, this host does not know the earlier size of an export.
  */
 async function readOneLegMetadata(
   device: BlockDevice,
   knownSectors?: number,
 ): Promise<LegMetadata> {
-  const [found = NO_METADATA] = await readLegsMetadata([{ device, knownSectors }]);
+  const atEnd = await readLegsMetadata([{ device, knownSectors }]);
+  const [found = NO_METADATA] =
+    device instanceof RemoteLeg ? await findAtFormerEnds([device], atEnd) : atEnd;
   return found;
 }
 
