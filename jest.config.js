@@ -79,6 +79,7 @@ const ON_BOTH_ENGINES = [
   'integration/few-descriptors',
   'integration/frozen-filesystem',
   'integration/full-store',
+  'integration/move',
   'integration/stuck-leg',
   'integration/takeover',
   'interop/conformance',
@@ -91,8 +92,11 @@ const ON_BOTH_ENGINES = [
 const project = {
   roots: ['<rootDir>/dist/test'],
   testMatch: toPatterns(['**/*']),
-  // Tests in guests and with kubelets run only in their own tiers.
-  testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/(vm|qemu|kubernetes/cluster)/'],
+  // The tests in these directories run only in their own tiers.
+  testPathIgnorePatterns: [
+    '/node_modules/',
+    '<rootDir>/dist/test/(vm|qemu|move|kubernetes/cluster)/',
+  ],
   testEnvironment: '<rootDir>/dist/test/support/environment.js',
   transform: {},
   // The engine that test daemons use; see test/support/process/programs.ts.
@@ -159,6 +163,14 @@ const TIERS = {
     testPathIgnorePatterns: ['/node_modules/'],
     // This only catches a guest that prints forever. The harness stops a silent guest much sooner.
     testTimeout: 2_700_000,
+  },
+  // npm run test:move
+  move: {
+    ...run,
+    ...project,
+    roots: ['<rootDir>/dist/test/move'],
+    testPathIgnorePatterns: ['/node_modules/'],
+    testTimeout: 1_800_000,
   },
   // npm run test:qemu
   qemu: {
