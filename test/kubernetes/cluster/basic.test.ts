@@ -1,4 +1,4 @@
-// The two scenarios that CI runs.
+// The life of a volume, and a failover.
 import { listFiles, listTraces, readDriverLog } from './checks.ts';
 import { listLegNodes, NODES } from './cluster.ts';
 import { withCluster } from './scenario.ts';
