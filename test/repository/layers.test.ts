@@ -30,6 +30,7 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
   'core/snapshot': { layers: ['core/base', 'core/block', 'core/dm-io'], packages: [] },
   'core/nbd': { layers: ['core/base'], packages: [] },
   'core/remote': { layers: ['core/base', 'core/block', 'core/nbd'], packages: [] },
+  'core/handover': { layers: ['core/nbd'], packages: [] },
   'core/export': {
     layers: ['core/base', 'core/block', 'core/dm', 'core/nbd', 'core/stats'],
     packages: [],
@@ -67,6 +68,7 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/backup.ts', to: 'daemon/transfer/backup.ts' },
   { from: 'cli/commands/backup.ts', to: 'daemon/transfer/catalog.ts' },
   { from: 'cli/commands/receive.ts', to: 'daemon/transfer/image.ts' },
+  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/leg-space.ts' },
   { from: 'cli/commands/receive.ts', to: 'daemon/transfer/nbd-source.ts' },
   { from: 'cli/commands/receive.ts', to: 'daemon/transfer/replicate.ts' },
   { from: 'cli/commands/receive.ts', to: 'daemon/transfer/restore.ts' },
