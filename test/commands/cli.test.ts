@@ -134,7 +134,7 @@ describe('a mirror', () => {
       'cannot remove device x: it has 1 client connection. To remove it anyway, use --force';
     await expectRefused(5, message, 'remove x');
     expect(await ok('remove x --force')).toMatch(
-      /^removed x\nTo start it again, run: dmio assemble /,
+      /^removed x\n.* had x open, and may reconnect .*\nTo start it again, run: dmio assemble /,
     );
     await client.closed;
   });
