@@ -61,7 +61,8 @@ export class Scheduler {
   async loop(pass: () => Promise<void> | void, idleMs: number): Promise<never> {
     for (;;) {
       this.alarm = new AbortController();
-      [this.previous, this.wanted] = [this.wanted, new Map()];
+      this.previous = this.wanted;
+      this.wanted = new Map();
       try {
         await pass();
       } catch (error) {

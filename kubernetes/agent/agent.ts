@@ -75,7 +75,8 @@ export class Agent {
   /** Starts a pass after each event of dmiod, and while dmiod is unreachable. */
   private async followEvents(): Promise<never> {
     const { daemon, scheduler } = this.context;
-    for (let after: number | undefined; ; scheduler.wake()) {
+    let after: number | undefined;
+    for (;;) {
       try {
         const args = after === undefined ? {} : { after, waitMs: EVENT_WAIT_MS };
         after = (await daemon.call('events', args)).lastSeq;
@@ -83,6 +84,7 @@ export class Agent {
         after = undefined;
         await sleep(DAEMON_RETRY_MS);
       }
+      scheduler.wake();
     }
   }
 
@@ -100,7 +102,8 @@ export class Agent {
     try {
       devices = new Map((await daemon.call('status', {})).devices.map((d) => [d.name, d]));
     } catch (error) {
-      return report({ conditions: this.describeConditions(describeError(error)) });
+      report({ conditions: this.describeConditions(describeError(error)) });
+      return;
     }
     for (const [name, volume] of volumes)
       new LocalVolume(this.context, name).schedule(volume, nodes, devices);

@@ -72,7 +72,10 @@ export function createNbdAttacher(daemon: Daemon): Attacher {
 export function run(program: string, ...args: readonly string[]): Promise<string> {
   return new Promise((resolve, reject) => {
     execFile(program, args, (error, stdout, stderr) => {
-      if (error === null) return resolve(stdout.trim());
+      if (error === null) {
+        resolve(stdout.trim());
+        return;
+      }
       const message = `${[program, ...args].join(' ')}: ${stderr.trim() || error.message}`;
       reject(new Error(message, { cause: error.code }));
     });
