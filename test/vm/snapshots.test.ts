@@ -86,6 +86,8 @@ const FIRST_BOOT = `${HELPERS}
   ${LVM_SCRIPT}
   step mkfs
   create data 48M --snapshot-space 100M; mkfs.ext4 -q -L data /dev/dmiod/data
+  # XFS writes its logged metadata in place every 30 s, after which the thesis would be found without a replay.
+  modprobe xfs; echo 720000 > /proc/sys/fs/xfs/xfssyncd_centisecs
   create xfs 300M; mkfs.xfs -q -L xfs /dev/dmiod/xfs
   for name in data xfs; do
     mount /dev/dmiod/$name /srv/$name; mkdir -p /srv/$name/{busy,home/alice}
