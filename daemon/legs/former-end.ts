@@ -8,7 +8,8 @@
  */
 import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import { Extent, EXTENT_FLAG, MAX_QUERY_SECTORS, ZeroQuery } from '../../core/block/extent.ts';
+import { MAX_QUERY_SECTORS } from '../../core/block/extent.ts';
+import { isHole } from './holes.ts';
 import { SUPERBLOCK_SECTORS, UNIT_SECTORS } from '../../core/mirror/format/layout.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
@@ -75,17 +76,4 @@ async function findEndOfData(device: BlockDevice): Promise<number> {
     }
   }
   return 0;
-}
-
-/** Returns true if the device reports that the whole range reads as zeros. */
-async function isHole(device: BlockDevice, sector: number, sectors: number): Promise<boolean> {
-  const extent = new Extent();
-  device.getAllocation?.(sector, sectors, extent);
-  if (device.queryZeroes !== undefined) {
-    const answered = await new Promise<ZeroQuery>((onZeroQueryDone) => {
-      device.queryZeroes?.(Object.assign(new ZeroQuery({ onZeroQueryDone }), { sector, sectors }));
-    });
-    answered.getExtent(sector, sectors, extent);
-  }
-  return (extent.flags & EXTENT_FLAG.ZERO) !== 0 && extent.sectors === sectors;
 }

@@ -12,10 +12,19 @@
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB. The first argument of `expectRefused` is the expected exit
 // code: 1 (failed), 2 (invalid usage), 5 (busy or data would be lost).
-import { copyFileSync, existsSync, readFileSync, renameSync, truncateSync } from 'node:fs';
+import {
+  copyFileSync,
+  existsSync,
+  readFileSync,
+  renameSync,
+  truncateSync,
+  writeFileSync,
+} from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { LegReport, StatsReport } from '../../core/control/status.ts';
+import { SUPERBLOCK_BYTES } from '../../core/mirror/format/layout.ts';
+import { decodeSuperblock } from '../../core/mirror/format/superblock.ts';
 import { isLegNotReady } from '../support/process/leg-not-ready.ts';
 import { createNbdkit, ServerProcess } from '../support/process/nbd-servers.ts';
 import type { RunResult } from '../support/process/run.ts';
@@ -503,5 +512,21 @@ describe('a slow leg', () => {
     });
     server.signal('SIGCONT');
     await expectLegsEqual();
+  });
+});
+
+it.each([
+  ['empty', true],
+  ['written', false],
+])('knows at creation whether %s exports hold only zeros', async (content, zeroed) => {
+  createSparseFile('far.img', SIZE + MIB);
+  if (content === 'written')
+    writeFileSync(path('far.img'), Buffer.alloc(MIB).fill(1, MIB - 1), { flag: 'r+' });
+  await Promise.all([startServer('near'), startServer('far')]);
+  await start(MANUAL_READD_CONFIG);
+  await ok('create data --size 8M --assume-clean --force --mirror', uri('near'), uri('far'));
+  const leg = readFileSync(path('near.img'));
+  expect(decodeSuperblock(leg, leg.length - 2 * SUPERBLOCK_BYTES, leg.length / 512)).toMatchObject({
+    superblock: { zeroed },
   });
 });

@@ -50,6 +50,7 @@ import {
   listSpecPaths,
 } from '../create/spec.ts';
 import type { Device } from '../device.ts';
+import { isEmptyExport } from '../../legs/holes.ts';
 import { areAllCreated } from './core.ts';
 import type { Creation, MetadataMode, PreparedMirror } from './mode.ts';
 import { encodeSafetyOptions, mergeOptions } from '../../../core/control/options.ts';
@@ -240,6 +241,15 @@ function checkLegsFitMetadata(request: DeviceRequest, spec: MirrorSpec, legs: Le
 }
 
 /**
+ * Returns true if the mirror starts without a resync, and its legs are exports that hold only zeros.
+ * Such a mirror would otherwise ask the servers about each region in order to learn its checksums.
+ */
+async function areAllEmptyExports({ sync }: MirrorSpec, legs: LegDevices): Promise<boolean> {
+  if (sync !== 'nosync') return false;
+  return (await Promise.all([...legs.values()].map(isEmptyExport))).every(Boolean);
+}
+
+/**
  * Formats the legs as a new mirror, after extending leg files that have no space for the metadata,
  * and builds the plan by reading the metadata back. The metadata of other mirrors is erased only
  * after all checks have passed. Only the first leg starts in sync, unless the legs are known or
@@ -277,7 +287,7 @@ async function createNativeMirror(creation: Creation): Promise<PreparedMirror> {
       device.sectors,
     );
   await eraseLegMetadata(marked);
-  const zeroed = areAllCreated(creation);
+  const zeroed = areAllCreated(creation) || (await areAllEmptyExports(spec, blocks));
   await formatLegs({
     uuid: randomUUID(),
     name: request.name,
