@@ -47,7 +47,8 @@ export class Exceptions {
   /** The number of exceptions that lookups can find. */
   usedSlots = 0;
   private readonly next: Int32Array;
-  private readonly buckets: Int32Array;
+  /** A single empty bucket until the first `link`, so that an unused store needs no memory for these. */
+  private buckets = new Int32Array(1).fill(NO_SLOT);
   /** Where the search for a free slot continues, so that consecutive copies get adjacent slots. */
   private cursor = 0;
 
@@ -59,7 +60,6 @@ export class Exceptions {
     this.writeEras = new Uint32Array(slots);
     this.released = new Uint8Array(slots);
     this.next = new Int32Array(slots);
-    this.buckets = new Int32Array(2 ** Math.ceil(Math.log2(slots))).fill(NO_SLOT);
   }
 
   get freeSlots(): number {
@@ -122,6 +122,7 @@ export class Exceptions {
 
   /** Makes an entry visible to lookups. */
   link(slot: number): void {
+    if (this.buckets.length < this.kinds.length) this.allocateBuckets();
     const bucket = this.chunks[slot]! & (this.buckets.length - 1);
     let before = NO_SLOT;
     let after = this.buckets[bucket]!;
@@ -184,6 +185,11 @@ export class Exceptions {
         counts[index]! += 1;
       }
     }
+  }
+
+  private allocateBuckets(): void {
+    // eslint-disable-next-line no-restricted-syntax -- allocates once per table
+    this.buckets = new Int32Array(2 ** Math.ceil(Math.log2(this.kinds.length))).fill(NO_SLOT);
   }
 
   private clear(slot: number): void {
