@@ -1,6 +1,7 @@
 // The agent's access to its node: programs, mounts, filesystems, dmiod and the nbd driver.
 import { execFile } from 'node:child_process';
 import { existsSync, readFileSync, realpathSync } from 'node:fs';
+import { open } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
@@ -12,6 +13,8 @@ import { DriverError } from '../rules/error.ts';
 /** The longest time that dmiod allows I/O to wait for a restart of the daemon. */
 const DEAD_CONNECTION_SECONDS = 86_400;
 const BLKID_NOTHING_FOUND = 2;
+/** The offset of `sb_inprogress` in the XFS superblock. mkfs.xfs clears this flag with its last write. */
+const XFS_INPROGRESS_OFFSET = 126;
 
 /** The dmiod of this node. Commands have no timeout, because most may wait for a suspended mirror. */
 export class Daemon {
@@ -34,10 +37,14 @@ export class Daemon {
   }
 }
 
+export function hasCode(error: unknown, code: ErrorCode): boolean {
+  return error instanceof ControlError && error.code === code;
+}
+
 /** Resolves with undefined if dmiod fails the command with this code. */
 export function ignoreCode<T>(code: ErrorCode, command: Promise<T>): Promise<T | undefined> {
   return command.catch((error: unknown) => {
-    if (error instanceof ControlError && error.code === code) return undefined;
+    if (hasCode(error, code)) return undefined;
     throw error;
   });
 }
@@ -112,26 +119,45 @@ export async function unmount(path: string): Promise<void> {
 }
 
 /**
- * Creates a filesystem, unless the device has recognizable content.
+ * Creates a filesystem, unless the device has recognizable content other than an unfinished XFS.
  * @throws Error if the device cannot be read, for which blkid has the same exit code as for a blank one
  */
 export async function formatIfBlank(device: string, type: 'ext4' | 'xfs'): Promise<void> {
-  const hasContent = await run('blkid', '-p', device).then(
+  const head = await readHead(device);
+  const isUnfinished =
+    head.toString('latin1', 0, 4) === 'XFSB' && head[XFS_INPROGRESS_OFFSET] === 1;
+  if (!isUnfinished && (await hasSignature(device))) return;
+  // Both filesystems have their superblock in the first 4 KiB, which mkfs.ext4 writes last.
+  if (!isUnfinished && head.some((byte) => byte !== 0))
+    throw new DriverError(
+      'FAILED_PRECONDITION',
+      `refusing to run mkfs, because ${device} holds unknown data`,
+    );
+  // A new volume is empty, so the initial discard would only keep the legs busy.
+  if (type === 'xfs') await run('mkfs.xfs', '-q', '-f', '-K', device);
+  else await run('mkfs.ext4', '-q', '-F', '-b', '4096', '-m', '0', '-E', 'nodiscard', device);
+}
+
+/** Returns the first 4 KiB of a device. */
+async function readHead(device: string): Promise<Buffer> {
+  const file = await open(device);
+  try {
+    const { buffer, bytesRead } = await file.read(Buffer.alloc(4096), { position: 0 });
+    if (bytesRead < buffer.length) throw new Error(`cannot read the first 4 KiB of ${device}`);
+    return buffer;
+  } finally {
+    await file.close();
+  }
+}
+
+function hasSignature(device: string): Promise<boolean> {
+  return run('blkid', '-p', device).then(
     () => true,
     (error: unknown) => {
       if (error instanceof Error && error.cause === BLKID_NOTHING_FOUND) return false;
       throw error;
     },
   );
-  if (hasContent) return;
-  // Both filesystems have their superblock in the first 4 KiB, which mkfs.ext4 writes last.
-  await run('cmp', '--bytes=4096', device, '/dev/zero').catch((error: unknown) => {
-    const reason = `${device} is unreadable or holds unknown data (${String(error)})`;
-    throw new DriverError('FAILED_PRECONDITION', `refusing to run mkfs, because ${reason}`);
-  });
-  // A new volume is empty, so the initial discard would only keep the legs busy.
-  if (type === 'xfs') await run('mkfs.xfs', '-q', '-K', device);
-  else await run('mkfs.ext4', '-q', '-F', '-b', '4096', '-m', '0', '-E', 'nodiscard', device);
 }
 
 /** Grows a mounted filesystem to the size of its device. */

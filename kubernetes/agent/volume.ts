@@ -17,7 +17,7 @@ import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
 import { toExportName } from '../rules/volume.ts';
 import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
-import { ignoreCode, listMounts, run, type Attacher, type Daemon } from './host.ts';
+import { hasCode, ignoreCode, listMounts, run, type Attacher, type Daemon } from './host.ts';
 
 /** The memory of a store grows with its number of chunks. */
 const CHUNK_BYTES = 65_536;
@@ -73,6 +73,9 @@ export class LocalVolume implements protocol.Ports {
     if (rules.planRole(view) !== undefined) start('role', () => this.updateRole());
     if (mirror === undefined || !protocol.isPrimary(volume, this.node, mirror.epoch)) return;
     if (protocol.needsRecord(volume, mirror)) start('record', () => protocol.recordLegs(this));
+    const failure = { failure: rules.describeFailure(view, mirror) };
+    if (ifChanged(volume.status, failure) !== undefined)
+      start('failure', () => protocol.updateAsPrimary(this, mirror.epoch, () => failure));
     if (mirror.legStatesToken === null) return;
     const startAsPrimary = (lane: string, task: (view: PrimaryView) => Promise<unknown>) =>
       start(lane, () => this.runAsPrimary(lane, task));
@@ -84,6 +87,10 @@ export class LocalVolume implements protocol.Ports {
     if (needsContent) startAsPrimary('content', (v) => this.updateContent(v));
     const needsResize = rules.needsResize(volume, mirror) && mirror.state === 'in-sync';
     if (needsResize) startAsPrimary('resize', (v) => this.resize(v));
+    // The lane is shared by all volumes, so that a node runs one scrub at a time.
+    const isScrubbing = (device: DeviceStatus) => device.scrub?.state === 'running';
+    if (rules.needsScrub(volume, mirror, Date.now()) && ![...devices.values()].some(isScrubbing))
+      this.context.scheduler.start('scrub', () => this.runAsPrimary('scrub', (v) => this.scrub(v)));
     const readPolicy = rules.chooseReadPolicy(mirror);
     if (readPolicy !== mirror.options.readPolicy)
       start('reads', () =>
@@ -115,6 +122,8 @@ export class LocalVolume implements protocol.Ports {
     const markStaged: protocol.StatusChange = ({ spec, status }) => {
       if (spec.deleted) throw new DriverError('NOT_FOUND', `volume ${this.name} has been deleted`);
       if (!status.provisioned) throw new DriverError('ABORTED', `${this.name} is being created`);
+      if (status.lossAccepted)
+        throw new DriverError('ABORTED', `${this.name} has not started. See the claim's events`);
       return ifChanged(status, { staged: true });
     };
     const volume = await scheduler.enqueue(`${this.name} role`, async () => {
@@ -177,14 +186,21 @@ export class LocalVolume implements protocol.Ports {
     const legs = rules.chooseStartLegs(volume, api.getNodes()).map((l) => this.toLegUri(volume, l));
     const options = { onPeerLoss, verifyReads: spec.verifyReads };
     const common = { name: this.name, epoch: status.epoch, options };
-    if (!Object.values(status.legs).includes('member')) {
-      const store = { snapshotSpaceBytes: computeStoreBytes(volume), chunkSizeBytes: CHUNK_BYTES };
-      const args = { ...common, ...store, mirror: legs, sizeBytes: spec.sizeBytes };
-      // dmiod refuses legs that have a superblock, as after the loss of the status.
-      const creation = daemon.call('create', { ...args, assumeClean: true });
-      if ((await ignoreCode('would-lose-data', creation)) !== undefined) return;
+    const store = { snapshotSpaceBytes: computeStoreBytes(volume), chunkSizeBytes: CHUNK_BYTES };
+    const args = { ...common, ...store, mirror: legs, sizeBytes: spec.sizeBytes };
+    const create = (force: boolean) => daemon.call('create', { ...args, assumeClean: true, force });
+    const hasMembers = Object.values(status.legs).includes('member');
+    // dmiod refuses legs that have a superblock, as after the loss of the status.
+    if (!hasMembers && (await ignoreCode('would-lose-data', create(false))) !== undefined) return;
+    try {
+      await daemon.call('assemble', { ...common, legs });
+    } catch (error) {
+      // An interrupted `create` can leave superblocks on only some legs. No pod has used those legs,
+      // because CreateVolume waits for `spec.provisioned`.
+      const isIncomplete = hasCode(error, 'would-lose-data') || hasCode(error, 'bad-leg');
+      if (!isIncomplete || hasMembers || spec.provisioned) throw error;
+      await create(true);
     }
-    await daemon.call('assemble', { ...common, legs });
   }
 
   async confirmFenced(args: Parameters<protocol.Ports['confirmFenced']>[0]): Promise<void> {
@@ -298,19 +314,28 @@ export class LocalVolume implements protocol.Ports {
     await this.context.daemon.call('resize', { name: this.name, ...sizes });
   }
 
+  /** Starts or continues a scrub, which repairs a mismatch only if it knows the correct data. */
+  private async scrub({ volume, mirror }: PrimaryView): Promise<void> {
+    if (!rules.needsScrub(volume, mirror, Date.now())) return;
+    const { daemon } = this.context;
+    await daemon.call('scrub', { name: this.name, action: 'start', repair: 'majority' });
+    await protocol.updateAsPrimary(this, mirror.epoch, () => ({ scrubTimeMs: Date.now() }));
+  }
+
   private async updateContent(view: PrimaryView): Promise<void> {
     const { volume, mirror } = view;
     if (volume.status.provisioned) return this.updateSnapshots(view);
     // Without a member, a takeover would still require all legs.
     if (volume.status.inSync.length === 0) return;
     const formatted = await this.copySource(volume);
-    await protocol.updateAsPrimary(this, mirror.epoch, () => ({ provisioned: true, formatted }));
+    const fields = { provisioned: true, formatted, scrubTimeMs: Date.now() };
+    await protocol.updateAsPrimary(this, mirror.epoch, () => fields);
   }
 
   /** Copies the source if there is one, and returns true if the content must never be formatted. */
-  private async copySource({ spec: { source } }: Volume): Promise<boolean> {
+  private async copySource({ spec: { source, provisioned } }: Volume): Promise<boolean> {
     const { api, options } = this.context;
-    if (source === undefined || source.isCopied === true) return false;
+    if (source === undefined || provisioned) return false;
     const { status } = await api.readVolume(source.volume);
     const snapshot = status.snapshots[source.snapshot];
     if (snapshot === undefined || snapshot.lost)

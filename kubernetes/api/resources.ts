@@ -31,9 +31,13 @@ export const volumeSpecSchema = z.object({
   verifyReads: z.boolean(),
   claim: z.string().optional().describe('NAMESPACE/NAME of the claim that receives the events.'),
   source: z
-    .object({ volume: z.string(), snapshot: z.string(), isCopied: z.boolean().optional() })
+    .object({ volume: z.string(), snapshot: z.string() })
     .optional()
     .describe('The snapshot from which the volume gets its first content.'),
+  provisioned: z
+    .boolean()
+    .default(false)
+    .describe('Repeats `status.provisioned`, because backup tools restore no status.'),
   snapshots: names,
   deleted: z.boolean().default(false).describe('The legs go with the last snapshot.'),
 });
@@ -59,6 +63,10 @@ export const volumeStatusSchema = z.object({
       'A leg without an entry has never been in sync. A retired leg is never listed again, ' +
         'a removed leg has left the mirror, and a deleted leg has no file.',
     ),
+  lossAccepted: z
+    .boolean()
+    .default(false)
+    .describe('An administrator has listed an outdated leg, and no mirror has started since.'),
   resyncing: names.describe('The legs that are being resynced.'),
   resync: z.string().default('').describe('The progress of the resync.'),
   provisioned: z.boolean().default(false).describe('The mirror has its first content.'),
@@ -66,6 +74,9 @@ export const volumeStatusSchema = z.object({
   sizeBytes: count.default(0),
   storeBytes: count.default(0).describe('The size that the snapshot store should have at least.'),
   snapshots: z.record(z.string(), snapshotSchema).default({}),
+  scrubTimeMs: count.default(0).describe('When the last scrub began, or the volume was created.'),
+  corruptBytes: count.default(0).describe('The corruption that the last scrub could not repair.'),
+  failure: z.string().default('').describe('Why the mirror of a staged volume serves no I/O.'),
   error: z.string().default('').describe("Why the primary's last operation has failed."),
   summary: z
     .object({

@@ -14,6 +14,8 @@ kubeletDir: /var/lib/kubelet
 modulesDir: /lib/modules
 # The TCP port on which each node serves its legs to the other nodes.
 port: 10810
+# The TCP port on which each node serves Prometheus metrics, without authentication. 0 turns the metrics off.
+metricsPort: 0
 # The name of a Secret whose entry `keys` is the line `dmiod:` followed by 64 hexadecimal digits. By default, the chart
 # generates this pre-shared key. Tools that render the chart without a cluster, such as Argo CD, must set this value.
 existingSecret: ""

@@ -105,10 +105,7 @@ export class Controller {
       (this.downSinceMs.get(leg.id) ?? Infinity) < deadlineMs &&
       rules.isLegDown(volume, cluster.nodes, leg);
     const legs = rules.planSpecLegs(cluster, volume, isOverdue, createLegId());
-    // The spec records the end of the copy too, because backup tools restore objects without a status.
-    const copied = status.provisioned &&
-      spec.source && { source: { ...spec.source, isCopied: true } };
-    return ifChanged(spec, { legs, ...copied });
+    return ifChanged(spec, { legs, provisioned: spec.provisioned || status.provisioned });
   }
 
   private async removeCloneSnapshot(name: string, snapshot: string): Promise<void> {
@@ -172,7 +169,7 @@ export class Controller {
     });
     const message =
       String(volume.status.inSync) === id
-        ? `The volume continues from leg ${id}`
+        ? `The volume is going to start from leg ${id}`
         : `Ignored ${ACCEPT_DATA_LOSS}=${id}: that is no stale leg, or an up-to-date leg is available`;
     await this.emit(volume, 'AcceptDataLoss', message);
   }
@@ -184,11 +181,12 @@ export class Controller {
       previous = current.status.summary?.message;
       return ifChanged(current.status, { summary: rules.summarize(current, this.api.getNodes()) });
     });
-    const { summary, error, snapshots } = volume.status;
+    const { summary, error, snapshots, corruptBytes } = volume.status;
     if (summary === undefined || summary.message === previous) return;
     const isWarning =
       ['Degraded', 'Unavailable'].includes(summary.state) ||
       error !== '' ||
+      corruptBytes > 0 ||
       Object.values(snapshots).some(({ lost }) => lost);
     await this.emit(volume, summary.state, summary.message, isWarning ? 'Warning' : 'Normal');
   }

@@ -141,7 +141,8 @@ export class ControllerService {
       spec.source?.snapshot === source?.snapshot;
     if (!isSame) throw new DriverError('ALREADY_EXISTS', `volume ${name} has other settings`);
     if (source !== undefined) await this.prepareSource(name, source);
-    await this.waitForVolume(name, ({ status }) => status.provisioned);
+    // Until the spec says this, the primary may create the mirror again and so erase the volume.
+    await this.waitForVolume(name, (volume) => volume.spec.provisioned);
     const accessibleTopology = [{ segments: SHARED_TOPOLOGY }];
     const capacityBytes = spec.sizeBytes;
     return { volume: { volumeId: name, capacityBytes, contentSource, accessibleTopology } };
@@ -166,6 +167,7 @@ export class ControllerService {
       verifyReads: parameters.verifyReads === 'true',
       claim: claim.includes(undefined) ? undefined : claim.join('/'),
       source,
+      provisioned: false,
       snapshots: [],
       deleted: false,
     };

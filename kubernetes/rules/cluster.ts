@@ -5,6 +5,7 @@ import {
   describeMissingLegs,
   formatQuantity,
   getAvailableListedLegs,
+  getListedLegs,
   getZone,
   isDisposable,
   isLegAvailable,
@@ -88,7 +89,7 @@ export function planSpecLegs(
     (!nodes.has(node) && (status.legs[id] === 'removed' || isDisposable(volume)));
   const legs = spec.legs.filter((leg) => !isGone(leg));
   const hasSource = status.inSync.length === 0 || getAvailableListedLegs(volume, nodes).length > 0;
-  if (isDisposable(volume) || !hasSource) return legs;
+  if (isDisposable(volume) || !hasSource || status.lossAccepted) return legs;
   const current = legs.filter(({ retiring }) => retiring !== true);
   for (const old of current) {
     const isUnwanted = nodes.get(old.node)?.evacuate !== false || isRetired(status, old.id);
@@ -103,8 +104,9 @@ export function planSpecLegs(
 }
 
 /**
- * Returns the change that makes a stale leg the volume's only copy, or undefined if `id` is no such
- * leg or an up-to-date leg is available. The other legs are retired, because they will have diverged.
+ * Returns the change that lists only a stale leg, or undefined if `id` is no such leg or an up-to-date
+ * leg is available. The other legs remain members until a mirror has started (`recordLegs`), because
+ * dmiod refuses to start from a leg that was being resynced.
  */
 export function acceptDataLoss(
   volume: Volume,
@@ -113,11 +115,8 @@ export function acceptDataLoss(
 ): Partial<VolumeStatus> | undefined {
   const { status } = volume;
   if (status.legs[id] !== 'member' || status.inSync.includes(id)) return undefined;
-  if (getAvailableListedLegs(volume, nodes).length > 0) return undefined;
-  const legs = { ...status.legs };
-  for (const [other, state] of Object.entries(legs))
-    if (other !== id && state === 'member') legs[other] = 'retired';
-  return { inSync: [id], legs, primary: '', staged: false };
+  if (getAvailableListedLegs(volume, nodes).length > 0 && !status.lossAccepted) return undefined;
+  return { inSync: [id], lossAccepted: true, primary: '', staged: false };
 }
 
 /** What rule 6 needs to know about a pod that uses the volume on a node that is not Ready. */
@@ -153,6 +152,9 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
     text,
     isExpanding && state !== 'Healthy' ? 'The expansion waits until all legs are in sync' : '',
     lost.length > 0 ? `These snapshots are lost: ${lost.join(', ')}` : '',
+    status.corruptBytes > 0
+      ? `The last scrub could not repair ${status.corruptBytes} bytes. Restore the data from a backup`
+      : '',
     status.error === '' ? '' : `Last error: ${status.error}`,
   ];
   return {
@@ -163,9 +165,30 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
   };
 }
 
-function describeState(volume: Volume, nodes: Nodes): [Summary['state'], string] {
+function join(legs: readonly Leg[]): string {
+  return legs.map(({ node }) => node).join(', ');
+}
+
+/** Says what an administrator can do for a volume that has only outdated legs. */
+function describeOutdatedLegs(volume: Volume, nodes: Nodes): string {
   const { metadata, spec, status } = volume;
-  const join = (legs: readonly Leg[]) => legs.map(({ node }) => node).join(', ');
+  const unlisted = spec.legs.filter(
+    ({ id }) => status.legs[id] === 'member' && !status.inSync.includes(id),
+  );
+  const problem = status.lossAccepted
+    ? `The volume tries to start from the outdated leg on ${join(getListedLegs(volume))}. ` +
+      'That fails if a resync of the leg was interrupted, or if another leg is newer. ' +
+      `In that case, the volume needs a leg on one of these nodes: ${join(unlisted)}`
+    : `The volume waits, because ${describeMissingLegs(volume)}`;
+  const command = `kubectl annotate dmiodvolume ${metadata.name} ${ACCEPT_DATA_LOSS}`;
+  const remedies = unlisted
+    .filter((leg) => isLegAvailable(nodes, leg))
+    .map(({ id, node }) => `To continue with the older data on ${node}, run: ${command}=${id}`);
+  return [problem, ...remedies].join('. ');
+}
+
+function describeState(volume: Volume, nodes: Nodes): [Summary['state'], string] {
+  const { spec, status } = volume;
   const current = spec.legs.filter(({ retiring }) => retiring !== true);
   if (isDisposable(volume)) return ['Deleting', `Deleting the legs on ${join(spec.legs)}`];
   if (!status.provisioned) {
@@ -173,16 +196,11 @@ function describeState(volume: Volume, nodes: Nodes): [Summary['state'], string]
     return ['Creating', `Creating legs on ${join(current)}${copy}`];
   }
   const inSync = getAvailableListedLegs(volume, nodes);
-  if (inSync.length === 0) {
-    const stale = spec.legs.find((l) => status.legs[l.id] === 'member' && isLegAvailable(nodes, l));
-    const command = `kubectl annotate dmiodvolume ${metadata.name} ${ACCEPT_DATA_LOSS}=${stale?.id}`;
-    const remedy = stale
-      ? `. To continue with the older data on ${stale.node}, run: ${command}`
-      : '';
-    return ['Unavailable', `The volume waits, because ${describeMissingLegs(volume)}${remedy}`];
-  }
+  if (inSync.length === 0 || status.lossAccepted)
+    return ['Unavailable', describeOutdatedLegs(volume, nodes)];
   if (status.staged && !isNodeReady(nodes, status.primary))
     return ['Unavailable', `The volume is in use on ${status.primary}, which is not ready`];
+  if (status.staged && status.failure !== '') return ['Unavailable', status.failure];
   const behind = current.filter((leg) => !inSync.includes(leg));
   const down = behind.filter((leg) => isLegDown(volume, nodes, leg));
   const good = `The legs on ${join(inSync)} are in sync`;

@@ -10,6 +10,7 @@ import {
   computeLegBytes,
   computeStoreBytes,
   getAvailableListedLegs,
+  getListedLegs,
   isDisposable,
   isLegAvailable,
   isLegLost,
@@ -21,6 +22,7 @@ import {
 
 /** The store stops growing once it has this multiple of the volume's size. */
 const MAX_STORE_FACTOR = 4;
+const SCRUB_INTERVAL_MS = 30 * 86_400_000;
 
 /** What one node knows about one volume. */
 export interface View {
@@ -66,15 +68,42 @@ export function canStart(volume: Volume, nodes: Nodes): boolean {
  * Returns true unless the local mirror belongs to the record and can make progress. A mirror that
  * has started from a stale leg cannot re-add a newer leg, so only a new assembly helps.
  */
-export function needsRestart({ node, nodes, volume, mirror }: View): boolean {
+export function needsRestart(view: View): boolean {
+  const { node, volume, mirror } = view;
   if (mirror === undefined || !isPrimary(volume, node, mirror.epoch)) return true;
-  const hasMoved = ({ leg: uri, state }: DeviceStatus['legs'][number]): boolean => {
+  if (mirror.state === 'starting' && mirror.legStatesToken === null) return false;
+  return mirror.state === 'failed' || isBlocked(volume, mirror) || haveLegsMoved(view, mirror);
+}
+
+/** Returns true if the mirror has an outdated address for each of its in-sync legs. */
+function haveLegsMoved({ node, nodes, volume }: View, mirror: DeviceStatus): boolean {
+  return mirror.legs.every(({ leg: uri, state }) => {
     const host = volume.spec.legs.find(({ id }) => id === parseLegId(uri))?.node ?? node;
     const address = nodes.get(host)?.status.address ?? '';
     return state !== 'in-sync' || (host !== node && !uri.includes(address));
-  };
-  if (mirror.state === 'starting' && mirror.legStatesToken === null) return false;
-  return mirror.state === 'failed' || isBlocked(volume, mirror) || mirror.legs.every(hasMoved);
+  });
+}
+
+/**
+ * Returns `status.failure`. The agent restarts a failed mirror only if no pod uses the mirror, because
+ * a restart would turn the pod's waiting requests into errors.
+ */
+export function describeFailure(view: View, mirror: DeviceStatus): string {
+  const { node, volume, isAttached } = view;
+  if (!isAttached || mirror.state !== 'failed') return '';
+  const hosts = getListedLegs(volume).map((leg) => leg.node);
+  const problem = `The mirror on ${node} cannot use the in-sync legs on ${hosts.join(', ')}`;
+  return haveLegsMoved(view, mirror)
+    ? `${problem}, because their addresses have changed. Delete the pods that use the volume, ` +
+        `and then run in the driver's pod on ${node}: dmio remove --force ${volume.metadata.name}`
+    : `${problem}. Check the network and the data directories of those nodes. After repairing a ` +
+        "disk or freeing space, delete the driver's pod on that node. Restart any pod that has had I/O errors";
+}
+
+/** Returns true if the monthly scrub is due, or a restart of the mirror has interrupted a scrub. */
+export function needsScrub({ status }: Volume, mirror: DeviceStatus, nowMs: number): boolean {
+  if (!status.provisioned || mirror.state !== 'in-sync') return false;
+  return mirror.scrub?.state === 'stopped' || nowMs > status.scrubTimeMs + SCRUB_INTERVAL_MS;
 }
 
 /** Returns true if the mirror runs and waits for nothing. */
@@ -150,6 +179,8 @@ export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<Volu
     resyncing: resyncing.map(({ leg }) => parseLegId(leg)).sort(),
     resync: percent === null ? '' : `${percent}%`,
     sizeBytes: mirror.sizeBytes ?? 0,
+    // A running scrub would change the count with every region.
+    ...(mirror.scrub?.state === 'done' && { corruptBytes: mirror.scrub.mismatchedBytes }),
     storeBytes: Math.max(volume.status.storeBytes, storeBytes),
   };
 }

@@ -97,7 +97,7 @@ export function isBlocked(volume: Volume, mirror: Mirror): boolean {
 export function needsRecord(volume: Volume, mirror: Mirror): boolean {
   if (mirror.legStatesToken === null || isBlocked(volume, mirror)) return false;
   const isSame = String(getListableLegs(volume, mirror)) === String(volume.status.inSync);
-  return mirror.waitsFor.length > 0 || !isSame;
+  return mirror.waitsFor.length > 0 || !isSame || volume.status.lossAccepted;
 }
 
 /**
@@ -114,8 +114,12 @@ export async function recordLegs(ports: Ports): Promise<void> {
   await updateAsPrimary(ports, mirror.epoch, (volume) => {
     if (isBlocked(volume, mirror)) throw new DriverError('ABORTED', describeMissingLegs(volume));
     const inSync = getListableLegs(volume, mirror);
-    const members = Object.fromEntries(inSync.map((id) => [id, 'member' as const]));
-    return { inSync, legs: { ...volume.status.legs, ...members } };
+    const legs = { ...volume.status.legs };
+    // After an accepted data loss, the other legs may hold writes that this mirror will never have.
+    for (const [id, state] of Object.entries(legs))
+      if (volume.status.lossAccepted && state === 'member') legs[id] = 'retired';
+    for (const id of inSync) legs[id] = 'member';
+    return { inSync, legs, lossAccepted: false };
   });
   if (mirror.waitsFor.length === 0) return;
   await ports.confirmFenced({ legs: [...mirror.waitsFor], ifToken: mirror.legStatesToken });

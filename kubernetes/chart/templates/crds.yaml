@@ -78,12 +78,15 @@ spec:
                       type: string
                     snapshot:
                       type: string
-                    isCopied:
-                      type: boolean
                   required:
                     - volume
                     - snapshot
                   type: object
+                provisioned:
+                  description: >-
+                    Repeats `status.provisioned`, because backup tools restore
+                    no status.
+                  type: boolean
                 snapshots:
                   items:
                     type: string
@@ -134,6 +137,11 @@ spec:
                     is never listed again, a removed leg has left the mirror,
                     and a deleted leg has no file.
                   type: object
+                lossAccepted:
+                  description: >-
+                    An administrator has listed an outdated leg, and no mirror
+                    has started since.
+                  type: boolean
                 resyncing:
                   description: The legs that are being resynced.
                   items:
@@ -183,6 +191,19 @@ spec:
                       - formatted
                       - lost
                   type: object
+                scrubTimeMs:
+                  description: When the last scrub began, or the volume was created.
+                  maximum: 9007199254740991
+                  minimum: 0
+                  type: integer
+                corruptBytes:
+                  description: The corruption that the last scrub could not repair.
+                  maximum: 9007199254740991
+                  minimum: 0
+                  type: integer
+                failure:
+                  description: Why the mirror of a staged volume serves no I/O.
+                  type: string
                 error:
                   description: Why the primary's last operation has failed.
                   type: string

@@ -34,12 +34,18 @@ spec:
             - |
               case $NODE_IP in *:*) NODE_IP=[$NODE_IP] ;; esac
               exec dmiod --listen unix:/run/dmiod/nbd.sock --listen "tcp:$NODE_IP:$0" --state-dir "$1"
+              {{- with .Values.metricsPort }} --metrics "$NODE_IP:{{ . }}" --allow-remote-metrics{{ end }}
             - {{ .Values.port | quote }}
             - {{ printf "%s/state" .Values.dataDir | quote }}
           env:
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            # glibc would otherwise raise this threshold, and then allocate the unused parts of large tables too.
+            - {name: MALLOC_MMAP_THRESHOLD_, value: "131072"}
           ports:
             - {name: nbd, containerPort: {{ .Values.port }}}
+            {{- with .Values.metricsPort }}
+            - {name: metrics, containerPort: {{ . }}}
+            {{- end }}
           # The default path is in /dev, where the runtime would create a file on the host.
           terminationMessagePath: /tmp/termination-log
           terminationMessagePolicy: FallbackToLogsOnError

@@ -167,6 +167,23 @@ describeAsRoot('the CSI driver', () => {
     await cluster.deleteVolumes('raw');
   });
 
+  it('formats a volume again after an interrupted mkfs.xfs', async () => {
+    const cluster = getCluster();
+    const [node] = cluster.nodes;
+    await cluster.createVolume('half', { node, sizeBytes: 300 * MIB });
+    const device = await node.use('half');
+    await runOrThrow('mkfs.xfs', ['-K', device]);
+    // This sets sb_inprogress, which mkfs.xfs clears only with its last write.
+    await runOrThrow('qemu-io', ['-f', 'raw', '-c', 'write -P 1 126 1', device]);
+    await node.release('half');
+    await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/half/status`, {
+      status: { formatted: false },
+    });
+    expect(findMount(await node.use('half', XFS))?.type).toBe('xfs');
+    await node.release('half');
+    await cluster.deleteVolumes('half');
+  });
+
   it('publishes a volume read-only', async () => {
     const cluster = getCluster();
     const [node] = cluster.nodes;

@@ -17,8 +17,12 @@ it('keeps the key across an upgrade, and all data across an uninstallation', () 
     );
 
     const key = await readKey();
-    await cluster.install('node.agentResources.requests.cpu=11m');
+    await cluster.install('metricsPort=10811');
     expect(await readKey()).toBe(key);
+    const { metadata, status } = await writer.readVolume();
+    const pod = (await cluster.findNodePod(status.primary))?.metadata?.name ?? '';
+    const metricsPath = `/api/v1/namespaces/dmiod/pods/${pod}:10811/proxy/metrics`;
+    expect(await cluster.kubectl('get', '--raw', metricsPath)).toContain(`"${metadata.name}"`);
 
     await cluster.helm('uninstall', 'dmiod');
     await cluster.waitUntil(

@@ -1,5 +1,5 @@
 // Failover and the replacement of legs, with real daemons and agents.
-import { existsSync, rmSync } from 'node:fs';
+import { existsSync, rmSync, statSync, truncateSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ACCEPT_DATA_LOSS, DRIVER } from '../../../../kubernetes/api/resources.ts';
@@ -101,6 +101,81 @@ describeAsRoot('a volume', () => {
     await cluster.waitForVolume('stale', ({ metadata }) => metadata.annotations === undefined);
     await expectFilled(await second.use('stale'), 2);
     await finish(second, 'stale');
+  });
+
+  it('recovers if the loss was accepted for a leg whose resync had been interrupted', async () => {
+    const { cluster, first, second, path } = await createInUse('partial');
+    await second.powerOff();
+    await fill(path, 2, 0, 16);
+    const options = { resyncMinRate: 4096, resyncMaxRate: 4096 };
+    await first.daemon.call('set', { name: 'partial', options });
+    await second.powerOn();
+    await cluster.waitForVolume('partial', ({ status }) => status.resyncing.length > 0);
+    // A write is acknowledged only after the superblocks have recorded the resync.
+    await fill(path, 3);
+    await first.powerOff();
+    const { spec } = await cluster.waitForVolume('partial', ({ status }) => !status.staged);
+    const annotation = `${ACCEPT_DATA_LOSS}=${spec.legs[1]?.id}`;
+    await cluster.api.kubectl('annotate', 'dmiodvolume', 'partial', annotation);
+    const advice = new RegExp(`needs a leg on one of these nodes: ${first.name}.*no in-sync leg`);
+    await cluster.waitForVolume('partial', ({ status }) =>
+      advice.test(status.summary?.message ?? ''),
+    );
+
+    await first.powerOn();
+    await expectFilled(await second.use('partial'), 3);
+    await finish(second, 'partial');
+  });
+
+  it('is created again if its primary died while only one leg had a superblock', async () => {
+    const cluster = getCluster();
+    const [first] = cluster.nodes;
+    const held = first.proxy.hold(({ status }) => status.inSync.length > 0);
+    const created = cluster.createVolume('torn', { node: first });
+    await held;
+    await first.kill();
+    for (const path of first.listLegFiles('torn')) {
+      const { size } = statSync(path);
+      truncateSync(path, 0);
+      truncateSync(path, size);
+    }
+    rmSync(join(first.dir, 'data/state/devices/torn.json'));
+    await first.powerOn();
+    await created;
+    await fill(await first.use('torn'), 1);
+    await finish(first, 'torn');
+  });
+
+  it('names the remedy if its only leg has a new address', async () => {
+    const { cluster, first, second } = await createInUse('moved', { legs: 1 });
+    await first.release('moved');
+    await second.use('moved');
+    await first.kill();
+    first.port = await findFreePort();
+    await first.powerOn();
+    const { status } = await cluster.waitForVolume('moved', (volume) =>
+      (volume.status.summary?.message ?? '').endsWith('dmio remove --force moved'),
+    );
+    expect(status.summary?.state).toBe('Unavailable');
+    await second.daemon.remove('moved');
+    await second.release('moved');
+    await expectFilled(await second.use('moved'), 1);
+    await finish(second, 'moved');
+  });
+
+  it('is scrubbed after a month, which repairs one corrupt leg and reports two', async () => {
+    const { cluster, first, second, path } = await createInUse('scrub');
+    await fill(path, 2, 1);
+    const [a = '', b = ''] = [first, second].flatMap((node) => node.listLegFiles('scrub'));
+    await fill(a, 9, 0, 2);
+    await fill(b, 8, 1);
+    const status = { scrubTimeMs: Date.now() - 31 * 86_400_000 };
+    await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/scrub/status`, { status });
+    await cluster.waitForVolume('scrub', (volume) =>
+      (volume.status.summary?.message ?? '').includes('could not repair 1048576 bytes'),
+    );
+    await expectFilled(a, 1);
+    await finish(first, 'scrub');
   });
 
   it('does not serve a stale leg if the listed leg only seems to be available', async () => {
