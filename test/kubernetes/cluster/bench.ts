@@ -49,6 +49,8 @@ async function readUsage(cluster: Cluster, node: string, pattern: string) {
   const [userTicks, systemTicks] = text.slice(text.indexOf(') ')).split(' ').slice(12, 14);
   return {
     memoryMib: Number(/^VmRSS:\s*(\d+)/m.exec(text)?.[1]) / 1024,
+    // The rest is mostly the Node.js executable, which the two processes share.
+    anonymousMib: Number(/^RssAnon:\s*(\d+)/m.exec(text)?.[1]) / 1024,
     cpuMs: 10 * (Number(userTicks) + Number(systemTicks)),
   };
 }
@@ -67,10 +69,11 @@ async function measureIdleNode(cluster: Cluster): Promise<void> {
     Object.entries(PROCESSES).map(async ([name, pattern]) => {
       const before = await readUsage(cluster, node, pattern);
       await sleep(IDLE_MS);
-      const { memoryMib, cpuMs } = await readUsage(cluster, node, pattern);
+      const { memoryMib, anonymousMib, cpuMs } = await readUsage(cluster, node, pattern);
       const percent = ((100 * (cpuMs - before.cpuMs)) / IDLE_MS).toFixed(2);
       console.log(
-        `idle with ${VOLUME_COUNT} volumes: ${name} uses ${memoryMib.toFixed(0)} MiB and ${percent}% of a core`,
+        `idle with ${VOLUME_COUNT} volumes: ${name} uses ${memoryMib.toFixed(0)} MiB ` +
+          `(${anonymousMib.toFixed(0)} MiB anonymous) and ${percent}% of a core`,
       );
     }),
   );

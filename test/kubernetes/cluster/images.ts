@@ -41,7 +41,7 @@ export async function prepareImages({ hasGuest }: { hasGuest: boolean }): Promis
     process.on('exit', () => rmSync(dir, { recursive: true, force: true }));
     await bundleSidecar(dir);
     await runScript('build-images.sh', [CACHE_DIR, dir, hasGuest ? imageDir() : '']);
-    const archives = [dir, SIDECAR_DIR ?? []].flat().flatMap(listArchives);
+    const archives = SIDECAR_DIR === undefined ? [] : listArchives(SIDECAR_DIR);
     await runScript('unpack-images.sh', [dir, ...archives]);
   } catch (error) {
     console.error(error instanceof Error ? error.message : error);

@@ -8,7 +8,7 @@ import { REPORT_FUNCTION, Writer } from './writer.ts';
  */
 const SCRIPT = `${REPORT_FUNCTION}
   set -e
-  if [ ! -e $PGDATA ]; then initdb --data-checksums > /dev/null; is_new=1; fi
+  if [ ! -e $PGDATA ]; then initdb --data-checksums --no-sync > /dev/null; sync -f $PGDATA; is_new=1; fi
   pg_ctl start --wait --timeout 400 -o "-k /tmp -c listen_addresses= -c max_wal_size=64MB"
   if [ -n "$is_new" ]; then
     pgbench --initialize --quiet
