@@ -23,6 +23,9 @@ import { TABLE_BUFFER_BYTES, type TableDamage } from './tables.ts';
 import type { Task } from '../block/task.ts';
 import { attempt, SnapshotError, throwIfFailed } from './task.ts';
 
+/** The number of reads in flight while the tables load. Small tables allocate only one buffer. */
+const PARALLEL_READS = 8;
+
 export interface FormatOptions {
   /** The default is the result of `chooseChunkBytes`. */
   readonly chunkBytes?: number;
@@ -178,7 +181,11 @@ export class StoreLoader {
 
   private *loadTables(header: Header): Task<Store> {
     const store = new Store(this.options, this.io, this.buffer, header);
-    const damage = yield* store.tables.load(this.buffer);
+    const further = Array.from(
+      { length: PARALLEL_READS - 1 },
+      () => new IoBuffer(this.options.allocateBytes, TABLE_BUFFER_BYTES),
+    );
+    const damage = yield* store.tables.load([this.buffer, ...further]);
     store.era = this.findCurrentEra(store);
     store.indexExceptions();
     const isDamaged = createDamageTest(store, damage);

@@ -31,7 +31,7 @@ import {
   PAYLOAD_BYTES,
   type Layout,
 } from './layout.ts';
-import type { Task } from '../block/task.ts';
+import { runParallel, type Task } from '../block/task.ts';
 import { attempt } from './task.ts';
 import { ZERO_PAGE_CHUNKS, ZeroMap } from './zero-map.ts';
 
@@ -41,6 +41,24 @@ export const TABLE_BUFFER_BYTES = BLOCKS_PER_REQUEST * BLOCK_BYTES;
 export const FLAGS_BLOCK = 0;
 /** The fields that follow the payload of a sector. */
 const OFFSET = { OWNER: PAYLOAD_BYTES, INDEX: 500, RESERVED: 504, CHECKSUM: 508 } as const;
+/** The CRC of a payload of zeros. */
+const BLANK_PAYLOAD_CRC = crc32c(new Uint8Array(PAYLOAD_BYTES));
+
+/** Returns true if the payload of the sector at `offset` consists of zeros. */
+function isBlank(view: DataView, offset: number): boolean {
+  for (let at = offset; at < offset + PAYLOAD_BYTES; at += 8) {
+    if ((view.getInt32(at, true) | view.getInt32(at + 4, true)) !== 0) return false;
+  }
+  return true;
+}
+
+/** Returns the checksum of the sector at `offset`. Most sectors of large tables are blank. */
+function computeChecksum(bytes: Uint8Array, offset: number, hasBlankPayload: boolean): number {
+  const end = offset + OFFSET.CHECKSUM;
+  return hasBlankPayload
+    ? crc32c(bytes, offset + PAYLOAD_BYTES, end, BLANK_PAYLOAD_CRC)
+    : crc32c(bytes, offset, end);
+}
 
 /** What `Tables.load` could not use. */
 export interface TableDamage {
@@ -125,7 +143,7 @@ export class Tables {
           this.encodePayload(index, view, offset);
           view.setUint32(offset + OFFSET.OWNER, this.owner, true);
           view.setUint32(offset + OFFSET.INDEX, index, true);
-          const checksum = crc32c(bytes, offset, offset + OFFSET.CHECKSUM);
+          const checksum = computeChecksum(bytes, offset, isBlank(view, offset));
           view.setUint32(offset + OFFSET.CHECKSUM, checksum, true);
         }
       }
@@ -133,15 +151,25 @@ export class Tables {
     }
   }
 
-  /** Reads all tables into memory, without indexing the exceptions. Never fails. */
-  *load(buffer: IoBuffer): Task<TableDamage> {
+  /**
+   * Reads all tables into memory, without indexing the exceptions. Keeps one read in flight for each
+   * buffer, because the clients of a moved mirror wait for this. Never fails.
+   */
+  *load(buffers: readonly IoBuffer[]): Task<TableDamage> {
     const damage: TableDamage = { hasBadFlags: false, badZeroChunks: [], badEraChunks: [] };
-    const { tableBlocks } = this.layout;
-    for (let block = 0; block < tableBlocks; block += BLOCKS_PER_REQUEST) {
-      const count = Math.min(BLOCKS_PER_REQUEST, tableBlocks - block);
-      yield* this.loadBlocks(block, count, buffer, damage);
-    }
+    const cursor = { block: 0 };
+    yield* runParallel(buffers.map((buffer) => this.loadFrom(cursor, buffer, damage)));
     return damage;
+  }
+
+  /** Takes blocks from a cursor that several tasks share, and loads them. */
+  private *loadFrom(cursor: { block: number }, buffer: IoBuffer, damage: TableDamage): Task {
+    const { tableBlocks } = this.layout;
+    while (cursor.block < tableBlocks) {
+      const first = cursor.block;
+      cursor.block = Math.min(first + BLOCKS_PER_REQUEST, tableBlocks);
+      yield* this.loadBlocks(first, cursor.block - first, buffer, damage);
+    }
   }
 
   /** Loads `count` blocks. After a read error, loads them singly in order to limit the damage. */
@@ -153,9 +181,11 @@ export class Tables {
       return;
     }
     const bad = new Map<number, number[]>();
+    const { bytes } = buffer;
+    const view = toView(bytes);
     for (let i = 0; i < count * BLOCK_SECTORS; i += 1) {
       const index = first * BLOCK_SECTORS + i;
-      if (read.ok && this.loadSector(index, buffer, i * SECTOR_SIZE)) continue;
+      if (read.ok && this.loadSector(index, bytes, view, i * SECTOR_SIZE)) continue;
       const block = Math.floor(index / BLOCK_SECTORS);
       bad.set(block, [...(bad.get(block) ?? []), index]);
     }
@@ -182,25 +212,37 @@ export class Tables {
     const sector = this.layout.tablesSector + block * BLOCK_SECTORS;
     let missing = indexes;
     yield* this.io.readCopies(sector, BLOCK_SECTORS, buffer, () => {
-      if (isMismatch && indexes.every((index) => this.isIntact(index, buffer, getOffset(index))))
-        return false;
-      missing = missing.filter((index) => !this.loadSector(index, buffer, getOffset(index)));
+      const { bytes } = buffer;
+      const view = toView(bytes);
+      const isIntact = (index: number): boolean =>
+        this.isIntact(
+          index,
+          view,
+          getOffset(index),
+          computeChecksum(bytes, getOffset(index), false),
+        );
+      if (isMismatch && indexes.every(isIntact)) return false;
+      missing = missing.filter(
+        (index) => !(isIntact(index) && this.decodePayload(index, view, getOffset(index))),
+      );
       return missing.length === 0;
     });
     return missing;
   }
 
-  /** Loads sector `index` of the tables from `offset` in the buffer. Returns false if it is bad. */
-  private loadSector(index: number, buffer: IoBuffer, offset: number): boolean {
+  /**
+   * Loads sector `index` of the tables from `offset`, and returns false if it is bad. This must be the
+   * first attempt for that sector, because it relies on the tables in memory starting out blank.
+   */
+  private loadSector(index: number, bytes: Uint8Array, view: DataView, offset: number): boolean {
+    const hasBlankPayload = isBlank(view, offset);
     return (
-      this.isIntact(index, buffer, offset) &&
-      this.decodePayload(index, toView(buffer.bytes), offset)
+      this.isIntact(index, view, offset, computeChecksum(bytes, offset, hasBlankPayload)) &&
+      (hasBlankPayload || this.decodePayload(index, view, offset))
     );
   }
 
-  private isIntact(index: number, { bytes }: IoBuffer, offset: number): boolean {
-    const view = toView(bytes);
-    const checksum = crc32c(bytes, offset, offset + OFFSET.CHECKSUM);
+  private isIntact(index: number, view: DataView, offset: number, checksum: number): boolean {
     return (
       view.getUint32(offset + OFFSET.CHECKSUM, true) === checksum &&
       view.getUint32(offset + OFFSET.OWNER, true) === this.owner &&
@@ -229,6 +271,7 @@ export class Tables {
     const firstSlot = this.getFirstSlot(index);
     const firstZero = this.getFirstZeroChunk(index);
     if (firstZero >= 0) {
+      if (!this.zeroMap.hasPage(firstZero)) return;
       const count = Math.min(ERAS_PER_SECTOR, this.layout.chunks - firstZero);
       for (let i = 0; i < count; i += 1) {
         view.setInt32(offset + i * 4, this.zeroMap.getEntry(firstZero + i), true);

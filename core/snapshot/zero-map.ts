@@ -57,6 +57,11 @@ export class ZeroMap {
     this.setEntry(chunk, era | LOST);
   }
 
+  /** Returns false if no chunk on the same page as `chunk` has an entry. */
+  hasPage(chunk: number): boolean {
+    return (this.pages[Math.floor(chunk / ZERO_PAGE_CHUNKS)] ?? null) !== null;
+  }
+
   /** Returns the 32 bits that are stored for the chunk. */
   getEntry(chunk: number): number {
     return this.pages[Math.floor(chunk / ZERO_PAGE_CHUNKS)]?.[chunk % ZERO_PAGE_CHUNKS] ?? 0;
