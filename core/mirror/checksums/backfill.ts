@@ -138,8 +138,7 @@ export class ChecksumBackfill {
     const extent = source === undefined ? null : this.io.findExtent(source, chunk);
     const range = { ...chunk, sectors: extent?.sectors ?? sectors };
     if (source === undefined || extent?.isHole === true) {
-      this.io.reserve(sectorsToBytes(range.sectors)).fill(0, 0, sectorsToBytes(range.sectors));
-      this.writeChunk(leg, backfill, range, done);
+      this.writeChunk(leg, backfill, range, true, done);
       return;
     }
     this.io.start(source, REQ_OP.READ, range, (errno) => {
@@ -147,7 +146,10 @@ export class ChecksumBackfill {
       if (backfill.failedReads >= MAX_READ_ATTEMPTS * sources.length) this.disable(source, errno);
       // A source that has failed in the meantime may have lost checksums that it had received.
       if (errno !== ERRNO.OK || !this.isSource(source)) done(errno);
-      else this.writeChunk(leg, backfill, range, done);
+      else {
+        const isBlank = isZero(this.io.bytes, sectorsToBytes(range.sectors));
+        this.writeChunk(leg, backfill, range, isBlank, done);
+      }
     });
   }
 
@@ -164,13 +166,14 @@ export class ChecksumBackfill {
   }
 
   /**
-   * Writes the buffered chunk to the leg, and advances the backfill or, after an error, disables
-   * the leg's checksums. A chunk of zeros uses WRITE_ZEROES if the leg supports that.
+   * Writes the buffered chunk to the leg, or zeros if `isBlank` is true, and advances the backfill or,
+   * after an error, disables the leg's checksums. Zeros use WRITE_ZEROES if the leg supports that.
    */
   private writeChunk(
     leg: Leg,
     backfill: Backfill,
     range: SectorRange,
+    isBlank: boolean,
     done: (errno: number) => void,
   ): void {
     const { io } = this;
@@ -181,13 +184,17 @@ export class ChecksumBackfill {
       if (backfill.nextSector >= this.sectors) backfill.stage = 'copied';
       done(ERRNO.OK);
     };
-    const canZero = (leg.device?.limits.maxWriteZeroesSectors ?? 0) > 0;
-    if (!canZero || !isZero(io.bytes, sectorsToBytes(range.sectors))) {
+    const write = (): void => {
+      const lengthBytes = sectorsToBytes(range.sectors);
+      if (isBlank) io.reserve(lengthBytes).fill(0, 0, lengthBytes);
       io.start(leg, REQ_OP.WRITE, range, onDone);
+    };
+    if (!isBlank || (leg.device?.limits.maxWriteZeroesSectors ?? 0) === 0) {
+      write();
       return;
     }
     io.start(leg, REQ_OP.WRITE_ZEROES, range, (errno) => {
-      if (errno === ERRNO.EOPNOTSUPP) io.start(leg, REQ_OP.WRITE, range, onDone);
+      if (errno === ERRNO.EOPNOTSUPP) write();
       else onDone(errno);
     });
   }
