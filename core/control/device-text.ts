@@ -32,7 +32,7 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'taken-over':
       return (
         `another host has taken over this mirror through leg ${reason.leg}${reason.detail === null ? '' : ` (${reason.detail})`}, ` +
-        `so this host no longer serves it. To remove it from this host, run: dmio remove ${device}`
+        `so this host no longer serves it. ${describeRetreat(device)}`
       );
     case 'state-file-unwritable': {
       const effect =
@@ -79,13 +79,21 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
       // Do not suggest a retry after another host has taken over the mirror, because a retry would
       // take the legs back from that host.
       if (reason.error.code === 'taken-over')
-        return `${reason.error.message}. To leave the mirror to the other host, run: dmio remove ${device}`;
+        return `${reason.error.message}. ${describeRetreat(device)}`;
       return `${reason.error.message}. To retry, run: dmio resume ${device}`;
     case 'data-plane-died':
       return `the I/O thread of the device crashed. See the daemon log for the cause. Unless the device restarts by itself, run: dmio resume ${device}`;
     case 'not-responding':
       return 'the I/O thread of the device does not respond. If that lasts, run: systemctl restart dmiod';
   }
+}
+
+/** Returns the advice for a host whose mirror has been taken over. `device` is quoted. */
+function describeRetreat(device: string): string {
+  return (
+    `If clients on this host still need the mirror, replace the device with dmio create ${device} --forward URI. ` +
+    `To remove the device first, run: dmio remove ${device}`
+  );
 }
 
 /**

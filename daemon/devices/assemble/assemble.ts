@@ -26,6 +26,7 @@ import {
 import { CORE_METADATA, getCapabilities } from '../../table/metadata.ts';
 import type { Device } from '../device.ts';
 import { openErrorToControlError } from '../../fsio/classify-open-error.ts';
+import type { OpenError } from '../../fsio/open-error.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
 import { LegTimeouts } from '../../legs/timeouts.ts';
 import { selectMode } from '../metadata/select.ts';
@@ -109,7 +110,7 @@ export async function openMirror(
   const [unreachable] = legs.suspects.values();
   try {
     const plan = await planFromMetadata({ paths, options, legs }, null).catch((error: unknown) => {
-      throw unreachable === undefined ? error : openErrorToControlError(unreachable);
+      throw unreachable === undefined ? error : explainMissingLeg(unreachable, error);
     });
     // An unreachable leg may be a mistyped address. Tolerate such a leg only if the peer-loss
     // policy suspends writes until the leg is reachable.
@@ -122,6 +123,18 @@ export async function openMirror(
     await legs.close();
     throw error;
   }
+}
+
+/**
+ * Returns the error for an assembly that has failed with `error` while a leg was unreachable. That leg
+ * is the likely cause, but stale legs are named too, because no correction of an address helps them.
+ */
+function explainMissingLeg(unreachable: OpenError, error: unknown): unknown {
+  const openError = openErrorToControlError(unreachable);
+  const isStale = error instanceof ControlError && error.refusal?.code === 'only-stale-legs';
+  if (!isStale || !(openError instanceof ControlError)) return openError;
+  const message = `${openError.message}. The mirror cannot start without that leg: ${error.message}`;
+  return new ControlError(openError.code, message, openError.refusal);
 }
 
 function listUnreachableLegs(paths: readonly string[], legs: OpenLegs): readonly string[] {
