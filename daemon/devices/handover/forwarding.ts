@@ -4,7 +4,7 @@
  * One loop asks the host that the device points to, and acts on the answer (`decideContact`). The
  * same loop therefore finishes a move that a crash has interrupted, and follows the mirror to a third
  * host. The device is connected only while it has clients, so that the serving host can count the
- * connection like any other client. An idle device asks every few seconds.
+ * connection like any other client. Whether connected or idle, the device asks every few seconds.
  */
 import { hostname } from 'node:os';
 import { isDeepStrictEqual } from 'node:util';
@@ -16,8 +16,9 @@ import { ControlError } from '../../../core/control/error.ts';
 import { translateUri } from '../../../core/handover/addresses.ts';
 import { decideContact } from '../../../core/handover/rules.ts';
 import { TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
+import type { Writer } from '../../../core/nbd/writer.ts';
 import { hasTransmissionFlag } from '../../../core/remote/capabilities.ts';
-import type { OpenLegs } from '../../legs/open-legs.ts';
+import { OpenLegs } from '../../legs/open-legs.ts';
 import { describeError } from '../../os/system-error.ts';
 import type { NbdConnection } from '../../remote/connect.ts';
 import type { Runner } from '../../runtime/runner.ts';
@@ -27,7 +28,7 @@ import type {
   ForwardRecord,
 } from '../../state/device-record.ts';
 import { createForwardSpec } from '../../table/spec.ts';
-import type { ForwardingHost } from '../context.ts';
+import type { DeviceContext, ForwardingHost } from '../context.ts';
 import { ask, type Contact, type HostState, type ServingState } from './messages.ts';
 
 const MIN_RETRY_MS = 5;
@@ -55,6 +56,17 @@ export function withServedProperties(
   return { ...definition, spec, blockBytes, options: { ...definition.options, exclusive } };
 }
 
+/** Returns the empty set of legs of a forwarder, which only carries the host's writer identity. */
+export function openNoLegs(
+  name: string,
+  { environment, stack }: DeviceContext,
+  writer?: Writer,
+): Promise<OpenLegs> {
+  const purpose = { kind: 'require-all' } as const;
+  const options = { upper: name, stack, readOnly: false, cache: [], purpose, writer };
+  return OpenLegs.open([], { ...environment, ...options });
+}
+
 /** The connection of one forwarding device. The constructor starts the loop. */
 export class Forwarding {
   /** Why the clients have to wait, or null if the last contact found the serving host. */
@@ -71,6 +83,8 @@ export class Forwarding {
   private running = new AbortController();
   private loop: Promise<void> = Promise.resolve();
   private loggedProblem: string | null = null;
+  /** The `performance.now()` of the last answer from the other host. */
+  private lastAnswerMs = 0;
   private isWoken = false;
   private endSleep = (): void => undefined;
 
@@ -202,17 +216,36 @@ export class Forwarding {
     // For a new client, ask again whether the other writer of an exclusive device is still there.
     if (!isNeeded || (this.isReadOnly && (hasWriters || this.waiters.length > 0)))
       await this.disconnect();
-    if (this.link !== null || signal.aborted) return null;
+    if (signal.aborted) return null;
     const { uri } = this.record;
+    if (this.link !== null) return this.probe(uri, signal);
     const request = isNeeded
       ? ({ action: 'open', ...this.sender, hasWriters } as const)
       : ({ action: 'idle', ...this.sender } as const);
     const contact = await ask(uri, request, { signal });
+    this.lastAnswerMs = performance.now();
     try {
       return await this.onContact(uri, contact);
     } catch (error) {
       contact.connection?.socket.destroy();
       throw error;
+    }
+  }
+
+  /**
+   * Drops the connection if the serving host no longer answers, and returns the reason. TCP sends no
+   * keepalive probes while data is unacknowledged, and would retransmit for a quarter of an hour. The
+   * requests themselves have no timeout, because the mirror may be suspended.
+   */
+  private async probe(uri: string, signal: AbortSignal): Promise<string | null> {
+    if (performance.now() - this.lastAnswerMs < POLL_MS) return null;
+    try {
+      await ask(uri, { action: 'identify' }, { signal });
+      this.lastAnswerMs = performance.now();
+      return null;
+    } catch (error) {
+      await this.disconnect();
+      return describeError(error);
     }
   }
 

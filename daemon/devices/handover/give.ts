@@ -13,7 +13,6 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
 import { withExportName } from '../../../core/handover/addresses.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
-import { OpenLegs } from '../../legs/open-legs.ts';
 import { describeError } from '../../os/system-error.ts';
 import type { DeviceDefinition, ForwardRecord } from '../../state/device-record.ts';
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
@@ -21,6 +20,7 @@ import { createForwardSpec } from '../../table/spec.ts';
 import { listGrownLegs } from '../checks/grown-legs.ts';
 import type { DeviceContext } from '../context.ts';
 import { Device } from '../device.ts';
+import { openNoLegs } from './forwarding.ts';
 import { ask, type HandoverRequest, type MoveOffer } from './messages.ts';
 
 type Request<A> = Extract<HandoverRequest, { action: A }>;
@@ -173,15 +173,7 @@ export async function becomeForwarder(
     log.warn({ device: name, why: errnoName(errno) }, 'the mirror did not stop cleanly');
   // The legs stay claimed, so that they are read-only for other clients until the destination has them.
   await currentLegs.close();
-  const legs = await OpenLegs.open([], {
-    ...context.environment,
-    upper: name,
-    stack: context.stack,
-    readOnly: false,
-    cache: [],
-    purpose: { kind: 'require-all' },
-    writer: currentLegs.writer,
-  });
+  const legs = await openNoLegs(name, context, currentLegs.writer);
   await runner.replace({ definition, legs, plan: null });
   // The next start of the daemon deletes a leftover state file, and the next move replaces it.
   await context.store?.stateFiles.remove(device.definition.setUuid).catch((error: unknown) => {

@@ -19,7 +19,6 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { MoveReport } from '../../../core/control/status.ts';
 import { translateUri } from '../../../core/handover/addresses.ts';
 import { chooseEpoch, mayGrant } from '../../../core/handover/rules.ts';
-import { OpenLegs } from '../../legs/open-legs.ts';
 import type { HandoverPeer, HandoverService } from '../../net/forwarding.ts';
 import type { NbdServer } from '../../net/server.ts';
 import { describeError, toErrorInfo } from '../../os/system-error.ts';
@@ -28,7 +27,7 @@ import { assembleDevice, type AssembleResult, type OpenedMirror } from '../assem
 import type { DeviceContext, ForwardingHost } from '../context.ts';
 import { Device } from '../device.ts';
 import type { DeviceRegistry } from '../registry.ts';
-import { withServedProperties, type Forwarding } from './forwarding.ts';
+import { openNoLegs, withServedProperties, type Forwarding } from './forwarding.ts';
 import { becomeForwarder, grantMirror, listPortableOptions, offerMirror } from './give.ts';
 import { ask, decodeRequest, encodeMessage, MAX_OFFERED_URIS, NoAnswerError } from './messages.ts';
 import type { HandoverAnswer, HandoverRequest, HostState, MoveOffer } from './messages.ts';
@@ -96,14 +95,7 @@ export class Handover implements HandoverService, ForwardingHost {
         `cannot create ${name}: this host already has the mirror as device ${known.name}${remedy}`,
       );
     }
-    const legs = await OpenLegs.open([], {
-      ...context.environment,
-      upper: name,
-      stack: context.stack,
-      readOnly: false,
-      cache: [],
-      purpose: { kind: 'require-all' },
-    });
+    const legs = await openNoLegs(name, context);
     const forward = { mirrorUuid, uri, host, holderId, epoch, legs: [] };
     const definition = withServedProperties(
       { name, source: 'create', readOnly: false, options: {}, setUuid: null, forward },
