@@ -409,10 +409,11 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   private encodeStateSector(offset: number, index: number): void {
     const first = index * STATES_PER_SECTOR;
     const end = Math.min(this.layout.regions, first + STATES_PER_SECTOR);
-    const payloadOffset = getPayloadOffset(offset);
-    for (let region = first; region < end; region += 1) {
-      this.bytes[payloadOffset + region - first] = this.source?.getRegionState(region) ?? 0;
-    }
+    const start = getPayloadOffset(offset) - first;
+    const { bytes, source } = this;
+    assert(source !== null, 'the bitmap is encoded outside a write');
+    for (let region = first; region < end; region += 1)
+      bytes[start + region] = source.getRegionState(region);
   }
 
   /**

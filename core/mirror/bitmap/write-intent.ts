@@ -397,9 +397,9 @@ export class DirtyLog {
       blocks.push(block);
     }
     blocks.sort((a, b) => a - b);
-    this.forEachRegion(blocks, (region) => {
-      if (this.dirtyState.states[region] === DIRTY_STATE.SET_PENDING)
-        this.dirtyState.states[region] = DIRTY_STATE.SETTING;
+    const { states } = this.dirtyState;
+    this.forEachRegionIn(DIRTY_STATE.SET_PENDING, blocks, (region) => {
+      states[region] = DIRTY_STATE.SETTING;
     });
     this.inFlightBlocks = blocks;
     this.isWriting = true;
@@ -417,9 +417,9 @@ export class DirtyLog {
     const blocks = this.inFlightBlocks;
     this.isWriting = false;
     this.inFlightBlocks = [];
-    this.forEachRegion(blocks, (region) => {
-      this.applyWriteResult(region, errno);
-    });
+    const apply = (region: number): void => this.applyWriteResult(region, errno);
+    this.forEachRegionIn(DIRTY_STATE.SETTING, blocks, apply);
+    this.forEachRegionIn(DIRTY_STATE.CLEARING, blocks, apply);
     if (this.awaitingCommit.count > 0) this.awaitEjectionCommit();
     this.completeBarriers(blocks, errno);
     this.completeWaiters(errno);
@@ -535,12 +535,22 @@ export class DirtyLog {
     return true;
   }
 
-  /** Calls `visit` for each region whose state is stored in one of the blocks. */
-  private forEachRegion(blocks: readonly number[], visit: (region: number) => void): void {
+  /**
+   * Calls `visit` for each region that is stored in one of the blocks and has the given state. A
+   * block holds about 4,000 regions, and a write may have changed only one of them.
+   */
+  private forEachRegionIn(
+    state: number,
+    blocks: readonly number[],
+    visit: (region: number) => void,
+  ): void {
     for (const block of blocks) {
       const range = this.store?.getBlockRegions(block) ?? null;
       if (range === null) continue;
-      for (let region = range.first; region <= range.last; region += 1) visit(region);
+      const states = this.dirtyState.states.subarray(range.first, range.last + 1);
+      for (let i = states.indexOf(state); i >= 0; i = states.indexOf(state, i)) {
+        for (; states[i] === state; i += 1) visit(range.first + i);
+      }
     }
   }
 }
