@@ -89,6 +89,8 @@ export interface OpenedFile {
   readonly metaFd: number;
   /** True if `fd` has O_DIRECT (`cache=none`). */
   readonly direct: boolean;
+  /** Reads cached data without the thread pool. Null with O_DIRECT. */
+  readonly inlineReader: { tryRead(bio: Bio): boolean } | null;
   readonly sectors: number;
   readonly identity: string;
   readonly readOnly: boolean;
@@ -371,6 +373,7 @@ export class FileDevice implements BlockDevice {
     else if (!this.isRemoteFs && isMetadataWritePastEof(this.file.fd, bio))
       this.endBio(bio, ERRNO.ENXIO);
     else if (this.isMetaBusy && this.isBufferedMetaWrite(bio)) this.metaWaiting.push(bio);
+    else if (this.file.inlineReader?.tryRead(bio) === true) this.endBio(bio, ERRNO.OK);
     else this.transfer(bio);
   }
 

@@ -182,6 +182,9 @@ class FileOpener {
     else if (!options.readOnly && !isBlockDevice) {
       await probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
     }
+    const storage = await readStorage(fd, opened);
+    // A static import would load koffi before `systemCalls` can explain why that fails.
+    const { InlineReader } = await import('../uring/inline-reader.ts');
     return new FileDevice({
       name: path,
       loop: options.loop,
@@ -192,10 +195,11 @@ class FileOpener {
       identity,
       readOnly: options.readOnly,
       isBlockDevice,
-      storage: await readStorage(fd, opened),
+      storage,
       isLinked: opened.nlink > 0n,
       logicalBlockSize: direct ? await probeDirectBlockSize(fd, block, info.sizeBytes) : block,
       direct,
+      inlineReader: direct ? null : new InlineReader(fd, storage.fsMagic),
       unsupportedModes,
       syscalls,
       extend: (sizeBytes) => this.extend(fd, sizeBytes),

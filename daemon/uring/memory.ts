@@ -27,6 +27,32 @@ export interface MappedBytes {
   readonly bytes: Uint8Array;
 }
 
+/** Looks up the address of each buffer once. */
+export class AddressCache {
+  private readonly addresses = new WeakMap<Uint8Array, number>();
+
+  /** Returns the address of `page`, which must be longer than 64 bytes. */
+  get(page: Uint8Array): number {
+    const cached = this.addresses.get(page);
+    if (cached !== undefined) return cached;
+    // Reject a buffer of up to 64 bytes, because V8 stores such typed arrays inside its heap, where
+    // they can move.
+    assert(page.length > 64, 'a buffer for the kernel must be longer than 64 bytes');
+    const address = getBufferAddress(page);
+    this.addresses.set(page, address);
+    return address;
+  }
+}
+
+/** Fills the struct iovec at the start of `iovec`. */
+export function storeIovec(iovec: Uint32Array, address: number, length: number): void {
+  const high = Math.floor(address / 4294967296);
+  iovec[0] = address - high * 4294967296;
+  iovec[1] = high;
+  iovec[2] = length;
+  iovec[3] = 0;
+}
+
 /**
  * Allocates the memory of one ring and translates buffers to addresses. The arena, which holds the
  * payloads of client requests, is one large allocation. Other buffers, such as those of a resync or
@@ -37,7 +63,7 @@ export class RingMemory {
   /** The memory of the arena and the clients' receive buffers. Nearly all I/O uses this buffer. */
   readonly bytes: Uint8Array;
   private readonly address: number;
-  private readonly addresses = new WeakMap<Uint8Array, number>();
+  private readonly addresses = new AddressCache();
   private readonly mappings: Mapping[] = [];
   private scratchChunk = this.map(SCRATCH_CHUNK_BYTES);
   private scratchUsed = 0;
@@ -50,15 +76,7 @@ export class RingMemory {
 
   /** Returns the address of `page`, which can be any buffer longer than 64 bytes. */
   getAddress(page: Uint8Array): number {
-    if (page === this.bytes) return this.address;
-    const cached = this.addresses.get(page);
-    if (cached !== undefined) return cached;
-    // Reject a buffer of up to 64 bytes, because V8 stores such typed arrays inside its heap, where
-    // they can move.
-    assert(page.length > 64, 'a buffer for the kernel must be longer than 64 bytes');
-    const address = getBufferAddress(page);
-    this.addresses.set(page, address);
-    return address;
+    return page === this.bytes ? this.address : this.addresses.get(page);
   }
 
   /**
@@ -67,11 +85,7 @@ export class RingMemory {
    */
   setIovec(iovec: Uint32Array, page: Uint8Array, offset: number, length: number): void {
     const address = (page === this.bytes ? this.address : this.getAddress(page)) + offset;
-    const high = Math.floor(address / 4294967296);
-    iovec[0] = address - high * 4294967296;
-    iovec[1] = high;
-    iovec[2] = length;
-    iovec[3] = 0;
+    storeIovec(iovec, address, length);
   }
 
   /** Creates an anonymous mapping of `bytes` bytes, and records it for `unmap`. */
