@@ -25,8 +25,10 @@ export interface Timer {
  * Alignment matters for two reasons. First, O_DIRECT requires it. Second, some CPUs copy fifteen
  * times more slowly if the destination starts 1 to 31 bytes further into its page than the source
  * does, which would happen on every copy from an aligned buffer to a plain `Uint8Array`.
+ *
+ * `bulk` marks the buffers of a resync or scrub, which are filled many times and then all dropped.
  */
-export type AllocateBytes = (lengthBytes: number) => Uint8Array;
+export type AllocateBytes = (lengthBytes: number, use?: 'bulk') => Uint8Array;
 
 /** A structured logger. Use it only on the control path, not for each request. */
 export interface Log {

@@ -38,9 +38,9 @@ export const REQ_FLAG = {
   /** For WRITE_ZEROES: keeps the range allocated instead of punching a hole. */
   NOUNMAP: 8,
   /**
-   * Marks a WRITE whose latency does not matter. A device with a large cache may delay the
-   * completion until writeback has started, so that the cache does not fill up and the next FLUSH
-   * is fast.
+   * Marks a READ or WRITE of a resync or scrub, whose latency does not matter. A device with a large
+   * cache may read past that cache, and may delay the completion of a write until writeback has
+   * started, so that the cache does not fill up and the next FLUSH is fast.
    */
   BACKGROUND: 16,
   /**

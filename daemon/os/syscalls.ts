@@ -28,8 +28,10 @@ export interface SystemCalls {
    * O_DIRECT.
    */
   setDirect(fd: number): number;
-  /** Returns the address of the buffer modulo 4096. */
-  readonly offsetInPage: (bytes: Uint8Array) => number;
+  /** Returns the address of the buffer modulo `pageBytes`, by default 4096. */
+  readonly offsetInPage: (bytes: Uint8Array, pageBytes?: number) => number;
+  /** Calls madvise(2) with MADV_HUGEPAGE on a page-aligned buffer. */
+  adviseHugePages(bytes: Uint8Array): void;
   /**
    * Calls fallocate(2) on the thread pool. `done` is called once, asynchronously, with 0 or an
    * errno. `mode` combines `FALLOC_FL` values.
@@ -134,7 +136,8 @@ interface NativeFunction {
  */
 type AsyncDone = (error: Error | null, result: number) => void;
 
-const PAGE_BYTES = 4096n;
+const PAGE_BYTES = 4096;
+const MADV_HUGEPAGE = 14;
 const POSIX_FADV_DONTNEED = 4;
 const FICLONE = 0x40049409;
 
@@ -250,6 +253,7 @@ const PROTOTYPES = {
   flock: 'int flock(int fd, int operation)',
   fallocate: 'int fallocate(int fd, int mode, int64_t offset, int64_t length)',
   fadvise: 'int posix_fadvise(int fd, int64_t offset, int64_t length, int advice)',
+  madvise: 'int madvise(void *address, size_t length, int advice)',
   lseek: 'int64_t lseek(int fd, int64_t offset, int whence)',
   futimens: 'int futimens(int fd, int32_t *times)',
   getsockopt: 'int getsockopt(int fd, int level, int name, int32_t *value, int32_t *length)',
@@ -299,7 +303,9 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
       const flags = c.fcntl(fd, F_GETFL, 0);
       return errno(flags < 0 ? flags : c.fcntl(fd, F_SETFL, flags | constants.O_DIRECT));
     },
-    offsetInPage: (bytes) => Number(koffi.address(bytes) % PAGE_BYTES),
+    offsetInPage: (bytes, pageBytes = PAGE_BYTES) =>
+      Number(koffi.address(bytes) % BigInt(pageBytes)),
+    adviseHugePages: (bytes) => void c.madvise(bytes, bytes.length, MADV_HUGEPAGE),
     fallocateAsync: (fd, mode, offsetBytes, lengthBytes, done) =>
       c.fallocate.async(fd, mode, offsetBytes, lengthBytes, (error, value) =>
         done(error === null ? errno(value) : ERRNO.EAGAIN),

@@ -41,6 +41,7 @@ interface Engine {
 /** The part of UringDevice (engine.ts) that a DiskOp uses. */
 interface Device {
   readonly fd: number;
+  readonly uncachedFd: number;
   readonly direct: boolean;
   readonly isRawDisk: boolean;
   readonly isSerialized: boolean;
@@ -49,6 +50,7 @@ interface Device {
   readonly limits: QueueLimits;
   readonly syncError: { set(errno: number): void };
   usesDsync(bio: Bio): boolean;
+  bypassesCache(bio: Bio): boolean;
   onTransferred(bio: Bio, errno: number): void;
 }
 
@@ -75,6 +77,8 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
   private isRetryWithoutDsync = false;
   /** The error of the RWF_DSYNC write that is being repeated. */
   private dsyncErrno = 0;
+  /** True while a read uses the device's `uncachedFd`. */
+  private isUncached = false;
   /** Where the bio runs: in the ring, in the ring during a turn, or on the pool (write-turns.ts). */
   private route: 'ring' | 'turn' | 'pool' = 'ring';
   private readonly onPoolResult = this.onComplete.bind(this);
@@ -107,6 +111,7 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     this.bio = bio;
     this.doneBytes = doneBytes;
     this.isRetryWithoutDsync = false;
+    this.isUncached = device.bypassesCache(bio);
     device.storageLimit.acquire(this);
   }
 
@@ -164,7 +169,7 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
    */
   private issue(): void {
     const bio = this.bio!;
-    const { fd } = this.device!;
+    const fd = this.isUncached ? this.device!.uncachedFd : this.device!.fd;
     const offset = bio.sector * SECTOR_SIZE + this.doneBytes;
     if (this.route === 'pool') {
       assert(this.engine.sendPoolCall !== null, 'the thread has no access to the thread pool');
@@ -299,9 +304,17 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
    * does not show whether the write or the sync failed, so the write is repeated without RWF_DSYNC.
    * If the repeat succeeds, the sync was at fault. `onComplete` then fails the bio and
    * sets the device's `syncError`, which makes later flushes fail too.
+   *
+   * A read past the cache is repeated through the cache, unless the disk has failed it with EIO. The
+   * usual cause is a range that is not aligned as O_DIRECT requires.
    */
   private onError(errno: number): void {
     const bio = this.bio!;
+    if (this.isUncached && errno !== ERRNO.EIO) {
+      this.isUncached = false;
+      this.issue();
+      return;
+    }
     if (this.device!.usesDsync(bio) && !this.isRetryWithoutDsync) {
       this.isRetryWithoutDsync = true;
       this.dsyncErrno = errno;

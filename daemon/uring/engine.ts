@@ -45,6 +45,7 @@ import { refineDiskErrno } from '../fsio/removed-disk.ts';
 import { isMetadataWritePastEof } from '../fsio/truncation.ts';
 import { DiskWriteCounter } from '../fsio/disk-write-counter.ts';
 import { SyncBatcher } from './sync-batcher.ts';
+import { setDirect } from './syscall.ts';
 import { WritebackRange, WritebackOp } from './writeback.ts';
 
 /** The size of the largest bio that is read inline. */
@@ -152,7 +153,7 @@ export interface UringDeviceOptions {
   readonly fd: number;
   /**
    * Additional open file descriptions of the same file, which allow concurrent syncs
-   * (sync-batcher.ts).
+   * (sync-batcher.ts). The device may set O_DIRECT on the first, which does not affect a sync.
    */
   readonly syncFds?: readonly number[];
   readonly sectors: number;
@@ -185,6 +186,8 @@ export class UringDevice implements BlockDevice {
   private folioSplitter: FolioSplitter | null;
   /** Null with O_DIRECT. */
   private readonly pageCache: PageCache | null;
+  /** A description with O_DIRECT for the background reads of a cached file, or -1. */
+  readonly uncachedFd: number;
   private readonly deferredBios = new Queue<Bio>(64);
   /** True for a network or FUSE filesystem, where even fstat(2) waits for a server. */
   private readonly isRemoteFs: boolean;
@@ -224,7 +227,11 @@ export class UringDevice implements BlockDevice {
     this.supportsWriteback = !this.direct && !IN_MEMORY_FS_MAGICS.has(fsMagic);
     this.pageCache = this.direct ? null : new PageCache(options.fd, fsMagic);
     this.folioSplitter = this.pageCache?.createSplitter(options.sectors * SECTOR_SIZE) ?? null;
-    this.sync = new SyncBatcher(this, [options.fd, ...(options.syncFds ?? [])]);
+    const { syncFds = [] } = options;
+    const [spareFd = -1] = syncFds;
+    const hasDiskCache = this.supportsWriteback && !this.isRemoteFs;
+    this.uncachedFd = hasDiskCache && setDirect(spareFd) ? spareFd : -1;
+    this.sync = new SyncBatcher(this, [options.fd, ...syncFds]);
     this.holeMap = createHoleMap(options.fd, options.storage);
     this.diskWrites = new DiskWriteCounter(options.fd);
   }
@@ -287,6 +294,13 @@ export class UringDevice implements BlockDevice {
    */
   usesDsync(bio: Bio): boolean {
     return this.direct && bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.FUA) !== 0;
+  }
+
+  /** Returns true if the bio is read from the disk although the device uses the page cache. */
+  bypassesCache(bio: Bio): boolean {
+    return (
+      bio.op === REQ_OP.READ && (bio.flags & REQ_FLAG.BACKGROUND) !== 0 && this.uncachedFd >= 0
+    );
   }
 
   /**
@@ -371,7 +385,8 @@ export class UringDevice implements BlockDevice {
 
   private canReadInline(bio: Bio): boolean {
     const isSmall = bio.vecCount === 1 && bio.sectors * SECTOR_SIZE <= MAX_INLINE_BYTES;
-    return bio.op === REQ_OP.READ && isSmall && this.pageCache?.isReadable === true;
+    const isCachedRead = bio.op === REQ_OP.READ && !this.bypassesCache(bio);
+    return isCachedRead && isSmall && this.pageCache?.isReadable === true;
   }
 
   /**

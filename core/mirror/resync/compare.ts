@@ -50,8 +50,15 @@ export class LegComparison {
   /**
    * Submits the reads, and calls `onLegsRead` when all have completed. The range must lie within
    * one region of the mirror's bitmap, and fit into `bufferBytes`, the size of each leg's buffer.
+   * `flags` are the REQ_FLAG values of the reads.
    */
-  start(legs: readonly Leg[], sector: number, sectors: number, bufferBytes: number): void {
+  start(
+    legs: readonly Leg[],
+    sector: number,
+    sectors: number,
+    bufferBytes: number,
+    flags: number = REQ_FLAG.NONE,
+  ): void {
     assert(
       this.pendingReads === 0 && legs.length > 0,
       'a comparison is already running, or has no legs',
@@ -65,7 +72,7 @@ export class LegComparison {
       this.errors[i] = ERRNO.OK;
       this.trustAtSubmit[i] = leg.getTrustLevel(region, region);
       const read = (this.reads[i] ??= new LegRead(this, i));
-      read.start(this.mirror, leg, bufferBytes);
+      read.start(this.mirror, leg, bufferBytes, flags);
     }
   }
 
@@ -175,19 +182,19 @@ class LegRead implements DmIoOwner {
     this.legIndex = legIndex;
     this.request.owner = this;
     this.request.op = REQ_OP.READ;
-    this.request.flags = REQ_FLAG.NONE;
   }
 
   /**
    * Submits the read of the comparison's range from `leg`. Allocates a new buffer if the size has
    * changed or the old buffer may still be in use.
    */
-  start(mirror: RepairContext, leg: Leg, bufferBytes: number): void {
+  start(mirror: RepairContext, leg: Leg, bufferBytes: number, flags: number): void {
     assert(leg.device !== null, 'a leg without a device was to be compared');
     if (this.buffer.length !== bufferBytes || this.request.hasAbandonedIo) {
-      this.buffer = mirror.allocate(bufferBytes);
+      this.buffer = mirror.allocate(bufferBytes, 'bulk');
       this.request.hasAbandonedIo = false;
     }
+    this.request.flags = flags;
     this.request.memory.setBytes(this.buffer, 0);
     this.request.clearRegions();
     const { sector, sectors } = this.comparison;

@@ -44,6 +44,7 @@ import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
+import { chooseBackgroundReadFlags } from './background-read.ts';
 import { isEqual, isZero } from './compare-bytes.ts';
 import { CopySourceSelector } from './copy-source.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
@@ -491,7 +492,7 @@ export class RegionCopy
     this.trimChunkAtZeroes();
     this.isWriting = false;
     this.request.op = REQ_OP.READ;
-    this.request.flags = REQ_FLAG.NONE;
+    this.request.flags = chooseBackgroundReadFlags(this.mirror, this.region);
     this.request.memory.setBytes(this.buffer, 0);
     this.request.clearRegions();
     this.request.addRegion(device, this.source.startSector + this.sector, this.sectors);
@@ -511,7 +512,8 @@ export class RegionCopy
 
   private ensureBuffer(): void {
     this.dropAbandonedBuffers();
-    if (this.buffer.length < this.chunkBytes) this.buffer = this.mirror.allocate(this.chunkBytes);
+    if (this.buffer.length < this.chunkBytes)
+      this.buffer = this.mirror.allocate(this.chunkBytes, 'bulk');
     this.payload = this.buffer;
   }
 

@@ -32,6 +32,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import type { Completion } from '../../block/loop.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
+import { chooseBackgroundReadFlags } from '../resync/background-read.ts';
 import { isEqual } from '../resync/compare-bytes.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
@@ -307,7 +308,8 @@ export class RegionScrubber
     const sectors = Math.min(sectorsFloor(this.chunkBytes), this.maxChunkSectors, remainingSectors);
     mirror.throttle.charge(sectorsToBytes(sectors));
     if (this.repairWriter.consumeAbandonedFlag()) this.comparison.freeBuffers();
-    this.comparison.start(legs, this.sector, sectors, this.chunkBytes);
+    const flags = chooseBackgroundReadFlags(mirror, this.region);
+    this.comparison.start(legs, this.sector, sectors, this.chunkBytes, flags);
   }
 
   /**

@@ -1,9 +1,9 @@
 // Tests the allocation of I/O buffers that are passed to the kernel.
-import { readFileSync } from 'node:fs';
+import { existsSync, readFileSync } from 'node:fs';
 
 import { allocateAligned } from '../../../daemon/os/aligned-memory.ts';
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
-import { mapAnonymous, unmap } from '../../../daemon/uring/syscall.ts';
+import { getBufferAddress, mapAnonymous, unmap } from '../../../daemon/uring/syscall.ts';
 
 const calls = systemCalls();
 
@@ -36,4 +36,14 @@ it('excludes request memory from child processes (MADV_DONTFORK)', () => {
   const memory = mapAnonymous(2 ** 20);
   expect(readVmFlags(memory.address)).toContain('dc');
   unmap(memory);
+});
+
+it('places bulk buffers side by side in memory that may use huge pages', () => {
+  const buffers = Array.from({ length: 5 }, () => allocateAligned(2 ** 19, 'bulk'));
+  const addresses = buffers.map(getBufferAddress);
+  const hugePageOffsets = addresses.map((address) => (address % 2 ** 21) / 2 ** 19);
+  expect(hugePageOffsets).toEqual([0, 1, 2, 3, 0]);
+  expect(new Set(addresses).size).toBe(buffers.length);
+  const hasHugePages = existsSync('/sys/kernel/mm/transparent_hugepage');
+  for (const address of addresses) expect(readVmFlags(address).includes('hg')).toBe(hasHugePages);
 });
