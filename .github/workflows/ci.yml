@@ -36,7 +36,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run --without-kubelets
       - name: Keep the package that the guest tests installed
         uses: actions/upload-artifact@v4
         with:
