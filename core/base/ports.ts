@@ -30,6 +30,9 @@ export interface Timer {
  */
 export type AllocateBytes = (lengthBytes: number, use?: 'bulk') => Uint8Array;
 
+/** Returns 0 if two buffers of the same length are equal, like memcmp(3). */
+export type CompareBytes = (a: Uint8Array, b: Uint8Array) => number;
+
 /** A structured logger. Use it only on the control path, not for each request. */
 export interface Log {
   info(fields: LogFields, message: string): void;

@@ -7,7 +7,7 @@
  * `TargetSpec.build` then returns the live `Target`.
  */
 
-import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
+import type { AllocateBytes, Clock, CompareBytes, Log } from '../base/ports.ts';
 import type { Bio } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
@@ -28,6 +28,7 @@ export interface TargetEnvironment {
   readonly log: Log;
   /** Allocates aligned buffers for a target's own I/O. */
   readonly allocate?: AllocateBytes;
+  readonly compareBytes?: CompareBytes;
 }
 
 /** A device that a table line names, and the range of that device that the target will use. */

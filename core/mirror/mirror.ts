@@ -21,7 +21,7 @@
 
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
-import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
+import type { AllocateBytes, Clock, CompareBytes, Log } from '../base/ports.ts';
 import { isPowerOfTwo, SECTOR_SIZE } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -54,6 +54,7 @@ import type { MirrorSettings } from './settings.ts';
 import { PendingWrites } from './bitmap/pending-writes.ts';
 import { MirrorRead } from './io/read.ts';
 import type { SuperblockUpdate } from './superblock/update.ts';
+import { isEqual } from './resync/compare-bytes.ts';
 import { Resync } from './resync/resync.ts';
 import { RegionBitset } from './bitmap/bitset.ts';
 import { DirtyLog } from './bitmap/write-intent.ts';
@@ -93,6 +94,7 @@ export class MirrorDevice {
   readonly loop: Loop;
   readonly clock: Clock;
   readonly allocate: AllocateBytes;
+  readonly compareBytes: CompareBytes;
   readonly log: Log;
   sectors: number;
   readonly regionSectors: number;
@@ -176,6 +178,7 @@ export class MirrorDevice {
     this.loop = options.loop;
     this.clock = options.clock;
     this.allocate = options.allocate ?? ((bytes) => new Uint8Array(bytes));
+    this.compareBytes = options.compareBytes ?? ((a, b) => (isEqual(a, b, 0, a.length) ? 0 : 1));
     this.log = options.log;
     this.sectors = options.sectors;
     this.originSectors = options.originSectors ?? 0;

@@ -7,7 +7,7 @@
  */
 
 import type { LegErrors } from '../base/status.ts';
-import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
+import type { AllocateBytes, Clock, CompareBytes, Log } from '../base/ports.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { Loop } from '../block/loop.ts';
 import type { IoStats } from '../stats/io-stats.ts';
@@ -81,6 +81,8 @@ export interface MirrorOptions extends MirrorSettings {
   readonly log: Log;
   /** Allocates the buffers for resync and scrub. Defaults to `new Uint8Array`. */
   readonly allocate?: AllocateBytes;
+  /** Compares whole chunks of legs. Native code takes a third of the time of the default. */
+  readonly compareBytes?: CompareBytes;
   /** Persists the leg states, in superblocks on the legs or in a file apart from the legs. */
   readonly superblockStore: SuperblockStore;
   /** The size of the mirror in sectors. */

@@ -21,7 +21,7 @@
  *   legs and clears the bits of regions that have not been written recently.
  */
 
-import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
+import type { AllocateBytes, Clock, CompareBytes, Log } from '../base/ports.ts';
 import type { Bio, BioVec } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
@@ -52,6 +52,7 @@ export interface MirrorBase {
   readonly loop: Loop;
   readonly clock: Clock;
   readonly allocate: AllocateBytes;
+  readonly compareBytes: CompareBytes;
   readonly log: Log;
   /**
    * The legs, in the order of the device-mapper table. Only legs/membership.ts adds and removes

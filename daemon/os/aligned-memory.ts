@@ -1,6 +1,6 @@
 // Allocates page-aligned buffers, as O_DIRECT requires.
 
-import type { AllocateBytes } from '../../core/base/ports.ts';
+import type { AllocateBytes, CompareBytes } from '../../core/base/ports.ts';
 import { systemCalls } from './syscalls.ts';
 
 const PAGE_BYTES = 4096;
@@ -29,6 +29,11 @@ export const allocateAligned: AllocateBytes = (lengthBytes, use) => {
   hugePageRest = hugePageRest.subarray(Math.ceil(lengthBytes / PAGE_BYTES) * PAGE_BYTES);
   return bytes;
 };
+
+const compareBytes: CompareBytes = (a, b) => Buffer.compare(a, b);
+
+/** The memory functions that the daemon gives to its targets. */
+export const NATIVE_MEMORY = { allocate: allocateAligned, compareBytes };
 
 function allocateAt(alignment: number, lengthBytes: number): Uint8Array {
   // V8 stores a buffer of this size outside its heap, so the address never changes.

@@ -9,7 +9,7 @@
 import { hostname, tmpdir } from 'node:os';
 import { dirname } from 'node:path';
 import { createNodeLoop } from '../os/node-loop.ts';
-import { allocateAligned } from '../os/aligned-memory.ts';
+import { NATIVE_MEMORY } from '../os/aligned-memory.ts';
 import { ExportTable } from '../../core/export/export-table.ts';
 import { NODE_CLOCK } from '../os/clock.ts';
 import type { Config } from '../config/schema.ts';
@@ -164,7 +164,7 @@ export class Daemon {
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
     });
     this.manager = new DeviceManager({
-      environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, allocate: allocateAligned },
+      environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, ...NATIVE_MEMORY },
       exports,
       store,
       engine,

@@ -24,7 +24,7 @@ import { callDevice, getExportInfo, type ExportInfo } from '../runtime/rpc.ts';
 import { connectForwarder } from '../runtime/rpc-handover.ts';
 import { shutDownDevice, whenLegsIdle } from '../runtime/runner.ts';
 import type { RemoteLegSpec } from '../remote/leg.ts';
-import { allocateAligned } from '../os/aligned-memory.ts';
+import { NATIVE_MEMORY } from '../os/aligned-memory.ts';
 import { UringDevice } from '../uring/engine.ts';
 import type { DataPlane } from '../uring/event-loop.ts';
 import { UringLink } from '../uring/remote-link.ts';
@@ -76,7 +76,7 @@ export class WorkerDevice {
     this.thread = thread;
     this.plane = thread.plane;
     const { loop, clock } = this.plane;
-    this.environment = { loop, clock, log: this.createLog(), allocate: allocateAligned };
+    this.environment = { loop, clock, log: this.createLog(), ...NATIVE_MEMORY };
     this.assembled = buildDevice(this.buildRequest(table), this.environment);
     this.post({ kind: 'ready', exportInfo: this.getExportInfo() });
   }

@@ -123,11 +123,12 @@ export class LegComparison {
   isRangeEqual(from: number, end: number): boolean {
     const first = this.errors.indexOf(ERRNO.OK);
     if (first < 0) return true;
+    const getData = (legIndex: number): Uint8Array => this.getBuffer(legIndex).subarray(from, end);
     return this.legs.every(
       (_, i) =>
         this.errors[i] !== ERRNO.OK ||
         i === first ||
-        isEqual(this.getBuffer(first), this.getBuffer(i), from, end),
+        this.mirror.compareBytes(getData(first), getData(i)) === 0,
     );
   }
 
