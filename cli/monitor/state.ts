@@ -7,13 +7,26 @@
  *   runs, so the events of a boot would otherwise raise no alert.
  */
 import { readFileSync, renameSync, writeFileSync } from 'node:fs';
-import * as z from 'zod';
 import type { EventStatus } from '../../core/control/status.ts';
 
-const stateSchema = z.object({
-  names: z.array(z.string()),
-  lastEvent: z.object({ seq: z.number(), time: z.string() }),
-});
+interface State {
+  readonly names: readonly string[];
+  readonly lastEvent: { readonly seq: number; readonly time: string };
+}
+
+/**
+ * Parses the state file. It does not use zod, because every `dmio` command loads this module.
+ * @throws Error if the text is not a state.
+ */
+function parseState(text: string): State {
+  type Unchecked = { names?: unknown; lastEvent?: { seq?: unknown; time?: unknown } } | null;
+  const { names, lastEvent } = (JSON.parse(text) as Unchecked) ?? {};
+  const { seq, time } = lastEvent ?? {};
+  const hasNames = Array.isArray(names) && names.every((name) => typeof name === 'string');
+  if (hasNames && typeof seq === 'number' && typeof time === 'string')
+    return { names, lastEvent: { seq, time } };
+  throw new Error('the device names or the last event are missing or invalid');
+}
 
 /** Precedes all events. It is the last event of a monitor that has seen an empty event log. */
 const NO_EVENT = { seq: 0, time: '' };
@@ -22,7 +35,7 @@ const NO_EVENT = { seq: 0, time: '' };
 export class MonitorState {
   private readonly file: string | null;
   /** Null until a monitor with this state has polled the daemon for the first time. */
-  private current: z.infer<typeof stateSchema> | null = null;
+  private current: State | null = null;
   /** The content of the file as last read or written. */
   private storedText = '';
 
@@ -35,7 +48,7 @@ export class MonitorState {
     if (file === null) return;
     try {
       this.storedText = readFileSync(file, 'utf8');
-      this.current = stateSchema.parse(JSON.parse(this.storedText));
+      this.current = parseState(this.storedText);
     } catch (error) {
       if ((error as NodeJS.ErrnoException).code !== 'ENOENT') this.report('read', error);
     }

@@ -5,7 +5,7 @@
  */
 import { readFileSync } from 'node:fs';
 import { appendFile, writeFile } from 'node:fs/promises';
-import { z } from 'zod';
+import * as z from 'zod';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import type { EventsReport, EventStatus } from '../../core/control/status.ts';
 

@@ -302,6 +302,18 @@ describe('the layer rule', () => {
   });
 });
 
+it('loads no package but commander when dmio starts', () => {
+  const bundles = new Set(['dmio.js']);
+  const packages = new Set<string | undefined>();
+  for (const name of bundles) {
+    const text = readFileSync(posix.join(ROOT, 'dist/bin', name), 'utf8');
+    for (const [, chunk = ''] of text.matchAll(/"\.\/(chunk-\w+\.js)";/g)) bundles.add(chunk);
+    // esbuild writes a comment with the path of each bundled file.
+    for (const match of text.matchAll(/^\/\/ .*node_modules\/([^/]+)/gm)) packages.add(match[1]);
+  }
+  expect([...packages]).toEqual(['commander']);
+});
+
 describe("the bundle of the data plane's worker thread", () => {
   const bundle = readFileSync(posix.join(ROOT, 'dist/bin/plane-main.js'), 'utf8');
 
