@@ -88,6 +88,12 @@ const ON_BOTH_ENGINES = [
   'interop/tls-legs',
 ];
 
+/**
+ * Excludes files from CI, and leaves them to `npm run test:long` (see test/support/long-run.ts). A file
+ * belongs there if it is slow and CI has a similar test.
+ */
+const onlyInLongRun = (names) => (process.env.DMIOD_TEST_LONG === '1' ? [] : toExclusions(names));
+
 /** Settings that all Jest projects share. */
 const project = {
   roots: ['<rootDir>/dist/test'],
@@ -151,7 +157,10 @@ const TIERS = {
         // `npm run test:kubernetes-api` runs these scenarios, which take ten minutes.
         ...toExclusions([...SMOKE_TESTS, 'kubernetes/api/scenarios/*']),
       ]),
-      nodeEngine,
+      {
+        ...nodeEngine,
+        testMatch: [...nodeEngine.testMatch, ...onlyInLongRun(['integration/takeover'])],
+      },
     ],
   },
   // npm run test:vm
@@ -159,7 +168,10 @@ const TIERS = {
     ...run,
     ...project,
     roots: ['<rootDir>/dist/test/vm'],
-    testMatch: toPatterns(['vm/**/*']),
+    testMatch: [
+      ...toPatterns(['vm/**/*']),
+      ...onlyInLongRun(['vm/install', 'vm/power-cut-core', 'vm/dm-mirror-power-cut']),
+    ],
     testPathIgnorePatterns: ['/node_modules/'],
     // This only catches a guest that prints forever. The harness stops a silent guest much sooner.
     testTimeout: 2_700_000,

@@ -12,12 +12,14 @@ import { backUpHere, listImages, startSlowBackup } from '../support/daemon/backu
 import { readExport, runGenerations, type Follower } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem } from '../support/process/faulty-leg.ts';
 import { startProgram } from '../support/process/programs.ts';
+import { IS_LONG_RUN } from '../support/long-run.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
-const GENERATIONS = Number(process.env['GENERATIONS'] ?? 30);
+/** Every kind of event occurs within the first 15 generations. */
+const GENERATIONS = Number(process.env['GENERATIONS'] ?? (IS_LONG_RUN ? 30 : 15));
 const KEEP = 3;
 const seed = Number(process.env['SEED'] ?? Date.now() % 2 ** 32);
 const sandbox = new Sandbox();

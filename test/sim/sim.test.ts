@@ -1,5 +1,5 @@
 // The simulator tests of `npm test`. They run the mirror on simulated disks with every seed that
-// once exposed a bug, and with the first fiftieth of CI's seeds for each kind (family) of
+// once exposed a bug, and with the first fiftieth of the seeds of each kind (family) of
 // scenarios. A seed selects one reproducible run, which passes if none of the simulator's invariant
 // checks fails. CI also runs many more seeds (swarm.test.ts), the exhaustive scenarios and the
 // injected bugs; see README.md.
@@ -18,8 +18,8 @@ describe('the simulated mirror', () => {
   });
 
   it.each(KIND_NAMES)('keeps its invariants in the first seeds of %s', (kind) => {
-    const { run, seedsInCi } = SCENARIO_KINDS[kind];
-    expect(collectFailures(run, Math.ceil(seedsInCi / 50))).toEqual([]);
+    const { run, seeds } = SCENARIO_KINDS[kind];
+    expect(collectFailures(run, Math.ceil(seeds / 50))).toEqual([]);
   });
 
   it('produces the same trace when a seed runs twice', () => {

@@ -2,17 +2,23 @@
 // scenarios. A seed selects one reproducible run, which passes if none of the simulator's invariant
 // checks fails. All seeds run in one process, because V8 needs several seconds to optimize the
 // simulator.
+import { isSampled } from '../support/long-run.ts';
 import { SIM_TIMEOUT_MS } from './runner/spawn.ts';
 import type { ZeroReporting } from './devices/disk.ts';
 import { collectFailures, KIND_NAMES, SCENARIO_KINDS, type ScenarioKind } from './runner/kinds.ts';
 import { genLegChangeOptions, genOptions } from './harness/options.ts';
 import { runSwarm } from './scenarios/swarm.ts';
 
+/** CI runs a sample of the seeds if a kind has at least this many, and otherwise all of them. */
+const MIN_SEEDS_TO_SAMPLE = 100;
+
 describe('the simulated mirror', () => {
-  it.each(KIND_NAMES.map((kind) => [kind, SCENARIO_KINDS[kind].seedsInCi] as const))(
-    'keeps its invariants in %s scenarios with %i seeds',
-    (kind, count) => {
-      expect(collectFailures(SCENARIO_KINDS[kind].run, count)).toEqual([]);
+  it.each(KIND_NAMES)(
+    'keeps its invariants in %s scenarios',
+    (kind) => {
+      const { run, seeds } = SCENARIO_KINDS[kind];
+      const isSelected = (seed: number): boolean => seeds < MIN_SEEDS_TO_SAMPLE || isSampled(seed);
+      expect(collectFailures(run, seeds, isSelected)).toEqual([]);
     },
     SIM_TIMEOUT_MS,
   );

@@ -57,26 +57,27 @@ export interface ScenarioKind {
   /** The relative frequency of this kind in `--kind mix`. 0 excludes the kind. */
   readonly weight: number;
   /**
-   * CI runs the seeds from 1 to this number (swarm.test.ts). `npm test` runs a fiftieth of them.
+   * `npm run test:long` runs the seeds from 1 to this number. CI runs a sample of them
+   * (swarm.test.ts), and `npm test` runs the first fiftieth.
    */
-  readonly seedsInCi: number;
+  readonly seeds: number;
 }
 
 function swarmKind(
   weight: number,
-  seedsInCi: number,
+  seeds: number,
   genOptions: (seed: number) => SimOptions,
 ): ScenarioKind {
   return {
     weight,
-    seedsInCi,
+    seeds,
     genOptions,
     run: (seed, trace = null) => runSwarm(genOptions(seed), trace),
   };
 }
 
-function scriptedKind(weight: number, seedsInCi: number, run: ScenarioKind['run']): ScenarioKind {
-  return { weight, seedsInCi, genOptions: null, run };
+function scriptedKind(weight: number, seeds: number, run: ScenarioKind['run']): ScenarioKind {
+  return { weight, seeds, genOptions: null, run };
 }
 
 export const SCENARIO_KINDS = {
@@ -131,10 +132,15 @@ export const SCENARIO_KINDS = {
 export type KindName = keyof typeof SCENARIO_KINDS;
 export const KIND_NAMES = Object.keys(SCENARIO_KINDS) as readonly KindName[];
 
-/** Runs the seeds from 1 to `count`, and returns one message for each seed that fails. */
-export function collectFailures(run: ScenarioKind['run'], count: number): readonly string[] {
+/** Runs the selected seeds from 1 to `count`, and returns one message for each seed that fails. */
+export function collectFailures(
+  run: ScenarioKind['run'],
+  count: number,
+  isSelected: (seed: number) => boolean = () => true,
+): readonly string[] {
   const failures: string[] = [];
   for (let seed = 1; seed <= count; seed += 1) {
+    if (!isSelected(seed)) continue;
     const { failure } = run(seed);
     if (failure !== null) failures.push(`seed ${seed}: ${failure.message}`);
   }

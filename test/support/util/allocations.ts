@@ -10,7 +10,7 @@ setFlagsFromString('--expose-gc');
 /** Runs the garbage collector. A `minor` collection covers only new objects and is much faster. */
 export const collectGarbage = runInNewContext('gc') as (options?: { type: 'minor' }) => void;
 
-const ROUNDS = 7;
+const ROUNDS = 3;
 const WARM_UP_STEPS = 2000;
 const WARM_UP_MS = 200;
 const SHORT_STEPS = 500;
@@ -22,7 +22,7 @@ const FIXED_OVERHEAD_BYTES = 16384;
  * The maximum number of attempts. Several may be needed, because V8 allocates numbers on the heap
  * until a background thread has optimized the code, which can take a long time on a busy machine.
  */
-const MAX_ATTEMPTS = 20;
+const MAX_ATTEMPTS = 50;
 /** A result below this number of bytes per step means that the code does not allocate. */
 export const NO_ALLOC_LIMIT_BYTES = 2;
 

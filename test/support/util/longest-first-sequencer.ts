@@ -1,32 +1,53 @@
 // Makes Jest start the slowest test files first, so that no slow file runs alone at the end.
 
-/** The slow test files in descending order of CPU time. All other files run after these. */
+/**
+ * The slow test files in the order in which they start. All other files run after these, so that
+ * short files fill the end of the run.
+ */
 const SLOWEST_TESTS: readonly string[] = [
   // npm test
   'sim/sim',
-  // npm run test:integration
-  'integration/model',
+  'commands/existing-data',
+  'commands/live-changes',
+  'commands/checksums',
+  'commands/on-peer-loss',
+  // npm run test:integration. Files that only compute alternate with files that also wait, so that
+  // three workers keep two cores busy.
   'repository/static-checks',
-  'sim/mutants',
-  'sim/swarm',
-  'sim/exhaustive',
   'cluster/cluster',
+  'integration/model',
+  'sim/swarm',
+  'commands/stacked-unavailable',
+  'commands/hot-plug',
+  'sim/mutants',
+  'kubernetes/api/contract',
+  'commands/remote-legs',
+  'page/page',
+  'integration/takeover',
+  'commands/options',
+  'sim/exhaustive',
+  'integration/move',
+  'integration/frozen-filesystem',
+  'interop/table',
+  'integration/stuck-leg',
+  'perf/uring-alloc',
+  'integration/bad-leg',
+  'integration/full-store',
+  'integration/stress',
+  'kubernetes/chart',
   // npm run test:vm, where each file boots a virtual machine
   'vm/attach',
   'vm/host',
   'vm/disks',
-  'vm/restart',
-  'vm/dm-mirror',
-  'vm/memory',
-  'vm/install',
-  'vm/file-systems',
-  'vm/package',
-  'vm/lintian',
-  'vm/power-cut-native',
   'vm/boot',
-  'vm/power-cut-core',
-  'vm/readme',
+  'vm/install',
+  'vm/tutorial',
+  'vm/snapshots',
   'vm/pair',
+  'vm/restart',
+  'vm/package',
+  'vm/power-cut-native',
+  'vm/readme',
 ];
 
 interface TestFile {
