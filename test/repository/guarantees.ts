@@ -203,7 +203,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'FLUSH and FUA make data durable on every in-sync leg': [
       'sim/swarm',
-      'keeps its invariants in %s scenarios with %i seeds',
+      'keeps its invariants in %s scenarios',
     ],
     'a misbehaving client does not affect other clients': [
       'integration/bad-client',
@@ -329,7 +329,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a resync to a slow disk does not delay clients': [
       'sim/swarm',
-      'keeps its invariants in %s scenarios with %i seeds',
+      'keeps its invariants in %s scenarios',
     ],
     'a leg does not time out while its disk makes progress': [
       'unit/mirror/leg-timeout',
@@ -349,7 +349,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a resync resumes where it stopped after the daemon was killed': [
       'sim/swarm',
-      'keeps its invariants in %s scenarios with %i seeds',
+      'keeps its invariants in %s scenarios',
     ],
     'client I/O waits while all remote legs are unresponsive': [
       'unit/mirror/unresponsive-legs',
@@ -462,7 +462,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
   simulator: {
     'every invariant holds in every kind of random scenario': [
       'sim/swarm',
-      'keeps its invariants in %s scenarios with %i seeds',
+      'keeps its invariants in %s scenarios',
     ],
     'every invariant holds in all small scenarios': [
       'sim/exhaustive',
@@ -475,7 +475,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'the guarantees to clients hold across NBD connections': [
       'sim/swarm',
-      'keeps its invariants in %s scenarios with %i seeds',
+      'keeps its invariants in %s scenarios',
     ],
     'corrupt and random input from clients and servers causes no crash': [
       'fuzz/fuzz',
