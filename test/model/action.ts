@@ -55,12 +55,16 @@ export type Claim =
   | 'suspension'
   | 'backups'
   | 'legs'
+  /** Changes which hosts have the device, or what they do with it. */
+  | 'role'
   /** Stops daemons. This and the following claims apply to all devices at once. */
   | 'daemon'
   /** Starts or ends a fault. */
   | 'storage'
   /** Starts a fault, or opens a leg that must not be hanging. */
-  | 'faults';
+  | 'faults'
+  /** Makes a leg hang, or opens all legs without a timeout. */
+  | 'hangs';
 
 /** Returns a random element, or undefined if there is none. */
 export function pickAny<T>(prng: Prng, items: readonly T[]): T | undefined {

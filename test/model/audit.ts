@@ -29,7 +29,8 @@ export async function verifySnapshot(
   const content = world.contents.get(id);
   check(content !== undefined, `${device.name} has the unknown snapshot ${id}`);
   try {
-    await Client.use(device, (client) => client.readAll(content, sizeBytes / SECTOR_BYTES), id);
+    const sectors = sizeBytes / SECTOR_BYTES;
+    await Client.use(device, (client) => client.readAll(content, sectors), { snapshot: id });
   } catch (error) {
     const [store] = (await device.host.call('snapshot-ls', { name: device.name })).devices;
     const dropCause = store?.checkpoints.find((checkpoint) => checkpoint.id === id)?.dropCause;

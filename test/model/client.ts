@@ -5,6 +5,7 @@ import { encodeRequest, type RequestFields } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { CHUNK_SECTORS, encodeSectors, SECTOR_BYTES, ZERO, type Content } from './content.ts';
 import type { Device } from './device.ts';
+import type { Host } from './host.ts';
 import { check, Violation } from './violation.ts';
 
 let lastTag = 0;
@@ -23,6 +24,7 @@ export class IoError extends Violation {
 /** One connection with one request at a time. Each method throws an IoError if it is not served. */
 export class Client {
   private readonly device: Device;
+  private readonly host: Host;
   private readonly exportName: string;
   private readonly connection: RawClient;
 
@@ -30,23 +32,24 @@ export class Client {
   static async use<T>(
     device: Device,
     use: (client: Client) => Promise<T>,
-    snapshot?: string,
+    { snapshot, host = device.host }: { readonly snapshot?: string; readonly host?: Host } = {},
   ): Promise<T> {
     const name = snapshot === undefined ? device.name : `${device.name}@${snapshot}`;
-    const address = { kind: 'unix', path: device.host.nbdSocket } as const;
+    const address = { kind: 'unix', path: host.nbdSocket } as const;
     const connection = await RawClient.open(address, name).catch((error: unknown) => {
-      throw new IoError(`cannot connect to ${name}: ${String(error)}`, true);
+      throw new IoError(`cannot connect to ${name} on host ${host.name}: ${String(error)}`, true);
     });
     try {
-      return await use(new Client(device, name, connection));
+      return await use(new Client(device, host, name, connection));
     } finally {
       connection.socket.end(encodeRequest({ type: COMMAND.DISC }));
       await connection.closed;
     }
   }
 
-  private constructor(device: Device, exportName: string, connection: RawClient) {
+  private constructor(device: Device, host: Host, exportName: string, connection: RawClient) {
     this.device = device;
+    this.host = host;
     this.exportName = exportName;
     this.connection = connection;
   }
@@ -89,13 +92,16 @@ export class Client {
     await this.send({ type, flags: isFua ? COMMAND_FLAG.FUA : 0 }, sector, count, payload);
     // TRIM may leave the data as it is.
     if (type === COMMAND.TRIM) return;
-    for (let at = sector; at < sector + count; at += 1) content.onAcknowledged(at, tags, isFua);
+    // A forwarder makes every write durable.
+    const isDurable = isFua || !this.device.getValues('server').has(this.host.name);
+    for (let at = sector; at < sector + count; at += 1) content.onAcknowledged(at, tags, isDurable);
   }
 
   async flush(): Promise<void> {
     const onFlushed = this.device.content.beginFlush();
     await this.send({ type: COMMAND.FLUSH }, 0, 0);
-    onFlushed();
+    // A flush on a forwarder does not cover the clients of the serving host.
+    if (this.device.is('server', this.host.name)) onFlushed();
   }
 
   /** Sends one random request within the first `sectors`. */
@@ -131,7 +137,7 @@ export class Client {
     count: number,
     payload?: Uint8Array,
   ): Promise<Buffer> {
-    const what = `command ${fields.type} for ${count} sectors at ${sector} of ${this.exportName}`;
+    const what = `command ${fields.type} for ${count} sectors at ${sector} of ${this.exportName} on host ${this.host.name}`;
     const onClosed = (): never => {
       throw new IoError(`the connection was closed during ${what}`, true);
     };

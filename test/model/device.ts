@@ -28,8 +28,12 @@ export function toOptionFacts(options: object): Facts {
 
 export class Device {
   readonly name: string;
-  readonly host: Host;
+  /** The host that served the device at the last observation, and the one that forwarded to it. */
+  host: Host;
+  forwarder: Host | null = null;
   readonly isMirror: boolean;
+  /** True for a mirror that gets only remote legs, so that it can move. */
+  readonly isShared: boolean;
   content = new LiveContent(0);
   /** The last observed status, or null if the device did not exist. */
   status: DeviceStatus | null = null;
@@ -51,13 +55,19 @@ export class Device {
   /** Everything that the device has held since the last observation. */
   private recording: Content = this.content.startRecording();
   private events: EventStatus[] = [];
-  private stops = 0;
+  private daemon = '';
   private creations = 0;
 
-  constructor(name: string, host: Host, isMirror: boolean) {
+  constructor(name: string, host: Host, kind: 'plain' | 'mirror' | 'shared mirror') {
     this.name = name;
     this.host = host;
-    this.isMirror = isMirror;
+    this.isMirror = kind !== 'plain';
+    this.isShared = kind === 'shared mirror';
+  }
+
+  /** The hosts on which clients can open the device. */
+  get hosts(): readonly Host[] {
+    return this.forwarder === null ? [this.host] : [this.host, this.forwarder];
   }
 
   get sectors(): number {
@@ -122,10 +132,11 @@ export class Device {
   observeExistence(status: DeviceStatus | null): void {
     this.status = status;
     this.checkFact('device', status === null ? ABSENT : 'present');
-    if (status === null || this.stops !== this.host.stops) {
+    const daemon = `${this.host.name} ${this.host.stops}`;
+    if (status === null || daemon !== this.daemon) {
       // A scrub and the list of lost blocks end with the incarnation, which an event reports.
       [this.isScrubbing, this.isLossReported] = [false, false];
-      this.stops = this.host.stops;
+      this.daemon = daemon;
     }
     const isExplained = status?.cause?.code === 'rollback-unfinished';
     check(status?.state !== 'failed' || isExplained, `${this.name} has failed: ${status?.reason}`);
@@ -155,6 +166,8 @@ export class Device {
           .map(({ name }) => [`dropped ${name}`, 'true']),
       ),
       device: 'present',
+      server: this.host.name,
+      ...(this.forwarder !== null && { forwarder: 'present' }),
       size: String(status.sizeBytes),
       suspended: String(status.state === 'suspended' && status.waitsFor.length === 0),
     };

@@ -9,6 +9,7 @@ import { DMIOD } from '../support/process/test-process.ts';
 import { ACTIONS } from './actions/all.ts';
 import { describeOutcome, Run } from './run.ts';
 import type { Task } from './step.ts';
+import { DEVICE_NAMES } from './world.ts';
 
 const { values } = parseArgs({
   options: {
@@ -17,6 +18,7 @@ const { values } = parseArgs({
     seeds: { type: 'string', default: '1000000' },
     steps: { type: 'string', default: '150' },
     only: { type: 'string', multiple: true, default: [] },
+    device: { type: 'string' },
     programs: { type: 'string', default: dirname(DMIOD) },
     timeout: { type: 'string', default: '180' },
     verbose: { type: 'boolean', default: false },
@@ -39,6 +41,8 @@ function parseNumber(option: 'minutes' | 'seed' | 'seeds' | 'steps' | 'timeout')
 const unknown = values.only.find((name) => !(name in ACTIONS));
 if (unknown !== undefined)
   refuse(`--only ${unknown}: expected one of ${Object.keys(ACTIONS).join(', ')}`);
+if (values.device !== undefined && !DEVICE_NAMES.includes(values.device))
+  refuse(`--device ${values.device}: expected one of ${DEVICE_NAMES.join(', ')}`);
 if (process.getuid?.() !== 0) refuse('the test mounts filesystems, so it must run as root');
 
 const endMs = performance.now() + parseNumber('minutes') * 60_000;
@@ -48,6 +52,7 @@ const options = {
   programs: resolve(values.programs),
   timeoutSeconds: parseNumber('timeout'),
   only: values.only,
+  device: values.device,
   isOver: () => performance.now() > endMs,
   onTask: (task: Task) => {
     if (values.verbose) console.log(`  ${describeOutcome(task)}`);
@@ -70,7 +75,8 @@ function report(run: Run, seed: number, error: unknown): void {
   console.log(run.formatHistory().replaceAll(dir, ''));
   console.log(`The logs are in ${logs}. To try again, run:`);
   const only = values.only.map((name) => ` --only '${name}'`).join('');
-  console.log(`  npm run test:model -- --seed ${seed} --seeds 1 --steps ${step}${only}`);
+  const device = values.device === undefined ? '' : ` --device ${values.device}`;
+  console.log(`  npm run test:model -- --seed ${seed} --seeds 1 --steps ${step}${only}${device}`);
 }
 
 let hasFailed = false;

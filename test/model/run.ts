@@ -9,7 +9,7 @@ import { Violation } from './violation.ts';
 import { World } from './world.ts';
 
 const STEPS_PER_ROUND = 15;
-const GLOBAL_CLAIMS: readonly Claim[] = ['daemon', 'storage', 'faults'];
+const GLOBAL_CLAIMS: readonly Claim[] = ['daemon', 'storage', 'faults', 'hangs'];
 
 export interface RunOptions {
   readonly seed: number;
@@ -20,6 +20,8 @@ export interface RunOptions {
   readonly timeoutSeconds: number;
   /** Restricts the generator to these actions, unless the list is empty. */
   readonly only: readonly string[];
+  /** Restricts the generator to the device with this name. */
+  readonly device: string | undefined;
   /** Ends the run at the end of the current round if it returns true. */
   isOver(): boolean;
   onTask(task: Task): void;
@@ -122,7 +124,8 @@ export class Run {
     const tasks: Task[] = [];
     for (let attempt = 0; attempt < 50 && tasks.length < count; attempt += 1) {
       const [action, declaration] = prng.pick(deck);
-      const device = prng.ratio(2, 3) ? favorite : prng.pick(world.devices);
+      const chosen = prng.ratio(2, 3) ? favorite : prng.pick(world.devices);
+      const device = world.devices.find(({ name }) => name === options.device) ?? chosen;
       const context = this.createContext(device, tasks.length);
       const { needs = 'running' } = declaration;
       if ((needs === 'absent') !== (device.status === null)) continue;
@@ -139,9 +142,9 @@ export class Run {
   formatHistory(): string {
     const anchors = this.world.devices
       .filter(({ isMirror }) => isMirror)
-      .map(({ name, legs, anchor }) => {
+      .map(({ name, host, legs, anchor }) => {
         const labels = legs.map((leg) => `${leg.label}${leg === anchor ? ' (anchor)' : ''}`);
-        return `  ${name} has ${labels.join(', ')}`;
+        return `  ${name} on host ${host.name} has ${labels.join(', ')}`;
       });
     const lines = this.history.flatMap(({ title, tasks }) =>
       tasks.map((task, i) => `  ${(i === 0 ? title : '').padEnd(9)} ${describeOutcome(task)}`),

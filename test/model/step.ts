@@ -2,6 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
+import type { ClientStatus } from '../../core/control/clients.ts';
 import { ControlError, EXIT, type ErrorCode } from '../../core/control/error.ts';
 import type { Claim, Plan } from './action.ts';
 import { Client, IoError } from './client.ts';
@@ -79,16 +80,34 @@ export async function runStep(
   for (const task of tasks) checkError(task, isCalm, state.mayDisconnect);
   for (const device of world.devices) applyEffects(device, tasks, before.get(device));
   await world.observe();
-  // A client of this test does not return after a disconnect, although its process lives on.
-  for (const { name, host, status } of world.devices) {
-    if (status?.expectedClients === undefined) continue;
-    check(state.mayDisconnect || hasClaim('clients'), `${name} expects a client that has left`);
-    await host.call('clients', { name, action: 'forget' });
+  for (const device of world.devices) {
+    const leaving = dismissClients(device, state.mayDisconnect || hasClaim('clients'));
+    await world.waitFor(`the clients of ${device.name} to leave`, leaving);
   }
   for (const task of tasks) {
     const verifying = Promise.resolve(task.plan.verify?.());
     await watch(world.waitFor(`checking ${describeTask(task)}`, verifying));
   }
+}
+
+/** Makes the daemons forget the clients of a step, and waits until a forwarder has reported that. */
+async function dismissClients(device: Device, mayBeExpected: boolean): Promise<void> {
+  const { name, host, forwarder, status } = device;
+  if (forwarder === null && status?.expectedClients === undefined) return;
+  const list = async (on: Host): Promise<readonly ClientStatus[]> =>
+    (await on.call('clients', { name, action: 'list' })).clients;
+  const forget = async (on: Host): Promise<void> => {
+    const expected = (await list(on)).filter(({ state }) => state === 'expected');
+    if (expected.length === 0) return;
+    // A client of this test does not return after a disconnect, although its process lives on.
+    check(mayBeExpected, `${name} expects a client that has left host ${on.name}`);
+    await on.call('clients', { name, action: 'forget' });
+  };
+  if (forwarder !== null) {
+    await forget(forwarder);
+    while ((await list(host)).some(({ pid }) => pid !== process.pid)) await sleep(5);
+  }
+  await forget(host);
 }
 
 function isSettled({ status, content, isOpen }: Device): boolean {
@@ -113,18 +132,18 @@ function runClient(
   state: { readonly isRunning: boolean },
 ): Promise<void> {
   const { sectors } = device;
-  const describe = `a client of ${device.name}`;
-  return world.waitFor(
-    describe,
-    Client.use(device, async (client) => {
-      for (let count = 0; state.isRunning; count += 1) {
-        await client.sendRandom(prng, sectors);
-        // Slow down, so that the work of a step does not depend on the load of the machine.
-        await sleep(Math.min(count * count, 200) / 2);
-      }
-      for (let count = 0; count < 2; count += 1) await client.sendRandom(prng, sectors);
-    }),
-  );
+  // An exclusive device would take the clients of two hosts for different writers.
+  const host = device.is('option exclusive', 'false') ? prng.pick(device.hosts) : device.host;
+  const send = async (client: Client): Promise<void> => {
+    for (let count = 0; state.isRunning; count += 1) {
+      await client.sendRandom(prng, sectors);
+      // Slow down, so that the work of a step does not depend on the load of the machine.
+      await sleep(Math.min(count * count, 200) / 2);
+    }
+    for (let count = 0; count < 2; count += 1) await client.sendRandom(prng, sectors);
+  };
+  const description = `a client of ${device.name} on host ${host.name}`;
+  return world.waitFor(description, Client.use(device, send, { host }));
 }
 
 /** Requires the status to answer during `work`, and confirms the fencing that a mirror waits for. */

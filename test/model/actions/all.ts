@@ -4,12 +4,14 @@ import type { Action } from '../action.ts';
 import { DEVICE_ACTIONS } from './devices.ts';
 import { FAULT_ACTIONS } from './faults.ts';
 import { LEG_ACTIONS } from './legs.ts';
+import { MOVE_ACTIONS } from './moves.ts';
 import { SNAPSHOT_ACTIONS } from './snapshots.ts';
 
 export const ACTIONS: Readonly<Record<string, Action>> = {
   ...DEVICE_ACTIONS,
   ...LEG_ACTIONS,
   ...SNAPSHOT_ACTIONS,
+  ...MOVE_ACTIONS,
   ...FAULT_ACTIONS,
 };
 
@@ -28,7 +30,6 @@ export const STEP_COMMANDS: readonly CommandName[] = [
 export const EXCLUDED_COMMANDS: Readonly<Partial<Record<CommandName, string>>> = {
   attach: 'needs the nbd driver of the kernel, which only the guest tests have',
   detach: 'needs the nbd driver of the kernel, which only the guest tests have',
-  move: 'replaces the mirror by a forwarder, which the model does not describe; see test/move',
   'clear-owner':
     'takes an export of a dmiod away from a mirror, and no leg of this test is such an export',
 };

@@ -62,10 +62,11 @@ function planPlainDevice({ world, device, prng }: Context): Plan {
 }
 
 async function planMirror({ world, device, prng }: Context): Promise<Plan> {
-  const isDirect = prng.ratio(1, 2);
+  const { isShared } = device;
+  const isDirect = prng.ratio(1, 2) && !isShared;
   const legs: Leg[] = [];
   for (let count = prng.between(2, 3); count > 0; count -= 1)
-    legs.push(await world.createLeg(prng, isDirect, legs));
+    legs.push(await world.createLeg(prng, { isShared, isDirect }, legs));
   const sizeBytes = 2 * MIB + prng.pick([256 * KIB, 516 * KIB, MIB]);
   const args = {
     sizeBytes,
@@ -140,12 +141,13 @@ export const DEVICE_ACTIONS = {
     weight: 3,
     plan: ({ world, device, prng }) => {
       const force = prng.ratio(1, 3);
-      if (device.legs.some((leg) => world.isBlocked(leg))) return null;
+      // The clients of a forwarder would wait for the mirror without a time limit.
+      if (device.forwarder !== null || device.legs.some((leg) => world.isBlocked(leg))) return null;
       return {
         text: force ? '--force' : '',
         effects: { device: ABSENT },
         refusals: force ? [] : ['busy', 'would-lose-data'],
-        claims: [force ? 'clients' : 'content', 'legs', 'suspension'],
+        claims: [force ? 'clients' : 'content', 'legs', 'suspension', 'role'],
         run: () => device.host.call('remove', { name: device.name, force }),
         // After a forced removal, a leg that was enlarged cannot be assembled, so start over.
         verify: () => Promise.resolve(force && device.status === null && (device.legs = [])),

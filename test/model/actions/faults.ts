@@ -45,7 +45,7 @@ function declareLegFault(fault: LegFault): Action {
     const failsFirst = isBlocking && prng.ratio(1, 2);
     return {
       text: `${legs.map(({ label }) => label).join(' ')}${failsFirst ? `, after failing ${leg.label}` : ''}`,
-      claims: ['storage', 'faults'],
+      claims: ['storage', 'faults', ...(isBlocking ? (['hangs'] as const) : [])],
       prepare: async () => {
         if (failsFirst) await failLeg(device, leg);
         if (isBlocking) for (const other of world.devices) await setTimeouts(world, other, legs);
@@ -86,8 +86,10 @@ function planRestart(
   signal: 'SIGKILL' | 'SIGTERM',
   meanwhile?: () => Promise<void>,
 ): Plan {
-  const devices = world.devices.filter(({ host }) => hosts.includes(host));
+  // A shared mirror can move to the stopped host during the step.
+  const devices = world.devices.filter(({ host, isShared }) => isShared || hosts.includes(host));
   return {
+    text: hosts.map(({ name }) => `host ${name}`).join(', '),
     claims: ['daemon', 'storage'],
     run: async () => {
       const exits = hosts.map((host) => host.stop(signal));
@@ -159,12 +161,12 @@ export const FAULT_ACTIONS = {
   'kill -9': {
     commands: [],
     weight: 3,
-    plan: ({ world, device }) => planRestart(world, [device.host], 'SIGKILL'),
+    plan: ({ world, device, prng }) => planRestart(world, [prng.pick(device.hosts)], 'SIGKILL'),
   },
   restart: {
     commands: [],
     weight: 1,
-    plan: ({ world, device }) => planRestart(world, [device.host], 'SIGTERM'),
+    plan: ({ world, device, prng }) => planRestart(world, [prng.pick(device.hosts)], 'SIGTERM'),
   },
   'power cut': {
     commands: [],

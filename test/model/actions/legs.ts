@@ -21,7 +21,7 @@ export const isActive = (device: Device, leg: Leg): boolean =>
 /** Returns the plan that adds a new leg, in place of `old` if that is given. */
 export async function planAddLeg({ world, device, prng }: Context, old?: Leg): Promise<Plan> {
   const others = device.legs.filter((other) => other !== old);
-  const leg = await world.createLeg(prng, device.isDirect, others);
+  const leg = await world.createLeg(prng, device, others);
   const args = { name: device.name, leg: leg.name, create: leg.kind === 'file' };
   return {
     text: `${old?.label ?? ''} ${leg.label}`.trim(),
