@@ -12,7 +12,7 @@ import { median } from './stats.ts';
 const GIB = 2 ** 30;
 const MOVES = 6;
 const CASES = [
-  { gib: 1, snapshotGib: 0 },
+  { gib: 1, snapshotGib: 1 },
   { gib: 4096, snapshotGib: 0 },
   { gib: 4096, snapshotGib: 64 },
 ];

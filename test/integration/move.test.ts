@@ -4,23 +4,13 @@ import { hostname } from 'node:os';
 import { join } from 'node:path';
 
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
-import { killHosts, MoveHost, startPair, waitForProgress } from '../support/process/move-hosts.ts';
-import { TEST_ENGINE } from '../support/process/programs.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost, startPair, waitForProgress } from '../support/process/move-hosts.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { pollUntil } from '../support/util/poll.ts';
-import { createTempDir } from '../support/util/temp-dir.ts';
 
 const MIB = 2 ** 20;
-const root = createTempDir();
-const options = { engine: TEST_ENGINE };
-let testCount = 0;
-let dir = '';
-
-beforeEach(() => {
-  testCount += 1;
-  dir = join(root, String(testCount));
-});
-afterEach(killHosts);
+const fixture = useMoveFixture();
 
 /** Expects that a command exits with status 5, and returns its message. */
 async function refuse(host: MoveHost, line: string): Promise<string> {
@@ -30,7 +20,7 @@ async function refuse(host: MoveHost, line: string): Promise<string> {
 }
 
 it('moves a mirror there and back under the writes of both hosts, without a resync', async () => {
-  const [a, b] = await startPair(dir, options);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   const guest = await QemuIo.open(b.socket, 'data');
   expect(await guest.run('write -P 7 0 4k')).toContain('wrote 4096');
   await a.ok('snapshot create data@before');
@@ -59,7 +49,7 @@ it('moves a mirror there and back under the writes of both hosts, without a resy
 });
 
 it('describes a forwarder, and sends the commands for the mirror to the serving host', async () => {
-  const [a, b] = await startPair(dir, options);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   expect(await b.ok('table data')).toContain(`0 131072 forward ${a.uri}`);
   expect(await b.ok('status data')).toContain(
     `forwards its clients to host ${hostname()} (${a.uri})`,
@@ -82,7 +72,7 @@ it('describes a forwarder, and sends the commands for the mirror to the serving 
 });
 
 it('refuses a move that cannot succeed, and the source keeps serving', async () => {
-  const [a, b] = await startPair(dir, options);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   const writer = await b.startWriter(new WriteOracle(MIB));
   await a.ok('set data --on-peer-loss continue');
   expect(await refuse(b, 'move data')).toContain('--on-peer-loss wait-for-fence');
@@ -100,7 +90,11 @@ it('refuses a move that cannot succeed, and the source keeps serving', async () 
 });
 
 it('counts the clients of a forwarder, also for an exclusive device and its live migration', async () => {
-  const [a, b] = await startPair(dir, options, '--size 64M --snapshot-space 8M --exclusive');
+  const [a, b] = await startPair(
+    fixture.dir,
+    HOST_OPTIONS,
+    '--size 64M --snapshot-space 8M --exclusive',
+  );
   await a.ok('snapshot create data@x');
   await a.ok('snapshot rollback data@x');
   const source = await QemuIo.open(a.socket, 'data');
@@ -121,7 +115,7 @@ it('counts the clients of a forwarder, also for an exclusive device and its live
 });
 
 it('keeps the clients of a forwarder through a crash of the serving daemon, and through a failover', async () => {
-  const [a, b] = await startPair(dir, options);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   const oracle = new WriteOracle(MIB);
   const writer = await b.startWriter(oracle);
   await a.kill();
@@ -136,6 +130,7 @@ it('keeps the clients of a forwarder through a crash of the serving daemon, and 
   await waitForProgress(writer);
   await a.start();
   await pollUntil(async () => (await a.status()).state === 'failed');
+  expect((await a.status()).reason).toContain('dmio create data --forward');
   await a.ok('remove data');
   await a.ok(`create data --forward ${b.uri}`);
   await waitForProgress(writer);
@@ -143,9 +138,20 @@ it('keeps the clients of a forwarder through a crash of the serving daemon, and 
   expect(oracle.findViolations(await b.read())).toEqual([]);
 });
 
+it('says why it cannot fail over to a leg that was out of service', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  await a.ok('leg fail data 1');
+  await a.kill();
+  const { code, stderr } = await b.dmio(`assemble ${a.leg} ${b.leg}`);
+  expect(code).not.toBe(0);
+  expect(stderr).toContain(`${a.leg} cannot be used`);
+  expect(stderr).toContain(`may be missing writes that are on ${a.leg}`);
+  expect((await b.status()).role).toBe('forward');
+});
+
 it('moves a degraded mirror to a third host, which the other forwarder then finds', async () => {
-  const [a, b] = await startPair(dir, options);
-  const c = await new MoveHost(join(dir, 'c'), options).start();
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
   const oracle = new WriteOracle(MIB);
   const writer = await b.startWriter(oracle);
   await c.ok(`create data --forward ${a.uri}`);

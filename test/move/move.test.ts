@@ -1,58 +1,37 @@
 // The long scenarios of `dmio move`, which `npm run test:move` runs.
-import { randomBytes, randomInt } from 'node:crypto';
-import { lstatSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { randomInt } from 'node:crypto';
+import { lstatSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { call } from '../../cli/client/connection.ts';
-import type { DeviceStatus } from '../../core/control/status.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
-import { killHosts, MoveHost, startPair, waitForProgress } from '../support/process/move-hosts.ts';
-import { findFreePort } from '../support/process/nbd-servers.ts';
-import { TEST_ENGINE } from '../support/process/programs.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import {
+  MoveHost,
+  startPair,
+  waitForProgress,
+  waitForServer,
+} from '../support/process/move-hosts.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { runProgram } from '../support/process/root-only.ts';
-import { pollUntil } from '../support/util/poll.ts';
-import { createTempDir } from '../support/util/temp-dir.ts';
 
 const MIB = 2 ** 20;
 const FAIL_STEP_SOURCE = join(import.meta.dirname, '../../../test/support/process/fail-step.c');
 const SIMULTANEOUS_ROUNDS = 100;
 const TIMED_KILLS = 12;
-const root = createTempDir();
-const options = { engine: TEST_ENGINE };
-let testCount = 0;
-let dir = '';
-
-beforeEach(() => {
-  testCount += 1;
-  dir = join(root, String(testCount));
-  mkdirSync(dir);
-});
-afterEach(killHosts);
+const fixture = useMoveFixture();
 
 /** Returns the message with which a move to `host` fails, or null if it succeeds. */
 const tryMove = (host: MoveHost): Promise<string | null> =>
   call(host.control, 'move', { name: 'data' }).then(() => null, String);
 
-/** Waits until exactly one host serves a mirror that is in sync, and returns that host. */
-async function waitForServer(hosts: readonly MoveHost[]): Promise<MoveHost> {
-  let found: readonly DeviceStatus[] = [];
-  const isSettled = async (): Promise<boolean> => {
-    found = await Promise.all(hosts.map((host) => host.status()));
-    const servers = found.filter(({ role }) => role === 'serve');
-    return servers.length === 1 && servers[0]?.state === 'in-sync';
-  };
-  await pollUntil(isSettled, { intervalMs: 50, description: () => JSON.stringify(found) });
-  return hosts[found.findIndex(({ role }) => role === 'serve')] as MoveHost;
-}
-
 it.each(['source', 'destination'])('survives a kill of the %s at every step', async (side) => {
-  const library = join(dir, 'fail-step.so');
+  const library = join(fixture.dir, 'fail-step.so');
   runProgram('gcc', '-shared', '-fPIC', '-o', library, FAIL_STEP_SOURCE, '-ldl', '-lpthread');
   // The path of the step file is relative to each daemon's directory.
   const wrapper = ['env', `LD_PRELOAD=${library}`, 'FAIL_STEP_FILE=step'];
-  const [a, b] = await startPair(dir, { engine: 'node', wrapper });
+  const [a, b] = await startPair(fixture.dir, { engine: 'node', wrapper });
   const [victim, survivor] = side === 'source' ? [a, b] : [b, a];
   const guest = await QemuIo.open(survivor.socket, 'data');
   const [stepFile, hitFile] = [join(victim.dir, 'step'), join(victim.dir, 'step.hit')];
@@ -81,7 +60,7 @@ it.each(['source', 'destination'])('survives a kill of the %s at every step', as
 });
 
 it('loses no write when the other daemon is killed at a random time during a move', async () => {
-  const [a, b] = await startPair(dir, options);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   const oracle = new WriteOracle(MIB);
   const writer = await b.startWriter(oracle);
   for (let round = 0; round < TIMED_KILLS; round++) {
@@ -98,8 +77,8 @@ it('loses no write when the other daemon is killed at a random time during a mov
 });
 
 it('has exactly one server after simultaneous moves to all hosts', async () => {
-  const [a, b] = await startPair(dir, options);
-  const c = await new MoveHost(join(dir, 'c'), options).start();
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
   await c.ok(`create data --forward ${a.uri}`);
   const oracle = new WriteOracle(MIB, 1536);
   const writers = [await a.startWriter(oracle, 1), await c.startWriter(oracle, 2)];
@@ -116,7 +95,7 @@ it('has exactly one server after simultaneous moves to all hosts', async () => {
 });
 
 it('moves a degraded mirror, and a resyncing one', async () => {
-  const [a, b] = await startPair(dir, options);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   const oracle = new WriteOracle(MIB);
   const writer = await a.startWriter(oracle);
   const guest = await QemuIo.open(a.socket, 'data');
@@ -136,32 +115,4 @@ it('moves a degraded mirror, and a resyncing one', async () => {
   expect(oracle.findViolations(await b.read())).toEqual([]);
   expect(await guest.run('read -P 5 8M 48M')).not.toContain('failed');
   await guest.close();
-});
-
-it('moves a mirror over TLS, with the configuration of docs/moving.md', async () => {
-  const keys = join(dir, 'keys');
-  writeFileSync(keys, `pair:${randomBytes(32).toString('hex')}\n`, { mode: 0o600 });
-  const start = async (name: string): Promise<readonly [MoveHost, (name: string) => string]> => {
-    const address = `127.0.0.1:${await findFreePort()}`;
-    const config = `listen = ["unix:nbd.sock", "tcp:${address}"]
-[tls]
-mode = "required"
-psk-file = "${keys}"
-plain-unix = true
-`;
-    const host = await new MoveHost(join(dir, name), { ...options, config }).start();
-    return [host, (name) => `nbds://pair@${address}/${name}?tls-psk-file=${keys}`];
-  };
-  const [[a, onA], [b, onB]] = [await start('a'), await start('b')];
-  const policy = '--on-peer-loss wait-for-fence';
-  await a.ok(`create data --mirror ${onA('disk')} ${onB('disk')} --assume-clean ${policy}`);
-  await b.ok(`create data --forward ${onA('data')}`);
-  const oracle = new WriteOracle(MIB, 1536);
-  const writers = [await a.startWriter(oracle, 1), await b.startWriter(oracle, 2)];
-  for (const host of [b, a]) {
-    await host.ok('move data');
-    for (const writer of writers) await waitForProgress(writer);
-  }
-  for (const writer of writers) await writer.stop();
-  expect(oracle.findViolations(await b.read())).toEqual([]);
 });

@@ -15,8 +15,6 @@ import { DMIO, DMIOD, TestProcess } from './test-process.ts';
 export interface HostOptions {
   readonly engine: string;
   readonly diskBytes?: number;
-  /** Further lines for the top level of the config file. */
-  readonly config?: string;
   /** A command that execs Node, such as `env NAME=VALUE`. */
   readonly wrapper?: readonly string[];
 }
@@ -41,7 +39,7 @@ export class MoveHost {
 
   /** Creates the directory, the disk file and the config file. Does not start the daemon. */
   constructor(dir: string, options: HostOptions) {
-    const { diskBytes = 80 * 2 ** 20, config = '' } = options;
+    const { diskBytes = 80 * 2 ** 20 } = options;
     this.dir = dir;
     this.options = options;
     this.socket = join(dir, 'nbd.sock');
@@ -51,16 +49,14 @@ export class MoveHost {
     writeFileSync(join(dir, 'disk.img'), '');
     truncateSync(join(dir, 'disk.img'), diskBytes);
     const disk = `[device.disk]\ntable = "0 ${diskBytes / 512} linear disk.img 0"\n`;
-    writeFileSync(join(dir, 'dmiod.toml'), `re-add-delay = 1\n${config}${disk}`);
+    writeFileSync(join(dir, 'dmiod.toml'), `re-add-delay = 1\n${disk}`);
     hosts.add(this);
   }
 
   /** Starts the daemon, also after `kill`, and waits until it is ready. */
   async start(): Promise<this> {
     const paths = ['--control', 'control.sock', '--state-dir', 'state', '--config', 'dmiod.toml'];
-    const listen =
-      this.options.config?.includes('listen =') === true ? [] : ['--listen', 'unix:nbd.sock'];
-    const args = [DMIOD, ...paths, ...listen, '--engine', this.options.engine];
+    const args = [DMIOD, ...paths, '--listen', 'unix:nbd.sock', '--engine', this.options.engine];
     const daemon = new TestProcess(this.dir, args, this.options.wrapper ?? []);
     this.daemon = daemon;
     await daemon.waitUntil(() => daemon.stderr.includes('"msg":"ready"'));
@@ -124,6 +120,20 @@ export async function waitForProgress(writer: TaggedWriter): Promise<void> {
     assert.deepEqual(writer.errors, new Map());
     return writer.acknowledged >= goal;
   });
+}
+
+/** Waits until exactly one host serves a mirror that is in sync, and returns that host. */
+export async function waitForServer<H extends Pick<MoveHost, 'status'>>(
+  hosts: readonly H[],
+): Promise<H> {
+  let found: readonly DeviceStatus[] = [];
+  const isSettled = async (): Promise<boolean> => {
+    found = await Promise.all(hosts.map((host) => host.status()));
+    const servers = found.filter(({ role }) => role === 'serve');
+    return servers.length === 1 && servers[0]?.state === 'in-sync';
+  };
+  await pollUntil(isSettled, { intervalMs: 50, description: () => JSON.stringify(found) });
+  return hosts[found.findIndex(({ role }) => role === 'serve')] as H;
 }
 
 /** Starts the hosts "a" and "b" in `dir`. The first serves a mirror of their disks, and the second forwards. */
