@@ -80,6 +80,11 @@ export class Mutex {
     this.loop = loop;
   }
 
+  /** True if a task is waiting for the mutex. */
+  get isContended(): boolean {
+    return this.waiting.length > 0;
+  }
+
   /** Waits for the mutex, runs `task`, and releases the mutex even if the task fails. */
   *run<T>(task: Task<T>): Task<T> {
     if (this.isHeld) {

@@ -26,7 +26,7 @@ export interface EraRange {
 }
 
 /** One entry of the table. */
-interface Exception extends EraRange {
+export interface Exception extends EraRange {
   readonly kind: number;
   readonly chunk: number;
   readonly writeEra: number;

@@ -77,14 +77,16 @@ interface BufferOwner {
   readonly options: { readonly allocateBytes: AllocateBytes };
 }
 
-/** The buffers for one batch of chunks. One dm-io request can write all of them. */
+/** A set of buffers that hold one chunk each. */
 export class ChunkBuffers {
   private readonly store: BufferOwner;
+  private readonly maxCount: number;
   private chunkBytes = 0;
   private buffers: readonly IoBuffer[] = [];
 
-  constructor(store: BufferOwner) {
+  constructor(store: BufferOwner, maxCount = MAX_REGIONS) {
     this.store = store;
+    this.maxCount = maxCount;
   }
 
   /** At least one buffer, of the store's current chunk size. */
@@ -92,7 +94,7 @@ export class ChunkBuffers {
     const { allocateBytes } = this.store.options;
     const chunkBytes = this.store.chunkSectors * SECTOR_SIZE;
     if (chunkBytes !== this.chunkBytes) {
-      const length = Math.max(1, Math.min(MAX_REGIONS, BATCH_BYTES / chunkBytes));
+      const length = Math.max(1, Math.min(this.maxCount, BATCH_BYTES / chunkBytes));
       this.chunkBytes = chunkBytes;
       this.buffers = Array.from({ length }, () => new IoBuffer(allocateBytes, chunkBytes));
     }
@@ -129,18 +131,24 @@ export class DeviceIo {
   }
 
   /**
-   * Reads into the start of `buffer`. The mirror abandons a read on a leg that is slow or hangs, and
-   * leaves the retry to the submitter. That can happen on several legs in turn, so the read is
-   * repeated for as long as it is abandoned.
+   * Reads into the start of a buffer, or of the concatenation of several. The mirror abandons a read
+   * on a leg that is slow or hangs, and leaves the retry to the submitter. That can happen on several
+   * legs in turn, so the read is repeated for as long as it is abandoned.
    *
    * The mirror verifies the read, because data that the layer copies gets a new checksum on all legs.
    * Corruption on one leg would otherwise spread to the others, where no scrub could find it.
    */
-  *read(sector: number, sectors: number, buffer: IoBuffer, flags: number = REQ_FLAG.VERIFY): Task {
+  *read(
+    sector: number,
+    sectors: number,
+    into: IoBuffer | readonly IoBuffer[],
+    flags: number = REQ_FLAG.VERIFY,
+  ): Task {
+    const buffers = into instanceof IoBuffer ? [into] : into;
     for (;;) {
       const bufferRef = new BufferRef(this.ioOrigin);
       const result = yield* attempt(
-        this.submit(REQ_OP.READ, flags, [{ sector, sectors }], [buffer], bufferRef),
+        this.submit(REQ_OP.READ, flags, [{ sector, sectors }], buffers, bufferRef),
       );
       if (result.ok) return;
       if (!bufferRef.wasPinned) throw new SnapshotError(result.failure);

@@ -7,7 +7,7 @@
  * 2. After a failed write, the disk may hold the old or the new state. No client write is then
  *    admitted until `repair` has made the disk agree with memory again.
  *
- * `lock` serializes header commits, batches of first writes, and changes of the era and the flags.
+ * `lock` serializes header commits, rounds of first writes, and changes of the era and the flags.
  */
 
 import { assert } from '../base/assert.ts';
@@ -66,7 +66,7 @@ export class Store {
   pending: Checkpoint | null = null;
   /** Maps the era of each snapshot, including a pending one, to its number of slots. Oldest first. */
   readonly slotCounts = new Map<number, number>();
-  /** The chunks whose table entries a batch is writing. */
+  /** The chunks that a batch has taken, until their table entries have been written. */
   readonly copying = new Set<number>();
   /** Every write since the start of this era was tracked. Infinity while no checkpoint exists. */
   trackedSinceEra = Infinity;
@@ -139,11 +139,22 @@ export class Store {
    * Returns false if the buffer then holds only zeros.
    */
   *readChunk(chunk: number, sectors: number, buffer: IoBuffer): Task<boolean> {
-    const sector = chunk * this.chunkSectors;
-    const isHole = this.isHole(sector, sectors);
-    if (!isHole) yield* this.io.read(sector, sectors, buffer);
-    buffer.bytes.fill(0, isHole ? 0 : sectors * SECTOR_SIZE);
-    return !isHole && !buffer.isZero();
+    return (yield* this.readChunks(chunk, sectors, [buffer])).includes(true);
+  }
+
+  /**
+   * Like `readChunk`, but reads adjacent chunks with one request, and has a buffer and a result for
+   * each. `sectors` ends within the last chunk.
+   */
+  *readChunks(first: number, sectors: number, buffers: readonly IoBuffer[]): Task<boolean[]> {
+    const { chunkSectors } = this;
+    const isHole = this.isHole(first * chunkSectors, sectors);
+    if (!isHole) yield* this.io.read(first * chunkSectors, sectors, buffers);
+    return buffers.map((buffer, index) => {
+      const sectorsRead = isHole ? 0 : sectors - index * chunkSectors;
+      if (sectorsRead < chunkSectors) buffer.bytes.fill(0, sectorsRead * SECTOR_SIZE);
+      return !isHole && !buffer.isZero();
+    });
   }
 
   /**

@@ -3,7 +3,7 @@
  *
  * A write is admitted to the lower device as soon as no snapshot needs the old content of its
  * chunks and the era map can record it without I/O. That test is three array reads
- * per chunk, and allocates nothing. Any other write waits for a batch (first-writes.ts).
+ * per chunk, and allocates nothing. Any other write waits for a commit (copy-pipeline.ts).
  *
  * A DISCARD never causes a copy, because `fstrim` would otherwise fill the store. It skips the
  * chunks that a snapshot still reads from the origin.

@@ -6,9 +6,9 @@ import type { Extent } from '../../../core/block/extent.ts';
 import { REQ_FLAG, type ReqOp } from '../../../core/block/op.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
+import { CopyPipeline } from '../../../core/snapshot/copy-pipeline.ts';
 import { EraMap } from '../../../core/snapshot/era-map.ts';
-import { Exceptions } from '../../../core/snapshot/exceptions.ts';
-import { FirstWrites } from '../../../core/snapshot/first-writes.ts';
+import { Exceptions, NO_SLOT, SLOT, type Exception } from '../../../core/snapshot/exceptions.ts';
 import { Growth } from '../../../core/snapshot/grow.ts';
 import type { Header } from '../../../core/snapshot/header.ts';
 import { DeviceIo, IoBuffer, type Range } from '../../../core/snapshot/io.ts';
@@ -18,17 +18,18 @@ import { StoreLoader } from '../../../core/snapshot/load.ts';
 import { Readers } from '../../../core/snapshot/readers.ts';
 import { Rollback } from '../../../core/snapshot/rollback.ts';
 import { Store } from '../../../core/snapshot/store.ts';
-import { FLAGS_BLOCK, Tables } from '../../../core/snapshot/tables.ts';
+import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from '../../../core/snapshot/tables.ts';
 import type { Task } from '../../../core/block/task.ts';
 import { SnapshotView } from '../../../core/snapshot/view.ts';
 import { WritePath } from '../../../core/snapshot/write-path.ts';
 import { MirrorTarget } from '../../../daemon/runtime/mirror-target.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
-import { runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
+import { runSnapshotBursts, runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 const mutant = mutantFactory(runSnapshots);
 const damageMutant = mutantFactory(runSnapshotDamage);
+const burstMutant = mutantFactory(runSnapshotBursts);
 const holdMutant = mutantFactory(runSnapshotHolds);
 const corruptionMutant = mutantFactory(runSnapshotCorruption);
 
@@ -73,7 +74,7 @@ function omitFlush(prototype: object, name: string): void {
 
 /** Makes a batch of first writes write the selected table blocks without FUA. */
 function omitFuaOfBlocks(select: (block: number) => boolean): void {
-  const isInBatch = watchTask(FirstWrites.prototype, 'writeTables');
+  const isInBatch = watchTask(CopyPipeline.prototype, 'commit');
   let isSelected = false;
   omitFua(() => isInBatch() && isSelected);
   patchMethod<Tables, [Iterable<number>, IoBuffer]>(
@@ -95,7 +96,7 @@ function omitFuaOfBlocks(select: (block: number) => boolean): void {
 /** The rules that order the writes of snapshots, removals and rollbacks. */
 const ORDERING_MUTANTS: readonly Mutant[] = [
   mutant('write an exception before its slot is durable', 4, () =>
-    omitFua(watchTask(FirstWrites.prototype, 'writeSlots')),
+    omitFua(watchTask(CopyPipeline.prototype, 'writeSlots')),
   ),
   mutant('admit a write before its exception is durable', 1, () =>
     omitFuaOfBlocks((block) => block !== FLAGS_BLOCK),
@@ -106,8 +107,8 @@ const ORDERING_MUTANTS: readonly Mutant[] = [
   mutant('add a snapshot to the header without a flush', 17, () =>
     omitFlush(SnapshotLayer.prototype, 'createCheckpoint'),
   ),
-  mutant('start without a flush', 109, () => omitFlush(StoreLoader.prototype, 'open')),
-  mutant('reuse the slots of a dropped snapshot before the header is durable', 23, () =>
+  mutant('start without a flush', 204, () => omitFlush(StoreLoader.prototype, 'open')),
+  mutant('reuse the slots of a dropped snapshot before the header is durable', 24, () =>
     omitFua(watchTask(Store.prototype, 'dropSnapshots')),
   ),
   mutant('take the current era from the header alone', 24, () =>
@@ -129,6 +130,70 @@ const ORDERING_MUTANTS: readonly Mutant[] = [
       return call();
     }),
   ),
+];
+
+type Copy = Exception & { readonly slot: number };
+
+/** The private members of `CopyPipeline` that its mutants use. */
+interface Pipeline {
+  readonly store: Store;
+  readonly batches: ReadonlySet<readonly Copy[]>;
+  readonly copied: Copy[];
+  readonly isCommitting: boolean;
+  freeSlots: number;
+  commit(copies: readonly Copy[]): Task;
+}
+
+/** The rules that let batches of first writes overlap. */
+const PIPELINE_MUTANTS: readonly Mutant[] = [
+  burstMutant('copy a chunk in two batches at the same time', 1, () =>
+    patchMethod(CopyPipeline.prototype, 'claim', (_, call) => {
+      call();
+      return true;
+    }),
+  ),
+  burstMutant('give up a chunk of zeros before its commit has ended', 159, () =>
+    patchMethod<Pipeline, [Copy[]]>(
+      CopyPipeline.prototype,
+      'commit',
+      ({ store }, call, [copies]) => {
+        for (const { chunk, slot } of copies) if (slot === NO_SLOT) store.copying.delete(chunk);
+        return call();
+      },
+    ),
+  ),
+  burstMutant('count the slots of uncommitted batches as free', 1, () =>
+    patchMethod<Pipeline>(CopyPipeline.prototype, 'assignSlots', (pipeline, call) => {
+      pipeline.freeSlots = pipeline.store.tables.exceptions.kinds.filter(
+        (kind) => kind === SLOT.FREE,
+      ).length;
+      return call();
+    }),
+  ),
+  burstMutant('commit the exceptions of a batch whose slots are still being written', 23, () =>
+    patchMethod<Pipeline>(CopyPipeline.prototype, 'commit', function* (pipeline, call): Task {
+      const { exceptions } = pipeline.store.tables;
+      const early = [...pipeline.batches].flat().filter(({ slot }) => slot !== NO_SLOT);
+      const entries = early.map(({ slot }) => [slot, exceptions.get(slot)] as const);
+      for (const copy of early) exceptions.set(copy.slot, copy);
+      // The first step encodes the table. Restoring memory afterward confines the bug to the disk.
+      const task = call() as Task;
+      const step = task.next();
+      for (const [slot, entry] of entries) exceptions.set(slot, entry);
+      if (step.done !== true) yield step.value;
+      yield* task;
+    }),
+  ),
+  burstMutant('start a commit while another is in flight', 40, () => {
+    patchMethod<Pipeline>(CopyPipeline.prototype, 'copyBatch', function* (pipeline, call): Task {
+      yield* call() as Task;
+      if (pipeline.isCommitting) yield* pipeline.commit(pipeline.copied.splice(0));
+    });
+    // With a buffer for each commit, only the order of the writes can do harm.
+    patchMethod<Tables, [Iterable<number>]>(Tables.prototype, 'write', (_, call, [blocks]) =>
+      call(blocks, new IoBuffer((bytes) => new Uint8Array(bytes), TABLE_BUFFER_BYTES)),
+    );
+  }),
 ];
 
 /** The rules that let the era map be saved lazily. */
@@ -169,7 +234,7 @@ const OTHER_MUTANTS: readonly Mutant[] = [
       isCreating() ? skip() : call(),
     );
   }),
-  mutant('read a snapshot without repeating the lookup', 4, () =>
+  mutant('read a snapshot without repeating the lookup', 6, () =>
     patchMethod<SnapshotView>(SnapshotView.prototype, 'submit', (view, call) => {
       // Answer the lookup that follows each read of the origin with the result of the one before.
       const locateRun = view.locateRun.bind(view);
@@ -189,7 +254,7 @@ const OTHER_MUTANTS: readonly Mutant[] = [
   mutant('discard a chunk that a snapshot still needs', 4, () =>
     patchMethod(WritePath.prototype, 'mayDiscard', () => true),
   ),
-  mutant('admit writes after a write to the store has failed', 109, () =>
+  mutant('admit writes after a write to the store has failed', 54, () =>
     patchMethod(Store.prototype, 'needsRepair', () => false),
   ),
   mutant('update only one copy of the header', 78, () => {
@@ -203,18 +268,18 @@ const OTHER_MUTANTS: readonly Mutant[] = [
       isDropping() && ranges[0]?.sector === skipped ? skip() : call(),
     );
   }),
-  mutant('grow without copying the slots that changed during the first pass', 5, () => {
+  mutant('grow without copying the slots that changed during the first pass', 4, () => {
     const isSwitching = watchTask(Growth.prototype, 'switchTables');
     patchMethod(Growth.prototype, 'copySlots', (_, call) => (isSwitching() ? skip() : call()));
   }),
-  mutant('grow without durable tables', 33, () =>
+  mutant('grow without durable tables', 75, () =>
     omitFua(watchTask(Growth.prototype, 'switchTables')),
   ),
   mutant('leave the old headers in the grown origin', 4, () => {
     const isRepairing = watchTask(Store.prototype, 'repairHeader');
     patchMethod(DeviceIo.prototype, 'zero', (_, call) => (isRepairing() ? skip() : call()));
   }),
-  mutant('save the progress of a transfer without a flush', 26, () =>
+  mutant('save the progress of a transfer without a flush', 30, () =>
     omitFlush(SnapshotLayer.prototype, 'recordProgress'),
   ),
 ];
@@ -237,7 +302,7 @@ const SPACE_MUTANTS: readonly Mutant[] = [
   mutant('preserve a chunk only for the newest snapshot after a rollback', 5, () =>
     patchMethod(Readers.prototype, 'invalidate', () => undefined),
   ),
-  mutant('free the slots of a rollback only in memory', 22, () =>
+  mutant('free the slots of a rollback only in memory', 315, () =>
     patchMethod<Store, [number, number]>(Store.prototype, 'onReverted', (store, call, args) => {
       call();
       store.tables.unsavedBlocks.delete(args[1]);
@@ -266,7 +331,7 @@ function omitVerify(prototype: object, name: string): void {
 /** The rule that data is verified before a copy of the data gets a new checksum. */
 const CORRUPTION_MUTANTS: readonly Mutant[] = [
   corruptionMutant('preserve a chunk without verifying it', 16, () =>
-    omitVerify(FirstWrites.prototype, 'readChunk'),
+    omitVerify(CopyPipeline.prototype, 'readChunks'),
   ),
   corruptionMutant('roll a chunk back without verifying it', 9, () =>
     omitVerify(Rollback.prototype, 'restoreChunk'),
@@ -353,6 +418,7 @@ const HOLD_MUTANTS: readonly Mutant[] = [
 export const SNAPSHOT_MUTANTS = [
   ...HOLD_MUTANTS,
   ...ORDERING_MUTANTS,
+  ...PIPELINE_MUTANTS,
   ...ERA_MAP_MUTANTS,
   ...OTHER_MUTANTS,
   ...SPACE_MUTANTS,

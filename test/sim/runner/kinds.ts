@@ -46,7 +46,7 @@ import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runTwoHosts } from '../scenarios/two-hosts.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
-import { runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
+import { runSnapshotBursts, runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
 
 /** A family of scenarios, from which a seed selects one. Only swarm kinds can be minimized. */
@@ -116,6 +116,7 @@ export const SCENARIO_KINDS = {
   'snapshot-damage': scriptedKind(0, 40, runSnapshotDamage),
   'degraded-crash': scriptedKind(0, 10, runDegradedCrash),
   'snapshot-holds': scriptedKind(0, 20, runSnapshotHolds),
+  'snapshot-bursts': scriptedKind(0, 20, runSnapshotBursts),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),

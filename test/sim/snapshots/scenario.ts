@@ -32,6 +32,7 @@ import { MAX_LOWER_SECTORS, SimStack, type LowerDevice } from './stack.ts';
 import { getOpenDevice, SPOT_SECTORS, Workload } from './workload.ts';
 
 const TURNS = 300;
+const BURSTS = 30;
 const MAX_WAIT_MS = 600_000;
 /** The failures that an operation may report although nothing is broken. */
 const REFUSALS = [
@@ -44,9 +45,19 @@ const REFUSALS = [
   'closed',
 ];
 
-/** Runs the scenario for one seed. `hasHolds` adds labels, holds and the acknowledgment of losses. */
-export function runSnapshots(seed: number, trace: Trace = null, hasHolds = false): SimResult {
-  const scenario = new SnapshotScenario(seed, trace, hasHolds);
+/**
+ * `holds` adds labels, holds and the acknowledgment of losses. `bursts` only takes snapshots, and
+ * crashes among the first writes after each, while several batches of copies overlap.
+ */
+type Variant = 'plain' | 'holds' | 'bursts';
+
+/** Runs the scenario for one seed. */
+export function runSnapshots(
+  seed: number,
+  trace: Trace = null,
+  variant: Variant = 'plain',
+): SimResult {
+  const scenario = new SnapshotScenario(seed, trace, variant);
   try {
     scenario.run();
   } catch (error) {
@@ -56,7 +67,10 @@ export function runSnapshots(seed: number, trace: Trace = null, hasHolds = false
 }
 
 export const runSnapshotHolds = (seed: number, trace: Trace = null): SimResult =>
-  runSnapshots(seed, trace, true);
+  runSnapshots(seed, trace, 'holds');
+
+export const runSnapshotBursts = (seed: number, trace: Trace = null): SimResult =>
+  runSnapshots(seed, trace, 'bursts');
 
 /** One run. Each seed enables its own mixture of actions, so that rare combinations occur too. */
 class SnapshotScenario {
@@ -69,7 +83,7 @@ class SnapshotScenario {
   private readonly bookmarkPercent: number;
   /** True if the layer may ask for more space. */
   private readonly isGrowable: boolean;
-  private readonly hasHolds: boolean;
+  private readonly variant: Variant;
   /** The boundary as the mirror's superblock would record it. */
   private originSectors: number;
   private lower: LowerDevice;
@@ -81,8 +95,8 @@ class SnapshotScenario {
   /** The least progress that an incoming transfer must report, or null if none has to exist. */
   private savedProgress: number | null = null;
 
-  constructor(seed: number, trace: Trace, hasHolds: boolean) {
-    this.hasHolds = hasHolds;
+  constructor(seed: number, trace: Trace, variant: Variant) {
+    this.variant = variant;
     const prng = new Prng(seed);
     this.prng = prng;
     this.trace = trace;
@@ -90,7 +104,7 @@ class SnapshotScenario {
     this.stack = new SimStack(seed, prng.pick([0, 0, 1, 2, 2, 3]), unit * 512);
     this.workload = new Workload(this.model, prng, (line) => this.log(line));
     this.chunkSectors = prng.pick([8, 8, 16]);
-    this.bookmarkPercent = prng.pick([0, 20, 90]);
+    this.bookmarkPercent = variant === 'bursts' ? 0 : prng.pick([0, 20, 90]);
     this.isGrowable = prng.ratio(1, 4);
     this.originSectors = 3000 + unit * prng.below(16);
     const spots = [0, 984, 1008, 1976, 2984, 2504, 96].slice(0, prng.pick([2, 5, 7]));
@@ -105,6 +119,15 @@ class SnapshotScenario {
     const format = { chunkBytes: this.chunkSectors * 512, preallocate: prng.ratio(1, 8) };
     SnapshotLayer.format(this.createOptions(), format, (result) => this.onOpened(result));
     this.runUntil('formatting', () => this.opened !== null);
+    if (this.variant === 'bursts') for (let i = 0; i < BURSTS; i += 1) this.runBurst();
+    else this.runTurns();
+    this.lower.shouldFail = null;
+    this.runUntil('the last operation', () => this.isIdle);
+    this.stop();
+  }
+
+  private runTurns(): void {
+    const { prng } = this;
     const actions = this.chooseActions();
     for (let turn = 0; turn < TURNS; turn += 1) {
       prng.pick(actions)();
@@ -113,9 +136,23 @@ class SnapshotScenario {
       }
       if (this.layer.intent?.kind === 'rollback' && this.operation === null) this.crash();
     }
-    this.lower.shouldFail = null;
-    this.runUntil('the last operation', () => this.isIdle);
-    this.stop();
+  }
+
+  /** Takes a snapshot, spreads requests over the I/O of the first copies, and crashes. */
+  private runBurst(): void {
+    const { prng, stack } = this;
+    const finish = (): void => this.runUntil('a step of the burst', () => this.isIdle);
+    finish();
+    if (this.layer.checkpoints.length > 2) this.remove();
+    finish();
+    this.create();
+    finish();
+    if (prng.ratio(1, 8)) stack.breakLeg();
+    for (let left = prng.below(60 * stack.disks.length); left > 0; left -= 1) {
+      if (this.workload.inFlight === 0 || prng.ratio(1, 4)) this.workload.submitRandom(this.layer);
+      else stack.clock.step();
+    }
+    this.crash();
   }
 
   private get layer(): SnapshotLayer {
@@ -149,7 +186,7 @@ class SnapshotScenario {
       [[0, 0, 0, 3], () => this.corruptStore()],
       [[0, 0, 1], () => this.stop()],
     ];
-    if (this.hasHolds) {
+    if (this.variant === 'holds') {
       weighted.push([[4, 8], () => this.operate(() => this.toggleHold())]);
       weighted.push([[0, 2], () => this.operate(() => this.acknowledgeDrops())]);
     }
@@ -238,7 +275,7 @@ class SnapshotScenario {
     const request = {
       id: makeUuid(number),
       name: `c${number}`,
-      label: this.hasHolds ? this.prng.pick(['', 'hourly']) : '',
+      label: this.variant === 'holds' ? this.prng.pick(['', 'hourly']) : '',
       timeMs: 0,
       kind,
     } as const;

@@ -8,6 +8,7 @@ import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.
 import { NullDevice } from '../../support/fakes/null-device.ts';
 import {
   CHUNK_BYTES,
+  CHUNK_SECTORS,
   makeId,
   makeOptions,
   runOperation,
@@ -37,6 +38,30 @@ function withSnapshots(count: number): SnapshotFixture {
   // Set the extent flag, which the first write after a snapshot pays for.
   f.write(63, 9);
   return f;
+}
+
+/** Returns a layer with one snapshot of 512 chunks of ones, whose extent flags are all set. */
+function withLargeSnapshot(): SnapshotFixture {
+  const f = new SnapshotFixture({ chunks: 512, slots: 512 });
+  f.write(0, 1, 512);
+  f.create('s');
+  for (let chunk = 123; chunk < 620; chunk += 124) f.write(Math.min(chunk, 511), 9);
+  return f;
+}
+
+/** Starts a write of zeros to `count` chunks, which must succeed. */
+function startWrite(f: SnapshotFixture, chunk: number, count: number, done: () => void): void {
+  const request = { sector: chunk * CHUNK_SECTORS, bytes: new Uint8Array(count * CHUNK_BYTES) };
+  sendBio(f.layer, REQ_OP.WRITE, request, (errno) => {
+    expect(errno).toBe(0);
+    done();
+  });
+}
+
+/** Lets the stalled disk complete the requests that it has now, as if each took one unit of time. */
+function tick({ disk, loop }: SnapshotFixture): void {
+  disk.release(disk.stalledCount);
+  runUntilIdle(loop);
 }
 
 /** Counts the syncs of a disk that stores nothing. */
@@ -82,6 +107,54 @@ describe('the I/O of the snapshot layer', () => {
       'sync 256',
       'sync 8',
     ]);
+  });
+
+  it('is one read and one sync per 64 adjacent chunks, and one more sync for all', () => {
+    const f = withLargeSnapshot();
+    expect(record(f, () => f.write(0, 2, 120))).toEqual([
+      'read 512',
+      'read 448',
+      'sync 512',
+      'sync 448',
+      'sync 8',
+      'write 960',
+    ]);
+    expect(f.read('s', 0, 120)).toEqual(new Array(120).fill(1));
+  });
+
+  it('is one table write for a first write and for those that arrive during its copy', () => {
+    const f = withLargeSnapshot();
+    let completed = 0;
+    const requests = record(f, () => {
+      f.disk.stall();
+      startWrite(f, 0, 2, () => (completed += 1));
+      runUntilIdle(f.loop);
+      tick(f);
+      startWrite(f, 10, 3, () => (completed += 1));
+      runUntilIdle(f.loop);
+      while (f.disk.stalledCount > 0) tick(f);
+    });
+    expect(completed).toBe(2);
+    expect(requests).toEqual([
+      ...['read 16', 'sync 16', 'read 24', 'sync 24'],
+      ...['sync 8', 'write 16', 'write 24'],
+    ]);
+  });
+
+  it('delays neither a write nor a command for as long as further first writes arrive', () => {
+    const f = withLargeSnapshot();
+    const ended: string[] = [];
+    f.disk.stall();
+    for (let chunk = 0; chunk < 20; chunk += 1) {
+      startWrite(f, chunk, 1, () => ended.push(`write ${chunk}`));
+      if (chunk === 8) {
+        expect(ended).toContain('write 0');
+        f.layer.setHeld('s', true, () => ended.push('hold'));
+      }
+      runUntilIdle(f.loop);
+      tick(f);
+    }
+    expect(ended).toContain('hold');
   });
 
   it('is two header writes, a discard and a table write for removing a snapshot', () => {

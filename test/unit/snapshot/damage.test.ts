@@ -264,6 +264,17 @@ describe('a failing snapshot store', () => {
     expect([f.read(f.layer, 0, 2), f.read('mon', 1)]).toEqual([[1, 2], ERRNO.EIO]);
   });
 
+  it('loses only the unreadable chunk among adjacent ones that are copied together', () => {
+    const f = new SnapshotFixture();
+    f.write(0, 1, 3);
+    f.create('mon');
+    f.disk.fault = ({ op, sector, sectors }) =>
+      op === REQ_OP.READ && sector <= 8 && sector + sectors > 8 ? ERRNO.EIO : 0;
+    expect(f.write(0, 2, 3)).toBe(0);
+    expect(f.events).toEqual([{ kind: 'snapshot-chunk-unreadable', sector: 8 }]);
+    expect([0, 1, 2].map((chunk) => f.read('mon', chunk))).toEqual([[1], ERRNO.EIO, [1]]);
+  });
+
   it('rewrites bad blocks of metadata and free space, but not those of a snapshot', () => {
     const f = new Populated();
     const { slotsSector, tablesSector } = f.layout;
