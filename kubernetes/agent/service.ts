@@ -83,23 +83,28 @@ async function stage(
     await attacher.detach(name);
     device = await attacher.attach(name);
   }
-  if (mount !== undefined && findMount(path) !== undefined) return path;
-  try {
-    if (!volume.status.formatted) {
-      if (mount !== undefined) await formatIfBlank(device, mount.fsType);
-      await updateAsPrimary(local, mirror.epoch, () => ({ formatted: true }));
+  if (mount === undefined || findMount(path) === undefined) {
+    try {
+      if (!volume.status.formatted) {
+        if (mount !== undefined) await formatIfBlank(device, mount.fsType);
+        await updateAsPrimary(local, mirror.epoch, () => ({ formatted: true }));
+      }
+      if (mount === undefined) return device;
+      // A restored volume has the UUID of its source, which XFS would refuse.
+      const flags = [
+        'defaults',
+        ...mount.mountFlags,
+        ...(mount.fsType === 'xfs' ? ['nouuid'] : []),
+      ];
+      await mkdir(path, { recursive: true });
+      await run('mount', '-t', mount.fsType, '-o', flags.join(','), device, path);
+    } catch (error) {
+      // The kubelet may never unstage a volume that it could not stage.
+      await attacher.detach(name).catch(() => undefined);
+      throw error;
     }
-    if (mount === undefined) return device;
-    // A restored volume has the UUID of its source, which XFS would refuse.
-    const flags = ['defaults', ...mount.mountFlags, ...(mount.fsType === 'xfs' ? ['nouuid'] : [])];
-    await mkdir(path, { recursive: true });
-    await run('mount', '-t', mount.fsType, '-o', flags.join(','), device, path);
-  } catch (error) {
-    // The kubelet may never unstage a volume that it could not stage.
-    await attacher.detach(name).catch(() => undefined);
-    throw error;
   }
-  // A restored volume can be larger than its filesystem.
+  // A restored volume can be larger than its filesystem, even if an earlier call has mounted it.
   if (!mount.mountFlags.includes('ro'))
     await growFilesystem({ source: device, path, type: mount.fsType });
   return path;

@@ -93,7 +93,9 @@ export function planSpecLegs(
   const current = legs.filter(({ retiring }) => retiring !== true);
   for (const old of current) {
     const isUnwanted = nodes.get(old.node)?.evacuate !== false || isRetired(status, old.id);
-    if (!isUnwanted && !isLegLost(nodes, old) && !isOverdue(old)) continue;
+    // A new volume cannot start without all its legs, and has no data that is worth waiting for.
+    const isBlocking = !status.provisioned && !spec.provisioned && !isNodeReady(nodes, old.node);
+    if (!isUnwanted && !isBlocking && !isLegLost(nodes, old) && !isOverdue(old)) continue;
     const taken = current.filter((leg) => leg !== old).map(({ node }) => node);
     const node = chooseNode(cluster, spec.sizeBytes, taken, (name) => -Number(name === old.node));
     if (node === undefined) continue;

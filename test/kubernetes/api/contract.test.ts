@@ -1,6 +1,13 @@
 // Makes each CSI call through a real socket: the normal case, repeated and concurrent calls, and the
 // error codes that the specification requires.
-import { existsSync, readdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
+import {
+  existsSync,
+  readdirSync,
+  readFileSync,
+  statfsSync,
+  statSync,
+  writeFileSync,
+} from 'node:fs';
 import { join } from 'node:path';
 
 import { findMount } from '../../../kubernetes/agent/host.ts';
@@ -182,6 +189,22 @@ describeAsRoot('the CSI driver', () => {
     expect(findMount(await node.use('half', XFS))?.type).toBe('xfs');
     await node.release('half');
     await cluster.deleteVolumes('half');
+  });
+
+  it('grows a filesystem that an interrupted call has already mounted', async () => {
+    const cluster = getCluster();
+    const [node] = cluster.nodes;
+    await cluster.createVolume('roomy', { node, sizeBytes: 400 * MIB });
+    const device = await node.use('roomy');
+    await runOrThrow('mkfs.xfs', ['-K', '-d', 'size=300m', device]);
+    const request = node.toRequest('roomy', XFS);
+    await runOrThrow('mount', ['--mkdir', device, request.stagingTargetPath]);
+    await node.call('NodeStageVolume', request);
+    const { blocks, bsize } = statfsSync(request.stagingTargetPath);
+    expect(blocks * bsize).toBeGreaterThan(300 * MIB);
+    await runOrThrow('umount', [request.stagingTargetPath]);
+    await node.release('roomy');
+    await cluster.deleteVolumes('roomy');
   });
 
   it('publishes a volume read-only', async () => {

@@ -62,6 +62,18 @@ describe('the replacement of legs', () => {
     ]);
   });
 
+  it('waits for a node that is not Ready, unless the volume is still being created', () => {
+    const cluster = createCluster(deadA, b, c);
+    const volume = createVolume();
+    expect(plan(cluster, volume)).toEqual(volume.spec.legs);
+    const status = { ...volume.status, inSync: [], legs: {}, provisioned: false };
+    expect(plan(cluster, { ...volume, status })).toEqual([
+      { id: 'A', node: 'a', retiring: true },
+      { id: 'B', node: 'b' },
+      { id: 'NEW', node: 'c' },
+    ]);
+  });
+
   it('waits for a node that can take the leg', () => {
     expect(plan(createCluster(b))).toEqual(createVolume().spec.legs);
   });
