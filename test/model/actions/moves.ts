@@ -66,13 +66,14 @@ export const MOVE_ACTIONS = {
         const isTried = forwarder !== null && device.anchor?.kind !== 'remote' && prng.ratio(1, 8);
         return isTried ? planImpossibleMove(device, destination) : null;
       }
-      const setsPolicy = prng.ratio(7, 8);
-      const mayMove = setsPolicy || !device.is('option onPeerLoss', 'continue');
+      // A mirror that already has the policy may be waiting for a lost leg, and then refuses `set`.
+      const hasPolicy = device.is('option onPeerLoss', 'wait-for-fence');
+      const setsPolicy = !hasPolicy && prng.ratio(7, 8);
       return {
         text: `to ${destination.name}`,
         effects: { server: destination.name },
         mayChange: (fact, _, to) => fact === 'option legTimeout' && to === '0',
-        refusals: mayMove ? [] : ['not-movable'],
+        refusals: hasPolicy || setsPolicy ? [] : ['not-movable'],
         claims: ['role', 'hangs'],
         prepare: async () => {
           if (forwarder === null) await createForwarder(device, destination);
