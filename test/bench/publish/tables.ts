@@ -1,6 +1,7 @@
 // Generates the tables of docs/performance.md. Each table replaces the text between the comments
 // `<!-- generated: NAME -->` and `<!-- end -->`.
 import { formatBytes } from '../../../core/base/units.ts';
+import { readGuestResults, renderGuestBlocks } from '../guest/results.ts';
 import { median } from '../stats.ts';
 import { formatRatio, renderTable } from '../table.ts';
 import {
@@ -193,6 +194,7 @@ function renderBlocks(results: Results): Map<string, string> {
     ['memory', renderMemory(results)],
     ['memory-under-load', renderComparison(results, describeFigures('peers', PEAK_MEMORY), peers)],
     ['runs', renderRuns(results)],
+    ...renderGuestBlocks(readGuestResults()),
   ]);
 }
 
