@@ -29,8 +29,8 @@ export class InlineReader {
   tryRead(bio: Bio): boolean {
     const bytes = bio.sectors * SECTOR_SIZE;
     const isSmallRead = bio.op === REQ_OP.READ && bio.vecCount === 1 && bytes <= MAX_INLINE_BYTES;
-    if (!isSmallRead || !this.pageCache.isReadable) return false;
-    const vec = bio.vecs[0]!;
+    const vec = bio.vecs[0];
+    if (!isSmallRead || vec === undefined || !this.pageCache.isReadable) return false;
     storeIovec(iovec, addresses.get(vec.page) + vec.offset, bytes);
     return this.pageCache.read(iovec, bio.sector * SECTOR_SIZE, bytes) === bytes;
   }
