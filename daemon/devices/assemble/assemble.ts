@@ -78,6 +78,11 @@ export interface AssembleOptions extends AssembleOverrides {
   readonly epoch?: number | undefined;
   /** The identity with which to claim the legs. The default is a new one. */
   readonly writer?: Writer | undefined;
+  /**
+   * True if the previous host has vouched for the legs. A leg that cannot be used then counts as
+   * unreachable, so that it is re-added automatically, and not as a foreign device.
+   */
+  readonly isMove?: boolean;
 }
 
 /**
@@ -139,6 +144,16 @@ function explainMissingLeg(unreachable: OpenError, error: unknown): unknown {
 
 function listUnreachableLegs(paths: readonly string[], legs: OpenLegs): readonly string[] {
   return paths.filter((path) => isRemoteLeg(path) && legs.missing.has(path));
+}
+
+/** Returns the specified legs that could not be opened, or that the plan excludes. */
+function listUnusableLegs(
+  paths: readonly string[],
+  legs: OpenLegs,
+  plan: MirrorPlan,
+): readonly string[] {
+  const excluded = listExcludedInputs(plan).map(({ path }) => path);
+  return paths.filter((path) => legs.missing.has(path) || excluded.includes(path));
 }
 
 /** Reads the metadata and returns the plan. See `MetadataMode.assemble`. */
@@ -235,7 +250,9 @@ export async function assembleDevice(
     const found = legs.isReadOnly
       ? detachFromMetadata(opened.plan, randomUUID())
       : await takeOver(opened, record);
-    const plan = withWriteMostly(matchUnreachableLegs(found, unreachable), writeMostly);
+    const lost = options.isMove === true ? listUnusableLegs(paths, legs, found) : [];
+    const absent = [...new Set([...unreachable, ...lost])];
+    const plan = withWriteMostly(matchUnreachableLegs(found, absent), writeMostly);
     const leftOut = listExcludedLegs(legs, plan);
     legs.setHolder(name);
     const spec = planToSpec(plan, legs.isReadOnly ? CORE_METADATA : metadata);
@@ -272,7 +289,7 @@ export async function assembleDevice(
       plan,
       record,
       predecessor,
-      confirmedLegs: paths.filter((path) => legs.missing.has(path)),
+      confirmedLegs: paths.filter((path) => legs.missing.has(path) || lost.includes(path)),
     };
     return { device: await activateDevice({ ...activation, persistMode }, context), leftOut };
   } catch (error) {

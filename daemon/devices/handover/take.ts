@@ -26,7 +26,7 @@ export async function inspectLegs(
   // `force` leaves out the failed legs that are unusable. The active legs are checked below.
   const opened = await openMirror(
     paths,
-    { force: true, metadata: NATIVE_METADATA, options, writer },
+    { force: true, metadata: NATIVE_METADATA, options, writer, isMove: true },
     context,
   );
   const { legs, plan } = opened;
