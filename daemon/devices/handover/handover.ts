@@ -40,6 +40,7 @@ const GIVE_TIMEOUT_MS = 300_000;
 const ATTACH_TIMEOUT_MS = 10_000;
 /** The number of hosts through which `dmio move` follows the mirror. */
 const MAX_HOPS = 8;
+const LOST_RACE = 'another host has just moved the mirror. Try again';
 
 /** The parts of the device manager that a move needs. */
 export interface HandoverOptions {
@@ -146,6 +147,8 @@ export class Handover implements HandoverService, ForwardingHost {
       this.options.getContext(),
     ).catch((error: unknown) => {
       const { code, message } = toErrorInfo(error);
+      // The epoch is above those of the owners that were found, so the owner has changed since.
+      if (code === 'taken-over') throw new ControlError('busy', LOST_RACE);
       throw new ControlError(
         code,
         `${message}. If the legs have other addresses on this host, specify them with --legs`,
@@ -221,7 +224,7 @@ export class Handover implements HandoverService, ForwardingHost {
       },
     );
     if (state.role !== 'forward' || state.holderId !== sender.id || state.epoch !== epoch)
-      throw new ControlError('busy', 'another host has just moved the mirror. Try again');
+      throw new ControlError('busy', LOST_RACE);
   }
 
   /** Takes a mirror that was granted by an earlier `dmio move`. The caller holds the name lock. */
