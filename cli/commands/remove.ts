@@ -70,12 +70,15 @@ export function addRemove(program: Command): void {
  * After a takeover, the line is a warning instead, because this host's leg states are outdated.
  */
 async function buildRestoreHint(name: string, context: CommandContext): Promise<readonly string[]> {
+  // One connection carries all four queries, because a daemon that has run out of file descriptors
+  // must still be able to remove a device.
+  const connection = context.connect();
   const [{ devices: tables }, { devices }, { devices: infos }, { deps }] = await Promise.all([
-    context.call('table', { name }),
-    context.call('status', { name, waitForStart: true }),
-    context.call('info', { name }),
-    context.call('deps', { name }),
-  ]);
+    connection.call('table', { name }),
+    connection.call('status', { name, waitForStart: true }),
+    connection.call('info', { name }),
+    connection.call('deps', { name }),
+  ]).finally(() => connection.close());
   const table = tables[0]?.lines.join('\n') ?? '';
   const { restart = null } = infos[0] ?? {};
   // Give no hint if the table is unknown, which can happen for a failed device.

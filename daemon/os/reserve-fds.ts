@@ -5,10 +5,11 @@
 import { closeSync, openSync } from 'node:fs';
 
 /**
- * Enough for one management command: a descriptor for its connection, and one for the file in which
- * the daemon saves the resulting state. The reserve is minimal because devices may need the rest.
+ * Enough for `dmio remove`: a descriptor for its connection, one for its previous connection, which
+ * the daemon may not have closed yet, and one for the file in which the daemon saves the resulting
+ * state. The reserve is minimal because devices may need the rest.
  */
-const CONTROL_FDS = 2;
+export const CONTROL_FDS = 3;
 
 /**
  * Runs `work` while holding `CONTROL_FDS` descriptors, and frees those descriptors afterward. If fewer

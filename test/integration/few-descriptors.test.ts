@@ -1,28 +1,55 @@
 // Tests a real daemon that is configured with more devices than its file descriptor limit allows.
 // The excess devices must fail, and the daemon must still accept commands.
-import { writeFileSync } from 'node:fs';
+import { readdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { DAEMON_ARGS, dmio, isReady, startWithWrapper } from '../support/process/programs.ts';
+import { CONTROL_FDS } from '../../daemon/os/reserve-fds.ts';
+import {
+  DAEMON_ARGS,
+  dmio,
+  isReady,
+  startDaemon,
+  startWithWrapper,
+} from '../support/process/programs.ts';
 import { createSparseFile } from '../support/process/nbd-servers.ts';
+import { runSync } from '../support/process/run.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
-/** More devices than the daemon can open under the test's limit of 72 file descriptors. */
-const DEVICES = 40;
-const dir = createTempDir();
-
-it('keeps enough file descriptors for commands when devices exhaust the limit', async () => {
-  const names = Array.from({ length: DEVICES }, (_, i) => `d${i}`);
+/** Creates a directory whose dmiod.toml defines `count` devices, named d0, d1 and so on. */
+function configureDevices(count: number): string {
+  const dir = createTempDir();
+  const names = Array.from({ length: count }, (_, i) => `d${i}`);
   for (const name of names) createSparseFile(join(dir, name), 65536);
   const config = names.map((name) => `[device.${name}]\nlinear = "${join(dir, name)}"\n`);
   writeFileSync(join(dir, 'dmiod.toml'), config.join(''));
+  return dir;
+}
+
+/** Returns the descriptor limit under which the process can open exactly `count` more files. */
+function findLimitThatLeaves(pid: number, count: number): number {
+  const open = new Set(readdirSync(`/proc/${pid}/fd`).map(Number));
+  let limit = 0;
+  for (let free = 0; free < count; limit += 1) if (!open.has(limit)) free += 1;
+  return limit;
+}
+
+it('keeps enough file descriptors for commands when devices exhaust the limit', async () => {
+  const dir = configureDevices(40);
   const ulimitWrapper = ['sh', '-c', 'ulimit -n 72; exec "$@"', 'sh'];
   const daemon = startWithWrapper(ulimitWrapper, dir, ...DAEMON_ARGS, '--config', 'dmiod.toml');
   await daemon.waitUntil(() => isReady(daemon));
-  const { stdout } = dmio(dir, 'ls');
-  expect(stdout).toMatch(/ failed /);
-  // The devices start concurrently, so any of them may be the ones that get the descriptors.
-  const running = /^(d\d+) .* in-sync /m.exec(stdout)?.[1] ?? 'no running device';
-  expect(dmio(dir, 'remove', running)).toMatchObject({ code: 0, stderr: '' });
+  expect(dmio(dir, 'ls').stdout).toMatch(/ failed /);
+  // The devices start concurrently, so d0 may be running or failed.
+  expect(dmio(dir, 'remove', 'd0')).toMatchObject({ code: 0, stderr: '' });
+  expect(await daemon.stop()).toBe(0);
+});
+
+it('removes a running device when only the reserved file descriptors are free', async () => {
+  const dir = configureDevices(2);
+  const daemon = await startDaemon(dir, '--config', 'dmiod.toml');
+  const limit = findLimitThatLeaves(daemon.pid, CONTROL_FDS);
+  expect(runSync(dir, 'prlimit', `--pid=${daemon.pid}`, `--nofile=${limit}`).code).toBe(0);
+  expect(dmio(dir, 'remove', 'd0')).toMatchObject({ code: 0, stderr: '' });
+  expect(dmio(dir, 'ls').stdout).not.toMatch(/^d0 /m);
   expect(await daemon.stop()).toBe(0);
 });
