@@ -53,9 +53,11 @@ const getOptions = async (): Promise<DeviceOptions> => (await status()).options;
 const getResync = async (): Promise<ResyncReport> =>
   JSON.parse(await ok('--json resync data')) as ResyncReport;
 
-/** Writes while the server of leg 1 is stopped, and returns why the mirror ejected that leg. */
+/**
+ * Writes while the server of leg 1 is stopped, and returns why the mirror ejected that leg. After a
+ * restart, the first operation that stalls is a read of the leg's checksums.
+ */
 async function writeToStalledLeg(): Promise<unknown> {
-  await expectIo('data', 'write -P 1 0 64k');
   server.signal('SIGSTOP');
   await expectIo('data', 'write -P 2 0 64k');
   const { legs } = await status();
@@ -141,7 +143,7 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
   slowLeg: {
     args: '--slow-leg eject=4/1',
     value: 'eject=4/1',
-    remote: '&timeout=600',
+    remote: '&timeout=60',
     expectEffect: async () => {
       expect(await writeToStalledLeg()).toMatchObject({ code: 'ejected-as-slow' });
     },

@@ -457,8 +457,8 @@ class LegLatency {
   isSlow = false;
   /** The number of client reads in flight, for the read policy. */
   pendingReads = 0;
-  /** True if the slow-leg monitor found a stalled write or flush at its last check. */
-  hasStalledWrite = false;
+  /** True if the slow-leg monitor found a stalled bio at its last check. */
+  hasStalledBio = false;
   /** The time of the leg's most recent response to any request. */
   lastResponseMs = -Infinity;
   /** The time at which the leg last completed a client read. */

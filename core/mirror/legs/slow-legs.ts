@@ -238,7 +238,7 @@ export class SlowLegMonitor {
     this.hasReads = false;
     this.hasOverdueRead = false;
     for (const { latency } of legs) {
-      latency.hasStalledWrite = false;
+      latency.hasStalledBio = false;
       for (const operation of SYNC_OPERATIONS) latency.sync.samples[operation].stalledMs = 0;
     }
     ioClient.forEachInFlight(this.inspectBio);
@@ -249,8 +249,9 @@ export class SlowLegMonitor {
     );
     for (const leg of legs) {
       this.abandonIfStalled(leg);
-      const isReadCandidate = (this.hasReads || hasRecentRead) && isReadable(leg);
-      if (isReadCandidate) this.probeIfDue(leg);
+      // Without probes, one slow read would count against the leg for as long as clients only write.
+      const hasSlowReads = leg.latency.isSlow && leg.latency.readMs >= MIN_REPORTED_GAP_MS;
+      if ((this.hasReads || hasRecentRead || hasSlowReads) && isReadable(leg)) this.probeIfDue(leg);
       else if (this.isEjected(leg)) this.probeEjectedIfDue(leg);
     }
     if (this.probeWaiters.length > 0)
@@ -264,7 +265,7 @@ export class SlowLegMonitor {
    */
   private readonly inspectBio = (bio: InFlightBio): void => {
     const { request } = bio;
-    if (request?.op === REQ_OP.WRITE || request?.op === REQ_OP.FLUSH) this.inspectWrite(bio);
+    this.recordIfStalled(bio);
     if (request === null || request.op !== REQ_OP.READ || request.bufferRef === null) return;
     this.hasReads = true;
     const [region] = request.regions;
@@ -274,23 +275,29 @@ export class SlowLegMonitor {
   };
 
   /**
-   * Records the age of a write or flush in flight. A stalled leg completes nothing and so produces
-   * no latency samples, which is why the age of a stalled operation counts as its latency.
+   * Records the age of a stalled read, write or flush. A stalled leg completes nothing and so
+   * produces no latency samples, which is why that age counts as its latency. The mirror's own reads
+   * count too, because a client write may be waiting for a read of checksums.
    */
-  private inspectWrite(bio: InFlightBio): void {
+  private recordIfStalled(bio: InFlightBio): void {
     const ageMs = this.nowMs - bio.submittedMs;
     const device = ageMs < STALL_MS ? undefined : bio.request?.regions[bio.tag]?.device;
     const leg = device === undefined ? null : this.mirror.findLegByDevice(device);
     if (leg === null) return;
     const { latency } = leg;
     const operation = classifySyncOperation(this.mirror, leg, bio);
-    if (operation === null) latency.writeMs = Math.max(latency.writeMs, ageMs);
-    else if (ageMs < STALL_MS + latency.sync.allowanceMs) return;
-    else {
+    if (operation !== null) {
+      if (ageMs < STALL_MS + latency.sync.allowanceMs) return;
       const samples = latency.sync.samples[operation];
       samples.stalledMs = Math.max(samples.stalledMs, ageMs);
-    }
-    latency.hasStalledWrite = true;
+    } else if (bio.request?.op === REQ_OP.WRITE) {
+      latency.writeMs = Math.max(latency.writeMs, ageMs);
+    } else if (bio.request?.op === REQ_OP.READ) {
+      latency.readMs = Math.max(latency.readMs, ageMs);
+      // Probe the other legs, which may have no read latency to compare with yet.
+      this.hasReads ||= leg.isActive;
+    } else return;
+    latency.hasStalledBio = true;
   }
 
   /**
@@ -442,13 +449,13 @@ export class SlowLegMonitor {
   }
 
   /**
-   * Stops waiting for the bios of an ejected leg once a write or flush among them has stalled. That
-   * can happen after the ejection, if the leg was already slow before it stopped responding. Probes
-   * are not abandoned, because their duration shows whether the leg has recovered.
+   * Stops waiting for the bios of an ejected leg once one of them has stalled. That can happen after
+   * the ejection, if the leg was already slow before it stopped responding. Probes are not
+   * abandoned, because their duration shows whether the leg has recovered.
    */
   private abandonIfStalled(leg: Leg): void {
     const slowState = this.slowStates.get(leg);
-    if (slowState?.hasEarlierBios !== true || !leg.latency.hasStalledWrite || leg.isActive) return;
+    if (slowState?.hasEarlierBios !== true || !leg.latency.hasStalledBio || leg.isActive) return;
     slowState.hasEarlierBios = false;
     abandonLegBios(this.mirror, leg, 'the leg is too slow');
   }
@@ -463,7 +470,23 @@ export class SlowLegMonitor {
       (other) =>
         other === leg || (other.reportedState === 'in-sync' && !other.health.isUnreachable),
     );
-    return areOthersHealthy && !holdsLastCopy(this.mirror, leg);
+    return areOthersHealthy && !holdsLastCopy(this.mirror, leg) && this.areOthersResponding(leg);
+  }
+
+  /**
+   * Returns true if the other legs have no old bio in flight, or if `leg` has a clearly older one.
+   * The latencies describe the past. If the faster leg has just stopped responding, its latency is
+   * still low, and ejecting `leg` would leave clients waiting for a stalled last leg.
+   */
+  private areOthersResponding(leg: Leg): boolean {
+    let legAgeMs = 0;
+    let otherAgeMs = 0;
+    this.mirror.ioClient.forEachInFlight(({ request, tag, submittedMs }) => {
+      const ageMs = this.nowMs - submittedMs;
+      if (request?.regions[tag]?.device === leg.device) legAgeMs = Math.max(legAgeMs, ageMs);
+      else otherAgeMs = Math.max(otherAgeMs, ageMs);
+    });
+    return otherAgeMs < Math.max(MIN_REPORTED_GAP_MS, legAgeMs - MIN_REPORTED_GAP_MS);
   }
 
   /**

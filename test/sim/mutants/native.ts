@@ -35,6 +35,8 @@ import { runLiveCopy } from '../scenarios/live-copy.ts';
 import { forgottenLossMutant } from './faults.ts';
 import { genLegChangeOptions, genOptions, withMetadataFaults } from '../harness/options.ts';
 import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
+import { runStallAfterSlow } from '../scenarios/stall-after-slow.ts';
+import { SlowLegMonitor } from '../../../core/mirror/legs/slow-legs.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 
 type ErrnoCallback = (errno: number) => void;
@@ -135,6 +137,9 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     'rely on a dirty bit when only the first of two ejections is durable',
     230,
     commitOutdatedUpdates,
+  ),
+  mutantFactory(runStallAfterSlow)('eject a slow leg while the other leg is stalled', 1, () =>
+    patchMethod(SlowLegMonitor.prototype, 'areOthersResponding', () => true),
   ),
   metadataFaultMutant(
     'acknowledge a write after a superblock update that failed on a second leg',

@@ -37,6 +37,7 @@ import {
   withMetadataFaults,
   type SimOptions,
 } from '../harness/options.ts';
+import { runStallAfterSlow } from '../scenarios/stall-after-slow.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runChecksumCoverage } from '../scenarios/checksum-coverage.ts';
 import { runCorruption } from '../scenarios/corruption.ts';
@@ -128,6 +129,7 @@ export const SCENARIO_KINDS = {
   'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),
   'live-copies': scriptedKind(0, 300, runLiveCopy),
   'slow-copies': scriptedKind(0, 4, runSlowResync),
+  'stall-after-slow': scriptedKind(0, 50, runStallAfterSlow),
   'sync-outage': scriptedKind(0, 100, runSyncOutage),
 } as const satisfies Readonly<Record<string, ScenarioKind>>;
 export type KindName = keyof typeof SCENARIO_KINDS;

@@ -9,6 +9,7 @@ import { IoOrigin } from '../../../core/block/buffer-ref.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { runTaskNow } from '../../../core/block/task.ts';
+import { readSectors } from '../../../core/mirror/format/read.ts';
 import { writeRange } from '../../../core/mirror/format/write.ts';
 import { detachDevice, failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
@@ -164,22 +165,69 @@ describe('with a policy that ejects slow legs', () => {
   });
 
   it('stops waiting for a write that stalls on a leg just before the leg is ejected', () => {
-    const { mirror, a, read, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 1000 } });
-    write(mirror);
+    const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 1000 } });
+    // The slow writes cause the ejection, at a time when the last write has not stalled yet.
+    for (let i = 0; i < 4; i += 1) {
+      a.stall();
+      write(mirror);
+      advanceTime(250);
+      a.release();
+      runUntilIdle(mirror.loop);
+    }
     a.stall();
-    // The stalled reads cause the ejection, at a time when the write does not count as stalled yet.
-    const readFor = (ms: number): void => {
-      for (let i = 0; i < ms; i += 10) {
-        read();
-        advanceTime(10);
-      }
-    };
-    readFor(700);
     const pending = write(mirror);
-    readFor(600);
+    advanceTime(600);
     expect([mirror.legs[0]?.state, pending.errno]).toEqual(['failed', -1]);
     advanceTime(1000);
     expect(pending.errno).toBe(0);
+  });
+
+  it('ejects the leg that has stopped responding, not a leg that was slower before', () => {
+    const { mirror, a, b, advanceTime } = createFixture({ slowLeg: { times: 4, ms: 1000 } });
+    a.stall();
+    write(mirror);
+    advanceTime(300);
+    a.release();
+    advanceTime(10);
+    write(mirror);
+    advanceTime(200);
+    b.stall();
+    const pending = write(mirror);
+    advanceTime(4000);
+    expect(mirror.legs.map(({ state }) => state)).toEqual(['in-sync', 'failed']);
+    expect(pending.errno).toBe(0);
+  });
+
+  /** Reads one sector of the device as the mirror itself does, for example to load checksums. */
+  function readMetadata(mirror: MirrorDevice, device: MemoryDevice): { isDone: boolean } {
+    const result = { isDone: false };
+    runTaskNow(readSectors(mirror.ioClient, device, 0, 1), () => {
+      result.isDone = true;
+    });
+    runUntilIdle(mirror.loop);
+    return result;
+  }
+
+  it("ejects a leg that stalls on one of the mirror's own reads", () => {
+    const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 1000 } });
+    a.stall();
+    const read = readMetadata(mirror, a);
+    advanceTime(3000);
+    expect([mirror.legs[0]?.state, read.isDone]).toEqual(['failed', true]);
+  });
+
+  it('keeps a leg that had one slow read while clients only write', () => {
+    const { mirror, a, b, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 3000 } });
+    readMetadata(mirror, b);
+    a.stall();
+    readMetadata(mirror, a);
+    advanceTime(500);
+    a.release();
+    for (let i = 0; i < 1000; i += 1) {
+      advanceTime(10);
+      write(mirror);
+    }
+    expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'in-sync', slow: false });
   });
 
   it('clears the slow flag when the device of an ejected leg is detached, so that it can be re-added', () => {
