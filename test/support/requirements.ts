@@ -53,11 +53,6 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'qemu-io', debianPackage: 'qemu-utils', reason: 'writes and verifies data patterns' },
   { command: 'qemu-nbd', debianPackage: 'qemu-utils', reason: 'serves remote legs' },
   {
-    command: 'nbd-client',
-    debianPackage: 'nbd-client',
-    reason: 'performs the handshake for /dev/nbdN',
-  },
-  {
     command: 'openssl',
     debianPackage: 'openssl',
     reason: 'creates certificates and acts as a plain TLS client',
@@ -163,6 +158,11 @@ export const KUBERNETES_REQUIREMENTS: readonly Requirement[] = [
 const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
   ...PACKAGE_REQUIREMENTS,
+  {
+    command: 'nbd-client',
+    debianPackage: 'nbd-client',
+    reason: 'performs the handshake for /dev/nbdN',
+  },
   { command: 'nbd-server', debianPackage: 'nbd-server', reason: 'serves remote legs' },
   {
     command: 'promtool',
