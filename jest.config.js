@@ -159,7 +159,10 @@ const TIERS = {
       ]),
       {
         ...nodeEngine,
-        testMatch: [...nodeEngine.testMatch, ...onlyInLongRun(['integration/takeover'])],
+        testMatch: [
+          ...nodeEngine.testMatch,
+          ...onlyInLongRun(['integration/takeover', 'integration/move']),
+        ],
       },
     ],
   },
@@ -170,7 +173,13 @@ const TIERS = {
     roots: ['<rootDir>/dist/test/vm'],
     testMatch: [
       ...toPatterns(['vm/**/*']),
-      ...onlyInLongRun(['vm/install', 'vm/power-cut-core', 'vm/dm-mirror-power-cut']),
+      ...onlyInLongRun([
+        'vm/install',
+        'vm/power-cut-core',
+        'vm/dm-mirror-power-cut',
+        'vm/file-systems',
+        'vm/pair',
+      ]),
     ],
     testPathIgnorePatterns: ['/node_modules/'],
     // This only catches a guest that prints forever. The harness stops a silent guest much sooner.

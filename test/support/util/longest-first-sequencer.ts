@@ -16,6 +16,7 @@ const SLOWEST_TESTS: readonly string[] = [
   'repository/static-checks',
   'cluster/cluster',
   'integration/model',
+  'integration/fail-every-step',
   'sim/swarm',
   'commands/stacked-unavailable',
   'commands/hot-plug',
@@ -36,18 +37,19 @@ const SLOWEST_TESTS: readonly string[] = [
   'integration/stress',
   'kubernetes/chart',
   // npm run test:vm, where each file boots a virtual machine
-  'vm/attach',
-  'vm/host',
   'vm/disks',
-  'vm/boot',
+  'vm/host',
+  'vm/attach',
+  'vm/package',
   'vm/install',
-  'vm/tutorial',
   'vm/snapshots',
   'vm/pair',
-  'vm/restart',
-  'vm/package',
+  'vm/boot',
   'vm/power-cut-native',
+  'vm/dm-mirror',
   'vm/readme',
+  'vm/tutorial',
+  'vm/restart',
 ];
 
 interface TestFile {
