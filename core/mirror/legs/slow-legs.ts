@@ -165,6 +165,10 @@ export class SlowLegMonitor {
       : { ...slowdown, sinceMs: slowState.sinceMs };
   }
 
+  private get hasEjectionPolicy(): boolean {
+    return this.mirror.settings.slowLeg !== undefined;
+  }
+
   /**
    * Returns true if the leg was ejected for being slow, and has not since recovered, been re-added,
    * been failed manually or lost its device.
@@ -249,8 +253,9 @@ export class SlowLegMonitor {
     );
     for (const leg of legs) {
       this.abandonIfStalled(leg);
-      // Without probes, one slow read would count against the leg for as long as clients only write.
-      const hasSlowReads = leg.latency.isSlow && leg.latency.readMs >= MIN_REPORTED_GAP_MS;
+      // Without probes, one slow read would get the leg ejected while clients only write.
+      const { isSlow, readMs } = leg.latency;
+      const hasSlowReads = this.hasEjectionPolicy && isSlow && readMs >= MIN_REPORTED_GAP_MS;
       if ((this.hasReads || hasRecentRead || hasSlowReads) && isReadable(leg)) this.probeIfDue(leg);
       else if (this.isEjected(leg)) this.probeEjectedIfDue(leg);
     }
@@ -275,9 +280,9 @@ export class SlowLegMonitor {
   };
 
   /**
-   * Records the age of a stalled read, write or flush. A stalled leg completes nothing and so
-   * produces no latency samples, which is why that age counts as its latency. The mirror's own reads
-   * count too, because a client write may be waiting for a read of checksums.
+   * Records the age of a stalled bio. A stalled leg completes nothing and so produces no latency
+   * samples, which is why that age counts as its latency. Reads count only if the leg can be
+   * ejected, because that releases a client write that waits for a read of checksums.
    */
   private recordIfStalled(bio: InFlightBio): void {
     const ageMs = this.nowMs - bio.submittedMs;
@@ -292,7 +297,7 @@ export class SlowLegMonitor {
       samples.stalledMs = Math.max(samples.stalledMs, ageMs);
     } else if (bio.request?.op === REQ_OP.WRITE) {
       latency.writeMs = Math.max(latency.writeMs, ageMs);
-    } else if (bio.request?.op === REQ_OP.READ) {
+    } else if (bio.request?.op === REQ_OP.READ && this.hasEjectionPolicy) {
       latency.readMs = Math.max(latency.readMs, ageMs);
       // Probe the other legs, which may have no read latency to compare with yet.
       this.hasReads ||= leg.isActive;
@@ -497,9 +502,8 @@ export class SlowLegMonitor {
     const isReported = this.slowStates.get(leg)?.isReported === true;
     this.slowStates.delete(leg);
     leg.latency.isSlow = false;
-    // Emit no recovery event for an inactive leg, because that leg has not recovered and its
-    // failure has already been reported.
-    if (isReported && leg.isActive)
+    // Emit no recovery event for an inactive or unreachable leg, because that leg has not recovered.
+    if (isReported && leg.isActive && !leg.health.isUnreachable)
       this.mirror.emit({ kind: 'leg-latency-recovered', leg: leg.name });
   }
 

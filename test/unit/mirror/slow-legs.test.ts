@@ -143,6 +143,18 @@ it('reports a leg that has been slow for ten seconds, and reports its recovery',
   expect(getMirrorStatus(mirror).legs.map((leg) => leg.slow)).toEqual([false, false]);
 });
 
+it('reports no recovery when a slow leg becomes unreachable', () => {
+  const { mirror, a, advanceTime, events } = createFixture();
+  a.stall();
+  submitToMirror(mirror, REQ_OP.WRITE);
+  advanceTime(12_000);
+  mirror.heartbeat.markUnreachable(at(mirror.legs, 0), { code: 'unreachable' });
+  advanceTime(1000);
+  const kinds = events.map(({ kind }) => kind);
+  expect(kinds).toContain('leg-slow');
+  expect(kinds).not.toContain('leg-latency-recovered');
+});
+
 describe('with a policy that ejects slow legs', () => {
   const write = (mirror: MirrorDevice): RequestResult => submitToMirror(mirror, REQ_OP.WRITE);
 
