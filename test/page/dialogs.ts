@@ -7,8 +7,8 @@ export const OVERWRITE = '#dialog-overwrite';
 const ERROR = '[role=dialog] [role=alert]';
 
 /**
- * Waits for an element and clicks it. Clicks the element instead of its coordinates, because a
- * status update may move the element.
+ * Waits for an element and clicks it. Use this instead of `page.click`, which clicks coordinates and
+ * can miss, because a status update may move the element and a dialog slides in by 24 pixels.
  */
 export async function click(page: Page, selector: string): Promise<void> {
   await page.waitForSelector(selector);
@@ -38,7 +38,7 @@ export async function fill(page: Page, field: string, text: string): Promise<voi
 
 /** Submits the dialog, and returns the error that the dialog shows, or null if the dialog closes. */
 async function submitAndWait(page: Page): Promise<string | null> {
-  await page.click(SUBMIT);
+  await click(page, SUBMIT);
   await page.waitForFunction(
     (button, error) =>
       document.querySelector(button) === null ||
