@@ -64,10 +64,10 @@ try {
   // The new leg needs two samples, 15 seconds apart, before the charts show its throughput.
   await sleep(30_000);
   // End the picture below the snapshots.
-  const { bottom } = await page.$eval('table[aria-label=Snapshots]', (table) => ({
-    bottom: table.getBoundingClientRect().bottom,
+  const { bottom } = await page.$eval('.pf-v6-c-card:has(table[aria-label=Snapshots])', (card) => ({
+    bottom: card.getBoundingClientRect().bottom,
   }));
-  const clip = { x: 0, y: 0, width: 1120, height: Math.round(bottom) + 30 };
+  const clip = { x: 0, y: 0, width: 1120, height: Math.round(bottom) + 8 };
   await page.screenshot({ path: join(ROOT, 'docs/cockpit.png'), clip });
 
   await page.setViewport({ width: 1120, height: 850 });
