@@ -243,8 +243,21 @@ describeAsRoot('a reused disk', () => {
     return readHead(image);
   }
 
+  /**
+   * Waits until the status reports other data on a disk, and returns that status. A later status may
+   * lack the report, because a disk that appears during a re-add attempt is examined a second time.
+   */
+  async function waitForOtherData(disk = ''): Promise<string> {
+    let text = '';
+    await waitUntil(async () => {
+      text = await ok('status data');
+      return text.includes(`${disk} contains other data`);
+    });
+    return text;
+  }
+
   async function expectLeftAlone(index: number, image: string, content: Buffer): Promise<void> {
-    await waitUntil(async () => /contains other data/.test(await ok('status data')));
+    await waitForOtherData();
     await expectPattern(7, 8, 1);
     expect(readHead(image).equals(content)).toBe(true);
     await ok(`leg re-add data ${index} --force`);
@@ -323,8 +336,7 @@ describeAsRoot('a reused disk', () => {
     await waitForState('degraded');
     const b = plug('b');
     const link = disks.get('b')?.link ?? '';
-    await waitUntil(async () => (await ok('status data')).includes(`${b} contains other data`));
-    expect(await ok('status data')).toContain(`run: dmio leg re-add data ${link} --force`);
+    expect(await waitForOtherData(b)).toContain(`run: dmio leg re-add data ${link} --force`);
     await expectRefused(5, /name the disk as/, 'leg re-add data --force', old);
     expect(readHead('b').equals(content)).toBe(true);
     await ok('leg re-add data --force', link);
@@ -355,8 +367,7 @@ describeAsRoot('a reused disk', () => {
   it('does not overwrite the good disk even if the operator has started the mirror from it', async () => {
     const { a, good } = await startFromReusedDisk();
     await ok('assemble', a);
-    const b = plug('b');
-    await waitUntil(async () => (await ok('status data')).includes(`${b} contains other data`));
+    await waitForOtherData(plug('b'));
     expect(readHead('b').equals(good)).toBe(true);
   });
 
@@ -371,9 +382,8 @@ describeAsRoot('a reused disk', () => {
     await start('re-add-delay = 0.2');
     await waitForState('degraded');
     plug('b');
-    await waitUntil(async () => /contains other data/.test(await ok('status data')));
     const [, remove = '', assemble = ''] =
-      /instead, run: dmio (.*?) && dmio (.*?)\. /.exec(await ok('status data')) ?? [];
+      /instead, run: dmio (.*?) && dmio (.*?)\. /.exec(await waitForOtherData()) ?? [];
     await ok(remove);
     await ok(assemble);
     await expectPattern(7, 8, 1);
