@@ -244,8 +244,9 @@ describeAsRoot('a reused disk', () => {
   }
 
   /**
-   * Waits until the status reports other data on a disk, and returns that status. A later status may
-   * lack the report, because a disk that appears during a re-add attempt is examined a second time.
+   * Waits until `dmio status` reports that `disk` (by default, any disk) contains other data, and
+   * returns that output. Do not run the command again for the message: if a disk appears during a
+   * re-add attempt, the daemon examines the disk a second time and omits the message meanwhile.
    */
   async function waitForOtherData(disk = ''): Promise<string> {
     let text = '';
