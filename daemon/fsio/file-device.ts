@@ -35,7 +35,7 @@ import { toOpenError } from './open-error.ts';
 import { nextOpenId } from './open-id.ts';
 import { createHoleMap, type HoleMap } from '../os/hole-map.ts';
 import { refineDiskErrno } from './removed-disk.ts';
-import { isMetadataWritePastEof } from './truncation.ts';
+import { checkMetadataWrite } from './truncation.ts';
 import { DiskWriteCounter } from './disk-write-counter.ts';
 import { POOL_LIMITS, type CallLimit, type LimitedCall } from './call-limit.ts';
 import { isRemoteFilesystem, type Storage } from '../os/filesystem.ts';
@@ -366,12 +366,11 @@ export class FileDevice implements BlockDevice {
   submit(bio: Bio): void {
     assert(!this.isClosed, 'a bio for a closed file');
     this.inFlightCount += 1;
-    const error = bioError(this, bio);
+    let error = bioError(this, bio);
+    if (error === 0 && !this.isRemoteFs) error = checkMetadataWrite(this.file.fd, bio);
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
     if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
     else if (bio.op === REQ_OP.FLUSH) this.queueSync(bio);
-    else if (!this.isRemoteFs && isMetadataWritePastEof(this.file.fd, bio))
-      this.endBio(bio, ERRNO.ENXIO);
     else if (this.isMetaBusy && this.isBufferedMetaWrite(bio)) this.metaWaiting.push(bio);
     else if (this.file.inlineReader?.tryRead(bio) === true) this.endBio(bio, ERRNO.OK);
     else this.transfer(bio);

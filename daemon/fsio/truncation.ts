@@ -4,19 +4,25 @@
  */
 
 import { fstatSync } from 'node:fs';
+import { ERRNO } from '../../core/base/errno.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
+import { toErrno } from '../os/system-error.ts';
 
 /**
- * Returns true if the bio (block I/O request) would write metadata beyond the current end of a
- * regular file. Such a write must fail, because it would restore the file's size and leave
- * undetectable holes where the data was. Do not call this on a network or FUSE filesystem, where
- * fstat(2) can block.
+ * Returns ENXIO if the bio would write metadata beyond the current end of a regular file, and
+ * otherwise 0. Such a write must fail, because it would restore the file's size and leave
+ * undetectable holes where the data was. Returns the errno of fstat(2) if the size is unknown, as on
+ * an XFS that has shut down. Do not call this on a network or FUSE filesystem, where fstat can block.
  */
-export function isMetadataWritePastEof(fd: number, { op, flags, sector, sectors }: Bio): boolean {
-  if ((flags & REQ_FLAG.META) === 0 || op === REQ_OP.READ || op === REQ_OP.FLUSH) return false;
-  // eslint-disable-next-line no-restricted-syntax -- reads the cached inode of a local file
-  const stats = fstatSync(fd);
-  return stats.isFile() && stats.size < sectorsToBytes(sector + sectors);
+export function checkMetadataWrite(fd: number, { op, flags, sector, sectors }: Bio): number {
+  if ((flags & REQ_FLAG.META) === 0 || op === REQ_OP.READ || op === REQ_OP.FLUSH) return ERRNO.OK;
+  try {
+    // eslint-disable-next-line no-restricted-syntax -- reads the cached inode of a local file
+    const stats = fstatSync(fd);
+    return stats.isFile() && stats.size < sectorsToBytes(sector + sectors) ? ERRNO.ENXIO : ERRNO.OK;
+  } catch (error) {
+    return toErrno(error);
+  }
 }

@@ -42,7 +42,7 @@ import { CallLimits, type CallLimit } from '../fsio/call-limit.ts';
 import { IOVEC_BYTES, type RingMemory } from './memory.ts';
 import type { IoUring } from './ring.ts';
 import { refineDiskErrno } from '../fsio/removed-disk.ts';
-import { isMetadataWritePastEof } from '../fsio/truncation.ts';
+import { checkMetadataWrite } from '../fsio/truncation.ts';
 import { DiskWriteCounter } from '../fsio/disk-write-counter.ts';
 import { SyncBatcher } from './sync-batcher.ts';
 import { setDirect } from './syscall.ts';
@@ -258,11 +258,10 @@ export class UringDevice implements BlockDevice {
    */
   submit(bio: Bio): void {
     this.pending += 1;
-    const error = bioError(this, bio);
+    let error = bioError(this, bio);
+    if (error === 0 && !this.isRemoteFs) error = checkMetadataWrite(this.fd, bio);
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
     if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
-    else if (!this.isRemoteFs && isMetadataWritePastEof(this.fd, bio))
-      this.endBio(bio, ERRNO.ENXIO);
     else if (bio.op === REQ_OP.FLUSH) this.sync.enqueue(bio);
     else this.transfer(bio);
   }
