@@ -451,6 +451,23 @@ export class OpenLegs {
   }
 
   /**
+   * Checks that no other mirror is connected to one of `paths` as its owner. Call this before any
+   * check that `--force` overrides, so that no message suggests overwriting a leg that is in use.
+   * @throws ControlError with code `busy`
+   */
+  checkNotInUse(paths: readonly string[] = this.openPaths): void {
+    for (const path of paths) {
+      const owner = this.getOwner(path);
+      if (owner?.isConnected !== true || owner.id === this.writer.id) continue;
+      throw new ControlError(
+        'busy',
+        `leg ${path} is in use by a running mirror on host ${owner.host}. Remove that mirror or the ` +
+          'leg there first. If that host has failed, run dmio owner NAME --clear --force on the server of the leg',
+      );
+    }
+  }
+
+  /**
    * Checks that a device which claims no legs, such as a linear device, may write to its legs.
    * @throws ControlError with code `busy` if another mirror owns a leg
    */

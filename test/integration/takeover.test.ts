@@ -282,6 +282,38 @@ it('lets no other client write to a leg until its mirror or the leg is removed',
   expect(await a.isDiskWritable()).toBe(true);
 });
 
+it('refuses to overwrite a leg of a running mirror, even by force', async () => {
+  const [a, b] = await startTwoHosts();
+  await create(a, a.leg, b.leg);
+  const oracle = new WriteOracle(MIB);
+  await a.write(oracle);
+  await b.ok(`create other --mirror ${b.dir}/x.img ${b.dir}/y.img --size 8M`);
+  for (const line of [
+    `create two --mirror ${a.leg} ${b.leg}`,
+    `create two --mirror ${a.leg} ${b.leg} --force`,
+    `create two --mirror ${b.dir}/new.img ${b.leg} --size 8M --force`,
+    `create two --mirror ${a.leg} --metadata external:${b.dir} --force`,
+    `leg add other ${a.leg}`,
+    `leg add other ${a.leg} --force`,
+    `leg replace other 0 ${a.leg} --force`,
+  ]) {
+    const { code, stderr } = await b.dmio(line);
+    expect({ line, code, stderr }).toEqual({
+      line,
+      code: 5,
+      stderr: expect.stringContaining('is in use by a running mirror on host') as unknown,
+    });
+  }
+  expect((await b.dmio(`zero-superblock ${a.leg} --force`)).code).not.toBe(0);
+  await a.write(oracle);
+  expect((await a.status()).state).toBe('in-sync');
+  expect([a, b].flatMap(({ data }) => oracle.findViolations(data))).toEqual([]);
+
+  // The remedy that the message gives for a failed host.
+  await b.ok('owner disk --clear --force');
+  await b.ok(`create two --mirror ${b.leg} --force`);
+});
+
 it('starts with a leg on its own socket after a shutdown and after a crash', async () => {
   const [a, b] = await startTwoHosts();
   await create(a, a.leg, b.leg, '--on-peer-loss wait-for-fence');

@@ -48,8 +48,8 @@ export interface CreateResult {
 
 /**
  * Creates and starts a device, or starts the existing mirror on the legs if the request allows
- * that. A new mirror also takes over its remote legs from any other host, and erases the metadata
- * of other mirrors from the legs.
+ * that. A new mirror also takes over its remote legs from any owner that is not connected, and erases
+ * the metadata of other mirrors from the legs.
  * @throws ControlError if the request is invalid, would destroy data, or fails. Created files are
  *   then deleted and overwritten sectors restored, as far as the storage allows. The legs are always closed.
  */
@@ -133,6 +133,7 @@ async function prepareMirror(
   const mode = selectMode(metadata, legs.isReadOnly);
   const adopted = await mode.adopt?.(creation);
   if (adopted) return adopted;
+  if (!legs.isReadOnly) legs.checkNotInUse();
   checkRequestNotStale(request, legs, context.store);
   const source = marked.find(({ path }) => path === listSpecPaths(request)[0]);
   const wasReopened = await keepSourceBlockSize(request, legs, source?.metadata);

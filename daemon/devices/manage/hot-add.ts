@@ -185,6 +185,9 @@ export class LegHotAdder {
   ): Promise<ValidatedLeg> {
     const { context } = this;
     const force = initiator === 'force';
+    // Only an unforced re-add may displace a connected owner. The checks below then show that the leg
+    // is this mirror's own, and the owner is the host that served the mirror before a failover.
+    if (force || typeof mode === 'object') context.currentLegs.checkNotInUse([path]);
     if (typeof mode === 'object') {
       const foreignMetadata = await findLegsWithMetadata(context.currentLegs, [path]);
       await checkNotAlias(context, path, foreignMetadata);
