@@ -26,15 +26,11 @@ export function addMove(program: Command): void {
     .option(
       '--legs <URI...>',
       "this host's addresses for the legs (default: derived from those of the serving host)",
-    )
-    .option(
-      '--uri <URI>',
-      'address at which the serving host reaches this device (default: the server of a leg, or a listening address)',
     );
   withExample(command, 'dmio move data');
-  command.action(async (name: string, { legs, uri }: { legs?: string[]; uri?: string }) => {
+  command.action(async (name: string, { legs }: { legs?: string[] }) => {
     const context = new CommandContext(command);
-    const report = await context.call('move', { name, legs, uri });
+    const report = await context.call('move', { name, legs });
     context.print(report, [escapeControlChars(formatMove(report))]);
   });
 }

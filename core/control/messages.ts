@@ -164,8 +164,6 @@ const COMMAND_ARGS = {
     name: z.string(),
     /** This host's names for the legs. By default, they are derived from those of the serving host. */
     legs: z.array(z.string()).min(1).optional(),
-    /** The URI at which the serving host reaches the device, if that host cannot find it. */
-    uri: z.string().optional(),
   }),
   ls: noArgs,
   /**

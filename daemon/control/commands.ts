@@ -115,8 +115,7 @@ const COMMANDS: Commands = {
     };
   },
   move: (args, { manager }) => {
-    for (const uri of [...(args.legs ?? []), ...(args.uri === undefined ? [] : [args.uri])])
-      checkNbdUri(uri);
+    for (const uri of args.legs ?? []) checkNbdUri(uri);
     return manager.handover.move(args);
   },
   /** Returns the name, size, target type, state and URI of every device. */

@@ -6,11 +6,12 @@
 import type { WriterDecision } from '../../core/nbd/directory.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
 import type { ClientRegistry } from './client-registry.ts';
-import { isInternalClient, type ForwarderIdentity } from './client.ts';
+import { isInternalClient, type ClientIdentity, type ForwarderIdentity } from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 
 /** The connection on which a HANDOVER message has arrived. */
-export interface HandoverPeer {
+export interface HandoverSender {
+  readonly client: ClientIdentity;
   /** Marks the connection as that of a forwarder which is about to open the export. */
   admit(forwarder: ForwarderIdentity): void;
 }
@@ -18,7 +19,7 @@ export interface HandoverPeer {
 /** The device manager's side. `name` is always the name of an existing export. */
 export interface HandoverService {
   /** Returns the answer to a HANDOVER message. Never rejects. */
-  answer(name: string, message: Uint8Array, peer: HandoverPeer): Promise<Uint8Array>;
+  answer(name: string, message: Uint8Array, sender: HandoverSender): Promise<Uint8Array>;
   /** Returns the serving host if the device forwards its clients, and otherwise undefined. */
   findServingHost(name: string): string | undefined;
   /** Returns true if the device forwards its clients, and the serving host lets them only read. */
@@ -64,7 +65,8 @@ export class ForwardingHandshakes {
       connection.identity = { ...connection.identity, forwarder };
       visit.name = name;
     };
-    visit.delay = this.service?.answer(name, message, { admit }).then((bytes) => {
+    const sender = { client: connection.identity, admit };
+    visit.delay = this.service?.answer(name, message, sender).then((bytes) => {
       visit.answer = bytes;
       visit.delay = undefined;
     });

@@ -381,6 +381,11 @@ export class DeviceRecordWriter {
     return loadDeviceRecord(this.fileContent, this.stateFiles);
   }
 
+  /** The paths of a mirror's current legs, including failed and missing ones. */
+  get legPaths(): readonly string[] {
+    return this.legs.map(({ path }) => path);
+  }
+
   /**
    * The content to write. A mirror's spec is updated to list the current legs. Empty keys,
    * and keys and write stamps of paths that the mirror no longer uses, are omitted.

@@ -4,7 +4,7 @@
  * TLS thread. client-config.ts shares the helpers for reading and validating files.
  */
 import { createPrivateKey, X509Certificate } from 'node:crypto';
-import { readFileSync } from 'node:fs';
+import { readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 import { createSecureContext } from 'node:tls';
 import { ControlError } from '../../core/control/error.ts';
@@ -194,7 +194,7 @@ function parsePsk(file: string, text: string): TlsCredentials['psk'] {
  */
 export function readCredentialFile(file: string): string {
   try {
-    return readFileSync(file, 'utf8');
+    return readRegularFile(file);
   } catch (error) {
     const reason = getErrorCode(error) === 'ENOENT' ? 'no such file' : describeError(error);
     throw tlsConfigError(`${file}: ${reason}`);
@@ -204,7 +204,13 @@ export function readCredentialFile(file: string): string {
 /** Returns the text of a file such as a revocation list, or null if the file does not exist. */
 export function readOptionalPem(file: string): string | null {
   const remedy = 'Correct the permissions of the file and its directory';
-  return readState({ path: file, kind: 'TLS file', remedy }, (path) => readFileSync(path, 'utf8'));
+  return readState({ path: file, kind: 'TLS file', remedy }, readRegularFile);
+}
+
+/** Refuses a FIFO or a device node, because reading one could block the daemon or never end. */
+function readRegularFile(path: string): string {
+  if (!statSync(path).isFile()) throw new Error('not a regular file');
+  return readFileSync(path, 'utf8');
 }
 
 export function tlsConfigError(message: string): ControlError {

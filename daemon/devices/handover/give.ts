@@ -83,7 +83,7 @@ export function listPortableOptions(options: GivenOptions): GivenOptions {
 }
 
 /**
- * Answers `check`, without disturbing any client.
+ * Answers `check`, without disturbing any client. `uris` must come from `confineUri`.
  * @throws ControlError if the mirror cannot move, or if this host could not forward to the destination
  */
 export async function offerMirror(
@@ -106,7 +106,7 @@ export async function offerMirror(
   const tried = [...new Set([...besideLegs, ...uris])].join(', ');
   throw new ControlError(
     'not-movable',
-    `it could not forward its clients afterward, because it does not find this host at ${tried}. Specify this host's address with --uri`,
+    `it could not forward its clients afterward, because it does not find this host at ${tried}. Add a leg that this host serves, and try again`,
   );
 }
 

@@ -19,9 +19,10 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { MoveReport } from '../../../core/control/status.ts';
 import { translateUri } from '../../../core/handover/addresses.ts';
 import { chooseEpoch, mayGrant } from '../../../core/handover/rules.ts';
-import type { HandoverPeer, HandoverService } from '../../net/forwarding.ts';
+import type { HandoverSender, HandoverService } from '../../net/forwarding.ts';
 import type { NbdServer } from '../../net/server.ts';
 import { describeError, toErrorInfo } from '../../os/system-error.ts';
+import { listDevicePaths } from '../../table/spec.ts';
 import { activateDevice } from '../assemble/activate.ts';
 import { assembleDevice, type AssembleResult, type OpenedMirror } from '../assemble/assemble.ts';
 import type { DeviceContext, ForwardingHost } from '../context.ts';
@@ -31,6 +32,7 @@ import { openNoLegs, withServedProperties, type Forwarding } from './forwarding.
 import { becomeForwarder, grantMirror, listPortableOptions, offerMirror } from './give.ts';
 import { ask, decodeRequest, encodeMessage, MAX_OFFERED_URIS, NoAnswerError } from './messages.ts';
 import type { HandoverAnswer, HandoverRequest, HostState, MoveOffer } from './messages.ts';
+import { checkPeer, confineUri } from './peers.ts';
 import { inspectLegs } from './take.ts';
 
 /** The source probes addresses for `check`, and flushes for `give`. */
@@ -110,7 +112,7 @@ export class Handover implements HandoverService, ForwardingHost {
    * Moves the mirror of a forwarder to this host. Does nothing if this host already serves it.
    * @throws ControlError. Unless the message says otherwise, the other host still serves the mirror.
    */
-  async move({ name, ...addresses }: CommandArgs<'move'>): Promise<MoveReport> {
+  async move({ name, legs }: CommandArgs<'move'>): Promise<MoveReport> {
     await this.waitForSwitch(name);
     const device = this.options.devices.getRunning(name);
     const { forwarding } = device;
@@ -118,18 +120,16 @@ export class Handover implements HandoverService, ForwardingHost {
       this.describeState(device);
       return { name, host: hostname(), from: null, pausedMs: 0 };
     }
-    const moved = this.options.withNameLock(name, () =>
-      this.fetchMirror(device, forwarding, addresses),
-    );
+    const moved = this.options.withNameLock(name, () => this.fetchMirror(device, forwarding, legs));
     return { name, host: hostname(), ...(await withAction(`cannot move ${name}`, moved)) };
   }
 
   private async fetchMirror(
     device: Device,
     forwarding: Forwarding,
-    addresses: Omit<CommandArgs<'move'>, 'name'>,
+    givenLegs: CommandArgs<'move'>['legs'],
   ): Promise<Pick<MoveReport, 'from' | 'pausedMs'>> {
-    const found = await this.findSource(device, forwarding, addresses.uri);
+    const found = await this.findSource(device, forwarding);
     const { uri, host: from } = forwarding.record;
     if ('grantedEpoch' in found) {
       const startMs = performance.now();
@@ -137,7 +137,7 @@ export class Handover implements HandoverService, ForwardingHost {
       return { from, pausedMs: Math.round(performance.now() - startMs) };
     }
     const { offer, sourceEpoch } = found;
-    const legs = addresses.legs ?? offer.legs.map((leg) => translateUri(leg, uri));
+    const legs = givenLegs ?? offer.legs.map((leg) => translateUri(leg, uri));
     const options = listPortableOptions(parseOptions(offer.options));
     const getEpoch = (owners: readonly number[]): number => chooseEpoch(sourceEpoch, owners);
     const opened = await inspectLegs(
@@ -174,26 +174,22 @@ export class Handover implements HandoverService, ForwardingHost {
   private async findSource(
     { name }: Device,
     forwarding: Forwarding,
-    ownUri: string | undefined,
   ): Promise<
     { readonly offer: MoveOffer; readonly sourceEpoch: number } | { readonly grantedEpoch: number }
   > {
-    const uris =
-      ownUri === undefined ? this.options.listUris(name).slice(0, MAX_OFFERED_URIS) : [ownUri];
+    const uris = this.options.listUris(name).slice(0, MAX_OFFERED_URIS);
     const request = { action: 'check', ...forwarding.sender, exportName: name, uris } as const;
     for (let hops = 0; hops < MAX_HOPS; hops += 1) {
       const { uri } = forwarding.record;
-      const { state, offer } = await ask(
-        uri,
-        { ...request, uris: [...uris] },
-        { timeoutMs: CHECK_TIMEOUT_MS },
-      ).catch((error: unknown) => {
-        if (!(error instanceof NoAnswerError)) throw error;
-        throw new ControlError(
-          'io',
-          `${error.message}. If that host has failed, power it off, and then run: dmio assemble LEG...`,
-        );
-      });
+      const { state, offer } = await ask(uri, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
+        (error: unknown) => {
+          if (!(error instanceof NoAnswerError)) throw error;
+          throw new ControlError(
+            'io',
+            `${error.message}. If that host has failed, power it off, and then run: dmio assemble LEG...`,
+          );
+        },
+      );
       const decision = await forwarding.learn(uri, state);
       if (decision.action === 'take') return { grantedEpoch: decision.pointer.epoch };
       if (decision.action === 'connect' && offer !== undefined)
@@ -284,13 +280,18 @@ export class Handover implements HandoverService, ForwardingHost {
       : `the mirror was granted to this host, but does not start: ${why}`;
   }
 
-  async answer(name: string, message: Uint8Array, peer: HandoverPeer): Promise<Uint8Array> {
+  async answer(name: string, message: Uint8Array, sender: HandoverSender): Promise<Uint8Array> {
     try {
       const request = decodeRequest(message);
-      await this.waitForSwitch(name);
-      return encodeMessage(
-        await this.carryOut(this.options.devices.getRunning(name), request, peer),
-      );
+      const isMove = request.action === 'check' || request.action === 'give';
+      for (;;) {
+        await this.waitForSwitch(name);
+        const device = this.options.devices.getRunning(name);
+        await checkPeer(sender.client, listLegs(device), isMove && device.forwarding === null);
+        // A switch may have begun during the check.
+        if (!this.switches.has(name) && device === this.findRunning(name))
+          return encodeMessage(await this.carryOut(device, request, sender));
+      }
     } catch (error) {
       const { code, message: why } = toErrorInfo(error);
       return encodeMessage({ error: { code, message: `host ${hostname()} refuses: ${why}` } });
@@ -301,12 +302,14 @@ export class Handover implements HandoverService, ForwardingHost {
   private async carryOut(
     device: Device,
     request: HandoverRequest,
-    peer: HandoverPeer,
+    sender: HandoverSender,
   ): Promise<HandoverAnswer> {
     const { name } = device;
     const { server } = this.options;
     const state = this.describeState(device);
     if (state.role === 'forward') return { state };
+    const confine = (uri: string): string | null =>
+      confineUri(uri, sender.client, listLegs(device));
     switch (request.action) {
       case 'identify':
         return { state };
@@ -314,7 +317,7 @@ export class Handover implements HandoverService, ForwardingHost {
         server.forwarding.forgetForwarders(name, request.id);
         return { state };
       case 'open':
-        peer.admit({ id: request.id, host: request.host, hasWriters: request.hasWriters });
+        sender.admit({ id: request.id, host: request.host, hasWriters: request.hasWriters });
         return { state };
       case 'admit-one':
         server.clients.admitOne(name);
@@ -325,10 +328,21 @@ export class Handover implements HandoverService, ForwardingHost {
             'busy',
             'another operation is in progress. Try again when it has finished',
           );
-        return { state, offer: await offerMirror(device, request, this.options.getContext()) };
-      case 'give':
+        return {
+          state,
+          offer: await offerMirror(
+            device,
+            { ...request, uris: request.uris.flatMap((uri) => confine(uri) ?? []) },
+            this.options.getContext(),
+          ),
+        };
+      case 'give': {
         if (!mayGrant(state, { holderId: request.id, epoch: request.epoch })) return { state };
-        return { state: this.describeState(await this.give(device, request)) };
+        const returnUri = confine(request.returnUri);
+        if (returnUri === null)
+          throw new ControlError('not-movable', `${request.returnUri} is not on the sender's host`);
+        return { state: this.describeState(await this.give(device, { ...request, returnUri })) };
+      }
     }
   }
 
@@ -481,6 +495,11 @@ export class Handover implements HandoverService, ForwardingHost {
   private findForwarding(name: string): Forwarding | null {
     return this.findRunning(name)?.forwarding ?? null;
   }
+}
+
+/** Returns the legs of a mirror without a call to its I/O thread, which may be blocked. */
+function listLegs({ recordWriter, definition }: Device): readonly string[] {
+  return recordWriter?.legPaths ?? listDevicePaths(definition.spec);
 }
 
 /** Puts `action`, such as "cannot move data", in front of the message of a failure. */
