@@ -75,6 +75,7 @@ const ON_BOTH_ENGINES = [
   'integration/bad-client',
   'integration/bad-leg',
   'integration/block-device',
+  'integration/dead-file-system',
   'integration/engine',
   'integration/few-descriptors',
   'integration/frozen-filesystem',

@@ -5,6 +5,7 @@
  */
 
 import type { Command } from 'commander';
+import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import {
   buildOptions,
@@ -35,6 +36,8 @@ export function addRemove(program: Command): void {
         legs is not erased, and dmio prints the command that starts the device again. A device that is
         defined in the configuration file returns at the next restart or reload unless you also remove
         it from that file.
+
+        If the final flush fails, the device is still removed, and the exit status is 1.
       `),
     )
     .argument('<NAME>', 'name of the device')
@@ -58,6 +61,11 @@ export function addRemove(program: Command): void {
       ...(report.warnings ?? []),
       ...(report.inConfig ? [] : restoreHint),
     ]);
+    if (report.flushError === undefined) return;
+    throw new ControlError(
+      'io',
+      `${name} was removed, but ${report.flushError}. Writes since the last successful flush may be lost. Check the legs and the data before you use them again`,
+    );
   });
 }
 

@@ -360,6 +360,8 @@ export interface RemoveReport {
   readonly notInSync: readonly { readonly leg: string; readonly state: LegState }[];
   /** Present if the server of a remote leg could not be told that the leg is no longer in use. */
   readonly warnings?: Warnings;
+  /** Present if the final flush has failed or has not finished. The device is removed anyway. */
+  readonly flushError?: string;
 }
 
 /**

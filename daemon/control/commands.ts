@@ -112,6 +112,7 @@ const COMMANDS: Commands = {
       inConfig: isConfigured(name),
       notInSync,
       ...(warnings.length > 0 && { warnings }),
+      ...(removed.flushError !== null && { flushError: removed.flushError }),
     };
   },
   move: (args, { manager }) => {

@@ -109,20 +109,21 @@ export class ClosingDevices {
 
   /**
    * Flushes a device that is no longer exported, and closes the legs. Resolves when the data is
-   * durable and the legs are closed, or when a leg stops responding. In the latter case, a warning
-   * is logged and closing continues in the background. Errors are logged, not thrown. A device that
-   * still has a holder is left open, with the same warning.
+   * durable and the legs are closed, or when a leg stops responding. In the latter case, closing
+   * continues in the background. A device that still has a holder is left open. That happens only at
+   * the daemon's shutdown, when the holder could not finish its I/O.
    * @param isExiting true at the daemon's shutdown, when nothing can continue in the background. A
    *   mirror then gets the time to fail a hung leg, so that it can close the others.
+   * @returns null if the final flush has succeeded, and otherwise the reason.
+   *   A flush that has not finished has not succeeded.
    */
-  async close(device: Device, isExiting = false): Promise<void> {
+  async close(device: Device, isExiting = false): Promise<string | null> {
     const { name, exported, holder } = device;
     const isBusy = exported.requestsInFlight > 0;
-    // Close the device only if no upper device (its holder) still uses it as a leg. A holder
-    // remains only at daemon shutdown, when the upper device could not finish its I/O.
+    const outcome = { flushError: 'the final flush has not finished' as string | null };
     if (holder === null) {
       this.closing.set(name, device);
-      const flushed = this.shutDown(device);
+      const flushed = this.shutDown(device).then((error) => (outcome.flushError = error));
       const legs = { areIdle: false };
       const idleReleased = flushed.then(() => this.logCloseError(device, device.releaseIdleLegs()));
       const released = idleReleased.then(() =>
@@ -139,13 +140,15 @@ export class ClosingDevices {
         await Promise.race([idleReleased, sleep(STAMP_TIMEOUT_MS, undefined, { ref: false })]);
       const waitForRelease = (timeoutMs: number): Promise<boolean> =>
         Promise.race([released, sleep(timeoutMs, false, { ref: false })]);
-      if (await waitForRelease(isDone ? RELEASE_TIMEOUT_MS : 0)) return;
-      if (await waitForRelease(legs.areIdle ? STAMP_TIMEOUT_MS : 0)) return;
+      const isReleased =
+        (await waitForRelease(isDone ? RELEASE_TIMEOUT_MS : 0)) ||
+        (await waitForRelease(legs.areIdle ? STAMP_TIMEOUT_MS : 0));
+      if (isReleased) return outcome.flushError;
     }
-    // Warn that the device could not be closed in time or still has a holder. If client requests
-    // are still in flight, the mirror is not marked as cleanly stopped, so the next start resyncs
-    // the dirty regions.
+    // If client requests are still in flight, the mirror is not marked as cleanly stopped, so the
+    // next start resyncs the dirty regions.
     this.log.warn({ device: name }, 'device stopped with requests in flight');
+    return outcome.flushError;
   }
 
   /** Closes the legs of a device whose I/O thread has crashed. An error is only logged. */
@@ -169,19 +172,20 @@ export class ClosingDevices {
   }
 
   /**
-   * Flushes and stops the device, and logs any error. In a daemon without a state directory, also
-   * fills `finalStates`.
+   * Flushes and stops the device. Logs and returns the reason for a failure, or returns null. In a
+   * daemon without a state directory, also fills `finalStates`.
    */
-  private async shutDown(device: Device): Promise<void> {
-    const errorText = await device.shutDown().catch(describeError);
+  private async shutDown(device: Device): Promise<string | null> {
+    const errorText = (await device.shutDown().catch(describeError)) ?? null;
     this.finishedSteps += 1;
-    if (errorText !== undefined) this.log.error({ device: device.name }, errorText);
+    if (errorText !== null) this.log.error({ device: device.name }, errorText);
     const { capabilities, recordWriter, runner } = device;
-    if (recordWriter !== null) return;
+    if (recordWriter !== null) return errorText;
     const finalStates = capabilities.isVolatile
       ? await runner.call('get-leg-states', null).catch(() => null)
       : null;
     this.finalStates.set(device.name, finalStates);
+    return errorText;
   }
 
   /**

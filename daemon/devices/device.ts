@@ -441,11 +441,16 @@ export class Device {
   /**
    * Stops leg changes, waits for client requests to complete, flushes the device, and marks a
    * mirror as clean. Returns an error message for the log, or undefined if all data is durable.
+   *
+   * The result of the flush does not count if the legs are read-only, or after a takeover. The legs
+   * then belong to another host, which has received every acknowledged write and flushes them.
    */
   async shutDown(): Promise<string | undefined> {
     await this.stopLegChanges();
     await this.exported.beginShutdown();
-    return describeShutdownError(await this.runner.drainAndStop());
+    const errno = await this.runner.drainAndStop();
+    const isExempt = this.currentLegs.isReadOnly || this.state.kind === 'taken-over';
+    return isExempt ? undefined : describeShutdownError(errno);
   }
 
   /**

@@ -112,6 +112,8 @@ export class DeviceManager {
   private readonly nameLock = new NameLock();
   private readonly notifier = new ChangeNotifier();
   private readonly events: EventLog;
+  /** The devices whose final flush has failed during the shutdown. */
+  private readonly unflushed: string[] = [];
   /** The view of the devices that `checkCommand` needs. */
   readonly gate: GateHost = {
     getRunning: (name) => this.devices.getRunning(name),
@@ -450,8 +452,9 @@ export class DeviceManager {
    * Disconnects a device from the kernel and all clients, stops the device, and deletes the record.
    * The recorded leg states are preserved if they are the only evidence of a stale leg, or if a
    * device in the config file will need them (checks/ownership.ts). The data on the legs is not
-   * changed. Returns the final leg states of a mirror (otherwise null), and a warning for each
-   * export that could not be released.
+   * changed. Returns the final leg states of a mirror (otherwise null), a warning for each export
+   * that could not be released, and the result of the final flush. A failed flush does not prevent
+   * the removal, because a device with dead legs could otherwise never be removed.
    * @throws ControlError with code `no-device`; with code `busy` if the device has a holder, or has
    *   clients and `force` is false; with code `would-lose-data` if `force` is false and only the
    *   record says where the metadata of a grown leg is; with code `io` if the record cannot be
@@ -461,7 +464,11 @@ export class DeviceManager {
     name: string,
     force: boolean,
     detach: DetachCallback,
-  ): Promise<{ readonly lastState: DeviceRecord['mirror']; readonly warnings: readonly string[] }> {
+  ): Promise<{
+    readonly lastState: DeviceRecord['mirror'];
+    readonly warnings: readonly string[];
+    readonly flushError: string | null;
+  }> {
     const entry = this.devices.getOrThrow(name);
     const { clients } = this.server;
     // Forwarding hosts send their clients to the host that has taken over.
@@ -479,22 +486,21 @@ export class DeviceManager {
         this.devices.delete(name);
         this.publish(name, { kind: 'device-removed', leg: null });
       });
-      return { lastState: entry.record?.mirror ?? null, warnings };
+      return { lastState: entry.record?.mirror ?? null, warnings, flushError: null };
     }
     // A command that waits for an unreachable leg would otherwise hold the lock indefinitely.
     if (force && entry.holder === null && this.nameLock.has(name))
       await entry.runner.call('abort-wait-for-last-legs', null);
-    let lastState: DeviceRecord['mirror'] = null;
-    await this.withNameLock(name, async () => {
+    return this.withNameLock(name, async () => {
       await checkNotInUse(entry, force);
       if (!force) await checkNoGrownLegs(entry);
       await detach();
       const { currentLegs, capabilities } = entry;
       const isTagged = capabilities.isOnLegs && !currentLegs.isReadOnly;
       const disks = currentLegs.openPaths.filter((leg) => isTagged && isOpenDisk(currentLegs, leg));
-      await this.stop(entry);
+      const flushError = await this.stop(entry);
       const record = entry.recordWriter?.current ?? null;
-      lastState = record?.mirror ?? null;
+      const lastState = record?.mirror ?? this.closing.finalStates.get(name) ?? null;
       try {
         await removeDeviceRecord(this.options, name, entry.recordWriter, force);
       } catch (error) {
@@ -507,8 +513,8 @@ export class DeviceManager {
       await this.options.server.owners.onExportRemoved(name);
       await clients.forget(name);
       this.publish(name, { kind: 'device-removed', leg: null });
+      return { lastState, warnings, flushError };
     });
-    return { lastState: lastState ?? this.closing.finalStates.get(name) ?? null, warnings };
   }
 
   /**
@@ -542,7 +548,7 @@ export class DeviceManager {
     const entry = this.devices.get(name);
     if (!(entry instanceof Device)) return;
     await this.server.disconnectAll(name, drainMs);
-    await this.unexportAndClose(entry, drainMs);
+    if ((await this.unexportAndClose(entry, drainMs)) !== null) this.unflushed.push(name);
   }
 
   /** Returns the paths of the legs that each running device has open, by device name. */
@@ -554,9 +560,13 @@ export class DeviceManager {
   /**
    * Stops all devices, upper devices first, and keeps their records. Remaining clients get
    * `drainMs` to complete their requests. Finally waits a limited time for the event log to be
-   * written.
+   * written. Returns the names of the devices whose final flush has failed, here or in `stopEarly`.
    */
-  async stopAll(drainMs: number): Promise<void> {
+  async stopAll(drainMs: number): Promise<readonly string[]> {
+    const stop = async (device: Device): Promise<void> => {
+      if ((await this.unexportAndClose(device, drainMs, true)) !== null)
+        this.unflushed.push(device.name);
+    };
     await Promise.all(this.devices.listRunning().map((device) => device.stopLegChanges()));
     for (;;) {
       const running = this.devices.listRunning();
@@ -566,11 +576,10 @@ export class DeviceManager {
       const topDevices = running.filter(({ holder }) => holder === null);
       const next = topDevices.length > 0 ? topDevices : running;
       const queue = new DeviceQueue();
-      await Promise.all(
-        next.map((one) => queue.run(() => this.unexportAndClose(one, drainMs, true))),
-      );
+      await Promise.all(next.map((one) => queue.run(() => stop(one))));
     }
     await withChangeTimeout(this.events.flush());
+    return this.unflushed;
   }
 
   /**
@@ -636,7 +645,7 @@ export class DeviceManager {
    * nothing if the device has a holder or clients, is attached, or has no record. If the restart
    * fails, the device is listed as failed.
    * @throws ControlError with code `busy` if the device or one below it is suspended or has an
-   *   inactive table
+   *   inactive table; with code `io` if the flush before the restart fails
    */
   private async moveToThread(device: Device, thread: DataThread): Promise<void> {
     const { name, recordWriter } = device;
@@ -646,8 +655,10 @@ export class DeviceManager {
     if (this.options.getAttachedPath(name) !== undefined) return;
     checkRestartable(`dm:${name}`, device);
     await this.withNameLock(name, async () => {
-      await this.stop(device);
+      const flushError = await this.stop(device);
       await this.startFromRecord(recordWriter.current, thread);
+      if (flushError !== null)
+        throw new ControlError('io', `leg dm:${name}: ${flushError}. Recent writes may be lost`);
     });
   }
 
@@ -934,29 +945,30 @@ export class DeviceManager {
 
   /**
    * Discards any inactive table, resumes the device if it is suspended, and then unexports and
-   * closes it. The record is kept.
+   * closes it. The record is kept. Returns the result of `ClosingDevices.close`.
    */
-  private async stop(device: Device): Promise<void> {
+  private async stop(device: Device): Promise<string | null> {
     await resumeForShutdown(device, this.options.log);
-    await this.unexportAndClose(device, REMOVE_DRAIN_MS);
+    return this.unexportAndClose(device, REMOVE_DRAIN_MS);
   }
 
   /**
    * Removes the NBD export after giving clients `drainMs` to finish, unlists the device, flushes it
-   * and closes the legs. For `isExiting`, see `ClosingDevices.close`.
+   * and closes the legs. For `isExiting` and the result, see `ClosingDevices.close`.
    */
   private async unexportAndClose(
     device: Device,
     drainMs: number,
     isExiting = false,
-  ): Promise<void> {
+  ): Promise<string | null> {
     const { name } = device;
     await this.options.server.removeExport(name, drainMs);
     this.devices.delete(name);
     this.notifier.notify(name);
-    await this.closing.close(device, isExiting);
+    const flushError = await this.closing.close(device, isExiting);
     // A device without a record will not start again, so nothing else would release its legs.
     if (device.recordWriter === null) await device.currentLegs.releaseClaims();
+    return flushError;
   }
 
   /**

@@ -129,7 +129,7 @@ export class Daemon {
   private metrics: MetricsServer | null = null;
   /** Resolves when the first attempt to start each device has succeeded or failed. */
   started: Promise<void> = Promise.resolve();
-  private stopping: Promise<void> | undefined;
+  private stopping: Promise<readonly string[]> | undefined;
   private isUnlocked = false;
   /** Aborted when the shutdown begins. */
   private readonly running = new AbortController();
@@ -439,8 +439,9 @@ export class Daemon {
    * clean. Also closes all sockets and unlocks the state directory. Repeated calls return the same
    * promise.
    * @param drainMs the time that in-flight NBD requests get to complete
+   * @returns the names of the devices whose final flush has failed
    */
-  stop(drainMs: number = DRAIN_MS): Promise<void> {
+  stop(drainMs: number = DRAIN_MS): Promise<readonly string[]> {
     this.stopping ??= this.shutDown(drainMs);
     return this.stopping;
   }
@@ -449,7 +450,7 @@ export class Daemon {
    * Performs the steps of `stop`. Suspended devices are resumed first, so that their requests can
    * complete.
    */
-  private async shutDown(drainMs: number): Promise<void> {
+  private async shutDown(drainMs: number): Promise<readonly string[]> {
     this.running.abort();
     this.lateLegs.stop();
     this.lateDisks.stop();
@@ -467,8 +468,9 @@ export class Daemon {
       for (const name of [...ownClients.keys()].reverse())
         await this.manager.stopEarly(name, drainMs);
     });
-    await this.manager.stopAll(0);
+    const unflushed = await this.manager.stopAll(0);
     this.unlock();
+    return unflushed;
   }
 
   /**

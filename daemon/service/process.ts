@@ -132,7 +132,7 @@ export interface RunOptions {
  *
  * Returns EXIT.DONE after a clean shutdown. Logs an error and returns EXIT.FAILED in these cases:
  *
- * - `daemon.stop` fails.
+ * - `daemon.stop` fails, or the final flush of a device does.
  * - SIGTERM or SIGINT arrives during shutdown, whatever started the shutdown.
  * - The counter `daemon.progress()` does not change for `stopTimeoutMs`.
  *
@@ -181,9 +181,14 @@ export async function runUntilStopped(
       }
     }, stopTimeoutMs / STOP_PROGRESS_CHECKS).unref();
     daemon.stop().then(
-      () => {
-        log.info({}, 'stopped');
-        exit(EXIT.DONE);
+      (unflushed) => {
+        if (unflushed.length === 0) log.info({}, 'stopped');
+        else
+          log.error(
+            { devices: unflushed.join(' ') },
+            'stopped, but the final flush failed, so recent writes may be lost',
+          );
+        exit(unflushed.length === 0 ? EXIT.DONE : EXIT.FAILED);
       },
       (error: unknown) => {
         log.error({ error: String(error) }, 'shutdown failed');

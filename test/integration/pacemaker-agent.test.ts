@@ -84,6 +84,32 @@ it('removes a running device, and then reports it as stopped', () => {
   expectStopped();
 });
 
+it('reports a stop as successful if only the final flush has failed, and logs that', async () => {
+  sandbox.ok('remove', 'data');
+  const script = ['get_size=echo 1M', 'pread=head -c $3 /dev/zero', 'pwrite=cat >/dev/null'];
+  const server = await createNbdkit(
+    sandbox.dir,
+    'remote',
+    'eval',
+    ...script,
+    'flush=exit 1',
+  ).start();
+  try {
+    sandbox.ok(
+      'create',
+      'data',
+      '--table',
+      `0 2048 linear nbd+unix:///?socket=${sandbox.path('remote.sock')} 0`,
+    );
+    const { code, stderr } = runAgent('stop');
+    expect(code).toBe(OCF.SUCCESS);
+    expect(stderr).toContain('data was removed, but the final flush');
+    expectStopped();
+  } finally {
+    await server.kill();
+  }
+});
+
 it('fails while the control socket of a running daemon is deleted, under any spelling of its path', async () => {
   rmSync(sandbox.path('control.sock'));
   expectUnknownState();

@@ -9,14 +9,12 @@ import { ClosingDevices } from '../../../daemon/devices/close.ts';
 /**
  * Closes a fake device. While `close` waits, it polls the device's progress counter every 10 ms.
  * The counter advances for the first `progressPolls` polls, and the device's flush completes at the
- * fifth poll. Returns the number of polls, and whether the flush had completed when `close`
- * returned.
+ * fifth poll. Returns the number of polls, and whether `close` has reported a successful flush.
  */
 async function closeBusyDevice(
   progressPolls: number,
 ): Promise<readonly [polls: number, isFlushed: boolean]> {
   let polls = 0;
-  let isFlushed = false;
   let completeFlush: () => void = () => undefined;
   const device = {
     name: 'data',
@@ -24,13 +22,7 @@ async function closeBusyDevice(
     exported: { requestsInFlight: 1 },
     recordWriter: {},
     definition: {},
-    shutDown: () =>
-      new Promise<void>((done) => {
-        completeFlush = () => {
-          isFlushed = true;
-          done();
-        };
-      }),
+    shutDown: () => new Promise<void>((done) => (completeFlush = done)),
     releaseIdleLegs: () => Promise.resolve(),
     releaseLegs: () => Promise.resolve(),
     progress: () => {
@@ -39,8 +31,8 @@ async function closeBusyDevice(
       return Math.min(polls, progressPolls);
     },
   } satisfies Partial<Record<keyof Device, unknown>>;
-  await new ClosingDevices(SILENT_LOG, 10).close(device as unknown as Device);
-  return [polls, isFlushed];
+  const flushError = await new ClosingDevices(SILENT_LOG, 10).close(device as unknown as Device);
+  return [polls, flushError === null];
 }
 
 it('waits for the device as long as its legs make progress', async () => {

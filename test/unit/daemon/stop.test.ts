@@ -23,7 +23,7 @@ async function runStop(
   let extensions = 0;
   let completeFlush: () => void = () => undefined;
   const daemon = {
-    stop: () => new Promise<void>((done) => (completeFlush = done)),
+    stop: () => new Promise<string[]>((done) => (completeFlush = () => done([]))),
     progress: () => {
       polls += 1;
       if (polls === 40) completeFlush();
