@@ -21,6 +21,7 @@ import {
   waitForSync,
   runIo,
   ok,
+  removeUnflushed,
   path,
   expectRefused,
   restart,
@@ -146,7 +147,7 @@ it('can be stopped, started, removed and assembled while waiting for the peer', 
   expect((await status()).waitsFor).toEqual([remoteUri()]);
   const errors = runIo('data', 'write -P 1 0 4k');
   await waitUntil(async () => (await status()).connections > 0);
-  await ok('remove data --force');
+  await removeUnflushed('data');
   expect(await errors).toHaveLength(1);
   expect(await ok('assemble a.img --on-peer-loss wait')).toContain('I/O is suspended until');
   await ok('confirm-fenced data 1 --force');
@@ -190,5 +191,5 @@ it('waits for the last leg beyond four timeouts, until it returns or the mirror 
   await waitUntilUnreachable();
   await expectRefused(5, 'busy with another operation', 'remove data --force');
   await suspended;
-  await ok('remove data --force');
+  await removeUnflushed('data');
 });

@@ -15,6 +15,7 @@ import {
   start,
   dmio,
   ok,
+  removeUnflushed,
   expectRefused,
   status,
   waitUntil,
@@ -40,7 +41,7 @@ it('releases the legs of a removed mirror when its in-flight write completes', a
   // The write gets no reply, because removing the device closes the connection.
   const writing = expect(expectIo('g', 'write -P 7 0 4k')).rejects.toThrow('closed');
   await waitUntil(async () => ((await status('g')).regions?.dirty ?? 0) > 0, 'g');
-  await ok('remove g --force');
+  await removeUnflushed('g');
   await expectError({ code: 'no-device' }, 'status g');
   await expectRefused(5, 'device slow is in use as a leg of g', 'remove slow');
   const message =

@@ -267,6 +267,13 @@ export async function expectRefused(
   expect(result).toMatchObject({ code, stdout: '' });
 }
 
+/** Removes a device by force, and expects the report that its final flush has not succeeded. */
+export async function removeUnflushed(name: string): Promise<void> {
+  const { code, stderr } = await dmio(`remove ${name} --force`);
+  expect(stderr).toContain(`${name} was removed, but the final flush`);
+  expect(code).toBe(1);
+}
+
 /**
  * Creates the 16 MiB mirror `data`, with 64 KiB regions, on the new files `a.img` and `b.img`, and
  * waits until it is in sync. `extraArgs` are further options of `dmio create`.
