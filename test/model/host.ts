@@ -35,6 +35,12 @@ export class Host {
     return this.earlierLog + (this.daemon?.stderr ?? '');
   }
 
+  /** The devices that the stopped daemon has reported as not flushed. */
+  get unflushedDevices(): readonly string[] {
+    const report = /"devices":"([^"]*)","msg":"stopped, but/.exec(this.daemon?.stderr ?? '');
+    return report?.[1]?.split(' ') ?? [];
+  }
+
   async start(): Promise<void> {
     const config = join(this.dir, `${this.name}.toml`);
     writeFileSync(config, 're-add-delay = 0.1\n');

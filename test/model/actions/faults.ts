@@ -79,6 +79,20 @@ export async function setTimeouts(
   device.setValues('option legTimeout', [String(options.legTimeout)]);
 }
 
+/**
+ * Checks the exit code after SIGTERM. The anchor lets every final flush succeed, unless the peer-loss
+ * policy keeps a mirror from continuing without a lost leg.
+ */
+function checkCleanStop(world: World, host: Host, exit: unknown): void {
+  const { unflushedDevices } = host;
+  check(exit === Number(unflushedDevices.length > 0), `the daemon has exited with ${String(exit)}`);
+  for (const device of world.devices.filter(({ name }) => unflushedDevices.includes(name)))
+    check(
+      device.isMirror && !device.is('option onPeerLoss', 'continue'),
+      `the final flush of ${device.name} has failed`,
+    );
+}
+
 /** Stops daemons with `signal`, runs `meanwhile`, and starts them again. */
 function planRestart(
   world: World,
@@ -95,8 +109,11 @@ function planRestart(
       const exits = hosts.map((host) => host.stop(signal));
       // A process cannot exit while one of its threads is blocked in a filesystem.
       await world.endFaults(({ isBlocking }) => isBlocking);
-      for (const exit of await Promise.all(exits))
-        check(exit === (signal === 'SIGKILL' ? signal : 0), `the daemon has exited with ${exit}`);
+      for (const [i, host] of hosts.entries()) {
+        const exit = await exits[i];
+        if (signal === 'SIGTERM') checkCleanStop(world, host, exit);
+        else check(exit === signal, `the daemon has exited with ${exit}`);
+      }
       // In a dirty region, a block that matches its checksum on no leg is accepted after a crash.
       for (const damage of devices.flatMap(({ content }) => [...content.damage]))
         damage.isDetectable &&= damage.isRepairable;
