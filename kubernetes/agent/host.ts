@@ -150,7 +150,8 @@ async function readHead(device: string): Promise<Buffer> {
   }
 }
 
-function hasSignature(device: string): Promise<boolean> {
+/** Returns true if blkid recognizes the content of a device. */
+export function hasSignature(device: string): Promise<boolean> {
   return run('blkid', '-p', device).then(
     () => true,
     (error: unknown) => {

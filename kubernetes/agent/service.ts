@@ -8,9 +8,10 @@ import { capability, capacityRange, defineMethod, objectName, required } from '.
 import type { Capability, Service } from '../csi/server.ts';
 import { describeError, DriverError } from '../rules/error.ts';
 import { updateAsPrimary } from '../rules/protocol.ts';
+import { mayFormat } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
 import { findMount, formatIfBlank, growFilesystem, listMounts, run, unmount } from './host.ts';
-import type { Mount } from './host.ts';
+import { hasSignature, type Mount } from './host.ts';
 import { LocalVolume, type AgentContext } from './volume.ts';
 
 const CAPABILITIES = [
@@ -85,9 +86,9 @@ async function stage(
   }
   if (mount === undefined || findMount(path) === undefined) {
     try {
-      if (!volume.status.formatted) {
+      if (mayFormat(volume)) {
         if (mount !== undefined) await formatIfBlank(device, mount.fsType);
-        await updateAsPrimary(local, mirror.epoch, () => ({ formatted: true }));
+        await updateAsPrimary(local, mirror.epoch, () => ({ formatMarker: '' }));
       }
       if (mount === undefined) return device;
       // A restored volume has the UUID of its source, which XFS would refuse.
@@ -97,7 +98,16 @@ async function stage(
         ...(mount.fsType === 'xfs' ? ['nouuid'] : []),
       ];
       await mkdir(path, { recursive: true });
-      await run('mount', '-t', mount.fsType, '-o', flags.join(','), device, path);
+      await run('mount', '-t', mount.fsType, '-o', flags.join(','), device, path).catch(
+        async (error: unknown) => {
+          if (await hasSignature(device)) throw error;
+          throw new DriverError(
+            'FAILED_PRECONDITION',
+            `refusing to run mkfs, because volume ${name} is not new, but its filesystem is unreadable ` +
+              `(${describeError(error)}). Repair the filesystem, restore a snapshot, or create another claim`,
+          );
+        },
+      );
     } catch (error) {
       // The kubelet may never unstage a volume that it could not stage.
       await attacher.detach(name).catch(() => undefined);

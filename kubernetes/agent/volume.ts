@@ -15,7 +15,7 @@ import { describeError, DriverError } from '../rules/error.ts';
 import * as rules from '../rules/node.ts';
 import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
-import { toExportName } from '../rules/volume.ts';
+import { isNew, mayFormat, toExportName } from '../rules/volume.ts';
 import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
 import { hasCode, ignoreCode, listMounts, run, type Attacher, type Daemon } from './host.ts';
 
@@ -119,9 +119,11 @@ export class LocalVolume implements protocol.Ports {
    */
   async acquire(): Promise<{ volume: Volume; mirror: DeviceStatus }> {
     const { api, scheduler } = this.context;
-    const markStaged: protocol.StatusChange = ({ spec, status }) => {
+    const markStaged: protocol.StatusChange = (current) => {
+      const { spec, status } = current;
       if (spec.deleted) throw new DriverError('NOT_FOUND', `volume ${this.name} has been deleted`);
-      if (!status.provisioned) throw new DriverError('ABORTED', `${this.name} is being created`);
+      if (isNew(current) || !status.provisioned)
+        throw new DriverError('ABORTED', `${this.name} is being created`);
       if (status.lossAccepted)
         throw new DriverError('ABORTED', `${this.name} has not started. See the claim's events`);
       return ifChanged(status, { staged: true });
@@ -189,16 +191,15 @@ export class LocalVolume implements protocol.Ports {
     const store = { snapshotSpaceBytes: computeStoreBytes(volume), chunkSizeBytes: CHUNK_BYTES };
     const args = { ...common, ...store, mirror: legs, sizeBytes: spec.sizeBytes };
     const create = (force: boolean) => daemon.call('create', { ...args, assumeClean: true, force });
-    const hasMembers = Object.values(status.legs).includes('member');
-    // dmiod refuses legs that have a superblock, as after the loss of the status.
-    if (!hasMembers && (await ignoreCode('would-lose-data', create(false))) !== undefined) return;
+    const mayCreate = isNew(volume) && !Object.values(status.legs).includes('member');
+    // dmiod refuses legs that have a superblock from an earlier attempt.
+    if (mayCreate && (await ignoreCode('would-lose-data', create(false))) !== undefined) return;
     try {
       await daemon.call('assemble', { ...common, legs });
     } catch (error) {
-      // An interrupted `create` can leave superblocks on only some legs. No pod has used those legs,
-      // because CreateVolume waits for `spec.provisioned`.
+      // An interrupted `create` can leave superblocks on only some legs.
       const isIncomplete = hasCode(error, 'would-lose-data') || hasCode(error, 'bad-leg');
-      if (!isIncomplete || hasMembers || spec.provisioned) throw error;
+      if (!isIncomplete || !mayCreate) throw error;
       await create(true);
     }
   }
@@ -327,15 +328,15 @@ export class LocalVolume implements protocol.Ports {
     if (volume.status.provisioned) return this.updateSnapshots(view);
     // Without a member, a takeover would still require all legs.
     if (volume.status.inSync.length === 0) return;
-    const formatted = await this.copySource(volume);
-    const fields = { provisioned: true, formatted, scrubTimeMs: Date.now() };
+    const formatMarker = (await this.copySource(volume)) ? '' : volume.spec.createMarker;
+    const fields = { provisioned: true, formatMarker, scrubTimeMs: Date.now() };
     await protocol.updateAsPrimary(this, mirror.epoch, () => fields);
   }
 
   /** Copies the source if there is one, and returns true if the content must never be formatted. */
-  private async copySource({ spec: { source, provisioned } }: Volume): Promise<boolean> {
+  private async copySource({ spec: { source } }: Volume): Promise<boolean> {
     const { api, options } = this.context;
-    if (source === undefined || provisioned) return false;
+    if (source === undefined) return false;
     const { status } = await api.readVolume(source.volume);
     const snapshot = status.snapshots[source.snapshot];
     if (snapshot === undefined || snapshot.lost)
@@ -378,8 +379,11 @@ export class LocalVolume implements protocol.Ports {
       if (mount !== undefined) await run('sync', '--file-system', mount.path);
       await daemon.call('snapshot-create', { name, snapshot });
     }
-    const snapshots = rules.reportSnapshots(volume, await list(), volume.status.formatted);
-    await protocol.updateAsPrimary(this, mirror.epoch, (v) => ifChanged(v.status, { snapshots }));
+    const created = await list();
+    // Only a marker that has outlived the snapshot proves that the snapshot has no data of a pod.
+    await protocol.updateAsPrimary(this, mirror.epoch, (v) =>
+      ifChanged(v.status, { snapshots: rules.reportSnapshots(volume, created, !mayFormat(v)) }),
+    );
   }
 }
 

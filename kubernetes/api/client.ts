@@ -3,6 +3,7 @@ import * as k8s from '@kubernetes/client-node';
 
 import { describeError, DriverError } from '../rules/error.ts';
 import type { StatusChange } from '../rules/protocol.ts';
+import { fillMissingStatus } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
 import { API_VERSION, GROUP, nodeSchema, volumeSchema } from './resources.ts';
 import type { DmiodNode, NodeInfo, Nodes, Volume, VolumeSpec } from './resources.ts';
@@ -191,7 +192,7 @@ export class Api {
 }
 
 function parseVolume(object: unknown): Volume {
-  return volumeSchema.parse(object);
+  return fillMissingStatus(volumeSchema.parse(object));
 }
 
 function parseNode({ metadata, status }: k8s.V1Node): Pick<NodeInfo, 'isReady' | 'labels'> {

@@ -16,6 +16,7 @@ export const ACCEPT_DATA_LOSS = `${GROUP}/accept-data-loss`;
 
 const count = z.int().nonnegative();
 const names = z.array(z.string()).default([]);
+const marker = z.string().default('');
 
 const legSchema = z.object({
   id: z.string().describe('Random, and never reused.'),
@@ -34,10 +35,7 @@ export const volumeSpecSchema = z.object({
     .object({ volume: z.string(), snapshot: z.string() })
     .optional()
     .describe('The snapshot from which the volume gets its first content.'),
-  provisioned: z
-    .boolean()
-    .default(false)
-    .describe('Repeats `status.provisioned`, because backup tools restore no status.'),
+  createMarker: marker.describe('Permits creating the mirror, while it equals `metadata.uid`.'),
   snapshots: names,
   deleted: z.boolean().default(false).describe('The legs go with the last snapshot.'),
 });
@@ -70,7 +68,7 @@ export const volumeStatusSchema = z.object({
   resyncing: names.describe('The legs that are being resynced.'),
   resync: z.string().default('').describe('The progress of the resync.'),
   provisioned: z.boolean().default(false).describe('The mirror has its first content.'),
-  formatted: z.boolean().default(false).describe('The driver will never run mkfs again.'),
+  formatMarker: marker.describe('Permits running mkfs, while it equals `metadata.uid`.'),
   sizeBytes: count.default(0),
   storeBytes: count.default(0).describe('The size that the snapshot store should have at least.'),
   snapshots: z.record(z.string(), snapshotSchema).default({}),

@@ -11,7 +11,7 @@ import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
 import { IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/cluster.ts';
 import { describeError } from '../rules/error.ts';
-import { CLONE_PREFIX, isDisposable, isNodeReady } from '../rules/volume.ts';
+import { CLONE_PREFIX, isDisposable, isNew, isNodeReady } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
 import { ControllerService, createLegId } from './service.ts';
 
@@ -105,7 +105,8 @@ export class Controller {
       (this.downSinceMs.get(leg.id) ?? Infinity) < deadlineMs &&
       rules.isLegDown(volume, cluster.nodes, leg);
     const legs = rules.planSpecLegs(cluster, volume, isOverdue, createLegId());
-    return ifChanged(spec, { legs, provisioned: spec.provisioned || status.provisioned });
+    const isCreated = isNew(volume) && status.provisioned;
+    return ifChanged(spec, { legs, ...(isCreated && { createMarker: '' }) });
   }
 
   private async removeCloneSnapshot(name: string, snapshot: string): Promise<void> {

@@ -12,7 +12,7 @@ import { capability, capacityRange, defineMethod, objectName, required } from '.
 import { toObjectName, type Service } from '../csi/server.ts';
 import { chooseNode, findObstacle, getUnprovisionedBytes, type Cluster } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
-import { CLONE_PREFIX, formatQuantity, MIB } from '../rules/volume.ts';
+import { CLONE_PREFIX, formatQuantity, isNew, MIB } from '../rules/volume.ts';
 import { waitFor, type Scheduler } from '../runtime.ts';
 
 const DEFAULT_BYTES = 2 ** 30;
@@ -126,13 +126,13 @@ export class ControllerService {
     const { name, capacityRange: range, volumeContentSource: contentSource } = request;
     const source = toSource(request);
     // One placement at a time, so that each one sees the space that the previous one has taken.
-    const { spec } = await this.scheduler.enqueue('placement', async () => {
-      const existing = await this.api.findVolume(name);
-      if (existing !== undefined) return existing;
-      await this.api.createVolume(name, await this.buildSpec(request, source));
-      return this.waitForVolume(name, () => true);
-    });
+    const volume = await this.scheduler.enqueue('placement', () => this.place(request, source));
+    const { spec } = volume;
     if (spec.deleted) throw new DriverError('ABORTED', `an earlier ${name} is still being deleted`);
+    if (spec.createMarker !== '' && !isNew(volume)) {
+      const reason = 'was restored from a backup of its unfinished creation';
+      throw new DriverError('ALREADY_EXISTS', `volume ${name} ${reason}. Create another claim`);
+    }
     const isSame =
       spec.sizeBytes >= range.requiredBytes &&
       spec.sizeBytes <= (range.limitBytes || Infinity) &&
@@ -141,11 +141,28 @@ export class ControllerService {
       spec.source?.snapshot === source?.snapshot;
     if (!isSame) throw new DriverError('ALREADY_EXISTS', `volume ${name} has other settings`);
     if (source !== undefined) await this.prepareSource(name, source);
-    // Until the spec says this, the primary may create the mirror again and so erase the volume.
-    await this.waitForVolume(name, (volume) => volume.spec.provisioned);
+    // While the marker exists, the primary may create the mirror again and so erase the volume.
+    await this.waitForVolume(name, (current) => current.status.provisioned && !isNew(current));
     const accessibleTopology = [{ segments: SHARED_TOPOLOGY }];
     const capacityBytes = spec.sizeBytes;
     return { volume: { volumeId: name, capacityBytes, contentSource, accessibleTopology } };
+  }
+
+  /**
+   * Returns the volume, after creating it if necessary. That takes two writes, because the marker needs
+   * the object's UID. The second write also adds the legs, so a marker never covers an existing leg.
+   */
+  private async place(request: CreateRequest, source?: Source): Promise<Volume> {
+    const { name } = request;
+    const isPlaced = ({ spec }: Volume) => spec.legs.length > 0 || spec.deleted;
+    const existing = await this.api.findVolume(name);
+    if (existing !== undefined && isPlaced(existing)) return existing;
+    const spec = await this.buildSpec(request, source);
+    await this.api.createVolume(name, { ...spec, legs: [], source: undefined, claim: undefined });
+    await this.api.updateSpec(name, (volume) =>
+      isPlaced(volume) ? undefined : { ...spec, createMarker: volume.metadata.uid ?? '' },
+    );
+    return this.waitForVolume(name, isPlaced);
   }
 
   private async buildSpec(request: CreateRequest, source?: Source): Promise<VolumeSpec> {
@@ -167,7 +184,7 @@ export class ControllerService {
       verifyReads: parameters.verifyReads === 'true',
       claim: claim.includes(undefined) ? undefined : claim.join('/'),
       source,
-      provisioned: false,
+      createMarker: '',
       snapshots: [],
       deleted: false,
     };

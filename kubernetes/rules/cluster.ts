@@ -88,13 +88,13 @@ export function planSpecLegs(
     status.legs[id] === 'deleted' ||
     (!nodes.has(node) && (status.legs[id] === 'removed' || isDisposable(volume)));
   const legs = spec.legs.filter((leg) => !isGone(leg));
-  const hasSource = status.inSync.length === 0 || getAvailableListedLegs(volume, nodes).length > 0;
+  const hasSource = !status.provisioned || getAvailableListedLegs(volume, nodes).length > 0;
   if (isDisposable(volume) || !hasSource || status.lossAccepted) return legs;
   const current = legs.filter(({ retiring }) => retiring !== true);
   for (const old of current) {
     const isUnwanted = nodes.get(old.node)?.evacuate !== false || isRetired(status, old.id);
     // A new volume cannot start without all its legs, and has no data that is worth waiting for.
-    const isBlocking = !status.provisioned && !spec.provisioned && !isNodeReady(nodes, old.node);
+    const isBlocking = !status.provisioned && !isNodeReady(nodes, old.node);
     if (!isUnwanted && !isBlocking && !isLegLost(nodes, old) && !isOverdue(old)) continue;
     const taken = current.filter((leg) => leg !== old).map(({ node }) => node);
     const node = chooseNode(cluster, spec.sizeBytes, taken, (name) => -Number(name === old.node));
@@ -149,7 +149,7 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
   const { spec, status } = volume;
   const [state, text] = describeState(volume, nodes);
   const lost = Object.keys(status.snapshots).filter((name) => status.snapshots[name]?.lost);
-  const isExpanding = status.provisioned && status.sizeBytes < spec.sizeBytes;
+  const isExpanding = status.sizeBytes > 0 && status.sizeBytes < spec.sizeBytes;
   const sentences = [
     text,
     isExpanding && state !== 'Healthy' ? 'The expansion waits until all legs are in sync' : '',

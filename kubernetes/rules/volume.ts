@@ -37,6 +37,31 @@ export function formatQuantity(bytes: number): string {
   return `${value < 100 ? Number(value.toFixed(1)) : Math.round(value)}${units[power] ?? ''}`;
 }
 
+/**
+ * Returns true until the controller removes the marker of CreateVolume, which happens before any pod
+ * gets the volume. A copy of the object has another UID, so no backup can bring the marker back.
+ */
+export function isNew({ metadata, spec }: Volume): boolean {
+  return spec.createMarker === metadata.uid;
+}
+
+/** Returns true if the volume was created empty, and no pod has had access to it. */
+export function mayFormat({ metadata, status }: Volume): boolean {
+  return status.formatMarker === metadata.uid;
+}
+
+/**
+ * Fills in the status of a volume that is not new but has no status, as after a restore from a backup.
+ * Any leg may hold the only current data, so all become members, and none becomes listed.
+ */
+export function fillMissingStatus(volume: Volume): Volume {
+  const { spec, status } = volume;
+  if (status.provisioned || isNew(volume) || spec.legs.length === 0) return volume;
+  const members = Object.fromEntries(spec.legs.map(({ id }) => [id, 'member' as const]));
+  const legs = { ...members, ...status.legs };
+  return { ...volume, status: { ...status, legs, provisioned: true } };
+}
+
 /** Returns true if nothing needs the volume's data anymore. This never becomes false again. */
 export function isDisposable({ spec, status }: Volume): boolean {
   return spec.deleted && spec.snapshots.length === 0 && !status.staged;
@@ -81,5 +106,7 @@ export function sumProvisionedBytes(volumes: readonly Volume[], node: string): n
 /** Says which nodes must return before the volume can start, and what else can be done. */
 export function describeMissingLegs(volume: Volume): string {
   const required = getListedLegs(volume).map(({ node }) => node);
+  if (required.length === 0)
+    return 'no leg is known to be up to date. Bring back all legs, and delete any leg file that is blank';
   return `no up-to-date leg is available. Bring back one of these nodes: ${required.join(', ')}`;
 }

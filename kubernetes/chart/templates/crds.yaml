@@ -82,11 +82,9 @@ spec:
                     - volume
                     - snapshot
                   type: object
-                provisioned:
-                  description: >-
-                    Repeats `status.provisioned`, because backup tools restore
-                    no status.
-                  type: boolean
+                createMarker:
+                  description: Permits creating the mirror, while it equals `metadata.uid`.
+                  type: string
                 snapshots:
                   items:
                     type: string
@@ -153,9 +151,9 @@ spec:
                 provisioned:
                   description: The mirror has its first content.
                   type: boolean
-                formatted:
-                  description: The driver will never run mkfs again.
-                  type: boolean
+                formatMarker:
+                  description: Permits running mkfs, while it equals `metadata.uid`.
+                  type: string
                 sizeBytes:
                   maximum: 9007199254740991
                   minimum: 0

@@ -183,8 +183,9 @@ describeAsRoot('the CSI driver', () => {
     // This sets sb_inprogress, which mkfs.xfs clears only with its last write.
     await runOrThrow('qemu-io', ['-f', 'raw', '-c', 'write -P 1 126 1', device]);
     await node.release('half');
+    const { metadata } = await cluster.readVolume('half');
     await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/half/status`, {
-      status: { formatted: false },
+      status: { formatMarker: metadata.uid },
     });
     expect(findMount(await node.use('half', XFS))?.type).toBe('xfs');
     await node.release('half');

@@ -81,6 +81,10 @@ describe('the replacement of legs', () => {
   it('waits while no up-to-date leg is available', () => {
     expect(plan(createCluster(b, c), createVolume(['A']))).toEqual(createVolume().spec.legs);
   });
+
+  it('waits while no leg is known to be up to date', () => {
+    expect(plan(createCluster(b, c), createVolume([]))).toEqual(createVolume().spec.legs);
+  });
 });
 
 describe('failover', () => {

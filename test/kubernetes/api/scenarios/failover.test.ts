@@ -142,7 +142,7 @@ describeAsRoot('a volume', () => {
     rmSync(join(first.dir, 'data/state/devices/torn.json'));
     await first.powerOn();
     await created;
-    expect((await cluster.readVolume('torn')).spec.provisioned).toBe(true);
+    expect((await cluster.readVolume('torn')).spec.createMarker).toBe('');
     await fill(await first.use('torn'), 1);
     await finish(first, 'torn');
   });
