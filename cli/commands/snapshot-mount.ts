@@ -20,7 +20,8 @@ export function addSnapshotMount(parent: Command): void {
       reflow(`
         Mount the filesystem in a snapshot or a backup image read-only. The journal is replayed in a
         temporary overlay, so that all synced files appear and the source stays unchanged. If there are
-        several filesystems in partitions or LVM volumes, each gets a subdirectory. This requires root.
+        several filesystems in partitions or LVM volumes, each gets a subdirectory. This requires root,
+        and only root can enter the mount. Symbolic links in the mount are not followed.
       `),
     )
     .argument('<NAME@SNAPSHOT|IMAGE>', 'the snapshot, or the path of a raw image')

@@ -20,6 +20,7 @@ import { basename, join, resolve } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { describeError } from '../os/system-error.ts';
+import { mountFilesystem } from './filesystem.ts';
 import { hasDeviceMapper, listMountPoints, Overlay, OVERLAYS_DIRECTORY } from './overlay.ts';
 import { run } from './programs.ts';
 import { openVolumes, type Volume } from './volumes.ts';
@@ -91,7 +92,7 @@ export async function unmountCopy(directory: string, detach: Detach): Promise<vo
   if (!existsSync(overlay.directory))
     throw new ControlError('no-snapshot', 'no snapshot or backup is mounted there');
   try {
-    for (const path of listMountPoints(mountPoint)) run('umount', path);
+    for (const path of [mountPoint, overlay.staging].flatMap(listMountPoints)) run('umount', path);
     await overlay.remove();
   } catch (error) {
     if (!(error instanceof ControlError)) throw error;
@@ -155,13 +156,12 @@ function mountVolumes(overlay: Overlay, mountPoint: string): MountReport {
   const filesystems = volumes.filter(({ usage }) => usage === 'filesystem');
   const isNested = filesystems.length > 1;
   if (isNested)
-    run('mount', '--types=tmpfs', '--options=mode=755,size=64k', overlay.name, mountPoint);
-  const mounts = filesystems.flatMap(({ name, device, type }) => {
+    run('mount', '--types=tmpfs', '--options=mode=700,size=64k', overlay.name, mountPoint);
+  const mounts = filesystems.flatMap((volume) => {
+    const { name, device, type } = volume;
     const path = isNested ? join(mountPoint, basename(name)) : mountPoint;
-    // XFS refuses a UUID that is already mounted.
-    const options = `ro,nosuid,nodev${type === 'xfs' ? ',nouuid' : ''}`;
     try {
-      run('mount', '--mkdir', `--types=${type}`, `--options=${options}`, device, path);
+      mountFilesystem(volume, overlay.staging, path);
       return [{ path, device, type }];
     } catch (error) {
       warnings.push(`skipped ${name}, because ${describeError(error)}`);

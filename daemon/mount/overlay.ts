@@ -60,12 +60,15 @@ export class Overlay {
   readonly directory: string;
   /** The writable copy, as a file or a block device. */
   readonly disk: string;
+  /** Where each filesystem is mounted first. Only root can reach this path. */
+  readonly staging: string;
 
   constructor(mountPoint: string) {
     const id = createHash('sha256').update(mountPoint).digest('hex').slice(0, 12);
     this.name = `dmiod_mount_${id}`;
     this.directory = join(OVERLAYS_DIRECTORY, id);
     this.disk = join(this.directory, 'top/disk');
+    this.staging = join(this.directory, 'staging');
   }
 
   /** Builds the overlay on a block device. */

@@ -2,14 +2,18 @@
 // covers dm-snapshot, LVM and udev.
 import { execFileSync } from 'node:child_process';
 import {
+  chmodSync,
   closeSync,
   existsSync,
   mkdirSync,
   openSync,
   readdirSync,
   readFileSync,
+  readlinkSync,
+  symlinkSync,
   writeFileSync,
 } from 'node:fs';
+import { basename } from 'node:path';
 
 import { dmio as runDmio, startDaemon } from '../support/process/programs.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
@@ -39,6 +43,126 @@ describeAsRoot('dmio snapshot mount', () => {
     }
     expect(runProgram('debugfs', '-cR', 'ls', sandbox.path(name))).not.toContain('note');
   }
+
+  /** Mounts fs.img while `script` replaces a program. The script finds the real program as `$real`. */
+  function mountWith(program: string, script: string) {
+    const real = runProgram('which', program);
+    mkdirSync(sandbox.path('bin'));
+    const text = `#!/bin/bash\nreal=${real}\n${script}\n`;
+    writeFileSync(sandbox.path(`bin/${program}`), text, { mode: 0o755 });
+    const path = `PATH=${sandbox.path('bin')}:${process.env['PATH'] ?? ''}`;
+    const mount = [process.execPath, DMIO, 'snapshot', 'mount', 'fs.img', 'old'];
+    return runSync(sandbox.dir, 'env', path, ...mount);
+  }
+
+  /** Creates fs.img with the file "note", and lets `prepare` change the mounted filesystem. */
+  function createImage(type: string, prepare: (root: string) => void = () => undefined): void {
+    const [image, root] = [sandbox.path('fs.img'), sandbox.path('live')];
+    runProgram('truncate', '-s', type === 'xfs' ? '300M' : '16M', image);
+    runProgram(`mkfs.${type}`, '-q', image);
+    runProgram('mount', '--mkdir', '-o', 'loop', image, root);
+    try {
+      writeFileSync(`${root}/note`, 'private');
+      prepare(root);
+    } finally {
+      runProgram('umount', root);
+    }
+  }
+
+  function editSuperblock(...fields: readonly string[]): void {
+    for (const field of fields)
+      runProgram('debugfs', '-wR', `ssv ${field}`, sandbox.path('fs.img'));
+  }
+
+  const AS_NOBODY = ['--reuid=65534', '--regid=65534', '--clear-groups'];
+  const canNobodyRead = (path: string): boolean =>
+    runSync(sandbox.dir, 'setpriv', ...AS_NOBODY, 'cat', path).code === 0;
+
+  // The command relies on a private parent directory if there is one.
+  beforeEach(() => chmodSync(sandbox.dir, 0o755));
+
+  it.each(['ext2', 'ext4', 'xfs'])('copies the links of %s, but does not follow them', (type) => {
+    writeFileSync(sandbox.path('key'), 'secret');
+    createImage(type, (root) => {
+      symlinkSync(sandbox.dir, `${root}/alice`);
+      writeFileSync(`${root}/program`, '#!/bin/sh\n', { mode: 0o755 });
+    });
+    sandbox.ok('snapshot', 'mount', 'fs.img', 'old');
+    expect(() => read('old/alice/key')).toThrow('ELOOP');
+    expect(() => execFileSync(sandbox.path('old/program'))).toThrow('EACCES');
+    runProgram('cp', '-a', sandbox.path('old/alice'), sandbox.path('copy'));
+    expect(readlinkSync(sandbox.path('copy'))).toBe(sandbox.dir);
+  });
+
+  it.each(['ext4', 'xfs'])('never lets the owner of an immutable %s root enter', (type) => {
+    createImage(type, (root) => {
+      runProgram('chown', '65534', root);
+      runProgram('chattr', '+i', root);
+    });
+    // Try after every call of mount, both the mount point and the path that the call has mounted.
+    const attempt = `setpriv ${AS_NOBODY.join(' ')} cat old/note "\${@: -1}/note" >> stolen`;
+    expect(mountWith('mount', `$real "$@" || exit\n${attempt}\nexit 0`).code).toBe(0);
+    expect(read('stolen')).toBe('');
+    expect(canNobodyRead('old/note')).toBe(false);
+    expect(read('old/note')).toBe('private');
+    expect(() => writeFileSync(sandbox.path('old/new'), '')).toThrow('EROFS');
+  });
+
+  it('ignores the mount options in an ext4 superblock', () => {
+    createImage('ext4');
+    const readOptions = (): string => {
+      sandbox.ok('snapshot', 'mount', 'fs.img', 'old');
+      const device = basename(runProgram('findmnt', '-no', 'SOURCE', sandbox.path('old')));
+      const options = readFileSync(`/proc/fs/ext4/${device}/options`, 'utf8');
+      sandbox.ok('snapshot', 'unmount', 'old');
+      return options;
+    };
+    const expected = readOptions();
+    expect(expected).toContain('errors=remount-ro');
+    // This avoids errors=panic, with which a regression could stop the machine.
+    editSuperblock('mount_opts errors=continue,noblock_validity', 'default_mount_opts 0x500');
+    expect(readOptions()).toBe(expected);
+  });
+
+  it("leaves a host's device alone that the image names as its journal", () => {
+    const [image, journal] = [sandbox.path('fs.img'), sandbox.path('journal.img')];
+    runProgram('mke2fs', '-qb4096', '-O', 'journal_dev', journal, '8M');
+    const loop = runProgram('losetup', '--find', '--show', journal);
+    try {
+      runProgram('mke2fs', '-qb4096', '-t', 'ext4', '-J', `device=${loop}`, image, '16M');
+      const { code, stderr } = dmio('snapshot', 'mount', 'fs.img', 'old');
+      expect([code, stderr]).toEqual([1, expect.stringContaining('journal is on another device')]);
+    } finally {
+      runProgram('losetup', '--detach', loop);
+    }
+  });
+
+  it.each([
+    ['a type whose options are unknown', 'blkid', '$real "$@" | sed s/=ext4/=btrfs/', 'btrfs is'],
+    ['a kernel without nosymfollow', 'mount', '$real "${@/,nosymfollow/}"', 'cannot enforce'],
+  ])('refuses %s', (_, program, script, reason) => {
+    createImage('ext4');
+    const { code, stderr } = mountWith(program, script);
+    expect([code, stderr]).toEqual([1, expect.stringContaining(reason)]);
+    expect(readdirSync(sandbox.path('old'))).toEqual([]);
+  });
+
+  it('mounts a filesystem that cannot be changed only in a private directory', () => {
+    createImage('ext4');
+    runProgram('tune2fs', '-O', 'read-only', sandbox.path('fs.img'));
+    const { code, stderr } = dmio('snapshot', 'mount', 'fs.img', 'old');
+    expect([code, stderr]).toEqual([1, expect.stringContaining('in a private directory')]);
+    chmodSync(sandbox.dir, 0o700);
+    sandbox.ok('snapshot', 'mount', 'fs.img', 'old');
+    expect(read('old/note')).toBe('private');
+  });
+
+  it('cleans up after a command that was killed before the filesystem became visible', () => {
+    createImage('ext4');
+    mountWith('findmnt', 'echo "${@: -1}" > staging; kill -9 $PPID');
+    sandbox.ok('snapshot', 'unmount', 'old');
+    expect(existsSync(read('staging').trim())).toBe(false);
+  });
 
   it('replays the journal of a snapshot in an overlay, and releases the snapshot afterward', async () => {
     createCrashedImage('fs.img');
@@ -86,12 +210,7 @@ describeAsRoot('dmio snapshot mount', () => {
   it('finishes a mount that a signal interrupts', () => {
     createCrashedImage('fs.img');
     // The command runs blkid when the overlay exists but is not mounted yet.
-    mkdirSync(sandbox.path('bin'));
-    const script = `#!/bin/sh\nrm "$0"\nkill $PPID\nexec blkid "$@"\n`;
-    writeFileSync(sandbox.path('bin/blkid'), script, { mode: 0o755 });
-    const path = `PATH=${sandbox.path('bin')}:${process.env['PATH'] ?? ''}`;
-    const mount = [process.execPath, DMIO, 'snapshot', 'mount', 'fs.img', 'old'];
-    expect(runSync(sandbox.dir, 'env', path, ...mount).code).toBe(0);
+    expect(mountWith('blkid', 'rm "$0"; kill $PPID; exec $real "$@"').code).toBe(0);
     expect(readdirSync(sandbox.path('bin'))).toEqual([]);
     expect(read('old/note')).toBe('synced');
   });
@@ -143,6 +262,7 @@ describeAsRoot('dmio snapshot mount', () => {
       sandbox.ok('snapshot', 'mount', 'disk.img', 'old');
       expect(readdirSync(sandbox.path('old'))).toEqual(['part1', 'part3']);
       expect([read('old/part1/note'), read('old/part3/note')]).toEqual(['1', '9']);
+      expect(canNobodyRead('old/part1/note')).toBe(false);
     },
   );
 
