@@ -9,6 +9,7 @@ import { ControlError, type ErrorCode } from '../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { DriverError } from '../rules/error.ts';
+import { log } from '../runtime.ts';
 
 /** The longest time that dmiod allows I/O to wait for a restart of the daemon. */
 const DEAD_CONNECTION_SECONDS = 86_400;
@@ -33,7 +34,9 @@ export class Daemon {
   }
 
   async remove(name: string): Promise<void> {
-    await ignoreCode('no-device', this.call('remove', { name, force: true }));
+    const report = await ignoreCode('no-device', this.call('remove', { name, force: true }));
+    // This is no error, because a deposed primary must remove its mirror and often cannot flush.
+    if (report?.flushError !== undefined) log.warn({ device: name }, report.flushError);
   }
 }
 

@@ -98,7 +98,7 @@ async function signalTwice(
   return { program, code };
 }
 
-it('exits although a request never completes', async () => {
+it('exits with 1 if a request never completes, which prevents the final flush', async () => {
   const slow = await startDaemon(sandbox.dir);
   // The device "data" delays each read by an hour, and is stacked on the device "low" (dm:low).
   // "low" uses the zero target instead of a file. The daemon extends its timeout for a file while
@@ -110,7 +110,7 @@ it('exits although a request never completes', async () => {
   rawClient.send(encodeRequest({ type: COMMAND.FLUSH, cookie: 2 }));
   // Only reads are delayed, so the reply to the FLUSH shows that the earlier READ is in flight.
   expect((await rawClient.readReply()).cookieLow).toBe(2);
-  expect(await slow.stop()).toBe(0);
+  expect(await slow.stop()).toBe(1);
   expect(slow.stderr).toContain('device stopped with requests in flight');
 });
 
