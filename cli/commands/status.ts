@@ -116,7 +116,7 @@ async function printStatus(
   for (const { name: device, grownLegs = [] } of report.devices) {
     if (grownLegs.length === 0) continue;
     warnings.push(
-      `Warning: the metadata of ${grownLegs.join(' and ')} is not at the end of the leg, so dmio assemble cannot find it. ` +
+      `Warning: the metadata of ${grownLegs.join(' and ')} is not at the end of the leg, so another host may not find it. ` +
         `If a resize was interrupted, repeat it. Otherwise, once all legs have grown, run: dmio resize ${shellQuote(device)}`,
     );
   }

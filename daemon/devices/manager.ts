@@ -57,7 +57,7 @@ import { SnapshotCommands, waitForStore } from './snapshots/commands.ts';
 import { formatStore, hasStoreSpace } from './snapshots/store.ts';
 import { checkModifiable, type GateHost } from './gate.ts';
 import { StartingDevices } from './starting.ts';
-import { isOpenDisk, tagReleasedDisk } from '../legs/content-tag.ts';
+import { tagReleasedDisk } from '../legs/content-tag.ts';
 import { NameLock } from './name-lock.ts';
 import { checkNoSuspendedLower, checkRestartable, type DataThread } from '../legs/stack.ts';
 import type { DeviceContext } from './context.ts';
@@ -491,7 +491,7 @@ export class DeviceManager {
       await detach();
       const { currentLegs, capabilities } = entry;
       const isTagged = capabilities.isOnLegs && !currentLegs.isReadOnly;
-      const disks = currentLegs.openPaths.filter((leg) => isTagged && isOpenDisk(currentLegs, leg));
+      const disks = currentLegs.openPaths.filter((leg) => isTagged && currentLegs.isOpenDisk(leg));
       await this.stop(entry);
       const record = entry.recordWriter?.current ?? null;
       lastState = record?.mirror ?? null;

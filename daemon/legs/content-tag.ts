@@ -16,21 +16,15 @@ import { REQ_OP } from '../../core/block/op.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { locateSuperblocks, SUPERBLOCK_SECTORS } from '../../core/mirror/format/layout.ts';
 import { getContentTag, setContentTag } from '../../core/mirror/format/superblock.ts';
-import { FileDevice } from '../fsio/file-device.ts';
+import type { FileDevice } from '../fsio/file-device.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import { describeError } from '../os/system-error.ts';
 import { runBlkid } from './blkid.ts';
-import type { OpenLegs } from './open-legs.ts';
+import { findMetadataEnd } from './metadata.ts';
 import { readSectors, submitOneRequest } from './sector-io.ts';
 
 /** The longest time that a command waits for a tag, because a disk that is given up may be hung. */
 const TAG_TIMEOUT_MS = 4000;
-
-/** Returns true if the leg is an open block device. */
-export function isOpenDisk(legs: OpenLegs, path: string): boolean {
-  const device = legs.devices.get(path);
-  return device instanceof FileDevice && !device.canExtend;
-}
 
 /**
  * Stores the content tag on a disk that the daemon has just closed permanently. A failure is only
@@ -50,10 +44,11 @@ async function writeTag(path: string, loop: Loop): Promise<void> {
   const device = await openFileDevice(path, { loop, readOnly: false, exclusive: true });
   try {
     const tag = await computeContentTag(device);
+    const deviceSectors = await findMetadataEnd(device);
     // Flush each copy before the next one is written, so that a power failure tears at most one.
-    for (const sector of Object.values(locateSuperblocks(device.sectors))) {
+    for (const sector of Object.values(locateSuperblocks(deviceSectors))) {
       const bytes = await readSectors(device, sector, SUPERBLOCK_SECTORS);
-      if (!setContentTag(bytes, device.sectors, tag)) continue;
+      if (!setContentTag(bytes, deviceSectors, tag)) continue;
       const errno =
         (await submitOneRequest(device, REQ_OP.WRITE, sector, bytes)) ||
         (await submitOneRequest(device, REQ_OP.FLUSH, 0, null));
@@ -73,9 +68,11 @@ export async function checkContentTag(
   device: FileDevice,
   reader: BlockDevice,
 ): Promise<'untagged' | 'same' | 'other'> {
-  const { a } = locateSuperblocks(device.sectors);
-  if (device.canExtend || a < 0) return 'untagged';
-  const tag = getContentTag(await readSectors(reader, a, SUPERBLOCK_SECTORS), device.sectors);
+  if (device.canExtend) return 'untagged';
+  const deviceSectors = await findMetadataEnd(reader);
+  const { a } = locateSuperblocks(deviceSectors);
+  if (a < 0) return 'untagged';
+  const tag = getContentTag(await readSectors(reader, a, SUPERBLOCK_SECTORS), deviceSectors);
   if (tag === 0) return 'untagged';
   return tag === (await computeContentTag(device)) ? 'same' : 'other';
 }

@@ -13,7 +13,7 @@ import { isHole } from './holes.ts';
 import { SUPERBLOCK_SECTORS, UNIT_SECTORS } from '../../core/mirror/format/layout.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
-import { readLegsMetadata } from './metadata.ts';
+import { findMetadataEnd, readLegsMetadata } from './metadata.ts';
 import { readRange } from './sector-io.ts';
 
 const CHUNK_SECTORS = sectorsFloor(2 ** 20);
@@ -42,15 +42,21 @@ export async function findAtFormerEnds(
         return retried ?? metadata;
       }),
     );
-  const searched = await retry(found, async (device) => {
-    const end = await findEndOfData(device).catch(() => 0);
-    // A superblock can end with a block of zeros, and the former size need not have been a multiple of 4 KiB.
-    return Array.from({ length: end === 0 ? 0 : SUPERBLOCK_SECTORS }, (_, extra) => end + extra);
-  });
+  const searched = await retry(found, async (device) => [await searchMetadataEnd(device)]);
   const sizes = searched.flatMap((leg) =>
     leg.kind === 'superblock' ? [leg.superblock.deviceSectors] : [],
   );
   return retry(searched, () => Promise.resolve(sizes));
+}
+
+/** Like `findMetadataEnd`, but also takes the last block that is not zero for a superblock. */
+export async function searchMetadataEnd(device: BlockDevice): Promise<number> {
+  const listed = await findMetadataEnd(device);
+  const end = listed < device.sectors ? 0 : await findEndOfData(device).catch(() => 0);
+  if (end === 0) return listed;
+  // A superblock can end with a block of zeros, and the former size need not have been a multiple of 4 KiB.
+  const sizes = Array.from({ length: SUPERBLOCK_SECTORS }, (_, extra) => end + extra);
+  return findMetadataEnd(device, sizes);
 }
 
 /** Returns the sector after the last block of 4 KiB that is not zero, or 0 if that block is out of reach. */

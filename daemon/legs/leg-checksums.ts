@@ -257,7 +257,8 @@ export class LegChecksums {
         differing.push(block);
     }
     if (differing.length === 0) return { mismatches: [], suspects: [] };
-    const isStillClean = createCleanPredicate(await readLegDump(this.device));
+    const dump = await readLegDump(this.device, this.metadata.ends.superblocks);
+    const isStillClean = createCleanPredicate(dump);
     const isCorrupt: BlockPredicate = (block) => this.isClean(block) && isStillClean(block);
     return {
       mismatches: differing.filter(isCorrupt),

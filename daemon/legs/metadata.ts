@@ -12,6 +12,7 @@ import type { NativeAssembly } from '../../core/mirror/assemble/select-superbloc
 import type { NativeLegInput } from '../../core/mirror/assemble/no-divergent-writes.ts';
 import {
   decodeRemovedSuperblock,
+  isSuperblockFor,
   type LegMetadata,
   type Superblock,
 } from '../../core/mirror/format/superblock.ts';
@@ -27,8 +28,8 @@ import {
   type FormatSpec,
 } from '../../core/mirror/format/write.ts';
 import {
-  locateAtDeviceEnd,
   locateExternalBitmap,
+  locateSuperblocks,
   type MetadataLocation,
 } from '../../core/mirror/format/layout.ts';
 import {
@@ -44,6 +45,8 @@ import {
   listOutOfSyncSlots,
 } from '../../core/mirror/assemble/load.ts';
 import type { MergedBitmap } from '../../core/mirror/format/bitmap-format.ts';
+import { listLegSizes } from '../state/leg-sizes.ts';
+import { readRange } from './sector-io.ts';
 
 type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
@@ -64,11 +67,35 @@ function toPromise<T>(task: Task<T>): Promise<T> {
 }
 
 /**
+ * Returns the size in sectors that a device had when its superblock was placed, or the current size if
+ * no superblock is found. Like systemd/udev/dmiod-probe, this function tries the current size, and then
+ * the smaller sizes that this host has listed. The largest match wins, because a superblock at a
+ * smaller size is part of the mirror's data.
+ * @param moreSizes further sizes to try
+ */
+export async function findMetadataEnd(
+  device: BlockDevice,
+  moreSizes: readonly number[] = [],
+): Promise<number> {
+  const sizes = [...new Set([...(await listLegSizes()), ...moreSizes])];
+  const former = sizes.filter((sectors) => sectors < device.sectors).sort((a, b) => b - a);
+  for (const sectors of former.length === 0 ? [] : [device.sectors, ...former]) {
+    const { a, b } = locateSuperblocks(sectors);
+    for (const sector of b < 0 ? [] : [a, b]) {
+      const block = await readRange(device, sector, sector + 1).catch(() => null);
+      if (block !== null && isSuperblockFor(block, sectors)) return sectors;
+    }
+  }
+  return device.sectors;
+}
+
+/**
  * Reads the superblocks and the bitmap of a device. A device without metadata is not an error: the
  * result then has a null superblock.
+ * @param deviceSectors the size of the device when the metadata was placed at its end
  */
-export function readLegDump(device: BlockDevice): Promise<LegMetadataDump> {
-  return toPromise(dumpLegMetadata(createIoClient([device]), device));
+export function readLegDump(device: BlockDevice, deviceSectors: number): Promise<LegMetadataDump> {
+  return toPromise(dumpLegMetadata(createIoClient([device]), { device, deviceSectors }));
 }
 
 /** Like `readLegDump`, for an external metadata file. */
@@ -78,7 +105,8 @@ export function readExternalDump(device: BlockDevice): Promise<LegMetadataDump> 
 
 /** Returns the last superblock of a leg that was removed from its mirror, or otherwise null. */
 export async function readRemovedSuperblock(device: BlockDevice): Promise<Superblock | null> {
-  const [client, leg] = [createIoClient([device]), locateAtDeviceEnd(device)];
+  const client = createIoClient([device]);
+  const leg = { device, deviceSectors: await findMetadataEnd(device) };
   const found = toLegMetadata(
     await toPromise(readSuperblocks(client, leg, decodeRemovedSuperblock)),
   );
@@ -91,7 +119,13 @@ export async function readLegsMetadata(
 ): Promise<readonly LegMetadata[]> {
   if (legs.length === 0) return [];
   const client = createIoClient(legs.map(({ device }) => device));
-  return (await toPromise(probeSuperblocks(client, legs))).map(toLegMetadata);
+  const candidates = await Promise.all(
+    legs.map(async ({ otherSectors = [], ...leg }) => ({
+      ...leg,
+      otherSectors: [...otherSectors, await findMetadataEnd(leg.device)],
+    })),
+  );
+  return (await toPromise(probeSuperblocks(client, candidates))).map(toLegMetadata);
 }
 
 /**

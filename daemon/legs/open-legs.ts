@@ -210,6 +210,12 @@ export class OpenLegs {
     this.getLeg(path).writeStamp = stamp;
   }
 
+  /** Returns true if the leg is an open block device. */
+  isOpenDisk(path: string): boolean {
+    const device = this.devices.get(path);
+    return device instanceof FileDevice && !device.canExtend;
+  }
+
   isOpen(path: string): boolean {
     return this.legs.get(path)?.open !== undefined;
   }
@@ -598,6 +604,10 @@ export class OpenLegs {
       });
     } catch (error) {
       if (!(error instanceof OpenError)) throw error;
+      if (error.code === 'held') {
+        const stamp = this.getLeg(path).writeStamp;
+        this.setWriteStamp(path, { key: '', written: '', ...stamp, wasInUse: true });
+      }
       const verdict = classifyOpenFailure(path, error, { purpose, readOnly: this.isReadOnly });
       if (verdict === 'fatal')
         throw openErrorToControlError(await addOpenHint(path, error, purpose));

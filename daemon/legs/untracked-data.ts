@@ -5,9 +5,14 @@
  */
 import { sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import { REGION_STATE } from '../../core/mirror/format/bitmap-format.ts';
-import { findLegEntry, listsSelfInSync } from '../../core/mirror/format/superblock.ts';
-import { readLegDump } from './metadata.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { REGION_STATE, type MergedBitmap } from '../../core/mirror/format/bitmap-format.ts';
+import {
+  findLegEntry,
+  listsSelfInSync,
+  type Superblock,
+} from '../../core/mirror/format/superblock.ts';
+import { findMetadataEnd, readLegDump } from './metadata.ts';
 import { readRange } from './sector-io.ts';
 
 const CHUNK_SECTORS = sectorsFloor(2 ** 20);
@@ -17,19 +22,21 @@ const MAX_COMPARED_SECTORS = sectorsFloor(256 * 2 ** 20);
 /**
  * Returns true if `leg` differs from `inSync`, a leg of the running mirror, in such a region, and the
  * mirror's bitmaps do not explain the difference.
+ * @param legSizes the sizes that the mirror's legs had when their superblocks were placed
  * @param endSector the end of the range to examine
  * @throws ControlError with code `io`
  */
 export async function hasUntrackedData(
   leg: BlockDevice,
   inSync: BlockDevice,
+  legSizes: readonly number[],
   endSector = Infinity,
 ): Promise<boolean> {
-  const { superblock, bitmap } = await readLegDump(leg);
-  if (superblock === null || bitmap === null || !listsSelfInSync(superblock)) return false;
+  const { superblock, bitmap } = await readValidDump(leg, legSizes);
+  if (!listsSelfInSync(superblock)) return false;
   const { legUuid, regionSectors, dataSectors } = superblock;
   if (!bitmap.states.includes(REGION_STATE.DIRTY)) return false;
-  const wasTracked = await readTrackedRegions(inSync, legUuid);
+  const wasTracked = await readTrackedRegions(inSync, legSizes, legUuid);
   const end = Math.min(endSector, dataSectors);
   const step = Math.min(CHUNK_SECTORS, regionSectors);
   const differing: number[] = [];
@@ -43,17 +50,27 @@ export async function hasUntrackedData(
   }
   if (differing.length === 0) return false;
   // Read the bitmaps again, because a client may have written to a region during the comparison.
-  return !differing.every(await readTrackedRegions(inSync, legUuid));
+  return !differing.every(await readTrackedRegions(inSync, legSizes, legUuid));
+}
+
+async function readValidDump(
+  device: BlockDevice,
+  legSizes: readonly number[],
+): Promise<{ readonly superblock: Superblock; readonly bitmap: MergedBitmap }> {
+  const { superblock, bitmap } = await readLegDump(device, await findMetadataEnd(device, legSizes));
+  if (superblock !== null && bitmap !== null) return { superblock, bitmap };
+  throw new ControlError('io', `cannot read the superblock of leg ${device.name}`);
 }
 
 /** Returns a test for whether the mirror knows that a region of the leg may be different. */
 async function readTrackedRegions(
   inSync: BlockDevice,
+  legSizes: readonly number[],
   legUuid: string,
 ): Promise<(region: number) => boolean> {
-  const { superblock, bitmap } = await readLegDump(inSync);
-  const entry = superblock === null ? undefined : findLegEntry(superblock, legUuid);
-  if (entry === undefined || bitmap === null) return () => true;
+  const { superblock, bitmap } = await readValidDump(inSync, legSizes);
+  const entry = findLegEntry(superblock, legUuid);
+  if (entry === undefined) return () => true;
   const outOfSync = bitmap.getOutOfSync(entry.slot);
   return (region) => bitmap.states[region] === REGION_STATE.DIRTY || outOfSync.test(region);
 }

@@ -23,6 +23,7 @@ import { getErrorCode, toErrno, describeError } from '../os/system-error.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
+import { addLegSizes } from './leg-sizes.ts';
 import { legKeySchema, type LegKey } from './leg-keys.ts';
 import { optionsSchema } from '../../core/control/option-schema.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
@@ -43,19 +44,25 @@ export type ListedLeg = Readonly<z.infer<typeof listedLegSchema>>;
 /** The fields of a running mirror's leg that the device record stores. */
 type KnownLeg = Pick<LegRecord, 'uuid' | 'path' | 'startSector' | 'deviceSectors'>;
 
-/** Hashes of the start and the end of a leg (legs/modified.ts). */
-const contentDigestsSchema = z.strictObject({ head: z.string(), tail: z.string() });
+/** Hashes of the start and the end of the first `sectors` sectors of a leg (legs/modified.ts). */
+const contentDigestsSchema = z.strictObject({
+  head: z.string(),
+  tail: z.string(),
+  sectors: count.optional(),
+});
 export type ContentDigests = Readonly<z.infer<typeof contentDigestsSchema>>;
 
 /**
  * A "write stamp": the identity (`key`) and the mtime or write counters (`written`) of a leg after
  * the mirror's last write to it. A leg that was active when the mirror stopped also has `content`.
- * If such a disk has no usable counters, `key` and `written` are empty.
+ * If such a disk has no usable counters, `key` and `written` are empty. `wasInUse` means that another
+ * program has been seen to hold the leg since, for example by mounting it.
  */
 const writeStampSchema = z.strictObject({
   key: z.string(),
   written: z.string(),
   content: contentDigestsSchema.optional(),
+  wasInUse: z.literal(true).optional(),
 });
 export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
 
@@ -63,6 +70,7 @@ export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
 export interface LegIdentities {
   readonly keys: ReadonlyMap<string, LegKey>;
   readonly writeStamps: ReadonlyMap<string, WriteStamp>;
+  isOpenDisk?(path: string): boolean;
 }
 
 /** What a forwarder knows about its mirror. `holderId` and `epoch` are its pointer (core/handover). */
@@ -455,6 +463,9 @@ export class DeviceRecordWriter {
         this.hasWritten = true;
         this.onFileChange(file);
       });
+      // The mirror runs without the list, and `dmio doctor` reports a list that cannot be written.
+      const disks = file.legs.filter(({ path }) => this.identities.isOpenDisk?.(path) === true);
+      await addLegSizes(disks.map(({ deviceSectors }) => deviceSectors)).catch(() => undefined);
       this.setHealth(null);
       return ERRNO.OK;
     } catch (error) {

@@ -4,8 +4,9 @@
  * throwing. To "attach" a device is to connect it to a kernel /dev/nbdN device. A "leg" is a file,
  * disk or NBD export that holds one copy of a mirror's data.
  */
-import { existsSync, readFileSync } from 'node:fs';
+import { accessSync, constants, existsSync, readFileSync } from 'node:fs';
 import { release } from 'node:os';
+import { dirname } from 'node:path';
 import { errnoName } from '../../core/base/errno.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { NbdSysfs } from '../attach/nbd-sysfs.ts';
@@ -14,6 +15,7 @@ import { isUdevRunning } from '../attach/udev.ts';
 import { probeUring } from '../uring/select-engine.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
+import { getLegSizesDir } from '../state/leg-sizes.ts';
 import type { HostCheck } from './host-check.ts';
 import { checkLvm, installLvmFilter } from './lvm-check.ts';
 
@@ -58,9 +60,21 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
       'set LimitMEMLOCK=infinity in the unit, or run: ulimit -l unlimited',
     ),
     checkSystemd(),
-    ...(isUdevRunning() ? [checkUdevRules()] : []),
+    ...(isUdevRunning() ? [checkUdevRules(), checkLegSizes()] : []),
     ...checkLvm(),
   ];
+}
+
+/** Warns if udev would not recognize a disk leg after an enlargement. */
+function checkLegSizes(): HostCheck {
+  const [name, dir] = ['leg sizes', getLegSizesDir()];
+  try {
+    accessSync(dirname(dir), constants.W_OK);
+  } catch (error) {
+    const finding = `cannot update ${dir} (${describeError(error)}), so udev may not hide an enlarged disk`;
+    return makeCheck(name, 'warn', finding, `make ${dirname(dir)} writable, and run this as root`);
+  }
+  return makeCheck(name, 'ok', dir, null);
 }
 
 /** Reports `bad` for a Node.js version before 20.19. */

@@ -16,6 +16,7 @@ import {
 } from '../../core/mirror/format/describe.ts';
 import { NODE_CLOCK } from '../os/clock.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
+import { searchMetadataEnd } from '../legs/former-end.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';
 import { readExternalDump, readLegDump } from '../legs/metadata.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
@@ -83,7 +84,7 @@ export async function examineLeg(
  * after its mirror's UUID, because the start of a leg is client data, which may imitate a superblock.
  */
 async function readMetadata(device: BlockDevice, path: string): Promise<LegMetadataDump> {
-  const dump = await readLegDump(device);
+  const dump = await readLegDump(device, await searchMetadataEnd(device));
   if (dump.superblock !== null) return dump;
   const external = await readExternalDump(device);
   return external.superblock?.mirrorUuid === basename(path) ? external : dump;

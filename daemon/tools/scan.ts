@@ -7,6 +7,7 @@ import { join } from 'node:path';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { toOpenError } from '../fsio/open-error.ts';
+import { searchMetadataEnd } from '../legs/former-end.ts';
 import { readLegsMetadata } from '../legs/metadata.ts';
 import { createNodeLoop } from '../os/node-loop.ts';
 import { OpenError } from '../fsio/open-error.ts';
@@ -67,7 +68,9 @@ export async function scanForMirrors(
 async function readSuperblock(path: string): Promise<Superblock | undefined> {
   const device = await openLegReadOnly(path, createNodeLoop());
   try {
-    const [found] = await readLegsMetadata([{ device }]);
+    const [found] = await readLegsMetadata([
+      { device, knownSectors: await searchMetadataEnd(device) },
+    ]);
     return found?.kind === 'superblock' ? found.superblock : undefined;
   } finally {
     await device.close();

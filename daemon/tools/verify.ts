@@ -9,6 +9,7 @@ import type { VerifyReport } from '../../core/control/verify.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
 import { openLegReadOnly } from './examine.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
+import { searchMetadataEnd } from '../legs/former-end.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';
 import { readLegDump } from '../legs/metadata.ts';
 import { createNodeLoop } from '../os/node-loop.ts';
@@ -30,7 +31,7 @@ export async function verifyLeg(
     throw openErrorToControlError(error);
   });
   try {
-    const metadata = await readLegDump(device);
+    const metadata = await readLegDump(device, await searchMetadataEnd(device));
     if (metadata.superblock === null) {
       const hint =
         'A backup image can be verified only together with its .json and .checksums files';

@@ -6,10 +6,10 @@ import { SILENT_LOG } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { describeLeg } from '../../core/mirror/format/describe.ts';
-import { locateAtDeviceEnd } from '../../core/mirror/format/layout.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { listImageUsers } from '../fsio/holder.ts';
 import { statLeg } from '../legs/blank-check.ts';
+import { searchMetadataEnd } from '../legs/former-end.ts';
 import { eraseLegMetadata, readLegDump } from '../legs/metadata.ts';
 import { openLeg } from '../legs/open-leg.ts';
 import { NODE_CLOCK } from '../os/clock.ts';
@@ -40,8 +40,9 @@ export async function zeroSuperblock(
     throw openErrorToControlError(error);
   });
   try {
+    const deviceSectors = await searchMetadataEnd(device);
     const { superblock, superblockA, superblockB, removed } = describeLeg(
-      await readLegDump(device),
+      await readLegDump(device, deviceSectors),
     );
     const damage = superblockA.reason ?? superblockB.reason;
     if (superblock === null && damage === null)
@@ -57,7 +58,7 @@ export async function zeroSuperblock(
       const message = `${leg} may be in use by mirror ${superblock.set.name}, which was not stopped cleanly`;
       throw new ControlError('busy', `${message}. ${hint}`);
     }
-    await eraseLegMetadata([locateAtDeviceEnd(device)]);
+    await eraseLegMetadata([{ device, deviceSectors }]);
     return superblock?.set.name ?? null;
   } finally {
     await device.close();

@@ -353,7 +353,7 @@ describeAsRoot('a reused disk', () => {
     unplug('b');
     const a = plug('a');
     await start('re-add-delay = 0.2');
-    expect((await status()).reason).toMatch(`another program has modified ${a}`);
+    expect((await status()).reason).toMatch(`another program may have modified ${a}`);
     return { a, good: readHead('b') };
   }
 

@@ -214,7 +214,7 @@ describe('a mirror of a file and an export', () => {
     },
   );
 
-  it('does not mistake the writes of an interrupted re-add for those of another program', async () => {
+  it('fully resyncs a leg that an interrupted re-add has made impossible to check, without an alert', async () => {
     const server = await startServer();
     await start(MANUAL_READD_CONFIG);
     await create();
@@ -242,8 +242,27 @@ describe('a mirror of a file and an export', () => {
     await faulty.kill();
     await server.start();
     const { outOfSyncBytes } = await readd();
-    expect(log.lines).not.toContain('modified while it was out of the mirror');
-    expect(outOfSyncBytes).toBeLessThan(SIZE);
+    expect(await ok('events')).not.toContain('modified outside the mirror');
+    expect(outOfSyncBytes).toBe(SIZE);
+  });
+
+  it('resyncs a leg whose first block cannot be read at the start', async () => {
+    const server = await startServer();
+    await start(MANUAL_READD_CONFIG);
+    await create();
+    await write(1, 0, 1);
+    await stop();
+    await server.kill();
+    const faulty = createNbdkit(
+      path('.'),
+      'far',
+      ...['eval', `get_size=echo ${SIZE + MIB}`, 'flush=true'],
+      'pread=[ $4 != 0 ] || [ -e written ] || { echo EIO >&2; exit 1; }; dd if=far.img skip=$4 count=$3 iflag=skip_bytes,count_bytes',
+      'pwrite=dd of=far.img seek=$4 oflag=seek_bytes conv=notrunc; [ $4 != 0 ] || touch written',
+    );
+    servers.push(await faulty.start());
+    await start(MANUAL_READD_CONFIG);
+    expect(await ok('events --json')).toContain('"leg-modified"');
   });
 
   it('requires --force to overwrite an export that now holds a leg of another mirror', async () => {

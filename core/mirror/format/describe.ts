@@ -21,7 +21,6 @@ import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import { formatIsoTime } from './bytes.ts';
 import {
-  locateAtDeviceEnd,
   locateBitmap,
   computeBitmapLayout,
   locateExternalBitmap,
@@ -122,13 +121,12 @@ export interface LegMetadataDump {
 }
 
 /**
- * Reads the superblock and the bitmap at the end of `device`.
+ * Reads the superblock and the bitmap of a leg.
  * If neither copy has the regular magic number, the function looks for the superblock of a
  * removed leg, which has a different magic number. Read errors appear as invalid copies or bad
  * bitmap sectors.
  */
-export function dumpLegMetadata(client: DmIoClient, device: BlockDevice): Task<LegMetadataDump> {
-  const leg = locateAtDeviceEnd(device);
+export function dumpLegMetadata(client: DmIoClient, leg: MetadataLocation): Task<LegMetadataDump> {
   return dumpMetadata(client, leg, () => leg);
 }
 

@@ -585,6 +585,15 @@ export function decodeRemovedSuperblock(
   return decodeSuperblock(block, 0, deviceSectors);
 }
 
+/**
+ * Returns true if `block` starts like a superblock for a device of this size, even a damaged one or that of a
+ * removed leg. systemd/udev/dmiod-probe applies the same test.
+ */
+export function isSuperblockFor(block: Uint8Array, deviceSectors: number): boolean {
+  const hasMagic = [MAGIC, REMOVED_MAGIC].includes(getText(block, 0, MAGIC.length));
+  return hasMagic && getU64(new DataView(block.buffer, block.byteOffset), 88) === deviceSectors;
+}
+
 /** Returns the content tag (../format.md) of one encoded superblock, or 0 if that copy is not valid. */
 export function getContentTag(block: Uint8Array, deviceSectors: number): number {
   if (decodeSuperblock(block, 0, deviceSectors).kind !== 'valid') return 0;

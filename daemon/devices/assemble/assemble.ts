@@ -179,7 +179,7 @@ async function takeOver(opened: OpenedMirror, record: DeviceRecord | null): Prom
     for (const { path, reason } of listExcludedInputs(plan)) await legs.markMissing(path, reason);
     await legs.takeOverAndReopen();
   }
-  legs.externallyWritten = await findExternallyWritten(legs, record);
+  legs.externallyWritten = await findExternallyWritten(legs, record, true);
   const isCurrent = record === null && legs.externallyWritten.size === 0 && !paths.some(isLegUri);
   const unused = isCurrent ? [plan] : [];
   return planWithoutReusedLegs(

@@ -128,9 +128,9 @@ export async function planRecordedMirror(
  * Reads the metadata of each input, in order. Metadata is at the end of a leg and stays in place
  * when the leg grows, so the position for the leg's recorded size is searched too.
  */
-async function readLegInputs(
+export async function readLegInputs(
   devices: LegDevices,
-  { record, formattedSectors, searchesFormerEnds = false }: KnownMirrorState,
+  { record, formattedSectors, searchesFormerEnds = false }: Omit<KnownMirrorState, 'setUuid'>,
 ): Promise<readonly NativeLegInput[]> {
   const lengths = new Map(
     record?.legs.map((leg) => [leg.path, leg.deviceSectors]) ?? formattedSectors,

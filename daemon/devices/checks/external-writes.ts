@@ -29,7 +29,11 @@
  * exports have no counter at all. Every leg without a usable stamp is therefore judged by the
  * content of its first 2 MiB (legs/modified.ts). A leg with a usable stamp is not, because a change
  * without a write is corruption, which a scrub repairs without discarding the rest of the leg.
- * The content proves nothing once a re-add has begun to write to the leg, even if that re-add failed.
+ *
+ * A leg that cannot be checked counts as modified: one that cannot be read, one that no longer fits
+ * its digests and has no checksums, and one that another program has held, because that program may
+ * have written beyond the first 2 MiB. Only if the mirror has left nothing to compare with, as after a
+ * crash without checksums, does the write-intent bitmap alone decide.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { EventData } from '../../../core/control/events.ts';
@@ -43,11 +47,12 @@ import { readLegIdentity, type LegIdentity } from '../../legs/identity.ts';
 import type { ExternalWrite, ExternalWrites, OpenLegs } from '../../legs/open-legs.ts';
 import type { LegContext } from '../manage/context.ts';
 import {
-  hasModifiedDataWithStore,
   examineHead,
-  hasModifiedHead,
+  hasModifiedDataWithStore,
   readContentDigests,
+  type HeadResult,
 } from '../../legs/modified.ts';
+import { readLegInputs } from '../assemble/plan.ts';
 
 /** The longest time that `dmio leg fail` waits for the leg's remaining I/O and the stamp. */
 const IDLE_TIMEOUT_MS = 2000;
@@ -182,10 +187,12 @@ export class ExternalWriteDetector {
 /**
  * Returns the open legs that were, or may have been, modified since the record's
  * stamps (`left`) were taken. `record` is null for a mirror that is new to this host.
+ * @param searchesFormerEnds as for the assembly that follows (`KnownMirrorState`)
  */
 export async function findExternallyWritten(
   legs: OpenLegs,
-  record: Pick<DeviceRecord, 'left'> | null,
+  record: Pick<DeviceRecord, 'left' | 'mirror'> | null,
+  searchesFormerEnds = false,
 ): Promise<ExternalWrites> {
   const { devices, stacked } = legs;
   const left = record?.left ?? {};
@@ -196,27 +203,37 @@ export async function findExternallyWritten(
   const written = new Map<string, ExternalWrite>(
     stamped.map((path) => [path, { mayBeDmiod: true }]),
   );
+  const inputs = await readLegInputs(legs.getBlockDevices([...devices.keys()]), {
+    record: record?.mirror ?? null,
+    searchesFormerEnds,
+  });
   for (const [path, open] of devices) {
     const device = legs.getBlockDevice(path) ?? open;
     const current = await readLegIdentity(open).catch(() => null);
     // Look up the leg's stamp by key instead of by path, because the legs may have swapped paths.
     const stamp = Object.values(left).find(({ key }) => key === current?.key);
-    if (stamp === undefined) {
-      if (await hasModifiedHead(device, digests))
-        written.set(path, { mayBeDmiod: false, mayBeCorruption: true });
-    } else if (stamp.written !== current?.written) {
-      // A daemon that runs the mirror always rewrites the superblocks, which are in the tail.
-      const now = await readContentDigests(device).catch(() => null);
-      const hasSameHead =
-        (now !== null && now.head === stamp.content?.head) ||
-        (await examineHead(device)) === 'flipped-bits';
-      written.set(path, {
-        mayBeDmiod: now === null || now.tail !== stamp.content?.tail,
-        seemsUnchanged: hasSameHead && !(await hasModifiedDataWithStore(device)),
-      });
-    }
+    if (stamp !== undefined && stamp.written === current?.written) continue;
+    // Find the superblock as the assembly will, so that no leg is used without having been checked.
+    const found = inputs.find(({ name }) => name === path)?.metadata;
+    const end = found?.kind === 'superblock' ? found.superblock.deviceSectors : device.sectors;
+    const { state, isTailAsLeft } = await examineHead(device, end, digests);
+    const isIntact = state === 'intact' || state === 'flipped-bits';
+    // A daemon that runs the mirror always rewrites the superblocks, which are in the tail.
+    const mayBeDmiod = !isTailAsLeft && (isIntact || state === 'no-baseline');
+    if (stamp !== undefined) {
+      const seemsUnchanged = isIntact && !(await hasModifiedDataWithStore(device, end));
+      written.set(path, { mayBeDmiod, seemsUnchanged, mayBeCorruption: state === 'unknown' });
+    } else if (countsAsModified(state, left[path]))
+      written.set(path, { mayBeDmiod, mayBeCorruption: true });
   }
   return written;
+}
+
+/** Decides on a leg whose timestamp or write counter is unusable, from the result of `examineHead`. */
+export function countsAsModified(state: HeadResult, stamp: WriteStamp | undefined): boolean {
+  if (stamp?.wasInUse === true) return true;
+  if (state === 'no-baseline') return stamp?.content !== undefined;
+  return state === 'modified' || state === 'unknown';
 }
 
 /**
@@ -238,7 +255,7 @@ export function restoreInactiveStamps(
       !isActiveState(state) &&
       (isGone || legs.externallyWritten.has(path))
     ) {
-      legs.setWriteStamp(path, stamp);
+      legs.setWriteStamp(path, { ...legs.writeStamps.get(path), ...stamp });
     }
   }
   for (const path of legs.missing.keys()) {
@@ -261,7 +278,7 @@ export function listModifiedLegEvents(legs: readonly LegRecord[]): readonly Even
 /**
  * Stamps the open local legs, except inactive legs that have a stamp, and saves the device record.
  * Call this when the device has stopped and all I/O has completed. Errors are ignored, in which
- * case the next start trusts the legs.
+ * case the next start checks the legs as after a crash.
  * @param busy the legs to skip, because they still have I/O in flight
  */
 export async function saveWriteStamps(
@@ -269,13 +286,16 @@ export async function saveWriteStamps(
   recordWriter: DeviceRecordWriter,
   busy: readonly string[] = [],
 ): Promise<void> {
-  for (const { path, state } of recordWriter.current.mirror?.legs ?? []) {
+  for (const { path, state, deviceSectors = 0 } of recordWriter.current.mirror?.legs ?? []) {
     if (busy.includes(path)) continue;
     const device = legs.devices.get(path);
     const isStamped = !isActiveState(state) && legs.writeStamps.has(path);
     if (isStamped || device === undefined || device instanceof RemoteLeg) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
-    const content = await readContentDigests(legs.getBlockDevice(path) ?? device).catch(() => null);
+    const reader = legs.getBlockDevice(path) ?? device;
+    const content = await readContentDigests(reader, deviceSectors || reader.sectors).catch(
+      () => null,
+    );
     if (content !== null) legs.setWriteStamp(path, { key: '', written: '', ...stamp, content });
     else if (stamp !== null) legs.setWriteStamp(path, stamp);
   }

@@ -2,9 +2,9 @@
  * Keeps track of the metadata on mirror legs (backing files or disks) that have been enlarged.
  *
  * A mirror with the native log, dmiod's own metadata format, stores the superblock and bitmaps at
- * the end of each leg. If a leg grows, the metadata stays at the old end. Only the device record,
- * the JSON file in the state directory that describes the device, stores that position. Without the
- * record, `dmio assemble` cannot always find the metadata (legs/former-end.ts). Removing a
+ * the end of each leg. If a leg grows, the metadata stays at the old end. The device record
+ * stores that position, and so does state/leg-sizes.ts for the disks of a host with udev. Without
+ * them, `dmio assemble` cannot always find the metadata (legs/former-end.ts). Removing a
  * device with a grown leg therefore requires `--force`, and creating a device also searches the
  * recorded positions for existing metadata.
  */

@@ -55,9 +55,10 @@ export async function planWithoutReusedLegs(
   if (legs.isReadOnly) return plan;
   const stamps = Object.values(record?.left ?? {});
   const blockBytes = plan.assembly.authoritative.blockBytes ?? legs.blockBytes;
+  const knownWrites = legs.externallyWritten;
   const examined = await examineLegs(legs, plan, stamps, blockBytes);
   const reused = selectReusedLegs(examined);
-  if (reused.length === 0) return plan;
+  if (reused.length === 0 && legs.externallyWritten === knownWrites) return plan;
   const kept = examined.filter((leg) => !reused.includes(leg));
   for (const leg of reused)
     await legs.markMissing(
@@ -86,7 +87,7 @@ export function checkSourceIntact(legs: OpenLegs, plan: MirrorPlan): void {
   if (modified.length === 0 || !modified.every(isCertain) || absent.length === 0) return;
   throw new ControlError(
     'would-lose-data',
-    `another program has modified ${modified.join(' and ')}, and ${absent.map(({ path }) => path).join(' and ')} ` +
+    `another program may have modified ${modified.join(' and ')}, and ${absent.map(({ path }) => path).join(' and ')} ` +
       'is absent. Connect the absent leg. To start from the modified data instead, run: ' +
       `dmio assemble ${modified.map(shellQuote).join(' ')}`,
   );
@@ -116,7 +117,7 @@ export async function isAsLeft(
 
 /**
  * Probes the legs of the plan, unless nothing suggests a reuse. A leg that cannot be probed is
- * omitted, because the mirror handles read errors itself.
+ * omitted, and is added to `legs.externallyWritten` unless other evidence shows that it is unchanged.
  */
 async function examineLegs(
   legs: OpenLegs,
@@ -140,6 +141,10 @@ async function examineLegs(
     const isInSync = present.some((leg) => leg.path === path && leg.state === 'in-sync');
     if (signatures !== null)
       examined.push({ path, isInSync, signatures, evidence: evidence.get(path) ?? 'none' });
+    else if (evidence.get(path) === 'none') {
+      const unknown = { mayBeDmiod: false, mayBeCorruption: true };
+      legs.externallyWritten = new Map(legs.externallyWritten).set(path, unknown);
+    }
   }
   return examined;
 }

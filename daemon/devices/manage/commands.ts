@@ -18,7 +18,7 @@ import { validateNewLegPath } from '../../fsio/new-file.ts';
 import type { LegInfo } from '../../runtime/rpc-legs.ts';
 import { matchLegName, checkNoDuplicateLegs } from '../../legs/names.ts';
 import { pathMayExist } from '../../legs/open-leg.ts';
-import { isOpenDisk, tagReleasedDisk } from '../../legs/content-tag.ts';
+import { tagReleasedDisk } from '../../legs/content-tag.ts';
 import { findDisk, getLegLink, sightDisk, type SoughtLeg } from '../../legs/find-disk.ts';
 import { LegHotAdder, LegNotPersistedError } from './hot-add.ts';
 import { LEG_DRAIN_TIMEOUT_MS } from './detached-legs.ts';
@@ -244,7 +244,7 @@ export class LegManager {
   private onLegRemoved(leg: string): void {
     this.externalWrites.onLegRemoved(leg);
     const { currentLegs, hasSuperblocks, environment } = this.context;
-    const needsTag = hasSuperblocks && isOpenDisk(currentLegs, leg);
+    const needsTag = hasSuperblocks && currentLegs.isOpenDisk(leg);
     let warnings: readonly string[] = [];
     const isUnpersisted = this.unpersistedLegs.delete(leg);
     const close = async (): Promise<void> => {

@@ -199,10 +199,10 @@ export class LegHotAdder {
     const { trusted: metadata } = probe;
     const byMetadata = decideResync(path, probe, force);
     const hasNewerWrites = await this.hasNewerWrites(path, probe);
-    if (hasNewerWrites && !force) throw newerWritesError(path);
+    if (hasNewerWrites === true && !force) throw newerWritesError(path);
     const isChanged =
       byMetadata === 'same' &&
-      (hasNewerWrites || (await this.hasOtherContent(path, detachedLeg, initiator)));
+      (hasNewerWrites !== false || (await this.hasOtherContent(path, detachedLeg, initiator)));
     const decision = isChanged ? 'changed' : byMetadata;
     if (decision === 'same') return { leg, canBitmapResync: true, metadata, foreignMetadata: [] };
     const foreignMetadata =
@@ -215,7 +215,8 @@ export class LegHotAdder {
     if (!force) await this.checkContent(path, isSameDevice);
     if (decision !== 'changed' && initiator === 'automatic')
       throw needsOperatorError(context.name, path, decision);
-    const wasModified = probe.wasWrittenExternally;
+    // Raise no alert after an interrupted re-add, whose own writes may be what has changed the leg.
+    const wasModified = probe.wasWrittenExternally && probe.history?.hasUnrecordedReAdd !== true;
     return { leg, canBitmapResync: false, metadata, foreignMetadata, wasModified };
   }
 
@@ -246,7 +247,7 @@ export class LegHotAdder {
       const wanted = await listSignatures(reference, blockBytes);
       if (isUntouched) return findForeignSignature(own, wanted) !== undefined;
       if (!areSameSignatures(own, wanted)) return true;
-      return history !== null && (await hasUntrackedData(reader, reference, HEAD_SECTORS));
+      return history !== null && (await this.hasUntrackedData(reader, HEAD_SECTORS));
     } catch {
       return !isUntouched;
     }
@@ -256,19 +257,26 @@ export class LegHotAdder {
    * Returns true if the mirror was started from a clone of another leg, and the returning leg received
    * writes after the clone was made but before the next superblock update. The superblocks are then
    * equal, and only the leg's bitmap shows the writes. A crash cannot cause this, because a region is
-   * marked dirty on all legs before data is written to any leg.
+   * marked dirty on all legs before data is written to any leg. Returns `unknown` if a read fails.
    */
-  private async hasNewerWrites(path: string, { history, trusted }: ProbeResult): Promise<boolean> {
+  private async hasNewerWrites(
+    path: string,
+    { history, trusted }: ProbeResult,
+  ): Promise<boolean | 'unknown'> {
     const device = this.context.currentLegs.devices.get(path);
     if (!(device instanceof FileDevice) || trusted?.kind !== 'superblock') return false;
     const { run, sequence, clean } = trusted.superblock;
     const fork = history?.forkPoints.find((update) => update.run === run);
     if (clean || fork === undefined || sequence < fork.sequence) return false;
     const reader = this.context.currentLegs.getBlockDeviceOrAbsent(path);
-    // The mirror handles read errors itself.
-    return this.openReference()
-      .then((reference) => hasUntrackedData(reader, reference))
-      .catch(() => false);
+    return this.hasUntrackedData(reader).catch(() => 'unknown' as const);
+  }
+
+  /** Compares a returning leg with an in-sync leg, as legs/untracked-data.ts describes. */
+  private async hasUntrackedData(reader: BlockDevice, endSector?: number): Promise<boolean> {
+    const { legs = [] } = (await this.context.runner.call('get-leg-states', null)) ?? {};
+    const sizes = legs.flatMap(({ deviceSectors }) => deviceSectors ?? []);
+    return hasUntrackedData(reader, await this.openReference(), sizes, endSector);
   }
 
   /**

@@ -15,10 +15,11 @@ import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegMetadata, Superblock } from '../../../core/mirror/format/superblock.ts';
 import { findAtFormerEnds } from '../../legs/former-end.ts';
 import { readLegIdentity } from '../../legs/identity.ts';
-import { hasModifiedHead } from '../../legs/modified.ts';
+import { examineHead } from '../../legs/modified.ts';
 import { FLUSH_COMMAND, submitBlockCommand } from '../../legs/proxy-device.ts';
 import { readLegsMetadata } from '../../legs/metadata.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
+import { countsAsModified } from '../checks/external-writes.ts';
 import type { DetachedLeg } from './detached-legs.ts';
 import type { ProbeResult } from './resync-decision.ts';
 import {
@@ -58,21 +59,23 @@ export async function probeLeg(
   const current = device === undefined ? null : await readLegIdentity(device);
   const hasChangedStamp =
     current === null ? currentLegs.writeStamps.has(path) : baseline?.wasWritten(current) === true;
-  const digests = [currentLegs.writeStamps.get(path)?.content ?? []].flat();
-  // After an interrupted re-add, the mirror's own writes may be what has changed the head.
-  const canCheckHead = onDisk?.kind === 'superblock' && history?.hasUnrecordedReAdd === false;
-  const wasWrittenExternally =
-    hasChangedStamp || (canCheckHead && (await hasModifiedHead(block, digests)));
+  const stamp = currentLegs.writeStamps.get(path);
+  const isUntouched = current !== null && baseline?.isSameAs(current) === true;
+  const head =
+    onDisk?.kind === 'superblock'
+      ? await examineHead(block, onDisk.superblock.deviceSectors, [stamp?.content ?? []].flat())
+      : null;
+  const isSuspect = head !== null && countsAsModified(head.state, isUntouched ? undefined : stamp);
+  const wasWrittenExternally = hasChangedStamp || isSuspect;
   if (wasWrittenExternally) {
-    const message = `the leg ${current === null ? 'may have been' : 'was'} modified while it was out of the mirror`;
+    const message = `the leg ${hasChangedStamp && current !== null ? 'was' : 'may have been'} modified while it was out of the mirror`;
     environment.log.warn({ device: name, leg: path }, `${message}, so it needs a full resync`);
   }
   const isExport = device instanceof RemoteLeg;
   // Do not trust the superblock of an export that may have lost flushed data, because that
   // superblock still identifies the leg but no longer describes the content.
   const trusted = onDisk !== null && isExport && !device.isContentUnchanged ? NO_METADATA : onDisk;
-  let isProvenUnchanged =
-    history === null && current !== null && baseline?.isSameAs(current) === true;
+  let isProvenUnchanged = history === null && isUntouched;
   if (isProvenUnchanged && isExport)
     isProvenUnchanged =
       remoteState.remembered.length > 0 && (await isExportIntact(context, device));

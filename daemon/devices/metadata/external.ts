@@ -135,7 +135,8 @@ async function planExternalMirror(
   const blankLegs = new Map(
     currentLegs.filter(isBlank).map(({ path }) => [path, { mayBeDmiod: false }]),
   );
-  const plan = planFromStateFile(superblock, record, (path) => legs.isOpen(path), blankLegs);
+  const written = new Map([...legs.externallyWritten, ...blankLegs]);
+  const plan = planFromStateFile(superblock, record, (path) => legs.isOpen(path), written);
   // `dmio assemble` calls this function a second time after taking over remote legs. Close the
   // state file first, because the lock from the first call would block the new open.
   await legs.closeStateFile();

@@ -68,7 +68,12 @@ async function machineWithRecords(name: string): Promise<DpkgSandbox> {
     pid: 1,
   };
   writeAttachState(getAttachStatePath(state), 'boot', [attached]);
-  for (const path of ['etc/dmiod/attach/.data', 'var/lib/dmiod/transfers/.data.json']) {
+  mkdirSync(machine.path('etc/dmiod/leg-sizes'));
+  for (const path of [
+    'etc/dmiod/attach/.data',
+    'etc/dmiod/leg-sizes/2048',
+    'var/lib/dmiod/transfers/.data.json',
+  ]) {
     machine.write(path, '');
   }
   mkdirSync(join(state, 'sets'));

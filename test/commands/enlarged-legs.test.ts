@@ -1,0 +1,181 @@
+// Tests legs that were enlarged without `dmio resize`, so that their superblocks are no longer at the
+// end. The scenario "old" in test/vm/host.test.ts covers the boot of a host with such disks.
+import { execFileSync, spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { mkdirSync, readFileSync, statSync, truncateSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import {
+  MIB,
+  createSparseFile,
+  expectPattern,
+  expectRefused,
+  kill,
+  ok,
+  overwrite,
+  path,
+  start,
+  status,
+  stop,
+  waitForSync,
+  write,
+} from '../support/daemon/in-process.ts';
+import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { ROOT } from '../support/root.ts';
+
+const IMAGES = ['a.img', 'b.img'];
+
+beforeEach(() => (process.env['DMIOD_LEG_SIZES'] = path('leg-sizes')));
+afterEach(() => delete process.env['DMIOD_LEG_SIZES']);
+
+/** Returns the leg UUID that udev's probe finds in an image, if any. */
+function probe(image: string): string | undefined {
+  const args = [path(image), String(statSync(path(image)).size / 512)];
+  const options = { encoding: 'utf8', env: process.env } as const;
+  const output = execFileSync(join(ROOT, 'systemd/udev/dmiod-probe'), args, options);
+  return /DMIOD_LEG_UUID=(.*)/.exec(output)?.[1];
+}
+
+/** Enlarges an image. The added space is not blank, so that no search can find the superblock. */
+function enlarge(image: string, bytes: number): void {
+  truncateSync(path(image), bytes);
+  overwrite(image, bytes - 4096, 'old data');
+}
+
+async function countModifiedLegs(): Promise<number> {
+  return (await ok('events --json')).split('"leg-modified"').length - 1;
+}
+
+describe('an enlarged leg whose former size is listed', () => {
+  beforeEach(async () => {
+    await start();
+    await ok('create data --mirror a.img b.img --size 16M');
+    await write(7, 0, 1);
+    await ok('remove data');
+    mkdirSync(path('leg-sizes'));
+    for (const sectors of [100, statSync(path('a.img')).size / 512, 2 ** 16, 2 ** 40])
+      writeFileSync(path(`leg-sizes/${sectors}`), '');
+  });
+
+  it('is a leg for udev and for every command, until its superblock is erased', async () => {
+    const uuid = probe('a.img');
+    enlarge('a.img', 2 ** 36 + 512);
+    expect(probe('a.img')).toBe(uuid);
+    expect(await ok('examine a.img')).toContain(uuid);
+    await ok('verify a.img');
+    await expectRefused(5, 'belongs to mirror data', 'create new --mirror a.img c.img --size 1M');
+    await ok('assemble --scan a.img b.img');
+    await expectPattern(7, 0, 1);
+    await ok('remove data --force');
+    await ok('zero-superblock a.img');
+    expect(probe('a.img')).toBeUndefined();
+  });
+
+  it('is not mistaken for a disk that contains its image', () => {
+    const padding = Buffer.alloc(2 ** 25 - statSync(path('a.img')).size);
+    const disk = Buffer.concat([padding, readFileSync(path('a.img')), padding]);
+    writeFileSync(path('disk'), disk);
+    expect(probe('disk')).toBeUndefined();
+  });
+});
+
+describeAsRoot('disks that are enlarged while the host is off', () => {
+  let disks: string[] = [];
+  /** Connects the images to new loop devices, whose write counters are new as after a reboot. */
+  function connectDisks(): void {
+    disks = IMAGES.map((image) => runProgram('losetup', '--find', '--show', path(image)));
+    IMAGES.forEach((image, i) => runProgram('ln', '-sf', disks[i] ?? '', path(`${image}.disk`)));
+  }
+  const disconnectDisks = () => runProgram('losetup', '--detach', ...disks);
+  afterEach(async () => {
+    await stop();
+    disconnectDisks();
+  });
+
+  /** Creates a mirror with 7 in its first MiB, ends the daemon with `end`, and enlarges the disks. */
+  async function createAndEnlarge(options: string, end = stop): Promise<void> {
+    for (const image of IMAGES) createSparseFile(image, 8 * MIB);
+    mkdirSync(path('meta'));
+    connectDisks();
+    await start();
+    await ok(`create data --assume-clean --mirror a.img.disk b.img.disk ${options}`.trim());
+    await write(7, 0, 1);
+    // The restart leaves the region clean, so that its checksums are valid after a crash.
+    await stop();
+    await start();
+    await end();
+    disconnectDisks();
+    for (const image of IMAGES) enlarge(image, 16 * MIB);
+    connectDisks();
+  }
+
+  function writeOutside(offset: number): void {
+    const range = ['bs=4k', `seek=${offset / 4096}`, 'count=1', 'conv=fsync'];
+    runProgram('dd', 'if=/dev/urandom', `of=${disks[1]}`, ...range);
+  }
+
+  async function expectEqualLegs(): Promise<void> {
+    await waitForSync();
+    await expectPattern(7, 0, 1);
+    await ok('scrub data');
+  }
+
+  it('stay hidden, start without a resync, and can be resized', async () => {
+    await createAndEnlarge('');
+    expect(IMAGES.map(probe)).not.toContain(undefined);
+    await start();
+    expect(await countModifiedLegs()).toBe(0);
+    await ok('resize data');
+    expect((await status()).sizeBytes).toBeGreaterThan(15 * MIB);
+    await expectEqualLegs();
+    await stop();
+    enlarge('a.img', 32 * MIB);
+    expect(probe('a.img')).toBeDefined();
+  });
+
+  it.each([
+    ['a stop', '', stop],
+    ['a crash', '', kill],
+    ['a stop, without checksums', '--checksums off', stop],
+    ['a stop, with external metadata', '--metadata external:meta', stop],
+  ])('are resynced if written after %s', async (_, options, end) => {
+    await createAndEnlarge(options, end);
+    writeOutside(4096);
+    await start();
+    expect(await countModifiedLegs()).toBe(1);
+    await expectEqualLegs();
+  });
+
+  it('are resynced if written before an assembly with external metadata', async () => {
+    await createAndEnlarge('--metadata external:meta');
+    for (const image of IMAGES) runProgram('mv', path(`${image}.disk`), path(`${image}.hidden`));
+    await start();
+    writeOutside(4096);
+    for (const image of IMAGES) runProgram('mv', path(`${image}.hidden`), path(`${image}.disk`));
+    await ok('assemble a.img.disk b.img.disk --metadata external:meta');
+    await expectEqualLegs();
+  });
+
+  it('are resynced if written before a re-add', async () => {
+    await createAndEnlarge('');
+    runProgram('mv', path('b.img.disk'), path('hidden'));
+    await start();
+    writeOutside(4096);
+    runProgram('mv', path('hidden'), path('b.img.disk'));
+    await ok('leg re-add data 1');
+    await expectEqualLegs();
+  });
+
+  it('are resynced if another program has held them, wherever it has written', async () => {
+    await createAndEnlarge('');
+    const hold = `sysopen(F, "${disks[1]}", O_RDONLY | O_EXCL) or die; $| = 1; print "held"; <STDIN>`;
+    const holder = spawn('perl', ['-MFcntl', '-e', hold]);
+    await once(holder.stdout, 'data');
+    await start();
+    writeOutside(4 * MIB);
+    holder.stdin.end();
+    await once(holder, 'close');
+    await ok('leg re-add data 1');
+    await expectEqualLegs();
+  });
+});
