@@ -126,7 +126,7 @@ function listSystemFiles(prefix) {
         .replaceAll('/usr/bin/dmio', `/${prefix}/bin/dmio`)
         .replaceAll('/usr/lib/dmiod', `/${prefix}/lib/dmiod`),
   });
-  const hooks = `${isPackage ? 'usr/share' : 'etc'}/initramfs-tools/hooks`;
+  const initramfs = `${isPackage ? 'usr/share' : 'etc'}/initramfs-tools`;
   return [
     ...listDir('systemd')
       .filter((name) => /\.(service|socket|timer)$/.test(name))
@@ -141,7 +141,8 @@ function listSystemFiles(prefix) {
     ].map((script) => relocate(script, `${prefix}/lib/dmiod/${basename(script)}`, 0o755)),
     relocate('dmiod.sysusers', `${prefix}/lib/sysusers.d/dmiod.conf`),
     relocate('udev/64-0-dmiod.rules', `${config}/udev/rules.d/64-0-dmiod.rules`),
-    relocate('udev/initramfs-hook', `${hooks}/dmiod`, 0o755),
+    relocate('udev/initramfs-hook', `${initramfs}/hooks/dmiod`, 0o755),
+    relocate('udev/initramfs-release-legs', `${initramfs}/scripts/local-bottom/dmiod`, 0o755),
   ];
 }
 

@@ -80,6 +80,12 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
     finish: `
       echo A REMOVED LEG STAYS HIDDEN UNTIL ITS SUPERBLOCK IS ERASED
       dmio leg remove vm $B; settle; hidden $B; [ ! -e /dev/guest ]
+      echo THE INITRAMFS RELEASES AN ENLARGED LEG ONCE IT HAS THE LIST OF SIZES
+      mkdir -p /run/root/etc/dmiod; mv /etc/dmiod/leg-sizes /run/root/etc/dmiod
+      cp $B /root/large.img; truncate -s 64M /root/large.img; loop=$(losetup --find --partscan --show /root/large.img)
+      udevadm settle; grep '^md' /proc/mdstat; vgchange -qay guest --devices \${loop}p1; [ -e /dev/guest/root ]
+      rootmnt=/run/root /usr/share/initramfs-tools/scripts/local-bottom/dmiod
+      [ ! -e /dev/guest/root ]; fails grep '^md' /proc/mdstat; losetup -d $loop
       dmio zero-superblock $B; udevadm settle
       [ -z "$(property $B DMIOD_LEG_UUID)" ]
       lsblk --noheadings --raw --output=TYPE $B | grep -x part
@@ -161,17 +167,22 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       dmio scrub alone
       dmio attach alone --read-only; mount -o ro /dev/dmiod/alone /mnt; [ ! -e /mnt/stray ]; umount /mnt`,
   },
-  // A disk that ext4 fills is converted in place, and its UUID= line stays in /etc/fstab.
+  // A disk that ext4 fills is converted in place, and its UUID= line stays in /etc/fstab. Both disks
+  // are enlarged while the guest is off, by more than a search for the superblock would read.
   old: {
     setUp: `
       mkfs.ext4 -q $A; udevadm settle; add_mount UUID=$(blkid -po value -s UUID $A); store
       ${CONVERSION_RECIPE ?? 'false'}
       dmio wait old --in-sync`,
+    whileOff: 'truncate -s 400M $A $B',
     check: 'hidden $A; hidden $B; verify',
     finish: `
+      fails has_event leg-modified
+      cp -a $A /run/initrd/dev; cp -rL --parents /etc/dmiod/leg-sizes /run/initrd
+      chroot /run/initrd /usr/lib/dmiod/dmiod-probe $A $(blockdev --getsz $A) | grep DMIOD_LEG_UUID
       echo A SCAN FINDS THE LEGS
-      dmio detach old --unmount --persistent; dmio remove old
-      dmio assemble --scan; dmio status old --check; dmio remove old
+      dmio detach old --unmount --persistent; dmio remove old --force
+      dmio assemble --scan; dmio status old --check; dmio remove old --force
       echo WITHOUT ITS SUPERBLOCK THE DISK IS MOUNTED DIRECTLY AGAIN
       dmio zero-superblock $A; udevadm settle; mount /srv/old
       [ $(findmnt -no SOURCE /srv/old) = $A ]; cmp /srv/old/file /usr/bin/bash
