@@ -45,7 +45,7 @@ export function addRemove(program: Command): void {
       '--force',
       reflow(`
         remove the device even if it is attached, has connected clients, or has a leg that was enlarged
-        without "dmio resize" ("dmio assemble" will not find the metadata on such a leg)
+        without "dmio resize" ("dmio assemble" may not find the metadata on such a leg)
       `),
     );
   withExample(command, 'dmio remove data');

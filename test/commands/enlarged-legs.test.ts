@@ -166,6 +166,17 @@ describeAsRoot('disks that are enlarged while the host is off', () => {
     await expectEqualLegs();
   });
 
+  it('are resynced if they had failed, and have no checksums to compare with', async () => {
+    await createAndEnlarge('--checksums off', async () => {
+      await ok('leg fail data 1');
+      await stop();
+    });
+    writeOutside(4 * MIB);
+    await start();
+    await ok('leg re-add data 1');
+    await expectEqualLegs();
+  });
+
   it('are resynced if another program has held them, wherever it has written', async () => {
     await createAndEnlarge('');
     const hold = `sysopen(F, "${disks[1]}", O_RDONLY | O_EXCL) or die; $| = 1; print "held"; <STDIN>`;

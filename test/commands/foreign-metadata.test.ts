@@ -165,7 +165,7 @@ describe('legs that have grown since their metadata was written', () => {
     await ok('resize data');
     await expectRefused(
       5,
-      /where dmio assemble looks for it\. First restore the previous size of the leg\./,
+      /dmio assemble may not find it\. First restore the previous size of the leg\./,
       'remove data',
     );
     setLegSizes(size);

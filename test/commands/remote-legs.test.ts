@@ -265,6 +265,15 @@ describe('a mirror of a file and an export', () => {
     expect(await ok('events --json')).toContain('"leg-modified"');
   });
 
+  it('warns that the mirror on an export may be running, if the server cannot tell', async () => {
+    await start(MANUAL_READD_CONFIG);
+    await ok('create other --size 8M --mirror near.img others.img');
+    await expectIo('other', 'write -P 1 0 4k');
+    await startServer();
+    copyFileSync('others.img', 'far.img');
+    await expectRefused(5, 'may be running on another host', 'create new --mirror', remoteUri());
+  });
+
   it('requires --force to overwrite an export that now holds a leg of another mirror', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();

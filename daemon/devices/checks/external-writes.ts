@@ -30,8 +30,8 @@
  * content of its first 2 MiB (legs/modified.ts). A leg with a usable stamp is not, because a change
  * without a write is corruption, which a scrub repairs without discarding the rest of the leg.
  *
- * A leg that cannot be checked counts as modified: one that cannot be read, one that no longer fits
- * its digests and has no checksums, and one that another program has held, because that program may
+ * A leg that cannot be checked counts as modified: one that cannot be read, one without checksums
+ * that no longer fits its stamp, and one that another program has held, because that program may
  * have written beyond the first 2 MiB. Only if the mirror has left nothing to compare with, as after a
  * crash without checksums, does the write-intent bitmap alone decide.
  */
@@ -232,7 +232,7 @@ export async function findExternallyWritten(
 /** Decides on a leg whose timestamp or write counter is unusable, from the result of `examineHead`. */
 export function countsAsModified(state: HeadResult, stamp: WriteStamp | undefined): boolean {
   if (stamp?.wasInUse === true) return true;
-  if (state === 'no-baseline') return stamp?.content !== undefined;
+  if (state === 'no-baseline') return stamp !== undefined;
   return state === 'modified' || state === 'unknown';
 }
 

@@ -83,7 +83,7 @@ export async function checkNoGrownLegs({
   throw new ControlError(
     'would-lose-data',
     `cannot remove device ${name}: leg ${grown.path} has grown from ${oldBytes} bytes, so its ` +
-      `metadata is no longer at the end of the leg, where dmio assemble looks for it. First ${resizeHint}restore the ` +
+      `metadata is no longer at the end of the leg, and dmio assemble may not find it. First ${resizeHint}restore the ` +
       'previous size of the leg. To remove the device anyway, use --force',
   );
 }
