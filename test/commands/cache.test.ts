@@ -7,7 +7,8 @@
 // expected exit code: 1 (failed), 2 (invalid usage).
 import { constants, mkdirSync, readdirSync, readFileSync, readlinkSync } from 'node:fs';
 
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { runProgram } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
 import {
   MIB,
   path,

@@ -31,7 +31,8 @@ import {
   waitForSync,
   write,
 } from '../support/daemon/in-process.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { runProgram } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
 import { ROOT } from '../support/root.ts';
 
 /** Creates the mirror "data" with superblocks on a.img and b.img, and fills its first MiB with 7. */

@@ -22,7 +22,8 @@ import {
   waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { runProgram } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
 import { ROOT } from '../support/root.ts';
 
 /** The connected disks, by the names of their image files. */

@@ -30,8 +30,8 @@ import {
   waitUntil,
 } from '../support/daemon/in-process.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { CHILD_ENV } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { CHILD_ENV, runProgram } from '../support/process/run.ts';
 
 const BYTES = 8 * MIB;
 const MIGRATE = 'create data --mirror new.img old.img --from old.img';

@@ -10,8 +10,9 @@ import { BackupImage, ImageFiles } from '../../daemon/transfer/image.ts';
 import { changeSystem } from '../model/storage/filesystem.ts';
 import { backUpHere, listImages } from '../support/daemon/backups.ts';
 import { readExport, runQemuIo } from '../support/daemon/generations.ts';
+import { runProgram } from '../support/process/run.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
 const sandbox = new Sandbox();

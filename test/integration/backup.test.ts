@@ -28,8 +28,8 @@ import {
 import { readExport, runQemuIo } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { startDaemon, startProgram } from '../support/process/programs.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { runAsync, runOrThrow } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { runAsync, runOrThrow, runProgram } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO, pauseProcess, type TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';

@@ -11,8 +11,8 @@ import { join } from 'node:path';
 import type { LegReport } from '../../core/control/status.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
 import { createSparseFile } from '../support/process/nbd-servers.ts';
-import { runSync } from '../support/process/run.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { runProgram, runSync } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const dir = createTempDir();

@@ -19,8 +19,8 @@ import { dirname } from 'node:path';
 import { Prng } from '../../core/base/prng.ts';
 import { pollUntil } from '../support/util/poll.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { CHILD_ENV, runAsync, runSync } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { CHILD_ENV, runAsync, runProgram, runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
 const sandbox = new Sandbox();

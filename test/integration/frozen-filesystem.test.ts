@@ -8,8 +8,8 @@ import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { DAEMON_ARGS, startDaemon, startProgram } from '../support/process/programs.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { runSync } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { runProgram, runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
 

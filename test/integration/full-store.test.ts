@@ -9,8 +9,8 @@ import { mkdirSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { runSync, type RunResult } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { runProgram, runSync, type RunResult } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
 
 const MIB = 2 ** 20;

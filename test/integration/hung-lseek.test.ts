@@ -3,9 +3,9 @@ import { existsSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
+import { runProgram } from '../support/process/run.ts';
 import { DAEMON_ARGS, effectiveEngine, isReady } from '../support/process/programs.ts';
 import { startWithWrapper } from '../support/process/programs.ts';
-import { runProgram } from '../support/process/root-only.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';

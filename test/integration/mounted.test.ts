@@ -12,8 +12,8 @@ import type { ChildProcess } from 'node:child_process';
 
 import { startDaemon } from '../support/process/programs.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { runSync } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { runProgram, runSync } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 

@@ -12,8 +12,8 @@ import {
 } from 'node:fs';
 
 import { dmio as runDmio, startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { runSync } from '../support/process/run.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { runProgram, runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO } from '../support/process/test-process.ts';
 

@@ -6,6 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { call } from '../../cli/client/connection.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { runProgram } from '../support/process/run.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import {
   MoveHost,
@@ -14,7 +15,6 @@ import {
   waitForServer,
 } from '../support/process/move-hosts.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
-import { runProgram } from '../support/process/root-only.ts';
 
 const MIB = 2 ** 20;
 const FAIL_STEP_SOURCE = join(import.meta.dirname, '../../../test/support/process/fail-step.c');

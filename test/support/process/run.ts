@@ -1,6 +1,6 @@
 // Runs external programs to completion and captures their output.
 
-import { execFile, spawnSync } from 'node:child_process';
+import { execFile, execFileSync, spawnSync } from 'node:child_process';
 import { tmpdir } from 'node:os';
 
 /**
@@ -81,4 +81,12 @@ export async function runOrThrow(command: string, args: readonly string[]): Prom
   const { code, stdout, stderr } = await runAsync(tmpdir(), command, ...args);
   if (code === 0) return stdout;
   throw new Error(`${command} ${args.join(' ')}: exit ${String(code)}\n${stdout}\n${stderr}`);
+}
+
+/**
+ * Runs a program and returns its trimmed stdout.
+ * @throws Error if the program fails.
+ */
+export function runProgram(command: string, ...args: readonly string[]): string {
+  return execFileSync(command, args, { encoding: 'utf8', stdio: 'pipe', env: CHILD_ENV }).trim();
 }

@@ -8,7 +8,8 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import { Export } from '../../../core/export/export.ts';
 import { submitOneRequest } from '../../../daemon/legs/sector-io.ts';
 import { TestHost } from '../../support/daemon/device-manager.ts';
-import { describeAsRoot, runProgram } from '../../support/process/root-only.ts';
+import { runProgram } from '../../support/process/run.ts';
+import { describeAsRoot } from '../../support/process/root-only.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 describeAsRoot('a disk with 4096-byte blocks in a mirror with 512-byte blocks', () => {

@@ -1,6 +1,7 @@
 // Tests reading the PID, user and groups of a Unix socket client from the kernel.
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
-import { describeAsRoot, runProgram } from '../../support/process/root-only.ts';
+import { runProgram } from '../../support/process/run.ts';
+import { describeAsRoot } from '../../support/process/root-only.ts';
 import { ROOT } from '../../support/root.ts';
 
 const isRoot = process.getuid?.() === 0;

@@ -9,7 +9,8 @@ import { formatDeviceNumber } from '../../../../daemon/fsio/block-device-info.ts
 import { checkDistinctFiles, openFileDevice } from '../../../../daemon/fsio/open-file.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { suite } from '../../../conformance/block-device.ts';
-import { describeAsRoot, runProgram } from '../../../support/process/root-only.ts';
+import { runProgram } from '../../../support/process/run.ts';
+import { describeAsRoot } from '../../../support/process/root-only.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 
 describe('formatDeviceNumber', () => {

@@ -10,7 +10,8 @@ import { OpenError } from '../../../../daemon/fsio/open-error.ts';
 import { resolveTrustedPath } from '../../../../daemon/fsio/trusted-path.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { LOCK, systemCalls } from '../../../../daemon/os/syscalls.ts';
-import { describeAsRoot, isRoot, runProgram } from '../../../support/process/root-only.ts';
+import { runProgram } from '../../../support/process/run.ts';
+import { describeAsRoot, isRoot } from '../../../support/process/root-only.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 
 const MIB = 1048576;
