@@ -2,11 +2,14 @@
  * Implements `npm start`, a demo that serves a mirror of two files in ./var until Ctrl-C. The data
  * persists between runs.
  */
-import { relative, resolve } from 'node:path';
+import { mkdtempSync, rmSync, symlinkSync } from 'node:fs';
+import { join, resolve } from 'node:path';
 import { ControlError, EXIT, escapeControlChars } from '../core/control/error.ts';
+import { shellQuote } from '../core/control/shell-quote.ts';
 import { Daemon } from './service/daemon.ts';
 import { DEFAULT_RE_ADD_POLICY } from './devices/manage/auto-re-add.ts';
 import type { DeviceRequest } from './devices/create/spec.ts';
+import { validateSocketPath } from './net/listen.ts';
 import { makeDirectory } from './os/mkdir.ts';
 import { openLog } from './log/log.ts';
 import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './service/process.ts';
@@ -14,8 +17,7 @@ import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './serv
 const DEVICE_NAME = 'demo';
 const SIZE_BYTES = 1024 ** 3;
 const DEMO_DIR = resolve('var');
-const NBD_SOCKET = resolve(DEMO_DIR, 'nbd.sock');
-const CONTROL_SOCKET = resolve(DEMO_DIR, 'control.sock');
+const CONTROL_SOCKET = 'control.sock';
 
 /**
  * The device that the first run creates: a mirror whose two legs (copies of the data) are the files
@@ -43,15 +45,17 @@ const DEMO_DEVICE: DeviceRequest = {
  */
 async function runDemo(): Promise<number> {
   makeDirectory(DEMO_DIR);
+  const socketDir = makeShortPathToDemoDir();
+  const nbdSocket = join(socketDir, 'nbd.sock');
   const log = openLog('warn');
   const signals = new SignalHandlers();
   exitOnUncaughtException(log);
   const daemon = await Daemon.start(
     {
-      control: CONTROL_SOCKET,
+      control: join(socketDir, CONTROL_SOCKET),
       stateDir: resolve(DEMO_DIR, 'state'),
       metrics: null,
-      listen: [{ kind: 'unix', path: NBD_SOCKET }],
+      listen: [{ kind: 'unix', path: nbdSocket }],
       devices: {},
       engine: 'auto',
       autoReAdd: DEFAULT_RE_ADD_POLICY,
@@ -60,15 +64,29 @@ async function runDemo(): Promise<number> {
     log,
   );
   await daemon.started;
-  process.stdout.write(formatBanner(daemon.findClientUri(DEVICE_NAME) ?? NBD_SOCKET));
+  process.stdout.write(formatBanner(daemon.findClientUri(DEVICE_NAME) ?? nbdSocket));
   return runUntilStopped(daemon, { log, signals });
+}
+
+/**
+ * Returns an absolute path of ./var that is short enough for the paths of Unix sockets. If the real
+ * path is too long, creates a symbolic link that lasts until the process exits. The link is in /tmp,
+ * because TMPDIR may be too long as well.
+ */
+function makeShortPathToDemoDir(): string {
+  if (validateSocketPath(join(DEMO_DIR, CONTROL_SOCKET)) === undefined) return DEMO_DIR;
+  const parent = mkdtempSync('/tmp/dmiod-demo-');
+  // This listener must come first, because the one in worker/threads.ts ends the process.
+  process.prependOnceListener('exit', () => rmSync(parent, { recursive: true, force: true }));
+  const link = join(parent, 'var');
+  symlinkSync(DEMO_DIR, link);
+  return link;
 }
 
 /**
  * Returns the startup text, which shows the NBD URI of the demo device and some commands to try.
  */
 function formatBanner(uri: string): string {
-  const control = relative(process.cwd(), CONTROL_SOCKET);
   return `
 Serving a RAID 1 mirror of var/a.img and var/b.img at
 
@@ -76,9 +94,9 @@ Serving a RAID 1 mirror of var/a.img and var/b.img at
 
 Try these commands in another terminal:
 
-  nbdinfo '${uri}'
-  qemu-img bench -f raw -c 20000 -d 16 '${uri}'
-  ./dmio --control ${control} status
+  nbdinfo ${shellQuote(uri)}
+  qemu-img bench -f raw -c 20000 -d 16 ${shellQuote(uri)}
+  ./dmio --control var/${CONTROL_SOCKET} status
 
 Press Ctrl-C to stop. The data is kept for the next \`npm start\`.
 `;

@@ -3,20 +3,22 @@
 //
 // The demo runs a daemon that exports a 1 GiB device named "demo", and keeps its files in var/
 // below the working directory.
-import { join } from 'node:path';
+import { existsSync, mkdirSync, readdirSync, symlinkSync } from 'node:fs';
+import { dirname, join } from 'node:path';
 
 import { startProgram } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
 import { runSync } from '../support/process/run.ts';
+import { DMIO } from '../support/process/test-process.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const dir = createTempDir();
 const uri = `nbd+unix:///demo?socket=${dir}/var/nbd.sock`;
 
-/** Starts the demo in the test's directory, and waits until it is serving. */
-async function startDemo(): Promise<TestProcess> {
-  const demo = startProgram(dir, join(ROOT, 'dist/bin/demo.js'));
+/** Starts the demo in the directory `cwd`, and waits until it is serving. */
+async function startDemo(cwd = dir): Promise<TestProcess> {
+  const demo = startProgram(cwd, join(ROOT, 'dist/bin/demo.js'));
   return demo.waitUntil(() => demo.stdout.includes('Ctrl-C to stop'));
 }
 
@@ -54,3 +56,27 @@ it('the demo serves unmodified clients, and keeps its data across a restart', as
   );
   expect(await second.stop()).toBe(0);
 }, 600_000);
+
+it.each([
+  ['special characters', "Zoë's 100% & more", true],
+  ['more bytes than the path of a socket may have', 'a long name '.repeat(10), false],
+])(
+  'prints commands that work in a directory whose name has %s',
+  async (_, name, keepsSocketDir) => {
+    const cwd = join(dir, name);
+    mkdirSync(cwd);
+    symlinkSync(DMIO, join(cwd, 'dmio'));
+    const demo = await startDemo(cwd);
+    const [printedUri = '', ...commands] = demo.stdout.match(/(?<=^ {2})\S.*/gm) ?? [];
+    expect(commands).toHaveLength(3);
+    for (const command of commands) {
+      expect({ command, ...runSync(cwd, 'sh', '-c', command) }).toMatchObject({ command, code: 0 });
+    }
+    // The URI also works in another directory.
+    expect(expectSuccess('nbdinfo', '--size', printedUri)).toBe('1073741824\n');
+    expect(await demo.stop('SIGINT')).toBe(0);
+    expect(readdirSync(join(cwd, 'var')).sort()).toEqual(['a.img', 'b.img', 'state']);
+    const socket = decodeURIComponent(printedUri.split('socket=')[1] ?? '');
+    expect(existsSync(dirname(socket))).toBe(keepsSocketDir);
+  },
+);
