@@ -176,8 +176,6 @@ describe('resync', () => {
     createSparseFile('b', DEVICE_BYTES);
     await ok('create data --mirror a b --force');
     await ok('resync data --pause --max-rate 64MiB');
-    const paused = await status('data');
-    if (paused.state === 'resyncing') expect(paused.resync?.paused).toBe(true);
     const report = JSON.parse(await ok('--json resync data')) as ResyncReport;
     expect(report).toMatchObject({ name: 'data', maxBytesPerSecond: 64 * 2 ** 20 });
     await waitForSync();

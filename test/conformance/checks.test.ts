@@ -97,18 +97,21 @@ const BROKEN_DEVICES: Readonly<Record<string, readonly [readonly string[], Submi
     },
   ],
   'ignores bounds': [
-    ['rejects I/O past the end', 'completes each bio once, from the loop'],
+    [
+      'rejects I/O that is past the end or not aligned to the logical block size',
+      'completes each bio once, from the loop',
+    ],
     (disk, bio) => relay(disk, bio, isOutOfRange(disk, bio) ? NO_OP : {}),
   ],
   'corrupts its last byte when it rejects a bio': [
-    ['rejects I/O past the end'],
+    ['rejects I/O that is past the end or not aligned to the logical block size'],
     (disk, bio) => {
       if (isOutOfRange(disk, bio)) disk.bytes.fill(1, -1);
       relay(disk, bio);
     },
   ],
   'ignores alignment': [
-    ['rejects I/O that is not aligned to the logical block size'],
+    ['rejects I/O that is past the end or not aligned to the logical block size'],
     (disk, bio) => {
       const isMisaligned = (bio.sector * SECTOR_SIZE) % disk.limits.logicalBlockSize !== 0;
       relay(disk, bio, isMisaligned ? NO_OP : {});

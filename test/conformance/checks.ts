@@ -521,8 +521,13 @@ export const CHECKS: readonly DeviceCheck[] = [
   },
   { name: 'transfers only the requested sectors', needs: 'storesData', run: checkTransferLength },
   { name: 'completes a bio of zero sectors successfully', run: checkEmptyBios },
-  { name: 'rejects I/O past the end', run: checkBounds },
-  { name: 'rejects I/O that is not aligned to the logical block size', run: checkAlignment },
+  {
+    name: 'rejects I/O that is past the end or not aligned to the logical block size',
+    run: async (harness, prng, traits) => {
+      await checkBounds(harness, prng, traits);
+      await checkAlignment(harness);
+    },
+  },
   {
     name: 'rejects writes when read-only',
     needs: 'readOnly',
