@@ -8,6 +8,7 @@
 // runs a `dmio` command that must succeed.
 import { writeFileSync } from 'node:fs';
 
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import {
   dmio,
@@ -43,7 +44,7 @@ it('dmio talks to the daemon, reads a table from stdin, and reports a failed wri
 it('uses colors on a terminal unless NO_COLOR is set', async () => {
   await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
-  const status = `${process.execPath} ${DMIO} --control control.sock status`;
+  const status = `${shellQuote(process.execPath)} ${shellQuote(DMIO)} --control control.sock status`;
   // Clear the environment, because Node.js disables colors if CI is set.
   const [colored, plain] = ['COLOR=1', 'NO_COLOR=1'].map(
     (setting) =>

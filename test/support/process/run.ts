@@ -7,12 +7,16 @@ import { tmpdir } from 'node:os';
  * The environment of every child process. The system directories come first on PATH because
  * Debian's tools, such as nbdsh, need Debian's Python. NODE_OPTIONS is cleared because it holds
  * Jest's flags. DMIO_CONTROL is removed so that `dmio` does not inherit the user's control socket.
+ * The locale is fixed, because tests compare the messages of programs, and because bash prints a
+ * warning if the user's locale is not installed.
  */
 export const CHILD_ENV = {
   ...process.env,
   PATH: `/usr/sbin:/usr/bin:/sbin:/bin:${process.env['PATH'] ?? ''}`,
   NODE_OPTIONS: '',
   DMIO_CONTROL: undefined,
+  LC_ALL: 'C.UTF-8',
+  LANGUAGE: undefined,
 };
 
 const SYNC_TIMEOUT_MS = 120_000;

@@ -7,6 +7,7 @@ import { join } from 'node:path';
 import { formatJournalEntry, toJournalLine } from '../../../daemon/log/journal.ts';
 import { EVENT_TYPES } from '../../../core/control/events.ts';
 import { openNotifier } from '../../../daemon/os/sd-notify.ts';
+import { CHILD_ENV } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 
@@ -27,6 +28,7 @@ for i in range(int(sys.argv[2])):
 async function captureDatagrams(count: number, send: (path: string) => void): Promise<string[]> {
   const path = join(dir, 'notify');
   const child = spawn('python3', ['-c', LISTENER, path, String(count)], {
+    env: CHILD_ENV,
     stdio: ['ignore', 'pipe', 'inherit'],
   });
   let text = '';
