@@ -96,6 +96,14 @@ export default defineConfig(
         { object: 'it', property: 'todo' },
         { object: 'test', property: 'todo' },
       ],
+      'no-restricted-syntax': [
+        'error',
+        {
+          selector:
+            'IfStatement CallExpression:matches([callee.name=/^(it|describe)$/], [callee.object.name=/^(it|describe)$/])',
+          message: 'Define the test on every machine, and declare what it needs with needs().',
+        },
+      ],
     },
   },
   {

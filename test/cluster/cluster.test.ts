@@ -2,7 +2,7 @@
 // leg of a mirror. The agent first runs alone, and then under Pacemaker for two rounds. A round
 // injects one fault while a client writes, waits for recovery, and checks the data (cluster.ts).
 // Outage durations are not checked here, because the machine may be busy.
-import { describeAsRoot } from '../support/process/root-only.ts';
+import { needs } from '../support/capabilities.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 import { Cluster } from './cluster.ts';
 import type { ClusterHost } from './host.ts';
@@ -20,7 +20,9 @@ const ROUND_TIMEOUT_MS = 900_000;
 
 const [NOT_RUNNING, FAILED, NOT_CONFIGURED] = [7, 1, 6];
 
-describeAsRoot('two hosts', () => {
+describe('two hosts', () => {
+  needs('network namespaces', 'mount namespaces', 'PID namespaces', 'mounts', 'FUSE');
+
   let pair: HostPair;
   let host: ClusterHost;
   // Power off the hosts before their directory is removed.

@@ -7,8 +7,8 @@
 // expected exit code: 1 (failed), 2 (invalid usage).
 import { constants, mkdirSync, readdirSync, readFileSync, readlinkSync } from 'node:fs';
 
+import { needs } from '../support/capabilities.ts';
 import { runProgram } from '../support/process/run.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import {
   MIB,
   path,
@@ -66,7 +66,9 @@ it('keeps the cache mode across a restart, and accepts it in the config file', a
   await expectIo('data', 'write -P 7 100 5000', 'read -P 7 100 5000', 'read -P 0 0 100');
 });
 
-describeAsRoot('the storage below a leg', () => {
+describe('a leg on ramfs', () => {
+  needs('mounts');
+
   it('refuses cache=none on a filesystem without O_DIRECT, and leaves no file behind', async () => {
     mkdirSync('ram');
     runProgram('mount', '-t', 'ramfs', 'ramfs', path('ram'));
@@ -81,6 +83,10 @@ describeAsRoot('the storage below a leg', () => {
       runProgram('umount', path('ram'));
     }
   });
+});
+
+describe('a leg on a disk', () => {
+  needs('loop devices');
 
   it('defaults to cache=none on a disk with 4096-byte sectors, and accepts unaligned I/O', async () => {
     createSparseFile('image', MIB);

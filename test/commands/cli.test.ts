@@ -6,7 +6,7 @@
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
 // argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such
 // device or leg), 5 (busy or data would be lost).
-import { chmodSync, existsSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
+import { chmodSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
 
 import { makeProgram } from '../../cli/program.ts';
 import { VERSION } from '../../core/control/version.ts';
@@ -221,17 +221,6 @@ describe('without the nbd kernel driver', () => {
     expect(JSON.parse(await ok('attached --json'))).toEqual({ attached: [] });
     expect(await status('data')).toMatchObject({ attached: [], mounts: [] });
   });
-
-  // On a machine that has the driver, this command could attach a real block device.
-  if (!existsSync('/sys/module/nbd') && !existsSync('/sys/block/nbd0')) {
-    it('attach reports that the driver or nbd-client is missing', async () => {
-      await start();
-      await ok('create data --table', '0 2048 zero');
-      const message =
-        /^dmio: (the nbd kernel module is not loaded.*modprobe nbd|nbd-client is not installed)/;
-      await expectRefused(1, message, 'attach data');
-    });
-  }
 
   it('doctor checks the machine without a daemon, and gives a remedy for each problem', async () => {
     const { checks } = JSON.parse(await ok('doctor --json')) as {

@@ -25,7 +25,7 @@ import {
 } from '../support/daemon/in-process.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { ConnectionClosedError, RawClient } from '../support/nbd/raw-client.ts';
-import { effectiveEngine } from '../support/process/programs.ts';
+import { describeOnEachEngine } from '../support/process/programs.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { runAsync } from '../support/process/run.ts';
 import { ROOT } from '../support/root.ts';
@@ -52,7 +52,7 @@ const getReport = async (): Promise<ClientsReport> =>
 const waitForClients = (count: number): Promise<void> =>
   waitUntil(async () => (await getReport()).clients.length === count);
 
-describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (engine) => {
+describeOnEachEngine((engine) => {
   beforeEach(async () => {
     await start(`engine = "${engine}"\n`);
     await create();

@@ -15,6 +15,7 @@ import {
 import { join } from 'node:path';
 
 import type { EventStatus } from '../../core/control/status.ts';
+import { needs } from '../support/capabilities.ts';
 import {
   MIB,
   createSparseFile,
@@ -32,7 +33,6 @@ import {
   write,
 } from '../support/daemon/in-process.ts';
 import { runProgram } from '../support/process/run.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { ROOT } from '../support/root.ts';
 
 /** Creates the mirror "data" with superblocks on a.img and b.img, and fills its first MiB with 7. */
@@ -162,7 +162,9 @@ describe('a leg whose holder cannot be identified', () => {
   });
 });
 
-describeAsRoot('disks whose kernel names have changed', () => {
+describe('disks whose kernel names have changed', () => {
+  needs('loop devices');
+
   const images = ['a.img', 'b.img', 'c.img', 'd.img'];
   const links: string[] = [];
   let disks: string[] = [];
@@ -220,7 +222,9 @@ describeAsRoot('disks whose kernel names have changed', () => {
   });
 });
 
-describeAsRoot('disks without checksums whose write counters were reset', () => {
+describe('disks without checksums whose write counters were reset', () => {
+  needs('loop devices');
+
   const images = ['a.img', 'b.img'];
   let disks: string[] = [];
   /** Connects each image to a loop device, whose stable name is the link IMAGE.disk. */

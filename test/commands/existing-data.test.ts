@@ -16,6 +16,7 @@ import { execFileSync } from 'node:child_process';
 import { createHash } from 'node:crypto';
 import { copyFileSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 
+import { needs } from '../support/capabilities.ts';
 import {
   MIB,
   createSparseFile,
@@ -32,7 +33,6 @@ import {
 } from '../support/daemon/in-process.ts';
 import { expectError, type ExpectedError } from '../support/daemon/command-error.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { CHILD_ENV } from '../support/process/run.ts';
 
 const LEG_BYTES = 16 * MIB;
@@ -417,7 +417,9 @@ describe('the size of a mirror that keeps the data of a leg', () => {
   });
 });
 
-describeAsRoot('a disk that an ext4 filesystem fills', () => {
+describe('a disk that an ext4 filesystem fills', () => {
+  needs('loop devices');
+
   it('becomes a leg after the shrink command that the error suggests', async () => {
     shell('mkdir files; head -c 8M /dev/urandom > files/data');
     makeImage('disk.img', 'mkfs.ext4 -q -d files @');

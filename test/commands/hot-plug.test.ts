@@ -5,6 +5,7 @@ import { copyFileSync, mkdirSync, readFileSync, rmSync, statSync, symlinkSync } 
 import { join } from 'node:path';
 import { promisify } from 'node:util';
 
+import { needs } from '../support/capabilities.ts';
 import {
   MIB,
   createSparseFile,
@@ -23,7 +24,6 @@ import {
   write,
 } from '../support/daemon/in-process.ts';
 import { runProgram } from '../support/process/run.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { ROOT } from '../support/root.ts';
 
 /** The connected disks, by the names of their image files. */
@@ -128,7 +128,9 @@ afterEach(async () => {
   if (nodes.length > 0) runProgram('losetup', '--detach', ...nodes.splice(0));
 });
 
-describeAsRoot('a disk that is disconnected', () => {
+describe('a disk that is disconnected', () => {
+  needs('loop devices', 'device nodes');
+
   it.each(['node', 'auto'])(
     'is failed while idle, and re-added under its new name (%s engine)',
     async (engine) => {
@@ -170,7 +172,9 @@ describeAsRoot('a disk that is disconnected', () => {
   });
 });
 
-describeAsRoot('disks that appear after the daemon has started', () => {
+describe('disks that appear after the daemon has started', () => {
+  needs('loop devices', 'device nodes');
+
   async function restartWithoutDisks(config: string): Promise<void> {
     await stop();
     unplug('a');
@@ -205,7 +209,9 @@ describeAsRoot('disks that appear after the daemon has started', () => {
   });
 });
 
-describeAsRoot('a disk that the daemon has given up', () => {
+describe('a disk that the daemon has given up', () => {
+  needs('loop devices', 'device nodes');
+
   it.each([['remove data'], ['leg remove data 1']])(
     'is hidden after %s until it is wiped',
     async (command) => {
@@ -236,7 +242,9 @@ describeAsRoot('a disk that the daemon has given up', () => {
   });
 });
 
-describeAsRoot('a reused disk', () => {
+describe('a reused disk', () => {
+  needs('loop devices', 'device nodes');
+
   /** Reuses a disk elsewhere, so that no write counter shows the change. */
   function reuseElsewhere(image: string): Buffer {
     unplug(image);
@@ -445,7 +453,9 @@ describeAsRoot('a reused disk', () => {
   });
 });
 
-describeAsRoot('an older clone of a leg', () => {
+describe('an older clone of a leg', () => {
+  needs('loop devices', 'device nodes');
+
   it('is left alone if it has the old name of a leg that is connected too', async () => {
     const [a, old] = await createOnDisks();
     copyFileSync(path('b'), path('clone'));

@@ -34,7 +34,7 @@ import {
   waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
-import { effectiveEngine } from '../support/process/programs.ts';
+import { describeOnEachEngine } from '../support/process/programs.ts';
 import { createNbdkit } from '../support/process/nbd-servers.ts';
 
 /** Returns the first byte of a leg file, read directly and not through the daemon. */
@@ -369,8 +369,7 @@ const COMMANDS: Record<
   wait: 'changes no running device',
 };
 
-// The default engine is io_uring, unless this machine forbids it. The test names show which engine ran.
-describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (engine) => {
+describeOnEachEngine((engine) => {
   beforeEach(async () => {
     await start(`engine = "${engine}"\n`);
     expect(await ok('version --json')).toContain(`"engine":"${engine}"`);

@@ -9,6 +9,7 @@ import { randomBytes } from 'node:crypto';
 import { once } from 'node:events';
 import { existsSync, readFileSync, renameSync, statSync, writeFileSync } from 'node:fs';
 
+import { needs } from '../support/capabilities.ts';
 import {
   MIB,
   createSparseFile,
@@ -30,7 +31,6 @@ import {
   waitUntil,
 } from '../support/daemon/in-process.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { CHILD_ENV, runProgram } from '../support/process/run.ts';
 
 const BYTES = 8 * MIB;
@@ -197,7 +197,9 @@ describe('a mirror with one leg', () => {
   });
 });
 
-describeAsRoot('zero-superblock on the backing file of a loop device', () => {
+describe('zero-superblock on the backing file of a loop device', () => {
+  needs('loop devices');
+
   it('refuses the file of a running leg, even with --force', async () => {
     await ok(`create data --mirror ${createDisk('a.img')} ${createDisk('b.img')} --assume-clean`);
     await expectRefused(5, /attached to \/dev\/loop/, 'zero-superblock a.img --force');
@@ -282,7 +284,9 @@ describe('assemble --scan', () => {
     expectRefused(4, /no leg was found/, 'assemble --scan state'));
 });
 
-describeAsRoot('migrating a disk', () => {
+describe('migrating a disk', () => {
+  needs('loop devices');
+
   /** Returns the logical block size that the superblock of a leg records. */
   function readBlockBytes(leg: string): number {
     return 2 ** Number(shell(`tail -c 8192 ${leg} | od -An -tu1 -j451 -N1`));

@@ -44,7 +44,7 @@ import {
 } from '../support/daemon/in-process.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
-import { effectiveEngine } from '../support/process/programs.ts';
+import { describeOnEachEngine, effectiveEngine } from '../support/process/programs.ts';
 import { runAsync } from '../support/process/run.ts';
 
 /** The server of leg 1 for the rows of `CASES` that have a remote leg. */
@@ -240,7 +240,7 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
   },
 };
 
-describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (engine) => {
+describeOnEachEngine((engine) => {
   beforeEach(() => {
     server = createNbdkit(path('.'), 'far', 'file', path('b.img'));
   });

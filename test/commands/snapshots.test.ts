@@ -47,7 +47,7 @@ import {
 } from '../support/daemon/in-process.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { effectiveEngine } from '../support/process/programs.ts';
+import { describeOnEachEngine } from '../support/process/programs.ts';
 import { runAsync } from '../support/process/run.ts';
 
 const uri = (name: string): string => `nbd+unix:///${name}?socket=${path('nbd.sock')}`;
@@ -104,7 +104,7 @@ async function readSector(client: RawClient): Promise<number> {
   return error;
 }
 
-describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (engine) => {
+describeOnEachEngine((engine) => {
   beforeEach(() => start(`engine = "${engine}"\n`));
 
   it('exports snapshots read-only, with their identity and dirty bitmaps', async () => {

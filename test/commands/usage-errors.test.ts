@@ -6,6 +6,7 @@
 // test process, in a new directory for each test.
 import { chmodSync, mkdirSync } from 'node:fs';
 
+import { needs, withEnforcedFileModes } from '../support/capabilities.ts';
 import {
   MIB,
   createSparseFile,
@@ -19,8 +20,7 @@ import {
 /**
  * A command line, text that its output must contain, and an optional setup step. The output is
  * stdout if the command succeeds, and otherwise stderr, which must be a single line. The setup step
- * is a `dmio` command, "no daemon" (stops the daemon) or "no sudo" (denies access to the control
- * socket).
+ * is a `dmio` command or "no daemon" (stops the daemon).
  *
  * In every test, "data" is a RAID 1 mirror whose legs (copies) are a.img and b.img, c.img is a file
  * of the same size, "disks" is a directory, and new.img does not exist.
@@ -96,7 +96,6 @@ const USAGE_ERRORS: UsageError[] = [
   ['remove data b.img', 'dmio leg remove data b.img'],
   // Reaching the daemon.
   ['status', 'systemctl start dmiod', 'no daemon'],
-  ['status', 'Run dmio with sudo', 'no sudo'],
 ];
 
 beforeEach(async () => {
@@ -108,21 +107,20 @@ beforeEach(async () => {
 
 it.each(USAGE_ERRORS)('dmio %s', async (commandLine, hint, setup = '') => {
   if (setup === 'no daemon') await stop();
-  else if (setup === 'no sudo') dropPrivileges();
   else if (setup !== '') await ok(setup);
   const { code, stdout, stderr } = await dmio(commandLine);
-  process.seteuid?.(process.getuid?.() ?? 0);
   const output = (code === 0 ? stdout : stderr).replaceAll(path('/'), '');
   const isHelpful = output.includes(hint) && (code === 0 || output.split('\n').length === 2);
   // The output is included so that a failure shows the actual message.
   expect({ isHelpful, output }).toEqual({ isHelpful: true, output });
 });
 
-/**
- * Makes the control socket inaccessible by setting its mode to 0. Root ignores file modes, so a
- * root process also changes its effective user to "nobody". The caller must restore the user.
- */
-function dropPrivileges(): void {
-  chmodSync('control.sock', 0);
-  if (process.geteuid?.() === 0) process.seteuid?.('nobody');
-}
+describe('without access to the control socket', () => {
+  needs('enforced file modes');
+
+  it('dmio status suggests sudo', async () => {
+    chmodSync('control.sock', 0);
+    const { stderr } = await withEnforcedFileModes(() => dmio('status'));
+    expect(stderr).toMatch(/^.*Run dmio with sudo.*\n$/);
+  });
+});

@@ -11,6 +11,7 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import { NODE_CLOCK } from '../../daemon/os/clock.ts';
 import { createNodeLoop } from '../../daemon/os/node-loop.ts';
 import { openRemoteLeg } from '../../daemon/remote/leg.ts';
+import { needs } from '../support/capabilities.ts';
 import { createSparseFile, FILE_SERVERS, type FileServer } from '../support/process/nbd-servers.ts';
 import { openLegOnNewPlane } from '../support/uring/remote-leg.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
@@ -55,10 +56,14 @@ for (const [name, start] of Object.entries(FILE_SERVERS)) {
     afterAll(() => server?.stop());
     if (name === 'nbdkit')
       suite(`an export of ${name}, on the node engine`, nodeEngineFactory, REMOTE_TRAITS);
-    suite(
-      `an export of ${name}, on io_uring`,
-      ({ readOnly }) => openLegOnNewPlane(resetAndGetUri(), readOnly),
-      REMOTE_TRAITS,
-    );
+    describe('with io_uring', () => {
+      needs('io_uring');
+
+      suite(
+        `an export of ${name}`,
+        ({ readOnly }) => openLegOnNewPlane(resetAndGetUri(), readOnly),
+        REMOTE_TRAITS,
+      );
+    });
   });
 }

@@ -11,6 +11,7 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
 import { UringDevice } from '../../daemon/uring/engine.ts';
 import type { DataPlane } from '../../daemon/uring/event-loop.ts';
+import { needs } from '../support/capabilities.ts';
 import { createMappedDevice } from '../support/fakes/mapped-device.ts';
 import { createMirrorBlockDevice } from '../support/fakes/mirror.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
@@ -18,6 +19,8 @@ import { LOCAL_STORAGE, startPollingPlane } from '../support/uring/data-plane.ts
 import { suite } from './block-device.ts';
 import type { DeviceFactory } from './block-device.ts';
 import type { DeviceTraits } from './checks.ts';
+
+needs('io_uring');
 
 const SECTORS = 1024;
 const DISK_TRAITS: DeviceTraits = {

@@ -8,12 +8,12 @@ import { Prng } from '../../core/base/prng.ts';
 import { BackupImage } from '../../daemon/transfer/image.ts';
 import { NbdSource, parseSourceUri } from '../../daemon/transfer/nbd-source.ts';
 import { replicate } from '../../daemon/transfer/replicate.ts';
+import { needs } from '../support/capabilities.ts';
 import { backUpHere, listImages, startSlowBackup } from '../support/daemon/backups.ts';
 import { readExport, runGenerations, type Follower } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem } from '../support/process/faulty-leg.ts';
 import { startProgram } from '../support/process/programs.ts';
 import { IS_LONG_RUN } from '../support/long-run.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -118,7 +118,9 @@ function followWithReplica(name: string): Follower {
   };
 }
 
-describeAsRoot('on loop devices', () => {
+describe('on loop devices', () => {
+  needs('mounts', 'loop devices');
+
   it(`every copy is identical to its snapshot over ${GENERATIONS} generations (seed ${seed})`, async () => {
     await runGenerations(sandbox, new Prng(seed), GENERATIONS, [
       followWithBackups(`${mountLoopFilesystem(sandbox.dir, 'ext4')}/data`, false),

@@ -8,11 +8,11 @@ import { call } from '../../cli/client/connection.ts';
 import { DirectoryHandle } from '../../daemon/transfer/directory-handle.ts';
 import { BackupImage, ImageFiles } from '../../daemon/transfer/image.ts';
 import { changeSystem } from '../model/storage/filesystem.ts';
+import { needs } from '../support/capabilities.ts';
 import { backUpHere, listImages } from '../support/daemon/backups.ts';
 import { readExport, runQemuIo } from '../support/daemon/generations.ts';
 import { runProgram } from '../support/process/run.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
 const sandbox = new Sandbox();
@@ -53,7 +53,9 @@ async function observeSteps<T>(onStep: () => void, action: () => Promise<T>): Pr
   return action().finally(() => undos.forEach((undo) => undo()));
 }
 
-describeAsRoot('a power cut of the backup disk', () => {
+describe('a power cut of the backup disk', () => {
+  needs('mounts', 'loop devices');
+
   it.each(CUTS.slice(0, process.env['POWER_CUTS'] === 'all' ? undefined : 1))(
     'that %s leaves every reported backup intact, and the next one correct',
     async (_, commits) => {

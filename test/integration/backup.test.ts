@@ -19,6 +19,7 @@ import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
 import type { CommandArgs, CommandName } from '../../core/control/messages.ts';
+import { needs } from '../support/capabilities.ts';
 import {
   backUpHere,
   listImages,
@@ -28,7 +29,6 @@ import {
 import { readExport, runQemuIo } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { startDaemon, startProgram } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runAsync, runOrThrow, runProgram } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO, pauseProcess, type TestProcess } from '../support/process/test-process.ts';
@@ -149,7 +149,9 @@ it('reads at most 2% of a 10 GiB device after 1% has changed', async () => {
   ]);
 });
 
-describeAsRoot('on a separate filesystem', () => {
+describe('on a separate filesystem', () => {
+  needs('mounts', 'loop devices', 'mount namespaces', 'chown', 'immutable files');
+
   it('refuses to write underneath an unmounted disk, but accepts another disk', async () => {
     await createMirror();
     const mount = mountSmallTmpfs(sandbox.dir, 14);

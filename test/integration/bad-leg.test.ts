@@ -10,13 +10,15 @@
 import { join } from 'node:path';
 
 import { NO_LEG_ERRORS, type DeviceStatus } from '../../core/control/status.ts';
+import { needs } from '../support/capabilities.ts';
 import { createFaultyLeg, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
-import { dmio, startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
+import { describeOnEachEngine, dmio, startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
 import { startFioTraffic } from '../support/process/fio-traffic.ts';
 import { pollUntil } from '../support/util/poll.ts';
+
+needs('FUSE');
 
 const sandbox = new Sandbox();
 const ok = (...args: readonly string[]): string => sandbox.ok(...args);
@@ -58,7 +60,9 @@ it('treats a leg that returns EIO for every read at startup as missing', async (
   expect(status().legs[1]?.reason).toContain('returned an I/O error');
 });
 
-describeAsRoot('a leg on a full filesystem', () => {
+describe('a leg on a full filesystem', () => {
+  needs('mounts');
+
   it('is failed without client errors', async () => {
     const tmpfsDir = mountSmallTmpfs(sandbox.dir, 12);
     await startDaemon(sandbox.dir);
@@ -77,23 +81,23 @@ describeAsRoot('a leg on a full filesystem', () => {
   });
 });
 
-it.each([
-  ['uring', 'flush'],
-  ['uring', 'write -f 0 4k'],
-  ['node', 'flush'],
-  ['node', 'write -f 0 4k'],
-])('names ENOSPC from a failed sync as the cause: %s engine, "%s"', async (engine, command) => {
-  const leg = await createFaultyLeg(sandbox.dir, 'bad', 'flush', 8);
-  await startDaemon(sandbox.dir, '--engine', engine);
-  ok('create', 'data', '--mirror', 'good.img', leg.path, '--size', '4M', '--assume-clean');
-  const qemuIo = (...commands: readonly string[]): number | null => {
-    const args = ['-t', 'writeback', '-f', 'raw', ...commands.flatMap((text) => ['-c', text])];
-    return runSync(sandbox.dir, 'qemu-io', ...args, sandbox.exportUri('data')).code;
-  };
-  expect(qemuIo('write 0 4k')).toBe(0);
-  leg.injectFault('ENOSPC');
-  expect(qemuIo('write 0 4k', command)).toBe(0);
-  expect(status().legs[1]).toMatchObject({ state: 'failed', cause: { errno: 'ENOSPC' } });
+describeOnEachEngine((engine) => {
+  it.each(['flush', 'write -f 0 4k'])(
+    'names ENOSPC from a failed sync as the cause: "%s"',
+    async (command) => {
+      const leg = await createFaultyLeg(sandbox.dir, 'bad', 'flush', 8);
+      await startDaemon(sandbox.dir, '--engine', engine);
+      ok('create', 'data', '--mirror', 'good.img', leg.path, '--size', '4M', '--assume-clean');
+      const qemuIo = (...commands: readonly string[]): number | null => {
+        const args = ['-t', 'writeback', '-f', 'raw', ...commands.flatMap((text) => ['-c', text])];
+        return runSync(sandbox.dir, 'qemu-io', ...args, sandbox.exportUri('data')).code;
+      };
+      expect(qemuIo('write 0 4k')).toBe(0);
+      leg.injectFault('ENOSPC');
+      expect(qemuIo('write 0 4k', command)).toBe(0);
+      expect(status().legs[1]).toMatchObject({ state: 'failed', cause: { errno: 'ENOSPC' } });
+    },
+  );
 });
 
 it.each(['core', 'native'])(

@@ -9,10 +9,10 @@ import { mkdtempSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { LegReport } from '../../core/control/status.ts';
+import { needs } from '../support/capabilities.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
 import { createSparseFile } from '../support/process/nbd-servers.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const dir = createTempDir();
@@ -31,7 +31,9 @@ afterAll(() => {
   for (const device of loops) runProgram('losetup', '-d', device);
 });
 
-describeAsRoot('a re-added disk', () => {
+describe('a re-added disk', () => {
+  needs('loop devices');
+
   const file = join(dir, 'file.img');
 
   /**

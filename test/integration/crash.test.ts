@@ -13,9 +13,9 @@ import { join } from 'node:path';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
+import { needs } from '../support/capabilities.ts';
 import { createFaultyLeg, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runSync } from '../support/process/run.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -94,7 +94,9 @@ describe('SIGTERM under traffic', () => {
   });
 });
 
-describeAsRoot('a state directory on a full disk', () => {
+describe('a state directory on a full disk', () => {
+  needs('mounts', 'FUSE');
+
   /**
    * Fills the 1 MiB tmpfs until it returns ENOSPC. The daemon reserves space in state/spare for the
    * next device record. Unless `keepSpare` is set, the function deletes that reserve first and

@@ -17,9 +17,9 @@ import {
 import { dirname } from 'node:path';
 
 import { Prng } from '../../core/base/prng.ts';
+import { needs } from '../support/capabilities.ts';
 import { pollUntil } from '../support/util/poll.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { CHILD_ENV, runAsync, runProgram, runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
@@ -127,7 +127,9 @@ function corruptWrittenBlocks(leg: string, seed: number): void {
   closeSync(fd);
 }
 
-describeAsRoot('PostgreSQL on ext4 and SQLite on XFS', () => {
+describe('PostgreSQL on ext4 and SQLite on XFS', () => {
+  needs('mounts', 'loop devices', 'FUSE', 'chown', 'setuid');
+
   it(
     'see no error from a crash, a leg replacement and 100 corrupt blocks, which one scrub repairs',
     async () => {

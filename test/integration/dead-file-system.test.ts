@@ -9,9 +9,9 @@
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { needs } from '../support/capabilities.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runSync } from '../support/process/run.ts';
 
 const sandbox = new Sandbox();
@@ -22,7 +22,9 @@ function expectSuccess(program: string, ...args: readonly string[]): void {
   expect(runSync(sandbox.dir, program, ...args)).toMatchObject({ code: 0 });
 }
 
-describeAsRoot('a leg whose filesystem has shut down', () => {
+describe('a leg whose filesystem has shut down', () => {
+  needs('mounts', 'loop devices');
+
   beforeEach(() => {
     mount = sandbox.path('mnt');
     mkdirSync(mount);

@@ -2,13 +2,13 @@
  * Tests how a real daemon selects its I/O engine, "uring" (io_uring) or "node" (the I/O functions
  * of Node.js), in particular when RLIMIT_MEMLOCK is too low for io_uring.
  *
- * The two tests of the limit are registered only if this test run uses io_uring. `effectiveEngine`
- * returns the engine that the run's daemons are expected to select.
+ * `effectiveEngine` returns the engine that the run's daemons are expected to select.
  */
 
 import { mkdtempSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { needs } from '../support/capabilities.ts';
 import {
   DAEMON_ARGS,
   dmio,
@@ -57,7 +57,13 @@ function ringsUseLockedMemory(): boolean {
  */
 async function withMemlockLimit(kib: number, test: (daemon: TestProcess, dir: string) => void) {
   const daemonDir = mkdtempSync(join(dir, 'locked-'));
-  const daemon = startWithWrapper(memlockWrapper(kib), daemonDir, ...DAEMON_ARGS);
+  const daemon = startWithWrapper(
+    memlockWrapper(kib),
+    daemonDir,
+    ...DAEMON_ARGS,
+    '--engine',
+    'auto',
+  );
   await daemon.waitUntil(() => isReady(daemon) && daemon.stderr.includes('"engine":'));
   test(daemon, daemonDir);
 }
@@ -67,7 +73,9 @@ const MEMLOCK_HINT =
   'io_uring_setup: ENOMEM; the locked memory limit is too low. Set ' +
   'LimitMEMLOCK=infinity, run ulimit -l unlimited, or use --engine node';
 
-if (effectiveEngine() === 'uring') {
+describe('with a low limit on locked memory', () => {
+  needs('io_uring');
+
   it('falls back to the node engine if the locked memory limit is too low for io_uring', async () => {
     await withMemlockLimit(64, (daemon, daemonDir) => {
       const engine = ringsUseLockedMemory() ? `"node","why":"${MEMLOCK_HINT}"` : '"uring"';
@@ -90,4 +98,4 @@ if (effectiveEngine() === 'uring') {
       );
     });
   });
-}
+});

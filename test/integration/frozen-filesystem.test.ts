@@ -5,10 +5,10 @@ import { mkdirSync, readFileSync } from 'node:fs';
 import { call } from '../../cli/client/connection.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
+import { needs } from '../support/capabilities.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { DAEMON_ARGS, startDaemon, startProgram } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -64,7 +64,9 @@ async function getStatus(name: string): Promise<DeviceStatus | undefined> {
   return (await call(control(), 'status', {})).devices.find((device) => device.name === name);
 }
 
-describeAsRoot('a leg on a frozen filesystem', () => {
+describe('a leg on a frozen filesystem', () => {
+  needs('mounts', 'loop devices');
+
   beforeEach(() => {
     mkdirSync(sandbox.path('mnt'));
     runProgram('mkfs.ext4', '-q', sandbox.path('disk'), '256M');

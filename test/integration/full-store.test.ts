@@ -7,9 +7,9 @@
 // runs a `dmio` command that must succeed.
 import { mkdirSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 
+import { needs } from '../support/capabilities.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runProgram, runSync, type RunResult } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
 
@@ -52,7 +52,9 @@ function fillStore(): void {
   expect(fill).toThrow('ENOSPC');
 }
 
-describeAsRoot('after a sync has failed on a full store', () => {
+describe('after a sync has failed on a full store', () => {
+  needs('mounts', 'loop devices');
+
   beforeEach(async () => {
     mkdirSync(sandbox.path('store'));
     runProgram('mount', '-t', 'tmpfs', '-o', 'size=16m', 'none', sandbox.path('store'));

@@ -4,7 +4,7 @@ import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
 import { runProgram } from '../support/process/run.ts';
-import { DAEMON_ARGS, effectiveEngine, isReady } from '../support/process/programs.ts';
+import { DAEMON_ARGS, describeOnEachEngine, isReady } from '../support/process/programs.ts';
 import { startWithWrapper } from '../support/process/programs.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -31,9 +31,8 @@ beforeAll(() => {
 
 afterAll(() => rmSync(otherDir, { recursive: true }));
 
-it.each([...new Set([effectiveEngine(), 'node'])])(
-  'reports data while lseek hangs, and keeps serving on the %s engine',
-  async (engine) => {
+describeOnEachEngine((engine) => {
+  it('reports data while lseek hangs, and keeps serving', async () => {
     const env = ['env', `LD_PRELOAD=${LIBRARY}`];
     const daemon = startWithWrapper(env, sandbox.dir, ...DAEMON_ARGS, '--engine', engine);
     await daemon.waitUntil(() => isReady(daemon));
@@ -56,5 +55,5 @@ it.each([...new Set([effectiveEngine(), 'node'])])(
 
     rmSync(`${leg}.hang`);
     await pollUntil(() => countHoleBytes('hung') === SIZE_BYTES);
-  },
-);
+  });
+});

@@ -7,14 +7,16 @@ import { join } from 'node:path';
 import { call } from '../../cli/client/connection.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
+import { needs } from '../support/capabilities.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { DAEMON_ARGS, isReady, startWithWrapper } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { pauseProcess, type TestProcess } from '../support/process/test-process.ts';
 import { ROOT } from '../support/root.ts';
 import { pollUntil } from '../support/util/poll.ts';
+
+needs('io_uring');
 
 const SIZE_BYTES = 4 * 2 ** 20;
 const sandbox = new Sandbox();
@@ -135,7 +137,9 @@ function findIoThread(pid: number): string | undefined {
   return readdirSync(`/proc/${pid}/task`).find(isInRing);
 }
 
-describeAsRoot('an I/O thread that hangs', () => {
+describe('an I/O thread that hangs', () => {
+  needs('ptrace');
+
   it('stops the watchdog pings, while the status and the statistics still answer', async () => {
     const socket = sandbox.path('notify.sock');
     const receiver = spawn('python3', ['-c', RECEIVE, socket]);

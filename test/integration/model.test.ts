@@ -2,11 +2,13 @@
 // failure points to the change under test. `npm run test:model` explores new seeds.
 import { join } from 'node:path';
 
-import { describeAsRoot } from '../support/process/root-only.ts';
+import { needs } from '../support/capabilities.ts';
 import { runAsync } from '../support/process/run.ts';
 import { ROOT } from '../support/root.ts';
 
-describeAsRoot('real daemons under random commands and faults', () => {
+describe('real daemons under random commands and faults', () => {
+  needs('mounts', 'loop devices', 'FUSE', 'immutable files');
+
   it('behave as the reference model requires', async () => {
     const main = join(ROOT, 'dist/test/model/main.js');
     const { code, stdout, stderr } = await runAsync(

@@ -10,9 +10,9 @@ import { join } from 'node:path';
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 
+import { needs } from '../support/capabilities.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -85,7 +85,9 @@ function isClaimed(device: string): boolean {
   }
 }
 
-describeAsRoot('a filesystem mounted on a mirror', () => {
+describe('a filesystem mounted on a mirror', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
   it.each(FILE_SYSTEMS)(
     '$name passes fio verification and fsck, and leaves identical legs',
     async ({ make, check }) => {

@@ -13,11 +13,11 @@ import { writeFileSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { StatsReport } from '../../core/control/status.ts';
+import { needs } from '../support/capabilities.ts';
 import { createRemoteHost, type RemoteHost } from '../support/process/network-namespaces.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DAEMON_ARGS, isReady } from '../support/process/programs.ts';
 import { createSparseFile } from '../support/process/nbd-servers.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { CHILD_ENV, runSync } from '../support/process/run.ts';
 import { TestProcess } from '../support/process/test-process.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
@@ -53,7 +53,9 @@ function sourceBytesRead(): number {
   return devices[0]?.legs[0]?.io.read.bytes ?? NaN;
 }
 
-describeAsRoot('a mirror across hosts', () => {
+describe('a mirror across hosts', () => {
+  needs('network namespaces', 'mounts');
+
   beforeEach(async () => {
     host = createRemoteHost();
     writeFileSync(sandbox.path('dmiod.toml'), 're-add-delay = 0.1\n');

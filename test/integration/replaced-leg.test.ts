@@ -2,6 +2,7 @@
 // This test checks that the daemon does not give up that evidence before the bitmap reflects it.
 import { mkdirSync, readdirSync, renameSync, writeFileSync } from 'node:fs';
 
+import { needs } from '../support/capabilities.ts';
 import {
   DEVICE_BYTES,
   expectEqualData,
@@ -16,10 +17,11 @@ import {
   waitForSync,
   write,
 } from '../support/daemon/in-process.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runOrThrow } from '../support/process/run.ts';
 
-describeAsRoot('a replaced leg with external metadata', () => {
+describe('a replaced leg with external metadata', () => {
+  needs('immutable files');
+
   it('gets a full resync after a restart, although its first re-add could not be stored', async () => {
     mkdirSync('meta');
     await startMirror('--metadata', 'external:meta');

@@ -6,10 +6,10 @@ import { join } from 'node:path';
 import { call } from '../../cli/client/connection.ts';
 import type { CommandArgs, CommandName } from '../../core/control/messages.ts';
 import type { BackupReport, ReplicationReport } from '../../core/control/transfers.ts';
+import { needs } from '../support/capabilities.ts';
 import { createSparseFile } from '../support/process/nbd-servers.ts';
 import { createRemoteHost, type RemoteHost } from '../support/process/network-namespaces.ts';
 import { DAEMON_ARGS, isReady, startWithWrapper } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runOrThrow } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO, type TestProcess } from '../support/process/test-process.ts';
@@ -89,7 +89,9 @@ class Host {
   }
 }
 
-describeAsRoot('replication over TLS with read access only', () => {
+describe('replication over TLS with read access only', () => {
+  needs('network namespaces', 'mounts');
+
   let network: RemoteHost;
   beforeEach(() => void (network = createRemoteHost()));
   afterEach(() => network.close());

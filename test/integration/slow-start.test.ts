@@ -2,6 +2,7 @@
 // the daemon should listen does not exist yet.
 import { writeFileSync } from 'node:fs';
 
+import { needs } from '../support/capabilities.ts';
 import { createFaultyLeg } from '../support/process/faulty-leg.ts';
 import {
   DAEMON_ARGS,
@@ -10,7 +11,6 @@ import {
   startProgram,
   startWithWrapper,
 } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
@@ -21,33 +21,39 @@ function expectServed(name: string, command: string): void {
   expect(runSync(sandbox.dir, 'qemu-io', ...args)).toMatchObject({ code: 0, stderr: '' });
 }
 
-it.each([
-  { step: 'opening', hang: 'freeze', recover: 'thaw' },
-  { step: 'reading', hang: 'pauseServer', recover: 'resumeServer' },
-] as const)('starts a mirror degraded if $step a leg hangs', async ({ hang, recover }) => {
-  const leg = await createFaultyLeg(sandbox.dir, 'hung', 'pwrite', 4);
-  const first = await startDaemon(sandbox.dir);
-  const options = ['--size', '4M', '--assume-clean', '--leg-timeout', `${leg.path}=3`];
-  sandbox.ok('create', 'data', '--mirror', leg.path, 'good.img', ...options);
-  expect(await first.stop()).toBe(0);
-  leg[hang]();
+describe('with a leg that hangs', () => {
+  needs('FUSE');
 
-  const daemon = startProgram(sandbox.dir, ...DAEMON_ARGS);
-  await daemon.waitUntil(() => daemon.stderr.includes('accepting commands'));
-  expectServed('data', 'write -P 7 0 64k');
-  const { state, legs } = sandbox.getStatus('data');
-  expect([state, ...legs.map((one) => one.state)]).toEqual(['degraded', 'missing', 'in-sync']);
-  expect(legs[0]?.reason).toContain('did not respond within 3 s');
+  it.each([
+    { step: 'opening', hang: 'freeze', recover: 'thaw' },
+    { step: 'reading', hang: 'pauseServer', recover: 'resumeServer' },
+  ] as const)('starts a mirror degraded if $step a leg hangs', async ({ hang, recover }) => {
+    const leg = await createFaultyLeg(sandbox.dir, 'hung', 'pwrite', 4);
+    const first = await startDaemon(sandbox.dir);
+    const options = ['--size', '4M', '--assume-clean', '--leg-timeout', `${leg.path}=3`];
+    sandbox.ok('create', 'data', '--mirror', leg.path, 'good.img', ...options);
+    expect(await first.stop()).toBe(0);
+    leg[hang]();
 
-  leg[recover]();
-  // The leg stays locked until the abandoned call has returned.
-  await daemon.waitUntil(() => runSync(sandbox.dir, 'flock', '-n', leg.path, 'true').code === 0);
-  sandbox.reAddLeg('data', leg.path);
-  sandbox.ok('wait', 'data', '--in-sync');
-  expect(sandbox.readLegData(leg.path, 65536)).toEqual(Buffer.alloc(65536, 7));
+    const daemon = startProgram(sandbox.dir, ...DAEMON_ARGS);
+    await daemon.waitUntil(() => daemon.stderr.includes('accepting commands'));
+    expectServed('data', 'write -P 7 0 64k');
+    const { state, legs } = sandbox.getStatus('data');
+    expect([state, ...legs.map((one) => one.state)]).toEqual(['degraded', 'missing', 'in-sync']);
+    expect(legs[0]?.reason).toContain('did not respond within 3 s');
+
+    leg[recover]();
+    // The leg stays locked until the abandoned call has returned.
+    await daemon.waitUntil(() => runSync(sandbox.dir, 'flock', '-n', leg.path, 'true').code === 0);
+    sandbox.reAddLeg('data', leg.path);
+    sandbox.ok('wait', 'data', '--in-sync');
+    expect(sandbox.readLegData(leg.path, 65536)).toEqual(Buffer.alloc(65536, 7));
+  });
 });
 
-describeAsRoot('in a network namespace', () => {
+describe('in a network namespace', () => {
+  needs('network namespaces');
+
   it('serves local clients at once, and listens on an address when the address appears', async () => {
     const config =
       'metrics = "192.0.2.1:10810"\nallow-remote-metrics = true\nallow-plain-tcp = true\n' +

@@ -11,15 +11,17 @@ import {
   writeFileSync,
 } from 'node:fs';
 
+import { needs } from '../support/capabilities.ts';
 import { dmio as runDmio, startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO } from '../support/process/test-process.ts';
 
 const MIB = 2 ** 20;
 
-describeAsRoot('dmio snapshot mount', () => {
+describe('dmio snapshot mount', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
   const dmio = (...args: readonly string[]) => runDmio(sandbox.dir, ...args);
   const read = (path: string): string => readFileSync(sandbox.path(path), 'utf8');
   // Registered first, so that the overlay is gone before the sandbox stops the daemon.

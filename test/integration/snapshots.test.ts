@@ -11,11 +11,11 @@ import { call } from '../../cli/client/connection.ts';
 import { Prng } from '../../core/base/prng.ts';
 import type { CommandArgs, CommandName } from '../../core/control/messages.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
+import { needs } from '../support/capabilities.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { ConnectionClosedError, RawClient } from '../support/nbd/raw-client.ts';
 import { mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { runAsync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -277,7 +277,9 @@ it(`starts with the old or the new size after SIGKILL during a growth (seed ${se
   expect(sizeBytes).toBe(8 * MIB);
 });
 
-describeAsRoot('on a small filesystem', () => {
+describe('on a small filesystem', () => {
+  needs('mounts');
+
   it('refuses a store that fits only one leg, and changes nothing', async () => {
     const dir = mountSmallTmpfs(sandbox.dir, 24);
     await startDaemon(sandbox.dir);

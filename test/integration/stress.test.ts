@@ -2,8 +2,8 @@
 // except those in `SKIPPED_FAULTS`, into one RAID 1 mirror of a real daemon while clients write and
 // verify data. Each fault is injected once, in sequence. `runRound` injects one fault and returns
 // the problems that it found. A leg is one copy of the mirror's data.
+import { needs } from '../support/capabilities.ts';
 import { TEST_ENGINE } from '../support/process/programs.ts';
-import { describeAsRoot } from '../support/process/root-only.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 import { StressTest } from '../stress/stress-test.ts';
 import { STRESS_FAULTS } from '../stress/faults.ts';
@@ -21,7 +21,9 @@ const SKIPPED_FAULTS = [
   'suspend and resume',
 ];
 
-describeAsRoot('a mirror under injected faults', () => {
+describe('a mirror under injected faults', () => {
+  needs('FUSE');
+
   let stress: StressTest;
   // Registered before `createTempDir`, so that the daemon stops before its directory is deleted.
   afterAll(() => stress.close());

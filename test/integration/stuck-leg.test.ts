@@ -8,10 +8,13 @@
 import { writeFileSync } from 'node:fs';
 import { dirname } from 'node:path';
 
+import { needs } from '../support/capabilities.ts';
 import { createFaultyLeg, type FaultyLeg } from '../support/process/faulty-leg.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
 import { runSync, runAsync } from '../support/process/run.ts';
+
+needs('FUSE');
 
 const sandbox = new Sandbox();
 

@@ -6,11 +6,14 @@ import { readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { parseStat } from '../bench/proc.ts';
+import { needs } from '../support/capabilities.ts';
 import { TestCa } from '../support/nbd/certificates.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
-import { effectiveEngine, startDaemon } from '../support/process/programs.ts';
+import { startDaemon } from '../support/process/programs.ts';
 import { runAsync } from '../support/process/run.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
+
+needs('io_uring');
 
 const SIZE = 64 * 2 ** 20;
 /**
@@ -94,11 +97,7 @@ it('runs TLS on a separate thread from the one that serves a plaintext device', 
 
   expect(tlsThread).not.toBe(daemon.pid);
   expect(tlsThread).not.toBe(plainThread);
-  // These checks apply only to the io_uring backend. The other backend (the node engine) serves all
-  // devices on the main thread and offloads only the encryption.
-  if (effectiveEngine() === 'uring') {
-    expect(plainThread).not.toBe(daemon.pid);
-    expect(share).toBeLessThan(0.05);
-  }
+  expect(plainThread).not.toBe(daemon.pid);
+  expect(share).toBeLessThan(0.05);
   expect(await daemon.stop()).toBe(0);
 }, 600_000);

@@ -11,6 +11,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Page } from 'puppeteer-core';
 
 import { OPTION_LIST } from '../../core/control/options.ts';
+import { needs } from '../support/capabilities.ts';
 import { createFaultyLeg } from '../support/process/faulty-leg.ts';
 import { Cockpit } from './cockpit.ts';
 import {
@@ -28,6 +29,8 @@ import { DAEMON_ARGS, isReady, startProgram, startDaemon } from '../support/proc
 import { runSync } from '../support/process/run.ts';
 import { startFioTraffic } from '../support/process/fio-traffic.ts';
 import { pollUntil } from '../support/util/poll.ts';
+
+needs('FUSE', 'loop devices', 'mounts');
 
 /** Matches everything that the page shows in PatternFly's color for danger. */
 const RED = ':is(.pf-m-danger, [data-severity=danger])';

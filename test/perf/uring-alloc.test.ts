@@ -9,12 +9,15 @@ import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
 import { Export } from '../../core/export/export.ts';
 import { COMMAND, COMMAND_FLAG, SIZE } from '../../core/nbd/proto.ts';
 import { UringDevice } from '../../daemon/uring/engine.ts';
+import { needs } from '../support/capabilities.ts';
 import { measureAllocPerStep } from '../support/util/allocations.ts';
 import { createMirrorBlockDevice } from '../support/fakes/mirror.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 import { SocketMessage } from '../support/uring/socket-message.ts';
 import { connectClient, createDataPlane, LOCAL_STORAGE } from '../support/uring/data-plane.ts';
+
+needs('io_uring');
 
 const DEPTH = 4;
 /**

@@ -1,6 +1,6 @@
 /*
  * Tests the project's Jest setup: the reporter that prints the closing line `N passed, N failed, N
- * skipped`, and the environment that removes temporary directories.
+ * skipped`, and the environment that removes temporary directories and skips tests.
  */
 
 import { spawnSync } from 'node:child_process';
@@ -17,6 +17,7 @@ const NO_RESULTS = {
   numPendingTests: 0,
   numTodoTests: 0,
   numRuntimeErrorTestSuites: 0,
+  testResults: [],
 };
 
 describe('the closing line', () => {
@@ -32,7 +33,7 @@ describe('the closing line', () => {
     [{ numPendingTests: 1 }, '0 passed, 0 failed, 1 skipped', false],
     [{}, '0 passed, 0 failed, 0 skipped', false],
   ])('%j gives "%s"', (results, line, ok) => {
-    expect(summarizeRun({ ...NO_RESULTS, ...results })).toEqual({ line, ok });
+    expect(summarizeRun({ ...NO_RESULTS, ...results })).toEqual({ lines: [line], ok });
   });
 });
 
@@ -46,12 +47,13 @@ describe('a run of Jest', () => {
 
   /**
    * Writes `files` (name to content) into the test's directory, and runs Jest there with the
-   * project's reporter and environment. Returns the last line of the output and the exit code.
+   * project's reporter and environment. Returns the reporter's lines at the end of the output, and
+   * the exit code.
    */
-  function runJest(files: Record<string, string>): {
-    lastLine: string | undefined;
-    status: number | null;
-  } {
+  function runJest(
+    files: Record<string, string>,
+    env: NodeJS.ProcessEnv = {},
+  ): { summary: string | undefined; status: number | null } {
     for (const [name, text] of Object.entries(files)) writeFileSync(join(dir, name), text);
     const config = {
       rootDir: dir,
@@ -66,10 +68,13 @@ describe('a run of Jest', () => {
     const { stdout, status } = spawnSync(
       'sh',
       ['-c', 'exec node "$0" --runInBand --config "$1" 2>&1', jest, JSON.stringify(config)],
-      { cwd: dir, encoding: 'utf8', env: { ...process.env, TMPDIR: dir } },
+      {
+        cwd: dir,
+        encoding: 'utf8',
+        env: { ...process.env, TMPDIR: dir, DMIOD_TEST_NO_SKIPS: '', ...env },
+      },
     );
-    expect(stdout.endsWith('\n')).toBe(true);
-    return { lastLine: stdout.split('\n').at(-2), status };
+    return { summary: /((?:(?:Skipped|The run fails).*\n)*.*)\n$/.exec(stdout)?.[1], status };
   }
 
   it('counts passed, failed and skipped tests and a file that does not load, and fails', () => {
@@ -77,7 +82,10 @@ describe('a run of Jest', () => {
       'some.test.js': 'it("a",()=>{}); it("b",()=>{throw Error("x")}); it["skip"]("c",()=>{});',
       'broken.test.js': 'import "./absent.js"; it("never",()=>{});',
     };
-    expect(runJest(files)).toEqual({ lastLine: '1 passed, 2 failed, 1 skipped', status: 1 });
+    expect(runJest(files)).toEqual({
+      summary: 'Skipped 1: disabled or not selected\n1 passed, 2 failed, 1 skipped',
+      status: 1,
+    });
   });
 
   it('exits with 0 after the closing line, and removes temporary directories after the last hook', () => {
@@ -93,13 +101,39 @@ describe('a run of Jest', () => {
         it('a', () => writeFileSync(path + '/../path', path));
         it('b', () => void setTimeout(() => {}, 2500));`,
     };
-    expect(runJest(files)).toEqual({ lastLine: '2 passed, 0 failed, 0 skipped', status: 0 });
+    expect(runJest(files)).toEqual({ summary: '2 passed, 0 failed, 0 skipped', status: 0 });
     const path = readFileSync(join(dir, 'path'), 'utf8');
     expect(dirname(path)).toBe(dir);
     expect(existsSync(path)).toBe(false);
   });
 
+  describe('with a missing capability', () => {
+    const files = {
+      'block.test.js': `
+        it('runs', () => {});
+        describe('block', () => {
+          TEST_SKIP_BLOCK('no disk');
+          beforeAll(() => process.exit(9));
+          afterAll(() => process.exit(9));
+          it('a', () => process.exit(9));
+          describe('nested', () => it('b', () => process.exit(9)));
+        });`,
+      'file.test.js': `TEST_SKIP_BLOCK('no tape'); it('c', () => process.exit(9));`,
+    };
+
+    it('skips the tests and hooks of a block or a file, and lists the reasons', () => {
+      const summary = 'Skipped 2: no disk\nSkipped 1: no tape\n1 passed, 0 failed, 3 skipped';
+      expect(runJest(files)).toEqual({ summary, status: 0 });
+    });
+
+    it('fails if skips are forbidden', () => {
+      const { summary, status } = runJest(files, { DMIOD_TEST_NO_SKIPS: '1' });
+      expect(summary).toMatch(/forbids skips\.\n1 passed, 0 failed, 3 skipped$/);
+      expect(status).toBe(1);
+    });
+  });
+
   it('fails when no test was found', () => {
-    expect(runJest({})).toEqual({ lastLine: '0 passed, 0 failed, 0 skipped', status: 1 });
+    expect(runJest({})).toEqual({ summary: '0 passed, 0 failed, 0 skipped', status: 1 });
   });
 });

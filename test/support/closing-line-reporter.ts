@@ -1,7 +1,11 @@
-// A Jest reporter that ends the output with the line `N passed, N failed, N skipped`. The line is
-// written when the process exits, so that none of Jest's own messages can follow it.
+// A Jest reporter that ends the output with the line `N passed, N failed, N skipped`, preceded by
+// the reasons for the skips. The text is written when the process exits, so that none of Jest's own
+// messages can follow it. With DMIOD_TEST_NO_SKIPS=1, as in CI, a skipped test fails the run.
 
-/** The counters of Jest's AggregatedResult that the closing line uses. */
+/** Separates the name of a skipped test from the reason; see environment.ts. */
+export const SKIP_MARKER = ' # SKIP ';
+
+/** The parts of Jest's AggregatedResult that the closing line uses. */
 export interface RunResults {
   readonly numPassedTests: number;
   readonly numFailedTests: number;
@@ -11,25 +15,45 @@ export interface RunResults {
    * Test files that failed as a whole: the file did not load, had no test, or threw in afterAll.
    */
   readonly numRuntimeErrorTestSuites: number;
+  readonly testResults: readonly {
+    readonly testResults: readonly { readonly status: string; readonly title: string }[];
+  }[];
 }
 
 export interface RunSummary {
-  readonly line: string;
+  /** The lines to print. The last one is the closing line. */
+  readonly lines: readonly string[];
   readonly ok: boolean;
 }
 
 /**
- * Returns the closing line and whether the run succeeded. A file that failed as a whole counts as
- * one failed test. A run in which no test passed is a failure.
+ * Returns the summary and whether the run succeeded. A file that failed as a whole counts as one
+ * failed test. A run in which no test passed is a failure.
  */
-export function summarizeRun(results: RunResults): RunSummary {
+export function summarizeRun(results: RunResults, allowsSkips = true): RunSummary {
   const passed = results.numPassedTests;
   const failed = results.numFailedTests + results.numRuntimeErrorTestSuites;
   const skipped = results.numPendingTests + results.numTodoTests;
+  const hasForbiddenSkips = skipped > 0 && !allowsSkips;
   return {
-    line: `${passed} passed, ${failed} failed, ${skipped} skipped`,
-    ok: failed === 0 && passed > 0,
+    lines: [
+      ...listSkipReasons(results),
+      ...(hasForbiddenSkips ? ['The run fails, because DMIOD_TEST_NO_SKIPS forbids skips.'] : []),
+      `${passed} passed, ${failed} failed, ${skipped} skipped`,
+    ],
+    ok: failed === 0 && passed > 0 && !hasForbiddenSkips,
   };
+}
+
+/** Returns one line for each reason, with the number of tests that were skipped for it. */
+function listSkipReasons({ testResults: files }: RunResults): string[] {
+  const reasons = files
+    .flatMap(({ testResults }) => testResults)
+    .filter(({ status }) => status === 'pending' || status === 'todo')
+    .map(({ title }) => title.split(SKIP_MARKER)[1] ?? 'disabled or not selected');
+  return [...new Set(reasons)]
+    .sort()
+    .map((reason) => `Skipped ${reasons.filter((other) => other === reason).length}: ${reason}`);
 }
 
 /** The results before onRunComplete, so that an early exit is reported as a failed run. */
@@ -39,6 +63,7 @@ const EMPTY_RESULTS: RunResults = {
   numPendingTests: 0,
   numTodoTests: 0,
   numRuntimeErrorTestSuites: 0,
+  testResults: [],
 };
 
 export default class ClosingLineReporter {
@@ -50,20 +75,20 @@ export default class ClosingLineReporter {
    */
   constructor() {
     process.on('exit', (code) => {
-      process.stdout.write(`${this.summary.line}\n`);
+      process.stdout.write(`${this.summary.lines.join('\n')}\n`);
       if (code === 0 && !this.summary.ok) process.exitCode = 1;
     });
   }
 
   /** Called by Jest after the last test. Only stores the summary, which is printed at exit. */
   onRunComplete(_contexts: unknown, results: RunResults): void {
-    this.summary = summarizeRun(results);
+    this.summary = summarizeRun(results, process.env['DMIOD_TEST_NO_SKIPS'] !== '1');
   }
 
   /**
    * Returns an Error if the run failed. Jest calls this method at the end and then fails the run.
    */
   getLastError(): Error | undefined {
-    return this.summary.ok ? undefined : new Error(this.summary.line);
+    return this.summary.ok ? undefined : new Error(this.summary.lines.at(-1));
   }
 }

@@ -1,6 +1,7 @@
 /*
  * The Jest environment of every test file (`testEnvironment` in jest.config.js). It extends Jest's
- * Node environment with a per-file `process` object and with the removal of temporary directories.
+ * Node environment with a per-file `process` object, the removal of temporary directories, and the
+ * skipping of tests that need a missing capability.
  */
 
 import { rmSync } from 'node:fs';
@@ -9,6 +10,7 @@ import vm from 'node:vm';
 import { TestEnvironment } from 'jest-environment-node';
 
 import { exitImmediately } from '../../daemon/uring/syscall.ts';
+import { SKIP_MARKER } from './closing-line-reporter.ts';
 
 /** Removal is retried because a killed process may still write for a moment after the kill. */
 const RM_OPTIONS = { recursive: true, force: true, maxRetries: 20, retryDelay: 10 } as const;
@@ -36,6 +38,13 @@ const STDIO_DESCRIPTORS: PropertyDescriptorMap = {
 const { createContext } = vm;
 vm.createContext = () => createContext(vm.constants.DONT_CONTEXTIFY);
 
+/** A test, or a `describe` block with its children, as jest-circus represents them. */
+interface TestNode {
+  name: string;
+  mode: unknown;
+  readonly children?: readonly TestNode[];
+}
+
 /**
  * Removes the directories of `createTempDir` at teardown. An afterAll hook cannot do that, because
  * Jest calls hooks in the order of their definition, and a daemon that a later hook stops would
@@ -43,6 +52,7 @@ vm.createContext = () => createContext(vm.constants.DONT_CONTEXTIFY);
  */
 export default class Environment extends TestEnvironment {
   private readonly tempDirs: string[] = [];
+  private readonly skipReasons = new Map<TestNode, string>();
 
   /** Gives the test file its own `process` object, which inherits from the real one. */
   constructor(...args: ConstructorParameters<typeof TestEnvironment>) {
@@ -60,6 +70,32 @@ export default class Environment extends TestEnvironment {
   override async setup(): Promise<void> {
     await super.setup();
     this.global['TEST_TEMP_DIRS'] = this.tempDirs;
+  }
+
+  /**
+   * Called by jest-circus. Publishes the global TEST_SKIP_BLOCK, with which `needs` marks the block
+   * that is being defined, and skips the tests of those blocks before the first test runs.
+   */
+  handleTestEvent(
+    event: { readonly name: string },
+    state: { readonly currentDescribeBlock: TestNode; readonly rootDescribeBlock: TestNode },
+  ): void {
+    if (event.name === 'setup') {
+      this.global['TEST_SKIP_BLOCK'] = (reason: string) =>
+        this.skipReasons.set(state.currentDescribeBlock, reason);
+    }
+    if (event.name === 'run_start') this.applySkips(state.rootDescribeBlock);
+  }
+
+  /** The reason is appended to the test's name, because Jest passes no other text to reporters. */
+  private applySkips(node: TestNode, outerReason?: string): void {
+    const reason = outerReason ?? this.skipReasons.get(node);
+    if (node.children !== undefined) {
+      for (const child of node.children) this.applySkips(child, reason);
+    } else if (reason !== undefined) {
+      node.mode = 'skip';
+      node.name += SKIP_MARKER + reason;
+    }
   }
 
   /**

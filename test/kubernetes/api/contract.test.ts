@@ -12,7 +12,7 @@ import { join } from 'node:path';
 
 import { findMount } from '../../../kubernetes/agent/host.ts';
 import { DRIVER, SHARED_TOPOLOGY } from '../../../kubernetes/api/resources.ts';
-import { describeAsRoot } from '../../support/process/root-only.ts';
+import { needs } from '../../support/capabilities.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 import { callCsi } from '../support/csi-client.ts';
 import { BLOCK, CUSTOM, expectFilled, EXT4, fill, MIB, retry, useCluster, XFS } from './fixture.ts';
@@ -21,7 +21,9 @@ interface Usage {
   usage: { unit: string; total: number }[];
 }
 
-describeAsRoot('the CSI driver', () => {
+describe('the CSI driver', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
   const getCluster = useCluster();
 
   it('identifies itself, and registers with the kubelet', async () => {

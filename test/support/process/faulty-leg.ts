@@ -63,7 +63,7 @@ function buildNbdkitArgs(
 /**
  * Creates a leg in `dir` on which `operation` can be made to fail, and waits until the leg is
  * mounted. The leg starts without a fault. The file is 1 MiB larger than `sizeMib`, to leave space
- * for the mirror's metadata.
+ * for the mirror's metadata. Needs 'FUSE'.
  */
 export async function createFaultyLeg(
   dir: string,
@@ -112,7 +112,7 @@ function isNonEmpty(path: string): boolean {
 
 const readPidFile = (file: string): number => Number(readFileSync(file, 'utf8'));
 
-/** Mounts a tmpfs of `sizeMib` MiB below `dir` and returns the mount point. Requires root. */
+/** Mounts a tmpfs of `sizeMib` MiB below `dir` and returns the mount point. Needs 'mounts'. */
 export function mountSmallTmpfs(dir: string, sizeMib: number): string {
   const mount = join(dir, 'small');
   mkdirSync(mount);
@@ -122,7 +122,10 @@ export function mountSmallTmpfs(dir: string, sizeMib: number): string {
   return mount;
 }
 
-/** Mounts a new filesystem of 512 MiB from a file in `dir`, and returns the mount point. Needs root. */
+/**
+ * Mounts a new filesystem of 512 MiB from a file in `dir`, and returns the mount point. Needs 'mounts'
+ * and 'loop devices'.
+ */
 export function mountLoopFilesystem(dir: string, type: 'ext4' | 'xfs'): string {
   const mount = join(dir, type);
   mkdirSync(mount);

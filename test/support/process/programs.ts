@@ -4,6 +4,7 @@ import { probeRing } from '../../../daemon/uring/probe.ts';
 import { runSync } from './run.ts';
 import type { RunResult } from './run.ts';
 import { DMIO, DMIOD, TestProcess } from './test-process.ts';
+import { needs } from '../capabilities.ts';
 
 /**
  * The I/O engine that the current Jest project selects (see jest.config.js): `node` for Node's own
@@ -28,6 +29,14 @@ export function effectiveEngine(): string {
   if (TEST_ENGINE !== 'auto') return TEST_ENGINE;
   const { errno, missingFeature } = probeRing();
   return errno === 0 && missingFeature === '' ? 'uring' : 'node';
+}
+
+/** Defines the tests of `body` once for each I/O engine. */
+export function describeOnEachEngine(body: (engine: string) => void): void {
+  describe.each(['uring', 'node'])('on the %s engine', (engine) => {
+    if (engine === 'uring') needs('io_uring');
+    body(engine);
+  });
 }
 
 /** Runs `dmio` in `dir` to completion, against the daemon that `startDaemon` started there. */

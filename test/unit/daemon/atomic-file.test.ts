@@ -15,8 +15,8 @@ import { join } from 'node:path';
 
 import { removeFileDurably, AtomicFile } from '../../../daemon/state/atomic-file.ts';
 import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
+import { needs } from '../../support/capabilities.ts';
 import { mountSmallTmpfs } from '../../support/process/faulty-leg.ts';
-import { describeAsRoot } from '../../support/process/root-only.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const PAGE_BYTES = 4096;
@@ -24,7 +24,9 @@ const dir = createTempDir();
 /** Returns file contents that start with `generation` and need two pages. */
 const makeText = (generation: number): string => `${generation} ${'x'.repeat(6000)}\n`;
 
-describeAsRoot('a file on a full disk', () => {
+describe('a file on a full disk', () => {
+  needs('mounts');
+
   let mountPoint: string;
   let path: string;
   let file: AtomicFile;

@@ -10,10 +10,11 @@ import { readAttachState, writeAttachState } from '../../../daemon/attach/attach
 import { Daemon, type DaemonSettings } from '../../../daemon/service/daemon.ts';
 import { DEFAULT_RE_ADD_POLICY } from '../../../daemon/devices/manage/auto-re-add.ts';
 import { openLog } from '../../../daemon/log/log.ts';
-import { describeAsRoot } from '../../support/process/root-only.ts';
+import { needs } from '../../support/capabilities.ts';
 import { installSlowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
+import { NO_NBD_MODULE } from '../../../daemon/attach/nbd-client.ts';
 
 const PID = 812;
 /** An nbd device index that no machine has, so that the tests cannot affect a real device. */
@@ -75,7 +76,28 @@ it.each([
   }
 });
 
-describeAsRoot('a stop in the middle of an attach', () => {
+it('refuses to attach if the nbd driver cannot be loaded', async () => {
+  const root = join(dir, 'no-driver');
+  const control = join(root, 'control');
+  const client = installSlowNbdClient(root, INDEX, PID);
+  // The fake programs come first on PATH, so that the test cannot load the real driver.
+  writeFileSync(join(root, 'bin/modprobe'), '#!/bin/sh\nexit 1\n', { mode: 0o755 });
+  const daemon = await startDaemon(
+    root,
+    { data: { table: parseDeviceSpec('0 2048 zero') } },
+    control,
+  );
+  await expect(call(control, 'attach', { name: 'data', connections: 1 })).rejects.toMatchObject({
+    code: 'unsupported',
+    message: NO_NBD_MODULE,
+  });
+  await daemon.stop(0);
+  client.remove();
+});
+
+describe('a stop in the middle of an attach', () => {
+  needs('CAP_SYS_ADMIN');
+
   it('waits for the attach, which is acknowledged and recorded for the next daemon', async () => {
     const root = join(dir, 'stop');
     const control = join(root, 'control');

@@ -25,12 +25,15 @@ import { systemCalls } from '../../../daemon/os/syscalls.ts';
 import { WorkerRunner } from '../../../daemon/worker/runner.ts';
 import { WorkerExport } from '../../../daemon/worker/export.ts';
 import { asDataPlaneThread, setThreadLimits } from '../../../daemon/worker/threads.ts';
+import { needs } from '../../support/capabilities.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import { LOCAL_STORAGE } from '../../support/uring/data-plane.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { socketPair } from '../../support/uring/socket-pair.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { createLinearSpec } from '../../../daemon/table/spec.ts';
+
+needs('io_uring');
 
 const LEG_BYTES = 2 ** 20;
 const path = join(createTempDir(), 'leg');

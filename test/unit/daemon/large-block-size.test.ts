@@ -7,12 +7,14 @@ import { join } from 'node:path';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { Export } from '../../../core/export/export.ts';
 import { submitOneRequest } from '../../../daemon/legs/sector-io.ts';
+import { needs } from '../../support/capabilities.ts';
 import { TestHost } from '../../support/daemon/device-manager.ts';
 import { runProgram } from '../../support/process/run.ts';
-import { describeAsRoot } from '../../support/process/root-only.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
-describeAsRoot('a disk with 4096-byte blocks in a mirror with 512-byte blocks', () => {
+describe('a disk with 4096-byte blocks in a mirror with 512-byte blocks', () => {
+  needs('loop devices');
+
   const host = new TestHost();
   const image = join(createTempDir(), 'image');
   const ADD_OPTIONS = { writeMostly: false, force: false, create: false };

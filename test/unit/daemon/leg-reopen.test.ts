@@ -13,11 +13,14 @@ import { IORING_OP } from '../../../daemon/uring/abi.ts';
 import type { DataPlane } from '../../../daemon/uring/event-loop.ts';
 import { WorkerDevice } from '../../../daemon/worker/device.ts';
 import type { FromWorker, WorkerCall, WorkerTable } from '../../../daemon/worker/messages.ts';
+import { needs } from '../../support/capabilities.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { startPollingPlane, interceptRing, LOCAL_STORAGE } from '../../support/uring/data-plane.ts';
 import { submitBio } from '../../support/util/submit-bio.ts';
 import { parseDeviceSpec } from '../../../daemon/table/parse.ts';
 import { createLinearSpec } from '../../../daemon/table/spec.ts';
+
+needs('io_uring');
 
 const SECTORS = 8192;
 const ZERO_TABLE: WorkerTable = {

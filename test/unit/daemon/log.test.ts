@@ -3,7 +3,7 @@
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { describeAsRoot } from '../../support/process/root-only.ts';
+import { needs } from '../../support/capabilities.ts';
 import { runSync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
@@ -13,7 +13,8 @@ const dir = createTempDir();
  * Runs a Python program, asserts that it succeeds with nothing on stderr, and returns its output.
  * Python is used because it can create pipes, terminals and datagram sockets. In the program,
  * `node(TEXT)` starts Node.js on the module TEXT, with `DAEMON/` replaced by the daemon's
- * directory. A program that hangs is killed after 90 seconds.
+ * directory. A program that hangs is killed after 90 seconds. The output is unbuffered, because
+ * os._exit discards buffered output.
  */
 function runPython(text: string): string {
   const modules = new URL('../../../daemon/', import.meta.url).href;
@@ -23,7 +24,7 @@ def node(text, **how):
     words = [${JSON.stringify(process.execPath)}, '--input-type=module', '--eval', text.replace('DAEMON/', '${modules}')]
     return subprocess.Popen(words, stdout=subprocess.PIPE, **how)
 ${text}`;
-  const { code, stdout, stderr } = runSync(dir, 'timeout', '90', 'python3', '-c', program);
+  const { code, stdout, stderr } = runSync(dir, 'timeout', '90', 'python3', '-u', '-c', program);
   expect({ code, stderr }).toEqual({ code: 0, stderr: '' });
   return stdout;
 }
@@ -63,7 +64,9 @@ os._exit(0)`);
   },
 );
 
-describeAsRoot('a file on a full disk', () => {
+describe('a file on a full disk', () => {
+  needs('mounts');
+
   const disk = join(dir, 'disk');
   afterEach(() => {
     runSync(dir, 'umount', disk);

@@ -6,7 +6,7 @@ import { connect, createServer } from 'node:net';
 import { join } from 'node:path';
 
 import { listenOnAddresses, getBoundPort } from '../../../daemon/net/all-addresses.ts';
-import { describeAsRoot } from '../../support/process/root-only.ts';
+import { needs } from '../../support/capabilities.ts';
 import { runSync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
@@ -44,7 +44,9 @@ it('fails if none of the addresses is available', async () => {
   );
 });
 
-describeAsRoot('a name that /etc/hosts gives two addresses', () => {
+describe('a name that /etc/hosts gives two addresses', () => {
+  needs('mount namespaces');
+
   it('is listened on at both addresses', () => {
     const dir = createTempDir();
     writeFileSync(join(dir, 'hosts'), ADDRESSES.map((address) => `${address} both\n`).join(''));

@@ -1,24 +1,16 @@
 // Tests reading the PID, user and groups of a Unix socket client from the kernel.
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
+import { needs } from '../../support/capabilities.ts';
 import { runProgram } from '../../support/process/run.ts';
-import { describeAsRoot } from '../../support/process/root-only.ts';
-import { ROOT } from '../../support/root.ts';
 
-const isRoot = process.getuid?.() === 0;
-const ownGroups = process.getgroups?.() ?? [];
-
-afterEach(() => {
-  if (isRoot) process.setgroups?.(ownGroups);
-});
-
-// Only root can change its supplementary groups.
-it.each(
-  isRoot ? [[], [7], Array.from({ length: 100 }, (_, i) => 1000 + i), [2 ** 32 - 2]] : [ownGroups],
-)('reports all groups that the peer had when it connected', (...groups) => {
+/**
+ * Connects a socket pair, calls `afterConnect`, and asserts that the peer has the IDs of this
+ * process and the supplementary groups `groups`.
+ */
+function expectPeerCredentials(groups: readonly number[], afterConnect?: () => void): void {
   const calls = systemCalls();
-  if (isRoot) process.setgroups?.(groups);
   const pair = calls.socketPair() ?? [-1, -1];
-  if (isRoot) process.setgroups?.([]);
+  afterConnect?.();
   const peer = calls.peerCredentials(pair[0]);
   for (const fd of pair) calls.close(fd);
   expect(peer).toMatchObject({
@@ -28,14 +20,35 @@ it.each(
   });
   const all = new Set([...(peer?.groups ?? []), peer?.gid]);
   expect(all).toEqual(new Set([...groups, process.getgid?.()]));
+}
+
+const ownGroups = process.getgroups?.() ?? [];
+
+it('reports the PID, user and groups of the peer', () => expectPeerCredentials(ownGroups));
+
+describe('a peer that changes its groups', () => {
+  needs('setgroups');
+
+  afterEach(() => process.setgroups?.(ownGroups));
+
+  it.each([[], [7], Array.from({ length: 100 }, (_, i) => 1000 + i), [2 ** 32 - 2]])(
+    'has the groups that it had when it connected',
+    (...groups) => {
+      process.setgroups?.(groups);
+      expectPeerCredentials(groups, () => process.setgroups?.([]));
+    },
+  );
 });
 
-describeAsRoot('a daemon in a pid namespace', () => {
+describe('a daemon in a pid namespace', () => {
+  needs('PID namespaces');
+
   it('knows the user of a client outside of it', () => {
     // The child's stdin is a Unix socket that this process created.
-    const script = `import('${ROOT}/dist/daemon/os/syscalls.js').then(({ systemCalls }) =>
+    const script = `import(process.argv[1]).then(({ systemCalls }) =>
       console.log(JSON.stringify(systemCalls().peerCredentials(0) ?? null)))`;
-    const output = runProgram('unshare', '--pid', '--fork', process.execPath, '-e', script);
-    expect(JSON.parse(output)).toMatchObject({ pid: 0, uid: 0 });
+    const module = new URL('../../../daemon/os/syscalls.js', import.meta.url).href;
+    const output = runProgram('unshare', '--pid', '--fork', process.execPath, '-e', script, module);
+    expect(JSON.parse(output)).toMatchObject({ pid: 0, uid: process.getuid?.() });
   });
 });

@@ -3,14 +3,16 @@ import { existsSync, rmSync, statSync, truncateSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ACCEPT_DATA_LOSS, DRIVER } from '../../../../kubernetes/api/resources.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { findFreePort } from '../../../support/process/nbd-servers.ts';
-import { describeAsRoot } from '../../../support/process/root-only.ts';
 import { pauseProcess } from '../../../support/process/test-process.ts';
 import { CUSTOM, expectFilled, fill, useCluster, type TestNode } from '../fixture.ts';
 
 const PODS = '/api/v1/namespaces/default/pods';
 
-describeAsRoot('a volume', () => {
+describe('a volume', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
   const getCluster = useCluster();
 
   /** Creates a volume that is in use on the node of its first leg, and fills its first MiB with 1. */

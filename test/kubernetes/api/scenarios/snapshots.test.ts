@@ -1,12 +1,14 @@
 // Snapshots, restores, clones and expansion, with real daemons and agents.
 import { statSync } from 'node:fs';
 
+import { needs } from '../../../support/capabilities.ts';
 import { findFreePort } from '../../../support/process/nbd-servers.ts';
-import { describeAsRoot } from '../../../support/process/root-only.ts';
 import { pauseProcess } from '../../../support/process/test-process.ts';
 import { expectFilled, fill, MIB, useCluster, type TestNode } from '../fixture.ts';
 
-describeAsRoot('the content of a volume', () => {
+describe('the content of a volume', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
   const getCluster = useCluster();
 
   /** Checks the first MiB of a volume, and that its last MiB is writable. */

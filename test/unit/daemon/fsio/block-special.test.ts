@@ -1,6 +1,6 @@
 /*
- * Tests legs that are block devices. The tests that need root use a loop device with 4096-byte
- * blocks, and run the generic block device suite on it.
+ * Tests legs that are block devices. The tests use a loop device with 4096-byte blocks, and run the
+ * generic block device suite on it.
  */
 
 import fs from 'node:fs';
@@ -9,8 +9,8 @@ import { formatDeviceNumber } from '../../../../daemon/fsio/block-device-info.ts
 import { checkDistinctFiles, openFileDevice } from '../../../../daemon/fsio/open-file.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { suite } from '../../../conformance/block-device.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { runProgram } from '../../../support/process/run.ts';
-import { describeAsRoot } from '../../../support/process/root-only.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 
 describe('formatDeviceNumber', () => {
@@ -25,7 +25,9 @@ describe('formatDeviceNumber', () => {
   });
 });
 
-describeAsRoot('a loop device', () => {
+describe('a loop device', () => {
+  needs('loop devices');
+
   const directory = createTempDir();
   const image = join(directory, 'image');
   const loop = createNodeLoop();
@@ -61,29 +63,37 @@ describeAsRoot('a loop device', () => {
     { storesData: true, startsZeroed: false, readOnly: true, sync: false },
   );
 
-  it('is recognized as the same device through a second device node', async () => {
-    const { rdev } = fs.statSync(path);
-    const node = join(directory, 'node');
-    runProgram('mknod', node, 'b', String(rdev >> 8), String(rdev & 0xff));
-    await expect(checkDistinctFiles([path, node])).rejects.toMatchObject({ code: 'same-file' });
-    const device = await openFileDevice(path, options);
-    const message = `${node} is already in use by this daemon as ${path}`;
-    await expect(openFileDevice(node, options)).rejects.toMatchObject({ code: 'busy', message });
-    await device.close();
+  describe('with a second device node', () => {
+    needs('device nodes');
+
+    it('is recognized as the same device through a second device node', async () => {
+      const { rdev } = fs.statSync(path);
+      const node = join(directory, 'node');
+      runProgram('mknod', node, 'b', String(rdev >> 8), String(rdev & 0xff));
+      await expect(checkDistinctFiles([path, node])).rejects.toMatchObject({ code: 'same-file' });
+      const device = await openFileDevice(path, options);
+      const message = `${node} is already in use by this daemon as ${path}`;
+      await expect(openFileDevice(node, options)).rejects.toMatchObject({ code: 'busy', message });
+      await device.close();
+    });
   });
 
-  it('is refused while it is mounted', async () => {
-    runProgram('mke2fs', '-q', '-F', path);
-    const mount = join(directory, 'mounted');
-    fs.mkdirSync(mount);
-    runProgram('mount', path, mount);
-    try {
-      const message = `${path} is in use (mounted on ${mount})`;
-      const expectedError = { code: 'held', message };
-      await expect(openFileDevice(path, options)).rejects.toMatchObject(expectedError);
-    } finally {
-      runProgram('umount', mount);
-    }
+  describe('with a filesystem', () => {
+    needs('mounts');
+
+    it('is refused while it is mounted', async () => {
+      runProgram('mke2fs', '-q', '-F', path);
+      const mount = join(directory, 'mounted');
+      fs.mkdirSync(mount);
+      runProgram('mount', path, mount);
+      try {
+        const message = `${path} is in use (mounted on ${mount})`;
+        const expectedError = { code: 'held', message };
+        await expect(openFileDevice(path, options)).rejects.toMatchObject(expectedError);
+      } finally {
+        runProgram('umount', mount);
+      }
+    });
   });
 
   it('is claimed without flock, which would stall udev', async () => {

@@ -2,7 +2,7 @@
 // shows that the disk is making progress during a sync that takes minutes. Fields 5, 12 and 16 of
 // the file count writes, discards and flushes. An engine is an I/O backend of the daemon: Node.js
 // or io_uring.
-import { closeSync, mkdirSync, openSync, statSync, writeFileSync } from 'node:fs';
+import { closeSync, existsSync, mkdirSync, openSync, statSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { DEFAULT_LIMITS } from '../../../../core/block/limits.ts';
@@ -11,6 +11,7 @@ import { resolveStartSource } from '../../../../daemon/config/devices.ts';
 import { formatDeviceNumber } from '../../../../daemon/fsio/block-device-info.ts';
 import { DiskWriteCounter } from '../../../../daemon/fsio/disk-write-counter.ts';
 import { UringDevice } from '../../../../daemon/uring/engine.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { createDeviceManager } from '../../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { LOCAL_STORAGE, startPollingPlane } from '../../../support/uring/data-plane.ts';
@@ -35,13 +36,17 @@ it('stays at 0 for a filesystem without disk statistics, such as NFS or tmpfs', 
   closeSync(fd);
 });
 
-it('is reported as the progress of a mirror and its legs, on both engines', async () => {
+/** Returns whether `dir` is directly on a disk. Tmpfs and overlayfs have no disk statistics. */
+function hasDiskStatistics(dir: string): boolean {
+  const disk = formatDeviceNumber(statSync(dir, { bigint: true }).dev);
+  return existsSync(`/sys/dev/block/${disk}/stat`);
+}
+
+it('is reported as the progress of a mirror on the node engine', async () => {
   const dir = createTempDir();
   const legs = ['a', 'b'].map((name) => join(dir, name));
   for (const leg of legs) writeFileSync(leg, Buffer.alloc(2 ** 20));
-  const fd = openSync(join(dir, 'a'), 'r+');
-  // There are no disk statistics if the temporary directory is on tmpfs.
-  const isCounted = new DiskWriteCounter(fd).count() > 0;
+  const isCounted = hasDiskStatistics(dir);
 
   const manager = createDeviceManager(null);
   const config = { mirror: legs, log: 'core', 'assume-clean': true };
@@ -53,11 +58,25 @@ it('is reported as the progress of a mirror and its legs, on both engines', asyn
   // A mirror that uses this device as a leg would call `progress` in the same way.
   expect((mirror.exported.device.progress?.() ?? 0) > 0).toBe(isCounted);
   await manager.stopAll(0);
+});
 
-  const { plane, stop } = startPollingPlane();
-  const info = { sectors: 2048, limits: DEFAULT_LIMITS, direct: false };
-  const device = new UringDevice(plane.engine, { name: 'a', fd, storage: LOCAL_STORAGE, ...info });
-  expect(device.progress() > 0).toBe(isCounted);
-  await stop();
-  closeSync(fd);
+describe('on io_uring', () => {
+  needs('io_uring');
+
+  it('is reported as the progress of a leg', async () => {
+    const dir = createTempDir();
+    writeFileSync(join(dir, 'a'), Buffer.alloc(2 ** 20));
+    const fd = openSync(join(dir, 'a'), 'r+');
+    const { plane, stop } = startPollingPlane();
+    const info = { sectors: 2048, limits: DEFAULT_LIMITS, direct: false };
+    const device = new UringDevice(plane.engine, {
+      name: 'a',
+      fd,
+      storage: LOCAL_STORAGE,
+      ...info,
+    });
+    expect(device.progress() > 0).toBe(hasDiskStatistics(dir));
+    await stop();
+    closeSync(fd);
+  });
 });

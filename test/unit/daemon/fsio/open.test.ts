@@ -10,8 +10,8 @@ import { OpenError } from '../../../../daemon/fsio/open-error.ts';
 import { resolveTrustedPath } from '../../../../daemon/fsio/trusted-path.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { LOCK, systemCalls } from '../../../../daemon/os/syscalls.ts';
+import { needs, withEnforcedFileModes } from '../../../support/capabilities.ts';
 import { runProgram } from '../../../support/process/run.ts';
-import { describeAsRoot, isRoot } from '../../../support/process/root-only.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 
 const MIB = 1048576;
@@ -77,21 +77,21 @@ describe('openFileDevice', () => {
     },
   );
 
-  it('refuses to follow a symbolic link that another user owns', async () => {
-    fs.mkdirSync(tempPath('real'));
-    makeFile('real/leg.img');
-    fs.symlinkSync('real', tempPath('linked'));
-    const { uid } = fs.lstatSync(tempPath('linked'));
-    if (isRoot) fs.lchownSync(tempPath('linked'), 4711, 4711);
-    const [path, otherUid] = [tempPath('linked/leg.img'), isRoot ? 4711 : uid];
-    const message =
-      `${path} cannot be opened safely: ${tempPath('linked')} is a symbolic link owned by ` +
-      `another user (uid ${otherUid}). Specify the target of the link instead`;
-    const expectedError = { code: 'permission', message };
-    await expect(resolveTrustedPath(path, otherUid + 1)).rejects.toMatchObject(expectedError);
-    // Only root can change the owner of the link.
-    if (isRoot) await expectRefused('permission', message, path);
-    expect(await resolveTrustedPath(path, otherUid)).toBe(tempPath('real/leg.img'));
+  describe('with a symbolic link that another user owns', () => {
+    needs('chown');
+
+    it('refuses to follow the link', async () => {
+      fs.mkdirSync(tempPath('real'));
+      makeFile('real/leg.img');
+      fs.symlinkSync('real', tempPath('linked'));
+      const [path, otherUid] = [tempPath('linked/leg.img'), 4711];
+      fs.lchownSync(tempPath('linked'), otherUid, otherUid);
+      const message =
+        `${path} cannot be opened safely: ${tempPath('linked')} is a symbolic link owned by ` +
+        `another user (uid ${otherUid}). Specify the target of the link instead`;
+      await expectRefused('permission', message, path);
+      expect(await resolveTrustedPath(path, otherUid)).toBe(tempPath('real/leg.img'));
+    });
   });
 
   it('refuses to create a file in read-only mode or through a dangling symbolic link', async () => {
@@ -116,16 +116,15 @@ describe('openFileDevice', () => {
     ]);
   });
 
-  it('refuses a file that it has no permission to open', async () => {
-    const path = makeFile('private');
-    fs.chmodSync(path, 0);
-    const message = `${path} cannot be opened: permission denied`;
-    if (isRoot) process.seteuid?.(65534);
-    try {
-      await expectRefused('permission', message, path);
-    } finally {
-      if (isRoot) process.seteuid?.(0);
-    }
+  describe('with a file of mode 0', () => {
+    needs('enforced file modes');
+
+    it('refuses a file that it has no permission to open', async () => {
+      const path = makeFile('private');
+      fs.chmodSync(path, 0);
+      const message = `${path} cannot be opened: permission denied`;
+      await withEnforcedFileModes(() => expectRefused('permission', message, path));
+    });
   });
 
   it('retries a lock that is released shortly afterward', async () => {
@@ -204,7 +203,9 @@ describe('file creation in openFileDevice', () => {
   });
 });
 
-describeAsRoot('a read-only filesystem', () => {
+describe('a read-only filesystem', () => {
+  needs('mounts');
+
   it('allows legs to be read, but not written or created', async () => {
     const mount = tempPath('mount');
     const [path, other] = [join(mount, 'leg.img'), join(mount, 'other.img')];

@@ -17,6 +17,7 @@ import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
 import { allocateAligned } from '../../../../daemon/os/aligned-memory.ts';
 import { systemCalls } from '../../../../daemon/os/syscalls.ts';
 import { IORING_OP } from '../../../../daemon/uring/abi.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { ROOT } from '../../../support/root.ts';
 import {
   createUringFile,
@@ -24,6 +25,8 @@ import {
   startPollingPlane,
 } from '../../../support/uring/data-plane.ts';
 import { submitBio } from '../../../support/util/submit-bio.ts';
+
+needs('io_uring');
 
 const FILE_BYTES = 2 ** 16;
 // The tests need a disk-backed filesystem, and /tmp may be a tmpfs.

@@ -8,6 +8,7 @@ import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import { FolioSplitter } from '../../../../daemon/uring/folio-split.ts';
 import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { SocketMessage } from '../../../support/uring/socket-message.ts';
@@ -17,6 +18,8 @@ import {
   createDataPlane,
 } from '../../../support/uring/data-plane.ts';
 import { overrideMember } from '../../override-member.ts';
+
+needs('io_uring');
 
 const BLOCK = 4096;
 const BYTES = 2 ** 20;

@@ -6,6 +6,7 @@ import { join } from 'node:path';
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { SocketMessage } from '../../../support/uring/socket-message.ts';
@@ -14,6 +15,8 @@ import {
   createUringFile,
   createDataPlane,
 } from '../../../support/uring/data-plane.ts';
+
+needs('io_uring');
 
 const CLIENTS = 64;
 const DEPTH = 4;

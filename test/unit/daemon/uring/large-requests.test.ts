@@ -11,12 +11,15 @@ import { join } from 'node:path';
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import type { UringStream } from '../../../../daemon/uring/stream.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { runSync } from '../../../support/process/run.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { SocketMessage } from '../../../support/uring/socket-message.ts';
 import { socketPair } from '../../../support/uring/socket-pair.ts';
 import { createUringFile, createDataPlane } from '../../../support/uring/data-plane.ts';
+
+needs('io_uring');
 
 const MIB = 2 ** 20;
 /** Half the capacity of a pipe. */

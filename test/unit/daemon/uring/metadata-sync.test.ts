@@ -5,6 +5,7 @@ import { join } from 'node:path';
 
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
 import { IORING_OP } from '../../../../daemon/uring/abi.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import {
   startPollingPlane,
@@ -12,6 +13,8 @@ import {
   interceptRing,
 } from '../../../support/uring/data-plane.ts';
 import { submitBio } from '../../../support/util/submit-bio.ts';
+
+needs('io_uring');
 
 const BLOCK = 4096;
 

@@ -23,6 +23,7 @@ import { MSG_NOSIGNAL, MSG_PEEK, IORING_OP } from '../../../../daemon/uring/abi.
 import { LinkBuffers, UringLink } from '../../../../daemon/uring/remote-link.ts';
 import type { IoUring, RingOp } from '../../../../daemon/uring/ring.ts';
 import { at } from '../../../sim/util/at.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { openLegOnPlane } from '../../../support/uring/remote-leg.ts';
 import { createNbdkit } from '../../../support/process/nbd-servers.ts';
 import { DEFAULT_SERVER_INFO } from '../../../support/nbd/remote-fixture.ts';
@@ -35,6 +36,8 @@ import {
   interceptRing,
 } from '../../../support/uring/data-plane.ts';
 import { overrideMember } from '../../override-member.ts';
+
+needs('io_uring');
 
 let socketPath = '';
 let server: ReturnType<typeof createNbdkit>;

@@ -5,9 +5,12 @@ import { join } from 'node:path';
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { IORING_OP } from '../../../../daemon/uring/abi.ts';
 import { IoUring, RingOp } from '../../../../daemon/uring/ring.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { createFaultyLeg } from '../../../support/process/faulty-leg.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { pollUntil } from '../../../support/util/poll.ts';
+
+needs('io_uring');
 
 /**
  * More operations than the kernel's default limit of four worker threads per CPU, but fewer than
@@ -54,45 +57,49 @@ it('does not treat a failed operation as successful while the completion queue i
   ring.close();
 });
 
-// Each operation on a frozen filesystem blocks one of the ring's kernel worker threads. A sync of
-// another file must still get a thread.
-it('completes a sync while many other operations are blocked', async () => {
-  const leg = await createFaultyLeg(dir, 'stopped', 'pwrite', 4);
-  writeFileSync(join(dir, 'healthy'), 'x');
-  const [frozenFd, healthyFd] = [openSync(leg.path, 'r+'), openSync(join(dir, 'healthy'), 'r+')];
-  const ring = new IoUring();
-  /** Queues an operation on `fd`. The next `ring.enter` passes it to the kernel. */
-  const submitOp = (
-    opcode: typeof IORING_OP.FALLOCATE | typeof IORING_OP.FSYNC,
-    fd: number,
-  ): TestOp => {
-    const op = new TestOp();
-    ring.register(op);
-    // FALLOCATE takes its length in the address field. FSYNC does not use that field.
-    ring.prepare(op, opcode, fd, opcode === IORING_OP.FALLOCATE ? 4096 : 0, 0, 0, 0);
-    return op;
-  };
-  /**
-   * Submits queued operations and reaps completions until `isDone` holds. Rejects after LIMIT_MS.
-   */
-  const reapUntil = (isDone: () => boolean): Promise<void> =>
-    pollUntil(
-      () => {
-        ring.enter(0);
-        ring.reap();
-        return isDone();
-      },
-      { description: String(isDone), timeoutMs: LIMIT_MS, intervalMs: 1 },
-    );
-  leg.freeze();
-  const stuck = Array.from({ length: STUCK_OPS }, () => submitOp(IORING_OP.FALLOCATE, frozenFd));
-  const sync = submitOp(IORING_OP.FSYNC, healthyFd);
-  await reapUntil(() => sync.result !== null);
-  const results = [sync.result, ...new Set(stuck.map(({ result }) => result))];
-  leg.thaw();
-  await reapUntil(() => ring.inFlight === 0);
-  ring.close();
-  closeSync(frozenFd);
-  closeSync(healthyFd);
-  expect(results).toEqual([0, null]);
+describe('with a frozen filesystem', () => {
+  needs('FUSE');
+
+  // Each operation on a frozen filesystem blocks one of the ring's kernel worker threads. A sync of
+  // another file must still get a thread.
+  it('completes a sync while many other operations are blocked', async () => {
+    const leg = await createFaultyLeg(dir, 'stopped', 'pwrite', 4);
+    writeFileSync(join(dir, 'healthy'), 'x');
+    const [frozenFd, healthyFd] = [openSync(leg.path, 'r+'), openSync(join(dir, 'healthy'), 'r+')];
+    const ring = new IoUring();
+    /** Queues an operation on `fd`. The next `ring.enter` passes it to the kernel. */
+    const submitOp = (
+      opcode: typeof IORING_OP.FALLOCATE | typeof IORING_OP.FSYNC,
+      fd: number,
+    ): TestOp => {
+      const op = new TestOp();
+      ring.register(op);
+      // FALLOCATE takes its length in the address field. FSYNC does not use that field.
+      ring.prepare(op, opcode, fd, opcode === IORING_OP.FALLOCATE ? 4096 : 0, 0, 0, 0);
+      return op;
+    };
+    /**
+     * Submits queued operations and reaps completions until `isDone` holds. Rejects after LIMIT_MS.
+     */
+    const reapUntil = (isDone: () => boolean): Promise<void> =>
+      pollUntil(
+        () => {
+          ring.enter(0);
+          ring.reap();
+          return isDone();
+        },
+        { description: String(isDone), timeoutMs: LIMIT_MS, intervalMs: 1 },
+      );
+    leg.freeze();
+    const stuck = Array.from({ length: STUCK_OPS }, () => submitOp(IORING_OP.FALLOCATE, frozenFd));
+    const sync = submitOp(IORING_OP.FSYNC, healthyFd);
+    await reapUntil(() => sync.result !== null);
+    const results = [sync.result, ...new Set(stuck.map(({ result }) => result))];
+    leg.thaw();
+    await reapUntil(() => ring.inFlight === 0);
+    ring.close();
+    closeSync(frozenFd);
+    closeSync(healthyFd);
+    expect(results).toEqual([0, null]);
+  });
 });

@@ -5,9 +5,12 @@ import { join } from 'node:path';
 
 import { REQ_OP } from '../../../../core/block/op.ts';
 import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { startPollingPlane, createUringFile } from '../../../support/uring/data-plane.ts';
 import { submitBio } from '../../../support/util/submit-bio.ts';
+
+needs('io_uring');
 
 const BYTES = 2 ** 16;
 const path = join(createTempDir(), 'leg');

@@ -7,11 +7,14 @@ import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import { RECV_BUFFER_BYTES } from '../../../../daemon/uring/stream-sizes.ts';
 import { setSendBuffer } from '../../../../daemon/uring/syscall.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { createMappedDevice } from '../../../support/fakes/mapped-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { SocketMessage } from '../../../support/uring/socket-message.ts';
 import { connectClient, createDataPlane } from '../../../support/uring/data-plane.ts';
+
+needs('io_uring');
 
 /**
  * With writes of this length, a socket buffer on any machine holds more than the server reads in

@@ -7,12 +7,15 @@ import type { MappedDevice } from '../../../../core/dm/mapped-device.ts';
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import { shutdown } from '../../../../daemon/uring/syscall.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { createMappedDevice } from '../../../support/fakes/mapped-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 import { concatBytes } from '../../../support/util/hex.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { SocketMessage } from '../../../support/uring/socket-message.ts';
 import { connectClient, createDataPlane } from '../../../support/uring/data-plane.ts';
+
+needs('io_uring');
 
 const { READ } = COMMAND;
 const BLOCK = 4096;

@@ -8,6 +8,7 @@ import { ERRNO } from '../../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
 import { IORING_OP } from '../../../../daemon/uring/abi.ts';
 import type { UringDevice } from '../../../../daemon/uring/engine.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { ROOT } from '../../../support/root.ts';
 import {
   startPollingPlane,
@@ -15,6 +16,8 @@ import {
   interceptRing,
 } from '../../../support/uring/data-plane.ts';
 import { submitBio } from '../../../support/util/submit-bio.ts';
+
+needs('io_uring');
 
 const BLOCK = 4096;
 const BLOCKS = 40;
