@@ -25,6 +25,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
     debianPackage: 'libnbd-bin',
     reason: 'checks the handshake with an independent client',
   },
+  { command: 'file', debianPackage: 'file', reason: 'lets nbdinfo describe the data of an export' },
   {
     command: 'nbdcopy',
     debianPackage: 'libnbd-bin',
