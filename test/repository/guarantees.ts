@@ -337,7 +337,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'the progress of a disk is detected through the legs of a mirror': [
       'unit/daemon/fsio/disk-writes',
-      'is reported as the progress of a mirror and its legs',
+      'is reported as the progress of a mirror',
     ],
     'a metadata write does not wait for the writeback of the whole leg': [
       'unit/daemon/uring/metadata-sync',

@@ -77,10 +77,10 @@ describe('openFileDevice', () => {
     },
   );
 
-  describe('with a symbolic link that another user owns', () => {
+  describe('with files of other users', () => {
     needs('chown');
 
-    it('refuses to follow the link', async () => {
+    it('refuses to follow a symbolic link that another user owns', async () => {
       fs.mkdirSync(tempPath('real'));
       makeFile('real/leg.img');
       fs.symlinkSync('real', tempPath('linked'));
