@@ -22,7 +22,8 @@ jobs:
       image: debian:12
       # The tests use io_uring, ptrace, mounts and namespaces, which an unprivileged container forbids. The host's /dev
       # makes new loop devices visible. --init reaps the processes that the tests orphan when they kill a daemon.
-      options: --privileged --init --volume /dev:/dev
+      # /tmp is a volume, because overlayfs does not support nonblocking reads.
+      options: --privileged --init --volume /dev:/dev --volume /tmp
     steps:
       - name: Install the tools that the following actions need
         run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git

@@ -36,6 +36,10 @@ const PROBES = {
     if (errno !== 0) return `io_uring_setup: ${errnoName(errno)}`;
     return missingFeature === '' ? undefined : `the kernel lacks ${missingFeature}`;
   },
+  // Overlayfs, the usual filesystem of a container, rejects RWF_NOWAIT.
+  'nonblocking reads': tryScript(`echo data >file; python3 -c "import os, sys
+try: os.preadv(0, [bytearray(1)], 0, os.RWF_NOWAIT)
+except OSError as error: sys.exit('RWF_NOWAIT: ' + error.strerror)" <file`),
   mounts: tryScript('mkdir dir; mount -t tmpfs tmpfs dir; umount dir'),
   // Attaching needs only access to the device nodes, but blockdev also needs CAP_SYS_ADMIN.
   'loop devices': tryScript(`

@@ -19,6 +19,7 @@ import { DeviceHarness } from '../../../conformance/harness.ts';
 import { checkOverlappingWrites } from '../../../conformance/checks.ts';
 import { selectChecks, runCheck, SEED } from '../../../conformance/block-device.ts';
 import type { DeviceFactory } from '../../../conformance/block-device.ts';
+import { needs } from '../../../support/capabilities.ts';
 import { collectGarbage } from '../../../support/util/allocations.ts';
 import { submitBio } from '../../../support/util/submit-bio.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
@@ -115,16 +116,20 @@ describe('transfers', () => {
     });
   }
 
-  it('read a cached block without the thread pool', async () => {
-    const device = await openNew();
-    const block = new Uint8Array(4096).fill(5);
-    expect(await submitBio(device, REQ_OP.WRITE, { sector: 8, bytes: block })).toBe(ERRNO.OK);
-    const error = Object.assign(new Error('injected'), { errno: -ERRNO.EIO });
-    calls.read = (...args) => setImmediate(args[5] as AnyCall, error);
-    const bytes = new Uint8Array(4096);
-    expect(await submitBio(device, REQ_OP.READ, { sector: 8, bytes })).toBe(ERRNO.OK);
-    expect(bytes).toEqual(block);
-    await device.close();
+  describe('with RWF_NOWAIT', () => {
+    needs('nonblocking reads');
+
+    it('read a cached block without the thread pool', async () => {
+      const device = await openNew();
+      const block = new Uint8Array(4096).fill(5);
+      expect(await submitBio(device, REQ_OP.WRITE, { sector: 8, bytes: block })).toBe(ERRNO.OK);
+      const error = Object.assign(new Error('injected'), { errno: -ERRNO.EIO });
+      calls.read = (...args) => setImmediate(args[5] as AnyCall, error);
+      const bytes = new Uint8Array(4096);
+      expect(await submitBio(device, REQ_OP.READ, { sector: 8, bytes })).toBe(ERRNO.OK);
+      expect(bytes).toEqual(block);
+      await device.close();
+    });
   });
 
   it('fail with ENXIO for a READ past the end of a truncated file', async () => {

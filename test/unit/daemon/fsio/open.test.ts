@@ -51,7 +51,7 @@ describe('openFileDevice', () => {
   it.each([
     ['/dev', '/dev'],
     ['/dev/shm', '/dev'],
-    ['/var/run', '/run'],
+    ['/run', '/run'],
     [tempPath('lib'), '/dev'],
   ])('refuses to create a file under the memory-backed directory %s', async (parent, dir) => {
     const path = join(parent, `dmio-test-${process.pid}.img`);
@@ -213,7 +213,7 @@ describe('a read-only filesystem', () => {
     runProgram('mount', '-t', 'tmpfs', 'none', mount);
     try {
       fs.writeFileSync(path, Buffer.alloc(4096));
-      runProgram('mount', '-o', 'remount,ro', mount);
+      runProgram('mount', '-o', 'remount,bind,ro', mount);
       const suffix = 'is read-only, or on a read-only filesystem';
       await expectRefused('read-only', `${path} ${suffix}`, path);
       await expectRefused('read-only', `${other} ${suffix}`, other, CREATE);

@@ -19,7 +19,7 @@ import {
 } from '../../../support/uring/data-plane.ts';
 import { overrideMember } from '../../override-member.ts';
 
-needs('io_uring');
+needs('io_uring', 'nonblocking reads');
 
 const BLOCK = 4096;
 const BYTES = 2 ** 20;

@@ -16,7 +16,7 @@ import {
   createDataPlane,
 } from '../../../support/uring/data-plane.ts';
 
-needs('io_uring');
+needs('io_uring', 'nonblocking reads');
 
 const CLIENTS = 64;
 const DEPTH = 4;

@@ -16,7 +16,7 @@ import {
   createDataPlane,
 } from '../../../support/uring/data-plane.ts';
 
-needs('io_uring');
+needs('io_uring', 'nonblocking reads');
 
 const BLOCK = 4096;
 const BLOCKS = 64;
