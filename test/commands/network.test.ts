@@ -9,6 +9,7 @@ import { statSync, writeFileSync } from 'node:fs';
 
 import type { StatsReport } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
+import { OTHER_UID } from '../support/capabilities.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import {
@@ -132,7 +133,7 @@ describe('access', () => {
     await reload(`allow-read = ["uid:${uid}"]${DISK}`);
     const write = 'write -P 1 0 512';
     expect(await runIo('disk', 'read -P 0 0 512', write)).toEqual([`${write}: 1`]);
-    await reload(`allow = ["uid:54321"]${DISK}`);
+    await reload(`allow = ["uid:${OTHER_UID}"]${DISK}`);
     const refused = await RawClient.connect({ kind: 'unix', path: path('nbd.sock') });
     clients.push(refused);
     await expect(expectIo('disk', write)).rejects.toThrow();
@@ -142,7 +143,7 @@ describe('access', () => {
     existingClient.send(encodeRequest({ type: COMMAND.WRITE }, new Uint8Array(512)));
     expect((await existingClient.readReply()).error).toBe(0);
     // Access rules in the section of a device replace the server-wide rules.
-    await reload(`allow = ["uid:54321"]${DISK}allow = ["gid:${process.getgid?.() ?? 0}"]\n`);
+    await reload(`allow = ["uid:${OTHER_UID}"]${DISK}allow = ["gid:${process.getgid?.() ?? 0}"]\n`);
     await expectIo('disk', write);
   });
 

@@ -15,6 +15,9 @@ import { createTempDir } from './util/temp-dir.ts';
 /** Returns why an operation is not possible, or undefined if it is. */
 type Probe = () => string | undefined;
 
+/** A user ID that differs from that of the user who runs the tests. */
+export const OTHER_UID = (process.getuid?.() ?? 0) + 4711;
+
 const COMMAND_NOT_FOUND = 127;
 
 /** Returns a probe that runs a shell script in a new directory. */
@@ -59,9 +62,9 @@ except OSError as error: sys.exit('RWF_NOWAIT: ' + error.strerror)" <file`),
   'mount namespaces': tryScript('unshare --mount mount --bind /etc/hosts /etc/hosts'),
   'network namespaces': tryScript('unshare --net ip link add type veth'),
   'PID namespaces': tryScript('unshare --pid --fork true'),
-  chown: tryScript('touch file; chown 4711:4711 file'),
+  chown: tryScript(`touch file; chown ${OTHER_UID}:${OTHER_UID} file`),
   // setpriv reports a refusal with the exit code 127, which would mean a missing program here.
-  setuid: tryScript('setpriv --reuid 4711 true || exit 1'),
+  setuid: tryScript(`setpriv --reuid ${OTHER_UID} true || exit 1`),
   setgroups: tryScript(`setpriv --groups 7,${2 ** 32 - 2} true || exit 1`),
   // Root usually ignores file modes, and must then be able to become another user.
   'enforced file modes': tryScript(`

@@ -21,6 +21,7 @@ import type { ListenAddress } from '../../../daemon/net/address.ts';
 import { DEFAULT_SERVER_LIMITS } from '../../../daemon/net/limits.ts';
 import { NbdServer, type NbdServerOptions } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
+import { OTHER_UID } from '../../support/capabilities.ts';
 import { collectGarbage } from '../../support/util/allocations.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import {
@@ -239,7 +240,7 @@ describe('a client', () => {
     // The reply to this option proves that the server has applied the old policy to the client.
     client.send(encodeOption(OPTION.LIST));
     await client.read(20 + 4 + 'disk'.length + 20);
-    const rule = parseAccessRule('uid:4242');
+    const rule = parseAccessRule(`uid:${OTHER_UID}`);
     server.setPolicy(new AccessPolicy(TLS_MODE.OFF, { allow: rule && [rule] }));
     client.send(encodeOption(OPTION.GO, encodeInfoData('disk')));
     expect((await client.read(20)).readUInt32BE(12)).toBe(REPLY.ERR_POLICY);

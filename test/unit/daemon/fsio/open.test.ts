@@ -10,7 +10,7 @@ import { OpenError } from '../../../../daemon/fsio/open-error.ts';
 import { resolveTrustedPath } from '../../../../daemon/fsio/trusted-path.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { LOCK, systemCalls } from '../../../../daemon/os/syscalls.ts';
-import { needs, withEnforcedFileModes } from '../../../support/capabilities.ts';
+import { needs, OTHER_UID, withEnforcedFileModes } from '../../../support/capabilities.ts';
 import { runProgram } from '../../../support/process/run.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 
@@ -84,13 +84,13 @@ describe('openFileDevice', () => {
       fs.mkdirSync(tempPath('real'));
       makeFile('real/leg.img');
       fs.symlinkSync('real', tempPath('linked'));
-      const [path, otherUid] = [tempPath('linked/leg.img'), 4711];
-      fs.lchownSync(tempPath('linked'), otherUid, otherUid);
+      const path = tempPath('linked/leg.img');
+      fs.lchownSync(tempPath('linked'), OTHER_UID, OTHER_UID);
       const message =
         `${path} cannot be opened safely: ${tempPath('linked')} is a symbolic link owned by ` +
-        `another user (uid ${otherUid}). Specify the target of the link instead`;
+        `another user (uid ${OTHER_UID}). Specify the target of the link instead`;
       await expectRefused('permission', message, path);
-      expect(await resolveTrustedPath(path, otherUid)).toBe(tempPath('real/leg.img'));
+      expect(await resolveTrustedPath(path, OTHER_UID)).toBe(tempPath('real/leg.img'));
     });
   });
 
