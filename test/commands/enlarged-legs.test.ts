@@ -20,7 +20,8 @@ import {
   waitForSync,
   write,
 } from '../support/daemon/in-process.ts';
-import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { needs } from '../support/capabilities.ts';
+import { runProgram } from '../support/process/run.ts';
 import { ROOT } from '../support/root.ts';
 
 const IMAGES = ['a.img', 'b.img'];
@@ -79,7 +80,9 @@ describe('an enlarged leg whose former size is listed', () => {
   });
 });
 
-describeAsRoot('disks that are enlarged while the host is off', () => {
+describe('disks that are enlarged while the host is off', () => {
+  needs('loop devices');
+
   let disks: string[] = [];
   /** Connects the images to new loop devices, whose write counters are new as after a reboot. */
   function connectDisks(): void {

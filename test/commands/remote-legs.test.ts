@@ -271,7 +271,7 @@ describe('a mirror of a file and an export', () => {
     await expectIo('other', 'write -P 1 0 4k');
     await startServer();
     copyFileSync('others.img', 'far.img');
-    await expectRefused(5, 'may be running on another host', 'create new --mirror', remoteUri());
+    await expectRefused(5, 'may be running on another host', 'create new --mirror', uri());
   });
 
   it('requires --force to overwrite an export that now holds a leg of another mirror', async () => {

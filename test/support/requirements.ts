@@ -25,6 +25,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
     debianPackage: 'libnbd-bin',
     reason: 'checks the handshake with an independent client',
   },
+  { command: 'file', debianPackage: 'file', reason: 'lets nbdinfo describe the data of an export' },
   {
     command: 'nbdcopy',
     debianPackage: 'libnbd-bin',
@@ -72,6 +73,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'chattr', debianPackage: 'e2fsprogs', reason: 'makes writes to open files fail' },
   { command: 'mkfs.xfs', debianPackage: 'xfsprogs', reason: 'creates XFS filesystems' },
   { command: 'blkid', debianPackage: 'util-linux', reason: 'recognizes existing data on a leg' },
+  { command: 'setpriv', debianPackage: 'util-linux', reason: 'changes users and capabilities' },
   { command: 'gcc', debianPackage: 'gcc', reason: 'builds the library that injects I/O errors' },
   { command: 'sfdisk', debianPackage: 'fdisk', reason: 'creates partition tables on legs' },
   { command: 'losetup', debianPackage: 'mount', reason: 'creates loop devices' },
@@ -185,7 +187,6 @@ const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
     debianPackage: 'cockpit-bridge',
     reason: 'runs the commands of the Cockpit page',
   },
-  { command: 'setpriv', debianPackage: 'util-linux', reason: 'runs Cockpit with fewer privileges' },
   { command: 'fincore', debianPackage: 'util-linux-extra', reason: 'inspects the page cache' },
   { command: 'chromium', debianPackage: 'chromium', reason: 'displays the Cockpit page' },
   { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a mirror' },

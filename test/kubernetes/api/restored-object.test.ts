@@ -5,12 +5,14 @@ import { join } from 'node:path';
 
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { ACCEPT_DATA_LOSS, type Volume } from '../../../kubernetes/api/resources.ts';
-import { describeAsRoot } from '../../support/process/root-only.ts';
+import { needs } from '../../support/capabilities.ts';
 import { CUSTOM, expectFilled, EXT4, fill, MIB, useCluster } from './fixture.ts';
 
 const NO_MKFS = /FAILED_PRECONDITION.*refusing to run mkfs/;
 
-describeAsRoot('a DmiodVolume without a valid marker', () => {
+describe('a DmiodVolume without a valid marker', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
   const getCluster = useCluster();
 
   async function deleteObject(name: string): Promise<void> {

@@ -1,18 +1,22 @@
 // Runs external programs to completion and captures their output.
 
-import { execFile, spawnSync } from 'node:child_process';
+import { execFile, execFileSync, spawnSync } from 'node:child_process';
 import { tmpdir } from 'node:os';
 
 /**
  * The environment of every child process. The system directories come first on PATH because
  * Debian's tools, such as nbdsh, need Debian's Python. NODE_OPTIONS is cleared because it holds
  * Jest's flags. DMIO_CONTROL is removed so that `dmio` does not inherit the user's control socket.
+ * The locale is fixed, because tests compare the messages of programs, and because bash prints a
+ * warning if the user's locale is not installed.
  */
 export const CHILD_ENV = {
   ...process.env,
   PATH: `/usr/sbin:/usr/bin:/sbin:/bin:${process.env['PATH'] ?? ''}`,
   NODE_OPTIONS: '',
   DMIO_CONTROL: undefined,
+  LC_ALL: 'C.UTF-8',
+  LANGUAGE: undefined,
 };
 
 const SYNC_TIMEOUT_MS = 120_000;
@@ -81,4 +85,12 @@ export async function runOrThrow(command: string, args: readonly string[]): Prom
   const { code, stdout, stderr } = await runAsync(tmpdir(), command, ...args);
   if (code === 0) return stdout;
   throw new Error(`${command} ${args.join(' ')}: exit ${String(code)}\n${stdout}\n${stderr}`);
+}
+
+/**
+ * Runs a program and returns its trimmed stdout.
+ * @throws Error if the program fails.
+ */
+export function runProgram(command: string, ...args: readonly string[]): string {
+  return execFileSync(command, args, { encoding: 'utf8', stdio: 'pipe', env: CHILD_ENV }).trim();
 }

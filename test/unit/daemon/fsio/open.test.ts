@@ -10,7 +10,8 @@ import { OpenError } from '../../../../daemon/fsio/open-error.ts';
 import { resolveTrustedPath } from '../../../../daemon/fsio/trusted-path.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { LOCK, systemCalls } from '../../../../daemon/os/syscalls.ts';
-import { describeAsRoot, isRoot, runProgram } from '../../../support/process/root-only.ts';
+import { needs, OTHER_UID, withEnforcedFileModes } from '../../../support/capabilities.ts';
+import { runProgram } from '../../../support/process/run.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 
 const MIB = 1048576;
@@ -50,7 +51,7 @@ describe('openFileDevice', () => {
   it.each([
     ['/dev', '/dev'],
     ['/dev/shm', '/dev'],
-    ['/var/run', '/run'],
+    ['/run', '/run'],
     [tempPath('lib'), '/dev'],
   ])('refuses to create a file under the memory-backed directory %s', async (parent, dir) => {
     const path = join(parent, `dmio-test-${process.pid}.img`);
@@ -76,21 +77,21 @@ describe('openFileDevice', () => {
     },
   );
 
-  it('refuses to follow a symbolic link that another user owns', async () => {
-    fs.mkdirSync(tempPath('real'));
-    makeFile('real/leg.img');
-    fs.symlinkSync('real', tempPath('linked'));
-    const { uid } = fs.lstatSync(tempPath('linked'));
-    if (isRoot) fs.lchownSync(tempPath('linked'), 4711, 4711);
-    const [path, otherUid] = [tempPath('linked/leg.img'), isRoot ? 4711 : uid];
-    const message =
-      `${path} cannot be opened safely: ${tempPath('linked')} is a symbolic link owned by ` +
-      `another user (uid ${otherUid}). Specify the target of the link instead`;
-    const expectedError = { code: 'permission', message };
-    await expect(resolveTrustedPath(path, otherUid + 1)).rejects.toMatchObject(expectedError);
-    // Only root can change the owner of the link.
-    if (isRoot) await expectRefused('permission', message, path);
-    expect(await resolveTrustedPath(path, otherUid)).toBe(tempPath('real/leg.img'));
+  describe('with files of other users', () => {
+    needs('chown');
+
+    it('refuses to follow a symbolic link that another user owns', async () => {
+      fs.mkdirSync(tempPath('real'));
+      makeFile('real/leg.img');
+      fs.symlinkSync('real', tempPath('linked'));
+      const path = tempPath('linked/leg.img');
+      fs.lchownSync(tempPath('linked'), OTHER_UID, OTHER_UID);
+      const message =
+        `${path} cannot be opened safely: ${tempPath('linked')} is a symbolic link owned by ` +
+        `another user (uid ${OTHER_UID}). Specify the target of the link instead`;
+      await expectRefused('permission', message, path);
+      expect(await resolveTrustedPath(path, OTHER_UID)).toBe(tempPath('real/leg.img'));
+    });
   });
 
   it('refuses to create a file in read-only mode or through a dangling symbolic link', async () => {
@@ -115,16 +116,15 @@ describe('openFileDevice', () => {
     ]);
   });
 
-  it('refuses a file that it has no permission to open', async () => {
-    const path = makeFile('private');
-    fs.chmodSync(path, 0);
-    const message = `${path} cannot be opened: permission denied`;
-    if (isRoot) process.seteuid?.(65534);
-    try {
-      await expectRefused('permission', message, path);
-    } finally {
-      if (isRoot) process.seteuid?.(0);
-    }
+  describe('with a file of mode 0', () => {
+    needs('enforced file modes');
+
+    it('refuses a file that it has no permission to open', async () => {
+      const path = makeFile('private');
+      fs.chmodSync(path, 0);
+      const message = `${path} cannot be opened: permission denied`;
+      await withEnforcedFileModes(() => expectRefused('permission', message, path));
+    });
   });
 
   it('retries a lock that is released shortly afterward', async () => {
@@ -203,7 +203,9 @@ describe('file creation in openFileDevice', () => {
   });
 });
 
-describeAsRoot('a read-only filesystem', () => {
+describe('a read-only filesystem', () => {
+  needs('mounts');
+
   it('allows legs to be read, but not written or created', async () => {
     const mount = tempPath('mount');
     const [path, other] = [join(mount, 'leg.img'), join(mount, 'other.img')];
@@ -211,7 +213,7 @@ describeAsRoot('a read-only filesystem', () => {
     runProgram('mount', '-t', 'tmpfs', 'none', mount);
     try {
       fs.writeFileSync(path, Buffer.alloc(4096));
-      runProgram('mount', '-o', 'remount,ro', mount);
+      runProgram('mount', '-o', 'remount,bind,ro', mount);
       const suffix = 'is read-only, or on a read-only filesystem';
       await expectRefused('read-only', `${path} ${suffix}`, path);
       await expectRefused('read-only', `${other} ${suffix}`, other, CREATE);
