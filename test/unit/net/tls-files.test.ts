@@ -103,7 +103,7 @@ it.each([
 });
 
 it.each([
-  ['a directory', '', 'is a directory'],
+  ['a directory', '', 'not a regular file'],
   ['empty', '\n', 'contains no keys'],
   [
     'filled with a key that is too short',
