@@ -76,8 +76,8 @@ describe('a leg whose filesystem has shut down', () => {
     const daemon = await startDaemon(sandbox.dir);
     sandbox.ok('create', 'data', '--mirror', join(mount, 'a'), 'b', '--size', '16M');
     expectSuccess('xfs_io', '-x', '-c', 'shutdown', mount);
-    // The first write to a region updates the write-intent bitmap.
-    expectSuccess('qemu-io', '-f', 'raw', '-c', 'write 0 4k', sandbox.exportUri('data'));
+    // This option is stored in the superblocks.
+    sandbox.ok('set', 'data', '--verify-reads');
     expect(sandbox.getStatus('data').legs).toMatchObject([
       { state: 'failed' },
       { state: 'in-sync' },
