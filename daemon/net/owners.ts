@@ -45,6 +45,8 @@ import type { NodeConnection } from './node-connection.ts';
  * completed.
  */
 const POLL_MS = 5;
+/** With only one outcome per export, two hosts that ask in turn would erase each other's answers. */
+const MAX_OUTCOMES = 8;
 
 const NOT_YET = {
   kind: 'not-yet',
@@ -69,10 +71,10 @@ interface Ownership {
   /** Resolves when the change in progress has ended. Null if there is no such change. */
   change: Promise<void> | null;
   /**
-   * The outcome of the last request that ended without changing the owner, which is kept until the
+   * The outcomes of the last requests that ended without changing the owner. Each is kept until its
    * writer asks again. `error` is null for a successful check.
    */
-  outcome: { readonly request: WriterRequest; readonly error: string | null } | null;
+  outcomes: readonly { readonly request: WriterRequest; readonly error: string | null }[];
 }
 
 type Connection = Pick<
@@ -155,9 +157,9 @@ export class ExportOwners {
     // that mirror's connection to close.
     if (ownership.change !== null) return NOT_YET;
     if (decision === 'proceeds') return { kind: 'admitted', owner };
-    const { outcome } = ownership;
-    if (outcome !== null && isSameRequest(outcome.request, candidate)) {
-      ownership.outcome = null;
+    const outcome = ownership.outcomes.find(({ request }) => isSameRequest(request, candidate));
+    if (outcome !== undefined) {
+      ownership.outcomes = ownership.outcomes.filter((other) => other !== outcome);
       const { error } = outcome;
       return error === null ? { kind: 'admitted', owner } : { kind: 'failed', reason: error };
     }
@@ -243,7 +245,7 @@ export class ExportOwners {
   private load(name: string): Ownership {
     let ownership = this.byExport.get(name);
     if (ownership === undefined) {
-      ownership = { owner: this.options.store?.read(name) ?? null, change: null, outcome: null };
+      ownership = { owner: this.options.store?.read(name) ?? null, change: null, outcomes: [] };
       this.byExport.set(name, ownership);
     }
     return ownership;
@@ -307,12 +309,15 @@ export class ExportOwners {
 
   /**
    * Performs a takeover, a check or a release. A check stores the current owner again, which shows
-   * whether a new owner could be stored. An error is logged and kept in `outcome`, not thrown.
+   * whether a new owner could be stored. An error is logged and kept in `outcomes`, not thrown.
    */
   private async carryOut(name: string, request: WriterRequest): Promise<void> {
     const ownership = this.load(name);
     const previous = ownership.owner;
     const { id, activation, host, intent } = request;
+    const keepOutcome = (error: string | null): void => {
+      ownership.outcomes = [...ownership.outcomes, { request, error }].slice(-MAX_OUTCOMES);
+    };
     // Never lower the epoch. A forced claim can have given the same writer a higher epoch on this
     // export than on its other legs.
     const number = Math.max(request.number, previous?.number ?? 0);
@@ -325,11 +330,11 @@ export class ExportOwners {
       if (stored !== null) await this.options.store?.write(name, stored);
     } catch (error) {
       const [failure, why] = ['cannot record the new owner of the export', describeError(error)];
-      ownership.outcome = { request, error: `${failure}: ${why}` };
+      keepOutcome(`${failure}: ${why}`);
       this.log.error({ export: name, why }, failure);
       return;
     }
-    if (intent === 'check') ownership.outcome = { request, error: null };
+    if (intent === 'check') keepOutcome(null);
     else if (intent === 'release') {
       ownership.owner = owner;
       this.log.info({ export: name, host }, 'export released');

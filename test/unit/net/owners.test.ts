@@ -140,6 +140,19 @@ it('remembers the owner across a restart, and refuses another writer with the sa
   });
 });
 
+it('keeps the results of two checks whose senders ask in turn', async () => {
+  const { owners } = (await serve()).server;
+  await owners.request('disk', claim(A));
+  const checks = [B, makeWriter('c', 2)].map((writer) => ({ ...writer, intent: 'check' as const }));
+  const ask = (check: WriterRequest) => owners.admitWriter('disk', check, true, STDIO_CLIENT).kind;
+  for (const check of checks) {
+    expect(ask(check)).toBe('not-yet');
+    // Without a store, a check completes before the next turn of the event loop.
+    await new Promise(setImmediate);
+  }
+  expect(checks.map(ask)).toEqual(['admitted', 'admitted']);
+});
+
 it.each(['claim', 'check'] as const)(
   'leaves the owner connected if a %s cannot be recorded',
   async (intent) => {
