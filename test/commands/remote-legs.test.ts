@@ -274,6 +274,34 @@ describe('a mirror of a file and an export', () => {
     await expectRefused(5, 'may be running on another host', 'create new --mirror', uri());
   });
 
+  it('copies everything to a returning export that has a bad sector at its start', async () => {
+    await start(MANUAL_READD_CONFIG);
+    createSparseFile('far.img', SIZE + MIB);
+    const [image, bad] = [path('far.img'), path('bad')];
+    const script = [
+      `get_size=stat -c %s ${image}`,
+      `pread=[ $4 != 0 -o ! -e ${bad} ] && dd if=${image} skip=$4 count=$3 bs=1M iflag=skip_bytes,count_bytes status=none`,
+      `pwrite=[ $4 != 0 ] || rm -f ${bad}; dd of=${image} seek=$4 bs=1M oflag=seek_bytes conv=notrunc status=none`,
+      'flush=true',
+    ];
+    servers.push(await createNbdkit(path('.'), 'far', 'eval', ...script).start());
+    await ok(
+      'create data --size 8M --assume-clean --mirror a.img',
+      `${uri().split('&')[0]}&timeout=200`,
+    );
+    await write(1, 0, 1);
+    // The restart leaves the region clean, so that the re-add has checksums to verify.
+    await stop();
+    await start(MANUAL_READD_CONFIG);
+    await ok('leg fail data 1');
+    await stop();
+    writeFileSync(bad, '');
+    await start(MANUAL_READD_CONFIG);
+    await readd();
+    await expectLegsEqual();
+    expect(existsSync(bad)).toBe(false);
+  });
+
   it('requires --force to overwrite an export that now holds a leg of another mirror', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();

@@ -32,6 +32,7 @@ import { hasUntrackedData } from '../../legs/untracked-data.ts';
 import { eraseLegMetadata } from '../../legs/metadata.ts';
 import { StackedLeg, findLowerBlocker } from '../../legs/stack.ts';
 import type { DetachedRemoteState, LegInfo } from '../../runtime/rpc-legs.ts';
+import { toErrorInfo } from '../../os/system-error.ts';
 import { createLegProxy } from '../../runtime/leg-proxy.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { getCapabilities } from '../../table/metadata.ts';
@@ -215,7 +216,14 @@ export class LegHotAdder {
     // that name. Require a matching key for a local leg, because the kernel renumbers disks.
     const isSameDevice =
       isLegUri(path) || (key !== '' && key === context.currentLegs.keys.get(path));
-    if (!force) await this.checkContent(path, isSameDevice);
+    // A bad sector can make the content check impossible, and only a resync rewrites that sector. An
+    // operator may then re-add a leg that its own superblock identifies.
+    const mayBeUnchecked = initiator === 'operator' && probe.isUnreadable === true;
+    if (!force) {
+      await this.checkContent(path, isSameDevice).catch((error: unknown) => {
+        if (!mayBeUnchecked || toErrorInfo(error).code !== 'io') throw error;
+      });
+    }
     if (decision !== 'changed' && initiator === 'automatic')
       throw needsOperatorError(context.name, path, decision);
     // Raise no alert after an interrupted re-add, whose own writes may be what has changed the leg.

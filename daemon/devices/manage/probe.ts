@@ -80,7 +80,8 @@ export async function probeLeg(
     isProvenUnchanged =
       remoteState.remembered.length > 0 && (await isExportIntact(context, device));
   const keys = { previous: detachedLeg.key, current: currentLegs.keys.get(path) ?? '' };
-  return { history, onDisk, trusted, wasWrittenExternally, isProvenUnchanged, keys };
+  const isUnreadable = head?.state === 'unknown';
+  return { history, onDisk, trusted, wasWrittenExternally, isUnreadable, isProvenUnchanged, keys };
 }
 
 /**

@@ -63,6 +63,8 @@ export interface ProbeResult {
    * mounting a leg leaves the superblock unchanged.
    */
   readonly wasWrittenExternally: boolean;
+  /** True if the leg has a superblock, but cannot be read well enough to check it for such writes. */
+  readonly isUnreadable?: boolean;
   /**
    * For a mirror without superblocks, true if the device is provably the original one and
    * unmodified.
