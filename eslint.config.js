@@ -74,7 +74,7 @@ export default defineConfig(
   },
   {
     // A describe() block or a conformance suite is necessarily one long function.
-    files: ['**/*.test.ts', 'test/conformance/**/*.ts'],
+    files: ['**/*.test.ts', 'test/unit/conformance/**/*.ts'],
     rules: {
       'max-lines-per-function': 'off',
       // `expect(device.submit)` refers to a method without calling it.
@@ -128,7 +128,7 @@ export default defineConfig(
   },
   {
     // The Kubernetes client declares its plain JSON objects as classes.
-    files: ['kubernetes/**/*.ts', 'test/kubernetes/**/*.ts'],
+    files: ['kubernetes/**/*.ts', 'test/*/{kubernetes,kubernetes-api,kubelets}/**/*.ts'],
     rules: { '@typescript-eslint/no-unsafe-class-instance-assignment': 'off' },
   },
   { files: ['core/**/*.ts'], rules: coreRules },

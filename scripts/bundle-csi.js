@@ -8,9 +8,9 @@ import { join } from 'node:path';
 const root = join(import.meta.dirname, '..');
 const ENTRIES = {
   'dist/csi': 'dist/kubernetes/main.js',
-  'dist/csi-test': 'dist/test/kubernetes/fuse-driver/main.js',
+  'dist/csi-test': 'dist/test/support/kubernetes/fuse-driver/main.js',
 };
-const SOURCE_DIRS = ['dist/kubernetes', 'dist/test/kubernetes/fuse-driver', 'dist/bin'];
+const SOURCE_DIRS = ['dist/kubernetes', 'dist/test/support/kubernetes/fuse-driver', 'dist/bin'];
 
 const getMtimeMs = (path) => statSync(join(root, path), { throwIfNoEntry: false })?.mtimeMs ?? 0;
 const sources = SOURCE_DIRS.flatMap((dir) =>

@@ -1,6 +1,6 @@
 // The project's own ESLint restrictions: core/ must not use Node.js, and hot files (those whose
 // code runs for every I/O request) must not allocate memory per request. The rules are separate
-// from eslint.config.js so that test/repository/eslint-rules.test.ts can load them without the
+// from eslint.config.js so that test/unit/repository/eslint-rules.test.ts can load them without the
 // ESLint plugins, which do not work inside Jest's module sandbox.
 import fs from 'node:fs';
 import { builtinModules } from 'node:module';

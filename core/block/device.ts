@@ -14,7 +14,7 @@ import type { ExtentSource } from './extent.ts';
 
 /**
  * A device that accepts bios, such as a file, an NBD export, a mapped device or a simulated disk.
- * Every implementation must pass the test suite in test/conformance/block-device.ts.
+ * Every implementation must pass the test suite in test/unit/conformance/block-device.ts.
  */
 export interface BlockDevice extends ExtentSource {
   /** The name shown to the user: a path, a URI or a device name. */

@@ -4,7 +4,7 @@
 // completion queue that this script runs manually.
 //
 // The script uses CPU time because a busy machine distorts that less than elapsed time. It asserts
-// nothing; test/perf/dm-io-alloc.test.ts asserts that these paths do not allocate.
+// nothing; test/integration/perf/dm-io-alloc.test.ts asserts that these paths do not allocate.
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { MemoryDevice } from '../../core/block/memory-device.ts';

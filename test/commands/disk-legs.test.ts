@@ -1,5 +1,5 @@
 // Tests how legs are recognized without the daemon, and how writes to a single leg are detected
-// when no timestamp or write counter is available. test/vm/host.test.ts covers the same on a host
+// when no timestamp or write counter is available. test/system/vm-extra/host.test.ts covers the same on a host
 // with udev, and with real reboots.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';

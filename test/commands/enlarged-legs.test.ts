@@ -1,5 +1,5 @@
 // Tests legs that were enlarged without `dmio resize`, so that their superblocks are no longer at the
-// end. The scenario "old" in test/vm/host.test.ts covers the boot of a host with such disks.
+// end. The scenario "old" in test/system/vm-extra/host.test.ts covers the boot of a host with such disks.
 import { execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { mkdirSync, readFileSync, statSync, truncateSync, writeFileSync } from 'node:fs';

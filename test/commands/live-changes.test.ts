@@ -73,7 +73,7 @@ const COMMANDS: Record<
   CommandName,
   | Scenarios
   | 'changes no running device'
-  | 'see test/vm'
+  | 'see test/system/vm'
   | 'see snapshots.test.ts'
   | 'see replicate.test.ts'
   | 'see restore.test.ts'
@@ -346,8 +346,8 @@ const COMMANDS: Record<
     },
   },
   // Attaching and detaching need the kernel's nbd driver.
-  attach: 'see test/vm',
-  detach: 'see test/vm',
+  attach: 'see test/system/vm',
+  detach: 'see test/system/vm',
   assemble: 'changes no running device',
   attached: 'changes no running device',
   create: 'changes no running device',

@@ -1,5 +1,5 @@
 // Tests the connection limits, memory limits and access rules in the daemon's config file, and that
-// a reload applies changes to them. test/unit/net covers the meaning of each rule, and test/interop
+// a reload applies changes to them. test/unit/net covers the meaning of each rule, and test/integration/interop
 // covers TLS with real peers.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the

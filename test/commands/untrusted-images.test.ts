@@ -1,4 +1,4 @@
-// Tests commands on legs whose superblocks were crafted by an attacker. test/fuzz/untrusted.test.ts
+// Tests commands on legs whose superblocks were crafted by an attacker. test/integration/fuzz/untrusted.test.ts
 // covers the parsers with random input.
 import { writeFileSync } from 'node:fs';
 

@@ -1,6 +1,6 @@
 // Runs the commands shown in docs/ and compares their output with the documented output. Each page
 // runs from top to bottom against a new daemon, with /srv and /run/dmiod mapped to a temporary
-// directory. README.md needs the nbd kernel driver, so test/vm/readme.test.ts runs that file.
+// directory. README.md needs the nbd kernel driver, so test/system/vm/readme.test.ts runs that file.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { chmodSync, mkdirSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';

@@ -1,5 +1,5 @@
 // Tests forwarding and `dmio move` with real daemons. A `TaggedWriter` cannot reconnect, so it also
-// proves that its connection has survived. test/move has the long scenarios.
+// proves that its connection has survived. test/system/move has the long scenarios.
 import { hostname } from 'node:os';
 import { join } from 'node:path';
 

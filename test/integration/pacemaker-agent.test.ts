@@ -1,7 +1,7 @@
 // Tests the Pacemaker resource agent (systemd/pair/device) against a real daemon, without a
 // cluster. Pacemaker starts the mirror on the other host as soon as the agent reports it as
 // stopped. A wrong report would let two hosts serve the mirror, so the agent must fail whenever it
-// cannot determine the state. test/cluster covers the agent in a real cluster.
+// cannot determine the state. test/system/cluster covers the agent in a real cluster.
 //
 // Each test starts with a daemon that serves the RAID 1 mirror "data". The agent queries the daemon
 // with the `dmio` CLI, through the daemon's control socket.

@@ -31,7 +31,7 @@ const DASHBOARD = JSON.parse(
   readFileSync(join(ROOT, 'systemd/grafana-dashboard.json'), 'utf8'),
 ) as Dashboard;
 /**
- * The text of the alert rules. test/unit/system/monitoring.test.ts covers when the alerts fire and
+ * The text of the alert rules. test/integration/packaging/monitoring.test.ts covers when the alerts fire and
  * their wording.
  */
 const ALERTS = readFileSync(join(ROOT, 'systemd/prometheus-alerts.yml'), 'utf8');

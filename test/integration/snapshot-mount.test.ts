@@ -1,4 +1,4 @@
-// Tests `dmio snapshot mount` with the overlay that this host supports. test/vm/snapshots.test.ts
+// Tests `dmio snapshot mount` with the overlay that this host supports. test/system/vm-extra/snapshots.test.ts
 // covers dm-snapshot, LVM and udev.
 import { execFileSync } from 'node:child_process';
 import {

@@ -3,7 +3,7 @@
 // time, so assembling the mirror on one host must lock out the other.
 //
 // `TaggedWriter` clients record their writes in a `WriteOracle`, against which the disks are
-// checked. test/unit/net/owners.test.ts covers the ownership rule itself, and test/cluster covers
+// checked. test/unit/net/owners.test.ts covers the ownership rule itself, and test/system/cluster covers
 // takeovers that Pacemaker decides.
 //
 // To assemble a mirror is to start it from its metadata. That metadata is at the end of each leg

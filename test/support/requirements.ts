@@ -82,7 +82,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'fusermount3', debianPackage: 'fuse3', reason: 'mounts and unmounts nbdfuse' },
 ];
 
-/** The additional programs that test/cluster requires. */
+/** The additional programs that test/system/cluster requires. */
 export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   {
     command: 'corosync',

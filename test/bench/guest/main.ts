@@ -1,5 +1,5 @@
 // The entry point of `npm run bench:guest`, which compares an attached mirror with md and LVM in the
-// user-mode-linux guest of test/vm, and stores the results for docs/performance.md.
+// user-mode-linux guest of test/system/vm, and stores the results for docs/performance.md.
 import { readFileSync } from 'node:fs';
 import { loadavg } from 'node:os';
 import { join } from 'node:path';
@@ -7,8 +7,8 @@ import { Command } from 'commander';
 
 import { parseCountOption } from '../../../cli/context.ts';
 import { ensureRequirements, VM_REQUIREMENTS } from '../../support/requirements.ts';
-import { Guest } from '../../vm/support/guest.ts';
-import { buildImage, buildPackage, copySparse, LOG_DIR } from '../../vm/support/image.ts';
+import { Guest } from '../../system/vm/support/guest.ts';
+import { buildImage, buildPackage, copySparse, LOG_DIR } from '../../system/vm/support/image.ts';
 import { parseFioReport } from '../fio.ts';
 import { collectMachineInfo } from '../machine.ts';
 import { writeGuestResults, type Trial } from './results.ts';

@@ -13,7 +13,7 @@ import {
   encodeDataPayload,
   encodeErrorPayload,
   encodeSimpleReply,
-} from '../../fuzz/server-generator.ts';
+} from '../../support/fuzz/server-generator.ts';
 import { RequestReader } from '../../support/nbd/request-reader.ts';
 import { createSimLoop, type SimClock } from '../harness/clock.ts';
 import type { SimDisk } from '../devices/disk.ts';

@@ -16,7 +16,7 @@ import { readRequest, RequestHeader, writeSimpleReply } from '../../../core/nbd/
 import { RemoteDevice } from '../../../core/remote/device.ts';
 import { RemoteLink, type LinkTransport, type SegmentSink } from '../../../core/remote/link.ts';
 import { RemoteLegLogger } from '../../../core/remote/logger.ts';
-import { encodeChunk, encodeDataPayload } from '../../fuzz/server-generator.ts';
+import { encodeChunk, encodeDataPayload } from '../fuzz/server-generator.ts';
 import type { SavedFingerprint } from '../../../core/remote/fingerprints.ts';
 import { createManualLoop, runUntilIdle } from '../fakes/manual-loop.ts';
 

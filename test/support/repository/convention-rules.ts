@@ -1,5 +1,5 @@
 // Lint rules for the repository's documentation that ESLint and Prettier do not cover. Each rule
-// returns one message per violation. test/repository/conventions.test.ts applies the rules.
+// returns one message per violation. test/unit/repository/conventions.test.ts applies the rules.
 import { existsSync, readFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 

@@ -1,4 +1,4 @@
-// Reads the repository's files for the checks in test/repository.
+// Reads the repository's files for the checks in test/unit/repository.
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 

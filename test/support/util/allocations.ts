@@ -1,4 +1,4 @@
-// Measures how many bytes a piece of code allocates on the JavaScript heap. The tests in test/perf
+// Measures how many bytes a piece of code allocates on the JavaScript heap. The tests in test/integration/perf
 // use this to check that the I/O path does not allocate per request.
 //
 // A step is one call of the code, and a round is a series of steps between two readings of the heap

@@ -1,4 +1,4 @@
-// Tests the contents of the Prometheus metrics page. test/unit/system/monitoring.test.ts validates
+// Tests the contents of the Prometheus metrics page. test/integration/packaging/monitoring.test.ts validates
 // the format with promtool.
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { DeviceCounts } from '../../../core/control/status.ts';

@@ -92,7 +92,7 @@ describe('commands', () => {
   });
 });
 
-// test/nbd-conformance covers the errors that the specification requires of every server, and
+// test/support/nbd-conformance covers the errors that the specification requires of every server, and
 // structured-replies.test.ts covers error messages.
 describe('oversized requests', () => {
   it('have a payload above 32 MiB skipped, and close the connection above 128 MiB', () => {

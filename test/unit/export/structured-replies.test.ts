@@ -1,5 +1,5 @@
 // Tests structured and extended replies: error offsets, sparse reads and BLOCK_STATUS. The rules
-// that the NBD specification (proto.md) sets for every server are in test/nbd-conformance, which
+// that the NBD specification (proto.md) sets for every server are in test/support/nbd-conformance, which
 // test/unit/net/conformance.test.ts runs.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';

@@ -1,5 +1,5 @@
 // Tests the server side of the NBD handshake for metadata contexts, TLS and access control. The
-// rules that the NBD specification (proto.md) sets for every server are in test/nbd-conformance,
+// rules that the NBD specification (proto.md) sets for every server are in test/support/nbd-conformance,
 // which test/unit/net/conformance.test.ts runs.
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { ACCESS, TLS_MODE } from '../../../core/nbd/directory.ts';

@@ -1,7 +1,7 @@
 // Tests the server side of the fixed newstyle NBD handshake: its replies, limits and shutdown.
 // Replies are compared as "OPTION TYPE PAYLOAD", with the payload in hex, or as text for an error.
 // The rules that the NBD specification (proto.md) sets for every server are in
-// test/nbd-conformance, which test/unit/net/conformance.test.ts runs.
+// test/support/nbd-conformance, which test/unit/net/conformance.test.ts runs.
 import { HANDSHAKE_STATES } from '../../../core/nbd/handshake.ts';
 import { INFO, LIMIT, OPTION } from '../../../core/nbd/proto.ts';
 import {

@@ -1,10 +1,10 @@
-// Runs the checks of test/nbd-conformance, which cover the NBD specification (proto.md), against a
-// server in this process. test/interop/conformance.test.ts runs the same checks against the real
+// Runs the checks of test/support/nbd-conformance, which cover the NBD specification (proto.md), against a
+// server in this process. test/integration/interop/conformance.test.ts runs the same checks against the real
 // daemon.
 import { join } from 'node:path';
 
-import { startReferenceServer } from '../../nbd-conformance/reference-server.ts';
-import { runChecks } from '../../nbd-conformance/run.ts';
+import { startReferenceServer } from '../../support/nbd-conformance/reference-server.ts';
+import { runChecks } from '../../support/nbd-conformance/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 it('passes every conformance check, and supports every feature that the checks cover', async () => {

@@ -20,7 +20,7 @@ import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { ZeroQuery } from '../../../core/block/extent.ts';
 import { CHUNK, COMMAND } from '../../../core/nbd/proto.ts';
 import type { RequestHeader } from '../../../core/nbd/wire.ts';
-import { encodeChunk } from '../../fuzz/server-generator.ts';
+import { encodeChunk } from '../../support/fuzz/server-generator.ts';
 import { RemoteFixture } from '../../support/nbd/remote-fixture.ts';
 
 describe('a remote device', () => {

@@ -1,5 +1,5 @@
 // Tests the behavior that is specific to the striped, delay, flakey and dust targets, which follow
-// the kernel's targets of the same names. test/conformance covers the behavior that all block
+// the kernel's targets of the same names. test/unit/conformance covers the behavior that all block
 // devices share.
 //
 // After "START LENGTH", the targets take these arguments:
@@ -12,7 +12,7 @@ import { ERRNO } from '../../../../core/base/errno.ts';
 import { REQ_OP } from '../../../../core/block/op.ts';
 import { TableError } from '../../../../core/dm/target.ts';
 import type { Target } from '../../../../core/dm/target.ts';
-import { DeviceHarness } from '../../../conformance/harness.ts';
+import { DeviceHarness } from '../../conformance/harness.ts';
 import { ManualClock } from '../../../support/fakes/manual-clock.ts';
 import { createManualLoop } from '../../../support/fakes/manual-loop.ts';
 import { createMappedDevice } from '../../../support/fakes/mapped-device.ts';

@@ -1,0 +1,161 @@
+// Tests that `dmio set` and `dmio resize` change a running mirror in place, so that everything
+// survives that the mirror knows only in memory.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
+// whose legs (copies) are a.img and b.img. `write` and `expectPattern` take a fill byte, an offset
+// and a length, both in MiB. The first argument of `expectRefused` is the expected exit code: 5
+// (busy or data would be lost).
+import { statSync, truncateSync } from 'node:fs';
+
+import type { ResyncReport } from '../../../core/control/status.ts';
+import {
+  MIB,
+  create,
+  createSparseFile,
+  dmio,
+  expectIo,
+  expectEqualData,
+  expectRefused,
+  ok,
+  overwrite,
+  path,
+  restart,
+  runIo,
+  start,
+  status,
+  waitForSync,
+  waitUntil,
+  write,
+} from '../../support/daemon/in-process.ts';
+
+/** Enlarges both leg files to 32 MiB, and grows the mirror to fill them. */
+async function growLegsAndResize(): Promise<void> {
+  for (const leg of ['a.img', 'b.img']) truncateSync(leg, 32 * MIB);
+  await ok('resize data');
+}
+
+describe.each(['node', 'auto'])('on the engine %s', (engine) => {
+  beforeEach(() => start(`engine = "${engine}"\n`));
+
+  it.each(['set data --checksums off', 'set data --checksums on', 'resize data'])(
+    '%s is refused on a suspended device, which stays suspended',
+    async (command) => {
+      await create();
+      await ok('suspend data');
+      await expectRefused(5, /it is suspended\. .*dmio resume data/, command);
+      expect((await status()).state).toBe('suspended');
+    },
+  );
+
+  it.each([
+    // Each row has the command's name, the metadata placement, and a function that runs the command.
+    ['checksums', 'internal', () => ok('set data --checksums off')],
+    ['resize', 'internal', growLegsAndResize],
+    ['resize', 'external:.', growLegsAndResize],
+  ])('%s keeps the resync rates and the pause with %s metadata', async (_, metadata, change) => {
+    await create('--metadata', metadata);
+    await write(7, 0, 1);
+    await ok('resync data --pause --min-rate 8MiB --max-rate 64MiB');
+    await change();
+    await ok('leg add data c.img --create');
+    expect((await status()).resync).toMatchObject({ paused: true, doneBytes: 0 });
+    const report = JSON.parse(await ok('--json resync data')) as ResyncReport;
+    expect(report).toMatchObject({ minBytesPerSecond: 8 * MIB, maxBytesPerSecond: 64 * MIB });
+    await waitForSync();
+    expectEqualData('a.img', 'c.img');
+  });
+
+  it('disabling checksums does not continue a paused resync', async () => {
+    await create();
+    await write(7, 0, 1);
+    await ok('resync data --pause');
+    await ok('leg add data c.img --create');
+    await ok('set data --checksums off');
+    expect((await status()).resync).toMatchObject({ paused: true, doneBytes: 0 });
+    await ok('resync data');
+    await waitForSync();
+    expectEqualData('a.img', 'c.img');
+  });
+});
+
+/** Starts a scrub that takes 16 seconds, and returns the exit code of `dmio scrub` as a promise. */
+async function startSlowScrub(): Promise<{ code: Promise<number | null> }> {
+  await ok('set data --resync-min-rate 1M --resync-max-rate 1M');
+  const code = dmio('scrub data').then((result) => result.code);
+  await waitUntil(async () => (await status()).scrub?.state === 'running');
+  return { code };
+}
+
+describe('a running scrub', () => {
+  beforeEach(async () => {
+    await start();
+    await create();
+    await write(7, 0, 16);
+  });
+
+  it.each([
+    'set data --verify-reads',
+    'set data --checksums off',
+    'set data --on-peer-loss wait',
+    'snapshot create data@one',
+  ])('continues after %s, and finds a corrupt block', async (command) => {
+    await ok('suspend data');
+    await ok('resume data');
+    overwrite('b.img', 15 * MIB, 'corrupt');
+    const { code } = await startSlowScrub();
+    await ok(command);
+    await ok('set data --resync-max-rate 0');
+    expect(await code).toBe(13);
+  });
+
+  it.each([
+    ['is stopped', () => ok('scrub data --stop')],
+    ['loses its device', () => ok('remove data')],
+    ['loses its daemon', () => restart()],
+  ])('does not exit with 0 if it %s', async (_, interrupt) => {
+    const { code } = await startSlowScrub();
+    await interrupt();
+    expect(await code).not.toBe(0);
+  });
+});
+
+it.each(['set data --verify-reads', 'set data --checksums off', 'resize data'])(
+  'remembers a block that no leg can read after %s',
+  async (command) => {
+    await start();
+    for (const name of ['a', 'b']) {
+      createSparseFile(path(name), 8 * MIB);
+      await ok(`create ${name} --table`, `0 16384 dust ${path(name)} 0 512`);
+    }
+    await ok('create data --mirror dm:a dm:b --size 4M --assume-clean');
+    await write(1, 0, 1);
+    for (const name of ['a', 'b']) {
+      await ok(`message ${name} addbadblock 9`);
+      await ok(`message ${name} enable`);
+    }
+    expect(await runIo('data', 'read -P 1 0 64k')).toHaveLength(1);
+    const check = async (): Promise<number | null> => {
+      await waitUntil(async () => (await status()).resync === null);
+      return (await dmio('status data --check')).code;
+    };
+    const before = await check();
+    expect(before).not.toBe(0);
+    await ok(command);
+    expect(await check()).toBe(before);
+  },
+);
+
+it('keeps the checksums of a sparse mirror sparse when it adds a snapshot store', async () => {
+  await start();
+  await ok('create data --mirror a.img b.img --size 64G');
+  await write(7, 0, 1);
+  const getAllocatedMib = (): number => (statSync('a.img').blocks * 512) / MIB;
+  const beforeMib = getAllocatedMib();
+  await ok('resize data --snapshot-space 32M --chunk-size 1M');
+  expect(getAllocatedMib() - beforeMib).toBeLessThan(36);
+  await ok('set data --verify-reads');
+  for (const leg of ['a.img', 'b.img']) overwrite(leg, 0, 'corrupt');
+  await expectIo('data', 'read -P 7 4k 1020k');
+  expect(await runIo('data', 'read -P 7 0 4k')).toHaveLength(1);
+});

@@ -1,0 +1,462 @@
+// Tests the device options (core/control/options.ts). The table `CASES` has one row for each
+// option. On both I/O engines, the test sets the option, observes its effect, and observes that
+// effect again after a restart. A safety option must also survive `dmio remove` followed by `dmio
+// assemble`, and a takeover by a host that knows nothing about the mirror.
+//
+// The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
+// test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
+// offset and a length, both in MiB. `runIo` returns the failed commands, each followed by its NBD
+// error (5 is EIO). The first argument of `expectRefused` is the expected exit code.
+import {
+  constants,
+  cpSync,
+  readdirSync,
+  readFileSync,
+  readlinkSync,
+  rmSync,
+  statSync,
+} from 'node:fs';
+
+import { OPTION_LIST, type DeviceOptions, type OptionKey } from '../../../core/control/options.ts';
+import type { ResyncReport, StatsReport } from '../../../core/control/status.ts';
+import {
+  blockRecordWrites,
+  create,
+  createSparseFile,
+  dmio,
+  expectIo,
+  expectPattern,
+  expectRefused,
+  kill,
+  MIB,
+  ok,
+  overwrite,
+  path,
+  restart,
+  runIo,
+  start,
+  startMirror,
+  status,
+  stop,
+  waitForSync,
+  waitUntil,
+  write,
+} from '../../support/daemon/in-process.ts';
+import { RawClient } from '../../support/nbd/raw-client.ts';
+import { createNbdkit, type ServerProcess } from '../../support/process/nbd-servers.ts';
+import { describeOnEachEngine, effectiveEngine } from '../../support/process/programs.ts';
+import { runAsync } from '../../support/process/run.ts';
+
+/** The server of leg 1 for the rows of `CASES` that have a remote leg. */
+let server: ServerProcess;
+const getOptions = async (): Promise<DeviceOptions> => (await status()).options;
+const getResync = async (): Promise<ResyncReport> =>
+  JSON.parse(await ok('--json resync data')) as ResyncReport;
+
+/**
+ * Writes while the server of leg 1 is stopped, and returns why the mirror ejected that leg. After a
+ * restart, the first operation that stalls is a read of the leg's checksums.
+ */
+async function writeToStalledLeg(): Promise<unknown> {
+  server.signal('SIGSTOP');
+  await expectIo('data', 'write -P 2 0 64k');
+  const { legs } = await status();
+  server.signal('SIGCONT');
+  // The daemon may re-add the leg first, and then refuses the command.
+  await waitUntil(async () => {
+    await dmio('leg re-add data 1');
+    return (await status()).legs[1]?.state !== 'failed';
+  });
+  await waitForSync();
+  return legs[1]?.cause;
+}
+
+/**
+ * Corrupts a block of a.img, and reads the correct data until `condition` holds. One read is not
+ * always enough, because on a busy machine the mirror may avoid a.img as slow for a while.
+ */
+async function readCorruptBlockUntil(condition: () => Promise<boolean>): Promise<void> {
+  await write(1, 0, 1);
+  overwrite('a.img', 4096, 'corrupt');
+  await waitUntil(async () => {
+    await expectIo('data', 'read -P 1 4k 4k');
+    return condition();
+  });
+}
+
+/** Returns the flags with which this process has opened `file`. */
+function listOpenFlags(file: string): readonly number[] {
+  return readdirSync('/proc/self/fd').flatMap((fd) => {
+    try {
+      if (readlinkSync(`/proc/self/fd/${fd}`) !== path(file)) return [];
+    } catch {
+      return []; // The descriptor was closed after it was listed.
+    }
+    const [, octal = ''] =
+      /flags:\s+(\d+)/.exec(readFileSync(`/proc/self/fdinfo/${fd}`, 'utf8')) ?? [];
+    return [Number.parseInt(octal, 8)];
+  });
+}
+
+interface OptionCase<K extends OptionKey> {
+  readonly args: string;
+  /** The value in the status. */
+  readonly value: DeviceOptions[K];
+  /** Makes leg 1 an export of `server`, with these URI parameters, instead of the file b.img. */
+  readonly remote?: string;
+  /** Further arguments of `dmio create`. */
+  readonly createArgs?: string;
+  /** Fails if the mirror behaves as it does by default. Leaves the mirror in sync. */
+  readonly expectEffect: () => Promise<void> | void;
+}
+
+/** The type makes a new option a compile error until it has a row here. */
+const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
+  readPolicy: {
+    args: '--read-policy prefer=1',
+    value: 'prefer=1',
+    expectEffect: async () => {
+      const countReadsOfLeg1 = async (): Promise<number> => {
+        const { devices } = JSON.parse(await ok('--json stats data')) as StatsReport;
+        return devices[0]?.legs[1]?.io.read.requests ?? 0;
+      };
+      const before = await countReadsOfLeg1();
+      await expectIo('data', ...Array.from({ length: 8 }, () => 'read -P 0 0 4k'));
+      expect((await countReadsOfLeg1()) - before).toBeGreaterThan(0);
+    },
+  },
+  cache: {
+    args: '--cache none',
+    value: ['none'],
+    expectEffect: () => {
+      expect(listOpenFlags('a.img').some((flags) => flags & constants.O_DIRECT)).toBe(true);
+    },
+  },
+  legTimeout: {
+    args: '--leg-timeout 0.5 --leg-timeout a.img=60',
+    value: ['0.5', expect.stringMatching(/^\/.*\/a.img=60$/) as string],
+    remote: '',
+    expectEffect: async () => {
+      expect(await writeToStalledLeg()).toEqual({ code: 'timeout', timeoutMs: 500 });
+    },
+  },
+  slowLeg: {
+    args: '--slow-leg eject=4/1',
+    value: 'eject=4/1',
+    remote: '&timeout=60',
+    expectEffect: async () => {
+      expect(await writeToStalledLeg()).toMatchObject({ code: 'ejected-as-slow' });
+    },
+  },
+  maxReadErrors: {
+    args: '--max-read-errors 0 --verify-reads',
+    value: 0,
+    expectEffect: async () => {
+      const countEjections = async (): Promise<number> =>
+        (await ok('events data')).split('too many read errors').length;
+      const before = await countEjections();
+      await readCorruptBlockUntil(async () => (await countEjections()) > before);
+      await waitForSync();
+    },
+  },
+  resyncMinRate: {
+    args: '--resync-min-rate 9M',
+    value: 9 * MIB,
+    // The report shows the limits of the mirror's throttle, not the stored option.
+    expectEffect: async () => expect((await getResync()).minBytesPerSecond).toBe(9 * MIB),
+  },
+  resyncMaxRate: {
+    args: '--resync-max-rate 8M',
+    value: 8 * MIB,
+    expectEffect: async () => {
+      expect((await getResync()).maxBytesPerSecond).toBe(8 * MIB);
+      await write(1, 0, 4);
+      // Without the limit, the scrub takes a few milliseconds.
+      const startMs = performance.now();
+      await ok('scrub data');
+      expect(performance.now() - startMs).toBeGreaterThan(200);
+    },
+  },
+  maxDirty: {
+    args: '--max-dirty 8K',
+    value: 8192,
+    createArgs: '--region-size 4K',
+    expectEffect: async () => {
+      // Without the limit, these misses would enlarge the areas to at least four regions.
+      await expectIo('data', ...Array.from({ length: 64 }, (_, i) => `write -P 1 ${i * 64}k 4k`));
+      const { bitmap } = await status();
+      expect(bitmap?.areaBytes).toBe(4096);
+      expect(bitmap?.dirtyBytes).toBeLessThanOrEqual(64 * 4096);
+      expect(bitmap?.misses).toBeGreaterThan(0);
+    },
+  },
+  preallocate: {
+    args: '--preallocate',
+    value: true,
+    expectEffect: () => expect(statSync(path('a.img')).blocks * 512).toBeGreaterThan(4 * MIB),
+  },
+  checksums: {
+    args: '--checksums off',
+    value: 'off',
+    expectEffect: async () => {
+      await write(1, 0, 1);
+      overwrite('a.img', 4096, 'corrupt');
+      // Without checksums, a scrub cannot tell which of two legs is correct.
+      expect((await dmio('scrub data --repair')).code).toBe(13);
+      await write(1, 0, 1);
+    },
+  },
+  verifyReads: {
+    args: '--verify-reads',
+    value: true,
+    expectEffect: async () => {
+      await readCorruptBlockUntil(async () => ((await status()).legs[0]?.healedBlocks ?? 0) > 0);
+    },
+  },
+  onPeerLoss: {
+    args: '--on-peer-loss wait',
+    value: 'wait',
+    // The short timeout limits the wait for the server that is killed.
+    remote: '&timeout=1',
+    expectEffect: async () => {
+      await server.kill();
+      const written = write(1, 0, 1);
+      await waitUntil(async () => (await status()).waitsFor.length > 0);
+      await server.start();
+      await written;
+      await waitForSync();
+    },
+  },
+  exclusive: {
+    args: '--exclusive',
+    value: true,
+    expectEffect: async () => {
+      const first = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'data');
+      const uri = `nbd+unix:///data?socket=${path('nbd.sock')}`;
+      expect((await runAsync('.', 'nbdinfo', '--is', 'read-only', uri)).code).toBe(0);
+      first.socket.destroy();
+      await waitUntil(async () => (await status()).connections === 0);
+    },
+  },
+};
+
+describeOnEachEngine((engine) => {
+  beforeEach(() => {
+    server = createNbdkit(path('.'), 'far', 'file', path('b.img'));
+  });
+  afterEach(async () => {
+    // Stop the daemon first, or its final flush would wait for the timeout of the remote leg.
+    server.signal('SIGCONT');
+    await stop();
+    await server.kill();
+  });
+
+  it.each(OPTION_LIST)('$name takes effect and persists', async (option) => {
+    const { args, value, remote, createArgs = '', expectEffect } = CASES[option.key];
+    const expectOption = async (): Promise<void> => {
+      await waitForSync();
+      expect((await getOptions())[option.key]).toEqual(value);
+      await expectEffect();
+    };
+    createSparseFile('b.img', 5 * MIB);
+    if (remote !== undefined) await server.start();
+    await start(`engine = "${engine}"\nre-add-delay = 0.1\n`);
+    const secondLeg =
+      remote === undefined ? 'b.img' : `nbd+unix:///?socket=${path('far.sock')}${remote}`;
+    const isFixed = option.change === 'never';
+    await ok(
+      `create data --size 4M ${createArgs} ${isFixed ? args : ''} --mirror a.img`,
+      secondLeg,
+    );
+    if (isFixed)
+      await expectRefused(1, 'cannot be changed while data is running', `set data ${args}`);
+    else await ok(`set data ${args}`);
+    await expectOption();
+    await restart();
+    await expectOption();
+
+    if (option.superblockByte === undefined) {
+      // The command that `remove` prints repeats the other options.
+      const [, line = ''] = /run: dmio (.*)/.exec(await ok('remove data')) ?? [];
+      await ok(line);
+      expect((await getOptions())[option.key]).toEqual(value);
+      return;
+    }
+    await ok('remove data');
+    await ok('assemble a.img', secondLeg);
+    await expectOption();
+    await kill();
+    rmSync('state', { recursive: true });
+    await start();
+    await ok('assemble a.img', secondLeg);
+    await expectOption();
+  });
+});
+
+describe('the precedence of options', () => {
+  const section = (keys = ''): string => `[device.data]\nmirror = ["a.img", "b.img"]\n${keys}`;
+  const createLegFiles = (): void =>
+    ['a.img', 'b.img'].forEach((leg) => createSparseFile(leg, 4 * MIB));
+
+  it('puts the superblock above the record, and the command line above both', async () => {
+    await startMirror('--verify-reads', '--read-policy', 'prefer=1');
+    await stop();
+    cpSync('state', 'first-host', { recursive: true });
+    rmSync('state', { recursive: true });
+    await start();
+    await ok('assemble a.img b.img --no-verify-reads --on-peer-loss wait');
+    await stop();
+    rmSync('state', { recursive: true });
+    cpSync('first-host', 'state', { recursive: true });
+    await start();
+    expect(await getOptions()).toMatchObject({
+      verifyReads: false,
+      onPeerLoss: 'wait',
+      checksums: 'on',
+      readPolicy: 'prefer=1',
+    });
+  });
+
+  it('applies the keys of the config file at each start, and keeps other options', async () => {
+    createLegFiles();
+    await start(section('verify-reads = true\n'));
+    expect(await ok('set data --checksums off --leg-timeout 5')).toContain(
+      'warning: the config file specifies verify-reads = true, which applies again at the next start',
+    );
+    expect(await getOptions()).toMatchObject({ checksums: 'off', verifyReads: false });
+    await restart();
+    expect(await getOptions()).toMatchObject({
+      checksums: 'on',
+      verifyReads: true,
+      legTimeout: ['5'],
+    });
+  });
+
+  it('resets an option that is deleted from the config file, unless it is a safety option', async () => {
+    createLegFiles();
+    await start(section('verify-reads = true\nread-policy = "round-robin"\n'));
+    await restart(section());
+    expect(await getOptions()).toMatchObject({ verifyReads: true, readPolicy: 'least-pending' });
+  });
+});
+
+describe('dmio set', () => {
+  it('keeps the other timeouts in the hint of dmio remove if one names a failed leg', async () => {
+    await startMirror();
+    await ok('set data --leg-timeout 5 --leg-timeout b.img=7');
+    await ok('leg fail data b.img');
+    expect(await ok('remove data')).toContain(`dmio assemble ${path('a.img')} --leg-timeout 5\n`);
+  });
+
+  it('changes nothing if an option is invalid or cannot be recorded', async () => {
+    await startMirror();
+    const before = await getOptions();
+    await expectRefused(2, 'specify at least one option', 'set data');
+    await expectRefused(2, 'leg-timeout "x": expected SECONDS', 'set data --leg-timeout x');
+    await expectRefused(2, 'must not be below the minimum', 'set data --resync-max-rate 1M');
+    await expectRefused(1, 'must be one of 0, 1', 'set data --verify-reads --read-policy prefer=2');
+    await expectRefused(1, 'requires checksums', 'set data --verify-reads --checksums off');
+    await expectRefused(4, 'nope', 'set nope --verify-reads');
+    const blocker = await blockRecordWrites('data');
+    await expectRefused(1, 'cannot write the device record', 'set data --verify-reads');
+    rmSync(blocker, { recursive: true });
+    await ok('suspend data');
+    await expectRefused(5, 'it is suspended', 'set data --verify-reads --leg-timeout 5');
+    expect(await getOptions()).toEqual(before);
+    await restart();
+    expect(await getOptions()).toEqual(before);
+  });
+
+  it('changes a mirror without superblocks, and refuses what the device cannot do', async () => {
+    await startMirror('--metadata', 'external:.');
+    await ok('set data --read-policy prefer=1 --checksums off');
+    await expectRefused(
+      1,
+      'requires a writable mirror with the native log',
+      'set data --checksums on',
+    );
+    await ok("create zeros --table '0 8 zero'");
+    await expectRefused(1, 'only valid for a mirror', 'set zeros --leg-timeout 5');
+    await restart();
+    expect(await getOptions()).toMatchObject({ readPolicy: 'prefer=1', checksums: 'off' });
+  });
+
+  it('keeps the options when the device is resized or moves to another I/O thread', async () => {
+    await start(`engine = "${effectiveEngine()}"\n`);
+    // The first two devices get separate threads, and `top` needs both in one thread.
+    await ok("create other --table '0 32768 zero'");
+    await create();
+    await ok('resync data --max-rate 64M');
+    await ok('set data --verify-reads');
+    await ok('resize data');
+    await ok('create top --table', '0 8 linear dm:other 0\n8 8 linear dm:data 0');
+    expect((await getResync()).maxBytesPerSecond).toBe(64 * MIB);
+    expect(await getOptions()).toMatchObject({ verifyReads: true });
+  });
+});
+
+describe('dmio assemble', () => {
+  beforeEach(async () => {
+    await startMirror('--verify-reads');
+    await write(7, 0, 1);
+  });
+
+  it('accepts the layout options of create if they match the mirror', async () => {
+    await ok('leg fail data b.img');
+    await ok('remove data');
+    const assemble = 'assemble a.img b.img';
+    await expectRefused(2, 'size 8388608 does not match', `${assemble} --size 8M`);
+    await expectRefused(2, 'region size 131072 does not match', `${assemble} --region-size 128K`);
+    await expectRefused(2, 'log core does not match', `${assemble} --log core`);
+    await expectRefused(2, 'not a leg of the mirror', `${assemble} --write-mostly c.img`);
+    await expectRefused(5, 'Omit --assume-clean', `${assemble} --assume-clean`);
+    await ok(`${assemble} --size 16M --region-size 64K --log native --write-mostly a.img`);
+    await restart();
+    expect((await status()).legs.map(({ writeMostly }) => writeMostly)).toEqual([true, false]);
+  });
+
+  it('does not write to the legs with --read-only, also after a restart', async () => {
+    await ok('remove data');
+    const before = readFileSync('a.img');
+    await ok('assemble a.img --read-only');
+    await restart();
+    await expectPattern(7, 0, 1);
+    expect(await runIo('data', 'write -P 1 0 4k')).toEqual(['write -P 1 0 4k: 1']);
+    expect(await getOptions()).toMatchObject({ verifyReads: false });
+    await ok('remove data');
+    expect(readFileSync('a.img').equals(before)).toBe(true);
+  });
+});
+
+it('lists in the help of dmio set exactly the options that can change at run time', async () => {
+  const { stdout } = await dmio('set --help');
+  const listed = OPTION_LIST.filter(({ name }) =>
+    new RegExp(`^  --(no-)?${name} `, 'm').test(stdout),
+  );
+  expect(listed).toEqual(OPTION_LIST.filter(({ change }) => change !== 'never'));
+});
+
+it.each([
+  ['with checksums', ''],
+  ['without checksums', 'checksums = "off"\n'],
+  ['with assume-clean', 'assume-clean = true\n'],
+])('does not revive replaced legs from the config file %s', async (_, keys) => {
+  for (const leg of ['a.img', 'b.img']) createSparseFile(leg, 4 * MIB);
+  await start(`[device.data]\nmirror = ["a.img", "b.img"]\n${keys}`);
+  for (const leg of ['a.img', 'b.img']) {
+    await waitForSync();
+    await ok(`leg replace data ${leg} new-${leg} --create`);
+    await waitUntil(async () => (await status()).legs.length === 2);
+  }
+  await write(7, 0, 1);
+  await stop();
+  rmSync('state', { recursive: true });
+  await start();
+  expect(await status()).toMatchObject({
+    state: 'failed',
+    cause: { error: { refusal: { code: 'removed-leg', leg: path('a.img') } } },
+  });
+  await restart('[device.data]\nmirror = ["new-a.img", "new-b.img"]\n');
+  await expectPattern(7, 0, 1);
+  await ok('create reused --mirror a.img b.img');
+});

@@ -1,0 +1,65 @@
+// Tests the mirror on simulated disks in every small scenario: each short sequence of requests,
+// with each choice of faults and a crash after each event (runner/exhaustive.ts). README.md lists
+// the larger configurations, which take too long for CI.
+//
+// An event is one callback of the simulated clock, such as an I/O completion. A base scenario
+// specifies the number of legs, the requests and the type of crash. A scenario adds the faults, and
+// a case adds the crash point. Each row of the table below gives the maximum numbers of requests
+// and faults, the number of scenarios that must result, and the base scenarios to run.
+import { IS_LONG_RUN, isSampled } from '../../support/long-run.ts';
+import { SIM_TIMEOUT_MS } from '../../sim/runner/spawn.ts';
+import {
+  ExhaustiveRunner,
+  generateBaseScenarios,
+  type ExhaustiveStats,
+} from '../../sim/runner/exhaustive.ts';
+
+/**
+ * Runs the selected base scenarios with up to `requests` requests and `faults` faults, asserts
+ * that none fails, and returns the counters. With `verifiesPruning`, the cases that would be
+ * skipped as equivalent to another case are executed too, and compared with that case.
+ */
+function expectScenariosPass(
+  requests: number,
+  faults: number,
+  isSelected: (seed: number) => boolean,
+  verifiesPruning = false,
+): ExhaustiveStats {
+  const stats: ExhaustiveStats = { scenarios: 0, cases: 0, executed: 0, failed: 0 };
+  const failures: string[] = [];
+  for (const base of generateBaseScenarios(requests)) {
+    if (!isSelected(base.seed)) continue;
+    new ExhaustiveRunner(base, 'core', stats, (line) => failures.push(line), verifiesPruning).run(
+      faults,
+    );
+  }
+  expect(failures).toEqual([]);
+  return stats;
+}
+
+describe('the mirror in exhaustive small scenarios', () => {
+  it.each([
+    [1, 2, 1440, () => true],
+    [2, 1, IS_LONG_RUN ? 2198 : 618, isSampled],
+  ])(
+    'keeps its invariants with up to %i requests and %i faults',
+    (requests, faults, scenarios, isSelected) => {
+      expect(expectScenariosPass(requests, faults, isSelected)).toMatchObject({
+        scenarios,
+        failed: 0,
+      });
+    },
+    SIM_TIMEOUT_MS,
+  );
+
+  it('prunes only cases whose outcome is predicted correctly', () => {
+    const { scenarios, cases, executed } = expectScenariosPass(
+      1,
+      2,
+      (seed) => seed % 10 === 0,
+      true,
+    );
+    expect(executed).toBe(cases);
+    expect(scenarios).toBeGreaterThan(100);
+  });
+});

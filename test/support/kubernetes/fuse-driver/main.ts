@@ -1,0 +1,53 @@
+// The CSI driver for kernels without the nbd driver, which attaches a mirror through nbdfuse and a
+// loop device. Such a device survives neither a restart of dmiod nor an online expansion.
+import { spawn } from 'node:child_process';
+import { existsSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { dirname, join } from 'node:path';
+
+import { findMount, run, type Attacher, type Daemon } from '../../../../kubernetes/agent/host.ts';
+import { runProgram } from '../../../../kubernetes/program.ts';
+import { waitFor } from '../../../../kubernetes/runtime.ts';
+
+interface Attachment {
+  readonly device: string;
+  readonly epoch: number | null;
+}
+
+function createFuseAttacher(daemon: Daemon): Attacher {
+  const toPath = (name: string, suffix: string) => join(dirname(daemon.socket), name + suffix);
+  const read = (name: string): Attachment | undefined =>
+    findMount(toPath(name, '.fuse')) && existsSync(toPath(name, '.loop'))
+      ? (JSON.parse(readFileSync(toPath(name, '.loop'), 'utf8')) as Attachment)
+      : undefined;
+  return {
+    find({ name, epoch, connections }) {
+      const attachment = connections > 0 ? read(name) : undefined;
+      return attachment?.epoch === epoch ? attachment.device : undefined;
+    },
+    async attach(name) {
+      const [file, pidFile] = [toPath(name, '.fuse'), toPath(name, '.pid')];
+      const epoch = (await daemon.find(name))?.epoch ?? null;
+      rmSync(pidFile, { force: true });
+      writeFileSync(file, '');
+      const uri = `nbd+unix:///${name}?socket=${toPath('nbd', '.sock')}`;
+      // nbdfuse must outlive the agent, as a /dev/nbdN does.
+      spawn('nbdfuse', ['-C', '1', '-P', pidFile, file, uri], { stdio: 'ignore', detached: true });
+      await waitFor(
+        () => existsSync(pidFile) || undefined,
+        () => `nbdfuse has not opened ${name}`,
+      );
+      const device = await run('losetup', '--find', '--show', file);
+      writeFileSync(toPath(name, '.loop'), JSON.stringify({ device, epoch }));
+      return device;
+    },
+    async detach(name) {
+      const attachment = read(name);
+      rmSync(toPath(name, '.loop'), { force: true });
+      if (attachment !== undefined) await run('losetup', '--detach', attachment.device);
+      if (findMount(toPath(name, '.fuse'))) await run('umount', '--lazy', toPath(name, '.fuse'));
+      for (const suffix of ['.fuse', '.pid']) rmSync(toPath(name, suffix), { force: true });
+    },
+  };
+}
+
+await runProgram(createFuseAttacher);

@@ -1,0 +1,185 @@
+// Only the markers of CreateVolume permit creating a mirror or a filesystem. These tests replace a
+// DmiodVolume with a copy, as an administrator or a backup tool does, and interrupt CreateVolume.
+import { readFileSync, rmSync, truncateSync, statSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import type { DeviceStatus } from '../../../core/control/status.ts';
+import { ACCEPT_DATA_LOSS, type Volume } from '../../../kubernetes/api/resources.ts';
+import { needs } from '../../support/capabilities.ts';
+import {
+  CUSTOM,
+  expectFilled,
+  EXT4,
+  fill,
+  MIB,
+  useCluster,
+} from '../../support/kubernetes/fixture.ts';
+
+const NO_MKFS = /FAILED_PRECONDITION.*refusing to run mkfs/;
+
+describe('a DmiodVolume without a valid marker', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
+  const getCluster = useCluster();
+
+  async function deleteObject(name: string): Promise<void> {
+    const cluster = getCluster();
+    await cluster.send('DELETE', `${CUSTOM}/dmiodvolumes/${name}`);
+    await cluster.recover();
+    // A mirror disappears from the status before its last superblock update, so check the legs too.
+    const isRunning = (device: DeviceStatus) =>
+      device.name === name || (device.name.startsWith(`${name}.`) && device.connections > 0);
+    for (const { daemon } of cluster.nodes) {
+      await cluster.waitUntil(
+        'the mirror has stopped',
+        async () => !(await daemon.call('status', {})).devices.some(isRunning),
+      );
+    }
+  }
+
+  /** Creates an object. The API server assigns a new UID, and drops the status. */
+  async function createObject(name: string, spec: object): Promise<void> {
+    const type = { apiVersion: CUSTOM.slice('/apis/'.length), kind: 'DmiodVolume' };
+    const body = { ...type, metadata: { name }, spec };
+    await getCluster().send('POST', `${CUSTOM}/dmiodvolumes`, body);
+  }
+
+  /** Returns only the fields that the definition requires. */
+  function toMinimalSpec({ sizeBytes, legs }: Pick<Volume['spec'], 'sizeBytes' | 'legs'>): object {
+    return { sizeBytes, legs, legCount: 2, failover: 'automatic', verifyReads: false };
+  }
+
+  /** Creates a volume, and returns its object as a backup would have seen it during the creation. */
+  async function createWithEarlyBackup(name: string, options = {}): Promise<Volume> {
+    const cluster = getCluster();
+    const [node] = cluster.nodes;
+    const held = node.proxy.hold(({ metadata }) => metadata.name === name);
+    const created = cluster.createVolume(name, { node, ...options });
+    const write = await held;
+    const backup = await cluster.readVolume(name);
+    await write.answer();
+    await created;
+    return backup;
+  }
+
+  async function waitForOutcome(name: string, refusal: RegExp): Promise<string | undefined> {
+    const { status } = await getCluster().waitForVolume(
+      name,
+      ({ status: { summary } }) =>
+        summary?.state === 'Healthy' || refusal.test(summary?.message ?? ''),
+    );
+    return status.summary?.state;
+  }
+
+  it('waits if a leg is lost, and copies the survivor after the suggested command', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('lost');
+    const [first, second, third] = await cluster.getNodesByLeg('lost');
+    await fill(await first.use('lost'), 7);
+    await first.release('lost');
+    const { spec } = await cluster.readVolume('lost');
+    await second.kill();
+    rmSync(join(second.dir, 'data'), { recursive: true });
+    await deleteObject('lost');
+    await createObject('lost', toMinimalSpec(spec));
+
+    const annotation = `${ACCEPT_DATA_LOSS}=${spec.legs[0]?.id}`;
+    expect(await waitForOutcome('lost', new RegExp(`${annotation}$`))).toBe('Unavailable');
+    expect(second.listLegFiles('lost')).toEqual([]);
+    await cluster.api.kubectl('annotate', 'dmiodvolume', 'lost', annotation);
+    await cluster.waitUntilHealthy('lost');
+    await first.powerOff();
+    await expectFilled(await third.use('lost'), 7);
+    await third.release('lost');
+    await cluster.recover();
+    await cluster.deleteVolumes('lost');
+  });
+
+  it('does not count a blank leg as in sync, even if the backup contains the marker', async () => {
+    const cluster = getCluster();
+    const { spec } = await createWithEarlyBackup('early');
+    const [first, second] = await cluster.getNodesByLeg('early');
+    await fill(await first.use('early'), 7);
+    await first.release('early');
+    await deleteObject('early');
+    const [file = ''] = second.listLegFiles('early');
+    const { size } = statSync(file);
+    truncateSync(file, 0);
+    truncateSync(file, size);
+    await createObject('early', spec);
+
+    expect(await waitForOutcome('early', /is blank.*Last error.*superblock/)).toBe('Unavailable');
+    await expect(cluster.createVolume('early')).rejects.toThrow(/ALREADY_EXISTS.*from a backup/);
+    rmSync(file);
+    await cluster.api.kubectl(
+      'annotate',
+      'dmiodvolume',
+      'early',
+      `${ACCEPT_DATA_LOSS}=${spec.legs[0]?.id}`,
+    );
+    await cluster.waitUntilHealthy('early');
+    await expectFilled(await first.use('early'), 7);
+    await first.release('early');
+    await cluster.deleteVolumes('early');
+  });
+
+  it('does not copy the source of a clone again', async () => {
+    const cluster = getCluster();
+    const [node] = cluster.nodes;
+    await cluster.createVolume('origin');
+    const snapshotId = await cluster.createSnapshot('origin', 'blank');
+    const { spec } = await createWithEarlyBackup('copy', { snapshotId });
+    // The copy of a volume that no pod has used is new too, and gets a filesystem.
+    writeFileSync(join(await node.use('copy', EXT4), 'file'), 'content');
+    await node.release('copy');
+    await deleteObject('copy');
+    await createObject('copy', spec);
+    expect(await waitForOutcome('copy', /Last error/)).toBe('Healthy');
+    expect(readFileSync(join(await node.use('copy', EXT4), 'file'), 'utf8')).toBe('content');
+    await node.release('copy');
+    await cluster.deleteVolumes('copy', 'origin');
+  });
+
+  it.each(['without', 'with'])(
+    'is not formatted if its superblock is zeroed, after a restore %s its status',
+    async (name) => {
+      const cluster = getCluster();
+      await cluster.createVolume(name);
+      // This backup predates the first mkfs.
+      const { spec, status } = await cluster.waitUntilHealthy(name);
+      const [node] = await cluster.getNodesByLeg(name);
+      await node.use(name, EXT4);
+      await node.release(name);
+      await fill(await node.use(name), 0);
+      await node.release(name);
+      await deleteObject(name);
+      await Promise.all(cluster.nodes.map((each) => each.killAgent()));
+      await createObject(name, spec);
+      if (name === 'with')
+        await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/${name}/status`, { status });
+      await cluster.recover();
+
+      // A repeated CreateVolume finds the volume, and must not give it a marker.
+      await cluster.createVolume(name);
+      await expect(node.use(name, EXT4)).rejects.toThrow(NO_MKFS);
+      await cluster.createVolume('clone', { cloneOf: name });
+      await expect(node.use('clone', EXT4)).rejects.toThrow(NO_MKFS);
+      await cluster.deleteVolumes('clone', name);
+    },
+  );
+
+  it('gets its legs and a marker if CreateVolume was interrupted after its first write', async () => {
+    const cluster = getCluster();
+    const [node] = cluster.nodes;
+    await createObject('half', toMinimalSpec({ sizeBytes: 32 * MIB, legs: [] }));
+    await cluster.waitForVolume('half', ({ status }) => status.summary !== undefined);
+    await cluster.createVolume('half');
+    await node.use('half', EXT4);
+    expect(await cluster.readVolume('half')).toMatchObject({
+      spec: { createMarker: '' },
+      status: { formatMarker: '' },
+    });
+    await node.release('half');
+    await cluster.deleteVolumes('half');
+  });
+});

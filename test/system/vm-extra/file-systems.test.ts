@@ -1,0 +1,78 @@
+// Tests an ext4 filesystem that stays in use while a leg fails and returns, in a user-mode-linux
+// guest.
+//
+// The guest's script stops at the first failed command. `attach` attaches the mirror `data` as
+// /dev/nbd0, `fails COMMAND` requires a failure, `refused CODE COMMAND` requires that exit code (10
+// means degraded), and `legs_equal` compares the legs' data.
+import { Guest } from '../vm/support/guest.ts';
+
+let guest: Guest;
+afterEach(() => guest.destroy());
+
+/** A command that writes 24 MiB at random offsets of a file in /mnt, and verifies the data. */
+const FIO = `fio --name=x --directory=/mnt --size=24M --bsrange=512-128k --bs_unaligned=0 --rw=randwrite --ioengine=libaio \\
+  --iodepth=16 --direct=1 --end_fsync=1 --verify=crc32c --verify_fatal=1 --output=/run/fio.out`;
+
+/**
+ * Creates /dev/mapper/leg over /dev/ubdc, so that the test can make that leg fail. Defines these
+ * helpers:
+ *
+ * - `leg TARGET ARGS` replaces the leg's device-mapper table.
+ * - `expect_state STATE` fails unless the mirror's JSON status contains that state.
+ * - `set_auto_re_add true|false` configures automatic re-add and restarts the daemon.
+ */
+const FAULTY_LEG_SCRIPT = `
+  modprobe dm-mod
+  size=$(blockdev --getsz /dev/ubdc)
+  leg() { dmsetup suspend leg; dmsetup load leg --table "0 $size $*"; dmsetup resume leg; }
+  expect_state() {
+    dmio status data --json > /run/status
+    grep -o '"state":"'$1'"' /run/status || { cat /run/status; return 1; }
+  }
+  set_auto_re_add() {
+    printf 're-add-delay = 2\nauto-re-add = %s\n' $1 > /etc/dmiod/dmiod.toml
+    systemctl restart dmiod
+  }
+  dmsetup create leg --table "0 $size linear /dev/ubdc 0"`;
+
+it('loses no data when a leg fails under a mounted filesystem and is re-added manually, then automatically', async () => {
+  guest = new Guest('leg-lost');
+  const { code, console } = await guest.boot(`${FAULTY_LEG_SCRIPT}
+    set_auto_re_add false
+    dmio create data --mirror /dev/ubdb /dev/mapper/leg --assume-clean >/dev/null
+    attach
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
+    cp -r /usr/lib/systemd /mnt; sync
+    echo LEG FAILS
+    leg error
+    ${FIO}
+    dmio status data
+    expect_state degraded
+    refused 10 dmio status data --check
+    diff -r /usr/lib/systemd /mnt/systemd
+    systemctl restart dmiod
+    expect_state degraded
+    echo MANUAL RE-ADD
+    leg linear /dev/ubdc 0
+    dmio leg re-add data 1
+    dmio wait data --in-sync --timeout 600
+    echo LEG FAILS AGAIN
+    set_auto_re_add true
+    leg error
+    cp -r /usr/lib/udev /mnt; sync
+    expect_state degraded
+    leg linear /dev/ubdc 0
+    ${FIO}
+    dmio wait data --in-sync --timeout 600
+    echo RE-ADDED AUTOMATICALLY
+    diff -r /usr/lib/udev /mnt/udev
+    umount /mnt
+    e2fsck -fn /dev/nbd0
+    dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
+    dmio status data --check
+    dmio detach data
+    legs_equal /dev/ubdb /dev/mapper/leg`);
+  expect(console).toMatch(/data {2}mirror \[UF\]/);
+  expect(console).not.toContain('FAILED');
+  expect(code).toBe(0);
+});

@@ -1,0 +1,73 @@
+// Tests `npm run install:system` and `npm run uninstall:system` in a user-mode-linux guest, after
+// purging the Debian package. `shareTree` provides the built repository, Node.js and npm under
+// /host.
+//
+// The guest's script stops at the first failed command. `fails COMMAND` requires a failure,
+// `refused CODE COMMAND` requires that exit code, and `legs_equal` compares the first /root/size
+// bytes of the legs /dev/ubdb and /dev/ubdc. The console must show no stack trace.
+import { Guest } from '../vm/support/guest.ts';
+
+let guest: Guest;
+afterEach(() => guest.destroy());
+
+it('installs, reinstalls under a mounted device, refuses to uninstall while in use, and keeps the data', async () => {
+  guest = new Guest('install');
+  guest.shareTree();
+  const { code, console } = await guest.boot(`
+    dpkg --purge dmiod
+    mkdir -p /opt/tools
+    ln -s /host/node /opt/tools/node
+    printf '#!/bin/sh\\nexec /host/node /host/npm/bin/npm-cli.js "$@"\\n' > /opt/tools/npm
+    chmod +x /opt/tools/npm
+    PATH=/usr/local/bin:$PATH:/opt/tools
+    cd /host/tree
+    echo INSTALL
+    npm run install:system
+    [ "$(type -P dmio)" = /usr/local/bin/dmio ]
+    pages='share/man/man1/dmio.1 share/man/man8/dmiod.8'
+    for path in lib/dmiod/node bin/dmiod $pages share/bash-completion/completions/dmio; do
+      [ -s /usr/local/$path ]
+    done
+    fails systemctl is-active dmiod
+    systemctl enable --now dmiod
+    grep /usr/local/bin/dmiod /etc/systemd/system/dmiod.service
+    dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null
+    dmio attach data /dev/nbd0 --persistent
+    [ /dev/dmiod/data -ef /dev/nbd0 ]
+    udevadm info /dev/ubdb | grep ID_FS_TYPE=dmiod_member
+    blockdev --getsize64 /dev/nbd0 > /root/size
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt; cp -r /usr/lib/systemd /mnt
+    echo '# mine' >> /etc/dmiod/dmiod.toml
+    echo AGAIN
+    npm run install:system >/dev/null
+    grep '# mine' /etc/dmiod/dmiod.toml
+    systemctl restart dmiod
+    sync -f /mnt
+    diff -r /usr/lib/systemd /mnt/systemd
+    echo UNINSTALL
+    refused 1 npm run uninstall:system
+    systemctl stop dmiod
+    refused 1 npm run uninstall:system
+    systemctl start dmiod
+    dmio attached | grep /mnt
+    umount /mnt
+    npm run uninstall:system
+    [ ! -e /sys/block/nbd0/pid ]
+    hash -r
+    fails type -P dmio
+    for path in /usr/local/bin/dmiod /usr/local/lib/dmiod /etc/systemd/system/dmiod.service; do [ ! -e $path ]; done
+    fails ls /etc/systemd/system/*.wants/dmiod*
+    fails systemctl is-active dmiod.service dmiod.socket
+    [ -z "$(systemctl list-units --all --no-legend 'dmiod*')" ]
+    [ -e /etc/dmiod/dmiod.toml ]
+    [ -e /var/lib/dmiod ]
+    legs_equal
+    e2fsck -fn /dev/ubdb
+    echo PURGE
+    npm run uninstall:system -- --purge >/dev/null
+    for path in /etc/dmiod /var/lib/dmiod /run/dmiod; do [ ! -e $path ]; done
+  `);
+  expect(console).not.toContain('FAILED');
+  expect(console).not.toMatch(/^ {4}at /m);
+  expect(code).toBe(0);
+});

@@ -1,0 +1,95 @@
+// Tests the OCF resource agent (systemd/pair/device) under a mounted filesystem, in a
+// user-mode-linux guest. The agent manages a mirror whose two legs are on two hosts. Only one of
+// the hosts serves the mirror at a time. test/system/cluster cannot cover a mounted filesystem because it
+// has no nbd driver.
+//
+// The guest's script calls the agent in place of Pacemaker, and nbdkit stands in for the other
+// host. When nbdkit is killed, the mirror suspends I/O until `dmio confirm-fenced` declares the
+// other host fenced. `refused CODE COMMAND` requires that exit code, and `fails COMMAND` requires
+// any failure.
+import { Guest } from '../vm/support/guest.ts';
+
+let guest: Guest;
+afterEach(() => guest.destroy());
+
+/**
+ * A stand-in for the parts of ocf-shellfuncs that the agent uses. Debian's resource-agents package
+ * would pull Python and Perl into the guest.
+ */
+const SHELL_FUNCTIONS = `
+OCF_SUCCESS=0 OCF_ERR_GENERIC=1 OCF_ERR_INSTALLED=5 OCF_ERR_CONFIGURED=6 OCF_NOT_RUNNING=7 HA_RSCTMP=/run
+have_binary() { command -v "$1" >/dev/null; }
+ocf_exit_reason() { echo "$2" >&2; }
+ocf_is_probe() { true; }`;
+
+it('attaches the device, and keeps the filesystem intact when I/O is suspended beyond the nbd timeout', async () => {
+  guest = new Guest('pair');
+  const { code, console } = await guest.boot(`
+    cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}
+END
+    remote_leg='nbd://127.0.0.1:10900/disk'
+    local_leg='nbd+unix:///disk?socket=/run/dmiod/nbd.sock'
+    agent() {
+      OCF_FUNCTIONS_DIR=/run OCF_RESKEY_name=data OCF_RESKEY_attach=/dev/nbd0 OCF_RESKEY_nodes='guest other' \\
+        OCF_RESKEY_legs="nbd://guest/disk $remote_leg" /usr/lib/ocf/resource.d/dmiod/device $1
+    }
+    systemctl start dmiod
+    dmio create disk --table "0 $(blockdev --getsz /dev/ubdb) linear /dev/ubdb 0"
+    nbdkit -P /run/nbdkit.pid -i 127.0.0.1 -p 10900 file /dev/ubdc
+    dmio create data --mirror "$local_leg" "$remote_leg" --size 64M --assume-clean
+    dmio remove data
+    agent start
+    agent monitor
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
+    kill -9 $(cat /run/nbdkit.pid)
+    { cp -r /usr/lib/udev /mnt; sync; } &
+    until dmio status data > /run/status; grep 'I/O is suspended until' /run/status; do sleep 1; done
+    timeouts() { dmesg | grep -c 'nbd0.*timed out' || true; }
+    before=$(timeouts)
+    while [ $(timeouts) = $before ]; do sleep 1; done
+    kill -0 $!
+    dmio confirm-fenced data
+    wait $!
+    umount /mnt; mount /dev/nbd0 /mnt
+    diff -r /usr/lib/udev /mnt/udev
+    refused 1 agent stop
+    umount /mnt
+    e2fsck -fn /dev/nbd0
+    dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
+    agent stop
+    [ ! -e /sys/block/nbd0/pid ]
+    refused 7 agent monitor`);
+  expect(console).toContain('I/O is suspended until nbd://127.0.0.1:10900/disk');
+  expect(code).toBe(0);
+});
+
+// A second daemon in the guest stands in for the other host.
+it('keeps a filesystem mounted while its mirror moves to another daemon and back', async () => {
+  guest = new Guest('pair-move');
+  const { code, console } = await guest.boot(`
+    other() { dmio --control /run/other/control.sock "$@"; }
+    systemctl start dmiod
+    mkdir /run/other; : > /run/other/dmiod.toml
+    systemd-run --unit=other dmiod --config /run/other/dmiod.toml --control /run/other/control.sock \\
+      --listen unix:/run/other/nbd.sock --state-dir /run/other/state
+    until other ls; do sleep 1; done
+    dmio create disk --table "0 $(blockdev --getsz /dev/ubdb) linear /dev/ubdb 0"
+    other create disk --table "0 $(blockdev --getsz /dev/ubdc) linear /dev/ubdc 0"
+    dmio create data --size 64M --assume-clean --on-peer-loss wait-for-fence \\
+      --mirror 'nbd+unix:///disk?socket=/run/dmiod/nbd.sock' 'nbd+unix:///disk?socket=/run/other/nbd.sock'
+    other create data --forward 'nbd+unix:///data?socket=/run/dmiod/nbd.sock'
+    dmio attach data /dev/nbd0
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
+    until [ -e /run/stop ]; do rm -rf /mnt/udev; cp -r /usr/lib/udev /mnt; sync; done &
+    other move data
+    cp -r /usr/lib/udev /mnt/forwarded; sync
+    dmio move data
+    touch /run/stop; wait $!
+    umount /mnt; e2fsck -fn /dev/nbd0; mount /dev/nbd0 /mnt
+    diff -r /usr/lib/udev /mnt/udev; diff -r /usr/lib/udev /mnt/forwarded
+    umount /mnt
+    dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
+    dmio detach data; other remove data; dmio remove data`);
+  expect(console).toContain('data: now served by');
+  expect(code).toBe(0);
+});

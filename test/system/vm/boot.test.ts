@@ -1,0 +1,147 @@
+// Tests boot and shutdown in a user-mode-linux guest: a mirror is attached and mounted at
+// boot, and a shutdown leaves both the filesystem and the mirror clean. The legs are the guest's
+// disks /dev/ubdb and /dev/ubdc.
+//
+// `guest.boot` runs a shell script that stops at the first failed command, and `orderly` selects a
+// normal shutdown afterwards. In the scripts, `attach` attaches the mirror `data`, `fails COMMAND`
+// requires the command to fail, and `legs_equal` compares the data on both legs.
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { ROOT } from '../../support/root.ts';
+import { Guest } from './support/guest.ts';
+
+let guest: Guest;
+afterEach(() => guest.destroy());
+
+/** Succeeds if an unprivileged user in libvirt's group can write to the mirror. */
+const OPEN_AS_QEMU =
+  "setpriv --reuid 64055 --regid libvirt-qemu --clear-groups nbdinfo --can write 'nbd+unix:///data?socket=/run/dmiod/nbd.sock'";
+
+/**
+ * Requires /srv/data to be mounted, and starts a service that keeps writing copies of
+ * /usr/bin/perl there until the shutdown terminates it. Continues once two copies exist.
+ */
+const WRITER_SCRIPT = `
+    mountpoint /srv/data
+    dmio attached
+    cat > /root/writer <<'W'
+#!/bin/bash
+n=0
+cd /srv/data
+while cp /usr/bin/perl new; do sync -f new; n=$((n + 1)); mv new copy-$((n % 10)); done
+W
+    chmod +x /root/writer
+    systemd-run --unit=writer /root/writer
+    until [ -e /srv/data/copy-2 ]; do sleep 0.2; done`;
+
+/**
+ * Checks that the last shutdown was clean (no ext4 journal recovery and no resync), and that the
+ * files from WRITER_SCRIPT are intact. Then deletes those files.
+ */
+const CHECK_SCRIPT = `
+    mountpoint /srv/data
+    blockdev --getsize64 /dev/dmiod/data > /root/size
+    journalctl -k -o cat --no-pager > /run/kernel; journalctl -u dmiod -o cat --no-pager > /run/dmiod.log
+    grep -i 'nbd100.*mounted' /run/kernel
+    fails grep 'EXT4-fs (nbd100).*recover' /run/kernel
+    fails grep -i resync /run/dmiod.log
+    dmio status data --check
+    for copy in /srv/data/copy-*; do cmp $copy /usr/bin/perl; done
+    rm /srv/data/copy-*`;
+
+/**
+ * Returns the commands of "Mounting a filesystem at boot" in systemd/README.md, with the guest's
+ * disks as the legs. Asserts that the commands create the mirror and add it to /etc/fstab.
+ */
+function readReadmeScript(): string {
+  const text = readFileSync(join(ROOT, 'systemd/README.md'), 'utf8');
+  const [, block = ''] = /## Mounting a filesystem at boot\n[^]*?```\n([^`]*)```/.exec(text) ?? [];
+  const script = block
+    .replace('/dev/disk/by-id/one', '/dev/ubdb')
+    .replace('/dev/disk/by-id/two', '/dev/ubdc');
+  expect(script).toMatch(/dmio create data --mirror \/dev\/ubdb \/dev\/ubdc\n[^]*>> \/etc\/fstab/);
+  return script;
+}
+
+/** Runs the documented commands that give libvirt's group the NBD socket, and checks them across a restart. */
+function readLibvirtScript(): string {
+  const text = readFileSync(join(ROOT, 'docs/virtual-machines.md'), 'utf8');
+  const [commands = 'false'] = /chgrp libvirt-qemu [^`]*/.exec(text) ?? [];
+  return `groupadd --system libvirt-qemu
+      fails ${OPEN_AS_QEMU}
+      ${commands}
+      ${OPEN_AS_QEMU}
+      systemctl restart dmiod
+      ${OPEN_AS_QEMU}`;
+}
+
+it("unmounts a manually mounted filesystem before the daemon stops at a reboot, and keeps libvirt's access", async () => {
+  guest = new Guest('boot-manual-mount');
+  const { code, console } = await guest.boot(
+    `if [ ! -e /host/rebooted ]; then
+      dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean --force
+      ${readLibvirtScript()}
+      dmio attach data /dev/nbd0
+      mkfs.ext4 -q /dev/nbd0
+      mount /dev/nbd0 /mnt
+      cp /usr/bin/perl /mnt
+      touch /host/rebooted
+      systemctl --no-block reboot
+      sleep infinity
+    fi
+    attach
+    ${OPEN_AS_QEMU}
+    mount /dev/nbd0 /mnt
+    cmp /mnt/perl /usr/bin/perl
+    fails grep 'EXT4-fs (nbd0).*recover' <(dmesg)
+    umount /mnt; dmio detach data
+    legs_equal`,
+    { orderly: true },
+  );
+  expect(console).not.toMatch(/I\/O error/);
+  expect(code).toBe(0);
+});
+
+it('keeps a busy filesystem from fstab and its mirror clean across a power-off and a reboot', async () => {
+  guest = new Guest('boot');
+  const first = await guest.boot(
+    `${readReadmeScript()}
+    dmio wait data --in-sync --timeout 600`,
+    { orderly: true },
+  );
+  expect(first.code).toBe(0);
+
+  const second = await guest.boot(
+    `${WRITER_SCRIPT}
+    ls /srv/data`,
+    { orderly: true },
+  );
+  expect(second.console).toMatch(/copy-1/);
+  expect(second.code).toBe(0);
+  expect(second.console).not.toMatch(/I\/O error|EXT4-fs error/);
+
+  // user-mode-linux reboots within the same host process and then runs the script again. The file
+  // /host/rebooted distinguishes the two runs.
+  const third = await guest.boot(
+    `if [ ! -e /host/rebooted ]; then
+      ${CHECK_SCRIPT}
+      ${WRITER_SCRIPT}
+      touch /host/rebooted
+      systemctl --no-block reboot
+      sleep infinity
+    fi
+    echo REBOOTED
+    ${CHECK_SCRIPT}
+    systemctl stop srv-data.mount
+    systemctl stop dmiod-attach@data
+    [ ! -e /sys/block/nbd100/pid ]
+    legs_equal
+    e2fsck -fn /dev/ubdb`,
+    { orderly: true },
+  );
+  expect(third.console).toContain('REBOOTED');
+  expect(third.console).not.toContain('FAILED');
+  expect(third.console).not.toMatch(/I\/O error|EXT4-fs error/);
+  expect(third.code).toBe(0);
+});

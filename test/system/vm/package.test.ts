@@ -1,0 +1,110 @@
+// Tests upgrade, removal, reinstallation and purge of the Debian package in a user-mode-linux guest.
+// support/main.ts has already installed the package, and checked that the daemon starts.
+//
+// The script ends by failing a leg, and checks that the installed daemon reports the failure in its
+// events, to the journal (with the MESSAGE_ID of `leg-failed`) and in the unit's status text.
+//
+// The script stops at the first failed command. `fails COMMAND` requires a failure,
+// `refused CODE COMMAND` requires that exit code, and `legs_equal` compares the first /root/size
+// bytes of the legs.
+import { execFileSync } from 'node:child_process';
+
+import { VERSION } from '../../../core/control/version.ts';
+import { Guest } from './support/guest.ts';
+import { PACKAGE } from './support/image.ts';
+import { LOAD_SCRIPT } from './support/load.ts';
+
+const NEXT_VERSION = `${VERSION}+next`;
+
+/**
+ * Writes next.deb to `dir`. This is the package under test with the version NEXT_VERSION, which its
+ * programs also report. The package is not compressed, so that the guest installs it quickly.
+ */
+function buildNextPackage(dir: string): void {
+  const script = `dpkg-deb --raw-extract "$0" tree
+    sed -i 's/^Version: .*/Version: ${NEXT_VERSION}/' tree/DEBIAN/control
+    sed -i 's/VERSION = "${VERSION}"/VERSION = "${NEXT_VERSION}"/' tree/usr/lib/dmiod/dist/bin/*.js
+    dpkg-deb --root-owner-group -Znone --build tree next.deb
+    rm -r tree`;
+  execFileSync('sh', ['-ec', script, PACKAGE], { cwd: dir });
+}
+
+/**
+ * Upgrades the package while fio writes to /mnt and verifies its data. The first attempt stops at a
+ * configuration that the new version rejects. systemd gives a unit a new invocation ID at each start.
+ */
+const UPGRADE_SCRIPT = `${LOAD_SCRIPT}
+    invocations() { systemctl show -P InvocationID "$@" | grep .; }
+    wait_for_writes() {
+      local before=$(awk '{ print $7 }' /sys/block/nbd0/stat)
+      until [ $(awk '{ print $7 }' /sys/block/nbd0/stat) -gt $((before + 2048)) ]; do kill -0 $fio; sleep 0.1; done
+    }
+    untouched='dmiod-attach@data.service dmiod-detach.service dmiod.socket'
+    [ $(invocations $untouched | tee /run/untouched | wc -l) = 3 ]
+    old=$(invocations dmiod)
+    load /mnt/load & fio=$!
+    wait_for_writes
+    printf '# mine\\n[hooks]\\n' >> /etc/dmiod/dmiod.toml
+    refused 1 dpkg -i /host/next.deb
+    [ $(invocations dmiod) = $old ]
+    wait_for_writes
+    sed -i '$d' /etc/dmiod/dmiod.toml
+    dpkg --configure dmiod
+    dmio version | grep '^dmiod  *${NEXT_VERSION}'
+    [ /proc/$(systemctl show -P MainPID dmiod)/exe -ef /usr/lib/dmiod/node ]
+    wait_for_writes
+    touch /run/stop; wait $fio
+    invocations $untouched | cmp - /run/untouched
+    grep '# mine' /etc/dmiod/dmiod.toml
+    dmesg > /run/dmesg; fails grep -i 'i/o error' /run/dmesg`;
+
+let guest: Guest;
+afterEach(() => guest.destroy());
+
+it('upgrades under a busy filesystem, refuses removal while mounted, and keeps the data across a purge', async () => {
+  guest = new Guest('package');
+  buildNextPackage(guest.shareDir);
+  const { code, console } = await guest.boot(`
+    export DEBIAN_FRONTEND=noninteractive
+    /usr/lib/dmiod/node --version | grep '^v24\\.'
+    dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null
+    dmio attach data /dev/nbd0 --persistent
+    systemctl start dmiod-attach@data
+    blockdev --getsize64 /dev/nbd0 > /root/size
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt; echo kept > /mnt/file
+    ${UPGRADE_SCRIPT}
+    refused 1 dpkg --remove dmiod
+    systemctl stop dmiod
+    refused 1 dpkg --remove dmiod
+    systemctl start dmiod
+    cat /mnt/file; umount /mnt
+    e2fsck -fn /dev/nbd0
+    dpkg --remove dmiod
+    [ ! -e /sys/block/nbd0/pid ]
+    fails systemctl is-active dmiod.service
+    dpkg -i /host/next.deb
+    systemctl is-active dmiod.service
+    dmio status data --check
+    dpkg --purge dmiod
+    for path in /etc/dmiod /var/lib/dmiod /run/dmiod /usr/lib/dmiod /usr/bin/dmio; do [ ! -e $path ]; done
+    fails systemctl is-active dmiod.service
+    fails ls /etc/systemd/system/*.wants/dmiod*
+    legs_equal
+    dpkg -i /host/next.deb
+    systemctl is-active dmiod.service
+    dmio create again --mirror /dev/ubdb /dev/ubdc --assume-clean --force >/dev/null
+    dmio attach again /dev/nbd0; mount /dev/nbd0 /mnt; grep kept /mnt/file
+    dmio status again | grep -o '/dev/nbd0 on /mnt'
+    umount /mnt
+    journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 -o cat --no-pager | tee /run/ids; [ ! -s /run/ids ]
+    systemctl restart dmiod
+    dmio leg fail again 1
+    dmio --json events again | grep '"kind":"leg-failed"'
+    journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 DMIOD_DEVICE=again -o cat --no-pager | grep failed
+    until systemctl show -P StatusText dmiod | grep 'again is DEGRADED'; do sleep 0.2; done
+    dmio detach again
+  `);
+  expect(console).not.toContain('FAILED');
+  expect(console).not.toMatch(/EXT4-fs error|Aborting journal/);
+  expect(code).toBe(0);
+});

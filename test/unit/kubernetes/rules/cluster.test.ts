@@ -1,0 +1,118 @@
+// The controller's decisions that the tests with three real nodes cannot reach.
+import { nodeStatusSchema, volumeSchema } from '../../../../kubernetes/api/resources.ts';
+import type { NodeInfo, Volume } from '../../../../kubernetes/api/resources.ts';
+import * as rules from '../../../../kubernetes/rules/cluster.ts';
+
+const GIB = 2 ** 30;
+
+function createNode(name: string, fields: Partial<NodeInfo> = {}, capacityGib = 10): NodeInfo {
+  const conditions = [{ type: 'Ready', status: 'True', message: '' }];
+  const status = nodeStatusSchema.parse({ capacityBytes: capacityGib * GIB, conditions });
+  return { name, isReady: true, labels: {}, evacuate: false, status, ...fields };
+}
+
+/** Returns a volume of 4 GiB with the legs A on node a and B on node b. */
+function createVolume(inSync = ['A', 'B']): Volume {
+  const legs = ['a', 'b'].map((node) => ({ id: node.toUpperCase(), node }));
+  return volumeSchema.parse({
+    metadata: { name: 'data' },
+    spec: { sizeBytes: 4 * GIB, legCount: 2, legs, failover: 'automatic', verifyReads: false },
+    status: { inSync, legs: { A: 'member', B: 'member' }, primary: 'a', provisioned: true },
+  });
+}
+
+function createCluster(...nodes: readonly NodeInfo[]): rules.Cluster {
+  const volumes = [createVolume()];
+  return { nodes: new Map(nodes.map((node) => [node.name, node])), volumes, selector: {} };
+}
+
+const inZone = (zone: string) => ({ labels: { 'topology.kubernetes.io/zone': zone } });
+const [a, b, c] = [createNode('a'), createNode('b'), createNode('c')];
+const deadA = createNode('a', { isReady: false });
+
+describe('placement', () => {
+  it('prefers another zone to more space', () => {
+    const nodes = [createNode('a', inZone('x')), createNode('b', inZone('x'), 100)];
+    const cluster = createCluster(...nodes, createNode('c', inZone('y')));
+    expect(rules.chooseNode(cluster, GIB, ['a'], () => 0)).toBe('c');
+  });
+
+  it('counts the legs of other volumes against the capacity', () => {
+    const cluster = createCluster(a, b, c);
+    expect(rules.chooseNode(cluster, GIB, [], () => 0)).toBe('c');
+    expect(rules.findObstacle(cluster, a, 7 * GIB)).toBe('has only 6Gi left');
+  });
+
+  it('uses only nodes that match the selector', () => {
+    const labels = { disk: 'ssd' };
+    const cluster = { ...createCluster(a, createNode('b', { labels }), c), selector: labels };
+    expect(rules.chooseNode(cluster, GIB, [], (name) => Number(name === 'a'))).toBe('b');
+  });
+});
+
+describe('the replacement of legs', () => {
+  const plan = (cluster: rules.Cluster, volume = createVolume()) =>
+    rules.planSpecLegs(cluster, volume, () => false, 'NEW');
+
+  it('starts at once if the Node has been deleted', () => {
+    expect(plan(createCluster(b, c))).toEqual([
+      { id: 'A', node: 'a', retiring: true },
+      { id: 'B', node: 'b' },
+      { id: 'NEW', node: 'c' },
+    ]);
+  });
+
+  it('waits for a node that is not Ready, unless the volume is still being created', () => {
+    const cluster = createCluster(deadA, b, c);
+    const volume = createVolume();
+    expect(plan(cluster, volume)).toEqual(volume.spec.legs);
+    const status = { ...volume.status, inSync: [], legs: {}, provisioned: false };
+    expect(plan(cluster, { ...volume, status })).toEqual([
+      { id: 'A', node: 'a', retiring: true },
+      { id: 'B', node: 'b' },
+      { id: 'NEW', node: 'c' },
+    ]);
+  });
+
+  it('waits for a node that can take the leg', () => {
+    expect(plan(createCluster(b))).toEqual(createVolume().spec.legs);
+  });
+
+  it('waits while no up-to-date leg is available', () => {
+    expect(plan(createCluster(b, c), createVolume(['A']))).toEqual(createVolume().spec.legs);
+  });
+
+  it('waits while no leg is known to be up to date', () => {
+    expect(plan(createCluster(b, c), createVolume([]))).toEqual(createVolume().spec.legs);
+  });
+});
+
+describe('failover', () => {
+  const pod = { hasController: true, hasForeignVolume: false };
+  const { nodes } = createCluster(deadA, b, c);
+
+  it('deletes the pod of a dead node', () => {
+    expect(rules.findFailoverObstacle(createVolume(), nodes, pod)).toBeUndefined();
+  });
+
+  it.each([
+    ['has no controller', { ...pod, hasController: false }, /no controller/],
+    ["uses another driver's volume", { ...pod, hasForeignVolume: true }, /another driver/],
+  ])('leaves a pod that %s', (_, other, reason) => {
+    expect(rules.findFailoverObstacle(createVolume(), nodes, other)).toMatch(reason);
+  });
+
+  it('leaves a pod that could not start elsewhere', () => {
+    expect(rules.findFailoverObstacle(createVolume(['A']), nodes, pod)).toMatch(/no up-to-date/);
+  });
+
+  it('leaves all pods if most nodes are not ready', () => {
+    const cluster = createCluster(deadA, b, createNode('c', { isReady: false }));
+    expect(rules.findFailoverObstacle(createVolume(), cluster.nodes, pod)).toMatch(/most nodes/);
+  });
+
+  it('accepts no data loss while an up-to-date leg is available', () => {
+    const cluster = createCluster(a, b, c);
+    expect(rules.acceptDataLoss(createVolume(['A']), cluster.nodes, 'B')).toBeUndefined();
+  });
+});
