@@ -1,13 +1,27 @@
-// Implements `npm test`. Without arguments, runs the subset of the tests that jest.config.js calls
-// the quick tier. `npm test -- NAME...` runs every test file with NAME in its path, except the
-// tests that need a virtual machine.
-import { spawnSync } from 'node:child_process';
+// Implements `npm test`. Checks for the programs that the tests need, and runs Jest.
+//
+//   npm test                               the suite `quick`
+//   npm test -- PATTERN...                 the matching files of all suites that need no guest or container
+//   npm test -- --suite NAME [PATTERN...]  one suite; see jest.config.js
+import { spawn } from 'node:child_process';
+import { join } from 'node:path';
 
-const names = process.argv.slice(2);
-const isQuick = names.length === 0;
-const args = isQuick ? [] : [...names, '--selectProjects', 'all'];
-const { status } = spawnSync('npm', ['run', '--silent', 'jest', '--', ...args], {
+import { ensureRequirements, listRequirements } from '../dist/test/support/requirements.js';
+
+const args = process.argv.slice(2);
+const defaultSuite = args.length === 0 ? 'quick' : 'all';
+const suite = args[0] === '--suite' ? (args.splice(0, 2)[1] ?? '') : defaultSuite;
+if (!ensureRequirements(listRequirements(suite))) process.exit(1);
+
+const root = join(import.meta.dirname, '..');
+const jest = spawn(process.execPath, [join(root, 'node_modules/jest/bin/jest.js'), ...args], {
+  cwd: root,
   stdio: 'inherit',
-  env: { ...process.env, DMIOD_TEST_TIER: isQuick ? 'quick' : 'all' },
+  env: {
+    ...process.env,
+    DMIOD_TEST_SUITE: suite,
+    NODE_OPTIONS: '--experimental-vm-modules --disable-warning=ExperimentalWarning',
+  },
 });
-process.exitCode = status ?? 1;
+for (const signal of ['SIGTERM', 'SIGINT']) process.on(signal, () => jest.kill(signal));
+jest.on('close', (code) => (process.exitCode = code ?? 1));

@@ -108,7 +108,7 @@ export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   { command: 'jq', debianPackage: 'jq', reason: 'parses the device status for the resource agent' },
 ];
 
-/** The additional programs that `npm run test:cluster -- --qdevice` requires. */
+/** The additional programs that the cluster test requires with `--qdevice`. */
 export const QDEVICE_REQUIREMENTS: readonly Requirement[] = [
   { command: 'corosync-qnetd', debianPackage: 'corosync-qnetd', reason: 'runs the arbiter' },
   {
@@ -118,7 +118,7 @@ export const QDEVICE_REQUIREMENTS: readonly Requirement[] = [
   },
 ];
 
-/** The programs that `npm run test:vm` requires. */
+/** The programs that the user-mode-linux guests require. */
 export const VM_REQUIREMENTS: readonly Requirement[] = [
   ...PACKAGE_REQUIREMENTS,
   { command: 'lintian', debianPackage: 'lintian', reason: 'checks the Debian package' },
@@ -136,8 +136,8 @@ export const VM_REQUIREMENTS: readonly Requirement[] = [
   },
 ];
 
-/** The additional programs that `npm run test:qemu` requires. */
-export const QEMU_REQUIREMENTS: readonly Requirement[] = [
+/** The additional programs that test/system/qemu requires. */
+const QEMU_REQUIREMENTS: readonly Requirement[] = [
   { command: 'qemu-system-x86_64', debianPackage: 'qemu-system-x86', reason: 'runs the guest' },
   { command: 'depmod', debianPackage: 'kmod', reason: "orders the guest's kernel modules" },
   { command: 'cpio', debianPackage: 'cpio', reason: "packs the guest's initrd" },
@@ -146,7 +146,7 @@ export const QEMU_REQUIREMENTS: readonly Requirement[] = [
   { command: 'jq', debianPackage: 'jq', reason: 'finds the ID of a snapshot in the clone recipe' },
 ];
 
-/** The programs that `npm run test:kubernetes` requires, apart from those that it caches itself. */
+/** The programs that test/system/kubelets requires, apart from those that it caches itself. */
 export const KUBERNETES_REQUIREMENTS: readonly Requirement[] = [
   { command: 'buildah', debianPackage: 'buildah', reason: 'builds the container image' },
   { command: 'mmdebstrap', debianPackage: 'mmdebstrap', reason: 'builds the base image' },
@@ -156,8 +156,8 @@ export const KUBERNETES_REQUIREMENTS: readonly Requirement[] = [
   { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a volume' },
 ];
 
-/** The additional programs that `npm run test:integration` requires. */
-const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
+/** The additional programs that test/integration requires. */
+const INTEGRATION_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
   ...PACKAGE_REQUIREMENTS,
   {
@@ -192,6 +192,21 @@ const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a mirror' },
   { command: 'sqlite3', debianPackage: 'sqlite3', reason: 'runs SQLite on a mirror' },
 ];
+
+const SUITE_REQUIREMENTS: Readonly<Record<string, readonly Requirement[]>> = {
+  integration: INTEGRATION_REQUIREMENTS,
+  long: INTEGRATION_REQUIREMENTS,
+  'node-engine': INTEGRATION_REQUIREMENTS,
+  cluster: CLUSTER_REQUIREMENTS,
+  qemu: QEMU_REQUIREMENTS,
+  vm: VM_REQUIREMENTS,
+  'vm-extra': VM_REQUIREMENTS,
+};
+
+/** Returns the programs that a suite needs. Every suite needs those of `npm test`. */
+export function listRequirements(suite: string): readonly Requirement[] {
+  return [...REQUIREMENTS, ...(SUITE_REQUIREMENTS[suite] ?? [])];
+}
 
 /**
  * Returns the directories of `path` (a PATH value), followed by Debian's standard program
@@ -355,10 +370,4 @@ function verifyInstalled(requirements: readonly Requirement[], dirs: readonly st
     console.error(`${command} is still missing after installing ${debianPackage}`);
   }
   return stillMissing.length === 0;
-}
-
-// `npm test` runs this file as a program before Jest. `npm run test:integration` passes `all`.
-if (process.argv[1] === import.meta.filename) {
-  const extraArgs = process.argv[2] === 'all' ? FULL_SUITE_REQUIREMENTS : [];
-  if (!ensureRequirements([...REQUIREMENTS, ...extraArgs])) process.exitCode = 1;
 }

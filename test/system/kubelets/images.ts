@@ -18,7 +18,7 @@ export const SIDECAR_DIR = process.env['DMIOD_SIDECAR_IMAGES'];
 /** Returns the directory that `prepareImages` has filled, in this process or in its parent. */
 export function getImageDir(): string {
   const dir = process.env['DMIOD_KUBERNETES_IMAGES'];
-  if (dir === undefined) throw new Error('the images are missing; run: npm run test:kubernetes');
+  if (dir === undefined) throw new Error('the images are missing; run: npm run soak -- kubelets');
   return dir;
 }
 

@@ -1,16 +1,10 @@
-// The entry point of `npm run test:kubernetes [PATTERN...]`. It installs the tools, builds the
-// images, and runs the test files that have one of the patterns in their names. See README.md.
-import { spawnSync } from 'node:child_process';
-
-import { ROOT } from '../../support/root.ts';
+// Jest's global setup for this suite, which installs the tools and builds the images.
 import { prepareImages } from './images.ts';
 
-const args = process.argv.slice(2);
-const hasGuest = args.length === 0 || args.some((pattern) => 'guest.test'.includes(pattern));
-await prepareImages({ hasGuest });
-const { status } = spawnSync('npm', ['run', '--silent', 'jest', '--', '--verbose', ...args], {
-  cwd: ROOT,
-  env: { ...process.env, DMIOD_TEST_TIER: 'kubernetes' },
-  stdio: 'inherit',
-});
-process.exitCode = status ?? 1;
+const GUEST_TEST = 'test/system/kubelets/guest.test.js';
+
+export default function setUp(config: { testPathPatterns: { patterns: string[] } }): Promise<void> {
+  const { patterns } = config.testPathPatterns;
+  const selectsGuest = (pattern: string): boolean => new RegExp(pattern, 'i').test(GUEST_TEST);
+  return prepareImages({ hasGuest: patterns.length === 0 || patterns.some(selectsGuest) });
+}

@@ -1,6 +1,2 @@
-// Prepares `npm run test:qemu`: installs the required programs and builds the guest. Jest then runs the scenarios.
-import { ensureRequirements, QEMU_REQUIREMENTS, REQUIREMENTS } from '../../support/requirements.ts';
-import { buildImage } from './image.ts';
-
-if (!ensureRequirements([...REQUIREMENTS, ...QEMU_REQUIREMENTS])) process.exit(1);
-await buildImage();
+// Jest's global setup for this suite, which builds the guest.
+export { buildImage as default } from './image.ts';

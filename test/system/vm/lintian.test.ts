@@ -1,4 +1,4 @@
-// Checks the Debian package with lintian. The test needs no guest, but belongs to this tier so that
+// Checks the Debian package with lintian. The test needs no guest, but belongs to this suite so that
 // CI builds the package only once.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';

@@ -236,7 +236,7 @@ export class Guest {
     copySparse(process.execPath, join(this.shareDir, 'node'));
     // npm passes its own path to the scripts that it runs.
     const npm = process.env['npm_execpath'];
-    if (npm === undefined) throw new Error('npm_execpath is not set. Run: npm run test:vm');
+    if (npm === undefined) throw new Error('npm_execpath is not set. Start the tests through npm.');
     copySparse(dirname(dirname(realpathSync(npm))), join(this.shareDir, 'npm'));
   }
 

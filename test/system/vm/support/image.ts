@@ -17,7 +17,7 @@ const CACHE_DIR =
 const BUILD_SCRIPT = join(ROOT, 'test/system/vm/guest/build.sh');
 /** The directory for the guests' console logs. */
 export const LOG_DIR = join(ROOT, 'var/vm-logs');
-/** The directory for the files of one test run. main.ts creates and deletes it. */
+/** The directory for the files of one test run. setup.ts creates and deletes it. */
 const RUN_DIR = process.env['DMIOD_VM_RUN'] ?? join(ROOT, 'var');
 /** A copy-on-write root disk with dmiod installed. Each guest starts from a copy. */
 export const PREPARED = join(RUN_DIR, 'prepared.cow');
