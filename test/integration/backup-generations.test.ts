@@ -1,6 +1,5 @@
 // Checks that every backup is identical to its snapshot over many generations with kills, on ext4
 // and on XFS, which has reflinks, and that the same holds for the snapshots of a replica.
-// For a longer run, set GENERATIONS, and SEED to repeat a run.
 import { readFileSync } from 'node:fs';
 
 import { call, ControlConnection } from '../../cli/client/connection.ts';
@@ -13,15 +12,14 @@ import { backUpHere, listImages, startSlowBackup } from '../support/daemon/backu
 import { readExport, runGenerations, type Follower } from '../support/daemon/generations.ts';
 import { mountLoopFilesystem } from '../support/process/faulty-leg.ts';
 import { startProgram } from '../support/process/programs.ts';
-import { IS_LONG_RUN } from '../support/long-run.ts';
+import { IS_LONG_RUN, SEED } from '../support/long-run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { DMIO } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 /** Every kind of event occurs within the first 15 generations. */
-const GENERATIONS = Number(process.env['GENERATIONS'] ?? (IS_LONG_RUN ? 30 : 15));
+const GENERATIONS = IS_LONG_RUN ? 30 : 15;
 const KEEP = 3;
-const seed = Number(process.env['SEED'] ?? Date.now() % 2 ** 32);
 const sandbox = new Sandbox();
 
 function followWithBackups(directory: string, hasReflinks: boolean): Follower {
@@ -121,8 +119,8 @@ function followWithReplica(name: string): Follower {
 describe('on loop devices', () => {
   needs('mounts', 'loop devices');
 
-  it(`every copy is identical to its snapshot over ${GENERATIONS} generations (seed ${seed})`, async () => {
-    await runGenerations(sandbox, new Prng(seed), GENERATIONS, [
+  it(`every copy is identical to its snapshot over ${GENERATIONS} generations (seed ${SEED})`, async () => {
+    await runGenerations(sandbox, new Prng(SEED), GENERATIONS, [
       followWithBackups(`${mountLoopFilesystem(sandbox.dir, 'ext4')}/data`, false),
       followWithBackups(`${mountLoopFilesystem(sandbox.dir, 'xfs')}/data`, true),
       followWithReplica('copy'),

@@ -11,12 +11,13 @@ import { changeSystem } from '../model/storage/filesystem.ts';
 import { needs } from '../support/capabilities.ts';
 import { backUpHere, listImages } from '../support/daemon/backups.ts';
 import { readExport, runQemuIo } from '../support/daemon/generations.ts';
+import { IS_LONG_RUN } from '../support/long-run.ts';
 import { runProgram } from '../support/process/run.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
 const sandbox = new Sandbox();
-/** The second kind takes twice as long, and runs only with POWER_CUTS=all. */
+/** The second kind takes twice as long, and runs only in the soak. */
 const CUTS: readonly [string, boolean][] = [
   ['loses all that was not synced', false],
   ['keeps the metadata but not the data', true],
@@ -56,7 +57,7 @@ async function observeSteps<T>(onStep: () => void, action: () => Promise<T>): Pr
 describe('a power cut of the backup disk', () => {
   needs('mounts', 'loop devices');
 
-  it.each(CUTS.slice(0, process.env['POWER_CUTS'] === 'all' ? undefined : 1))(
+  it.each(CUTS.slice(0, IS_LONG_RUN ? undefined : 1))(
     'that %s leaves every reported backup intact, and the next one correct',
     async (_, commits) => {
       await startDaemon(sandbox.dir);

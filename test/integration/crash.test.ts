@@ -14,6 +14,7 @@ import { join } from 'node:path';
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { needs } from '../support/capabilities.ts';
+import { SEED } from '../support/long-run.ts';
 import { createFaultyLeg, mountSmallTmpfs } from '../support/process/faulty-leg.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
@@ -22,7 +23,7 @@ import { Sandbox } from '../support/process/sandbox.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const SIZE_MIB = 16;
-const prng = new Prng(Date.now() % 2 ** 32);
+const prng = new Prng(SEED);
 const sandbox = new Sandbox();
 let oracle: WriteOracle;
 

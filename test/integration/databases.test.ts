@@ -18,6 +18,7 @@ import { dirname } from 'node:path';
 
 import { Prng } from '../../core/base/prng.ts';
 import { needs } from '../support/capabilities.ts';
+import { SEED } from '../support/long-run.ts';
 import { pollUntil } from '../support/util/poll.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { CHILD_ENV, runAsync, runProgram, runSync } from '../support/process/run.ts';
@@ -113,14 +114,14 @@ async function commitBatch(): Promise<void> {
 }
 
 /** Overwrites 100 random blocks of the leg that hold data. */
-function corruptWrittenBlocks(leg: string, seed: number): void {
+function corruptWrittenBlocks(leg: string): void {
   const data = sandbox.readLegData(leg, SIZE);
   const zeros = Buffer.alloc(BLOCK_BYTES);
   const offsets: number[] = [];
   for (let offset = 0; offset < SIZE; offset += BLOCK_BYTES)
     if (zeros.compare(data, offset, offset + BLOCK_BYTES) !== 0) offsets.push(offset);
   expect(offsets.length).toBeGreaterThan(100);
-  new Prng(seed).shuffle(offsets);
+  new Prng(SEED).shuffle(offsets);
   const fd = openSync(sandbox.path(leg), 'r+');
   for (const offset of offsets.slice(0, 100))
     writeSync(fd, Buffer.alloc(BLOCK_BYTES, 'rot'), 0, BLOCK_BYTES, offset);
@@ -133,8 +134,6 @@ describe('PostgreSQL on ext4 and SQLite on XFS', () => {
   it(
     'see no error from a crash, a leg replacement and 100 corrupt blocks, which one scrub repairs',
     async () => {
-      const seed = Number(process.env['SEED'] ?? Date.now());
-      process.stdout.write(`databases: SEED=${seed}\n`);
       for (const dir of [dirname(sandbox.dir), sandbox.dir]) chmodSync(dir, 0o755);
       let daemon = await startDaemon(sandbox.dir);
       // Clients read from leg 0, which is the leg that will be corrupted.
@@ -168,7 +167,7 @@ describe('PostgreSQL on ext4 and SQLite on XFS', () => {
       await unmount();
       await pollUntil(() => sandbox.getStatus('data').checksumCoverage === 1);
 
-      corruptWrittenBlocks('a.img', seed);
+      corruptWrittenBlocks('a.img');
       await mount(loops);
       await startPostgres();
       await commitBatch();

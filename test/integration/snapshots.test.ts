@@ -12,6 +12,7 @@ import { Prng } from '../../core/base/prng.ts';
 import type { CommandArgs, CommandName } from '../../core/control/messages.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { needs } from '../support/capabilities.ts';
+import { SEED } from '../support/long-run.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { ConnectionClosedError, RawClient } from '../support/nbd/raw-client.ts';
 import { mountSmallTmpfs } from '../support/process/faulty-leg.ts';
@@ -23,8 +24,7 @@ import { pollUntil } from '../support/util/poll.ts';
 const MIB = 2 ** 20;
 const BLOCK = 4096;
 const QUEUE_DEPTH = 8;
-const seed = Date.now() % 2 ** 32;
-const prng = new Prng(seed);
+const prng = new Prng(SEED);
 const sandbox = new Sandbox();
 
 const control = <C extends CommandName>(command: C, args: CommandArgs<C>) =>
@@ -180,7 +180,7 @@ it('no pair of 100 group snapshots has a later write without an earlier one', as
   expect([...leads].filter((lead) => lead !== 0 && lead !== 1)).toEqual([]);
 });
 
-it(`each of 100 snapshots contains every write acknowledged before it and none sent after it (seed ${seed})`, async () => {
+it(`each of 100 snapshots contains every write acknowledged before it and none sent after it (seed ${SEED})`, async () => {
   const blocks = 256;
   await startDaemon(sandbox.dir);
   await createMirror(blocks * BLOCK);
@@ -209,7 +209,7 @@ it(`each of 100 snapshots contains every write acknowledged before it and none s
   await workload.stop();
 });
 
-it(`keeps snapshots and misses no changed block across SIGKILL (seed ${seed})`, async () => {
+it(`keeps snapshots and misses no changed block across SIGKILL (seed ${SEED})`, async () => {
   const blocks = 4096;
   let daemon = await startDaemon(sandbox.dir);
   // The workload covers the first quarter, so that a map of everything would fail the test.
@@ -238,7 +238,7 @@ it(`keeps snapshots and misses no changed block across SIGKILL (seed ${seed})`, 
   }
 });
 
-it(`starts with the old or the new size after SIGKILL during a growth (seed ${seed})`, async () => {
+it(`starts with the old or the new size after SIGKILL during a growth (seed ${SEED})`, async () => {
   const blocks = 512;
   let daemon = await startDaemon(sandbox.dir);
   let sizeBytes = blocks * BLOCK;

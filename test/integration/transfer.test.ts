@@ -13,6 +13,7 @@ import {
 } from '../../daemon/transfer/plan.ts';
 import { addRange, getEnd, intersect, subtract, unite } from '../../daemon/transfer/ranges.ts';
 import { transfer } from '../../daemon/transfer/transfer.ts';
+import { SEED } from '../support/long-run.ts';
 
 const BLOCKS = 48;
 
@@ -93,6 +94,7 @@ class MemoryTarget implements TransferTarget {
   saveState = (state: TransferTarget['state']) => Promise.resolve(void (this.state = state));
 }
 
+fc.configureGlobal({ seed: SEED });
 const blocks = fc.array(fc.nat(BLOCKS - 1), { maxLength: 20 });
 
 it('computes unions, differences and intersections of ranges', () => {

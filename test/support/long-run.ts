@@ -1,8 +1,12 @@
-// `npm run test:long` runs the integration and guest tiers in full. CI runs a short form of them, so
-// that it stays within its time limit. jest.config.js lists the files that only the long run includes.
+// CI runs the short form of each test with a fixed seed, so that a failure points to the change
+// under test. `npm run soak` runs the long form with a fresh seed. The soak's suite `long` consists
+// of the test files that import this module, directly or indirectly.
 
-/** Whether this is `npm run test:long`. */
+/** Whether tests run in their long form. */
 export const IS_LONG_RUN = process.env['DMIOD_TEST_LONG'] === '1';
+
+/** The seed of randomized tests. */
+export const SEED = Number(process.env['DMIOD_TEST_SEED'] ?? 1);
 
 /**
  * Returns whether to run the case with this number: always in the long run, and otherwise for two

@@ -1,8 +1,7 @@
 // Tests that a scrub (a comparison of all copies) uses checksums to identify and repair the corrupt
 // leg (copy) of a two-leg RAID 1 mirror. Each scenario flips random bits in the data of one leg
 // file. Some scenarios also flip bits in the checksums and the write-intent bitmap, which follow
-// the data in that file. A round runs ten scenarios, and the environment variable ROT_ROUNDS sets
-// the number of rounds.
+// the data in that file. A round runs ten scenarios.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test.
@@ -25,6 +24,7 @@ import {
   start,
   waitUntil,
 } from '../../support/daemon/in-process.ts';
+import { IS_LONG_RUN } from '../../support/long-run.ts';
 
 const BYTES = 4 * MIB;
 /** The number of data bytes that one checksum covers. */
@@ -34,7 +34,7 @@ const BLOCKS = BYTES / BLOCK;
 const REGION_SECTORS = 1024;
 /** Number of mirrors that one daemon runs concurrently in a round. */
 const MIRRORS = 10;
-const ROUNDS = Number(process.env['ROT_ROUNDS'] ?? 1);
+const ROUNDS = IS_LONG_RUN ? 10 : 1;
 
 /** A mirror's name, its random number generator, and the file names of its two legs. */
 interface Scenario {

@@ -3,7 +3,7 @@
  * framing, as an attacker's would, so that the mutations reach the fields behind those checks.
  *
  * Every seed must stay within limits on CPU time and memory, must fail only with a proper error, and
- * must not get a control character into any output. DMIOD_FUZZ_SCALE multiplies the number of seeds.
+ * must not get a control character into any output.
  */
 import { closeSync, openSync, writeSync } from 'node:fs';
 

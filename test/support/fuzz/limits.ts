@@ -1,9 +1,10 @@
 // Runs the seeds of the fuzzers for untrusted input within limits on CPU time and memory.
 import { Prng } from '../../../core/base/prng.ts';
 import { dmio } from '../daemon/in-process.ts';
+import { IS_LONG_RUN, SEED } from '../long-run.ts';
 import { assertThat, FuzzStats } from './finding.ts';
 
-const SCALE = Number(process.env['DMIOD_FUZZ_SCALE'] ?? 1);
+const SCALE = IS_LONG_RUN ? 5 : 1;
 /** CPU time instead of elapsed time, so that a busy machine does not fail the test. */
 const MAX_CPU_SECONDS = 10;
 const MAX_MEMORY_GROWTH_MIB = 300;
@@ -34,7 +35,7 @@ export async function fuzz(
   run: (prng: Prng, stats: FuzzStats) => void | Promise<void>,
 ): Promise<readonly string[]> {
   const stats = new FuzzStats();
-  for (let seed = 1; seed <= seeds * SCALE; seed += 1) {
+  for (let seed = SEED; seed < SEED + seeds * SCALE; seed += 1) {
     const before = process.resourceUsage();
     try {
       await run(new Prng(seed), stats);

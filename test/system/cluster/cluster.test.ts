@@ -3,13 +3,13 @@
 // injects one fault while a client writes, waits for recovery, and checks the data (cluster.ts).
 // Outage durations are not checked here, because the machine may be busy.
 import { needs } from '../../support/capabilities.ts';
+import { SEED } from '../../support/long-run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { Cluster } from './cluster.ts';
 import type { ClusterHost } from './host.ts';
 import { AGENT, LEGS, cibLoadCommand, HostPair, QUOTED_LEGS } from './pair.ts';
 import { CLUSTER_FAULTS } from './faults.ts';
 
-const SEED = Date.now() % 2 ** 31;
 /** Corosync's token timeout: the time after which a silent host is declared lost. */
 const TOKEN_MS = 5000;
 /**

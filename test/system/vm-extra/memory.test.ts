@@ -4,7 +4,6 @@
 // The kernel writes the dirty pages of a filesystem on /dev/nbd0 back through the daemon. If the
 // kernel throttled the daemon because of those same pages, writeback would stall. The daemon sets
 // PR_SET_IO_FLUSHER to prevent that stall.
-import { IS_LONG_RUN } from '../../support/long-run.ts';
 import { Guest } from '../vm/support/guest.ts';
 
 let guest: Guest;
@@ -82,14 +81,13 @@ const NODE_ENGINE = `
   sed -i 's/^#engine.*/engine = "node"/' /etc/dmiod/dmiod.toml
   grep '^engine = "node"' /etc/dmiod/dmiod.toml`;
 
-/** CI runs only the first case, in which the daemon itself dirties the page cache. */
 const CASES = [
   ['memory', 'buffered file legs', buildScript('')],
   ['memory-node', 'buffered file legs with the node engine', buildScript(NODE_ENGINE)],
   ['memory-direct', 'O_DIRECT disk legs', buildScript('', DISKS)],
 ] as const;
 
-it.each(IS_LONG_RUN ? CASES : CASES.slice(0, 1))(
+it.each(CASES)(
   '%s: writes 448 MB through ext4 on %s with 224 MB of memory, and leaves the legs identical',
   async (name, _, script) => {
     guest = new Guest(name, { legBytes: DISK_BYTES });

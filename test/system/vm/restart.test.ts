@@ -3,16 +3,15 @@
 //
 // The guest's script stops at the first failed command. `attach` runs `dmio attach data`, `fails
 // COMMAND` requires a failure, and `legs_equal` compares the legs' data.
+import { IS_LONG_RUN } from '../../support/long-run.ts';
 import { Guest } from './support/guest.ts';
 import { LOAD_SCRIPT } from './support/load.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-/**
- * How often the daemon is killed. The default suits CI; set DMIOD_VM_CUTS for a longer manual run.
- */
-const KILLS = Number(process.env['DMIOD_VM_CUTS'] ?? 2);
+/** How often the daemon is killed. */
+const KILLS = IS_LONG_RUN ? 20 : 2;
 
 /** Freezes the daemon with SIGSTOP, and checks that the systemd watchdog kills and restarts it. */
 const FREEZE_SCRIPT = `

@@ -11,6 +11,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { DeviceHarness } from './harness.ts';
 import { CHECKS } from './checks.ts';
 import type { DeviceCheck, DeviceTraits } from './checks.ts';
+import { SEED } from '../../support/long-run.ts';
 
 /**
  * The device for one check. It needs at least 64 logical blocks, and a small device keeps the
@@ -31,12 +32,6 @@ export type DeviceFactory = (options: {
   readonly readOnly: boolean;
   readonly seed: number;
 }) => Promise<DeviceUnderTest> | DeviceUnderTest;
-
-/**
- * The random seed of this run, shown in the suite's title. `TEST_SEED=123 npm run jest` reproduces
- * a run.
- */
-export const SEED = Number(process.env['TEST_SEED'] ?? Date.now() % 1_000_000);
 
 /**
  * Returns the checks that apply to a device. `supports` lists the device's traits, such as whether

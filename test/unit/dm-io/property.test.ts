@@ -5,26 +5,23 @@
 // the comparison detects faults.
 //
 // `runBatch` runs the batch for one seed, returns its number of cases, and throws on a difference.
-// To repeat one batch, set DMIO_SEED to its seed and DMIO_CASES to 1.
 import { runBatch } from '../../support/dm-io/batch.ts';
 import { DM_IO_MUTANTS } from '../../support/dm-io/mutants.ts';
 import { restorePatches } from '../../sim/mutants/inject.ts';
+import { IS_LONG_RUN, SEED } from '../../support/long-run.ts';
 
-const CASES = Number(process.env['DMIO_CASES'] ?? 10_000);
-const SEED = Number(process.env['DMIO_SEED'] ?? Date.now() % 1_000_000_000);
+const CASES = IS_LONG_RUN ? 100_000 : 10_000;
 /** The number of batches within which the model must detect each injected bug. */
 const MUTANT_BATCHES = 2000;
 
 describe('random requests', () => {
-  it(`agree with the model, ${CASES} cases from DMIO_SEED=${SEED}`, () => {
+  it(`agree with the model, ${CASES} cases from seed ${SEED}`, () => {
     let cases = 0;
     for (let batch = 0; cases < CASES; batch += 1) {
       try {
         cases += runBatch(SEED + batch);
       } catch (error) {
-        throw new Error(`reproduce with DMIO_SEED=${SEED + batch} DMIO_CASES=1`, {
-          cause: error,
-        });
+        throw new Error(`reproduce with DMIOD_TEST_SEED=${SEED + batch}`, { cause: error });
       }
     }
     expect(cases).toBeGreaterThanOrEqual(CASES);

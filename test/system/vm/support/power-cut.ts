@@ -8,9 +8,10 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { Prng } from '../../../../core/base/prng.ts';
 import { Guest } from './guest.ts';
 import { parseLastAcked, parseFoundCount, INSTALL_WRITER } from './record-writer.ts';
+import { IS_LONG_RUN, SEED } from '../../../support/long-run.ts';
 
 interface PowerCutOptions {
-  /** The number of power cuts. DMIOD_VM_CUTS overrides it. */
+  /** The number of power cuts in CI. The soak makes 20. */
   readonly cuts: number;
   /**
    * Where the mirror keeps its write-intent bitmap: only in memory (`core`) or on the legs
@@ -43,15 +44,13 @@ const STABLE_READS_SCRIPT = `
  * it verifies the checksums on both legs too.
  */
 export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOptions): void {
-  const cutCount = Number(process.env['DMIOD_VM_CUTS'] ?? cuts);
+  const cutCount = IS_LONG_RUN ? 20 : cuts;
   let guest: Guest;
   afterEach(() => guest.destroy());
 
   const title = `${cutCount} power cuts (${log} log, legs on ${legKind})`;
   it(`keeps all fsynced data and returns stable reads after ${title}`, async () => {
-    const seed = Math.floor(Math.random() * 2 ** 31);
-    process.stdout.write(`power-cut ${log} seed ${seed}\n`);
-    const prng = new Prng(seed);
+    const prng = new Prng(SEED);
     guest = new Guest(`power-cut-${log}`);
     const first = await guest.boot(
       `mkdir -p /var/legs

@@ -18,7 +18,7 @@ import {
   sectorsCeil,
   sectorsFloor,
 } from '../../../../core/base/units.ts';
-import { SEED } from '../../conformance/block-device.ts';
+import { SEED } from '../../../support/long-run.ts';
 
 describe('errno', () => {
   it('uses the Linux numbers and has a name for each', async () => {

@@ -7,6 +7,9 @@
 import fc from 'fast-check';
 
 import { decodeUtf8, encodeUtf8 } from '../../../../core/base/utf8.ts';
+import { SEED } from '../../../support/long-run.ts';
+
+fc.configureGlobal({ seed: SEED });
 
 describe('UTF-8', () => {
   const strict = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });

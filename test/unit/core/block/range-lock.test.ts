@@ -6,7 +6,7 @@
 import { Prng } from '../../../../core/base/prng.ts';
 import { RangeLockRequest, RangeLock } from '../../../../core/block/range-lock.ts';
 import type { RangeLockOwner } from '../../../../core/block/range-lock.ts';
-import { SEED } from '../../conformance/block-device.ts';
+import { SEED } from '../../../support/long-run.ts';
 
 /**
  * The model's view of a lock request: its arrival order, and whether the real lock has granted it.

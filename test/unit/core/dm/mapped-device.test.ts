@@ -10,7 +10,7 @@ import { sectorsToBytes } from '../../../../core/base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
 import type { MappedDevicePools } from '../../../../core/dm/mapped-device.ts';
 import { DeviceHarness } from '../../conformance/harness.ts';
-import { SEED } from '../../conformance/block-device.ts';
+import { SEED } from '../../../support/long-run.ts';
 import { createManualLoop } from '../../../support/fakes/manual-loop.ts';
 import { createMappedDevice } from '../../../support/fakes/mapped-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';

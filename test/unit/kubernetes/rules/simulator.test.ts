@@ -2,9 +2,9 @@
 import type { Volume } from '../../../../kubernetes/api/resources.ts';
 import type { Ports } from '../../../../kubernetes/rules/protocol.ts';
 import { Simulation, type Bug } from './simulator.ts';
+import { IS_LONG_RUN } from '../../../support/long-run.ts';
 
-/** For a longer search: FAILOVER_RUNS=20000 npm test -- kubernetes/rules */
-const RUNS = Number(process.env['FAILOVER_RUNS'] ?? 300);
+const RUNS = IS_LONG_RUN ? 5000 : 300;
 const MAX_RUNS_PER_BUG = 5000;
 
 /** Lets the protocol see other fields in the record than there are. */
