@@ -21,12 +21,11 @@ export function hasSetup(suite: string): boolean {
 
 /**
  * The files in test/integration that CI repeats on the node engine, because each engine implements
- * client sockets, TLS and file I/O separately.
+ * client sockets, TLS and file I/O separately. `interop/table` runs every client with TLS too.
  */
 export const ON_BOTH_ENGINES = [
   'interop/conformance',
-  'interop/tls',
-  'interop/tls-legs',
+  'interop/table',
   'stuck-leg',
   'block-device',
   'engine',
