@@ -1,4 +1,4 @@
-# Runs .ci/run, the same script that contributors run. The script installs the Debian packages that the tests need.
+# Runs .ci/run, the same script that contributors run, as two jobs, so that lint and `npm test` report first.
 name: CI
 
 on:
@@ -15,9 +15,9 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  test:
+  quick:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 20
     container:
       image: debian:12
       # The tests use io_uring, ptrace, mounts and namespaces, which an unprivileged container forbids. The host's /dev
@@ -30,14 +30,24 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: actions/setup-node@v4
+      - uses: ./.github/actions/setup
+      - run: .ci/run first
+
+  integration:
+    needs: quick
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: debian:12
+      options: --privileged --init --volume /dev:/dev --volume /tmp
+    steps:
+      - name: Install the tools that the following actions need
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git
+      - uses: actions/checkout@v4
         with:
-          node-version: 20
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - run: .ci/run --without-kubelets
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: .ci/run second
       - name: Keep the package that the guest tests installed
         uses: actions/upload-artifact@v4
         with:
