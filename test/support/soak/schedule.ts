@@ -2,7 +2,7 @@
 // today have the oldest passes tomorrow, and then start first.
 
 /** The latest pass of a suite. `time` is in ISO 8601 format, and `minutes` is the duration. */
-export interface Pass {
+interface Pass {
   readonly time: string;
   readonly commit: string;
   readonly minutes: number;
