@@ -1,5 +1,5 @@
 /*
- * The command line of the deterministic mirror simulator (`npm run test:sim`). See README.md for an
+ * The command line of the deterministic mirror simulator (`npm run soak -- sim`). See README.md for an
  * overview and `USAGE` for the options.
  *
  * A seed selects one reproducible run from a family of scenarios, called a kind. A mutant is a

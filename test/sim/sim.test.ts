@@ -1,8 +1,8 @@
 // The simulator tests of `npm test`. They run the mirror on simulated disks with every seed that
 // once exposed a bug, and with the first fiftieth of the seeds of each kind (family) of
 // scenarios. A seed selects one reproducible run, which passes if none of the simulator's invariant
-// checks fails. CI also runs many more seeds (swarm.test.ts), the exhaustive scenarios and the
-// injected bugs; see README.md.
+// checks fails. CI also runs many more seeds and the exhaustive scenarios
+// (test/integration/sim); see README.md.
 import { genClientOptions } from './clients/options.ts';
 import { collectFailures, KIND_NAMES, SCENARIO_KINDS, type KindName } from './runner/kinds.ts';
 import { REGRESSIONS } from './runner/regressions.ts';

@@ -17,7 +17,7 @@ const toConsole: Trace = (line) => {
 
 /** Returns the shell command that runs this seed again. */
 function formatReplayCommand(kind: KindName, seed: number): string {
-  return `npm run test:sim -- --kind ${kind} --seed ${seed}`;
+  return `npm run soak -- sim --kind ${kind} --seed ${seed}`;
 }
 
 /**

@@ -58,7 +58,7 @@ export interface ScenarioKind {
   /** The relative frequency of this kind in `--kind mix`. 0 excludes the kind. */
   readonly weight: number;
   /**
-   * `npm run test:long` runs the seeds from 1 to this number. CI runs a sample of them
+   * `npm run soak -- long` runs the seeds from 1 to this number. CI runs a sample of them
    * (swarm.test.ts), and `npm test` runs the first fiftieth.
    */
   readonly seeds: number;

@@ -1,5 +1,5 @@
 /*
- * The command line of the NBD fuzzer (`npm run test:fuzz`). README.md lists the properties that it
+ * The command line of the NBD fuzzer (`npm run soak -- fuzz`). README.md lists the properties that it
  * checks.
  */
 
@@ -10,9 +10,9 @@ import { FUZZ_TARGETS, runFuzzSeed, type FuzzTarget } from './targets.ts';
 import { FuzzStats } from './finding.ts';
 import { runFuzzMutants } from './mutants.ts';
 
-const USAGE = `usage: npm run test:fuzz -- [--end server|client|both] [--seed N] [--bytes B]   seeds from N on, until each target has received B bytes
-       npm run test:fuzz -- --mutants                                              list the injected bugs and the seed that detects each
-example: npm run test:fuzz -- --seed 1 --bytes 24M`;
+const USAGE = `usage: npm run soak -- fuzz [--end server|client|both] [--seed N] [--bytes B]   seeds from N on, until each target has received B bytes
+       npm run soak -- fuzz --mutants                                              list the injected bugs and the seed that detects each
+example: npm run soak -- fuzz --seed 1 --bytes 24M`;
 
 /**
  * Runs seeds from `firstSeed` on until the target (the NBD server or client) has received `bytes`

@@ -1,12 +1,12 @@
 /**
- * `npm run test:conformance` checks NBD servers against the specification and prints a Markdown
+ * This program checks NBD servers against the specification and prints a Markdown
  * table. It exits with 1 if a server violates a MUST rule, and with 2 for a usage error.
  */
 import { runChecks, formatResultTable, type CheckResult } from './run.ts';
 
-const USAGE = `usage: npm run test:conformance -- [LABEL=]URI...
+const USAGE = `usage: node dist/test/support/nbd-conformance/main.js [LABEL=]URI...
 Checks NBD servers against proto.md. Each export must be at least 64 MiB, and its data is overwritten.
-example: npm run test:conformance -- nbdkit=nbd://localhost:10809/ dmiod="nbd+unix:///data?socket=/run/dmiod/nbd.sock"
+example: node dist/test/support/nbd-conformance/main.js nbdkit=nbd://localhost:10809/ dmiod="nbd+unix:///data?socket=/run/dmiod/nbd.sock"
 `;
 
 const columns = new Map<string, readonly CheckResult[]>();

@@ -1,4 +1,4 @@
-// The entry point of `npm run test:cluster` (see README.md for the options). It sets up two
+// The entry point of `npm run soak -- cluster-faults` (see README.md). It sets up two
 // simulated hosts under Pacemaker, injects one fault per round, and prints statistics of the
 // outages. An outage is the time from a fault to the next acknowledged write. At the first failed
 // round, the run stops, exits with 1 and keeps its directory for inspection.

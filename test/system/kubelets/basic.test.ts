@@ -1,4 +1,4 @@
-// The life of a volume, and a failover. CI runs these scenarios, which share a cluster to save time.
+// The life of a volume, and a failover. These scenarios share a cluster to save time.
 import { listFiles, listTraces, readDriverLog } from './checks.ts';
 import { Cluster, listLegNodes, NODES } from './cluster.ts';
 import { Writer } from './writer.ts';

@@ -1,4 +1,4 @@
-// The long scenarios of `dmio move`, which `npm run test:move` runs.
+// The long scenarios of `dmio move`, which `npm run soak -- move` runs.
 import { randomInt } from 'node:crypto';
 import { lstatSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
