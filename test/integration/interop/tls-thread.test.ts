@@ -86,7 +86,7 @@ it('runs TLS on a separate thread from the one that serves a plaintext device', 
   const tls = `[tls]\nmode = "selective"\ncertificates = "${server}"\n`;
   const devices = ['plain', 'secret'].map((name) => `[device.${name}]\nlinear = "${name}.img"\n`);
   writeFileSync(join(sandbox.dir, 'dmiod.toml'), [tls, ...devices].join('\n'));
-  const daemon = await startDaemon(sandbox.dir, '--config', 'dmiod.toml');
+  const daemon = await startDaemon(sandbox.dir, '--config', 'dmiod.toml', '--engine', 'uring');
 
   const plain = await measureThreadTicks(daemon.pid, sandbox.exportUri('plain'));
   const uri = `nbds+unix://localhost/secret?socket=${sandbox.path('nbd.sock')}&tls-certificates=${alice}`;
