@@ -194,6 +194,11 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
   'native-sums': {
     '239': 'S3: a second leg gets a zeroed checksum area although the first has checksums already',
   },
+  snapshots: {
+    '81235138':
+      'rollback: the model itself requires an unflushed write beyond the end of the snapshot to ' +
+      'survive a power cut during the rollback',
+  },
   'stuck-clients': {
     '25':
       'liveness: a READ of more than half the arena times out, and then waits forever for ' +

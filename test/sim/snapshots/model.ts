@@ -68,6 +68,8 @@ export class SnapshotModel {
   hasStoreFaults = false;
   /** True once a damaged table has cost chunks, whose later zeros may then take a slot. */
   hasLostChunks = false;
+  /** The size of the snapshot that `rolledBack` restores. */
+  private rollbackSectors = 0;
   /** What a power cut may leave of the origin. */
   private afterPowerCut = new Content();
   /** Earlier states of the origin that may also include every write started since. Oldest first. */
@@ -99,15 +101,25 @@ export class SnapshotModel {
 
   crash(isPowerCut: boolean): void {
     this.recordings = [];
-    if (isPowerCut) this.origin = new Content(this.afterPowerCut);
+    if (!isPowerCut) return;
+    this.origin = new Content(this.afterPowerCut);
+    // A rollback does not rewrite the sectors beyond the snapshot's end, so they can lose unflushed
+    // writes until it completes. The restored sectors must still equal the snapshot.
+    if (this.rolledBack !== null) this.rolledBack = this.addOriginTail(this.rolledBack);
   }
 
   /** Announces a rollback. Sectors beyond the snapshot's end keep their content. */
   beginRollback({ id, sectors }: Checkpoint): void {
-    const result = new Content(this.getContent(id));
+    this.rollbackSectors = sectors;
+    this.rolledBack = this.addOriginTail(this.getContent(id));
+  }
+
+  /** Returns a copy of `restored` that has the origin's content beyond the snapshot's end. */
+  private addOriginTail(restored: Content): Content {
+    const result = new Content(restored);
     for (const [sector, tags] of this.origin.tags)
-      if (sector >= sectors) result.tags.set(sector, tags);
-    this.rolledBack = result;
+      if (sector >= this.rollbackSectors) result.tags.set(sector, tags);
+    return result;
   }
 
   /** Records that the announced rollback has durably happened. */
