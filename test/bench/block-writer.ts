@@ -1,5 +1,5 @@
-// The load generator for what fio cannot measure. It writes exactly the given blocks and reports
-// when each write was in flight, and it times a write together with the FLUSH that follows.
+// The load generator for what fio cannot measure. It writes exactly the given blocks, and it times a
+// write together with the FLUSH that follows.
 import { randomFillSync } from 'node:crypto';
 
 import { COMMAND } from '../../core/nbd/proto.ts';
@@ -12,12 +12,6 @@ export const DEPTH = 32;
 
 const PAYLOAD = randomFillSync(Buffer.alloc(BLOCK_BYTES));
 
-/** The times of one write, from `performance.now()`. */
-interface TimedWrite {
-  readonly sentMs: number;
-  readonly completedMs: number;
-}
-
 /** Returns the first `count` multiples of `strideBytes`, starting with 0, in random order. */
 export function shuffleOffsets(count: number, strideBytes: number): number[] {
   return Array.from({ length: count }, (_, i) => ({ offset: i * strideBytes, key: Math.random() }))
@@ -27,40 +21,31 @@ export function shuffleOffsets(count: number, strideBytes: number): number[] {
 
 /**
  * Writes one block at each of the byte offsets, over a new connection to the Unix socket `path`.
- * Returns the writes in the order of their completion.
+ * Returns the writes per second.
  * @throws Error if a write fails.
  */
 export async function writeBlocks(
   path: string,
   exportName: string,
-  offsets: Iterator<number>,
-): Promise<TimedWrite[]> {
+  offsets: readonly number[],
+): Promise<number> {
   const client = await RawClient.open({ kind: 'unix', path }, exportName);
-  /** The send time of each write, indexed by its cookie. */
-  const sentTimesMs: number[] = [];
-  const writes: TimedWrite[] = [];
-  const sendNext = (): void => {
-    const next = offsets.next();
-    if (next.done === true) return;
-    const cookie = sentTimesMs.push(performance.now()) - 1;
-    const request = { type: COMMAND.WRITE, cookie, offset: next.value, length: BLOCK_BYTES };
+  const sendWrite = (cookie: number): void => {
+    const offset = offsets[cookie];
+    if (offset === undefined) return;
+    const request = { type: COMMAND.WRITE, cookie, offset, length: BLOCK_BYTES };
     client.send(Buffer.concat([encodeRequest(request), PAYLOAD]));
   };
-  for (let i = 0; i < DEPTH; i += 1) sendNext();
-  while (writes.length < sentTimesMs.length) {
-    const { error, cookieLow } = await client.readReply();
+  const startMs = performance.now();
+  for (let i = 0; i < DEPTH; i += 1) sendWrite(i);
+  for (let completed = 0; completed < offsets.length; completed += 1) {
+    const { error } = await client.readReply();
     if (error !== 0) throw new Error(`a write to ${path} failed with error ${error}`);
-    writes.push({ sentMs: sentTimesMs[cookieLow] ?? NaN, completedMs: performance.now() });
-    sendNext();
+    sendWrite(DEPTH + completed);
   }
+  const elapsedMs = performance.now() - startMs;
   client.socket.end(encodeRequest({ type: COMMAND.DISC }));
-  return writes;
-}
-
-/** Returns the writes per second of a result of `writeBlocks`. */
-export function computeWriteRate(writes: readonly TimedWrite[]): number {
-  const elapsedMs = (writes.at(-1)?.completedMs ?? NaN) - (writes[0]?.sentMs ?? NaN);
-  return (1000 * writes.length) / elapsedMs;
+  return (1000 * offsets.length) / elapsedMs;
 }
 
 /** Returns the byte offset of a random block in the first `sizeBytes` of a device. */

@@ -1,24 +1,43 @@
 // Builds the fio command line for a benchmark load, and parses fio's JSON report.
 import * as z from 'zod';
 
-import { isReadOnly } from './matrix.ts';
-import type { Load, LoadResult } from './types.ts';
+/** The I/O that fio generates. */
+export interface Load {
+  readonly pattern: 'randread' | 'randwrite' | 'randrw' | 'read' | 'write';
+  readonly blockBytes: number;
+  /** The requests in flight on all connections together. */
+  readonly depth: number;
+  /** If set, each connection sends a FLUSH after this many writes. */
+  readonly flushEvery?: number;
+  /**
+   * If set, a connection ends early once it has transferred this much, and does not repeat the
+   * offsets of earlier runs.
+   */
+  readonly maxBytes?: number;
+  /** If set, fio applies the load for this long before it starts to measure. */
+  readonly rampSeconds?: number;
+}
 
-/** The number of writes between two FLUSH requests, for loads whose `sync` is `flush`. */
-const FLUSH_EVERY = 32;
+/** The NBD export that fio accesses. */
+interface FioTarget {
+  readonly uri: string;
+  readonly sizeBytes: number;
+  readonly connections: number;
+}
 
-/**
- * Returns the command that runs `load` for `seconds` on the first `sizeBytes` of the NBD export at
- * `uri`, with one fio job per connection and a combined JSON report. A `sync` value of `fua` is
- * ignored, because fio cannot send FUA.
- */
-export function buildFioArgs(
-  load: Load,
-  uri: string,
-  sizeBytes: number,
-  seconds: number,
-): readonly string[] {
-  const { pattern, blockBytes, depth, connections, sync, maxBytes, rampSeconds = 0 } = load;
+/** What fio reports about one run, over all of its connections. */
+export interface LoadResult {
+  readonly requests: number;
+  readonly bytes: number;
+  readonly seconds: number;
+  readonly p50Us: number;
+  readonly p99Us: number;
+}
+
+/** Returns the command that runs `load` for `seconds`, with one fio job per connection. */
+export function buildFioArgs(load: Load, target: FioTarget, seconds: number): readonly string[] {
+  const { pattern, blockBytes, depth, flushEvery, maxBytes, rampSeconds = 0 } = load;
+  const { uri, sizeBytes, connections } = target;
   // Each sequential job gets its own part of the device. Random jobs share the whole device.
   const isSequential = pattern === 'read' || pattern === 'write';
   const bytesPerJob = isSequential ? roundDown(sizeBytes / connections, blockBytes) : sizeBytes;
@@ -32,7 +51,7 @@ export function buildFioArgs(
     `--uri=${uri}`,
     `--rw=${pattern}`,
     `--bs=${blockBytes}`,
-    `--iodepth=${depth}`,
+    `--iodepth=${Math.ceil(depth / connections)}`,
     `--numjobs=${connections}`,
     `--size=${bytesPerJob}`,
     ...(isSequential && connections > 1 ? [`--offset_increment=${bytesPerJob}`] : []),
@@ -44,9 +63,8 @@ export function buildFioArgs(
     '--unified_rw_reporting=mixed',
     '--lat_percentiles=1',
     '--clat_percentiles=0',
-    '--percentile_list=50:99:99.9',
-    ...(sync === 'flush' && !isReadOnly(pattern) ? [`--fsync=${FLUSH_EVERY}`] : []),
-    ...(sync === 'commit' ? ['--fsync=1'] : []),
+    '--percentile_list=50:99',
+    ...(flushEvery === undefined ? [] : [`--fsync=${flushEvery}`]),
     '--output-format=json',
   ];
 }
@@ -68,7 +86,6 @@ const reportSchema = z.object({
           percentile: z.object({
             '50.000000': nanoseconds,
             '99.000000': nanoseconds,
-            '99.900000': nanoseconds,
           }),
         }),
       }),
@@ -78,8 +95,7 @@ const reportSchema = z.object({
 
 /**
  * Parses fio's output, ignoring any messages before and after the JSON. Reads and writes are
- * counted together, and latencies are converted to microseconds. `unevenness` (the imbalance
- * between connections) is null, because the report combines all connections.
+ * counted together, and latencies are converted to microseconds.
  * @throws if the text contains no valid report, or if the job failed.
  */
 export function parseFioReport(text: string): LoadResult {
@@ -92,7 +108,5 @@ export function parseFioReport(text: string): LoadResult {
     seconds: mixed.runtime / 1000,
     p50Us: percentile['50.000000'] / 1000,
     p99Us: percentile['99.000000'] / 1000,
-    p999Us: percentile['99.900000'] / 1000,
-    unevenness: null,
   };
 }

@@ -1,229 +1,231 @@
-// The entry point of `npm run bench`, which compares dmiod with other NBD servers. Measures the
-// rows of the throughput table (matrix.ts) and of the cost table (costs.ts), then prints the report
-// and optionally saves it as JSON. README.md in this directory explains the method.
-//
-// A throughput row is one workload and setup. A cost row compares configurations on one metric,
-// such as memory use. A candidate is a server or configuration that is measured on a row. A trial
-// measures one candidate once, a round is one trial of every candidate, and a cell holds all
-// results of one candidate on one row.
-import { writeFileSync } from 'node:fs';
+// The entry point of `npm run bench`. README.md in this directory describes its use.
+import { existsSync, readFileSync, writeFileSync } from 'node:fs';
+import { loadavg } from 'node:os';
+import { resolve } from 'node:path';
+import { isDeepStrictEqual } from 'node:util';
+import { Argument, Command, Option } from 'commander';
 
-import type { Requirement } from '../support/requirements.ts';
-import { runComparison } from './comparison.ts';
-import { buildCostRows } from './costs.ts';
-import type { CostRow } from './costs.ts';
-import { makeAbCandidates } from './ab-comparison.ts';
-import { LegFiles } from './leg-files.ts';
-import { collectMachineInfo, readServerVersion } from './machine.ts';
-import { filterByName, buildRows } from './matrix.ts';
-import { ensureBenchTools, BENCH_REQUIREMENTS } from './requirements.ts';
-import { parseOptions, USAGE } from './options.ts';
-import type { Options } from './options.ts';
-import { renderReport } from './report.ts';
-import type { MeasuredCost, MeasuredRow, Report } from './report.ts';
-import { EXIT_INTERRUPTED, withRunContext, type RunContext } from './run-context.ts';
-import { startServer } from './running-server.ts';
-import { BASELINE_ID } from './servers.ts';
-import type { BenchServer } from './servers.ts';
-import { runTrial } from './trial.ts';
-import type { BenchContext } from './trial.ts';
-import type { Candidate, Row } from './types.ts';
+import { parseCountOption, parseSizeOption } from '../../cli/context.ts';
+import { ensureRequirements } from '../support/requirements.ts';
+import { PEERS } from './candidates.ts';
+import { renderChart } from './chart.ts';
+import { compareBuilds, renderBuildComparison } from './compare-builds.ts';
+import { describeCommit, describeEnvironment } from './environment.ts';
+import { formatError } from './format.ts';
+import { measureGuest } from './guest/measure.ts';
+import { renderGuestBlocks, writeGuestResults } from './guest/results.ts';
+import { measureManyMirrors } from './many.ts';
+import { measureMoves } from './move.ts';
+import { PUBLISHED, readResults, SECTION_IDS, writeResults } from './results.ts';
+import type { Results, SectionId } from './results.ts';
+import { withRunContext } from './run-context.ts';
+import { SECTIONS, type SectionContext } from './sections.ts';
+import { renderSection, updateTables } from './tables.ts';
+import { RANDOM_READ, RANDOM_WRITE, SEQUENTIAL_READ, SEQUENTIAL_WRITE } from './workloads.ts';
 
-const CLIENT_REQUIREMENTS: readonly Requirement[] = [
-  BENCH_REQUIREMENTS.fio,
-  {
-    command: 'taskset',
-    debianPackage: 'util-linux',
-    reason: 'pins the server and the client to CPUs',
-  },
-  BENCH_REQUIREMENTS.dd,
+const MIB = 2 ** 20;
+const SIZE_UNIT_BYTES = 4 * MIB;
+const DEFAULT_ROUNDS = 3;
+const DEFAULT_AB_ROUNDS = 12;
+/** The workloads of the section `peers` that run if the user names no section. */
+const SHORT_WORKLOADS = [SEQUENTIAL_READ, SEQUENTIAL_WRITE, RANDOM_READ, RANDOM_WRITE];
+
+const REQUIREMENTS = [
+  { command: 'fio', debianPackage: 'fio', reason: 'generates the load' },
+  ...PEERS.flatMap(({ server }) => server.requirement ?? []),
 ];
-/**
- * The overhead of a trial (start, warmup, stop and writeback). Used only to estimate the total
- * duration.
- */
-const TRIAL_EXTRA_SECONDS = 4;
 
-function logProgress(text: string): void {
-  console.error(text);
+/**
+ * The benchmarks that need more than a server and a client, and therefore print their own results.
+ * They run only if the user names them.
+ */
+const SCENARIOS = {
+  many: () => withRunContext(options.dir, (run) => measureManyMirrors(run, options.mirrors)),
+  move: () => withRunContext(options.dir, (run) => measureMoves(run, rounds)),
+  guest: async () => {
+    const results = await measureGuest(rounds);
+    for (const [name, text] of renderGuestBlocks(results)) console.log(`\n${name}\n\n${text}`);
+    if (options.publish) writeGuestResults(results);
+  },
+  kubernetes: async () => {
+    // The Kubernetes client is slow to load, so only this scenario imports it.
+    const { measureKubernetes } = await import('../kubernetes/cluster/bench.ts');
+    await measureKubernetes(rounds);
+  },
+};
+
+const command = new Command('npm run bench --')
+  .addArgument(
+    new Argument('[NAME...]', 'what to measure (default: a short part of peers)').choices([
+      ...SECTION_IDS,
+      ...Object.keys(SCENARIOS),
+    ]),
+  )
+  .option(
+    '--rounds <COUNT>',
+    `trials per server and workload (default: ${DEFAULT_ROUNDS}, or ${DEFAULT_AB_ROUNDS} with --before)`,
+    parseCountOption,
+  )
+  .option('--seconds <SECONDS>', 'measured time of each trial', Number, 1)
+  .option('--size <SIZE>', 'size of the devices', parseSizeOption, 256 * MIB)
+  .option('--dir <DIRECTORY>', 'directory for the legs, on a real disk (default: ./var)')
+  .option(
+    '--mirrors <LIST>',
+    'for many: the numbers of mirrors',
+    (text) => text.split(',').map(parseCountOption),
+    [20, 100, 500],
+  )
+  .addOption(
+    new Option('--workloads <LIST>', 'for peers, direct and options: run only these workloads')
+      .argParser((text) => text.split(','))
+      .conflicts(['publish', 'json']),
+  )
+  .addOption(
+    new Option('--before <DIST>', 'compare this build with the build in DIST').conflicts([
+      'publish',
+      'json',
+    ]),
+  )
+  .addOption(new Option('--json <FILE>', 'store the results in FILE').conflicts('publish'))
+  .option('--publish', 'store the results in docs/, and update the page (default: all sections)')
+  .option('--render', 'measure nothing, and update the page from the results in docs/')
+  .parse();
+const options = command.opts<{
+  rounds?: number;
+  seconds: number;
+  size: number;
+  dir?: string;
+  mirrors: readonly number[];
+  workloads?: readonly string[];
+  before?: string;
+  json?: string;
+  publish?: true;
+  render?: true;
+}>();
+const names = command.args;
+const rounds =
+  options.rounds ?? (options.before === undefined ? DEFAULT_ROUNDS : DEFAULT_AB_ROUNDS);
+const resultsPath = options.publish ? PUBLISHED.results : options.json;
+
+/** Returns the sections to measure, and the workloads to which they are limited, if any. */
+function selectSections(): { ids: readonly SectionId[]; only: SectionContext['only'] } {
+  const only = options.workloads;
+  if (names.length > 0) return { ids: SECTION_IDS.filter((id) => names.includes(id)), only };
+  if (resultsPath !== undefined) return { ids: SECTION_IDS, only };
+  return { ids: ['peers'], only: only ?? SHORT_WORKLOADS.map(({ id }) => id) };
 }
 
 /**
- * Installs missing tools if possible, runs the benchmark in temporary directories, prints the
- * report and writes the `--json` file. Always stops the child processes and deletes the
- * directories.
- *
- * Returns the exit code: 1 if tools are missing, EXIT_INTERRUPTED after SIGINT or SIGTERM (the
- * partial results are still reported), and otherwise 0, even if trials failed.
- * @throws Error if the directory for the legs is on tmpfs.
+ * Returns the results to which this run adds the sections `ids`. They contain the other sections
+ * that are stored in `path`.
+ * @throws Error if those sections come from a different environment.
  */
-async function main(options: Options): Promise<number> {
-  const needed = options.servers
-    .map(({ requirement }) => requirement)
-    .filter((requirement) => requirement !== null);
-  if (!ensureBenchTools([...CLIENT_REQUIREMENTS, ...needed])) return 1;
-
-  return withRunContext(options.dir, async (context) => {
-    const report = await measure(options, context);
-    console.log(renderReport(report));
-    if (options.json !== undefined) {
-      writeFileSync(options.json, `${JSON.stringify(report, null, 1)}\n`);
-    }
-    return context.signal.aborted ? EXIT_INTERRUPTED : 0;
-  });
+async function prepareResults(
+  context: SectionContext,
+  path: string,
+  ids: readonly SectionId[],
+): Promise<Results> {
+  const environment = await describeEnvironment(context);
+  if (ids.length === SECTION_IDS.length || !existsSync(path)) return { environment, sections: {} };
+  const stored = readResults(path);
+  if (!isDeepStrictEqual(stored.environment, environment))
+    throw new Error(
+      `${path} comes from another machine or other program versions. Name no section to measure all of them, or use --json to write another file`,
+    );
+  const kept = Object.entries(stored.sections).filter(([id]) => !ids.includes(id as SectionId));
+  return { environment, sections: Object.fromEntries(kept) };
 }
 
 /**
- * Finds out which servers can start, measures both tables with them, and returns the report. After
- * an interrupt, the report is partial and `isComplete` is false.
+ * Measures and prints the sections, and stores the results after each one if the user asked for
+ * that. If a section fails, none of its measurements are stored, and the other sections still run.
+ * @throws Error at the end if a section failed or was interrupted.
  */
-async function measure(options: Options, context: RunContext): Promise<Report> {
-  const { processes, data, sockets, signal } = context;
-  const { rounds, seconds, warmSeconds, sizeBytes } = options;
-  const machine = collectMachineInfo(data);
-  const legs = new LegFiles(data, sizeBytes);
-  const { cpus } = machine;
-  const bench = { processes, legs, dir: sockets, rounds, seconds, warmSeconds, cpus, signal };
-  const { servers, versions, absent } = await probeServers(bench, options.servers);
-  const rows = await measureRows(bench, options, servers);
-  const costs = await measureCosts(bench, options, servers);
-  return {
-    machine,
-    versions,
-    absent,
-    columns: servers.map(({ id, isOurs, isLimit = false }) => ({ id, isOurs, isLimit })),
-    rounds,
-    seconds,
-    sizeBytes,
-    isComplete: !signal.aborted,
-    rows,
-    costs,
-  };
-}
-
-interface ServerProbe {
-  readonly servers: readonly BenchServer[];
-  readonly versions: Readonly<Record<string, string>>;
-  /** The error message of each server that failed to start or stop, by server ID. */
-  readonly absent: Readonly<Record<string, string>>;
-}
-
-/**
- * Starts and stops each server once to find out which ones work here, and reads their versions. An
- * unavailable server then gets one line in the report and on stderr, instead of a failure in every
- * row.
- */
-async function probeServers(
-  bench: BenchContext,
-  wanted: readonly BenchServer[],
-): Promise<ServerProbe> {
-  const servers: BenchServer[] = [];
-  const versions: Record<string, string> = {};
-  const absent: Record<string, string> = {};
-  const { processes, dir, legs: files } = bench;
-  for (const server of wanted) {
-    if (bench.signal.aborted) break;
-    const legs = await files.getFiles(server.files, server.id === 'qemu-quorum' ? 2 : 1);
-    const { sizeBytes } = files;
+async function measureSections(context: SectionContext, ids: readonly SectionId[]): Promise<void> {
+  const { seconds, sizeBytes, signal } = context;
+  const [loadAverage = NaN] = loadavg();
+  const settings = { commit: describeCommit(), rounds, seconds, sizeBytes, loadAverage };
+  const file =
+    resultsPath === undefined
+      ? null
+      : { path: resultsPath, results: await prepareResults(context, resultsPath, ids) };
+  const missing = new Set(ids);
+  for (const id of ids) {
+    if (signal.aborted) break;
+    console.error(`section ${id}`);
+    const start = new Date();
     try {
-      const serverOptions = { processes, server, legs, sizeBytes, dir };
-      const running = await startServer({ ...serverOptions, transport: 'unix', cpu: null });
-      await running.stop();
-      servers.push(server);
-      versions[server.id] = await readServerVersion(processes, server);
+      const workloads = await SECTIONS[id](context);
+      const durationSeconds = Math.round((Date.now() - start.getTime()) / 1000);
+      const section = { date: start.toISOString(), ...settings, durationSeconds, workloads };
+      console.log(`\n${renderSection({ sections: { [id]: section } }, id)}\n`);
+      if (file !== null) {
+        const sections = { ...file.results.sections, [id]: section };
+        writeResults(file.path, { ...file.results, sections });
+        file.results.sections = sections;
+      }
+      missing.delete(id);
     } catch (error) {
-      absent[server.id] = error instanceof Error ? error.message : String(error);
-      logProgress(`${server.id} is skipped: ${absent[server.id] ?? ''}`);
+      console.error(`section ${id} failed: ${formatError(error)}`);
     }
   }
-  return { servers, versions, absent };
+  if (missing.size > 0)
+    throw new Error(`the run is incomplete. Repeat it for: ${[...missing].join(' ')}`);
 }
 
-/**
- * Measures the throughput rows that the options select, until done or interrupted. Prints a time
- * estimate and the progress on stderr.
- */
-async function measureRows(
-  bench: BenchContext,
-  options: Options,
-  servers: readonly BenchServer[],
-): Promise<readonly MeasuredRow[]> {
-  const rows = filterByName(buildRows(options.matrix), options.only);
-  const cellCount = rows.reduce(
-    (sum, row) => sum + servers.filter((s) => s.supports(row)).length,
-    0,
-  );
-  const minutes = (cellCount * bench.rounds * (bench.seconds + TRIAL_EXTRA_SECONDS)) / 60;
-  logProgress(`${rows.length} rows, ${cellCount} cells, about ${Math.ceil(minutes)} minutes`);
-
-  const measured: MeasuredRow[] = [];
-  for (const row of rows) {
-    if (bench.signal.aborted) break;
-    const candidates = makeCandidates(bench, servers, row);
-    const outcome = await runComparison(row.name, candidates, bench.rounds, bench.signal);
-    measured.push({ row, outcome });
-    logProgress(`  ${measured.length}/${rows.length} ${row.name}`);
+async function compareSections(
+  context: SectionContext,
+  ids: readonly SectionId[],
+  dist: string,
+): Promise<void> {
+  for (const id of ids) {
+    console.error(`section ${id}`);
+    console.log(`\n${renderBuildComparison(await compareBuilds(context, SECTIONS[id], dist))}\n`);
   }
-  return measured;
 }
 
-/**
- * Returns the servers that support `row` as candidates. In A/B mode, where `servers` is dmiod
- * followed by a baseline build or configuration of dmiod, returns two candidates that are measured
- * together in alternating time slices.
- */
-function makeCandidates(
-  bench: BenchContext,
-  servers: readonly BenchServer[],
-  row: Row,
-): readonly Candidate[] {
-  const [current, baseline] = servers;
-  if (current !== undefined && baseline?.id === BASELINE_ID)
-    return makeAbCandidates(bench, [current, baseline], row);
-  return servers
-    .filter((server) => server.supports(row))
-    .map((server) => ({ label: server.id, runTrial: () => runTrial(bench, server, row) }));
-}
-
-/** Measures the selected cost rows until done or interrupted, and prints the progress on stderr. */
-async function measureCosts(
-  bench: BenchContext,
-  options: Options,
-  servers: readonly BenchServer[],
-): Promise<readonly MeasuredCost[]> {
-  const costs = selectCostRows(options, servers);
-  logProgress(`${costs.length} cost rows`);
-
-  const measured: MeasuredCost[] = [];
-  for (const { name, metric, baseline, candidates } of costs) {
-    if (bench.signal.aborted) break;
-    const outcome = await runComparison(name, candidates(bench), bench.rounds, bench.signal);
-    measured.push({ cost: { name, metric, baseline }, outcome });
-    logProgress(`  ${measured.length}/${costs.length} ${name}`);
+async function measure(): Promise<void> {
+  const { seconds, size: sizeBytes, before } = options;
+  const { ids, only } = selectSections();
+  if (ids.length > 0) {
+    const wording = { subject: 'The benchmark needs', retryHint: 'run the benchmark again' };
+    if (!ensureRequirements(REQUIREMENTS, wording)) process.exit(1);
+    await withRunContext(options.dir, (run) => {
+      const context = { ...run, rounds, seconds, sizeBytes, only };
+      return before === undefined
+        ? measureSections(context, ids)
+        : compareSections(context, ids, resolve(before));
+    });
   }
-  return measured;
+  for (const [name, run] of Object.entries(SCENARIOS)) if (names.includes(name)) await run();
 }
 
-/** Returns the cost rows that `--quick` and `--only` select. */
-function selectCostRows(options: Options, servers: readonly BenchServer[]): readonly CostRow[] {
-  const rows = buildCostRows(servers).filter(
-    ({ isQuick }) => options.matrix !== 'quick' || isQuick,
-  );
-  return filterByName(rows, options.only);
+function render(): void {
+  const results = readResults(PUBLISHED.results);
+  const page = updateTables(readFileSync(PUBLISHED.page, 'utf8'), results);
+  writeFileSync(PUBLISHED.chart, renderChart(results));
+  writeFileSync(PUBLISHED.page, page);
+  console.log(`updated ${PUBLISHED.page} and ${PUBLISHED.chart}`);
 }
 
+/** Exits with a usage error if an option is out of range or would be ignored. */
+function checkOptions(): void {
+  const { seconds, size, before, json, publish } = options;
+  if (rounds < 1 || !(seconds > 0)) command.error('--rounds and --seconds must be above 0');
+  if (size === 0 || size % SIZE_UNIT_BYTES !== 0) command.error('--size must be a multiple of 4M');
+  for (const name of names.filter((one) => one in SCENARIOS)) {
+    if ((before ?? json) !== undefined)
+      command.error(`${name} supports neither --before nor --json`);
+    if (publish && name !== 'guest')
+      command.error(`${name} does not support --publish. Copy its figures to the page manually`);
+  }
+}
+
+checkOptions();
 try {
-  const options = parseOptions(process.argv.slice(2));
-  if (options.help) console.log(USAGE);
-  else if (options.list) listRows(options);
-  else process.exitCode = await main(options);
+  if (!options.render) await measure();
+  if (options.render ?? options.publish) render();
 } catch (error) {
-  console.error(`bench: ${error instanceof Error ? error.message : String(error)}`);
-  process.exitCode = 1;
-}
-
-/** Prints the names of the selected throughput and cost rows, without measuring anything. */
-function listRows(options: Options): void {
-  const rows = filterByName(buildRows(options.matrix), options.only);
-  for (const { name } of [...rows, ...selectCostRows(options, options.servers)]) console.log(name);
+  console.error(`bench: ${formatError(error)}`);
+  process.exitCode ??= 1;
 }

@@ -1,29 +1,25 @@
-// `npm run bench:many -- [COUNT...]` measures what one mirror costs on a host that has many. Each
-// mirror has a local leg and a leg on one dmiod server, and both daemons use the default settings.
-// The default counts are 20, 100 and 500.
-//
-// The script prints a Markdown table, and fails if a step does not bring all mirrors in sync.
+// `npm run bench -- many` measures what one mirror costs on a host that has many. Each mirror has a
+// local leg and a leg on one dmiod server, and both daemons use the default settings.
 import { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
-import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ControlConnection } from '../../cli/client/connection.ts';
 import { getHealthyLegs } from '../../core/control/redundancy.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import { COMMAND } from '../../core/nbd/proto.ts';
-import { encodeRequest } from '../support/nbd/messages.ts';
-import { RawClient } from '../support/nbd/raw-client.ts';
 import { findFreePort } from '../support/process/nbd-servers.ts';
 import { DMIOD, TestProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
+import { writeBlocks } from './block-writer.ts';
+import { renderTable } from './format.ts';
 import { readCpuSeconds } from './proc.ts';
+import type { RunContext } from './run-context.ts';
+import { TIMEOUT_MS } from './subject.ts';
 
 const MIB = 2 ** 20;
 const MIRROR_BYTES = 16 * MIB;
 const EVENT_ROUNDS = 40;
 const IDLE_SECONDS = 15;
-const TIMEOUT_MS = 300_000;
 
 /** A daemon that can be restarted, with its control connection. */
 class BenchDaemon {
@@ -97,8 +93,8 @@ class Figures extends Map<string, number> {
 /** The two daemons of one run, and the figures that the run has measured. */
 class Run {
   readonly figures = new Figures();
-  readonly server: BenchDaemon;
-  readonly host: BenchDaemon;
+  private readonly server: BenchDaemon;
+  private readonly host: BenchDaemon;
   private readonly dir: string;
   private readonly port: number;
   private readonly names: readonly string[];
@@ -140,6 +136,10 @@ class Run {
     await server.stop();
   }
 
+  async kill(): Promise<void> {
+    await Promise.all([this.host.stop('SIGKILL'), this.server.stop('SIGKILL')]);
+  }
+
   private async measureCpuMs(action: () => Promise<unknown>): Promise<number> {
     const beforeMs = this.host.cpuMs;
     await action();
@@ -164,14 +164,6 @@ class Run {
     }
   }
 
-  private async write(name: string): Promise<void> {
-    const client = await RawClient.open({ kind: 'unix', path: join(this.dir, 'host.sock') }, name);
-    client.send(encodeRequest({ type: COMMAND.WRITE, length: 4096 }, new Uint8Array(4096).fill(1)));
-    const { error } = await client.readReply();
-    client.socket.destroy();
-    if (error !== 0) throw new Error(`a write to ${name} failed with error ${error}`);
-  }
-
   private async failAndReAdd(): Promise<void> {
     for (let round = 0; round < EVENT_ROUNDS; round += 1) {
       const name = this.names[round % this.names.length] ?? '';
@@ -188,7 +180,8 @@ class Run {
    */
   private async restartServer(failsLegs: boolean): Promise<number> {
     await this.server.stop('SIGKILL');
-    if (failsLegs) await Promise.all(this.names.map((name) => this.write(name)));
+    const socket = join(this.dir, 'host.sock');
+    if (failsLegs) await Promise.all(this.names.map((name) => writeBlocks(socket, name, [0])));
     await this.host.waitForAll((device) => !isHealthy(device));
     return measureSeconds(() =>
       Promise.all([this.server.start(), this.host.waitForAll(isHealthy)]),
@@ -196,22 +189,31 @@ class Run {
   }
 }
 
-const given = process.argv.slice(2).map(Number);
-const counts = given.length > 0 ? given : [20, 100, 500];
-const columns: ReadonlyMap<string, number>[] = [];
-for (const count of counts) {
-  const dir = mkdtempSync(join(tmpdir(), 'dmiod-many-'));
-  const run = new Run(dir, await findFreePort(), count);
-  try {
-    await run.measureAll();
-    columns.push(run.figures);
-  } finally {
-    await Promise.all([run.host.stop('SIGKILL'), run.server.stop('SIGKILL')]);
-    rmSync(dir, { recursive: true, force: true });
+/**
+ * Prints a table with one column for each number of mirrors.
+ * @throws Error if a step does not bring all mirrors in sync.
+ */
+export async function measureManyMirrors(
+  { data, signal }: RunContext,
+  counts: readonly number[],
+): Promise<void> {
+  const columns: Figures[] = [];
+  for (const count of counts) {
+    signal.throwIfAborted();
+    const dir = mkdtempSync(join(data, 'many-'));
+    const run = new Run(dir, await findFreePort(), count);
+    signal.addEventListener('abort', () => void run.kill());
+    try {
+      await run.measureAll();
+      columns.push(run.figures);
+    } finally {
+      await run.kill();
+      rmSync(dir, { recursive: true, force: true });
+    }
   }
+  const rows = [...(columns[0]?.keys() ?? [])].map((label) => [
+    label,
+    ...columns.map((column) => column.get(label)?.toFixed(1) ?? ''),
+  ]);
+  console.log(renderTable(['Mirrors', ...counts.map(String)], rows, 1));
 }
-console.log(`| Mirrors | ${counts.join(' | ')} |\n|---|${'--:|'.repeat(counts.length)}`);
-for (const label of columns[0]?.keys() ?? [])
-  console.log(
-    `| ${label} | ${columns.map((column) => column.get(label)?.toFixed(1)).join(' | ')} |`,
-  );

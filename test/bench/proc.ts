@@ -1,5 +1,4 @@
-// Reads the CPU time and peak memory of a benchmarked server from /proc. Descendants are included
-// because nbd-server forks a process for each connection.
+// Reads the CPU time and the peak memory of a process and its descendants from /proc.
 import { readdirSync, readFileSync } from 'node:fs';
 
 /**
@@ -9,8 +8,6 @@ const TICKS_PER_SECOND = 100;
 
 interface ProcessStat {
   readonly parent: number;
-  /** The state letter. Z (zombie) and X (dead) mean that the process has exited. */
-  readonly state: string;
   /** The process's user and system CPU time, in USER_HZ ticks. */
   readonly ownTicks: number;
   /** The CPU time of children that have exited and been reaped. */
@@ -25,7 +22,6 @@ export function parseStat(text: string): ProcessStat {
   const fields = text.slice(text.lastIndexOf(')') + 2).split(' ');
   const field = (index: number): number => Number(fields[index] ?? NaN);
   return {
-    state: fields[0] ?? '',
     parent: field(1),
     ownTicks: field(11) + field(12),
     reapedTicks: field(13) + field(14),
@@ -36,12 +32,6 @@ export function parseStat(text: string): ProcessStat {
 function readStat(pid: number): ProcessStat | null {
   const text = tryReadFile(`/proc/${pid}/stat`);
   return text === null ? null : parseStat(text);
-}
-
-/** Returns whether the process exists and has not exited. A zombie does not count as alive. */
-export function isAlive(pid: number): boolean {
-  const stat = readStat(pid);
-  return stat !== null && stat.state !== 'Z' && stat.state !== 'X';
 }
 
 /** Returns the PIDs of `root` and all its descendants. */

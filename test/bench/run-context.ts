@@ -1,14 +1,14 @@
 // Provides the temporary directories and the child processes of one benchmark run, and cleans them
 // up even if the user interrupts the run.
-import { mkdirSync, mkdtempSync, rmSync } from 'node:fs';
+import { mkdirSync, mkdtempSync, rmSync, statfsSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join, resolve } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
 import { ProcessGroup } from './child-processes.ts';
-import { isTmpfs } from './leg-files.ts';
 
-export const EXIT_INTERRUPTED = 130;
+const EXIT_INTERRUPTED = 130;
+const TMPFS_MAGIC = 0x01021994;
 
 export interface RunContext {
   readonly processes: ProcessGroup;
@@ -31,7 +31,7 @@ export async function withRunContext<T>(
 ): Promise<T> {
   const parent = resolve(dir ?? join(ROOT, 'var'));
   mkdirSync(parent, { recursive: true });
-  if (isTmpfs(parent))
+  if (statfsSync(parent).type === TMPFS_MAGIC)
     throw new Error(`${parent} is on tmpfs. Use --dir to select a directory on a real disk`);
   const data = mkdtempSync(join(parent, 'bench-'));
   const sockets = mkdtempSync(join(tmpdir(), 'dmio-b-'));
@@ -40,6 +40,7 @@ export async function withRunContext<T>(
   const onSignal = (): void => {
     if (interrupt.signal.aborted) return;
     console.error('interrupted: stopping the servers');
+    process.exitCode = EXIT_INTERRUPTED;
     interrupt.abort();
     void processes.stopAll();
   };

@@ -1,10 +1,4 @@
-// Statistics for the benchmark. A round measures every server once on the same workload. A cell
-// holds one server's samples, one per round, and counts as failed if any of its measurements
-// failed.
-//
-// The samples of a round are taken within about a minute. Ratios are therefore computed per round
-// before taking the median, so that a slowdown of the whole machine cancels out.
-import type { Cell, Metric } from './types.ts';
+// Statistics over the rounds of a benchmark.
 
 /**
  * Returns the median, or NaN for no values. For an even count, this is the mean of the middle two.
@@ -28,65 +22,23 @@ export function percentile(sorted: ArrayLike<number>, percent: number): number {
 }
 
 /**
- * Takes the number of completed requests of each connection, and returns the highest divided by the
- * lowest, so 1 is perfectly fair. Returns null for a single connection or no requests.
- * @throws Error if one connection completed no request while others did.
+ * Returns `values / baseline` for each round. Take the median of these ratios, and not the ratio of
+ * the medians, so that a round in which the whole machine was slow cancels out.
  */
-export function computeUnevenness(requests: readonly number[]): number | null {
-  if (requests.length < 2 || requests.every((count) => count === 0)) return null;
-  const min = Math.min(...requests);
-  if (min === 0) throw new Error('a connection got no answer while others did');
-  return Math.max(...requests) / min;
+export function divideRounds(values: readonly number[], baseline: readonly number[]): number[] {
+  return values.map((value, round) => value / (baseline[round] ?? NaN));
 }
 
 /**
- * Returns the median of a metric over all rounds, or null if the cell failed or did not measure the
- * metric.
+ * Returns the bounds of a 95% confidence interval for the median. They are the order statistics at
+ * n/2 ± 1.96 * sqrt(n)/2, from the binomial distribution.
+ *
+ * Returns null for fewer than six values. Even their whole range misses the median too often: five
+ * values all lie on one side of it with a probability of 2 / 2^5, or 6%.
  */
-export function cellMedian(cell: Cell, metric: Metric): number | null {
-  const values = cell.samples.map((sample) => sample[metric]).filter((value) => value !== null);
-  return cell.failure !== null || values.length === 0 ? null : median(values);
-}
-
-/**
- * Returns the median of the per-round ratios `cell / other`, or null if either cell failed or no
- * round has both values.
- */
-export function medianRatio(cell: Cell, other: Cell, metric: Metric): number | null {
-  const ratios = ratiosByRound(cell, other, metric);
-  return ratios.length === 0 ? null : median(ratios);
-}
-
-/** Returns `cell / other` for each round that has both values, or nothing if either cell failed. */
-function ratiosByRound(cell: Cell, other: Cell, metric: Metric): readonly number[] {
-  if (cell.failure !== null || other.failure !== null) return [];
-  return cell.samples.flatMap((sample) => {
-    const otherValue = other.samples.find(({ round }) => round === sample.round)?.[metric];
-    const value = sample[metric];
-    return value === null || otherValue === null || otherValue === undefined
-      ? []
-      : [value / otherValue];
-  });
-}
-
-/**
- * Returns the bounds of a 95% confidence interval for the median ratio, or an empty array if there
- * are no ratios. The bounds are the order statistics at n/2 ± 1.96 * sqrt(n)/2, from the binomial
- * distribution.
- */
-export function confidenceInterval(cell: Cell, other: Cell, metric: Metric): readonly number[] {
-  const sorted = [...ratiosByRound(cell, other, metric)].sort((a, b) => a - b);
-  const rank = Math.max(0, Math.floor(sorted.length / 2 - 0.98 * Math.sqrt(sorted.length)));
-  return sorted.length === 0 ? [] : [rank, sorted.length - 1 - rank].map((i) => sorted[i] ?? NaN);
-}
-
-/**
- * Returns the median ratio of `cell` to the best of `others`, for a metric where higher is better.
- * Cells for which `medianRatio` is null are ignored, and the result is null if none remains.
- */
-export function ratioToBest(cell: Cell, others: readonly Cell[], metric: Metric): number | null {
-  const ratios = others
-    .map((other) => medianRatio(cell, other, metric))
-    .filter((ratio) => ratio !== null);
-  return ratios.length === 0 ? null : Math.min(...ratios);
+export function computeConfidenceInterval(values: readonly number[]): readonly number[] | null {
+  if (values.length < 6) return null;
+  const sorted = values.toSorted((a, b) => a - b);
+  const rank = Math.floor(sorted.length / 2 - 0.98 * Math.sqrt(sorted.length));
+  return [sorted[rank] ?? NaN, sorted.at(-1 - rank) ?? NaN];
 }

@@ -1,4 +1,4 @@
-// Tests the limits and costs that matter on a host with hundreds of devices. `npm run bench:many`
+// Tests the limits and costs that matter on a host with hundreds of devices. `npm run bench -- many`
 // measures the real thing.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';

@@ -5,7 +5,7 @@ import { connect } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { readCpuSeconds } from '../bench/proc.ts';
-import { LoadConnection } from '../bench/client/connection.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import { startServe } from '../support/process/programs.ts';
 
@@ -25,20 +25,8 @@ const sandbox = new Sandbox();
 it('uses almost no CPU while clients are idle', async () => {
   const legs = ['a.img', 'b.img', '--create', '--size', '16M', '--assume-clean'];
   const serve = await startServe(sandbox.dir, '--mirror', ...legs, '--socket', 'nbd.sock');
-  // The first client is the benchmark's load generator, which completes the handshake and stays
-  // idle.
-  const load = { pattern: 'idle', blockBytes: 4096, depth: 1, connections: 1 } as const;
-  const connection = new LoadConnection(
-    {
-      load: { ...load, sync: 'none', client: 'own' },
-      address: { transport: 'unix', path: sandbox.path('nbd.sock'), port: 0 },
-      exportName: '',
-      sizeBytes: 2 ** 24,
-      seconds: 0,
-    },
-    0,
-  );
-  await connection.connect();
+  // The first client completes the handshake and stays idle.
+  const client = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, '');
   // A second client connects but never starts the handshake.
   const silent = connect({ path: sandbox.path('nbd.sock') });
   await sleep(WARM_UP_MS);
@@ -49,7 +37,6 @@ it('uses almost no CPU while clients are idle', async () => {
   expect(used).toBeLessThan((MEASURE_MS / 1000) * MAX_CPU_SHARE);
 
   silent.destroy();
-  connection.finish();
-  await connection.finished;
+  client.socket.destroy();
   expect(await serve.stop()).toBe(0);
 });

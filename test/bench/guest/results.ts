@@ -1,14 +1,13 @@
-// Defines docs/performance-guest.json, which `npm run bench:guest` writes, and generates its tables for
-// docs/performance.md. The file is separate from performance.json, because it comes from another
-// kernel and is measured at other times.
+// Defines docs/performance-guest.json, which `npm run bench -- --publish guest` writes, and
+// generates its tables for docs/performance.md. The file is separate from performance.json, because
+// it comes from another kernel and is measured at other times.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import * as z from 'zod';
 
 import { ROOT } from '../../support/root.ts';
-import { formatValue } from '../publish/figures.ts';
+import { formatMedianRatio, formatRounds, renderTable } from '../format.ts';
 import { median } from '../stats.ts';
-import { formatRatio, renderTable } from '../table.ts';
 import { STACKS, WORKLOADS } from './script.ts';
 
 const MIB = 2 ** 20;
@@ -62,7 +61,7 @@ function getSeries(
     const rounds = trials.filter((trial) => trial.workload === workload && trial.stack === id);
     if (rounds.length > 0) return rounds.map(getValue);
     throw new Error(
-      `${RESULTS_PATH} has no trial of ${workload} on ${id}. Run: npm run bench:guest`,
+      `${RESULTS_PATH} has no trial of ${workload} on ${id}. Run: npm run bench -- --publish guest`,
     );
   });
 }
@@ -73,14 +72,9 @@ function renderRates(results: GuestResults): string {
     const getRate = ({ bytes, requests, seconds }: Trial): number =>
       (isSequential ? bytes / MIB : requests) / seconds;
     const [own = [], ...others] = getSeries(results, id, getRate);
-    const cells = [own, ...others].map((values) => {
-      const spread = (Math.max(...values) - Math.min(...values)) / 2 / median(values);
-      return `${formatValue(median(values))} ±${Math.round(100 * spread)}%`;
-    });
-    const ratios = others.map((values) =>
-      median(values.map((value, i) => (own[i] ?? NaN) / value)),
-    );
-    return [title, isSequential ? 'MiB/s' : 'IOPS', ...cells, ...ratios.map(formatRatio)];
+    const cells = [own, ...others].map(formatRounds);
+    const ratios = others.map((values) => formatMedianRatio(own, values));
+    return [title, isSequential ? 'MiB/s' : 'IOPS', ...cells, ...ratios];
   });
   const labels = STACKS.map(({ label }) => label);
   return renderTable(['Workload', 'Unit', ...labels, 'dmiod / md', 'dmiod / LVM'], rows, 2);

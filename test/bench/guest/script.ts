@@ -1,4 +1,4 @@
-// Builds the shell script that `npm run bench:guest` runs in the guest.
+// Builds the shell script that `npm run bench -- guest` runs in the guest.
 //
 // Each storage stack has two disks of its own, so that the trials of the stacks can alternate. A trial
 // starts the device, runs a fixed number of requests, and stops the device. The disks' counters are

@@ -1,8 +1,7 @@
-// The entry point of `npm run bench:kubernetes [-- --rounds N]`. It measures failovers with
-// Kubernetes' default timeouts, and the idle cost of a node that runs the mirrors of 50 volumes.
+// `npm run bench -- kubernetes` measures failovers with Kubernetes' default timeouts, and the idle
+// cost of a node that runs the mirrors of 50 volumes.
 import { loadavg, uptime } from 'node:os';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { parseArgs } from 'node:util';
 
 import { type Cluster, NODES } from './cluster.ts';
 import { prepareImages } from './images.ts';
@@ -14,8 +13,6 @@ const VOLUME_COUNT = 50;
 const SETTLE_MS = 45_000;
 const IDLE_MS = 60_000;
 const PROCESSES = { dmiod: 'bin/dmiod.js', agent: 'dmiod-csi.js agent' };
-
-const { values } = parseArgs({ options: { rounds: { type: 'string', default: '3' } } });
 
 /** Cuts the power of the primary, and prints the time until the next acknowledged write. */
 async function measureFailover(cluster: Cluster, writer: Writer): Promise<void> {
@@ -79,13 +76,15 @@ async function measureIdleNode(cluster: Cluster): Promise<void> {
   );
 }
 
-await prepareImages({ hasGuest: false });
-const options = { nodeGraceSeconds: 50 };
-await withCluster(async (cluster) => {
-  const writer = new Writer(cluster, 'writer');
-  await writer.start();
-  for (let round = 0; round < Number(values.rounds); round++)
-    await measureFailover(cluster, writer);
-}, options);
-await withCluster(measureIdleNode, options);
-console.log(`load average of the last five minutes: ${loadavg()[1]?.toFixed(1)}`);
+/** Prints the times of `rounds` failovers, and then the idle cost. */
+export async function measureKubernetes(rounds: number): Promise<void> {
+  await prepareImages({ hasGuest: false });
+  const options = { nodeGraceSeconds: 50 };
+  await withCluster(async (cluster) => {
+    const writer = new Writer(cluster, 'writer');
+    await writer.start();
+    for (let round = 0; round < rounds; round++) await measureFailover(cluster, writer);
+  }, options);
+  await withCluster(measureIdleNode, options);
+  console.log(`load average of the last five minutes: ${loadavg()[1]?.toFixed(1)}`);
+}

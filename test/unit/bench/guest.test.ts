@@ -22,5 +22,7 @@ it('divides the disk counters by the bytes and the requests of the client', () =
 
 it('refuses results without a stack, and names the command that measures it', () => {
   const trials = results.trials.filter(({ stack }) => stack !== 'md');
-  expect(() => renderGuestBlocks({ ...results, trials })).toThrow('npm run bench:guest');
+  expect(() => renderGuestBlocks({ ...results, trials })).toThrow(
+    'npm run bench -- --publish guest',
+  );
 });

@@ -1,20 +1,25 @@
 // Checks that the committed chart and tables show the committed results. If a comparison fails, run
-// `npm run bench:render`.
+// `npm run bench -- --render`.
 import { readFileSync } from 'node:fs';
 
-import { renderChart } from '../../bench/publish/chart.ts';
-import { PUBLISHED, readResults } from '../../bench/publish/results.ts';
-import { updateTables } from '../../bench/publish/tables.ts';
+import { renderChart } from '../../bench/chart.ts';
+import { PUBLISHED, readResults, SECTION_IDS } from '../../bench/results.ts';
+import { renderSection, updateTables } from '../../bench/tables.ts';
 
 const results = readResults(PUBLISHED.results);
 const page = readFileSync(PUBLISHED.page, 'utf8');
 
-it('has the chart that npm run bench:render generates', () => {
+it('has the chart that npm run bench -- --render generates', () => {
   expect(readFileSync(PUBLISHED.chart, 'utf8')).toBe(renderChart(results));
 });
 
-it('has the tables that npm run bench:render generates', () => {
+it('has the tables that npm run bench -- --render generates', () => {
   expect(page).toBe(updateTables(page, results));
+});
+
+it.each(SECTION_IDS)('prints the section %s without the results of the others', (id) => {
+  const table = renderSection({ sections: { [id]: results.sections[id] } }, id);
+  expect(table).toMatch(/\d ±\d+%/);
 });
 
 it('shows the median, the spread and the median of the ratios within each round', () => {
@@ -32,8 +37,8 @@ it('shows the median, the spread and the median of the ratios within each round'
 it('refuses results with a missing section, and names the command that measures it', () => {
   const incomplete = structuredClone(results);
   delete incomplete.sections.cold;
-  expect(() => renderChart(incomplete)).toThrow('npm run bench:publish -- --only cold');
-  expect(() => updateTables(page, incomplete)).toThrow('npm run bench:publish -- --only cold');
+  expect(() => renderChart(incomplete)).toThrow('npm run bench -- --publish cold');
+  expect(() => updateTables(page, incomplete)).toThrow('npm run bench -- --publish cold');
 });
 
 it('refuses a page that has lost a table', () => {

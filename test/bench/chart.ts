@@ -2,22 +2,23 @@
 // bar starts at zero and carries its own name and value, so the chart needs no axes and does not
 // depend on color. The background is opaque, because the theme of the page that embeds the chart can
 // differ from the color scheme that the browser reports.
-import { median } from '../stats.ts';
 import { PEERS, type CandidateSpec } from './candidates.ts';
-import { describeFigure, formatValue, type TitledFigure } from './figures.ts';
-import { getValues, type Results } from './results.ts';
+import { formatValue, UNITS } from './format.ts';
+import { getValues, type Figure, type Results } from './results.ts';
+import { median } from './stats.ts';
 import * as workloads from './workloads.ts';
+import { getFigure } from './workloads.ts';
 
-const PANELS: readonly TitledFigure[] = [
-  describeFigure('peers', workloads.SEQUENTIAL_READ),
-  describeFigure('peers', workloads.RANDOM_READ),
-  describeFigure('peers', workloads.READ_LATENCY),
-  describeFigure('peers', workloads.SEQUENTIAL_WRITE),
-  describeFigure('peers', workloads.RANDOM_WRITE),
-  describeFigure('peers', workloads.WRITE_LATENCY),
-  describeFigure('peers', workloads.FLUSHED_WRITE),
-  describeFigure('cold', workloads.COLD_WRITE),
-  describeFigure('peers', workloads.COMMIT),
+const PANELS: readonly Figure[] = [
+  getFigure('peers', workloads.SEQUENTIAL_READ),
+  getFigure('peers', workloads.RANDOM_READ),
+  getFigure('peers', workloads.READ_LATENCY),
+  getFigure('peers', workloads.SEQUENTIAL_WRITE),
+  getFigure('peers', workloads.RANDOM_WRITE),
+  getFigure('peers', workloads.WRITE_LATENCY),
+  getFigure('peers', workloads.FLUSHED_WRITE),
+  getFigure('cold', workloads.COLD_WRITE),
+  getFigure('peers', workloads.COMMIT),
 ];
 
 // All lengths are in pixels.
@@ -69,30 +70,30 @@ function drawBar(x: number, y: number, width: number, color: string): string {
 }
 
 function chooseColor({ server, copies }: CandidateSpec): string {
-  if (server.isOurs) return 'ours';
+  if (server.isDmiod) return 'ours';
   return copies === 2 ? 'mirror' : 'single';
 }
 
-function formatUnit({ unit, isLowerBetter }: TitledFigure): string {
-  return `${unit} (${isLowerBetter ? 'lower' : 'higher'} is better)`;
+function formatUnit({ metric }: Figure): string {
+  return `${UNITS[metric]} (${metric.endsWith('PerSecond') ? 'higher' : 'lower'} is better)`;
 }
 
-function listBars(results: Results, figure: TitledFigure) {
+function listBars(results: Results, figure: Figure) {
   return PEERS.map((spec) => ({ spec, value: median(getValues(results, figure, spec.label)) }));
 }
 
-function drawPanel(results: Results, figure: TitledFigure, index: number): string[] {
+function drawPanel(results: Results, figure: Figure, index: number): string[] {
   const x = MARGIN + (index % COLUMNS) * PANEL_WIDTH;
   const y = HEADER_HEIGHT + Math.floor(index / COLUMNS) * PANEL_HEIGHT;
   const bars = listBars(results, figure);
   const highest = Math.max(...bars.map(({ value }) => value));
   return [
-    drawText(x, y + 16, figure.title, 'heading'),
+    drawText(x, y + 16, figure.workload.title, 'heading'),
     drawText(x, y + 33, formatUnit(figure), 'note'),
     ...bars.flatMap(({ spec, value }, i) => {
       const top = y + 44 + i * BAR_PITCH;
       const width = Math.max(1, Math.round((MAX_BAR_WIDTH * value) / highest));
-      const style = spec.server.isOurs ? 'strong' : '';
+      const style = spec.server.isDmiod ? 'strong' : '';
       return [
         drawText(x, top + 12, spec.label, style),
         drawBar(x + LABEL_WIDTH, top, width, chooseColor(spec)),
@@ -108,7 +109,7 @@ function describeChart(results: Results): string {
     const values = listBars(results, figure).map(
       ({ spec, value }) => `${spec.label} ${formatValue(value)}`,
     );
-    return `${figure.title} in ${formatUnit(figure)}: ${values.join('; ')}.`;
+    return `${figure.workload.title} in ${formatUnit(figure)}: ${values.join('; ')}.`;
   });
   return sentences.join('\n');
 }
@@ -134,12 +135,7 @@ export function renderChart(results: Results): string {
       drawText(MARGIN + x + 20, 65, text, 'note'),
     ]),
     ...PANELS.flatMap((figure, index) => drawPanel(results, figure, index)),
-    drawText(
-      MARGIN,
-      height - 18,
-      `${setup} Random I/O is 4 KiB. Source: npm run bench:publish`,
-      'note',
-    ),
+    drawText(MARGIN, height - 18, `${setup} Random I/O is 4 KiB. Source: npm run bench`, 'note'),
     '</svg>\n',
   ].join('\n');
 }

@@ -1,86 +1,90 @@
-// A subject is a running candidate of the published benchmark, with its own leg files.
+// A subject is a running candidate with its own leg files.
 //
-// `npm run bench` starts and warms up a server for every trial, which takes longer than the
-// measurement itself. To fit into ten minutes, the published benchmark keeps all subjects of a
-// section running, and the client visits them in turn.
+// Starting and warming up a server takes longer than a trial. A section therefore keeps all of its
+// subjects running, and the client visits them in turn.
 import { existsSync, mkdtempSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
+import { connect } from 'node:net';
 import { join } from 'node:path';
 
-import { call } from '../../../cli/client/connection.ts';
-import type { CommandArgs, CommandName, CommandResults } from '../../../core/control/messages.ts';
-import { flush } from '../block-writer.ts';
-import { buildFioArgs, parseFioReport } from '../fio.ts';
-import { dropCacheArgv, readIntoCache, type FolioSize } from '../leg-files.ts';
-import { readPeakMemoryMib } from '../proc.ts';
-import type { RunContext } from '../run-context.ts';
-import { startServer, type RunningServer } from '../running-server.ts';
-import { controlSocketPath, formatUri } from '../servers.ts';
-import type { Load, LoadResult } from '../types.ts';
+import { call } from '../../cli/client/connection.ts';
+import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
+import { pollUntil } from '../support/util/poll.ts';
+import { flush } from './block-writer.ts';
 import type { CandidateSpec } from './candidates.ts';
+import type { BenchProcess } from './child-processes.ts';
+import { buildFioArgs, parseFioReport, type Load, type LoadResult } from './fio.ts';
+import { dropCacheArgv, readIntoCache, type FolioSize } from './page-cache.ts';
+import { readCpuSeconds, readPeakMemoryMib } from './proc.ts';
+import type { RunContext } from './run-context.ts';
+import { DEVICE } from './servers.ts';
 
 /** Only guards against a hang. */
 export const TIMEOUT_MS = 300_000;
-
-/** The name of dmiod's device. */
-export const DEVICE = 'data';
 
 /** A running server. A subject of dmiod has no device until `createMirror` is called. */
 export class Subject {
   readonly spec: CandidateSpec;
   readonly sizeBytes: number;
+  /** The path of the NBD socket. */
+  readonly socket: string;
+  private readonly control: string;
   private readonly context: RunContext;
+  /** The directory of the legs. */
   private readonly dir: string;
-  private readonly running: RunningServer;
+  private readonly process: BenchProcess;
   /** How the legs were last loaded into the page cache. */
   private folios: FolioSize | null = null;
 
-  private constructor(
-    context: RunContext,
-    spec: CandidateSpec,
-    state: { readonly sizeBytes: number; readonly dir: string; readonly running: RunningServer },
-  ) {
+  /** Starts the server. Servers other than dmiod export new sparse files of `sizeBytes`. */
+  constructor(context: RunContext, spec: CandidateSpec, sizeBytes: number) {
     this.context = context;
     this.spec = spec;
-    this.sizeBytes = state.sizeBytes;
-    this.dir = state.dir;
-    this.running = state.running;
-  }
-
-  /** Starts the server. Servers other than dmiod export new sparse files of `sizeBytes`. */
-  static async start(
-    context: RunContext,
-    spec: CandidateSpec,
-    sizeBytes: number,
-  ): Promise<Subject> {
-    const { processes, data, sockets } = context;
-    const { server, copies } = spec;
-    const dir = mkdtempSync(join(data, 'legs-'));
-    const legs = listLegs(dir, DEVICE, copies);
-    for (const leg of server.isOurs ? [] : legs) {
+    this.sizeBytes = sizeBytes;
+    this.dir = mkdtempSync(join(context.data, 'legs-'));
+    for (const leg of spec.server.isDmiod ? [] : this.legs) {
       writeFileSync(leg, '');
       truncateSync(leg, sizeBytes);
     }
-    const target = { processes, server, legs, sizeBytes, dir: sockets };
-    const running = await startServer({ ...target, transport: 'unix', cpu: null });
-    return new Subject(context, spec, { sizeBytes, dir, running });
+    const dir = mkdtempSync(join(context.sockets, 's-'));
+    this.socket = join(dir, 'sock');
+    this.control = join(dir, 'control');
+    const { legs, socket, control } = this;
+    const argv = spec.server.buildArgv({ legs, socket, control, dir, dist: spec.dist });
+    this.process = context.processes.start(argv, dir);
   }
 
   get legs(): string[] {
     return listLegs(this.dir, DEVICE, this.spec.copies);
   }
 
-  /** The path of the NBD socket. */
-  get socket(): string {
-    return this.running.address.path;
-  }
-
   get exportName(): string {
     return this.spec.server.exportName;
   }
 
+  /**
+   * Waits until the server sends the NBD greeting.
+   * @throws Error if the server exits first.
+   */
+  async waitUntilReady(): Promise<void> {
+    const isReady = (): Promise<boolean> => {
+      this.assertRunning();
+      return probeGreeting(this.socket);
+    };
+    const description = `${this.spec.label} sends its greeting`;
+    await pollUntil(isReady, { description, timeoutMs: TIMEOUT_MS, intervalMs: 10 });
+  }
+
+  private assertRunning(): void {
+    const { exitStatus } = this.process;
+    if (exitStatus !== null)
+      throw new Error(
+        `${this.spec.label} ended with ${exitStatus}: ${this.process.lastErrorLine()}`,
+      );
+  }
+
   /** Sends a control command to dmiod. */
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
-    return call(controlSocketPath(this.running.address), command, args);
+    return call(this.control, command, args);
   }
 
   /** Creates a mirror on new sparse files, as `dmio create` does, and waits until it is in sync. */
@@ -98,11 +102,12 @@ export class Subject {
   }
 
   /**
-   * @throws Error if a mirror of dmiod has lost a leg or a snapshot, because the mirror then does
-   *   less work than the results claim.
+   * @throws Error if the server has exited. Also throws if a mirror of dmiod has lost a leg or a
+   *   snapshot, because the mirror then does less work than the results claim.
    */
   async assertHealthy(): Promise<void> {
-    if (!this.spec.server.isOurs) return;
+    this.assertRunning();
+    if (!this.spec.server.isDmiod) return;
     for (const { name, state } of (await this.call('status', {})).devices)
       if (state !== 'in-sync') throw new Error(`the mirror ${name} is ${state}`);
     for (const { name, checkpoints } of (await this.call('snapshot-ls', {})).devices)
@@ -111,12 +116,18 @@ export class Subject {
   }
 
   /** Runs fio for `seconds`, or until `load.maxBytes` is reached. */
-  async runFio(load: Omit<Load, 'connections' | 'client'>, seconds: number): Promise<LoadResult> {
-    const { connections = 1 } = this.spec;
-    const depth = Math.ceil(load.depth / connections);
-    const uri = formatUri(this.running.address, this.exportName);
-    const job = { ...load, depth, connections, client: 'fio' } as const;
-    return parseFioReport(await this.run(buildFioArgs(job, uri, this.sizeBytes, seconds)));
+  runFio(load: Load, seconds: number): Promise<LoadResult> {
+    return this.startFio(load, seconds).result;
+  }
+
+  /** Like `runFio`, but also returns the fio process. */
+  startFio(load: Load, seconds: number): { client: BenchProcess; result: Promise<LoadResult> } {
+    const { processes } = this.context;
+    const uri = `nbd+unix:///${this.exportName}?socket=${this.socket}`;
+    const target = { uri, sizeBytes: this.sizeBytes, connections: this.spec.connections ?? 1 };
+    const client = processes.start(buildFioArgs(load, target, seconds), this.dir);
+    const output = processes.waitForOutput(client, 1000 * seconds + TIMEOUT_MS);
+    return { client, result: output.then(parseFioReport) };
   }
 
   /** Runs a program to completion and returns its stdout. */
@@ -145,7 +156,7 @@ export class Subject {
    * trial, because some kernels reclaim pages that have been idle for seconds.
    */
   async loadCache(folios: FolioSize): Promise<void> {
-    if (this.spec.server.files === 'direct') return;
+    if (this.spec.server.isDirect) return;
     if (folios !== this.folios) await this.evict();
     for (const leg of this.legs) readIntoCache(leg, folios);
     this.folios = folios;
@@ -153,16 +164,32 @@ export class Subject {
 
   /** Returns the server's peak resident memory since its start. */
   readPeakMemoryMib(): number {
-    return readPeakMemoryMib(this.running.pid);
+    return readPeakMemoryMib(this.process.pid);
+  }
+
+  /** Returns the CPU time that the server has used since its start. */
+  readCpuSeconds(): number {
+    return readCpuSeconds(this.process.pid);
   }
 
   /** Stops the server and deletes its legs. */
   async stop(): Promise<void> {
-    try {
-      await this.running.stop();
-    } finally {
-      rmSync(this.dir, { recursive: true });
-    }
+    await this.process.stop();
+    rmSync(this.dir, { recursive: true });
+  }
+}
+
+/** Returns whether the server accepts a connection and sends data. In NBD, the server speaks first. */
+async function probeGreeting(path: string): Promise<boolean> {
+  const socket = connect({ path });
+  try {
+    return await new Promise((resolve) => {
+      socket.once('data', () => resolve(true));
+      socket.once('error', () => resolve(false));
+      socket.once('close', () => resolve(false));
+    });
+  } finally {
+    socket.destroy();
   }
 }
 
@@ -177,8 +204,9 @@ export async function withSubject<T>(
   sizeBytes: number,
   use: (subject: Subject) => Promise<T>,
 ): Promise<T> {
-  const subject = await Subject.start(context, spec, sizeBytes);
+  const subject = new Subject(context, spec, sizeBytes);
   try {
+    await subject.waitUntilReady();
     return await use(subject);
   } finally {
     await subject.stop();

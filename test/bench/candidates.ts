@@ -1,6 +1,6 @@
-// Lists the servers and the configurations of dmiod that the published benchmark compares.
-import type { CommandArgs } from '../../../core/control/messages.ts';
-import { dmiodDaemon, NBDKIT, qemuNbd, qemuQuorum, type BenchServer } from '../servers.ts';
+// Lists the servers and the configurations of dmiod that the benchmark compares.
+import type { CommandArgs } from '../../core/control/messages.ts';
+import { dmiodDaemon, NBDKIT, QEMU_NBD, qemuQuorum, type BenchServer } from './servers.ts';
 
 const KIB = 2 ** 10;
 const MIB = 2 ** 20;
@@ -15,12 +15,14 @@ export interface CandidateSpec {
   readonly create?: Partial<CommandArgs<'create'>>;
   /** If set, the client divides its queue depth among this many connections. */
   readonly connections?: number;
+  /** For the baseline of an A/B comparison, the directory of its build. */
+  readonly dist?: string;
 }
 
 export const DMIOD: CandidateSpec = { label: 'dmiod', server: dmiodDaemon(), copies: 2 };
-export const QUORUM: CandidateSpec = {
+const QUORUM: CandidateSpec = {
   label: 'qemu quorum',
-  server: qemuQuorum('cached'),
+  server: qemuQuorum({ isDirect: false }),
   copies: 2,
 };
 
@@ -29,17 +31,17 @@ export const PEERS: readonly CandidateSpec[] = [
   DMIOD,
   QUORUM,
   { label: 'nbdkit', server: NBDKIT, copies: 1 },
-  { label: 'qemu-nbd', server: qemuNbd('qemu-nbd', 'writeback'), copies: 1 },
+  { label: 'qemu-nbd', server: QEMU_NBD, copies: 1 },
 ];
 
 /** The two mirrors with O_DIRECT. */
 export const DIRECT_PEERS: readonly CandidateSpec[] = [
   {
     ...DMIOD,
-    server: { ...DMIOD.server, files: 'direct' },
+    server: { ...DMIOD.server, isDirect: true },
     create: { options: { cache: ['none'] } },
   },
-  { ...QUORUM, server: qemuQuorum('direct') },
+  { ...QUORUM, server: qemuQuorum({ isDirect: true }) },
 ];
 
 export const NO_CHECKSUMS: CandidateSpec = {
@@ -74,3 +76,8 @@ export const LARGE_CHUNKS: CandidateSpec = {
 
 /** The label of the baseline for resync and scrub. */
 export const DD_LABEL = 'dd';
+
+/** Returns the label that the candidate `label` has when it runs the baseline of an A/B comparison. */
+export function labelBaseline(label: string): string {
+  return `${label}, before`;
+}

@@ -1,21 +1,16 @@
-// Defines the workloads of the published benchmark. docs/performance.md describes them for users,
-// so update that page when a parameter changes.
+// Defines the workloads of the benchmark. docs/performance.md describes them for users, so
+// update that page when a parameter changes.
 import { rmSync } from 'node:fs';
 
-import { pollUntil } from '../../support/util/poll.ts';
-import {
-  BLOCK_BYTES,
-  computeWriteRate,
-  DEPTH,
-  shuffleOffsets,
-  timeCommits,
-  writeBlocks,
-} from '../block-writer.ts';
-import { isReadOnly } from '../matrix.ts';
-import { percentile } from '../stats.ts';
-import type { Load, LoadResult, Metrics } from '../types.ts';
+import { pollUntil } from '../support/util/poll.ts';
+import { BLOCK_BYTES, DEPTH, shuffleOffsets, timeCommits, writeBlocks } from './block-writer.ts';
 import { LARGE_CHUNK_BYTES } from './candidates.ts';
-import { DEVICE, TIMEOUT_MS, type Subject } from './subject.ts';
+import type { Load, LoadResult } from './fio.ts';
+import type { FolioSize } from './page-cache.ts';
+import type { Figure, Metric, Metrics, SectionId } from './results.ts';
+import { DEVICE } from './servers.ts';
+import { percentile } from './stats.ts';
+import { TIMEOUT_MS, type Subject } from './subject.ts';
 
 const MIB = 2 ** 20;
 /**
@@ -30,66 +25,96 @@ const SNAPSHOT = 'trial';
 export interface Workload {
   /** The workload's key in the results. */
   readonly id: string;
+  readonly title: string;
+  /** The main metric. A workload that measures `p50Us` also measures `p99Us`. */
+  readonly metric: Metric;
+  /** Set for a steady load, which an A/B comparison can measure in time slices. */
+  readonly steadyLoad?: Load;
   /** Runs one trial. A workload that does a fixed amount of work ignores `seconds`. */
-  readonly run: (subject: Subject, seconds: number) => Promise<Partial<Metrics>>;
+  readonly run: (subject: Subject, seconds: number) => Promise<Metrics>;
 }
 
-type FioLoad = Pick<Load, 'pattern' | 'blockBytes' | 'depth' | 'sync'>;
-const LARGE = { blockBytes: MIB, depth: 4, sync: 'none' } as const;
-const SMALL = { blockBytes: BLOCK_BYTES, depth: DEPTH, sync: 'none' } as const;
+/** Returns the main figure of a workload in a section. */
+export function getFigure(section: SectionId, workload: Workload): Figure {
+  return { section, workload, metric: workload.metric };
+}
 
-/** Returns the metrics that matter for the load: bandwidth, latency or request rate. */
-function selectMetrics(load: FioLoad, result: LoadResult): Partial<Metrics> {
-  const { requests, bytes, seconds, p50Us, p99Us } = result;
-  if (load.blockBytes === LARGE.blockBytes) return { mibPerSecond: bytes / MIB / seconds };
-  return load.depth === 1 ? { p50Us, p99Us } : { requestsPerSecond: requests / seconds };
+const LARGE = { blockBytes: MIB, depth: 4 };
+const SMALL = { blockBytes: BLOCK_BYTES, depth: DEPTH };
+const SINGLE = { blockBytes: BLOCK_BYTES, depth: 1 };
+
+/** Returns the bandwidth for large requests, and the request rate for small ones. */
+export function computeThroughput(
+  { blockBytes }: Load,
+  { requests, bytes, seconds }: Pick<LoadResult, 'requests' | 'bytes' | 'seconds'>,
+): Metrics {
+  return blockBytes === LARGE.blockBytes
+    ? { mibPerSecond: bytes / MIB / seconds }
+    : { requestsPerSecond: requests / seconds };
 }
 
 /**
- * Defines a steady load on cached legs. The page cache gets the folio size that the load itself
- * would create. With large folios, small writes would mostly measure a slow path of ext4 that only
- * dmiod works around (daemon/uring/folio-split.ts).
+ * Returns the folio size that the load itself would create in the page cache. With large folios,
+ * small writes would mostly measure a slow path of ext4 that only dmiod works around
+ * (daemon/uring/folio-split.ts).
  */
-function defineSteadyLoad(id: string, load: FioLoad): Workload {
+export function chooseFolios({ blockBytes }: Load): FolioSize {
+  return blockBytes === LARGE.blockBytes ? 'large' : 'small';
+}
+
+/** Defines a steady load on cached legs. It measures latency at depth 1, and otherwise throughput. */
+function defineSteadyLoad(id: string, title: string, load: Load): Workload {
+  const rate = load.blockBytes === LARGE.blockBytes ? 'mibPerSecond' : 'requestsPerSecond';
   return {
     id,
+    title,
+    metric: load.depth === 1 ? 'p50Us' : rate,
+    steadyLoad: load,
     run: async (subject, seconds) => {
-      await subject.loadCache(load.blockBytes === LARGE.blockBytes ? 'large' : 'small');
-      const result = await subject.runFio(
-        { ...load, rampSeconds: RAMP_FRACTION * seconds },
-        seconds,
-      );
-      if (!isReadOnly(load.pattern)) await subject.flush();
-      return selectMetrics(load, result);
+      await subject.loadCache(chooseFolios(load));
+      const rampSeconds = RAMP_FRACTION * seconds;
+      const result = await subject.runFio({ ...load, rampSeconds }, seconds);
+      if (!load.pattern.endsWith('read')) await subject.flush();
+      const { p50Us, p99Us } = result;
+      return load.depth === 1 ? { p50Us, p99Us } : computeThroughput(load, result);
     },
   };
 }
 
-export const SEQUENTIAL_READ = defineSteadyLoad('sequential-read', { ...LARGE, pattern: 'read' });
-export const SEQUENTIAL_WRITE = defineSteadyLoad('sequential-write', {
+export const SEQUENTIAL_READ = defineSteadyLoad('sequential-read', 'Sequential read', {
+  ...LARGE,
+  pattern: 'read',
+});
+export const SEQUENTIAL_WRITE = defineSteadyLoad('sequential-write', 'Sequential write', {
   ...LARGE,
   pattern: 'write',
 });
-export const RANDOM_READ = defineSteadyLoad('random-read', { ...SMALL, pattern: 'randread' });
-export const RANDOM_WRITE = defineSteadyLoad('random-write', { ...SMALL, pattern: 'randwrite' });
-export const FLUSHED_WRITE = defineSteadyLoad('flushed-write', {
-  ...SMALL,
-  pattern: 'randwrite',
-  sync: 'flush',
-});
-export const READ_LATENCY = defineSteadyLoad('read-latency', {
+export const RANDOM_READ = defineSteadyLoad('random-read', 'Random read', {
   ...SMALL,
   pattern: 'randread',
-  depth: 1,
 });
-export const WRITE_LATENCY = defineSteadyLoad('write-latency', {
+export const RANDOM_WRITE = defineSteadyLoad('random-write', 'Random write', {
   ...SMALL,
   pattern: 'randwrite',
-  depth: 1,
+});
+export const FLUSHED_WRITE = defineSteadyLoad('flushed-write', 'Random write with flushes', {
+  ...SMALL,
+  pattern: 'randwrite',
+  flushEvery: 32,
+});
+export const READ_LATENCY = defineSteadyLoad('read-latency', 'Read latency', {
+  ...SINGLE,
+  pattern: 'randread',
+});
+export const WRITE_LATENCY = defineSteadyLoad('write-latency', 'Write latency', {
+  ...SINGLE,
+  pattern: 'randwrite',
 });
 
 export const COMMIT: Workload = {
   id: 'commit',
+  title: 'Write and flush latency',
+  metric: 'p50Us',
   run: async (subject, seconds) => {
     const { socket, exportName, sizeBytes } = subject;
     await subject.loadCache('small');
@@ -103,24 +128,28 @@ export const COMMIT: Workload = {
 /** Reads the peak memory, which covers all workloads that the subject has run. */
 export const PEAK_MEMORY: Workload = {
   id: 'peak-memory',
+  title: 'Peak memory',
+  metric: 'memoryMib',
   run: (subject) => Promise.resolve({ memoryMib: subject.readPeakMemoryMib() }),
 };
 
 /** The first random writes to a new device. The caller provides that device. */
 export const COLD_WRITE: Workload = {
   id: 'cold-write',
+  title: 'Random write, cold 1 TiB device',
+  metric: 'requestsPerSecond',
   run: async (subject, seconds) => {
     const load = { ...SMALL, pattern: 'randwrite', maxBytes: COLD_MAX_BYTES } as const;
     await subject.syncFileSystem();
-    return selectMetrics(load, await subject.runFio(load, seconds));
+    return computeThroughput(load, await subject.runFio(load, seconds));
   },
 };
 
 /** Writes the whole device once, and returns the bandwidth without the final flush. */
-export async function overwrite(subject: Subject): Promise<Partial<Metrics>> {
+export async function overwrite(subject: Subject): Promise<Metrics> {
   const maxBytes = subject.sizeBytes / (subject.spec.connections ?? 1);
   const load = { ...LARGE, pattern: 'write', maxBytes } as const;
-  return selectMetrics(load, await subject.runFio(load, TIMEOUT_MS / 1000));
+  return computeThroughput(load, await subject.runFio(load, TIMEOUT_MS / 1000));
 }
 
 /** Sends mixed reads and writes, so that the JIT compiler has optimized dmiod before its first trial. */
@@ -143,6 +172,8 @@ async function renewSnapshot(subject: Subject): Promise<void> {
  */
 export const FIRST_SEQUENTIAL_WRITE: Workload = {
   id: 'first-sequential-write',
+  title: 'First sequential write',
+  metric: 'mibPerSecond',
   run: async (subject) => {
     await subject.loadCache('small');
     await renewSnapshot(subject);
@@ -155,14 +186,16 @@ export const FIRST_SEQUENTIAL_WRITE: Workload = {
 /** Writes one block in each large chunk after a new snapshot, so that every write needs a copy. */
 export const FIRST_RANDOM_WRITE: Workload = {
   id: 'first-random-write',
+  title: 'First random write',
+  metric: 'requestsPerSecond',
   run: async (subject) => {
     const { socket, exportName, sizeBytes } = subject;
     await subject.loadCache('small');
     await renewSnapshot(subject);
     const offsets = shuffleOffsets(Math.floor(sizeBytes / LARGE_CHUNK_BYTES), LARGE_CHUNK_BYTES);
-    const writes = await writeBlocks(socket, exportName, offsets.values());
+    const requestsPerSecond = await writeBlocks(socket, exportName, offsets);
     await subject.flush();
-    return { requestsPerSecond: computeWriteRate(writes) };
+    return { requestsPerSecond };
   },
 };
 
@@ -170,7 +203,7 @@ export const FIRST_RANDOM_WRITE: Workload = {
 export async function timeUncached(
   subject: Subject,
   work: () => Promise<unknown>,
-): Promise<Partial<Metrics>> {
+): Promise<Metrics> {
   await subject.syncFileSystem();
   await subject.evict();
   const startMs = performance.now();
@@ -181,6 +214,8 @@ export async function timeUncached(
 /** A full resync to a new, empty leg. */
 export const RESYNC: Workload = {
   id: 'resync',
+  title: 'Full resync',
+  metric: 'mibPerSecond',
   run: async (subject) => {
     const [, leg = ''] = subject.legs;
     await subject.call('leg-remove', { name: DEVICE, leg });
@@ -194,6 +229,8 @@ export const RESYNC: Workload = {
 
 export const SCRUB: Workload = {
   id: 'scrub',
+  title: 'Scrub',
+  metric: 'mibPerSecond',
   run: (subject) =>
     timeUncached(subject, async () => {
       let report = await subject.call('scrub', { name: DEVICE, action: 'start', anew: true });

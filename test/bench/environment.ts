@@ -1,42 +1,59 @@
 // Describes the machine, the programs and dmiod's defaults for the published results.
+import { execFileSync } from 'node:child_process';
 import { readFileSync } from 'node:fs';
+import { availableParallelism, cpus, release, totalmem } from 'node:os';
 
-import { formatBytes } from '../../../core/base/units.ts';
-import { readServerVersion, type MachineInfo } from '../machine.ts';
-import type { RunContext } from '../run-context.ts';
+import { formatBytes } from '../../core/base/units.ts';
+import { ROOT } from '../support/root.ts';
 import { DMIOD, PEERS } from './candidates.ts';
 import type { Results } from './results.ts';
-import { DEVICE, withSubject } from './subject.ts';
+import type { RunContext } from './run-context.ts';
+import { DEVICE } from './servers.ts';
+import { TIMEOUT_MS, withSubject } from './subject.ts';
 
 /**
  * Returns the environment of a run.
  * @throws Error if a program does not report a version, or if dmiod cannot create a mirror.
  */
-export async function describeEnvironment(
-  context: RunContext,
-  machine: MachineInfo,
-): Promise<Results['environment']> {
+export async function describeEnvironment(context: RunContext): Promise<Results['environment']> {
+  const run = (argv: readonly string[]) => context.processes.run(argv, ROOT, TIMEOUT_MS);
   const programs = [
     ...PEERS.map(({ label, server }) => [label, server.version] as const),
     ['Node.js', [process.execPath, '--version']] as const,
     ['fio', ['fio', '--version']] as const,
   ];
   const versions: Record<string, string> = {};
-  for (const [label, version] of programs) {
-    const number = /\d+(?:\.\d+)+/.exec(await readServerVersion(context.processes, { version }));
-    if (number === null) throw new Error(`"${version.join(' ')}" did not print a version`);
+  for (const [label, argv] of programs) {
+    const number = /\d+(?:\.\d+)+/.exec(await run(argv));
+    if (number === null) throw new Error(`"${argv.join(' ')}" did not print a version`);
     versions[label] = number[0];
   }
+  const mount = await run(['findmnt', '-n', '-o', 'FSTYPE,SOURCE', '-T', context.data]);
   return {
-    cpu: machine.cpu,
-    cpuCount: machine.cpus.length,
-    memoryGib: Math.round(machine.memoryMib / 1024),
+    cpu: cpus()[0]?.model ?? 'unknown',
+    cpuCount: availableParallelism(),
+    memoryGib: Math.round(totalmem() / 2 ** 30),
     isVirtual: /^flags\s*:.* hypervisor\b/m.test(readFileSync('/proc/cpuinfo', 'utf8')),
-    kernel: machine.kernel,
-    fileSystem: machine.fileSystem.replace(/\s+/, ' on '),
+    kernel: release(),
+    fileSystem: mount.trim().replace(/\s+/, ' on '),
     versions,
     defaults: await readDefaults(context),
   };
+}
+
+/**
+ * Returns the checkout's commit, or "unknown" without Git. Changes to the documentation do not make
+ * the commit dirty, because `--publish` itself makes those.
+ */
+export function describeCommit(): string {
+  const git = (...args: readonly string[]): string =>
+    execFileSync('git', ['-C', ROOT, ...args], { encoding: 'utf8', stdio: 'pipe' }).trim();
+  try {
+    const changes = git('status', '--porcelain', '--untracked-files=no', '--', ':!docs', ':!*.md');
+    return git('describe', '--always', '--abbrev=12') + (changes === '' ? '' : '-dirty');
+  } catch {
+    return 'unknown';
+  }
 }
 
 /** Returns the effective settings of a mirror that was created without options. */

@@ -1,5 +1,5 @@
-// Defines docs/performance.json, which `npm run bench:publish` writes and from which the chart and
-// the tables of docs/performance.md are generated.
+// Defines docs/performance.json, which `npm run bench -- --publish` writes and from which the chart
+// and the tables of docs/performance.md are generated.
 //
 // The file consists of sections, which can be measured separately. A section has several workloads,
 // each workload has several candidates (servers or configurations), and each candidate has one
@@ -8,8 +8,7 @@ import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import * as z from 'zod';
 
-import { ROOT } from '../../support/root.ts';
-import type { Metric } from '../types.ts';
+import { ROOT } from '../support/root.ts';
 
 /** The committed files. The chart and the page's tables are generated from the results. */
 export const PUBLISHED = {
@@ -28,6 +27,19 @@ export const SECTION_IDS = [
   'memory',
 ] as const;
 export type SectionId = (typeof SECTION_IDS)[number];
+
+export type Metric =
+  | 'mibPerSecond'
+  | 'requestsPerSecond'
+  | 'p50Us'
+  | 'p99Us'
+  /** The user and system CPU time of all the server's threads. */
+  | 'cpuUsPerRequest'
+  /** The server's peak resident memory (VmHWM). */
+  | 'memoryMib';
+
+/** The result of one trial. */
+export type Metrics = Partial<Record<Metric, number>>;
 
 /** The values of each round, by workload, candidate and metric. */
 const workloadsSchema = z.record(
@@ -65,11 +77,12 @@ const resultsSchema = z.strictObject({
   ),
 });
 export type Results = z.infer<typeof resultsSchema>;
+export type Measurements = Pick<Results, 'sections'>;
 
 /** Identifies one series of values, except for the candidate. */
 export interface Figure {
   readonly section: SectionId;
-  readonly workload: string;
+  readonly workload: { readonly id: string; readonly title: string };
   readonly metric: Metric;
 }
 
@@ -91,11 +104,15 @@ export function writeResults(path: string, results: Results): void {
  * Returns a candidate's value in each round.
  * @throws Error if the values are missing, so that a table never has a gap.
  */
-export function getValues(results: Results, figure: Figure, candidate: string): readonly number[] {
+export function getValues(
+  results: Measurements,
+  figure: Figure,
+  candidate: string,
+): readonly number[] {
   const { section, workload, metric } = figure;
-  const values = results.sections[section]?.workloads[workload]?.[candidate]?.[metric];
+  const values = results.sections[section]?.workloads[workload.id]?.[candidate]?.[metric];
   if (values !== undefined) return values;
   throw new Error(
-    `the results have no ${metric} of "${candidate}" in the workload ${workload}. Run: npm run bench:publish -- --only ${section}`,
+    `the results have no ${metric} of "${candidate}" in the workload ${workload.id}. Run: npm run bench -- --publish ${section}`,
   );
 }
