@@ -20,7 +20,7 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { pickRetention } from '../../../core/base/retention.ts';
 import { INCOMING_NAME } from '../../../core/base/snapshots.ts';
-import { formatBytes } from '../../../core/base/units.ts';
+import { formatBytes, sectorsCeil, sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { CommandArgs, CommandResults } from '../../../core/control/messages.ts';
 import {
@@ -245,7 +245,7 @@ class IncomingTransfer {
 
   private async grow(minSizeBytes: number, needsStore: boolean): Promise<void> {
     const { name, exported } = this.device;
-    const sizeBytes = Math.max(minSizeBytes, exported.sizeBytes);
+    const sizeBytes = await this.chooseSize(minSizeBytes);
     const request = {
       sizeBytes: sizeBytes > exported.sizeBytes ? sizeBytes : undefined,
       snapshotSpaceBytes: needsStore ? chooseStoreBytes(sizeBytes) : undefined,
@@ -260,6 +260,19 @@ class IncomingTransfer {
       const need = `the transfer needs a device of ${formatBytes(sizeBytes)} with a snapshot store`;
       throw new ControlError(error.code, `${need}: ${error.message}`, error.refusal);
     });
+  }
+
+  /** Returns the smallest possible size of at least `minSizeBytes`. A store forbids small steps. */
+  private async chooseSize(minSizeBytes: number): Promise<number> {
+    const { exported, runner } = this.device;
+    if (minSizeBytes <= exported.sizeBytes) return exported.sizeBytes;
+    const status = await getStoreStatus(this.device);
+    if (status === null) return minSizeBytes;
+    const growth = { originSectors: sectorsCeil(minSizeBytes), storeSectors: status.storeSectors };
+    const planned = await runner.call('snapshot-plan-growth', growth);
+    return !planned.ok && planned.failure.code === 'growth-too-small'
+      ? sectorsToBytes(planned.failure.minSectors)
+      : minSizeBytes;
   }
 
   private async waitForResync(): Promise<void> {

@@ -106,6 +106,13 @@ describe('the first run', () => {
     await expectSame('copy@tue', 'data@tue');
   });
 
+  it('grows a replica further than needed if its store forbids a small step', async () => {
+    await ok(`create copy --mirror c.img d.img --size ${16 * MIB - 4096} --snapshot-space 4M`);
+    const { code, stderr } = await dmio(`replicate ${uri('data')} copy`);
+    expect([code, stderr]).toEqual([0, expect.stringContaining('larger than the source')]);
+    await expectIo('copy', 'read -P 1 0 2M', 'read -P 0 2M 14M');
+  });
+
   it('accepts an empty mirror that is too small and has no store', async () => {
     await ok('create copy --mirror c.img d.img --size 4M');
     await replicate();
