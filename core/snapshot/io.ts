@@ -116,6 +116,8 @@ export function hasErrno(result: SnapshotResult<unknown>, errno: number): boolea
 
 /** Performs I/O on one device. Every method throws an `io-error` failure if the I/O fails. */
 export class DeviceIo {
+  /** The number of reads that have failed for a reason other than corruption or a missing copy. */
+  readErrors = 0;
   private readonly device: BlockDevice;
   private readonly client: DmIoClient;
   private readonly requests = new Pool(1, Infinity, () => new DmIoRequest());
@@ -151,7 +153,9 @@ export class DeviceIo {
         this.submit(REQ_OP.READ, flags, [{ sector, sectors }], buffers, bufferRef),
       );
       if (result.ok) return;
-      if (!bufferRef.wasPinned) throw new SnapshotError(result.failure);
+      if (bufferRef.wasPinned) continue;
+      if (!hasErrno(result, ERRNO.EILSEQ) && !hasErrno(result, ERRNO.ENODATA)) this.readErrors += 1;
+      throw new SnapshotError(result.failure);
     }
   }
 

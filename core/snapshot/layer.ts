@@ -86,8 +86,8 @@ export class SnapshotLayer extends OriginDevice {
   }
 
   /**
-   * Loads the store, and finishes an interrupted rollback or growth. Damage and I/O errors are not
-   * failures. If a rollback cannot be finished, the layer opens with `intent` set.
+   * Loads the store, and finishes an interrupted rollback or growth. Damage is not a failure, but an
+   * outage of the lower device is (`io-error`). If a rollback cannot be finished, the layer opens with `intent` set.
    */
   static open(options: SnapshotOptions, done: Done<SnapshotLayer>): void {
     runTask(options.lower.loop, SnapshotLayer.start(new StoreLoader(options).open()), done);

@@ -1,8 +1,10 @@
 /*
  * Formats and loads a snapshot store. Damage never keeps the device from starting, because the
- * origin does not depend on the store. README.md lists what each kind of damage costs.
+ * origin does not depend on the store. README.md lists what each kind of damage costs. An outage of
+ * the whole lower device is not damage, and fails the load without changing the store.
  */
 
+import { ERRNO } from '../base/errno.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { REQ_FLAG } from '../block/op.ts';
 import { FLAG } from './era-map.ts';
@@ -83,10 +85,7 @@ export class StoreLoader {
   *open(): Task<Store> {
     this.checkBlockSize();
     const isWritable = !this.options.lower.limits.readOnly;
-    let [first, second] = [yield* this.readHeader(0), yield* this.readHeader(1)];
-    if (first === null && second === null) {
-      [first, second] = [yield* this.salvageHeader(0), yield* this.salvageHeader(1)];
-    }
+    const [first, second] = yield* this.ruleOutOutage(() => this.readHeaders());
     const isSecondNewer = (second?.sequence ?? -1) > (first?.sequence ?? -1);
     const header = isSecondNewer ? second : first;
     const store = header === null ? this.replaceLostStore() : yield* this.loadTables(header);
@@ -97,6 +96,34 @@ export class StoreLoader {
     if ((yield* attempt(store.lock.run(store.repair()))).ok)
       yield* attempt(store.saveEraMap(false));
     return store;
+  }
+
+  /**
+   * Returns the result of `read`, in which unreadable blocks count as damage. Because the repair of
+   * damage deletes snapshots, read errors are believed only if they occur twice, and the lower device
+   * works after each attempt.
+   * @throws SnapshotError with the code `io-error` if the lower device does not work
+   */
+  private *ruleOutOutage<T>(read: () => Task<T>): Task<T> {
+    const { io, buffer, options } = this;
+    for (let attempts = 1; ; attempts += 1) {
+      const earlierErrors = io.readErrors;
+      const result = yield* read();
+      if (io.readErrors === earlierErrors) return result;
+      if (options.isLowerFailed?.() === true)
+        throw new SnapshotError({ code: 'io-error', errno: ERRNO.EIO });
+      // One readable block of the origin is enough, so that a bad sector does not count as an outage.
+      const lastSector = roundUp(options.originSectors, BLOCK_SECTORS) - BLOCK_SECTORS;
+      if (!(yield* attempt(io.read(0, BLOCK_SECTORS, buffer, REQ_FLAG.NONE))).ok)
+        yield* io.read(lastSector, BLOCK_SECTORS, buffer, REQ_FLAG.NONE);
+      if (attempts === 2) return result;
+    }
+  }
+
+  private *readHeaders(): Task<readonly [Header | null, Header | null]> {
+    const headers = [yield* this.readHeader(0), yield* this.readHeader(1)] as const;
+    if (headers.some((header) => header !== null)) return headers;
+    return [yield* this.salvageHeader(0), yield* this.salvageHeader(1)];
   }
 
   /**
@@ -179,13 +206,17 @@ export class StoreLoader {
     throw new SnapshotError({ code: 'unsupported-version', version: header });
   }
 
-  private *loadTables(header: Header): Task<Store> {
+  private *readTables(header: Header): Task<[Store, TableDamage]> {
     const store = new Store(this.options, this.io, this.buffer, header);
     const further = Array.from(
       { length: PARALLEL_READS - 1 },
       () => new IoBuffer(this.options.allocateBytes, TABLE_BUFFER_BYTES),
     );
-    const damage = yield* store.tables.load([this.buffer, ...further]);
+    return [store, yield* store.tables.load([this.buffer, ...further])];
+  }
+
+  private *loadTables(header: Header): Task<Store> {
+    const [store, damage] = yield* this.ruleOutOutage(() => this.readTables(header));
     store.era = this.findCurrentEra(store);
     store.indexExceptions();
     const isDamaged = createDamageTest(store, damage);

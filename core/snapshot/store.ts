@@ -46,6 +46,8 @@ export interface SnapshotOptions {
    * `done` later, whether or not the store has grown.
    */
   readonly requestSpace?: (done: () => void) => void;
+  /** Returns true while the lower device as a whole is out of service. */
+  readonly isLowerFailed?: () => boolean;
   readonly onEvent: (event: SnapshotEvent) => void;
   /** Called after each change of the checkpoints, the intent or the size, once the layer is open. */
   readonly onChange?: () => void;

@@ -163,6 +163,7 @@ export function buildDevice(
   const topOptions: TopDeviceOptions = {
     ...environment,
     getOriginSectors: () => built.mirror?.originSectors ?? 0,
+    isMirrorFailed: () => built.mirror?.isBroken === true,
     isPreallocated: request.options.preallocate === true,
     onEvent: request.onSnapshotEvent,
     onChange: () => {

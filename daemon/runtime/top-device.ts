@@ -31,12 +31,16 @@ import type { FormatOptions } from '../../core/snapshot/load.ts';
 import type { SnapshotOptions } from '../../core/snapshot/store.ts';
 import type { Done } from '../../core/snapshot/task.ts';
 
+/** The pause before a store is loaded again after an outage of the mirror. */
+const RELOAD_DELAY_MS = 1000;
+
 /** An event, or the layer's request for a larger store, which `answerSpaceRequests` must follow. */
 export type SnapshotMessage = SnapshotEventData | { readonly kind: 'space-request' };
 
 export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'allocate'> {
   /** Returns the size of the origin according to the superblock, or 0 if there is no store. */
   readonly getOriginSectors: () => number;
+  readonly isMirrorFailed: () => boolean;
   /** The device option `preallocate`. */
   readonly isPreallocated: boolean;
   readonly onEvent: (message: SnapshotMessage) => void;
@@ -73,6 +77,7 @@ export class TopDevice implements BlockDevice {
   /** The time limit of each pause of the writes, by the ID of the snapshot that it waits for. */
   private readonly pauses = new Map<string, Timer>();
   private readonly pausedWrites: Bio[] = [];
+  private reloadTimer: Timer | null = null;
 
   constructor(mapped: MappedDevice, storeStart: StoreStart, options: TopDeviceOptions) {
     this.name = mapped.name;
@@ -186,8 +191,17 @@ export class TopDevice implements BlockDevice {
     this.layer = layer;
     this.failure = failure;
     this.isLoading = false;
+    if (failure?.code === 'io-error')
+      this.reloadTimer = this.options.clock.after(RELOAD_DELAY_MS, () => this.reload());
     this.release();
     this.settle();
+  }
+
+  /** Loads the store again. Bios keep failing meanwhile. */
+  private reload(): void {
+    if (this.mapped.isSuspended)
+      this.reloadTimer = this.options.clock.after(RELOAD_DELAY_MS, () => this.reload());
+    else this.start();
   }
 
   /**
@@ -285,6 +299,7 @@ export class TopDevice implements BlockDevice {
   /** Closes the layer. The mirror must still be serving I/O. `done` may be called at once. */
   close(done: () => void): void {
     this.whenSettled(() => {
+      this.reloadTimer?.cancel();
       if (this.layer === null) done();
       else this.layer.close(done);
     });
@@ -311,6 +326,7 @@ export class TopDevice implements BlockDevice {
       clock,
       allocateBytes: allocate,
       isPreallocated: this.options.isPreallocated,
+      isLowerFailed: this.options.isMirrorFailed,
       randomU32: () => randomInt(2 ** 32),
       onEvent: (event) => this.report({ ...event, leg: null }),
       requestSpace: (done) => {

@@ -7,6 +7,7 @@
 //
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
+import { rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { NO_LEG_ERRORS, type DeviceStatus } from '../../core/control/status.ts';
@@ -131,3 +132,21 @@ it.each(['core', 'native'])(
     expect(writeAndFlush()).toBe(0);
   },
 );
+
+it('keeps the snapshots if the last leg fails writes at startup, and loads them when it works', async () => {
+  const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', 32);
+  const daemon = await startDaemon(sandbox.dir);
+  const sizes = ['--size', '8M', '--snapshot-space', '4M', '--assume-clean'];
+  ok('create', 'data', '--mirror', 'gone.img', leg.path, '--cache', 'none', ...sizes);
+  ok('snapshot', 'create', 'data@mon');
+  await daemon.stop('SIGKILL');
+  rmSync(sandbox.path('gone.img'));
+  leg.injectFault();
+  const next = await startDaemon(sandbox.dir);
+  await next.waitUntil(() => status().state === 'failed');
+  leg.clearFault();
+  await next.waitUntil(() => status().snapshots !== null && status().state === 'degraded');
+  expect(status().snapshots?.count).toBe(1);
+  const read = runSync(sandbox.dir, 'nbdcopy', sandbox.exportUri('data@mon'), 'null:');
+  expect([read.code, read.stderr]).toEqual([0, '']);
+});

@@ -245,6 +245,18 @@ describe('a failing snapshot store', () => {
     expect([f.names, f.events, f.read('mon', 0, 2)]).toEqual([['#mark', 'mon'], [], [1, 1]]);
   });
 
+  it.each([0, 1, 2])('does not take an outage after %i reads of a start for damage', (good) => {
+    const f = new Populated();
+    f.run((done) => f.layer.close(() => done({ ok: true, value: null })));
+    let reads = 0;
+    f.disk.fault = () => ((reads += 1) > good ? ERRNO.EIO : 0);
+    const failure = f.getFailure((done) => SnapshotLayer.open(f.options, done));
+    expect([failure?.code, f.events]).toEqual(['io-error', []]);
+    f.disk.fault = () => 0;
+    f.reopen();
+    expect([f.names, f.read('mon', 0, 2)]).toEqual([['#mark', 'mon'], [1, 1]]);
+  });
+
   it('lets a write replace an unreadable chunk, which snapshots then fail to read', () => {
     const f = new Populated();
     f.disk.fault = ({ op, sector }) => (op === REQ_OP.READ && sector === 8 ? ERRNO.EIO : 0);
