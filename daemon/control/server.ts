@@ -223,12 +223,18 @@ export class ControlServer {
   }
 
   /**
-   * Returns a ControlError unchanged. Logs any other error and converts it to an internal error.
+   * Returns a ControlError unchanged. Logs any other error, and converts it to an I/O error if a
+   * system call has failed, or else to an internal error.
    */
   private toControlError(error: unknown): ControlError {
     if (error instanceof ControlError) return error;
     const stack = error instanceof Error ? (error.stack ?? error.message) : String(error);
     this.log.error({ socket: this.path, stack }, 'a control command failed unexpectedly');
+    if (typeof error === 'object' && error !== null && 'syscall' in error) {
+      const remedy = 'Check the legs and the state directory, and then repeat the command';
+      const message = `${String(error.syscall)} failed: ${describeError(error)}. ${remedy}`;
+      return new ControlError('io', message);
+    }
     return new ControlError(
       'internal',
       `internal error: ${describeError(error)}; see the daemon's log`,

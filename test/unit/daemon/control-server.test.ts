@@ -4,6 +4,7 @@
  */
 
 import { statSync } from 'node:fs';
+import { stat } from 'node:fs/promises';
 import { connect } from 'node:net';
 import type { Socket } from 'node:net';
 import { join } from 'node:path';
@@ -48,6 +49,7 @@ const handler: CommandHandler = async ({ command }, signal) => {
     aborted += 1;
     return {};
   }
+  if (command === 'attached') return stat('/dev/null/file');
   throw new Error('injected bug');
 };
 /** The number of `targets` commands that were handled. */
@@ -121,6 +123,11 @@ describe('the control socket', () => {
     expect(reply).toBe(
       '{"id":1,"error":{"code":"internal","exit":1,"message":"internal error: injected bug; see the daemon\'s log"}}',
     );
+  });
+
+  it('reports a failed system call as an I/O error', async () => {
+    const [reply] = await exchange(['{"id":1,"command":"attached"}\n'], 1);
+    expect(reply).toContain('"code":"io","exit":1,"message":"stat failed: not a directory. Check');
   });
 
   it('closes the connection if a request line is too long', async () => {
