@@ -110,6 +110,15 @@ describe('a replication', () => {
     expect(await hashExport('copy@tue')).toBe(await hashExport('data@tue'));
   });
 
+  it('does not take a target whose only data is unreadable for an empty one', async () => {
+    await ok('snapshot create data@mon');
+    await ok('create copy --mirror c.img d.img --size 16M --verify-reads');
+    await expectIo('copy', 'write -P 7 0 64k');
+    await restart();
+    for (const leg of ['c.img', 'd.img']) overwrite(leg, 0, 'x');
+    await expectRefused(5, /not empty.*--force/, 'replicate', uri('data'), 'copy');
+  });
+
   it('completes a first run that was forced', async () => {
     await writeAndCorrupt();
     await ok('snapshot create data@mon');

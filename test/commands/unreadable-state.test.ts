@@ -64,6 +64,15 @@ describe.each<[string, (file: string) => void]>([
     await ok('resume data');
   });
 
+  it('does not cost a mirror its state file if it is one of two device records', async () => {
+    await startMirror();
+    await ok('create other --mirror c.img d.img --size 1M');
+    await stop();
+    damage(path('state/devices/data.json'));
+    await start();
+    expect(readdirSync('state/sets')).toHaveLength(2);
+  });
+
   it('does not hide a mirror in an external metadata directory', async () => {
     await start();
     mkdirSync('meta');

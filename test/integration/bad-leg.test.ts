@@ -150,3 +150,12 @@ it('keeps the snapshots if the last leg fails writes at startup, and loads them 
   const read = runSync(sandbox.dir, 'nbdcopy', sandbox.exportUri('data@mon'), 'null:');
   expect([read.code, read.stderr]).toEqual([0, '']);
 });
+
+it('fails to set a safety option that no superblock can store', async () => {
+  const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', 8);
+  await startDaemon(sandbox.dir);
+  ok('create', 'data', '--mirror', leg.path, '--cache', 'none', '--size', '4M', '--assume-clean');
+  leg.injectFault();
+  expect(dmio(sandbox.dir, 'set', 'data', '--exclusive').code).toBe(1);
+  expect(status().options.exclusive).toBe(false);
+});

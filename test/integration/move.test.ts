@@ -1,5 +1,6 @@
 // Tests forwarding and `dmio move` with real daemons. A `TaggedWriter` cannot reconnect, so it also
 // proves that its connection has survived. test/system/move has the long scenarios.
+import { mkdirSync, rmdirSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
 
@@ -78,6 +79,17 @@ it('refuses a move that cannot succeed, and the source keeps serving', async () 
   expect(await refuse(b, 'move data')).toContain('--on-peer-loss wait-for-fence');
   await a.ok('set data --on-peer-loss wait-for-fence');
   expect(await refuse(b, `move data --legs ${b.leg}`)).toContain('cannot use leg');
+  const foreignLeg = b.leg.replace('/disk?', '/lower?');
+  await b.ok('create lower --mirror lower.img --size 4M');
+  await b.ok(`create foreign --mirror ${foreignLeg}`);
+  await b.ok('remove foreign');
+  const { code, stderr } = await b.dmio(`move data --legs ${foreignLeg}`);
+  expect([code, stderr]).toEqual([1, expect.stringContaining('belong to another mirror')]);
+  // A directory in place of the temporary file keeps the source from recording its grant.
+  const blocker = join(a.dir, 'state/devices/data.json.tmp');
+  mkdirSync(blocker);
+  expect((await b.dmio('move data')).code).toBe(1);
+  rmdirSync(blocker);
   await a.ok('snapshot create data@x');
   const reader = await QemuIo.open(a.socket, 'data@x', '-r');
   expect(await refuse(b, 'move data')).toContain('reading its snapshots');

@@ -170,6 +170,17 @@ it('assemble takes over under traffic, and the previous host stays locked out af
   expect(await a.ok('scrub data')).toContain('no mismatches');
 });
 
+it('does not rewind a leg while the host of its mirror is down', async () => {
+  const [a, b] = await startTwoHosts();
+  await b.ok('create lower --mirror x.img y.img --size 65M --snapshot-space 4M');
+  await b.ok('snapshot create lower@blank');
+  await create(a, a.leg, b.leg.replace('/disk?', '/lower?'));
+  await a.kill();
+  await pollUntil(async () => (await b.ok('owner lower')).includes('disconnected'));
+  const { code, stderr } = await b.dmio('snapshot rollback lower@blank');
+  expect([code, stderr]).toEqual([5, expect.stringContaining('another mirror uses it as a leg')]);
+});
+
 describe('a mirror of remote legs with external metadata', () => {
   /**
    * Starts two hosts, creates the mirror on host a with its metadata in a new directory, and writes

@@ -450,6 +450,15 @@ describe('with the default engine', () => {
     expect(log).toEqual(data);
   });
 
+  it('expires only the snapshots with the label of a group', async () => {
+    await create();
+    await ok('create log --mirror c.img d.img --size 4M --assume-clean');
+    await ok('snapshot create data@manual');
+    await ok('snapshot create data@other --label daily');
+    await ok('snapshot create data@new log@new --label auto --keep 1');
+    expect(await listKinds()).toEqual(['snapshot manual', 'snapshot other', 'snapshot new']);
+  });
+
   it('leaves nothing behind and no device paused if one snapshot of a group fails', async () => {
     await create();
     await ok('create log --mirror c.img d.img --size 4M --assume-clean');

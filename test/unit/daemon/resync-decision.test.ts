@@ -128,6 +128,20 @@ it('refuses a leg that is newer than the clone from which the mirror was started
   expect(() => decideResync('leg', probeLeg(fixture, 1), false)).toThrow('leg leg is newer');
 });
 
+it('tells an interrupted update after the fork point from a committed one', () => {
+  const fixture = new NativeFixture(10);
+  fixture.stop();
+  fixture.start([0]);
+  const [probe, found] = [probeLeg(fixture, 1), readSuperblock(fixture, 1)];
+  const decide = (updates: number, isConfirmed: boolean) => (): string => {
+    const superblock = { ...found.superblock, sequence: found.superblock.sequence + updates };
+    return decideResync('leg', { ...probe, onDisk: { ...found, superblock, isConfirmed } }, false);
+  };
+  expect(decide(1, false)()).toBe('same');
+  expect(decide(1, true)).toThrow('leg leg is newer');
+  expect(decide(2, false)).toThrow('leg leg is newer');
+});
+
 it('requires a full resync of a leg whose superblock predates a resize', () => {
   const fixture = new NativeFixture(10);
   const metadata = readSuperblock(fixture, 1);
