@@ -1,10 +1,12 @@
 // Complete comparisons of devices, legs, snapshots and backups with the model.
-import { readFile } from 'node:fs/promises';
+import { readdir, readFile, readlink } from 'node:fs/promises';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import { Client, IoError } from './client.ts';
 import { SECTOR_BYTES } from './content.ts';
 import type { Device } from './device.ts';
+import type { Host } from './host.ts';
 import { readLeg } from './storage/legs.ts';
 import { check } from './violation.ts';
 import type { Backup, World } from './world.ts';
@@ -25,8 +27,8 @@ export async function verifySnapshot(
   world: World,
   device: Device,
   { id, sizeBytes }: CheckpointInfo,
+  content = world.contents.get(id),
 ): Promise<void> {
-  const content = world.contents.get(id);
   check(content !== undefined, `${device.name} has the unknown snapshot ${id}`);
   try {
     const sectors = sizeBytes / SECTOR_BYTES;
@@ -34,7 +36,7 @@ export async function verifySnapshot(
   } catch (error) {
     const [store] = (await device.host.call('snapshot-ls', { name: device.name })).devices;
     const dropCause = store?.checkpoints.find((checkpoint) => checkpoint.id === id)?.dropCause;
-    if (!(error instanceof IoError) || dropCause !== 'store-full') throw error;
+    if (!(error instanceof IoError && (device.mayDrop(dropCause) || device.isAtRisk))) throw error;
   }
 }
 
@@ -44,4 +46,24 @@ export async function verifyBackup(world: World, backup: Backup): Promise<void> 
   check(data.length === sectors * SECTOR_BYTES, `${image} has ${data.length} bytes`);
   const problem = world.contents.get(checkpointId)?.observe(data, 0, true);
   check(problem === null, `${image} has wrong data: ${problem}`);
+}
+
+/** Waits until the daemons have closed every leg that has been deleted, and every temporary file. */
+export async function checkOpenFiles(world: World): Promise<void> {
+  let leaked: string[] = [];
+  const list = async ({ pid }: Host): Promise<string[]> => {
+    const fds = await readdir(`/proc/${pid}/fd`);
+    return Promise.all(fds.map((fd) => readlink(`/proc/${pid}/fd/${fd}`).catch(() => '')));
+  };
+  const isLeaked = (path: string): boolean =>
+    (path.startsWith(world.dir) && /( \(deleted\)|\.tmp)$/.test(path)) ||
+    (/^\/dev\/loop|\/leg$/.test(path) && !world.storage.legs.has(path));
+  const wait = async (): Promise<void> => {
+    for (;;) {
+      leaked = (await Promise.all(world.hosts.map(list))).flat().filter(isLeaked);
+      if (leaked.length === 0) return;
+      await sleep(20);
+    }
+  };
+  await world.waitFor(() => `the daemons to close ${leaked.join(', ')}`, wait());
 }

@@ -10,6 +10,9 @@ import { check, Violation } from './violation.ts';
 
 let lastTag = 0;
 
+/** Returns a tag that no write has used yet. */
+export const createTag = (): number => (lastTag += 1);
+
 /** A request was not served, because of an error reply or a lost connection. */
 export class IoError extends Violation {
   /** True if the connection was refused or closed, or the daemon is shutting down. */
@@ -85,7 +88,7 @@ export class Client {
     isFua = false,
   ): Promise<void> {
     const { content } = this.device;
-    const tag = type === COMMAND.WRITE ? (lastTag += 1) : ZERO;
+    const tag = type === COMMAND.WRITE ? createTag() : ZERO;
     const tags = [tag];
     for (let at = sector; at < sector + count; at += 1) content.allow(at, tags);
     const payload = tag === ZERO ? undefined : encodeSectors(tag, sector, count);

@@ -4,8 +4,6 @@
 
 export const SECTOR_BYTES = 512;
 const SECTOR_WORDS = SECTOR_BYTES / 4;
-/** The position within a sector of the byte in which a fault flips a bit. */
-export const FLIPPED_BYTE = 256;
 /** The largest chunk size in use. The snapshot store loses a whole chunk with one bad block. */
 export const CHUNK_SECTORS = 128;
 
@@ -19,7 +17,7 @@ export interface Damage {
   readonly sector: number;
   /** False if the mirror may have no good copy left, so that reads may fail. */
   isRepairable: boolean;
-  /** False if the block may have lost its checksum, so that any read may return the flipped bit. */
+  /** False if the block may have lost its checksum, so that any read may return the corrupt sector. */
   isDetectable: boolean;
 }
 
@@ -30,17 +28,19 @@ export function encodeSectors(tag: number, sector: number, count: number): Uint8
   return new Uint8Array(words.buffer);
 }
 
-/** Returns the tag in a sector, its negative if the bit is flipped, or NaN for any other data. */
+/** The ways to corrupt a sector. Both spare the first eight bytes, so that the tag stays readable. */
+export const CORRUPTIONS = {
+  bit: (data: Buffer): void => void data.writeUInt8(data.readUInt8(256) ^ 1, 256),
+  sector: (data: Buffer): void => void data.fill('corrupt!', 8),
+};
+
+/** Returns the tag in a sector, its negative if the rest is corrupt, or NaN for any other data. */
 function decodeSector(words: Uint32Array, start: number, sector: number): number {
   const tag = words[start] ?? NaN;
   if (words[start + 1] !== (tag === ZERO ? 0 : sector)) return NaN;
-  let sign = 1;
-  for (let i = 2; i < SECTOR_WORDS; i += 1) {
-    if (words[start + i] === tag) continue;
-    if (i * 4 !== FLIPPED_BYTE || words[start + i] !== (tag ^ 1) || tag === ZERO) return NaN;
-    sign = -1;
-  }
-  return sign * tag;
+  for (let i = 2; i < SECTOR_WORDS; i += 1)
+    if (words[start + i] !== tag) return tag === ZERO ? NaN : -tag;
+  return tag;
 }
 
 function unite(a: Tags, b: Tags): Tags {
@@ -50,12 +50,15 @@ function unite(a: Tags, b: Tags): Tags {
 /** What a snapshot, a backup or a device may contain. */
 export class Content {
   readonly damage: Set<Damage>;
+  /** True while a failed write may have left the legs different, so that reads can alternate. */
+  isUnstable: boolean;
   protected tags: Tags[];
 
   constructor(source: Content | number) {
     const isNew = typeof source === 'number';
     this.tags = isNew ? new Array<Tags>(source).fill([ZERO]) : [...source.tags];
     this.damage = new Set(isNew ? [] : source.damage);
+    this.isUnstable = !isNew && source.isUnstable;
   }
 
   get sectors(): number {
@@ -86,6 +89,16 @@ export class Content {
     return ![...a, ...b].includes(UNDEFINED) && !a.some((tag) => b.includes(tag));
   }
 
+  /** Returns true if the two contents cannot be equal within the first `sectors`. */
+  differsFrom(other: Content, sectors = Math.min(this.sectors, other.sectors)): boolean {
+    return Array.from({ length: sectors }).some((_, sector) => this.differsAt(sector, other));
+  }
+
+  /** True if the content cannot be all zeros. */
+  get hasData(): boolean {
+    return this.differsFrom(new Content(this.sectors));
+  }
+
   /**
    * Checks the result of a read, and requires later reads to return the same.
    * @param isVerified true if dmiod promises to check such a read against the checksums
@@ -97,15 +110,15 @@ export class Content {
       const sector = firstSector + start / SECTOR_WORDS;
       const [found, allowed] = [decodeSector(words, start, sector), this.get(sector)];
       if (allowed.length === 1 && allowed[0] === found) continue;
-      const mayBeFlipped = [...this.damage].some(
+      const mayBeCorrupt = [...this.damage].some(
         (damage) => damage.sector === sector && !(isVerified && damage.isDetectable),
       );
-      const tag = mayBeFlipped ? Math.abs(found) : found;
+      const tag = mayBeCorrupt ? Math.abs(found) : found;
       if (!allowed.includes(tag) && !allowed.includes(UNDEFINED)) {
-        const what = tag < 0 ? `write ${-tag} with a flipped bit` : `write ${tag}`;
+        const what = tag < 0 ? `a corrupt copy of write ${-tag}` : `write ${tag}`;
         return `sector ${sector} holds ${Number.isNaN(tag) ? 'garbage' : what}, expected write ${allowed.join(' or ')}`;
       }
-      if (tag >= 0 && sector < this.tags.length) this.tags[sector] = [tag];
+      if (tag >= 0 && sector < this.tags.length && !this.isUnstable) this.tags[sector] = [tag];
     }
     return null;
   }

@@ -2,7 +2,7 @@
 // rejects what it must. test/integration/model.test.ts runs the test itself.
 import { COMMAND_NAMES } from '../../core/control/messages.ts';
 import { ACTIONS, EXCLUDED_COMMANDS, STEP_COMMANDS } from './actions/all.ts';
-import { encodeSectors, FLIPPED_BYTE, LiveContent } from './content.ts';
+import { CORRUPTIONS, encodeSectors, LiveContent } from './content.ts';
 
 it('has an action for every control command, or a reason to exclude it', () => {
   const sent = Object.values(ACTIONS).flatMap(({ commands }) => commands);
@@ -39,11 +39,12 @@ describe('the model of the data', () => {
     expect([accepts(content, 2), accepts(content, 1)]).toEqual([true, false]);
   });
 
-  it('accepts a flipped bit only from a read that is not verified', () => {
+  it('accepts a corrupt sector only from a read that is not verified', () => {
     const content = write(new LiveContent(1), 2);
     content.addDamage({ sector: 0, isRepairable: true, isDetectable: true });
-    const data = encodeSectors(2, 0, 1).fill(3, FLIPPED_BYTE, FLIPPED_BYTE + 1);
+    const data = Buffer.from(encodeSectors(2, 0, 1));
+    CORRUPTIONS.sector(data);
     expect(content.observe(data, 0, false)).toBeNull();
-    expect(content.observe(data, 0, true)).toContain('flipped bit');
+    expect(content.observe(data, 0, true)).toContain('corrupt copy');
   });
 });

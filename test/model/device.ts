@@ -7,7 +7,7 @@
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { Content, LiveContent, SECTOR_BYTES, type Damage } from './content.ts';
-import type { Host } from './host.ts';
+import { NOT_RUNNING, type Host } from './host.ts';
 import type { Leg } from './storage/legs.ts';
 import { check, Violation } from './violation.ts';
 
@@ -42,21 +42,45 @@ export class Device {
   checkpoints: readonly CheckpointInfo[] = [];
   /** The leg that stays in sync and free of faults in this round, so that I/O must never fail. */
   anchor: Leg | undefined;
+  /** True if errors may strike the anchor too in this round. No command removes it even then. */
+  isUnanchored = false;
+  /** True from the first such error until the recovery. I/O may fail, but must not lie. */
+  isAtRisk = false;
+  /** True if the state directory has had a fault in this round, which can fail a start or a removal. */
+  mayBeStopped = false;
+  /** True if leg files may be larger than the mirror needs, which makes `remove` ask for `--force`. */
+  hasEnlargedLegs = false;
+  /** The value of `--metadata`. */
+  metadata = 'internal';
+  /** The IDs of the snapshots that replication has delivered. */
+  readonly receivedIds = new Set<string>();
   /** True if the legs are opened with O_DIRECT. */
   isDirect = false;
   /** A block that is bad on every leg, and that nothing has overwritten since. */
   lostBlock: Damage | undefined;
   /** The changes that are allowed until the next observation. */
   changeRules: ChangeRule[] = [];
+  /** The changes that interrupted commands may still make, until the end of the round. */
+  lateRules: ChangeRule[] = [];
+  /**
+   * The values that a failed command may have left in storage, and that a later start may find.
+   * For example, `set` can fail after it has renamed the device record, and fail to restore it.
+   */
+  readonly doubts: FactValues = new Map();
   /** True if a scrub has been started or seen since the last event that ended one. */
   isScrubbing = false;
+  /** True if the store has dropped a snapshot between the last two observations. */
+  hasDroppedSnapshot = false;
+  /** The number of devices that have had this name. */
+  creations = 0;
+  /** True if a daemon may have disconnected clients, which it then expects to return. */
+  mayExpectClients = false;
   readonly facts: FactValues = new Map();
   private isLossReported = false;
   /** Everything that the device has held since the last observation. */
   private recording: Content = this.content.startRecording();
   private events: EventStatus[] = [];
   private daemon = '';
-  private creations = 0;
 
   constructor(name: string, host: Host, kind: 'plain' | 'mirror' | 'shared mirror') {
     this.name = name;
@@ -74,27 +98,45 @@ export class Device {
     return (this.status?.sizeBytes ?? 0) / SECTOR_BYTES;
   }
 
-  /** True if clients can use the device. An unfinished rollback or transfer closes it. */
-  get isOpen(): boolean {
-    return this.status !== null && (this.status.snapshots?.pending ?? null) === null;
+  /** False if the device is absent, or has failed before it had an I/O thread and its snapshots. */
+  get isRunning(): boolean {
+    const { status } = this;
+    if (status === null || NOT_RUNNING.includes(status.cause?.code)) return false;
+    return status.state !== 'failed' || status.snapshots !== null || this.checkpoints.length === 0;
   }
 
-  /** Differs for each device that has had this name, because each needs its own backup directory. */
-  get backupName(): string {
-    return `${this.name}.${this.creations}`;
+  /** True if clients can use the device. An unfinished rollback or transfer closes it. */
+  get isOpen(): boolean {
+    return this.isRunning && (this.status?.snapshots?.pending ?? null) === null;
   }
 
   get snapshots(): readonly CheckpointInfo[] {
     return this.checkpoints.filter(({ kind }) => kind === 'snapshot');
   }
 
+  /** True if the peer-loss policy may keep the mirror from continuing without a lost leg. */
+  get mayWaitForFence(): boolean {
+    return this.isMirror && !this.is('option onPeerLoss', 'continue');
+  }
+
   get mayHaveLostData(): boolean {
     return this.content.mayFailRead(0, Infinity);
   }
 
-  /** Returns true if no fault may affect the leg. After a lost block, any leg can be the last one. */
-  dependsOn(leg: Leg): boolean {
-    return leg === this.anchor || (this.mayHaveLostData && this.legs.includes(leg));
+  /**
+   * Returns true if a fault must spare the leg. After a lost block, any leg can be the last one. The
+   * same is true without an anchor, where only a fault that returns errors is allowed.
+   */
+  dependsOn(leg: Leg, isOnlyErrors: boolean): boolean {
+    if (!this.legs.includes(leg)) return false;
+    if (this.mayHaveLostData || this.isUnanchored || this.isAtRisk)
+      return !(this.isUnanchored && isOnlyErrors);
+    return leg === this.anchor;
+  }
+
+  setAtRisk(isAtRisk: boolean): void {
+    this.isAtRisk = isAtRisk;
+    this.content.isUnstable = isAtRisk;
   }
 
   getValues(fact: string): ReadonlySet<string> {
@@ -111,21 +153,46 @@ export class Device {
   }
 
   /** Starts over with an empty device. The first observation supplies the facts that are not set. */
-  reset(sectors: number): void {
+  reset(sectors: number, legs: readonly Leg[]): void {
+    Object.assign(this, { legs, anchor: legs[0], isDirect: false, metadata: 'internal' });
     this.content = new LiveContent(sectors);
+    this.setAtRisk(false);
     this.recording = this.content.startRecording();
     this.creations += 1;
+    this.hasEnlargedLegs = false;
     this.facts.clear();
+    this.doubts.clear();
+    this.receivedIds.clear();
     this.changeRules = [(fact) => !this.facts.has(fact)];
     this.checkpoints = [];
     this.lostBlock = undefined;
   }
 
+  /** Makes the checks strict again, after the mirror has recovered. */
+  endRound(): void {
+    this.isUnanchored = false;
+    this.mayBeStopped = false;
+    this.setAtRisk(false);
+    this.lateRules = [];
+  }
+
+  /** In a dirty region, a block that matches its checksum on no leg is accepted after a crash. */
+  onCrash(): void {
+    for (const damage of this.content.damage) damage.isDetectable &&= damage.isRepairable;
+  }
+
   onEvent(event: EventStatus): void {
     this.events.push(event);
-    const isLost = event.kind === 'checkpoints-dropped' || event.kind === 'device-failed';
+    // A crash while the store is being added looks like the loss of a store, which had no checkpoints.
+    const hasLostCheckpoints = event.kind === 'checkpoints-dropped' && this.checkpoints.length > 0;
+    const isLost = hasLostCheckpoints || (event.kind === 'device-failed' && !this.mayBeStopped);
     // A lost block can make a rollback fail. Nothing else may harm a mirror that has its anchor.
-    check(!isLost || this.mayHaveLostData, `${this.name}: ${event.message}`);
+    const isThreadCrash =
+      event.kind === 'device-failed' && this.hosts.some((host) => host.hasLostThreads);
+    check(
+      !isLost || this.mayHaveLostData || this.isAtRisk || isThreadCrash,
+      `${this.name}: ${event.message}`,
+    );
   }
 
   /** Checks that the device exists or does not exist, as the commands require. */
@@ -133,12 +200,15 @@ export class Device {
     this.status = status;
     this.checkFact('device', status === null ? ABSENT : 'present');
     const daemon = `${this.host.name} ${this.host.stops}`;
-    if (status === null || daemon !== this.daemon) {
+    if (!this.isRunning || daemon !== this.daemon) {
       // A scrub and the list of lost blocks end with the incarnation, which an event reports.
       [this.isScrubbing, this.isLossReported] = [false, false];
       this.daemon = daemon;
     }
-    const isExplained = status?.cause?.code === 'rollback-unfinished';
+    const isExplained =
+      this.isAtRisk ||
+      (this.mayBeStopped && !this.isRunning) ||
+      status?.cause?.code === 'rollback-unfinished';
     check(status?.state !== 'failed' || isExplained, `${this.name} has failed: ${status?.reason}`);
   }
 
@@ -179,17 +249,24 @@ export class Device {
     this.content.grow(this.sectors);
     for (const { id } of checkpoints)
       if (!contents.has(id)) contents.set(id, new Content(this.recording));
+    this.restartRecording();
+    this.changeRules = [];
+    this.hasDroppedSnapshot = this.events.some(({ kind }) => kind === 'snapshot-dropped');
+    this.events = [];
+  }
+
+  /** Makes checkpoints that appear from now on require the present content, or a later one. */
+  restartRecording(): void {
     this.content.stopRecording(this.recording);
     this.recording = this.content.startRecording();
-    this.changeRules = [];
-    this.events = [];
   }
 
   private checkFact(fact: string, value: string): void {
     const allowed = [...this.getValues(fact)];
     const isAllowed = (from: string): boolean =>
       from === value ||
-      this.changeRules.some((rule) => rule(fact, from, value)) ||
+      this.doubts.get(fact)?.has(value) === true ||
+      [...this.changeRules, ...this.lateRules].some((rule) => rule(fact, from, value)) ||
       this.isExplained(fact, from, value);
     if (!allowed.some(isAllowed))
       throw new Violation(`${this.name}: "${fact}" is ${value}, expected ${allowed.join(' or ')}`);
@@ -212,7 +289,7 @@ export class Device {
     if (type !== 'checkpoint' || from !== 'snapshot') return false;
     const bookmark = this.checkpoints.find((checkpoint) => checkpoint.name === name);
     // A crash can lose the event, but not the cause in the bookmark.
-    return (to === 'bookmark' && bookmark?.dropCause === 'store-full') || this.wasDropped(name);
+    return (to === 'bookmark' && this.mayDrop(bookmark?.dropCause)) || this.wasDropped(name);
   }
 
   private hasInSyncSuccessor(label: string): boolean {
@@ -221,11 +298,16 @@ export class Device {
     return legs.some(({ replaces, state }) => replaces === name && state === 'in-sync');
   }
 
-  /** Returns true if an event since the last observation says that the store had no space left. */
+  /** Returns true if the store may drop a snapshot for this cause. */
+  mayDrop(cause: unknown): boolean {
+    return cause === 'store-full' || (cause === 'store-io-error' && this.isAtRisk);
+  }
+
+  /** Returns true if an event since the last observation says that the store has dropped the snapshot. */
   wasDropped(snapshot: string): boolean {
     return this.events.some(
       ({ kind, details: { name, cause } }) =>
-        kind === 'snapshot-dropped' && name === snapshot && cause === 'store-full',
+        kind === 'snapshot-dropped' && name === snapshot && this.mayDrop(cause),
     );
   }
 

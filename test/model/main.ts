@@ -1,4 +1,4 @@
-// The entry point of `npm run test:model`. README.md describes the options.
+// The entry point of `npm run soak -- model`. README.md describes the options.
 import { once } from 'node:events';
 import { mkdtempSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
@@ -7,9 +7,13 @@ import { parseArgs } from 'node:util';
 
 import { DMIOD } from '../support/process/test-process.ts';
 import { ACTIONS } from './actions/all.ts';
+import { isExcused } from './causes.ts';
 import { describeOutcome, Run } from './run.ts';
 import type { Task } from './step.ts';
 import { DEVICE_NAMES } from './world.ts';
+
+/** An action that fails this often without one success is broken, whatever the excuses. */
+const MIN_TRIES_FOR_SUCCESS = 20;
 
 const { values } = parseArgs({
   options: {
@@ -22,12 +26,13 @@ const { values } = parseArgs({
     programs: { type: 'string', default: dirname(DMIOD) },
     timeout: { type: 'string', default: '180' },
     verbose: { type: 'boolean', default: false },
+    'keep-going': { type: 'boolean', default: false },
     pause: { type: 'boolean', default: false },
   },
 });
 
 function refuse(message: string): never {
-  console.error(`test:model: ${message}`);
+  console.error(`model test: ${message}`);
   process.exit(2);
 }
 
@@ -47,6 +52,8 @@ if (process.getuid?.() !== 0) refuse('the test mounts filesystems, so it must ru
 
 const endMs = performance.now() + parseNumber('minutes') * 60_000;
 const counts = new Map(Object.keys(ACTIONS).map((name) => [name, { tried: 0, succeeded: 0 }]));
+/** The number of commands, and of those for which nothing could have excused an I/O error. */
+const commands = { all: 0, strict: 0 };
 const options = {
   steps: parseNumber('steps'),
   programs: resolve(values.programs),
@@ -55,11 +62,15 @@ const options = {
   device: values.device,
   isOver: () => performance.now() > endMs,
   onTask: (task: Task) => {
-    if (values.verbose) console.log(`  ${describeOutcome(task)}`);
+    if (values.verbose)
+      console.log(`${(performance.now() / 1000).toFixed(1)} ${describeOutcome(task)}`);
     const count = counts.get(task.action);
     if (count === undefined) return;
     count.tried += 1;
     count.succeeded += Number(task.error === null);
+    if (ACTIONS[task.action]?.commands.length === 0) return;
+    commands.all += 1;
+    commands.strict += Number(!isExcused(task, 'io'));
   },
 };
 
@@ -71,17 +82,23 @@ function report(run: Run, seed: number, error: unknown): void {
   const statuses = devices.map(({ status }) => status);
   writeFileSync(join(logs, 'status.json'), JSON.stringify(statuses, null, 1));
   const cause = error instanceof Error && error.name !== 'Violation' ? error.stack : String(error);
-  console.log(`FAILED: seed ${seed}, step ${step}: ${cause}\nThe steps of this round:`);
+  console.log(
+    `FAILED: seed ${seed} ${JSON.stringify(run.world.setup)}, step ${step}: ${cause}\nThe steps of this round:`,
+  );
   console.log(run.formatHistory().replaceAll(dir, ''));
   console.log(`The logs are in ${logs}. To try again, run:`);
   const only = values.only.map((name) => ` --only '${name}'`).join('');
   const device = values.device === undefined ? '' : ` --device ${values.device}`;
-  console.log(`  npm run test:model -- --seed ${seed} --seeds 1 --steps ${step}${only}${device}`);
+  console.log(`  npm run soak -- model --seed ${seed} --seeds 1 --steps ${step}${only}${device}`);
 }
 
 let hasFailed = false;
 const endSeed = parseNumber('seed') + parseNumber('seeds');
-for (let seed = parseNumber('seed'); seed < endSeed && !hasFailed && !options.isOver(); seed += 1) {
+for (
+  let seed = parseNumber('seed');
+  seed < endSeed && (!hasFailed || values['keep-going']) && !options.isOver();
+  seed += 1
+) {
   const run = new Run({ ...options, seed });
   try {
     await run.run();
@@ -98,6 +115,12 @@ for (let seed = parseNumber('seed'); seed < endSeed && !hasFailed && !options.is
 }
 const summary = [...counts].map(([name, { tried, succeeded }]) => `${name} ${succeeded}/${tried}`);
 console.log(`Successful and tried actions: ${summary.join(', ')}`);
+console.log(`${commands.strict} of ${commands.all} commands had no excuse for an I/O error`);
+for (const [name, { tried, succeeded }] of counts) {
+  if (succeeded > 0 || tried < MIN_TRIES_FOR_SUCCESS) continue;
+  console.log(`FAILED: ${name} has never succeeded`);
+  hasFailed = true;
+}
 console.log(`model test: ${hasFailed ? 'failed' : 'passed'}`);
 // After a failure, clients and commands of the last step may still be waiting.
 process.exit(hasFailed ? 1 : 0);

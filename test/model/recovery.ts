@@ -11,6 +11,7 @@ import { setTimeouts } from './actions/faults.ts';
 import { planAddLeg, planReAdd } from './actions/legs.ts';
 import { verifyBackup, verifyDevice, verifySnapshot } from './audit.ts';
 import { Client } from './client.ts';
+import type { Device } from './device.ts';
 import { check } from './violation.ts';
 import type { World } from './world.ts';
 
@@ -26,18 +27,22 @@ async function followAdvice(
   const { name, host } = device;
   const isClosed = status.cause?.code === 'transfer-unfinished';
   const advice = formatHealth(isClosed ? { ...status, cause: null, reason: null } : status);
-  const [, command = ''] = /run: dmio (.*?)(\. |$)/.exec(advice.replaceAll("'", '')) ?? [];
-  const leg = device.legs.find((other) => new RegExp(`${other.label}\\b`).test(command));
+  const [, command = ''] = /run: dmio (.*?)(\. |\.?$)/.exec(advice.replaceAll("'", '')) ?? [];
+  const leg = device.legs.find((other) => command.split(' ').includes(other.name));
   const send = (run: () => Promise<unknown>): [string, Plan] => [
     command.replace(` ${name}`, ''),
     { run },
   ];
   if (command.startsWith('leg re-add') && leg !== undefined)
-    return ['leg re-add', planReAdd(device, leg, command.endsWith('--force'))];
+    return [
+      'leg re-add',
+      planReAdd(device, leg, command.endsWith('--force') || context.world.changedLegs.has(leg)),
+    ];
   if (command.startsWith('leg replace') && leg !== undefined) {
-    const { recovery } = status.legs.find((other) => other.leg === leg.name) ?? {};
-    if (recovery?.code === 'retrying' && recovery.inSeconds <= 1 && recovery.lastError === null)
-      return null;
+    const { recovery, cause } = status.legs.find((other) => other.leg === leg.name) ?? {};
+    const isImminent = recovery?.code === 'retrying' && recovery.inSeconds <= 1;
+    // After a crash, the daemon may wait a minute for the old connections of a leg to close.
+    if (isImminent && recovery.lastError === null && cause?.code !== 'unavailable') return null;
     return ['leg replace', await planAddLeg(context, leg)];
   }
   if (command.startsWith('leg add')) return ['leg add', await planAddLeg(context)];
@@ -45,6 +50,7 @@ async function followAdvice(
     return send(() => host.call('resync', { name, action: 'start' }));
   if (command.startsWith('confirm-fenced'))
     return send(() => host.call('confirm-fenced', { name, force: true }));
+  if (command.startsWith('resume')) return send(() => host.call('resume', { name }));
   if (command.startsWith('scrub')) return send(() => scrub(context));
   return null;
 }
@@ -77,15 +83,28 @@ async function waitUntilHealthy(context: Context, perform: Perform): Promise<voi
   await world.waitFor(describe, follow());
 }
 
+/** This only saves the 30 seconds after which a failed mirror would test its legs anyway. */
+const testLegs = ({ name, host }: Device): Promise<unknown> =>
+  host.call('resync', { name, action: 'start' });
+
 /** Makes the device exist, and opens it to clients. */
 export async function reopen(context: Context, perform: Perform): Promise<void> {
   const { device } = context;
   if (device.status === null) {
-    const plan = DEVICE_ACTIONS.assemble.plan(context);
-    if (plan === null) await perform('create', await DEVICE_ACTIONS.create.plan(context));
-    else await perform('assemble', plan);
+    const action = device.legs.length > 0 ? 'assemble' : 'create';
+    const plan = await DEVICE_ACTIONS[action].plan(context);
+    if (plan !== null) await perform(action, plan);
   }
   check(device.status !== null, `${device.name} cannot be started`);
+  const resume = async (): Promise<void> => {
+    // A store that could not be loaded needs no command, but a moment.
+    while (!device.isRunning) {
+      await perform('resume', DEVICE_ACTIONS.resume.plan(context));
+      await testLegs(device).catch(() => undefined);
+      await sleep(100);
+    }
+  };
+  await context.world.waitFor(`${device.name} to start`, resume());
   const run = (): Promise<unknown> => device.host.call('snapshot-abandon', { name: device.name });
   if (!device.isOpen) await perform('snapshot abandon', { run });
 }
@@ -94,6 +113,7 @@ export async function reopen(context: Context, perform: Perform): Promise<void> 
 export async function recover(context: Context, perform: Perform): Promise<void> {
   const { world, device } = context;
   const { damage } = device.content;
+  if (device.isAtRisk) await perform('resync', { run: () => testLegs(device) });
   await setTimeouts(world, device, []);
   if (!device.is('option resyncMaxRate', '0')) await perform('set', planSet(device, FAST_RATES));
   // The remedy for a block without a good copy is to overwrite it.
@@ -112,6 +132,19 @@ export async function recover(context: Context, perform: Perform): Promise<void>
   if (damage.size > 0) await perform('scrub', { text: '--repair', run: () => scrub(context) });
   await waitUntilHealthy(context, perform);
   damage.clear();
+  if (device.legs.every(({ kind }) => kind === 'served'))
+    await perform('leg add', await planAddLeg(context)).then(() =>
+      waitUntilHealthy(context, perform),
+    );
+  if (device.isAtRisk) await consumeWritebackErrors(device);
+}
+
+/** As with fsync(2), the next flush reports an earlier error once. Clients and commands each get it. */
+async function consumeWritebackErrors(device: Device): Promise<void> {
+  const { name, host } = device;
+  await Client.use(device, (client) => client.flush().catch(() => client.flush()));
+  await host.call('suspend', { name }).catch(() => host.call('suspend', { name }));
+  await host.call('resume', { name });
 }
 
 /** Compares all data with the model. */

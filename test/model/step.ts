@@ -3,8 +3,10 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { ClientStatus } from '../../core/control/clients.ts';
-import { ControlError, EXIT, type ErrorCode } from '../../core/control/error.ts';
+import { ControlError, EXIT } from '../../core/control/error.ts';
 import type { Claim, Plan } from './action.ts';
+import { STEP_FAULTS } from './actions/step-faults.ts';
+import { checkError, listCauses, listStateCauses, type Cause } from './causes.ts';
 import { Client, IoError } from './client.ts';
 import { ABSENT, type Device, type FactValues } from './device.ts';
 import type { Host } from './host.ts';
@@ -12,13 +14,6 @@ import { check } from './violation.ts';
 import type { World } from './world.ts';
 
 const CLIENTS_PER_DEVICE = 2;
-/** No fault or race excuses these errors. */
-const FORBIDDEN: readonly ErrorCode[] = [
-  'internal',
-  'bad-request',
-  'bad-image',
-  'untracked-change',
-];
 
 export interface Task {
   readonly action: string;
@@ -26,6 +21,10 @@ export interface Task {
   readonly plan: Plan;
   /** Undefined while the task runs, and null after a success. */
   error?: ControlError | null;
+  /** The hosts that were down at some time during the task. */
+  stoppedHosts?: readonly Host[];
+  /** What could explain an error. */
+  causes?: readonly Cause[];
 }
 
 export function describeTask({ action, device, plan }: Task): string {
@@ -43,7 +42,8 @@ export async function runStep(
     tasks.some(
       (task) => (device ?? task.device) === task.device && task.plan.claims?.includes(claim),
     );
-  const isCalm = tasks.length === 1 && world.faults.size === 0 && world.devices.every(isSettled);
+  world.victims.clear();
+  for (const victim of [...world.faults].flatMap(({ victims }) => victims)) world.onFault(victim);
   const watch = (work: Promise<unknown>): Promise<unknown> =>
     Promise.all([work, ...world.hosts.map((host) => watchStatus(world, host, work))]);
   for (const task of tasks) {
@@ -51,15 +51,24 @@ export async function runStep(
     await watch(world.waitFor(`preparing ${describeTask(task)}`, preparing));
   }
   const before = new Map(world.devices.map((device) => [device, new Map(device.facts)]));
+  const earlierCauses = new Map(tasks.map((task) => [task, listStateCauses(task)]));
   for (const task of tasks) allowEffects(task);
 
-  const state = { isRunning: true, mayDisconnect: hasClaim('daemon') };
-  const commands = Promise.all(
-    tasks.map(async (task) => {
-      await sleep(prng.pick([0, 0, 2, 10, 40]));
-      task.error = await world.waitFor(describeTask(task), runTask(task));
-    }),
-  ).finally(() => (state.isRunning = false));
+  const hasError =
+    world.isFaulty('state') || tasks.some(({ action }) => action === 'fail operation');
+  const mayDisconnect = hasClaim('daemon');
+  const state = { isRunning: true, mayDisconnect, mayFailToStart: mayDisconnect && hasError };
+  const start = (task: Task, others?: Promise<unknown>): Promise<void> =>
+    world.waitFor(describeTask(task), runTask(world, task, others));
+  const isStepFault = ({ action }: Task): boolean => action in STEP_FAULTS;
+  const others = Promise.all(
+    tasks
+      .filter((task) => !isStepFault(task))
+      .map((task) => sleep(prng.pick([0, 0, 2, 10, 40])).then(() => start(task))),
+  );
+  const outcome = others.then(() => tasks.every(({ error }) => !error));
+  const faults = tasks.filter(isStepFault).map((task) => start(task, outcome));
+  const commands = Promise.all([outcome, ...faults]).finally(() => (state.isRunning = false));
   // To save time, most steps leave the other devices idle. A fault must not stop those, however.
   const isBusy = (device: Device): boolean =>
     tasks.some((task) => task.device === device) ||
@@ -72,27 +81,34 @@ export async function runStep(
     .map((device) =>
       runClient(world, device, new Prng(prng.u32()), state).catch((error: unknown) => {
         const mayDisconnect = state.mayDisconnect || hasClaim('clients', device);
-        if (!(error instanceof IoError && error.isDisconnect && mayDisconnect)) throw error;
+        const isExplained = device.isAtRisk || ((error as IoError).isDisconnect && mayDisconnect);
+        if (!(error instanceof IoError && isExplained)) throw error;
       }),
     );
   await watch(Promise.all([commands, ...clients]));
 
-  for (const task of tasks) checkError(task, isCalm, state.mayDisconnect);
   for (const device of world.devices) applyEffects(device, tasks, before.get(device));
   await world.observe();
+  for (const task of tasks) {
+    task.causes = [...(earlierCauses.get(task) ?? []), ...listCauses(world, task, tasks)];
+    checkError(task);
+  }
   for (const device of world.devices) {
-    const leaving = dismissClients(device, state.mayDisconnect || hasClaim('clients'));
+    device.mayExpectClients ||= state.mayDisconnect || hasClaim('clients') || device.isAtRisk;
+    const leaving = dismissClients(device);
     await world.waitFor(`the clients of ${device.name} to leave`, leaving);
   }
   for (const task of tasks) {
-    const verifying = Promise.resolve(task.plan.verify?.());
+    const verifying = Promise.resolve(task.plan.verify?.(task.error === null));
     await watch(world.waitFor(`checking ${describeTask(task)}`, verifying));
   }
 }
 
 /** Makes the daemons forget the clients of a step, and waits until a forwarder has reported that. */
-async function dismissClients(device: Device, mayBeExpected: boolean): Promise<void> {
-  const { name, host, forwarder, status } = device;
+async function dismissClients(device: Device): Promise<void> {
+  const { name, host, forwarder, status, mayExpectClients } = device;
+  if (!device.isRunning) return;
+  device.mayExpectClients = false;
   if (forwarder === null && status?.expectedClients === undefined) return;
   const list = async (on: Host): Promise<readonly ClientStatus[]> =>
     (await on.call('clients', { name, action: 'list' })).clients;
@@ -100,7 +116,7 @@ async function dismissClients(device: Device, mayBeExpected: boolean): Promise<v
     const expected = (await list(on)).filter(({ state }) => state === 'expected');
     if (expected.length === 0) return;
     // A client of this test does not return after a disconnect, although its process lives on.
-    check(mayBeExpected, `${name} expects a client that has left host ${on.name}`);
+    check(mayExpectClients, `${name} expects a client that has left host ${on.name}`);
     await on.call('clients', { name, action: 'forget' });
   };
   if (forwarder !== null) {
@@ -110,18 +126,16 @@ async function dismissClients(device: Device, mayBeExpected: boolean): Promise<v
   await forget(host);
 }
 
-function isSettled({ status, content, isOpen }: Device): boolean {
-  return status?.state === 'in-sync' && isOpen && content.damage.size === 0;
-}
-
-async function runTask({ plan }: Task): Promise<ControlError | null> {
+async function runTask(world: World, task: Task, others?: Promise<unknown>): Promise<void> {
+  const stops = world.hosts.map((host) => (host.isDown ? -1 : host.stops));
   try {
-    await plan.run();
-    return null;
+    await task.plan.run(others);
+    task.error = null;
   } catch (error) {
-    if (error instanceof ControlError) return error;
-    throw error;
+    if (!(error instanceof ControlError)) throw error;
+    task.error = error;
   }
+  task.stoppedHosts = world.hosts.filter((host, i) => host.stops !== stops[i]);
 }
 
 /** Sends requests until the commands have ended, and a few more, so that a stuck device is found. */
@@ -129,11 +143,14 @@ function runClient(
   world: World,
   device: Device,
   prng: Prng,
-  state: { readonly isRunning: boolean },
+  state: { readonly isRunning: boolean; readonly mayFailToStart: boolean },
 ): Promise<void> {
   const { sectors } = device;
   // An exclusive device would take the clients of two hosts for different writers.
-  const host = device.is('option exclusive', 'false') ? prng.pick(device.hosts) : device.host;
+  const isShared = device.is('option exclusive', 'false');
+  // The clients of a forwarder wait without a time limit for a mirror that has failed.
+  const mayFail = state.mayFailToStart || device.isUnanchored || device.isAtRisk;
+  const host = isShared && !mayFail ? prng.pick(device.hosts) : device.host;
   const send = async (client: Client): Promise<void> => {
     for (let count = 0; state.isRunning; count += 1) {
       await client.sendRandom(prng, sectors);
@@ -152,31 +169,15 @@ async function watchStatus(world: World, host: Host, work: Promise<unknown>): Pr
     () => true,
     () => true,
   );
-  const poll = async (): Promise<void> => {
-    for (const { name, waitsFor } of (await host.call('status', {})).devices) {
-      if (waitsFor.length === 0) continue;
-      // The leg may have returned meanwhile. The clients would reveal a device that stays suspended.
-      await host.call('confirm-fenced', { name, force: true }).catch(() => undefined);
-    }
-  };
   while (!(await Promise.race([ended, sleep(200, false)]))) {
     if (host.isDown) continue;
     const { stops } = host;
-    await world.waitFor(`the status of host ${host.name}`, poll()).catch((error: unknown) => {
-      if (host.stops === stops) throw error;
-    });
+    await world
+      .waitFor(`the status of host ${host.name}`, host.confirmFencing())
+      .catch((error: unknown) => {
+        if (host.stops === stops) throw error;
+      });
   }
-}
-
-function checkError(task: Task, isCalm: boolean, mayDisconnect: boolean): void {
-  const { error, plan } = task;
-  if (error === null || error === undefined) return;
-  const isAllowed =
-    error.code === 'unreachable' ? mayDisconnect : !isCalm && !FORBIDDEN.includes(error.code);
-  check(
-    isAllowed || plan.refusals?.includes(error.code) === true,
-    `${describeTask(task)} failed with ${error.code}: ${error.message}`,
-  );
 }
 
 /** From its start, a command may have had its effect. */
@@ -204,8 +205,14 @@ function applyEffects(
       .filter(({ error }) => error && !isRefusal(error))
       .flatMap((task) => [getValue(task), task.plan.partialEffects?.[fact] ?? getValue(task)]);
     const earlier = before?.get(fact) ?? [ABSENT];
-    device.setValues(fact, [...(done.length > 0 ? done : earlier), ...interrupted]);
+    const values = [...(done.length > 0 ? done : earlier), ...interrupted];
+    device.setValues(fact, values);
+    if (done.length > 0) device.doubts.delete(fact);
+    if (interrupted.length > 0)
+      device.doubts.set(fact, new Set([...(device.doubts.get(fact) ?? []), ...values]));
   }
+  for (const { plan, error } of own)
+    if (error && !isRefusal(error) && plan.mayChange) device.lateRules.push(plan.mayChange);
 }
 
 /** Returns true if the error promises that the command has changed nothing. */

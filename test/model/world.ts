@@ -1,5 +1,6 @@
 // Everything that exists during the run of one seed: the daemons, their storage and the model.
-import { mkdirSync, mkdtempSync, rmdirSync } from 'node:fs';
+import { randomBytes } from 'node:crypto';
+import { mkdtempSync, rmdirSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -8,9 +9,12 @@ import type { Prng } from '../../core/base/prng.ts';
 import type { CommandResults } from '../../core/control/messages.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { ask } from '../../daemon/devices/handover/messages.ts';
+import { ROOT } from '../support/root.ts';
+import type { InjectedError } from './actions/step-faults.ts';
 import type { Content } from './content.ts';
 import { Device, type Facts } from './device.ts';
 import { Host } from './host.ts';
+import type { Setup } from './setup.ts';
 import { changeSystem, type Filesystem, type Undo } from './storage/filesystem.ts';
 import { Storage, type Leg } from './storage/legs.ts';
 import { check, Violation } from './violation.ts';
@@ -24,9 +28,12 @@ const DEVICES = {
 } as const;
 export const DEVICE_NAMES: readonly string[] = Object.keys(DEVICES);
 
+/** The storage that a fault affects. */
+export type Victim = Leg | 'state' | 'backups';
+
 /** A fault that lasts until it is ended, at the latest by the end of the round. */
 export interface ActiveFault {
-  readonly legs: readonly Leg[];
+  readonly victims: readonly Victim[];
   /** True if calls on the legs block instead of failing. */
   readonly isBlocking: boolean;
   readonly end: Undo;
@@ -36,6 +43,7 @@ export interface Backup {
   readonly image: string;
   readonly checkpointId: string;
   readonly sectors: number;
+  isHeld: boolean;
 }
 
 /** What one host says about its devices. */
@@ -53,24 +61,46 @@ export class World {
   readonly storage = new Storage(this.dir);
   readonly hosts: readonly [Host, Host];
   readonly devices: readonly Device[];
+  /** The device to which an action on a whole host is attributed. */
+  readonly plain: Device;
   readonly faults = new Set<ActiveFault>();
+  /** Everything that has had a fault since the current step began. `dmio` was killed if it is listed. */
+  readonly victims = new Set<Victim | 'dmio'>();
+  /** The served legs that have had a fault. After a failed flush, their export needs a restart. */
+  readonly brokenExports = new Set<Leg>();
+  /** The legs that another program has changed, deleted or released while they were out of their mirror. */
+  readonly changedLegs = new Set<Leg>();
+  readonly setup: Setup;
   /** The content of each checkpoint by ID. Backups and replicas keep the ID of their source. */
   readonly contents = new Map<string, Content>();
   /** The images that must exist, oldest first, by directory. */
   readonly backups = new Map<string, Backup[]>();
+  /** The error that the current step has injected, which the next step may inject a little later. */
+  lastError: InjectedError | undefined;
   /** The number of the current step, which makes names unique. */
   step = 0;
   /** What the test is waiting for, with the number of seconds that it has waited. */
   readonly waits = new Set<{ readonly describe: () => string; seconds: number }>();
   private readonly lastEvents = new Map<Host, number>();
+  /** A daemon repeats its old events if a fault has made it lose the newest ones. */
+  private readonly seenEvents = new Set<string>();
   private removeTmpfs: Undo | undefined;
 
-  constructor(programs: string) {
-    const hosts = { a: new Host('a', this.dir, programs), b: new Host('b', this.dir, programs) };
+  constructor(programs: string, setup: Setup) {
+    const { dir } = this;
+    const environment = [
+      ...this.storage.interceptor.environment,
+      `DMIOD_LEG_SIZES=${dir}/state/leg-sizes`,
+      `NODE_COMPILE_CACHE=${ROOT}/node_modules/.cache/model-test`,
+    ];
+    const options = { ...setup, dir, programs, environment };
+    const hosts = { a: new Host('a', options), b: new Host('b', options) };
+    this.setup = setup;
     this.hosts = [hosts.a, hosts.b];
     this.devices = Object.entries(DEVICES).map(
       ([name, { host, kind }]) => new Device(name, hosts[host], kind),
     );
+    this.plain = this.devices.find(({ isMirror }) => !isMirror) as Device;
   }
 
   async open(): Promise<void> {
@@ -80,12 +110,13 @@ export class World {
       `mount -t tmpfs -o mode=700 tmpfs ${dir}`,
       `umount -l ${dir} && rmdir ${dir}`,
     );
-    mkdirSync(join(dir, 'backups'));
+    writeFileSync(join(dir, 'keys'), `pair:${randomBytes(32).toString('hex')}\n`, { mode: 0o600 });
     await this.storage.open();
     await Promise.all(this.hosts.map((host) => host.start()));
   }
 
   async close(): Promise<void> {
+    this.storage.interceptor.setHandler(null);
     const stopped = this.hosts.map((host) => host.stop('SIGKILL'));
     await this.endFaults(({ isBlocking }) => isBlocking);
     await Promise.all(stopped);
@@ -107,66 +138,121 @@ export class World {
       if (this.faults.delete(fault)) await fault.end();
   }
 
+  /** Differs for each device that has had this name, because each needs its own directory. */
+  getBackupDirectory({ name, creations }: Device): string {
+    return join(this.storage.backupFilesystem.path, `${name}.${creations}`);
+  }
+
+  /** Kills every running `dmio`. */
+  killPrograms(): void {
+    this.onFault('dmio');
+    for (const program of this.hosts.flatMap(({ programs }) => [...programs]))
+      program.signal('SIGKILL');
+  }
+
+  async waitForPrograms(): Promise<void> {
+    await Promise.all(
+      this.hosts.flatMap(({ programs }) => [...programs].map(({ exited }) => exited)),
+    );
+  }
+
   getOtherHost(host: Host): Host {
     return this.hosts[host === this.hosts[0] ? 1 : 0];
   }
 
-  isFaulty(leg: Leg): boolean {
-    return [...this.faults].some(({ legs }) => legs.includes(leg));
+  isFaulty(victim: Victim): boolean {
+    return [...this.faults].some(({ victims }) => victims.includes(victim));
   }
 
   isBlocked(leg: Leg): boolean {
-    return [...this.faults].some(({ legs, isBlocking }) => isBlocking && legs.includes(leg));
+    return [...this.faults].some(({ victims, isBlocking }) => isBlocking && victims.includes(leg));
+  }
+
+  /** Returns true if a fault must spare the leg. */
+  isSpared(leg: Leg, isOnlyErrors: boolean): boolean {
+    return this.devices.some((device) => device.dependsOn(leg, isOnlyErrors));
+  }
+
+  /** Records that a fault is about to affect `victim`. */
+  onFault(victim: Victim | 'dmio'): void {
+    this.victims.add(victim);
+    for (const device of victim === 'state' ? this.devices : []) {
+      device.mayBeStopped = true;
+      if (device.metadata !== 'internal') device.setAtRisk(true);
+    }
+    // An export does not start without its record.
+    for (const leg of victim === 'state' ? this.storage.legs.values() : [])
+      if (leg.server?.isDown === true) this.brokenExports.add(leg);
+    if (typeof victim === 'string') return;
+    if (victim.kind === 'served') this.brokenExports.add(victim);
+    for (const device of this.devices) if (device.anchor === victim) device.setAtRisk(true);
   }
 
   getLegsOn(filesystem: Filesystem): readonly Leg[] {
-    return [...this.storage.legs.values()].filter((leg) => leg.filesystem === filesystem);
+    return [...this.storage.legs.values()].filter((leg) => leg.file?.filesystem === filesystem);
   }
 
   /** Returns a new leg of a random kind that has no fault, and shares no filesystem with `others`. */
-  createLeg(
+  async createLeg(
     prng: Prng,
     { isShared, isDirect }: Pick<Device, 'isShared' | 'isDirect'>,
     others: readonly Leg[],
   ): Promise<Leg> {
-    if (isShared) return this.storage.createLeg('remote');
-    const filesystems = this.storage.legFilesystems.filter(
-      (filesystem) =>
-        !this.getLegsOn(filesystem).some((leg) => this.isFaulty(leg) || others.includes(leg)),
-    );
+    const { storage } = this;
+    const isUsable = (filesystem: Filesystem): boolean =>
+      !this.getLegsOn(filesystem).some((leg) => this.isFaulty(leg) || others.includes(leg));
+    const choices = [() => storage.createMemoryLeg('remote')];
+    if (!isShared) choices.push(() => storage.createMemoryLeg('disk'));
     // The page cache would hide the faults of the disk below a FUSE leg.
-    const fuse = isDirect ? (['fuse', 'fuse'] as const) : [];
-    return this.storage.createLeg(prng.pick([...filesystems, ...fuse, 'remote']));
+    if (isDirect) choices.push(() => storage.createMemoryLeg('fuse'));
+    // A served leg disappears with its daemon, so a mirror needs another kind as its anchor.
+    const mayBeServed = others.some(({ kind }) => kind !== 'served') && !this.isFaulty('state');
+    const servers = this.hosts.filter((host) => !others.some(({ server }) => server === host));
+    for (const filesystem of storage.legFilesystems.filter(isUsable)) {
+      if (!isShared) choices.push(() => Promise.resolve(storage.createFileLeg(filesystem)));
+      if (mayBeServed && servers.length > 0)
+        choices.push(() => storage.createServedLeg(filesystem, prng.pick(servers)));
+    }
+    return prng.pick(choices)();
   }
 
   /** Compares the status of every device with the model. No command may be running. */
   async observe(): Promise<void> {
     for (const device of this.devices.filter((one) => one.getValues('server').size > 1))
       await this.waitFor(`a host to serve ${device.name}`, this.waitForServer(device));
-    const reports: HostReport[] = [];
-    for (const host of this.hosts)
-      reports.push(await this.waitFor(`the status of host ${host.name}`, this.readReport(host)));
+    const reports = await Promise.all(
+      this.hosts.map((host) => this.waitFor(`the status of ${host.name}`, this.readReport(host))),
+    );
     for (const device of this.devices) this.observeDevice(device, reports);
   }
 
   /** Waits for the end of an interrupted move. A host does not answer while it changes its role. */
   private async waitForServer({ name }: Device): Promise<void> {
     for (;;) {
-      const answers = this.hosts.map((host) => ask(host.getUri(name), { action: 'identify' }));
+      const answers = this.hosts.map((host) => ask(host.getLocalUri(name), { action: 'identify' }));
       if ((await Promise.all(answers)).some(({ state }) => state.role === 'serve')) return;
       await sleep(20);
     }
   }
 
   private async readReport(host: Host): Promise<HostReport> {
-    const { devices: statuses } = await host.call('status', {});
-    const stores = (await host.call('snapshot-ls', {})).devices;
-    const tables = (await host.call('table', {})).devices;
-    const infos = (await host.call('info', {})).devices;
+    const { queries } = host;
+    let statuses: readonly DeviceStatus[];
+    do {
+      // A mirror that has waited for fencing since its start has not loaded its snapshots yet.
+      await host.confirmFencing(({ snapshots }) => snapshots === null);
+      statuses = (await queries.call('status', {})).devices;
+    } while (statuses.some(({ state }) => state === 'starting') && (await sleep(10, true)));
+    const stores = (await queries.call('snapshot-ls', {})).devices;
+    const tables = (await queries.call('table', {})).devices;
+    const infos = (await queries.call('info', {})).devices;
     // The events come last, so that they explain every change that the other replies show.
-    const { events, lastSeq } = await host.call('events', { after: this.lastEvents.get(host) });
+    const { events, lastSeq } = await queries.call('events', { after: this.lastEvents.get(host) });
     this.lastEvents.set(host, lastSeq);
-    return { host, statuses, stores, tables, infos, events };
+    const isNew = ({ time, kind, device, leg, details }: EventStatus): boolean =>
+      this.seenEvents.size <
+      this.seenEvents.add([time, kind, device, leg, details['name']].join()).size;
+    return { host, statuses, stores, tables, infos, events: events.filter(isNew) };
   }
 
   private observeDevice(device: Device, reports: readonly HostReport[]): void {
@@ -180,13 +266,13 @@ export class World {
     const forwarder = found.find(({ status }) => status.role === 'forward');
     check(others.length === 0, `both hosts serve ${device.name}`);
     check(
-      forwarder?.status.state !== 'failed',
+      forwarder?.status.state !== 'failed' || device.mayBeStopped,
       `the forwarder of ${device.name} has failed: ${forwarder?.status.reason}`,
     );
     device.host = server?.host ?? device.host;
     device.forwarder = forwarder?.host ?? null;
     device.observeExistence(server?.status ?? null);
-    if (server === undefined) return;
+    if (server === undefined || !device.isRunning) return;
     const { status, stores, tables, infos } = server;
     const facts = device.isMirror
       ? this.observeLegs(device, status)
@@ -199,11 +285,12 @@ export class World {
 
   private observeLegs(device: Device, status: DeviceStatus): Facts {
     const facts: Record<string, string> = {};
+    const isAnchored = device.content.damage.size === 0 && !device.isAtRisk;
     device.legs = status.legs.map(({ leg: name, state, failedByHand }) => {
       const leg = this.storage.legs.get(name);
       if (leg === undefined) throw new Violation(`${device.name} has the unknown leg ${name}`);
       check(
-        leg !== device.anchor || state === 'in-sync' || device.content.damage.size > 0,
+        leg !== device.anchor || state === 'in-sync' || !isAnchored,
         `${device.name}: ${leg.label} has had no fault, but is ${state}`,
       );
       const isReplaced = status.legs.some(({ replaces }) => replaces === name);

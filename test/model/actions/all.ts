@@ -4,15 +4,23 @@ import type { Action } from '../action.ts';
 import { DEVICE_ACTIONS } from './devices.ts';
 import { FAULT_ACTIONS } from './faults.ts';
 import { LEG_ACTIONS } from './legs.ts';
+import { MISTAKES } from './mistakes.ts';
 import { MOVE_ACTIONS } from './moves.ts';
+import { RESTART_ACTIONS } from './restarts.ts';
 import { SNAPSHOT_ACTIONS } from './snapshots.ts';
+import { STEP_FAULTS } from './step-faults.ts';
+import { TRANSFER_ACTIONS } from './transfers.ts';
 
 export const ACTIONS: Readonly<Record<string, Action>> = {
   ...DEVICE_ACTIONS,
   ...LEG_ACTIONS,
   ...SNAPSHOT_ACTIONS,
+  ...TRANSFER_ACTIONS,
   ...MOVE_ACTIONS,
+  ...MISTAKES,
   ...FAULT_ACTIONS,
+  ...RESTART_ACTIONS,
+  ...STEP_FAULTS,
 };
 
 /** The commands that are sent during or after every step (step.ts, world.ts and host.ts). */
@@ -30,6 +38,4 @@ export const STEP_COMMANDS: readonly CommandName[] = [
 export const EXCLUDED_COMMANDS: Readonly<Partial<Record<CommandName, string>>> = {
   attach: 'needs the nbd driver of the kernel, which only the guest tests have',
   detach: 'needs the nbd driver of the kernel, which only the guest tests have',
-  'clear-owner':
-    'takes an export of a dmiod away from a mirror, and no leg of this test is such an export',
 };

@@ -1,15 +1,17 @@
 // The commands that create, change and inspect a device as a whole.
+import { writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Prng } from '../../../core/base/prng.ts';
+import { ControlError } from '../../../core/control/error.ts';
 import { mergeOptions, type GivenOptions } from '../../../core/control/options.ts';
 import { runAsync } from '../../support/process/run.ts';
 import type { Action, Context, Plan } from '../action.ts';
-import { Client } from '../client.ts';
-import { SECTOR_BYTES } from '../content.ts';
+import { Client, createTag } from '../client.ts';
+import { encodeSectors, SECTOR_BYTES } from '../content.ts';
 import { ABSENT, toOptionFacts, type Device } from '../device.ts';
-import { createDurableFile, enlargeFile, type Leg } from '../storage/legs.ts';
+import { enlargeFile, readLeg, writeLeg, type Leg } from '../storage/legs.ts';
 import { check } from '../violation.ts';
 import type { World } from '../world.ts';
 
@@ -40,7 +42,8 @@ const OPTION_CHANGES: readonly GivenOptions[] = [
   FAST_RATES,
 ];
 
-const getPlainFile = (world: World): string => join(world.storage.stateFilesystem.path, 'plain');
+/** The file of the plain device has no faults. The served legs test such devices with faults. */
+const getPlainFile = (world: World): string => join(world.dir, 'plain');
 
 /** Returns a table for the plain device. All such tables map the same sectors. */
 function chooseTable(world: World, prng: Prng): string {
@@ -53,39 +56,54 @@ function planPlainDevice({ world, device, prng }: Context): Plan {
   return {
     effects: { device: 'present', table },
     isAlone: true,
-    prepare: () => {
-      device.reset(PLAIN_SECTORS);
-      return createDurableFile(getPlainFile(world), PLAIN_SECTORS * SECTOR_BYTES);
+    prepare: async () => {
+      device.reset(PLAIN_SECTORS, []);
+      await writeFile(getPlainFile(world), Buffer.alloc(PLAIN_SECTORS * SECTOR_BYTES));
     },
     run: () => device.host.call('create', { name: device.name, table }),
   };
 }
 
 async function planMirror({ world, device, prng }: Context): Promise<Plan> {
-  const { isShared } = device;
+  const { name, isShared } = device;
   const isDirect = prng.ratio(1, 2) && !isShared;
   const legs: Leg[] = [];
-  for (let count = prng.between(2, 3); count > 0; count -= 1)
+  for (let count = prng.pick([2, 3, isShared ? 3 : 2]); count > 0; count -= 1)
     legs.push(await world.createLeg(prng, { isShared, isDirect }, legs));
   const sizeBytes = 2 * MIB + prng.pick([256 * KIB, 516 * KIB, MIB]);
+  const isExternal = name === 'm2' && world.setup.hasExternalMetadata;
+  const metadata = isExternal ? `external:${world.storage.metadataDir}` : 'internal';
+  const [source] = prng.ratio(1, 2) ? legs : [];
   const args = {
     sizeBytes,
+    metadata,
     regionSizeBytes: prng.pick([64 * KIB, 512 * KIB]),
     ...(prng.ratio(1, 3) && { snapshotSpaceBytes: 2 * MIB, chunkSizeBytes: 4 * KIB }),
+    ...(source !== undefined && { from: source.name, force: prng.ratio(1, 2) }),
   };
-  const options = { ...getHostOptions(isDirect), verifyReads: prng.ratio(1, 2) };
-  const mirror = legs.map(({ name }) => name);
+  const options = { ...getHostOptions(isDirect), verifyReads: prng.ratio(1, 2) && !isExternal };
+  const tag = createTag();
+  const data = encodeSectors(tag, 0, sizeBytes / SECTOR_BYTES);
+  const mirror = legs.map((leg) => leg.name);
   return {
     text: `${legs.map(({ label }) => label).join(' ')} ${JSON.stringify({ ...args, ...options })}`,
     effects: { device: 'present', size: String(sizeBytes), ...toOptionFacts(options) },
     isAlone: true,
-    run: () => {
-      Object.assign(device, { isDirect, legs, anchor: legs[0] });
-      return device.host.call('create', { name: device.name, mirror, ...args, options });
+    prepare: async () => {
+      device.reset(sizeBytes / SECTOR_BYTES, legs);
+      Object.assign(device, { isDirect, metadata });
+      if (source === undefined) return;
+      await writeLeg(source, 0, data);
+      for (let sector = 0; sector < data.length / SECTOR_BYTES; sector += 1)
+        device.content.onAcknowledged(sector, [tag], true);
+      device.restartRecording();
     },
-    prepare: () => {
-      device.reset(sizeBytes / SECTOR_BYTES);
-      return Promise.resolve();
+    run: () => device.host.call('create', { name, mirror, ...args, options }),
+    verify: async () => {
+      if (device.status !== null) return;
+      device.legs = [];
+      const kept = source && (await readLeg(source)).subarray(0, data.length);
+      check(kept?.equals(data) !== false, `a failed create has changed ${source?.label}`);
     },
   };
 }
@@ -108,37 +126,114 @@ export function planSet(device: Device, options: GivenOptions): Plan {
   };
 }
 
+/** Sets options outside a step. Only a fault can make that fail, which then changes nothing. */
+async function setQuietly(device: Device, options: GivenOptions): Promise<void> {
+  if (!device.isRunning) return;
+  const facts = Object.entries(toOptionFacts(mergeOptions(options)));
+  const isSet = await planSet(device, options)
+    .run()
+    .then(
+      () => true,
+      () => false,
+    );
+  for (const [fact, value] of facts)
+    device.setValues(fact, [value, ...(isSet ? [] : device.getValues(fact))]);
+}
+
+/** Sets options outside a step. A mirror refuses that while it waits for fencing, or has just failed. */
+export async function setOptions(
+  world: World,
+  device: Device,
+  options: GivenOptions,
+): Promise<void> {
+  const { name, host } = device;
+  const repeat = async (): Promise<void> => {
+    for (;;) {
+      const result = await host.call('set', { name, options }).catch((error: unknown) => {
+        const mayWait = device.mayWaitForFence || options.onPeerLoss === 'wait-for-fence';
+        if (!(error instanceof ControlError && (mayWait || device.isAtRisk))) throw error;
+      });
+      for (const key of Object.keys(result ? options : {}) as (keyof GivenOptions)[])
+        device.setValues(`option ${key}`, [String(result?.options[key])]);
+      if (result) return;
+      await host.confirmFencing();
+      await sleep(100);
+    }
+  };
+  await world.waitFor(`${name} to accept ${JSON.stringify(options)}`, repeat());
+}
+
+/** Gives a device that `create` has not made the options of all others. */
+export const setHostOptions = (device: Device): Promise<void> =>
+  setQuietly(device, { legTimeout: ['0'], ...FAST_RATES });
+
+/** Lets a slow or paused resync finish, because a transfer would wait half a minute for it. */
+export async function hurryResync(device: Device): Promise<void> {
+  if (!device.is('option resyncMaxRate', '0')) await setQuietly(device, FAST_RATES);
+  if (device.status?.state === 'resyncing' && device.status.resync?.paused === true)
+    await device.host.call('resync', { name: device.name, action: 'start' });
+}
+
+/** Returns the plan in which nbdcopy overwrites the device with many parallel requests. */
+function planCopy({ world, device, uniqueName }: Context): Plan | null {
+  const { name, host, content, sectors } = device;
+  if (!device.isOpen || content.damage.size > 0) return null;
+  const [tag, file] = [createTag(), join(world.dir, 'copy')];
+  const flags = ['--flush', '--connections=4', '--threads=4', '--request-size=16384'];
+  return {
+    text: uniqueName,
+    claims: ['content', 'copy', 'options', 'clients', 'role'],
+    prepare: () => writeFile(file, encodeSectors(tag, 0, sectors)),
+    run: async () => {
+      for (let sector = 0; sector < sectors; sector += 1) content.allow(sector, [tag]);
+      const uri = `nbd+unix:///${name}?socket=${host.nbdSocket}`;
+      const { code, stderr } = await runAsync('/', 'nbdcopy', ...flags, file, uri);
+      if (code !== 0) throw new ControlError('io', stderr);
+      for (let sector = 0; sector < sectors; sector += 1)
+        content.onAcknowledged(sector, [tag], true);
+    },
+  };
+}
+
 export const DEVICE_ACTIONS = {
   create: {
     commands: ['create'],
-    weight: 10,
+    weight: 30,
     needs: 'absent',
+    needsAllLegs: true,
+    isAlone: true,
     plan: (context) => (context.device.isMirror ? planMirror(context) : planPlainDevice(context)),
   },
   assemble: {
     commands: ['assemble'],
-    weight: 10,
+    weight: 30,
     needs: 'absent',
-    plan: ({ world, device }) => {
-      if (device.legs.length === 0 || device.legs.some((leg) => world.isFaulty(leg))) return null;
+    needsAllLegs: true,
+    plan: ({ world, device, prng }) => {
+      if (device.legs.length === 0 || device.legs.some((leg) => world.isBlocked(leg))) return null;
       const options = getHostOptions(device.isDirect);
       const legs = device.legs.map(({ name }) => name);
+      prng.shuffle(legs);
       // A leg that was being replaced may have left the mirror just before the removal.
-      const force = device.legs.some(({ label }) => device.is(`replaced ${label}`, 'true'));
+      const isLeaving = (leg: Leg): boolean =>
+        device.is(`replaced ${leg.label}`, 'true') || world.changedLegs.has(leg);
+      const force = device.legs.some(isLeaving) || (!device.isAtRisk && prng.ratio(1, 3));
       return {
+        text: force ? '--force' : '',
         effects: { device: 'present', ...toOptionFacts(options) },
-        claims: ['legs', 'faults'],
+        claims: ['legs', 'hangs'],
         // These were in the device record, which `remove` has deleted.
         mayChange: (fact, _, to) =>
           /^(option (readPolicy|max)|replaced )/.test(fact) ||
           (fact.startsWith('leg ') && to === 'member'),
-        run: () => device.host.call('assemble', { legs, options, force }),
+        run: () =>
+          device.host.call('assemble', { legs, options, force, metadata: device.metadata }),
       };
     },
   },
   remove: {
     commands: ['remove'],
-    weight: 3,
+    weight: 9,
     plan: ({ world, device, prng }) => {
       const force = prng.ratio(1, 3);
       // The clients of a forwarder would wait for the mirror without a time limit.
@@ -146,45 +241,63 @@ export const DEVICE_ACTIONS = {
       return {
         text: force ? '--force' : '',
         effects: { device: ABSENT },
-        refusals: force ? [] : ['busy', 'would-lose-data'],
+        refusals: !force && device.hasEnlargedLegs ? ['would-lose-data'] : [],
         claims: [force ? 'clients' : 'content', 'legs', 'suspension', 'role'],
-        run: () => device.host.call('remove', { name: device.name, force }),
+        run: async () => {
+          const onFlushed = device.content.beginFlush();
+          const { flushError } = await device.host.call('remove', { name: device.name, force });
+          if (flushError === undefined) onFlushed();
+          else
+            check(
+              device.isAtRisk || device.mayWaitForFence,
+              `the final flush has failed: ${flushError}`,
+            );
+        },
         // After a forced removal, a leg that was enlarged cannot be assembled, so start over.
-        verify: () => Promise.resolve(force && device.status === null && (device.legs = [])),
+        verify: () => {
+          if (force && device.status === null) device.legs = [];
+        },
       };
     },
   },
   set: {
     commands: ['set'],
-    weight: 14,
+    weight: 10,
     needs: 'mirror',
     plan: ({ device, prng }) => {
       const options = prng.pick(OPTION_CHANGES);
-      // A lost block needs verifyReads, for the reason that `planDamage` gives.
-      if (options.verifyReads === false && device.mayHaveLostData) return null;
-      return planSet(device, options);
+      const needsSuperblocks =
+        options.verifyReads ?? options.checksums ?? options.onPeerLoss ?? options.exclusive;
+      if (needsSuperblocks !== undefined && device.metadata !== 'internal') return null;
+      return {
+        ...planSet(device, options),
+        ...('exclusive' in options && { claims: ['options'] }),
+      };
     },
   },
   resize: {
     commands: ['resize'],
+    needsAllLegs: true,
     weight: 4,
     needs: 'mirror',
     plan: ({ world, device, prng }) => {
       const extraBytes = prng.pick([68 * KIB, 512 * KIB, 2 * MIB]);
       const sizeBytes = device.sectors * SECTOR_BYTES + extraBytes;
       if (sizeBytes > MAX_SIZE_BYTES) return null;
-      const isSound = !device.legs.some((leg) => world.isFaulty(leg));
+      const isSound = !device.legs.some((leg) => world.isFaulty(leg) || world.changedLegs.has(leg));
       const files = isSound && device.status?.snapshots === null ? device.legs : [];
       const reconnect = prng.ratio(1, 3);
       return {
         text: `${sizeBytes}${reconnect ? ' --reconnect' : ''}`,
         claims: reconnect ? ['clients'] : [],
         effects: { size: String(sizeBytes) },
-        // A store limits the possible sizes, and the space that a client writes to has to resync.
-        refusals: ['bad-argument', 'busy'],
+        // A store limits the possible sizes.
+        refusals: device.status?.snapshots === null ? [] : ['bad-argument'],
         prepare: async () => {
-          for (const leg of files)
-            if (leg.kind === 'file') await enlargeFile(leg, extraBytes + MIB);
+          for (const leg of files.filter(({ kind }) => kind === 'file')) {
+            device.hasEnlargedLegs = true;
+            await enlargeFile(leg, extraBytes + MIB);
+          }
         },
         run: () => device.host.call('resize', { name: device.name, sizeBytes, reconnect }),
       };
@@ -194,7 +307,7 @@ export const DEVICE_ACTIONS = {
     commands: ['clients'],
     weight: 3,
     plan: ({ device, prng }) => {
-      if (!device.isOpen) return null;
+      if (!device.isOpen || device.isAtRisk) return null;
       const { name, host } = device;
       const action = prng.pick(['list', 'admit-one'] as const);
       const isLockedOut = device.is('option exclusive', 'true') && action === 'list';
@@ -202,6 +315,7 @@ export const DEVICE_ACTIONS = {
       return {
         text: action,
         isAlone: true,
+        isFragile: true,
         // All clients of the test are one process, so nbdinfo plays the second writer.
         run: () =>
           Client.use(device, async () => {
@@ -218,6 +332,14 @@ export const DEVICE_ACTIONS = {
           }),
       };
     },
+  },
+  nbdcopy: { commands: [], weight: 3, needs: 'mirror', plan: planCopy },
+  resume: {
+    commands: ['resume'],
+    weight: 20,
+    needs: 'failed',
+    needsAllLegs: true,
+    plan: ({ device: { name, host } }) => ({ run: () => host.call('resume', { name }) }),
   },
   suspend: {
     commands: ['suspend', 'resume'],
@@ -241,15 +363,17 @@ export const DEVICE_ACTIONS = {
   },
   reload: {
     commands: ['reload', 'clear', 'resume', 'message'],
-    weight: 6,
+    weight: 4,
     plan: ({ world, device, prng }) => {
-      if (device.isMirror) return null;
+      // The device stays suspended on purpose if neither table can be stored.
+      if (device.isMirror || world.isFaulty('state')) return null;
       const { name, host } = device;
       const table = chooseTable(world, prng);
       const next = prng.pick(['resume', 'clear'] as const);
       return {
         text: `and ${next}`,
         effects: next === 'resume' ? { table } : {},
+        isFragile: true,
         claims: ['suspension'],
         run: async () => {
           await host.call('reload', { name, table });
@@ -266,14 +390,18 @@ export const DEVICE_ACTIONS = {
     needs: 'mirror',
     plan: ({ device, prng }) => {
       const { name, host } = device;
-      const args = { repair: prng.pick(['none', 'majority'] as const), anew: prng.ratio(1, 2) };
+      const repair = prng.pick(['none', 'majority', 'from-leg'] as const);
+      // Without --force, even a corrupt source must not overwrite a copy that matches its checksum.
+      const force = prng.ratio(1, 2) && device.content.damage.size === 0 && !device.isScrubbing;
+      const source = repair === 'from-leg' && { from: device.anchor?.name, force };
+      const args = { repair, anew: prng.ratio(1, 2), ...source };
       const rates = planSet(device, prng.ratio(2, 3) ? SLOW_RATES : FAST_RATES);
       const action = device.isScrubbing && prng.ratio(1, 2) ? 'stop' : 'start';
       return {
         text: `${action} ${JSON.stringify(args)} at ${rates.text}`,
         // The rates may have been set even if the scrub is refused.
         mayChange: (fact, _, to) => rates.effects?.[fact] === to,
-        refusals: [action === 'stop' ? 'io' : 'busy'],
+        refusals: device.isScrubbing ? [action === 'stop' ? 'io' : 'busy'] : [],
         run: async () => {
           await rates.run();
           const { scrub } = await host.call('scrub', { name, action, ...args });

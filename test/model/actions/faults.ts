@@ -1,16 +1,17 @@
-// The faults. Apart from crashes and corruption, they spare the anchor of every mirror.
+// The faults of the storage that last for several steps. README.md says which of them spare the anchor.
+import { rm, truncate } from 'node:fs/promises';
+
 import { ControlError } from '../../../core/control/error.ts';
 import { NBD_ERROR } from '../../../core/nbd/proto.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 import { pickAny, type Action, type Context, type Plan } from '../action.ts';
 import { Client } from '../client.ts';
-import { FLIPPED_BYTE, SECTOR_BYTES } from '../content.ts';
+import { CORRUPTIONS } from '../content.ts';
 import type { Device } from '../device.ts';
-import type { Host } from '../host.ts';
 import type { Undo } from '../storage/filesystem.ts';
-import { flipBit, type Leg } from '../storage/legs.ts';
-import { check } from '../violation.ts';
+import { corruptSector, writeLeg, type Leg } from '../storage/legs.ts';
 import type { World } from '../world.ts';
+import { setOptions } from './devices.ts';
 import { isActive, isInSync } from './legs.ts';
 
 /** The leg timeout of a leg that is about to hang. All other legs have none. */
@@ -19,6 +20,8 @@ const HUNG_LEG_TIMEOUT = '0.3';
 interface LegFault {
   readonly weight: number;
   readonly isBlocking?: boolean;
+  /** True if the leg loses its cache. */
+  readonly isCrash?: boolean;
   /** True if the fault affects every leg on the filesystem. */
   readonly isShared?: boolean;
   /** Returns the function that starts the fault, or undefined if the fault does not suit the leg. */
@@ -31,13 +34,14 @@ function declareLegFault(fault: LegFault): Action {
   const plan = (context: Context): Plan | null => {
     const { world, device, prng } = context;
     const getVictims = (leg: Leg): readonly Leg[] =>
-      fault.isShared === true && leg.filesystem ? world.getLegsOn(leg.filesystem) : [leg];
+      fault.isShared === true && leg.file ? world.getLegsOn(leg.file.filesystem) : [leg];
     const isSpared = (leg: Leg): boolean =>
-      world.isFaulty(leg) || world.devices.some((other) => other.dependsOn(leg));
+      world.isFaulty(leg) || world.isSpared(leg, !isBlocking && fault.isCrash !== true);
     const suitable = device.legs.filter(
       (leg) => fault.select(leg, context) !== undefined && !getVictims(leg).some(isSpared),
     );
-    const leg = pickAny(prng, suitable);
+    // Setting a timeout needs the state directory.
+    const leg = isBlocking && world.isFaulty('state') ? undefined : pickAny(prng, suitable);
     const start = leg && fault.select(leg, context);
     if (leg === undefined || start === undefined) return null;
     const legs = getVictims(leg);
@@ -50,7 +54,10 @@ function declareLegFault(fault: LegFault): Action {
         if (failsFirst) await failLeg(device, leg);
         if (isBlocking) for (const other of world.devices) await setTimeouts(world, other, legs);
       },
-      run: async () => world.faults.add({ legs, isBlocking, end: await start() }),
+      run: async () => {
+        for (const victim of legs) world.onFault(victim);
+        world.faults.add({ victims: legs, isBlocking, end: await start() });
+      },
     };
   };
   return { commands: [], weight, needs: 'mirror', plan };
@@ -72,55 +79,11 @@ export async function setTimeouts(
   device: Device,
   legs: readonly Leg[],
 ): Promise<void> {
-  if (device.status === null || !device.isMirror) return;
+  if (!device.isRunning || !device.isMirror) return;
   const hung = device.legs.filter((leg) => legs.includes(leg) || world.isBlocked(leg));
   const legTimeout = ['0', ...hung.map(({ name }) => `${name}=${HUNG_LEG_TIMEOUT}`)];
-  const { options } = await device.host.call('set', { name: device.name, options: { legTimeout } });
-  device.setValues('option legTimeout', [String(options.legTimeout)]);
-}
-
-/**
- * Checks the exit code after SIGTERM. The anchor lets every final flush succeed, unless the peer-loss
- * policy keeps a mirror from continuing without a lost leg.
- */
-function checkCleanStop(world: World, host: Host, exit: unknown): void {
-  const { unflushedDevices } = host;
-  check(exit === Number(unflushedDevices.length > 0), `the daemon has exited with ${String(exit)}`);
-  for (const device of world.devices.filter(({ name }) => unflushedDevices.includes(name)))
-    check(
-      device.isMirror && !device.is('option onPeerLoss', 'continue'),
-      `the final flush of ${device.name} has failed`,
-    );
-}
-
-/** Stops daemons with `signal`, runs `meanwhile`, and starts them again. */
-function planRestart(
-  world: World,
-  hosts: readonly Host[],
-  signal: 'SIGKILL' | 'SIGTERM',
-  meanwhile?: () => Promise<void>,
-): Plan {
-  // A shared mirror can move to the stopped host during the step.
-  const devices = world.devices.filter(({ host, isShared }) => isShared || hosts.includes(host));
-  return {
-    text: hosts.map(({ name }) => `host ${name}`).join(', '),
-    claims: ['daemon', 'storage'],
-    run: async () => {
-      const exits = hosts.map((host) => host.stop(signal));
-      // A process cannot exit while one of its threads is blocked in a filesystem.
-      await world.endFaults(({ isBlocking }) => isBlocking);
-      for (const [i, host] of hosts.entries()) {
-        const exit = await exits[i];
-        if (signal === 'SIGTERM') checkCleanStop(world, host, exit);
-        else check(exit === signal, `the daemon has exited with ${exit}`);
-      }
-      // In a dirty region, a block that matches its checksum on no leg is accepted after a crash.
-      for (const damage of devices.flatMap(({ content }) => [...content.damage]))
-        damage.isDetectable &&= damage.isRepairable;
-      await meanwhile?.();
-      await Promise.all(hosts.map((host) => host.start()));
-    },
-  };
+  if (hung.length > 0 || !device.is('option legTimeout', '0'))
+    await setOptions(world, device, { legTimeout });
 }
 
 /** Writes a block, makes its checksum durable, and then damages the block on `legs`. */
@@ -135,19 +98,18 @@ function planDamage(
   // by another program, which drops all snapshots (docs/failures.md). The model rejects that.
   const firstBlock = isRepairable ? 0 : 512;
   const sector = prng.between(firstBlock, Math.floor(device.sectors / 8) - 1) * 8;
+  if (device.isUnanchored || device.isAtRisk || world.isFaulty('state')) return null;
   const isTaken = [...content.damage].some((damage) => damage.sector === sector);
   if (isTaken || !device.isOpen || !device.is('option checksums', 'on')) return null;
   const needed = isRepairable ? legs : device.legs.filter((leg) => isActive(device, leg));
   if (legs.length === 0 || needed.some((leg) => world.isFaulty(leg))) return null;
-  // Without verifyReads, snapshots and backups still serve a block that is corrupt on all legs
-  // (docs/snapshots.md, Limits), which the model rejects. The `set` action has the same restriction.
-  if (!isRepairable && !device.is('option verifyReads', 'true')) return null;
   // The resync after a crash accepts a block that matches its checksum on no leg (docs/failures.md).
   if (!isRepairable && device.status?.state === 'resyncing') return null;
   const damage = { sector, isRepairable, isDetectable: true };
   return {
     text: `sector ${sector} on ${legs.map(({ label }) => label).join(' ')}`,
     isAlone: true,
+    isFragile: true,
     prepare: async () => {
       await setTimeouts(world, device, []);
       await Client.use(device, (client) => client.write(sector, 8));
@@ -168,32 +130,56 @@ function planDamage(
   };
 }
 
-const flip = (leg: Leg, sector: number): Promise<void> =>
-  flipBit(leg, sector * SECTOR_BYTES + FLIPPED_BYTE);
+/** Returns the plan that corrupts one bit or a whole sector on each of `legs`. */
+function planCorruption(context: Context, legs: readonly Leg[]): Plan | null {
+  const [kind, corrupt] = context.prng.pick(Object.entries(CORRUPTIONS));
+  const plan = planDamage(context, legs, (leg, sector) => corruptSector(leg, sector, corrupt));
+  return plan && { ...plan, text: `one ${kind} at ${plan.text}` };
+}
+
+/** Declares a fault that makes a filesystem without legs run out of space. */
+function declareFullFilesystem(victim: 'state' | 'backups'): Action {
+  const plan = ({ world }: Context): Plan | null => {
+    const { stateFilesystem, backupFilesystem } = world.storage;
+    const filesystem = victim === 'state' ? stateFilesystem : backupFilesystem;
+    if (world.isFaulty(victim)) return null;
+    const run = async (): Promise<unknown> => {
+      world.onFault(victim);
+      return world.faults.add({
+        victims: [victim],
+        isBlocking: false,
+        end: await filesystem.fill(),
+      });
+    };
+    return { isAlone: true, isFragile: true, run };
+  };
+  return { commands: [], weight: 1, needs: 'any', plan };
+}
+
+/** Declares what another program does to the file of a leg that has been failed manually. */
+function declareOutsideChange(change: (leg: Leg, context: Context) => Promise<unknown>): Action {
+  const plan = (context: Context): Plan | null => {
+    const { world, device, prng } = context;
+    const isOut = (leg: Leg): boolean => device.is(`leg ${leg.label}`, 'failed-manually');
+    const files = device.legs.filter((leg) => leg.kind === 'file' && !world.isFaulty(leg));
+    const leg = pickAny(
+      prng,
+      files.filter((one) => isOut(one) && !world.changedLegs.has(one)),
+    );
+    if (leg === undefined) return null;
+    const run = (): Promise<unknown> => {
+      world.changedLegs.add(leg);
+      return change(leg, context);
+    };
+    return { text: leg.label, isAlone: true, isFragile: true, run };
+  };
+  return { commands: [], weight: 4, needs: 'mirror', plan };
+}
 
 const listInSync = (device: Device): readonly Leg[] =>
   device.legs.filter((leg) => isInSync(device, leg));
 
 export const FAULT_ACTIONS = {
-  'kill -9': {
-    commands: [],
-    weight: 3,
-    plan: ({ world, device, prng }) => planRestart(world, [prng.pick(device.hosts)], 'SIGKILL'),
-  },
-  restart: {
-    commands: [],
-    weight: 1,
-    plan: ({ world, device, prng }) => planRestart(world, [prng.pick(device.hosts)], 'SIGTERM'),
-  },
-  'power cut': {
-    commands: [],
-    weight: 2,
-    plan: ({ world, prng }) =>
-      planRestart(world, world.hosts, 'SIGKILL', async () => {
-        await world.storage.cutPower(prng);
-        for (const { content } of world.devices) content.cutPower();
-      }),
-  },
   'fail disk': declareLegFault({
     weight: 3,
     select: ({ disk }) =>
@@ -225,10 +211,12 @@ export const FAULT_ACTIONS = {
   }),
   'crash server': declareLegFault({
     weight: 2,
+    isCrash: true,
     select: ({ kind, disk }, { prng }) =>
       kind === 'remote'
         ? () => {
-            disk?.cutPower(prng);
+            disk?.disconnect();
+            disk?.dropCache(prng);
             return () => undefined;
           }
         : undefined,
@@ -236,49 +224,65 @@ export const FAULT_ACTIONS = {
   'fail file': declareLegFault({
     weight: 3,
     // Writes to an immutable file fail even on descriptors that are already open.
-    select: ({ kind, name }) =>
-      kind === 'file'
-        ? async () => {
-            await runOrThrow('chattr', ['+i', name]);
-            return () => runOrThrow('chattr', ['-i', name]).then(() => runOrThrow('sync', [name]));
-          }
-        : undefined,
+    select: (leg, { world }) => {
+      const path = world.changedLegs.has(leg) ? undefined : leg.file?.path;
+      if (path === undefined) return undefined;
+      return async () => {
+        await runOrThrow('chattr', ['+i', path]);
+        return () => runOrThrow('chattr', ['-i', path]).then(() => runOrThrow('sync', [path]));
+      };
+    },
   }),
   'fill filesystem': declareLegFault({
     weight: 3,
     isShared: true,
-    select: ({ filesystem }) => filesystem && (() => filesystem.fill()),
+    select: ({ file }) => file && (() => file.filesystem.fill()),
   }),
   'freeze filesystem': declareLegFault({
     weight: 4,
     isBlocking: true,
     isShared: true,
-    select: ({ filesystem }) => filesystem && (() => filesystem.freeze()),
+    select: ({ file }) => file && (() => file.filesystem.freeze()),
   }),
+  'fill state directory': declareFullFilesystem('state'),
+  'fill backup disk': declareFullFilesystem('backups'),
+  'write to leg': declareOutsideChange((leg, { device, prng }) =>
+    writeLeg(leg, prng.below(device.sectors) * 512, Buffer.alloc(512, 'outside')),
+  ),
+  'reuse leg': declareOutsideChange(async (leg, { world }) => {
+    await truncate(leg.name);
+    await truncate(leg.name, 16 * 2 ** 20);
+    await world.storage.writeFilesystem(leg);
+  }),
+  'delete leg': declareOutsideChange(({ name }) => rm(name)),
   'end fault': {
     commands: [],
-    weight: 4,
+    weight: 6,
+    needs: 'any',
     plan: ({ world, prng }) => {
       const fault = pickAny(prng, [...world.faults]);
       if (fault === undefined) return null;
       return {
-        text: fault.legs.map(({ label }) => label).join(' '),
+        text: fault.victims.map((one) => (typeof one === 'string' ? one : one.label)).join(' '),
         claims: ['storage'],
         run: () => world.endFaults((other) => other === fault),
       };
     },
   },
-  'flip bit': {
+  corrupt: {
     commands: [],
     weight: 4,
     needs: 'mirror',
-    plan: (context) => planDamage(context, [context.prng.pick(listInSync(context.device))], flip),
+    plan: (context) => {
+      const leg = pickAny(context.prng, listInSync(context.device));
+      return leg === undefined ? null : planCorruption(context, [leg]);
+    },
   },
-  'flip bit everywhere': {
+  'corrupt everywhere': {
     commands: [],
     weight: 3,
     needs: 'mirror',
-    plan: (context) => planDamage(context, listInSync(context.device), flip),
+    plan: (context) => planCorruption(context, listInSync(context.device)),
   },
   'bad sector': {
     commands: [],

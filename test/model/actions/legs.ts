@@ -22,9 +22,12 @@ export const isActive = (device: Device, leg: Leg): boolean =>
 export async function planAddLeg({ world, device, prng }: Context, old?: Leg): Promise<Plan> {
   const others = device.legs.filter((other) => other !== old);
   const leg = await world.createLeg(prng, device, others);
-  const args = { name: device.name, leg: leg.name, create: leg.kind === 'file' };
+  const force = leg.disk !== undefined && prng.ratio(1, 3);
+  if (force) await world.storage.writeFilesystem(leg);
+  const args = { name: device.name, leg: leg.name, create: leg.kind === 'file', force };
   return {
-    text: `${old?.label ?? ''} ${leg.label}`.trim(),
+    text: `${old?.label ?? ''} ${leg.label}${force ? ' --force' : ''}`.trim(),
+    neededLegs: [leg],
     effects: {
       [`leg ${leg.label}`]: 'member',
       ...(old !== undefined && { [`replaced ${old.label}`]: 'true' }),
@@ -42,19 +45,27 @@ export function planReAdd(device: Device, leg: Leg, force = false): Plan {
   return {
     text: `${leg.label}${force ? ' --force' : ''}`,
     effects: { [`leg ${leg.label}`]: 'member' },
-    run: () => device.host.call('leg-re-add', { name: device.name, leg: leg.name, force }),
+    run: () =>
+      device.host.call('leg-re-add', {
+        name: device.name,
+        leg: leg.name,
+        force,
+        create: force && leg.kind === 'file',
+      }),
   };
 }
 
 export const LEG_ACTIONS = {
   'leg add': {
     commands: ['leg-add'],
+    needsAllLegs: true,
     weight: 3,
     needs: 'mirror',
     plan: (context) => (context.device.legs.length < MAX_LEGS ? planAddLeg(context) : null),
   },
   'leg replace': {
     commands: ['leg-replace'],
+    needsAllLegs: true,
     weight: 3,
     needs: 'mirror',
     plan: (context) => {
@@ -96,12 +107,33 @@ export const LEG_ACTIONS = {
   },
   'leg re-add': {
     commands: ['leg-re-add'],
+    needsAllLegs: true,
     weight: 6,
     needs: 'mirror',
     plan: (context) => {
-      const { world, device } = context;
+      const { world, device, prng } = context;
       const leg = pickLeg(context, (other) => !isActive(device, other) && !world.isBlocked(other));
-      return leg === undefined ? null : { ...planReAdd(device, leg), claims: ['faults'] };
+      return leg === undefined
+        ? null
+        : { ...planReAdd(device, leg, prng.ratio(1, 3)), claims: ['faults'] };
+    },
+  },
+  'owner --clear': {
+    commands: ['clear-owner'],
+    weight: 2,
+    needs: 'mirror',
+    needsAllLegs: true,
+    plan: (context) => {
+      const { world, device } = context;
+      const isOut = (leg: Leg): boolean => device.is(`leg ${leg.label}`, 'failed-manually');
+      const leg = pickLeg(context, (one) => isOut(one) && !world.isFaulty(one));
+      const server = leg?.server;
+      if (leg === undefined || server === undefined) return null;
+      const run = (): Promise<unknown> => {
+        world.changedLegs.add(leg);
+        return server.call('clear-owner', { name: leg.label, force: true });
+      };
+      return { text: leg.label, isAlone: true, isFragile: true, run };
     },
   },
 } satisfies Record<string, Action>;

@@ -4,9 +4,18 @@ import type { Action, Plan } from '../action.ts';
 import { ABSENT, type Device } from '../device.ts';
 import type { Host } from '../host.ts';
 import { check } from '../violation.ts';
+import { setOptions } from './devices.ts';
+import { isInSync } from './legs.ts';
 
-function createForwarder({ name, host }: Device, other: Host): Promise<unknown> {
-  return other.call('create', { name, forward: host.getUri(name) });
+/** True if each host serves a leg of the mirror. Over TCP, the hosts find each other by those legs. */
+function isPair(device: Device): boolean {
+  return device.legs.filter((leg) => leg.server !== undefined && isInSync(device, leg)).length > 1;
+}
+
+function createForwarder(device: Device, other: Host): Promise<unknown> {
+  const { name, host, isShared } = device;
+  const forward = isShared && !isPair(device) ? host.getLocalUri(name) : host.getUri(name);
+  return other.call('create', { name, forward });
 }
 
 /** Returns the plan of a move that must be refused, because the mirror needs a leg on its own host. */
@@ -55,13 +64,15 @@ export const MOVE_ACTIONS = {
   },
   move: {
     commands: ['move'],
-    weight: 30,
+    needsAllLegs: true,
+    weight: 20,
     needs: 'mirror',
     plan: ({ world, device, prng }) => {
       const { name, host: source, forwarder, content } = device;
       const destination = world.getOtherHost(source);
       // The destination has no timeout for a hung leg, because that of a single leg does not move.
       if (device.legs.some((leg) => world.isBlocked(leg))) return null;
+      if (device.isAtRisk || world.isFaulty('state')) return null;
       if (!device.isShared) {
         const isTried = forwarder !== null && device.anchor?.kind !== 'remote' && prng.ratio(1, 8);
         return isTried ? planImpossibleMove(device, destination) : null;
@@ -69,19 +80,18 @@ export const MOVE_ACTIONS = {
       // A mirror that already has the policy may be waiting for a lost leg, and then refuses `set`.
       const hasPolicy = device.is('option onPeerLoss', 'wait-for-fence');
       const setsPolicy = !hasPolicy && prng.ratio(7, 8);
+      const isReachable = !world.setup.hasTls || isPair(device) || forwarder === null;
       return {
         text: `to ${destination.name}`,
         effects: { server: destination.name },
         mayChange: (fact, _, to) => fact === 'option legTimeout' && to === '0',
-        refusals: hasPolicy || setsPolicy ? [] : ['not-movable'],
+        refusals: (hasPolicy || setsPolicy) && isReachable ? [] : ['not-movable'],
         claims: ['role', 'hangs'],
         prepare: async () => {
           if (forwarder === null) await createForwarder(device, destination);
           device.forwarder = destination;
           device.setValues('forwarder', ['present']);
-          if (!setsPolicy) return;
-          await source.call('set', { name, options: { onPeerLoss: 'wait-for-fence' } });
-          device.setValues('option onPeerLoss', ['wait-for-fence']);
+          if (setsPolicy) await setOptions(world, device, { onPeerLoss: 'wait-for-fence' });
         },
         run: async () => {
           const onFlushed = content.beginFlush();

@@ -1,93 +1,68 @@
-// Snapshots, backups, restores and replication.
-import { join } from 'node:path';
-
+// Snapshots and bookmarks.
 import type { CheckpointInfo } from '../../../core/control/snapshots.ts';
-import type { BackupReport, RestoreReport } from '../../../core/control/transfers.ts';
-import { pickAny, type Action, type Context, type Plan } from '../action.ts';
-import { verifyBackup, verifySnapshot } from '../audit.ts';
+import { pickAny, type Action, type Plan } from '../action.ts';
+import { verifySnapshot } from '../audit.ts';
 import { Client } from '../client.ts';
 import { padContent, SECTOR_BYTES, type Content } from '../content.ts';
-import { ABSENT, type ChangeRule, type Device } from '../device.ts';
+import { ABSENT, type Device } from '../device.ts';
 import { check } from '../violation.ts';
 import type { World } from '../world.ts';
+import { hurryResync } from './devices.ts';
 
 const MAX_SNAPSHOTS = 5;
-const KEPT_BACKUPS = 2;
 const MAX_STORE_BYTES = 6 * 2 ** 20;
-const RECEIVE_COMMANDS = [
-  'incoming-open',
-  'incoming-begin',
-  'incoming-grow-store',
-  'incoming-drop-snapshots',
-  'incoming-progress',
-  'incoming-commit',
-  'incoming-close',
-] as const;
 
-/** A transfer adds checkpoints and deletes old bookmarks, and removes only its own snapshots. */
-const mayChangeCheckpoints: ChangeRule = (fact, from) =>
-  fact.startsWith('checkpoint ') && (from !== 'snapshot' || fact.includes('dmio-backup'));
+/** Returns the part of a plan that allows for the first snapshot, which must grow all legs for the store. */
+export function planStore(
+  ...devices: readonly Device[]
+): Pick<Plan, 'prepare' | 'neededLegs' | 'refusals'> {
+  const growing = devices.filter(({ status }) => status?.snapshots === null);
+  return {
+    neededLegs: growing.flatMap(({ legs }) => legs),
+    prepare: () => Promise.all(growing.map(hurryResync)),
+    // The clients can fill the store, so that the new snapshot is dropped at once.
+    refusals: ['no-space'],
+  };
+}
 
-function getContent(world: World, id: string): Content {
+export function getContent(world: World, id: string): Content {
   const content = world.contents.get(id);
   check(content !== undefined, `the checkpoint ${id} has never been listed`);
   return content;
 }
 
-const countSectors = ({ sizeBytes }: CheckpointInfo): number => sizeBytes / SECTOR_BYTES;
+/** Returns true if the whole snapshot must be readable, so that `--force` has nothing to skip. */
+export function isReadable(world: World, device: Device, { id }: CheckpointInfo): boolean {
+  const mayFail = device.mayHaveLostData || device.isUnanchored || device.isAtRisk;
+  return !mayFail && !getContent(world, id).mayFailRead(0, Infinity);
+}
+
+export const countSectors = ({ sizeBytes }: CheckpointInfo): number => sizeBytes / SECTOR_BYTES;
 
 /**
  * Returns the plan of a command that overwrites the device with `target`. Unless the device stays
  * closed afterward, it must hold either the old or the new content, and never a mixture.
  */
-function planOverwrite(device: Device, target: Content, run: () => Promise<unknown>): Plan {
+export function planOverwrite(device: Device, target: Content, run: () => Promise<unknown>): Plan {
   const before = device.content.copyWithUnflushed();
   const wasOpen = device.isOpen;
-  let hasSucceeded = false;
   return {
     claims: ['content'],
-    run: async () => {
+    run: () => {
       device.lostBlock = undefined;
       device.content.allowContent(target);
-      await run();
-      hasSucceeded = true;
+      return run();
     },
-    verify: async () => {
+    verify: async (hasSucceeded) => {
       if (hasSucceeded) device.content.replaceContent(target);
-      if (!device.isOpen) return;
+      if (!device.isOpen || device.isAtRisk) return;
       const { content, sectors } = device;
       await Client.use(device, (client) => client.readAll(content, sectors));
-      const isEqual = (other: Content): boolean =>
-        !Array.from({ length: sectors }).some((_, sector) => content.differsAt(sector, other));
       check(
-        !wasOpen || isEqual(before) || isEqual(target),
+        !wasOpen || [before, target].some((other) => !content.differsFrom(other, sectors)),
         `${device.name} is open to clients with a mixture of its old and new content`,
       );
     },
-  };
-}
-
-/** Returns the plan of a restore or a replication of the checkpoint `id`. */
-function planReceive(
-  { world, device }: Context,
-  id: string,
-  sectors: number,
-  args: string[],
-): Plan {
-  const source = getContent(world, id);
-  const force = args.includes('--force');
-  const target = padContent(source, sectors, Math.max(sectors, device.sectors));
-  const plan = planOverwrite(device, target, async () => {
-    const { snapshot } = (await device.host.dmio(...args)) as RestoreReport;
-    check(snapshot.id === id, `${device.name} has received ${snapshot.name} instead`);
-  });
-  return {
-    ...plan,
-    refusals: ['no-space', 'would-lose-data', 'busy', 'bad-argument'],
-    mayChange: (fact, from, to) =>
-      mayChangeCheckpoints(fact, from, to) ||
-      (force && fact.startsWith('checkpoint ') && to === 'bookmark') ||
-      (fact === 'size' && Number(to) >= Math.max(Number(from), sectors * SECTOR_BYTES)),
   };
 }
 
@@ -102,8 +77,7 @@ export const SNAPSHOT_ACTIONS = {
       const args = { name: device.name, snapshot: uniqueName, bookmark };
       return {
         text: `${uniqueName}${bookmark ? ' --bookmark' : ''}`,
-        // The clients can fill the store, so that the new snapshot is dropped at once.
-        refusals: ['no-space'],
+        ...planStore(device),
         effects: { [`checkpoint ${uniqueName}`]: bookmark ? 'bookmark' : 'snapshot' },
         run: async () => {
           const content = device.content.startRecording();
@@ -117,9 +91,31 @@ export const SNAPSHOT_ACTIONS = {
       };
     },
   },
+  'snapshot create --keep': {
+    commands: ['snapshot-create'],
+    weight: 5,
+    needs: 'mirror',
+    plan: ({ device, prng, uniqueName }) => {
+      const { name, host } = device;
+      const [label, keep] = [prng.pick(['hourly', 'hourly', 'daily']), prng.between(1, 2)];
+      const list = (): CheckpointInfo[] =>
+        device.snapshots.filter((one) => one.label === label && !one.isHeld);
+      const expired = list().slice(0, list().length - keep + 1);
+      return {
+        text: `${keep} ${uniqueName} --label ${label}`,
+        isAlone: true,
+        ...planStore(device),
+        effects: { [`checkpoint ${uniqueName}`]: 'snapshot' },
+        mayChange: (fact) => expired.some((one) => fact === `checkpoint ${one.name}`),
+        run: () => host.call('snapshot-create', { name, snapshot: uniqueName, label, keep }),
+        verify: (hasSucceeded) =>
+          check(!hasSucceeded || list().length <= keep, `${name} keeps too many`),
+      };
+    },
+  },
   'snapshot create group': {
     commands: ['snapshot-create-group'],
-    weight: 3,
+    weight: 5,
     needs: 'mirror',
     plan: ({ world, device, prng, uniqueName }) => {
       const others = world.devices.filter(
@@ -130,22 +126,32 @@ export const SNAPSHOT_ACTIONS = {
       const group = [device, other];
       if (group.some(({ snapshots }) => snapshots.length >= MAX_SNAPSHOTS)) return null;
       const members = group.map(({ name }) => ({ name, snapshot: uniqueName }));
-      const isOwn: ChangeRule = (fact) => fact === `checkpoint ${uniqueName}`;
-      let hasSucceeded = false;
+      const { stops } = device.host;
+      const keep = prng.between(1, 2);
+      const mayExpire = (member: Device): string[] =>
+        member.snapshots
+          .filter(({ label, isHeld }) => label === 'group' && !isHeld)
+          .map(({ name }) => `checkpoint ${name}`);
       return {
         text: `${other.name} ${uniqueName}`,
         isAlone: true,
+        otherDevices: [other],
+        ...planStore(...group),
+        // The daemon limits the time for which it pauses the writes.
         refusals: ['no-space', 'timeout'],
         run: async () => {
-          for (const member of group) member.changeRules.push(isOwn);
-          await device.host.call('snapshot-create-group', { members, label: 'group' });
-          hasSucceeded = true;
-        },
-        verify: async () => {
           for (const member of group) {
+            const facts = [`checkpoint ${uniqueName}`, ...mayExpire(member)];
+            member.changeRules.push((fact) => facts.includes(fact));
+          }
+          await device.host.call('snapshot-create-group', { members, label: 'group', keep });
+        },
+        verify: async (hasSucceeded) => {
+          const isInterrupted = group.some((one) => one.isAtRisk || one.host.stops !== stops);
+          for (const member of group.filter(({ isRunning }) => isRunning)) {
             const created = member.checkpoints.find(({ name }) => name === uniqueName);
             check(
-              (created !== undefined) === hasSucceeded,
+              (created !== undefined) === hasSucceeded || (isInterrupted && !hasSucceeded),
               `${member.name} disagrees with the outcome of the group`,
             );
             if (created?.kind === 'snapshot') await verifySnapshot(world, member, created);
@@ -165,8 +171,6 @@ export const SNAPSHOT_ACTIONS = {
       return {
         text: `${snapshot.name}${args.isHeld ? '' : ', releasing it'}`,
         effects: { [`held ${snapshot.name}`]: args.isHeld ? 'true' : ABSENT },
-        // The store may just have dropped the snapshot.
-        refusals: ['no-snapshot'],
         run: () => device.host.call('snapshot-hold', args),
       };
     },
@@ -196,6 +200,7 @@ export const SNAPSHOT_ACTIONS = {
       return {
         text: snapshot.name,
         isAlone: true,
+        isFragile: true,
         run: () => verifySnapshot(world, device, snapshot),
       };
     },
@@ -204,20 +209,34 @@ export const SNAPSHOT_ACTIONS = {
     commands: ['snapshot-remove'],
     weight: 5,
     needs: 'mirror',
-    plan: ({ device, prng }) => {
+    plan: ({ device, prng, plans }) => {
       const checkpoint = pickAny(prng, device.checkpoints);
       if (checkpoint === undefined) return null;
       const { id, name, kind } = checkpoint;
+      const fact = `checkpoint ${name}`;
+      const isRepeated = plans.some(({ effects }) => effects?.[fact] !== undefined);
+      const force = prng.ratio(1, 2);
       const keepBookmark = kind === 'snapshot' && prng.ratio(1, 2);
       return {
-        text: `${name}${keepBookmark ? ', keeping a bookmark' : ''}`,
-        effects: { [`checkpoint ${name}`]: keepBookmark ? 'bookmark' : ABSENT },
-        refusals: checkpoint.isHeld ? ['busy', 'would-lose-data'] : ['busy'],
-        // The store may just have dropped the snapshot, in which case the bookmark is deleted.
-        mayChange: (fact, _, to) =>
-          fact === `checkpoint ${name}` && to === ABSENT && device.wasDropped(name),
+        text: `${name}${keepBookmark ? ', keeping a bookmark' : ''}${force ? ' --force' : ''}`,
+        // A held snapshot stays even with --force, unless another command of the step releases it.
+        effects: { [fact]: keepBookmark ? 'bookmark' : ABSENT },
+        refusals: checkpoint.isHeld ? ['busy', 'would-lose-data'] : [],
+        // If the store or another removal has just left a bookmark, this command deletes that.
+        mayChange: (changed, _, to) =>
+          changed === fact && to === ABSENT && (isRepeated || device.wasDropped(name)),
+        verify: (hasSucceeded) => {
+          const mayBeReleased = plans.some(({ effects }) => effects?.[`held ${name}`] === ABSENT);
+          const isKept = !checkpoint.isHeld || mayBeReleased || device.hasDroppedSnapshot;
+          check(isKept || !hasSucceeded, `the held snapshot ${name} is gone`);
+        },
         run: () =>
-          device.host.call('snapshot-remove', { name: device.name, snapshot: id, keepBookmark }),
+          device.host.call('snapshot-remove', {
+            name: device.name,
+            snapshot: id,
+            keepBookmark,
+            force,
+          }),
       };
     },
   },
@@ -259,12 +278,16 @@ export const SNAPSHOT_ACTIONS = {
       const snapshot = pickAny(prng, device.snapshots);
       if (snapshot === undefined) return null;
       const sectors = countSectors(snapshot);
+      const force = prng.ratio(1, 2) && isReadable(world, device, snapshot);
       const target = padContent(getContent(world, snapshot.id), sectors, sectors);
       const plan = planOverwrite(device, target, () =>
-        device.host.call('snapshot-rollback', { name: device.name, snapshot: snapshot.id }),
+        device.host.call('snapshot-rollback', { name: device.name, snapshot: snapshot.id, force }),
       );
-      // The daemon may not have noticed yet that the clients of the previous step are gone.
-      return { ...plan, text: snapshot.name, refusals: ['no-space', 'busy'] };
+      return {
+        ...plan,
+        text: `${snapshot.name}${force ? ' --force' : ''}`,
+        refusals: ['no-space'],
+      };
     },
   },
   'snapshot abandon': {
@@ -280,6 +303,7 @@ export const SNAPSHOT_ACTIONS = {
     commands: ['resize'],
     weight: 2,
     needs: 'mirror',
+    needsAllLegs: true,
     plan: ({ device }) => {
       const snapshotSpaceBytes = (device.status?.snapshots?.storeBytes ?? 0) + 2 ** 20;
       if (snapshotSpaceBytes > MAX_STORE_BYTES) return null;
@@ -293,85 +317,6 @@ export const SNAPSHOT_ACTIONS = {
           check(found >= snapshotSpaceBytes, `the store of ${device.name} has only ${found} bytes`);
         },
       };
-    },
-  },
-  backup: {
-    commands: ['transfer-report'],
-    weight: 4,
-    needs: 'mirror',
-    plan: ({ world, device, prng }) => {
-      const directory = join(world.dir, 'backups', device.backupName);
-      const flags = ['--keep', String(KEPT_BACKUPS), ...(prng.ratio(1, 4) ? ['--compare'] : [])];
-      return {
-        text: flags.join(' '),
-        claims: ['backups'],
-        mayChange: mayChangeCheckpoints,
-        // The store can drop the snapshot, and a comparison can find a flipped bit.
-        refusals: [
-          'io',
-          'no-space',
-          ...(device.mayHaveLostData ? (['untracked-change'] as const) : []),
-        ],
-        run: async () => {
-          // Even a run that fails at its end may have replaced the oldest image.
-          const kept = world.backups.get(directory)?.slice(1 - KEPT_BACKUPS) ?? [];
-          world.backups.set(directory, kept);
-          const content = device.content.startRecording();
-          const { image, snapshot, sizeBytes } = (await device.host
-            .dmio('backup', device.name, directory, ...flags)
-            .catch((error: unknown) => {
-              world.backups.delete(directory);
-              throw error;
-            })
-            .finally(() => device.content.stopRecording(content))) as BackupReport;
-          world.contents.set(snapshot.id, content);
-          kept.push({ image, checkpointId: snapshot.id, sectors: sizeBytes / SECTOR_BYTES });
-        },
-        verify: async () => {
-          for (const backup of world.backups.get(directory) ?? [])
-            await verifyBackup(world, backup);
-          if (world.backups.has(directory)) await device.host.dmio('verify', directory);
-        },
-      };
-    },
-  },
-  restore: {
-    commands: RECEIVE_COMMANDS,
-    weight: 3,
-    needs: 'mirror',
-    plan: (context) => {
-      const { world, device, prng } = context;
-      // The newest image of a directory survives a concurrent backup.
-      const backup = pickAny(
-        prng,
-        [...world.backups.values()].flatMap((all) => all.slice(-1)),
-      );
-      if (backup === undefined) return null;
-      const args = ['restore', backup.image, device.name, ...(prng.ratio(1, 2) ? ['--force'] : [])];
-      const plan = planReceive(context, backup.checkpointId, backup.sectors, args);
-      return { ...plan, text: args.slice(1).join(' ').replace(world.dir, '') };
-    },
-  },
-  replicate: {
-    commands: RECEIVE_COMMANDS,
-    weight: 5,
-    needs: 'mirror',
-    plan: (context) => {
-      const { world, device, prng } = context;
-      const others = world.devices.filter((other) => other !== device && other.status !== null);
-      const source = pickAny(
-        prng,
-        others.filter(({ snapshots }) => snapshots.length > 0),
-      );
-      const snapshot = source?.snapshots.at(-1);
-      if (source === undefined || snapshot === undefined) return null;
-      const uri = source.host.getUri(`${source.name}@${snapshot.id}`);
-      const flags = prng.ratio(3, 4) ? ['--force'] : [];
-      const args = ['replicate', uri, device.name, ...flags];
-      const plan = planReceive(context, snapshot.id, countSectors(snapshot), args);
-      // The clients of the source can fill its store, which drops the snapshot.
-      const refusals = [...(plan.refusals ?? []), 'io', 'no-snapshot'] as const;
-      return { ...plan, refusals, text: `from ${source.name}@${snapshot.name} ${flags.join('')}` };
     },
   },
 } satisfies Record<string, Action>;

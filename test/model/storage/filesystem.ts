@@ -1,7 +1,7 @@
 // Real filesystems on loop devices, which can be frozen, filled up and cut off from power.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdir, rename, rm } from 'node:fs/promises';
+import { open, rm } from 'node:fs/promises';
 import { join } from 'node:path';
 
 import { CHILD_ENV, runAsync, runOrThrow } from '../../support/process/run.ts';
@@ -30,6 +30,8 @@ export async function changeSystem(change: string, undo: string): Promise<Undo> 
 
 export class Filesystem {
   readonly path: string;
+  /** The start of the image, by which blkid recognizes the filesystem. */
+  readonly firstBlocks = Buffer.alloc(8192);
   private readonly image: string;
   private unmount: Undo | undefined;
 
@@ -39,9 +41,9 @@ export class Filesystem {
   }
 
   async create(): Promise<void> {
-    await mkdir(this.path);
-    await runOrThrow('mke2fs', ['-q', '-t', 'ext4', '-b', '4096', '-m', '0', this.image, '256M']);
-    await this.mount();
+    await this.mount(`mkdir ${this.path} && mke2fs -q -t ext4 -b 4096 -m 0 ${this.image} 256M`);
+    const image = await open(this.image);
+    await image.read(this.firstBlocks).finally(() => image.close());
   }
 
   async close(): Promise<void> {
@@ -51,13 +53,12 @@ export class Filesystem {
 
   /** Discards the page cache and the open transaction of the journal. No file may be open. */
   async cutPower(): Promise<void> {
-    await runOrThrow('xfs_io', ['-x', '-c', 'shutdown', this.path]);
+    const { image, path } = this;
+    await runOrThrow('xfs_io', ['-x', '-c', 'shutdown', path]);
     await this.close();
     // The filesystem outlives the unmount if any process on the machine has copied the mount namespace.
     // Mounting the same image would then reuse the loop device, and return the filesystem that is shut down.
-    await runOrThrow('cp', ['--sparse=always', this.image, `${this.image}.new`]);
-    await rename(`${this.image}.new`, this.image);
-    await this.mount();
+    await this.mount(`cp --sparse=always ${image} ${image}.new && mv ${image}.new ${image}`);
   }
 
   freeze(): Promise<Undo> {
@@ -73,8 +74,9 @@ export class Filesystem {
     return () => rm(filler, { force: true }).then(() => runOrThrow('sync', ['-f', this.path]));
   }
 
-  private async mount(): Promise<void> {
+  private async mount(prepareImage: string): Promise<void> {
     const { image, path } = this;
-    this.unmount = await changeSystem(`mount -o loop ${image} ${path}`, `umount -l ${path}`);
+    const mount = `${prepareImage} && mount -o loop ${image} ${path}`;
+    this.unmount = await changeSystem(mount, `umount -l ${path}`);
   }
 }

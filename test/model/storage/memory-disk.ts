@@ -25,6 +25,8 @@ export class MemoryDisk {
   writeError = 0;
   /** Requests wait for this promise before they take effect. */
   ready: Promise<unknown> = Promise.resolve();
+  /** Returns the error of one `read`, `write` or `flush`, or 0. */
+  intercept: (call: string) => number = () => 0;
   /** Reads of these sectors fail until the sector is written. */
   readonly badSectors = new Set<number>();
   readonly connections = new Set<Socket>();
@@ -37,9 +39,12 @@ export class MemoryDisk {
     this.hasCache = hasCache;
   }
 
-  /** Drops the connections and a random part of the unflushed sectors. */
-  cutPower(prng: Prng): void {
+  disconnect(): void {
     for (const socket of this.connections) socket.destroy();
+  }
+
+  /** Loses a random part of the unflushed sectors. */
+  dropCache(prng: Prng): void {
     const lostQuarters = prng.between(1, 4);
     for (const [sector, old] of this.undo)
       if (prng.ratio(lostQuarters, 4)) old.copy(this.data, sector * 512);
@@ -49,7 +54,9 @@ export class MemoryDisk {
   /** Returns an NBD error number, or the data of a READ. */
   execute(type: number, flags: number, offset: number, payload: Buffer): number | Buffer {
     const end = offset + payload.length;
-    if (this.error !== 0) return this.error;
+    const call = { [COMMAND.READ]: 'read', [COMMAND.FLUSH]: 'flush' }[type] ?? 'write';
+    const error = this.error || this.intercept(call);
+    if (error !== 0) return error;
     if (end > this.data.length) return NBD_ERROR.EINVAL;
     if (type === COMMAND.READ) {
       const isBad = [...this.badSectors].some((bad) => bad * 512 >= offset && bad * 512 < end);
