@@ -1,7 +1,7 @@
 // Tests that acknowledged writes survive in two cases. In the first, the daemon gets SIGTERM under
 // traffic. In the second, a mirror leg fails while the state directory is full, and the daemon then
 // gets SIGKILL. Each `TaggedWriter` client records its writes in a `WriteOracle`, which then knows
-// the contents that each block may have. test/stress covers other crashes.
+// the contents that each block may have. test/model covers other crashes.
 //
 // A leg is one copy of a RAID 1 mirror's data, and a stale leg is one that has missed writes. The
 // state directory holds the device record, a JSON file with a device's legs and their states.

@@ -1,5 +1,5 @@
 // Controls long-running Node processes such as dmiod. Unlike programs.ts, this module does not
-// depend on Jest, so the benchmarks and the stress test can use it.
+// depend on Jest, so the benchmarks and the model-based test can use it.
 import { spawn, type ChildProcess } from 'node:child_process';
 import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';

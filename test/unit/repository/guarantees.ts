@@ -45,8 +45,8 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'applies reloaded uid rules to new clients',
     ],
     'SIGKILL loses no acknowledged write': [
-      'integration/stress',
-      'causes no client errors, wrong data or differing legs',
+      'integration/model',
+      'behave as the reference model requires',
     ],
     'sockets passed by systemd (LISTEN_FDS) are served': [
       'integration/activation',

@@ -254,7 +254,10 @@ describe('a failing snapshot store', () => {
     expect([failure?.code, f.events]).toEqual(['io-error', []]);
     f.disk.fault = () => 0;
     f.reopen();
-    expect([f.names, f.read('mon', 0, 2)]).toEqual([['#mark', 'mon'], [1, 1]]);
+    expect([f.names, f.read('mon', 0, 2)]).toEqual([
+      ['#mark', 'mon'],
+      [1, 1],
+    ]);
   });
 
   it('lets a write replace an unreadable chunk, which snapshots then fail to read', () => {

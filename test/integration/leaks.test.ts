@@ -1,0 +1,73 @@
+// Tests that a long-running daemon does not accumulate memory, descriptors or threads. The model-based
+// test checks only for open legs, because it restarts its daemons too often to see a trend.
+import { readdirSync, readFileSync, rmSync } from 'node:fs';
+
+import { call } from '../../cli/client/connection.ts';
+import { COMMAND } from '../../core/nbd/proto.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
+
+const MIB = 2 ** 20;
+/** One-time costs, such as buffers and compiled code, still grow during these cycles. */
+const WARM_UP_CYCLES = 60;
+const CYCLES = 60;
+
+const sandbox = new Sandbox();
+
+function measure(pid: number) {
+  const status = readFileSync(`/proc/${pid}/status`, 'utf8');
+  // The kernel starts and stops the workers of io_uring on demand.
+  const isOwnThread = (tid: string): boolean => {
+    try {
+      return !readFileSync(`/proc/${pid}/task/${tid}/comm`, 'utf8').startsWith('iou-');
+    } catch {
+      return false;
+    }
+  };
+  return {
+    memoryMib: Number(/^VmRSS:\s+(\d+)/m.exec(status)?.[1]) / 1024,
+    descriptors: readdirSync(`/proc/${pid}/fd`).length,
+    threads: readdirSync(`/proc/${pid}/task`).filter(isOwnThread).length,
+  };
+}
+
+/** Takes a mirror through a snapshot, a client that dies during a write, and a leg failure. */
+async function runCycle(): Promise<void> {
+  const control = sandbox.path('control.sock');
+  const [name, leg] = ['data', sandbox.path('b.img')];
+  const mirror = [sandbox.path('a.img'), leg];
+  await call(control, 'create', { name, mirror, sizeBytes: 4 * MIB, snapshotSpaceBytes: 4 * MIB });
+  await call(control, 'snapshot-create', { name });
+  const client = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, name);
+  const write = encodeRequest({ type: COMMAND.WRITE, length: MIB }, Buffer.alloc(MIB, 1));
+  client.send(write);
+  await client.readReply();
+  client.socket.end(write.subarray(0, MIB / 2));
+  await call(control, 'leg-fail', { name, leg });
+  await call(control, 'leg-re-add', { name, leg });
+  await call(control, 'wait', { name });
+  await call(control, 'remove', { name, force: true });
+  for (const path of mirror) rmSync(path);
+}
+
+it('uses no more memory, descriptors or threads after many mirrors and clients', async () => {
+  const { pid } = await startDaemon(sandbox.dir);
+  // A mirror that stays keeps the I/O thread alive, which would otherwise take its leaks with it.
+  sandbox.ok('create', 'other', '--mirror', 'c.img', 'd.img', '--size', '1M');
+  const samples: ReturnType<typeof measure>[] = [];
+  for (let cycle = -WARM_UP_CYCLES; cycle < CYCLES; cycle += 1) {
+    await runCycle();
+    if (cycle >= 0) samples.push(measure(pid));
+  }
+  // A leak raises the minimum, whereas garbage and connections that are still closing do not.
+  const getGrowth = (key: keyof (typeof samples)[number]): number => {
+    const values = samples.map((sample) => sample[key]);
+    return Math.min(...values.slice(-CYCLES / 3)) - Math.min(...values.slice(0, CYCLES / 3));
+  };
+  expect(getGrowth('descriptors')).toBeLessThan(CYCLES / 10);
+  expect(getGrowth('threads')).toBeLessThan(CYCLES / 10);
+  // A leak of one client's write in each cycle would add 40 MiB.
+  expect(getGrowth('memoryMib')).toBeLessThan(25);
+});
