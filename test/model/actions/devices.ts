@@ -151,7 +151,8 @@ export async function setOptions(
     for (;;) {
       const result = await host.call('set', { name, options }).catch((error: unknown) => {
         const mayWait = device.mayWaitForFence || options.onPeerLoss === 'wait-for-fence';
-        if (!(error instanceof ControlError && (mayWait || device.isAtRisk))) throw error;
+        const isTemporary = error instanceof ControlError && ['io', 'busy'].includes(error.code);
+        if (!isTemporary || !(mayWait || device.isAtRisk)) throw error;
       });
       for (const key of Object.keys(result ? options : {}) as (keyof GivenOptions)[])
         device.setValues(`option ${key}`, [String(result?.options[key])]);

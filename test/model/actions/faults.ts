@@ -82,8 +82,13 @@ export async function setTimeouts(
   if (!device.isRunning || !device.isMirror) return;
   const hung = device.legs.filter((leg) => legs.includes(leg) || world.isBlocked(leg));
   const legTimeout = ['0', ...hung.map(({ name }) => `${name}=${HUNG_LEG_TIMEOUT}`)];
-  if (hung.length > 0 || !device.is('option legTimeout', '0'))
-    await setOptions(world, device, { legTimeout });
+  if (hung.length === 0 && device.is('option legTimeout', '0')) return;
+  await setOptions(world, device, { legTimeout }).catch(async (error: unknown) => {
+    // A leg that is being replaced can leave the mirror at any time.
+    await world.observe();
+    if (hung.every((leg) => device.legs.includes(leg))) throw error;
+    await setTimeouts(world, device, legs);
+  });
 }
 
 /** Writes a block, makes its checksum durable, and then damages the block on `legs`. */
