@@ -68,8 +68,11 @@ export class FirstWrites {
   private *runRound(): Task {
     const result = yield* attempt(this.prepareWrites());
     this.pipeline = null;
-    if (result.ok) this.failures = 0;
-    else {
+    if (result.ok) {
+      // A round that has only found the store full says nothing about an unreadable chunk. Counting
+      // its failures again would also ask for growth again, without end.
+      if (!this.needsGrowth) this.failures = 0;
+    } else {
       const recovery = yield* attempt(this.recover(result.failure));
       if (!recovery.ok) {
         this.failures = 0;
@@ -96,7 +99,9 @@ export class FirstWrites {
       },
     });
     if (yield* this.pipeline.run()) return;
-    this.needsGrowth = this.space.requestGrowth(!this.hasWaited);
+    // A failing read can take longer than the pause between two requests, so retries wait only once.
+    const mayWait = !this.hasWaited || this.failures === 0;
+    this.needsGrowth = mayWait && this.space.requestGrowth(!this.hasWaited);
     if (!this.needsGrowth) yield* this.makeSpace();
   }
 

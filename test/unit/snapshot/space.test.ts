@@ -359,6 +359,17 @@ describe('a full store', () => {
     return { f, requests, results };
   }
 
+  it('drops the snapshot after a refusal, even if the waiting chunk is unreadable', () => {
+    const { f, requests, results } = overfill(5000);
+    f.disk.fault = ({ op, sector }) =>
+      op === REQ_OP.READ && sector < f.originSectors ? ERRNO.EIO : 0;
+    for (let answered = 0; answered < 10; answered += 1) {
+      requests[answered]?.();
+      runUntilIdle(f.loop);
+    }
+    expect([results, f.names]).toEqual([[0], ['#mon']]);
+  });
+
   it('keeps the write waiting until the store has grown, and raises no alarm', () => {
     const { f, requests, results } = overfill(5000);
     expect([requests.length, results]).toEqual([1, []]);
