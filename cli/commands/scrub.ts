@@ -8,7 +8,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { getHealthyLegs } from '../../core/control/redundancy.ts';
-import type { ScrubReport } from '../../core/control/status.ts';
+import type { DeviceStatus, ScrubReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { resolveLegPath, CommandContext, withExample } from '../client/context.ts';
 import { formatAdvice } from '../format/text.ts';
@@ -30,14 +30,15 @@ interface ScrubOptions {
   /** Starts from the beginning instead of continuing a stopped scrub. */
   restart?: boolean;
   background?: boolean;
+  due?: boolean;
 }
 
 const POLL_INTERVAL_MS = 250;
+const SCRUB_INTERVAL_MS = 30 * 24 * 3600 * 1000;
 
 /**
  * Registers `dmio scrub`. Without a name, the command scrubs, one after another, all mirrors that
- * have checksums or two in-sync legs. If a completed scrub leaves mismatches on any mirror, the
- * command fails after the last scrub with exit code 13 (error code `legs-differ`).
+ * have checksums or two in-sync legs.
  */
 export function addScrub(program: Command): void {
   const command = program
@@ -48,7 +49,7 @@ export function addScrub(program: Command): void {
         Read all in-sync legs of a mirror, compare them with each other and with their checksums, and
         report mismatches. This corresponds to the check and repair actions of md, or to zpool scrub.
         The mirror stays online. The command waits for the result; if you interrupt it, the scrub
-        continues in the background.
+        continues in the background, and also after a restart of the daemon.
 
         With --repair, the copy that matches the checksum overwrites the other copies. Data without a
         checksum is repaired by majority vote. A leg that was resynced from another leg is not an
@@ -74,6 +75,7 @@ export function addScrub(program: Command): void {
       'with --repair, copy from this leg, except where the checksums show that another leg is correct',
     )
     .option('--force', 'with --from, also overwrite copies that match their checksums')
+    .option('--due', 'without NAME, skip the mirrors that completed a scrub in the last 30 days')
     .option('--stop', 'stop the running scrub; the next scrub continues from the same position')
     .option('--restart', 'start from the beginning instead of continuing a stopped scrub')
     .option(
@@ -93,32 +95,50 @@ export function addScrub(program: Command): void {
     if (stop === true && (repair === true || restart === true)) {
       command.error('error: --stop cannot be combined with --repair or --restart');
     }
+    if (options.due === true && name !== undefined)
+      command.error('error: --due cannot be combined with the name of a mirror');
     const context = new CommandContext(command);
-    const differing: string[] = [];
-    for (const deviceName of name === undefined ? await listScrubbableDevices(context) : [name]) {
-      const advice = await scrubDevice(deviceName, options, context).catch((error: unknown) => {
-        const isUnsupported = error instanceof ControlError && error.code === 'needs-native-log';
-        if (name === undefined && isUnsupported) return null;
-        throw error;
-      });
-      if (advice !== null) differing.push(`${deviceName}: ${advice}`);
-    }
-    if (differing.length > 0) throw new ControlError('legs-differ', differing.join(' '));
+    await (name === undefined ? scrubAll(options, context) : scrubDevice(name, options, context));
   });
 }
 
-async function listScrubbableDevices(context: CommandContext): Promise<readonly string[]> {
-  const { devices } = await context.call('status', { waitForStart: true });
-  return devices
-    .filter((device) => getHealthyLegs(device).length > (device.checksumCoverage === null ? 1 : 0))
-    .map(({ name }) => name);
+/**
+ * Scrubs the mirrors one after another, because they may share disks.
+ * @throws ControlError with all errors, after the last mirror has had its turn
+ */
+async function scrubAll(options: ScrubOptions, context: CommandContext): Promise<void> {
+  const listDevices = async () => (await context.call('status', { waitForStart: true })).devices;
+  if (options.due === true) {
+    // Let a scrub that has continued after a reboot finish first.
+    for (const { name, scrub } of await listDevices()) await waitForScrub(context, { name, scrub });
+  }
+  const errors: ControlError[] = [];
+  for (const device of await listDevices()) {
+    if (!canScrub(device) || (options.due === true && !isDue(device))) continue;
+    await scrubDevice(device.name, options, context).catch((error: unknown) => {
+      if (!(error instanceof ControlError) || error.code === 'unreachable') throw error;
+      if (error.code !== 'needs-native-log') errors.push(error);
+    });
+  }
+  const worst = errors.find(({ code }) => code !== 'legs-differ') ?? errors[0];
+  if (worst !== undefined)
+    throw new ControlError(worst.code, errors.map(({ message }) => message).join('; '));
+}
+
+function canScrub(device: DeviceStatus): boolean {
+  return getHealthyLegs(device).length > (device.checksumCoverage === null ? 1 : 0);
+}
+
+/** A date far in the future comes from a wrong clock, and must not postpone the scrub. */
+function isDue({ scrub }: DeviceStatus): boolean {
+  return Math.abs(Date.now() - (scrub?.atMs ?? 0)) >= SCRUB_INTERVAL_MS;
 }
 
 async function scrubDevice(
   name: string,
   { repair, from, force, stop, restart, background }: ScrubOptions,
   context: CommandContext,
-): Promise<string | null> {
+): Promise<void> {
   const sourceLeg = from === undefined || /^\d+$/.test(from) ? from : resolveLegPath(from);
   let report = await context.call('scrub', {
     name,
@@ -137,7 +157,7 @@ async function scrubDevice(
     process.exitCode = 1;
   const advice =
     report.scrub?.state === 'done' ? describeMismatches(name, report.scrub, legs) : null;
-  return advice === null ? null : formatAdvice(advice);
+  if (advice !== null) throw new ControlError('legs-differ', `${name}: ${formatAdvice(advice)}`);
 }
 
 async function waitForScrub(context: CommandContext, first: ScrubReport): Promise<ScrubReport> {

@@ -303,8 +303,8 @@ export class MirrorDevice {
     this.dirtyLog.start();
     this.checksums?.start();
     this.heartbeat.arm();
-    this.scrub.required.kick();
     this.resync.kick();
+    this.scrub.onMirrorStarted();
   }
 
   /**

@@ -297,6 +297,7 @@ const BLOCK_SHIFT_OFFSET = 451;
 const OLD_METADATA_OFFSET = 488;
 /** The codes for a scrub's repair mode. A stored 0 means that no scrub is recorded. */
 const SCRUB_REPAIR = { CHECK: 1, MAJORITY: 2, FROM_LEG: 3 } as const;
+const SCRUB_STATES = ['stopped', 'done', 'running'] as const;
 const HEADER_BYTES = 512;
 const ENTRY_BYTES = 120;
 const ENTRY_NAME_OFFSET = 72;
@@ -454,12 +455,12 @@ function decodeBadBlocks(
 function encodeScrub(view: DataView, checkpoint: ScrubCheckpoint): void {
   const { repair, region, mismatchedSectors, repairedSectors, unreadableSectors, ranges } =
     checkpoint;
-  const { isDone, doneAtMs, differedBefore, holeSectors } = checkpoint;
+  const { state, doneAtMs, differedBefore, holeSectors } = checkpoint;
   const { CHECK, MAJORITY, FROM_LEG } = SCRUB_REPAIR;
   const kind = repair === 'none' ? CHECK : repair === 'majority' ? MAJORITY : FROM_LEG;
   view.setUint8(SCRUB_OFFSET, kind);
   view.setUint8(SCRUB_OFFSET + 1, typeof repair === 'string' ? 0 : repair.fromSlot);
-  view.setUint8(SCRUB_OFFSET + 2, isDone ? 1 : 0);
+  view.setUint8(SCRUB_OFFSET + 2, SCRUB_STATES.indexOf(state));
   view.setUint32(SCRUB_DONE_SECONDS_OFFSET, Math.floor(doneAtMs / 1000), true);
   view.setUint32(SCRUB_PRIOR_MISMATCH_OFFSET, Math.min(MAX_U32, differedBefore), true);
   putU64(view, SCRUB_HOLES_OFFSET, holeSectors);
@@ -493,7 +494,7 @@ function decodeScrub(view: DataView, regions: number): ScrubCheckpoint | null {
     return null;
   if (region === undefined || region > regions) return null;
   return {
-    isDone: view.getUint8(SCRUB_OFFSET + 2) === 1,
+    state: SCRUB_STATES[view.getUint8(SCRUB_OFFSET + 2)] ?? 'stopped',
     repair:
       kind === SCRUB_REPAIR.CHECK
         ? 'none'

@@ -81,23 +81,19 @@ export class RequiredScrub {
   /**
    * Clears the flag of the legs that the scrub has checked completely. If `hadMismatches` says that
    * an earlier scrub left mismatches, sets the flag on the other legs, because they may hold those.
-   * Returns true if a flag has changed.
    */
-  onPassComplete(hadMismatches: boolean): boolean {
-    let hasChanged = false;
+  onPassComplete(hadMismatches: boolean): void {
     for (const leg of this.mirror.legs) {
       const isChecked = this.isChecked(leg);
       // A scrub that continued after a restart does not know which legs it has checked.
       const isAbsent = !isChecked && (this.checkedLegs.size > 0 || leg.state !== 'in-sync');
       const needsScrub = !isChecked && (leg.needsScrub || (hadMismatches && isAbsent));
-      hasChanged ||= needsScrub !== leg.needsScrub;
       if (isChecked && leg.awaitsCheck) leg.health.clearErrorStatus();
       leg.setNeedsScrub(needsScrub);
       if (!isChecked) continue;
       this.corruptRegionCounts.delete(leg);
       this.attempts.delete(leg);
     }
-    return hasChanged;
   }
 
   onScrubEnded(): void {

@@ -126,7 +126,8 @@ export function canMerge(last: ScrubMismatch, next: ScrubMismatch): boolean {
  * can continue after a restart.
  */
 export interface ScrubCheckpoint {
-  readonly isDone: boolean;
+  /** A scrub that is recorded as `running` continues when the mirror starts. */
+  readonly state: 'stopped' | 'done' | 'running';
   /**
    * The repair mode. A source leg is identified by its slot, which stays the same across restarts.
    */

@@ -12,9 +12,9 @@
  * must not outvote the good leg B. A leg therefore loses its vote when it receives such a copy, and
  * regains the vote when a scrub finds all legs equal from the first region to the last.
  *
- * Every superblock update includes a checkpoint with the scrub's position and counts, and a running
- * scrub requests an update every minute. A stopped scrub can continue from that position, even
- * after a restart.
+ * Every superblock update includes a checkpoint with the scrub's position and counts. A scrub
+ * requests an update at its start, every minute, and at its end. After a restart of the mirror, a
+ * scrub that was running continues by itself, and one that was stopped continues on request.
  */
 
 import type { MirrorScrubStatus, ScrubMismatch } from '../../base/status.ts';
@@ -64,6 +64,8 @@ export class Scrub {
   private readonly scrubbers: RegionScrubber[] = [];
   private readonly speed = new ThroughputMeter();
   private state: MirrorScrubStatus['state'] | null = null;
+  /** True if the next start of the mirror continues the scrub. A shutdown leaves this unchanged. */
+  private continuesAtStart = false;
   private reason: ScrubFailure | null = null;
   /** The next region to start. All earlier regions are finished or in progress. */
   private cursor = 0;
@@ -112,7 +114,17 @@ export class Scrub {
       Math.min(this.mirror.sectors, checkpoint.region * this.mirror.regionSectors),
     );
     this.eventsLeft = MAX_MISMATCH_EVENTS;
-    this.state = checkpoint.isDone ? 'done' : 'stopped';
+    this.state = checkpoint.state === 'done' ? 'done' : 'stopped';
+    this.continuesAtStart = checkpoint.state === 'running';
+  }
+
+  /** Continues a scrub that a stop or crash has interrupted, and schedules any required scrub. */
+  onMirrorStarted(): void {
+    const { repair } = this;
+    const isWritable = this.listInSyncLegs().every((leg) => leg.device?.limits.readOnly === false);
+    if (this.continuesAtStart && isWritable && typeof repair === 'string')
+      this.start(repair, false);
+    this.required.kick();
   }
 
   /**
@@ -132,7 +144,7 @@ export class Scrub {
       if (scrubber.isBusy && scrubber.region < region) region = scrubber.region;
     const { mismatchedSectors, repairedSectors, unreadableSectors, holeSectors, ranges } = findings;
     return {
-      isDone: this.state === 'done',
+      state: this.continuesAtStart ? 'running' : this.state === 'done' ? 'done' : 'stopped',
       repair: typeof repair === 'string' ? repair : { fromSlot: repair.slot },
       region,
       mismatchedSectors,
@@ -221,7 +233,10 @@ export class Scrub {
     this.overridesChecksums = overridesChecksums;
     this.reason = null;
     this.state = 'running';
-    this.lastCheckpointMs = this.mirror.clock.nowMs();
+    // An automatic scrub starts again from region 0. A repair from one leg is not continued unasked,
+    // because the operator chose that leg before the restart.
+    this.continuesAtStart = !isAutomatic && typeof repair === 'string';
+    this.saveCheckpoint();
     if (!this.mirror.resync.isRunning) this.throttle.reset();
     this.speed.reset(this.mirror.clock.nowMs(), sectorsToBytes(this.findings.checkedSectors));
     this.mirror.emit({
@@ -442,27 +457,27 @@ export class Scrub {
    * Ends a scrub that has reached the last region, and records the end time. If everything was
    * checked, discards the mismatch count of earlier scrubs, and gives each of the `voteCandidates` a
    * vote if no difference remains. Otherwise the earlier mismatches may lie in the skipped regions,
-   * so their count is only reduced by what was repaired. Saves a checkpoint at once if this scrub or
-   * an earlier one left mismatches, or if `Leg.needsScrub` has changed.
+   * so their count is only reduced by what was repaired.
    */
   private onPassComplete(): void {
-    const { findings, differingSectors } = this;
+    const { findings } = this;
     this.doneAtMs = this.wallClockMs();
     const remainingSectors = Math.max(0, this.priorMismatchSectors - findings.repairedSectors);
     this.priorMismatchSectors = findings.isPartial ? remainingSectors : 0;
-    const hasNewFlags = !findings.isPartial && this.required.onPassComplete(remainingSectors > 0);
+    if (!findings.isPartial) this.required.onPassComplete(remainingSectors > 0);
     if (findings.differingSectors === 0 && !findings.isPartial) {
       for (const leg of this.voteCandidates) leg.grantVote();
     }
     this.finish('done', null);
-    // Save the result now, so that a restart neither forgets mismatches nor reports ones that are
-    // gone.
-    if (differingSectors > 0 || hasNewFlags) this.saveCheckpoint();
   }
 
   private finish(state: 'stopped' | 'done' | 'failed', reason: ScrubFailure | null): void {
     this.state = state;
     this.reason = reason;
+    if (!this.isShuttingDown) {
+      this.continuesAtStart = false;
+      this.saveCheckpoint();
+    }
     this.throttleTimer?.cancel();
     this.throttleTimer = null;
     const { findings } = this;

@@ -203,3 +203,40 @@ it('requires a scrub of a leg that was absent when known mismatches seemed to be
   expect(runScrub(fixture)).toEqual([]);
   expect(fixture.mirror.legs.map(({ needsScrub }) => needsScrub)).toEqual([false, true]);
 });
+
+describe('after a crash', () => {
+  /** Returns a mirror whose scrub has started, but has not reached the corrupt region 7. */
+  function startPausedScrub(repair: ScrubRepair): NativeFixture {
+    const fixture = createFixture();
+    corruptRegion(fixture, 1, 7);
+    fixture.mirror.scrub.pause(() => undefined);
+    expect(fixture.mirror.scrub.start(repair, true)).toBeNull();
+    fixture.drain();
+    return fixture;
+  }
+
+  it('continues a running scrub, and remembers its end across the next crash', () => {
+    const fixture = startPausedScrub('majority');
+    fixture.start();
+    fixture.advanceTime(1000);
+    expect(readFirstBytes(fixture, 7)).toEqual([7, 7]);
+    corruptRegion(fixture, 1, 5);
+    fixture.start();
+    expect(fixture.mirror.scrub.status()?.state).toBe('done');
+    expect(readFirstBytes(fixture, 5)).toEqual([5, 99]);
+  });
+
+  it('does not continue a scrub that the operator has stopped', () => {
+    const fixture = startPausedScrub('majority');
+    fixture.mirror.scrub.stop();
+    fixture.drain();
+    fixture.start();
+    expect(fixture.mirror.scrub.status()?.state).toBe('stopped');
+  });
+
+  it('does not continue a repair from one leg', () => {
+    const fixture = startPausedScrub({ fromLeg: 0 });
+    fixture.start();
+    expect(fixture.mirror.scrub.status()?.state).toBe('stopped');
+  });
+});

@@ -48,6 +48,22 @@ function scrubAndCountReads(fixture: NativeFixture, repair: ScrubRepair = 'none'
   return fixture.countDataSectors(0, REQ_OP.READ) / REGION_SECTORS;
 }
 
+/** Starts the mirror again, and returns the region at which its scrub has continued. */
+function restartAndContinue(fixture: NativeFixture): number {
+  let firstRegion = NaN;
+  fixture.mirrorOptions = {
+    onEvent: (event) => {
+      if (event.kind === 'scrub-started') firstRegion = event.firstRegion;
+    },
+  };
+  fixture.start();
+  expect(fixture.mirror.scrub.status()).toMatchObject({
+    state: 'done',
+    doneBytes: REGIONS * REGION_BYTES,
+  });
+  return firstRegion;
+}
+
 describe('a scrub', () => {
   it('resumes after a clean restart with its counters and repair mode', () => {
     const fixture = new NativeFixture(REGIONS, { legs: 3 });
@@ -55,14 +71,12 @@ describe('a scrub', () => {
     startScrub(fixture, 'majority');
     scrubUntil(fixture, 150);
     expect(fixture.stop()).toBe(0);
-    fixture.start();
+    const doneRegions = restartAndContinue(fixture);
     const resumed = fixture.mirror.scrub.status();
-    expect(resumed).toMatchObject({ state: 'stopped', repair: 'majority', mismatchedRanges: 1 });
+    expect(resumed).toMatchObject({ repair: 'majority', mismatchedRanges: 1 });
     expect(resumed).toMatchObject({ mismatchedSectors: 1, repairedSectors: 1, mismatches: [] });
-    const doneRegions = (resumed?.doneBytes ?? 0) / REGION_BYTES;
     expect(doneRegions).toBeGreaterThanOrEqual(150);
     expect(doneRegions).toBeLessThan(REGIONS);
-    expect(scrubAndCountReads(fixture, 'majority')).toBe(REGIONS - doneRegions);
     // After a finished scrub, the next one starts from the beginning.
     expect(fixture.stop()).toBe(0);
     fixture.start();
@@ -78,11 +92,9 @@ describe('a scrub', () => {
     const checkpointRegions = scrubUntil(fixture, 110);
     scrubUntil(fixture, 300);
     // Starting again without a stop simulates a crash.
-    fixture.start();
-    const doneRegions = (fixture.mirror.scrub.status()?.doneBytes ?? 0) / REGION_BYTES;
+    const doneRegions = restartAndContinue(fixture);
     expect(doneRegions).toBeGreaterThan(90);
     expect(doneRegions).toBeLessThanOrEqual(checkpointRegions + 16);
-    expect(scrubAndCountReads(fixture)).toBe(REGIONS - doneRegions);
   });
 
   it('remembers the source leg of a repair across a restart', () => {

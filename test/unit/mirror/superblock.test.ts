@@ -153,7 +153,7 @@ describe('a superblock', () => {
         differedBefore: 6,
       };
       const scrub = {
-        isDone: repair === 'none',
+        state: repair === 'none' ? ('done' as const) : ('running' as const),
         repair,
         region: 77,
         ...counts,
