@@ -54,6 +54,10 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
       );
     case 'disks-removed':
       return `every in-sync disk has been disconnected, so client I/O fails. Reconnect ${reason.legs.join(' and ')}, and dmiod restarts the mirror automatically`;
+    case 'file-lost':
+      return reason.loss === 'truncated'
+        ? `${reason.leg} was truncated. Remove the device, and create it again`
+        : `${reason.leg} was deleted or replaced. If you need its data, copy it from /proc/PID/fd of the running daemon. Then remove the device, and create it again`;
     case 'remote-leg-unavailable':
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
     case 'no-serving-host':

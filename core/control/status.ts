@@ -87,6 +87,8 @@ export type DeviceReason =
   | { readonly code: 'all-legs-failed'; readonly canAssemble: boolean }
   /** The disks of all in-sync legs have been disconnected. */
   | { readonly code: 'disks-removed'; readonly legs: readonly string[] }
+  /** The file of a linear device was deleted or truncated. */
+  | { readonly code: 'file-lost'; readonly leg: string; readonly loss: 'deleted' | 'truncated' }
   /** A device without redundancy has lost a remote leg. */
   | {
       readonly code: 'remote-leg-unavailable';

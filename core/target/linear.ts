@@ -1,6 +1,7 @@
 // The target of a device that exports a single leg.
 
 import { assert } from '../base/assert.ts';
+import { ERRNO } from '../base/errno.ts';
 import { Pool } from '../base/pool.ts';
 import { Ring } from '../base/ring.ts';
 import type { Bio } from '../block/bio.ts';
@@ -20,7 +21,14 @@ const REMAPS_LIMIT = 1024;
 /** Passes each bio to one leg through dm-io, which splits the bio to fit the limits of that leg. */
 export class LinearTarget implements Target {
   readonly limits: QueueLimits;
-  private readonly leg: BlockDevice;
+  readonly leg: BlockDevice;
+  /**
+   * Set when the leg's file has been deleted or truncated. The file would still accept writes and
+   * lose them, so every bio fails, as on a disconnected disk. A mirror that uses this device as a
+   * leg then ejects it.
+   */
+  fileLoss: 'deleted' | 'truncated' | null = null;
+  private readonly loop: Loop;
   private readonly client: DmIoClient;
   private readonly remaps: Pool<Remap>;
   private readonly waiting = new Ring<Bio>(16);
@@ -28,11 +36,21 @@ export class LinearTarget implements Target {
   constructor(leg: BlockDevice, loop: Loop) {
     this.limits = leg.limits;
     this.leg = leg;
+    this.loop = loop;
     this.client = new DmIoClient(loop, REMAPS_RESERVE, REMAPS_LIMIT);
     this.remaps = new Pool(REMAPS_RESERVE, REMAPS_LIMIT, () => new Remap(this));
   }
 
   map(bio: Bio): void {
+    if (this.fileLoss === null) {
+      this.submit(bio);
+      return;
+    }
+    bio.error = ERRNO.EIO;
+    this.loop.defer(bio);
+  }
+
+  private submit(bio: Bio): void {
     const remap = this.remaps.get();
     if (remap === undefined) {
       this.waiting.push(bio);
@@ -59,12 +77,13 @@ export class LinearTarget implements Target {
     remap.bio = null;
     this.remaps.put(remap);
     const next = this.waiting.shift();
-    if (next !== undefined) this.map(next);
+    if (next !== undefined) this.submit(next);
     bio.complete();
   }
 
   getAllocation(sector: number, sectors: number, extent: Extent): void {
-    if (this.leg.getAllocation === undefined) extent.set(sectors, EXTENT_FLAG.DATA);
+    if (this.leg.getAllocation === undefined || this.fileLoss !== null)
+      extent.set(sectors, EXTENT_FLAG.DATA);
     else this.leg.getAllocation(sector, sectors, extent);
   }
 

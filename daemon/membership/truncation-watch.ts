@@ -1,6 +1,6 @@
 /**
  * Polls the leg files of a running device, and reports files that were truncated, deleted or
- * replaced, so that a mirror can fail those legs.
+ * replaced, so that a mirror can fail those legs, and a linear device can fail itself.
  *
  * Writes to such files do not fail. After a truncation, the next write beyond the new end extends
  * the file and leaves a hole that reads as zeros. A deleted or replaced file keeps working through
@@ -100,8 +100,8 @@ export class TruncationWatcher {
    */
   private async isDataIntact(path: string, sectors: number): Promise<boolean> {
     const { spec } = await this.runner.call('status', null);
-    if (spec.kind !== 'mirror' || getCapabilities(spec.metadata).isOnLegs) return false;
-    return spec.legs.includes(path) && spec.sectors <= sectors;
+    if (spec.kind === 'mirror' && getCapabilities(spec.metadata).isOnLegs) return false;
+    return spec.legs.some((leg) => leg === path) && spec.sectors <= sectors;
   }
 
   /**

@@ -84,7 +84,7 @@ interface BuiltTarget {
   readonly mirror: MirrorDevice | null;
   /** The store that writes the superblocks on the legs, if a mirror has them. */
   readonly legSuperblocks: LegSuperblockStore | null;
-  readonly linearLeg: BlockDevice | null;
+  readonly linear: LinearTarget | null;
   /** The connection to the serving host. */
   readonly forwarder: Forwarder | null;
 }
@@ -201,7 +201,7 @@ export function buildTarget(
 ): BuiltTarget & { readonly target: Target } {
   const { spec, plan, legs } = request;
   for (const path of spec.legs) checkLeg(request, path, legs.getDeviceOrAbsent(path));
-  const none = { mirror: null, legSuperblocks: null, linearLeg: null, forwarder: null };
+  const none = { mirror: null, legSuperblocks: null, linear: null, forwarder: null };
   switch (spec.kind) {
     case 'mirror': {
       assert(plan !== null, 'cannot start a mirror without a plan');
@@ -212,9 +212,9 @@ export function buildTarget(
       return { ...none, mirror, legSuperblocks, target: new MirrorTarget(mirror) };
     }
     case 'linear': {
-      const linearLeg = legs.getDeviceOrAbsent(spec.legs[0]);
-      checkWholeBlocks(spec, linearLeg.limits);
-      return { ...none, linearLeg, target: new LinearTarget(linearLeg, environment.loop) };
+      const linear = new LinearTarget(legs.getDeviceOrAbsent(spec.legs[0]), environment.loop);
+      checkWholeBlocks(spec, linear.limits);
+      return { ...none, linear, target: linear };
     }
     case 'forward': {
       const forwarder = new Forwarder(environment.loop);
@@ -249,8 +249,8 @@ function checkWholeBlocks({ sectors }: DeviceSpec, { logicalBlockSize }: QueueLi
 }
 
 /** Returns the NBD export that a linear device uses as its leg, or undefined for any other device. */
-export function findRemoteDevice({ linearLeg }: BuiltDevice): RemoteDevice | undefined {
-  const local = linearLeg instanceof RemoteLeg ? linearLeg.localDevice : linearLeg;
+export function findRemoteDevice({ linear }: BuiltDevice): RemoteDevice | undefined {
+  const local = linear?.leg instanceof RemoteLeg ? linear.leg.localDevice : linear?.leg;
   return local instanceof RemoteDevice ? local : undefined;
 }
 

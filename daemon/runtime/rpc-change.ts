@@ -41,8 +41,8 @@ export const CHANGE_CALLS = {
     },
     null
   >((parts, { sectors, originSectors, deviceSectors }, reply) => {
-    const { mirror, linearLeg, stateFile } = parts;
-    for (const device of [stateFile, linearLeg, ...(mirror?.legs ?? []).map((leg) => leg.device)])
+    const { mirror, linear, stateFile } = parts;
+    for (const device of [stateFile, linear?.leg, ...(mirror?.legs ?? []).map((leg) => leg.device)])
       device?.extendTo?.(deviceSectors.get(device.name) ?? 0);
     const onGrown = (): void => {
       parts.spec = { ...parts.spec, sectors };

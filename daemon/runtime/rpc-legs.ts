@@ -227,10 +227,9 @@ export const LEG_CALLS = {
     checkLegFits(mirror, device);
     reply.done(null);
   }),
-  /**
-   * Reports that the file of a leg was truncated. Has no effect on a device that is not a mirror.
-   */
-  'report-leg-truncated': defineCall<{ leg: string }, null>(({ mirror }, { leg: name }, reply) => {
+  'report-leg-truncated': defineCall<{ leg: string }, null>((parts, { leg: name }, reply) => {
+    const { mirror, linear } = parts;
+    if (linear !== null) linear.fileLoss = 'truncated';
     const leg = mirror?.legs.find((item) => item.name === name);
     if (leg !== undefined) mirror?.legErrors.handleTruncation(leg);
     reply.done(null);
@@ -240,7 +239,9 @@ export const LEG_CALLS = {
    * active because it holds the last copy of some data, in which case the caller should repeat the
    * call later.
    */
-  'report-leg-deleted': defineCall<{ leg: string }, boolean>(({ mirror }, { leg: name }, reply) => {
+  'report-leg-deleted': defineCall<{ leg: string }, boolean>((parts, { leg: name }, reply) => {
+    const { mirror, linear } = parts;
+    if (linear !== null) linear.fileLoss ??= 'deleted';
     const leg = mirror?.legs.find((item) => item.name === name);
     reply.done(mirror === null || leg === undefined || ejectDeletedLeg(mirror, leg));
   }),

@@ -45,7 +45,7 @@ export interface RuntimeStatus extends Pick<
 /**
  * Returns the current status of a device. The state is `suspended` both after `dmio suspend` and
  * while the peer-loss policy suspends I/O. A device without a mirror is otherwise `in-sync`, or
- * `failed` if a remote export that it uses is unavailable.
+ * `failed` if its file or remote export is unavailable.
  *
  * This call has one side effect on a device without a mirror. A remote export that failed because
  * it may have lost writes can become usable again if the device has no clients.
@@ -69,7 +69,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     // those writes are gone. Check for that first, so that the status does not report an outdated
     // failure.
     exported.checkWritersGone();
-    const reason = findRemoteError(parts);
+    const reason = findFileLoss(parts) ?? findRemoteError(parts);
     return {
       ...common,
       state: suspendedState ?? (reason === null ? 'in-sync' : 'failed'),
@@ -109,6 +109,11 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     return { ...all, state: 'starting', reason: { code: 'snapshot-store-loading' } };
   const transfer = state === 'failed' ? null : findTransfer(parts);
   return { ...all, state: suspendedState ?? state, reason: reason ?? transfer };
+}
+
+function findFileLoss({ linear, spec }: BuiltDevice): DeviceReason | null {
+  const loss = linear?.fileLoss ?? null;
+  return loss && { code: 'file-lost', leg: spec.legs[0] ?? '', loss };
 }
 
 /** Returns the reason for a device that a restore or replication has closed, or null. */
