@@ -4,7 +4,13 @@
  * failure into one line on standard error and an exit code from core/control/error.ts.
  */
 import { Command, CommanderError } from 'commander';
-import { ControlError, EXIT, escapeControlChars, getErrorMessage } from '../core/control/error.ts';
+import {
+  ControlError,
+  EXIT,
+  escapeControlChars,
+  getErrorMessage,
+  isSystemError,
+} from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
 import { reflow } from '../core/control/reflow.ts';
 import { suggestNextStep } from './help/suggestions.ts';
@@ -163,9 +169,7 @@ function toJsonError(error: unknown, message: string): ReplyError {
   if (error instanceof ControlError) return { ...toReplyError(error), message };
   const exit = getExitCode(error);
   if (error instanceof CommanderError) return { code: 'bad-argument', exit, message };
-  // As in the daemon, a failed system call is an I/O error.
-  const isSystemError = typeof error === 'object' && error !== null && 'syscall' in error;
-  return { code: isSystemError ? 'io' : 'internal', exit, message };
+  return { code: isSystemError(error) ? 'io' : 'internal', exit, message };
 }
 
 /**

@@ -84,7 +84,8 @@ export async function call<C extends CommandName>(
 const CONNECT_ERROR_MESSAGES: Readonly<Record<string, string>> = {
   ENOENT: 'the socket does not exist. To start the daemon, run: systemctl start dmiod',
   ECONNREFUSED: 'connection refused. To start the daemon, run: systemctl start dmiod',
-  EACCES: "permission denied. Run dmio with sudo, or as a member of the socket's group",
+  EACCES:
+    'permission denied. Run dmio with sudo, or join the group dmiod-monitor for read-only commands',
 };
 
 function formatConnectError(error: NodeJS.ErrnoException): string {

@@ -6,9 +6,9 @@
  * The `parse*Option` and `collect*Option` functions are callbacks for
  * the commander library, which reports their `InvalidArgumentError` as a usage error.
  */
-import { resolve } from 'node:path';
-import type { Command } from 'commander';
-import { InvalidArgumentError, Option } from 'commander';
+import { accessSync, constants, existsSync } from 'node:fs';
+import { dirname, join, resolve } from 'node:path';
+import { Command, InvalidArgumentError, Option } from 'commander';
 import { parseSize, SIZE_FORMAT } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri, validateLegAddress } from '../../core/control/leg-name.ts';
@@ -31,7 +31,9 @@ export class CommandContext {
     const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
     // Treat an empty variable as unset, because unit files and CI jobs clear a variable that way.
     const fromEnvironment = process.env['DMIO_CONTROL'] ?? '';
-    this.control = control ?? (fromEnvironment === '' ? DEFAULT_CONTROL_SOCKET : fromEnvironment);
+    this.control = chooseSocket(
+      control ?? (fromEnvironment === '' ? DEFAULT_CONTROL_SOCKET : fromEnvironment),
+    );
     this.isJson = json === true;
   }
 
@@ -63,6 +65,24 @@ export class CommandContext {
   }
 }
 
+/**
+ * Returns `control`, or the status socket in the same directory if the user may connect only to that
+ * one. The daemon answers read-only commands there, and refuses the others.
+ */
+function chooseSocket(control: string): string {
+  const status = join(dirname(control), 'status.sock');
+  return existsSync(control) && !canConnect(control) && canConnect(status) ? status : control;
+}
+
+function canConnect(socketPath: string): boolean {
+  try {
+    accessSync(socketPath, constants.W_OK);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
 const examples = new WeakMap<Command, string>();
 
 export function getFirstExample(command: Command): string {
@@ -80,6 +100,27 @@ export function withExample(command: Command, ...lines: readonly string[]): Comm
     'after',
     `\n${label}:\n${lines.map((line) => `  ${line}`).join('\n')}`,
   );
+}
+
+/**
+ * Limits `--help` to the common options, with one line for each. `dmio help COMMAND`, the manual page
+ * and the shell completion still have all options.
+ * @param summaries a short description for each long flag
+ */
+export function withShortHelp(
+  command: Command,
+  description: string,
+  summaries: Readonly<Record<string, string>>,
+): void {
+  const formatFullHelp = command.helpInformation.bind(command);
+  command.helpInformation = (context) => {
+    if (command.parent?.args[0] === 'help') return formatFullHelp(context);
+    const short = new Command(`dmio ${command.name()}`).usage(command.usage()).helpOption(false);
+    for (const { flags, long = '' } of command.options)
+      if (long in summaries) short.option(flags, summaries[long]);
+    const more = `For all options, run "dmio help ${command.name()}" or "man dmio".`;
+    return `${short.description(description).helpInformation(context)}\n${more}\n`;
+  };
 }
 
 export function parseSizeOption(text: string): number {

@@ -15,6 +15,7 @@ import {
   collectLegsOption,
   createEpochOption,
   withExample,
+  withShortHelp,
   parseLegOption,
 } from '../client/context.ts';
 import {
@@ -41,6 +42,21 @@ interface CreateOptions extends LayoutFlags, StoreFlags {
   force?: boolean;
   epoch?: number;
 }
+
+const SHORT_DESCRIPTION = reflow(`
+  Create a device and export it over NBD. A LEG is a file, a disk or an NBD export (nbd://HOST/NAME). A
+  new mirror is usable immediately, and reads as zeros unless you use --from.
+`);
+
+const COMMON_OPTIONS = {
+  '--mirror': 'create a RAID 1 mirror of 1 to 64 legs',
+  '--from': 'keep the data of this leg, and copy it to the others',
+  '--linear': 'export a single leg without mirroring',
+  '--size': 'device size, such as 20G; creates missing leg files',
+  '--snapshot-space': 'space for snapshots, such as 10G or 20%',
+  '--exclusive': 'admit one writer at a time, for virtual machines',
+  '--force': 'overwrite legs that contain data',
+};
 
 /**
  * Registers `dmio create`, which requires exactly one of `--mirror`, `--linear` and `--forward`. The command
@@ -106,9 +122,9 @@ export function addCreate(program: Command): void {
     command,
     'dmio create data --mirror /srv/a.img /srv/b.img --size 1GiB',
     'dmio create data --mirror /dev/sdb /dev/sdc --from /dev/sdb',
-    'dmio create fast --mirror /srv/a.img /dev/vdb --cache none',
     'dmio create disk --linear /srv/a.img',
   );
+  withShortHelp(command, SHORT_DESCRIPTION, COMMON_OPTIONS);
   command.action(async (name: string, options: CreateOptions) => {
     const kinds = [options.mirror, options.linear, options.forward];
     if (kinds.filter((kind) => kind !== undefined).length !== 1) {

@@ -396,7 +396,12 @@ const COMMANDS = {
     isImmediate: true,
   }),
   /** Lists each /dev/nbdN that is connected to one of the daemon's devices. */
-  attached: command({ args: {}, result: returns<AttachedReport>(), isImmediate: true }),
+  attached: command({
+    args: {},
+    result: returns<AttachedReport>(),
+    isPublic: true,
+    isImmediate: true,
+  }),
 
   // Snapshots and transfers.
 
@@ -443,6 +448,7 @@ const COMMANDS = {
   'snapshot-ls': command({
     args: { name: z.string().optional() },
     result: returns<SnapshotListReport>(),
+    isPublic: true,
   }),
   'snapshot-remove': command({
     args: {
@@ -570,7 +576,7 @@ const COMMANDS = {
 
   // Reports.
 
-  ls: command({ args: {}, result: returns<ListReport>(), isImmediate: true }),
+  ls: command({ args: {}, result: returns<ListReport>(), isPublic: true, isImmediate: true }),
   /**
    * With `cells`, the result includes `regionMap`, a string of at most `cells` characters. Each
    * character shows the synchronization state of one part of the mirror.
@@ -586,7 +592,12 @@ const COMMANDS = {
     isImmediate: ({ waitForStart }) => waitForStart !== true,
     isPublic: true,
   }),
-  version: command({ args: {}, result: returns<VersionReport>(), isImmediate: true }),
+  version: command({
+    args: {},
+    result: returns<VersionReport>(),
+    isPublic: true,
+    isImmediate: true,
+  }),
   wait: command({
     args: {
       name: z.string(),
@@ -601,11 +612,13 @@ const COMMANDS = {
     },
     result: returns<WaitReport>(),
     isImmediate: true,
+    isPublic: true,
   }),
   /** With `latencies`, the result also includes the latency histograms. */
   stats: command({
     args: { name: z.string().optional(), latencies: z.boolean().optional() },
     result: returns<StatsReport>(),
+    isPublic: true,
     isImmediate: ({ name }) => name === undefined,
   }),
   /**

@@ -59,8 +59,8 @@ export function allowOnlyStatusCommands(handle: CommandHandler): CommandHandler 
   return async (request, signal) => {
     if (isPublicCommand(request.command)) return handle(request, signal);
     throw new ControlError(
-      'bad-request',
-      `cannot run ${request.command}: the status socket is read-only. Use the control socket`,
+      'unreachable',
+      `cannot run ${request.command}: the status socket is read-only. To use the control socket, run dmio with sudo`,
     );
   };
 }

@@ -8,7 +8,7 @@ import { setMaxListeners } from 'node:events';
 import { createServer } from 'node:net';
 import type { Server, Socket } from 'node:net';
 import type { Log } from '../../core/base/ports.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { isSystemError, ControlError } from '../../core/control/error.ts';
 import { extractRequestId, MAX_REQUEST_BYTES, parseRequest } from '../../core/control/messages.ts';
 import type { ControlRequest } from '../../core/control/messages.ts';
 import { encodeLine, toReplyError } from '../../core/control/reply.ts';
@@ -229,7 +229,7 @@ export class ControlServer {
     if (error instanceof ControlError) return error;
     const stack = error instanceof Error ? (error.stack ?? error.message) : String(error);
     this.log.error({ socket: this.path, stack }, 'a control command failed unexpectedly');
-    if (typeof error === 'object' && error !== null && 'syscall' in error) {
+    if (isSystemError(error)) {
       const remedy = 'Check the legs and the state directory, and then repeat the command';
       const message = `${String(error.syscall)} failed: ${describeError(error)}. ${remedy}`;
       return new ControlError('io', message);

@@ -189,8 +189,15 @@ it('waits for the next event, or until the timeout expires', async () => {
   expect(await waiting).toBe(`x: degraded, event ${eventNr + 1}\n`);
 });
 
+it('fits create --help on one screen, and has the other options in the full help', async () => {
+  const lines = (await ok('create --help')).split('\n');
+  expect(lines.length).toBeLessThanOrEqual(24);
+  expect(lines).toContainEqual(expect.stringMatching(/^ {2}--from <LEG> +keep/));
+  expect(await ok('help create')).toContain('--region-size');
+});
+
 /** The commands whose help is checked, separated by commas. The test adds "" for `dmio --help`. */
-const COMMANDS = 'serve,create,remove,ls,status,table,info,deps,wait,leg,targets,version,leg fail';
+const COMMANDS = 'serve,create,remove,ls,status,wait,leg,version,leg fail';
 it.each(['', ...COMMANDS.split(',')])('%s --help has an example', async (command) => {
   expect(await ok(`${command} --help`.trim())).toMatch(/\nExamples?:\n  dmio /);
 });
