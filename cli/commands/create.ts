@@ -107,8 +107,8 @@ export function addCreate(program: Command): void {
       parseLegOption,
     )
     .option(
-      '--forward <URI>',
-      'forward clients to the mirror that another dmiod serves at this NBD URI',
+      '--forward <HOST>',
+      'forward clients to the mirror of the same name that this peer serves',
     );
   addLayoutFlags(command);
   addStoreFlags(command, SNAPSHOT_SPACE_HELP);
@@ -128,7 +128,7 @@ export function addCreate(program: Command): void {
   command.action(async (name: string, options: CreateOptions) => {
     const kinds = [options.mirror, options.linear, options.forward];
     if (kinds.filter((kind) => kind !== undefined).length !== 1) {
-      command.error('error: specify either --mirror LEG LEG... or --linear LEG or --forward URI');
+      command.error('error: specify either --mirror LEG LEG... or --linear LEG or --forward HOST');
     }
     if (options.shrink === true && options.from === undefined)
       command.error('error: --shrink requires --from LEG');

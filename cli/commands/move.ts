@@ -17,20 +17,16 @@ export function addMove(program: Command): void {
         create --forward". Client I/O pauses briefly on all hosts, and no client loses its connection.
         Afterward, the previous host forwards its clients.
 
-        Every leg in use must be an NBD export that both hosts can reach, and the mirror must have
-        --on-peer-loss wait-for-fence or wait. The mirror may be degraded or resyncing. A move that cannot
+        Every leg in use must be on a peer (peer://HOST/NAME), and the mirror must have
+        --on-peer-loss wait-for-fence. The mirror may be degraded or resyncing. A move that cannot
         succeed is refused before I/O pauses.
       `),
     )
-    .argument('<NAME>', 'name of the device on this host')
-    .option(
-      '--legs <URI...>',
-      "this host's addresses for the legs (default: derived from those of the serving host)",
-    );
+    .argument('<NAME>', 'name of the device on this host');
   withExample(command, 'dmio move data');
-  command.action(async (name: string, { legs }: { legs?: string[] }) => {
+  command.action(async (name: string) => {
     const context = new CommandContext(command);
-    const report = await context.call('move', { name, legs });
+    const report = await context.call('move', { name });
     context.print(report, [escapeControlChars(formatMove(report))]);
   });
 }

@@ -91,7 +91,7 @@ function formatRestoreHint(device: DeviceStatus): readonly string[] {
 
 function listRestoreArgs(device: DeviceStatus): readonly string[] | null {
   const { name, forward, leg, metadata, readOnly } = device;
-  if (forward !== undefined) return ['create', name, '--forward', forward.uri];
+  if (forward !== undefined) return ['create', name, '--forward', forward.host];
   const legs = device.legs.filter(({ state }) => state === 'in-sync');
   const paths = leg === undefined ? legs.map((one) => one.leg) : [leg];
   if (paths.length === 0) return null;

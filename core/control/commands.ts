@@ -218,8 +218,6 @@ const COMMANDS = {
   move: command({
     args: {
       name: z.string(),
-      /** This host's names for the legs. By default, they are derived from those of the serving host. */
-      legs: z.array(z.string()).min(1).optional(),
     },
     result: returns<MoveReport>(),
   }),

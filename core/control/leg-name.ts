@@ -1,6 +1,6 @@
 /*
  * Classifies and validates the names of legs. A path names a local file or block device. An NBD URI,
- * such as `nbd://HOST/NAME` or `nbd+unix:///NAME?socket=PATH`, names a remote leg.
+ * such as `nbd://HOST/NAME` or `peer://HOST/NAME`, names a remote leg.
  */
 
 import { MAX_REGIONS } from '../base/error-bits.ts';
@@ -9,7 +9,7 @@ const MIN_LEGS = 1;
 
 /** Returns true for a remote leg, and false for a path. */
 export function isLegUri(leg: string): boolean {
-  return /^nbds?(?:\+unix)?:\/\//.test(leg);
+  return /^(?:nbds?(?:\+unix)?|peer):\/\//.test(leg);
 }
 
 /**

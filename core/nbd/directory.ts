@@ -101,9 +101,9 @@ export interface ClientPolicy {
   /**
    * Returns the answer to the message in a HANDOVER option, or undefined if the answer is not ready.
    * The handshake then waits as for a starting device, and calls this method again. If this method
-   * is absent, the server does not support the option.
+   * is absent, the client may not use the option. `name` need not be an existing export.
    */
-  answerHandover?(target: NegotiableExport, message: Uint8Array): Uint8Array | undefined;
+  answerHandover?(name: string, message: Uint8Array): Uint8Array | undefined;
 }
 
 /**

@@ -450,13 +450,7 @@ export class ServerHandshake<E extends NegotiableExport> {
       this.replyAndContinue(REPLY.ERR_INVALID, 'HANDOVER: invalid export name');
       return;
     }
-    const found = this.findAccessibleExport(request.exportName);
-    if (found === undefined) return;
-    if (this.policy.getAccess(found) !== ACCESS.WRITE) {
-      this.deny(REPLY.ERR_POLICY, `this client may not write to export "${found.name}"`);
-      return;
-    }
-    const answer = this.policy.answerHandover?.(found, request.message);
+    const answer = this.policy.answerHandover?.(request.exportName, request.message);
     if (answer === undefined) {
       this.awaitedExport = request.exportName;
       return;

@@ -3,21 +3,25 @@
  *
  *     nbd://HOST[:PORT]/NAME
  *     nbd+unix:///NAME?socket=PATH
+ *     peer://HOST/NAME
  *
  * The schemes nbds and nbds+unix add TLS. The syntax is a subset of doc/uri.md in
- * NetworkBlockDevice/nbd, plus dmiod's own `timeout` and `connections` parameters. Instead of
- * throwing, the parsers return a string that describes what is wrong with the input.
+ * NetworkBlockDevice/nbd, plus dmiod's own `timeout` and `connections` parameters, and its scheme for
+ * the hosts in `[peers]`. Instead of throwing,
+ * the parsers return a string that describes what is wrong with the input.
  */
 
 import { LIMIT } from './proto.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
 
+export type SocketAddress =
+  | { readonly kind: 'tcp'; readonly host: string; readonly port: number }
+  | { readonly kind: 'unix'; readonly path: string };
+
 /** A parsed URI: the location of an export, and how to connect to it. */
 export interface NbdUri {
-  readonly address:
-    | { readonly kind: 'tcp'; readonly host: string; readonly port: number }
-    | { readonly kind: 'unix'; readonly path: string };
-  /** The TLS settings from the URI, or null for a plaintext connection. */
+  readonly address: SocketAddress | { readonly kind: 'peer'; readonly host: string };
+  /** The TLS settings from the URI, or null for a plaintext connection and for a peer. */
   readonly tls: UriTls | null;
   /** The empty name selects the server's default export. */
   readonly exportName: string;
@@ -70,7 +74,8 @@ const UNIX_SERVER_NAME = 'localhost';
 const NBD_URI_FORMAT =
   'nbd://HOST[:PORT]/NAME or nbd+unix:///NAME?socket=PATH (nbds for TLS; ' +
   'optional parameters: timeout=SECONDS, connections=N)';
-const SCHEMES = ['nbd', 'nbd+unix', 'nbds', 'nbds+unix'];
+const SCHEMES = ['nbd', 'nbd+unix', 'nbds', 'nbds+unix', 'peer'];
+export const PEER_NAME_PATTERN = /^[a-z0-9][\w.-]{0,62}$/i;
 
 /** Returns the parsed URI, or an error message if `text` is not a valid NBD URI. */
 export function parseNbdUri(text: string): NbdUri | string {
@@ -92,9 +97,12 @@ export function parseNbdUri(text: string): NbdUri | string {
   if (at >= 0 && (user === undefined || user === ''))
     return 'the user name is empty or not valid percent-encoded UTF-8';
   const hostPort = authority.slice(at + 1);
-  const address = scheme.endsWith('unix')
-    ? parseUnixAddress(hostPort, options)
-    : parseTcpAddress(hostPort, options);
+  const address =
+    scheme === 'peer'
+      ? parsePeerAddress(hostPort, options)
+      : scheme.endsWith('unix')
+        ? parseUnixAddress(hostPort, options)
+        : parseTcpAddress(hostPort, options);
   if (typeof address === 'string') return address;
   const tls = parseTlsOptions(scheme.startsWith('nbds'), user, address, options.values);
   if (typeof tls === 'string') return tls;
@@ -108,6 +116,7 @@ export function parseNbdUri(text: string): NbdUri | string {
  * different keys.
  */
 export function getExportKey({ address, exportName }: NbdUri): string {
+  if (address.kind === 'peer') return `host:${address.host}/${exportName}`;
   const endpoint =
     address.kind === 'unix'
       ? `unix:${address.path}`
@@ -115,26 +124,15 @@ export function getExportKey({ address, exportName }: NbdUri): string {
   return `${endpoint}/${exportName}`;
 }
 
-/** Returns the text that `parseNbdUri` reads as `uri`, without the parameters that have their default. */
-export function formatUri({ address, tls, exportName, timeoutMs, connections }: NbdUri): string {
-  const isUnix = address.kind === 'unix';
-  const host = isUnix ? UNIX_SERVER_NAME : address.host;
-  const port = isUnix || address.port === DEFAULT_PORT ? '' : `:${address.port}`;
-  const user = tls?.psk ? `${encodeURIComponent(tls.psk.identity)}@` : '';
-  const authority = isUnix ? user : `${user}${host.includes(':') ? `[${host}]` : host}${port}`;
-  const parameters = Object.entries({
-    socket: isUnix ? address.path : null,
-    'tls-certificates': tls?.certificates ?? null,
-    'tls-hostname': tls?.psk === null && tls.serverName !== host ? tls.serverName : null,
-    'tls-psk-file': tls?.psk?.file ?? null,
-    timeout: timeoutMs === DEFAULT_TIMEOUT_MS ? null : timeoutMs / 1000,
-    connections: connections === DEFAULT_CONNECTIONS ? null : connections,
-  }).flatMap(([key, value]) =>
-    value === null ? [] : `${key}=${encodeURIComponent(value).replaceAll('%2F', '/')}`,
-  );
-  const scheme = `${tls === null ? 'nbd' : 'nbds'}${isUnix ? '+unix' : ''}`;
-  const query = parameters.length === 0 ? '' : `?${parameters.join('&')}`;
-  return `${scheme}://${authority}/${encodeURIComponent(exportName)}${query}`;
+export function formatPeerUri(host: string, name: string): string {
+  return `peer://${host}/${encodeURIComponent(name)}`;
+}
+
+/** Returns the host and the device of `peer://HOST/NAME`, or null for any other text. */
+export function parsePeerUri(text: string): { host: string; name: string } | null {
+  const uri = parseNbdUri(text);
+  if (typeof uri === 'string' || uri.address.kind !== 'peer') return null;
+  return { host: uri.address.host, name: uri.exportName };
 }
 
 interface QueryOptions {
@@ -228,6 +226,11 @@ function parseTcpAddress(authority: string, { socket }: QueryOptions): NbdUri['a
   const port = match[3] === undefined ? DEFAULT_PORT : Number(match[3]);
   if (port < 1 || port > 65535) return `port ${port}: expected 1 to 65535`;
   return { kind: 'tcp', host: match[1] ?? match[2] ?? '', port };
+}
+
+function parsePeerAddress(host: string, { socket }: QueryOptions): NbdUri['address'] | string {
+  const isValid = socket === undefined && PEER_NAME_PATTERN.test(host);
+  return isValid ? { kind: 'peer', host } : 'expected peer://HOST/NAME, with a HOST from [peers]';
 }
 
 function parseUnixAddress(authority: string, { socket }: QueryOptions): NbdUri['address'] | string {

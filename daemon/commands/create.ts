@@ -55,11 +55,11 @@ async function createForwarder(
   manager: DeviceManager,
   handover: Handover,
   name: string,
-  uri: string,
+  host: string,
 ): Promise<CreateResult> {
   manager.checkNameUnused(name);
   return manager.withNameLock(name, async () => {
-    const device = await handover.createForwarder(name, uri);
+    const device = await handover.createForwarder(name, host);
     await manager.addRunning(device);
     manager.publish(name, { kind: 'device-created', leg: null, how: 'created' });
     return { device, createdLegs: [] };
@@ -78,10 +78,10 @@ export async function undoCreate(manager: DeviceManager, name: string): Promise<
   await device.rollBackCreate();
 }
 
-/** Returns the URI of `create --forward`, which takes everything else from the serving host. */
+/** Returns the host of `create --forward`, which takes everything else from the serving host. */
 function checkForwardArgs({
   forward = '',
-  name: _,
+  name,
   cwd: _cwd,
   options,
   ...rest
@@ -92,14 +92,11 @@ function checkForwardArgs({
     const reason = 'the device has the size and the options of the mirror on the serving host';
     throw new ControlError('bad-argument', `--forward takes no other options, because ${reason}`);
   }
-  checkNbdUri(forward);
-  return forward;
-}
-
-/** @throws ControlError with code `bad-argument` */
-export function checkNbdUri(text: string): void {
-  const uri = parseNbdUri(text);
-  if (typeof uri === 'string') throw new ControlError('bad-argument', `${text}: ${uri}`);
+  // The URI of the mirror, as `dmio status` shows it, may stand for its host.
+  const uri = parseNbdUri(forward);
+  if (typeof uri === 'string' || uri.address.kind === 'unix') return forward;
+  if (uri.exportName === name) return uri.address.host;
+  throw new ControlError('bad-argument', `${forward}: a mirror has the same name on all hosts`);
 }
 
 /**

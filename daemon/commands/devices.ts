@@ -2,7 +2,6 @@
 import type { SuspendReport } from '../../core/control/status.ts';
 import type { Device } from '../devices/device.ts';
 import { resizeDevice } from '../resize/resize.ts';
-import { checkNbdUri } from './create.ts';
 import type { Handlers } from './handler.ts';
 import { retryStart } from '../startup/restart.ts';
 
@@ -26,10 +25,7 @@ export const DEVICE_HANDLERS = {
     };
     return { name, ...sizes, ...notified, ...closed };
   },
-  move: (args, { handover }) => {
-    for (const uri of args.legs ?? []) checkNbdUri(uri);
-    return handover.move(args);
-  },
+  move: ({ name }, { handover }) => handover.move(name),
 } satisfies Partial<Handlers>;
 
 function reportSuspension({ name, isSuspended }: Device): SuspendReport {

@@ -11,6 +11,7 @@ import { isLegUri, validateLegAddress } from '../../core/control/leg-name.ts';
 import { OPTION_LIST } from '../../core/control/options.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
+import { loadPeerKey } from '../tls/credentials.ts';
 import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
 import { configSchema } from './schema.ts';
 import type { Config } from './schema.ts';
@@ -82,6 +83,12 @@ export function parseConfig(
       document.findLine(['tls', tlsError.key]),
       `key "tls.${tlsError.key}": ${tlsError.message}`,
     );
+  }
+  try {
+    if (tlsFiles !== 'none' && config.peers !== undefined) loadPeerKey(config.peers['key-file']);
+  } catch (error) {
+    const line = document.findLine(['peers', 'key-file']);
+    throw errorAt(file, line, `key "peers.key-file": ${describeError(error)}`);
   }
   return config;
 }
@@ -191,6 +198,7 @@ function formatAllowedKeys(path: readonly PropertyKey[]): string {
 const TOML_TABLE_HEADERS: Readonly<Record<string, string>> = {
   device: '[device.NAME]',
   tls: '[tls]',
+  peers: '[peers]',
   limits: '[limits]',
 };
 
@@ -201,6 +209,8 @@ function getSchemaShape([first]: readonly PropertyKey[]): object {
       return shape;
     case 'tls':
       return shape.tls.unwrap().shape;
+    case 'peers':
+      return shape.peers.unwrap().shape;
     case 'limits':
       return shape.limits.unwrap().shape;
     default:
@@ -210,7 +220,7 @@ function getSchemaShape([first]: readonly PropertyKey[]): object {
 
 function resolveConfigPaths(dir: string, config: Config): Config {
   const absolute = (path: string): string => resolve(dir, path);
-  const { control, listen, tls } = config;
+  const { control, listen, tls, peers } = config;
   const stateDir = config['state-dir'];
   return {
     ...config,
@@ -226,6 +236,13 @@ function resolveConfigPaths(dir: string, config: Config): Config {
         ...tls,
         ...(tls.certificates !== undefined && { certificates: absolute(tls.certificates) }),
         ...(tls['psk-file'] !== undefined && { 'psk-file': absolute(tls['psk-file']) }),
+      },
+    }),
+    ...(peers !== undefined && {
+      peers: {
+        ...peers,
+        'key-file': absolute(peers['key-file']),
+        directory: absolute(peers.directory),
       },
     }),
     device: withoutPrototype(config.device),

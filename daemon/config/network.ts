@@ -29,6 +29,7 @@ import {
   loadPskFile,
   type TlsFiles,
 } from '../tls/credentials.ts';
+import type { Peers } from '../remote/peers.ts';
 import { describeError } from '../os/system-error.ts';
 
 /** The TLS modes. With `selective`, the client chooses, unless the export itself requires TLS. */
@@ -131,6 +132,7 @@ export interface NetworkSettings {
   readonly config: NetworkConfig;
   /** By device name. */
   readonly devices: Readonly<Record<string, AccessConfig>>;
+  readonly peers?: Peers | undefined;
 }
 
 /**
@@ -203,8 +205,10 @@ export function getTlsModeName({ config }: NetworkSettings): TlsModeName {
  * Returns the locations of the server's TLS credentials, in the form that `loadTlsCredentials`
  * takes.
  */
-export function getTlsFiles({ config: { tls } }: NetworkSettings): TlsFiles {
+export function getTlsFiles({ config, peers }: NetworkSettings): TlsFiles {
+  const tls = config.tls?.mode === 'off' ? undefined : config.tls;
   return {
+    peerKeyFile: peers?.keyFile,
     certificates: tls?.certificates,
     pskFile: tls?.['psk-file'],
     verifyClients: tls?.['verify-clients'] === true,

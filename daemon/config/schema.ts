@@ -10,6 +10,7 @@ import { METRICS_FORMAT, parseMetricsAddress } from '../monitoring/metrics.ts';
 import { LOG_LEVELS } from '../log/levels.ts';
 import { LISTEN_FORMAT, parseListenAddress, validateSocketPath } from '../net/listen.ts';
 import { ACCESS_KEYS, NETWORK_KEYS, checkRulesCanMatch, validateMetricsHost } from './network.ts';
+import { peersSchema } from './peers.ts';
 import { ENGINES } from '../uring/select-engine.ts';
 
 const path = z
@@ -89,6 +90,7 @@ export const configSchema = z
       .max(86_400, { error: SECONDS_FORMAT })
       .optional(),
     ...NETWORK_KEYS,
+    peers: peersSchema.optional(),
     device: z.record(deviceName, device, { error: 'expected tables: [device.NAME]' }).default({}),
   })
   .superRefine((input, context) => {

@@ -3,6 +3,7 @@
  * thread died. A failed device keeps its name and appears in `dmio status` with the reason. Its
  * reports are built from the device record.
  */
+import { formatPeerUri } from '../../core/nbd/uri.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type { DeviceReason, DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { getImageSectors } from '../../core/mirror/format/superblock.ts';
@@ -148,7 +149,10 @@ export function describeDefinition(
     readOnly,
     metadata: spec.metadata && formatMetadataLocation(spec.metadata),
     ...(spec.kind === 'linear' && { leg: spec.legs[0] }),
-    ...(forward && { role: 'forward', forward: { host: forward.host, uri: forward.uri } }),
+    ...(forward && {
+      role: 'forward',
+      forward: { host: forward.host, uri: formatPeerUri(forward.host, definition.name) },
+    }),
   };
 }
 

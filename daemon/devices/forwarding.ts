@@ -6,14 +6,12 @@
  * host. The device is connected only while it has clients, so that the serving host can count the
  * connection like any other client. Whether connected or idle, the device asks every few seconds.
  */
-import { hostname } from 'node:os';
 import { isDeepStrictEqual } from 'node:util';
 
 import { assert } from '../../core/base/assert.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { sectorsFloor } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { translateUri } from '../../core/handover/addresses.ts';
 import { decideContact } from '../../core/handover/rules.ts';
 import { TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
@@ -29,7 +27,8 @@ import type {
 } from '../state/device-record.ts';
 import { createForwardSpec } from '../spec/spec.ts';
 import type { DeviceContext, ForwardingHost } from './context.ts';
-import { ask, type Contact, type HostState, type ServingState } from './peer-messages.ts';
+import { ask, type HostState, type ServingState } from './peer-messages.ts';
+import { getHostName } from '../remote/peers.ts';
 
 const MIN_RETRY_MS = 5;
 const MAX_RETRY_MS = 1000;
@@ -100,14 +99,19 @@ export class Forwarding {
     return forward;
   }
 
-  /** The serving host and its address, for messages. */
+  /** The serving host, for messages. */
   get servingHost(): string {
-    return `host ${this.record.host} (${this.record.uri})`;
+    return `host ${this.record.host}`;
+  }
+
+  /** The device to which this one points. */
+  get target(): { readonly host: string; readonly name: string } {
+    return { host: this.record.host, name: this.device.name };
   }
 
   /** The fields with which this host signs its requests. */
   get sender(): { readonly id: string; readonly host: string } {
-    return { id: this.device.currentLegs.writer.id, host: hostname() };
+    return { id: this.device.currentLegs.writer.id, host: getHostName() };
   }
 
   get isReadOnly(): boolean {
@@ -158,23 +162,26 @@ export class Forwarding {
   }
 
   /**
-   * Applies `decideContact` to the state of the host at `uri`, durably updates the pointer, and
+   * Applies `decideContact` to the state of another host, durably updates the pointer, and
    * returns the decision. A grant is not recorded, because the granting host keeps it.
    * @throws ControlError if that host has another mirror, or the record cannot be written
    */
-  async learn(uri: string, state: HostState): Promise<ReturnType<typeof decideContact>> {
+  async learn(state: HostState): Promise<ReturnType<typeof decideContact>> {
     const { record, device } = this;
     if (state.mirrorUuid !== record.mirrorUuid)
-      throw new ControlError('bad-leg', `${uri} is now another mirror`);
-    if (uri !== record.uri) return { action: 'wait' };
+      throw new ControlError(
+        'bad-leg',
+        `${device.name} on host ${state.host} is now another mirror`,
+      );
+    if (state.host !== record.host) return { action: 'wait' };
     const decision = decideContact({ ...record, id: this.sender.id }, state);
     if (decision.action === 'wait' || decision.action === 'take') return decision;
     const forward = { ...record, ...decision.pointer };
     if (state.role === 'serve') {
-      const definition = { ...device.definition, forward: { ...forward, host: state.host } };
+      const definition = { ...device.definition, forward };
       await this.save(withServedProperties(definition, state));
     } else {
-      const next = { ...forward, uri: translateUri(state.uri, uri), host: state.holderHost };
+      const next = { ...forward, host: state.holderHost };
       await this.save({ ...device.definition, forward: next });
     }
     return decision;
@@ -215,15 +222,14 @@ export class Forwarding {
     if (!isNeeded || (this.isReadOnly && (hasWriters || this.waiters.length > 0)))
       await this.disconnect();
     if (signal.aborted) return null;
-    const { uri } = this.record;
-    if (this.link !== null) return this.probe(uri, signal);
+    if (this.link !== null) return this.probe(signal);
     const request = isNeeded
       ? ({ action: 'open', ...this.sender, hasWriters } as const)
       : ({ action: 'idle', ...this.sender } as const);
-    const contact = await ask(uri, request, { signal });
+    const contact = await ask(this.target, request, { signal });
     this.lastAnswerMs = performance.now();
     try {
-      return await this.onContact(uri, contact);
+      return await this.onContact(contact.state, contact.connection);
     } catch (error) {
       contact.connection?.socket.destroy();
       throw error;
@@ -235,10 +241,10 @@ export class Forwarding {
    * keepalive probes while data is unacknowledged, and would retransmit for a quarter of an hour. The
    * requests themselves have no timeout, because the mirror may be suspended.
    */
-  private async probe(uri: string, signal: AbortSignal): Promise<string | null> {
+  private async probe(signal: AbortSignal): Promise<string | null> {
     if (performance.now() - this.lastAnswerMs < POLL_MS) return null;
     try {
-      await ask(uri, { action: 'identify' }, { signal });
+      await ask(this.target, { action: 'identify' }, { signal });
       this.lastAnswerMs = performance.now();
       return null;
     } catch (error) {
@@ -247,8 +253,8 @@ export class Forwarding {
     }
   }
 
-  private async onContact(uri: string, { state, connection }: Contact): Promise<string | null> {
-    const decision = await this.learn(uri, state).catch((error: unknown) => {
+  private async onContact(state: HostState, connection?: NbdConnection): Promise<string | null> {
+    const decision = await this.learn(state).catch((error: unknown) => {
       // An outdated record only makes the next daemon ask an earlier host first.
       if (state.role !== 'serve' || state.mirrorUuid !== this.record.mirrorUuid) throw error;
       return { action: 'connect' } as const;

@@ -1,6 +1,6 @@
 /**
- * The messages that a forwarder exchanges with another dmiod, as JSON in the NBD option HANDOVER.
- * Each connection carries one request and its answer. core/handover/README.md explains their order.
+ * The messages between peers, as JSON in the NBD option HANDOVER. Each connection carries one request
+ * about one device, and its answer. A message names only hosts and devices, never a path or an address.
  * Unknown keys are ignored, so that the hosts can be upgraded one after the other.
  */
 import * as z from 'zod';
@@ -8,19 +8,19 @@ import * as z from 'zod';
 import { hasControlChars } from '../../core/base/control-chars.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { ControlError, isErrorCode } from '../../core/control/error.ts';
-import { parseNbdUri } from '../../core/nbd/uri.ts';
+import { assert } from '../../core/base/assert.ts';
+import { validateDeviceName } from '../../core/control/name.ts';
+import { formatPeerUri, parseNbdUri, parsePeerUri } from '../../core/nbd/uri.ts';
 import { UNREACHABLE_WRITER_NUMBER } from '../../core/nbd/writer.ts';
 import { describeError } from '../os/system-error.ts';
 import { connectNbd, type NbdConnection } from '../remote/connect.ts';
 import { getConnectTimeoutMs } from '../remote/dialer.ts';
-
-/** The number of addresses that a destination may offer for itself. */
-export const MAX_OFFERED_URIS = 8;
+import { getHostName, isPeerName, requirePeers } from '../remote/peers.ts';
 
 const id = z.string().regex(/^[0-9a-f]{16}$/);
 const text = z.string().refine((value) => !hasControlChars(value));
-const host = text.max(255);
-const uri = text.refine((value) => typeof parseNbdUri(value) !== 'string');
+const host = text.refine(isPeerName);
+const legs = z.array(text.refine((leg) => parsePeerUri(leg) !== null)).max(64);
 const epoch = z.int().positive().lt(UNREACHABLE_WRITER_NUMBER);
 
 const sender = { id, host };
@@ -33,17 +33,16 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('open'), ...sender, hasWriters: z.boolean() }),
   /** Runs `dmio clients --admit-one`. */
   z.object({ action: z.literal('admit-one') }),
-  /** Asks whether a move would be granted. `uris` are the addresses of the sender's export. */
-  z.object({
-    action: z.literal('check'),
-    ...sender,
-    exportName: text,
-    uris: z.array(uri).max(MAX_OFFERED_URIS),
-  }),
-  /** Asks for the mirror. `returnUri` and `legs` repeat the answer to `check`. */
-  z.object({ action: z.literal('give'), ...sender, epoch, returnUri: uri, legs: z.array(uri) }),
+  /** Asks whether a move would be granted. */
+  z.object({ action: z.literal('check'), ...sender }),
+  /** Asks for the mirror. `legs` repeats the answer to `check`. */
+  z.object({ action: z.literal('give'), ...sender, epoch, legs }),
 ]);
-export type HandoverRequest = z.infer<typeof requestSchema>;
+type PeerAction = z.infer<typeof requestSchema>['action'];
+export type PeerRequest<A extends PeerAction = PeerAction> = Extract<
+  z.infer<typeof requestSchema>,
+  { action: A }
+>;
 
 const hostFields = { id, host, epoch, mirrorUuid: text };
 const hostStateSchema = z.discriminatedUnion('role', [
@@ -58,46 +57,52 @@ const hostStateSchema = z.discriminatedUnion('role', [
       .refine((bytes) => (bytes & (bytes - 1)) === 0),
     exclusive: z.boolean(),
   }),
-  z.object({ role: z.literal('forward'), ...hostFields, holderId: id, holderHost: host, uri }),
+  z.object({ role: z.literal('forward'), ...hostFields, holderId: id, holderHost: host }),
 ]);
 export type HostState = z.infer<typeof hostStateSchema>;
 export type ServingState = Extract<HostState, { role: 'serve' }>;
 
 const offerSchema = z.object({
-  /** The source's names for the legs. */
-  legs: z.array(uri).max(64),
+  legs,
   /** The options that the superblocks do not store, and that name no leg. */
   options: z.record(z.string(), z.unknown()),
-  /** The address at which the source has found the destination. */
-  returnUri: uri,
 });
 export type MoveOffer = z.infer<typeof offerSchema>;
 
-const answerSchema = z.union([
-  z.object({ state: hostStateSchema, offer: offerSchema.optional() }),
-  z.object({ error: z.object({ code: z.string(), message: z.string() }) }),
-]);
-export type HandoverAnswer = z.infer<typeof answerSchema>;
+const stateSchema = z.object({ state: hostStateSchema });
 
-/** The result of `ask`. There is a connection only if a serving host has accepted `open`. */
-export interface Contact {
-  readonly state: HostState;
-  readonly offer?: MoveOffer | undefined;
-  readonly connection?: NbdConnection;
-}
+const ANSWERS = {
+  identify: stateSchema,
+  idle: stateSchema,
+  open: stateSchema,
+  'admit-one': stateSchema,
+  check: stateSchema.extend({ offer: offerSchema.optional() }),
+  give: stateSchema,
+} satisfies Record<PeerAction, z.ZodType>;
+export type PeerAnswer<A extends PeerAction = PeerAction> = z.infer<(typeof ANSWERS)[A]>;
+
+/** A request names its recipient, so that a wrong address in `[peers]` has no effect on another host. */
+const envelopeSchema = z.object({ to: text, request: requestSchema });
+const errorSchema = z.object({ error: z.object({ code: z.string(), message: z.string() }) });
+const SAME_SETUP = 'Check that all hosts have the same [peers] and the same version of dmiod';
 
 /** No answer has arrived, so the other host may or may not have carried out the request. */
 export class NoAnswerError extends ControlError {}
 
-export function encodeMessage(message: HandoverRequest | HandoverAnswer): Uint8Array {
+export function encodeMessage(message: object): Uint8Array {
   return Buffer.from(JSON.stringify(message));
 }
 
-/** @throws ControlError with code `bad-request` */
-export function decodeRequest(bytes: Uint8Array): HandoverRequest {
-  const request = decode(requestSchema, bytes);
-  if (request === undefined) throw new ControlError('bad-request', 'invalid HANDOVER request');
-  return request;
+/**
+ * Validates a request about the device `name`.
+ * @throws ControlError with code `bad-request`
+ */
+export function decodeRequest(name: string, bytes: Uint8Array): PeerRequest {
+  const envelope = decode(envelopeSchema, bytes);
+  if (envelope === undefined || validateDeviceName(name) !== undefined)
+    throw new ControlError('bad-request', `the request is invalid. ${SAME_SETUP}`);
+  if (envelope.to === getHostName()) return envelope.request;
+  throw new ControlError('bad-request', `it is not ${envelope.to}. Check the addresses in [peers]`);
 }
 
 function decode<T>(schema: z.ZodType<T>, bytes: Uint8Array): T | undefined {
@@ -108,29 +113,43 @@ function decode<T>(schema: z.ZodType<T>, bytes: Uint8Array): T | undefined {
   }
 }
 
+/** Returns the result in the answer of host `from`, or its refusal. */
+export function decodeAnswer(
+  from: string,
+  action: PeerAction,
+  bytes: Uint8Array,
+): PeerAnswer | ControlError {
+  const answer = decode(z.union([z.object({ result: ANSWERS[action] }), errorSchema]), bytes);
+  if (answer === undefined)
+    return new ControlError('io', `the answer of host ${from} is invalid. ${SAME_SETUP}`);
+  if ('result' in answer) return answer.result;
+  const { code, message } = answer.error;
+  return new ControlError(isErrorCode(code) ? code : 'io', message);
+}
+
 /**
- * Sends a request to the dmiod that has the export `peerUri`, and returns the answer.
+ * Sends a request about the device `name` to a peer, which may be this host. The result has a
+ * connection only if a serving host has accepted `open`.
  * @throws NoAnswerError with code `io`; ControlError with the code of the other host's refusal
  */
-export async function ask(
-  peerUri: string,
-  request: HandoverRequest,
+export async function ask<R extends PeerRequest>(
+  { host: to, name }: { readonly host: string; readonly name: string },
+  request: R,
   { timeoutMs, signal }: { readonly timeoutMs?: number; readonly signal?: AbortSignal } = {},
-): Promise<Contact> {
-  const parsed = parseNbdUri(peerUri);
-  if (typeof parsed === 'string') throw new ControlError('bad-argument', `${peerUri}: ${parsed}`);
-  const received: { answer?: HandoverAnswer | undefined; isOpening?: boolean } = {};
+): Promise<PeerAnswer<R['action']> & { readonly connection: NbdConnection | undefined }> {
+  requirePeers(to);
+  const uri = parseNbdUri(formatPeerUri(to, name));
+  assert(typeof uri !== 'string', 'a device of a peer has no valid URI');
+  const received: { answer?: PeerAnswer | ControlError; isOpening?: boolean } = {};
   const onAnswer = (bytes: Uint8Array): boolean => {
-    const answer = decode(answerSchema, bytes) ?? {
-      error: { code: 'io', message: `${peerUri} has sent an invalid answer` },
-    };
+    const answer = decodeAnswer(to, request.action, bytes);
     received.answer = answer;
     received.isOpening =
       request.action === 'open' && 'state' in answer && answer.state.role === 'serve';
     return received.isOpening;
   };
-  const attempt = connectNbd(parsed, timeoutMs ?? getConnectTimeoutMs(parsed), undefined, {
-    handover: { message: encodeMessage(request), onAnswer },
+  const attempt = connectNbd(uri, timeoutMs ?? getConnectTimeoutMs(uri), undefined, {
+    handover: { message: encodeMessage({ to, request }), onAnswer },
   });
   const cancel = (): void => attempt.cancel();
   signal?.addEventListener('abort', cancel);
@@ -140,11 +159,10 @@ export async function ask(
   const { answer, isOpening } = received;
   if (answer === undefined || (outcome.status === 'rejected' && isOpening === true)) {
     const why = outcome.status === 'rejected' ? describeError(outcome.reason) : 'no answer';
-    throw new NoAnswerError('io', `cannot reach ${peerUri}: ${why}`);
+    throw new NoAnswerError('io', `cannot reach host ${to}: ${why}`);
   }
-  if ('error' in answer) {
-    const { code, message } = answer.error;
-    throw new ControlError(isErrorCode(code) ? code : 'io', message);
-  }
-  return outcome.status === 'fulfilled' ? { ...answer, connection: outcome.value } : answer;
+  if (answer instanceof ControlError) throw answer;
+  // `decodeAnswer` has applied the schema of this action.
+  const result = answer as PeerAnswer<R['action']>;
+  return { ...result, connection: outcome.status === 'fulfilled' ? outcome.value : undefined };
 }

@@ -7,11 +7,10 @@
 import { errnoName } from '../../core/base/errno.ts';
 import { sectorsFloor } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri } from '../../core/control/leg-name.ts';
 import { buildOptions, withDefaults, type GivenOptions } from '../../core/control/options.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { BACKUP_LABEL } from '../../core/control/transfers.ts';
-import { withExportName } from '../../core/handover/addresses.ts';
+import { parsePeerUri } from '../../core/nbd/uri.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import { describeError } from '../os/system-error.ts';
 import type { DeviceDefinition, ForwardRecord } from '../state/device-record.ts';
@@ -20,26 +19,21 @@ import { createForwardSpec } from '../spec/spec.ts';
 import type { DeviceContext } from '../devices/context.ts';
 import { Device } from '../devices/device.ts';
 import { openNoLegs } from '../devices/forwarding.ts';
-import { ask, type HandoverRequest, type MoveOffer } from '../devices/peer-messages.ts';
+import { ask, type PeerRequest, type MoveOffer } from '../devices/peer-messages.ts';
 import { listGrownLegs } from '../legs/grown-legs.ts';
 
-type Request<A> = Extract<HandoverRequest, { action: A }>;
-
 /**
- * Returns the legs that the destination needs, by this host's names. `active` are those in use.
+ * Returns the legs that the destination needs.
  * @throws ControlError if the mirror cannot move now, with the remedy for this host
  */
-async function checkMovable(
-  device: Device,
-  { daemon }: DeviceContext,
-): Promise<{ readonly all: string[]; readonly active: string[] }> {
+async function checkMovable(device: Device, { daemon }: DeviceContext): Promise<string[]> {
   const { name, definition, exported, currentLegs } = device;
   const quoted = shellQuote(name);
   await device.runner.call('check-not-awaiting-peer', null);
   const { legs, state, reason } = await device.status(null, 0);
   const store = await device.runner.call('snapshot-status', null);
   const active = legs.filter((leg) => isActiveState(leg.state)).map(({ leg }) => leg);
-  const local = active.find((leg) => !isLegUri(leg));
+  const local = active.find((leg) => parsePeerUri(leg) === null);
   const permanent =
     (device.recordWriter === null && 'dmio serve runs it. Use dmio create or dmio assemble') ||
     ((definition.restart === false || currentLegs.writer.isEpochFixed === true) &&
@@ -47,7 +41,7 @@ async function checkMovable(
     (definition.readOnly && 'it is read-only') ||
     (!device.capabilities.isOnLegs && 'its metadata is not on the legs') ||
     (local !== undefined &&
-      `leg ${local} is not an NBD export. Replace it with an export that both hosts can reach`) ||
+      `leg ${local} is not on a peer. Replace it with a leg of the form peer://HOST/NAME`) ||
     (withDefaults(definition.options).onPeerLoss === 'continue' &&
       `it would continue after the loss of a leg, so two hosts could run it. Run there: dmio set ${quoted} --on-peer-loss wait-for-fence`);
   if (permanent !== false) throw new ControlError('not-movable', permanent);
@@ -67,9 +61,9 @@ async function checkMovable(
       `a resize has not finished. Run there: dmio resize ${quoted}`);
   if (blocker !== false) throw new ControlError('busy', blocker);
   const known = legs.filter(
-    ({ leg }) => isLegUri(leg) && !isUnconfirmedKey(currentLegs.keys.get(leg)),
+    ({ leg }) => parsePeerUri(leg) !== null && !isUnconfirmedKey(currentLegs.keys.get(leg)),
   );
-  return { all: known.map(({ leg }) => leg), active };
+  return known.map(({ leg }) => leg);
 }
 
 /** Returns the options that the superblocks do not carry to the next host, without those for one leg. */
@@ -81,31 +75,20 @@ export function listPortableOptions(options: GivenOptions): GivenOptions {
 }
 
 /**
- * Answers `check`, without disturbing any client. `uris` must come from `confineUri`.
+ * Answers `check`, without disturbing any client.
  * @throws ControlError if the mirror cannot move, or if this host could not forward to the destination
  */
 export async function offerMirror(
   device: Device,
-  { id, exportName, uris }: Request<'check'>,
+  { host }: PeerRequest<'check'>,
   context: DeviceContext,
 ): Promise<MoveOffer> {
   const legs = await checkMovable(device, context);
-  const probe = async (uri: string): Promise<string> => {
-    if ((await ask(uri, { action: 'identify' })).state.id !== id) throw new Error('another host');
-    return uri;
-  };
-  // The destination usually provides a leg, whose URI has the right address and credentials.
-  const besideLegs = legs.active.flatMap((leg) => withExportName(leg, exportName) ?? []);
-  for (const candidates of [besideLegs, uris]) {
-    const returnUri = await Promise.any(candidates.map(probe)).catch(() => null);
-    if (returnUri !== null)
-      return { legs: legs.all, options: listPortableOptions(device.definition.options), returnUri };
-  }
-  const tried = [...new Set([...besideLegs, ...uris])].join(', ');
-  throw new ControlError(
-    'not-movable',
-    `it could not forward its clients afterward, because it does not find this host at ${tried}. Add a leg that this host serves, and try again`,
-  );
+  await ask({ host, name: device.name }, { action: 'identify' }).catch((error: unknown) => {
+    const reason = describeError(error);
+    throw new ControlError('not-movable', `it could not forward its clients afterward: ${reason}`);
+  });
+  return { legs, options: listPortableOptions(device.definition.options) };
 }
 
 /**
@@ -115,13 +98,13 @@ export async function offerMirror(
  */
 export function grantMirror(
   device: Device,
-  request: Request<'give'>,
+  request: PeerRequest<'give'>,
   context: DeviceContext,
 ): Promise<DeviceDefinition> {
   const { runner, recordWriter } = device;
   return device.legManager.runExclusive(async () => {
     const legs = await checkMovable(device, context);
-    if (legs.all.join('\n') !== request.legs.join('\n'))
+    if (legs.join('\n') !== request.legs.join('\n'))
       throw new ControlError('busy', 'its legs have just changed. Try again');
     const next = defineForwarder(device, request);
     const previousLegs = recordWriter?.current.mirror?.legs;
@@ -143,11 +126,11 @@ export function grantMirror(
   });
 }
 
-function defineForwarder(device: Device, request: Request<'give'>): DeviceDefinition {
+function defineForwarder(device: Device, request: PeerRequest<'give'>): DeviceDefinition {
   const { definition, exported } = device;
-  const { id: holderId, host, epoch, returnUri: uri } = request;
+  const { id: holderId, host, epoch } = request;
   const mirrorUuid = definition.mirrorUuid ?? '';
-  const forward: ForwardRecord = { mirrorUuid, uri, host, holderId, epoch, legs: [] };
+  const forward: ForwardRecord = { mirrorUuid, host, holderId, epoch, legs: [] };
   return {
     ...definition,
     spec: createForwardSpec(sectorsFloor(exported.sizeBytes)),

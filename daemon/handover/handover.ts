@@ -7,17 +7,14 @@
  * lock, and messages wait for its end, so that no host learns of a grant before the source has
  * stopped. A switch never waits for a message, which rules out a deadlock between two hosts.
  */
-import { hostname } from 'node:os';
 
 import { ControlError } from '../../core/control/error.ts';
-import type { CommandArgs } from '../../core/control/commands.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
 import { parseOptions } from '../../core/control/options.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { MoveReport } from '../../core/control/status.ts';
-import { translateUri } from '../../core/handover/addresses.ts';
 import { chooseEpoch, mayGrant } from '../../core/handover/rules.ts';
-import type { HandoverSender, HandoverService } from '../net/forwarding.ts';
+import type { PeerSender, HandoverService } from '../net/forwarding.ts';
 import { describeError, toErrorInfo } from '../os/system-error.ts';
 import { activateDevice } from '../startup/activate.ts';
 import { assembleDevice, type AssembleResult, type OpenedMirror } from '../startup/assemble.ts';
@@ -25,25 +22,14 @@ import type { ForwardingHost } from '../devices/context.ts';
 import { Device } from '../devices/device.ts';
 import { openNoLegs, withServedProperties, type Forwarding } from '../devices/forwarding.ts';
 import { becomeForwarder, grantMirror, listPortableOptions, offerMirror } from './give.ts';
-import {
-  ask,
-  decodeRequest,
-  encodeMessage,
-  MAX_OFFERED_URIS,
-  NoAnswerError,
-} from '../devices/peer-messages.ts';
-import type {
-  HandoverAnswer,
-  HandoverRequest,
-  HostState,
-  MoveOffer,
-} from '../devices/peer-messages.ts';
-import { checkPeer, confineUri } from './peers.ts';
+import { ask, NoAnswerError } from '../devices/peer-messages.ts';
+import type { HostState, MoveOffer, PeerAnswer, PeerRequest } from '../devices/peer-messages.ts';
 import { inspectLegs } from './take.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import { withTimeout } from '../os/timing.ts';
+import { getHostName } from '../remote/peers.ts';
 
-/** The source probes addresses for `check`, and flushes for `give`. */
+/** The source contacts the destination for `check`, and flushes for `give`. */
 const CHECK_TIMEOUT_MS = 30_000;
 const GIVE_TIMEOUT_MS = 300_000;
 /** How long `dmio attach` waits for the serving host. */
@@ -53,8 +39,6 @@ const MAX_HOPS = 8;
 const LOST_RACE = 'another host has just moved the mirror. Try again';
 
 interface HandoverOptions {
-  /** Returns the URIs at which other hosts may reach an export of this daemon. */
-  listUris(name: string): readonly string[];
   /** Passes the size of a device on to its /dev/nbdN. */
   onResized(name: string): void;
 }
@@ -75,21 +59,25 @@ export class Handover implements HandoverService, ForwardingHost {
   }
 
   /**
-   * Starts a device that forwards its clients to the mirror at `uri`. The caller holds the name lock.
-   * @throws ControlError if `uri` is not a mirror that another dmiod serves
+   * Starts a device that forwards its clients to the mirror of the same name on `host`. The caller
+   * holds the name lock.
+   * @throws ControlError if that peer does not serve such a mirror
    */
-  async createForwarder(name: string, uri: string): Promise<Device> {
+  async createForwarder(name: string, host: string): Promise<Device> {
     const context = this.manager.context;
     const nameError = validateDeviceName(name);
     if (nameError !== undefined) throw new ControlError('bad-argument', nameError);
-    const { state } = await withAction(`cannot create ${name}`, ask(uri, { action: 'identify' }));
+    const { state } = await withAction(
+      `cannot create ${name}`,
+      ask({ host, name }, { action: 'identify' }),
+    );
     if (state.role === 'forward') {
       throw new ControlError(
         'forwarded',
-        `cannot create ${name}: ${uri} only forwards its clients. Specify the serving host ${state.holderHost}, probably as ${translateUri(state.uri, uri)}`,
+        `cannot create ${name}: ${host} only forwards its clients. Specify the serving host ${state.holderHost}`,
       );
     }
-    const { mirrorUuid, host, id: holderId, epoch } = state;
+    const { mirrorUuid, id: holderId, epoch } = state;
     const known = this.manager.devices.findByMirror(mirrorUuid);
     if (known !== undefined) {
       const remedy =
@@ -100,7 +88,7 @@ export class Handover implements HandoverService, ForwardingHost {
       );
     }
     const legs = await openNoLegs(name, context);
-    const forward = { mirrorUuid, uri, host, holderId, epoch, legs: [] };
+    const forward = { mirrorUuid, host, holderId, epoch, legs: [] };
     const definition = withServedProperties(
       { name, readOnly: false, options: {}, mirrorUuid: null, forward },
       state,
@@ -112,32 +100,32 @@ export class Handover implements HandoverService, ForwardingHost {
    * Moves the mirror of a forwarder to this host. Does nothing if this host already serves it.
    * @throws ControlError. Unless the message says otherwise, the other host still serves the mirror.
    */
-  async move({ name, legs }: CommandArgs<'move'>): Promise<MoveReport> {
+  async move(name: string): Promise<MoveReport> {
     await this.waitForSwitch(name);
     const device = this.manager.devices.getRunning(name);
     const { forwarding } = device;
     if (forwarding === null) {
       this.describeState(device);
-      return { name, host: hostname(), from: null, pausedMs: 0 };
+      return { name, host: getHostName(), from: null, pausedMs: 0 };
     }
-    const moved = this.manager.withNameLock(name, () => this.fetchMirror(device, forwarding, legs));
-    return { name, host: hostname(), ...(await withAction(`cannot move ${name}`, moved)) };
+    const moved = this.manager.withNameLock(name, () => this.fetchMirror(device, forwarding));
+    return { name, host: getHostName(), ...(await withAction(`cannot move ${name}`, moved)) };
   }
 
   private async fetchMirror(
     device: Device,
     forwarding: Forwarding,
-    givenLegs: CommandArgs<'move'>['legs'],
   ): Promise<Pick<MoveReport, 'from' | 'pausedMs'>> {
-    const found = await this.findSource(device, forwarding);
-    const { uri, host: from } = forwarding.record;
+    const found = await this.findSource(forwarding);
+    const { target } = forwarding;
+    const from = target.host;
     if ('grantedEpoch' in found) {
       const startMs = performance.now();
       await withRetryNote(device, this.takeGranted(device, forwarding, found.grantedEpoch));
       return { from, pausedMs: Math.round(performance.now() - startMs) };
     }
     const { offer, sourceEpoch } = found;
-    const legs = givenLegs ?? offer.legs.map((leg) => translateUri(leg, uri));
+    const { legs } = offer;
     const options = listPortableOptions(parseOptions(offer.options));
     const getEpoch = (owners: readonly number[]): number => chooseEpoch(sourceEpoch, owners);
     const opened = await inspectLegs(
@@ -146,13 +134,8 @@ export class Handover implements HandoverService, ForwardingHost {
       getEpoch,
       this.manager.context,
     ).catch((error: unknown) => {
-      const { code, message } = toErrorInfo(error);
       // The epoch is above those of the owners that were found, so the owner has changed since.
-      if (code === 'taken-over') throw new ControlError('busy', LOST_RACE);
-      throw new ControlError(
-        code,
-        `${message}. If the legs have other addresses on this host, specify them with --legs`,
-      );
+      throw toErrorInfo(error).code === 'taken-over' ? new ControlError('busy', LOST_RACE) : error;
     });
     let startMs: number;
     try {
@@ -161,7 +144,7 @@ export class Handover implements HandoverService, ForwardingHost {
       const forward = { ...forwarding.record, legs };
       await forwarding.save({ ...device.definition, options: { ...options, exclusive }, forward });
       startMs = performance.now();
-      await this.requestGrant(forwarding, uri, offer, opened.legs.writer.number);
+      await this.requestGrant(forwarding, target, offer, opened.legs.writer.number);
     } catch (error) {
       await opened.legs.close();
       throw error;
@@ -172,16 +155,14 @@ export class Handover implements HandoverService, ForwardingHost {
 
   /** Follows the pointers to a host that offers the mirror, or that has already granted it to this host. */
   private async findSource(
-    { name }: Device,
     forwarding: Forwarding,
   ): Promise<
     { readonly offer: MoveOffer; readonly sourceEpoch: number } | { readonly grantedEpoch: number }
   > {
-    const uris = this.options.listUris(name).slice(0, MAX_OFFERED_URIS);
-    const request = { action: 'check', ...forwarding.sender, exportName: name, uris } as const;
+    const request = { action: 'check', ...forwarding.sender } as const;
     for (let hops = 0; hops < MAX_HOPS; hops += 1) {
-      const { uri } = forwarding.record;
-      const { state, offer } = await ask(uri, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
+      const { target } = forwarding;
+      const { state, offer } = await ask(target, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
         (error: unknown) => {
           if (!(error instanceof NoAnswerError)) throw error;
           throw new ControlError(
@@ -190,11 +171,11 @@ export class Handover implements HandoverService, ForwardingHost {
           );
         },
       );
-      const decision = await forwarding.learn(uri, state);
+      const decision = await forwarding.learn(state);
       if (decision.action === 'take') return { grantedEpoch: decision.pointer.epoch };
       if (decision.action === 'connect' && offer !== undefined)
         return { offer, sourceEpoch: state.epoch };
-      if (forwarding.record.uri === uri) break;
+      if (forwarding.record.host === target.host) break;
     }
     throw new ControlError(
       'busy',
@@ -205,12 +186,12 @@ export class Handover implements HandoverService, ForwardingHost {
   /** Returns when the source has granted `epoch` to this host, and has stopped the mirror. */
   private async requestGrant(
     { sender }: Forwarding,
-    uri: string,
-    { returnUri, legs }: MoveOffer,
+    target: Forwarding['target'],
+    { legs }: MoveOffer,
     epoch: number,
   ): Promise<void> {
-    const request = { action: 'give', ...sender, epoch, returnUri, legs } as const;
-    const { state } = await ask(uri, request, { timeoutMs: GIVE_TIMEOUT_MS }).catch(
+    const request = { action: 'give', ...sender, epoch, legs } as const;
+    const { state } = await ask(target, request, { timeoutMs: GIVE_TIMEOUT_MS }).catch(
       (error: unknown) => {
         if (!(error instanceof NoAnswerError)) throw error;
         throw new ControlError(
@@ -276,36 +257,17 @@ export class Handover implements HandoverService, ForwardingHost {
       : `the mirror was granted to this host, but does not start: ${why}`;
   }
 
-  async answer(name: string, message: Uint8Array, sender: HandoverSender): Promise<Uint8Array> {
-    try {
-      const request = decodeRequest(message);
-      const isMove = request.action === 'check' || request.action === 'give';
-      for (;;) {
-        await this.waitForSwitch(name);
-        const device = this.manager.devices.getRunning(name);
-        await checkPeer(sender.client, listLegs(device), isMove && device.forwarding === null);
-        // A switch may have begun during the check.
-        if (!this.switches.has(name) && device === this.manager.devices.findRunning(name))
-          return encodeMessage(await this.carryOut(device, request, sender));
-      }
-    } catch (error) {
-      const { code, message: why } = toErrorInfo(error);
-      return encodeMessage({ error: { code, message: `host ${hostname()} refuses: ${why}` } });
-    }
-  }
-
-  /** A forwarder only reports its state, from which the sender learns where the mirror is. */
-  private async carryOut(
-    device: Device,
-    request: HandoverRequest,
-    sender: HandoverSender,
-  ): Promise<HandoverAnswer> {
-    const { name } = device;
+  /** Answers a peer. A forwarder only reports its state, from which the sender learns where the mirror is. */
+  async answer(
+    name: string,
+    request: PeerRequest<'identify' | 'idle' | 'open' | 'admit-one' | 'check' | 'give'>,
+    sender: PeerSender,
+  ): Promise<PeerAnswer<'check'>> {
+    while (this.switches.has(name)) await this.waitForSwitch(name);
+    const device = this.manager.devices.getRunning(name);
     const { server } = this.manager;
     const state = this.describeState(device);
     if (state.role === 'forward') return { state };
-    const confine = (uri: string): string | null =>
-      confineUri(uri, sender.client, listLegs(device));
     switch (request.action) {
       case 'identify':
         return { state };
@@ -324,28 +286,14 @@ export class Handover implements HandoverService, ForwardingHost {
             'busy',
             'another operation is in progress. Try again when it has finished',
           );
-        return {
-          state,
-          offer: await offerMirror(
-            device,
-            { ...request, uris: request.uris.flatMap((uri) => confine(uri) ?? []) },
-            this.manager.context,
-          ),
-        };
-      case 'give': {
+        return { state, offer: await offerMirror(device, request, this.manager.context) };
+      case 'give':
         if (!mayGrant(state, { holderId: request.id, epoch: request.epoch })) return { state };
-        const returnUri = confine(request.returnUri);
-        if (returnUri === null)
-          throw new ControlError('not-movable', `${request.returnUri} is not on the sender's host`);
-        return { state: this.describeState(await this.give(device, { ...request, returnUri })) };
-      }
+        return { state: this.describeState(await this.give(device, request)) };
     }
   }
 
-  private give(
-    device: Device,
-    request: Extract<HandoverRequest, { action: 'give' }>,
-  ): Promise<Device> {
+  private give(device: Device, request: PeerRequest<'give'>): Promise<Device> {
     const { name } = device;
     const { manager } = this;
     const becomeSource = async (): Promise<Device> => {
@@ -369,9 +317,9 @@ export class Handover implements HandoverService, ForwardingHost {
   private describeState(device: Device): HostState {
     const { name, forwarding, definition, exported, kind, state } = device;
     const { id, number: epoch } = device.currentLegs.writer;
-    const host = hostname();
+    const host = getHostName();
     if (forwarding !== null) {
-      const { host: holderHost, holderId, uri, mirrorUuid, epoch: holderEpoch } = forwarding.record;
+      const { host: holderHost, holderId, mirrorUuid, epoch: holderEpoch } = forwarding.record;
       return {
         role: 'forward',
         id,
@@ -379,7 +327,6 @@ export class Handover implements HandoverService, ForwardingHost {
         mirrorUuid,
         holderId,
         holderHost,
-        uri,
         epoch: holderEpoch,
       };
     }
@@ -435,10 +382,9 @@ export class Handover implements HandoverService, ForwardingHost {
     await this.waitForSwitch(name);
     const forwarding = this.findForwarding(name);
     if (forwarding === null) return;
-    const { uri } = forwarding.record;
     const action = `cannot admit another writer to ${name}`;
-    const { state } = await withAction(action, ask(uri, { action: 'admit-one' }));
-    await forwarding.learn(uri, state);
+    const { state } = await withAction(action, ask(forwarding.target, { action: 'admit-one' }));
+    await forwarding.learn(state);
     if (state.role !== 'serve')
       throw new ControlError('busy', `${action}: the mirror is moving. Try again`);
   }
@@ -446,9 +392,7 @@ export class Handover implements HandoverService, ForwardingHost {
   /** Tells the serving host that a removed forwarder has no clients. A failure leaves them expected there. */
   async onRemoved({ forwarding }: Device): Promise<void> {
     if (forwarding === null) return;
-    await ask(forwarding.record.uri, { action: 'idle', ...forwarding.sender }).catch(
-      () => undefined,
-    );
+    await ask(forwarding.target, { action: 'idle', ...forwarding.sender }).catch(() => undefined);
   }
 
   async prepareForClient(name: string): Promise<void> {
@@ -486,11 +430,6 @@ export class Handover implements HandoverService, ForwardingHost {
   private findForwarding(name: string): Forwarding | null {
     return this.manager.devices.findRunning(name)?.forwarding ?? null;
   }
-}
-
-/** Returns the legs of a mirror without a call to its I/O thread, which may be blocked. */
-function listLegs({ recordWriter, definition }: Device): readonly string[] {
-  return recordWriter?.legPaths ?? definition.spec.legs;
 }
 
 /** Puts `action`, such as "cannot move data", in front of the message of a failure. */

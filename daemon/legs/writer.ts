@@ -5,7 +5,6 @@
  */
 
 import { randomBytes } from 'node:crypto';
-import { hostname } from 'node:os';
 
 import type { Log } from '../../core/base/ports.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
@@ -13,6 +12,7 @@ import type { Writer } from '../../core/nbd/writer.ts';
 import { describeError } from '../os/system-error.ts';
 import { releaseExport } from '../remote/leg.ts';
 import type { RecordedWriter } from '../state/device-record.ts';
+import { getHostName } from '../remote/peers.ts';
 
 export type MirrorWriter = Writer & RecordedWriter;
 
@@ -24,7 +24,7 @@ export type MirrorWriter = Writer & RecordedWriter;
  */
 export function createWriter(recorded?: RecordedWriter): MirrorWriter {
   const [id, activation] = [randomBytes(8).toString('hex'), randomBytes(8).toString('hex')];
-  return { id, number: Date.now(), ...recorded, activation, host: hostname() };
+  return { id, number: Date.now(), ...recorded, activation, host: getHostName() };
 }
 
 /**

@@ -7,13 +7,13 @@
  *
  * An internal client (kind `stdio`) is a connection that the daemon arranged itself, for an
  * attached /dev/nbdN or on stdin and stdout. Internal clients never use TLS and may always read and
- * write.
+ * write. So may peers, and their listeners admit nobody else.
  */
 import { BlockList, isIP, isIPv6 } from 'node:net';
 import { INCOMING_NAME } from '../../core/base/snapshots.ts';
 import { ACCESS, TLS_MODE } from '../../core/nbd/directory.ts';
 import type { Access, ClientPolicy, TlsMode } from '../../core/nbd/directory.ts';
-import type { ClientIdentity } from './client.ts';
+import { isPeer, type ClientIdentity } from './client.ts';
 
 export const ACCESS_RULE_FORMAT =
   'uid:N, gid:N, address:IP or address:IP/BITS, subject:ATTRIBUTE=VALUE[,...], psk:IDENTITY';
@@ -206,6 +206,7 @@ export class AccessPolicy {
    */
   private selectTlsMode(client: ClientIdentity): TlsMode {
     if (client.tls !== null) return TLS_MODE.SECURED;
+    if (client.usesPeerListener === true) return isPeer(client) ? TLS_MODE.OFF : TLS_MODE.FORCED;
     // Turn TLS off for internal clients, because stdin and stdout may be pipes, and the TLS thread
     // needs a socket.
     if (client.kind === 'stdio') return TLS_MODE.OFF;
@@ -221,6 +222,7 @@ export class AccessPolicy {
    * might still match a rule.
    */
   private accessTo(client: ClientIdentity, name: string): Access {
+    if (client.usesPeerListener === true) return isPeer(client) ? ACCESS.WRITE : ACCESS.NONE;
     const exportAccess = this.byExport.get(name);
     if (exportAccess?.needsTls === true && client.tls === null && client.kind !== 'stdio') {
       return ACCESS.TLS_FIRST;

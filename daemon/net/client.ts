@@ -4,6 +4,7 @@
  */
 import type { Socket } from 'node:net';
 import { systemCalls, type PeerCredentials } from '../os/syscalls.ts';
+import { PEER_KEY_IDENTITY } from '../tls/credentials.ts';
 import type { TlsPeer } from '../tls/messages.ts';
 import { getStreamFds } from './socket-handoff.ts';
 
@@ -25,6 +26,8 @@ export interface ClientIdentity {
   readonly credentials: PeerCredentials | null;
   /** The identity that TLS established, or null if the connection is not encrypted. */
   readonly tls: TlsPeer | null;
+  /** Present if the client has connected to a listener for peers. See `isPeer`. */
+  readonly usesPeerListener?: true;
   /** Present once the client has identified itself as a forwarding dmiod (forwarding.ts). */
   readonly forwarder?: ForwarderIdentity;
 }
@@ -51,6 +54,16 @@ export const STDIO_CLIENT: ClientIdentity = {
  */
 export function isInternalClient({ kind }: ClientIdentity): boolean {
   return kind === 'stdio';
+}
+
+/**
+ * Returns true for a host of `[peers]`. That includes this host, which uses a Unix socket that only
+ * the daemon's user can open.
+ */
+export function isPeer({ usesPeerListener, kind, credentials, tls }: ClientIdentity): boolean {
+  // A TCP socket that was reset before the accept has no address, and then looks like a Unix socket.
+  const isOwnUser = kind === 'unix' && credentials?.uid === process.geteuid?.();
+  return usesPeerListener === true && (isOwnUser || tls?.psk === PEER_KEY_IDENTITY);
 }
 
 export function isNetworkClient({ address }: ClientIdentity): boolean {

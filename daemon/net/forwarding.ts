@@ -6,20 +6,17 @@
 import type { WriterDecision } from '../../core/nbd/directory.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
 import type { ClientRegistry } from './client-registry.ts';
-import { isInternalClient, type ClientIdentity, type ForwarderIdentity } from './client.ts';
+import { isInternalClient, type ForwarderIdentity } from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 
 /** The connection on which a HANDOVER message has arrived. */
-export interface HandoverSender {
-  readonly client: ClientIdentity;
+export interface PeerSender {
   /** Marks the connection as that of a forwarder which is about to open the export. */
   admit(forwarder: ForwarderIdentity): void;
 }
 
 /** The device manager's side. `name` is always the name of an existing export. */
 export interface HandoverService {
-  /** Returns the answer to a HANDOVER message. Never rejects. */
-  answer(name: string, message: Uint8Array, sender: HandoverSender): Promise<Uint8Array>;
   /** Returns the serving host if the device forwards its clients, and otherwise undefined. */
   findServingHost(name: string): string | undefined;
   /** Returns true if the device forwards its clients, and the serving host lets them only read. */
@@ -40,8 +37,9 @@ interface Visit {
 
 /** Connects the handshakes of one server to a `HandoverService`. */
 export class ForwardingHandshakes {
-  /** Without a service, the server does not support the HANDOVER option. */
   service: HandoverService | null = null;
+  /** Returns the answer to a peer's HANDOVER message, and never rejects. A server with peers needs this. */
+  answerPeer?: (name: string, message: Uint8Array, sender: PeerSender) => Promise<Uint8Array>;
   private readonly connections: Iterable<NodeConnection>;
   private readonly clients: ClientRegistry;
   private readonly visits = new Map<NodeConnection, Visit>();
@@ -65,8 +63,7 @@ export class ForwardingHandshakes {
       connection.identity = { ...connection.identity, forwarder };
       visit.name = name;
     };
-    const sender = { client: connection.identity, admit };
-    visit.delay = this.service?.answer(name, message, sender).then((bytes) => {
+    visit.delay = this.answerPeer?.(name, message, { admit }).then((bytes) => {
       visit.answer = bytes;
       visit.delay = undefined;
     });

@@ -36,6 +36,7 @@ import { AccessPolicy } from './access.ts';
 import {
   identifyClient,
   isInternalClient,
+  isPeer,
   getClientLimitKey,
   toClientLogFields,
   STDIO_CLIENT,
@@ -242,8 +243,8 @@ export class NbdServer {
         this.clients.isLockedOut(name, connection.identity) ||
         forwarding.isReadOnly(name),
       isStarting: (name, mayOpen) => this.isDelayed(connection, name, mayOpen),
-      ...(forwarding.service !== null && {
-        answerHandover: ({ name }, message) => forwarding.answer(connection, name, message),
+      ...(isPeer(client) && {
+        answerHandover: (name, message) => forwarding.answer(connection, name, message),
       }),
     };
   }
@@ -270,10 +271,16 @@ export class NbdServer {
    * replaced by the actual port.
    * @throws ControlError with code `address-in-use` or `io` if the socket cannot be opened.
    */
-  async listen(address: ListenAddress): Promise<ListenAddress> {
+  async listen(address: ListenAddress, clients: 'any' | 'peers' = 'any'): Promise<ListenAddress> {
     assert(this.closed === undefined, 'listen() was called on a closed server');
     const listener = await listen(address, (socket, peer) => {
-      this.accept(socket, socket, peer, identifyClient(socket));
+      const identity = identifyClient(socket);
+      this.accept(
+        socket,
+        socket,
+        peer,
+        clients === 'peers' ? { ...identity, usesPeerListener: true } : identity,
+      );
     });
     this.listeners.push(listener);
     // The shutdown may have begun during the lookup of a host name.

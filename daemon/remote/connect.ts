@@ -20,8 +20,9 @@ import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
 import { getSocketFd } from '../net/socket-handoff.ts';
-import { loadClientTlsConfig, type ClientTlsConfig } from '../tls/client-config.ts';
+import type { ClientTlsConfig } from '../tls/client-config.ts';
 import { startTunnel, type TunnelAttempt } from '../tls/tunnel.ts';
+import { isPeerName, resolveAddress, resolveTlsConfig } from './peers.ts';
 import { RemoteSocket } from './socket.ts';
 
 /**
@@ -79,7 +80,7 @@ export function connectNbd(
   const connected = new Promise<NbdConnection>((resolve, reject) => {
     let tlsConfig: ClientTlsConfig | null;
     try {
-      tlsConfig = uri.tls === null ? null : loadClientTlsConfig(uri.tls);
+      tlsConfig = resolveTlsConfig(uri);
     } catch (error) {
       reject(new ConnectError((error as Error).message, false));
       return;
@@ -135,8 +136,9 @@ export function getReplyCode(error: unknown): number {
  * nbdkit with the `exitlast` filter) would then exit.
  */
 export function isServerReachable(uri: NbdUri, timeoutMs: number): Promise<boolean> {
+  if (uri.address.kind === 'peer' && !isPeerName(uri.address.host)) return Promise.resolve(false);
   return new Promise((resolve) => {
-    const socket = RemoteSocket.connect(uri, () => undefined);
+    const socket = RemoteSocket.connect(resolveAddress(uri.address), () => undefined);
     const end = (isReachable: boolean): void => {
       clearTimeout(timer);
       socket.destroy();
@@ -190,7 +192,7 @@ class Connector {
       const stage = this.isOpen ? handshakeStage : 'no response';
       this.fail(`${stage} within ${timeoutMs} ms`, true);
     }, timeoutMs);
-    this.socket = RemoteSocket.connect(uri, () => {
+    this.socket = RemoteSocket.connect(resolveAddress(uri.address), () => {
       this.isOpen = true;
     });
     const sink = { write: (bytes: Uint8Array) => this.socket.socket.write(bytes) };

@@ -8,7 +8,7 @@
 import { realpathSync } from 'node:fs';
 import { createConnection, Socket, type OnReadOpts, type SocketConstructorOpts } from 'node:net';
 
-import type { NbdUri } from '../../core/nbd/uri.ts';
+import type { SocketAddress } from '../../core/nbd/uri.ts';
 import type { TlsCloseInfo, Tunnel } from '../tls/tunnel.ts';
 import { traceSocket, type SocketTrace } from './socket-trace.ts';
 
@@ -89,10 +89,10 @@ export class RemoteSocket {
   }
 
   /**
-   * Starts connecting to the URI's address. `onConnect` is called on success, and a failure is
+   * Starts connecting to a server. `onConnect` is called on success, and a failure is
    * reported through the listener's `onEnd`.
    */
-  static connect({ address }: NbdUri, onConnect: () => void): RemoteSocket {
+  static connect(address: SocketAddress, onConnect: () => void): RemoteSocket {
     const target =
       address.kind === 'unix' ? { path: address.path } : { host: address.host, port: address.port };
     const socketOptions = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS };

@@ -14,6 +14,7 @@ import { VERSION } from '../../core/control/version.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { DEFAULT_CONFIG_FILE, loadConfig } from '../config/load.ts';
 import { validateMetricsHost } from '../config/network.ts';
+import { toPeers } from '../config/peers.ts';
 import { LOG_LEVELS, type LogLevel } from '../log/levels.ts';
 import type { Config } from '../config/schema.ts';
 import { linkAttachState } from '../attach/attach-state.ts';
@@ -59,6 +60,7 @@ interface Options {
   control?: string;
   statusSocket?: string;
   stateDir?: string;
+  hostName?: string;
   listen?: ListenAddress[];
   metrics?: MetricsAddress;
   allowRemoteMetrics?: boolean;
@@ -97,6 +99,7 @@ export function makeProgram(): Command {
       `address for NBD clients: ${LISTEN_FORMAT}; may be repeated (default: unix:${DEFAULTS.listen.path})`,
       parseListenOption,
     )
+    .option('--host-name <NAME>', 'name of this host in [peers] (default: the host name)')
     .option(
       '--metrics <HOST:PORT>',
       'serve Prometheus metrics at http://HOST:PORT/metrics (default: off)',
@@ -170,7 +173,7 @@ export function resolveSettings(
     stateDir: resolve(options.stateDir ?? config['state-dir'] ?? DEFAULTS.stateDir),
     listen: listen.map((one) => resolveSocketAddress(one, mode)),
     metrics: resolveMetricsAddress(options, config),
-    network: toNetworkSettings(config, options.allowPlainTcp === true),
+    network: toNetworkSettings(config, options.allowPlainTcp === true, options.hostName),
     engine: options.engine ?? config.engine ?? 'auto',
     autoReAdd: {
       isAutomatic: config['auto-re-add'] ?? DEFAULT_RE_ADD_POLICY.isAutomatic,
@@ -212,6 +215,7 @@ async function run(options: Options): Promise<number> {
   const tlsFiles = options.checkConfig === true ? 'valid' : 'usable';
   const config = loadConfig(options.config, options.allowPlainTcp, tlsFiles);
   if (options.checkConfig === true) {
+    if (config.peers !== undefined) toPeers(config.peers, options.hostName);
     process.stdout.write('OK\n');
     return EXIT.DONE;
   }

@@ -4,7 +4,7 @@
  * The parts are the device manager, the NBD server, the kernel attachments (/dev/nbdN), the control
  * socket for `dmio`, and monitoring. A device is defined by its record in the state directory.
  */
-import { hostname, tmpdir } from 'node:os';
+import { tmpdir } from 'node:os';
 import { dirname } from 'node:path';
 import { createNodeLoop, NODE_CLOCK } from '../os/timing.ts';
 import { NATIVE_MEMORY } from '../os/aligned-memory.ts';
@@ -61,6 +61,10 @@ import { findOwnClients, startConcurrently } from '../startup/start-order.ts';
 import { restoreDevice, retryStart } from '../startup/restart.ts';
 import { Handover } from '../handover/handover.ts';
 import { createAndList, undoCreate } from '../commands/create.ts';
+import { answerPeer } from '../commands/peer-requests.ts';
+import type { Services } from '../commands/handler.ts';
+import { getPeerListenAddress, toPeers } from '../config/peers.ts';
+import { setPeers } from '../remote/peers.ts';
 import { provideSpace } from '../resize/auto-grow.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */
@@ -111,6 +115,9 @@ export class Daemon {
   private network: NetworkSettings;
   /** The NBD addresses as actually bound. */
   readonly addresses: ListenAddress[] = [];
+  /** The socket through which this daemon uses its own exports as `peer://` legs. */
+  private readonly peerSocket: string;
+  private readonly peerAddresses = new Set<string>();
   private readonly controlServers: ControlServer[] = [];
   private metrics: MetricsServer | null = null;
   /** Resolves when the first attempt to start each device has succeeded or failed. */
@@ -131,7 +138,8 @@ export class Daemon {
     this.store = store;
     const network = settings.network ?? DEFAULT_NETWORK;
     this.network = network;
-    const usesTls = getTlsModeName(network) !== 'off';
+    this.peerSocket = `${settings.control}.peer`;
+    const usesTls = getTlsModeName(network) !== 'off' || network.peers !== undefined;
     this.tls = usesTls ? new TlsTerminator(loadTlsCredentials(getTlsFiles(network))) : undefined;
     const limits = toServerLimits(network);
     setThreadLimits(limits);
@@ -163,7 +171,6 @@ export class Daemon {
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
     this.handover = new Handover(this.manager, {
-      listUris: (name) => this.listPeerUris(name),
       onResized: (name) =>
         void this.attachments.propagateSize(name, exports.find(name)?.sizeBytes ?? 0),
     });
@@ -242,12 +249,18 @@ export class Daemon {
     return null;
   }
 
-  private listPeerUris(name: string): readonly string[] {
-    return this.addresses.flatMap((address) => {
-      const isWildcard = address.kind === 'tcp' && ['0.0.0.0', '::'].includes(address.host);
-      const named = isWildcard ? { ...address, host: hostname() } : address;
-      return formatClientUri(named, name, requiresTls(this.network, name, address)) ?? [];
-    });
+  /** Uses the configured peers from now on, and opens the listeners for them that are not open yet. */
+  private async applyPeers(): Promise<void> {
+    const { peers } = this.network;
+    setPeers(peers, this.peerSocket);
+    if (peers === undefined) return;
+    const own = { kind: 'unix', path: this.peerSocket, mode: 0o600 } as const;
+    for (const address of [own, getPeerListenAddress(peers)]) {
+      if (this.peerAddresses.has(formatAddress(address))) continue;
+      const open = async (): Promise<void> => void (await this.server.listen(address, 'peers'));
+      await listenWhenAvailable(open, this.log, this.running.signal);
+      this.peerAddresses.add(formatAddress(address));
+    }
   }
 
   /**
@@ -258,6 +271,7 @@ export class Daemon {
     await this.started;
     if (this.stopping !== undefined) return;
     this.reloadNetwork(config);
+    await this.applyPeers();
     const restartOnlyKeys =
       'control, state-dir, listen, allow-plain-tcp, socket-mode, metrics, engine, auto-re-add ' +
       'and re-add-delay';
@@ -276,12 +290,19 @@ export class Daemon {
     const before = this.network;
     // Keep the value that `allow-plain-tcp` had at startup. Like `listen`, that setting applies
     // only when the listeners are opened.
-    const fromConfigFile = toNetworkSettings(config, before.config['allow-plain-tcp'] === true);
+    const fromConfigFile = toNetworkSettings(
+      config,
+      before.config['allow-plain-tcp'] === true,
+      before.peers?.self,
+    );
+    const hasSameSections = (before.peers === undefined) === (config.peers === undefined);
+    if (!hasSameSections) this.log.warn({}, 'adding or removing [peers] requires a restart');
     const [currentMode, configuredMode] = [getTlsModeName(before), getTlsModeName(fromConfigFile)];
     const tls = currentMode === configuredMode ? fromConfigFile.config.tls : before.config.tls;
     const after = {
       config: { ...fromConfigFile.config, tls },
       devices: config.device,
+      peers: hasSameSections ? fromConfigFile.peers : before.peers,
     };
     if (currentMode !== configuredMode) {
       const note = 'the new access rules and limits apply now';
@@ -465,13 +486,16 @@ export class Daemon {
   }
 
   private async listenControl(path: string, statusSocket: string | undefined): Promise<void> {
-    const handler = createCommandHandler({
+    const services: Services = {
       manager: this.manager,
       history: this.history,
       handover: this.handover,
       attachments: this.attachments,
       incoming: new IncomingTransfers(this.manager, dirname(path)),
-    });
+    };
+    const handler = createCommandHandler(services);
+    this.server.forwarding.answerPeer = (...args) => answerPeer(services, ...args);
+    await this.applyPeers();
     const getLimit = (): number =>
       this.network.config.limits?.['control-connections'] ?? DEFAULT_CONTROL_CONNECTIONS;
     if (statusSocket !== undefined) {
@@ -490,9 +514,18 @@ function listRecordedLegs(stored: LoadedRecord | undefined): readonly string[] {
   return stored?.record ? stored.record.spec.legs : [];
 }
 
-export function toNetworkSettings(config: Config, allowPlainTcp: boolean): NetworkSettings {
+/** @throws ControlError with code `bad-config` if `[peers]` does not list this host */
+export function toNetworkSettings(
+  config: Config,
+  allowPlainTcp: boolean,
+  hostName?: string,
+): NetworkSettings {
   const plain = allowPlainTcp ? { 'allow-plain-tcp': true } : {};
-  return { config: { ...config, ...plain }, devices: config.device };
+  return {
+    config: { ...config, ...plain },
+    devices: config.device,
+    peers: config.peers && toPeers(config.peers, hostName),
+  };
 }
 
 function toServerLimits({ config: { limits } }: NetworkSettings): ServerLimits {

@@ -10,6 +10,7 @@ import { basename, dirname, join, resolve } from 'node:path';
 
 import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import type { ListenAddress } from '../net/address.ts';
+import { getHostName } from '../remote/peers.ts';
 import { tryRealpath } from '../remote/socket.ts';
 import { DeviceQueue } from '../os/device-queue.ts';
 
@@ -54,7 +55,7 @@ export function findOwnClients(legsByDevice: ByDevice, listen: readonly ListenAd
   for (const [name, legs] of legsByDevice) {
     const used = legs.flatMap((leg) => {
       const uri = parseNbdUri(leg);
-      if (typeof uri === 'string' || !listen.some((own) => mayReach(uri, own))) return [];
+      if (typeof uri === 'string' || !mayBeOwn(uri, listen)) return [];
       return uri.exportName !== name && legsByDevice.has(uri.exportName) ? [uri.exportName] : [];
     });
     if (used.length > 0) uses.set(name, used);
@@ -72,6 +73,11 @@ function sortByUse(names: readonly string[], uses: ByDevice): readonly string[] 
     return [...(uses.get(name) ?? []).flatMap(visit), name];
   };
   return names.flatMap(visit);
+}
+
+function mayBeOwn(uri: NbdUri, listen: readonly ListenAddress[]): boolean {
+  if (uri.address.kind === 'peer') return uri.address.host === getHostName();
+  return listen.some((own) => mayReach(uri, own));
 }
 
 /**

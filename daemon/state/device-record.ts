@@ -75,12 +75,11 @@ export interface LegIdentities {
 /** What a forwarder knows about its mirror. `holderId` and `epoch` are its pointer (core/handover). */
 const forwardSchema = z.strictObject({
   mirrorUuid: z.string(),
-  uri: z.string(),
-  /** The name of the host at `uri`, for messages. */
+  /** The peer that is believed to serve the mirror, under the same device name. */
   host: z.string(),
   holderId: z.string(),
   epoch: count,
-  /** This host's names for the legs, which the last `dmio move` stored before it asked for the mirror. */
+  /** The legs, which the last `dmio move` stored before it asked for the mirror. */
   legs: z.array(z.string()),
 });
 export type ForwardRecord = Readonly<z.infer<typeof forwardSchema>>;

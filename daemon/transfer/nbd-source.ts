@@ -139,8 +139,7 @@ export class NbdSource implements TransferSource {
   isSameDevice(uriText: string): boolean {
     const other = parseNbdUri(uriText);
     const locate = ({ address, exportName }: NbdUri): string => {
-      const server =
-        address.kind === 'unix' ? tryRealpath(address.path) : `${address.host}:${address.port}`;
+      const server = address.kind === 'unix' ? tryRealpath(address.path) : JSON.stringify(address);
       return `${splitSnapshotName(exportName).device} ${server}`;
     };
     return typeof other !== 'string' && locate(other) === locate(this.uri);

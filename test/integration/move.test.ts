@@ -1,7 +1,6 @@
 // Tests forwarding and `dmio move` with real daemons. A `TaggedWriter` cannot reconnect, so it also
 // proves that its connection has survived. test/system/move has the long scenarios.
 import { mkdirSync, rmdirSync } from 'node:fs';
-import { hostname } from 'node:os';
 import { join } from 'node:path';
 
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
@@ -46,7 +45,7 @@ it('moves a mirror there and back under the writes of both hosts, without a resy
   expect(oracle.findViolations(await a.read())).toEqual([]);
   expect(await b.ok('events')).not.toContain('resync started');
   expect(await b.ok('scrub data')).toContain('no mismatches');
-  expect(await b.ok('move data')).toBe(`data: already served by ${hostname()}\n`);
+  expect(await b.ok('move data')).toBe('data: already served by b\n');
 });
 
 it('describes a forwarder, and sends the commands for the mirror to the serving host', async () => {
@@ -56,9 +55,7 @@ it('describes a forwarder, and sends the commands for the mirror to the serving 
     sizeBytes: 64 * MIB,
     forward: { uri: a.uri },
   });
-  expect(await b.ok('status data')).toContain(
-    `forwards its clients to host ${hostname()} (${a.uri})`,
-  );
+  expect(await b.ok('status data')).toContain('forwards its clients to host a');
   for (const line of [
     'snapshot create data@x',
     'snapshot ls data',
@@ -68,12 +65,14 @@ it('describes a forwarder, and sends the commands for the mirror to the serving 
     'leg fail data 0',
     'wait data --in-sync',
   ])
-    expect(await refuse(b, line)).toContain(`served by host ${hostname()} (${a.uri})`);
-  expect(await refuse(a, `create loop --forward ${b.uri}`)).toContain('only forwards');
-  expect(await refuse(a, `create loop --forward ${a.uri}`)).toContain('already has the mirror');
-  expect(await refuse(b, `create other --forward ${a.leg}`)).toContain('not a writable mirror');
-  expect((await b.dmio(`create other --forward ${a.uri} --size 1M`)).code).toBe(2);
-  expect(await b.ok('remove data')).toContain(`dmio create data --forward '${a.uri}'`);
+    expect(await refuse(b, line)).toContain('served by host a');
+  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
+  expect(await refuse(c, 'create data --forward b')).toContain('only forwards');
+  await c.ok('remove disk');
+  expect(await refuse(c, 'create disk --forward a')).toContain('not a writable mirror');
+  for (const args of ['data --forward a --size 1M', 'data --forward x', `other --forward ${a.uri}`])
+    expect((await c.dmio(`create ${args}`)).code).toBe(2);
+  expect(await b.ok('remove data')).toContain('dmio create data --forward a');
 });
 
 it('refuses a move that cannot succeed, and the source keeps serving', async () => {
@@ -82,13 +81,6 @@ it('refuses a move that cannot succeed, and the source keeps serving', async () 
   await a.ok('set data --on-peer-loss continue');
   expect(await refuse(b, 'move data')).toContain('--on-peer-loss wait-for-fence');
   await a.ok('set data --on-peer-loss wait-for-fence');
-  expect(await refuse(b, `move data --legs ${b.leg}`)).toContain('cannot use leg');
-  const foreignLeg = b.leg.replace('/disk?', '/lower?');
-  await b.ok('create lower --mirror lower.img --size 4M');
-  await b.ok(`create foreign --mirror ${foreignLeg}`);
-  await b.ok('remove foreign');
-  const { code, stderr } = await b.dmio(`move data --legs ${foreignLeg}`);
-  expect([code, stderr]).toEqual([1, expect.stringContaining('belong to another mirror')]);
   // A directory in place of the temporary file keeps the source from recording its grant.
   const blocker = join(a.dir, 'state/devices/data.json.tmp');
   mkdirSync(blocker);
@@ -99,7 +91,7 @@ it('refuses a move that cannot succeed, and the source keeps serving', async () 
   expect(await refuse(b, 'move data')).toContain('reading its snapshots');
   await reader.close();
   await a.ok(`leg add data ${a.dir}/local.img --create`);
-  expect(await refuse(b, 'move data')).toContain('is not an NBD export');
+  expect(await refuse(b, 'move data')).toContain('is not on a peer');
   expect((await a.status()).role).toBe('serve');
   await waitForProgress(writer);
   await writer.stop();
@@ -120,7 +112,7 @@ it('counts the clients of a forwarder, also for an exclusive device and its live
   await b.ok('move data');
   expect(await source.run('write -P 1 0 4k')).toContain('wrote 4096');
   await destination.close();
-  expect(await b.ok('clients data')).toContain(`the clients of host ${hostname()}`);
+  expect(await b.ok('clients data')).toContain('the clients of host a');
   await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
   await refuse(b, 'snapshot rollback data@x');
   await a.kill();

@@ -1,100 +1,74 @@
-// Tests who may send HANDOVER messages, with real daemons that use TCP and pre-shared keys as in
-// docs/moving.md. test/unit/handover/peers.test.ts has the complete rules.
-import { randomBytes } from 'node:crypto';
-import { mkdirSync, writeFileSync } from 'node:fs';
+// Tests who may act as a peer, and what a peer may name, with real daemons.
+import { appendFileSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import type { StatusReport } from '../../core/control/status.ts';
-import { ask, type HandoverRequest } from '../../daemon/devices/peer-messages.ts';
-import { createSparseFile, findFreePort } from '../support/process/nbd-servers.ts';
-import { dmio, startDaemon } from '../support/process/programs.ts';
+import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
+import { ask, encodeMessage } from '../../daemon/devices/peer-messages.ts';
+import { connectNbd } from '../../daemon/remote/connect.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost, startPair } from '../support/process/move-hosts.ts';
+import { getPeerAddress, joinPeers } from '../support/process/peers.ts';
 import { runSync } from '../support/process/run.ts';
-import { Sandbox } from '../support/process/sandbox.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
-const sandbox = new Sandbox();
-const SENDER = { id: '00000000000000aa', host: 'x' };
+const fixture = useMoveFixture();
 
-/** Starts a daemon that exports "disk" to the holders of the keys "pair" and "guest". */
-async function startHost(name: string) {
-  const [dir, keys, port] = [sandbox.path(name), sandbox.path('keys'), await findFreePort()];
-  mkdirSync(dir);
-  createSparseFile(join(dir, 'disk.img'), 16 * 2 ** 20);
-  writeFileSync(
-    join(dir, 'dmiod.toml'),
-    `allow = ["psk:pair", "psk:guest"]
-     tls = { mode = "required", psk-file = "${keys}", plain-unix = true }`,
-  );
-  await startDaemon(dir, '--config', 'dmiod.toml', '--listen', `tcp:127.0.0.1:${port}`);
-  const ok = (...args: string[]): string => {
-    const { code, stdout, stderr } = dmio(dir, ...args);
-    expect({ code, stderr }).toEqual({ code: 0, stderr: '' });
-    return stdout;
+/** Sends a message in the HANDOVER option, and returns the answer, or null if there is none. */
+async function send(uri: string, message: object): Promise<unknown> {
+  let answer: unknown = null;
+  const onAnswer = (bytes: Uint8Array): boolean => {
+    answer = JSON.parse(Buffer.from(bytes).toString());
+    return false;
   };
-  ok('create', 'disk', '--linear', join(dir, 'disk.img'));
-  return {
-    ok,
-    uri: (device: string, key = 'pair', file = keys) =>
-      `nbds://${key}@127.0.0.1:${port}/${device}?tls-psk-file=${encodeURI(file)}`,
-    getRole: () => (JSON.parse(ok('status', 'data', '--json')) as StatusReport).devices[0]?.role,
-  };
+  const handover = { message: encodeMessage(message), onAnswer };
+  const attempt = connectNbd(parseNbdUri(uri) as NbdUri, 60_000, undefined, { handover });
+  await Promise.allSettled([attempt.connected]);
+  return answer;
 }
 
-async function startPair() {
-  const keys = ['pair', 'guest'].map((name) => `${name}:${randomBytes(32).toString('hex')}\n`);
-  writeFileSync(sandbox.path('keys'), keys.join(''));
-  // A daemon that opened this FIFO as a key file would block until a writer appears.
-  expect(runSync(sandbox.dir, 'mkfifo', 'fifo').code).toBe(0);
-  const [a, b] = [await startHost('a'), await startHost('b')];
-  const legs = [a.uri('disk'), b.uri('disk')];
-  a.ok('create', 'data', '--mirror', ...legs, '--on-peer-loss', 'wait-for-fence');
-  b.ok('create', 'data', '--forward', a.uri('data'));
-  return { a, b, legs };
-}
-
-it('refuses every message from a client that may write, but has another key', async () => {
-  const { a, legs } = await startPair();
-  const named = a.uri('data', 'pair', sandbox.path('fifo'));
-  const requests: HandoverRequest[] = [
-    { action: 'identify' },
-    { action: 'idle', ...SENDER },
-    { action: 'open', ...SENDER, hasWriters: true },
-    { action: 'admit-one' },
-    { action: 'check', ...SENDER, exportName: 'x', uris: [named] },
-    { action: 'give', ...SENDER, epoch: 2 ** 50, returnUri: named, legs },
-  ];
-  for (const request of requests)
-    await expect(ask(a.uri('data', 'guest'), request)).rejects.toThrow('is not a peer');
-  expect(a.getRole()).toBe('serve');
+it('treats only the holders of the key as peers, even if others may write', async () => {
+  const a = new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS);
+  const keys = join(fixture.dir, 'keys');
+  writeFileSync(keys, `guest:${'17'.repeat(32)}\n`);
+  appendFileSync(join(a.dir, 'dmiod.toml'), `[tls]\nmode = "selective"\npsk-file = "${keys}"\n`);
+  await a.start();
+  await a.ok(`create data --mirror ${a.leg}`);
+  const message = { to: 'a', request: { action: 'identify' } };
+  const server = `${getPeerAddress('a')}:10810`;
+  for (const uri of [`nbd://${server}/data`, `nbds://guest@${server}/data?tls-psk-file=${keys}`]) {
+    expect(await send(uri, message)).toBeNull();
+    expect(runSync(a.dir, 'nbdinfo', '--size', uri).code).toBe(1);
+  }
+  expect(await send(`nbd+unix:///data?socket=${a.socket}`, message)).toBeNull();
+  joinPeers(fixture.dir);
+  expect(await send(a.uri, message)).toMatchObject({ result: { state: { role: 'serve' } } });
 });
 
-it('uses its own key file instead of the one that a peer names', async () => {
-  const { a, b } = await startPair();
-  const { id } = (await ask(b.uri('data'), { action: 'identify' })).state;
-  const uris = [b.uri('data', 'guest', sandbox.path('fifo'))];
-  const { offer } = await ask(a.uri('data'), {
-    action: 'check',
-    id,
-    host: 'b',
-    exportName: 'x',
-    uris,
-  });
-  expect(offer?.returnUri).toBe(b.uri('data'));
+it('refuses a request that names an unknown host, a path or an address, or is for another host', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  joinPeers(fixture.dir);
+  const give = { action: 'give', id: '00000000000000aa', host: 'b', epoch: 2 ** 50 };
+  for (const message of [
+    { to: 'a', request: { ...give, legs: [a.leg, b.leg], host: 'x' } },
+    { to: 'a', request: { ...give, legs: ['/dev/zero'] } },
+    { to: 'a', request: { ...give, legs: ['nbds://x@b/disk?tls-psk-file=/dev/zero'] } },
+    { to: 'a', request: { ...give, legs: ['peer://b/disk?tls-psk-file=/dev/zero'] } },
+    { to: 'c', request: { ...give, legs: [a.leg, b.leg] } },
+  ])
+    expect(await send(a.uri, message)).toMatchObject({ error: { code: 'bad-request' } });
+  const outside = ask({ host: 'a', name: '../data' }, { action: 'identify' });
+  await expect(outside).rejects.toMatchObject({ code: 'bad-request' });
+  expect((await a.status()).role).toBe('serve');
 });
 
-it('moves the mirror to a holder of the key that serves no leg, and back', async () => {
-  const { a } = await startPair();
-  const c = await startHost('c');
-  c.ok('create', 'data', '--forward', a.uri('data'));
-  c.ok('move', 'data');
-  expect([a.getRole(), c.getRole()]).toEqual(['forward', 'serve']);
-  a.ok('move', 'data');
-  expect([a.getRole(), c.getRole()]).toEqual(['serve', 'forward']);
-});
-
-it('refuses a key file that is not a regular file', async () => {
-  const { a } = await startPair();
-  const uri = a.uri('data', 'pair', sandbox.path('fifo'));
-  const { code, stderr } = dmio(sandbox.path('b'), 'create', 'other', '--forward', uri);
-  expect(code).toBe(1);
-  expect(stderr).toContain('not a regular file');
+it('follows a peer to the address in a reloaded configuration', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  await b.kill();
+  await pollUntil(async () => (await a.status()).legs[1]?.state !== 'in-sync');
+  for (const file of [a, b].map(({ dir }) => join(dir, 'dmiod.toml')))
+    writeFileSync(file, readFileSync(file, 'utf8').replace(getPeerAddress('b'), '$&:10811'));
+  a.daemon?.signal('SIGHUP');
+  await b.start();
+  await pollUntil(async () => (await a.status()).state === 'in-sync');
+  expect(await b.ok('move data')).toContain('now served by b');
 });

@@ -228,7 +228,7 @@ export class World {
   private async waitForServer({ name }: Device): Promise<void> {
     for (;;) {
       const answers = this.hosts.map((host) =>
-        ask(host.getLocalUri(name), { action: 'identify' }).catch((error: unknown) => {
+        ask({ host: host.name, name }, { action: 'identify' }).catch((error: unknown) => {
           if (error instanceof NoAnswerError) return null;
           throw error;
         }),

@@ -116,6 +116,7 @@ export class ProbeClient {
   /** Connects without reading the greeting. */
   static open(endpoint: Endpoint): Promise<ProbeClient> {
     return new Promise((resolve, reject) => {
+      if (endpoint.address.kind === 'peer') throw new Error('expected the address of a socket');
       const socket = connect({ ...endpoint.address, noDelay: true });
       socket.once('error', reject);
       socket.once('connect', () => resolve(new ProbeClient(endpoint, socket)));

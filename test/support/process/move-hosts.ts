@@ -2,13 +2,14 @@
 // This module does not depend on Jest, so that the benchmark can use it too.
 import assert from 'node:assert/strict';
 import { mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
+import { basename, dirname, join } from 'node:path';
 
 import { call } from '../../../cli/client/connection.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { TaggedWriter, type WriteOracle } from '../nbd/tagged-writer.ts';
 import { pollUntil } from '../util/poll.ts';
+import { formatPeersSection } from './peers.ts';
 import { runAsync, type RunResult } from './run.ts';
 import { DMIO, DMIOD, TestProcess } from './test-process.ts';
 
@@ -30,6 +31,8 @@ export async function killHosts(): Promise<void> {
 /** A daemon in its own directory. */
 export class MoveHost {
   readonly dir: string;
+  /** The name in `[peers]`, which is that of the directory: a, b, c or d. */
+  readonly name: string;
   readonly socket: string;
   /** The URIs of this host's disk and of its device "data". */
   readonly leg: string;
@@ -41,14 +44,15 @@ export class MoveHost {
   constructor(dir: string, options: HostOptions) {
     const { diskBytes = 80 * 2 ** 20 } = options;
     this.dir = dir;
+    this.name = basename(dir);
     this.options = options;
     this.socket = join(dir, 'nbd.sock');
-    this.leg = `nbd+unix:///disk?socket=${this.socket}`;
-    this.uri = `nbd+unix:///data?socket=${this.socket}`;
+    this.leg = `peer://${this.name}/disk`;
+    this.uri = `peer://${this.name}/data`;
     mkdirSync(dir, { recursive: true });
     writeFileSync(join(dir, 'disk.img'), '');
     truncateSync(join(dir, 'disk.img'), diskBytes);
-    writeFileSync(join(dir, 'dmiod.toml'), 're-add-delay = 1\n');
+    writeFileSync(join(dir, 'dmiod.toml'), `re-add-delay = 1\n${formatPeersSection(dirname(dir))}`);
     hosts.add(this);
   }
 
@@ -56,6 +60,7 @@ export class MoveHost {
   async start(): Promise<this> {
     const paths = ['--control', 'control.sock', '--state-dir', 'state', '--config', 'dmiod.toml'];
     const args = [DMIOD, ...paths, '--listen', 'unix:nbd.sock', '--engine', this.options.engine];
+    args.push('--host-name', this.name);
     const daemon = new TestProcess(this.dir, args, this.options.wrapper ?? []);
     const isFirst = this.daemon === undefined;
     this.daemon = daemon;
@@ -152,6 +157,6 @@ export async function startPair(
   await a.ok(
     `create data --mirror ${a.leg} ${b.leg} --assume-clean --on-peer-loss wait-for-fence ${createArgs}`,
   );
-  await b.ok(`create data --forward ${a.uri}`);
+  await b.ok(`create data --forward a`);
   return [a, b];
 }

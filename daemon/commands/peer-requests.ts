@@ -1,0 +1,44 @@
+// Dispatches the requests of other hosts (devices/peer-messages.ts).
+import {
+  decodeRequest,
+  encodeMessage,
+  type PeerAnswer,
+  type PeerRequest,
+} from '../devices/peer-messages.ts';
+import type { PeerSender } from '../net/forwarding.ts';
+import { toErrorInfo } from '../os/system-error.ts';
+import { getHostName } from '../remote/peers.ts';
+import type { Services } from './handler.ts';
+
+/** Returns the encoded answer to a message about the device `name`, which need not exist. Never rejects. */
+export async function answerPeer(
+  services: Services,
+  name: string,
+  message: Uint8Array,
+  sender: PeerSender,
+): Promise<Uint8Array> {
+  try {
+    const request = decodeRequest(name, message);
+    return encodeMessage({ result: await dispatch(services, name, request, sender) });
+  } catch (error) {
+    const { code, message: why } = toErrorInfo(error);
+    return encodeMessage({ error: { code, message: `host ${getHostName()} refuses: ${why}` } });
+  }
+}
+
+function dispatch(
+  services: Services,
+  name: string,
+  request: PeerRequest,
+  sender: PeerSender,
+): Promise<PeerAnswer> {
+  switch (request.action) {
+    case 'identify':
+    case 'idle':
+    case 'open':
+    case 'admit-one':
+    case 'check':
+    case 'give':
+      return services.handover.answer(name, request, sender);
+  }
+}
