@@ -24,6 +24,7 @@ import { addMonitor } from './commands/monitor.ts';
 import { addMove } from './commands/move.ts';
 import { addOwner } from './commands/owner.ts';
 import {
+  addAcknowledge,
   addAttached,
   addLs,
   addResume,
@@ -73,6 +74,7 @@ const COMMAND_GROUPS = {
     addPair,
     addOwner,
     addEvents,
+    addAcknowledge,
     addWait,
     addStats,
     addTop,

@@ -3,7 +3,7 @@
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
+import { formatPeerLossMessage } from '../../core/control/device-text.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { AssembleReport } from '../../core/control/status.ts';

@@ -14,7 +14,9 @@ import {
   resolveLegOrIndex,
   withExample,
 } from '../client/context.ts';
-import { formatHealth } from '../format/health.ts';
+import { formatHealthBlock } from '../format/health.ts';
+import { colorize } from '../terminal/color.ts';
+import { getColumns } from '../terminal/screen.ts';
 
 interface NewLegOptions {
   writeMostly?: boolean;
@@ -144,7 +146,7 @@ function addLegRemove(leg: Command): void {
 
 async function fetchHealthLines(name: string, context: CommandContext): Promise<readonly string[]> {
   const { devices } = await context.call('status', { name });
-  return devices.map(formatHealth);
+  return colorize(devices.flatMap((device) => formatHealthBlock(device, getColumns())));
 }
 
 /**

@@ -54,9 +54,9 @@ export function addMonitor(program: Command): void {
     .summary('send alerts when a mirror degrades, fails or recovers')
     .description(
       reflow(`
-        Watch all devices and send an alert when a leg fails or becomes slow, corruption is found, a
-        mirror degrades, fails, vanishes or recovers, a backup or replication fails or is overdue, or
-        the daemon stops. This is the equivalent of mdadm --monitor. Alerts are also printed to standard
+        Watch all devices and send an alert when "dmio status" reports a new problem, when a device
+        vanishes or recovers, or when the daemon stops.
+        This is the equivalent of mdadm --monitor. Alerts are also printed to standard
         output. A failed delivery is retried every 30 seconds for about 10 minutes, and does not delay
         the other destinations.
 

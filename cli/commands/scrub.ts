@@ -11,12 +11,8 @@ import { getHealthyLegs } from '../../core/control/redundancy.ts';
 import type { ScrubReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { resolveLegPath, CommandContext, withExample } from '../client/context.ts';
-import { formatAdvice } from '../format/text.ts';
-import {
-  describeMismatches,
-  formatScrubReport,
-  formatScrubProgress,
-} from '../format/scrub-resync.ts';
+import { formatAdvice } from '../../core/control/device-text.ts';
+import { formatScrubReport, formatScrubProgress } from '../format/scrub-resync.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
 
@@ -135,9 +131,9 @@ async function scrubDevice(
   context.print(report, formatScrubReport(name, report.scrub, legs));
   if (waits ? report.scrub?.state !== 'done' : report.scrub?.state === 'failed')
     process.exitCode = 1;
-  const advice =
-    report.scrub?.state === 'done' ? describeMismatches(name, report.scrub, legs) : null;
-  return advice === null ? null : formatAdvice(advice);
+  if (report.scrub?.state !== 'done' || report.scrub.mismatchedBytes === 0) return null;
+  const condition = devices[0]?.conditions.find(({ health }) => health === 'INCONSISTENT');
+  return condition === undefined ? 'the legs differ' : formatAdvice(condition);
 }
 
 async function waitForScrub(context: CommandContext, first: ScrubReport): Promise<ScrubReport> {

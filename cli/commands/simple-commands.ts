@@ -94,6 +94,20 @@ export const addResume = defineSimpleCommand('resume', {
   format: () => [],
 });
 
+export const addAcknowledge = defineSimpleCommand('acknowledge', {
+  summary: 'clear the warnings about repaired sectors and lost snapshots',
+  description: reflow(`
+    Clear the warnings of "dmio status" about sectors that dmiod has repaired and snapshots that it
+    has lost. The error counters of the legs and the bookmarks of dropped snapshots remain.
+  `),
+  examples: ['dmio acknowledge data'],
+  name: '<NAME>',
+  format: ({ name, acknowledged }) =>
+    acknowledged.length === 0
+      ? [`${name}: nothing to acknowledge`]
+      : acknowledged.map(({ message }) => `${name}: acknowledged: ${message}`),
+});
+
 /** Registers `dmio suspend`. The command prints nothing on success, except with `--json`. */
 export function addSuspend(program: Command): void {
   const command = program

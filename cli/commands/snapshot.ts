@@ -66,7 +66,6 @@ export function addSnapshot(program: Command): void {
   addSnapshotRemove(snapshot);
   addSnapshotHold(snapshot, 'hold');
   addSnapshotHold(snapshot, 'release');
-  addSnapshotAcknowledge(snapshot);
   addSnapshotRollback(snapshot);
   addSnapshotDiff(snapshot);
 }
@@ -274,28 +273,6 @@ function addSnapshotHold(parent: Command, verb: keyof typeof HOLD_COMMANDS): voi
     const report = await context.call('snapshot-hold', { ...parseTarget(target), isHeld });
     context.print(report, [
       `${isHeld ? 'held' : 'released'} snapshot ${report.name}@${report.snapshot.name}`,
-    ]);
-  });
-}
-
-function addSnapshotAcknowledge(parent: Command): void {
-  const command = parent
-    .command('acknowledge')
-    .summary('clear the warning about dropped snapshots')
-    .description(
-      reflow(`
-        Acknowledge the loss of the snapshots that dmiod had to drop, so that "dmio status" no longer
-        reports them. Their bookmarks remain.
-      `),
-    )
-    .argument('<NAME>', 'name of the device');
-  withExample(command, 'dmio snapshot acknowledge data');
-  command.action(async (name: string) => {
-    const context = new CommandContext(command);
-    const report = await context.call('snapshot-acknowledge', { name });
-    const lost = report.acknowledged.join(', ');
-    context.print(report, [
-      `${name}: ${lost === '' ? 'no loss to acknowledge' : `acknowledged the loss of ${lost}`}`,
     ]);
   });
 }

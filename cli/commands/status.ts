@@ -6,12 +6,11 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { shellQuote } from '../../core/control/shell-quote.ts';
 import { listContentCopies } from '../client/content-copies.ts';
 import { colorize } from '../terminal/color.ts';
 import { CommandContext, parseIntervalOption, withExample } from '../client/context.ts';
 import { getCheckExitCode, formatCheck, formatStatus } from '../format/status.ts';
-import { isTerminal, Screen } from '../terminal/screen.ts';
+import { getColumns, isTerminal, Screen } from '../terminal/screen.ts';
 import { plainText, wrapLine } from '../format/text.ts';
 
 interface StatusOptions {
@@ -39,15 +38,15 @@ export function addStatus(program: Command): void {
         error or was failed manually), missing (cannot be opened or identified) or stale (is present but
         out of date).
 
-        With --check, the exit status reports the worst state of all selected devices: 0 in sync, 10
+        With --check, the exit status reports the worst state of all selected devices: 0 healthy, 10
         degraded or suspended, 11 starting or resyncing, 12 failed, 13 in sync but corrupt, mismatched or awaiting a
-        scrub.
+        scrub, 15 anything else that needs attention.
       `),
     )
     .argument('[NAME]', 'name of a device (default: all devices)')
     .option(
       '-v, --verbose',
-      'also show region counts, a map of dirty and out-of-sync regions, and the event number',
+      'also show region counts, a map of dirty and out-of-sync regions, and the attempts to re-add a leg',
     )
     .option(
       '--watch [SECONDS]',
@@ -97,16 +96,9 @@ async function printStatus(
   const report = await context.call('status', { name, cells: getMapWidth(context, isVerbose) });
   const copies = await listContentCopies(context, report);
   const warnings = copies.map(({ finding, remedy }) => `Warning: ${finding}. ${remedy}`);
-  for (const { name: device, grownLegs = [] } of report.devices) {
-    if (grownLegs.length === 0) continue;
-    warnings.push(
-      `Warning: the metadata of ${grownLegs.join(' and ')} is not at the end of the leg, so another host may not find it. ` +
-        `If a resize was interrupted, repeat it. Otherwise, once all legs have grown, run: dmio resize ${shellQuote(device)}`,
-    );
-  }
   context.print(
     { ...report, ...(copies.length > 0 && { copies }) },
-    colorize(formatStatus(report.devices, isVerbose, warnings)),
+    colorize(formatStatus(report.devices, isVerbose, getColumns(), warnings)),
   );
 }
 
@@ -135,7 +127,7 @@ async function watch(
         screen.showUnreachable(error);
       });
       if (report === undefined) continue;
-      const lines = formatStatus(report.devices, isVerbose);
+      const lines = formatStatus(report.devices, isVerbose, getColumns());
       const text = lines.map(plainText).join('\n');
       if (isFullScreen) {
         screen ??= new Screen();
@@ -159,11 +151,9 @@ async function watch(
  */
 function getMapWidth({ isJson }: CommandContext, isVerbose: boolean): number | undefined {
   if (!isVerbose || isJson) return undefined;
-  const width = process.stdout.isTTY ? process.stdout.columns : DEFAULT_WIDTH;
-  return Math.max(MIN_CELLS, Math.min(MAX_CELLS, width - LABEL_WIDTH));
+  return Math.max(MIN_CELLS, Math.min(MAX_CELLS, getColumns() - LABEL_WIDTH));
 }
 
-const DEFAULT_WIDTH = 80;
 const LABEL_WIDTH = 12;
 const MIN_CELLS = 16;
 const MAX_CELLS = 1024;

@@ -1,6 +1,5 @@
 // Formats the daemon's reports for `dmio snapshot`, and the snapshot line of `dmio status`.
 
-import { NEARLY_FULL } from '../../core/base/snapshots.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type {
@@ -12,11 +11,9 @@ import type {
   SnapshotSummary,
   StoreUsage,
 } from '../../core/control/snapshots.ts';
-import type { DeviceStatus } from '../../core/control/status.ts';
 import { formatColumns, formatDuration, pluralize } from './text.ts';
 
 const DAY_SECONDS = 86_400;
-const MAX_LISTED_NAMES = 3;
 
 /**
  * Returns true for a bookmark that a backup, a replication or a schedule has left behind, unless it
@@ -80,44 +77,8 @@ function formatPending({ pending }: StoreUsage): string {
 
 /** Returns the `snapshots` line of `dmio status`. */
 export function formatSnapshotSummary(summary: SnapshotSummary): string {
-  const { count, bookmarks, dropped } = summary;
-  const counts = `${pluralize(count, 'snapshot')}, ${pluralize(bookmarks, 'bookmark')}`;
-  const lost = dropped.length === 0 ? '' : `; had to drop ${formatNewest(dropped)}`;
-  return `${counts}, ${formatUsage(summary)}${lost}${formatPending(summary)}`;
-}
-
-export function formatDropWarning(name: string, summary: SnapshotSummary | null): string | null {
-  if (summary === null || summary.dropped.length === 0) return null;
-  const command = `dmio snapshot acknowledge ${shellQuote(name)}`;
-  return `${name} has lost ${pluralize(summary.dropped.length, 'snapshot')} (${formatNewest(summary.dropped)}). To acknowledge the loss, run: ${command}`;
-}
-
-/**
- * Returns a warning if the device is about to lose snapshots, because its store is nearly full or a
- * leg keeps it from growing. Otherwise returns null.
- */
-export function formatSpaceWarning({ name, snapshots, legs }: DeviceStatus): string | null {
-  if (snapshots === null || snapshots.count === 0) return null;
-  const isNearlyFull = snapshots.usedBytes >= snapshots.capacityBytes * NEARLY_FULL;
-  const isAtLimit = snapshots.storeBytes >= snapshots.limitBytes;
-  const blocker = legs.find(({ state }) => state !== 'in-sync');
-  if (!isNearlyFull && (isAtLimit || blocker === undefined)) return null;
-  const risk = `${name} will lose snapshots when its store is full (${formatUsage(snapshots)})`;
-  if (blocker !== undefined) {
-    const remedy = 'Bring that leg back in sync or remove it, or remove snapshots';
-    return `${risk}. The store cannot grow while ${blocker.leg} is ${blocker.state}. ${remedy}`;
-  }
-  const reason = isAtLimit
-    ? 'The store has reached its limit'
-    : 'The store grows automatically only on leg files whose filesystems have ample free space';
-  return `${risk}. ${reason}. Remove snapshots, or run: dmio resize ${shellQuote(name)} --snapshot-space SIZE`;
-}
-
-function formatNewest(names: readonly string[]): string {
-  const newest = names.slice(-MAX_LISTED_NAMES).join(', ');
-  return names.length > MAX_LISTED_NAMES
-    ? `${newest} and ${names.length - MAX_LISTED_NAMES} older`
-    : newest;
+  const { count, bookmarks } = summary;
+  return `${pluralize(count, 'snapshot')}, ${pluralize(bookmarks, 'bookmark')}, ${formatUsage(summary)}${formatPending(summary)}`;
 }
 
 /** Returns the output of `dmio snapshot create`. */

@@ -6,22 +6,21 @@
  */
 import { formatBytes } from '../../core/base/units.ts';
 import { EXIT } from '../../core/control/error.ts';
-import { mayBeCorrupt } from '../../core/control/redundancy.ts';
+import { HEALTH_EXIT_CODES, sortWorstFirst } from '../../core/control/conditions.ts';
+import { needsAttention } from '../../core/control/redundancy.ts';
 import type {
   AttachedReport,
-  DeviceState,
   DeviceStatus,
   LegErrors,
-  LegState,
   LegStatus,
   ListReport,
   RegionsStatus,
   ResyncStatus,
 } from '../../core/control/status.ts';
-import { formatDropWarning, formatSnapshotSummary, formatSpaceWarning } from './snapshots.ts';
+import { formatSnapshotSummary } from './snapshots.ts';
 import { formatTransferStatus } from './transfers.ts';
 import {
-  formatAdvice,
+  wrapWords,
   sortByIndex,
   formatColumns,
   formatCoverage,
@@ -31,8 +30,8 @@ import {
   formatProgressParts,
   type Line,
 } from './text.ts';
-import { describeCorruption, formatScrubSummary } from './scrub-resync.ts';
-import { formatHealthLines } from './health.ts';
+import { formatScrubSummary } from './scrub-resync.ts';
+import { formatHealthBlock, formatHealthLines } from './health.ts';
 import { formatOptionArgs } from '../../core/control/options.ts';
 
 /** Shown in place of a value that is null in the JSON output. */
@@ -60,59 +59,58 @@ export function formatDeviceList(report: ListReport): Line[] {
 }
 
 /**
- * Returns the output of `dmio status`: the health summary, `warnings`, and a block for each device.
+ * Returns the output of `dmio status`: the health and the table of each device, those that need
+ * attention first, and then `warnings`. Prose is wrapped to `columns`.
  * `isVerbose` adds the region counts, the region map (a one-line picture of the dirty and
- * out-of-sync regions), the options that are set, and the device's event counter.
+ * out-of-sync regions), the options that are set, and the attempts to re-add a leg.
  */
 export function formatStatus(
   devices: readonly DeviceStatus[],
   isVerbose: boolean,
+  columns: number,
   warnings: readonly string[] = [],
 ): Line[] {
   if (devices.length === 0) return ['no devices'];
-  return [
-    ...formatHealthLines(devices),
-    ...warnings,
-    ...devices.flatMap(({ name, snapshots }) => formatDropWarning(name, snapshots) ?? []),
-    ...devices.flatMap((device) => formatSpaceWarning(device) ?? []),
-    ...devices.flatMap((device) => ['', ...formatDeviceStatus(device, isVerbose)]),
-  ];
+  const troubled = devices.filter(needsAttention);
+  const blocks = [...troubled, ...devices.filter((device) => !needsAttention(device))].map(
+    (device) => [
+      ...formatHealthBlock(device, columns),
+      '',
+      ...formatTable(device, isVerbose, columns),
+    ],
+  );
+  if (devices.length > 1 && troubled.length === 0) blocks.unshift(formatHealthLines(devices));
+  blocks.push(...warnings.map((warning) => wrapWords(warning, columns, '')));
+  return blocks.flatMap((block, i) => (i === 0 ? block : ['', ...block]));
 }
 
 /**
- * Returns the block for one device. The last five lines of this example appear only in verbose
- * mode:
+ * Returns the table for one device. The last four lines of this example appear only in verbose mode:
  *
- *     data  mirror [UUr]  1 GiB  resyncing
+ *       mirror   1 GiB
  *       leg 0    in-sync    /srv/a.img
- *       leg 1    in-sync    /srv/b.img
- *       leg 2    resyncing  /srv/c.img  320 MiB out of sync, 1 write error
+ *       leg 1    resyncing  /srv/b.img  320 MiB out of sync, 1 write error
  *       resync   [=============>......]  68.7 %  704 MiB of 1 GiB  120 MiB/s  about 3 s left
  *       scrub    done, no mismatches: 1 GiB compared
+ *                last finished on 2026-12-01 03:12 UTC
  *       data     checksums cover 100 % of the written data
  *       export   nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection
  *       regions  2048 x 512 KiB: 0 dirty, 640 out of sync
  *       bitmap   24 MiB to resync after a crash, marked in areas of 2 MiB; 57 writes waited
  *       map      ............................................xxxxxxxxxxxxxxxxxxxx
  *                . clean, x out of sync on at least one leg; each character is 32 regions
- *       event    12
  */
-function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
-  const { name, target, sizeBytes, state, regions, resync, scrub, reason } = device;
+function formatTable(device: DeviceStatus, isVerbose: boolean, columns: number): Line[] {
+  const { target, sizeBytes, regions, resync, forward } = device;
   const legs = sortByIndex(device.legs);
-  const what = target ?? UNKNOWN;
-  const targetSummary = legs.length === 0 ? what : `${what} ${formatLegLetters(legs)}`;
-  const fields: string[][] = [];
-  if (reason !== null) fields.push(['reason', reason]);
-  const { forward } = device;
+  const fields = [[target ?? UNKNOWN, formatSize(sizeBytes)]];
   if (forward !== undefined) fields.push(['server', `${forward.host}, ${forward.uri}`]);
   if (device.leg !== undefined) fields.push(['leg', device.leg]);
   const firstLegRow = fields.length;
-  for (const [i, text] of formatColumns(legs.map((leg) => formatLegRow(leg, legs))).entries()) {
+  for (const [i, text] of formatColumns(legs.map(({ state, leg }) => [state, leg])).entries())
     fields.push([`leg ${legs[i]?.index ?? i}`, text]);
-  }
   if (resync !== null) fields.push(['resync', formatResync(resync, legs)]);
-  if (scrub !== null) fields.push(['scrub', formatScrubSummary(scrub)]);
+  if (regions !== null) fields.push(...formatScrub(device));
   if (device.snapshots !== null)
     fields.push(['snapshots', formatSnapshotSummary(device.snapshots)]);
   for (const transfer of device.transfers)
@@ -132,15 +130,35 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
       fields.push(...formatRegionMap(device.regionMap, regions?.total ?? 0));
     const options = formatOptionArgs(device.options);
     if (options.length > 0) fields.push(['options', options.join(' ')]);
-    fields.push(['event', String(device.eventNr)]);
   }
-  const head = `${name}  ${targetSummary}  ${formatSize(sizeBytes)}  `;
   const valueStart = INDENT.length + columnStart(fields, 1);
-  const rows = formatColumns(fields, INDENT).map((text, i) => {
+  const indent = ' '.repeat(valueStart);
+  return formatColumns(fields, INDENT).flatMap((text, i) => {
     const leg = legs[i - firstLegRow];
-    return leg === undefined ? text : markState(text, valueStart, leg.state);
+    if (leg === undefined) {
+      const value = text.slice(valueStart);
+      // Two spaces separate the parts of a progress line, which stay whole.
+      const [first = '', ...rest] = wrapWords(
+        value,
+        columns,
+        indent,
+        value.includes('  ') ? '  ' : ' ',
+      );
+      return [text.slice(0, valueStart) + first.trim(), ...rest];
+    }
+    const details = formatLegDetails(device, leg, isVerbose);
+    const row = `${text}  ${details}`.trimEnd();
+    if (details === '' || row.length <= columns) return [markState(row, valueStart, leg.state)];
+    return [markState(text, valueStart, leg.state), ...wrapWords(details, columns, indent)];
   });
-  return [markState(head + state, head.length, state), ...rows];
+}
+
+function formatScrub({ scrub }: DeviceStatus): string[][] {
+  if (scrub === null) return [['scrub', 'never']];
+  const rows = [['scrub', formatScrubSummary(scrub)]];
+  if (scrub.atMs === null) return rows;
+  const time = new Date(scrub.atMs).toISOString().slice(0, 16).replace('T', ' ');
+  return [...rows, ['', `last finished on ${time} UTC`]];
 }
 
 function formatRegions({ total, sizeBytes, dirty, outOfSync }: RegionsStatus): string {
@@ -154,18 +172,6 @@ function formatBitmap({
 }: NonNullable<DeviceStatus['bitmap']>): string {
   const exposure = `${formatBytes(dirtyBytes)} to resync after a crash`;
   return `${exposure}, marked in areas of ${formatBytes(areaBytes)}; ${pluralize(misses, 'write')} waited`;
-}
-
-const LEG_LETTERS: Readonly<Record<LegState, string>> = {
-  'in-sync': 'U',
-  resyncing: 'r',
-  failed: 'F',
-  missing: '_',
-  stale: 's',
-};
-
-function formatLegLetters(legs: readonly LegStatus[]): string {
-  return `[${legs.map(({ state }) => LEG_LETTERS[state]).join('')}]`;
 }
 
 function formatExport(
@@ -199,23 +205,23 @@ export function formatAttached({ attached }: AttachedReport): string[] {
   ]);
 }
 
-function formatLegRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
-  const next = legs.find(({ replaces }) => replaces === leg.leg);
-  const note = next === undefined ? leg.note : `will be removed when ${next.leg} is in sync`;
-  return [leg.state, leg.leg, formatLegDetails({ ...leg, note })];
-}
-
-function formatLegDetails({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): string {
+function formatLegDetails(
+  { conditions }: DeviceStatus,
+  leg: LegStatus,
+  isVerbose: boolean,
+): string {
+  const { outOfSyncBytes, errors, reason, note } = leg;
   const parts = formatErrorCounts(errors);
   if (leg.healedBlocks > 0) parts.push(`${pluralize(leg.healedBlocks, 'block')} repaired`);
-  if (leg.needsScrub === true) parts.push('needs a scrub');
   if (leg.replaces !== null) parts.unshift(`replaces ${leg.replaces}`);
   if (leg.writeMostly) parts.unshift('write-mostly');
   if (outOfSyncBytes !== null && outOfSyncBytes > 0) {
     parts.unshift(`${formatBytes(outOfSyncBytes)} out of sync`);
   }
   const counts = parts.length === 0 ? null : parts.join(', ');
-  return [counts, reason, leg.note].filter((part) => part !== null).join('; ');
+  const isExplained = leg.state === 'in-sync' || conditions.some((found) => found.leg === leg.leg);
+  const notes = isVerbose ? [reason, note] : isExplained ? [] : [reason];
+  return [counts, ...notes].filter((part) => part !== null).join('; ');
 }
 
 function formatErrorCounts({ read, write, flush, resync, timeout = 0 }: LegErrors): string[] {
@@ -256,40 +262,18 @@ function formatResync({ paused, ...progress }: ResyncStatus, legs: readonly LegS
   return parts.join('  ');
 }
 
-/**
- * Returns the output of `dmio status --check`: one line per device, with the state and advice on
- * any unrepaired mismatches.
- */
+/** Returns the output of `dmio status --check`: the state and the condition codes of each device. */
 export function formatCheck(devices: readonly DeviceStatus[]): string[] {
-  return devices.map(({ name, state, scrub, legs }) => {
-    const advice = describeCorruption(name, scrub, legs);
-    return `${name}: ${state}${advice === null ? '' : `; ${formatAdvice(advice)}`}`;
-  });
+  return devices.map(
+    ({ name, state, conditions }) =>
+      `${name}: ${[...new Set([state, ...conditions.map(({ code }) => code)])].join(', ')}`,
+  );
 }
 
-/** The exit code of `dmio status --check` for each device state, worst state first. */
-const CHECK_EXIT_CODES: readonly (readonly [DeviceState, number])[] = [
-  ['failed', 12],
-  ['suspended', 10],
-  ['degraded', 10],
-  ['starting', 11],
-  ['resyncing', 11],
-  ['in-sync', 0],
-];
-
-/**
- * Returns the exit code for the worst state among the devices, or 0 if there are no devices. If all
- * devices are in sync but one has known or suspected corruption, returns `EXIT.DIFFER` (13).
- */
+/** Returns the exit code for the worst condition of all devices, or 0 if there is none. */
 export function getCheckExitCode(devices: readonly DeviceStatus[]): number {
-  const worst = CHECK_EXIT_CODES.find(([state]) =>
-    devices.some((device) => device.state === state),
-  );
-  const code = worst?.[1] ?? EXIT.DONE;
-  const differs = devices.some(
-    (device) => mayBeCorrupt(device) || device.cause?.code === 'unrecoverable-corruption',
-  );
-  return code === EXIT.DONE && differs ? EXIT.DIFFER : code;
+  const [worst] = sortWorstFirst(devices.flatMap(({ conditions }) => conditions));
+  return worst === undefined ? EXIT.DONE : HEALTH_EXIT_CODES[worst.health];
 }
 
 function formatSize(bytes: number | null): string {

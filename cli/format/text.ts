@@ -171,21 +171,20 @@ export function formatCoverage(fraction: number): string {
   return `cover ${Math.floor(fraction * 1000) / 10} % of the written data`;
 }
 
-/*
- * Advice that both `dmio` and the Cockpit page present. A sentence that only offers a command also
- * carries a typed remedy, so that the page can show a button in its place. A command that needs the
- * administrator's judgment, such as one with `--force`, stays plain text.
- */
-
-export type Remedy =
-  | { readonly kind: 're-add' | 'replace'; readonly leg: string }
-  | { readonly kind: 'add-leg' | 'resume' | 'resume-resync' | 'repair' | 'wait' };
-
-/** One or more sentences, with their punctuation. */
-export type Advice = readonly (string | { readonly text: string; readonly remedy: Remedy })[];
-
-export function formatAdvice(advice: Advice): string {
-  return advice.map((part) => (typeof part === 'string' ? part : part.text)).join(' ');
+/** Wraps prose to `columns`, and indents every line. A long word, such as a path, stays whole. */
+export function wrapWords(
+  text: string,
+  columns: number,
+  indent: string,
+  separator = ' ',
+): string[] {
+  const lines: string[] = [];
+  for (const word of text.split(separator)) {
+    const joined = `${lines.at(-1)}${separator}${word}`;
+    if (lines.length > 0 && joined.length <= columns) lines[lines.length - 1] = joined;
+    else lines.push(indent + word);
+  }
+  return lines;
 }
 
 export interface TerminalSize {

@@ -360,7 +360,9 @@ function formatDeviceDetail(
 ): readonly Line[] {
   const { name, legs } = device;
   const { counts, seconds, history } = model;
-  const state = formatStatus([device], false).flatMap((line) => wrapLine(terminal.columns, line));
+  const state = formatStatus([device], false, terminal.columns).flatMap((line) =>
+    wrapLine(terminal.columns, line),
+  );
   const found = counts.find((each) => each.name === name);
   if (found === undefined) return state;
   const width = terminal.columns - LABEL_WIDTH;

@@ -3,13 +3,12 @@
 import { formatBytes } from '../../core/base/units.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { describeUnreadable } from '../../core/control/snapshots.ts';
-import {
-  describeTransfer,
-  type BackupInfo,
-  type BackupReport,
-  type ReplicationReport,
-  type RestoreReport,
-  type TransferStatus,
+import type {
+  BackupInfo,
+  BackupReport,
+  ReplicationReport,
+  RestoreReport,
+  TransferStatus,
 } from '../../core/control/transfers.ts';
 import { formatAddedStore } from './snapshots.ts';
 import { formatColumns, formatDuration } from './text.ts';
@@ -109,26 +108,7 @@ function formatReceived(report: Omit<RestoreReport, 'image'>, summary: string): 
 
 /** Returns the state of a transfer for `dmio status`, to be shown after the transfer's kind. */
 export function formatTransferStatus(transfer: TransferStatus): string {
-  const { peer, overdue, error } = transfer;
-  const problems = [
-    overdue ? ', OVERDUE' : '',
-    error === null ? '' : `, last run FAILED: ${error}`,
-  ];
-  return `${peer ?? 'before the device was started here'}: ${describeAge(transfer)}${problems.join('')}`;
-}
-
-/** Returns the message of the alert for a transfer that has become overdue, or is no longer overdue. */
-export function formatTransferAlert(device: string, transfer: TransferStatus): string {
-  const { kind, overdue, error } = transfer;
-  const subject = `${device}: the ${describeTransfer(transfer)}`;
-  if (!overdue) return `${subject} is up to date again: ${describeAge(transfer)}`;
-  const job =
-    kind === 'backup' ? 'backup job' : 'replication job and the snapshot timer on the source';
-  const next =
-    error === null
-      ? `Check the ${job}. For details, run: dmio status ${shellQuote(device)}`
-      : `The last run failed: ${error}`;
-  return `${subject} is OVERDUE: ${describeAge(transfer)}. ${next}`;
+  return `${transfer.peer ?? 'before the device was started here'}: ${describeAge(transfer)}`;
 }
 
 function describeAge({ dataTimeMs, ageSeconds }: TransferStatus): string {

@@ -50,6 +50,7 @@ const EXIT_STATUSES = [
     'From scrub, verify and status --check: corruption or mismatches were found and not repaired.',
   ],
   ['14', 'From verify: no mismatch was found, but some written data has no checksum.'],
+  ['15', 'From status --check: a device needs attention for another reason.'],
 ] as const;
 
 const ENVIRONMENT = [

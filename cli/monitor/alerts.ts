@@ -3,30 +3,25 @@
  * mirrors. channels.ts delivers the alerts.
  *
  * Alerts have four sources: important entries in the daemon's event log, such as the failure of a
- * leg; changes in a device's overall condition or in whether a backup
- * or replication is overdue, found by comparing successive status reports;
- * a device that has vanished without being removed; and the daemon
- * itself becoming unreachable or returning.
+ * leg; each new condition of a device (core/control/conditions.ts), and the end of the last one; a
+ * device that has vanished without being removed; and the daemon becoming unreachable or returning.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
-import { isDeepStrictEqual } from 'node:util';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { findEventType } from '../../core/control/events.ts';
-import { classifyHealth, isRedundant } from '../../core/control/redundancy.ts';
-import type { DeviceReason, DeviceStatus, EventStatus } from '../../core/control/status.ts';
+import { formatHeadline } from '../../core/control/redundancy.ts';
+import type { Condition, DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import type { CommandContext } from '../client/context.ts';
 import { formatHealth } from '../format/health.ts';
-import { formatTransferAlert } from '../format/transfers.ts';
 import { MonitorState } from './state.ts';
 import { ANSWER_TIMEOUT_MS, StatusCache } from './status-cache.ts';
 
 /** A notification for the operator. An alert that concerns no device has an empty `device`. */
 export interface Alert {
   /**
-   * The kind of the underlying event, or the new `Condition` of a device (`safe`, `degraded` or
-   * `failed`), or one of `device-vanished`, `transfer-overdue`, `transfer-current`, `daemon-gone`,
-   * `daemon-back` and `test`.
+   * The kind of the underlying event, the result of `getAlertKind`, or one of `safe` (no condition is
+   * left), `device-vanished`, `daemon-gone`, `daemon-back` and `test`.
    */
   readonly kind: string;
   readonly device: string;
@@ -44,17 +39,6 @@ const RETRY_MS = 1000;
 const DAEMON_DOWN_TIMEOUT_MS = 60_000;
 const DAEMON_DOWN_MESSAGE =
   'dmiod is not running or does not answer, so client I/O hangs or fails. For details, run: systemctl status dmiod';
-
-/**
- * The condition of a whole device. Every change of the kind or the cause raises an alert. `safe`
- * means that the device has no known problem.
- */
-interface Condition {
-  readonly kind: 'safe' | 'degraded' | 'failed' | 'vanished';
-  readonly cause: DeviceReason | null;
-}
-
-const HEALTHY_CONDITION: Condition = { kind: 'safe', cause: null };
 
 type DaemonClient = Pick<CommandContext, 'call'>;
 
@@ -77,13 +61,9 @@ function needsAlert({ kind, details }: EventStatus): boolean {
   );
 }
 
-function includesHealth(kind: string): boolean {
-  return findEventType(kind)?.alert === 'alert-with-health';
-}
-
 /**
  * Yields batches of alerts forever. A batch holds the alerts found in one poll of the daemon. The
- * first poll reports the devices that are already degraded or failed, and the events that an
+ * first poll reports the existing conditions, and the events that an
  * earlier monitor with the same `known` state has not handled.
  *
  * If the daemon is unreachable, the generator keeps retrying and yields an alert after `timeoutMs`.
@@ -96,8 +76,8 @@ export async function* followAlerts(
   daemon: DaemonClient,
   { known = new MonitorState(), timeoutMs = DAEMON_DOWN_TIMEOUT_MS, clock = SYSTEM_CLOCK } = {},
 ): AsyncGenerator<readonly Alert[], never> {
-  const lastConditions = new Map<string, Condition>();
-  const overdue = new Set<string>();
+  /** The keys of the conditions that have been reported, by device. */
+  const reported = new Map<string, readonly string[]>();
   const statuses = new StatusCache(daemon, clock.nowMs);
   const retry = <T>(request: (isRetry: boolean) => Promise<T>) =>
     retryUntilReachable(
@@ -113,30 +93,18 @@ export async function* followAlerts(
   let newEvents = known.listUnseen(report.events);
   for (;;) {
     const devices = yield* retry(() => statuses.refresh(newEvents));
-    const alerts = newEvents.filter(needsAlert).map((event) => eventToAlert(event, devices));
-    for (const device of devices) {
-      const before = lastConditions.get(device.name) ?? HEALTHY_CONDITION;
-      const now = getCondition(device) ?? before;
-      lastConditions.set(device.name, now);
-      if (!isDeepStrictEqual(now, before)) {
-        const subject = `${device.name} is ${classifyHealth(device)}`;
-        alerts.push({
-          kind: now.kind,
-          device: device.name,
-          leg: null,
-          message: formatHealth(device),
-          subject,
-        });
-      }
-    }
-    alerts.push(...findTransferAlerts(devices, overdue));
+    const changes = devices.flatMap((device) => findConditionAlerts(device, reported));
+    const isCovered = ({ kind, device, leg }: EventStatus): boolean =>
+      changes.some((alert) => alert.kind === kind && alert.device === device && alert.leg === leg);
+    const events = newEvents.filter((event) => needsAlert(event) && !isCovered(event));
+    const alerts = [...events.map(eventToAlert), ...changes];
     const expected = new Set(devices.map(({ name }) => name));
     for (const name of known.names.filter((knownName) => !expected.has(knownName))) {
       const absence = yield* retry(() => classifyAbsence(daemon, name));
       if (absence === 'changing') expected.add(name);
-      if (absence === 'removed') lastConditions.delete(name);
+      if (absence === 'removed') reported.delete(name);
       if (absence === 'vanished') {
-        lastConditions.set(name, { kind: 'vanished', cause: null });
+        reported.set(name, ['vanished']);
         alerts.push(createVanishedAlert(name));
       }
     }
@@ -154,25 +122,33 @@ export async function* followAlerts(
   }
 }
 
-/**
- * Returns an alert for each backup or replication that has become overdue or has caught up.
- * @param overdue the keys of the transfers that were overdue at the previous poll, which this updates
- */
-function findTransferAlerts(devices: readonly DeviceStatus[], overdue: Set<string>): Alert[] {
-  const before = new Set(overdue);
-  // The status of a starting device may list no transfers.
-  if (devices.every(({ state }) => state !== 'starting')) overdue.clear();
-  return devices.flatMap(({ name: device, transfers }) =>
-    transfers.flatMap((transfer) => {
-      const key = JSON.stringify([device, transfer.kind, transfer.peer]);
-      if (transfer.overdue) overdue.add(key);
-      else overdue.delete(key);
-      if (transfer.overdue === before.has(key)) return [];
-      const kind = transfer.overdue ? 'transfer-overdue' : 'transfer-current';
-      const subject = `${device}: the ${transfer.kind} is ${transfer.overdue ? 'OVERDUE' : 'up to date'}`;
-      return [{ kind, device, leg: null, message: formatTransferAlert(device, transfer), subject }];
-    }),
-  );
+/** Returns an alert for each new condition, or `safe` after the last one. Updates `reported`. */
+function findConditionAlerts(
+  device: DeviceStatus,
+  reported: Map<string, readonly string[]>,
+): Alert[] {
+  const { name, conditions } = device;
+  const toKey = ({ code, leg, peer }: Condition): string => JSON.stringify([code, leg, peer]);
+  const before = reported.get(name) ?? [];
+  const current = conditions.filter(({ severity }) => severity !== 'info');
+  const added = current.filter((condition) => !before.includes(toKey(condition)));
+  // Earlier conditions count as lasting until a start or a resync has finished.
+  const isChanging = device.state === 'starting' || device.state === 'resyncing';
+  reported.set(name, isChanging ? [...before, ...added.map(toKey)] : current.map(toKey));
+  const common = { device: name, subject: formatHeadline(device) };
+  if (conditions.length === 0 && before.length > 0)
+    return [{ ...common, kind: 'safe', leg: null, message: formatHealth(device) }];
+  return added.map((condition) => ({
+    ...common,
+    kind: getAlertKind(condition),
+    leg: condition.leg,
+    message: formatHealth(device, condition),
+  }));
+}
+
+function getAlertKind({ code, health }: Condition): string {
+  if (health === 'FAILED') return 'failed';
+  return health === 'ATTENTION' ? code : 'degraded';
 }
 
 /**
@@ -203,46 +179,17 @@ function createVanishedAlert(device: string): Alert {
   return { kind: 'device-vanished', device, leg: null, message, subject };
 }
 
-function eventToAlert(event: EventStatus, devices: readonly DeviceStatus[]): Alert {
-  const { kind, device, leg, message } = event;
-  const status = devices.find(({ name }) => name === device);
-  const subject = `${device}: ${message}`;
-  const health = includesHealth(kind) && status !== undefined ? `. ${formatHealth(status)}` : '';
-  return { kind, device, leg, message: subject + health, subject };
-}
-
-/**
- * Returns the current condition of a device:
- * - `failed` if the device has failed.
- * - `safe` if the device is in sync and has no warning. A mirror must also be able to lose any one
- *   leg without losing data.
- * - undefined during a start or a resync, because the previous condition lasts until it finishes.
- * - `degraded` in all other cases, including a suspended device.
- */
-function getCondition(device: DeviceStatus): Condition | undefined {
-  const { state, cause, legs } = device;
-  if (state === 'starting' || state === 'resyncing') return undefined;
-  if (state === 'failed') return { kind: 'failed', cause };
-  const isHealthy = state === 'in-sync' && (legs.length === 0 || isRedundant(device));
-  return isHealthy && cause === null ? HEALTHY_CONDITION : { kind: 'degraded', cause };
+function eventToAlert({ kind, device, leg, message }: EventStatus): Alert {
+  return { kind, device, leg, message: `${device}: ${message}` };
 }
 
 /**
  * Returns one mail, including headers, for a batch of alerts. The first alert supplies the subject,
- * and the body has one line per distinct message. `prefix` starts the subject and the body. An
- * alert about a device's `Condition` is left out of the body if the batch has an alert with the
- * health summary of the same device, because that alert already describes the condition.
+ * and the body has one line per distinct message. `prefix` starts the subject and the body.
  * Control characters are escaped, so that no text can add a header.
  */
 export function formatMail(alerts: readonly Alert[], address: string, prefix: string): string {
-  const covered = new Set(
-    alerts.filter(({ kind }) => includesHealth(kind)).map(({ device }) => device),
-  );
-  const isRepeated = ({ kind, device }: Alert): boolean =>
-    ['safe', 'degraded', 'failed'].includes(kind) && covered.has(device);
-  const lines = [
-    ...new Set(alerts.filter((alert) => !isRepeated(alert)).map(({ message }) => message)),
-  ];
+  const lines = [...new Set(alerts.map(({ message }) => message))];
   const subject = alerts[0]?.subject ?? alerts[0]?.message ?? '';
   const mail = [`To: ${address}`, `Subject: ${prefix}${subject}`, ''];
   mail.push(...lines.map((line, i) => (i === 0 ? prefix + line : line)));

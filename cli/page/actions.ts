@@ -12,8 +12,7 @@ import { validateDeviceName } from '../../core/control/name.ts';
 import { OPTION_LIST, withDefaults } from '../../core/control/options.ts';
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import { chooseStoreBytes } from '../../core/control/snapshots.ts';
-import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
-import type { Remedy } from '../format/text.ts';
+import type { Condition, DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { splitList, type Field, type ReadField } from './fields.tsx';
 import { listDeviceOptions, toOptionField, toOptionFlags, validateLeg } from './options.ts';
 
@@ -247,28 +246,39 @@ export function getDeviceActions({ name, attached, legs, scrub }: DeviceStatus):
 }
 
 /** Returns the action that carries out a remedy, or no action if the remedy is to wait. */
-export function getRemedyActions({ name }: DeviceStatus, remedy: Remedy): readonly Action[] {
-  const resume = (label: string, command: string, description: string): Action => ({
+export function getRemedyActions(
+  { name }: DeviceStatus,
+  { remedy, leg }: Condition,
+): readonly Action[] {
+  const confirm = (label: string, command: string, description: string): Action => ({
     label,
     title: `${label} of ${name}?`,
     description,
     buildCommand: () => ({ name: command, operands: [name] }),
   });
-  switch (remedy.kind) {
+  if (remedy === undefined) return [];
+  switch (remedy) {
     case 're-add':
-      return [getReAddAction(name, remedy.leg)];
+      return leg === null ? [] : [getReAddAction(name, leg), getReplaceAction(name, leg)];
     case 'replace':
-      return [getReplaceAction(name, remedy.leg)];
+      return leg === null ? [] : [getReplaceAction(name, leg)];
     case 'add-leg':
       return [getAddLegAction(name)];
+    case 'scrub':
     case 'repair':
-      return [getScrubAction(name, true)];
+      return [getScrubAction(name, remedy === 'repair')];
+    case 'acknowledge':
+      return [
+        confirm(
+          'Clear the warnings',
+          'acknowledge',
+          'Repaired sectors and lost snapshots are no longer reported.',
+        ),
+      ];
     case 'resume':
-      return [resume('Resume the I/O', 'resume', 'The queued client requests are processed.')];
+      return [confirm('Resume the I/O', 'resume', 'The queued client requests are processed.')];
     case 'resume-resync':
-      return [resume('Resume the resync', 'resync', 'The resync continues where it was paused.')];
-    case 'wait':
-      return [];
+      return [confirm('Resume the resync', 'resync', 'The resync continues where it was paused.')];
   }
 }
 

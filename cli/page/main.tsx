@@ -7,9 +7,10 @@
  */
 import { useEffect, useState } from 'react';
 import { createRoot } from 'react-dom/client';
-import { needsAttention } from '../../core/control/redundancy.ts';
+import { formatAdvice } from '../../core/control/device-text.ts';
+import { formatHeadline, needsAttention } from '../../core/control/redundancy.ts';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
-import { formatHealthLines, describeHealth } from '../format/health.ts';
+import { formatHealthLines, startSentence } from '../format/health.ts';
 import { plainText, pluralize } from '../format/text.ts';
 import { CREATE_MIRROR, getRemedyActions } from './actions.ts';
 import { CockpitClient } from './cockpit.ts';
@@ -29,18 +30,31 @@ import { followTheme } from './theme.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
 function HealthAlert({ device }: { readonly device: DeviceStatus }) {
-  const advice = describeHealth(device);
-  const actions = advice.flatMap((part) =>
-    typeof part === 'string' ? [] : getRemedyActions(device, part.remedy),
-  );
   return (
     <Alert
       isInline
       variant={getDeviceSeverity(device)}
       component="p"
-      title={advice.filter((part) => typeof part === 'string').join(' ')}
+      title={`${formatHeadline(device)}.`}
     >
-      {actions.length > 0 && <Actions actions={actions} subject={device.name} size="sm" />}
+      {device.conditions.map((condition, i) => (
+        <div key={i} data-condition={condition.code}>
+          <p>
+            {startSentence(
+              condition.remedy !== undefined || condition.severity === 'info'
+                ? `${condition.message}.`
+                : formatAdvice(condition),
+            )}
+          </p>
+          {condition.remedy !== undefined && (
+            <Actions
+              actions={getRemedyActions(device, condition)}
+              subject={device.name}
+              size="sm"
+            />
+          )}
+        </div>
+      ))}
     </Alert>
   );
 }

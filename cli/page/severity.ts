@@ -8,37 +8,21 @@ import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
 /** The names are those of PatternFly's status colors. */
 export type Severity = 'success' | 'info' | 'warning' | 'danger';
 
-/**
- * Returns the severity of a device's state. For a mirror:
- *
- * | In-sync legs | Other legs           | Severity  |
- * |--------------|----------------------|-----------|
- * | 2 or more    | none                 | `success` |
- * | 2 or more    | resyncing            | `info`    |
- * | 2 or more    | out of service       | `warning` |
- * | 1            | resyncing            | `warning` |
- * | 1            | none, out of service | `danger`  |
- *
- * The fourth row includes the initial resync of a new mirror. Corruption counts as lost redundancy,
- * because one leg may then hold the only correct copy of a block.
- */
+/** Returns the highest severity of the conditions. A resync that builds the second copy is a warning. */
 export function getDeviceSeverity(device: DeviceStatus): Severity {
-  const health = classifyHealth(device);
-  if (health === 'FAILED' || health === 'INCONSISTENT') return 'danger';
-  if (health === 'STARTING') return 'info';
-  const { legs, cause } = device;
-  const inSync = getHealthyLegs(device).length;
-  const resyncing = legs.filter(({ state }) => state === 'resyncing').length;
-  const isLegDown = inSync + resyncing < legs.length;
-  if (legs.length > 0 && inSync < 2) return isLegDown || resyncing === 0 ? 'danger' : 'warning';
-  if (isLegDown || cause !== null || health === 'SUSPENDED') return 'warning';
-  return health === 'HEALTHY' ? 'success' : 'info';
+  const severities = device.conditions.map(({ severity }) => severity);
+  if (severities.includes('critical')) return 'danger';
+  const isBuilding = device.state === 'resyncing' && getHealthyLegs(device).length < 2;
+  if (severities.includes('warning') || isBuilding) return 'warning';
+  return classifyHealth(device) === 'HEALTHY' ? 'success' : 'info';
 }
 
 /** Returns the severity of a leg. A leg that is out of service is red only if its device is. */
 export function getLegSeverity(leg: LegStatus, deviceSeverity: Severity): Severity {
   if (leg.state === 'resyncing') return 'info';
   if (leg.state === 'in-sync' && leg.recovery === null)
-    return leg.cause === null && !leg.slow ? 'success' : 'warning';
+    return deviceSeverity === 'success' || (leg.cause === null && !leg.slow)
+      ? 'success'
+      : 'warning';
   return deviceSeverity === 'danger' ? 'danger' : 'warning';
 }

@@ -220,3 +220,8 @@ function registerCleanup(restore: () => void): () => void {
   process.on('exit', close);
   return close;
 }
+
+/** Returns the width for prose: that of the terminal, or else COLUMNS, or else 80. */
+export function getColumns(): number {
+  return process.stdout.columns || Number(process.env['COLUMNS']) || 80;
+}

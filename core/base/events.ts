@@ -12,6 +12,7 @@ type LegEvent = { readonly leg: string } & (
   | {
       readonly kind:
         | 'leg-in-sync'
+        | 'leg-repaired'
         | 'leg-added'
         | 'leg-re-added'
         | 'leg-removed'

@@ -47,8 +47,6 @@ export type LegReason =
   | { readonly code: 'disk-removed' }
   /** The leg was re-added, but the mirror could not write that change to its metadata. */
   | { readonly code: 're-add-not-recorded'; readonly errno: string }
-  /** Many blocks of the leg failed checksum verification and had to be repaired. */
-  | { readonly code: 'recurring-corruption' }
   | { readonly code: 'no-space-for-checksums' }
   /** The leg was replaced with an older copy of itself. */
   | { readonly code: 'rolled-back' }

@@ -133,6 +133,8 @@ export interface MirrorScrubStatus {
   readonly mismatchedSectors: number;
   readonly repairedSectors: number;
   readonly unreadableSectors: number;
+  /** The unreadable sectors that were repaired. Not persisted, and omitted if there were none. */
+  readonly rewrittenSectors?: number;
   /** The number of mismatched ranges. `mismatches` lists only the first 1000. */
   readonly mismatchedRanges: number;
   readonly mismatches: readonly ScrubMismatch[];

@@ -25,6 +25,7 @@ import type {
 import { BLOCK_SIZES, TRANSFER_KINDS } from './transfers.ts';
 import { formatZodError } from './reply.ts';
 import type {
+  Condition,
   ConfirmFencedReport,
   AssembleReport,
   AttachedReport,
@@ -94,6 +95,7 @@ function storeRule(verb: string): Rule {
 
 // The rules that the daemon also applies outside its dispatcher.
 export const MAY_TAKE_SNAPSHOT = storeRule('take a snapshot of');
+export const MAY_ACKNOWLEDGE_DROPS = storeRule('acknowledge the dropped snapshots of');
 export const MAY_RE_ADD = rule('re-add a leg to', OWNED, NATIVE);
 /** For the step of a longer command that changes the size or the content of a device. */
 export const MAY_MODIFY: Rule = { ...rule('modify', ACTIVE, NATIVE), lock: 'name' };
@@ -435,10 +437,10 @@ const COMMANDS = {
     requires: storeRule('hold or release a snapshot of'),
   }),
   /** Removes the dropped snapshots from the status. Their bookmarks remain. */
-  'snapshot-acknowledge': command({
+  acknowledge: command({
     args: { name: z.string() },
-    result: returns<{ readonly name: string; readonly acknowledged: readonly string[] }>(),
-    requires: storeRule('acknowledge the dropped snapshots of'),
+    result: returns<{ readonly name: string; readonly acknowledged: readonly Condition[] }>(),
+    requires: rule('acknowledge the warnings of', ACTIVE, [...MIRROR, 'read-only']),
   }),
   'snapshot-ls': command({
     args: { name: z.string().optional() },

@@ -6,7 +6,7 @@ import type { CorruptRanges, ScrubFailure } from '../base/reasons.ts';
 import type { StorePlace } from '../base/snapshots.ts';
 import { shellQuote } from './shell-quote.ts';
 import { snapshotError } from './snapshots.ts';
-import type { DeviceReason, DeviceStatus } from './status.ts';
+import type { Advice, DeviceReason, DeviceStatus } from './status.ts';
 
 /**
  * Returns two fields for the status of the device `name`: the typed `cause`, and its text as
@@ -19,20 +19,72 @@ export function deviceReasonFields(
   return { reason: cause === null ? null : describeDeviceReason(cause, name), cause };
 }
 
-/**
- * Returns the message that explains `reason` for the device `name`. Where the operator can act, the
- * message ends with the command to run, and has no final period so that the command can be pasted.
- * If the device failed to start, the message suggests a retry, unless another host has taken over
- * the mirror.
- */
+export function advise(message: string, ...remedy: [] | [action: string, command: string]): Advice {
+  return { message, action: remedy[0] ?? null, command: remedy[1] ?? null };
+}
+
+/** Returns the advice on one line, without a final period, so that the command can be pasted. */
+export function formatAdvice({ message, action, command }: Advice): string {
+  return command === null ? message : `${message}. ${action}, run: ${command}`;
+}
+
 export function describeDeviceReason(reason: DeviceReason, name: string): string {
+  return formatAdvice(adviseOnDevice(reason, name));
+}
+
+/** Explains `reason` for the device `name`, with the command to run where the operator can act. */
+export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
+  const message = explainReason(reason, name);
   const device = shellQuote(name);
+  const abandon = `dmio snapshot rollback --abandon ${device}`;
+  const error = reason.code === 'start-failed' ? reason.error : null;
+  // Do not suggest a retry after a takeover, because a retry would take the legs back.
+  if (reason.code === 'taken-over' || error?.code === 'taken-over') {
+    const hint = `If clients on this host still need the mirror, replace the device with dmio create ${device} --forward URI`;
+    return advise(`${message}. ${hint}`, 'To remove the device first', `dmio remove ${device}`);
+  }
+  if (error?.refusal?.code === 'split-brain')
+    return advise(
+      message,
+      'To keep the data of one leg',
+      `dmio remove ${device} && dmio assemble LEG`,
+    );
+  if (error !== null) return advise(message, 'To retry', `dmio resume ${device}`);
+  if (reason.code === 'unrecoverable-corruption') {
+    const [leg] = reason.inactiveLegs;
+    return leg === undefined
+      ? advise(
+          message,
+          'To accept the current contents instead',
+          `dmio scrub ${device} --repair --from LEG --force`,
+        )
+      : advise(message, 'To try that copy', `dmio leg re-add ${device} ${shellQuote(leg)}`);
+  }
+  if (reason.code === 'all-legs-failed' && reason.canAssemble)
+    return advise(message, 'If their paths have changed', 'dmio assemble LEG...');
+  if (reason.code === 'no-serving-host')
+    return advise(
+      message,
+      'If the serving host has failed and you have powered it off',
+      'dmio assemble LEG...',
+    );
+  if (reason.code === 'transfer-unfinished' && reason.snapshot !== null) {
+    const command = `dmio snapshot rollback ${shellQuote(`${name}@${reason.snapshot}`)}`;
+    return advise(message, 'To return to the last complete state instead', command);
+  }
+  if (reason.code === 'transfer-unfinished' || reason.code === 'rollback-unfinished')
+    return advise(message, 'To keep the partial content instead', abandon);
+  if (reason.code === 'data-plane-died')
+    return advise(message, 'Unless the device restarts by itself', `dmio resume ${device}`);
+  if (reason.code === 'not-responding')
+    return advise(message, 'If that lasts', 'systemctl restart dmiod');
+  return advise(message);
+}
+
+function explainReason(reason: DeviceReason, name: string): string {
   switch (reason.code) {
     case 'taken-over':
-      return (
-        `another host has taken over this mirror through leg ${reason.leg}${reason.detail === null ? '' : ` (${reason.detail})`}, ` +
-        `so this host no longer serves it. ${describeRetreat(device)}`
-      );
+      return `another host has taken over this mirror through leg ${reason.leg}${reason.detail === null ? '' : ` (${reason.detail})`}, so this host no longer serves it`;
     case 'state-file-unwritable': {
       const effect =
         reason.effect === 'writes-fail'
@@ -45,54 +97,33 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'no-space':
       return 'recent writes failed because the storage under the legs is full';
     case 'unrecoverable-corruption':
-      return `${describeCorruptRanges(reason, name)}. To accept the current contents instead, run: dmio scrub ${device} --repair --from LEG --force`;
+      return describeCorruptRanges(reason, name);
     case 'all-legs-failed':
       return (
         'writes fail on every leg. Check that the storage under the legs is reachable and has free space. ' +
-        'The mirror recovers automatically once the legs work again' +
-        (reason.canAssemble ? '. If their paths have changed, run: dmio assemble LEG...' : '')
+        'The mirror recovers automatically once the legs work again'
       );
     case 'disks-removed':
       return `every in-sync disk has been disconnected, so client I/O fails. Reconnect ${reason.legs.join(' and ')}, and dmiod restarts the mirror automatically`;
     case 'remote-leg-unavailable':
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
     case 'no-serving-host':
-      return `clients wait, because ${reason.detail}. If the serving host has failed, power it off, and then run: dmio assemble LEG...`;
+      return `clients wait, because ${reason.detail}`;
     case 'snapshot-store-unusable':
       return snapshotError('open the snapshot store', name, reason.failure).message;
     case 'snapshot-store-loading':
       return 'the snapshot store is loading';
     case 'rollback-unfinished':
-      return (
-        'a rollback could not finish, so client I/O fails. Check the legs, and repeat the rollback. ' +
-        `To keep the partial result instead, run: dmio snapshot rollback --abandon ${device}`
-      );
-    case 'transfer-unfinished': {
-      const alternative =
-        reason.snapshot === null
-          ? `To keep the partial content instead, run: dmio snapshot rollback --abandon ${device}`
-          : `To return to the last complete state instead, run: dmio snapshot rollback ${shellQuote(`${name}@${reason.snapshot}`)}`;
-      return `a restore or replication was interrupted, so client I/O fails. To finish it, repeat that command. ${alternative}`;
-    }
+      return 'a rollback could not finish, so client I/O fails. Check the legs, and repeat the rollback';
+    case 'transfer-unfinished':
+      return 'a restore or replication was interrupted, so client I/O fails. To finish it, repeat that command';
     case 'start-failed':
-      // Do not suggest a retry after another host has taken over the mirror, because a retry would
-      // take the legs back from that host.
-      if (reason.error.code === 'taken-over')
-        return `${reason.error.message}. ${describeRetreat(device)}`;
-      return `${reason.error.message}. To retry, run: dmio resume ${device}`;
+      return reason.error.message;
     case 'data-plane-died':
-      return `the I/O thread of the device crashed. See the daemon log for the cause. Unless the device restarts by itself, run: dmio resume ${device}`;
+      return 'the I/O thread of the device crashed. See the daemon log for the cause';
     case 'not-responding':
-      return 'the I/O thread of the device does not respond. If that lasts, run: systemctl restart dmiod';
+      return 'the I/O thread of the device does not respond';
   }
-}
-
-/** Returns the advice for a host whose mirror has been taken over. `device` is quoted. */
-function describeRetreat(device: string): string {
-  return (
-    `If clients on this host still need the mirror, replace the device with dmio create ${device} --forward URI. ` +
-    `To remove the device first, run: dmio remove ${device}`
-  );
 }
 
 /** Tells how a mirror that `dmio serve` runs with the `core` log gets the native log. */
@@ -126,12 +157,9 @@ export function describeCorruptRanges(corrupt: CorruptRanges, name: string): str
   const summary = `sectors ${list.join(', ')}${hasMoreRanges ? ' and others' : ''} fail checksum verification or cannot be read on every in-sync leg`;
   const remedies = ranges.map(({ store }) => REMEDIES[store?.kind ?? 'origin']);
   const overwrite = [...new Set(remedies)].join(', and ');
-  const [leg] = inactiveLegs;
-  if (leg === undefined) return `${summary}. To repair these sectors, ${overwrite}`;
-  return (
-    `${summary}, but ${inactiveLegs.join(' or ')} may still hold a correct copy. To try that copy, run: ` +
-    `dmio leg re-add ${shellQuote(name)} ${shellQuote(leg)}. If the sectors stay corrupt, ${overwrite}`
-  );
+  return inactiveLegs.length === 0
+    ? `${summary}. To repair these sectors, ${overwrite}`
+    : `${summary}, but ${inactiveLegs.join(' or ')} may still hold a correct copy. If not, ${overwrite}`;
 }
 
 /** Returns a phrase that explains why a scrub (a comparison of the legs) could not continue. */
@@ -139,4 +167,21 @@ export function describeScrubFailure(failure: ScrubFailure): string {
   return failure === 'too-few-legs'
     ? 'fewer than two legs are in sync'
     : 'the source leg of the repair is no longer in sync';
+}
+
+type AwaitingDevice = Pick<DeviceStatus, 'name' | 'waitsFor'>;
+
+/** Explains why the mirror has suspended I/O for lost legs, and how to resume I/O. */
+export function adviseOnPeerLoss({ name, waitsFor }: AwaitingDevice): Advice {
+  const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} available again`;
+  const message = `to prevent split brain, I/O is suspended until ${legs}`;
+  return advise(
+    message,
+    'To continue now, fence the other host. Afterward',
+    `dmio confirm-fenced ${shellQuote(name)}`,
+  );
+}
+
+export function formatPeerLossMessage(device: AwaitingDevice): string {
+  return `${device.name} is SUSPENDED: ${formatAdvice(adviseOnPeerLoss(device))}`;
 }

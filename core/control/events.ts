@@ -48,6 +48,8 @@ type DaemonEventData =
         | { readonly code: 'disks-removed'; readonly legs: readonly string[] }
         | { readonly code: 'data-plane-died'; readonly detail: string };
     }
+  /** A re-add was refused, because the leg has run separately from this mirror. */
+  | { readonly kind: 'split-brain'; readonly leg: string }
   /** The device started without this leg. */
   | {
       readonly kind: 'leg-failed';
@@ -62,8 +64,8 @@ interface EventType<Event> {
   /** For `journalctl MESSAGE_ID=...`. */
   readonly messageId: string;
   readonly level: 'info' | 'warn' | 'error';
-  /** What `dmio monitor` does. The health summary of a device tells the operator what to do next. */
-  readonly alert: 'quiet' | 'alert' | 'alert-with-health';
+  /** Whether `dmio monitor` reports the event itself. It reports any resulting condition anyway. */
+  readonly alert: 'quiet' | 'alert';
   readonly describe: (event: Event, device: string) => string;
 }
 
@@ -81,7 +83,7 @@ function define<Event>(
 export const EVENT_TYPES: {
   readonly [K in EventData['kind']]: EventType<EventData & { kind: K }>;
 } = {
-  'leg-failed': define(0x01, 'warn', 'alert-with-health', describeLegFailure),
+  'leg-failed': define(0x01, 'warn', 'alert', describeLegFailure),
   'leg-in-sync': define(0x02, 'info', 'alert', ({ leg }) => `leg ${leg} is in sync`),
   'leg-added': define(0x06, 'info', 'quiet', ({ leg }) => `leg ${leg} was added`),
   'leg-re-added': define(0x07, 'info', 'quiet', ({ leg }) => `leg ${leg} was re-added`),
@@ -99,6 +101,20 @@ export const EVENT_TYPES: {
     ({ leg }) => `leg ${leg} is no longer slow`,
   ),
   'leg-corruption': define(0x11, 'warn', 'alert', describeCorruption),
+  'leg-repaired': define(
+    0x7b,
+    'warn',
+    'quiet',
+    ({ leg }) =>
+      `leg ${leg} had unreadable or corrupt sectors, which dmiod repaired from another leg. If this recurs, replace the disk`,
+  ),
+  'split-brain': define(
+    0x7c,
+    'error',
+    'quiet',
+    ({ leg }) =>
+      `leg ${leg} has run separately, and may hold writes that the mirror does not have (split brain)`,
+  ),
   'leg-modified': define(0x49, 'warn', 'alert', ({ leg, hasIntactLeg }) =>
     hasIntactLeg
       ? `leg ${leg} was modified outside the mirror. A full resync from the other legs discards those changes`
@@ -144,7 +160,7 @@ export const EVENT_TYPES: {
   'device-io-suspended': define(
     0x20,
     'warn',
-    'alert-with-health',
+    'alert',
     ({ leg }) =>
       `I/O is suspended to prevent split brain: leg ${leg} was lost, and another host could take over from that leg`,
   ),

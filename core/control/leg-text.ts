@@ -67,10 +67,8 @@ export function describeLegReason(reason: LegReason): string {
       return 'the leg file was deleted or replaced. dmiod still has the old file open, and it holds the only copy of some data, which will be lost when dmiod stops';
     case 're-add-not-recorded':
       return `cannot update the mirror metadata to re-add the leg: ${reason.errno}`;
-    case 'recurring-corruption':
-      return 'repeated data corruption; replace this leg';
     case 'no-space-for-checksums':
-      return 'no space for checksums; to store them, replace this leg with a new one';
+      return 'no space for checksums';
     case 'rolled-back':
       return 'rolled back to an older copy, so a full resync is needed';
     case 'modified-externally':

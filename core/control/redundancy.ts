@@ -1,8 +1,5 @@
-/**
- * Classifies the health of a device from its status report. The daemon (for the `safe` fields of
- * its reports) and `dmio` (for its messages) share these rules, so that the two always agree.
- */
-import type { DeviceStatus, LegStatus } from './status.ts';
+// Summarizes the redundancy and the health of a device from its status report.
+import type { Condition, DeviceStatus, LegStatus } from './status.ts';
 
 /**
  * Returns the legs that are in sync and not known to be unreachable. An in-sync leg is unreachable
@@ -25,7 +22,7 @@ export function isRedundant(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub
  * Returns true if a scrub (a comparison of the legs) left mismatches, or if an in-sync leg awaits a
  * scrub. A leg that fails could then hold the only correct copy of some block.
  */
-export function mayBeCorrupt({ legs, scrub }: Pick<DeviceStatus, 'legs' | 'scrub'>): boolean {
+function mayBeCorrupt({ legs, scrub }: Pick<DeviceStatus, 'legs' | 'scrub'>): boolean {
   return (scrub?.mismatchedBytes ?? 0) > 0 || listUnscrubbedLegs(legs).length > 0;
 }
 
@@ -34,47 +31,29 @@ export function listUnscrubbedLegs(legs: readonly LegStatus[]): readonly LegStat
   return legs.filter(({ state, needsScrub }) => state === 'in-sync' && needsScrub === true);
 }
 
-/**
- * The health of a device in one word. `ONLINE` is a working device that is not a mirror. `INCONSISTENT` is a mirror
- * with known or suspected corruption. `CLOSED` is an otherwise healthy mirror that clients cannot use, because a
- * restore or replication was interrupted.
- */
-export type Health =
-  | 'HEALTHY'
-  | 'CLOSED'
-  | 'ONLINE'
-  | 'RESYNCING'
-  | 'DEGRADED'
-  | 'INCONSISTENT'
-  | 'SUSPENDED'
-  | 'STARTING'
-  | 'FAILED';
-
-/**
- * Returns the first of these that applies: `FAILED`, `STARTING`, `SUSPENDED`, `ONLINE` (no legs),
- * `INCONSISTENT` (two or more healthy legs, and `mayBeCorrupt` or bad blocks), `RESYNCING`,
- * `CLOSED` or `HEALTHY` (two or more legs, all in sync and reachable), and otherwise `DEGRADED`.
- */
-export function classifyHealth(device: DeviceStatus): Health {
-  const { state, legs } = device;
-  if (state === 'failed') return 'FAILED';
-  if (state === 'starting') return 'STARTING';
-  if (state === 'suspended') return 'SUSPENDED';
-  if (legs.length === 0) return 'ONLINE';
-  const inSync = getHealthyLegs(device).length;
-  if (inSync > 1 && (mayBeCorrupt(device) || device.badBlocks.length > 0)) return 'INCONSISTENT';
-  if (state === 'resyncing') return 'RESYNCING';
-  if (inSync < 2 || inSync < legs.length) return 'DEGRADED';
-  return device.cause?.code === 'transfer-unfinished' ? 'CLOSED' : 'HEALTHY';
+/** Returns the health in one word. `ONLINE` is a device without conditions that is not a mirror. */
+export function classifyHealth({
+  conditions,
+  legs,
+}: DeviceStatus): Condition['health'] | 'HEALTHY' | 'ONLINE' {
+  return conditions[0]?.health ?? (legs.length === 0 ? 'ONLINE' : 'HEALTHY');
 }
 
-/**
- * Returns true if the device reports a problem in `cause`, or if its health is anything other than
- * `HEALTHY` or `ONLINE`.
- */
-export function needsAttention(device: DeviceStatus): boolean {
+export function needsAttention({ conditions }: DeviceStatus): boolean {
+  return conditions.length > 0;
+}
+
+/** Returns a phrase such as "data is DEGRADED: 1 of 2 legs in sync". */
+export function formatHeadline(device: DeviceStatus): string {
+  const { name, legs, forward } = device;
   const health = classifyHealth(device);
-  return device.cause !== null || (health !== 'HEALTHY' && health !== 'ONLINE');
+  const head = `${name} ${health === 'ATTENTION' ? 'needs' : 'is'} ${health}`;
+  const inSync = getHealthyLegs(device).length;
+  if (health === 'HEALTHY') return `${head}: all ${legs.length} legs are in sync`;
+  if (health === 'ONLINE')
+    return `${head}: it ${forward ? `forwards its clients to host ${forward.host}` : 'is not a mirror, so it has no redundancy'}`;
+  const showsCount = (health === 'DEGRADED' || health === 'RESYNCING') && inSync < legs.length;
+  return showsCount ? `${head}: ${inSync} of ${legs.length} legs in sync` : head;
 }
 
 /**

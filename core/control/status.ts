@@ -138,6 +138,68 @@ export interface ScrubStatus extends Omit<MirrorScrubStatus, 'reason'> {
   readonly cause: { readonly code: ScrubFailure } | null;
 }
 
+/** A problem and its remedy. */
+export interface Advice {
+  /** What has happened, without a final period. */
+  readonly message: string;
+  /** The words before ", run:", such as "To replace it". Null if `command` is. */
+  readonly action: string | null;
+  /** The command that ends the problem, if there is one. Words in capitals are placeholders. */
+  readonly command: string | null;
+  /** Set if the Cockpit page can offer a button. A command that needs judgment has none. */
+  readonly remedy?:
+    | 're-add'
+    | 'replace'
+    | 'add-leg'
+    | 'resume'
+    | 'resume-resync'
+    | 'repair'
+    | 'scrub'
+    | 'acknowledge';
+}
+
+/** The events that remain as conditions (daemon/state/incident-log.ts), and the loss of their record. */
+export const INCIDENT_KINDS = [
+  'leg-repaired',
+  'split-brain',
+  'checkpoints-dropped',
+  'snapshot-store-damaged',
+  'snapshot-chunk-unreadable',
+  'incidents-unreadable',
+] as const;
+type IncidentKind = (typeof INCIDENT_KINDS)[number];
+
+export interface DeviceHistory {
+  /** When the device was created or assembled on this host. */
+  readonly sinceMs: number;
+  readonly incidents: readonly {
+    readonly kind: IncidentKind;
+    readonly leg: string | null;
+    readonly message: string;
+  }[];
+}
+
+/** One reason why a device is not healthy (conditions.ts). */
+export interface Condition extends Advice {
+  /** If an event announces the condition, the code equals the kind of that event. */
+  readonly code:
+    | DeviceReason['code']
+    | IncidentKind
+    | ('starting' | 'suspended' | 'awaiting-fence' | 'resyncing' | 'resync-paused' | 'single-leg')
+    | ('leg-down' | 'leg-slow' | 'last-copy-deleted' | 'no-space-for-checksums' | 'legs-grown')
+    | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
+    | ('snapshot-dropped' | 'snapshot-store-nearly-full' | 'snapshot-store-blocked');
+  /** The word in the headline if this is the worst condition. docs/glossary.md defines the words. */
+  readonly health:
+    | ('FAILED' | 'SUSPENDED' | 'DEGRADED' | 'STARTING')
+    | ('RESYNCING' | 'INCONSISTENT' | 'CLOSED' | 'ATTENTION');
+  /** `critical` means that the device has failed or lost its redundancy. `info` needs no action. */
+  readonly severity: 'critical' | 'warning' | 'info';
+  readonly leg: string | null;
+  /** For a backup or replication, its `TransferStatus.peer`. */
+  readonly peer?: string | null;
+}
+
 export interface DeviceStatus {
   readonly name: string;
   readonly sizeBytes: number | null;
@@ -151,6 +213,8 @@ export interface DeviceStatus {
   /** The leg that a linear device exports. `legs` lists only the legs of a mirror. */
   readonly leg?: string;
   readonly state: DeviceState;
+  /** Everything that is wrong with the device, worst first. */
+  readonly conditions: readonly Condition[];
   /** Whether this host serves the mirror or forwards its clients. Absent for other devices. */
   readonly role?: 'serve' | 'forward';
   /** The host to which a forwarding device sends its clients' requests. Absent for other devices. */

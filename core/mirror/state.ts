@@ -496,6 +496,7 @@ interface LegErrorOps {
   handleLostWrites(errno: number): void;
   markUnflushedOutOfSync(leg: Leg): void;
   handleReadError(leg: Leg, sector: number, sectors: number, errno: number): void;
+  reportRepair(leg: Leg): void;
   handleUnreachableLegs(sector: number, sectors: number): void;
   recoverBadBlocks(source: Leg, sector: number, sectors: number): void;
   retrySkippedBlocks(sector: number, sectors: number): void;

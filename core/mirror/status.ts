@@ -37,11 +37,6 @@ export interface MirrorStatus {
   readonly legs: readonly MirrorLegStatus[];
 }
 
-/**
- * The number of repaired blocks at which the status warns about a leg. A healthy disk corrupts a
- * block only occasionally, whereas a failing disk corrupts many.
- */
-const REPAIRED_BLOCKS_WARNING = 10;
 /** The number of corrupt ranges that the reason `unrecoverable-corruption` lists. */
 const MAX_LISTED_RANGES = 8;
 
@@ -99,7 +94,6 @@ function corruptionReason({ badBlocks: { ranges }, legs }: MirrorDevice): Mirror
 }
 
 function checksumReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
-  if (leg.healedBlocks >= REPAIRED_BLOCKS_WARNING) return { code: 'recurring-corruption' };
   const hasChecksumArea = mirror.checksums?.hasChecksumArea(leg) ?? true;
   return hasChecksumArea ? null : { code: 'no-space-for-checksums' };
 }

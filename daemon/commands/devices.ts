@@ -1,4 +1,5 @@
 // The short commands that change a whole device.
+import { MAY_ACKNOWLEDGE_DROPS } from '../../core/control/commands.ts';
 import type { SuspendReport } from '../../core/control/status.ts';
 import type { Device } from '../devices/device.ts';
 import { resizeDevice } from '../resize/resize.ts';
@@ -25,6 +26,15 @@ export const DEVICE_HANDLERS = {
       closedConnections: await manager.server.forceReconnect(name),
     };
     return { name, ...sizes, ...notified, ...closed };
+  },
+  acknowledge: async ({ name }, { manager }) => {
+    const conditions = (await manager.status(name)).flatMap((status) => status.conditions);
+    if (conditions.some(({ code }) => code === 'snapshot-dropped'))
+      await manager.withDevice(name, MAY_ACKNOWLEDGE_DROPS, ({ runner }) =>
+        runner.call('snapshot-acknowledge', null),
+      );
+    await manager.incidents.acknowledge(name);
+    return { name, acknowledged: conditions.filter(({ remedy }) => remedy === 'acknowledge') };
   },
   move: (args, { handover }) => {
     for (const uri of args.legs ?? []) checkNbdUri(uri);

@@ -69,7 +69,7 @@ export async function remove(
     manager.publish(name, { kind: 'device-removed', leg: null });
     return removed;
   });
-  await manager.transfers.remove(name);
+  await Promise.all([manager.transfers.remove(name), manager.incidents.remove(name)]);
   const warnings = [...legWarnings, ...clientWarnings];
   return {
     name,

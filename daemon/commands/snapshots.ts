@@ -20,10 +20,6 @@ export const SNAPSHOT_HANDLERS = {
     const listed = (await device.getStoreStatus())?.checkpoints.find(({ id }) => id === changed.id);
     return { name, snapshot: describeCheckpoint(manager, name, { ...listed, ...changed }) };
   },
-  'snapshot-acknowledge': async ({ name }, { device }) => ({
-    name,
-    acknowledged: await device.runner.call('snapshot-acknowledge', null),
-  }),
   'snapshot-ls': ({ name }, { manager }) => {
     checkNotForwarded(
       manager.devices.findRunning(name ?? ''),

@@ -283,6 +283,7 @@ export class Device {
       badBlocks: runtimeStatus.badBlocks,
       snapshots: runtimeStatus.snapshots,
       transfers: [],
+      conditions: [],
       regionMap,
       legs: legs.map((leg) => this.completeLegStatus(leg)),
       ...(grownLegs.length > 0 && { grownLegs }),

@@ -131,6 +131,7 @@ export function getRecordedStatus(
     badBlocks: [],
     snapshots: null,
     transfers: [],
+    conditions: [],
     regionMap: null,
     legs: record?.mirror?.legs.map((leg, i) => toLegStatus(leg, i, missingLegs)) ?? [],
   };

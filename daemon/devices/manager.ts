@@ -19,6 +19,8 @@ import type {
 import type { Log } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
+import { listConditions } from '../../core/control/conditions.ts';
+import { IncidentLog } from '../state/incident-log.ts';
 import { TransferLog } from '../state/transfer-log.ts';
 import type { NbdServer } from '../net/server.ts';
 import { EventLog } from '../monitoring/event-log.ts';
@@ -79,6 +81,7 @@ export class DeviceManager {
   readonly starting = new StartingDevices((name) => this.notifier.notify(name));
   readonly closing: ClosingDevices;
   readonly transfers: TransferLog;
+  readonly incidents: IncidentLog;
   readonly server: NbdServer;
   readonly log: Log;
   readonly options: ManagerOptions;
@@ -94,6 +97,7 @@ export class DeviceManager {
     this.log = options.log;
     this.closing = new ClosingDevices(options.log);
     this.events = new EventLog(options.store?.eventsPath ?? null);
+    this.incidents = new IncidentLog(options.store?.incidentsDir ?? null);
     this.context = {
       ...options,
       daemon: {
@@ -223,7 +227,7 @@ export class DeviceManager {
     // A device whose start was in progress can appear while the others stop.
     for (let left = this.devices.listRunning(); left.length > 0; left = this.devices.listRunning())
       await Promise.all(left.map((device) => queue.run(() => stop(device))));
-    await withChangeTimeout(this.events.flush());
+    await withChangeTimeout(this.incidents.flush().then(() => this.events.flush()));
     return this.unflushed;
   }
 
@@ -269,16 +273,26 @@ export class DeviceManager {
       name === undefined ? this.starting.list() : [this.starting.get(name) ?? []].flat();
     const unlisted = starting
       .filter((one) => !this.devices.has(one.name))
-      .map((one) => one.status());
+      .map((one) => this.addConditions(one.status()));
     if (name !== undefined && unlisted.length > 0) return unlisted;
     const listed = await this.devices.query(name, async (entry) => {
       const status = await entry.status(this.options.getUri(entry.name), cells);
       const state = this.starting.get(entry.name) === undefined ? status.state : 'starting';
       const expectedClients = this.server.clients.listExpected(entry.name).length;
       const transfers = this.transfers.getStatus(status);
-      return { ...status, state, transfers, ...(expectedClients > 0 && { expectedClients }) };
+      return this.addConditions({
+        ...status,
+        state,
+        transfers,
+        ...(expectedClients > 0 && { expectedClients }),
+      });
     });
     return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
+  }
+
+  private addConditions(status: DeviceStatus): DeviceStatus {
+    const history = this.incidents.getHistory(status.name);
+    return { ...status, conditions: listConditions(status, history, Date.now()) };
   }
 
   /**
@@ -446,6 +460,9 @@ export class DeviceManager {
     const fields = { device, event: kind, eventNr, ...(leg !== null && { leg }) };
     this.log[EVENT_TYPES[kind].level](fields, message);
     this.events.add({ device, eventNr, kind, leg, message, details });
+    this.incidents.record(device, event, message).catch((error: unknown) => {
+      this.log.warn({ device }, toErrorInfo(error).message);
+    });
     this.notifier.notify(device);
   }
 }

@@ -278,6 +278,7 @@ function describeMirror(context: LegContext): RunningMirror {
   return {
     name,
     legs,
+    onSplitBrain: (leg) => context.publish({ kind: 'split-brain', leg }),
     async openReference() {
       const [leg] = await listInSyncLegs();
       if (leg === undefined) throw new Error(`device ${name} currently has no in-sync leg`);

@@ -138,6 +138,7 @@ export function renderMetricsPage(
   info.add(formatLabels({ version: VERSION }), 1);
   for (const device of devices) {
     addStatus(page, device);
+    addConditions(page, device);
     addBitmap(page, device);
     addSnapshots(page, device);
     addTransfers(page, device);
@@ -149,6 +150,16 @@ export function renderMetricsPage(
     for (const { leg, io: legIo } of legs) legMetrics.add({ device: name, leg }, legIo);
   }
   return page.toString();
+}
+
+function addConditions(page: Page, { name, conditions }: DeviceStatus): void {
+  const metric = page.metric(
+    'dmiod_condition',
+    'gauge',
+    'Always 1; one series for each condition that dmio status reports.',
+  );
+  for (const { code, severity, leg, peer } of conditions)
+    metric.add(formatLabels({ device: name, code, severity, subject: leg ?? peer ?? '' }), 1);
 }
 
 function addBitmap(page: Page, { name, bitmap }: DeviceStatus): void {

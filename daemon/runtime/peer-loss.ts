@@ -13,7 +13,8 @@ import { createHash, randomUUID } from 'node:crypto';
 
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
-import { formatPeerLossMessage, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import { formatPeerLossMessage } from '../../core/control/device-text.ts';
+import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import type { Leg } from '../../core/mirror/legs/leg.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 

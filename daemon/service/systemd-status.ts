@@ -1,10 +1,9 @@
 /** Keeps the health of all devices in the status line that `systemctl status dmiod` shows. */
 import type { Log } from '../../core/base/ports.ts';
 import {
-  classifyHealth,
   describeHealthyDevices,
   needsAttention,
-  getHealthyLegs,
+  formatHeadline,
 } from '../../core/control/redundancy.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import type { DeviceManager } from '../devices/manager.ts';
@@ -85,16 +84,8 @@ export function describeHealth(devices: readonly DeviceStatus[]): string {
   if (devices.length === 0) return 'No devices';
   const unhealthy = devices.filter(needsAttention);
   if (unhealthy.length === 0) return `HEALTHY: ${describeHealthyDevices(devices)}`;
-  const parts = unhealthy.slice(0, MAX_NAMED_DEVICES).map(describeDevice);
+  const parts = unhealthy.slice(0, MAX_NAMED_DEVICES).map(formatHeadline);
   if (unhealthy.length > MAX_NAMED_DEVICES)
     parts.push(`and ${unhealthy.length - MAX_NAMED_DEVICES} more`);
   return `${parts.join('; ')}. For details, run: dmio status`;
-}
-
-function describeDevice(device: DeviceStatus): string {
-  const health = classifyHealth(device);
-  const summary = `${device.name} is ${health}`;
-  if (health === 'HEALTHY' || health === 'ONLINE') return `${device.name} has a warning`;
-  if (health !== 'DEGRADED' && health !== 'RESYNCING') return summary;
-  return `${summary} (${getHealthyLegs(device).length} of ${device.legs.length} legs in sync)`;
 }

@@ -10,6 +10,7 @@
  *     STATE/clients.json          the NBD clients that can write
  *     STATE/spare/NAME.json       space reserved for the next device record (atomic-file.ts)
  *     STATE/transfers/NAME.json   the last backups and replications (transfer-log.ts)
+ *     STATE/incidents/NAME.json   events that still need attention (incident-log.ts)
  *     STATE/events                recent events (daemon/monitoring/event-log.ts)
  */
 import { closeSync, openSync, readdirSync, readFileSync, unlinkSync } from 'node:fs';
@@ -59,6 +60,7 @@ export class StateStore {
   readonly clients: ClientFile;
   readonly eventsPath: string;
   readonly transfersDir: string;
+  readonly incidentsDir: string;
   private readonly dir: string;
   private readonly lockFd: number;
   /**
@@ -77,6 +79,7 @@ export class StateStore {
     this.clients = new ClientFile(join(dirname(dir), 'clients.json'));
     this.eventsPath = join(dirname(dir), 'events');
     this.transfersDir = join(dirname(dir), 'transfers');
+    this.incidentsDir = join(dirname(dir), 'incidents');
     this.lockFd = lockFd;
   }
 

@@ -7,8 +7,6 @@
  * last backup then stands in, so that the backups cannot stop unnoticed at that point either.
  */
 
-import { rm } from 'node:fs/promises';
-import { dirname, join } from 'node:path';
 import * as z from 'zod';
 import { ControlError, escapeControlChars } from '../../core/control/error.ts';
 import type { CommandArgs } from '../../core/control/commands.ts';
@@ -21,11 +19,8 @@ import {
   type TransferEventData,
   type TransferStatus,
 } from '../../core/control/transfers.ts';
-import { makeDirectory } from '../os/filesystem.ts';
-import { readStateJson } from '../os/state-reader.ts';
 import { describeError } from '../os/system-error.ts';
-import { writeFileAtomic } from './atomic-file.ts';
-import { SerialQueue } from '../os/timing.ts';
+import { DeviceFiles } from './device-files.ts';
 
 /** Beyond this many transfers of one device, the one that ran least recently is forgotten. */
 const MAX_ENTRIES = 64;
@@ -44,16 +39,12 @@ const entriesSchema = z.array(
 type Entry = Readonly<z.infer<typeof entriesSchema>[number]>;
 
 /** The recurring transfers of all devices. */
-export class TransferLog {
-  private readonly dir: string | null;
+export class TransferLog extends DeviceFiles<readonly Entry[]> {
   private readonly onFailure: (device: string, event: TransferEventData) => void;
-  /** Caches the files. Null stands for a device without a file. */
-  private readonly entries = new Map<string, readonly Entry[] | null>();
-  private readonly writes = new SerialQueue();
 
   /** @param dir null for a daemon without a state directory */
   constructor(dir: string | null, onFailure: TransferLog['onFailure']) {
-    this.dir = dir;
+    super(dir, 'transfer log', entriesSchema);
     this.onFailure = onFailure;
   }
 
@@ -109,38 +100,6 @@ export class TransferLog {
       ...(outcome.code === 'failed' && { error: escapeControlChars(outcome.error) }),
     };
     return this.save(name, [...others, entry].slice(-MAX_ENTRIES));
-  }
-
-  async remove(name: string): Promise<void> {
-    this.entries.set(name, null);
-    // A file that stays behind at worst makes a later device of this name report an overdue transfer.
-    await this.write(name, (path) => rm(path, { force: true })).catch(() => undefined);
-  }
-
-  private load(name: string): readonly Entry[] | null {
-    if (this.dir !== null && !this.entries.has(name)) {
-      const remedy = 'Restore the file, or delete it to forget the earlier transfers';
-      const file = { path: join(this.dir, `${name}.json`), kind: 'transfer log', remedy };
-      this.entries.set(name, readStateJson(file, entriesSchema));
-    }
-    return this.entries.get(name) ?? null;
-  }
-
-  private async save(name: string, entries: readonly Entry[]): Promise<void> {
-    this.entries.set(name, entries);
-    await this.write(name, (path) => {
-      makeDirectory(dirname(path), 0o700);
-      return writeFileAtomic(path, Buffer.from(`${JSON.stringify(entries)}\n`));
-    }).catch((error: unknown) => {
-      const reason = describeError(error);
-      throw new ControlError('io', `cannot record the transfer in ${this.dir}: ${reason}`);
-    });
-  }
-
-  private write(name: string, change: (path: string) => Promise<void>): Promise<void> {
-    const { dir } = this;
-    if (dir === null) return Promise.resolve();
-    return this.writes.run(() => change(join(dir, `${name}.json`)));
   }
 }
 

@@ -152,7 +152,7 @@ const COMMANDS: Record<
       await expectIo('data@mon', 'read -P 0 0 4096');
     },
   },
-  'snapshot-acknowledge': 'see snapshots.test.ts',
+  acknowledge: 'see snapshots.test.ts',
   'snapshot-abandon': 'see snapshots.test.ts',
   'transfer-report': 'changes no running device',
   'incoming-open': 'see replicate.test.ts',

@@ -65,7 +65,7 @@ it('reports existing problems at startup, and reports recovery across a daemon r
   await ok('leg fail data b.img');
   const alerts = watchAlerts();
   expect(await readAlertsUntil(alerts, 'degraded')).toMatch(
-    /^data is DEGRADED: a\.img is the only in-sync leg\. To re-add b\.img, /,
+    /^data is DEGRADED: 1 of 2 legs in sync\. Leg b\.img was failed manually\. To re-add it, /,
   );
   // The daemon restarts and the leg recovers before the monitor polls again.
   await restart();
@@ -93,9 +93,9 @@ it('formats one mail for a leg failure, with the advice included once', async ()
   await ok('leg fail data b.img');
   const batch = (await next).value;
   expect(batch.map(({ kind }) => kind)).toEqual(['leg-failed', 'degraded']);
-  const [subject = '', , text = ''] = formatMail(batch, 'root', 'dmiod: ').split('\n').slice(1);
+  const [subject = '', ...body] = formatMail(batch, 'root', 'dmiod: ').split('\n').slice(1);
   expect(subject).toMatch(/^Subject: dmiod: data: leg .*b\.img was failed manually$/);
-  expect(text.match(/data is DEGRADED/g)).toHaveLength(1);
+  expect(body.join('\n').match(/data is DEGRADED/g)).toHaveLength(1);
 });
 
 it('reports that the daemon has stopped, and that it is running again', async () => {

@@ -3,8 +3,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { formatHealth } from '../../cli/format/health.ts';
-import { classifyHealth } from '../../core/control/redundancy.ts';
-import type { DeviceStatus } from '../../core/control/status.ts';
+import type { Condition, DeviceStatus } from '../../core/control/status.ts';
 import type { Context, Plan } from './action.ts';
 import { DEVICE_ACTIONS, FAST_RATES, planSet } from './actions/devices.ts';
 import { setTimeouts } from './actions/faults.ts';
@@ -18,16 +17,20 @@ import type { World } from './world.ts';
 /** Runs a plan as a step without clients. */
 export type Perform = (action: string, plan: Plan) => Promise<void>;
 
-/** Returns what an operator does after reading the first line of `dmio status`, or null to wait. */
+/** `reopen` deals with an interrupted transfer, and the random actions deal with warnings. */
+const needsRecovery = ({ health }: Condition): boolean =>
+  health !== 'CLOSED' && health !== 'ATTENTION';
+
+/** Returns what an operator does after reading `dmio status`, or null to wait. */
 async function followAdvice(
   context: Context,
   status: DeviceStatus,
 ): Promise<[string, Plan] | null> {
   const { device } = context;
   const { name, host } = device;
-  const isClosed = status.cause?.code === 'transfer-unfinished';
-  const advice = formatHealth(isClosed ? { ...status, cause: null, reason: null } : status);
-  const [, command = ''] = /run: dmio (.*?)(\. |\.?$)/.exec(advice.replaceAll("'", '')) ?? [];
+  // A resync may need a leg or a scrub before it can finish, so waiting comes last.
+  const next = status.conditions.find((found) => needsRecovery(found) && found.severity !== 'info');
+  const command = next?.command?.replace('dmio ', '').replaceAll("'", '') ?? '';
   const leg = device.legs.find((other) => command.split(' ').includes(other.name));
   const send = (run: () => Promise<unknown>): [string, Plan] => [
     command.replace(` ${name}`, ''),
@@ -72,8 +75,7 @@ async function waitUntilHealthy(context: Context, perform: Perform): Promise<voi
       const { status } = device;
       check(status !== null, `${device.name} has disappeared`);
       const isReplacing = status.legs.some(({ replaces }) => replaces !== null);
-      // `reopen` deals with an interrupted transfer.
-      if (['HEALTHY', 'CLOSED'].includes(classifyHealth(status)) && !isReplacing) return;
+      if (!status.conditions.some(needsRecovery) && !isReplacing) return;
       const remedy = await followAdvice(context, status);
       if (remedy !== null) await perform(...remedy);
       await sleep(pauseMs);

@@ -181,6 +181,7 @@ export class LegErrorHandler {
       return;
     }
     if (errno === ERRNO.EILSEQ) mirror.regionStates.onCorruption(leg, first, last);
+    if (isNew && !isLeftToScrub) leg.health.setDamagedRegion(first);
     const { maxReadErrors = MAX_READ_ERRORS_PER_HOUR } = mirror.settings;
     const exceedsLimit =
       isNew &&
@@ -189,6 +190,15 @@ export class LegErrorHandler {
     if (exceedsLimit && this.hasOtherCompleteLeg(leg))
       mirror.ejectLeg(leg, { code: 'too-many-read-errors' });
     else this.scheduleRewrite(leg, first, last);
+  }
+
+  /** Emits `leg-repaired` for the rewritten `damagedRegion`, unless no leg had a good copy. */
+  reportRepair(leg: Leg): void {
+    const { mirror } = this;
+    const sector = leg.health.damagedRegion * mirror.regionSectors;
+    leg.health.setDamagedRegion(-1);
+    if (!mirror.badBlocks.overlaps(sector, mirror.regionSectors))
+      mirror.emit({ kind: 'leg-repaired', leg: leg.name });
   }
 
   private scheduleRewrite(leg: Leg, first: number, last: number): void {

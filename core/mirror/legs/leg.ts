@@ -469,6 +469,8 @@ class LegHealth {
   private readonly counts = { read: 0, write: 0, flush: 0, resync: 0, timeout: 0 };
   readonly errors: Readonly<Record<LegErrorKind, number>> = this.counts;
   lastErrno = 0;
+  /** The region of the latest read error that the resync has yet to repair, or -1. */
+  damagedRegion = -1;
   /** True if the leg has lost its connection or timed out, and has not responded since. */
   isUnreachable = false;
   /**
@@ -522,6 +524,10 @@ class LegHealth {
     this.reason = reason;
   }
 
+  setDamagedRegion(region: number): void {
+    this.damagedRegion = region;
+  }
+
   setUnreachable(isUnreachable: boolean): void {
     this.isUnreachable = isUnreachable;
   }
@@ -543,6 +549,7 @@ class LegHealth {
   /** Forgets what was concluded about the leg's previous device. */
   reset(): void {
     this.recentReadErrors = 0;
+    this.damagedRegion = -1;
     this.isTruncated = this.isUnreachable = false;
     this.reason = null;
   }

@@ -708,6 +708,7 @@ export class RegionCopy
       if (!leg.isActive) continue;
       regionStates.onCopied(leg, this.region);
       this.mirror.checksums?.onRegionRepaired(leg, this.region);
+      if (leg.health.damagedRegion === this.region) this.mirror.legErrors.reportRepair(leg);
     }
     if (this.isInconsistent) regionStates.onLegsEqual(this.region);
     for (const leg of this.unwritableLegs)

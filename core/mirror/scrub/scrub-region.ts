@@ -75,6 +75,8 @@ interface RegionScrubberOwner {
   /** True if the mirror is stopping, so that regions in progress should end as soon as possible. */
   readonly isShuttingDown: boolean;
   onMismatch(mismatch: ScrubMismatch, findings: ScrubFindings): void;
+  /** Reports that the leg's unreadable sectors, or else its corrupt sectors, have been rewritten. */
+  onRepaired(leg: Leg, wasUnreadable: boolean): void;
   onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void;
 }
 
@@ -132,6 +134,8 @@ export class RegionScrubber
   private isPinned = false;
   /** False if the region could not be marked as dirty, which rules out a repair. */
   private canWrite = true;
+  /** The repair writes that have been issued for the current chunk. */
+  private readonly repairs: RepairExtent[] = [];
   private mismatches: ScrubMismatch[] = [];
   /**
    * The repair writes that remain for the current chunk, keyed by the `legIndex` of their source.
@@ -494,6 +498,8 @@ export class RegionScrubber
     const [plan] = this.repairsBySource;
     if (plan === undefined) {
       for (const mismatch of this.mismatches) this.scrub.onMismatch(mismatch, this.findings);
+      if (this.failedWrites === 0) this.reportRepairs();
+      this.repairs.length = 0;
       this.updateBadBlocks();
       this.mismatches = [];
       this.finishChunk();
@@ -505,8 +511,19 @@ export class RegionScrubber
     for (const { leg, sector, sectors } of extents) {
       if (leg.isActive) this.repairWriter.add(leg, sector - this.comparison.sector, sectors);
     }
+    this.repairs.push(...extents);
     this.mirror.regionStates.onScrubRepair(this.region);
     if (!this.repairWriter.start()) this.onRepairDone();
+  }
+
+  private reportRepairs(): void {
+    const { legs, errors } = this.comparison;
+    for (const { leg, sectors } of this.repairs) {
+      const errno = errors[legs.indexOf(leg)];
+      if (!leg.isActive || errno === ERRNO.ENOTCONN) continue;
+      if (errno !== ERRNO.OK) this.findings.rewrittenSectors += sectors;
+      this.scrub.onRepaired(leg, errno !== ERRNO.OK);
+    }
   }
 
   /** Lists the blocks of the chunk that have no correct copy, and removes those that are intact. */

@@ -43,6 +43,9 @@ export class ScrubFindings {
   mismatchedSectors = 0;
   repairedSectors = 0;
   unreadableSectors = 0;
+  rewrittenSectors = 0;
+  /** The slots of the legs for which this scrub has emitted `leg-repaired`. */
+  readonly repairedLegs = new Set<number>();
   readonly mismatches: ScrubMismatch[] = [];
   readonly unreadable: UnreadableRange[] = [];
   /** The number of mismatched ranges, including those that did not fit into `mismatches`. */

@@ -308,6 +308,17 @@ export class Scrub {
     });
   }
 
+  /**
+   * Emits `leg-repaired` once per leg and scrub. A repair of mismatches that an earlier scrub has
+   * reported emits nothing, because that repair is the operator's response to the report.
+   */
+  onRepaired(leg: Leg, wasUnreadable: boolean): void {
+    const { repairedLegs } = this.findings;
+    if (repairedLegs.has(leg.slot) || (!wasUnreadable && this.priorMismatchSectors > 0)) return;
+    repairedLegs.add(leg.slot);
+    this.mirror.emit({ kind: 'leg-repaired', leg: leg.name });
+  }
+
   onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void {
     this.inFlight -= 1;
     if (outcome === 'unreadable') this.recordSkippedRegion(scrubber.region);
@@ -351,6 +362,7 @@ export class Scrub {
       mismatchedSectors: findings.mismatchedSectors,
       repairedSectors: findings.repairedSectors,
       unreadableSectors: findings.unreadableSectors,
+      ...(findings.rewrittenSectors > 0 && { rewrittenSectors: findings.rewrittenSectors }),
       mismatchedRanges: findings.ranges,
       mismatches: [...findings.mismatches],
       unreadable: [...findings.unreadable],

@@ -39,6 +39,7 @@ const OVERWRITE_HINT = 'adding it would overwrite its contents. To add it anyway
 export interface RunningMirror {
   readonly name: string;
   readonly legs: OpenLegs;
+  onSplitBrain(leg: string): void;
   /** Returns a view of an in-sync leg. Rejects if no leg is in sync. */
   openReference(): Promise<BlockDevice>;
   /** Returns an in-sync file or disk, if there is one. */
@@ -113,7 +114,12 @@ export async function decideReturningLeg(
     },
   });
   const verdict = await leg.decide({ kind: 're-add', by, hasSuperblocks: history !== null });
-  if ('reason' in verdict) throw toError(mirror.name, leg, verdict.reason);
+  if ('reason' in verdict) {
+    const isSameLeg =
+      onDisk?.kind === 'superblock' && onDisk.superblock.legUuid === history?.legUuid;
+    if (isSameLeg && verdict.reason === 'foreign-superblock') mirror.onSplitBrain(former.leg);
+    throw toError(mirror.name, leg, verdict.reason);
+  }
   const hasLostData = onDisk !== null && device instanceof RemoteLeg && !device.isContentUnchanged;
   return { ...verdict, metadata: hasLostData ? { kind: 'none' } : onDisk, foreignMetadata };
 }

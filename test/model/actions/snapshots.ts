@@ -175,18 +175,19 @@ export const SNAPSHOT_ACTIONS = {
       };
     },
   },
-  'snapshot acknowledge': {
-    commands: ['snapshot-acknowledge'],
+  acknowledge: {
+    commands: ['acknowledge'],
     weight: 3,
     needs: 'mirror',
     plan: ({ device }) => {
       const dropped = device.checkpoints.filter(({ dropCause }) => dropCause !== null);
-      if (dropped.length === 0) return null;
+      if (device.status?.conditions.some(({ remedy }) => remedy === 'acknowledge') !== true)
+        return null;
       return {
         effects: Object.fromEntries(dropped.map(({ name }) => [`dropped ${name}`, ABSENT])),
         // Without a crash, the event still explains a drop that is acknowledged at once.
         isAlone: true,
-        run: () => device.host.call('snapshot-acknowledge', { name: device.name }),
+        run: () => device.host.call('acknowledge', { name: device.name }),
       };
     },
   },

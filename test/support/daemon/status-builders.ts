@@ -9,6 +9,7 @@ import {
   type LegStatus,
   type ScrubStatus,
 } from '../../../core/control/status.ts';
+import { listConditions } from '../../../core/control/conditions.ts';
 import { withDefaults } from '../../../core/control/options.ts';
 
 /**
@@ -41,7 +42,8 @@ export function makeLegStatus(index: number, overrides: Partial<LegStatus> = {})
  * `overrides` applied.
  */
 export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceStatus {
-  return {
+  const device: DeviceStatus = {
+    conditions: [],
     name: 'data',
     sizeBytes: 2 ** 30,
     target: 'mirror',
@@ -73,6 +75,7 @@ export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceS
     cause: null,
     ...overrides,
   };
+  return { ...device, conditions: listConditions(device, { sinceMs: 0, incidents: [] }, 0) };
 }
 
 /**

@@ -23,7 +23,7 @@ import {
 
 /** Returns the lines that `dmio status` prints for `devices`, without colors. */
 const statusText = (devices: readonly DeviceStatus[], isVerbose: boolean): string[] =>
-  formatStatus(devices, isVerbose).map(plainText);
+  formatStatus(devices.map(makeDeviceStatus), isVerbose, 80).map(plainText);
 
 const HEALTHY = makeDeviceStatus({
   uri: 'nbd+unix:///data?socket=/run/dmiod/nbd.sock',
@@ -37,14 +37,14 @@ describe('the human-readable status', () => {
     expect(statusText([HEALTHY], false)).toEqual([
       'data is HEALTHY: all 2 legs are in sync.',
       '',
-      'data  mirror [UU]  1 GiB  in-sync',
+      '  mirror  1 GiB',
       '  leg 0   in-sync  /srv/a.img',
       '  leg 1   in-sync  /srv/b.img',
+      '  scrub   never',
       '  export  nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection',
     ]);
-    expect(statusText([HEALTHY], true).slice(-2)).toEqual([
+    expect(statusText([HEALTHY], true).slice(-1)).toEqual([
       '  regions  2048 x 512 KiB: 1 dirty, 0 out of sync',
-      '  event    3',
     ]);
   });
 
@@ -65,13 +65,13 @@ describe('the human-readable status', () => {
       makeLegStatus(1),
     ];
     const replaced = statusText([{ ...HEALTHY, state: 'resyncing', legs }], false).join('\n');
-    expect(replaced).toMatch(/\/srv\/a\.img .*will be removed when \/srv\/c\.img is in sync$/m);
+    expect(replaced).toMatch(/\/srv\/c\.img +replaces \/srv\/a\.img$/m);
     expect(replaced).not.toContain('retrying');
     // Legs are listed by number, regardless of their order in the status object.
-    expect(replaced).toMatch(/\[FUr\][^]* leg 0 [^]* leg 1 [^]* leg 2 /);
+    expect(replaced).toMatch(/ leg 0 [^]* leg 1 [^]* leg 2 /);
   });
 
-  it('describes a resyncing mirror and a mirror with a failed leg', () => {
+  it('describes a resyncing mirror', () => {
     const resyncing: DeviceStatus = {
       ...HEALTHY,
       state: 'resyncing',
@@ -87,41 +87,50 @@ describe('the human-readable status', () => {
       regionMap: '_..xx',
       legs: [makeLegStatus(0), makeLegStatus(1, { state: 'resyncing', outOfSyncBytes: 2 ** 29 })],
     };
-    const errors = { ...NO_LEG_ERRORS, read: 2, write: 1 };
-    const degraded: DeviceStatus = {
-      ...HEALTHY,
-      name: 'other',
-      state: 'degraded',
-      uri: null,
-      regions: null,
-      legs: [
-        makeLegStatus(0),
-        makeLegStatus(1, {
-          state: 'failed',
-          errors,
-          outOfSyncBytes: null,
-          reason: 'write error: ENOSPC',
-        }),
-      ],
-    };
-    expect(statusText([resyncing, degraded], true)).toEqual([
-      'data is RESYNCING: /srv/a.img is the only in-sync leg. /srv/b.img is being resynced. To wait for the resync to finish, run: dmio wait data --in-sync',
-      'other is DEGRADED: /srv/a.img is the only in-sync leg. To re-add /srv/b.img, run: dmio leg re-add other /srv/b.img. To replace it, run: dmio leg replace other /srv/b.img NEW',
+    expect(statusText([resyncing], true)).toEqual([
+      'data is RESYNCING: 1 of 2 legs in sync.',
+      '  dmiod is resyncing /srv/b.img.',
+      '  To wait for the resync to finish, run:',
+      '    dmio wait data --in-sync',
       '',
-      'data  mirror [Ur]  1 GiB  resyncing',
+      '  mirror   1 GiB',
       '  leg 0    in-sync    /srv/a.img',
       '  leg 1    resyncing  /srv/b.img  512 MiB out of sync',
-      '  resync   [==========>.........]  50.0 %  512 MiB of 1 GiB  128 MiB/s  about 4 s left',
+      '  resync   [==========>.........]  50.0 %  512 MiB of 1 GiB  128 MiB/s',
+      '           about 4 s left',
+      '  scrub    never',
       '  export   nbd+unix:///data?socket=/run/dmiod/nbd.sock',
       '  regions  10 x 512 KiB: 0 dirty, 4 out of sync',
       '  map      _..xx',
-      '           . clean, _ never written, x out of sync on at least one leg; each character is 2 regions',
-      '  event    3',
+      '           . clean, _ never written, x out of sync on at least one leg; each',
+      '           character is 2 regions',
+    ]);
+  });
+
+  it('names the failed disk first, and wraps everything but paths and the command', () => {
+    const [a = '', b = ''] = ['A', 'B'].map(
+      (end) => `/dev/disk/by-id/ata-WDC_WD40EFRX-68N32N0_WD-WCC7K123456${end}`,
+    );
+    const failed = makeLegStatus(1, {
+      leg: b,
+      state: 'failed',
+      errors: { ...NO_LEG_ERRORS, write: 1 },
+      cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
+      reason: 'write error: EIO',
+      note: 'retrying the re-add in 8 s (2 attempts failed: EIO)',
+    });
+    const legs = [makeLegStatus(0, { leg: a }), failed];
+    expect(statusText([makeDeviceStatus({ state: 'degraded', legs })], false)).toEqual([
+      'data is DEGRADED: 1 of 2 legs in sync.',
+      `  Leg ${b} has failed (write`,
+      '  error: EIO).',
+      '  To replace it, run:',
+      `    dmio leg replace data ${b} NEW`,
       '',
-      'other  mirror [UF]  1 GiB  degraded',
-      '  leg 0  in-sync  /srv/a.img',
-      '  leg 1  failed   /srv/b.img  2 read errors, 1 write error; write error: ENOSPC',
-      '  event  3',
+      '  mirror  1 GiB',
+      `  leg 0   in-sync  ${a}`,
+      `  leg 1   failed   ${b}`,
+      '          1 write error',
     ]);
   });
 
@@ -134,18 +143,23 @@ describe('the human-readable status', () => {
       uri: null,
       regions: null,
       legs: [],
-      reason: 'the record is not valid JSON',
+      cause: {
+        code: 'start-failed',
+        error: { code: 'io', message: 'the record is not valid JSON' },
+      },
     };
     expect(statusText([failed], false)).toEqual([
-      'data is FAILED: the record is not valid JSON',
+      'data is FAILED.',
+      '  The record is not valid JSON.',
+      '  To retry, run:',
+      '    dmio resume data',
       '',
-      'data  unknown  unknown size  failed',
-      '  reason  the record is not valid JSON',
+      '  unknown  unknown size',
     ]);
     const reason = '/srv/b.img does not exist';
     const legs = [makeLegStatus(1, { state: 'missing', reason })];
     expect(statusText([{ ...failed, legs }], false).at(-1)).toBe(
-      '  leg 1   missing  /srv/b.img  /srv/b.img does not exist',
+      '  leg 1    missing  /srv/b.img  /srv/b.img does not exist',
     );
     expect(statusText([], false)).toEqual(['no devices']);
   });
@@ -180,6 +194,9 @@ describe('the formatting helpers', () => {
 });
 
 describe('status --check', () => {
+  const inState = (state: DeviceState): DeviceStatus =>
+    makeDeviceStatus({ state, ...(state === 'degraded' && { legs: [makeLegStatus(0)] }) });
+
   it.each<[DeviceState[], number]>([
     [[], 0],
     [['in-sync'], 0],
@@ -190,19 +207,21 @@ describe('status --check', () => {
     [['resyncing', 'degraded'], 10],
     [['degraded', 'failed', 'in-sync'], 12],
   ])('%j exits %d', (states, code) => {
-    expect(getCheckExitCode(states.map((state) => ({ ...HEALTHY, state })))).toBe(code);
+    expect(getCheckExitCode(states.map(inState))).toBe(code);
   });
 
   it('exits 13 if legs are known to differ and no device is in a worse state', () => {
-    const differing = { ...HEALTHY, scrub: SCRUB_WITH_MISMATCH };
+    const differing = makeDeviceStatus({ scrub: SCRUB_WITH_MISMATCH });
     expect(getCheckExitCode([HEALTHY, differing])).toBe(13);
-    expect(getCheckExitCode([{ ...HEALTHY, state: 'degraded' }, differing])).toBe(10);
+    expect(getCheckExitCode([inState('degraded'), differing])).toBe(10);
     expect(
-      getCheckExitCode([{ ...differing, scrub: { ...SCRUB_WITH_MISMATCH, mismatchedBytes: 0 } }]),
+      getCheckExitCode([
+        makeDeviceStatus({ scrub: { ...SCRUB_WITH_MISMATCH, mismatchedBytes: 0 } }),
+      ]),
     ).toBe(0);
     expect(formatCheck([HEALTHY, differing])).toEqual([
       'data: in-sync',
-      expect.stringMatching(/^data: in-sync; the legs differ in 1 MiB, and dmiod cannot tell/),
+      'data: in-sync, legs-differ',
     ]);
   });
 });
@@ -213,7 +232,7 @@ describe('the advice for legs that differ', () => {
       2,
       [0, 1],
       'none',
-      'and dmiod cannot tell which copy is correct. To overwrite the other legs from the one you trust (/srv/0 or /srv/1), run: dmio scrub data --repair --from LEG',
+      'and dmiod cannot tell which copy is correct. To overwrite the other legs from the one you trust, run: dmio scrub data --repair --from LEG',
     ],
     [3, [0, 1, 2], 'none', 'To repair the mirror by majority vote, run: dmio scrub data --repair'],
     [3, [0, 1, 2], 'majority', 'and dmiod cannot tell which copy is correct. To overwrite'],
@@ -230,8 +249,8 @@ describe('the advice for legs that differ', () => {
         makeLegStatus(index, { leg: `/srv/${index}` }),
       );
       const status = { ...HEALTHY, legs, scrub: { ...SCRUB_WITH_MISMATCH, voters, repair } };
-      const [sentence] = statusText([status], false);
-      expect(sentence).toMatch(/^data is INCONSISTENT: the legs differ in 1 MiB/);
+      const sentence = statusText([status], false).join(' ').replace(/ +/g, ' ');
+      expect(sentence).toMatch(/^data is INCONSISTENT\. The legs differ in 1 MiB/);
       expect(sentence).toContain(advice);
       expect(isRedundant(status)).toBe(false);
     },

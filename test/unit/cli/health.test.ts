@@ -1,4 +1,4 @@
-// Tests the first line of `dmio status`, which states the health of a device and suggests the next
+// Tests the one-line summary, which states the health of a device and suggests the next
 // command. Each table row has the expected line, the status, and whether the device counts as
 // redundant. A redundant device is serving I/O and can survive the loss of any one leg.
 import { formatHealthLines, formatHealth } from '../../../cli/format/health.ts';
@@ -23,7 +23,7 @@ const degraded = (second: Partial<LegStatus>): DeviceStatus =>
     state: 'degraded',
     legs: [makeLegStatus(0), makeLegStatus(1, { state: 'missing', ...second })],
   });
-const DEGRADED = 'data is DEGRADED: /srv/a.img is the only in-sync leg.';
+const DEGRADED = 'data is DEGRADED: 1 of 2 legs in sync. Leg /srv/b.img';
 const RE_ADD = 'dmio leg re-add data /srv/b.img';
 const REPLACE = 'To replace it, run: dmio leg replace data /srv/b.img NEW';
 const WAIT = 'To wait for the resync to finish, run: dmio wait data --in-sync';
@@ -38,36 +38,36 @@ const PAUSED = {
 it.each<[string, DeviceStatus, boolean]>([
   ['data is HEALTHY: all 2 legs are in sync.', makeDeviceStatus(), true],
   [
-    'data is HEALTHY: all 2 legs are in sync. Warning: recent writes failed because the storage under the legs is full',
+    'data needs ATTENTION. Recent writes failed because the storage under the legs is full',
     makeDeviceStatus(deviceReasonFields({ code: 'no-space' }, 'data')),
     true,
   ],
-  [`${DEGRADED} /srv/b.img has I/O errors. ${REPLACE}`, degraded(failed), false],
+  [`${DEGRADED} has failed. ${REPLACE}`, degraded(failed), false],
   [
-    `${DEGRADED} To re-add /srv/b.img, run: ${RE_ADD}. ${REPLACE}`,
+    `${DEGRADED} is missing. To re-add it, run: ${RE_ADD}`,
     degraded({ recovery: { code: 'needs-re-add' } }),
     false,
   ],
   [
-    `${DEGRADED} If /srv/b.img belongs to this mirror, run: ${RE_ADD}. ${REPLACE}`,
+    `${DEGRADED} is missing. If it belongs to this mirror, run: ${RE_ADD}`,
     degraded({ recovery: { code: 'needs-confirmation' } }),
     false,
   ],
   [
-    `${DEGRADED} dmiod will try to re-add /srv/b.img automatically. ${REPLACE}`,
+    `${DEGRADED} is missing. If it returns, dmiod re-adds it automatically. ${REPLACE}`,
     degraded({ recovery: { code: 'retrying', inSeconds: 8, attempts: 0, lastError: null } }),
     false,
   ],
   [
-    `${DEGRADED} /srv/b.img could not be re-added. ${REPLACE}`,
+    `${DEGRADED} is missing. It could not be re-added. ${REPLACE}`,
     degraded({
       recovery: { code: 'gave-up', attempts: 8, lastError: { code: 'io', message: '--force' } },
     }),
     false,
   ],
   [
-    `${DEGRADED} /srv/b.img contains other data. Check that the mirror has the data that you expect. ` +
-      'If that data is on the leg instead, run: dmio remove data && dmio assemble --force /srv/b.img. ' +
+    `${DEGRADED} contains other data. Check that the mirror has the data that you expect. ` +
+      'If that data is on the leg instead, remove the device and assemble it from that leg with --force. ' +
       `To overwrite the leg, run: ${RE_ADD} --force`,
     degraded({
       recovery: {
@@ -79,7 +79,7 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    `${DEGRADED} /srv/b.img is unreachable. Check its server and the network.`,
+    `${DEGRADED} is unreachable. Check its server and the network`,
     makeDeviceStatus({
       legs: [
         makeLegStatus(0),
@@ -89,12 +89,12 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    `${DEGRADED} To add a leg, run: dmio leg add data LEG`,
+    'data is DEGRADED. The mirror has no redundancy. To add a leg, run: dmio leg add data NEW',
     makeDeviceStatus({ state: 'degraded', legs: [makeLegStatus(0)] }),
     false,
   ],
   [
-    `data is DEGRADED: 2 of 3 legs are in sync. /srv/b.img has I/O errors. ${REPLACE}`,
+    `data is DEGRADED: 2 of 3 legs in sync. Leg /srv/b.img has failed. ${REPLACE}`,
     makeDeviceStatus({
       state: 'degraded',
       legs: [makeLegStatus(0), makeLegStatus(1, failed), makeLegStatus(2)],
@@ -102,7 +102,7 @@ it.each<[string, DeviceStatus, boolean]>([
     true,
   ],
   [
-    `data is RESYNCING: /srv/a.img is the only in-sync leg. /srv/c.img is being resynced. ${WAIT}`,
+    `data is RESYNCING: 1 of 3 legs in sync. dmiod is resyncing /srv/c.img. ${WAIT}`,
     makeDeviceStatus({
       state: 'resyncing',
       legs: [
@@ -114,7 +114,7 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    `data is RESYNCING: no leg is both fully in sync and reachable, so a leg failure could lose data. /srv/a.img is being resynced. ${WAIT}`,
+    `data is RESYNCING: 0 of 2 legs in sync. dmiod is resyncing /srv/a.img and /srv/b.img. ${WAIT}`,
     makeDeviceStatus({
       state: 'resyncing',
       legs: [makeLegStatus(0, { state: 'resyncing' }), makeLegStatus(1, { state: 'resyncing' })],
@@ -122,12 +122,12 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    'data is RESYNCING: regions that may differ between the legs are being resynced. The resync is paused. To resume it, run: dmio resync data',
+    'data is RESYNCING. The resync is paused. To resume it, run: dmio resync data',
     makeDeviceStatus({ state: 'resyncing', resync: PAUSED }),
     true,
   ],
   [
-    'data is FAILED: /srv/a.img does not exist. To retry, run: dmio resume data',
+    'data is FAILED. /srv/a.img does not exist. To retry, run: dmio resume data',
     makeDeviceStatus({
       state: 'failed',
       ...deviceReasonFields(
@@ -138,7 +138,7 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    'data is SUSPENDED: client requests are queued. To resume I/O, run: dmio resume data',
+    'data is SUSPENDED. Client requests are queued. To resume I/O, run: dmio resume data',
     makeDeviceStatus({ state: 'suspended' }),
     false,
   ],
@@ -170,7 +170,7 @@ describe('with several devices', () => {
   it('names and colors a degraded mirror even if it can still lose a leg', () => {
     const [start, end] = ['big is '.length, 'big is DEGRADED'.length];
     expect(formatHealthLines([makeDeviceStatus(), threeWay, linear])).toEqual([
-      { text: formatHealth(threeWay), start, end, color: 'yellow' },
+      { text: 'big is DEGRADED: 2 of 3 legs in sync.', start, end, color: 'yellow' },
     ]);
   });
 

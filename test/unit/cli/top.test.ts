@@ -182,7 +182,7 @@ it('handles the keys that select, sort, open the detail view and go back', () =>
 
 it('shows the status, history and per-operation counters in the detail view', () => {
   const lines = renderFrame(SAMPLE, { ...INITIAL_VIEW, selected: 'data', isDetailView: true }, 24);
-  expect(lines).toContain('  leg 1  in-sync  /srv/b.img');
+  expect(lines).toContain('  leg 1   in-sync  /srv/b.img');
   expect(lines).toContain('throughput, last 2 min 18 s, peak 50M/s');
   expect(lines.find((line) => line.startsWith('  clients  write'))).toMatch(/ 50 +50M +0 +103 us/);
   expect(lines.at(-1)).toContain('Esc back');

@@ -1,0 +1,402 @@
+/**
+ * Decides what is wrong with a device. The daemon puts the resulting list into each status report.
+ * `dmio status`, its `--check`, the alerts, the metrics, systemd's status line and the Cockpit page
+ * only present that list, so they cannot disagree. A device is healthy if the list is empty.
+ */
+import type { CorruptRanges } from '../base/reasons.ts';
+import { NEARLY_FULL } from '../base/snapshots.ts';
+import { formatBytes } from '../base/units.ts';
+import {
+  advise,
+  adviseOnDevice,
+  adviseOnPeerLoss,
+  describeCorruptRanges,
+  NATIVE_LOG_HINT,
+} from './device-text.ts';
+import { getHealthyLegs, listUnscrubbedLegs } from './redundancy.ts';
+import { shellQuote } from './shell-quote.ts';
+import type {
+  Advice,
+  Condition,
+  DeviceHistory,
+  DeviceStatus,
+  LegStatus,
+  ScrubStatus,
+} from './status.ts';
+import { describeTransfer } from './transfers.ts';
+
+/** The exit code of `dmio status --check` for each health, worst first. */
+export const HEALTH_EXIT_CODES: Readonly<Record<Condition['health'], number>> = {
+  FAILED: 12,
+  SUSPENDED: 10,
+  DEGRADED: 10,
+  STARTING: 11,
+  RESYNCING: 11,
+  INCONSISTENT: 13,
+  CLOSED: 15,
+  ATTENTION: 15,
+};
+const WORST_FIRST = Object.keys(HEALTH_EXIT_CODES);
+
+/** Leaves the monthly scrub two weeks to start and finish. */
+const MAX_SCRUB_AGE_DAYS = 45;
+const DAY_MS = 86_400_000;
+const MAX_LISTED_ITEMS = 8;
+
+export function sortWorstFirst(conditions: readonly Condition[]): Condition[] {
+  return conditions.toSorted(
+    (a, b) => WORST_FIRST.indexOf(a.health) - WORST_FIRST.indexOf(b.health),
+  );
+}
+
+/** Returns the conditions of a device, worst first. `nowMs` is the time since the Unix epoch. */
+export function listConditions(
+  device: DeviceStatus,
+  history: DeviceHistory,
+  nowMs: number,
+): Condition[] {
+  const found = [...checkDevice(device), ...checkTransfers(device)];
+  // The other remedies need a running mirror.
+  if (device.state !== 'failed' && device.state !== 'starting' && device.legs.length > 0) {
+    found.push(
+      ...checkRedundancy(device, history),
+      ...checkIntegrity(device),
+      ...checkActiveLegs(device),
+      ...checkHistory(device, history, nowMs),
+      ...checkSnapshots(device),
+    );
+  }
+  return sortWorstFirst(found);
+}
+
+function createCondition(
+  code: Condition['code'],
+  health: Condition['health'],
+  advice: Advice,
+  fields: Partial<Condition> = {},
+): Condition {
+  const severity = health === 'FAILED' || health === 'INCONSISTENT' ? 'critical' : 'warning';
+  return { code, health, severity, leg: null, ...advice, ...fields };
+}
+
+function* checkDevice(device: DeviceStatus): Generator<Condition> {
+  const { state, cause, reason } = device;
+  const name = shellQuote(device.name);
+  if (state === 'starting') {
+    const message = `${reason ?? 'the legs are being opened'}, and clients wait`;
+    const advice = advise(message, 'To wait for the start', `dmio wait ${name} --started`);
+    yield createCondition('starting', 'STARTING', advice, { severity: 'info' });
+    return;
+  }
+  if (state === 'failed') {
+    const failure = cause ?? { code: 'all-legs-failed', canAssemble: false };
+    const isSplit =
+      failure.code === 'start-failed' && failure.error.refusal?.code === 'split-brain';
+    yield createCondition(
+      isSplit ? 'split-brain' : failure.code,
+      'FAILED',
+      adviseOnDevice(failure, device.name),
+    );
+    return;
+  }
+  if (device.waitsFor.length > 0) {
+    yield createCondition('awaiting-fence', 'SUSPENDED', adviseOnPeerLoss(device));
+  } else if (state === 'suspended' && cause?.code !== 'no-serving-host') {
+    const advice = advise('client requests are queued', 'To resume I/O', `dmio resume ${name}`);
+    yield createCondition('suspended', 'SUSPENDED', advice, { remedy: 'resume' });
+  }
+  // `checkIntegrity` reports corruption, which another cause can hide.
+  if (cause === null || cause.code === 'unrecoverable-corruption') return;
+  const health = cause.code === 'transfer-unfinished' ? 'CLOSED' : 'ATTENTION';
+  yield createCondition(
+    cause.code,
+    cause.code === 'no-serving-host' ? 'SUSPENDED' : health,
+    adviseOnDevice(cause, device.name),
+  );
+}
+
+function* checkRedundancy(
+  device: DeviceStatus,
+  { incidents }: DeviceHistory,
+): Generator<Condition> {
+  const { legs, resync, state } = device;
+  const name = shellQuote(device.name);
+  const healthy = getHealthyLegs(device);
+  const targets = legs.filter((leg) => leg.state === 'resyncing');
+  const severity = healthy.length < 2 ? 'critical' : 'warning';
+  for (const status of legs) {
+    const { leg } = status;
+    if (healthy.includes(status) || targets.some((to) => to === status || to.replaces === leg))
+      continue;
+    const split = incidents.find((found) => found.kind === 'split-brain' && found.leg === leg);
+    const overwrite = `dmio leg re-add ${name} ${shellQuote(leg)} --force`;
+    const advice = split
+      ? advise(
+          `${split.message}. Copy what you need from that leg first`,
+          'To overwrite it',
+          overwrite,
+        )
+      : adviseOnLeg(name, status);
+    yield createCondition(split ? 'split-brain' : 'leg-down', 'DEGRADED', advice, {
+      leg,
+      severity,
+    });
+  }
+  if (resync?.paused === true) {
+    const advice = advise('the resync is paused', 'To resume it', `dmio resync ${name}`);
+    yield createCondition('resync-paused', 'RESYNCING', advice, { remedy: 'resume-resync' });
+  } else if (state === 'resyncing') {
+    const what =
+      targets.map(({ leg }) => leg).join(' and ') || 'regions that may differ between the legs';
+    const advice = advise(
+      `dmiod is resyncing ${what}`,
+      'To wait for the resync to finish',
+      `dmio wait ${name} --in-sync`,
+    );
+    yield createCondition('resyncing', 'RESYNCING', advice, { severity: 'info' });
+  } else if (legs.length === 1) {
+    const advice = advise(
+      'the mirror has no redundancy',
+      'To add a leg',
+      `dmio leg add ${name} NEW`,
+    );
+    yield createCondition('single-leg', 'DEGRADED', advice, { severity, remedy: 'add-leg' });
+  }
+}
+
+/** Says what has happened to a leg that is out of service, and how to recover. `name` is quoted. */
+function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegStatus): Advice {
+  if (state === 'in-sync')
+    return advise(`leg ${leg} is unreachable. Check its server and the network`);
+  const event = `${state === 'failed' ? 'has' : 'is'} ${state}${reason === null ? '' : ` (${reason.replaceAll(leg, 'it')})`}`;
+  const what = `leg ${leg} ${cause?.code === 'failed-manually' ? 'was failed manually' : event}`;
+  const formatReAdd = (path: string): string => `dmio leg re-add ${name} ${shellQuote(path)}`;
+  const reAdd = (message: string, action: string): Advice => ({
+    ...advise(message, action, formatReAdd(leg)),
+    remedy: 're-add',
+  });
+  if (recovery?.code === 'needs-native-log')
+    return advise(`${what}. A mirror with the core log cannot re-add it. ${NATIVE_LOG_HINT}`);
+  if (recovery?.code === 'read-only')
+    return advise(
+      `${what}. To re-add it, first remove the device and start it without the read-only option`,
+    );
+  if (recovery?.code === 'needs-path')
+    return advise('the path of one leg is unknown', 'To re-add it', formatReAdd('PATH'));
+  if (recovery?.code === 'needs-confirmation') return reAdd(what, 'If it belongs to this mirror');
+  const isRetried = recovery?.code === 'retrying' || recovery?.code === 'gave-up';
+  const error = isRetried ? recovery.lastError : null;
+  const refusal = error?.refusal;
+  const why = refusal?.code === 're-add-refused' ? refusal.reason : null;
+  // EIO indicates broken media rather than a lost connection, so a re-add would not last.
+  if (cause?.code === 'io-error' && cause.errno === 'EIO') return adviseReplacing(name, leg, what);
+  if (!isRetried) return reAdd(what, 'To re-add it');
+  if (why === 'unchecked')
+    return reAdd(`leg ${leg} cannot be checked for other data`, 'To try again');
+  if (why === 'not-the-leg')
+    return advise(
+      `leg ${leg} may be another file or disk`,
+      'To overwrite it',
+      `${formatReAdd(leg)} --force`,
+    );
+  if (error?.code === 'would-lose-data') {
+    const { disk, link } = refusal?.code === 'leg-moved' ? refusal : { disk: leg, link: leg };
+    // After a crash, the mirror can start from a reused disk, so the other data may be the real data.
+    const message =
+      `leg ${disk} contains other data. Check that the mirror has the data that you expect. ` +
+      'If that data is on the leg instead, remove the device and assemble it from that leg with --force';
+    return advise(message, 'To overwrite the leg', `${formatReAdd(link)} --force`);
+  }
+  const outlook =
+    recovery.code === 'gave-up'
+      ? 'It could not be re-added'
+      : 'If it returns, dmiod re-adds it automatically';
+  return adviseReplacing(name, leg, `${what}. ${outlook}`);
+}
+
+function adviseReplacing(name: string, leg: string, message: string): Advice {
+  const command = `dmio leg replace ${name} ${shellQuote(leg)} NEW`;
+  return { ...advise(message, 'To replace it', command), remedy: 'replace' };
+}
+
+function adviseRepairing(name: string, message: string, action = 'To repair the mirror'): Advice {
+  return {
+    ...advise(message, action, `dmio scrub ${shellQuote(name)} --repair`),
+    remedy: 'repair',
+  };
+}
+
+function* checkIntegrity(device: DeviceStatus): Generator<Condition> {
+  const { name, cause, scrub, legs, badBlocks } = device;
+  const code = 'unrecoverable-corruption';
+  const hasRepairable = scrub?.mismatches.some((found) => !found.repaired && !found.noCorrectCopy);
+  if (
+    scrub !== null &&
+    scrub.mismatchedBytes > 0 &&
+    (hasRepairable === true || badBlocks.length === 0)
+  )
+    yield createCondition('legs-differ', 'INCONSISTENT', adviseOnMismatches(device, scrub));
+  if (badBlocks.length > 0) {
+    const reason = cause?.code === code ? cause : ({ code, ...limitRanges(badBlocks) } as const);
+    yield createCondition(code, 'INCONSISTENT', adviseOnDevice(reason, name));
+  }
+  for (const { leg, cause: suspicion } of listUnscrubbedLegs(legs)) {
+    const isTouched = suspicion?.code === 'possibly-modified-externally';
+    const message = `leg ${leg} ${isTouched ? 'may have been modified outside dmiod' : 'had corrupt data and may have more'}`;
+    const advice =
+      scrub?.state === 'running'
+        ? advise(`${message}. A scrub is checking it`)
+        : adviseRepairing(name, message);
+    yield createCondition('leg-needs-scrub', 'INCONSISTENT', advice, { leg });
+  }
+}
+
+function limitRanges(ranges: DeviceStatus['badBlocks']): CorruptRanges {
+  const hasMoreRanges = ranges.length > MAX_LISTED_ITEMS;
+  return { ranges: ranges.slice(0, MAX_LISTED_ITEMS), hasMoreRanges, inactiveLegs: [] };
+}
+
+/** Prefers a repair by checksums, then one by majority, and then one from a leg that the user chooses. */
+function adviseOnMismatches({ name, legs }: DeviceStatus, scrub: ScrubStatus): Advice {
+  const amount = formatBytes(scrub.mismatchedBytes);
+  const summary = `the legs differ in ${amount}`;
+  const left = scrub.mismatches.filter(({ repaired }) => !repaired);
+  if (left.some(({ right }) => right !== undefined)) {
+    const source = legs.find(({ index }) => index === scrub.fromLeg)?.leg;
+    if (source === undefined)
+      return adviseRepairing(name, `${summary}, and the checksums identify the correct copy`);
+    const message = `${summary}, and the checksums show that ${source} does not have the correct copy. To keep its data anyway, repeat the repair with --force`;
+    return adviseRepairing(name, message, 'To restore the correct copy');
+  }
+  // A restart keeps only the amount.
+  if (left.length === 0)
+    return adviseRepairing(
+      name,
+      `an earlier scrub left ${amount} of mismatched or corrupt data`,
+      'To list it and repair what is possible',
+    );
+  if (left.every(({ noCorrectCopy }) => noCorrectCopy)) {
+    const lost = left.map((found) => ({ ...found, firstSector: found.sector }));
+    return adviseRepairing(name, describeCorruptRanges(limitRanges(lost), name), 'Afterward');
+  }
+  const inSync = legs.filter(({ state }) => state === 'in-sync');
+  if (inSync.length > 2 && scrub.voters.length > 1 && scrub.repair !== 'majority')
+    return adviseRepairing(name, summary, 'To repair the mirror by majority vote');
+  const copies = inSync.filter(({ index }) => !scrub.voters.includes(index)).map(({ leg }) => leg);
+  const note =
+    inSync.length > 2 && copies.length > 0
+      ? ` (${copies.join(', ')} cannot count toward a majority until a scrub finds all legs identical)`
+      : '';
+  return advise(
+    `${summary}, and dmiod cannot tell which copy is correct${note}`,
+    'To overwrite the other legs from the one you trust',
+    `dmio scrub ${shellQuote(name)} --repair --from LEG`,
+  );
+}
+
+function* checkActiveLegs(device: DeviceStatus): Generator<Condition> {
+  const name = shellQuote(device.name);
+  for (const { leg, cause, reason } of getHealthyLegs(device)) {
+    const code = cause?.code === 'slow' ? 'leg-slow' : cause?.code;
+    if (code === 'leg-slow' || code === 'last-copy-deleted' || code === 'no-space-for-checksums')
+      yield createCondition(
+        code,
+        'ATTENTION',
+        adviseReplacing(name, leg, `leg ${leg}: ${reason}`),
+        { leg },
+      );
+  }
+  if (device.grownLegs === undefined) return;
+  const message = `the metadata of ${device.grownLegs.join(' and ')} is not at the end of the leg, so another host may not find it. If a resize was interrupted, repeat it`;
+  yield createCondition(
+    'legs-grown',
+    'ATTENTION',
+    advise(message, 'Otherwise, once all legs have grown', `dmio resize ${name}`),
+  );
+}
+
+function adviseAcknowledging(name: string, message: string): Advice {
+  const command = `dmio acknowledge ${shellQuote(name)}`;
+  return { ...advise(message, 'To clear this warning', command), remedy: 'acknowledge' };
+}
+
+function* checkHistory(
+  device: DeviceStatus,
+  history: DeviceHistory,
+  nowMs: number,
+): Generator<Condition> {
+  const { name, legs, scrub, state, role } = device;
+  for (const { kind, leg, message } of history.incidents) {
+    // `checkRedundancy` has better advice for a leg that is out of service.
+    const isDown = legs.some((status) => status.leg === leg && status.state !== 'in-sync');
+    if (kind !== 'split-brain' && !isDown)
+      yield createCondition(kind, 'ATTENTION', adviseAcknowledging(name, message), { leg });
+  }
+  const days = Math.floor((nowMs - (scrub?.atMs ?? history.sinceMs)) / DAY_MS);
+  const canScrub = role === 'serve' && state === 'in-sync' && scrub?.state !== 'running';
+  if (!canScrub || days < MAX_SCRUB_AGE_DAYS) return;
+  const advice = advise(
+    `no scrub has finished for ${days} days`,
+    'To check the data now',
+    `dmio scrub ${shellQuote(name)}`,
+  );
+  yield createCondition('scrub-overdue', 'ATTENTION', advice, { remedy: 'scrub' });
+}
+
+function* checkSnapshots({ name, snapshots, legs }: DeviceStatus): Generator<Condition> {
+  if (snapshots === null) return;
+  const { dropped, count, usedBytes, capacityBytes, storeBytes, limitBytes } = snapshots;
+  if (dropped.length > 0) {
+    const names =
+      dropped.slice(-MAX_LISTED_ITEMS).join(', ') +
+      (dropped.length > MAX_LISTED_ITEMS ? ' and older ones' : '');
+    const message = `the device has lost ${dropped.length} snapshot${dropped.length === 1 ? '' : 's'} (${names})`;
+    yield createCondition('snapshot-dropped', 'ATTENTION', adviseAcknowledging(name, message));
+  }
+  if (count === 0) return;
+  const isNearlyFull = usedBytes >= capacityBytes * NEARLY_FULL;
+  const blocker = legs.find(({ state }) => state !== 'in-sync');
+  const risk = 'the device will lose snapshots when its store is full';
+  if (blocker !== undefined && (isNearlyFull || storeBytes < limitBytes)) {
+    const advice = advise(
+      `${risk}. The store cannot grow while ${blocker.leg} is ${blocker.state}`,
+    );
+    yield createCondition('snapshot-store-blocked', 'ATTENTION', advice, {
+      severity: isNearlyFull ? 'warning' : 'info',
+    });
+  } else if (isNearlyFull) {
+    const limit =
+      storeBytes >= limitBytes
+        ? 'The store has reached its limit'
+        : 'The store grows automatically only on leg files whose filesystems have ample free space';
+    const advice = advise(
+      `${risk}. ${limit}`,
+      'To enlarge it',
+      `dmio resize ${shellQuote(name)} --snapshot-space SIZE`,
+    );
+    yield createCondition('snapshot-store-nearly-full', 'ATTENTION', advice);
+  }
+}
+
+function* checkTransfers({ name, transfers }: DeviceStatus): Generator<Condition> {
+  for (const transfer of transfers) {
+    const { kind, peer, error, overdue } = transfer;
+    if (error === null && !overdue) continue;
+    // Only the job knows the credentials and the retention of a replication.
+    const command =
+      kind === 'backup'
+        ? `dmio backup ${shellQuote(name)} ${shellQuote(peer ?? 'DIR')}`
+        : `systemctl start ${shellQuote(`dmiod-replicate@${name}`)}`;
+    const job = kind === 'backup' ? 'its job' : 'its job and the snapshot timer on the source';
+    const lateness = overdue ? 'is OVERDUE, and its last run ' : '';
+    const problem = error === null ? `is OVERDUE. Check ${job}` : `${lateness}FAILED: ${error}`;
+    const advice = advise(
+      `the ${describeTransfer(transfer)} ${problem}`,
+      'To repeat it now',
+      command,
+    );
+    yield createCondition(overdue ? 'transfer-overdue' : 'transfer-failed', 'ATTENTION', advice, {
+      peer,
+    });
+  }
+}

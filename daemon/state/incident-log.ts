@@ -1,0 +1,68 @@
+/*
+ * Remembers incidents, which are events that need attention but leave no trace in the state of a
+ * device, such as the repair of a bad sector. The event log cannot do that, because it is neither
+ * durable nor complete. Only the latest incident of each kind and leg is kept.
+ */
+import { isDeepStrictEqual } from 'node:util';
+import * as z from 'zod';
+import { escapeControlChars } from '../../core/base/control-chars.ts';
+import type { EventData } from '../../core/control/events.ts';
+import { INCIDENT_KINDS, type DeviceHistory } from '../../core/control/status.ts';
+import { describeError } from '../os/system-error.ts';
+import { DeviceFiles } from './device-files.ts';
+
+const historySchema = z.object({
+  sinceMs: z.number(),
+  incidents: z.array(
+    z.object({
+      kind: z.enum(INCIDENT_KINDS),
+      leg: z.string().nullable(),
+      message: z.string().transform(escapeControlChars),
+    }),
+  ),
+});
+
+/** The files incidents/NAME.json in the state directory. */
+export class IncidentLog extends DeviceFiles<DeviceHistory> {
+  constructor(dir: string | null) {
+    super(dir, 'incident log', historySchema);
+  }
+
+  /** Returns the history of a device. An unreadable file is itself an incident. */
+  getHistory(name: string): DeviceHistory {
+    try {
+      return this.load(name) ?? { sinceMs: Date.now(), incidents: [] };
+    } catch (error) {
+      const message = describeError(error);
+      return {
+        sinceMs: Date.now(),
+        incidents: [{ kind: 'incidents-unreadable', leg: null, message }],
+      };
+    }
+  }
+
+  /** Records the event if it is an incident, and forgets the incidents that the event ends. */
+  async record(name: string, event: EventData, message: string): Promise<void> {
+    const { leg } = event;
+    const history = this.getHistory(name);
+    const kind = INCIDENT_KINDS.find((known) => known === event.kind);
+    const endsAll = event.kind === 'leg-removed' || event.kind === 'leg-added';
+    const ended =
+      event.kind === 'leg-re-added' || event.kind === 'leg-in-sync' ? 'split-brain' : kind;
+    const incidents = history.incidents.filter(
+      (old) => old.leg !== leg || !(endsAll || old.kind === ended),
+    );
+    if (kind !== undefined) incidents.push({ kind, leg, message });
+    if (event.kind === 'device-created' || !isDeepStrictEqual(incidents, history.incidents))
+      await this.save(name, { ...history, incidents });
+  }
+
+  /** Forgets all incidents except a split brain, which lasts until its leg is overwritten or removed. */
+  acknowledge(name: string): Promise<void> {
+    const { sinceMs, incidents } = this.getHistory(name);
+    return this.save(name, {
+      sinceMs,
+      incidents: incidents.filter(({ kind }) => kind === 'split-brain'),
+    });
+  }
+}

@@ -1,0 +1,132 @@
+// Tests that a condition appears in every output, survives a restart, and ends with its command.
+import { rmSync, writeFileSync } from 'node:fs';
+
+import { call } from '../../cli/client/connection.ts';
+import { followAlerts } from '../../cli/monitor/alerts.ts';
+import { renderMetricsPage } from '../../daemon/monitoring/metrics.ts';
+import {
+  dmio,
+  expectPattern,
+  expectRefused,
+  MIB,
+  ok,
+  overwrite,
+  path,
+  restart,
+  start,
+  startMirror,
+  status,
+  stop,
+  waitForSync,
+  waitUntil,
+  write,
+} from '../support/daemon/in-process.ts';
+
+const listCodes = async (): Promise<string[]> =>
+  (await status()).conditions.map(({ code }) => code);
+
+async function expectLifecycle(code: string, exitCode = 15): Promise<void> {
+  await waitUntil(async () => (await listCodes()).includes(code));
+  await restart();
+  expect(await listCodes()).toEqual([code]);
+  expect((await dmio('status --check')).code).toBe(exitCode);
+  expect(renderMetricsPage([await status()], [])).toContain(
+    `dmiod_condition{device="data",code="${code}"`,
+  );
+  const alerts = followAlerts({ call: (name, args) => call(path('control.sock'), name, args) });
+  const text = await ok('status');
+  expect(text).not.toContain('HEALTHY');
+  const [, command = 'none'] = /^ {4}dmio (.*)$/m.exec(text) ?? [];
+  expect((await alerts.next()).value[0]?.message).toContain(command);
+  await ok(...[...command.matchAll(/'([^']*)'|\S+/g)].map(([word, quoted]) => quoted ?? word));
+  await waitForSync();
+  await restart();
+  expect(await listCodes()).toEqual([]);
+  await ok('status --check');
+}
+
+beforeEach(async () => {
+  await startMirror('--checksums', 'on');
+  await write(7, 0, 2);
+});
+
+describe('a corrupt sector', () => {
+  beforeEach(async () => {
+    await restart();
+    overwrite('a.img', MIB, 'x'.repeat(512));
+  });
+
+  it('is reported after a read has repaired it', async () => {
+    await waitUntil(async () => {
+      await expectPattern(7, 0, 2);
+      return (await status()).legs[0]?.healedBlocks === 1;
+    });
+    await expectLifecycle('leg-repaired');
+  });
+
+  it('is reported after a scrub has repaired it', async () => {
+    await ok('scrub data --repair');
+    await expectLifecycle('leg-repaired');
+  });
+
+  it('is not reported again after the repair that the status has asked for', async () => {
+    await dmio('scrub data');
+    await expectLifecycle('legs-differ', 13);
+  });
+
+  it('is forgotten when its leg is replaced', async () => {
+    await ok('scrub data --repair');
+    expect(await listCodes()).toEqual(['leg-repaired']);
+    await ok('leg replace data a.img c.img --create');
+    await waitUntil(async () => (await listCodes()).length === 0);
+  });
+});
+
+it('reports the loss of all snapshots', async () => {
+  await ok('snapshot create data@gold');
+  await stop();
+  for (const leg of ['a.img', 'b.img']) overwrite(leg, 0, 'x'.repeat(4096));
+  await start();
+  await waitForSync();
+  await write(7, 0, 2);
+  await ok('scrub data --repair');
+  await expectLifecycle('checkpoints-dropped');
+});
+
+it('reports a failed backup', async () => {
+  await ok('backup data bk');
+  rmSync('bk', { recursive: true });
+  writeFileSync('bk', '');
+  await dmio('backup data bk');
+  rmSync('bk');
+  await expectLifecycle('transfer-failed');
+});
+
+it('reports a split brain, which cannot be acknowledged', async () => {
+  for (const leg of ['b.img', 'a.img']) {
+    await ok('remove data');
+    await ok('assemble', leg);
+    await write(8, 0, 1);
+  }
+  await expectRefused(5, /split brain/, 'leg re-add data b.img');
+  await ok('acknowledge data');
+  await expectLifecycle('split-brain', 10);
+});
+
+it('reports an overdue scrub, and shows the date of the last one', async () => {
+  await stop();
+  const sinceMs = Date.now() - 46 * 86_400_000;
+  writeFileSync('state/incidents/data.json', JSON.stringify({ sinceMs, incidents: [] }), {
+    flag: 'r+',
+  });
+  await start();
+  await expectLifecycle('scrub-overdue');
+  expect(await ok('status')).toMatch(/last finished on \d{4}-\d\d-\d\d /);
+});
+
+it('reports that the incident log is unreadable', async () => {
+  await stop();
+  writeFileSync('state/incidents/data.json', '{');
+  await start();
+  await expectLifecycle('incidents-unreadable');
+});
