@@ -398,7 +398,12 @@ const COMMANDS = {
     isImmediate: true,
   }),
   /** Lists each /dev/nbdN that is connected to one of the daemon's devices. */
-  attached: command({ args: {}, result: returns<AttachedReport>(), isImmediate: true }),
+  attached: command({
+    args: {},
+    result: returns<AttachedReport>(),
+    isPublic: true,
+    isImmediate: true,
+  }),
 
   // Snapshots and transfers.
 
@@ -445,6 +450,7 @@ const COMMANDS = {
   'snapshot-ls': command({
     args: { name: z.string().optional() },
     result: returns<SnapshotListReport>(),
+    isPublic: true,
   }),
   'snapshot-remove': command({
     args: {
@@ -572,7 +578,7 @@ const COMMANDS = {
 
   // Reports.
 
-  ls: command({ args: {}, result: returns<ListReport>(), isImmediate: true }),
+  ls: command({ args: {}, result: returns<ListReport>(), isPublic: true, isImmediate: true }),
   /**
    * With `cells`, the result includes `regionMap`, a string of at most `cells` characters. Each
    * character shows the synchronization state of one part of the mirror.
@@ -588,7 +594,12 @@ const COMMANDS = {
     isImmediate: ({ waitForStart }) => waitForStart !== true,
     isPublic: true,
   }),
-  version: command({ args: {}, result: returns<VersionReport>(), isImmediate: true }),
+  version: command({
+    args: {},
+    result: returns<VersionReport>(),
+    isPublic: true,
+    isImmediate: true,
+  }),
   wait: command({
     args: {
       name: z.string(),
@@ -603,11 +614,13 @@ const COMMANDS = {
     },
     result: returns<WaitReport>(),
     isImmediate: true,
+    isPublic: true,
   }),
   /** With `latencies`, the result also includes the latency histograms. */
   stats: command({
     args: { name: z.string().optional(), latencies: z.boolean().optional() },
     result: returns<StatsReport>(),
+    isPublic: true,
     isImmediate: ({ name }) => name === undefined,
   }),
   /**
