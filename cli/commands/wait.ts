@@ -65,7 +65,8 @@ export function addWait(program: Command): void {
       eventNr: options.event,
       timeoutMs,
     });
-    context.print(report, [`${report.name}: ${report.state}, event ${report.eventNr}`]);
+    const event = options.event === undefined ? '' : `, event ${report.eventNr}`;
+    context.print(report, [`${report.name}: ${report.state}${event}`]);
   });
 }
 

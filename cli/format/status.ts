@@ -94,7 +94,8 @@ export function formatStatus(
  *       scrub    done, no mismatches: 1 GiB compared
  *                last finished on 2026-12-01 03:12 UTC
  *       data     checksums cover 100 % of the written data
- *       export   nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection
+ *       export   nbd+unix:///data?socket=/run/dmiod/nbd.sock
+ *       clients  1 connection
  *       regions  2048 x 512 KiB: 0 dirty, 640 out of sync
  *       bitmap   24 MiB to resync after a crash, marked in areas of 2 MiB; 57 writes waited
  *       map      ............................................xxxxxxxxxxxxxxxxxxxx
@@ -121,8 +122,9 @@ function formatTable(device: DeviceStatus, isVerbose: boolean, columns: number):
   const { checksumCoverage } = device;
   if (checksumCoverage !== null)
     fields.push(['data', `checksums ${formatCoverage(checksumCoverage)}`]);
-  if (device.uri !== null) fields.push(['export', formatExport(device, device.uri)]);
-  else if (device.attached.length > 0) fields.push(['export', formatExport(device, 'no URI')]);
+  if (device.uri !== null) fields.push(['export', device.uri]);
+  const clients = listClients(device);
+  if (clients.length > 0) fields.push(['clients', clients.join(', ')]);
   if (isVerbose) {
     if (regions !== null) fields.push(['regions', formatRegions(regions)]);
     if (device.bitmap !== null) fields.push(['bitmap', formatBitmap(device.bitmap)]);
@@ -174,20 +176,22 @@ function formatBitmap({
   return `${exposure}, marked in areas of ${formatBytes(areaBytes)}; ${pluralize(misses, 'write')} waited`;
 }
 
-function formatExport(
-  { connections, expectedClients = 0, attached, mounts }: DeviceStatus,
-  uri: string,
-): string {
-  const expected =
-    expectedClients === 0 ? '' : `, ${pluralize(expectedClients, 'client')} expected to reconnect`;
-  const clients = connections === 0 ? '' : `, ${pluralize(connections, 'connection')}`;
+function listClients({
+  connections,
+  expectedClients = 0,
+  attached,
+  mounts,
+}: DeviceStatus): string[] {
+  const counts = connections === 0 ? [] : [pluralize(connections, 'connection')];
+  if (expectedClients > 0)
+    counts.push(`${pluralize(expectedClients, 'client')} expected to reconnect`);
   const attachments = attached.map((device) => {
     const points = mounts
       .filter((mount) => mount.device === device)
       .map(({ path, source }) => (source === device ? path : `${path} (${source})`));
-    return `, attached as ${device}${points.length === 0 ? '' : ` on ${points.join(', ')}`}`;
+    return `attached as ${device}${points.length === 0 ? '' : ` on ${points.join(', ')}`}`;
   });
-  return `${uri}${clients}${expected}${attachments.join('')}`;
+  return [...counts, ...attachments];
 }
 
 /** Returns the table that `dmio attached` prints, with a row for each /dev/nbdN. */

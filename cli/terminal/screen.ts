@@ -221,7 +221,7 @@ function registerCleanup(restore: () => void): () => void {
   return close;
 }
 
-/** Returns the width for prose: that of the terminal, or else COLUMNS, or else 80. */
+/** Returns the width for prose: COLUMNS, or else that of the terminal, or else 80. */
 export function getColumns(): number {
-  return process.stdout.columns || Number(process.env['COLUMNS']) || 80;
+  return Number(process.env['COLUMNS']) || process.stdout.columns || 80;
 }

@@ -50,7 +50,7 @@ it('reports data that has become a hole on every leg as bad, and not as repaired
     badBlocks: [{ firstSector: 2048, sectors: 128 }],
     legs: [{ healedBlocks: 0 }, { healedBlocks: 0 }],
   });
-  expect(await ok('status data')).toContain('data is INCONSISTENT: sectors 2048-2175');
+  expect(await ok('status data')).toContain('data is INCONSISTENT.\n  Sectors 2048-2175');
 });
 
 describe('a block that is corrupt on the last leg', () => {

@@ -147,7 +147,7 @@ it.each([
   expect(code).toBe(13);
   expect(stdout).toContain('sectors 24-31 (byte 12288, 4 KiB): no in-sync leg matches');
   expect((await dmio('status --check')).code).toBe(13);
-  expect(await ok('status data')).toMatch(/^data is INCONSISTENT: sectors 24-31 fail/);
+  expect(await ok('status data')).toMatch(/^data is INCONSISTENT\.\s+Sectors 24-31 fail/);
   await write(7, 0, 1);
   await ok('scrub data');
   expect(await ok('status data')).toContain('checksums cover 100 % of the written data');
@@ -186,7 +186,7 @@ it('is not safe after repeated corruption until the automatic scrub has repaired
   expect((await dmio('status --check')).code).toBe(13);
   await restart();
   await ok('resync data --max-rate 1G');
-  await waitUntil(async () => (await dmio('status --check')).code === 0);
+  await waitUntil(async () => (await dmio('status --check')).code === 15);
   expect(readLegData('a.img', 4 * MIB).every((byte) => byte === 7)).toBe(true);
 });
 

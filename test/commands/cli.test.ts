@@ -40,7 +40,7 @@ describe('a mirror', () => {
     expect(await ok('create data --mirror a.img b.img --size 16MiB')).toBe(
       `created ${a}\ncreated ${b}\ndata  16 MiB  ${formatUri('data')}\n`,
     );
-    expect(await ok('wait data --in-sync --timeout 20')).toMatch(/^data: in-sync, event \d+\n$/);
+    expect(await ok('wait data --in-sync --timeout 20')).toBe('data: in-sync\n');
     const healthyLeg = {
       state: 'in-sync',
       errors: { read: 0, write: 0, flush: 0, resync: 0 },
@@ -95,13 +95,16 @@ describe('a mirror', () => {
     expect(await ok('status --check')).toBe('data: in-sync\n');
 
     await expectIo('data', 'write -P 7 0 1M', 'flush');
-    const advice = `data is DEGRADED: ${a} is the only in-sync leg. To re-add ${b}, run: dmio leg re-add data ${b}. To replace it, run: dmio leg replace data ${b} NEW\n`;
+    const advice = `data is DEGRADED: 1 of 2 legs in sync.\n  Leg ${b} was failed manually.\n  To re-add it, run:\n    dmio leg re-add data ${b}\n`;
     expect(await ok('leg fail data b.img')).toBe(`data: leg 1 (${b}) is failed\n${advice}`);
     const degraded = { code: 10, stderr: '' };
-    expect(await dmio('status --check')).toEqual({ ...degraded, stdout: 'data: degraded\n' });
+    expect(await dmio('status --check')).toEqual({
+      ...degraded,
+      stdout: 'data: degraded, leg-down\n',
+    });
     const lastLegError =
       `leg ${a} has the only up-to-date copy of some data in mirror data, ` +
-      `so the mirror cannot continue without this leg. ${advice}`;
+      `so the mirror cannot continue without this leg. ${advice.replace(/\n +/g, ' ')}`;
     await expectRefused(5, lastLegError, 'leg fail data 0');
     await expectIo('data', 'write -P 9 0 1M', 'read -P 9 0 1M');
     expect({ a: readFileSync(a)[0], b: readFileSync(b)[0] }).toEqual({ a: 9, b: 7 });

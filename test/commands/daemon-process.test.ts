@@ -67,12 +67,10 @@ it('status --watch shows state changes', async () => {
   ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
   const watch = startProgram(sandbox.dir, DMIO, '--control', 'control.sock', 'status', '--watch');
   // The status shows one letter per leg: U for in sync, and F for failed.
-  await watch.waitUntil(() => watch.stdout.includes('[UU]'));
+  await watch.waitUntil(() => watch.stdout.includes('HEALTHY'));
   ok('leg', 'fail', 'data', 'b.img');
-  await watch.waitUntil(() => watch.stdout.includes('[UF]'));
-  expect(watch.stdout).toMatch(
-    /^data is HEALTHY: [^]*\ndata is DEGRADED: .*a\.img is the only in-sync leg\. /,
-  );
+  await watch.waitUntil(() => watch.stdout.includes('DEGRADED'));
+  expect(watch.stdout).toMatch(/^data is HEALTHY: [^]*\ndata is DEGRADED: 1 of 2 legs in sync\./);
 });
 
 describe('dmio serve', () => {

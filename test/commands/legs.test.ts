@@ -246,7 +246,7 @@ it('keeps leg numbers stable, and reports the remaining redundancy when a leg is
   );
   expect(await legStates()).toEqual(['b.img in-sync', 'c.img in-sync']);
   expect(await ok('leg fail data 2')).toContain(
-    `data is DEGRADED: ${path('b.img')} is the only in-sync leg. To re-add `,
+    `data is DEGRADED: 1 of 2 legs in sync.\n  Leg ${path('c.img')} was failed manually.`,
   );
   expect(await legStates()).toEqual(['b.img in-sync', 'c.img failed']);
   expect((await dmio('leg remove data 1')).code).toBe(5);

@@ -46,7 +46,18 @@ it('fails a leg with write errors under traffic without client errors, and shows
   expect(legs[1]?.outOfSyncBytes).toBeGreaterThan(0);
   // Exit code 10 means that a device is degraded.
   expect(dmio(sandbox.dir, 'status', '--check').code).toBe(10);
-  expect(ok('status', 'data')).toContain('write error: EIO');
+  expect(ok('status', 'data')).toMatch(/write\s+error:\s+EIO/);
+});
+
+it('reports the unreadable sectors that a scrub has rewritten', async () => {
+  const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pread', 8);
+  await startDaemon(sandbox.dir);
+  ok('create', 'data', '--mirror', 'good.img', leg.path, '--cache', 'none', '--size', '64K');
+  ok('wait', 'data', '--in-sync');
+  runSync('qemu-io', ['-f', 'raw', '-c', 'write -P 7 0 64k', sandbox.exportUri('data')]);
+  leg.injectFault();
+  expect(ok('scrub', 'data')).toContain('128 unreadable sectors, 128 of them repaired');
+  expect(status().conditions).toMatchObject([{ code: 'leg-repaired', leg: leg.path }]);
 });
 
 it('treats a leg that returns EIO for every read at startup as missing', async () => {

@@ -56,9 +56,7 @@ it('describes a forwarder, and sends the commands for the mirror to the serving 
     sizeBytes: 64 * MIB,
     forward: { uri: a.uri },
   });
-  expect(await b.ok('status data')).toContain(
-    `forwards its clients to host ${hostname()} (${a.uri})`,
-  );
+  expect(await b.ok('status data')).toContain(`forwards its clients to host ${hostname()}`);
   for (const line of [
     'snapshot create data@x',
     'snapshot ls data',

@@ -56,7 +56,7 @@ it('updates the service status when the health changes, and logs readable lines'
   await expectStatusAfter('create data --mirror a.img b.img --size 1M', healthy);
   await expectStatusAfter(
     'leg fail data b.img',
-    `data is DEGRADED (1 of 2 legs in sync). ${details}`,
+    `data is DEGRADED: 1 of 2 legs in sync. ${details}`,
   );
   await expectStatusAfter('leg re-add data b.img', healthy);
   await expectStatusAfter('suspend data', `data is SUSPENDED. ${details}`);

@@ -449,7 +449,7 @@ describe('a recurring transfer', () => {
         call(path('control.sock'), 'transfer-report', { name: 'data', kind, peer: 'far', outcome });
       await report({ code: 'succeeded', dataTimeMs: Date.now() - 3 * DAY_MS });
       await restart();
-      expect(await ok('status')).toMatch(/far: the newest copy is 3 days old, OVERDUE/);
+      expect(await ok('status')).toMatch(/far is OVERDUE[^]*far: the newest copy is 3 days old/);
       const alerts = watch();
       expect((await alerts.next()).value).toMatchObject([
         { kind: 'transfer-overdue', device: 'data' },
@@ -461,7 +461,7 @@ describe('a recurring transfer', () => {
       await report({ code: 'succeeded', dataTimeMs: Date.now() });
       // Any event makes the monitor poll at once.
       await ok('snapshot create data');
-      expect((await alerts.next()).value).toMatchObject([{ kind: 'transfer-current' }]);
+      expect((await alerts.next()).value).toMatchObject([{ kind: 'safe' }]);
     },
   );
 

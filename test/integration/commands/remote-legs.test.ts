@@ -453,7 +453,7 @@ describe('devices whose servers start after the daemon', () => {
       'wait data --started --timeout 0.1',
     );
     await all[0].start();
-    expect(await ok('wait data --started --timeout 60')).toMatch(/^data: degraded, event/);
+    expect(await ok('wait data --started --timeout 60')).toMatch(/^data: degraded/);
     await Promise.all([all[1].start(), all[2].start()]);
     await ok('wait top --started --timeout 60');
     await ok('wait far --started --timeout 60');

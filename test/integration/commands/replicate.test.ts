@@ -541,7 +541,7 @@ describe('a later run', () => {
     it('can be rolled back for a failover', async () => {
       await interrupt('data@tue', 'copy');
       const [, command = ''] =
-        /^copy is CLOSED: .*run: dmio (.*)/.exec(await ok('status copy')) ?? [];
+        /^copy is CLOSED[^]*?run:\s+dmio (.*)/.exec(await ok('status copy')) ?? [];
       expect(command).toBe('snapshot rollback copy@mon');
       await ok(command);
       await expectSame('copy', 'data@mon');

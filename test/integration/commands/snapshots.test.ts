@@ -348,9 +348,7 @@ describe('with the default engine', () => {
     await createWithSnapshot();
     expect(await ok('status')).not.toContain('will lose snapshots');
     await ok('leg fail data b.img');
-    expect((await dmio('status')).stdout).toMatch(
-      /will lose snapshots.*b\.img is failed.*remove it/,
-    );
+    expect((await dmio('status')).stdout).toMatch(/will lose snapshots.*b\.img is failed/);
   });
 
   it('warns in the status while the store is nearly full', async () => {
@@ -358,7 +356,9 @@ describe('with the default engine', () => {
     await write(1, 0, 4);
     await ok('snapshot create data@mon');
     await write(2, 0, 3);
-    expect(await ok('status')).toMatch(/will lose snapshots.*reached its limit.*dmio resize data/);
+    expect(await ok('status')).toMatch(
+      /will lose snapshots.*reached its limit[^]*dmio resize data/,
+    );
     await ok('resize data --snapshot-space 8M');
     expect(await ok('status')).not.toContain('will lose snapshots');
   });
@@ -431,9 +431,9 @@ describe('with the default engine', () => {
     await write(2, 0, 4);
     await ok('snapshot create data@tue');
     await restart();
-    expect(await ok('status')).toMatch(/lost 1 snapshot \(mon\).*dmio snapshot acknowledge data/);
+    expect(await ok('status')).toMatch(/lost 1 snapshot \(mon\)[^]*dmio acknowledge data/);
     expect(await ok('snapshot ls')).toMatch(/data@mon +bookmark \(dropped: store full\)/);
-    expect(await ok('snapshot acknowledge data')).toContain('loss of mon');
+    expect(await ok('acknowledge data')).toContain('lost 1 snapshot (mon)');
     await restart();
     expect((await status()).snapshots).toMatchObject({ dropped: [], bookmarks: 1 });
     expect(await ok('snapshot ls')).not.toContain('data@mon');

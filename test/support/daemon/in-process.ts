@@ -41,6 +41,9 @@ import { createTempDir } from '../util/temp-dir.ts';
 
 export { createSparseFile } from '../process/nbd-servers.ts';
 
+// Where `dmio` wraps a sentence would otherwise depend on the length of the test's directory.
+process.env['COLUMNS'] = '1000';
+
 export const MIB = 2 ** 20;
 /** The size of the mirror `data` that `create` builds. */
 export const DEVICE_BYTES = 16 * MIB;

@@ -21,7 +21,7 @@ function quoteManual(page: string, heading: string, name: string): string {
  * - `mirror NAME LEG LEG [OPTION]` creates a mirror, and attaches it with the option.
  * - `format NAME` makes a filesystem with one file on the mirror, and mounts it on /srv/NAME.
  * - `verify NAME [FILE]` requires that /srv/NAME is the mirror, and reads the file from the device.
- * - `shows NAME PATTERN` waits until the status matches. `suggested` then runs the line's command.
+ * - `shows NAME PATTERN` waits until the status matches. `suggested` then runs the first command.
  * - `unit NAME TARGET LINE...` enables an early one-shot service.
  */
 const HELPERS = `set -E
@@ -35,12 +35,12 @@ verify() {
 }
 shows() {
   local end=$((SECONDS + 300))
-  until dmio status $1 > /run/status && grep -m1 -E "$2" /run/status > /run/line; do
+  until COLUMNS=1000 dmio status -v $1 > /run/status && grep -m1 -E "$2" /run/status > /run/line; do
     [ $SECONDS -lt $end ] || { cat /run/status; return 1; }; sleep 1
   done
   cat /run/line
 }
-suggested() { shows "$@"; eval "$(sed 's/.*run: //' /run/line)"; }
+suggested() { shows "$@"; eval "$(grep -m1 '^    dmio ' /run/status)"; }
 fstab() { echo "\${3:-/dev/dmiod/$1} /srv/$1 ext4 $2 0 2" >> /etc/fstab; }
 unit() {
   printf '%s\\n' '[Unit]' DefaultDependencies=no "$3" '[Service]' Type=oneshot RemainAfterExit=yes "\${@:4}" \\
@@ -62,10 +62,10 @@ const HOT_REMOVAL = `
   for name in idle byid plain both; do format $name; done
   fsfreeze --freeze /srv/idle
   unplug \${disk[1]} \${disk[@]:3}
-  shows plain 'DEGRADED.* Reconnect /dev/sd'
+  shows plain 'Leg /dev/sd.*was disconnected'
   store byid during; store plain during; fails store both during
-  shows both 'FAILED: every in-sync disk has been disconnected'
-  shows idle 'FAILED: every in-sync disk has been disconnected'
+  shows both 'Every in-sync disk has been disconnected'
+  shows idle 'Every in-sync disk has been disconnected'
   replug
   for name in byid plain both idle; do shows $name HEALTHY; done
   verify byid during; verify plain during
@@ -79,7 +79,7 @@ const HOT_REMOVAL = `
 
   step A FAILED DEVICE IS DETACHED AT ONCE
   unplug \${disk[@]:6:2}; systemctl restart dmiod
-  shows idle 'FAILED: no leg is available'
+  shows idle 'No leg is available'
   refused 1 timeout 200 dmio detach idle --unmount; fails mountpoint -q /srv/idle
   dmio remove idle
   dmio detach byid --force; umount /srv/byid`;
@@ -200,7 +200,7 @@ const SECOND_BOOT = `
   : > /etc/crypttab; : > /etc/fstab; fstab late x-systemd.device-timeout=5
   systemctl -q disable late-disks
   cat > /root/emergency <<'C'
-  until dmio status late | grep 'FAILED: no leg is available' > /run/emergency; do sleep 2; done
+  until dmio status late | grep 'No leg is available' > /run/emergency; do sleep 2; done
   modprobe loop; losetup --find /root/late1
   ${quoteManual('troubleshooting.md', 'The boot ends in emergency mode', 'late').replace('systemctl default', '$& --no-block')}
 C`;
@@ -224,7 +224,7 @@ it('follows disks that are removed, replaced, reused or late, and survives a bad
   ];
   for (const script of scripts) {
     const { code, console } = await guest.boot(`${HELPERS}\n${script}`, { orderly: true });
-    expect(console).not.toMatch(/(?<! is )FAILED: (?!no leg)/);
+    expect(console).not.toMatch(/FAILED: /);
     expect(code).toBe(0);
     // The kernel prints this when I/O waits for an nbd device that has outlived the daemon.
     expect(console.split('GUEST-RC')[1]).not.toMatch(/Dead connection/);

@@ -72,7 +72,7 @@ it('loses no data when a leg fails under a mounted filesystem and is re-added ma
     dmio status data --check
     dmio detach data
     legs_equal /dev/ubdb /dev/mapper/leg`);
-  expect(console).toMatch(/data {2}mirror \[UF\]/);
+  expect(console).toMatch(/leg 1 +failed/);
   expect(console).not.toContain('FAILED');
   expect(code).toBe(0);
 });

@@ -153,7 +153,7 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       refused 10 dmio status vm --check; kill $holder; wait $holder || true
       dmio leg re-add vm /dev/ubdc || true; dmio wait vm --in-sync
       refused 10 dmio status alone --check
-      dmio status alone | tr -s ' \\n' ' ' | grep -o "$B is in use (mounted on /mnt)"
+      dmio status -v alone | tr -s ' \\n' ' ' | grep -o "$B is in use (mounted on /mnt)"
       umount /mnt; dmio leg re-add alone $B || true; dmio wait alone --in-sync
       has_event leg-modified
       systemctl -q enable --now dmiod-monitor

@@ -37,11 +37,12 @@ describe('the human-readable status', () => {
     expect(statusText([HEALTHY], false)).toEqual([
       'data is HEALTHY: all 2 legs are in sync.',
       '',
-      '  mirror  1 GiB',
-      '  leg 0   in-sync  /srv/a.img',
-      '  leg 1   in-sync  /srv/b.img',
-      '  scrub   never',
-      '  export  nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection',
+      '  mirror   1 GiB',
+      '  leg 0    in-sync  /srv/a.img',
+      '  leg 1    in-sync  /srv/b.img',
+      '  scrub    never',
+      '  export   nbd+unix:///data?socket=/run/dmiod/nbd.sock',
+      '  clients  1 connection',
     ]);
     expect(statusText([HEALTHY], true).slice(-1)).toEqual([
       '  regions  2048 x 512 KiB: 1 dirty, 0 out of sync',
