@@ -193,7 +193,7 @@ function addLegReplace(leg: Command): void {
       reflow(`
         Add the leg NEW, resync it in the background, and remove the leg OLD when NEW is in sync. If OLD
         is still working, it stays in use until then, so redundancy is not reduced during the
-        replacement.
+        replacement. NEW may have the same name as OLD if OLD has failed or is missing.
       `),
     )
     .argument(...NAME_ARGUMENT)

@@ -186,6 +186,12 @@ function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus
       orReplace,
     ];
   }
+  const refusal = recovery && 'lastError' in recovery ? recovery.lastError?.refusal : undefined;
+  const reason = refusal?.code === 're-add-refused' ? refusal.reason : null;
+  if (reason === 'blank') {
+    const text = `To use it, run: dmio leg replace ${name} ${shellQuote(leg)} ${shellQuote(leg)}`;
+    return [`${leg} is blank.`, { text, remedy: { kind: 're-add', leg } }];
+  }
   // If the leg failed with EIO, do not suggest re-adding it, because EIO indicates broken media
   // rather than a lost connection.
   if (cause?.code === 'io-error' && cause.errno === 'EIO')
@@ -196,8 +202,6 @@ function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus
       orReplace,
     ];
   }
-  const refusal = recovery.lastError?.refusal;
-  const reason = refusal?.code === 're-add-refused' ? refusal.reason : null;
   if (reason === 'unchecked') {
     const text = `${leg} cannot be checked for other data. To try again, run: ${reAdd}.`;
     return [{ text, remedy: { kind: 're-add', leg } }, orReplace];

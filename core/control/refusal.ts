@@ -73,6 +73,8 @@ export type LegRefusalReason =
   | 'has-data'
   | 'newer-writes'
   | 'not-the-leg'
+  // A new disk has the leg's name. Only an operator can say that it is meant for the mirror.
+  | 'blank'
   // The leg cannot be part of a new mirror.
   | 'removed'
   | 'unreadable-record'

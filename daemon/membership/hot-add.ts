@@ -229,7 +229,7 @@ export class LegHotAdder {
 
   private async attachToMirror(
     { path, mode }: AddLegRequest,
-    { leg, kind, metadata }: ValidatedLeg,
+    { leg, kind, metadata, isReplacement = false }: ValidatedLeg,
     sectors: number,
   ): Promise<LegInfo> {
     const { runner, currentLegs, legList } = this.context;
@@ -247,7 +247,13 @@ export class LegHotAdder {
     }
     const info = await this.awaitAttach(
       path,
-      runner.call('re-add-leg', { leg, device, isSame: kind === 'bitmap-resync', found: metadata }),
+      runner.call('re-add-leg', {
+        leg,
+        device,
+        isSame: kind === 'bitmap-resync',
+        isReplacement,
+        found: metadata,
+      }),
     );
     if (mode === 'moved') this.externalWrites.onLegRemoved(leg);
     return info;

@@ -120,7 +120,8 @@ export class LegManager {
   }
 
   /**
-   * Adds a new leg, which then gets a full resync.
+   * Adds a new leg, which then gets a full resync. A device that replaces an inactive leg of the same
+   * name is re-added in its place instead, because two legs cannot have one name.
    * @throws ControlError with code `exists`; with code `would-lose-data` if the leg contains data
    *   and `force` is not set; with code `busy`; with
    *   code `bad-leg`; with code `io`; any error from opening the leg
@@ -280,10 +281,24 @@ export class LegManager {
         ? null
         : await runner.call('get-leg-info', { leg: options.replaces });
     const replaces = replacedLeg?.leg ?? null;
+    const initiator = force ? 'force' : 'operator';
+    const old = currentLegs.find(({ leg }) => leg === replaces);
+    if (old?.leg === path && !isActiveState(old.state)) {
+      if (writeMostly && !old.writeMostly) {
+        const reason = `a new leg under the name ${path} keeps the settings of the old one`;
+        throw new ControlError(
+          'bad-argument',
+          `--write-mostly: ${reason}. Remove the leg, and add it again`,
+        );
+      }
+      await this.checkNotDuplicate(path);
+      const isMissing = create && !isLegUri(path) && !(await pathMayExist(path));
+      const info = await this.reAddAt(path, initiator, create);
+      return { ...info, isCreated: isMissing, replaces: null, warnings: [] };
+    }
     await checkNotAlreadyLeg(name, path, currentLegs);
     await this.checkNotDuplicate(path);
     try {
-      const initiator = force ? 'force' : 'operator';
       const info = await this.hotAdder.hotAdd({
         path,
         initiator,
@@ -326,6 +341,11 @@ export class LegManager {
         'no-leg',
         `leg ${path}: ${describeLegRecovery({ code: 'needs-path' }, name, path)}`,
       );
+    return this.reAddAt(path, initiator, create);
+  }
+
+  /** Gives the inactive leg `path` the device that now has that path. */
+  private reAddAt(path: string, initiator: AddInitiator, create: boolean): Promise<LegInfo> {
     const result = this.hotAdder.hotAdd({ path, initiator, create, mode: 're-add' });
     this.reAdding = { path, ended: Promise.allSettled([result]) };
     return result.finally(() => (this.reAdding = null));

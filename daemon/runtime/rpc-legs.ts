@@ -330,6 +330,8 @@ export const LEG_CALLS = {
       leg: string;
       device: LegHandle;
       isSame: boolean;
+      /** True if the device is another file or disk, which must not inherit the leg's errors. */
+      isReplacement: boolean;
       /**
        * The metadata found on the device, or null if the legs have none. Depending on this
        * metadata, the leg may get a full resync even if `isSame` is true.
@@ -337,7 +339,7 @@ export const LEG_CALLS = {
       found: LegMetadata | null;
     },
     LegInfo
-  >((parts, { leg: name, device, isSame, found }, reply) => {
+  >((parts, { leg: name, device, isSame, isReplacement, found }, reply) => {
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, name);
     checkLegIdle(leg);
@@ -351,6 +353,7 @@ export const LEG_CALLS = {
     }
     const canBitmapResync = isSame && fullResyncReason === null;
     leg.rename(device.path);
+    if (isReplacement) leg.health.clearErrorCounts();
     reAddLeg(mirror, leg, attached, canBitmapResync, (errno) => respond(errno));
     const respond = createLegReplier(mirror, leg, reply);
   }),

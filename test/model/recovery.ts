@@ -39,6 +39,7 @@ async function followAdvice(
       planReAdd(device, leg, command.endsWith('--force') || context.world.changedLegs.has(leg)),
     ];
   if (command.startsWith('leg replace') && leg !== undefined) {
+    if (command.endsWith(leg.name)) return ['leg replace', planReAdd(device, leg, false, true)];
     const { recovery, cause } = status.legs.find((other) => other.leg === leg.name) ?? {};
     const isImminent = recovery?.code === 'retrying' && recovery.inSeconds <= 1;
     // After a crash, the daemon may wait a minute for the old connections of a leg to close.

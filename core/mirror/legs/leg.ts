@@ -509,6 +509,12 @@ class LegHealth {
     this.reason ??= ioErrorReason(kind, errno);
   }
 
+  clearErrorCounts(): void {
+    const { counts } = this;
+    counts.read = counts.write = counts.flush = counts.resync = counts.timeout = 0;
+    this.lastErrno = 0;
+  }
+
   countRecentReadError(nowMs: number): number {
     if (nowMs - this.errorWindowStartMs > HOUR_MS) {
       this.errorWindowStartMs = nowMs;

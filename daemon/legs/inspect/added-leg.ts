@@ -15,6 +15,7 @@ import { HEAD_SECTORS } from '../leg-checksums.ts';
 import { readLegsMetadata } from '../metadata.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { readRange, readSectors } from '../sector-io.ts';
+import { LegTimeouts } from '../timeouts.ts';
 import type { AddInitiator, FactValue, Suspicion } from './decide.ts';
 import {
   createContentProbes,
@@ -24,6 +25,7 @@ import {
   type Probes,
 } from './inspect.ts';
 import { examineHead } from './modified.ts';
+import { sampleLeg } from './sample.ts';
 import {
   classifySuperblock,
   findLegsWithMetadata,
@@ -63,6 +65,8 @@ export interface FormerLeg {
 export interface AcceptedLeg {
   readonly kind: 'in-sync' | 'bitmap-resync' | 'full-resync';
   readonly suspicion?: Suspicion | undefined;
+  /** True if another file or disk takes the place of an inactive leg. */
+  readonly isReplacement?: boolean;
   /** The metadata that describes a returning leg, or null if this mirror has none on the legs. */
   readonly metadata: LegMetadata | null;
   /** The metadata of another mirror, which must be erased. */
@@ -115,7 +119,14 @@ export async function decideReturningLeg(
   const verdict = await leg.decide({ kind: 're-add', by, hasSuperblocks: history !== null });
   if ('reason' in verdict) throw toError(mirror.name, leg, verdict.reason);
   const hasLostData = onDisk !== null && device instanceof RemoteLeg && !device.isContentUnchanged;
-  return { ...verdict, metadata: hasLostData ? { kind: 'none' } : onDisk, foreignMetadata };
+  const hasOtherKey = leg.facts.superblock !== 'own' && (legs.keys.get(path) ?? '') !== former.key;
+  const isReplacement = verdict.kind === 'full-resync' && (onDisk?.kind === 'none' || hasOtherKey);
+  return {
+    ...verdict,
+    isReplacement,
+    metadata: hasLostData ? { kind: 'none' } : onDisk,
+    foreignMetadata,
+  };
 }
 
 function createReturnProbes(
@@ -168,6 +179,7 @@ function createReturnProbes(
       const fork = history?.forkPoints.find(({ run }) => run === superblock.run);
       return fork === undefined || superblock.sequence < fork.sequence ? 'no' : findUntracked();
     },
+    sample: () => new LegTimeouts().run(path, () => sampleLeg(path)),
     untrackedHead: () => findUntracked(HEAD_SECTORS),
   };
 }
@@ -218,6 +230,7 @@ function toError(name: string, leg: LegInspection, reason: LegRefusalReason): Co
   const messages: Partial<Record<LegRefusalReason, string>> = {
     'has-data': `contains ${notes.partitions ?? notes.signature} that does not match the mirror's data; ${OVERWRITE_HINT}`,
     'newer-writes': `holds writes that the mirror does not have, so the mirror may be running on an older clone; ${OVERWRITE_HINT}`,
+    blank: `is blank. To use it, run: dmio leg replace ${names} ${shellQuote(path)}`,
     'not-the-leg':
       `${facts.key === 'other' ? 'is not' : 'may not be'} the file or disk that was previously at this path. To ` +
       `overwrite it, run: dmio leg re-add ${names} --force. To use another leg instead, run: dmio leg replace ${names} NEW`,

@@ -360,7 +360,8 @@ function decideReAdd(is: Is, purpose: ReAddPurpose): LegVerdict {
   // Another device may hold data without a signature. In a mirror without superblocks, the path alone
   // identifies a leg that has no key.
   if (by === 'operator' || isIdentified || is('key', 'same')) return verdict;
-  return !hasSuperblocks && is('key', 'unkeyed') ? verdict : refuse('not-the-leg');
+  if (!hasSuperblocks && is('key', 'unkeyed')) return verdict;
+  return refuse(is('signature', 'none') && is('sample', 'zeros') ? 'blank' : 'not-the-leg');
 }
 
 /** Checks that a file or disk has not been wiped or reused under a superblock that has survived. */

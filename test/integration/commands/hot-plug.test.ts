@@ -158,6 +158,26 @@ describe('a disk that is disconnected', () => {
     expect(await listLegs()).toEqual([`${a} in-sync`, `${b} in-sync`]);
   });
 
+  it('is replaced by a blank disk of the same name, which starts without errors', async () => {
+    const slot = path('slot');
+    symlinkSync(plug('b'), slot);
+    await start('engine = "auto"\nre-add-delay = 0.1');
+    await ok('create data --assume-clean --mirror', plug('a'), slot);
+    const command = `leg replace data ${slot} ${slot}`;
+    await expectRefused(5, /already part of data/, command);
+    unplug('b');
+    await write(7, 8, 1);
+    await waitForState('degraded');
+    rmSync(slot);
+    symlinkSync(plug('c'), slot);
+    await waitUntil(async () => /is\s+blank/.test(await ok('status data')));
+    expect(await ok('status data')).toContain(`dmio ${command}`);
+    await ok(command);
+    await waitForSync();
+    expect((await status()).legs[1]?.errors).toMatchObject({ read: 0, write: 0, flush: 0 });
+    expect(readHead('c').equals(readHead('a'))).toBe(true);
+  });
+
   it('restarts the mirror if all disks had gone', async () => {
     await createOnDisks(undefined, 'engine = "auto"');
     unplug('a');

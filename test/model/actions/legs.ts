@@ -40,18 +40,16 @@ export async function planAddLeg({ world, device, prng }: Context, old?: Leg): P
   };
 }
 
-/** Returns the plan that re-adds a leg. */
-export function planReAdd(device: Device, leg: Leg, force = false): Plan {
+/** Returns the plan that re-adds a leg, or that replaces the leg under its own name. */
+export function planReAdd(device: Device, leg: Leg, force = false, replaces = false): Plan {
+  const args = { name: device.name, leg: leg.name, force, create: force && leg.kind === 'file' };
   return {
     text: `${leg.label}${force ? ' --force' : ''}`,
     effects: { [`leg ${leg.label}`]: 'member' },
     run: () =>
-      device.host.call('leg-re-add', {
-        name: device.name,
-        leg: leg.name,
-        force,
-        create: force && leg.kind === 'file',
-      }),
+      replaces
+        ? device.host.call('leg-replace', { ...args, old: leg.name })
+        : device.host.call('leg-re-add', args),
   };
 }
 

@@ -214,9 +214,10 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a split brain', reAdd('operator'), { superblock: 'foreign' }, 'refuse foreign-superblock'],
   ['an unreadable leg', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'refuse unchecked'],
   ['an unreadable leg, for an operator', reAdd('operator'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'full-resync'],
-  ['a replaced disk', reAdd('automatic'), { ...BLANK, key: 'other' }, 'refuse not-the-leg'],
+  ['a replaced disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'data' }, 'refuse not-the-leg'],
+  ['a new disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'zeros' }, 'refuse blank'],
   ['a replaced disk, for an operator', reAdd('operator'), BLANK, 'full-resync'],
-  ['a leg without superblock and key', reAdd('automatic'), { ...BLANK, key: 'unkeyed' }, 'refuse not-the-leg'],
+  ['a leg without superblock and key', reAdd('automatic'), { ...BLANK, key: 'unkeyed', sample: 'data' }, 'refuse not-the-leg'],
   ['the same with external metadata', reAdd('automatic', false), { ...BLANK, key: 'unkeyed' }, 'full-resync'],
   ['an unchanged export with external metadata', reAdd('automatic', false), { kind: 'export', stamp: 'same', exportData: 'kept' }, 'bitmap-resync'],
 ];
