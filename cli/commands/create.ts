@@ -27,8 +27,13 @@ import {
 import { addStoreFlags, toStoreArgs, type StoreFlags } from './snapshot-options.ts';
 
 const SNAPSHOT_SPACE_HELP = `
-  reserve this much space on each leg for snapshots. On disks this reduces the size of the device, and
-  is hard to add later; leg files get the space automatically with the first snapshot (default: none)
+  space on each leg for snapshots, as a size or as N% of the device (default: 20% on disks and remote
+  legs, except with --from; leg files grow with the first snapshot)
+`;
+
+const SLOW_NOTE_MS = 10_000;
+const SLOW_NOTE = `dmio: zeroing the legs can take hours on large hard disks. The daemon logs its progress.
+If the disks are new and hold only zeros, interrupt this command and add --assume-clean.
 `;
 
 interface CreateOptions extends LayoutFlags, StoreFlags {
@@ -57,8 +62,8 @@ export function addCreate(program: Command): void {
         export a single leg with the data that it holds. The daemon records the device in its state directory and starts it
         again after a restart.
 
-        A new mirror is usable immediately. An initial resync copies the first leg to the other legs in
-        the background, overwriting their contents. To start a mirror that already exists, use "dmio
+        A new mirror reads as zeros. The command zeroes the legs first, which takes hours on large disks
+        without a command for that; --assume-clean skips it for new disks. To start a mirror that already exists, use "dmio
         assemble" instead. A mirror with one leg is degraded until "dmio leg add" gives it another.
 
         To mirror existing data, unmount it and name its leg with --from. That leg becomes leg 0, and
@@ -98,10 +103,7 @@ export function addCreate(program: Command): void {
   addStoreFlags(command, SNAPSHOT_SPACE_HELP);
   addOptionFlags(command);
   command.addOption(createEpochOption());
-  command.option(
-    '--force',
-    'overwrite legs that contain a filesystem or other data; the --from leg, or else the first leg, is kept',
-  );
+  command.option('--force', 'overwrite legs that contain data; only the --from leg is kept');
   withExample(
     command,
     'dmio create data --mirror /srv/a.img /srv/b.img --size 1GiB',
@@ -144,6 +146,9 @@ async function create(
     from: options.from === undefined ? undefined : resolveLegPath(options.from),
   };
   const lines: string[] = [];
+  const isErased = mirror !== undefined && args.from === undefined && args.assumeClean !== true;
+  if (isErased && process.stderr.isTTY)
+    setTimeout(() => process.stderr.write(SLOW_NOTE), SLOW_NOTE_MS).unref();
   const report = await context.call('create', args).catch(async (error: unknown) => {
     // The daemon checks the size after the content of the other legs, so a wrong leg does not cause
     // a needless shrink.
@@ -173,9 +178,9 @@ function splitLegList(legs: string[] | undefined): string[] | undefined {
 }
 
 function formatSnapshotHint(legs: readonly string[], options: CreateOptions): string[] {
-  const { size, snapshotSpace, readOnly } = options;
+  const { size, snapshotSpace, from } = options;
   const fillsLegs = size === undefined && snapshotSpace === undefined;
-  if (!fillsLegs || readOnly === true) return [];
+  if (!fillsLegs || from === undefined) return [];
   if (!legs.some((leg) => resolveLegPath(leg).startsWith('/dev/'))) return [];
   return [
     'note: the disks have no space left for snapshots. To reserve some, create the device with --snapshot-space SIZE',

@@ -40,7 +40,7 @@ export function addLayoutFlags(command: Command): void {
     )
     .option(
       '--assume-clean',
-      'skip the initial resync; use this only if the legs are already identical',
+      'neither zero nor copy the legs; use this only if they are already identical',
     );
   addLegFlags(command);
 }

@@ -294,7 +294,9 @@ async function withNewDevice<T>(
     options.snapshotSpace === undefined ? { ...defaults, ...options } : options,
   );
   const { checkLegSpace } = await import('../../daemon/transfer/leg-space.ts');
-  await checkLegSpace(name, mirror, source, store.snapshotSpaceBytes ?? 0);
+  const storeBytes =
+    store.snapshotSpaceBytes ?? chooseStoreBytes(sizeBytes, store.snapshotSpacePercent);
+  await checkLegSpace(name, mirror, source, storeBytes);
   const { createdLegs } = await context.call('create', {
     name,
     mirror,

@@ -6,7 +6,6 @@
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri } from '../../core/control/leg-name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
@@ -14,12 +13,6 @@ import { CommandContext, parseSizeOption, withExample } from '../client/context.
 import { pluralize } from '../format/text.ts';
 import { addStoreFlags, toStoreArgs, type StoreFlags } from './snapshot-options.ts';
 import { showProgressUntilSynced } from '../terminal/progress.ts';
-
-/**
- * Upper estimate of the additional metadata space that a leg needs when the mirror grows, as a
- * fraction of the growth.
- */
-const METADATA_SHARE = 0.01;
 
 interface ResizeOptions extends StoreFlags {
   size?: RequestedSize;
@@ -44,9 +37,8 @@ export function addResize(program: Command): void {
     .summary('grow a device online')
     .description(
       reflow(`
-        Grow a device while it is in use. If the legs have no unused space, enlarge them first. All legs
-        of a mirror must be present and in sync. A device cannot be shrunk. If the device has a
-        snapshot store or gets one, leg files are extended automatically, and snapshots are kept.
+        Grow a device while it is in use. Leg files are extended to fit SIZE. Enlarge disks and remote legs
+        first. All legs of a mirror must be present and in sync. Snapshots are kept. A device cannot be shrunk.
 
         An attached /dev/nbdN grows immediately; grow its filesystem afterward with resize2fs or
         xfs_growfs. Other NBD clients see the new size when they reconnect, because NBD cannot change
@@ -70,13 +62,9 @@ export function addResize(program: Command): void {
     );
   addStoreFlags(
     command,
-    'add a snapshot store of this size, or enlarge the store to this size; 0 removes an empty store and gives its space to the device',
+    'add a snapshot store of this size, or enlarge the store to this size, which may be N% of the device; 0 removes an empty store and gives its space to the device',
   );
-  withExample(
-    command,
-    'truncate -s 2G /srv/a.img /srv/b.img && dmio resize data',
-    'dmio resize data --snapshot-space 300M',
-  );
+  withExample(command, 'dmio resize data 2G', 'dmio resize data --snapshot-space 300M');
   command.action(async (name: string, size: RequestedSize | undefined, options: ResizeOptions) => {
     const context = new CommandContext(command);
     const requested = size ?? options.size;
@@ -98,7 +86,7 @@ function formatResize(report: ResizeReport, flags: StoreFlags): string[] {
   return [
     sizeBytes > beforeBytes
       ? `${name}: resized from ${formatBytes(beforeBytes)} to ${formatBytes(sizeBytes)}`
-      : `${name}: size unchanged at ${formatBytes(sizeBytes)}. To grow the device, enlarge its legs first.`,
+      : `${name}: size unchanged at ${formatBytes(sizeBytes)}. To grow the device, specify a size or enlarge its legs first.`,
     ...store,
     ...attached.map(
       (device) =>
@@ -151,19 +139,11 @@ async function resizeTo(
     });
   } catch (error) {
     if (!(error instanceof ControlError) || error.refusal?.code !== 'legs-too-small') throw error;
-    const legs = (devices[0]?.legs ?? []).map(({ leg }) => leg).filter((leg) => !isLegUri(leg));
-    const disk = legs.find((leg) => leg.startsWith('/dev/'));
-    const files = legs.filter((leg) => !leg.startsWith('/dev/')).map(shellQuote);
-    const extraMib = Math.ceil(((sizeBytes - currentBytes) * (1 + METADATA_SHARE)) / 2 ** 20);
-    const growFilesHint = `To enlarge the leg files, run: truncate -s +${extraMib}M ${files.join(' ')}`;
+    const disk = devices[0]?.legs.find(({ leg }) => leg.startsWith('/dev/'))?.leg;
     const replace = `dmio leg replace ${shellQuote(name)} ${shellQuote(disk ?? '')} NEW`;
     const replaceDiskHint = `To replace each disk with a larger one, run: ${replace}`;
-    const hints = [
-      ...(files.length > 0 ? [growFilesHint] : []),
-      ...(disk === undefined ? [] : [replaceDiskHint]),
-    ];
     const reason = `cannot resize ${name} to ${formatBytes(sizeBytes)}: its legs are too small`;
-    const advice = hints.join('; ') || 'Enlarge the legs first';
+    const advice = disk === undefined ? 'Enlarge the legs first' : replaceDiskHint;
     throw new ControlError(error.code, `${reason}. ${advice}`, error.refusal);
   }
 }

@@ -4,17 +4,18 @@
 import { type Command, InvalidArgumentError } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { parseSizeOption, parseCountOption } from '../client/context.ts';
+import { MAX_STORE_PERCENT } from '../../core/control/snapshots.ts';
 
 /** The values of the flags, in bytes. */
 export interface StoreFlags {
-  snapshotSpace?: number;
+  snapshotSpace?: number | { readonly percent: number };
   snapshotLimit?: number;
   chunkSize?: number;
 }
 
 /** Adds `--snapshot-space` with the help text `spaceHelp`, `--snapshot-limit` and `--chunk-size`. */
 export function addStoreFlags(command: Command, spaceHelp: string): void {
-  command.option('--snapshot-space <SIZE>', reflow(spaceHelp), parseSizeOption);
+  command.option('--snapshot-space <SIZE>', reflow(spaceHelp), parseSpaceOption);
   command.option(
     '--snapshot-limit <SIZE>',
     reflow(`
@@ -33,10 +34,19 @@ export function addStoreFlags(command: Command, spaceHelp: string): void {
   );
 }
 
+function parseSpaceOption(text: string): StoreFlags['snapshotSpace'] {
+  if (!text.endsWith('%')) return parseSizeOption(text);
+  const percent = Number.parseFloat(text);
+  if (!/^\d+(\.\d+)?%$/.test(text) || percent > MAX_STORE_PERCENT)
+    throw new InvalidArgumentError(`Expected a percentage from 0% to ${MAX_STORE_PERCENT}%.`);
+  return percent === 0 ? 0 : { percent };
+}
+
 /** Converts the flags to the arguments of the control commands. */
 export function toStoreArgs({ snapshotSpace, snapshotLimit, chunkSize }: StoreFlags) {
   return {
-    snapshotSpaceBytes: snapshotSpace,
+    snapshotSpaceBytes: typeof snapshotSpace === 'number' ? snapshotSpace : undefined,
+    snapshotSpacePercent: typeof snapshotSpace === 'object' ? snapshotSpace.percent : undefined,
     snapshotLimitBytes: snapshotLimit,
     chunkSizeBytes: chunkSize,
   };

@@ -53,9 +53,8 @@ const ERRORS_NEEDING_EXAMPLE = new Set([
  * no suggestion. The first of these cases that applies supplies the text:
  * 1. After a usage or "not found" error, a corrected command line, if `COMMAND_REWRITES` changes
  *    the line and no argument contains a space.
- * 2. If the first leg of a new mirror was refused because it contains data, a wipefs command.
- * 3. After any other `ControlError`, the result of `suggestFromStatus`, which may query the daemon.
- * 4. After a parser error in `ERRORS_NEEDING_EXAMPLE`, an example of the subcommand.
+ * 2. After any other `ControlError`, the result of `suggestFromStatus`, which may query the daemon.
+ * 3. After a parser error in `ERRORS_NEEDING_EXAMPLE`, an example of the subcommand.
  */
 export async function suggestNextStep(error: unknown, program: Command): Promise<string> {
   const isParserError = error instanceof CommanderError;
@@ -70,13 +69,6 @@ export async function suggestNextStep(error: unknown, program: Command): Promise
   const isRewritten = corrected !== typed && !program.args.some((word) => /\s/.test(word));
   if (isRewritten && (exit === EXIT.USAGE || exit === EXIT.NOT_FOUND)) {
     return `. Did you mean: dmio ${corrected}`;
-  }
-  const refusal = isParserError ? undefined : error.refusal;
-  // The daemon refused to create a mirror because the first leg contains data. A new mirror copies
-  // its first leg to the other legs, so overriding the refusal with `dmio create --from` would
-  // keep that data. Tell the user how to start with an empty mirror instead.
-  if (refusal?.code === 'leg-has-data' && refusal.isSource) {
-    return `. To erase the existing data instead, run: wipefs -a ${shellQuote(refusal.leg)}`;
   }
   if (!isParserError) return suggestFromStatus(error, program);
   return ERRORS_NEEDING_EXAMPLE.has(error.code)

@@ -89,7 +89,7 @@ export const CREATE_MIRROR: Action = {
   label: 'Create mirror',
   title: 'Create a mirror',
   description:
-    'Each leg holds a full copy of the data. The mirror is usable immediately, while the first leg is copied to the others.',
+    'Each leg holds a full copy of the data. Unless you keep the data of the first leg, all legs are zeroed, which takes hours on large hard disks.',
   fields: [
     { id: 'name', kind: 'text', label: 'Name', placeholder: 'data', validate: validateDeviceName },
     {
@@ -122,8 +122,8 @@ export const CREATE_MIRROR: Action = {
       id: 'space',
       kind: 'text',
       label: 'Snapshot space',
-      placeholder: 'None',
-      help: 'For example 20G. On disks, reserve it now. Leg files grow with the first snapshot.',
+      placeholder: 'Automatic',
+      help: 'For example 20G. An empty mirror on disks gets 20%. Leg files grow with the first snapshot.',
       validate: validateOptionalSize,
     },
     {

@@ -199,12 +199,11 @@ function focusInvalidField(): void {
 
 /**
  * Returns true if the daemon has refused to overwrite data, and `--force` is the remedy. That is not
- * the case for data that a new mirror should keep, or for a refusal that `--force` does not override.
+ * the case if data that a new mirror should keep does not fit.
  */
 function isOverwriteRefusal(error: Error | null): boolean {
   if (!(error instanceof ControlError) || error.code !== 'would-lose-data') return false;
   const { refusal } = error;
-  if (refusal?.code === 'leg-has-data') return !refusal.isSource && refusal.isSourceBlank !== true;
   return refusal?.code !== 'filesystem-too-large' && refusal?.code !== 'data-too-large';
 }
 

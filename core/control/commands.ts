@@ -50,6 +50,7 @@ import type {
   WaitReport,
 } from './status.ts';
 import { optionsSchema } from './option-schema.ts';
+import { MAX_STORE_PERCENT } from './snapshots.ts';
 
 /**
  * - `native-log`: a mirror with the native log, on the legs or in an external directory.
@@ -140,6 +141,8 @@ const retentionArgs = {
 const storeArgs = {
   /** The size of the snapshot store, which follows the device's data on each leg. */
   snapshotSpaceBytes: bytes.optional(),
+  /** The same as a percentage of the device's size. */
+  snapshotSpacePercent: z.number().positive().max(MAX_STORE_PERCENT).optional(),
   /** The size up to which the store grows automatically. */
   snapshotLimitBytes: bytes.optional(),
   /** The unit in which a new store preserves data and tracks changes. */
@@ -182,7 +185,7 @@ const COMMANDS = {
       sizeBytes: bytes.optional(),
       /** The amount of data that one bit of the write-intent bitmap covers. */
       regionSizeBytes: bytes.optional(),
-      /** Skips the initial resync, because the legs are known to be identical. */
+      /** Neither zeroes nor copies the legs, because they are known to be identical. */
       assumeClean: z.boolean().optional(),
       ...deviceArgs,
       ...storeArgs,
@@ -190,7 +193,7 @@ const COMMANDS = {
       blockBytes: z.literal(BLOCK_SIZES).optional(),
       /** The leg in `mirror` whose data is kept. It becomes the first leg. */
       from: z.string().optional(),
-      /** Accepts legs that contain other data. All legs but the first are overwritten. */
+      /** Permits overwriting legs that contain data. */
       force: z.boolean().optional(),
     },
     result: returns<CreateReport>(),

@@ -23,18 +23,8 @@ export type Refusal =
   | { readonly code: 'rollback'; readonly leg: string; readonly inSyncLegs: readonly string[] }
   /** The superblocks list `legs` as in sync, but those legs are missing from the device record. */
   | { readonly code: 'unrecorded-legs'; readonly legs: readonly string[] }
-  /**
-   * The leg contains recognizable data, such as a filesystem. `isSource` is true if the initial
-   * resync would copy this leg to the others. Repeating the command with `--from` would then keep
-   * the data. `isSourceBlank` is true if a first leg without recognizable data would overwrite this
-   * leg, which even `--force` does not allow.
-   */
-  | {
-      readonly code: 'leg-has-data';
-      readonly leg: string;
-      readonly isSource: boolean;
-      readonly isSourceBlank?: true;
-    }
+  /** The leg contains data, and the command needs `--force`. */
+  | { readonly code: 'leg-has-data'; readonly leg: string }
   /** A leg cannot be re-added, as `decideLeg` has determined. */
   | { readonly code: 're-add-refused'; readonly leg: string; readonly reason: LegRefusalReason }
   /** A leg has returned as `disk`, which must not be overwritten. `link` is the disk's stable name. */
@@ -77,8 +67,6 @@ export type LegRefusalReason =
   | 'removed'
   | 'unreadable-record'
   | 'stale-source'
-  | 'reversed'
-  | 'source-has-data'
   | 'too-large'
   | 'empty-source'
   | 'not-identical'

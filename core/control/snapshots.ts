@@ -118,9 +118,13 @@ export interface IncomingReport {
   readonly currentIds: readonly string[];
 }
 
-/** Returns the default size of a store: a fifth of the device in whole MiB, but at least 4 MiB. */
-export function chooseStoreBytes(sizeBytes: number): number {
-  return Math.max(4, Math.ceil(sizeBytes / 5 / 2 ** 20)) * 2 ** 20;
+export const DEFAULT_STORE_PERCENT = 20;
+export const MAX_STORE_PERCENT = 1000;
+export const MIN_STORE_BYTES = 4 * 2 ** 20;
+
+/** Returns the size of a store that has `percent` of the device, in whole MiB, but at least 4 MiB. */
+export function chooseStoreBytes(sizeBytes: number, percent = DEFAULT_STORE_PERCENT): number {
+  return Math.max(MIN_STORE_BYTES, Math.ceil((sizeBytes * percent) / 100 / 2 ** 20) * 2 ** 20);
 }
 
 export interface ByteRange {

@@ -16,11 +16,11 @@ import type { Call } from './handler.ts';
 /** Creates and starts a device. Returns its size, its URI and the leg files that were created. */
 export async function create(
   args: CommandArgs<'create'>,
-  { manager, handover }: Call<'create'>,
+  { manager, handover, signal }: Call<'create'>,
 ): Promise<CommandResults['create']> {
   const { name } = args;
   const { device, createdLegs } = await (args.forward === undefined
-    ? createAndList(manager, { ...argsToDeviceRequest(args), epoch: args.epoch })
+    ? createAndList(manager, { ...argsToDeviceRequest(args), epoch: args.epoch, signal })
     : createForwarder(manager, handover, name, checkForwardArgs(args)));
   const { sizeBytes } = device.exported;
   return { name, sizeBytes, uri: manager.options.getUri(name), createdLegs };
@@ -40,8 +40,9 @@ export async function createAndList(
   return manager.withNameLock(name, async () => {
     const created = await createDevice(request, manager.context);
     await manager.addRunning(created.device);
-    if (request.snapshotSpaceBytes !== undefined) {
-      await formatStore(created.device, request).catch(async (error: unknown) => {
+    if (created.newStoreBytes !== undefined) {
+      const store = { ...request, snapshotSpaceBytes: created.newStoreBytes };
+      await formatStore(created.device, store).catch(async (error: unknown) => {
         await undoCreate(manager, name);
         throw error;
       });

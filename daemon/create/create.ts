@@ -36,6 +36,7 @@ import {
   type Creation,
   type PreparedMirror,
   checkDeviceRequest,
+  erasesLegs,
   listSpecPaths,
   chooseDeviceSectors,
   getRequestedMetadata,
@@ -45,6 +46,8 @@ export interface CreateResult {
   readonly device: Device;
   /** The paths of the leg files that did not exist before. */
   readonly createdLegs: readonly string[];
+  /** See `PreparedMirror`. */
+  readonly newStoreBytes?: number | undefined;
 }
 
 /**
@@ -52,7 +55,7 @@ export interface CreateResult {
  * that. A new mirror also takes over its remote legs from any owner that is not connected, and erases
  * the metadata of other mirrors from the legs.
  * @throws ControlError if the request is invalid, would destroy data, or fails. Created files are
- *   then deleted and overwritten sectors restored, as far as the storage allows. The legs are always closed.
+ *   then deleted and overwritten metadata restored, unless the legs were zeroed. The legs are always closed.
  */
 export async function createDevice(
   request: DeviceRequest,
@@ -71,8 +74,8 @@ export async function createDevice(
     const mirror =
       requested && (await prepareMirror({ request, legs, emptyLegs, undoLog, context }, requested));
     const spec = mirror?.spec ?? createLinearSpec(linear, chooseDeviceSectors(request, legs));
-    const isStoreNew = request.snapshotSpaceBytes !== undefined;
-    const plan = mirror ? { ...mirror.plan, isStoreNew } : null;
+    const newStoreBytes = mirror?.newStoreBytes;
+    const plan = mirror ? { ...mirror.plan, isStoreNew: newStoreBytes !== undefined } : null;
     const definition: DeviceDefinition = {
       name,
       spec,
@@ -83,7 +86,7 @@ export async function createDevice(
     if (options.preallocate === true) await preallocateLegs(legs, listSpecPaths(request));
     const device = await activateDevice({ definition, legs, plan, persistMode: 'new' }, context);
     await mirror?.onStarted?.(device);
-    return { device, createdLegs: [...legs.created] };
+    return { device, createdLegs: [...legs.created], newStoreBytes };
   } catch (error) {
     await undoLog.restore();
     await legs.rollBack();
@@ -110,13 +113,14 @@ function checkRequestOptions(request: DeviceRequest, metadata: MetadataSpec | nu
 /**
  * Returns the legs of a mirror that are missing or empty. Call this before opening creates those files.
  * @throws ControlError with code `no-leg` if the leg that `--from` names is among them; with code `busy`
- *   if `--from` is given and an image is in use, because its user would keep writing to a single leg
+ *   if an image that would be copied or erased is in use, for example through a loop device
  */
-async function examinePaths({ from, mirror = [] }: DeviceRequest): Promise<readonly string[]> {
+async function examinePaths(request: DeviceRequest): Promise<readonly string[]> {
+  const { from, mirror = [] } = request;
   const stats = await Promise.all(mirror.map(statLeg));
   const emptyLegs = mirror.filter((_, i) => isMissingOrEmpty(stats[i]));
-  if (from === undefined) return emptyLegs;
-  if (emptyLegs.includes(from)) {
+  if (from === undefined && !erasesLegs(request)) return emptyLegs;
+  if (from !== undefined && emptyLegs.includes(from)) {
     const hint = 'Specify the leg that contains the data';
     throw new ControlError('no-leg', `--from ${from}: the leg is missing or empty. ${hint}`);
   }
@@ -168,6 +172,10 @@ async function keepSourceBlockSize(
   metadata: LegWithMetadata['metadata'] | undefined,
 ): Promise<boolean> {
   const paths = request.mirror ?? [];
+  if (erasesLegs(request) && request.blockBytes === undefined) {
+    legs.blockBytes = Math.max(...paths.map((path) => getBlockBytes(legs, path)));
+    return false;
+  }
   const [source = ''] = paths;
   const isFile = getExtendableFile(legs, source) !== undefined;
   const recorded = metadata?.kind === 'superblock' ? metadata.superblock.blockBytes : undefined;

@@ -10,6 +10,7 @@ import {
   locateBitmap,
   MAX_LOGICAL_BLOCK_BYTES,
   computeMinLegSectors,
+  computeDataSectors,
 } from '../../core/mirror/format/layout.ts';
 import { findLegEntry, NO_OPTION_CODES } from '../../core/mirror/format/superblock.ts';
 import { computeMirrorSectors } from '../../core/mirror/format/write.ts';
@@ -23,7 +24,7 @@ import {
 } from '../legs/reserve-metadata.ts';
 import type { MirrorPlan } from '../runtime/mirror-plan.ts';
 import { checkRegionCount, countSpecRegions } from '../spec/geometry.ts';
-import { getCapabilities, NATIVE_METADATA } from '../spec/metadata.ts';
+import { CORE_METADATA, getCapabilities, NATIVE_METADATA } from '../spec/metadata.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 import { dryRunBuild } from '../startup/start-runtime.ts';
 import { removeReplacedStateFiles, withInitialBitmap } from '../metadata/external.ts';
@@ -37,33 +38,95 @@ import {
   listSpecPaths,
   type PreparedMirror,
   chooseDeviceSectors,
+  erasesLegs,
 } from './spec.ts';
 import { allocateStore } from '../legs/allocate-store.ts';
-import { getStoreSectors, checkNewStore } from '../spec/new-store.ts';
+import { getStoreSectors, checkNewStore, checkNoStoreOptions } from '../spec/new-store.ts';
+import { eraseRange, hasData } from '../legs/erase.ts';
+import {
+  chooseStoreBytes,
+  DEFAULT_STORE_PERCENT,
+  MIN_STORE_BYTES,
+} from '../../core/control/snapshots.ts';
+import { BLOCK_BYTES } from '../../core/snapshot/layout.ts';
+
+const PROGRESS_INTERVAL_MS = 60_000;
 
 /**
  * Prepares a new mirror on the open legs.
  * @throws ControlError with code `would-lose-data`, `bad-leg`, `bad-argument` or `io`
  */
 export async function formatMirror(creation: Creation): Promise<PreparedMirror> {
-  const { request, metadata, legs, marked, undoLog, context } = creation;
-  const { isOnLegs, stateDir } = getCapabilities(metadata);
-  if (isOnLegs) return formatNativeMirror(creation);
+  const newStoreBytes = await chooseNewStoreBytes(creation);
+  const request = { ...creation.request, snapshotSpaceBytes: newStoreBytes };
+  if (newStoreBytes === undefined) checkNoStoreOptions(request);
+  const format = getCapabilities(creation.metadata).isOnLegs ? formatNativeMirror : formatPlainLegs;
+  return { ...(await format({ ...creation, request })), newStoreBytes };
+}
+
+/** Prepares a mirror that keeps no metadata on its legs. */
+async function formatPlainLegs(creation: Creation): Promise<PreparedMirror> {
+  const { request, metadata, legs, marked, context } = creation;
+  const { stateDir } = getCapabilities(metadata);
   const origin = chooseSpec(creation);
   await checkLegs(creation, origin);
   const spec = await reserveStore(creation, origin);
-  const areEqual = request.assumeClean || areAllCreated(creation);
+  const areEqual = request.assumeClean || erasesLegs(request) || areAllCreated(creation);
   const plan = planNewMirror(request.name, spec, areEqual, request.writeMostly);
   if (legs.isReadOnly) return { spec, plan: toReadOnlyPlan(plan) };
   await legs.takeOver();
-  // Erase another mirror's metadata only after a dry run has shown that the legs suit the mirror.
-  if (marked.length > 0) dryRunBuild({ definition: { ...request, spec }, legs, plan }, context);
-  await undoLog.saveSuperblocks(marked);
-  await eraseLegMetadata(marked);
+  // Erase nothing until a dry run has shown that the legs suit the mirror.
+  if (marked.length > 0 || erasesLegs(request))
+    dryRunBuild({ definition: { ...request, spec }, legs, plan }, context);
+  const removeOldStateFiles = async (): Promise<void> => {
+    const { mirrorUuid } = plan.assembly.authoritative;
+    if (stateDir !== null) await removeReplacedStateFiles(stateDir, spec.legs, mirrorUuid);
+  };
+  if (erasesLegs(request)) await removeOldStateFiles();
+  await eraseOldContent(creation, spec);
   if (stateDir === null) return { spec, plan };
-  const { mirrorUuid } = plan.assembly.authoritative;
-  const onStarted = () => removeReplacedStateFiles(stateDir, spec.legs, mirrorUuid);
-  return { spec, plan: withInitialBitmap(plan), onStarted };
+  return { spec, plan: withInitialBitmap(plan), onStarted: removeOldStateFiles };
+}
+
+/**
+ * Erases the superblocks of other mirrors. Unless a leg keeps its data, then zeroes the parts of each leg
+ * that the new mirror uses. In that case the superblocks are never restored, so that neither a failure nor
+ * a crash leaves half-erased legs that can be assembled.
+ */
+async function eraseOldContent(creation: Creation, spec: MirrorSpec): Promise<void> {
+  const { request, metadata, legs, marked, emptyLegs, undoLog, context } = creation;
+  if (!erasesLegs(request)) await undoLog.saveSuperblocks(marked);
+  await eraseLegMetadata(marked);
+  if (!erasesLegs(request)) return;
+  const failure = new AbortController();
+  const eraseLeg = async ([leg, device]: readonly [string, BlockDevice]): Promise<void> => {
+    let loggedMs = performance.now();
+    const onProgress = (sector: number): void => {
+      failure.signal.throwIfAborted();
+      if (request.signal?.aborted === true)
+        throw new ControlError(
+          'io',
+          `the zeroing of leg ${leg} was interrupted. Repeat the command`,
+        );
+      if (performance.now() - loggedMs < PROGRESS_INTERVAL_MS) return;
+      loggedMs = performance.now();
+      const percent = Math.min(100, Math.floor((100 * sector) / spec.sectors));
+      context.environment.log.info({ device: request.name, leg, percent }, 'zeroing the leg');
+    };
+    // A file may have been filled with zeros to reserve its space.
+    const keepsAllocation = request.force !== true && getExtendableFile(legs, leg) !== undefined;
+    const options = { keepsAllocation, onProgress };
+    await eraseRange(device, 0, spec.sectors, options);
+    if (!getCapabilities(metadata).isOnLegs) return;
+    const metadataSector = computeDataSectors(device.sectors, spec.regionSectors);
+    const end = device.sectors - (device.sectors % sectorsFloor(device.limits.logicalBlockSize));
+    await eraseRange(device, metadataSector, end, options);
+  };
+  const used = legs.getBlockDevices(spec.legs.filter((leg) => !emptyLegs.includes(leg)));
+  await Promise.all(
+    [...used].map((leg) => eraseLeg(leg).catch((error: unknown) => failure.abort(error))),
+  );
+  failure.signal.throwIfAborted();
 }
 
 async function checkLegs(creation: Creation, spec: MirrorSpec): Promise<void> {
@@ -73,7 +136,14 @@ async function checkLegs(creation: Creation, spec: MirrorSpec): Promise<void> {
   const by = source === 'serve' ? serve : force === true ? 'force' : 'operator';
   const hasExplicitSize = sizeBytes !== undefined;
   const { store } = creation.context;
-  await checkNewMirror({ ...creation, spec, store, by, from, assumeClean, hasExplicitSize });
+  const purpose = { by, from, assumeClean, hasExplicitSize } as const;
+  await checkNewMirror({
+    ...creation,
+    ...purpose,
+    spec,
+    store,
+    isErased: erasesLegs(creation.request),
+  });
 }
 
 /**
@@ -100,7 +170,7 @@ function areAllCreated({ request, legs }: Creation): boolean {
 /**
  * Formats the legs as a new mirror, after extending leg files that have no space for the metadata,
  * and builds the plan by reading the metadata back. The metadata of other mirrors is erased only
- * after all checks have passed. Only the first leg starts in sync, unless the legs are known or
+ * after all checks have passed. Only the first leg starts in sync, unless the legs are zeroed or
  * declared to be identical. Checksums are on unless the request specifies otherwise.
  */
 async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
@@ -125,16 +195,25 @@ async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
   const spec = inherited?.spec ?? (await reserveStore(creation, origin));
   for (const path of mirror) await extendForMetadata(legs, path, spec, fullDataLegs.has(path));
   checkLegsFitMetadata(spec, blocks);
+  if (erasesLegs(request)) {
+    // The zeroing cannot be undone, so check first that the legs suit a mirror of this geometry.
+    const trial = { ...origin, metadata: CORE_METADATA };
+    const definition = { ...request, options: {}, spec: trial };
+    dryRunBuild(
+      { definition, legs, plan: planNewMirror(request.name, trial, true) },
+      creation.context,
+    );
+  }
   await legs.takeOver();
-  await undoLog.saveSuperblocks(marked);
+  await eraseOldContent(creation, spec);
   for (const device of blocks.values())
     await undoLog.save(
       device,
       locateBitmap(device.sectors, countSpecRegions(spec)),
       device.sectors,
     );
-  await eraseLegMetadata(marked);
-  const zeroed = areAllCreated(creation) || (await areAllEmptyExports(request, blocks));
+  const zeroed =
+    erasesLegs(request) || areAllCreated(creation) || (await areAllEmptyExports(request, blocks));
   await formatLegs({
     uuid: randomUUID(),
     name: request.name,
@@ -281,6 +360,45 @@ async function areAllEmptyExports(
 }
 
 const NO_METADATA_HINT = 'to keep metadata off the legs, use --metadata external:DIR';
+
+/**
+ * Returns the size of the new snapshot store, or undefined for none. A store is hard to add later to legs
+ * that cannot be extended, so an empty mirror on such legs gets one by default, as far as it fits.
+ */
+async function chooseNewStoreBytes({
+  request,
+  metadata,
+  legs,
+}: Creation): Promise<number | undefined> {
+  const { snapshotSpaceBytes, snapshotSpacePercent, sizeBytes } = request;
+  if (snapshotSpaceBytes !== undefined)
+    return snapshotSpaceBytes === 0 ? undefined : snapshotSpaceBytes;
+  const devices = [...legs.getBlockDevices(listSpecPaths(request))];
+  const smallestBytes = sectorsToBytes(Math.min(...devices.map(([, { sectors }]) => sectors)));
+  const region = regionSectors(request, sectorsFloor(sizeBytes ?? smallestBytes));
+  const { isOnLegs } = getCapabilities(metadata);
+  const capacities = devices
+    .filter(([path]) => getExtendableFile(legs, path) === undefined)
+    .map(([, { sectors }]) => (isOnLegs ? computeDataSectors(sectors, region) : sectors));
+  const capacityBytes = Math.min(...capacities.map(sectorsToBytes));
+  const percent = snapshotSpacePercent ?? DEFAULT_STORE_PERCENT;
+  const originBytes = sizeBytes ?? Math.min(smallestBytes, capacityBytes / (1 + percent / 100));
+  const wantedBytes = chooseStoreBytes(originBytes, percent);
+  if (snapshotSpacePercent !== undefined) return wantedBytes;
+
+  const { source, readOnly, from, assumeClean } = request;
+  if (source !== 'create' || readOnly || from !== undefined || capacities.length === 0)
+    return undefined;
+  const spareBytes = capacityBytes - originBytes;
+  const bytes = Math.min(wantedBytes, spareBytes - (spareBytes % 2 ** 20));
+  // A mere remainder might not even hold the tables, which grow with the origin.
+  if (bytes < Math.max(MIN_STORE_BYTES, originBytes / 100)) return undefined;
+  for (const [, device] of devices) {
+    if (device.limits.logicalBlockSize > BLOCK_BYTES) return undefined;
+    if (assumeClean && (await hasData(device).catch(() => true))) return undefined;
+  }
+  return bytes;
+}
 
 /**
  * Returns how much of a leg's `capacitySectors` is left for the origin beside the requested store.

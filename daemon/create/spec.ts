@@ -45,7 +45,7 @@ export interface DeviceRequest extends StoreRequest {
   readonly options: GivenOptions;
   /** The legs in `mirror` that serve reads only when no other leg has the data. */
   readonly writeMostly?: readonly string[] | undefined;
-  /** The user declares that the legs are identical, so the initial resync is skipped. */
+  /** The user declares that the legs are identical, so they are neither zeroed nor copied. */
   readonly assumeClean: boolean;
   readonly readOnly: boolean;
   /** Allows missing leg files to be created, with space for `sizeBytes` of data. */
@@ -54,6 +54,13 @@ export interface DeviceRequest extends StoreRequest {
   readonly epoch?: number | undefined;
   /** Permits `dmio create` to overwrite existing data and metadata. */
   readonly force?: boolean | undefined;
+  /** Stops the zeroing of the legs. */
+  readonly signal?: AbortSignal;
+}
+
+/** Returns true if the request is for a mirror that reads as zeros, so that no leg keeps its data. */
+export function erasesLegs({ source, from, assumeClean, readOnly }: DeviceRequest): boolean {
+  return source === 'create' && from === undefined && !assumeClean && !readOnly;
 }
 
 /** A request for a mirror, and what create.ts has found out about the open legs. */
@@ -74,6 +81,8 @@ export interface Creation {
 export interface PreparedMirror {
   readonly spec: MirrorSpec;
   readonly plan: MirrorPlan;
+  /** The size of the snapshot store that the caller must format, if any. */
+  readonly newStoreBytes?: number | undefined;
   /** The work that must wait until the device is running and its record is durable. */
   readonly onStarted?: (device: Device) => Promise<void>;
 }
@@ -121,14 +130,10 @@ export function checkDeviceRequest(request: DeviceRequest): void {
 
 /** Throws unless the options for a snapshot store are absent, or suit the requested device. */
 function checkStoreRequest(request: DeviceRequest): void {
-  const { snapshotSpaceBytes, mirror, readOnly } = request;
-  if (snapshotSpaceBytes === undefined) {
-    checkNoStoreOptions(request);
-    return;
-  }
-  const { isVolatile } = getCapabilities(getRequestedMetadata(request));
-  if (mirror === undefined || readOnly || isVolatile)
+  if (request.source === 'create' && request.mirror !== undefined && !request.readOnly) return;
+  if ((request.snapshotSpaceBytes ?? request.snapshotSpacePercent) !== undefined)
     throw badArgument('--snapshot-space requires a writable --mirror with the native log');
+  checkNoStoreOptions(request);
 }
 
 /**

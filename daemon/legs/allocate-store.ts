@@ -50,6 +50,11 @@ export async function allocateStore(
     for (const { file } of files) await file.runCall(releaseBeyondEnd).catch(() => undefined);
     throw error;
   }
+  await extendFiles(files);
+}
+
+/** Extends the files that are too small, without allocating space. */
+export async function extendFiles(files: readonly FileGrowth[]): Promise<void> {
   for (const { file, sectors } of files) {
     if (sectors <= file.sectors) continue;
     await file.extend(sectors).catch((error: unknown) => {

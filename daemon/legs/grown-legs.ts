@@ -10,13 +10,8 @@
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import {
-  chooseMetadataEnd,
-  computeGrownCapacity,
-  type GrownLeg,
-} from '../../core/mirror/format/layout.ts';
+import { chooseMetadataEnd } from '../../core/mirror/format/layout.ts';
 import { getCapabilities } from '../spec/metadata.ts';
-import type { MirrorSpec } from '../spec/spec.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateStore } from '../state/store.ts';
 import type { OpenLegs } from './open-legs.ts';
@@ -72,14 +67,12 @@ export async function checkNoGrownLegs({
   );
   if (grown === undefined) return;
   const oldBytes = sectorsToBytes(grown.recordedSectors);
-  const resizeHint = resizeMovesMetadata(sizes, record.spec)
-    ? `move the metadata with dmio resize ${shellQuote(name)}, or `
-    : '';
   throw new ControlError(
     'would-lose-data',
     `cannot remove device ${name}: leg ${grown.path} has grown from ${oldBytes} bytes, so its ` +
-      `metadata is no longer at the end of the leg, and dmio assemble may not find it. First ${resizeHint}restore the ` +
-      'previous size of the leg. To remove the device anyway, use --force',
+      `metadata is no longer at the end of the leg, and dmio assemble may not find it. To remove the device anyway, ` +
+      'use --force. To move the metadata, repeat the command that was growing the device or its snapshot store, ' +
+      `or enlarge all legs and run: dmio resize ${shellQuote(name)}`,
   );
 }
 
@@ -98,18 +91,6 @@ export function listGrownLegs({ currentLegs, recordWriter }: RecordedDevice): re
       ? [path]
       : [];
   });
-}
-
-/**
- * Returns true if `dmio resize` could grow the mirror and would move the metadata to the current
- * end of every leg.
- */
-function resizeMovesMetadata(legs: readonly GrownLeg[], spec: MirrorSpec): boolean {
-  return legs.every(
-    (leg) =>
-      computeGrownCapacity(leg, spec) > spec.sectors &&
-      chooseMetadataEnd(leg, spec) === leg.sectors,
-  );
 }
 
 /**

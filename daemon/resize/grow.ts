@@ -7,6 +7,8 @@ import { ControlError } from '../../core/control/error.ts';
 import {
   computeBitmapLayout,
   computeGrownCapacity,
+  computeMinLegSectors,
+  locateTrailer,
   STATE_FILE_SECTORS,
 } from '../../core/mirror/format/layout.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
@@ -18,6 +20,9 @@ import type { Device } from '../devices/device.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { preallocateLegs } from '../legs/preallocate.ts';
+import type { FileGrowth } from '../legs/allocate-store.ts';
+import { getExtendableFile } from '../legs/reserve-metadata.ts';
+import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
 
 /**
  * Grows a mirror whose legs have the space for `spec`.
@@ -83,6 +88,25 @@ export async function measureLegs(
       : leg.sectors,
   );
   return { spec, capacities, recordedSectors: legs.map((leg) => leg.recordedSectors) };
+}
+
+/** Returns each leg file with the size that it needs to hold `sectors` of data. */
+export function planFileGrowth(
+  { currentLegs, capabilities }: Device,
+  { spec, capacities, recordedSectors }: Awaited<ReturnType<typeof measureLegs>>,
+  sectors: number,
+): FileGrowth[] {
+  return spec.legs.flatMap((path, i) => {
+    const file = getExtendableFile(currentLegs, path);
+    if (file === undefined) return [];
+    if (sectors <= (capacities[i] ?? 0)) return { file, sectors: file.sectors };
+    if (spec.kind !== 'mirror' || !capabilities.isOnLegs) return { file, sectors };
+    const needed = computeMinLegSectors(sectors, spec.regionSectors);
+    // The new metadata must not overlap the present metadata.
+    const trailer = locateTrailer(needed, countSpecRegions({ ...spec, sectors }));
+    const clear = roundUp((recordedSectors[i] ?? 0) + 2 * trailer.sectors, BLOCK_SECTORS);
+    return { file, sectors: Math.max(needed, clear) };
+  });
 }
 
 /** @throws ControlError with code `unsupported` if a mirror of `sectors` had too many regions */

@@ -3,7 +3,7 @@
  *
  * The new size is durable before clients can use it.
  */
-import { sectorsToBytes } from '../../core/base/units.ts';
+import { MAX_SECTORS, sectorsToBytes } from '../../core/base/units.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
 import type { Device } from '../devices/device.ts';
 import { checkNoStoreOptions } from '../spec/new-store.ts';
@@ -14,7 +14,11 @@ import {
   growMirrorTo,
   measureLegs,
   growLinearTo,
+  planFileGrowth,
 } from './grow.ts';
+import { chooseStoreBytes } from '../../core/control/snapshots.ts';
+import { extendFiles } from '../legs/allocate-store.ts';
+import { getExtendableFile } from '../legs/reserve-metadata.ts';
 
 /**
  * Grows a device, its store or both, and returns the old and new sizes. A device without a store
@@ -24,13 +28,18 @@ import {
  */
 export async function resizeDevice(
   device: Device,
-  request: ResizeRequest,
+  { snapshotSpacePercent, ...request }: ResizeRequest,
   signal: AbortSignal,
 ): Promise<
   Pick<ResizeReport, 'beforeBytes' | 'sizeBytes' | 'snapshotSpaceBytes' | 'snapshotLimitBytes'>
 > {
   await device.runner.call('check-not-awaiting-peer', null);
   const beforeBytes = device.exported.sizeBytes;
+  if (snapshotSpacePercent !== undefined)
+    request.snapshotSpaceBytes = chooseStoreBytes(
+      request.sizeBytes ?? beforeBytes,
+      snapshotSpacePercent,
+    );
   if (request.snapshotSpaceBytes === 0) await removeStore(device, request);
   else if (request.snapshotSpaceBytes !== undefined || device.hasStoreSpace) {
     await resizeWithStore(device, request);
@@ -52,17 +61,23 @@ export async function resizeDevice(
 
 /**
  * Grows a device to `sizeBytes`, or to the largest size that its legs allow if `sizeBytes` is null.
- * Does nothing if the device already has that size.
+ * Leg files are extended to fit `sizeBytes`. Does nothing if the device already has that size.
  * @throws ControlError with code `unsupported` for too many regions; with code
  *   `busy` if a leg is not in sync; with code
  *   `bad-argument` if the size is not a multiple of the block size; with code `bad-leg` if the legs
  *   are too small; with code `would-lose-data` for a smaller size; with code `io`
  */
 async function growDevice(device: Device, sizeBytes: number | null): Promise<void> {
-  const { spec, capacities } = await measureLegs(device);
-  const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(...capacities));
+  const measured = await measureLegs(device);
+  const { spec, capacities } = measured;
+  const limits = capacities.filter(
+    (_, i) =>
+      sizeBytes === null || getExtendableFile(device.currentLegs, spec.legs[i] ?? '') === undefined,
+  );
+  const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(MAX_SECTORS, ...limits));
   if (sectors === spec.sectors) return;
+  if (spec.kind === 'mirror') checkRegionLimit(device, spec, sectors);
+  await extendFiles(planFileGrowth(device, measured, sectors));
   if (spec.kind !== 'mirror') return growLinearTo(device, sectors);
-  checkRegionLimit(device, spec, sectors);
   return growMirrorTo(device, { ...spec, sectors, originSectors: 0 });
 }

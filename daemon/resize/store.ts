@@ -26,14 +26,17 @@ import {
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { chooseStoreBytes, snapshotError } from '../../core/control/snapshots.ts';
-import { computeMinLegSectors, locateTrailer } from '../../core/mirror/format/layout.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
-import { countSpecRegions } from '../spec/geometry.ts';
-import type { MirrorSpec } from '../spec/spec.ts';
 import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import type { Device } from '../devices/device.ts';
-import { checkRegionLimit, chooseSectors, growMirrorTo, measureLegs } from './grow.ts';
+import {
+  checkRegionLimit,
+  chooseSectors,
+  growMirrorTo,
+  measureLegs,
+  planFileGrowth,
+} from './grow.ts';
 import { allocateStore } from '../legs/allocate-store.ts';
 import {
   checkNewStore,
@@ -229,30 +232,20 @@ export class StoreGrowth {
     const { device, action } = this;
     if (sectors <= device.definition.spec.sectors) return;
     await device.legManager.runExclusive(async () => {
-      const { spec, capacities, recordedSectors } = await measureLegs(device);
+      const measured = await measureLegs(device);
+      const { spec, capacities } = measured;
       if (spec.kind !== 'mirror') return;
       checkRegionLimit(device, spec, sectors);
-      const files = spec.legs.flatMap((path, i) => {
+      for (const [i, path] of spec.legs.entries()) {
         const file = getExtendableFile(device.currentLegs, path);
         const missing = sectors - (capacities[i] ?? 0);
         if (file === undefined && missing > 0) throw this.noSpareSpaceError(path, missing);
-        if (file === undefined) return [];
-        const needed = this.computeLegSectors(spec, sectors, recordedSectors[i] ?? 0);
-        return [{ file, sectors: missing > 0 ? needed : file.sectors }];
-      });
+      }
       const range = { startSector: Math.max(storeSector, spec.sectors), endSector: sectors };
-      await allocateStore(files, range, action, alternative);
+      await allocateStore(planFileGrowth(device, measured, sectors), range, action, alternative);
       const grown = { ...spec, sectors, originSectors: boundarySector };
       await growMirrorTo(device, grown);
     });
-  }
-
-  /** Returns the size that a leg needs. Its new metadata must not overlap the present metadata. */
-  private computeLegSectors(spec: MirrorSpec, sectors: number, recordedSectors: number): number {
-    if (!this.device.capabilities.isOnLegs) return sectors;
-    const needed = computeMinLegSectors(sectors, spec.regionSectors);
-    const trailer = locateTrailer(needed, countSpecRegions({ ...spec, sectors }));
-    return Math.max(needed, roundUp(recordedSectors + 2 * trailer.sectors, BLOCK_SECTORS));
   }
 
   private noSpareSpaceError(leg: string, missingSectors: number): ControlError {

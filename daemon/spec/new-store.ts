@@ -16,6 +16,8 @@ import {
 /** The options `--snapshot-space`, `--snapshot-limit` and `--chunk-size`. */
 export interface StoreRequest {
   readonly snapshotSpaceBytes?: number | undefined;
+  /** Replaces `snapshotSpaceBytes` as soon as the size of the device is known. */
+  readonly snapshotSpacePercent?: number | undefined;
   readonly snapshotLimitBytes?: number | undefined;
   readonly chunkSizeBytes?: number | undefined;
 }

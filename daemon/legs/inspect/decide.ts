@@ -45,11 +45,9 @@ export const FACT_VALUES = {
 
   /** For a new mirror: the leg in the device records of mirrors without superblocks (ownership.ts). */
   record: ['none', 'stale', 'unknown'],
-  /** Whether the first leg of a new mirror has a signature, or data for which `--from` vouches. */
-  sourceData: ['yes', 'no', 'unknown'],
   /** Which leg of a new mirror was missing or empty before the command. */
   emptyLeg: ['none', 'first', 'other'],
-  /** Samples of the raw content. An export is not sampled. */
+  /** Samples of the raw content. */
   sample: ['zeros', 'data', 'skipped', 'unknown'],
   /** What the leg holds beyond the end of a new device (size-rule.ts), and whether that is zeros. */
   overhang: ['none', 'unidentified', 'content', 'unknown'],
@@ -88,7 +86,7 @@ export interface CreatePurpose {
   readonly kind: 'create';
   /** `serve` runs existing legs without metadata, and `serve-create` is `dmio serve --create`. */
   readonly by: 'operator' | 'force' | 'serve' | 'serve-create';
-  /** `from` is a first leg that `--from` names. The first leg is copied to the others. */
+  /** `from` is the leg that `--from` names. `first` is the source of `serve` and of a read-only mirror. */
   readonly role: 'first' | 'from' | 'other';
   readonly assumeClean: boolean;
   readonly hasExplicitSize: boolean;
@@ -140,7 +138,7 @@ export function decideLeg(facts: LegFacts, purpose: LegPurpose): LegVerdict | Qu
     if (purpose.kind === 're-add') return decideReAdd(is, purpose);
     if (purpose.kind !== 'add') return decideStart(is, purpose);
     if (purpose.by === 'force') return FULL_RESYNC;
-    return refuseSuperblock(is) ?? refuseSignature(is, 'has-data') ?? FULL_RESYNC;
+    return refuseSuperblock(is) ?? refuseSignature(is) ?? FULL_RESYNC;
   });
 }
 
@@ -191,7 +189,7 @@ function decideCreate(is: Is, purpose: CreatePurpose): LegVerdict {
   return refusal ?? (isKept ? { kind: 'in-sync' } : FULL_RESYNC);
 }
 
-function refuseContent(is: Is, { by, role }: CreatePurpose): LegVerdict | null {
+function refuseContent(is: Is, { by, role, assumeClean }: CreatePurpose): LegVerdict | null {
   if (by === 'serve-create') {
     // The same command line may be repeated long after the leg was replaced.
     if (is('superblock', 'unknown')) return refuse('unreachable');
@@ -201,11 +199,10 @@ function refuseContent(is: Is, { by, role }: CreatePurpose): LegVerdict | null {
   if (superblock !== null) return superblock;
   if (by === 'serve' || by === 'serve-create')
     return role === 'other' ? refuseUnlessCopy(is, () => true, false) : null;
-  // Even with `--force`, the user has probably swapped the legs.
-  if (role === 'other' && is('sourceData', 'no') && is('signature', 'found'))
-    return refuse('reversed');
   if (by === 'force' || role === 'from') return null;
-  return refuseSignature(is, role === 'first' ? 'source-has-data' : 'has-data');
+  const signature = refuseSignature(is);
+  if (signature !== null || assumeClean || is('sample', 'zeros')) return signature;
+  return refuse(is('sample', 'unknown') ? 'unchecked' : 'has-data');
 }
 
 /**
@@ -217,10 +214,9 @@ function refuseSuperblock(is: Is): LegVerdict | null {
   return refuse(is('superblock', 'unknown') ? 'unreachable' : 'foreign-superblock');
 }
 
-/** A leg without a known signature counts as blank. */
-function refuseSignature(is: Is, reason: LegRefusalReason): LegVerdict | null {
+function refuseSignature(is: Is): LegVerdict | null {
   if (is('signature', 'none')) return null;
-  return refuse(is('signature', 'unknown') ? 'unchecked' : reason);
+  return refuse(is('signature', 'unknown') ? 'unchecked' : 'has-data');
 }
 
 /** Accepts a leg that is blank or a copy of the reference. */
@@ -251,14 +247,14 @@ function refuseTruncation(is: Is, { role, hasExplicitSize }: CreatePurpose): Leg
 }
 
 /**
- * If the first leg file is lost and the user repeats the command that created the mirror, the command
+ * If the first leg file is lost and the user repeats `dmio serve --create`, the command
  * would create an empty file and copy it over the surviving data.
  */
 function refuseEmptyLeg(is: Is, { by, assumeClean }: CreatePurpose): LegVerdict | null {
   const isAtRisk = assumeClean
     ? !is('emptyLeg', 'none')
-    : by !== 'force' && is('emptyLeg', 'first');
-  if (!isAtRisk || is('sample', 'zeros', 'skipped')) return null;
+    : by === 'serve-create' && is('emptyLeg', 'first');
+  if (!isAtRisk || is('sample', 'zeros')) return null;
   return refuse(assumeClean ? 'not-identical' : 'empty-source');
 }
 

@@ -165,7 +165,7 @@ export function existingDataError(
     );
   return new ControlError(
     'would-lose-data',
-    `leg ${path} contains ${notes.signature}; ${remedy}`,
-    refusal ?? { code: 'leg-has-data', leg: path, isSource: reason === 'source-has-data' },
+    `leg ${path} contains ${notes.signature ?? 'unidentified data'}; ${remedy}`,
+    refusal ?? { code: 'leg-has-data', leg: path },
   );
 }

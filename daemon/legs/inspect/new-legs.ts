@@ -2,6 +2,7 @@
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { hasData } from '../erase.ts';
 import { readRemovedSuperblock } from '../metadata.ts';
 import { findStaleRecord } from '../ownership.ts';
 import {
@@ -12,13 +13,12 @@ import {
   probeLeg,
   type LegInspection,
 } from './inspect.ts';
-import { sampleLeg } from './sample.ts';
 import { SizeRule, type NewMirror } from './size-rule.ts';
 import { classifySuperblock, isPartiallyCreated } from './superblocks.ts';
 
 /**
  * The order in which the refusals of several legs are reported. Data that would be overwritten comes
- * before data that would be kept, and before the size, so that a wrong leg causes no needless shrink.
+ * before the size, so that a wrong leg causes no needless shrink.
  */
 const REPORT_ORDER: readonly LegRefusalReason[] = [
   'removed',
@@ -26,10 +26,8 @@ const REPORT_ORDER: readonly LegRefusalReason[] = [
   'stale-source',
   'unreachable',
   'foreign-superblock',
-  'reversed',
   'has-data',
   'unchecked',
-  'source-has-data',
   'too-large',
 ];
 
@@ -41,17 +39,16 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
   const { spec, legs, from, marked, emptyLegs, store } = mirror;
   const paths = spec.legs;
   const [first = ''] = paths;
-  const getFirstContent = once(() => probeLeg(legs, first));
+  const isRetry = isPartiallyCreated(marked, paths);
   const getFirst = () => Promise.resolve(legs.getBlockDeviceOrAbsent(first));
   const refusals: { readonly order: number; readonly error: ControlError }[] = [];
   for (const path of paths) {
-    const getContent = path === first ? getFirstContent : once(() => probeLeg(legs, path));
+    const getContent = once(() => probeLeg(legs, path));
     const sizeRule = new SizeRule(mirror, path, getContent);
     const metadata = marked.find((leg) => leg.path === path)?.metadata;
     const leg = inspectLeg(path, {
       ...createContentProbes(legs, path, getFirst, getContent),
-      superblock: () =>
-        isPartiallyCreated(marked, paths) ? 'none' : classifySuperblock(path, metadata),
+      superblock: () => (isRetry ? 'none' : classifySuperblock(path, metadata)),
       async wasRemoved() {
         const removed = await readRemovedSuperblock(legs.getBlockDeviceOrAbsent(path));
         return removed === null ? 'no' : ['yes', removed.mirrorName];
@@ -69,17 +66,19 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
         const hint = path === first ? keep : 'Do not use --assume-clean with this leg';
         return ['stale', `${was} device ${name} and is missing writes${where}. ${hint}`];
       },
-      async sourceData() {
-        const isVouchedFor = from !== undefined && (await sampleLeg(from)) !== 'zeros';
-        return isVouchedFor || (await getFirstContent()) !== undefined ? 'yes' : 'no';
-      },
       emptyLeg: () =>
         emptyLegs.length === 0 ? 'none' : emptyLegs[0] === first ? 'first' : 'other',
-      sample: () => sampleLeg(path),
+      async sample() {
+        if (emptyLegs.includes(path)) return 'zeros';
+        const device = legs.getBlockDeviceOrAbsent(path);
+        // The bitmaps of an interrupted creation are not data.
+        const end = isRetry ? Math.min(spec.sectors, device.sectors) : device.sectors;
+        return (await hasData(device, end)) ? 'data' : 'zeros';
+      },
       overhang: () => sizeRule.findOverhang(),
       tail: () => sizeRule.examineTail(),
     });
-    const role = path === from ? 'from' : path === first ? 'first' : 'other';
+    const role = path === from ? 'from' : path === first && !mirror.isErased ? 'first' : 'other';
     const verdict = await leg.decide({
       ...mirror,
       kind: 'create',
@@ -100,9 +99,7 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
 
 function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason): ControlError {
   const { path, notes } = leg;
-  const { by, spec, emptyLegs } = mirror;
-  const isServe = by === 'serve' || by === 'serve-create';
-  const keep = isServe ? `specify ${path} first` : `use --from ${shellQuote(path)}`;
+  const { emptyLegs } = mirror;
   const hasEmptyLeg = `leg ${emptyLegs[0]} is missing or empty, but ${path} contains data`;
   if (reason === 'unreadable-record') return new ControlError('io', notes.error ?? '');
   if (reason === 'stale-source')
@@ -114,24 +111,13 @@ function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason
       { code: 'removed-leg', leg: path },
     );
   }
-  if (reason === 'reversed') {
-    return wouldLoseData(
-      `leg ${path} contains ${notes.signature}; it would be overwritten from the first leg, ` +
-        `${spec.legs[0]}, which has no recognizable data. --force does not allow that. To keep the data, ` +
-        `${keep}. To discard it, run: wipefs -a ${shellQuote(path)}`,
-      { code: 'leg-has-data', leg: path, isSource: false, isSourceBlank: true },
-    );
-  }
   if (reason === 'not-identical')
     return wouldLoseData(`${hasEmptyLeg}, so the legs are not identical. Omit --assume-clean`);
   if (reason === 'empty-source') {
     return wouldLoseData(
-      `${hasEmptyLeg}; the initial resync would overwrite that data. To keep the data, ${keep}` +
-        (isServe ? '' : '. To overwrite it, use --force'),
+      `${hasEmptyLeg}; the initial resync would overwrite that data. To keep the data, specify ${path} first`,
     );
   }
-  if (reason === 'source-has-data')
-    return existingDataError(leg, reason, `to keep that data, ${keep}`);
   return existingDataError(leg, reason, describeRemedy(mirror, path, reason));
 }
 
@@ -139,20 +125,19 @@ function wouldLoseData(message: string, refusal?: ControlError['refusal']): Cont
   return new ControlError('would-lose-data', message, refusal);
 }
 
-/** Returns the advice for a leg with a superblock, or for data that the first leg would overwrite. */
+/** Returns the advice for a leg with a superblock or data. */
 function describeRemedy(mirror: NewMirror, path: string, reason: LegRefusalReason): string {
   const { by, from, marked, spec } = mirror;
   const paths = spec.legs;
-  let remedy = 'the new mirror may overwrite it. To continue anyway, use --force';
+  let remedy = 'to overwrite it, use --force';
   if (by !== 'operator') {
     remedy =
       'it differs from the first leg, so the initial resync would overwrite it. ' +
       'Specify the leg with the data to keep first, and erase the other leg with wipefs -a';
-  } else if (path === paths[0]) remedy = 'to create a new mirror from its data, use --force';
-  else if (reason === 'has-data' && from === undefined) {
-    remedy =
-      'the first leg contains data too. Name the leg to keep with --from LEG, and add --force to overwrite the others';
-  }
+  } else if (path === from || mirror.assumeClean)
+    remedy = 'to create a new mirror from its data, use --force';
+  else if (from === undefined)
+    remedy = `to keep that data, use --from ${shellQuote(path)}. To erase all legs, use --force`;
   const uuids = marked.flatMap(({ metadata }) =>
     metadata.kind === 'superblock' ? [metadata.superblock.mirrorUuid] : [],
   );

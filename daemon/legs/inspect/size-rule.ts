@@ -39,6 +39,8 @@ export interface NewMirror extends Omit<CreatePurpose, 'kind' | 'role' | 'isRead
   readonly legs: OpenLegs;
   /** The first leg, if `--from` names it. */
   readonly from: string | undefined;
+  /** True if no leg keeps its data. */
+  readonly isErased: boolean;
   readonly marked: readonly LegWithMetadata[];
   /** The legs that were missing or empty before they were opened. */
   readonly emptyLegs: readonly string[];

@@ -179,7 +179,6 @@ const BLANK = { superblock: 'none', stamp: 'none', signature: 'none' } as const;
 const NEW_LEG = {
   superblock: 'none',
   record: 'none',
-  sourceData: 'yes',
   emptyLeg: 'none',
 } as const;
 const FORCE = { ...CREATE, by: 'force' } as const;
@@ -195,7 +194,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a blank leg of a new mirror', CREATE, { ...NEW_LEG, signature: 'none' }, 'full-resync'],
   ['a filesystem on a new leg', CREATE, { ...NEW_LEG, signature: 'found' }, 'refuse has-data'],
   ['a filesystem on a new leg, with --force', FORCE, NEW_LEG, 'full-resync'],
-  ['swapped legs, with --force', FORCE, { sourceData: 'no', signature: 'found' }, 'refuse reversed'],
+  ['a filesystem, with --force', FORCE, { signature: 'found' }, 'full-resync'],
   ['a lost first leg', CREATE, { ...NEW_LEG, signature: 'none', emptyLeg: 'first', sample: 'data' }, 'refuse empty-source'],
   ['a stale first leg', { ...CREATE, role: 'from' }, { record: 'stale' }, 'refuse stale-source'],
   ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { overhang: 'content' }, 'refuse too-large'],
