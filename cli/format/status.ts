@@ -80,7 +80,10 @@ export function formatStatus(
     ],
   );
   if (devices.length > 1 && troubled.length === 0) blocks.unshift(formatHealthLines(devices));
-  blocks.push(...warnings.map((warning) => wrapWords(warning, columns, '')));
+  for (const warning of warnings) {
+    const [prose = '', ...command] = warning.split(/(?<=run:) (?!.*run: )/);
+    blocks.push([...wrapWords(prose, columns, ''), ...command.map((line) => `    ${line}`)]);
+  }
   return blocks.flatMap((block, i) => (i === 0 ? block : ['', ...block]));
 }
 

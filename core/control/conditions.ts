@@ -188,6 +188,10 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
   const error = isRetried ? recovery.lastError : null;
   const refusal = error?.refusal;
   const why = refusal?.code === 're-add-refused' ? refusal.reason : null;
+  if (why === 'blank') {
+    const command = `dmio leg replace ${name} ${shellQuote(leg)} ${shellQuote(leg)}`;
+    return { ...advise(`leg ${leg} is blank`, 'To use it', command), remedy: 're-add' };
+  }
   // EIO indicates broken media rather than a lost connection, so a re-add would not last.
   if (cause?.code === 'io-error' && cause.errno === 'EIO') return adviseReplacing(name, leg, what);
   if (!isRetried) return reAdd(what, 'To re-add it');

@@ -21,7 +21,7 @@ function quoteManual(page: string, heading: string, name: string): string {
  * - `mirror NAME LEG LEG [OPTION]` creates a mirror, and attaches it with the option.
  * - `format NAME` makes a filesystem with one file on the mirror, and mounts it on /srv/NAME.
  * - `verify NAME [FILE]` requires that /srv/NAME is the mirror, and reads the file from the device.
- * - `shows NAME PATTERN` waits until the status matches. `suggested` then runs the first command.
+ * - `shows NAME PATTERN` waits until the status matches. `suggested` then runs the command below.
  * - `unit NAME TARGET LINE...` enables an early one-shot service.
  */
 const HELPERS = `set -E
@@ -40,7 +40,7 @@ shows() {
   done
   cat /run/line
 }
-suggested() { shows "$@"; eval "$(grep -m1 '^    dmio ' /run/status)"; }
+suggested() { shows "$@"; eval "$(grep -m1 -A2 -E "$2" /run/status | grep -m1 '^    ')"; }
 fstab() { echo "\${3:-/dev/dmiod/$1} /srv/$1 ext4 $2 0 2" >> /etc/fstab; }
 unit() {
   printf '%s\\n' '[Unit]' DefaultDependencies=no "$3" '[Service]' Type=oneshot RemainAfterExit=yes "\${@:4}" \\
