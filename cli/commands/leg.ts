@@ -14,7 +14,9 @@ import {
   resolveLegOrIndex,
   withExample,
 } from '../client/context.ts';
-import { formatHealth } from '../format/health.ts';
+import { formatHealthBlock } from '../format/health.ts';
+import { colorize } from '../terminal/color.ts';
+import { getColumns } from '../terminal/screen.ts';
 
 interface NewLegOptions {
   writeMostly?: boolean;
@@ -144,7 +146,7 @@ function addLegRemove(leg: Command): void {
 
 async function fetchHealthLines(name: string, context: CommandContext): Promise<readonly string[]> {
   const { devices } = await context.call('status', { name });
-  return devices.map(formatHealth);
+  return colorize(devices.flatMap((device) => formatHealthBlock(device, getColumns())));
 }
 
 /**
@@ -193,7 +195,7 @@ function addLegReplace(leg: Command): void {
       reflow(`
         Add the leg NEW, resync it in the background, and remove the leg OLD when NEW is in sync. If OLD
         is still working, it stays in use until then, so redundancy is not reduced during the
-        replacement.
+        replacement. NEW may have the same name as OLD if OLD has failed or is missing.
       `),
     )
     .argument(...NAME_ARGUMENT)

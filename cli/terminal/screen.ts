@@ -220,3 +220,8 @@ function registerCleanup(restore: () => void): () => void {
   process.on('exit', close);
   return close;
 }
+
+/** Returns the width for prose: COLUMNS, or else that of the terminal, or else 80. */
+export function getColumns(): number {
+  return Number(process.env['COLUMNS']) || process.stdout.columns || 80;
+}

@@ -25,6 +25,7 @@ import type {
 import { BLOCK_SIZES, TRANSFER_KINDS } from './transfers.ts';
 import { formatZodError } from './reply.ts';
 import type {
+  Condition,
   ConfirmFencedReport,
   AssembleReport,
   AttachedReport,
@@ -50,6 +51,7 @@ import type {
   WaitReport,
 } from './status.ts';
 import { optionsSchema } from './option-schema.ts';
+import { MAX_STORE_PERCENT } from './snapshots.ts';
 
 /**
  * - `native-log`: a mirror with the native log, on the legs or in an external directory.
@@ -94,6 +96,7 @@ function storeRule(verb: string): Rule {
 
 // The rules that the daemon also applies outside its dispatcher.
 export const MAY_TAKE_SNAPSHOT = storeRule('take a snapshot of');
+export const MAY_ACKNOWLEDGE_DROPS = storeRule('acknowledge the dropped snapshots of');
 export const MAY_RE_ADD = rule('re-add a leg to', OWNED, NATIVE);
 /** For the step of a longer command that changes the size or the content of a device. */
 export const MAY_MODIFY: Rule = { ...rule('modify', ACTIVE, NATIVE), lock: 'name' };
@@ -140,6 +143,8 @@ const retentionArgs = {
 const storeArgs = {
   /** The size of the snapshot store, which follows the device's data on each leg. */
   snapshotSpaceBytes: bytes.optional(),
+  /** The same as a percentage of the device's size. */
+  snapshotSpacePercent: z.number().positive().max(MAX_STORE_PERCENT).optional(),
   /** The size up to which the store grows automatically. */
   snapshotLimitBytes: bytes.optional(),
   /** The unit in which a new store preserves data and tracks changes. */
@@ -182,7 +187,7 @@ const COMMANDS = {
       sizeBytes: bytes.optional(),
       /** The amount of data that one bit of the write-intent bitmap covers. */
       regionSizeBytes: bytes.optional(),
-      /** Skips the initial resync, because the legs are known to be identical. */
+      /** Neither zeroes nor copies the legs, because they are known to be identical. */
       assumeClean: z.boolean().optional(),
       ...deviceArgs,
       ...storeArgs,
@@ -190,7 +195,7 @@ const COMMANDS = {
       blockBytes: z.literal(BLOCK_SIZES).optional(),
       /** The leg in `mirror` whose data is kept. It becomes the first leg. */
       from: z.string().optional(),
-      /** Accepts legs that contain other data. All legs but the first are overwritten. */
+      /** Permits overwriting legs that contain data. */
       force: z.boolean().optional(),
     },
     result: returns<CreateReport>(),
@@ -438,10 +443,10 @@ const COMMANDS = {
     requires: storeRule('hold or release a snapshot of'),
   }),
   /** Removes the dropped snapshots from the status. Their bookmarks remain. */
-  'snapshot-acknowledge': command({
+  acknowledge: command({
     args: { name: z.string() },
-    result: returns<{ readonly name: string; readonly acknowledged: readonly string[] }>(),
-    requires: storeRule('acknowledge the dropped snapshots of'),
+    result: returns<{ readonly name: string; readonly acknowledged: readonly Condition[] }>(),
+    requires: rule('acknowledge the warnings of', ACTIVE, [...MIRROR, 'read-only']),
   }),
   'snapshot-ls': command({
     args: { name: z.string().optional() },

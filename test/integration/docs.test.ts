@@ -68,7 +68,7 @@ it.each(PAGES)('the commands in $path print the documented output', async ({ com
     .replaceAll(/https:\/\/[^/]+/g, `http://127.0.0.1:${(server.address() as AddressInfo).port}`)
     .replaceAll('/srv/', `${dir}/srv/`)
     .replaceAll('/run/dmiod/', `${dir}/`);
-  const prelude = `exec 2>&1\nexport PATH=${dir}/bin:$PATH DMIO_CONTROL=${dir}/control.sock\n`;
+  const prelude = `exec 2>&1\nexport COLUMNS=1000 PATH=${dir}/bin:$PATH DMIO_CONTROL=${dir}/control.sock\n`;
   const { stdout } = await runAsync(dir, 'bash', '-c', `${prelude}${script}`);
   const outputs = splitOutputs(
     stdout.replaceAll(`${dir}/srv/`, '/srv/').replaceAll(`${dir}/`, '/run/dmiod/'),

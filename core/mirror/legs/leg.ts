@@ -469,6 +469,8 @@ class LegHealth {
   private readonly counts = { read: 0, write: 0, flush: 0, resync: 0, timeout: 0 };
   readonly errors: Readonly<Record<LegErrorKind, number>> = this.counts;
   lastErrno = 0;
+  /** The region of the latest read error that the resync has yet to repair, or -1. */
+  damagedRegion = -1;
   /** True if the leg has lost its connection or timed out, and has not responded since. */
   isUnreachable = false;
   /**
@@ -509,6 +511,12 @@ class LegHealth {
     this.reason ??= ioErrorReason(kind, errno);
   }
 
+  clearErrorCounts(): void {
+    const { counts } = this;
+    counts.read = counts.write = counts.flush = counts.resync = counts.timeout = 0;
+    this.lastErrno = 0;
+  }
+
   countRecentReadError(nowMs: number): number {
     if (nowMs - this.errorWindowStartMs > HOUR_MS) {
       this.errorWindowStartMs = nowMs;
@@ -520,6 +528,10 @@ class LegHealth {
 
   setReason(reason: LegReason | null): void {
     this.reason = reason;
+  }
+
+  setDamagedRegion(region: number): void {
+    this.damagedRegion = region;
   }
 
   setUnreachable(isUnreachable: boolean): void {
@@ -543,6 +555,7 @@ class LegHealth {
   /** Forgets what was concluded about the leg's previous device. */
   reset(): void {
     this.recentReadErrors = 0;
+    this.damagedRegion = -1;
     this.isTruncated = this.isUnreachable = false;
     this.reason = null;
   }

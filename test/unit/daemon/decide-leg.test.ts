@@ -179,7 +179,6 @@ const BLANK = { superblock: 'none', stamp: 'none', signature: 'none' } as const;
 const NEW_LEG = {
   superblock: 'none',
   record: 'none',
-  sourceData: 'yes',
   emptyLeg: 'none',
 } as const;
 const FORCE = { ...CREATE, by: 'force' } as const;
@@ -195,7 +194,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a blank leg of a new mirror', CREATE, { ...NEW_LEG, signature: 'none' }, 'full-resync'],
   ['a filesystem on a new leg', CREATE, { ...NEW_LEG, signature: 'found' }, 'refuse has-data'],
   ['a filesystem on a new leg, with --force', FORCE, NEW_LEG, 'full-resync'],
-  ['swapped legs, with --force', FORCE, { sourceData: 'no', signature: 'found' }, 'refuse reversed'],
+  ['a filesystem, with --force', FORCE, { signature: 'found' }, 'full-resync'],
   ['a lost first leg', CREATE, { ...NEW_LEG, signature: 'none', emptyLeg: 'first', sample: 'data' }, 'refuse empty-source'],
   ['a stale first leg', { ...CREATE, role: 'from' }, { record: 'stale' }, 'refuse stale-source'],
   ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { overhang: 'content' }, 'refuse too-large'],
@@ -214,9 +213,10 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a split brain', reAdd('operator'), { superblock: 'foreign' }, 'refuse foreign-superblock'],
   ['an unreadable leg', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'refuse unchecked'],
   ['an unreadable leg, for an operator', reAdd('operator'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'full-resync'],
-  ['a replaced disk', reAdd('automatic'), { ...BLANK, key: 'other' }, 'refuse not-the-leg'],
+  ['a replaced disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'data' }, 'refuse not-the-leg'],
+  ['a new disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'zeros' }, 'refuse blank'],
   ['a replaced disk, for an operator', reAdd('operator'), BLANK, 'full-resync'],
-  ['a leg without superblock and key', reAdd('automatic'), { ...BLANK, key: 'unkeyed' }, 'refuse not-the-leg'],
+  ['a leg without superblock and key', reAdd('automatic'), { ...BLANK, key: 'unkeyed', sample: 'data' }, 'refuse not-the-leg'],
   ['the same with external metadata', reAdd('automatic', false), { ...BLANK, key: 'unkeyed' }, 'full-resync'],
   ['an unchanged export with external metadata', reAdd('automatic', false), { kind: 'export', stamp: 'same', exportData: 'kept' }, 'bitmap-resync'],
 ];
