@@ -14,7 +14,7 @@ import {
 import { VERSION } from '../core/control/version.ts';
 import { reflow } from '../core/control/reflow.ts';
 import { suggestNextStep } from './help/suggestions.ts';
-import { addConfirmFenced, addPair } from './commands/pair.ts';
+import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
 import { addAttach } from './commands/attach.ts';
 import { addBackup } from './commands/backup.ts';
@@ -77,7 +77,6 @@ const COMMAND_GROUPS = {
     addLs,
     addAttached,
     addClients,
-    addPair,
     addOwner,
     addEvents,
     addAcknowledge,

@@ -14,10 +14,12 @@ interface LegUser {
  */
 export async function listLegUsers(context: CommandContext): Promise<readonly LegUser[]> {
   const { devices } = await context.call('status', { waitForStart: true });
-  return devices.map((device) => ({
-    device,
-    legs: device.leg === undefined ? device.legs.map(({ leg }) => leg) : [device.leg],
-  }));
+  return devices
+    .filter(({ role }) => role !== 'forward')
+    .map((device) => ({
+      device,
+      legs: device.leg === undefined ? device.legs.map(({ leg }) => leg) : [device.leg],
+    }));
 }
 
 /** Returns the name of the device that lists `leg`, possibly under another symbolic link. */

@@ -43,10 +43,9 @@ export function addClients(program: Command): void {
     const context = new CommandContext(command);
     const action = admitOne === true ? 'admit-one' : forget === true ? 'forget' : 'list';
     const report = await context.call('clients', { name, action });
-    const note = report.exclusive
-      ? 'The next new client uses up the admission, even a reader such as qemu-img info.'
-      : `${name} is not exclusive, and admits every writer.`;
-    context.print(report, [...formatClients(report), ...(admitOne === true ? [note] : [])]);
+    const isNeedless = admitOne === true && !report.exclusive;
+    const notes = isNeedless ? [`${name} is not exclusive, and admits every writer.`] : [];
+    context.print(report, [...formatClients(report), ...notes]);
   });
 }
 

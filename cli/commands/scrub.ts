@@ -122,6 +122,7 @@ async function scrubAll(options: ScrubOptions, context: CommandContext): Promise
 }
 
 function canScrub(device: DeviceStatus): boolean {
+  if (device.role === 'forward') return false;
   return getHealthyLegs(device).length > (device.checksumCoverage === null ? 1 : 0);
 }
 

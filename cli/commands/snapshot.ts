@@ -139,11 +139,13 @@ async function createSnapshots(
   for (const warning of warnings) process.stderr.write(`dmio: warning: ${warning}\n`);
 }
 
-/** Returns false if the device does not exist here, or if another host has taken it over. */
+/** Returns false if the device does not exist here, or if another host serves it. */
 export async function isServedHere(context: CommandContext, name: string): Promise<boolean> {
   const { devices } = await context.call('ls', {});
   if (!devices.some((device) => device.name === name)) return false;
-  const cause = (await context.call('status', { name, waitForStart: true })).devices[0]?.cause;
+  const { cause, role } =
+    (await context.call('status', { name, waitForStart: true })).devices[0] ?? {};
+  if (role === 'forward') return false;
   if (cause?.code === 'start-failed') return cause.error.code !== 'taken-over';
   return cause !== undefined && cause?.code !== 'taken-over';
 }

@@ -108,7 +108,8 @@ function formatTable(device: DeviceStatus, isVerbose: boolean, columns: number):
   const { target, sizeBytes, regions, resync, forward } = device;
   const legs = sortByIndex(device.legs);
   const fields = [[target ?? UNKNOWN, formatSize(sizeBytes)]];
-  if (forward !== undefined) fields.push(['server', `${forward.host}, ${forward.uri}`]);
+  if (forward !== undefined)
+    fields.push(['server', `${forward.host}, to which this host forwards its clients`]);
   if (device.leg !== undefined) fields.push(['leg', device.leg]);
   const firstLegRow = fields.length;
   for (const [i, text] of formatColumns(legs.map(({ state, leg }) => [state, leg])).entries())

@@ -12,7 +12,6 @@ import * as z from 'zod';
 import type { ClientsReport } from './clients.ts';
 import { ControlError } from './error.ts';
 import type { OwnerReport } from './owner.ts';
-import type { PairReport } from './pair.ts';
 import type {
   IncomingReport,
   SnapshotCreateReport,
@@ -351,8 +350,6 @@ const COMMANDS = {
 
   // Clients and other hosts.
 
-  /** Reports on mirrors whose legs are on more than one host. */
-  pair: command({ args: { name: z.string().optional() }, result: returns<PairReport>() }),
   /** Reports which mirrors use the exports of this daemon as legs. */
   owner: command({ args: { name: z.string().optional() }, result: returns<OwnerReport>() }),
   /** Takes an export away from the mirror that owns it. */

@@ -40,8 +40,9 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
   const error = reason.code === 'start-failed' ? reason.error : null;
   // Do not suggest a retry after a takeover, because a retry would take the legs back.
   if (reason.code === 'taken-over' || error?.code === 'taken-over') {
-    const hint = `If clients on this host still need the mirror, replace the device with dmio create ${device} --forward URI`;
-    return advise(`${message}. ${hint}`, 'To remove the device first', `dmio remove ${device}`);
+    const hint =
+      'Stop the clients on this host. If a peer serves the mirror, the device then forwards to it';
+    return advise(`${message}. ${hint}`, 'Otherwise', `dmio remove ${device}`);
   }
   if (error?.refusal?.code === 'split-brain')
     return advise(
@@ -66,7 +67,7 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
     return advise(
       message,
       'If the serving host has failed and you have powered it off',
-      'dmio assemble LEG...',
+      `dmio assemble ${reason.legs.map(shellQuote).join(' ') || 'LEG...'}`,
     );
   if (reason.code === 'transfer-unfinished' && reason.snapshot !== null) {
     const command = `dmio snapshot rollback ${shellQuote(`${name}@${reason.snapshot}`)}`;

@@ -45,13 +45,12 @@ export function needsAttention({ conditions }: DeviceStatus): boolean {
 
 /** Returns a phrase such as "data is DEGRADED: 1 of 2 legs in sync". */
 export function formatHeadline(device: DeviceStatus): string {
-  const { name, legs, forward } = device;
+  const { name, legs } = device;
   const health = classifyHealth(device);
   const head = `${name} ${health === 'ATTENTION' ? 'needs' : 'is'} ${health}`;
   const inSync = getHealthyLegs(device).length;
   if (health === 'HEALTHY') return `${head}: all ${legs.length} legs are in sync`;
-  if (health === 'ONLINE')
-    return `${head}: it ${forward ? `forwards its clients to host ${forward.host}` : 'is not a mirror, so it has no redundancy'}`;
+  if (health === 'ONLINE') return `${head}: it is not a mirror, so it has no redundancy`;
   const showsCount = (health === 'DEGRADED' || health === 'RESYNCING') && inSync < legs.length;
   return showsCount ? `${head}: ${inSync} of ${legs.length} legs in sync` : head;
 }
@@ -63,11 +62,9 @@ export function formatHeadline(device: DeviceStatus): string {
  */
 export function describeHealthyDevices(devices: readonly DeviceStatus[]): string {
   const mirrors = devices.filter(({ legs }) => legs.length > 0).length;
-  const forwarders = devices.filter(({ role }) => role === 'forward').length;
-  const others = devices.length - mirrors - forwarders;
+  const others = devices.length - mirrors;
   const parts = [];
   if (mirrors > 0) parts.push(`${mirrors} ${mirrors === 1 ? 'mirror' : 'mirrors'} in sync`);
-  if (forwarders > 0) parts.push(`${forwarders} forwarded to another host`);
   if (others > 0) parts.push(`${others} ${others === 1 ? 'device' : 'devices'} without redundancy`);
   return parts.join(', ');
 }

@@ -97,7 +97,7 @@ export type DeviceReason =
       readonly connectError: string | null;
     }
   /** A forwarding device has no connection to a host that serves the mirror, so its clients wait. */
-  | { readonly code: 'no-serving-host'; readonly detail: string }
+  | { readonly code: 'no-serving-host'; readonly detail: string; readonly legs: readonly string[] }
   /** The snapshot store cannot be opened, and no write may bypass it. */
   | { readonly code: 'snapshot-store-unusable'; readonly failure: SnapshotFailure }
   /** The device is starting, and its snapshots are not known yet. */
@@ -190,6 +190,7 @@ export interface Condition extends Advice {
     | ('starting' | 'suspended' | 'awaiting-fence' | 'resyncing' | 'resync-paused' | 'single-leg')
     | ('leg-down' | 'leg-slow' | 'last-copy-deleted' | 'no-space-for-checksums' | 'legs-grown')
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
+    | ('health-unknown' | 'access-rules-differ')
     | ('snapshot-dropped' | 'snapshot-store-nearly-full' | 'snapshot-store-blocked');
   /** The word in the headline if this is the worst condition. docs/glossary.md defines the words. */
   readonly health:

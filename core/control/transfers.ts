@@ -192,6 +192,16 @@ export function parseWriters(description: string): number {
   return Number(/ writers=(\d{1,9})/.exec(description)?.[1] ?? 0);
 }
 
+/** Returns the field with which a forwarder refers a replication to the names of the serving host. */
+export function formatServer(aliases: readonly string[]): string {
+  return aliases.length === 0 ? '' : ` server=${aliases.join(',')}`;
+}
+
+/** Reverses `formatServer` for an untrusted description. */
+export function parseServer(description: string): readonly string[] {
+  return / server=([\w.:,-]+)/.exec(description)?.[1]?.split(',', 2) ?? [];
+}
+
 /** Reverses `formatSettings` for an untrusted description. Ignores unknown fields and values. */
 export function parseSettings(description: string): DeviceSettings {
   const fields = description.split(' ');

@@ -1,6 +1,7 @@
 // Implements `dmio assemble`.
 import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandResults } from '../../core/control/commands.ts';
+import { mergeOptions } from '../../core/control/options.ts';
 import { NATIVE_METADATA, parseMetadataOptions } from '../spec/metadata.ts';
 import { Device } from '../devices/device.ts';
 import type { DeviceManager } from '../devices/manager.ts';
@@ -112,8 +113,9 @@ async function failOver(
       `device ${name} forwards to this mirror. To replace it, omit --name and --read-only`,
     );
   }
+  const options = mergeOptions(forwarder.definition.options, opened.options.options ?? {});
   const result = await manager.withNameLock(name, () =>
-    handover.replaceForwarder(forwarder, opened),
+    handover.replaceForwarder(forwarder, { ...opened, options: { ...opened.options, options } }),
   );
   manager.publish(name, { kind: 'device-created', leg: null, how: 'assembled' });
   return result;

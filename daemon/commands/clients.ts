@@ -4,7 +4,6 @@ import { splitSnapshotName, validateDeviceName } from '../../core/control/name.t
 import type { ExportOwnerStatus } from '../../core/control/owner.ts';
 import type { ExportOwners } from '../net/owners.ts';
 import type { Handlers } from './handler.ts';
-import { listPairs } from './pairs.ts';
 
 export const CLIENT_HANDLERS = {
   attach: (args, { manager, handover, attachments }) => {
@@ -32,9 +31,6 @@ export const CLIENT_HANDLERS = {
     const [exclusive, admitsOneForMs] = [manager.isExclusive(name), registry.getAdmissionMs(name)];
     return { name, exclusive, admitsOneForMs, clients: registry.list(name), forgotten };
   },
-  pair: async ({ name }, { manager }) => ({
-    pairs: await listPairs(manager.devices.listRunning(), manager.server.owners, name),
-  }),
   owner: ({ name }, { manager }) => {
     const { devices, server } = manager;
     if (name !== undefined)

@@ -5,6 +5,7 @@ import type { Device } from '../devices/device.ts';
 import { resizeDevice } from '../resize/resize.ts';
 import type { Handlers } from './handler.ts';
 import { retryStart } from '../startup/restart.ts';
+import { checkNotForwarded } from '../devices/gate.ts';
 
 export const DEVICE_HANDLERS = {
   suspend: async ({ flush = true }, { device }) => {
@@ -12,6 +13,7 @@ export const DEVICE_HANDLERS = {
     return reportSuspension(device);
   },
   resume: async ({ name }, { manager, signal }) => {
+    checkNotForwarded(manager.devices.findRunning(name), `cannot resume ${name}`);
     if (manager.isFailed(name)) await retryStart(manager, name);
     const device = manager.devices.getRunning(name);
     await manager.withChangeLocks(device, () => device.resume(), signal);
@@ -27,6 +29,7 @@ export const DEVICE_HANDLERS = {
     return { name, ...sizes, ...notified, ...closed };
   },
   acknowledge: async ({ name }, { manager }) => {
+    checkNotForwarded(manager.devices.findRunning(name), `cannot acknowledge ${name}`);
     const conditions = (await manager.status(name)).flatMap((status) => status.conditions);
     if (conditions.some(({ code }) => code === 'snapshot-dropped'))
       await manager.withDevice(name, MAY_ACKNOWLEDGE_DROPS, ({ runner }) =>

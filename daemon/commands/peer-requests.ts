@@ -1,4 +1,5 @@
 // Dispatches the requests of other hosts (devices/peer-messages.ts).
+import { ControlError } from '../../core/control/error.ts';
 import {
   decodeRequest,
   encodeMessage,
@@ -26,13 +27,18 @@ export async function answerPeer(
   }
 }
 
-function dispatch(
+async function dispatch(
   services: Services,
   name: string,
   request: PeerRequest,
   sender: PeerSender,
 ): Promise<PeerAnswer> {
   switch (request.action) {
+    case 'status': {
+      const [status] = await services.manager.getLocalStatus(name, request.cells);
+      if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);
+      return { status };
+    }
     case 'identify':
     case 'idle':
     case 'open':

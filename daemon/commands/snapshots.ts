@@ -54,6 +54,10 @@ export const SNAPSHOT_HANDLERS = {
   'snapshot-diff': ({ from, to, offsetBytes = 0 }, { device }) =>
     device.runner.call('snapshot-diff', { from, to: to ?? null, offsetBytes }),
   'transfer-report': async (report, { manager }) => {
+    checkNotForwarded(
+      manager.devices.findRunning(report.name),
+      `cannot record a transfer of ${report.name}`,
+    );
     for (const status of await manager.status(report.name))
       await manager.transfers.record(status, report);
     return { name: report.name };

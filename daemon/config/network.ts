@@ -18,6 +18,8 @@ import {
   parseAccessRule,
   validateAccessRule,
   ACCESS_RULE_FORMAT,
+  toExportAccess,
+  type AccessRules,
   type ExportAccess,
 } from '../net/access.ts';
 import { MIN_ARENA_BYTES, MAX_ARENA_BYTES, MAX_CONNECTIONS } from '../net/limits.ts';
@@ -248,32 +250,27 @@ export function validateTlsFiles(
   }
 }
 
-/** Builds the NBD server's access policy from validated settings. */
-export function buildAccessPolicy(network: NetworkSettings): AccessPolicy {
+/**
+ * Builds the NBD server's access policy from validated settings.
+ * @param findServedRules returns the serving host's rules for a forwarder, which replace the local ones
+ */
+export function buildAccessPolicy(
+  network: NetworkSettings,
+  findServedRules?: (name: string) => AccessRules | undefined,
+): AccessPolicy {
   const { config, devices } = network;
   const mode = { off: TLS_MODE.OFF, selective: TLS_MODE.SELECTIVE, required: TLS_MODE.FORCED };
-  const byExport = Object.entries(devices).map(
-    ([name, input]) => [name, toExportAccess(input)] as const,
-  );
+  const get = (name: string): ExportAccess | undefined => {
+    const rules = findServedRules?.(name) ?? devices[name];
+    return rules && toExportAccess(rules);
+  };
   const plainUnix = config.tls?.['plain-unix'] === true;
   return new AccessPolicy(
     mode[getTlsModeName(network)],
     toExportAccess(config),
-    new Map(byExport),
+    { get },
     plainUnix,
   );
-}
-
-function toExportAccess(
-  input: Omit<AccessConfig, 'tls'> & { readonly tls?: unknown },
-): ExportAccess {
-  const rules = (texts: readonly string[] | undefined) =>
-    texts?.flatMap((text) => parseAccessRule(text) ?? []);
-  return {
-    allow: rules(input.allow),
-    allowRead: rules(input['allow-read']),
-    needsTls: input.tls === 'required',
-  };
 }
 
 /**

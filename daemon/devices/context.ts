@@ -13,9 +13,15 @@ import type { StateStore } from '../state/store.ts';
 import type { ReAddPolicy } from '../membership/auto-re-add.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
+import type { AccessRules } from '../net/access.ts';
+import type { ServingState } from './peer-messages.ts';
 
 /** What a forwarding device (forwarding.ts) needs from its daemon. */
 export interface ForwardingHost {
+  /** Returns the `[device.NAME]` section of this host. */
+  getAccessRules(name: string): AccessRules | undefined;
+  /** Stores the serving host's logs of transfers and incidents. */
+  adoptLogs(name: string, state: ServingState): Promise<void>;
   /** Returns true if a client has the device open, or is about to open it. */
   hasClients(name: string): boolean;
   /** Returns true if the device has a connected or expected writer, or is attached for writing. */

@@ -9,7 +9,7 @@ import type {
   LegRecovery,
   LegStatus,
 } from '../../core/control/status.ts';
-import { formatSettings, formatWriters } from '../../core/control/transfers.ts';
+import { formatSettings, formatServer, formatWriters } from '../../core/control/transfers.ts';
 import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
@@ -37,6 +37,7 @@ import { mergeOptions, withDefaults } from '../../core/control/options.ts';
 import type { SnapshotStatus } from '../../core/base/snapshots.ts';
 import { sectorsFloor } from '../../core/base/units.ts';
 import type { DeviceKind } from '../../core/control/commands.ts';
+import { listPeerAliases } from '../remote/peers.ts';
 
 /**
  * core/control/commands.ts says which commands each state accepts. The health of a mirror is not part
@@ -95,7 +96,9 @@ export class Device {
       formatSettings(
         this.exported.logicalBlockBytes,
         this.capabilities.isOnLegs ? this.definition.options : {},
-      ) + formatWriters(daemon.countWriters(name));
+      ) +
+      formatWriters(daemon.countWriters(name)) +
+      formatServer(this.forwarding ? listPeerAliases(this.forwarding.record.host) : []);
     this.runner = runner;
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
@@ -247,7 +250,10 @@ export class Device {
     const removal =
       awaitedLegs.length === 0 ? null : ({ code: 'disks-removed', legs: awaitedLegs } as const);
     const detail = this.forwarding?.problem ?? null;
-    const waiting = detail === null ? null : ({ code: 'no-serving-host', detail } as const);
+    const waiting =
+      detail === null
+        ? null
+        : ({ code: 'no-serving-host', detail, legs: this.definition.forward?.legs ?? [] } as const);
     const cause =
       removal ??
       waiting ??

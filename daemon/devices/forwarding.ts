@@ -10,7 +10,8 @@ import { isDeepStrictEqual } from 'node:util';
 
 import { assert } from '../../core/base/assert.ts';
 import type { Log } from '../../core/base/ports.ts';
-import { sectorsFloor } from '../../core/base/units.ts';
+import { SECTOR_SIZE, sectorsFloor } from '../../core/base/units.ts';
+import { REQ_OP } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { decideContact } from '../../core/handover/rules.ts';
 import { TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
@@ -29,6 +30,8 @@ import { createForwardSpec } from '../spec/spec.ts';
 import type { DeviceContext, ForwardingHost } from './context.ts';
 import { ask, type HostState, type ServingState } from './peer-messages.ts';
 import { getHostName } from '../remote/peers.ts';
+import { buildOptions, parseOptions, type GivenOptions } from '../../core/control/options.ts';
+import { withTimeout } from '../os/timing.ts';
 
 const MIN_RETRY_MS = 5;
 const MAX_RETRY_MS = 1000;
@@ -45,13 +48,26 @@ interface ForwardingDevice {
   readonly log: Log;
 }
 
-/** Returns `definition` with the properties that a forwarder shares with the serving host. */
-export function withServedProperties(
-  definition: Omit<DeviceDefinition, 'spec'>,
-  { sizeBytes, blockBytes, exclusive }: ServingState,
-): DeviceDefinition {
-  const spec = createForwardSpec(sectorsFloor(sizeBytes));
-  return { ...definition, spec, blockBytes, options: { ...definition.options, exclusive } };
+/** Returns the definition of a device that forwards to the host with this state. */
+export function defineForwarder(name: string, state: ServingState): DeviceDefinition {
+  const { mirrorUuid, host, id: holderId, epoch, legs, access, sizeBytes, blockBytes } = state;
+  return {
+    name,
+    spec: createForwardSpec(sectorsFloor(sizeBytes)),
+    blockBytes,
+    readOnly: false,
+    options: listPortableOptions(parseOptions(state.options)),
+    mirrorUuid: null,
+    forward: { mirrorUuid, host, holderId, epoch, legs, ...(access && { access }) },
+  };
+}
+
+/** Returns the options that the superblocks do not carry to the next host, without those for one leg. */
+export function listPortableOptions(options: GivenOptions): GivenOptions {
+  return buildOptions(({ key, superblockByte }) => {
+    const value = superblockByte === undefined && key !== 'cache' ? options[key] : undefined;
+    return Array.isArray(value) ? (value as string[]).filter((one) => !one.includes('=')) : value;
+  });
 }
 
 /** Returns the empty set of legs of a forwarder, which only carries the host's writer identity. */
@@ -69,6 +85,8 @@ export function openNoLegs(
 export class Forwarding {
   /** Why the clients have to wait, or null if the last contact found the serving host. */
   problem: string | null = null;
+  /** The hosts that had writers according to the last answers. */
+  writers: HostState['writers'] = [];
   private readonly device: ForwardingDevice;
   private readonly host: ForwardingHost;
   /** The spec that the I/O thread has, which can change only while there is no connection. */
@@ -112,6 +130,10 @@ export class Forwarding {
   /** The fields with which this host signs its requests. */
   get sender(): { readonly id: string; readonly host: string } {
     return { id: this.device.currentLegs.writer.id, host: getHostName() };
+  }
+
+  get hasOtherAccessRules(): boolean {
+    return !isDeepStrictEqual(this.record.access, this.host.getAccessRules(this.device.name));
   }
 
   get isReadOnly(): boolean {
@@ -174,21 +196,23 @@ export class Forwarding {
         `${device.name} on host ${state.host} is now another mirror`,
       );
     if (state.host !== record.host) return { action: 'wait' };
+    // A source that has granted the mirror knows only its own writers.
+    const others = state.role === 'serve' ? [] : this.writers.filter(({ id }) => id !== state.id);
+    this.writers = [...others, ...state.writers];
     const decision = decideContact({ ...record, id: this.sender.id }, state);
     if (decision.action === 'wait' || decision.action === 'take') return decision;
-    const forward = { ...record, ...decision.pointer };
     if (state.role === 'serve') {
-      const definition = { ...device.definition, forward };
-      await this.save(withServedProperties(definition, state));
+      await this.save(defineForwarder(device.name, state));
+      await this.host.adoptLogs(device.name, state);
     } else {
-      const next = { ...forward, host: state.holderHost };
-      await this.save({ ...device.definition, forward: next });
+      const forward = { ...record, ...decision.pointer, host: state.holderHost };
+      await this.save({ ...device.definition, forward });
     }
     return decision;
   }
 
   /** Changes the definition, and writes the record if it differs. @throws ControlError with code `io` */
-  async save(definition: DeviceDefinition): Promise<void> {
+  private async save(definition: DeviceDefinition): Promise<void> {
     const { device } = this;
     if (isDeepStrictEqual(definition, device.definition) && !device.recordWriter?.writeError)
       return;
@@ -237,20 +261,26 @@ export class Forwarding {
   }
 
   /**
-   * Drops the connection if the serving host no longer answers, and returns the reason. TCP sends no
-   * keepalive probes while data is unacknowledged, and would retransmit for a quarter of an hour. The
-   * requests themselves have no timeout, because the mirror may be suspended.
+   * Drops the connection if the serving host answers neither a new connection nor a read on the present
+   * one, and returns the reason. TCP would retransmit for a quarter of an hour. The requests themselves
+   * have no timeout, because the mirror may be suspended.
    */
   private async probe(signal: AbortSignal): Promise<string | null> {
     if (performance.now() - this.lastAnswerMs < POLL_MS) return null;
-    try {
-      await ask(this.target, { action: 'identify' }, { signal });
-      this.lastAnswerMs = performance.now();
+    const answer = await ask(this.target, { action: 'identify' }, { signal }).catch(describeError);
+    this.lastAnswerMs = performance.now();
+    if (signal.aborted) return null;
+    if (typeof answer !== 'string') {
+      // The status reports a record that cannot be written.
+      await this.learn(answer.state).catch(() => undefined);
       return null;
-    } catch (error) {
-      await this.disconnect();
-      return describeError(error);
     }
+    const sectors = sectorsFloor(this.device.definition.blockBytes ?? SECTOR_SIZE);
+    const command = { op: REQ_OP.READ, flags: 0, sector: 0, sectors, bytes: null };
+    const read = this.device.runner.call('block', command).then(() => true);
+    if (await withTimeout(read, POLL_MS, false)) return null;
+    await this.disconnect();
+    return answer;
   }
 
   private async onContact(state: HostState, connection?: NbdConnection): Promise<string | null> {

@@ -40,6 +40,7 @@ import type { Rule } from '../../core/control/commands.ts';
 import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { isSnapshot } from '../../core/snapshot/checkpoints.ts';
 import { withTimeout } from '../os/timing.ts';
+import { fetchServedStatus } from './served-status.ts';
 
 /** How long the clients of a removed device get to complete their requests in flight. */
 const REMOVE_DRAIN_MS = 5000;
@@ -269,6 +270,15 @@ export class DeviceManager {
    * which summarizes the sync state of each part of a mirror, or 0 for no map.
    */
   async status(name?: string, cells = 0): Promise<readonly DeviceStatus[]> {
+    const complete = async (local: DeviceStatus): Promise<DeviceStatus> => {
+      const forwarding = this.devices.findRunning(local.name)?.forwarding;
+      return forwarding && local.forward ? fetchServedStatus(local, forwarding, cells) : local;
+    };
+    return Promise.all((await this.getLocalStatus(name, cells)).map(complete));
+  }
+
+  /** Like `status`, but contacts no other host. */
+  async getLocalStatus(name: string | undefined, cells: number): Promise<readonly DeviceStatus[]> {
     const starting =
       name === undefined ? this.starting.list() : [this.starting.get(name) ?? []].flat();
     const unlisted = starting
@@ -279,7 +289,7 @@ export class DeviceManager {
       const status = await entry.status(this.options.getUri(entry.name), cells);
       const state = this.starting.get(entry.name) === undefined ? status.state : 'starting';
       const expectedClients = this.server.clients.listExpected(entry.name).length;
-      const transfers = this.transfers.getStatus(status);
+      const transfers = status.forward ? [] : this.transfers.getStatus(status);
       return this.addConditions({
         ...status,
         state,

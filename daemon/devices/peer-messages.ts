@@ -5,7 +5,7 @@
  */
 import * as z from 'zod';
 
-import { hasControlChars } from '../../core/base/control-chars.ts';
+import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { ControlError, isErrorCode } from '../../core/control/error.ts';
 import { assert } from '../../core/base/assert.ts';
@@ -16,9 +16,13 @@ import { describeError } from '../os/system-error.ts';
 import { connectNbd, type NbdConnection } from '../remote/connect.ts';
 import { getConnectTimeoutMs } from '../remote/dialer.ts';
 import { getHostName, isPeerName, requirePeers } from '../remote/peers.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
+import { accessRulesSchema } from '../net/access.ts';
+import { historySchema } from '../state/incident-log.ts';
+import { entriesSchema } from '../state/transfer-log.ts';
 
 const id = z.string().regex(/^[0-9a-f]{16}$/);
-const text = z.string().refine((value) => !hasControlChars(value));
+const text = z.string();
 const host = text.refine(isPeerName);
 const legs = z.array(text.refine((leg) => parsePeerUri(leg) !== null)).max(64);
 const epoch = z.int().positive().lt(UNREACHABLE_WRITER_NUMBER);
@@ -27,6 +31,8 @@ const sender = { id, host };
 const requestSchema = z.discriminatedUnion('action', [
   /** Only asks for the state of the host. */
   z.object({ action: z.literal('identify') }),
+  /** Asks for `dmio status`. */
+  z.object({ action: z.literal('status'), cells: z.int().min(0).max(4096) }),
   /** Reports that the forwarder has no clients. */
   z.object({ action: z.literal('idle'), ...sender }),
   /** Announces that the forwarder opens the export on this connection. */
@@ -44,7 +50,8 @@ export type PeerRequest<A extends PeerAction = PeerAction> = Extract<
   { action: A }
 >;
 
-const hostFields = { id, host, epoch, mirrorUuid: text };
+/** `writers` are the hosts whose clients can write, as far as the answering host knows. */
+const hostFields = { id, host, epoch, mirrorUuid: text, writers: z.array(z.object(sender)) };
 const hostStateSchema = z.discriminatedUnion('role', [
   z.object({
     role: z.literal('serve'),
@@ -55,19 +62,22 @@ const hostStateSchema = z.discriminatedUnion('role', [
       .min(SECTOR_SIZE)
       .max(65536)
       .refine((bytes) => (bytes & (bytes - 1)) === 0),
-    exclusive: z.boolean(),
+    // A forwarder keeps a copy of the following, so that it has them after a move or a failover.
+    legs,
+    /** The options that the superblocks do not store, and that name no leg. */
+    options: z.record(z.string(), z.unknown()),
+    access: accessRulesSchema.optional(),
+    transfers: entriesSchema.readonly().nullable(),
+    incidents: historySchema.nullable(),
   }),
   z.object({ role: z.literal('forward'), ...hostFields, holderId: id, holderHost: host }),
 ]);
 export type HostState = z.infer<typeof hostStateSchema>;
 export type ServingState = Extract<HostState, { role: 'serve' }>;
 
-const offerSchema = z.object({
-  legs,
-  /** The options that the superblocks do not store, and that name no leg. */
-  options: z.record(z.string(), z.unknown()),
-});
-export type MoveOffer = z.infer<typeof offerSchema>;
+/** A status is only displayed, so this checks just the lists through which the daemon itself iterates. */
+const list = z.array(z.object({}));
+const statusSchema = z.object({ name: text, conditions: list, legs: list, transfers: list });
 
 const stateSchema = z.object({ state: hostStateSchema });
 
@@ -76,7 +86,10 @@ const ANSWERS = {
   idle: stateSchema,
   open: stateSchema,
   'admit-one': stateSchema,
-  check: stateSchema.extend({ offer: offerSchema.optional() }),
+  check: stateSchema,
+  status: z.object({
+    status: z.custom<DeviceStatus>((value) => statusSchema.safeParse(value).success),
+  }),
   give: stateSchema,
 } satisfies Record<PeerAction, z.ZodType>;
 export type PeerAnswer<A extends PeerAction = PeerAction> = z.infer<(typeof ANSWERS)[A]>;
@@ -105,9 +118,14 @@ export function decodeRequest(name: string, bytes: Uint8Array): PeerRequest {
   throw new ControlError('bad-request', `it is not ${envelope.to}. Check the addresses in [peers]`);
 }
 
+/** Texts of a peer appear in logs and on terminals. */
+function escapeText(_key: string, value: unknown): unknown {
+  return typeof value === 'string' ? escapeControlChars(value) : value;
+}
+
 function decode<T>(schema: z.ZodType<T>, bytes: Uint8Array): T | undefined {
   try {
-    return schema.parse(JSON.parse(Buffer.from(bytes).toString()));
+    return schema.parse(JSON.parse(Buffer.from(bytes).toString(), escapeText));
   } catch {
     return undefined;
   }

@@ -5,28 +5,23 @@
  * is killed earlier starts the mirror again, and one that is killed later starts as a forwarder.
  */
 import { errnoName } from '../../core/base/errno.ts';
-import { sectorsFloor } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { buildOptions, withDefaults, type GivenOptions } from '../../core/control/options.ts';
+import { withDefaults } from '../../core/control/options.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { parsePeerUri } from '../../core/nbd/uri.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import { describeError } from '../os/system-error.ts';
-import type { DeviceDefinition, ForwardRecord } from '../state/device-record.ts';
+import type { DeviceDefinition } from '../state/device-record.ts';
 import { isUnconfirmedKey } from '../state/leg-keys.ts';
-import { createForwardSpec } from '../spec/spec.ts';
 import type { DeviceContext } from '../devices/context.ts';
 import { Device } from '../devices/device.ts';
-import { openNoLegs } from '../devices/forwarding.ts';
-import { ask, type PeerRequest, type MoveOffer } from '../devices/peer-messages.ts';
+import { defineForwarder, openNoLegs } from '../devices/forwarding.ts';
+import { ask, type PeerRequest, type ServingState } from '../devices/peer-messages.ts';
 import { listGrownLegs } from '../legs/grown-legs.ts';
 
-/**
- * Returns the legs that the destination needs.
- * @throws ControlError if the mirror cannot move now, with the remedy for this host
- */
-async function checkMovable(device: Device, { daemon }: DeviceContext): Promise<string[]> {
+/** @throws ControlError if the mirror cannot move now, with the remedy for this host */
+async function checkMovable(device: Device, { daemon }: DeviceContext): Promise<void> {
   const { name, definition, exported, currentLegs } = device;
   const quoted = shellQuote(name);
   await device.runner.call('check-not-awaiting-peer', null);
@@ -60,18 +55,13 @@ async function checkMovable(device: Device, { daemon }: DeviceContext): Promise<
     (listGrownLegs(device).length > 0 &&
       `a resize has not finished. Run there: dmio resize ${quoted}`);
   if (blocker !== false) throw new ControlError('busy', blocker);
-  const known = legs.filter(
-    ({ leg }) => parsePeerUri(leg) !== null && !isUnconfirmedKey(currentLegs.keys.get(leg)),
-  );
-  return known.map(({ leg }) => leg);
 }
 
-/** Returns the options that the superblocks do not carry to the next host, without those for one leg. */
-export function listPortableOptions(options: GivenOptions): GivenOptions {
-  return buildOptions(({ key, superblockByte }) => {
-    const value = superblockByte === undefined && key !== 'cache' ? options[key] : undefined;
-    return Array.isArray(value) ? (value as string[]).filter((one) => !one.includes('=')) : value;
-  });
+/** Returns the legs that another host needs, without a call to the I/O thread, which may be blocked. */
+export function listPeerLegs({ recordWriter, definition, currentLegs }: Device): string[] {
+  return (recordWriter?.legPaths ?? definition.spec.legs).filter(
+    (leg) => parsePeerUri(leg) !== null && !isUnconfirmedKey(currentLegs.keys.get(leg)),
+  );
 }
 
 /**
@@ -82,13 +72,12 @@ export async function offerMirror(
   device: Device,
   { host }: PeerRequest<'check'>,
   context: DeviceContext,
-): Promise<MoveOffer> {
-  const legs = await checkMovable(device, context);
+): Promise<void> {
+  await checkMovable(device, context);
   await ask({ host, name: device.name }, { action: 'identify' }).catch((error: unknown) => {
     const reason = describeError(error);
     throw new ControlError('not-movable', `it could not forward its clients afterward: ${reason}`);
   });
-  return { legs, options: listPortableOptions(device.definition.options) };
 }
 
 /**
@@ -98,15 +87,16 @@ export async function offerMirror(
  */
 export function grantMirror(
   device: Device,
+  state: ServingState,
   request: PeerRequest<'give'>,
   context: DeviceContext,
 ): Promise<DeviceDefinition> {
   const { runner, recordWriter } = device;
   return device.legManager.runExclusive(async () => {
-    const legs = await checkMovable(device, context);
-    if (legs.join('\n') !== request.legs.join('\n'))
+    await checkMovable(device, context);
+    if (listPeerLegs(device).join('\n') !== request.legs.join('\n'))
       throw new ControlError('busy', 'its legs have just changed. Try again');
-    const next = defineForwarder(device, request);
+    const next = defineForwarder(device.name, { ...state, ...request });
     const previousLegs = recordWriter?.current.mirror?.legs;
     try {
       await runner.call('hold-clients', null);
@@ -124,20 +114,6 @@ export function grantMirror(
     void device.stopLegChanges();
     return next;
   });
-}
-
-function defineForwarder(device: Device, request: PeerRequest<'give'>): DeviceDefinition {
-  const { definition, exported } = device;
-  const { id: holderId, host, epoch } = request;
-  const mirrorUuid = definition.mirrorUuid ?? '';
-  const forward: ForwardRecord = { mirrorUuid, host, holderId, epoch, legs: [] };
-  return {
-    ...definition,
-    spec: createForwardSpec(sectorsFloor(exported.sizeBytes)),
-    options: { exclusive: definition.options.exclusive === true },
-    mirrorUuid: null,
-    forward,
-  };
 }
 
 /** Stops the mirror after `grantMirror`, closes its legs, and returns the forwarder that inherits its clients. */

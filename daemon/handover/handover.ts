@@ -10,21 +10,20 @@
 
 import { ControlError } from '../../core/control/error.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
-import { parseOptions } from '../../core/control/options.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { MoveReport } from '../../core/control/status.ts';
 import { chooseEpoch, mayGrant } from '../../core/handover/rules.ts';
 import type { PeerSender, HandoverService } from '../net/forwarding.ts';
 import { describeError, toErrorInfo } from '../os/system-error.ts';
-import { activateDevice } from '../startup/activate.ts';
+import type { AccessRules } from '../net/access.ts';
 import { assembleDevice, type AssembleResult, type OpenedMirror } from '../startup/assemble.ts';
 import type { ForwardingHost } from '../devices/context.ts';
 import { Device } from '../devices/device.ts';
-import { openNoLegs, withServedProperties, type Forwarding } from '../devices/forwarding.ts';
-import { becomeForwarder, grantMirror, listPortableOptions, offerMirror } from './give.ts';
+import { listPortableOptions, type Forwarding } from '../devices/forwarding.ts';
+import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.ts';
 import { ask, NoAnswerError } from '../devices/peer-messages.ts';
-import type { HostState, MoveOffer, PeerAnswer, PeerRequest } from '../devices/peer-messages.ts';
-import { inspectLegs } from './take.ts';
+import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../devices/peer-messages.ts';
+import { inspectLegs, startForwarder } from './take.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import { withTimeout } from '../os/timing.ts';
 import { getHostName } from '../remote/peers.ts';
@@ -38,7 +37,7 @@ const ATTACH_TIMEOUT_MS = 10_000;
 const MAX_HOPS = 8;
 const LOST_RACE = 'another host has just moved the mirror. Try again';
 
-interface HandoverOptions {
+interface HandoverOptions extends Pick<ForwardingHost, 'getAccessRules'> {
   /** Passes the size of a device on to its /dev/nbdN. */
   onResized(name: string): void;
 }
@@ -77,8 +76,7 @@ export class Handover implements HandoverService, ForwardingHost {
         `cannot create ${name}: ${host} only forwards its clients. Specify the serving host ${state.holderHost}`,
       );
     }
-    const { mirrorUuid, id: holderId, epoch } = state;
-    const known = this.manager.devices.findByMirror(mirrorUuid);
+    const known = this.manager.devices.findByMirror(state.mirrorUuid);
     if (known !== undefined) {
       const remedy =
         known instanceof Device ? '' : `. First run: dmio remove ${shellQuote(known.name)}`;
@@ -87,13 +85,7 @@ export class Handover implements HandoverService, ForwardingHost {
         `cannot create ${name}: this host already has the mirror as device ${known.name}${remedy}`,
       );
     }
-    const legs = await openNoLegs(name, context);
-    const forward = { mirrorUuid, host, holderId, epoch, legs: [] };
-    const definition = withServedProperties(
-      { name, readOnly: false, options: {}, mirrorUuid: null, forward },
-      state,
-    );
-    return activateDevice({ definition, legs, plan: null, persistMode: 'new' }, context);
+    return startForwarder(name, state, 'new', context);
   }
 
   /**
@@ -124,27 +116,27 @@ export class Handover implements HandoverService, ForwardingHost {
       await withRetryNote(device, this.takeGranted(device, forwarding, found.grantedEpoch));
       return { from, pausedMs: Math.round(performance.now() - startMs) };
     }
-    const { offer, sourceEpoch } = found;
-    const { legs } = offer;
-    const options = listPortableOptions(parseOptions(offer.options));
-    const getEpoch = (owners: readonly number[]): number => chooseEpoch(sourceEpoch, owners);
-    const opened = await inspectLegs(
-      forwarding,
-      { legs, options },
-      getEpoch,
-      this.manager.context,
-    ).catch((error: unknown) => {
-      // The epoch is above those of the owners that were found, so the owner has changed since.
-      throw toErrorInfo(error).code === 'taken-over' ? new ControlError('busy', LOST_RACE) : error;
-    });
-    let startMs: number;
+    if (forwarding.hasOtherAccessRules) {
+      const reason = `[device.${device.name}] in dmiod.toml differs between this host and ${from}`;
+      throw new ControlError(
+        'not-movable',
+        `${reason}. Make the sections identical, and reload dmiod`,
+      );
+    }
+    const { legs } = forwarding.record;
+    const getEpoch = (owners: readonly number[]): number => chooseEpoch(found.sourceEpoch, owners);
+    const { options } = device.definition;
+    const opened = await inspectLegs(forwarding, options, getEpoch, this.manager.context).catch(
+      (error: unknown) => {
+        // The epoch is above those of the owners that were found, so the owner has changed since.
+        throw toErrorInfo(error).code === 'taken-over'
+          ? new ControlError('busy', LOST_RACE)
+          : error;
+      },
+    );
+    const startMs = performance.now();
     try {
-      // After a crash, this host needs these in order to take a mirror that it has been granted.
-      const { exclusive = false } = device.definition.options;
-      const forward = { ...forwarding.record, legs };
-      await forwarding.save({ ...device.definition, options: { ...options, exclusive }, forward });
-      startMs = performance.now();
-      await this.requestGrant(forwarding, target, offer, opened.legs.writer.number);
+      await this.requestGrant(forwarding, target, legs, opened.legs.writer.number);
     } catch (error) {
       await opened.legs.close();
       throw error;
@@ -156,25 +148,22 @@ export class Handover implements HandoverService, ForwardingHost {
   /** Follows the pointers to a host that offers the mirror, or that has already granted it to this host. */
   private async findSource(
     forwarding: Forwarding,
-  ): Promise<
-    { readonly offer: MoveOffer; readonly sourceEpoch: number } | { readonly grantedEpoch: number }
-  > {
+  ): Promise<{ readonly sourceEpoch: number } | { readonly grantedEpoch: number }> {
     const request = { action: 'check', ...forwarding.sender } as const;
     for (let hops = 0; hops < MAX_HOPS; hops += 1) {
       const { target } = forwarding;
-      const { state, offer } = await ask(target, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
+      const { state } = await ask(target, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
         (error: unknown) => {
           if (!(error instanceof NoAnswerError)) throw error;
           throw new ControlError(
             'io',
-            `${error.message}. If that host has failed, power it off, and then run: dmio assemble LEG...`,
+            `${error.message}. If that host has failed, power it off, and then run: dmio assemble ${forwarding.record.legs.map(shellQuote).join(' ')}`,
           );
         },
       );
       const decision = await forwarding.learn(state);
       if (decision.action === 'take') return { grantedEpoch: decision.pointer.epoch };
-      if (decision.action === 'connect' && offer !== undefined)
-        return { offer, sourceEpoch: state.epoch };
+      if (decision.action === 'connect') return { sourceEpoch: state.epoch };
       if (forwarding.record.host === target.host) break;
     }
     throw new ControlError(
@@ -185,11 +174,12 @@ export class Handover implements HandoverService, ForwardingHost {
 
   /** Returns when the source has granted `epoch` to this host, and has stopped the mirror. */
   private async requestGrant(
-    { sender }: Forwarding,
+    forwarding: Forwarding,
     target: Forwarding['target'],
-    { legs }: MoveOffer,
+    legs: string[],
     epoch: number,
   ): Promise<void> {
+    const { sender } = forwarding;
     const request = { action: 'give', ...sender, epoch, legs } as const;
     const { state } = await ask(target, request, { timeoutMs: GIVE_TIMEOUT_MS }).catch(
       (error: unknown) => {
@@ -202,21 +192,26 @@ export class Handover implements HandoverService, ForwardingHost {
     );
     if (state.role !== 'forward' || state.holderId !== sender.id || state.epoch !== epoch)
       throw new ControlError('busy', LOST_RACE);
+    await forwarding.learn(state);
   }
 
   /** Takes a mirror that was granted by an earlier `dmio move`. The caller holds the name lock. */
   private async takeGranted(device: Device, forwarding: Forwarding, epoch: number): Promise<void> {
-    const stored = {
-      legs: forwarding.record.legs,
-      options: listPortableOptions(device.definition.options),
-    };
-    const opened = await inspectLegs(forwarding, stored, () => epoch, this.manager.context);
+    const { options } = device.definition;
+    const opened = await inspectLegs(forwarding, options, () => epoch, this.manager.context);
     await this.take(device, forwarding, opened);
   }
 
   private async take(device: Device, forwarding: Forwarding, opened: OpenedMirror): Promise<void> {
     const { host } = forwarding.record;
-    await this.replaceForwarder(device, opened);
+    // The other hosts reconnect only later, and an exclusive device must not admit a writer meanwhile.
+    const writers = forwarding.writers.filter(({ id }) => id !== forwarding.sender.id);
+    const { clients } = this.manager.server;
+    await clients.expectForwarders(device.name, writers);
+    await this.replaceForwarder(device, opened).catch((error: unknown) => {
+      clients.forgetForwarders(device.name);
+      throw error;
+    });
     this.manager.publish(device.name, { kind: 'device-moved', leg: null, role: 'serve', host });
   }
 
@@ -286,18 +281,19 @@ export class Handover implements HandoverService, ForwardingHost {
             'busy',
             'another operation is in progress. Try again when it has finished',
           );
-        return { state, offer: await offerMirror(device, request, this.manager.context) };
+        await offerMirror(device, request, this.manager.context);
+        return { state };
       case 'give':
         if (!mayGrant(state, { holderId: request.id, epoch: request.epoch })) return { state };
-        return { state: this.describeState(await this.give(device, request)) };
+        return { state: this.describeState(await this.give(device, state, request)) };
     }
   }
 
-  private give(device: Device, request: PeerRequest<'give'>): Promise<Device> {
+  private give(device: Device, state: ServingState, request: PeerRequest<'give'>): Promise<Device> {
     const { name } = device;
     const { manager } = this;
     const becomeSource = async (): Promise<Device> => {
-      const definition = await grantMirror(device, request, manager.context);
+      const definition = await grantMirror(device, state, request, manager.context);
       // The forwarders resend their waiting requests to the destination, so these must never start.
       manager.server.forwarding.forgetForwarders(name);
       const forwarder = await becomeForwarder(device, definition, manager.context);
@@ -318,10 +314,12 @@ export class Handover implements HandoverService, ForwardingHost {
     const { name, forwarding, definition, exported, kind, state } = device;
     const { id, number: epoch } = device.currentLegs.writer;
     const host = getHostName();
+    const writers = this.manager.server.clients.listWriterHosts(name, { id, host });
     if (forwarding !== null) {
       const { host: holderHost, holderId, mirrorUuid, epoch: holderEpoch } = forwarding.record;
       return {
         role: 'forward',
+        writers,
         id,
         host,
         mirrorUuid,
@@ -345,7 +343,12 @@ export class Handover implements HandoverService, ForwardingHost {
       mirrorUuid: definition.mirrorUuid,
       sizeBytes: exported.sizeBytes,
       blockBytes: exported.logicalBlockBytes,
-      exclusive: definition.options.exclusive === true,
+      writers,
+      legs: listPeerLegs(device),
+      options: listPortableOptions(definition.options),
+      access: this.getAccessRules(name),
+      transfers: this.manager.transfers.tryLoad(name),
+      incidents: this.manager.incidents.tryLoad(name),
     };
   }
 
@@ -413,6 +416,15 @@ export class Handover implements HandoverService, ForwardingHost {
 
   onClientLeft(name: string): void {
     this.findForwarding(name)?.onClientLeft();
+  }
+
+  getAccessRules(name: string): AccessRules | undefined {
+    return this.options.getAccessRules(name);
+  }
+
+  async adoptLogs(name: string, state: ServingState): Promise<void> {
+    await this.manager.transfers.adopt(name, state.transfers);
+    await this.manager.incidents.adopt(name, state.incidents);
   }
 
   hasClients(name: string): boolean {

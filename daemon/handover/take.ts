@@ -1,4 +1,4 @@
-/** The destination's side of a move: inspects the legs while the source still serves them. */
+/** The destination's side of a move: starts a forwarder, and inspects the legs while the source still serves them. */
 import { ControlError } from '../../core/control/error.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
@@ -6,7 +6,21 @@ import { createWriter } from '../legs/writer.ts';
 import { NATIVE_METADATA } from '../spec/metadata.ts';
 import { openMirror, type OpenedMirror } from '../startup/assemble.ts';
 import type { DeviceContext } from '../devices/context.ts';
-import type { Forwarding } from '../devices/forwarding.ts';
+import type { Device } from '../devices/device.ts';
+import { defineForwarder, openNoLegs, type Forwarding } from '../devices/forwarding.ts';
+import type { ServingState } from '../devices/peer-messages.ts';
+import { activateDevice } from '../startup/activate.ts';
+
+/** Starts a device that forwards to `server`. With `required`, its record replaces an existing one. */
+export async function startForwarder(
+  name: string,
+  server: ServingState,
+  persistMode: 'new' | 'required',
+  context: DeviceContext,
+): Promise<Device> {
+  const [definition, legs] = [defineForwarder(name, server), await openNoLegs(name, context)];
+  return activateDevice({ definition, legs, plan: null, persistMode }, context);
+}
 
 /**
  * Opens the legs of a forwarder's mirror, and checks that their servers would accept a claim.
@@ -18,10 +32,11 @@ import type { Forwarding } from '../devices/forwarding.ts';
  */
 export async function inspectLegs(
   { record, sender }: Forwarding,
-  { legs: paths, options }: { readonly legs: readonly string[]; readonly options: GivenOptions },
+  options: GivenOptions,
   getEpoch: (ownerEpochs: readonly number[]) => number,
   context: DeviceContext,
 ): Promise<OpenedMirror> {
+  const paths = record.legs;
   const writer = createWriter({ id: sender.id, number: record.epoch });
   // `force` leaves out the failed legs that are unusable. The active legs are checked below.
   const opened = await openMirror(

@@ -10,6 +10,7 @@
  * write. So may peers, and their listeners admit nobody else.
  */
 import { BlockList, isIP, isIPv6 } from 'node:net';
+import * as z from 'zod';
 import { INCOMING_NAME } from '../../core/base/snapshots.ts';
 import { ACCESS, TLS_MODE } from '../../core/nbd/directory.ts';
 import type { Access, ClientPolicy, TlsMode } from '../../core/nbd/directory.ts';
@@ -161,6 +162,24 @@ export interface ExportAccess {
   readonly needsTls?: boolean | undefined;
 }
 
+/** The access keys of a `[device.NAME]` section, as they are stored and sent to peers. */
+export const accessRulesSchema = z.object({
+  tls: z.literal('required').optional(),
+  allow: z.array(z.string()).optional(),
+  'allow-read': z.array(z.string()).optional(),
+});
+export type AccessRules = z.infer<typeof accessRulesSchema>;
+
+/** Parses the rules. An invalid rule admits nobody. */
+export function toExportAccess(
+  input: Omit<AccessRules, 'tls'> & { readonly tls?: unknown },
+): ExportAccess {
+  const parse = (texts: readonly string[] | undefined) =>
+    texts?.flatMap((text) => parseAccessRule(text) ?? []);
+  const needsTls = input.tls === 'required';
+  return { allow: parse(input.allow), allowRead: parse(input['allow-read']), needsTls };
+}
+
 /**
  * The TLS mode and all access rules of a server. A policy is immutable: reloading the configuration
  * replaces the whole object.
@@ -168,7 +187,7 @@ export interface ExportAccess {
 export class AccessPolicy {
   readonly tls: TlsMode;
   private readonly defaultAccess: ExportAccess;
-  private readonly byExport: ReadonlyMap<string, ExportAccess>;
+  private readonly byExport: Pick<ReadonlyMap<string, ExportAccess>, 'get'>;
   private readonly allowsPlainUnix: boolean;
 
   /**
@@ -179,7 +198,7 @@ export class AccessPolicy {
   constructor(
     tls: TlsMode = TLS_MODE.OFF,
     defaultAccess: ExportAccess = {},
-    byExport: ReadonlyMap<string, ExportAccess> = new Map(),
+    byExport: AccessPolicy['byExport'] = new Map(),
     allowsPlainUnix = false,
   ) {
     this.tls = tls;

@@ -21,7 +21,7 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import { RateLimitedLog } from '../log/rate-limit.ts';
 import { describeError } from '../os/system-error.ts';
 import { createClientKey, describeClient, hasExited, type ClientKey } from './client-key.ts';
-import { isInternalClient, type ClientIdentity } from './client.ts';
+import { isInternalClient, STDIO_CLIENT, type ClientIdentity } from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 import { SerialQueue, withTimeout } from '../os/timing.ts';
 
@@ -41,6 +41,8 @@ export interface WriterStore {
   read(): readonly StoredWriter[];
   write(writers: readonly StoredWriter[]): Promise<void>;
 }
+
+type Host = NonNullable<ClientKey['forwarder']>;
 
 interface Writer extends StoredWriter {
   readonly connections: Set<NodeConnection>;
@@ -63,8 +65,8 @@ export class ClientRegistry {
   /** Rate-limited, because any client can cause these messages at will. */
   private readonly log: Log;
   private writers: readonly Writer[] = [];
-  /** The `performance.now()` until which a device admits a second writer. */
-  private readonly admissionEndsMs = new Map<string, number>();
+  /** The writer beside which a device admits a second one, and the `performance.now()` at which that ends. */
+  private readonly admissions = new Map<string, { writer: string; endsMs: number }>();
   /** The attach commands in progress, which count as writers before the kernel has connected. */
   private readonly attaching = new Set<{ readonly name: string }>();
   private readonly saves = new SerialQueue();
@@ -90,6 +92,25 @@ export class ClientRegistry {
 
   isWriter(name: string, identity: ClientIdentity): boolean {
     return this.findWriter(name, createClientKey(identity)) !== undefined;
+  }
+
+  /** Returns the forwarders that can write, and `self` if a client of this host can. */
+  listWriterHosts(name: string, self: Host): Host[] {
+    const forwarders = this.listWriters(name).flatMap(({ client }) => client.forwarder ?? []);
+    return this.describeWriters(name).length > forwarders.length
+      ? [...forwarders, self]
+      : forwarders;
+  }
+
+  /** Counts these hosts as writers until they report that they have no clients. */
+  expectForwarders(name: string, hosts: readonly Host[]): Promise<void> {
+    this.forgetForwarders(name);
+    const added = hosts.map((host) => {
+      const client = createClientKey({ ...STDIO_CLIENT, forwarder: { ...host, hasWriters: true } });
+      return { device: name, client, connections: new Set<NodeConnection>() };
+    });
+    if (added.length > 0) this.replaceWriters([...this.writers, ...added]);
+    return this.waitForSave();
   }
 
   forgetForwarders(name: string, id?: string): void {
@@ -130,7 +151,6 @@ export class ClientRegistry {
     const known = this.findWriter(name, client);
     known?.connections.add(connection);
     if (known !== undefined) return undefined;
-    this.admissionEndsMs.delete(name);
     this.replaceWriters([
       ...this.writers,
       { device: name, client, connections: new Set([connection]) },
@@ -158,13 +178,13 @@ export class ClientRegistry {
       );
     }
     const attempt = { name };
-    if (isNew) this.admissionEndsMs.delete(name);
     this.attaching.add(attempt);
     return attach().finally(() => this.attaching.delete(attempt));
   }
 
   /**
-   * Lets one more writer open an exclusive device within `ADMISSION_MS`. Does nothing for other devices.
+   * Lets an exclusive device admit a second writer beside the present one for `ADMISSION_MS`. A client that
+   * leaves again, such as `qemu-img info`, does not use up the admission. Does nothing for other devices.
    * @throws ControlError with code `busy` if the device already has two writers
    */
   admitOne(name: string): void {
@@ -176,12 +196,14 @@ export class ClientRegistry {
         `cannot admit another writer to ${name}: it is in use by ${writers.join(' and ')}. Wait until one of them has left`,
       );
     }
-    this.admissionEndsMs.set(name, performance.now() + ADMISSION_MS);
+    this.admissions.set(name, { writer: writers.join(), endsMs: performance.now() + ADMISSION_MS });
   }
 
   /** Returns the time that is left of an unused `admitOne`, or 0. */
   getAdmissionMs(name: string): number {
-    return Math.max(0, Math.ceil((this.admissionEndsMs.get(name) ?? 0) - performance.now()));
+    const admission = this.admissions.get(name);
+    if (admission?.writer !== this.describeWriters(name).join()) return 0;
+    return Math.max(0, Math.ceil(admission.endsMs - performance.now()));
   }
 
   describeWriters(name: string): readonly string[] {
@@ -242,7 +264,7 @@ export class ClientRegistry {
 
   async forget(name: string): Promise<readonly ClientStatus[]> {
     const expected = this.listExpected(name);
-    this.admissionEndsMs.delete(name);
+    this.admissions.delete(name);
     if (expected.length === 0) return [];
     this.replaceWriters(
       this.writers.filter(({ device, connections }) => device !== name || connections.size > 0),

@@ -35,6 +35,15 @@ export function getHostName(): string {
   return current?.self ?? hostname();
 }
 
+export function listOtherPeers(): readonly string[] {
+  return [...(current?.hosts.keys() ?? [])].filter((host) => host !== current?.self);
+}
+
+/** Returns the name of a peer, and its IP address or DNS name. */
+export function listPeerAliases(host: string): readonly string[] {
+  return [...new Set([host, current?.hosts.get(host)?.host ?? host])];
+}
+
 export function isPeerName(host: string): boolean {
   return current?.hosts.has(host) === true;
 }

@@ -66,6 +66,8 @@ import type { Services } from '../commands/handler.ts';
 import { getPeerListenAddress, toPeers } from '../config/peers.ts';
 import { setPeers } from '../remote/peers.ts';
 import { provideSpace } from '../resize/auto-grow.ts';
+import { demoteFormerServers } from '../handover/demotion.ts';
+import type { AccessPolicy } from '../net/access.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */
 const DRAIN_MS = 5000;
@@ -146,7 +148,7 @@ export class Daemon {
     this.server = new NbdServer({
       exports,
       log,
-      policy: buildAccessPolicy(network),
+      policy: this.buildPolicy(),
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
       ownerStore: store?.owners,
@@ -171,9 +173,11 @@ export class Daemon {
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
     this.handover = new Handover(this.manager, {
+      getAccessRules: (name) => this.network.devices[name],
       onResized: (name) =>
         void this.attachments.propagateSize(name, exports.find(name)?.sizeBytes ?? 0),
     });
+    demoteFormerServers(this.manager, this.running.signal);
     const retrying = {
       log,
       retryStart: (name: string) => retryStart(this.manager, name),
@@ -239,6 +243,13 @@ export class Daemon {
       await daemon.stop();
       throw error;
     }
+  }
+
+  private buildPolicy(): AccessPolicy {
+    return buildAccessPolicy(
+      this.network,
+      (name) => this.manager.devices.findRunning(name)?.definition.forward?.access,
+    );
   }
 
   findClientUri(name: string): string | null {
@@ -320,7 +331,7 @@ export class Daemon {
       );
     }
     this.network = after;
-    this.server.setPolicy(buildAccessPolicy(after));
+    this.server.setPolicy(this.buildPolicy());
     this.reloadLimits(toServerLimits(after));
   }
 

@@ -1,5 +1,6 @@
 import { rm } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
+import { isDeepStrictEqual } from 'node:util';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
 import { makeDirectory } from '../os/filesystem.ts';
@@ -48,6 +49,21 @@ export class DeviceFiles<T> {
         `cannot write the ${this.kind} in ${this.dir}: ${describeError(error)}`,
       );
     });
+  }
+
+  /** Like `load`, but returns null for an unusable file, which the status reports anyway. */
+  tryLoad(name: string): T | null {
+    try {
+      return this.load(name);
+    } catch {
+      return null;
+    }
+  }
+
+  /** Stores the content that another host has, if that differs. @throws as `save` */
+  async adopt(name: string, content: T | null): Promise<void> {
+    if (content !== null && !isDeepStrictEqual(content, this.tryLoad(name)))
+      await this.save(name, content);
   }
 
   async remove(name: string): Promise<void> {

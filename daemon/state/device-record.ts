@@ -26,6 +26,7 @@ import { legKeySchema, type LegKey } from './leg-keys.ts';
 import { optionsSchema } from '../../core/control/option-schema.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
 import { deviceSpecSchema } from '../spec/schema.ts';
+import { accessRulesSchema } from '../net/access.ts';
 
 const FORMAT = 3;
 const count = z.int().nonnegative();
@@ -79,8 +80,9 @@ const forwardSchema = z.strictObject({
   host: z.string(),
   holderId: z.string(),
   epoch: count,
-  /** The legs, which the last `dmio move` stored before it asked for the mirror. */
+  /** The legs and the access rules that the serving host has last reported. */
   legs: z.array(z.string()),
+  access: accessRulesSchema.optional(),
 });
 export type ForwardRecord = Readonly<z.infer<typeof forwardSchema>>;
 

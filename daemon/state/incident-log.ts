@@ -11,15 +11,17 @@ import { INCIDENT_KINDS, type DeviceHistory } from '../../core/control/status.ts
 import { describeError } from '../os/system-error.ts';
 import { DeviceFiles } from './device-files.ts';
 
-const historySchema = z.object({
+export const historySchema = z.object({
   sinceMs: z.number(),
-  incidents: z.array(
-    z.object({
-      kind: z.enum(INCIDENT_KINDS),
-      leg: z.string().nullable(),
-      message: z.string().transform(escapeControlChars),
-    }),
-  ),
+  incidents: z
+    .array(
+      z.object({
+        kind: z.enum(INCIDENT_KINDS),
+        leg: z.string().nullable(),
+        message: z.string().transform(escapeControlChars),
+      }),
+    )
+    .readonly(),
 });
 
 /** The files incidents/NAME.json in the state directory. */

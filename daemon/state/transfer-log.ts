@@ -3,7 +3,7 @@
  * a transfer that has stopped running becomes overdue. The transfers of a device are stored in
  * transfers/NAME.json in the state directory, until the device is removed.
  *
- * A device that arrives from another host, as in a failover, has no such file. The bookmark of its
+ * A device that arrives from another host without a forwarder here has no such file. The bookmark of its
  * last backup then stands in, so that the backups cannot stop unnoticed at that point either.
  */
 
@@ -25,7 +25,7 @@ import { DeviceFiles } from './device-files.ts';
 /** Beyond this many transfers of one device, the one that ran least recently is forgotten. */
 const MAX_ENTRIES = 64;
 
-const entriesSchema = z.array(
+export const entriesSchema = z.array(
   z.object({
     kind: z.enum(TRANSFER_KINDS),
     peer: z.string().nullable(),

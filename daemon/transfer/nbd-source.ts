@@ -15,6 +15,7 @@ import {
   BACKUP_LABEL,
   DISCARDED_LABELS,
   INCOMPLETE_LABEL,
+  parseServer,
   parseSettings,
   parseWriters,
   type DeviceSettings,
@@ -77,16 +78,17 @@ export class NbdSource implements TransferSource {
   private lastCheck = Promise.resolve();
 
   /**
-   * Opens the snapshot that the URI names, or the newest snapshot if the URI names a device.
+   * Opens the snapshot that the URI names, or the newest snapshot if the URI names a device. A forwarder
+   * has no snapshots, so its serving host is asked instead, at the same port and with the same credentials.
    * @throws ControlError with code `no-snapshot` or `io`
    */
-  static async open(uri: NbdUri): Promise<NbdSource> {
+  static async open(uri: NbdUri, mayFollow = true): Promise<NbdSource> {
     const { device, snapshot } = splitSnapshotName(uri.exportName);
     const checkpointIds: string[] = [];
     // An object, because the handshake fills it in through a callback.
-    const found: { isListed?: boolean; snapshot?: ListedSnapshot | undefined } = {};
+    const found: { servers?: readonly string[]; snapshot?: ListedSnapshot | undefined } = {};
     const selectExport = (exports: ReadonlyMap<string, string>): string | undefined => {
-      found.isListed = true;
+      found.servers = parseServer(exports.get(device) ?? '');
       found.snapshot = listSnapshots(exports, device).findLast(
         ({ checkpoint: { id, name, label } }) =>
           snapshot === null
@@ -102,13 +104,23 @@ export class NbdSource implements TransferSource {
     const listing = { query: CHECKPOINTS_QUERY, onContext };
     const client = await NbdClient.connect(uri, { selectExport, listing }).catch(
       (error: unknown) => {
-        if (found.isListed !== true || found.snapshot !== undefined) throw error;
+        if (found.servers === undefined || found.snapshot !== undefined) throw error;
         return null;
       },
     );
     if (client !== null && found.snapshot !== undefined)
       return new NbdSource(uri, client, found.snapshot, checkpointIds);
     client?.close();
+    const { address, tls } = uri;
+    const [name, alias] = found.servers ?? [];
+    if (mayFollow && name !== undefined && address.kind === 'tcp') {
+      const openAt = (host: string): Promise<NbdSource> =>
+        NbdSource.open(
+          { ...uri, address: { ...address, host }, tls: tls && { ...tls, serverName: host } },
+          false,
+        );
+      return alias === undefined ? openAt(name) : openAt(alias).catch(() => openAt(name));
+    }
     throw new ControlError(
       'no-snapshot',
       `found no snapshot for ${describeExport(uri)}. Check the name and the access rules. ` +

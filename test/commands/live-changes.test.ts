@@ -328,7 +328,6 @@ const COMMANDS: Record<
   owner: 'changes no running device',
   'clear-owner': 'changes no running device',
   clients: 'changes no running device',
-  pair: 'changes no running device',
   stats: 'changes no running device',
   status: 'changes no running device',
   version: 'changes no running device',

@@ -48,24 +48,13 @@ it('moves a mirror there and back under the writes of both hosts, without a resy
   expect(await b.ok('move data')).toBe('data: already served by b\n');
 });
 
-it('describes a forwarder, and sends the commands for the mirror to the serving host', async () => {
+it('forwards only to a peer that serves a mirror of that name', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   expect(await b.status()).toMatchObject({
     target: 'forward',
     sizeBytes: 64 * MIB,
     forward: { uri: a.uri },
   });
-  expect(await b.ok('status data')).toContain('forwards its clients to host a');
-  for (const line of [
-    'snapshot create data@x',
-    'snapshot ls data',
-    'snapshot rollback data@x',
-    'backup data backups',
-    'resize data 1G',
-    'leg fail data 0',
-    'wait data --in-sync',
-  ])
-    expect(await refuse(b, line)).toContain('served by host a');
   const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
   expect(await refuse(c, 'create data --forward b')).toContain('only forwards');
   await c.ok('remove disk');
@@ -137,10 +126,8 @@ it('keeps the clients of a forwarder through a crash of the serving daemon, and 
   await b.ok('confirm-fenced data');
   await waitForProgress(writer);
   await a.start();
-  await pollUntil(async () => (await a.status()).state === 'failed');
-  expect((await a.status()).reason).toContain('dmio create data --forward');
-  await a.ok('remove data');
-  await a.ok(`create data --forward ${b.uri}`);
+  await pollUntil(async () => (await a.status()).role === 'forward');
+  await b.ok('wait data --in-sync');
   await waitForProgress(writer);
   await writer.stop();
   expect(oracle.findViolations(await b.read())).toEqual([]);
@@ -169,7 +156,6 @@ it('moves a degraded mirror to a third host, which the other forwarder then find
   await c.ok('move data');
   await waitForProgress(writer);
   expect((await b.status()).forward?.uri).toBe(c.uri);
-  expect(await b.ok('status data')).toContain(c.uri);
   await c.ok('leg remove data 0');
   await a.kill();
   await b.ok('move data');

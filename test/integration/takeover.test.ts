@@ -7,8 +7,8 @@
 // takeovers that Pacemaker decides.
 //
 // To assemble a mirror is to start it from its metadata. That metadata is at the end of each leg
-// or, with `--metadata external:DIR`, in a state file in DIR. `dmio pair` shows which host serves the
-// mirror. To fence a host is to make sure that it can no longer write.
+// or, with `--metadata external:DIR`, in a state file in DIR. To
+// fence a host is to make sure that it can no longer write.
 import { cpSync, mkdirSync, readdirSync, writeFileSync, existsSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
@@ -147,7 +147,6 @@ it('assemble takes over under traffic, and the previous host stays locked out af
   );
   expect((await a.status()).state).toBe('in-sync');
   expect(oldWriter.errors).toEqual(new Map());
-  expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  remote`);
 
   await b.ok(`assemble ${b.leg} ${a.leg}`);
   await pollUntil(async () => (await a.status()).cause?.code === 'taken-over', {
@@ -159,7 +158,6 @@ it('assemble takes over under traffic, and the previous host stays locked out af
   await b.ok('wait data --in-sync');
   expect(oracle.findViolations(a.data)).toEqual([]);
   expect(oracle.findViolations(b.data)).toEqual([]);
-  expect(await a.ok('pair data')).toContain('data is served by ');
 
   await b.ok('remove data');
   await a.kill();
@@ -254,16 +252,14 @@ it('waits for an unreachable host, continues after fencing, and re-adds the leg 
   const oldWriter = await a.startWriter(oracle);
   await a.kill();
   await oldWriter.stop();
-  expect(await b.ok('pair')).toContain(`Waiting for ${a.leg}, which may have newer data.`);
   // With the policy `continue`, `dmio assemble` refuses a leg whose address is unreachable (exit
   // code 4), because the address may be a typo. It accepts such a leg with the policy that is stored
   // in the superblock, which suspends I/O until the other host returns or is fenced.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg} --on-peer-loss continue`)).code).toBe(4);
   await b.ok(`assemble ${a.leg} ${b.leg} --no-restart`);
-  expect(await b.ok('pair')).toContain(`while waiting for ${a.leg}. After fencing the peer`);
+  expect((await b.status()).waitsFor).toEqual([a.leg]);
   await b.ok('confirm-fenced data');
   await b.write(oracle);
-  expect(await b.ok('pair')).toMatch(/remote .*missing +cannot take over/);
   expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(32 * MIB);
 
   await a.start();

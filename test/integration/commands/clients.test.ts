@@ -196,7 +196,7 @@ describe('the list of clients', () => {
 });
 
 describe('an exclusive device', () => {
-  it('admits exactly one further writer, and is exclusive again when either has left', async () => {
+  it('admits exactly one further writer, and is exclusive again when the first has left', async () => {
     await startMirror('--exclusive');
     const source = await startGuest();
     expect(await ok('clients data --admit-one')).toContain('admits one further writer');
@@ -209,14 +209,12 @@ describe('an exclusive device', () => {
     expect(await destination.run('write 0 4k')).toMatch(/^wrote 4096/);
   });
 
-  it('warns that a probe uses up the admission, and admits again afterward', async () => {
+  it('still admits the further writer after a probe', async () => {
     await startMirror('--exclusive');
     await startGuest();
-    expect(await ok('clients data --admit-one')).toContain('even a reader');
+    await ok('clients data --admit-one');
     expect(await runAsync('.', 'qemu-img', 'info', getUri())).toMatchObject({ code: 0 });
     await waitForClients(1);
-    await expect(startGuest()).rejects.toThrow(READ_ONLY);
-    await ok('clients data --admit-one');
     expect(await (await startGuest()).run('write 0 4k')).toMatch(/^wrote 4096/);
   });
 

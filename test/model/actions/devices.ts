@@ -401,15 +401,13 @@ export const DEVICE_ACTIONS = {
     },
   },
   inspect: {
-    commands: ['pair', 'owner', 'stats', 'overview', 'wait', 'attached', 'version'],
+    commands: ['owner', 'stats', 'overview', 'wait', 'attached', 'version'],
     weight: 3,
     plan: ({ device: { name, host } }) => ({
       run: () =>
         Promise.all([
           host.call('stats', { name }),
-          ...(['pair', 'owner', 'attached', 'version'] as const).map((command) =>
-            host.call(command, {}),
-          ),
+          ...(['owner', 'attached', 'version'] as const).map((command) => host.call(command, {})),
           host.call('overview', { open: [name] }),
           host.call('wait', { name, isStarted: true, timeoutMs: 1000 }),
         ]),

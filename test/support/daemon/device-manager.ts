@@ -65,7 +65,7 @@ export function createDeviceManager(
 }
 
 function createHandover(manager: DeviceManager): Handover {
-  return new Handover(manager, { onResized: () => undefined });
+  return new Handover(manager, { getAccessRules: () => undefined, onResized: () => undefined });
 }
 
 const NO_ATTACHMENTS: Partial<Attachments> = {

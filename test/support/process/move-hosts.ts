@@ -9,13 +9,15 @@ import { Prng } from '../../../core/base/prng.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { TaggedWriter, type WriteOracle } from '../nbd/tagged-writer.ts';
 import { pollUntil } from '../util/poll.ts';
-import { formatPeersSection } from './peers.ts';
+import { formatPeersSection, getPeerAddress } from './peers.ts';
 import { runAsync, type RunResult } from './run.ts';
 import { DMIO, DMIOD, TestProcess } from './test-process.ts';
 
 export interface HostOptions {
   readonly engine: string;
   readonly diskBytes?: number;
+  /** A TCP port for clients, at the host's address in `[peers]`. */
+  readonly clientPort?: number;
   /** A command that execs Node, such as `env NAME=VALUE`. */
   readonly wrapper?: readonly string[];
 }
@@ -61,6 +63,9 @@ export class MoveHost {
     const paths = ['--control', 'control.sock', '--state-dir', 'state', '--config', 'dmiod.toml'];
     const args = [DMIOD, ...paths, '--listen', 'unix:nbd.sock', '--engine', this.options.engine];
     args.push('--host-name', this.name);
+    const { clientPort } = this.options;
+    if (clientPort !== undefined)
+      args.push('--listen', `tcp:${getPeerAddress(this.name)}:${clientPort}`);
     const daemon = new TestProcess(this.dir, args, this.options.wrapper ?? []);
     const isFirst = this.daemon === undefined;
     this.daemon = daemon;

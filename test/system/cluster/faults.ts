@@ -57,8 +57,6 @@ async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
       staleHost,
       new RegExp(`WITHOUT quorum[^]*${survivor.name}: UNCLEAN`),
     );
-    const output = await staleHost.sh('dmio pair');
-    cluster.check(output.includes(`Waiting for ${survivor.name},`), `dmio pair: ${output}`);
     // An impatient administrator forces quorum. dmiod's Pacemaker resource agent must still refuse
     // to start the mirror.
     await staleHost.sh('corosync-cmapctl -s quorum.cancel_wait_for_all u8 1');

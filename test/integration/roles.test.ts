@@ -1,0 +1,165 @@
+// What belongs to a volume is the same on its serving host and on a forwarding host.
+import { appendFileSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { call } from '../../cli/client/connection.ts';
+import type { CommandArgs, CommandName } from '../../core/control/commands.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost, startPair, waitForProgress } from '../support/process/move-hosts.ts';
+import { getPeerAddress } from '../support/process/peers.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+const fixture = useMoveFixture();
+const EXCLUSIVE = '--size 64M --snapshot-space 8M --exclusive';
+
+const listCodes = async (host: MoveHost) => (await host.status()).conditions.map((c) => c.code);
+
+const name = 'data';
+const [leg, snapshot] = ['0', 'x'];
+const transfer = { name, kind: 'backup', peer: '/x', outcome: { code: 'started' } } as const;
+/** The outcome of each command on a forwarding host, or the test that covers it. */
+const ON_FORWARDER: { [C in CommandName]: [CommandArgs<C>, string] | `see ${string}` } = {
+  create: [{ name, linear: '/x' }, 'exists'],
+  assemble: 'see move.test.ts',
+  move: 'see move.test.ts',
+  remove: 'see move.test.ts',
+  attach: 'see test/system/vm-extra/pair.test.ts',
+  detach: 'see test/system/vm-extra/pair.test.ts',
+  acknowledge: [{ name }, 'forwarded'],
+  suspend: [{ name, flush: true }, 'forwarded'],
+  resume: [{ name }, 'forwarded'],
+  resize: [{ name }, 'forwarded'],
+  set: [{ name, options: { exclusive: true } }, 'forwarded'],
+  scrub: [{ name, action: 'start' }, 'forwarded'],
+  resync: [{ name, action: 'pause' }, 'forwarded'],
+  'confirm-fenced': [{ name }, 'forwarded'],
+  'leg-add': [{ name, leg: '/x' }, 'forwarded'],
+  'leg-fail': [{ name, leg }, 'forwarded'],
+  'leg-remove': [{ name, leg }, 'forwarded'],
+  'leg-re-add': [{ name, leg }, 'forwarded'],
+  'leg-replace': [{ name, old: leg, leg: '/x' }, 'forwarded'],
+  'snapshot-create': [{ name }, 'forwarded'],
+  'snapshot-create-group': [{ members: [{ name }, { name: 'disk' }] }, 'forwarded'],
+  'snapshot-hold': [{ name, snapshot, isHeld: true }, 'forwarded'],
+  'snapshot-ls': [{ name }, 'forwarded'],
+  'snapshot-remove': [{ name, snapshot }, 'forwarded'],
+  'snapshot-rollback': [{ name, snapshot }, 'forwarded'],
+  'snapshot-abandon': [{ name }, 'forwarded'],
+  'snapshot-diff': [{ name, from: snapshot }, 'forwarded'],
+  'transfer-report': [transfer, 'forwarded'],
+  'incoming-open': [{ name }, 'forwarded'],
+  'incoming-begin': 'see incoming-open, which must precede it',
+  'incoming-grow-store': 'see incoming-open, which must precede it',
+  'incoming-drop-snapshots': 'see incoming-open, which must precede it',
+  'incoming-progress': 'see incoming-open, which must precede it',
+  'incoming-commit': 'see incoming-open, which must precede it',
+  'incoming-close': 'see incoming-open, which must precede it',
+  wait: [{ name }, 'forwarded'],
+  'clear-owner': [{ name }, 'done'],
+  owner: [{}, 'done'],
+  clients: [{ name, action: 'list' }, 'done'],
+  attached: [{}, 'done'],
+  ls: [{}, 'done'],
+  status: [{}, 'done'],
+  stats: [{ name }, 'done'],
+  events: [{ name }, 'done'],
+  overview: [{ open: [name] }, 'done'],
+  version: [{}, 'done'],
+};
+
+it('runs each command on a forwarding host, or names the serving host', async () => {
+  const [, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const [expected, outcomes]: [string[], string[]] = [[], []];
+  for (const [command, row] of Object.entries(ON_FORWARDER)) {
+    if (typeof row === 'string') continue;
+    const outcome = await call(b.control, command as CommandName, row[0] as never).then(
+      () => 'done',
+      (error: unknown) => (error instanceof ControlError ? error.code : String(error)),
+    );
+    expected.push(`${command}: ${row[1]}`);
+    outcomes.push(`${command}: ${outcome}`);
+  }
+  expect(outcomes).toEqual(expected);
+  expect((await b.dmio('backup data backups')).stderr).toContain('served by host a');
+});
+
+it('shows the health of the whole volume on a forwarding host', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  expect(await b.ok('status data --check')).toContain('data is HEALTHY');
+  await a.ok('leg fail data 1');
+  const { code, stdout } = await b.dmio('status data --check');
+  expect(code).toBe(10);
+  expect(stdout).toContain(`on host a, run:\n    dmio leg re-add data ${b.leg}`);
+  await a.kill();
+  expect(await listCodes(b)).toEqual([expect.stringMatching(/health-unknown|no-serving-host/)]);
+});
+
+it('keeps the jobs of a volume working after a move', async () => {
+  const [a, b] = await startPair(fixture.dir, { ...HOST_OPTIONS, clientPort: 10809 });
+  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
+  const backup = `backup data ${fixture.dir}/nas --if-active`;
+  await a.ok(`${backup} --max-age 1s`);
+  await b.ok('move data');
+  await pollUntil(async () => (await listCodes(b)).includes('transfer-overdue'));
+  await b.ok(`${backup} --max-age 1h`);
+  expect(await listCodes(a)).toEqual([]);
+  for (const job of [backup, 'snapshot create data --if-active'])
+    expect(await a.ok(job)).toContain('this host does not serve data');
+  expect(await a.ok('scrub --due')).toBe('');
+  await b.ok('snapshot create data@moved');
+  await c.ok(`replicate nbd://${getPeerAddress('a')}/data copy --mirror copy.img`);
+  expect(await c.ok('snapshot ls copy')).toContain('moved');
+});
+
+it('applies the access rules of the serving host, and moves only if both hosts have them', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const restrict = (host: MoveHost): void => {
+    appendFileSync(join(host.dir, 'dmiod.toml'), '[device.data]\nallow = ["uid:64055"]\n');
+    host.daemon?.signal('SIGHUP');
+  };
+  restrict(a);
+  await pollUntil(async () => (await listCodes(b)).includes('access-rules-differ'));
+  await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow();
+  expect((await b.dmio('move data')).code).toBe(5);
+  restrict(b);
+  await pollUntil(async () => (await listCodes(b)).length === 0);
+  await b.ok('move data');
+});
+
+it('knows the writers of a host that has not reconnected since a move', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
+  await c.ok('create data --forward a');
+  const guest = await QemuIo.open(c.socket, 'data');
+  await c.kill();
+  await b.ok('move data');
+  for (const { socket } of [a, b])
+    await expect(QemuIo.open(socket, 'data')).rejects.toThrow('Permission denied');
+  await guest.kill();
+});
+
+it('keeps the options in a failover, and lets the former server forward once its writer has gone', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const staleGuest = await QemuIo.open(a.socket, 'data');
+  await b.ok(`assemble ${a.leg} ${b.leg}`);
+  expect((await b.status()).options?.exclusive).toBe(true);
+  await pollUntil(async () => (await a.status()).state === 'failed');
+  expect(await staleGuest.run('write -P 9 0 4k')).not.toContain('wrote');
+  await staleGuest.kill();
+  await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');
+  expect((await a.read())[0]).toBe(0);
+});
+
+it('keeps a working connection to the serving host although new connections fail', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  const writer = await b.startWriter(new WriteOracle(2 ** 20));
+  // A daemon reads the key for each outgoing connection, but keeps the old key for incoming ones.
+  writeFileSync(join(fixture.dir, 'peers.key'), '17'.repeat(32));
+  await pollUntil(() => (a.daemon?.stderr.match(/"level":40.*TLS/g) ?? []).length >= 2);
+  await waitForProgress(writer);
+  await writer.stop();
+  expect(await listCodes(b)).toEqual(['health-unknown']);
+});
