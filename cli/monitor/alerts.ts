@@ -137,10 +137,10 @@ function findConditionAlerts(
   reported.set(name, isChanging ? [...before, ...added.map(toKey)] : current.map(toKey));
   const common = { device: name, subject: formatHeadline(device) };
   if (conditions.length === 0 && before.length > 0)
-    return [{ ...common, kind: 'safe', leg: null, message: formatHealth(device) }];
+    return [{ kind: 'safe', ...common, leg: null, message: formatHealth(device) }];
   return added.map((condition) => ({
-    ...common,
     kind: getAlertKind(condition),
+    ...common,
     leg: condition.leg,
     message: formatHealth(device, condition),
   }));

@@ -291,7 +291,7 @@ it('recommends replacing a leg with recurring corruption', async () => {
   await startWithChecksums('--checksums on');
   for (let block = 0; block < 10; block += 1) corruptBlock('b.img', 2 * block);
   await ok('scrub data --repair');
-  expect(await ok('status data')).toMatch(/b\.img +10 blocks repaired; .*replace this leg/);
+  expect(await ok('status data')).toMatch(/replace the disk[^]*b\.img +10 blocks repaired/);
 });
 
 it('verifies a backup of a leg, and lists its corrupt ranges', async () => {

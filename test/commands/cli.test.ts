@@ -74,6 +74,7 @@ describe('a mirror', () => {
       legStatesToken: expect.any(String) as string,
       epoch: expect.any(Number) as number,
       uri: formatUri('data'),
+      conditions: [],
       connections: 0,
       attached: [],
       mounts: [],

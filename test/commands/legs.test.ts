@@ -252,5 +252,7 @@ it('keeps leg numbers stable, and reports the remaining redundancy when a leg is
   expect((await dmio('leg remove data 1')).code).toBe(5);
   await ok('leg re-add data 2');
   await waitForSync();
-  expect(await ok('leg remove data 1')).toContain('To add a leg, run: dmio leg add data LEG\n');
+  expect(await ok('leg remove data 1')).toContain(
+    'To add a leg, run:\n    dmio leg add data NEW\n',
+  );
 });

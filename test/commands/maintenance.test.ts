@@ -113,7 +113,7 @@ describe('scrub', () => {
       /done, 1 mismatch in 1 sector: .*\n {2}sector 8 .* correct copy unknown\n/,
     );
     expect(mismatchResult.stderr).toMatch(
-      /^dmio: data: the legs differ in 512 B, .*\(\/\S+\/a or \/\S+\/b\), run: dmio scrub data --repair --from LEG\n$/,
+      /^dmio: data: the legs differ in 512 B, .*you trust, run: dmio scrub data --repair --from LEG\n$/,
     );
     const jsonResult = await dmio('scrub data --repair --json');
     expect(jsonResult.code).toBe(13);

@@ -54,13 +54,7 @@ it('reports the unreadable sectors that a scrub has rewritten', async () => {
   await startDaemon(sandbox.dir);
   ok('create', 'data', '--mirror', 'good.img', leg.path, '--cache', 'none', '--size', '64K');
   ok('wait', 'data', '--in-sync');
-  runSync(sandbox.dir, 'qemu-io', [
-    '-f',
-    'raw',
-    '-c',
-    'write -P 7 0 64k',
-    sandbox.exportUri('data'),
-  ]);
+  runSync(sandbox.dir, 'qemu-io', '-f', 'raw', '-c', 'write -P 7 0 64k', sandbox.exportUri('data'));
   leg.injectFault();
   expect(ok('scrub', 'data')).toContain('128 unreadable sectors, 128 of them repaired');
   expect(status().conditions).toMatchObject([{ code: 'leg-repaired', leg: leg.path }]);

@@ -520,7 +520,8 @@ export class RegionScrubber
     const { legs, errors } = this.comparison;
     for (const { leg, sectors } of this.repairs) {
       const errno = errors[legs.indexOf(leg)];
-      if (!leg.isActive || errno === ERRNO.ENOTCONN) continue;
+      if (!leg.isActive || leg.device?.limits.readOnly === true || errno === ERRNO.ENOTCONN)
+        continue;
       if (errno !== ERRNO.OK) this.findings.rewrittenSectors += sectors;
       this.scrub.onRepaired(leg, errno !== ERRNO.OK);
     }

@@ -140,6 +140,7 @@ describe('the human-readable status', () => {
       ...HEALTHY,
       state: 'failed',
       sizeBytes: null,
+      connections: 0,
       target: null,
       uri: null,
       regions: null,

@@ -92,6 +92,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
 
   // Every command of `dmio` has a row here, under its name.
   commands: {
+    acknowledge: ['commands/conditions', 'is reported after a scrub has repaired it'],
     serve: [
       'commands/daemon-process',
       'serves one device, prints its URI, and offers a control socket on request',
