@@ -11,6 +11,11 @@ export interface BlockDeviceInfo {
   readonly sizeBytes: number;
   readonly logicalBlockSize: number;
   readonly readOnly: boolean;
+  /**
+   * True if punching a hole can free space. On a disk, that sends WRITE ZEROES with permission to unmap.
+   * BLKDISCARD is of no use to a mirror, because it leaves the content of each leg undefined.
+   */
+  readonly canUnmap: boolean;
 }
 
 /**
@@ -19,19 +24,23 @@ export interface BlockDeviceInfo {
  */
 export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo> {
   const directory = `/sys/dev/block/${formatDeviceNumber(rdev)}`;
-  const [sectors, readOnly, blockSize] = await Promise.all([
+  // A partition has no queue directory, so fall back to that of the whole disk.
+  const readLimit = (name: string): Promise<number> =>
+    readNumber(`${directory}/queue/${name}`).catch(() =>
+      readNumber(`${directory}/../queue/${name}`),
+    );
+  const [sectors, readOnly, blockSize, discardBytes, zeroBytes] = await Promise.all([
     readNumber(`${directory}/size`),
     readNumber(`${directory}/ro`),
-    // A partition has no queue directory, so fall back to the parent directory, which is the whole
-    // disk.
-    readNumber(`${directory}/queue/logical_block_size`).catch(() =>
-      readNumber(`${directory}/../queue/logical_block_size`),
-    ),
+    readLimit('logical_block_size'),
+    readLimit('discard_max_bytes'),
+    readLimit('write_zeroes_max_bytes'),
   ]);
   return {
     sizeBytes: sectors * SECTOR_SIZE,
     logicalBlockSize: blockSize,
     readOnly: readOnly !== 0,
+    canUnmap: discardBytes > 0 && zeroBytes > 0,
   };
 }
 

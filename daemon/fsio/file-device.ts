@@ -94,12 +94,16 @@ export interface OpenedFile {
   readonly identity: string;
   readonly readOnly: boolean;
   readonly isBlockDevice: boolean;
+  /** See `BlockDeviceInfo`. */
+  readonly canUnmap: boolean;
   readonly storage: Storage;
   /** False if the file has no directory entry, as a file opened through /proc/self/fd may not. */
   readonly isLinked: boolean;
   readonly logicalBlockSize: number;
   readonly unsupportedModes: UnsupportedFallocModes;
   readonly syscalls: SystemCalls;
+  /** Replaces the three descriptors if `OpenFileOptions.defersWrites` has made them read-only. */
+  allowWrites(): Promise<void>;
   /** Enlarges a regular file without syncing it. `undo` restores the original size. */
   extend(sizeBytes: number): Promise<void>;
   /** Returns the current size, which another process may have changed. */
@@ -218,6 +222,20 @@ export class FileDevice implements BlockDevice {
       return result;
     };
     return this.timeouts.runOnOpenLeg(this.name, start, isSync ? () => this.progress() : undefined);
+  }
+
+  /**
+   * Must precede the first write, and the use of the descriptors by an engine, if the device was opened
+   * with `defersWrites`.
+   * @throws ControlError if the disk cannot be opened for writing
+   */
+  async allowWrites(): Promise<void> {
+    if (!this.file.isBlockDevice) return;
+    await this.runCall(() =>
+      this.file.allowWrites().catch((error: unknown) => {
+        throw new ControlError('io', `leg ${toOpenError(this.name, error).message}`);
+      }),
+    );
   }
 
   fsync(): Promise<void> {
@@ -617,9 +635,7 @@ class FileOp implements LimitedCall {
 
 function computeQueueLimits(file: OpenedFile): QueueLimits {
   const { canPunch, canZero } = file.unsupportedModes;
-  // Offer DISCARD only for a regular file that can punch holes. On a block device, punching a hole
-  // issues WRITE_ZEROES, and a real discard needs an ioctl that Node does not offer.
-  const canDiscard = canPunch && !file.isBlockDevice;
+  const canDiscard = canPunch && file.canUnmap;
   return {
     ...DEFAULT_LIMITS,
     logicalBlockSize: file.logicalBlockSize,

@@ -21,7 +21,7 @@ import { tryReadFile } from '../os/disk-users.ts';
 import { readStorage } from '../os/filesystem.ts';
 import { findMountPoint, parseMounts } from '../os/mounts.ts';
 import { POOL_LIMITS } from './call-limit.ts';
-import { FileDevice } from './file-device.ts';
+import { FileDevice, type OpenedFile } from './file-device.ts';
 import { createInUseError } from './holder.ts';
 import { OpenError, toOpenError } from './open-error.ts';
 import { resolveTrustedPath, verifyOpenedPath } from './trusted-path.ts';
@@ -54,6 +54,12 @@ export interface OpenFileOptions {
    * instead, because udev postpones all events of a disk that is locked with flock(2).
    */
   readonly exclusive: boolean;
+  /**
+   * If true, a disk stays read-only until `FileDevice.allowWrites`. When a writable descriptor of a disk
+   * is closed, udev rereads the partitions and may activate volume groups, which a refused command must
+   * not cause.
+   */
+  readonly defersWrites?: boolean;
   /** Replaces the system calls in tests. */
   readonly syscalls?: SystemCalls;
 }
@@ -144,6 +150,8 @@ class FileOpener {
    * alone.
    */
   private isOwnedElsewhere = false;
+  /** True while a disk that will be written has only a read-only descriptor. */
+  private isDeferred = false;
 
   constructor(path: string, options: OpenFileOptions) {
     this.path = path;
@@ -185,16 +193,18 @@ class FileOpener {
     const storage = await readStorage(fd, opened);
     // A static import would load koffi before `systemCalls` can explain why that fails.
     const { InlineReader } = await import('../ffi/page-cache.ts');
-    return new FileDevice({
+    let upgrade: Promise<void> | undefined;
+    const file: OpenedFile = {
       name: path,
       loop: options.loop,
       fd,
-      flushFd: await this.reopen(fd),
-      metaFd: await this.reopen(fd, constants.O_DSYNC),
+      flushFd: this.isDeferred ? fd : await this.reopen(fd),
+      metaFd: this.isDeferred ? fd : await this.reopen(fd, constants.O_DSYNC),
       sectors: info.sizeBytes / SECTOR_SIZE,
       identity,
       readOnly: options.readOnly,
       isBlockDevice,
+      canUnmap: info.canUnmap,
       storage,
       isLinked: opened.nlink > 0n,
       logicalBlockSize: direct ? await probeDirectBlockSize(fd, block, info.sizeBytes) : block,
@@ -207,6 +217,19 @@ class FileOpener {
         (isBlockDevice ? await readBlockDeviceInfo(opened.rdev) : await readFileInfo(fd)).sizeBytes,
       release: () => this.release(),
       undo: () => this.undo(),
+      allowWrites: () => (upgrade ??= this.reopenWritable(file)),
+    };
+    return new FileDevice(file);
+  }
+
+  /** The read-only descriptor stays open, because it holds the claim on the disk. */
+  private async reopenWritable(file: OpenedFile): Promise<void> {
+    if (!this.isDeferred) return;
+    this.isDeferred = false;
+    Object.assign(file, {
+      fd: await this.reopen(file.fd, file.direct ? constants.O_DIRECT : 0),
+      flushFd: await this.reopen(file.fd),
+      metaFd: await this.reopen(file.fd, constants.O_DSYNC),
     });
   }
 
@@ -260,7 +283,8 @@ class FileOpener {
   }
 
   private async openExisting(existing: BigIntStats): Promise<number> {
-    const { readOnly, exclusive } = this.options;
+    const { readOnly, exclusive, defersWrites = false } = this.options;
+    this.isDeferred = defersWrites && !readOnly && existing.isBlockDevice();
     const { O_RDONLY, O_RDWR, O_EXCL } = constants;
     // Check this daemon's own locks first, because EBUSY from the kernel would not identify the
     // holder.
@@ -270,7 +294,10 @@ class FileOpener {
     const exclusiveFlag = existing.isBlockDevice() && exclusive ? O_EXCL : 0;
     for (let triesLeft = LOCK_TRIES; triesLeft > 0; triesLeft -= 1) {
       try {
-        const fd = await open(this.path, (readOnly ? O_RDONLY : O_RDWR) | exclusiveFlag);
+        const fd = await open(
+          this.path,
+          (readOnly || this.isDeferred ? O_RDONLY : O_RDWR) | exclusiveFlag,
+        );
         this.fds.push(fd);
         return fd;
       } catch (error) {
@@ -384,7 +411,12 @@ class FileOpener {
 
 async function readFileInfo(fd: number): Promise<BlockDeviceInfo> {
   const { size } = await fstat(fd, { bigint: true });
-  return { sizeBytes: Number(size), logicalBlockSize: SECTOR_SIZE, readOnly: false };
+  return {
+    sizeBytes: Number(size),
+    logicalBlockSize: SECTOR_SIZE,
+    readOnly: false,
+    canUnmap: true,
+  };
 }
 
 /**

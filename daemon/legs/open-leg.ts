@@ -64,6 +64,8 @@ export interface OpenLegOptions {
    * The cache mode of a file or block device. Undefined selects the default for that kind of leg.
    */
   readonly cache: CacheMode | undefined;
+  /** See `OpenFileOptions`. */
+  readonly defersWrites?: boolean;
   /** The largest logical block size to present for a block device. See `OpenFileOptions`. */
   readonly maxBlockBytes?: number | undefined;
   /**
@@ -102,9 +104,17 @@ export function openLeg(leg: string, options: OpenLegOptions): Promise<LegDevice
  * set.
  */
 function openFile(leg: string, options: OpenLegOptions): Promise<FileDevice> {
-  const { loop, readOnly, createBytes, cache, maxBlockBytes } = options;
+  const { loop, readOnly, createBytes, cache, maxBlockBytes, defersWrites = false } = options;
   const create = createBytes === null ? {} : { create: { sizeBytes: createBytes } };
-  return openFileDevice(leg, { loop, readOnly, exclusive: true, ...create, cache, maxBlockBytes });
+  return openFileDevice(leg, {
+    loop,
+    readOnly,
+    exclusive: true,
+    defersWrites,
+    ...create,
+    cache,
+    maxBlockBytes,
+  });
 }
 
 /** Returns false only if `path` certainly does not exist. An error such as EACCES yields true. */

@@ -228,6 +228,12 @@ export class OpenLegs {
     return device;
   }
 
+  /** Opens disks for writing, which must precede their use by a running device. */
+  async allowWrites(paths: readonly string[] = this.openPaths): Promise<void> {
+    for (const device of paths.map((path) => this.devices.get(path)))
+      if (device instanceof FileDevice) await device.allowWrites();
+  }
+
   /** Describes an open leg for an I/O thread. */
   getHandle(path: string): LegHandle {
     const device = this.devices.get(path);
@@ -529,6 +535,8 @@ export class OpenLegs {
       await this.openDevice(path, {
         createBytes: createBytes ?? (model ? sectorsToBytes(model.sectors) : null),
         maxBlockBytes: this.blockBytes,
+        // A restart must learn now that a disk is not writable, so that it can do without that disk.
+        defersWrites: purpose.kind !== 'restart',
         writer: { ...this.writer, intent: 'inspect' },
         ...overrides,
       });

@@ -140,14 +140,13 @@ export class TimedFile implements BlockDevice {
     this.name = file.name;
     this.loop = file.loop;
     this.file = file;
-    this.proxy = new ProxyBlockDevice(file.name, file, (command) =>
-      file.runCall(
-        () => new Promise<BlockResult>((done) => submitBlockCommand(file, command, done)),
-        {
-          isSync: command.op === REQ_OP.FLUSH || (command.flags & REQ_FLAG.FUA) !== 0,
-        },
-      ),
-    );
+    this.proxy = new ProxyBlockDevice(file.name, file, async (command) => {
+      if (command.op !== REQ_OP.READ && command.op !== REQ_OP.FLUSH) await file.allowWrites();
+      const submit = () =>
+        new Promise<BlockResult>((done) => submitBlockCommand(file, command, done));
+      const isSync = command.op === REQ_OP.FLUSH || (command.flags & REQ_FLAG.FUA) !== 0;
+      return file.runCall(submit, { isSync });
+    });
   }
 
   get sectors(): number {

@@ -189,6 +189,7 @@ export class LegHotAdder {
     if (this.context.preallocates && validated.kind !== 'bitmap-resync')
       await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');
+    await currentLegs.allowWrites([path]);
     if (validated.wasModified) {
       this.context.publish({ kind: 'leg-modified', leg: path, hasIntactLeg: true });
     }

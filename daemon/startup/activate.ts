@@ -165,6 +165,7 @@ export async function activateDevice(
       plan.legs.map(({ path }) => path),
       log,
     );
+  await legs.allowWrites();
 
   const { predecessor } = activation;
   if (predecessor !== undefined) {

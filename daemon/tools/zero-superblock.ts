@@ -13,6 +13,7 @@ import { searchMetadataEnd } from '../legs/former-end.ts';
 import { eraseLegMetadata, readLegDump } from '../legs/metadata.ts';
 import { openLeg } from '../legs/open-leg.ts';
 import { NODE_CLOCK, createNodeLoop } from '../os/timing.ts';
+import { findFile } from '../legs/timeouts.ts';
 
 /**
  * Locks the leg and erases its superblocks. Returns the name of the mirror that the leg belonged to,
@@ -30,7 +31,7 @@ export async function zeroSuperblock(leg: string, force: boolean): Promise<strin
   }
   const environment = { loop: createNodeLoop(), clock: NODE_CLOCK, log: SILENT_LOG };
   const options = { ...environment, readOnly: false, createBytes: null, cache: undefined };
-  const device = await openLeg(leg, options).catch((error: unknown) => {
+  const device = await openLeg(leg, { ...options, defersWrites: true }).catch((error: unknown) => {
     throw openErrorToControlError(error);
   });
   try {
@@ -52,6 +53,7 @@ export async function zeroSuperblock(leg: string, force: boolean): Promise<strin
       const message = `${leg} may be in use by mirror ${superblock.set.name}, which was not stopped cleanly`;
       throw new ControlError('busy', `${message}. ${hint}`);
     }
+    await findFile(device)?.allowWrites();
     await eraseLegMetadata([{ device, deviceSectors }]);
     return superblock?.set.name ?? null;
   } finally {
