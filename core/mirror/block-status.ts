@@ -128,6 +128,16 @@ export function queryMirrorAllocation(
   );
   leg.device?.getAllocation?.(sector, end - sector, extent);
   if (mirror.checksums !== null) confirmHole(mirror, leg, sector, extent);
+  if (extent.flags === EXTENT_FLAG.DATA) findUnwritten(mirror, sector, extent);
+}
+
+/** Reports the unwritten regions of a zeroed mirror in a data extent, because a disk has no holes. */
+function findUnwritten(mirror: MirrorDevice, sector: number, extent: Extent): void {
+  const first = mirror.sectorToRegion(sector);
+  const isZero = mirror.dirtyLog.readsZeros(first);
+  const isSame = (region: number): boolean => mirror.dirtyLog.readsZeros(region) === isZero;
+  const end = findExtentEnd(mirror, first, sector + extent.sectors, isSame);
+  extent.set(end - sector, isZero ? EXTENT_FLAG.ZERO : EXTENT_FLAG.DATA);
 }
 
 /** Reduces the extent that `source` has reported to the flags on which all current legs agree. */

@@ -25,6 +25,7 @@ import {
   type TransferTarget,
 } from './plan.ts';
 import { addRange, getEnd, intersect, splitRange, toRange } from './ranges.ts';
+import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
 
 /** One connection to the control socket. */
 export interface Control {
@@ -184,7 +185,11 @@ export class Receiver {
     return {
       state,
       ...toReadable(client),
-      write: (buffer, offsetBytes) => client.write(buffer, offsetBytes),
+      // A source on disks cannot report all of its holes.
+      write: (buffer, offsetBytes) =>
+        isZero(buffer, buffer.length)
+          ? client.zero({ offsetBytes, lengthBytes: buffer.length })
+          : client.write(buffer, offsetBytes),
       zero: (range) => client.zero(range),
       saveState: async (next) => {
         // Only a FLUSH on the connection reports that earlier writes were lost in writeback.
