@@ -155,6 +155,8 @@ export const CREATE_MIRROR: Action = {
   },
   describeOverwrite: (read) => {
     const [first = '', ...others] = splitList(read('legs'));
+    if (flagIf('--from', read('from')).length === 0)
+      return `${describeLegOverwrite([first, ...others].join(', '))} with zeros`;
     if (others.length === 0) return `Create a new mirror from the content of ${first} anyway`;
     return `${describeLegOverwrite(others.join(', '))} with the content of ${first}`;
   },

@@ -26,6 +26,7 @@ import { planReadOnlyMirror } from '../metadata/read-only.ts';
 import {
   type DeviceRequest,
   buildMirrorSpec,
+  erasesLegs,
   listSpecPaths,
   type Creation,
   type PreparedMirror,
@@ -80,7 +81,7 @@ async function adoptExternalMirror(
     throw new ControlError(
       'would-lose-data',
       `leg ${listedLeg} belongs to mirror ${superblock.mirrorName}, according to the metadata in ` +
-        `${dir}. To create a new mirror anyway, use --force. To start the existing mirror, run: ` +
+        `${dir}. To ${erasesLegs(request) ? 'erase all legs' : 'create a new mirror anyway'}, use --force. To start the existing mirror, run: ` +
         `dmio assemble ${paths.map(shellQuote).join(' ')} --metadata ${shellQuote(`external:${dir}`)}`,
     );
   }

@@ -383,14 +383,13 @@ async function chooseNewStoreBytes({
   const capacityBytes = Math.min(...capacities.map(sectorsToBytes));
   const percent = snapshotSpacePercent ?? DEFAULT_STORE_PERCENT;
   const originBytes = sizeBytes ?? Math.min(smallestBytes, capacityBytes / (1 + percent / 100));
-  const wantedBytes = chooseStoreBytes(originBytes, percent);
-  if (snapshotSpacePercent !== undefined) return wantedBytes;
+  if (snapshotSpacePercent !== undefined) return chooseStoreBytes(originBytes, percent);
 
   const { source, readOnly, from, assumeClean } = request;
   if (source !== 'create' || readOnly || from !== undefined || capacities.length === 0)
     return undefined;
-  const spareBytes = capacityBytes - originBytes;
-  const bytes = Math.min(wantedBytes, spareBytes - (spareBytes % 2 ** 20));
+  const spareBytes = Math.min(capacityBytes - originBytes, (originBytes * percent) / 100);
+  const bytes = spareBytes - (spareBytes % 2 ** 20);
   // A mere remainder might not even hold the tables, which grow with the origin.
   if (bytes < Math.max(MIN_STORE_BYTES, originBytes / 100)) return undefined;
   for (const [, device] of devices) {

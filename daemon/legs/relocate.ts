@@ -154,7 +154,7 @@ function checkInSyncLegPresent(name: string, found: readonly LegRecord[], legs: 
   throw new ControlError(
     'no-leg',
     `no in-sync leg is available: ${descriptions.join(', ')}. To start from the remaining legs anyway, run ` +
-      `dmio remove ${shellQuote(name)} and then dmio create --force with the most up-to-date leg first`,
+      `dmio remove ${shellQuote(name)} and then dmio create --force --from with the most up-to-date leg`,
     {
       code: 'only-stale-legs',
       legs: found.map(({ path }) => path).filter((path) => legs.isOpen(path)),

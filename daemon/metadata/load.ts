@@ -178,7 +178,7 @@ async function planFromRecord(
     throw new ControlError(
       'io',
       `the mirror state file ${record.mirrorUuid}, which records which legs are in sync, is missing. To recreate the ` +
-        `mirror, run dmio remove ${shellQuote(record.name)} and then dmio create --force with the most up-to-date leg first`,
+        `mirror, run dmio remove ${shellQuote(record.name)} and then dmio create --force --from with the most up-to-date leg`,
     );
   }
   const found = await relocateLegs(record, record.mirror, legs, context.environment.log);

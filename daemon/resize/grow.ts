@@ -115,7 +115,7 @@ export function checkRegionLimit({ name }: Device, spec: MirrorSpec, sectors: nu
   throw new ControlError(
     'unsupported',
     `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} bytes. ` +
-      'To use larger regions, remove the device and create it again with the new size',
+      'To use larger regions, remove the device and create it again with --from and the new size',
   );
 }
 
@@ -199,7 +199,7 @@ export function chooseSectors(
     throw new ControlError(
       'would-lose-data',
       `cannot shrink ${name} (${currentBytes} bytes) with dmio resize. Remove the device and ` +
-        'create it again',
+        'create it again with --from',
     );
   }
   if (bytes <= Math.max(maxBytes, currentBytes)) return sectorsFloor(bytes);

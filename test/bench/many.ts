@@ -159,7 +159,7 @@ class Run {
       const mirror = [join(this.dir, `${name}.local`), this.getRemoteLeg(name)];
       // `force` skips the search for existing data, whose cost depends on the size of the legs.
       const args = { name, mirror, sizeBytes: MIRROR_BYTES, assumeClean: true, force: true };
-      await this.host.control.call('create', args);
+      await this.host.control.call('create', { ...args, snapshotSpaceBytes: 0 });
     }
   }
 

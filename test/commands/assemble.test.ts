@@ -40,6 +40,7 @@ import {
   path,
   reAddLeg,
   expectRefused,
+  exportUri,
   start,
   legStates,
   status,
@@ -185,7 +186,7 @@ it('refuses to assemble a stale leg alone, and suggests how to recover its data'
   const hint =
     'from the data on the remaining leg: dmio create NAME --mirror LEG NEW --from LEG --force';
   await expectRefused(5, hint, 'assemble b.img');
-  await ok('create rest --mirror b.img new.img --size 16M --force');
+  await ok('create rest --mirror b.img new.img --from b.img --force');
   await waitForSync('rest');
 });
 
@@ -261,7 +262,7 @@ describe('dmio create', () => {
     const native = 'create x --mirror';
     const ownMetadataError =
       /a\.img belongs to mirror data \(UUID .*--force.*run: dmio assemble .*a\.img .*b\.img$/m;
-    const overwriteError = /b\.img belongs to mirror data .*; the new mirror may overwrite it/;
+    const overwriteError = /b\.img belongs to mirror data .*To erase all legs, use --force/;
     const tooSmallError = new RegExp(
       '/small\\?\\S+ \\(1048576 bytes\\) is too small .* of 1048576 bytes plus .* ' +
         '\\(\\d+ bytes in total\\); .*use --metadata external:DIR',
@@ -303,20 +304,21 @@ describe('a first leg whose data is to be kept, but which is full and cannot be 
     writeFileSync('full', Buffer.alloc(4 * MIB, 'full'));
     writeFileSync('b.img', Buffer.alloc(4 * MIB));
     const createCommand = `create data --mirror ${await createLinear('full', 4 * MIB)} b.img`;
+    const from = ['--from', exportUri('full')];
     const message =
       /\/full\?\S+ contains unidentified data, .* 4194304 bytes .* only (\d+) bytes\. .*external metadata/;
-    for (const extraArgs of [[], ['--force'], ['--force', '--assume-clean']]) {
+    for (const extraArgs of [from, [...from, '--force'], ['--force', '--assume-clean']]) {
       await expectRefused(5, message, createCommand, ...extraArgs);
     }
     expect(statSync('b.img').size).toBe(4 * MIB);
-    await ok(createCommand, '--metadata', 'external:.');
+    await ok(createCommand, ...from, '--metadata', 'external:.');
     await waitForSync();
     expect((await status()).sizeBytes).toBe(4 * MIB);
     await ok('remove data');
     expect(readLegData('b.img', 4 * MIB).equals(Buffer.alloc(4 * MIB, 'full'))).toBe(true);
-    const [, size = ''] = message.exec((await dmio(createCommand)).stderr) ?? [];
+    const [, size = ''] = message.exec((await dmio(createCommand, '--assume-clean')).stderr) ?? [];
     expect(Number(size)).toBeLessThan(4 * MIB);
-    await ok(createCommand, '--size', size);
+    await ok(createCommand, '--assume-clean', '--size', size);
     expect((await status()).sizeBytes).toBe(Number(size));
   });
 });

@@ -97,9 +97,9 @@ $ create x --mirror a.img odd.img
 $ create x --mirror a.img empty.img
 1 leg F/empty.img is empty
 $ create x --mirror a.img fs.img
-5 ${FILESYSTEM_MESSAGE}; it would be overwritten from the first leg, F/a.img, which has no recognizable data. --force does not allow that. To keep the data, use --from F/fs.img. To discard it, run: wipefs -a F/fs.img
+5 ${FILESYSTEM_MESSAGE}; to keep that data, use --from F/fs.img. To erase all legs, use --force
 $ create x --mirror fs.img a.img
-5 ${FIRST_LEG_MESSAGE}. To erase the existing data instead, run: wipefs -a F/fs.img
+5 ${FIRST_LEG_MESSAGE}. To erase all legs, use --force
 $ create x --mirror --size 1M a.img
 2 option '--mirror <LEG...>' argument '--size' is invalid. Expected a leg. For a file whose name starts with "-", write ./--size
 $ create x --mirror a.img ''

@@ -102,7 +102,7 @@ it('enables checksums on a running mirror, so that a scrub finds and repairs the
 it('computes checksums for the existing data of a converted disk during the initial resync', async () => {
   await start();
   writeFileSync('a.img', Buffer.alloc(4 * MIB, 7));
-  await ok('create data --mirror a.img b.img --size 4M --force');
+  await ok('create data --mirror a.img b.img --size 4M --from a.img');
   await waitForSync();
   expect((await status()).checksumCoverage).toBe(1);
   expect(await ok('verify b.img')).toMatch(/4 MiB of 4 MiB covered by checksums, no corruption/);

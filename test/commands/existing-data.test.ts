@@ -1,5 +1,5 @@
 // Tests that a mirror neither overwrites nor truncates data that is already on one of its legs (the
-// files or devices that hold its copies). A new mirror copies its first leg to the others, and by
+// files or devices that hold its copies). A new mirror overwrites its legs, and by
 // default stores metadata at the end of each leg. The images come from the real mkfs and sfdisk
 // programs.
 //
@@ -22,7 +22,6 @@ import {
   expectRefused,
   serve,
   start,
-  status,
   stop,
 } from '../support/daemon/in-process.ts';
 import { expectError } from '../support/daemon/command-error.ts';
@@ -104,7 +103,7 @@ describe('an md member whose superblock is at its end', () => {
   const MEMBER = /md\.img\S* contains a member of an array .*\(linux_raid_member\)/;
   const MEMBER_ERROR = {
     code: 'would-lose-data',
-    refusal: { code: 'leg-has-data', isSource: false },
+    refusal: { code: 'leg-has-data' },
     message: MEMBER,
   } as const;
   let before = '';
@@ -121,7 +120,6 @@ describe('an md member whose superblock is at its end', () => {
     await start();
     await expectError(MEMBER_ERROR, command);
     expect(hashFile('md.img')).toBe(before);
-    shell('mkfs.ext4 -q a.img 4M');
     await ok(command, '--force');
   });
 
@@ -187,12 +185,6 @@ describe('probing a leg', () => {
     await expectRefused(5, /b\.img contains a mix of conflicting/, 'create m --mirror a.img b.img');
   });
 
-  it('accepts a leg with data that has no signature', async () => {
-    writeFileSync('b.img', Buffer.alloc(LEG_BYTES, 'noise'));
-    await ok('create m --mirror a.img b.img');
-    expect((await status('m')).sizeBytes).toBe(LEG_BYTES);
-  });
-
   it.each([
     ['cannot open the leg', 'echo "Permission denied" >&2; exit 2'],
     ['fails', 'exit 4'],
@@ -249,11 +241,15 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     const before = hashFile('a.img');
     await expectRefused(5, TOO_SMALL, `${SERVE} --create ${mode} --mirror a.img b.img --size 12M`);
     await start();
-    await expectRefused(5, TOO_SMALL, `create m --force ${mode} --mirror a.img b.img --size 12M`);
+    await expectRefused(
+      5,
+      TOO_SMALL,
+      `create m --force --from a.img ${mode} --mirror a.img b.img --size 12M`,
+    );
     await expectRefused(
       5,
       /enlarge \S+small\.img/,
-      `create m --force ${mode} --mirror a.img small.img`,
+      `create m --force --from a.img ${mode} --mirror a.img small.img`,
     );
     expect(hashFile('a.img')).toBe(before);
   });
@@ -262,7 +258,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     makeImage('a.img', 'mkfs.ext4 -q @; cp @ b.img');
     await start();
     for (const metadata of ['internal', 'external:.']) {
-      const command = `create m --force --mirror a.img b.img --size 12M --metadata ${metadata}`;
+      const command = `create m --force --from a.img --mirror a.img b.img --size 12M --metadata ${metadata}`;
       await expectRefused(5, TOO_SMALL, command);
     }
   });
@@ -272,7 +268,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     makeImage('b.img', 'mkfs.ext4 -q @');
     await start();
     await expectRefused(5, TOO_SMALL, 'create m --mirror a.img b.img --force --assume-clean');
-    await ok('create m --mirror a.img b.img --force');
+    await ok('create m --mirror a.img b.img --force --from a.img');
   });
 
   it('is checked against the filesystem, not against old mirror metadata that the filesystem has grown over', async () => {
@@ -284,7 +280,11 @@ describe('the size of a mirror that keeps the data of a leg', () => {
       'mkfs.ext4 -q -b 4096 @; dd if=@ of=a.img conv=notrunc',
       LEG_BYTES + 16_384,
     );
-    await expectRefused(5, /\(ext4\) of 16793600 bytes/, 'create m --mirror a.img b.img --force');
+    await expectRefused(
+      5,
+      /\(ext4\) of 16793600 bytes/,
+      'create m --mirror a.img b.img --force --from a.img',
+    );
   });
 
   it.each([
@@ -300,7 +300,8 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     makeImage('a.img', command, bytes);
     truncateSync('a.img', bytes + 8 * MIB);
     await start();
-    const create = 'create m --mirror a.img b.img --metadata external:. --force --size';
+    const create =
+      'create m --mirror a.img b.img --metadata external:. --force --from a.img --size';
     await expectRefused(5, `(${format}) of ${bytes} bytes`, create, String(bytes - 512));
     await ok(create, String(bytes));
   });
@@ -325,7 +326,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     createSparseFile('a.img', LEG_BYTES);
     prepare();
     await start();
-    const create = 'create m --mirror a.img b.img --force --size';
+    const create = 'create m --mirror a.img b.img --force --from a.img --size';
     await expectRefused(
       5,
       /all 16777216 bytes of the leg are assumed to be in use(?!.*shrink)/,
@@ -338,7 +339,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
   it('covers the whole leg if blkid fails', async () => {
     makeImage('a.img', 'mkfs.ext4 -q @ 4M; truncate -s 16M @');
     await start();
-    const create = 'create m --mirror a.img b.img --force --size 12M';
+    const create = 'create m --mirror a.img b.img --force --from a.img --size 12M';
     await withFakeBlkid('exit 4', () =>
       expectRefused(5, /cannot be checked .*all 16777216/, create),
     );
@@ -348,7 +349,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     writeFileSync('a.img', Buffer.alloc(LEG_BYTES, 'noise'));
     createSparseFile('b.img', 12 * MIB);
     await start();
-    const create = 'create m --mirror a.img b.img --metadata external:. --force';
+    const create = 'create m --mirror a.img b.img --metadata external:. --force --assume-clean';
     await expectRefused(5, /a\.img contains unidentified data/, create);
     await ok(create, '--size', '12M');
   });
@@ -358,7 +359,8 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     createSparseFile('b.img', LEG_BYTES);
     const before = hashFile('a.img');
     await start();
-    const create = `create data --mirror ${await exportFile('a.img')} b.img --force`;
+    const uri = await exportFile('a.img');
+    const create = `create data --mirror ${uri} b.img --from ${uri}`;
     await expectRefused(5, /use external metadata \(--metadata external:DIR\).*shrink/, create);
     await ok(create, '--metadata', 'external:.');
     await waitForSync();

@@ -74,7 +74,7 @@ describe('legs that have grown since their metadata was written', () => {
     await write(2, 0, 1);
     const { size } = statSync('b.img');
     setLegSizes(2 * DEVICE_BYTES);
-    const message = new RegExp(`has grown from ${size} bytes.* dmio resize data, .*--force`);
+    const message = new RegExp(`has grown from ${size} bytes.*--force.* dmio resize data`);
     await expectRefused(5, message, 'remove data');
     await expectPattern(2, 0, 1);
     setLegSizes(size);
@@ -141,7 +141,7 @@ describe('legs that have grown since their metadata was written', () => {
     // Each row has the end of the title, and the number of bytes to add to a.img and to b.img.
     ['only one leg has grown', 0, DEVICE_BYTES],
     ['they have grown too little', 8192, 8192],
-  ])('must be shrunk again if resize cannot move the metadata because %s', async (_, a, b) => {
+  ])('prevent removal if resize cannot move the metadata because %s', async (_, a, b) => {
     await startMirror();
     const { size } = statSync('a.img');
     truncateSync('a.img', size + a);
@@ -149,7 +149,7 @@ describe('legs that have grown since their metadata was written', () => {
     await ok('resize data');
     await expectRefused(
       5,
-      /dmio assemble may not find it\. First restore the previous size of the leg\./,
+      /repeat the command that was growing the device .*or enlarge all legs/,
       'remove data',
     );
     setLegSizes(size);
@@ -175,6 +175,7 @@ describe('create --force when the device record cannot be written', () => {
       '--metadata',
       metadata,
       ...extraArgs,
+      '--assume-clean',
       '--force',
     ];
     await expectRefused(1, /cannot write the device record of new/, ...createArgs);

@@ -175,7 +175,7 @@ describe('resync', () => {
     await start();
     writeFileSync('a', randomBytes(DEVICE_BYTES));
     createSparseFile('b', DEVICE_BYTES);
-    await ok('create data --mirror a b --force');
+    await ok('create data --mirror a b --from a');
     await ok('resync data --pause --max-rate 64MiB');
     const report = JSON.parse(await ok('--json resync data')) as ResyncReport;
     expect(report).toMatchObject({ name: 'data', maxBytesPerSecond: 64 * 2 ** 20 });

@@ -89,18 +89,18 @@ describe('create --from', () => {
   it('overwrites a filesystem on another leg only with --force', async () => {
     const [other, data] = [makeFilesystem('new.img'), makeFilesystem()];
     await expectRefused(5, /new\.img contains a filesystem.*--force/, MIGRATE);
-    await expectRefused(5, /--from LEG, and add --force/, 'create data --mirror old.img new.img');
+    await expectRefused(5, /use --from .*use --force/, 'create data --mirror old.img new.img');
     expectData(other, 'new.img');
     await ok(MIGRATE, '--force');
     await waitForSync();
     expectData(data, 'old.img', 'new.img');
   });
 
-  it('never copies a blank leg over a filesystem', async () => {
+  it('does not copy a blank leg over a filesystem without --force', async () => {
     const data = makeFilesystem();
     createSparseFile('new.img', BYTES);
-    const swapped = 'create data --mirror old.img new.img --from new.img --force';
-    await expectRefused(5, /--force does not allow that.*--from \S+old\.img/, swapped);
+    const swapped = 'create data --mirror old.img new.img --from new.img';
+    await expectRefused(5, /old\.img contains a filesystem/, swapped);
     expectData(data, 'old.img');
   });
 
@@ -142,16 +142,12 @@ describe('create --from', () => {
     expect(existsSync('new.img')).toBe(false);
   });
 
-  it('is suggested for swapped legs, which --force does not overwrite', async () => {
+  it('is suggested for a leg with data in any position', async () => {
     const data = makeFilesystem();
     createSparseFile('new.img', BYTES);
-    const advice = /To keep the data, use --from \S+old\.img\. To discard it, run: wipefs/;
-    await expectRefused(5, advice, 'create data --mirror new.img old.img');
-    await expectRefused(5, advice, 'create data --mirror new.img old.img --force');
-    await expectRefused(5, /use --from \S+old\.img/, 'create data --mirror old.img new.img');
+    for (const legs of ['new.img old.img', 'old.img new.img'])
+      await expectRefused(5, /use --from \S+old\.img/, `create data --mirror ${legs}`);
     expectData(data, 'old.img');
-    shell('wipefs -a old.img');
-    await ok('create data --mirror new.img old.img');
   });
 
   it('moves the backup GPT with the suggested command', async () => {
@@ -231,7 +227,7 @@ describe('zero-superblock', () => {
     for (const back of [8000, 16_000]) overwrite('a.img', statSync('a.img').size - back, 'damage');
     await expectRefused(5, /invalid superblock/, 'zero-superblock a.img');
     await ok('zero-superblock a.img --force');
-    await ok('create data --mirror a.img');
+    await ok('create data --mirror a.img --from a.img');
   });
 
   it('refuses an export that another host may be using', async () => {

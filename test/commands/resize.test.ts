@@ -122,11 +122,6 @@ it('copies the first leg over new space that is not a hole, and refuses invalid 
   const [a, b] = ['a', 'b'].map((name) => readFileSync(name).subarray(0, 12 * MIB));
   expect(a?.equals(b ?? Buffer.alloc(0))).toBe(true);
   await expectRefused(5, /cannot shrink /, 'resize d --size 8M');
-  await expectRefused(
-    1,
-    /cannot resize d to 17 MiB: its legs are too small\. To enlarge the leg files, run: truncate /,
-    'resize d --size 17M',
-  );
   await expectRefused(2, /./, 'resize d --size 12.5');
   await ok('leg fail d b');
   await expectRefused(5, /leg .*\/b is failed/, 'resize d');
@@ -211,3 +206,18 @@ it('does not resync the other legs from a first leg that cannot read a block', a
   await waitForSync('d');
   await expectIo('d', 'read -P 1 0 4M');
 });
+
+it.each(['--mirror a b', '--mirror a b --metadata external:.', '--linear a'])(
+  'extends the leg files of a device that was created with %s',
+  async (legs) => {
+    await start('engine = "auto"');
+    await ok(`create d ${legs} --size 4M`);
+    await expectIo('d', 'write -P 1 0 4M');
+    await resize('+4K');
+    await waitForSync('d');
+    await resize('9M');
+    await restart();
+    await expectIo('d', 'read -P 1 0 4M', 'read -P 0 4M 5M');
+    expect(await ok('remove d')).toContain('To start it again');
+  },
+);

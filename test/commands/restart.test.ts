@@ -134,7 +134,7 @@ describe('when leg files are renamed while the daemon is stopped', () => {
     ) as string;
     expect(await status()).toMatchObject({ state: 'failed', reason: message });
     await ok('remove data');
-    await ok('create data --force --metadata external:. --mirror a.img b.img');
+    await ok('create data --force --metadata external:. --mirror a.img b.img --from a.img');
     await expectPattern(1, 0, 1);
   });
 });

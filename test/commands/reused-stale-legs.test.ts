@@ -39,13 +39,13 @@ describe.each(['internal', 'external:other'])('a new mirror with %s metadata', (
     expect(await ok('remove data')).toMatch(/source \(first\) leg of a new mirror: .*\/a/);
     await restart();
     const message =
-      /leg .*\/a was failed in device data and is missing writes .*Specify .*\/b first/;
-    for (const legs of ['a b', 'a b --assume-clean', 'a x'])
+      /leg .*\/a was failed in device data and is missing writes .*(Specify|--from with) .*\/b/;
+    for (const legs of ['a b --from a', 'a b --assume-clean', 'a x --from a'])
       await expectRefused(5, message, `${create} ${legs}`);
     const notClean = /\/a was failed in device data .*Do not use --assume-clean/;
     await expectRefused(5, notClean, `${create} b a --assume-clean`);
     expectLatestData('b');
-    await ok(`${create} b a`);
+    await ok(`${create} b a --from b --force`);
     await waitForSync('vol');
     expectLatestData('a');
   });
@@ -54,8 +54,8 @@ describe.each(['internal', 'external:other'])('a new mirror with %s metadata', (
     await startWithStaleLeg();
     await ok('remove data');
     const message =
-      /leg .*\/x was not a leg of device data and is missing writes .*Specify .*\/b first/;
-    await expectRefused(5, message, `${create} x b`);
+      /leg .*\/x was not a leg of device data and is missing writes .*(Specify|--from with) .*\/b/;
+    await expectRefused(5, message, `${create} x b --from x`);
     expectLatestData('b');
     await ok(`${create} x b --force`);
   });
@@ -65,7 +65,7 @@ describe.each(['internal', 'external:other'])('a new mirror with %s metadata', (
     await ok('leg re-add data a');
     await waitForSync();
     await ok('remove data');
-    await ok(`${create} x b`);
+    await ok(`${create} x b --from b`);
     expect((await status('vol')).state).not.toBe('failed');
   });
 });

@@ -96,8 +96,8 @@ describe.each<[string, (file: string) => void]>([
     const file = findFile('state/devices');
     damage(file);
     await start();
-    await expectRefused(1, file, 'create new --mirror a.img b.img');
-    await ok('create new --mirror b.img a.img --force');
+    await expectRefused(1, file, 'create new --mirror a.img b.img --from a.img');
+    await ok('create new --mirror b.img a.img --from b.img --force');
   });
 
   it('is reported in the status if it is the transfer log', async () => {

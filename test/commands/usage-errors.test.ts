@@ -80,7 +80,7 @@ const USAGE_ERRORS: UsageError[] = [
   ['leg readd data b.img', 're-add', 'leg fail data b.img'],
   ['leg fail data a.img', 'dmio leg re-add data b.img', 'leg fail data b.img'],
   // Growing a mirror.
-  ['resize data +1M', 'truncate -s'],
+  ['resize data --snapshot-space x%', 'Expected a percentage'],
   ['resize data 5M', 'truncate -s'],
   ['resize data --size 1.5G', 'truncate -s'],
   ['grow data', 'dmio resize data'],

@@ -60,7 +60,7 @@ describe('a re-added disk', () => {
     await startDaemon(dir);
     const metadataDir = mkdtempSync(join(dir, 'metadata-'));
     const args = ['--size', '16M', '--metadata', `external:${metadataDir}`, '--region-size', '64K'];
-    expectDmio(0, 'create', 'data', '--mirror', file, disk, ...args);
+    expectDmio(0, 'create', 'data', '--mirror', file, disk, '--force', ...args);
     write('write -P 7 0 16M');
     expectDmio(0, 'wait', 'data', '--in-sync', '--timeout', '50');
   }

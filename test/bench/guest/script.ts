@@ -30,7 +30,7 @@ export const STACKS: readonly Stack[] = [
     id: 'dmiod',
     label: 'dmiod',
     path: '/dev/dmiod/data',
-    create: `dmio create data --mirror $A $B --size ${DEVICE_MIB}M
+    create: `dmio create data --mirror $A $B --size ${DEVICE_MIB}M --snapshot-space 0
       dmio wait data --in-sync
       dmio attach data`,
     start: 'dmio assemble $A $B; dmio attach data',

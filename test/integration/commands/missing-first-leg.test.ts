@@ -139,15 +139,15 @@ describe('dmio create, when the first leg does not exist and another leg holds d
     'is refused without --force with %s metadata',
     async (metadata) => {
       await start();
-      writeFileSync('b', Buffer.alloc(8 * 2 ** 20, 17));
+      writeFileSync('b', Buffer.alloc(4 * 2 ** 20, 17));
       copyFileSync('b', 'before');
       const make = (legs: string): string =>
         `create data --size 4M --metadata ${metadata} --mirror ${legs}`;
-      await expectRefused(5, /use --from .*\/b\. To overwrite it, use --force$/m, make('a b'));
+      await expectRefused(5, /use --from .*\/b\. To erase all legs, use --force$/m, make('a b'));
       await expectRefused(5, /the legs are not identical/, make('b a'), '--assume-clean');
       expect(existsSync('a')).toBe(false);
       expect(readFileSync('b').equals(readFileSync('before'))).toBe(true);
-      await ok(make('b a'));
+      await ok(make('a b'), '--from', 'b');
       await waitForSync();
       await expectPattern(17, 0, 4);
       await ok('remove data');

@@ -69,13 +69,14 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
   const [source] = prng.ratio(1, 2) ? legs : [];
   // External metadata lists legs by name, and the kernel reuses the names of loop devices.
   const mayBeListed = isExternal && legs.some((leg) => leg.name.startsWith('/dev/'));
+  const usedLegs = legs.filter((leg) => leg !== source && prng.ratio(1, 3));
   const args = {
     sizeBytes,
     metadata,
     regionSizeBytes: prng.pick([64 * KIB, 512 * KIB]),
     ...(prng.ratio(1, 3) && { snapshotSpaceBytes: 2 * MIB, chunkSizeBytes: 4 * KIB }),
     ...(source !== undefined && { from: source.name, force: prng.ratio(1, 2) }),
-    ...(mayBeListed && { force: true }),
+    ...((mayBeListed || usedLegs.length > 0) && { force: true }),
   };
   const options = { ...getHostOptions(isDirect), verifyReads: prng.ratio(3, 4) && !isExternal };
   const tag = createTag();
@@ -88,7 +89,8 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
     prepare: async () => {
       device.reset(sizeBytes / SECTOR_BYTES, legs);
       Object.assign(device, { isDirect, metadata });
-      if (source === undefined) return;
+      for (const leg of usedLegs) await writeLeg(leg, 0, Buffer.alloc(sizeBytes, 'old'));
+      if (source === undefined) return device.restartRecording();
       await writeLeg(source, 0, data);
       for (let sector = 0; sector < data.length / SECTOR_BYTES; sector += 1)
         device.content.onAcknowledged(sector, [tag], true);
@@ -282,7 +284,8 @@ export const DEVICE_ACTIONS = {
       const sizeBytes = device.sectors * SECTOR_BYTES + extraBytes;
       if (sizeBytes > MAX_SIZE_BYTES) return null;
       const isSound = !device.legs.some((leg) => world.isFaulty(leg) || world.changedLegs.has(leg));
-      const files = isSound && device.status?.snapshots === null ? device.legs : [];
+      const files =
+        isSound && prng.ratio(1, 2) && device.status?.snapshots === null ? device.legs : [];
       const reconnect = prng.ratio(1, 3);
       return {
         text: `${sizeBytes}${reconnect ? ' --reconnect' : ''}`,
@@ -296,7 +299,13 @@ export const DEVICE_ACTIONS = {
             await enlargeFile(leg, extraBytes + MIB);
           }
         },
-        run: () => device.host.call('resize', { name: device.name, sizeBytes, reconnect }),
+        run: async () => {
+          // The command extends the leg files before it moves their metadata, and can fail in between.
+          const { hasEnlargedLegs } = device;
+          device.hasEnlargedLegs = true;
+          await device.host.call('resize', { name: device.name, sizeBytes, reconnect });
+          device.hasEnlargedLegs = hasEnlargedLegs;
+        },
       };
     },
   },

@@ -64,17 +64,11 @@ export const MISTAKES = {
     await world.storage.writeFilesystem(leg);
     if (leg.kind === 'file') await writeLeg(leg, 16 * 2 ** 20 - 1, Buffer.of(0));
     const before = await readLeg(leg);
-    // Even --force must not copy a blank first leg over a filesystem.
-    const mirror = [(await world.storage.createMemoryLeg('remote')).name, leg.name];
-    const reversed = { name: context.uniqueName, mirror, force: true };
-    const [command, run] = prng.pick([
-      ...listOverwrites(context, leg, false),
-      ['create --force', () => device.host.call('create', reversed)] as const,
-    ]);
+    const [command, run] = prng.pick(listOverwrites(context, leg, false));
     return {
       text: `${command} ${leg.label}`,
       codes: ['would-lose-data'],
-      neededLegs: [...world.storage.legs.values()].filter(({ name }) => mirror.includes(name)),
+      neededLegs: [leg],
       run,
       verify: async () => {
         const after = (await readLeg(leg)).subarray(0, 2 ** 21);

@@ -191,11 +191,11 @@ const reAdd = (by: (typeof INITIATORS)[number], hasSuperblocks = true): LegPurpo
 
 // prettier-ignore
 const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
-  ['a blank leg of a new mirror', CREATE, { ...NEW_LEG, signature: 'none' }, 'full-resync'],
+  ['a blank leg of a new mirror', CREATE, { ...NEW_LEG, signature: 'none', sample: 'zeros' }, 'full-resync'],
   ['a filesystem on a new leg', CREATE, { ...NEW_LEG, signature: 'found' }, 'refuse has-data'],
   ['a filesystem on a new leg, with --force', FORCE, NEW_LEG, 'full-resync'],
-  ['a filesystem, with --force', FORCE, { signature: 'found' }, 'full-resync'],
-  ['a lost first leg', CREATE, { ...NEW_LEG, signature: 'none', emptyLeg: 'first', sample: 'data' }, 'refuse empty-source'],
+  ['data without a signature', CREATE, { ...NEW_LEG, signature: 'none', sample: 'data' }, 'refuse has-data'],
+  ['a lost first leg', { ...CREATE, by: 'serve-create' }, { ...NEW_LEG, wasRemoved: 'no', signature: 'none', emptyLeg: 'first', sample: 'data' }, 'refuse empty-source'],
   ['a stale first leg', { ...CREATE, role: 'from' }, { record: 'stale' }, 'refuse stale-source'],
   ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { overhang: 'content' }, 'refuse too-large'],
   ['an added leg on which blkid fails', { kind: 'add', by: 'operator' }, { ...BLANK, signature: 'unknown' }, 'refuse unchecked'],
