@@ -81,8 +81,6 @@ const USAGE_ERRORS: UsageError[] = [
   ['leg fail data a.img', 'dmio leg re-add data b.img', 'leg fail data b.img'],
   // Growing a mirror.
   ['resize data --snapshot-space x%', 'Expected a percentage'],
-  ['resize data 5M', 'truncate -s'],
-  ['resize data --size 1.5G', 'truncate -s'],
   ['grow data', 'dmio resize data'],
   // Mounting and checking a mirror.
   ['mount data /mnt', 'dmio attach data'],

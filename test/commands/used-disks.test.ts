@@ -48,9 +48,9 @@ async function expectErased(args: string): Promise<void> {
   await expectRefused(5, /unidentified data.*--force/, `create data --mirror ${args}`);
   await ok(`create data --mirror ${args} --force`);
   const { state, sizeBytes } = await status();
+  const zeros = Buffer.alloc(Number(sizeBytes));
   expect(state).toBe('in-sync');
-  for (const file of ['a', 'b'])
-    expect(readLegData(file, sizeBytes).equals(Buffer.alloc(sizeBytes))).toBe(true);
+  for (const file of ['a', 'b']) expect(readLegData(file, zeros.length).equals(zeros)).toBe(true);
   await expectIo('data', 'write -P 1 4k 4k', 'read -P 0 8k 1M');
   await ok('scrub data');
 }
@@ -113,7 +113,7 @@ describe('the snapshot space of a mirror on an export of 61 MiB', () => {
     const uri = await createLinear('a', 61 * MIB);
     await ok(`create data --mirror ${uri} ${options.replace('LEG', uri)}`);
     const { sizeBytes, snapshots } = await status();
-    expect(Math.floor(sizeBytes / MIB)).toBe(sizeMib);
+    expect(Math.floor(Number(sizeBytes) / MIB)).toBe(sizeMib);
     expect(snapshots?.storeBytes ?? 0).toBe(storeMib * MIB);
     await ok('remove data');
   });

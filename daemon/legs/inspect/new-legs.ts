@@ -99,7 +99,8 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
 
 function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason): ControlError {
   const { path, notes } = leg;
-  const { emptyLegs } = mirror;
+  const { by, emptyLegs } = mirror;
+  const keep = by === 'serve-create' ? '' : `, and use --from ${shellQuote(path)}`;
   const hasEmptyLeg = `leg ${emptyLegs[0]} is missing or empty, but ${path} contains data`;
   if (reason === 'unreadable-record') return new ControlError('io', notes.error ?? '');
   if (reason === 'stale-source')
@@ -112,7 +113,9 @@ function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason
     );
   }
   if (reason === 'not-identical')
-    return wouldLoseData(`${hasEmptyLeg}, so the legs are not identical. Omit --assume-clean`);
+    return wouldLoseData(
+      `${hasEmptyLeg}, so the legs are not identical. Omit --assume-clean${keep}`,
+    );
   if (reason === 'empty-source') {
     return wouldLoseData(
       `${hasEmptyLeg}; the initial resync would overwrite that data. To keep the data, specify ${path} first`,

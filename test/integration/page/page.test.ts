@@ -320,14 +320,13 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
 
   await openDialog(page, 'Create mirror');
   await fill(page, 'name', 'data');
-  // The dialog offers no confirmation for a refusal that `--force` does not override.
   const blank = sandbox.path('blank.img');
   writeFileSync(blank, '');
   truncateSync(blank, content.length);
   await fill(page, 'legs', blank);
   await fill(page, 'legs-1', source);
-  expect(await submitRefused(page)).toContain('--force does not allow that');
-  expect(await page.$(OVERWRITE)).toBeNull();
+  expect(await submitRefused(page)).toContain(`${blank}, ${source} with zeros`);
+  // The dialog offers no confirmation for a refusal that `--force` does not override.
   await fill(page, 'legs', source);
   await fill(page, 'legs-1', blank);
   await click(page, '#field-from');

@@ -123,8 +123,9 @@ export class HostPair {
     }
     await Promise.all(this.hosts.map((host) => this.startDaemon(host)));
     for (const host of this.hosts) await host.sh('dmio create disk --linear /run/disk/nbd');
+    const [source] = QUOTED_LEGS.split(' ');
     const sizeArgs = `--size ${SIZE_BYTES} --region-size ${REGION_BYTES}`;
-    await first.sh(`dmio create data --mirror ${QUOTED_LEGS} ${sizeArgs}`);
+    await first.sh(`dmio create data --mirror ${QUOTED_LEGS} --from ${source} ${sizeArgs}`);
     await first.sh('dmio wait data --in-sync && dmio remove data');
   }
 

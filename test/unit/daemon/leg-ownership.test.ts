@@ -21,6 +21,7 @@ beforeEach(() => {
 async function create(name: string, legs: readonly string[]): Promise<void> {
   await host.create(name, {
     mirror: legs.map(legPath),
+    from: legs.map(legPath)[0],
     ...host.metadata('external', `meta-${name}`),
   });
   await host.waitForSync(name);
