@@ -102,7 +102,7 @@ it('enables checksums on a running mirror, so that a scrub finds and repairs the
 it('computes checksums for the existing data of a converted disk during the initial resync', async () => {
   await start();
   writeFileSync('a.img', Buffer.alloc(4 * MIB, 7));
-  await ok('create data --mirror a.img b.img --size 4M --force');
+  await ok('create data --mirror a.img b.img --size 4M --from a.img');
   await waitForSync();
   expect((await status()).checksumCoverage).toBe(1);
   expect(await ok('verify b.img')).toMatch(/4 MiB of 4 MiB covered by checksums, no corruption/);
@@ -291,7 +291,7 @@ it('recommends replacing a leg with recurring corruption', async () => {
   await startWithChecksums('--checksums on');
   for (let block = 0; block < 10; block += 1) corruptBlock('b.img', 2 * block);
   await ok('scrub data --repair');
-  expect(await ok('status data')).toMatch(/b\.img +10 blocks repaired; .*replace this leg/);
+  expect(await ok('status data')).toMatch(/replace the disk[^]*b\.img +10 blocks repaired/);
 });
 
 it('verifies a backup of a leg, and lists its corrupt ranges', async () => {

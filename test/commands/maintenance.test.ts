@@ -113,7 +113,7 @@ describe('scrub', () => {
       /done, 1 mismatch in 1 sector: .*\n {2}sector 8 .* correct copy unknown\n/,
     );
     expect(mismatchResult.stderr).toMatch(
-      /^dmio: data: the legs differ in 512 B, .*\(\/\S+\/a or \/\S+\/b\), run: dmio scrub data --repair --from LEG\n$/,
+      /^dmio: data: the legs differ in 512 B, .*you trust, run: dmio scrub data --repair --from LEG\n$/,
     );
     const jsonResult = await dmio('scrub data --repair --json');
     expect(jsonResult.code).toBe(13);
@@ -175,7 +175,7 @@ describe('resync', () => {
     await start();
     writeFileSync('a', randomBytes(DEVICE_BYTES));
     createSparseFile('b', DEVICE_BYTES);
-    await ok('create data --mirror a b --force');
+    await ok('create data --mirror a b --from a');
     await ok('resync data --pause --max-rate 64MiB');
     const report = JSON.parse(await ok('--json resync data')) as ResyncReport;
     expect(report).toMatchObject({ name: 'data', maxBytesPerSecond: 64 * 2 ** 20 });
