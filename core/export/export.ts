@@ -95,6 +95,7 @@ type MirrorStateDevice = BlockDevice & { readonly hasMirrorState?: boolean };
 export class Export implements ServedExport {
   readonly name: string;
   describeSettings?: () => string;
+  describeServer?: () => string;
   readonly device: BlockDevice;
   readonly metrics: RequestMetrics | null;
   readonly parent: Export | undefined;
@@ -159,7 +160,8 @@ export class Export implements ServedExport {
   }
 
   get description(): string {
-    return this.ownDescription + ((this.snapshot && this.parent?.describeSettings?.()) ?? '');
+    const end = this.snapshot ? this.parent?.describeSettings?.() : this.describeServer?.();
+    return this.ownDescription + (end ?? '');
   }
 
   /**

@@ -21,6 +21,8 @@ export interface ServedExport extends NegotiableExport {
   readonly snapshot?: Checkpoint | undefined;
   /** Returns the end of each snapshot's description. The device's owner may set this. */
   describeSettings?: () => string;
+  /** Returns the end of this export's own description. The device's owner may set this. */
+  describeServer?: () => string;
   /** The smallest unit that can be written without a read-modify-write. */
   readonly logicalBlockBytes: number;
   /** The number of connections that have completed the handshake. */

@@ -15,6 +15,7 @@ import {
 import type { Handover } from '../handover/handover.ts';
 import { checkAbsolutePath } from './create.ts';
 import type { Call, Services } from './handler.ts';
+import { listPortableOptions } from '../devices/forwarding.ts';
 
 /**
  * Starts an existing mirror from its metadata, as `mdadm --assemble` does. Reports the resulting
@@ -113,7 +114,10 @@ async function failOver(
       `device ${name} forwards to this mirror. To replace it, omit --name and --read-only`,
     );
   }
-  const options = mergeOptions(forwarder.definition.options, opened.options.options ?? {});
+  const options = mergeOptions(
+    listPortableOptions(forwarder.definition.options),
+    opened.options.options ?? {},
+  );
   const result = await manager.withNameLock(name, () =>
     handover.replaceForwarder(forwarder, { ...opened, options: { ...opened.options, options } }),
   );

@@ -96,8 +96,8 @@ export class Device {
       formatSettings(
         this.exported.logicalBlockBytes,
         this.capabilities.isOnLegs ? this.definition.options : {},
-      ) +
-      formatWriters(daemon.countWriters(name)) +
+      ) + formatWriters(daemon.countWriters(name));
+    this.exported.describeServer = () =>
       formatServer(this.forwarding ? listPeerAliases(this.forwarding.record.host) : []);
     this.runner = runner;
     this.currentLegs = currentLegs;

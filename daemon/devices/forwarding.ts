@@ -56,7 +56,7 @@ export function defineForwarder(name: string, state: ServingState): DeviceDefini
     spec: createForwardSpec(sectorsFloor(sizeBytes)),
     blockBytes,
     readOnly: false,
-    options: listPortableOptions(parseOptions(state.options)),
+    options: { ...listPortableOptions(parseOptions(state.options)), exclusive: state.exclusive },
     mirrorUuid: null,
     forward: { mirrorUuid, host, holderId, epoch, legs, ...(access && { access }) },
   };
@@ -202,7 +202,7 @@ export class Forwarding {
     const decision = decideContact({ ...record, id: this.sender.id }, state);
     if (decision.action === 'wait' || decision.action === 'take') return decision;
     if (state.role === 'serve') {
-      await this.save(defineForwarder(device.name, state));
+      await this.save({ ...device.definition, ...defineForwarder(device.name, state) });
       await this.host.adoptLogs(device.name, state);
     } else {
       const forward = { ...record, ...decision.pointer, host: state.holderHost };

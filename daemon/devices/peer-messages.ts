@@ -62,6 +62,7 @@ const hostStateSchema = z.discriminatedUnion('role', [
       .min(SECTOR_SIZE)
       .max(65536)
       .refine((bytes) => (bytes & (bytes - 1)) === 0),
+    exclusive: z.boolean(),
     // A forwarder keeps a copy of the following, so that it has them after a move or a failover.
     legs,
     /** The options that the superblocks do not store, and that name no leg. */

@@ -96,7 +96,10 @@ export function grantMirror(
     await checkMovable(device, context);
     if (listPeerLegs(device).join('\n') !== request.legs.join('\n'))
       throw new ControlError('busy', 'its legs have just changed. Try again');
-    const next = defineForwarder(device.name, { ...state, ...request });
+    const next = {
+      ...device.definition,
+      ...defineForwarder(device.name, { ...state, ...request }),
+    };
     const previousLegs = recordWriter?.current.mirror?.legs;
     try {
       await runner.call('hold-clients', null);

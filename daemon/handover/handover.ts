@@ -125,7 +125,7 @@ export class Handover implements HandoverService, ForwardingHost {
     }
     const { legs } = forwarding.record;
     const getEpoch = (owners: readonly number[]): number => chooseEpoch(found.sourceEpoch, owners);
-    const { options } = device.definition;
+    const options = listPortableOptions(device.definition.options);
     const opened = await inspectLegs(forwarding, options, getEpoch, this.manager.context).catch(
       (error: unknown) => {
         // The epoch is above those of the owners that were found, so the owner has changed since.
@@ -197,7 +197,7 @@ export class Handover implements HandoverService, ForwardingHost {
 
   /** Takes a mirror that was granted by an earlier `dmio move`. The caller holds the name lock. */
   private async takeGranted(device: Device, forwarding: Forwarding, epoch: number): Promise<void> {
-    const { options } = device.definition;
+    const options = listPortableOptions(device.definition.options);
     const opened = await inspectLegs(forwarding, options, () => epoch, this.manager.context);
     await this.take(device, forwarding, opened);
   }
@@ -344,6 +344,7 @@ export class Handover implements HandoverService, ForwardingHost {
       sizeBytes: exported.sizeBytes,
       blockBytes: exported.logicalBlockBytes,
       writers,
+      exclusive: definition.options.exclusive === true,
       legs: listPeerLegs(device),
       options: listPortableOptions(definition.options),
       access: this.getAccessRules(name),

@@ -41,7 +41,7 @@ type View = Checkpoint | typeof INCOMING_NAME | null;
  */
 export class WorkerExport implements HandoffTarget {
   readonly name: string;
-  readonly description = '';
+  describeServer?: () => string;
   describeSettings?: () => string;
   readonly snapshots = new SnapshotExports<WorkerChildExport>(
     () => this.checkpoints,
@@ -57,6 +57,10 @@ export class WorkerExport implements HandoffTarget {
   constructor(name: string, runner: WorkerRunner) {
     this.name = name;
     this.runner = runner;
+  }
+
+  get description(): string {
+    return this.describeServer?.() ?? '';
   }
 
   /** The properties are not cached, because a resize or a move can change them. */

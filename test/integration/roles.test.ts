@@ -88,11 +88,10 @@ it('runs each command on a forwarding host, or names the serving host', async ()
 
 it('shows the health of the whole volume on a forwarding host', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
-  expect(await b.ok('status data --check')).toContain('data is HEALTHY');
+  expect(await b.ok('status data')).toContain('data is HEALTHY');
   await a.ok('leg fail data 1');
-  const { code, stdout } = await b.dmio('status data --check');
-  expect(code).toBe(10);
-  expect(stdout).toContain(`on host a, run:\n    dmio leg re-add data ${b.leg}`);
+  expect((await b.dmio('status data --check')).code).toBe(10);
+  expect(await b.ok('status data')).toContain(`on host a, run:\n    dmio leg re-add data ${b.leg}`);
   await a.kill();
   expect(await listCodes(b)).toEqual([expect.stringMatching(/health-unknown|no-serving-host/)]);
 });
@@ -134,6 +133,7 @@ it('knows the writers of a host that has not reconnected since a move', async ()
   const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
   await c.ok('create data --forward a');
   const guest = await QemuIo.open(c.socket, 'data');
+  await expect(QemuIo.open(c.socket, 'data')).rejects.toThrow('Permission denied');
   await c.kill();
   await b.ok('move data');
   for (const { socket } of [a, b])
@@ -142,10 +142,10 @@ it('knows the writers of a host that has not reconnected since a move', async ()
 });
 
 it('keeps the options in a failover, and lets the former server forward once its writer has gone', async () => {
-  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, `${EXCLUSIVE} --max-read-errors 7`);
   const staleGuest = await QemuIo.open(a.socket, 'data');
   await b.ok(`assemble ${a.leg} ${b.leg}`);
-  expect((await b.status()).options?.exclusive).toBe(true);
+  expect((await b.status()).options).toMatchObject({ exclusive: true, maxReadErrors: 7 });
   await pollUntil(async () => (await a.status()).state === 'failed');
   expect(await staleGuest.run('write -P 9 0 4k')).not.toContain('wrote');
   await staleGuest.kill();
