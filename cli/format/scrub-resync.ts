@@ -136,5 +136,6 @@ export function formatResyncReport(report: ResyncReport): string[] {
 }
 
 export function formatEvent({ time, device, eventNr, message }: EventStatus): string {
-  return `${time}  ${device}  ${eventNr}  ${message}`;
+  // Only the events of a running mirror have a number.
+  return `${time}  ${device}  ${eventNr === 0 ? '' : `${eventNr}  `}${message}`;
 }

@@ -208,7 +208,7 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     // After a crash, the mirror can start from a reused disk, so the other data may be the real data.
     const message =
       `leg ${disk} contains other data. Check that the mirror has the data that you expect. ` +
-      'If that data is on the leg instead, remove the device and assemble it from that leg with --force';
+      `If that data is on the leg instead, run: dmio remove ${name} && dmio assemble --force ${shellQuote(disk)}`;
     return advise(message, 'To overwrite the leg', `${formatReAdd(link)} --force`);
   }
   const outlook =

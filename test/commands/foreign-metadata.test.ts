@@ -132,7 +132,7 @@ describe('legs that have grown since their metadata was written', () => {
     setLegSizes(2 * DEVICE_BYTES);
     await stop();
     await start();
-    expect(await ok('status')).toMatch(/Warning: the metadata of .* run: dmio resize data/);
+    expect(await ok('status')).toMatch(/The metadata of [^]* run:\s+dmio resize data/);
     await ok('resize data');
     expect((await status()).grownLegs).toBeUndefined();
   });

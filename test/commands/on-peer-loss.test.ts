@@ -64,7 +64,7 @@ it('suspends I/O and refuses changes until the peer is confirmed as fenced', asy
     waitsFor: [remoteUri()],
   });
   const hint =
-    'is available again. To continue now, fence the other host, then run: dmio confirm-fenced data';
+    'is available again. To continue now, fence the other host. Afterward, run: dmio confirm-fenced data';
   expect(await ok('status')).toContain(`I/O is suspended until ${remoteUri()} ${hint}\n`);
   for (const line of [
     'leg add data c.img --create',

@@ -366,7 +366,7 @@ describe('a reused disk', () => {
     await waitForState('degraded');
     const b = plug('b');
     const link = disks.get('b')?.link ?? '';
-    expect(await waitForOtherData(b)).toContain(`run: dmio leg re-add data ${link} --force`);
+    expect(await waitForOtherData(b)).toContain(`  dmio leg re-add data ${link} --force`);
     await expectRefused(5, /name the disk as/, 'leg re-add data --force', old);
     expect(readHead('b').equals(content)).toBe(true);
     await ok('leg re-add data --force', link);
@@ -413,7 +413,7 @@ describe('a reused disk', () => {
     await waitForState('degraded');
     plug('b');
     const [, remove = '', assemble = ''] =
-      /instead, run: dmio (.*?) && dmio (.*?)\. /.exec(await waitForOtherData()) ?? [];
+      /instead, run: dmio (.*?) && dmio (.*?)\.\n/.exec(await waitForOtherData()) ?? [];
     await ok(remove);
     await ok(assemble);
     await expectPattern(7, 8, 1);

@@ -67,7 +67,7 @@ it.each<[string, DeviceStatus, boolean]>([
   ],
   [
     `${DEGRADED} contains other data. Check that the mirror has the data that you expect. ` +
-      'If that data is on the leg instead, remove the device and assemble it from that leg with --force. ' +
+      'If that data is on the leg instead, run: dmio remove data && dmio assemble --force /srv/b.img. ' +
       `To overwrite the leg, run: ${RE_ADD} --force`,
     degraded({
       recovery: {
