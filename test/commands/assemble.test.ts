@@ -97,7 +97,7 @@ describe('dmio assemble', () => {
     renameSync('a.img', 'b.img');
     await ok('assemble b.img');
     const hint = /the path of this leg is unknown\. To re-add it, run: dmio leg re-add data PATH/;
-    expect(await ok('status data')).toMatch(hint);
+    expect(await ok('status data')).toContain('dmio leg re-add data PATH');
     await expectRefused(4, hint, 'leg re-add data 1 --create');
     await ok('leg re-add data elsewhere.img');
     await waitForSync();

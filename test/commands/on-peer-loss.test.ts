@@ -65,7 +65,9 @@ it('suspends I/O and refuses changes until the peer is confirmed as fenced', asy
   });
   const hint =
     'is available again. To continue now, fence the other host. Afterward, run: dmio confirm-fenced data';
-  expect(await ok('status')).toContain(`I/O is suspended until ${remoteUri()} ${hint}\n`);
+  expect((await ok('status')).replace(/\n {2,}/g, ' ')).toContain(
+    `I/O is suspended until ${remoteUri()} ${hint}\n`,
+  );
   for (const line of [
     'leg add data c.img --create',
     'leg fail data 1',
