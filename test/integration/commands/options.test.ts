@@ -427,6 +427,6 @@ it.each(['', '--checksums off', '--assume-clean'])(
     );
     await serve('--mirror new-a.img new-b.img');
     await expectPattern(7, 0, 1);
-    await ok('create reused --mirror a.img b.img');
+    await ok('create reused --mirror a.img b.img --force');
   },
 );

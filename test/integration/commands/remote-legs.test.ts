@@ -383,8 +383,16 @@ describe('an export', () => {
     await write(1, 0, 1);
     await ok('remove data');
     const message = /was failed in device data.* and is missing writes that are on .*a\.img\./;
-    const legs = [uri('far', '&connections=2'), 'new'];
-    await expectRefused(5, message, 'create next --size 8M --mirror', ...legs);
+    const stale = uri('far', '&connections=2');
+    await expectRefused(
+      5,
+      message,
+      'create next --size 8M --from',
+      stale,
+      '--mirror',
+      stale,
+      'new',
+    );
   });
 
   it('that is sparse is resynced without reading its holes', async () => {
@@ -394,7 +402,7 @@ describe('an export', () => {
     await ok('create low --linear', uri());
     await expectIo('low', 'write -P 1 20M 1M', 'flush');
     await ok('remove low');
-    await ok('create data --metadata external:. --mirror', uri(), 'b.img', '--size', '64M');
+    await ok('create data --metadata external:. --mirror', uri(), 'b.img', '--from', uri());
     await waitForSync();
     const { devices } = JSON.parse(await ok('stats data --json')) as StatsReport;
     expect(devices[0]?.legs[0]?.io.read.bytes).toBeLessThanOrEqual(4 * MIB);

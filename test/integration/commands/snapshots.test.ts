@@ -503,7 +503,7 @@ describe('with the default engine', () => {
     createSparseFile('a.img', DEVICE_BYTES);
     createSparseFile('b.img', DEVICE_BYTES);
     overwrite('a.img', DEVICE_BYTES - 512, '\x07'.repeat(512));
-    await ok('create data --mirror a.img b.img --snapshot-space 2M');
+    await ok('create data --mirror a.img b.img --from a.img --snapshot-space 2M');
     await ok('snapshot create data@mon');
     await expectIo('data@mon', `read -P 7 ${DEVICE_BYTES - 512} 512`);
   });
