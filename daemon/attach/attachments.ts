@@ -25,6 +25,7 @@ import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NbdServer } from '../net/server.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
+import { inheritQueueSettings } from './queue.ts';
 import { Reconnector } from './reconnector.ts';
 import { parseNbdIndex, nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
 import {
@@ -264,7 +265,7 @@ export class Attachments {
 
   /**
    * Connects the nbd device `index`, sets its timeouts, creates its `Reconnector`, saves the
-   * state file and waits for udev's links. If the timeouts or the links cannot be set,
+   * state file and waits for udev and LVM. If a step after the connection fails,
    * the attach still succeeds with a warning. The caller
    * has reserved `index`, and this method always releases the reservation.
    */
@@ -282,11 +283,22 @@ export class Attachments {
       this.saveState();
       const { log } = this.options;
       log.info({ device: name, nbd: nbdPath(index), connections: request.connections }, 'attached');
-      const linkWarning = await publishAttachment(attached).then(
+      const queueWarning = await inheritQueueSettings(index, request.disks ?? []).then(
         () => null,
+        (error: unknown) => `cannot tune the queue of ${nbdPath(index)}: ${describeError(error)}`,
+      );
+      const linkWarning = await publishAttachment(attached, request.mirrorUuid ?? null).then(
+        (isReady) =>
+          isReady
+            ? null
+            : `udev or LVM is still busy, so the partitions and volumes of ${name} may appear later`,
         (error: unknown) => `cannot create /dev/dmiod/${name}: ${describeError(error)}`,
       );
-      return { device: nbdPath(index), name, warning: timeoutWarning ?? linkWarning };
+      return {
+        device: nbdPath(index),
+        name,
+        warning: timeoutWarning ?? linkWarning ?? queueWarning,
+      };
     } finally {
       this.reserved.delete(index);
       unmarkConnecting(index);
@@ -629,6 +641,9 @@ const MAX_CONNECTIONS = 16;
 interface AttachRequest {
   /** The name of the dmiod device. */
   readonly name: string;
+  readonly mirrorUuid?: string | null;
+  /** The sysfs directories of the legs that are disks. */
+  readonly disks?: readonly string[];
   /** The /dev/nbdN to use. If undefined, the first free one from `FIRST_INDEX` on is used. */
   readonly device?: string | undefined;
   /** If true, the kernel rejects writes to the nbd device. */

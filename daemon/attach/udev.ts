@@ -1,27 +1,40 @@
 /**
  * Keeps udev's view of legs and attached devices up to date (systemd/udev/64-0-dmiod.rules). On a
- * host without udev, the functions do nothing. Failures of udevadm are ignored, because the devices
+ * host without udev, the functions do nothing. A failure of udevadm is no error, because the devices
  * work without udev's links.
  */
 import { existsSync, fstatSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { formatDeviceNumber } from '../fsio/block-device-info.ts';
 import { FileDevice } from '../fsio/file-device.ts';
 import { NbdSysfs } from './nbd-sysfs.ts';
 import type { AttachedDevice } from './attach-state.ts';
+import { tryReadDir } from '../os/disk-users.ts';
 import { findProgram, runProgram } from '../os/programs.ts';
 
 /** The directory from which the udev rules read the names of attached devices. */
 const NAMES_DIR = '/run/dmiod/udev';
 /** The longest wait for udev, whose queue can be held up by an unrelated device. */
 const UDEV_TIMEOUT_MS = 10_000;
+const LVM_TIMEOUT_MS = 30_000;
+const LVM_POLL_MS = 100;
 
 export function isUdevRunning(): boolean {
   return existsSync('/run/udev/control');
 }
 
-export function settleUdev(): Promise<void> {
+/** Waits until udev has processed all events, and returns false after a timeout. */
+export function settleUdev(): Promise<boolean> {
   return runUdevadm(['settle']);
+}
+
+/** Returns the sysfs directories of the disks among the open legs. */
+export function listSysfsDirs(legs: Iterable<object | undefined>): readonly string[] {
+  return [...legs].flatMap((leg) => {
+    if (!(leg instanceof FileDevice) || leg.canExtend) return [];
+    return [`/sys/dev/block/${formatDeviceNumber(fstatSync(leg.fd, { bigint: true }).rdev)}`];
+  });
 }
 
 /**
@@ -31,10 +44,7 @@ export function settleUdev(): Promise<void> {
  */
 export async function reprobeLegs(legs: Iterable<object | undefined>): Promise<void> {
   if (!isUdevRunning()) return;
-  const disks = [...legs].flatMap((leg) => {
-    if (!(leg instanceof FileDevice) || leg.canExtend) return [];
-    return [`/sys/dev/block/${formatDeviceNumber(fstatSync(leg.fd, { bigint: true }).rdev)}`];
-  });
+  const disks = listSysfsDirs(legs);
   if (disks.length > 0) await trigger('change', disks);
 }
 
@@ -58,18 +68,46 @@ export function unmarkConnecting(index: number): void {
 
 /**
  * Has udev create /dev/dmiod/NAME and the links for the partitions of a newly connected nbd device,
- * and waits for the links.
+ * and waits until its partitions and logical volumes are usable. Returns false if that is unknown.
  * @throws Node's system error if the name cannot be written to /run
  */
-export async function publishAttachment(attached: AttachedDevice): Promise<void> {
-  if (!isUdevRunning()) return;
+export async function publishAttachment(
+  attached: AttachedDevice,
+  mirrorUuid: string | null,
+): Promise<boolean> {
+  if (!isUdevRunning()) return true;
   mkdirSync(NAMES_DIR, { recursive: true });
   const { name } = attached;
   const properties = `DMIOD_NAME=${encodeLinkName(name)}\n${formatSnapshotProperty(name)}`;
-  writeFileSync(getNameFile(attached), properties);
+  writeFileSync(
+    getNameFile(attached),
+    properties + (mirrorUuid === null ? '' : `DMIOD_UUID=${mirrorUuid}\n`),
+  );
   // Announce the device as new, because LVM activates volume groups only on `add` events. The
   // kernel sent that event before the device was connected.
-  await trigger('add', [`/sys/block/nbd${attached.index}`]);
+  const isProbed = await trigger('add', [`/sys/block/nbd${attached.index}`]);
+  // The kernel finds the partitions only when udev opens the device, so their events come later.
+  return isProbed && (await settleUdev()) && waitForVolumeGroups();
+}
+
+/**
+ * Waits for the transient units in which LVM's udev rule activates volume groups (lvmautoactivation(7)).
+ * LVM in turn waits for the links of the volumes. Returns false after a timeout.
+ */
+async function waitForVolumeGroups(): Promise<boolean> {
+  const deadlineMs = performance.now() + LVM_TIMEOUT_MS;
+  while (performance.now() < deadlineMs) {
+    const units = tryReadDir('/run/systemd/transient').filter((name) =>
+      name.startsWith('lvm-activate-'),
+    );
+    if (units.length === 0) return true;
+    const args = ['show', '--value', '--property=SubState', ...units];
+    const { code, stdout } = await runProgram('systemctl', args, { timeoutMs: UDEV_TIMEOUT_MS });
+    // A unit disappears when it has finished, unless it has failed or has RemainAfterExit=.
+    if (code === 0 && /^(\s|failed|exited)+$/.test(stdout)) return true;
+    await sleep(LVM_POLL_MS);
+  }
+  return false;
 }
 
 /** Has udev remove the links of a disconnected nbd device, for which the kernel sends no event. */
@@ -99,12 +137,16 @@ function encodeLinkName(name: string): string {
   return name.replace(/[^\w#+.:=@\u0080-\uffff-]/g, (c) => `\\x${c.charCodeAt(0).toString(16)}`);
 }
 
-function trigger(action: 'add' | 'change' | 'remove', sysfsDirs: readonly string[]): Promise<void> {
+function trigger(
+  action: 'add' | 'change' | 'remove',
+  sysfsDirs: readonly string[],
+): Promise<boolean> {
   const options = ['--settle', '--subsystem-match=block', `--action=${action}`];
   return runUdevadm(['trigger', ...options, ...sysfsDirs]);
 }
 
-async function runUdevadm(args: readonly string[]): Promise<void> {
+async function runUdevadm(args: readonly string[]): Promise<boolean> {
   const udevadm = isUdevRunning() ? findProgram('udevadm') : undefined;
-  if (udevadm !== undefined) await runProgram(udevadm, args, { timeoutMs: UDEV_TIMEOUT_MS });
+  if (udevadm === undefined) return true;
+  return (await runProgram(udevadm, args, { timeoutMs: UDEV_TIMEOUT_MS })).code === 0;
 }

@@ -2,6 +2,7 @@
 import { isOwned } from '../../core/nbd/writer.ts';
 import { splitSnapshotName, validateDeviceName } from '../../core/control/name.ts';
 import type { ExportOwnerStatus } from '../../core/control/owner.ts';
+import { listSysfsDirs } from '../attach/udev.ts';
 import type { ExportOwners } from '../net/owners.ts';
 import type { Handlers } from './handler.ts';
 import { listPairs } from './pairs.ts';
@@ -10,8 +11,9 @@ export const CLIENT_HANDLERS = {
   attach: (args, { manager, handover, attachments }) => {
     const { name } = args;
     // Any running device can be attached, and so can its snapshots.
-    manager.devices.getRunning(splitSnapshotName(name).device);
-    const attach = () => attachments.attach(args);
+    const { currentLegs, definition } = manager.devices.getRunning(splitSnapshotName(name).device);
+    const disks = listSysfsDirs(currentLegs.devices.values());
+    const attach = () => attachments.attach({ ...args, disks, mirrorUuid: definition.mirrorUuid });
     if (args.readOnly === true) return attach();
     return handover.admitAttachment(name, () =>
       manager.server.clients.admitAttachment(name, attach),

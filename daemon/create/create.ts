@@ -2,9 +2,11 @@
  * Creates a device for `dmio create` or `dmio serve`: opens or creates the legs, adopts the mirror that
  * they belong to (adopt.ts) or formats a new one (format.ts), and starts the device.
  */
-import { SECTOR_SIZE } from '../../core/base/units.ts';
+import { PAGE_SIZE, SECTOR_SIZE } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { checkOptions, resolveOptions } from '../../core/control/options.ts';
+import { listSysfsDirs } from '../attach/udev.ts';
+import { readQueueSettings } from '../fsio/block-device-info.ts';
 import { listImageUsers } from '../fsio/holder.ts';
 import { getBlockBytes, blockSizeError, adaptLegsToBlockSize } from '../legs/block-size.ts';
 import { getRecordedLegSizes } from '../legs/grown-legs.ts';
@@ -173,7 +175,10 @@ async function keepSourceBlockSize(
 ): Promise<boolean> {
   const paths = request.mirror ?? [];
   if (erasesLegs(request) && request.blockBytes === undefined) {
-    legs.blockBytes = Math.max(...paths.map((path) => getBlockBytes(legs, path)));
+    // The nbd driver has a single block size. With 512, XFS and LUKS would write parts of physical blocks.
+    const physical = readQueueSettings(listSysfsDirs(legs.devices.values()), 'physical_block_size');
+    const preferred = physical.some((bytes) => bytes >= PAGE_SIZE) ? PAGE_SIZE : SECTOR_SIZE;
+    legs.blockBytes = Math.max(preferred, ...paths.map((path) => getBlockBytes(legs, path)));
     return false;
   }
   const [source = ''] = paths;

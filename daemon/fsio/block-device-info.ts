@@ -36,6 +36,18 @@ export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo
 }
 
 /**
+ * Returns the value of queue/`name` for each of `disks`, which are the sysfs directories of disks or
+ * partitions. Omits the disks that have been disconnected.
+ */
+export function readQueueSettings(disks: readonly string[], name: string): readonly number[] {
+  return disks
+    .flatMap(
+      (dir) => tryReadFile(`${dir}/queue/${name}`) ?? tryReadFile(`${dir}/../queue/${name}`) ?? [],
+    )
+    .map(Number);
+}
+
+/**
  * Formats a 64-bit dev_t as `major:minor`, using the bit layout of glibc. For example, 2065n is
  * `8:17`.
  */

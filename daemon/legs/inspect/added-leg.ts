@@ -10,12 +10,12 @@ import { isZero } from '../../../core/mirror/resync/compare-bytes.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
+import { hasData } from '../erase.ts';
 import { readLegIdentity } from '../identity.ts';
 import { HEAD_SECTORS } from '../leg-checksums.ts';
 import { readLegsMetadata } from '../metadata.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { readRange, readSectors } from '../sector-io.ts';
-import { LegTimeouts } from '../timeouts.ts';
 import type { AddInitiator, FactValue, Suspicion } from './decide.ts';
 import {
   createContentProbes,
@@ -25,7 +25,6 @@ import {
   type Probes,
 } from './inspect.ts';
 import { examineHead } from './modified.ts';
-import { sampleLeg } from './sample.ts';
 import {
   classifySuperblock,
   findLegsWithMetadata,
@@ -179,7 +178,7 @@ function createReturnProbes(
       const fork = history?.forkPoints.find(({ run }) => run === superblock.run);
       return fork === undefined || superblock.sequence < fork.sequence ? 'no' : findUntracked();
     },
-    sample: () => new LegTimeouts().run(path, () => sampleLeg(path)),
+    sample: async () => ((await hasData(device)) ? 'data' : 'zeros'),
     untrackedHead: () => findUntracked(HEAD_SECTORS),
   };
 }

@@ -117,7 +117,7 @@ const REUSE = `
   lvcreate -qy -n lv -L 8M vg; mkfs.ext4 -q /dev/vg/lv; mount /dev/vg/lv /srv/gone; store gone
   for round in 1 2; do
     dmio detach gone --unmount; [ ! -e /dev/vg/lv ]; dmio attach gone
-    timeout 100 sh -c 'until [ -e /dev/vg/lv ]; do sleep 0.2; done'
+    [ -e /dev/vg/lv ]
   done
   mount /dev/vg/lv /srv/gone; cmp /srv/gone/file /usr/bin/dash
   shows gone 'on /srv/gone .?/dev/mapper/vg-lv'
