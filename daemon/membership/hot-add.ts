@@ -255,6 +255,8 @@ export class LegHotAdder {
         found: metadata,
       }),
     );
+    // The mirror sees a re-add, but the incidents of the old disk must not pass to the new one.
+    if (isReplacement) this.context.publish({ kind: 'leg-added', leg: path });
     if (mode === 'moved') this.externalWrites.onLegRemoved(leg);
     return info;
   }
@@ -284,6 +286,7 @@ function describeMirror(context: LegContext): RunningMirror {
   return {
     name,
     legs,
+    onSplitBrain: (leg) => context.publish({ kind: 'split-brain', leg }),
     async openReference() {
       const [leg] = await listInSyncLegs();
       if (leg === undefined) throw new Error(`device ${name} currently has no in-sync leg`);
