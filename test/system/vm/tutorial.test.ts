@@ -1,6 +1,5 @@
 // Follows docs/tutorial.md in a guest, and then two tasks that need a real kernel: rolling back the
-// mounted filesystem, and growing a mirror that holds LVM. /dev/ubdb and /dev/ubdc are the legs, and
-// /dev/ubdd is the backup disk.
+// mounted filesystem, and growing a mirror that holds LVM. /dev/ubdd is the backup disk.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -14,16 +13,63 @@ function readCommands(page: string, ...titles: string[]): string {
   return titles
     .map((title) => sectionToScript(text, title))
     .join('')
-    .replaceAll('/dev/disk/by-id/DISK1', '/dev/ubdb')
-    .replaceAll('/dev/disk/by-id/DISK2', '/dev/ubdc')
-    .replace('200G', '24M');
+    .replaceAll('by-id/DISK', 'by-id/dm-name-DISK');
 }
+
+/**
+ * Creates three rotational 512e disks at every boot, of which DISK3 is larger. dm-dust provides bad
+ * sectors, and its offset hides the content from udev on the lower layers. The data is on ubd disks,
+ * which survive a reboot. Their dm-delay devices only inherit the limits of a scsi_debug disk, by naming
+ * it as their flush device.
+ */
+const CONNECT_DISKS = `cat > /root/disks <<'END'
+set -e
+modprobe sd_mod; modprobe scsi_debug physblk_exp=3 virtual_gb=1 delay=0
+until [ -b /dev/sda ]; do sleep 0.1; done; udevadm settle
+echo 1 > /sys/block/sda/queue/rotational
+disk() {
+  dmsetup create base$1 --table "0 196608 delay $2 0 0 $2 0 0 /dev/sda 0 0"
+  dmsetup create DISK$1 --table "0 $3 dust /dev/mapper/base$1 2048 512"
+}
+disk 1 /dev/ubdb 98304; disk 2 /dev/ubdc 98304; disk 3 /dev/ubde 163840
+END
+printf '%s\\n' [Unit] DefaultDependencies=no After=systemd-udevd.service [Service] Type=oneshot RemainAfterExit=yes \\
+  'ExecStart=/bin/sh /root/disks' [Install] WantedBy=sysinit.target > /etc/systemd/system/disks.service
+systemctl enable --now disks`;
+
+/** Returns the commands of a section, preceded by a check that `dmio status` prints the first one. */
+function followStatus(title: string): string {
+  const commands = readCommands('tutorial.md', title);
+  const [first = ''] = commands.replace(/\S*DISK3/, 'NEW').split('\n');
+  return `timeout 300 sh -c 'until dmio status | grep -x " *${first}"; do sleep 0.2; done'
+    dmio status
+    ${commands}
+    dmio wait data --in-sync; dmio status --check
+    read_file`;
+}
+
+const AGE_DISKS = `
+    read_file() { dd if=/srv/data/perl iflag=direct bs=1M status=none | cmp - /usr/bin/perl; }
+    block=$(debugfs -R 'bmap perl 0' /dev/dmiod/data)
+    dmsetup message DISK2 0 addbadblock $((2048 + block * 8)); dmsetup message DISK2 0 enable
+    dmio scrub data
+    dmsetup message DISK2 0 countbadblocks | grep ' 0 badblock'
+    ${followStatus('When a sector goes bad')}
+
+    dmsetup wipe_table DISK2
+    cp /usr/bin/dash /srv/data; sync /srv/data/dash
+    ${followStatus('When a disk dies')}
+
+    dmsetup load DISK1 --table '0 163840 dust /dev/mapper/base1 2048 512'; dmsetup resume DISK1
+    ${followStatus('When the disks are full')}
+    [ $(findmnt --bytes --noheadings --output SIZE /srv/data) -gt $((48 << 20)) ]
+    dmio scrub data`;
 
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-it('sets up a server as the tutorial says, rolls its filesystem back, and grows LVM', async () => {
-  guest = new Guest('tutorial', { disks: 3 });
+it('sets up and repairs a server as the tutorial says, rolls its filesystem back, and grows LVM', async () => {
+  guest = new Guest('tutorial', { disks: 4 });
   const setUp = readCommands(
     'tutorial.md',
     'Create the mirror',
@@ -36,7 +82,17 @@ it('sets up a server as the tutorial says, rolls its filesystem back, and grows 
     `mkfs.ext4 -q /dev/ubdd; mkdir /backup; echo '/dev/ubdd /backup ext4 defaults 0 2' >> /etc/fstab
     install -m 666 /dev/null /var/spool/sent
     printf '#!/bin/sh\\ncat >> /var/spool/sent\\n' > /usr/sbin/sendmail; chmod +x /usr/sbin/sendmail
+    ${CONNECT_DISKS}
+    for disk in /dev/mapper/DISK[12]; do
+      head -c 48M < <(yes) | dd of=$disk bs=1M iflag=fullblock status=none; mkfs.ext4 -q -E nodiscard $disk
+    done
+    udevadm settle; blockdev --setra 4096 /dev/mapper/DISK1
+    describe() { lsblk --nodeps --noheadings --raw --output LOG-SEC,PHY-SEC,ROTA,RA $1; }
+    [ "$(describe /dev/mapper/DISK1)" = '512 4096 1 2048' ]
     ${setUp}
+    [ "$(describe /dev/disk/by-id/dmiod-name-data)" = '4096 4096 1 2048' ]
+    [ /dev/disk/by-id/dmiod-uuid-$(lsblk -dno UUID /dev/mapper/DISK1) -ef /dev/dmiod/data ]
+    grep -x 128 /sys/block/nbd100/queue/max_sectors_kb
     grep 'This is a test' /var/spool/sent
     cp /usr/bin/perl /srv/data`,
     { orderly: true },
@@ -59,10 +115,12 @@ it('sets up a server as the tutorial says, rolls its filesystem back, and grows 
     ${readCommands('snapshots.md', 'Roll back a mounted device')}
     cmp /srv/data/perl /usr/bin/perl
     systemctl is-enabled dmiod-attach@data
+    ${AGE_DISKS}
 
     dmio create pv --mirror /root/a.img /root/b.img --size 32M; dmio attach pv
     vgcreate -q vg /dev/dmiod/pv; lvcreate -qy -n home -L 16M vg
-    mkfs.ext4 -q /dev/vg/home; mkdir /srv/home; mount /dev/vg/home /srv/home
+    mkfs.ext4 -q /dev/vg/home; mkdir /srv/home
+    dmio detach pv --unmount; dmio attach pv; mount /dev/vg/home /srv/home
     truncate -s 96M /root/a.img /root/b.img
     ${readCommands('recipes.md', 'Grow a mirror that holds LVM').replaceAll('data', 'pv')}
     [ $(findmnt --bytes --noheadings --output SIZE /srv/home) -gt $((64 << 20)) ]`,
