@@ -43,7 +43,7 @@ END
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
     kill -9 $(cat /run/nbdkit.pid)
     { cp -r /usr/lib/udev /mnt; sync; } &
-    until dmio status data > /run/status; grep 'I/O is suspended until' /run/status; do sleep 1; done
+    until COLUMNS=1000 dmio status data > /run/status; grep 'I/O is suspended until' /run/status; do sleep 1; done
     timeouts() { dmesg | grep -c 'nbd0.*timed out' || true; }
     before=$(timeouts)
     while [ $(timeouts) = $before ]; do sleep 1; done

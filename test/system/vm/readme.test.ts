@@ -50,7 +50,8 @@ it('matches the README transcripts, sends mail for a failed leg, scrubs, and run
     monitor=/proc/$(systemctl show -p MainPID --value dmiod-monitor)
     test "$(stat -c %U $monitor)" = dmiod-monitor
     grep '^CapEff:.0*$' $monitor/status
-    fails setpriv --reuid dmiod-monitor --regid dmiod-monitor --init-groups dmio ls
+    as_monitor() { setpriv --reuid dmiod-monitor --regid dmiod-monitor --init-groups "$@"; }
+    as_monitor dmio ls; fails as_monitor dmio suspend data
     printf '#!/bin/sh\\necho "$1 $2" >> /var/lib/dmiod-monitor/ran\\n' > /usr/local/bin/handler
     chmod +x /usr/local/bin/handler
     echo 'OPTIONS="--run /usr/local/bin/handler"' > /etc/dmiod/monitor
@@ -63,10 +64,10 @@ it('matches the README transcripts, sends mail for a failed leg, scrubs, and run
     dmio leg re-add data /srv/a.img
     dmio wait data --in-sync
     systemctl is-active dmiod-scrub.timer
-    systemctl start dmiod-scrub
-    journalctl -u dmiod-scrub -o cat --no-pager | grep 'scrub done, no mismatches'
-    # Use a mirror of its own, because a backup adds a snapshot store.
+    # Use a mirror of its own, because "data" is not due for a scrub, and a backup adds a snapshot store.
     dmio create small --mirror /srv/small-a.img /srv/small-b.img --size 16M
+    systemctl start dmiod-scrub
+    journalctl -u dmiod-scrub -o cat --no-pager | grep 'small: scrub done, no mismatches'
     systemctl start dmiod-backup@small; systemctl start dmiod-backup@small
     for image in /var/backups/dmiod/small/*.img; do dmio verify $image; done
     dmio remove small
