@@ -42,6 +42,7 @@ interface CreateOptions extends LayoutFlags, StoreFlags {
   mirror?: string[];
   linear?: string;
   forward?: string;
+  on?: string[];
   from?: string;
   shrink?: boolean;
   force?: boolean;
@@ -56,6 +57,7 @@ const SHORT_DESCRIPTION = reflow(`
 const COMMON_OPTIONS = {
   '--mirror': 'create a RAID 1 mirror of 1 to 64 legs',
   '--from': 'keep the data of this leg, and copy it to the others',
+  '--on': 'create a mirror with a leg on each of these peers',
   '--linear': 'export a single leg without mirroring',
   '--size': 'device size, such as 20G; creates missing leg files',
   '--snapshot-space': 'space for snapshots, such as 10G or 20%',
@@ -64,7 +66,7 @@ const COMMON_OPTIONS = {
 };
 
 /**
- * Registers `dmio create`, which requires exactly one of `--mirror`, `--linear` and `--forward`. The command
+ * Registers `dmio create`, which requires exactly one of `--mirror`, `--on`, `--linear` and `--forward`. The command
  * prints the leg files that were created, the device's size and NBD URI, and a warning if the new
  * files could outgrow their filesystem.
  */
@@ -112,6 +114,11 @@ export function addCreate(program: Command): void {
       parseLegOption,
     )
     .option(
+      '--on <HOST...>',
+      'create a mirror with a leg on each of these peers, and make it available on all of them; HOST/DEVICE uses a disk that the host exports with --linear instead of a new file. Implies --exclusive and --on-peer-loss wait-for-fence',
+      collectLegsOption,
+    )
+    .option(
       '--forward <HOST>',
       'forward clients to the mirror of the same name that this peer serves',
     );
@@ -128,9 +135,11 @@ export function addCreate(program: Command): void {
   );
   withShortHelp(command, SHORT_DESCRIPTION, COMMON_OPTIONS);
   command.action(async (name: string, options: CreateOptions) => {
-    const kinds = [options.mirror, options.linear, options.forward];
+    const kinds = [options.mirror, options.linear, options.forward, options.on];
     if (kinds.filter((kind) => kind !== undefined).length !== 1) {
-      command.error('error: specify either --mirror LEG LEG... or --linear LEG or --forward HOST');
+      command.error(
+        'error: specify either --mirror LEG LEG... or --linear LEG or --forward HOST or --on HOST...',
+      );
     }
     if (options.shrink === true && options.from === undefined)
       command.error('error: --shrink requires --from LEG');
@@ -159,6 +168,7 @@ async function create(
     mirror,
     linear: options.linear === undefined ? undefined : resolveLegPath(options.linear),
     forward: options.forward,
+    on: options.on,
     from: options.from === undefined ? undefined : resolveLegPath(options.from),
   };
   const lines: string[] = [];
@@ -182,6 +192,7 @@ async function create(
     lines.push(`${name} is DEGRADED: it has only one leg. To add a leg, run: ${add}`);
   }
   const warnings = [
+    ...(report.warnings ?? []),
     ...formatFreeSpaceWarnings(report),
     ...formatSnapshotHint(mirror ?? [], options),
   ];

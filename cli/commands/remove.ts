@@ -41,6 +41,10 @@ export function addRemove(program: Command): void {
     )
     .argument('<NAME>', 'name of the device')
     .option(
+      '--delete-legs',
+      'also delete the leg files with all data and snapshots, and remove the device from all peers; disks are not erased',
+    )
+    .option(
       '--force',
       reflow(`
         remove the device even if it is attached, has connected clients, or has a leg that was enlarged
@@ -48,8 +52,14 @@ export function addRemove(program: Command): void {
       `),
     );
   withExample(command, 'dmio remove data');
-  command.action(async (name: string, options: { force?: boolean }) => {
+  command.action(async (name: string, options: { force?: boolean; deleteLegs?: boolean }) => {
     const context = new CommandContext(command);
+    if (options.deleteLegs === true) {
+      const report = await context.call('remove', { name, ...options });
+      const deleted = (report.deletedLegs ?? []).map((leg) => `deleted ${leg}`);
+      context.print(report, [`removed ${name}`, ...deleted, ...(report.warnings ?? [])]);
+      return;
+    }
     // One connection carries both requests, because a daemon that has run out of file descriptors
     // must still be able to remove a device.
     const connection = context.connect();

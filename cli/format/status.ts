@@ -7,7 +7,7 @@
 import { formatBytes } from '../../core/base/units.ts';
 import { EXIT } from '../../core/control/error.ts';
 import { HEALTH_EXIT_CODES, sortWorstFirst } from '../../core/control/conditions.ts';
-import { needsAttention } from '../../core/control/redundancy.ts';
+import { withoutLegDevices, needsAttention } from '../../core/control/redundancy.ts';
 import type {
   AttachedReport,
   DeviceStatus,
@@ -65,11 +65,12 @@ export function formatDeviceList(report: ListReport): Line[] {
  * out-of-sync regions), the options that are set, and the attempts to re-add a leg.
  */
 export function formatStatus(
-  devices: readonly DeviceStatus[],
+  all: readonly DeviceStatus[],
   isVerbose: boolean,
   columns: number,
   warnings: readonly string[] = [],
 ): Line[] {
+  const devices = withoutLegDevices(all);
   if (devices.length === 0) return ['no devices'];
   const troubled = devices.filter(needsAttention);
   const blocks = [...troubled, ...devices.filter((device) => !needsAttention(device))].map(

@@ -181,6 +181,8 @@ const COMMANDS = {
       mirror: z.array(z.string()).optional(),
       /** The single leg to export. */
       linear: z.string().optional(),
+      /** The peers that get a leg, each as HOST for a new file or as HOST/DEVICE. */
+      on: z.array(z.string()).min(1).optional(),
       /** The URI of a mirror on another host, to which the device forwards its clients. */
       forward: z.string().optional(),
       sizeBytes: bytes.optional(),
@@ -215,7 +217,7 @@ const COMMANDS = {
   }),
   /** With `force`, removes the device even if it is attached to a /dev/nbdN or has clients. */
   remove: command({
-    args: { name: z.string(), force: z.boolean().optional() },
+    args: { name: z.string(), force: z.boolean().optional(), deleteLegs: z.boolean().optional() },
     result: returns<RemoveReport>(),
   }),
   /** Moves the mirror of a forwarding device to this host. */

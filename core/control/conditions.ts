@@ -24,6 +24,7 @@ import type {
   ScrubStatus,
 } from './status.ts';
 import { describeTransfer } from './transfers.ts';
+import { isLegDeviceName } from './leg-name.ts';
 
 /** The exit code of `dmio status --check` for each health, worst first. */
 export const HEALTH_EXIT_CODES: Readonly<Record<Condition['health'], number>> = {
@@ -219,8 +220,17 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
 }
 
 function adviseReplacing(name: string, leg: string, message: string): Advice {
-  const command = `dmio leg replace ${name} ${shellQuote(leg)} NEW`;
-  return { ...advise(message, 'To replace it', command), remedy: 'replace' };
+  // A peer creates its leg file again under the same name.
+  const isPeerFile = leg.startsWith('peer:') && isLegDeviceName(leg);
+  const command = `dmio leg replace ${name} ${shellQuote(leg)} ${isPeerFile ? shellQuote(leg) : 'NEW'}`;
+  return {
+    ...advise(
+      message,
+      isPeerFile ? 'If its disk has been repaired or replaced' : 'To replace it',
+      command,
+    ),
+    remedy: 'replace',
+  };
 }
 
 function adviseRepairing(name: string, message: string, action = 'To repair the mirror'): Advice {

@@ -42,3 +42,14 @@ export function validateLegCount(count: number): string | undefined {
   if (count >= MIN_LEGS && count <= MAX_REGIONS) return undefined;
   return `a mirror needs ${MIN_LEGS} to ${MAX_REGIONS} legs, got ${count}`;
 }
+
+const LEG_DEVICE_SUFFIX = '.leg';
+
+/** Returns the name of the device with which each host exports its leg file of a volume. */
+export function toLegDeviceName(volume: string): string {
+  return volume + LEG_DEVICE_SUFFIX;
+}
+
+export function isLegDeviceName(name: string): boolean {
+  return name.endsWith(LEG_DEVICE_SUFFIX);
+}

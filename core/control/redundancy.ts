@@ -1,5 +1,6 @@
 // Summarizes the redundancy and the health of a device from its status report.
 import type { Condition, DeviceStatus, LegStatus } from './status.ts';
+import { toLegDeviceName } from './leg-name.ts';
 
 /**
  * Returns the legs that are in sync and not known to be unreachable. An in-sync leg is unreachable
@@ -67,4 +68,12 @@ export function describeHealthyDevices(devices: readonly DeviceStatus[]): string
   if (mirrors > 0) parts.push(`${mirrors} ${mirrors === 1 ? 'mirror' : 'mirrors'} in sync`);
   if (others > 0) parts.push(`${others} ${others === 1 ? 'device' : 'devices'} without redundancy`);
   return parts.join(', ');
+}
+
+/** Omits the working exports of leg files, because the status of their volume includes them. */
+export function withoutLegDevices<T extends DeviceStatus>(devices: readonly T[]): readonly T[] {
+  const legNames = new Set(devices.map(({ name }) => toLegDeviceName(name)));
+  return devices.filter(
+    (one) => one.target !== 'linear' || !legNames.has(one.name) || needsAttention(one),
+  );
 }

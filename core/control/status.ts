@@ -329,6 +329,7 @@ export interface CreateReport {
   readonly uri: string | null;
   /** The leg files that the command created. */
   readonly createdLegs: readonly string[];
+  readonly warnings?: readonly string[];
 }
 
 export interface AssembleReport {
@@ -370,6 +371,8 @@ export interface RemoveReport {
   readonly warnings?: Warnings;
   /** Present if the final flush has failed or has not finished. The device is removed anyway. */
   readonly flushError?: string;
+  /** Present with `--delete-legs`. */
+  readonly deletedLegs?: readonly string[];
 }
 
 /**

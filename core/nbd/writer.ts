@@ -62,6 +62,8 @@ export interface StoredOwner extends Writer {
    * writers with a lower epoch stay fenced.
    */
   readonly isReleased: boolean;
+  /** Set if the writer has connected as a host of `[peers]`. This is not part of the wire format. */
+  readonly isPeer?: true | undefined;
 }
 
 export interface Owner extends StoredOwner {

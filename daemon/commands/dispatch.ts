@@ -18,11 +18,12 @@ import { remove } from './remove.ts';
 import { REPORT_HANDLERS } from './reports.ts';
 import { set } from './set.ts';
 import { SNAPSHOT_HANDLERS } from './snapshots.ts';
+import { createVolume, removeWithLegs } from './volumes.ts';
 
 const HANDLERS: Handlers = {
-  create,
+  create: (args, call) => (args.on === undefined ? create : createVolume)(args, call),
   assemble,
-  remove,
+  remove: (args, call) => (args.deleteLegs === true ? removeWithLegs : remove)(args, call),
   set,
   ...DEVICE_HANDLERS,
   ...LEG_HANDLERS,

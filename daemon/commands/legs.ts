@@ -2,6 +2,7 @@
 import type { CommandArgs, CommandResults } from '../../core/control/commands.ts';
 import { checkAbsolutePath } from './create.ts';
 import type { Handlers, Call } from './handler.ts';
+import { provideLeg } from './volumes.ts';
 
 export const LEG_HANDLERS = {
   'leg-add': (args, call) => addLeg(args, null, call),
@@ -46,6 +47,7 @@ async function addLeg(
   { device, signal }: Call<'leg-add'>,
 ): Promise<CommandResults['leg-add']> {
   checkAbsolutePath(leg);
+  await provideLeg(device, leg);
   const options = { writeMostly, force, create, replaces };
   return { name, ...(await device.legManager.add(leg, options, signal)) };
 }

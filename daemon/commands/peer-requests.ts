@@ -10,6 +10,11 @@ import type { PeerSender } from '../net/forwarding.ts';
 import { toErrorInfo } from '../os/system-error.ts';
 import { getHostName } from '../remote/peers.ts';
 import type { Services } from './handler.ts';
+import { toLegDeviceName } from '../../core/control/leg-name.ts';
+import { create } from './create.ts';
+import { createLegFile, deleteLegFile, growLegFile, measureSpareBytes } from './leg-files.ts';
+import { remove } from './remove.ts';
+import { describeVolume } from './volumes.ts';
 
 /** Returns the encoded answer to a message about the device `name`, which need not exist. Never rejects. */
 export async function answerPeer(
@@ -33,7 +38,35 @@ async function dispatch(
   request: PeerRequest,
   sender: PeerSender,
 ): Promise<PeerAnswer> {
+  // A request runs to its end, even if the peer no longer waits for the answer.
+  const call = { ...services, signal: new AbortController().signal };
+  if (request.action.startsWith('leg-'))
+    await services.manager.starting.waitFor(
+      (one) => one.name === toLegDeviceName(name),
+      call.signal,
+    );
   switch (request.action) {
+    case 'volume':
+      return describeVolume(services, name);
+    case 'forward':
+      if (describeVolume(services, name).role !== 'forward')
+        await create({ name, forward: request.host }, call);
+      return {};
+    case 'remove':
+      if (describeVolume(services, name).legs.length === 0)
+        throw new ControlError('no-device', `it has no volume ${name}`);
+      return {
+        warnings: [...((await remove({ name, force: request.force }, call)).warnings ?? [])],
+      };
+    case 'leg-space':
+      return { spareBytes: await measureSpareBytes() };
+    case 'leg-create':
+      return createLegFile(name, request, call);
+    case 'leg-grow':
+      await growLegFile(name, request.sizeBytes, call);
+      return {};
+    case 'leg-delete':
+      return { isDeleted: await deleteLegFile(name, call) };
     case 'status': {
       const [status] = await services.manager.getLocalStatus(name, request.cells);
       if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);

@@ -1,6 +1,6 @@
 // The commands that report on the devices or wait for them, and change nothing.
 import type { CommandArgs, CommandResults } from '../../core/control/commands.ts';
-import { isRedundant } from '../../core/control/redundancy.ts';
+import { isRedundant, withoutLegDevices } from '../../core/control/redundancy.ts';
 import type { DeviceDetails } from '../../core/control/status.ts';
 import { VERSION, PROTOCOL_VERSION } from '../../core/control/version.ts';
 import { checkNotForwarded } from '../devices/gate.ts';
@@ -23,7 +23,7 @@ export const REPORT_HANDLERS = {
       const mounts = attachments.listMounts(device.name);
       return { ...device, attached, mounts, safe: isRedundant(device) };
     });
-    return { safe: devices.every(({ safe }) => safe), devices };
+    return { safe: withoutLegDevices(devices).every(({ safe }) => safe), devices };
   },
   version: (_, { manager }) => ({
     version: VERSION,

@@ -252,16 +252,16 @@ export function validateTlsFiles(
 
 /**
  * Builds the NBD server's access policy from validated settings.
- * @param findServedRules returns the serving host's rules for a forwarder, which replace the local ones
+ * @param findOverride returns rules that replace the configured ones of a device
  */
 export function buildAccessPolicy(
   network: NetworkSettings,
-  findServedRules?: (name: string) => AccessRules | undefined,
+  findOverride?: (name: string) => AccessRules | undefined,
 ): AccessPolicy {
   const { config, devices } = network;
   const mode = { off: TLS_MODE.OFF, selective: TLS_MODE.SELECTIVE, required: TLS_MODE.FORCED };
   const get = (name: string): ExportAccess | undefined => {
-    const rules = findServedRules?.(name) ?? devices[name];
+    const rules = findOverride?.(name) ?? devices[name];
     return rules && toExportAccess(rules);
   };
   const plainUnix = config.tls?.['plain-unix'] === true;

@@ -27,6 +27,7 @@ const host = text.refine(isPeerName);
 const legs = z.array(text.refine((leg) => parsePeerUri(leg) !== null)).max(64);
 const epoch = z.int().positive().lt(UNREACHABLE_WRITER_NUMBER);
 
+const size = z.int().positive().multipleOf(SECTOR_SIZE);
 const sender = { id, host };
 const requestSchema = z.discriminatedUnion('action', [
   /** Only asks for the state of the host. */
@@ -43,6 +44,20 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('check'), ...sender }),
   /** Asks for the mirror. `legs` repeats the answer to `check`. */
   z.object({ action: z.literal('give'), ...sender, epoch, legs }),
+
+  // These manage the parts of a volume (commands/volumes.ts).
+  z.object({ action: z.literal('volume') }),
+  z.object({ action: z.literal('forward'), host }),
+  z.object({ action: z.literal('remove'), force: z.boolean() }),
+  z.object({ action: z.literal('leg-space') }),
+  z.object({
+    action: z.literal('leg-create'),
+    sizeBytes: size,
+    dataBytes: size,
+    force: z.boolean(),
+  }),
+  z.object({ action: z.literal('leg-grow'), sizeBytes: size }),
+  z.object({ action: z.literal('leg-delete') }),
 ]);
 type PeerAction = z.infer<typeof requestSchema>['action'];
 export type PeerRequest<A extends PeerAction = PeerAction> = Extract<
@@ -56,7 +71,7 @@ const hostStateSchema = z.discriminatedUnion('role', [
   z.object({
     role: z.literal('serve'),
     ...hostFields,
-    sizeBytes: z.int().positive().multipleOf(SECTOR_SIZE),
+    sizeBytes: size,
     blockBytes: z
       .int()
       .min(SECTOR_SIZE)
@@ -92,6 +107,13 @@ const ANSWERS = {
     status: z.custom<DeviceStatus>((value) => statusSchema.safeParse(value).success),
   }),
   give: stateSchema,
+  volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
+  forward: z.object({}),
+  remove: z.object({ warnings: z.array(text) }),
+  'leg-space': z.object({ spareBytes: z.number() }),
+  'leg-create': z.object({ spareBytes: z.number(), isCreated: z.boolean(), isBlank: z.boolean() }),
+  'leg-grow': z.object({}),
+  'leg-delete': z.object({ isDeleted: z.boolean() }),
 } satisfies Record<PeerAction, z.ZodType>;
 export type PeerAnswer<A extends PeerAction = PeerAction> = z.infer<(typeof ANSWERS)[A]>;
 
@@ -99,6 +121,9 @@ export type PeerAnswer<A extends PeerAction = PeerAction> = z.infer<(typeof ANSW
 const envelopeSchema = z.object({ to: text, request: requestSchema });
 const errorSchema = z.object({ error: z.object({ code: z.string(), message: z.string() }) });
 const SAME_SETUP = 'Check that all hosts have the same [peers] and the same version of dmiod';
+
+/** The option of `ask` for a request that flushes or deletes a file. */
+export const CHANGE_TIMEOUT = { timeoutMs: 120_000 };
 
 /** No answer has arrived, so the other host may or may not have carried out the request. */
 export class NoAnswerError extends ControlError {}

@@ -6,9 +6,10 @@
 import { ControlError } from '../../core/control/error.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import type { DeviceRecord } from '../state/device-record.ts';
+import type { DeviceDefinition, DeviceRecord } from '../state/device-record.ts';
 import { Device } from './device.ts';
 import { FailedDevice } from './failed-device.ts';
+import { withLegs } from '../spec/spec.ts';
 
 type Entry = Device | FailedDevice;
 
@@ -47,6 +48,15 @@ export class DeviceRegistry extends Map<string, Entry> {
   findRunning(name: string): Device | undefined {
     const entry = this.get(name);
     return entry instanceof Device ? entry : undefined;
+  }
+
+  /** Returns the definition of a running or failed device, with the legs that it has now. */
+  findDefinition(name: string): Pick<DeviceDefinition, 'spec' | 'forward'> | undefined {
+    const device = this.findRunning(name);
+    if (device === undefined) return this.getFailed(name)?.record ?? undefined;
+    const { definition, recordWriter } = device;
+    const legs = (recordWriter?.legPaths ?? definition.spec.legs).map((path) => ({ path }));
+    return { ...definition, spec: withLegs(definition.spec, legs) };
   }
 
   getFailed(name: string): FailedDevice | undefined {

@@ -37,7 +37,7 @@ import {
 } from '../../core/nbd/writer.ts';
 import { RateLimitedLog } from '../log/rate-limit.ts';
 import { describeError } from '../os/system-error.ts';
-import { isNetworkClient, STDIO_CLIENT, type ClientIdentity } from './client.ts';
+import { isNetworkClient, isPeer, STDIO_CLIENT, type ClientIdentity } from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 
 /**
@@ -125,6 +125,11 @@ export class ExportOwners {
     return { ...owner, isConnected: this.listOwnerConnections(name).length > 0 };
   }
 
+  /** Returns true if the last owner was a peer, or if that is unknown. */
+  isClaimedByPeer(name: string): boolean {
+    return this.findLoadError(name) !== null || this.load(name).owner?.isPeer === true;
+  }
+
   /** Returns true if the export has an owner, may have one, or may be about to get one. */
   isReserved(name: string): boolean {
     if (this.findLoadError(name) !== null) return true;
@@ -165,7 +170,7 @@ export class ExportOwners {
     }
     const blocker = decision === 'takes-over' ? this.findBlocker(name, candidate) : undefined;
     if (blocker !== undefined) return { kind: 'failed', reason: blocker };
-    void this.runExclusive(name, () => this.carryOut(name, candidate));
+    void this.runExclusive(name, () => this.carryOut(name, candidate, client));
     return NOT_YET;
   }
 
@@ -310,7 +315,11 @@ export class ExportOwners {
    * Performs a takeover, a check or a release. A check stores the current owner again, which shows
    * whether a new owner could be stored. An error is logged and kept in `outcomes`, not thrown.
    */
-  private async carryOut(name: string, request: WriterRequest): Promise<void> {
+  private async carryOut(
+    name: string,
+    request: WriterRequest,
+    client: ClientIdentity,
+  ): Promise<void> {
     const ownership = this.load(name);
     const previous = ownership.owner;
     const { id, activation, host, intent } = request;
@@ -323,7 +332,14 @@ export class ExportOwners {
     const owner =
       intent === 'release' && previous !== null
         ? { ...previous, isReleased: true }
-        : { id, activation, number, host, isReleased: false };
+        : {
+            id,
+            activation,
+            number,
+            host,
+            isReleased: false,
+            ...(isPeer(client) && { isPeer: true as const }),
+          };
     try {
       const stored = intent === 'check' ? previous : owner;
       if (stored !== null) await this.options.store?.write(name, stored);

@@ -8,10 +8,11 @@ import { promisify } from 'node:util';
 import { sectorsCeil, sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
 import { NO_LONGER_FULL } from '../../core/snapshot/space.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
+import { getExtendableFile } from '../legs/reserve-metadata.ts';
+import { fetchSpareBytes, findLegHost } from './peer-legs.ts';
 import { getReserveBytes } from '../os/filesystem.ts';
 import type { Device } from '../devices/device.ts';
-import { getLegFiles, StoreGrowth, withStoreLock } from './store.ts';
+import { areLegsFiles, StoreGrowth, withStoreLock } from './store.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 
 /** Handles the request of a device's snapshot layer for a larger store. Never rejects. */
@@ -46,8 +47,7 @@ export async function growStore(
  */
 function growStoreAutomatically(device: Device, neededBytes = 0): Promise<number | null> {
   return withStoreLock(device, async () => {
-    const files = getLegFiles(device);
-    if (files === null || device.state.kind !== 'active') return null;
+    if (!areLegsFiles(device) || device.state.kind !== 'active') return null;
     const status = await device.getStoreStatus();
     if (status === null) return null;
     const { originSectors, storeSectors, limitSectors } = status;
@@ -55,7 +55,7 @@ function growStoreAutomatically(device: Device, neededBytes = 0): Promise<number
     if (neededBytes === 0 && status.usedBytes < status.capacityBytes * NO_LONGER_FULL) return null;
     // The allowance covers the tables for the added slots.
     const neededSectors = sectorsCeil(Math.ceil(neededBytes * 1.01) + status.chunkBytes);
-    const maxSectors = Math.min(limitSectors, storeSectors + (await measureSpareSectors(files)));
+    const maxSectors = Math.min(limitSectors, storeSectors + (await measureSpareSectors(device)));
     const wantedSectors = storeSectors + Math.max(storeSectors, neededSectors);
     const sectors = Math.min(
       maxSectors - (maxSectors % BLOCK_SECTORS),
@@ -73,8 +73,11 @@ function growStoreAutomatically(device: Device, neededBytes = 0): Promise<number
   });
 }
 
-/** Returns by how many sectors all `files` can grow together without using any reserve. */
-async function measureSpareSectors(files: readonly FileDevice[]): Promise<number> {
+/** Returns by how many sectors all leg files can grow together without using any reserve. */
+async function measureSpareSectors({ name, currentLegs }: Device): Promise<number> {
+  const files = currentLegs.openPaths.flatMap((leg) => getExtendableFile(currentLegs, leg) ?? []);
+  const hosts = currentLegs.openPaths.flatMap((leg) => findLegHost(name, leg) ?? []);
+  const onPeers = await Promise.all(hosts.map((host) => fetchSpareBytes(name, host)));
   const found = await Promise.all(
     files.map(async (file) => {
       const { dev } = await file.runCall((fd) => promisify(fstat)(fd));
@@ -85,5 +88,5 @@ async function measureSpareSectors(files: readonly FileDevice[]): Promise<number
   const shares = found.map(
     ({ dev, spareBytes }) => spareBytes / found.filter((other) => other.dev === dev).length,
   );
-  return sectorsFloor(Math.floor(Math.min(...shares)));
+  return sectorsFloor(Math.floor(Math.min(...shares, ...onPeers)));
 }

@@ -23,6 +23,7 @@ import { preallocateLegs } from '../legs/preallocate.ts';
 import type { FileGrowth } from '../legs/allocate-store.ts';
 import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
+import { extendPeerLegs, findLegHost, MIN_SPARE_BYTES } from './peer-legs.ts';
 
 /**
  * Grows a mirror whose legs have the space for `spec`.
@@ -90,23 +91,64 @@ export async function measureLegs(
   return { spec, capacities, recordedSectors: legs.map((leg) => leg.recordedSectors) };
 }
 
-/** Returns each leg file with the size that it needs to hold `sectors` of data. */
-export function planFileGrowth(
-  { currentLegs, capabilities }: Device,
-  { spec, capacities, recordedSectors }: Awaited<ReturnType<typeof measureLegs>>,
+type Measured = Awaited<ReturnType<typeof measureLegs>>;
+
+/** Returns true if the leg is a file that this host or a peer can extend. */
+export function canExtend({ name, currentLegs }: Device, leg: string): boolean {
+  return (getExtendableFile(currentLegs, leg) ?? findLegHost(name, leg)) !== undefined;
+}
+
+/** Returns the size that leg `i` needs to hold `sectors` of data, or null if it is large enough. */
+function planLegSectors(
+  device: Device,
+  measured: Measured,
+  i: number,
   sectors: number,
-): FileGrowth[] {
-  return spec.legs.flatMap((path, i) => {
-    const file = getExtendableFile(currentLegs, path);
+): number | null {
+  const { spec, capacities, recordedSectors } = measured;
+  if (sectors <= (capacities[i] ?? 0)) return null;
+  if (spec.kind !== 'mirror' || !device.capabilities.isOnLegs) return sectors;
+  const needed = computeMinLegSectors(sectors, spec.regionSectors);
+  // The new metadata must not overlap the present metadata.
+  const trailer = locateTrailer(needed, countSpecRegions({ ...spec, sectors }));
+  return Math.max(needed, roundUp((recordedSectors[i] ?? 0) + 2 * trailer.sectors, BLOCK_SECTORS));
+}
+
+/** Returns each local leg file with the size that it needs to hold `sectors` of data. */
+export function planFileGrowth(device: Device, measured: Measured, sectors: number): FileGrowth[] {
+  return measured.spec.legs.flatMap((path, i) => {
+    const file = getExtendableFile(device.currentLegs, path);
     if (file === undefined) return [];
-    if (sectors <= (capacities[i] ?? 0)) return { file, sectors: file.sectors };
-    if (spec.kind !== 'mirror' || !capabilities.isOnLegs) return { file, sectors };
-    const needed = computeMinLegSectors(sectors, spec.regionSectors);
-    // The new metadata must not overlap the present metadata.
-    const trailer = locateTrailer(needed, countSpecRegions({ ...spec, sectors }));
-    const clear = roundUp((recordedSectors[i] ?? 0) + 2 * trailer.sectors, BLOCK_SECTORS);
-    return { file, sectors: Math.max(needed, clear) };
+    return { file, sectors: planLegSectors(device, measured, i, sectors) ?? file.sectors };
   });
+}
+
+/**
+ * Has the peers extend their leg files to hold `sectors` of data, and adopts the new sizes.
+ * @param storeSectors the part of the growth that will be allocated at once
+ * @throws ControlError with code `no-space`, `io` or `busy`
+ */
+export async function growPeerLegs(
+  device: Device,
+  measured: Measured,
+  sectors: number,
+  storeSectors = 0,
+): Promise<void> {
+  const { name } = device;
+  const legs = measured.spec.legs.flatMap((leg, i) => {
+    const [host, needed] = [findLegHost(name, leg), planLegSectors(device, measured, i, sectors)];
+    return host === undefined || needed === null ? [] : { i, host, sectors: needed };
+  });
+  if (legs.length === 0) return;
+  const sparseBytes = Math.min(MIN_SPARE_BYTES, sectorsToBytes(sectors - measured.spec.sectors));
+  await extendPeerLegs(name, legs, Math.max(sparseBytes, sectorsToBytes(storeSectors)));
+  const { capacities } = await measureLegs(device);
+  const lost = legs.find(({ i }) => (capacities[i] ?? 0) < sectors);
+  if (lost !== undefined)
+    throw new ControlError(
+      'io',
+      `cannot grow ${name}: host ${lost.host} does not respond. Try again`,
+    );
 }
 
 /** @throws ControlError with code `unsupported` if a mirror of `sectors` had too many regions */
@@ -130,7 +172,8 @@ async function reconnectGrownExports(device: Device): Promise<void> {
   const grown = results.filter((grownLeg) => grownLeg !== null);
   if (grown.length === 0) return;
   try {
-    await device.suspend(true);
+    // The state of the device stays the same, so that an automatic growth makes no command fail.
+    if (!device.isSuspended) await device.runner.call('suspend', { flush: true });
     const renewed = await Promise.all(grown.map((grownLeg) => grownLeg.reconnect()));
     const unresponsive = grown[renewed.indexOf(false)];
     if (unresponsive !== undefined) {
@@ -141,7 +184,7 @@ async function reconnectGrownExports(device: Device): Promise<void> {
     }
   } finally {
     for (const grownLeg of grown) grownLeg.close();
-    await device.resume();
+    if (!device.isSuspended) await device.runner.call('resume', null);
   }
 }
 

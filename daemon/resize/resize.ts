@@ -9,6 +9,8 @@ import type { Device } from '../devices/device.ts';
 import { checkNoStoreOptions } from '../spec/new-store.ts';
 import { removeStore, resizeWithStore, type ResizeRequest } from './store.ts';
 import {
+  canExtend,
+  growPeerLegs,
   checkRegionLimit,
   chooseSectors,
   growMirrorTo,
@@ -18,7 +20,6 @@ import {
 } from './grow.ts';
 import { chooseStoreBytes } from '../../core/control/snapshots.ts';
 import { extendFiles } from '../legs/allocate-store.ts';
-import { getExtendableFile } from '../legs/reserve-metadata.ts';
 
 /**
  * Grows a device, its store or both, and returns the old and new sizes. A device without a store
@@ -71,12 +72,12 @@ async function growDevice(device: Device, sizeBytes: number | null): Promise<voi
   const measured = await measureLegs(device);
   const { spec, capacities } = measured;
   const limits = capacities.filter(
-    (_, i) =>
-      sizeBytes === null || getExtendableFile(device.currentLegs, spec.legs[i] ?? '') === undefined,
+    (_, i) => sizeBytes === null || !canExtend(device, spec.legs[i] ?? ''),
   );
   const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(MAX_SECTORS, ...limits));
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') checkRegionLimit(device, spec, sectors);
+  await growPeerLegs(device, measured, sectors);
   await extendFiles(planFileGrowth(device, measured, sectors));
   if (spec.kind !== 'mirror') return growLinearTo(device, sectors);
   return growMirrorTo(device, { ...spec, sectors, originSectors: 0 });

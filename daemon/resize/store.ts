@@ -27,10 +27,10 @@ import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { chooseStoreBytes, snapshotError } from '../../core/control/snapshots.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
-import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import type { Device } from '../devices/device.ts';
 import {
+  canExtend,
+  growPeerLegs,
   checkRegionLimit,
   chooseSectors,
   growMirrorTo,
@@ -129,16 +129,9 @@ export function formatStore(device: Device, request: StoreRequest): Promise<void
   });
 }
 
-/** Returns the legs if all of them are files that can be extended, and otherwise null. */
-export function getLegFiles({ currentLegs }: Device): FileDevice[] | null {
-  const paths = currentLegs.openPaths;
-  const files = paths.map((path) => getExtendableFile(currentLegs, path));
-  return files.every((file) => file !== undefined) ? files : null;
-}
-
 /** Only files are zeroed to allocate the slots, because zeroing a disk can take hours. */
-function areLegsFiles(device: Device): boolean {
-  return getLegFiles(device) !== null;
+export function areLegsFiles(device: Device): boolean {
+  return device.currentLegs.openPaths.every((leg) => canExtend(device, leg));
 }
 
 /** One change of a device's store. The caller uses `withStoreLock`. */
@@ -237,11 +230,11 @@ export class StoreGrowth {
       if (spec.kind !== 'mirror') return;
       checkRegionLimit(device, spec, sectors);
       for (const [i, path] of spec.legs.entries()) {
-        const file = getExtendableFile(device.currentLegs, path);
         const missing = sectors - (capacities[i] ?? 0);
-        if (file === undefined && missing > 0) throw this.noSpareSpaceError(path, missing);
+        if (!canExtend(device, path) && missing > 0) throw this.noSpareSpaceError(path, missing);
       }
       const range = { startSector: Math.max(storeSector, spec.sectors), endSector: sectors };
+      await growPeerLegs(device, measured, sectors, sectors - range.startSector);
       await allocateStore(planFileGrowth(device, measured, sectors), range, action, alternative);
       const grown = { ...spec, sectors, originSectors: boundarySector };
       await growMirrorTo(device, grown);

@@ -68,6 +68,7 @@ import { setPeers } from '../remote/peers.ts';
 import { provideSpace } from '../resize/auto-grow.ts';
 import { demoteFormerServers } from '../handover/demotion.ts';
 import type { AccessPolicy } from '../net/access.ts';
+import { isLegDeviceName } from '../../core/control/leg-name.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */
 const DRAIN_MS = 5000;
@@ -246,10 +247,18 @@ export class Daemon {
   }
 
   private buildPolicy(): AccessPolicy {
-    return buildAccessPolicy(
-      this.network,
-      (name) => this.manager.devices.findRunning(name)?.definition.forward?.access,
+    // A leg would give a client the data of a volume, regardless of the volume's own rules.
+    const forLegs = { allow: ['uid:0', `uid:${process.geteuid?.() ?? 0}`] };
+    return buildAccessPolicy(this.network, (name) =>
+      this.isPeerLeg(name)
+        ? forLegs
+        : this.manager.devices.findRunning(name)?.definition.forward?.access,
     );
+  }
+
+  private isPeerLeg(name: string): boolean {
+    if (this.network.peers === undefined) return false;
+    return isLegDeviceName(name) || this.server.owners.isClaimedByPeer(name);
   }
 
   findClientUri(name: string): string | null {

@@ -23,6 +23,7 @@ const ownerSchema = z.strictObject({
   number: z.int().positive().lt(UNREACHABLE_WRITER_NUMBER),
   host: z.string(),
   isReleased: z.boolean(),
+  isPeer: z.literal(true).optional(),
 });
 
 /** Reads and writes the owner files in one directory, by export name. */

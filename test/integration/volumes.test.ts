@@ -1,0 +1,140 @@
+// Tests the commands that manage a volume on all of its hosts, with real daemons.
+import { existsSync, mkdirSync, readdirSync, rmdirSync, rmSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { needs } from '../support/capabilities.ts';
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost, waitForProgress } from '../support/process/move-hosts.ts';
+import { getPeerAddress } from '../support/process/peers.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
+import { runSync } from '../support/process/run.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+const MIB = 2 ** 20;
+const CREATE = 'create data --on a b --size 32M';
+const fixture = useMoveFixture();
+
+function startHosts(): Promise<[MoveHost, MoveHost]> {
+  const options = { ...HOST_OPTIONS, clientPort: 10809 };
+  const start = (name: string) => new MoveHost(join(fixture.dir, name), options).start();
+  return Promise.all([start('a'), start('b')]);
+}
+
+const listFiles = ({ dir }: MoveHost): string[] => readdirSync(join(dir, 'legs'));
+
+/** Runs qemu-io commands on the volume, all of which must succeed. */
+async function runIo(host: MoveHost, ...commands: string[]): Promise<void> {
+  const client = await QemuIo.open(host.socket, 'data');
+  for (const command of commands) expect(await client.run(command)).toMatch(/^(wrote|read) \d/);
+  await client.close();
+}
+
+it('creates, grows, moves and deletes a volume with one command each', async () => {
+  const [a, b] = await startHosts();
+  await a.ok(CREATE);
+  const options = { exclusive: true, onPeerLoss: 'wait-for-fence' };
+  expect(await b.status()).toMatchObject({ role: 'forward', conditions: [], options });
+  const oracle = new WriteOracle(MIB);
+  const writer = await b.startWriter(oracle);
+  await a.ok('resize data 64M');
+  await b.ok('move --all');
+  await waitForProgress(writer);
+  expect((await a.dmio('remove data --delete-legs')).code).toBe(5);
+  await writer.stop();
+  expect(oracle.findViolations(await b.read())).toEqual([]);
+  await runIo(b, 'write -P 5 63M 1M', 'read -P 5 63M 1M');
+  await a.ok('remove data --delete-legs');
+  for (const host of [a, b]) {
+    expect(listFiles(host)).toEqual([]);
+    expect(await host.ok('ls')).not.toContain('data');
+  }
+});
+
+it('adds and enlarges the snapshot store by itself', async () => {
+  const [a] = await startHosts();
+  await a.ok(CREATE);
+  await runIo(a, 'write -P 1 0 16M');
+  await a.ok('snapshot create data@x');
+  await runIo(a, 'write -P 2 0 16M');
+  expect((await a.status()).snapshots).toMatchObject({ count: 1, dropped: [] });
+  expect((await a.read('data@x'))[0]).toBe(1);
+});
+
+it('continues an interrupted creation, and never overwrites the legs of a removed volume', async () => {
+  const [a, b] = await startHosts();
+  // A directory in place of the temporary file keeps a host from recording its device.
+  for (const { dir } of [a, b]) {
+    const blocker = join(dir, 'state/devices/data.json.tmp');
+    mkdirSync(blocker);
+    expect((await a.dmio(CREATE)).code).toBe(1);
+    rmdirSync(blocker);
+  }
+  // This leaves superblocks without a record, as a crash can.
+  await a.ok('remove data');
+  await a.ok(CREATE);
+  await runIo(a, 'write -P 7 0 4k');
+  await b.ok('remove data');
+  await a.ok(CREATE);
+  for (const host of [b, a]) await host.ok('remove data');
+  expect((await a.dmio(CREATE)).code).toBe(5);
+  await a.ok('assemble peer://a/data.leg peer://b/data.leg');
+  expect((await a.read())[0]).toBe(7);
+});
+
+it('refuses bad input and an unreachable host, and completes a forced deletion later', async () => {
+  const [a, b] = await startHosts();
+  for (const args of ['a b', 'a a --size 1M', 'a x --size 1M', 'a b/../x --size 1M'])
+    expect([args, (await a.dmio(`create data --on ${args}`)).code]).toEqual([args, 2]);
+  expect((await a.dmio('create data --on a c --size 1M')).stderr).toContain('cannot reach host c');
+  await a.ok(CREATE);
+  await b.kill();
+  expect((await a.dmio('remove data --delete-legs')).stderr).toContain('cannot reach host b');
+  expect(await a.ok('remove data --delete-legs --force')).toContain('b/data.leg was not deleted');
+  await b.start();
+  await a.ok('remove data --delete-legs');
+  expect([a, b].flatMap(listFiles)).toEqual([]);
+  expect(await b.ok('ls')).not.toContain('data');
+});
+
+it('uses an exported disk as a leg, hides all legs from clients, and replaces a lost file', async () => {
+  const [a, b] = await startHosts();
+  await a.ok('create data --on a/disk b --size 32M');
+  await runIo(a, 'write -P 7 0 4k');
+  const canOpen = (host: string, name: string): boolean =>
+    runSync(a.dir, 'nbdinfo', '--size', `nbd://${getPeerAddress(host)}/${name}`).code === 0;
+  expect([canOpen('b', 'disk'), canOpen('a', 'disk'), canOpen('b', 'data.leg')]).toEqual([
+    true,
+    false,
+    false,
+  ]);
+
+  await a.ok('leg fail data 1');
+  rmSync(join(b.dir, 'legs/data.img'));
+  await a.ok('leg replace data peer://b/data.leg peer://b/data.leg');
+  await pollUntil(async () => (await a.status()).state === 'in-sync');
+  expect((await b.read('data.leg'))[0]).toBe(7);
+  expect(await a.ok('remove data --delete-legs')).toContain('peer://a/disk was not deleted');
+  expect((await a.read('disk'))[0]).toBe(7);
+
+  await a.ok('create local --mirror 0.img 1.img --size 1M');
+  await a.ok('remove local --delete-legs');
+  expect(existsSync(join(a.dir, '1.img'))).toBe(false);
+});
+
+describe('a full host', () => {
+  needs('mounts');
+  afterEach(() => void runSync(fixture.dir, 'umount', '-l', 'b/legs'));
+
+  it('is refused by name, and nothing is left half done', async () => {
+    const [a, b] = await startHosts();
+    const mount = ['--mkdir', '-t', 'tmpfs', '-o', 'size=64M', 'tmpfs', 'legs'];
+    expect(runSync(b.dir, 'mount', ...mount).code).toBe(0);
+    await a.ok(CREATE);
+    writeFileSync(join(b.dir, 'legs/filler'), Buffer.alloc(56 * MIB));
+    for (const line of ['create more --on a b --size 32M', 'resize data 64M'])
+      expect((await a.dmio(line)).stderr).toMatch(/host b.* to spare/);
+    expect(listFiles(a)).toEqual(['data.img']);
+    expect(await a.status()).toMatchObject({ sizeBytes: 32 * MIB, conditions: [] });
+  });
+});
