@@ -1,5 +1,5 @@
 // Dispatches the requests of other hosts (devices/peer-messages.ts).
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, isSystemError } from '../../core/control/error.ts';
 import {
   decodeRequest,
   encodeMessage,
@@ -27,7 +27,8 @@ export async function answerPeer(
     const request = decodeRequest(name, message);
     return encodeMessage({ result: await dispatch(services, name, request, sender) });
   } catch (error) {
-    const { code, message: why } = toErrorInfo(error);
+    const { code: known, message: why } = toErrorInfo(error);
+    const code = error instanceof ControlError || isSystemError(error) ? known : 'internal';
     return encodeMessage({ error: { code, message: `host ${getHostName()} refuses: ${why}` } });
   }
 }

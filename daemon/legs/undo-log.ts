@@ -63,10 +63,13 @@ export class SectorUndoLog {
    */
   async restore(): Promise<void> {
     const devices = new Set(this.extents.map(({ device }) => device));
-    for (const { device, sector, bytes } of this.extents.reverse()) {
-      await submitOneRequest(device, REQ_OP.WRITE, sector, bytes);
-    }
-    for (const device of devices) await submitOneRequest(device, REQ_OP.FLUSH, 0, null);
+    // A remote leg rejects requests once an I/O thread has taken it over.
+    const attempt = async (...args: Parameters<typeof submitOneRequest>) =>
+      submitOneRequest(...args);
+    for (const { device, sector, bytes } of this.extents.reverse())
+      await attempt(device, REQ_OP.WRITE, sector, bytes).catch(() => undefined);
+    for (const device of devices)
+      await attempt(device, REQ_OP.FLUSH, 0, null).catch(() => undefined);
     this.extents.length = 0;
   }
 }

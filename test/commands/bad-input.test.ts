@@ -117,7 +117,7 @@ $ create x --mirror a.img b.img --read-policy prefer=2
 $ create x/y --mirror a.img b.img
 2 device name "x/y": a name must not contain "/"
 $ create x
-2 specify either --mirror LEG LEG... or --linear LEG or --forward URI
+2 specify either --mirror LEG LEG... or --linear LEG or --forward HOST or --on HOST...
 $ create x --linear a.img --size 2M
 1 leg F/a.img (1048576 bytes) is too small for a device of 2097152 bytes
 $ create x --linear dm:low

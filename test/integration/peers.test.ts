@@ -1,10 +1,12 @@
 // Tests who may act as a peer, and what a peer may name, with real daemons.
-import { appendFileSync, readFileSync, writeFileSync } from 'node:fs';
+import { appendFileSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
+import fc from 'fast-check';
 
-import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
-import { ask, encodeMessage } from '../../daemon/devices/peer-messages.ts';
+import { formatPeerUri, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
+import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peer-messages.ts';
 import { connectNbd } from '../../daemon/remote/connect.ts';
+import { IS_LONG_RUN, SEED } from '../support/long-run.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost, startPair } from '../support/process/move-hosts.ts';
 import { getPeerAddress, joinPeers } from '../support/process/peers.ts';
@@ -71,4 +73,77 @@ it('follows a peer to the address in a reloaded configuration', async () => {
   await b.start();
   await pollUntil(async () => (await a.status()).state === 'in-sync');
   expect(await b.ok('move data')).toContain('now served by b');
+});
+
+it('answers random requests without an internal error, and keeps the volume intact', async () => {
+  const [a] = await startPair(fixture.dir, HOST_OPTIONS);
+  joinPeers(fixture.dir);
+  // A valid `give` or `remove` for "data" would rightly stop the volume, so these are sent only to other names.
+  const harmless = [
+    'identify',
+    'status',
+    'idle',
+    'open',
+    'admit-one',
+    'check',
+    'volume',
+    'forward',
+  ];
+  const forLegs = ['leg-space', 'leg-create', 'leg-grow', 'leg-delete'];
+  const mostly = (...values: unknown[]) =>
+    fc.oneof({ arbitrary: fc.constantFrom(...values), weight: 5 }, fc.jsonValue({ maxDepth: 2 }));
+  const size = mostly(512, 2 ** 20, 2 ** 21, 2 ** 52, -512);
+  const requests = fc.record({
+    action: mostly(...harmless, ...forLegs, 'give', 'remove'),
+    id: mostly('00000000000000aa'),
+    host: mostly('a', 'b', 'c'),
+    epoch: mostly(1, 2 ** 50),
+    legs: mostly([], [a.leg], ['/etc/passwd']),
+    cells: mostly(0, 4096),
+    hasWriters: mostly(true, false),
+    force: mostly(true, false),
+    sizeBytes: size,
+    dataBytes: size,
+  });
+  const names = fc.constantFrom(
+    'data',
+    'disk',
+    'x',
+    'x.leg',
+    '__proto__',
+    '..',
+    '../x',
+    'x'.repeat(127),
+  );
+  const cases = fc.sample(fc.tuple(names, requests), {
+    seed: SEED,
+    numRuns: IS_LONG_RUN ? 5000 : 400,
+  });
+  const codes = new Set<string>();
+  for (const [name, request] of cases) {
+    if (name === 'data' && (request.action === 'give' || request.action === 'remove')) continue;
+    const answer = await send(formatPeerUri('a', name), { to: 'a', request });
+    const code = (answer as { error?: { code: string } }).error?.code ?? 'done';
+    expect({ name, request, answer, code }).not.toMatchObject({ code: 'internal' });
+    codes.add(code);
+  }
+  expect([...codes]).toEqual(expect.arrayContaining(['done', 'bad-request', 'no-device']));
+  expect(await a.status()).toMatchObject({ role: 'serve', state: 'in-sync' });
+  expect(readdirSync(a.dir).filter((file) => file.endsWith('.img'))).toEqual(['disk.img']);
+});
+
+it('takes any answer with a missing or random field for a result or an error', async () => {
+  await startPair(fixture.dir, HOST_OPTIONS);
+  joinPeers(fixture.dir);
+  const { state } = await ask({ host: 'a', name: 'data' }, { action: 'identify' });
+  const changes = fc.tuple(
+    fc.constantFrom(...Object.keys(state)),
+    fc.option(fc.jsonValue(), { nil: undefined }),
+  );
+  for (const [key, value] of fc.sample(changes, { seed: SEED, numRuns: 500 })) {
+    const bytes = encodeMessage({ result: { state: { ...state, [key]: value } } });
+    const answer = decodeAnswer('a', 'identify', bytes);
+    const host = 'state' in answer ? answer.state.host : 'refused';
+    expect(['a', 'b', 'c', 'd', 'refused']).toContain(host);
+  }
 });
