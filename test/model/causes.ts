@@ -27,7 +27,6 @@ const CODES = {
   'a dropped snapshot': ['io', 'no-space', 'no-snapshot'],
   'a concurrent command': ['busy', 'not-movable'],
   'a concurrent removal': ['no-device', 'io', 'no-snapshot'],
-  'a concurrent move': ['forwarded', 'io', 'no-snapshot'],
   'a concurrent change of the legs': ['no-leg', 'bad-leg'],
   'a concurrent change of the size': ['bad-argument', 'would-lose-data'],
   'a concurrent change of the snapshots': ['no-snapshot', 'io'],
@@ -71,7 +70,7 @@ export function listCauses(world: World, task: Task, tasks: readonly Task[]): Ca
   );
   const isRunning = (actions: RegExp): boolean => others.some(({ action }) => actions.test(action));
   // A move and a forwarder involve both hosts.
-  const usesBothHosts = plan.claims?.includes('role') === true || isRunning(/^move/);
+  const usesBothHosts = plan.claims?.includes('role') === true;
   return [
     ...listStateCauses(task),
     ...select({
@@ -90,7 +89,6 @@ export function listCauses(world: World, task: Task, tasks: readonly Task[]): Ca
       'a dropped snapshot': devices.some((device) => device.hasDroppedSnapshot),
       'a concurrent command': others.some(({ action }) => ACTIONS[action]?.commands.length),
       'a concurrent removal': isRunning(/^remove$/),
-      'a concurrent move': isRunning(/^move/),
       'a concurrent change of the legs': isRunning(/^leg (add|remove|replace)/),
       'a concurrent change of the size':
         task.action.startsWith('resize') &&

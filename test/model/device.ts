@@ -32,7 +32,7 @@ export class Device {
   host: Host;
   forwarder: Host | null = null;
   readonly isMirror: boolean;
-  /** True for a mirror that gets only remote legs, so that it can move. */
+  /** True for a mirror that gets only remote legs. */
   readonly isShared: boolean;
   content = new LiveContent(0);
   /** The last observed status, or null if the device did not exist. */

@@ -7,6 +7,7 @@ import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/commands.ts';
 import { fromReplyError, type ReplyError } from '../../core/control/reply.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
+import { formatPeersSection } from '../support/process/peers.ts';
 import { TestProcess } from '../support/process/test-process.ts';
 import { ROOT } from '../support/root.ts';
 import type { Setup } from './setup.ts';
@@ -83,11 +84,11 @@ export class Host {
     const { dir, programs, engine, hasTls, environment } = this.options;
     const config = join(dir, `${this.name}.toml`);
     const tls = `allow = ["uid:0", "psk:pair"]\n[tls]\nmode = "required"\npsk-file = "${dir}/keys"\nplain-unix = true\n`;
-    writeFileSync(config, `re-add-delay = 0.1\n${hasTls ? tls : ''}`);
+    writeFileSync(config, `re-add-delay = 0.1\n${hasTls ? tls : ''}${formatPeersSection(dir)}`);
     const args = ['--import', join(ROOT, 'dist/test/support/process/break-threads.js')];
     args.push(join(programs, 'dmiod.js'), '--config', config, '--engine', engine);
     args.push('--control', this.controlSocket, '--state-dir', this.stateDir);
-    args.push('--listen', `unix:${this.nbdSocket}`);
+    args.push('--host-name', this.name, '--listen', `unix:${this.nbdSocket}`);
     if (hasTls) args.push('--listen', `tcp:${this.address}:10809`);
     // These variables are the result of the daemon's re-exec, which would cost a second start of Node.
     const afterExec = ['DMIOD_IO_FLUSHER=0', 'UV_THREADPOOL_SIZE=128'];
@@ -130,7 +131,9 @@ export class Host {
   /** Lets the mirrors that wait for a lost leg continue, as an operator would. */
   async confirmFencing(isSelected = (_: DeviceStatus) => true): Promise<void> {
     const { devices } = await this.queries.call('status', {});
-    for (const { name } of devices.filter((one) => one.waitsFor.length > 0 && isSelected(one))) {
+    for (const { name } of devices.filter(
+      (one) => one.role !== 'forward' && one.waitsFor.length > 0 && isSelected(one),
+    )) {
       // The leg may have returned meanwhile. The clients would reveal a device that stays suspended.
       await this.call('confirm-fenced', { name }).catch(() => undefined);
     }

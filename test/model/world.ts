@@ -8,7 +8,6 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Prng } from '../../core/base/prng.ts';
 import type { CommandResults } from '../../core/control/commands.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
-import { ask, NoAnswerError } from '../../daemon/devices/peer-messages.ts';
 import { ROOT } from '../support/root.ts';
 import type { InjectedError } from './actions/step-faults.ts';
 import type { Content } from './content.ts';
@@ -216,26 +215,10 @@ export class World {
 
   /** Compares the status of every device with the model. No command may be running. */
   async observe(): Promise<void> {
-    for (const device of this.devices.filter((one) => one.getValues('server').size > 1))
-      await this.waitFor(`a host to serve ${device.name}`, this.waitForServer(device));
     const reports = await Promise.all(
       this.hosts.map((host) => this.waitFor(`the status of ${host.name}`, this.readReport(host))),
     );
     for (const device of this.devices) this.observeDevice(device, reports);
-  }
-
-  /** Waits for the end of an interrupted move. A host does not answer while it changes its role. */
-  private async waitForServer({ name }: Device): Promise<void> {
-    for (;;) {
-      const answers = this.hosts.map((host) =>
-        ask({ host: host.name, name }, { action: 'identify' }).catch((error: unknown) => {
-          if (error instanceof NoAnswerError) return null;
-          throw error;
-        }),
-      );
-      if ((await Promise.all(answers)).some((answer) => answer?.state.role === 'serve')) return;
-      await sleep(20);
-    }
   }
 
   private async readReport(host: Host): Promise<HostReport> {
@@ -267,7 +250,10 @@ export class World {
     const forwarder = found.find(({ status }) => status.role === 'forward');
     check(others.length === 0, `both hosts serve ${device.name}`);
     check(
-      forwarder?.status.state !== 'failed' || device.mayBeStopped,
+      forwarder?.status.state !== 'failed' ||
+        forwarder.status.legs.length > 0 ||
+        server?.status.state === 'failed' ||
+        device.mayBeStopped,
       `the forwarder of ${device.name} has failed: ${forwarder?.status.reason}`,
     );
     device.host = server?.host ?? device.host;

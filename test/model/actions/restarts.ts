@@ -36,7 +36,7 @@ export async function restart(
   signal: 'SIGKILL' | 'SIGTERM',
   meanwhile?: () => Promise<void>,
 ): Promise<void> {
-  // A shared mirror can move to the stopped host during the step.
+  // A shared mirror can have a leg on the stopped host.
   const devices = world.devices.filter(({ host, isShared }) => isShared || hosts.includes(host));
   const flushes = devices.map((device) => ({ device, onFlushed: device.content.beginFlush() }));
   const exits = hosts.map((host) => host.stop(signal));
