@@ -81,8 +81,14 @@ export function hasMedium(rdev: bigint): boolean {
   return (tryReadFile(`/sys/dev/block/${formatDeviceNumber(rdev)}/size`) ?? '0') !== '0';
 }
 
-export function isDiskGone({ isDisk, id }: Storage): boolean {
-  return isDisk && !hasMedium(BigInt(id.slice('disk '.length)));
+/** Returns the current size of a disk, which is 0 after its disconnection. */
+export function readDiskSectors({ id }: Storage): number {
+  const number = formatDeviceNumber(BigInt(id.slice('disk '.length)));
+  return Number(tryReadFile(`/sys/dev/block/${number}/size`) ?? 0);
+}
+
+export function isDiskGone(storage: Storage): boolean {
+  return storage.isDisk && readDiskSectors(storage) === 0;
 }
 
 /** Returns ENODEV if `errno` stems from the disconnection of the disk, and otherwise `errno`. */

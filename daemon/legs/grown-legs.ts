@@ -11,6 +11,8 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { chooseMetadataEnd } from '../../core/mirror/format/layout.ts';
+import { readDiskSectors } from '../fsio/block-device-info.ts';
+import { FileDevice } from '../fsio/file-device.ts';
 import { getCapabilities } from '../spec/metadata.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateStore } from '../state/store.ts';
@@ -78,14 +80,16 @@ export async function checkNoGrownLegs({
 
 /**
  * Returns the open legs on which `dmio resize` would move the metadata to the end. Performs no I/O,
- * and therefore sees only the sizes that were read at the start or by a resize.
+ * so for a file or an export, it sees only the size that was read at the start or by a resize.
  */
 export function listGrownLegs({ currentLegs, recordWriter }: RecordedDevice): readonly string[] {
   const { spec, mirror } = recordWriter?.current ?? {};
   if (spec?.kind !== 'mirror' || !getCapabilities(spec.metadata).isOnLegs) return [];
   const { devices } = currentLegs;
   return (mirror?.legs ?? []).flatMap(({ path, deviceSectors: recordedSectors = 0 }) => {
-    const sectors = devices.get(path)?.sectors ?? 0;
+    const device = devices.get(path);
+    const isDisk = device instanceof FileDevice && device.storage.isDisk;
+    const sectors = isDisk ? readDiskSectors(device.storage) : (device?.sectors ?? 0);
     const hasGrown = recordedSectors !== 0 && sectors > recordedSectors;
     return hasGrown && chooseMetadataEnd({ recordedSectors, sectors }, spec) === sectors
       ? [path]
