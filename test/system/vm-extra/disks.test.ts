@@ -177,7 +177,7 @@ const SECOND_BOOT = `
   [ "$(systemctl show -P JobRunningTimeoutUSec dev-dmiod-luks.device)" = '1min 30s' ]
   [ $(systemctl show -P NRestarts dmiod) = 0 ]
   verify old new; verify luks; verify late
-  for name in old luks late; do dmio status $name --check; done
+  for name in old luks late; do in_sync $name; done
   fails grep -E 'leg-failed|ordering cycle' <(dmio events luks --json; dmio events late --json; journalctl -b -o cat)
 
   step THE REPLACED DISK IS RELEASED

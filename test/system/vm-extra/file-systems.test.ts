@@ -69,7 +69,7 @@ it('loses no data when a leg fails under a mounted filesystem and is re-added ma
     umount /mnt
     e2fsck -fn /dev/nbd0
     dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
-    dmio status data --check
+    in_sync data
     dmio detach data
     legs_equal /dev/ubdb /dev/mapper/leg`);
   expect(console).toMatch(/leg 1 +failed/);

@@ -181,7 +181,7 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       chroot /run/initrd /usr/lib/dmiod/dmiod-probe $A $(blockdev --getsz $A) | grep DMIOD_LEG_UUID
       echo A SCAN FINDS THE LEGS
       dmio detach old --unmount --persistent; dmio remove old --force
-      dmio assemble --scan; dmio status old --check; dmio remove old --force
+      dmio assemble --scan; in_sync old; dmio remove old --force
       echo WITHOUT ITS SUPERBLOCK THE DISK IS MOUNTED DIRECTLY AGAIN
       dmio zero-superblock $A; udevadm settle; mount /srv/old
       [ $(findmnt -no SOURCE /srv/old) = $A ]; cmp /srv/old/file /usr/bin/bash
@@ -246,7 +246,7 @@ afterEach(() => guest.destroy());
 
 it('keeps the host away from legs and uses the mirrors, across a daemon restart and a reboot', async () => {
   guest = new Guest('host', { legBytes: 40 * 2 ** 20, disks: 2 * Object.keys(SCENARIOS).length });
-  const checkAll = `settle; dmio status --check\n${runStep('check')}`;
+  const checkAll = `settle; in_sync\n${runStep('check')}`;
   const first = await guest.boot(
     `set -E; ${HELPERS}
     ${runStep('setUp')}

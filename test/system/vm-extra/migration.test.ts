@@ -23,7 +23,7 @@ it('moves a filesystem from md to dmiod, and keeps its sector size', async () =>
     [ $(findmnt -no SOURCE /srv/data) -ef /dev/dmiod/data ]
     [ $(blockdev --getss /dev/dmiod/data) = 512 ]
     cmp /srv/data/perl /usr/bin/perl
-    dmio scrub data; dmio status --check
+    dmio scrub data; in_sync
     fails mdadm --examine /dev/sdb; fails mdadm --examine /dev/sdc
 
     echo LVM IN A PARTITION

@@ -146,7 +146,7 @@ const SECOND_BOOT = `${HELPERS}
     mount "$(dmio attach $name)" /srv/$name; cmp /srv/$name/home/alice/thesis /usr/bin/bash; umount /srv/$name
   done
   e2fsck -fn /dev/dmiod/data; xfs_repair -n /dev/dmiod/xfs
-  dmio status --check; step done`;
+  in_sync; step done`;
 
 let guest: Guest;
 afterEach(() => guest.destroy());

@@ -46,7 +46,7 @@ const CHECK_SCRIPT = `
     grep -i 'nbd100.*mounted' /run/kernel
     fails grep 'EXT4-fs (nbd100).*recover' /run/kernel
     fails grep -i resync /run/dmiod.log
-    dmio status data --check
+    in_sync data
     for copy in /srv/data/copy-*; do cmp $copy /usr/bin/perl; done
     rm /srv/data/copy-*`;
 

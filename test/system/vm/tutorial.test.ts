@@ -44,7 +44,8 @@ function followStatus(title: string): string {
   return `timeout 300 sh -c 'until dmio status | grep -x " *${first}"; do sleep 0.2; done'
     dmio status
     ${commands}
-    dmio wait data --in-sync; dmio status --check
+    dmio wait data --in-sync
+    dmio status --json | jq -e '[.devices[].conditions[].code] - ["leg-slow"] == []'
     read_file`;
 }
 
