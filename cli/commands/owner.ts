@@ -35,7 +35,10 @@ export function addOwner(program: Command): void {
     )
     .argument('[NAME]', 'name of an exported device (default: all that have had an owner)')
     .option('--clear', 'take the export away from its owner, and make it writable for all clients')
-    .option('--force', 'with --clear, disconnect an owner that is still connected')
+    .option(
+      '--force',
+      'with --clear, disconnect an owner that is still connected, and forget that the leg is outdated',
+    )
     .option(
       '--reset-epoch',
       'with --clear, also forget the writer epoch, which lets former owners claim the export; works for a removed device too',

@@ -20,6 +20,7 @@ export type LegReason =
   | { readonly code: 'timeout'; readonly timeoutMs: number }
   /** The server of a remote leg cannot be reached. */
   | { readonly code: 'unreachable' }
+  | { readonly code: 'host-stopped' }
   /** The server of a remote leg has given the leg to another owner, and the mirror continues. */
   | { readonly code: 'claimed-elsewhere'; readonly detail: string }
   /**

@@ -41,6 +41,8 @@ export function describeLegReason(reason: LegReason): string {
       return `no response within ${reason.timeoutMs / 1000} s`;
     case 'unreachable':
       return 'the remote server is unreachable';
+    case 'host-stopped':
+      return 'dmiod was stopped on its host';
     case 'claimed-elsewhere':
       return `the server no longer accepts this mirror (${reason.detail})`;
     case 'slow': {

@@ -9,7 +9,7 @@ export const LEG_HANDLERS = {
   'leg-replace': (args, call) => addLeg(args, args.old, call),
   'leg-fail': async ({ name, leg }, { device, signal }) => ({
     name,
-    ...(await device.legManager.fail(leg, signal)),
+    ...(await device.legManager.fail(leg, signal).finally(() => device.standings.report())),
   }),
   'leg-remove': async ({ name, leg }, { device, signal }) => ({
     name,
@@ -20,7 +20,7 @@ export const LEG_HANDLERS = {
     ...(await device.legManager.reAdd(leg, force ? 'force' : 'operator', create, signal)),
   }),
   'confirm-fenced': ({ legs = [], ifToken }, { device }) =>
-    device.legManager.confirmFenced(legs, ifToken),
+    device.legManager.confirmFenced(legs, ifToken).finally(() => device.standings.report()),
   scrub: async (
     { name, action, repair = 'none', from, force = false, anew = false },
     { device },

@@ -15,6 +15,7 @@ import { create } from './create.ts';
 import { createLegFile, deleteLegFile, growLegFile, measureSpareBytes } from './leg-files.ts';
 import { remove } from './remove.ts';
 import { describeVolume } from './volumes.ts';
+import { letLegLeave, recordStanding } from '../handover/outdating.ts';
 
 /** Returns the encoded answer to a message about the device `name`, which need not exist. Never rejects. */
 export async function answerPeer(
@@ -47,6 +48,14 @@ async function dispatch(
       call.signal,
     );
   switch (request.action) {
+    case 'standing':
+      await recordStanding(services.manager, name, request);
+      return {};
+    case 'mark':
+      return { mark: (await services.manager.context.store?.outdated.read(name)) ?? null };
+    case 'stopping':
+      await letLegLeave(services.manager, request.host, name);
+      return {};
     case 'volume':
       return describeVolume(services, name);
     case 'forward':

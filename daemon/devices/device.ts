@@ -38,6 +38,7 @@ import type { SnapshotStatus } from '../../core/base/snapshots.ts';
 import { sectorsFloor } from '../../core/base/units.ts';
 import type { DeviceKind } from '../../core/control/commands.ts';
 import { listPeerAliases } from '../remote/peers.ts';
+import { StandingReporter } from './standing-reporter.ts';
 
 /**
  * core/control/commands.ts says which commands each state accepts. The health of a mirror is not part
@@ -74,6 +75,7 @@ export class Device {
   readonly log: Log;
   /** The connection to the serving host, or null unless the device forwards its clients. */
   readonly forwarding: Forwarding | null;
+  readonly standings: StandingReporter = new StandingReporter(this);
   private currentState: ManagementState = { kind: 'active' };
   private readonly autoReAdd: AutoReAdd;
   private readonly removedDisks: RemovedDiskWatcher;
@@ -137,6 +139,7 @@ export class Device {
     // Schedule a check for legs to re-add now, because a leg that is missing or failed from the start
     // produces no event that would trigger the re-add.
     this.autoReAdd.schedule();
+    void this.standings.report();
     this.removedDisks = new RemovedDiskWatcher({
       name,
       runner,
@@ -359,6 +362,7 @@ export class Device {
   onMirrorEvent(event: MirrorEvent): void {
     this.legManager.onMirrorEvent(event);
     if (event.kind !== 'device-failed') {
+      void this.standings.report();
       this.autoReAdd.schedule();
       this.removedDisks.schedule();
       return;
@@ -404,6 +408,7 @@ export class Device {
    */
   async stopLegChanges(): Promise<void> {
     this.autoReAdd.stop();
+    this.standings.stop();
     this.removedDisks.stop();
     this.truncationWatcher.stop();
     await Promise.all([this.legManager.stop(), this.forwarding?.stop()]);

@@ -20,6 +20,8 @@ import type { DeviceStatus } from '../../core/control/status.ts';
 import { accessRulesSchema } from '../net/access.ts';
 import { historySchema } from '../state/incident-log.ts';
 import { entriesSchema } from '../state/transfer-log.ts';
+import { markSchema, VERSION_FIELDS } from '../state/outdated-marks.ts';
+import { LEG_STANDINGS } from '../../core/handover/outdating.ts';
 
 const id = z.string().regex(/^[0-9a-f]{16}$/);
 const text = z.string();
@@ -44,6 +46,17 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('check'), ...sender }),
   /** Asks for the mirror. `legs` repeats the answer to `check`. */
   z.object({ action: z.literal('give'), ...sender, epoch, legs }),
+
+  // These name the export of a leg (core/handover/outdating.ts).
+  z.object({
+    action: z.literal('standing'),
+    ...VERSION_FIELDS,
+    standing: z.enum(LEG_STANDINGS),
+    writer: z.object({ ...sender, activation: id, number: epoch }),
+  }),
+  z.object({ action: z.literal('mark') }),
+  /** Asks the serving host to continue without the export of `host`. */
+  z.object({ action: z.literal('stopping'), host }),
 
   // These manage the parts of a volume (commands/volumes.ts).
   z.object({ action: z.literal('volume') }),
@@ -107,6 +120,9 @@ const ANSWERS = {
     status: z.custom<DeviceStatus>((value) => statusSchema.safeParse(value).success),
   }),
   give: stateSchema,
+  standing: z.object({}),
+  mark: z.object({ mark: markSchema }),
+  stopping: z.object({}),
   volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
   forward: z.object({}),
   remove: z.object({ warnings: z.array(text) }),

@@ -17,6 +17,7 @@ import { isUnknownPath } from '../legs/names.ts';
 import type { Runner } from '../runtime/runner.ts';
 import { ReAddBackoff, MAX_RE_ADD_ATTEMPTS } from './backoff.ts';
 import { LegNotPersistedError } from './hot-add.ts';
+import { parsePeerUri } from '../../core/nbd/uri.ts';
 
 export interface ReAddPolicy {
   /** If false, only an operator re-adds legs. */
@@ -47,7 +48,7 @@ export class AutoReAdd {
   private readonly log: Log;
   /** The retry schedule, on the clock of performance.now(). */
   private readonly backoff: ReAddBackoff;
-  /** The disk that was last seen for each inactive leg (`LegManager.identifyDisk`). */
+  /** The disk that was last seen for each inactive leg (`identifyDisk`). */
   private readonly disks = new Map<string, string | null>();
   private timer: NodeJS.Timeout | null = null;
   private stopped = false;
@@ -141,7 +142,7 @@ export class AutoReAdd {
   private async pollLeg(status: LegStatus, isWaitedFor: boolean): Promise<void> {
     const { leg, state, slow } = status;
     const previousDisk = this.disks.get(leg);
-    const disk = isActiveState(state) ? undefined : await this.legManager.identifyDisk(leg);
+    const disk = isActiveState(state) ? undefined : await this.identifyDisk(status);
     if (disk === undefined) this.disks.delete(leg);
     else this.disks.set(leg, disk);
     if (disk && previousDisk !== undefined && disk !== previousDisk) this.backoff.restart(leg);
@@ -162,6 +163,19 @@ export class AutoReAdd {
       else this.backoff.postpone(leg, performance.now());
     };
     await (isWaitedFor ? attempt() : ATTEMPTS.run(attempt));
+  }
+
+  /** Like `LegManager.identifyDisk`, but a peer that returns counts as a disk that is connected again. */
+  private async identifyDisk({
+    leg,
+    state,
+    cause,
+    failedByHand,
+  }: LegStatus): Promise<string | null> {
+    if (parsePeerUri(leg) === null || failedByHand) return this.legManager.identifyDisk(leg);
+    // The peer may be back before the first poll.
+    const wasAway = !this.disks.has(leg) && (state === 'missing' || cause?.code === 'host-stopped');
+    return !wasAway && (await isExportAvailable(leg)) ? leg : null;
   }
 
   private async tryReAdd(leg: string): Promise<void> {

@@ -104,6 +104,8 @@ export interface ClearOwnerOptions {
 
 /** Tracks the owner of each export of a server and performs takeovers. */
 export class ExportOwners {
+  /** The exports that admit no mirror any more, so that none re-adds its leg during the shutdown. */
+  readonly withdrawn = new Set<string>();
   private readonly options: ExportOwnersOptions;
   /** Rate-limited, because any client with write access can cause these messages at will. */
   private readonly log: Log;
@@ -148,6 +150,7 @@ export class ExportOwners {
     mayWrite: boolean,
     client: ClientIdentity,
   ): WriterDecision {
+    if (this.withdrawn.has(name)) return { kind: 'failed', reason: 'the server is shutting down' };
     const loadError = this.findLoadError(name);
     if (loadError !== null) return { kind: 'failed', reason: loadError };
     const ownership = this.load(name);

@@ -18,6 +18,7 @@ import {
   failLeg,
   hasFreeSlot,
   ejectDeletedLeg,
+  ejectStoppingLeg,
   validateLegDevice,
   reAddLeg,
   recordFullResync,
@@ -44,6 +45,7 @@ import { submitBlockCommand, type BlockResult, type BlockCommand } from '../legs
 import type { LegHandle } from '../legs/open-leg.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { defineCall, type RpcReply } from './call.ts';
+import type { LegStanding, MirrorVersion } from '../../core/handover/outdating.ts';
 
 /** The name, slot, state and out-of-sync byte count of a leg. */
 export type LegInfo = Omit<LegReport, 'name'>;
@@ -57,6 +59,11 @@ export interface DetachedRemoteState {
   readonly remembered: readonly SavedFingerprint[];
   /** True if the server has already returned content that differs from what the mirror wrote. */
   readonly hasContentChanged: boolean;
+}
+
+export interface ReportedLeg extends Pick<Leg, 'name' | 'uuid' | 'transitionCount'> {
+  readonly standing: LegStanding | null;
+  readonly version: MirrorVersion;
 }
 
 export const LEG_CALLS = {
@@ -116,6 +123,34 @@ export const LEG_CALLS = {
       const waitsFor = listAwaitedLegs(mirror);
       if (errno !== 0 && waitsFor.length === 0) reply.reject(commitFailedError(mirror, errno));
       else reply.done({ name: mirror.name, givenUp, waitsFor });
+    });
+  }),
+  /** Returns what to report to the hosts of the legs (core/handover/outdating.ts). */
+  'list-leg-standings': defineCall<null, readonly ReportedLeg[]>((parts, _, reply) => {
+    const mirror = requireMirror(parts);
+    const describe = (leg: Leg): ReportedLeg[] => {
+      const { name, uuid, transitionCount } = leg;
+      if (parts.legSuperblocks === null || mirror.takeoverMessage !== null) return [];
+      const { mirrorUuid, run } = parts.legSuperblocks.identity;
+      const version = { mirrorUuid, run, generation: mirror.updateQueue.generation };
+      return [
+        { name, uuid, transitionCount, version, standing: mirror.peerLossGate.getStanding(leg) },
+      ];
+    };
+    waitForCommit(mirror, () => reply.done(mirror.legs.flatMap(describe)));
+  }),
+  'report-leg-outdated': defineCall<ReportedLeg, null>(({ mirror }, reported, reply) => {
+    const leg = mirror?.legs.find(({ uuid }) => uuid === reported.uuid);
+    if (leg !== undefined) mirror?.peerLossGate.onLegOutdated(leg, reported.transitionCount);
+    reply.done(null);
+  }),
+  /** Ejects a leg whose host is shutting down. Rejects like `fail-leg`. */
+  'report-host-stopping': defineCall<{ leg: string }, null>((parts, args, reply) => {
+    const mirror = requireMirror(parts);
+    const leg = requireLeg(mirror, args.leg);
+    whenRedundant(mirror, leg, reply, () => {
+      if (leg.isActive && !ejectStoppingLeg(mirror, leg)) throw lastCopyError(mirror, leg);
+      reply.done(null);
     });
   }),
   /** Submits one bio directly to a leg (legs/proxy-device.ts). */

@@ -69,6 +69,7 @@ import { provideSpace } from '../resize/auto-grow.ts';
 import { demoteFormerServers } from '../handover/demotion.ts';
 import type { AccessPolicy } from '../net/access.ts';
 import { isLegDeviceName } from '../../core/control/leg-name.ts';
+import { withdrawLegs } from '../handover/outdating.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */
 const DRAIN_MS = 5000;
@@ -390,11 +391,13 @@ export class Daemon {
     // Wait for running control commands, so that a client whose command took effect receives its
     // reply.
     await Promise.all([this.manager.resumeAllForShutdown(), withChangeTimeout(controlClosed)]);
+    const waitForOwners = await withdrawLegs(this.manager);
     this.attachments.stop();
     await this.server.close(drainMs, async () => {
       const ownClients = findOwnClients(this.manager.listOpenLegs(), this.addresses);
       for (const name of [...ownClients.keys()].reverse())
         await this.manager.stopEarly(name, drainMs);
+      await waitForOwners();
     });
     const unflushed = await this.manager.stopAll(0);
     this.unlock();

@@ -42,6 +42,7 @@ import { loadRecordedMirror } from '../metadata/load.ts';
 import { applyPlanToLegs } from '../metadata/plan.ts';
 import { getStateFileDir, openStateFile } from '../metadata/state-file.ts';
 import { startLocalRuntime, startWorkerRuntime } from './start-runtime.ts';
+import { checkNotOutdated } from './outdated-legs.ts';
 
 /**
  * Says whether the starting device already has a record, and what happens if the record cannot be
@@ -288,6 +289,7 @@ async function prepareMirrorLegs(
 ): Promise<void> {
   const { name, spec, mirrorUuid } = definition;
   const isNew = persistMode === 'new';
+  if (!legs.isReadOnly) await checkNotOutdated(plan);
   await applyPlanToLegs(legs, plan);
   restoreMissingLegKeys(legs, plan.legs, record);
   for (const path of confirmedLegs) legs.setKey(path, undefined);

@@ -40,6 +40,7 @@ import { planNamedLegs, planTrustedLegs } from '../metadata/load.ts';
 import { listExcludedInputs, planToSpec } from '../metadata/plan.ts';
 import { detachFromMetadata } from '../metadata/read-only.ts';
 import { activateDevice } from './activate.ts';
+import { checkNotOutdated } from './outdated-legs.ts';
 
 export interface AssembleResult {
   readonly device: Device;
@@ -114,6 +115,7 @@ export async function openMirror(
     if (onPeerLoss === 'continue' && unreachable !== undefined)
       throw openErrorToControlError(unreachable);
     checkOverrides(options, matchUnreachableLegs(plan, listUnreachableLegs(paths, legs)));
+    if (!readOnly) await checkNotOutdated(plan);
     return { legs, plan, paths, options };
   } catch (error) {
     await legs.close();

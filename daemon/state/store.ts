@@ -7,6 +7,7 @@
  *     STATE/devices/-N NAME.json  record of a removed device (tombstones.ts)
  *     STATE/sets/UUID             mirror state file: which legs are in sync (mirror-state-files.ts)
  *     STATE/owners/NAME.json      the mirror that uses this export as a leg (owner-files.ts)
+ *     STATE/outdated/NAME.json    whether that leg is outdated (outdated-marks.ts)
  *     STATE/clients.json          the NBD clients that can write
  *     STATE/spare/NAME.json       space reserved for the next device record (atomic-file.ts)
  *     STATE/transfers/NAME.json   the last backups and replications (transfer-log.ts)
@@ -42,6 +43,7 @@ import { rename, rm, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { clientKeySchema } from '../net/client-key.ts';
 import type { StoredWriter, WriterStore } from '../net/client-registry.ts';
+import { OutdatedMarks } from './outdated-marks.ts';
 
 const SUFFIX = '.json';
 
@@ -57,6 +59,7 @@ export interface LoadedRecord {
 export class StateStore {
   readonly stateFiles: StateFileDir;
   readonly owners: OwnerFiles;
+  readonly outdated: OutdatedMarks;
   readonly clients: ClientFile;
   readonly eventsPath: string;
   readonly transfersDir: string;
@@ -76,6 +79,7 @@ export class StateStore {
     this.stateFiles = stateFiles;
     this.dir = dir;
     this.owners = new OwnerFiles(join(dirname(dir), 'owners'));
+    this.outdated = new OutdatedMarks(join(dirname(dir), 'outdated'));
     this.clients = new ClientFile(join(dirname(dir), 'clients.json'));
     this.eventsPath = join(dirname(dir), 'events');
     this.transfersDir = join(dirname(dir), 'transfers');

@@ -10,7 +10,7 @@
  * and no read is answered. The peer finds the leg as a crash of this host would have left it.
  *
  * I/O resumes when the leg is re-added, or when the mirror is told to continue without the leg
- * (`abandonLegs`), for example because the peer has been fenced.
+ * (`abandonLegs`), for example because the peer has been fenced or has marked its leg as outdated.
  *
  * The last in-sync leg is never ejected, so the rules above do not cover its loss. Under this
  * policy, requests to that leg wait for its server without a time limit instead (`mustWaitFor`).
@@ -20,6 +20,7 @@ import type { Leg } from './leg.ts';
 import type { MirrorOptions } from '../options.ts';
 import type { OnPeerLoss } from '../settings.ts';
 import type { SuperblockContext } from '../state.ts';
+import type { LegStanding } from '../../handover/outdating.ts';
 
 /**
  * Suspends a mirror's superblock updates, and with them client I/O, while a leg that the peer could
@@ -119,6 +120,24 @@ export class PeerLossGate {
     for (const leg of legs) leg.metadata.setMayStartAlone(false);
     this.update();
     this.mirror.updateQueue.requestUpdate();
+  }
+
+  /** Returns what to report to the host of a leg, or null while that depends on a superblock update. */
+  getStanding(leg: Leg): LegStanding | null {
+    if (!leg.isActive) return isAwaited(leg) ? 'awaited' : 'abandoned';
+    const { blocksWrites, lastCommitted } = this.mirror.updateQueue;
+    return blocksWrites || lastCommitted === null || leg.membership.phase === 'evacuating'
+      ? null
+      : 'active';
+  }
+
+  /**
+   * Stops waiting for a leg that its host has marked as outdated. `transitionCount` is that of the leg
+   * when it was reported, because the mark does not cover a leg that has returned since.
+   */
+  onLegOutdated(leg: Leg, transitionCount: number): void {
+    if (leg.transitionCount === transitionCount && isAwaited(leg) && !this.isShuttingDown)
+      this.abandonLegs([leg]);
   }
 
   /**

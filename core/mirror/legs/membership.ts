@@ -162,6 +162,13 @@ export function ejectLegManually(mirror: MembershipContext, leg: Leg, isRemoval 
   return !holdsLastCopy(mirror, leg) && mirror.ejectLeg(leg, { code });
 }
 
+/** Ejects an active leg whose host is shutting down. Returns false if the leg holds a last copy. */
+export function ejectStoppingLeg(mirror: MembershipContext, leg: Leg): boolean {
+  if (holdsLastCopy(mirror, leg) || !mirror.ejectLeg(leg, { code: 'host-stopped' })) return false;
+  leg.device?.remote?.abort('its host is shutting down');
+  return true;
+}
+
 /**
  * Ejects a leg whose file has been deleted or replaced, and returns true. The open file will vanish
  * when the daemon stops, and any new file at that path has none of the data, so the leg needs a

@@ -141,7 +141,7 @@ function filterStillAttached(recipients: readonly LegAttachment[]): Leg[] {
  * a commit.
  */
 export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
-  private readonly identity: MirrorIdentity;
+  readonly identity: MirrorIdentity;
   private readonly request = new DmIoRequest();
   /**
    * The superblocks read at assembly. The list is emptied once `rewriteLoadedCopies` has succeeded.

@@ -1,0 +1,77 @@
+// Tests that only a silent peer suspends the I/O of a volume, with real daemons.
+import { renameSync, rmSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost, waitForProgress, waitForServer } from '../support/process/move-hosts.ts';
+import { formatPeersSection } from '../support/process/peers.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+const ASSEMBLE = 'assemble peer://a/data.leg peer://b/data.leg';
+const fixture = useMoveFixture();
+
+/** Only the return of a peer causes a re-add, because the usual delay is an hour. */
+async function createVolume(): Promise<[MoveHost, MoveHost]> {
+  const start = (name: string): Promise<MoveHost> => {
+    const host = new MoveHost(join(fixture.dir, name), HOST_OPTIONS);
+    const config = `re-add-delay = 3600\n${formatPeersSection(fixture.dir)}`;
+    writeFileSync(join(host.dir, 'dmiod.toml'), config);
+    return host.start();
+  };
+  const hosts = await Promise.all([start('a'), start('b')]);
+  await hosts[0].ok('create data --on a b --size 32M');
+  return hosts;
+}
+
+const getFile = ({ dir }: MoveHost): string => join(dir, 'legs/data.img');
+const waitUntilDegraded = (host: MoveHost) =>
+  pollUntil(async () => (await host.status()).state === 'degraded');
+
+it('keeps writing through a disk failure on each host and a restart of the idle host', async () => {
+  const [a, b] = await createVolume();
+  const oracle = new WriteOracle(2 ** 20);
+  const writer = await a.startWriter(oracle);
+  for (const host of [a, b]) {
+    rmSync(getFile(host));
+    await waitUntilDegraded(a);
+    await waitForProgress(writer);
+    await a.ok(`leg replace data peer://${host.name}/data.leg peer://${host.name}/data.leg`);
+    await waitForServer([a]);
+  }
+  await b.kill('SIGTERM');
+  await waitForProgress(writer);
+  await b.start();
+  await waitForServer([a]);
+  await writer.stop();
+  await a.kill();
+  await b.ok(ASSEMBLE);
+  await b.ok('confirm-fenced data');
+  expect(oracle.findViolations(await b.read())).toEqual([]);
+});
+
+it('refuses a takeover from a leg whose export did not start, until an operator overrides it', async () => {
+  const [a, b] = await createVolume();
+  await Promise.all([a.kill(), b.kill()]);
+  renameSync(getFile(b), `${getFile(b)}.away`);
+  await Promise.all([a.start(), b.start()]);
+  await (await a.startWriter(new WriteOracle(2 ** 20))).stop();
+  await Promise.all([a.kill(), b.kill()]);
+  renameSync(`${getFile(b)}.away`, getFile(b));
+  await b.start();
+  await b.ok('remove data.leg');
+  await b.ok(`create data.leg --linear ${getFile(b)}`);
+  const { code, stderr } = await b.dmio(`${ASSEMBLE} --force`);
+  expect(code).toBe(5);
+  await b.ok(stderr.trim().split('run on b: dmio ')[1] ?? stderr);
+  await b.ok(ASSEMBLE);
+});
+
+it('starts without a command after both hosts have shut down, in any order', async () => {
+  const [a, b] = await createVolume();
+  for (const groups of [[[a], [b]], [[b], [a]], [[a, b]]]) {
+    for (const group of groups) await Promise.all(group.map((host) => host.kill('SIGTERM')));
+    for (const group of groups) await Promise.all(group.map((host) => host.start()));
+    expect(await waitForServer([a, b])).toBe(a);
+  }
+});
