@@ -69,6 +69,8 @@ export interface RemoteControl {
    * server without any limit.
    */
   mustWait?: () => boolean;
+  /** Set by the same caller. The function returns true while no other device can serve the requests. */
+  isLastLeg?: () => boolean;
   /** True while the device completes every bio with an error. */
   readonly isFailed: boolean;
   /** Makes all requests in flight fail promptly. */

@@ -21,6 +21,7 @@ import type { ServedExport } from './served-export.ts';
 import { ZeroingThrottle } from './bio-sizing.ts';
 import { listDirtyBitmaps, SnapshotExports } from './snapshot-exports.ts';
 import { Suspension } from './suspension.ts';
+import type { NegotiatedOptions } from '../nbd/negotiated.ts';
 
 /** Reports an invalid export definition. The message is written for the user. */
 export class ExportError extends Error {
@@ -115,11 +116,10 @@ export class Export implements ServedExport {
    */
   connections = 0;
   /**
-   * Maps each session with write access to the activation of its writer, or to undefined for an
-   * ordinary client. An entry remains until the session has closed and all of its requests have
-   * completed.
+   * Maps each session with write access to its options. An entry remains until the session has closed
+   * and all of its requests have completed.
    */
-  readonly writers = new Map<object, string | undefined>();
+  readonly writers = new Map<object, NegotiatedOptions>();
   /** The activation that last took over the export in this process, or null. */
   owner: string | null = null;
   /** The number of requests that have started and not yet completed, including on snapshots. */
@@ -268,7 +268,15 @@ export class Export implements ServedExport {
 
   handOverSync(activation: string): boolean {
     this.owner = activation;
-    return [...this.writers.values()].every((other) => other === activation);
+    return [...this.writers.values()].every((other) => other.activation === activation);
+  }
+
+  hasSession(sessionId: string): Promise<boolean> {
+    return Promise.resolve(this.hasSessionSync(sessionId));
+  }
+
+  hasSessionSync(sessionId: string): boolean {
+    return [...this.writers.values()].some((other) => other.sessionId === sessionId);
   }
 
   /**

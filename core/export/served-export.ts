@@ -42,6 +42,8 @@ export interface ServedExport extends NegotiableExport {
    * afterward (core/nbd/writer.ts).
    */
   handOver(activation: string): Promise<boolean>;
+  /** Resolves to true while a request of this session of a mirror can still take effect. */
+  hasSession(sessionId: string): Promise<boolean>;
 }
 
 /** Returns the export `DEVICE@ref`, where `ref` is the name or ID of a snapshot, or `incoming`. */

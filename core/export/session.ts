@@ -152,7 +152,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.blockStatus = new BlockStatusHandler(target, negotiated, arena);
     this.slotRequest.owner = this;
     target.onClientConnected();
-    if (!negotiated.readOnly) target.writers.set(this, negotiated.activation);
+    if (!negotiated.readOnly) target.writers.set(this, negotiated);
   }
 
   /**

@@ -44,13 +44,19 @@ import {
   readU64,
   writeOption,
 } from './wire.ts';
-import { decodeOwner, encodeWriter, type Owner, type WriterRequest } from './writer.ts';
+import {
+  decodeOwner,
+  encodeWriter,
+  type Owner,
+  type SessionIds,
+  type WriterRequest,
+} from './writer.ts';
 
 /**
  * The result of a successful handshake. This is plain data, so that it can be sent to another
  * thread.
  */
-export interface ServerInfo {
+export interface ServerInfo extends Partial<SessionIds> {
   readonly sizeBytes: number;
   readonly transmissionFlags: number;
   /**
@@ -223,6 +229,7 @@ export class ClientHandshake {
    * Undefined until the server acknowledges WRITER. See `ServerInfo.owner`.
    */
   private owner: Owner | null | undefined;
+  private sessionIds: SessionIds | undefined;
   private readonly buffer = new Uint8Array(MAX_REPLY_BYTES);
   private readonly view = new DataView(this.buffer.buffer);
   private receivedBytes = 0;
@@ -598,6 +605,13 @@ export class ClientHandshake {
         else this.canonicalName = escapeControlChars(name);
         return;
       }
+      case INFO.SESSION: {
+        const text = decodeUtf8(this.buffer, 2, lengthBytes) ?? '';
+        const [, sessionId, verifier] = /^([0-9a-f]{16})([0-9a-f]{16})?/.exec(text) ?? [];
+        if (this.owner !== undefined && sessionId !== undefined)
+          this.sessionIds = { sessionId, verifier };
+        return;
+      }
       case INFO.OWNER:
         if (this.owner !== undefined) this.onOwner(lengthBytes);
         return;
@@ -658,6 +672,7 @@ export class ClientHandshake {
       isStructured: this.isStructured,
       allocationId: this.allocationId,
       ...(this.owner !== undefined && { owner: this.owner }),
+      ...this.sessionIds,
     };
     this.transition('TRANSMISSION', 0);
   }

@@ -8,7 +8,7 @@
  * takeover replaces that owner with a writer that has a higher epoch (writer.ts).
  */
 
-import type { Owner, WriterRequest } from './writer.ts';
+import type { Owner, SessionIds, WriterRequest } from './writer.ts';
 
 /** The properties of an export that the handshake needs. */
 export interface NegotiableExport {
@@ -87,6 +87,8 @@ export interface ClientPolicy {
     writer: WriterRequest,
     mayWrite: boolean,
   ): WriterDecision;
+  /** Returns the IDs to announce to a mirror that has been admitted. */
+  identifySession?(target: NegotiableExport): SessionIds;
   /**
    * Returns true if a mirror owns the export or is taking it over, or if another client is the writer of an
    * exclusive device. The export is then read-only for clients that did not send WRITER.
@@ -115,11 +117,15 @@ export interface ClientPolicy {
  * - 'not-yet': a change of the owner is in progress, so the client should retry.
  * - 'duplicate': another activation of the same writer is still connected.
  * - 'taken-over': another writer with the same or a higher epoch owns the export.
+ * - 'fenced': the session that a `fence` request names has ended, and so have its requests.
  * - 'failed': the server could not carry out the takeover.
  */
 export type WriterDecision =
   | { readonly kind: 'admitted'; readonly owner: Owner | null }
-  | { readonly kind: 'not-yet' | 'duplicate' | 'taken-over' | 'failed'; readonly reason: string };
+  | {
+      readonly kind: 'not-yet' | 'duplicate' | 'taken-over' | 'failed' | 'fenced';
+      readonly reason: string;
+    };
 
 /** A policy that gives the client write access to every export and does not offer TLS. */
 export const ALLOW_ALL_POLICY: ClientPolicy = { tls: TLS_MODE.OFF, getAccess: () => ACCESS.WRITE };

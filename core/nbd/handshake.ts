@@ -106,6 +106,7 @@ const WRITER_ERROR_REPLIES = {
   'not-yet': REPLY.ERR_NOT_YET,
   duplicate: REPLY.ERR_DUPLICATE_WRITER,
   'taken-over': REPLY.ERR_TAKEN_OVER,
+  fenced: REPLY.ERR_FENCED,
   failed: REPLY.ERR_PLATFORM,
 } as const;
 
@@ -662,7 +663,14 @@ export class ServerHandshake<E extends NegotiableExport> {
     if (mayWrite) {
       const { activation } = writer;
       const needsTakeover = isOwned(owner) && owner.activation !== activation;
-      this.negotiatedOptions = { ...this.negotiatedOptions, activation, needsTakeover };
+      const ids = this.policy.identifySession?.(found);
+      if (ids !== undefined) this.sink.write(reply.infoSession(this.option, ids));
+      this.negotiatedOptions = {
+        ...this.negotiatedOptions,
+        activation,
+        needsTakeover,
+        ...(ids && { sessionId: ids.sessionId }),
+      };
     }
     return true;
   }

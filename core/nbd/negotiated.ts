@@ -35,6 +35,8 @@ export interface NegotiatedOptions {
    * mirror identified itself (writer.ts). Absent for other clients.
    */
   readonly activation?: string;
+  /** The ID with which that mirror can have this connection closed. */
+  readonly sessionId?: string;
   /**
    * True if that mirror opened an export that belongs to another writer. The export was not
    * announced as read-only, because the mirror keeps the connection after a takeover, but writes

@@ -15,7 +15,7 @@ import {
   writeInfoExport,
   writeOptionReply,
 } from './wire.ts';
-import { encodeOwner, type Owner } from './writer.ts';
+import { encodeOwner, type Owner, type SessionIds } from './writer.ts';
 
 const NO_DATA = new Uint8Array(0);
 /**
@@ -120,6 +120,12 @@ export function infoBlockSize(option: number, entry: NegotiableExport): Uint8Arr
 export function infoOwner(option: number, owner: Owner): Uint8Array {
   const data = Uint8Array.of(0, 0, ...encodeOwner(owner));
   new DataView(data.buffer).setUint16(0, INFO.OWNER);
+  return optionReply(option, REPLY.INFO, data);
+}
+
+export function infoSession(option: number, { sessionId, verifier = '' }: SessionIds): Uint8Array {
+  const data = Uint8Array.of(0, 0, ...(encodeUtf8(sessionId + verifier) ?? []));
+  new DataView(data.buffer).setUint16(0, INFO.SESSION);
   return optionReply(option, REPLY.INFO, data);
 }
 

@@ -97,14 +97,23 @@ export const REPLY = {
    * connected.
    */
   ERR_DUPLICATE_WRITER: REPLY_ERROR + 0x444d03,
+  /** A dmiod extension that confirms a `fence` request, which never opens the export. */
+  ERR_FENCED: REPLY_ERROR + 0x444d04,
 } as const;
 export type ReplyType = (typeof REPLY)[keyof typeof REPLY];
 
 /**
- * "NBD_REP_INFO" information types (u16). OWNER is a dmiod extension that is sent only after
- * WRITER.
+ * "NBD_REP_INFO" information types (u16). OWNER and SESSION are dmiod extensions that are sent only
+ * after WRITER.
  */
-export const INFO = { EXPORT: 0, NAME: 1, DESCRIPTION: 2, BLOCK_SIZE: 3, OWNER: 0x444d } as const;
+export const INFO = {
+  EXPORT: 0,
+  NAME: 1,
+  DESCRIPTION: 2,
+  BLOCK_SIZE: 3,
+  OWNER: 0x444d,
+  SESSION: 0x444e,
+} as const;
 export type InfoType = (typeof INFO)[keyof typeof INFO];
 
 /** "Request types" (u16). */

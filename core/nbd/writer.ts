@@ -47,8 +47,17 @@ export interface Writer {
  * - `claim`: to become the owner.
  * - `reconnect`: to add or replace a connection after a successful claim.
  * - `release`: to give up the export, which makes it writable for ordinary clients again.
+ * - `fence`: to have the server close a lost connection. `activation` holds its session ID.
  */
-const INTENTS = ['inspect', 'check', 'claim', 'reconnect', 'release'] as const;
+const INTENTS = ['inspect', 'check', 'claim', 'reconnect', 'release', 'fence'] as const;
+
+/** The content of INFO_SESSION. Each ID has 16 random hexadecimal digits. */
+export interface SessionIds {
+  /** Names this connection in a later `fence` request. No other client learns it. */
+  readonly sessionId: string;
+  /** The write verifier of the export, if it has one (core/remote/write-verifiers.ts). */
+  readonly verifier?: string | undefined;
+}
 
 /** The content of the WRITER option. */
 export interface WriterRequest extends Writer {
@@ -96,7 +105,7 @@ export function arbitrateWriter(
   candidate: WriterRequest,
 ): 'takes-over' | 'releases' | 'proceeds' | 'duplicate' | 'refused' {
   const { intent } = candidate;
-  if (intent === 'inspect') return 'proceeds';
+  if (intent === 'inspect' || intent === 'fence') return 'proceeds';
   const isSameWriter = candidate.id === owner?.id;
   const isSameActivation = isSameWriter && candidate.activation === owner.activation;
   const isDuplicate = isSameWriter && !isSameActivation && owner.isConnected;

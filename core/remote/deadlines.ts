@@ -24,6 +24,7 @@ export class Deadlines {
   private readonly tickMs: number;
   private readonly onOverdue: () => void;
   private ticks = 0;
+  private connectedTick = 0;
   /** The timer for the next tick, or null while the timer is not running. */
   private timer: Timer | null = null;
 
@@ -51,6 +52,19 @@ export class Deadlines {
   isAnyOlderThan(timeouts: number): boolean {
     const { oldest } = this.requests;
     return oldest !== null && this.ticks - oldest.tick > timeouts * TICKS_PER_TIMEOUT;
+  }
+
+  onConnected(): void {
+    this.connectedTick = this.ticks;
+  }
+
+  /**
+   * True if the oldest request has waited longer since the last new connection than before it. The time
+   * for each attempt thus doubles, so that a server that is merely slow can eventually answer.
+   */
+  get isReconnectDue(): boolean {
+    const earlierTicks = this.connectedTick - (this.requests.oldest?.tick ?? this.ticks);
+    return this.ticks - this.connectedTick > Math.max(TICKS_PER_TIMEOUT, earlierTicks);
   }
 
   stop(): void {

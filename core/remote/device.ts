@@ -25,8 +25,8 @@
  * 1. A request is resent only after its link is fenced. Otherwise the first copy could arrive late
  *    and overwrite a newer write.
  * 2. If the last link is lost while there are unflushed writes, the device fails, because the
- *    server may have lost those writes. While `mustWait` applies, requests first wait until the
- *    server is back.
+ *    server may have lost those writes. The last leg of a mirror first waits until the server is
+ *    back, and continues if the write verifier is unchanged (write-verifiers.ts).
  * 3. A new link is verified before use: the device reads some sectors whose contents it knows,
  *    and permanently rejects a server that returns different data. The device keeps hashes of
  *    those sectors, called fingerprints (fingerprints.ts).
@@ -86,6 +86,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    */
   isTimeoutDeferred = false;
   mustWait = (): boolean => false;
+  isLastLeg = (): boolean => false;
+  /** The write verifier under which the unflushed writes were acknowledged. */
+  private writeVerifier: string | undefined;
   private readonly options: RemoteDeviceOptions;
   private readonly hasFlush: boolean;
   /** True if the server may hold acknowledged writes in a volatile cache until the next FLUSH. */
@@ -125,7 +128,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   /** The number of lost links whose requests may still take effect. */
   private unfencedLinks = 0;
   private failed = false;
-  /** The reason with which the device will fail as soon as the server is back (rule 2), or null. */
+  /** The reason with which the device fails if the server returns without its cache (rule 2), or null. */
   private postponedFailure: string | null = null;
   /**
    * True if acknowledged writes may have been lost, and no FLUSH or FUA bio has failed to report
@@ -147,6 +150,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     const { serverInfo, links, clock, timeoutMs } = options;
     this.options = options;
     this.name = options.name;
+    this.writeVerifier = serverInfo.verifier;
     this.loop = options.loop;
     this.sectors = serverInfo.sizeBytes / SECTOR_SIZE;
     this.limits = toQueueLimits(serverInfo, options.readOnly);
@@ -414,6 +418,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    */
   onConnected(link: RemoteLink): void {
     assert(!this.isVerifying(link.slot), 'a slot was connected twice');
+    this.deadlines.onConnected();
+    if (this.hasKeptWrites(link)) this.postponedFailure = null;
     if (this.postponedFailure !== null) this.failDevice(this.postponedFailure);
     // eslint-disable-next-line no-restricted-syntax -- allocates once per connection
     const verifier = new LinkVerifier(link, this.fingerprints, this.sectors);
@@ -423,6 +429,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
       this.sendInternalFlush();
     this.isNeverConnected = false;
     if (!verifier.isWaitingForFlush) this.verifyNext(verifier);
+  }
+
+  private hasKeptWrites({ verifier }: RemoteLink): boolean {
+    return verifier !== undefined && verifier === this.writeVerifier;
   }
 
   /** True if some link is active or is being verified. Links that wait for a FLUSH do not count. */
@@ -453,7 +463,12 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
       // service with no other link. In that case, fail the device, because the server cannot be
       // identified. This can happen on a small export, where unflushed writes may have touched
       // every known range.
-      if (!verifier.isInconclusive || this.failed || this.links.count > 0)
+      if (
+        !verifier.isInconclusive ||
+        this.failed ||
+        this.links.count > 0 ||
+        this.hasKeptWrites(link)
+      )
         this.activateLink(verifier);
       else
         this.failDevice(
@@ -495,6 +510,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   private activateLink(verifier: LinkVerifier): void {
     const { link } = verifier;
     this.fingerprints.hasSamples = true;
+    this.writeVerifier = link.verifier;
     this.pendingLinks.set(link.slot, null);
     this.links.add(link);
     this.tryRecover();
@@ -550,13 +566,18 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * are durable. Otherwise the failure is only postponed.
    */
   private onWritesAtRisk(reason: string): void {
-    if (!this.mustWait()) {
+    if (!this.mustWait() && !this.mayResume) {
       this.failDevice(reason);
       return;
     }
     if (this.hasUnflushedWrites) this.postponedFailure = reason;
     this.pendingLinks.disconnectAll(reason);
     this.links.disconnectAll(reason);
+  }
+
+  /** True if reconnecting can hide a lost link. A mirror with another leg does better to eject this one. */
+  private get mayResume(): boolean {
+    return this.writeVerifier !== undefined && this.isLastLeg();
   }
 
   onLinkReleased(link: RemoteLink): void {
@@ -721,7 +742,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    *
    * The exception is a device that has not failed and has `isTimeoutDeferred` set. Until some
    * request is older than MAX_DEFERRED_TIMEOUTS timeouts and `mustWait` returns false, such a device
-   * keeps waiting, and only drops a link whose verification READ is overdue.
+   * keeps waiting, and only drops a link whose verification READ is overdue. With `mayResume`, it also
+   * replaces its silent links, because TCP needs many minutes to notice a changed address.
    */
   private onOverdue(): void {
     const reason = `no response within ${this.options.timeoutMs} ms`;
@@ -729,6 +751,8 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
       this.deadlines.isAnyOlderThan(MAX_DEFERRED_TIMEOUTS) && !this.mustWait();
     if (this.isTimeoutDeferred && !this.failed && !isPastHardLimit) {
       this.dropOverdueVerifier(reason);
+      if (this.mayResume && this.links.count > 0 && this.deadlines.isReconnectDue)
+        this.onWritesAtRisk(reason);
       return;
     }
     this.pendingLinks.onTimeout();

@@ -89,6 +89,8 @@ export class RemoteLink {
   private readonly requests: (RemoteRequest | null)[] = new Array<RemoteRequest | null>(
     LINK_DEPTH,
   ).fill(null);
+  /** The write verifier that the server has announced on this connection (write-verifiers.ts). */
+  readonly verifier: string | undefined;
   private readonly generations = new Uint32Array(LINK_DEPTH);
   private readonly freeTags = new Int32Array(LINK_DEPTH);
   private readonly headers = new Uint8Array(LINK_DEPTH * SIZE.REQUEST);
@@ -119,7 +121,9 @@ export class RemoteLink {
     owner: LinkOwner,
     isStructured: boolean,
     allocationId: number | null = null,
+    verifier?: string,
   ) {
+    this.verifier = verifier;
     this.allocationId = allocationId;
     this.slot = slot;
     this.owner = owner;

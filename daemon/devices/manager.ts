@@ -7,6 +7,8 @@
  * (name-lock.ts). A second one fails with the error code `busy`. Leg commands are queued by the
  * device's `LegManager` instead.
  */
+import { randomBytes } from 'node:crypto';
+
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type {
@@ -41,6 +43,8 @@ import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { isSnapshot } from '../../core/snapshot/checkpoints.ts';
 import { withTimeout } from '../os/timing.ts';
 import { fetchServedStatus } from './served-status.ts';
+import { WriteVerifiers } from '../../core/remote/write-verifiers.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
 
 /** How long the clients of a removed device get to complete their requests in flight. */
 const REMOVE_DRAIN_MS = 5000;
@@ -80,6 +84,7 @@ export class DeviceManager {
   readonly context: DeviceContext;
   readonly devices = new DeviceRegistry();
   readonly starting = new StartingDevices((name) => this.notifier.notify(name));
+  readonly verifiers = new WriteVerifiers(() => randomBytes(8).toString('hex'));
   readonly closing: ClosingDevices;
   readonly transfers: TransferLog;
   readonly incidents: IncidentLog;
@@ -165,6 +170,16 @@ export class DeviceManager {
       await this.stop(device);
       this.addFailed(name, 'all legs of the device were lost', recordWriter.current);
     });
+  }
+
+  /**
+   * Returns the write verifier of an exported file or disk. Other devices have none, because they report
+   * a failed sync only once, and that reply could be lost with its connection.
+   */
+  getVerifier(name: string): string | undefined {
+    const device = this.devices.findRunning(name);
+    if (device?.kind !== 'linear' || device.definition.spec.legs.some(isLegUri)) return undefined;
+    return this.verifiers.get(device);
   }
 
   isExclusive(name: string): boolean {
@@ -454,6 +469,7 @@ export class DeviceManager {
     this.devices.delete(name);
     this.notifier.notify(name);
     const flushError = await this.closing.close(device, isExiting);
+    if (isExiting) this.verifiers.onStopped(device, flushError === null);
     // A device without a record will not start again, so nothing else would release its legs.
     if (device.recordWriter === null) await device.currentLegs.releaseClaims();
     return flushError;

@@ -53,7 +53,7 @@ export class StandingReporter {
     // The call fails if the device has stopped.
     const legs = await runner.call('list-leg-standings', null).catch(() => []);
     for (const leg of legs) {
-      const key = `${leg.uuid} ${leg.transitionCount} ${leg.standing}`;
+      const key = `${leg.uuid} ${leg.transitionCount}`;
       if (leg.standing === null) this.retryLater();
       else if (leg.standing !== 'active' && !this.outdatesLegs) continue;
       else if (this.reports.get(leg.name)?.key !== key)

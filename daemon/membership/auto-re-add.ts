@@ -182,6 +182,7 @@ export class AutoReAdd {
     const device = this.name;
     try {
       await this.legManager.reAdd(leg, 'automatic');
+      this.disks.delete(leg);
       this.backoff.recordAttempt(leg, performance.now(), null);
       this.log.info(
         { device, leg, tries: this.backoff.get(leg)?.attempts ?? 0 },

@@ -47,6 +47,7 @@ import type { NodeConnection } from './node-connection.ts';
 const POLL_MS = 5;
 /** With only one outcome per export, two hosts that ask in turn would erase each other's answers. */
 const MAX_OUTCOMES = 8;
+const MAX_FENCED_SESSIONS = 1024;
 
 const NOT_YET = {
   kind: 'not-yet',
@@ -109,6 +110,8 @@ export class ExportOwners {
   private readonly options: ExportOwnersOptions;
   /** Rate-limited, because any client with write access can cause these messages at will. */
   private readonly log: Log;
+  /** The sessions that were last found to have ended, for the clients that ask again. */
+  private fencedSessions: readonly string[] = [];
   private readonly byExport = new Map<string, Ownership>();
 
   constructor(options: ExportOwnersOptions) {
@@ -151,6 +154,8 @@ export class ExportOwners {
     client: ClientIdentity,
   ): WriterDecision {
     if (this.withdrawn.has(name)) return { kind: 'failed', reason: 'the server is shutting down' };
+    if (candidate.intent === 'fence' && mayWrite)
+      return this.fenceSession(name, candidate.activation);
     const loadError = this.findLoadError(name);
     if (loadError !== null) return { kind: 'failed', reason: loadError };
     const ownership = this.load(name);
@@ -235,6 +240,27 @@ export class ExportOwners {
   async onExportRemoved(name: string): Promise<void> {
     const owner = this.findLoadError(name) === null ? this.getOwner(name) : null;
     if (isOwned(owner)) await this.request(name, { ...owner, intent: 'release' });
+  }
+
+  /** Aborts a connection that its client has lost, and answers `not-yet` until its requests have ended. */
+  private fenceSession(name: string, sessionId: string): WriterDecision {
+    if (this.fencedSessions.includes(sessionId))
+      return { kind: 'fenced', reason: 'the session has ended' };
+    const open = this.listWritableConnections(name).find(
+      ({ negotiated }) => negotiated?.sessionId === sessionId,
+    );
+    const onAnswer = (isActive: boolean): void => {
+      if (!isActive)
+        this.fencedSessions = [...this.fencedSessions, sessionId].slice(-MAX_FENCED_SESSIONS);
+    };
+    if (open !== undefined) open.abort('the client has given up this connection');
+    // The call fails if the device is stopping.
+    else
+      this.options.exports
+        .find(name)
+        ?.hasSession(sessionId)
+        .then(onAnswer, () => undefined);
+    return NOT_YET;
   }
 
   /** Logs and returns the reason why the stored owner cannot be read, or returns null. */

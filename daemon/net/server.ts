@@ -10,6 +10,7 @@
  * messages, such as `IP:PORT` or "/dev/nbd0".
  */
 
+import { randomBytes } from 'node:crypto';
 import { Socket } from 'node:net';
 import { setTimeout as delay } from 'node:timers/promises';
 import type { Readable, Writable } from 'node:stream';
@@ -77,6 +78,7 @@ export interface NbdServerOptions {
   readonly ownerStore?: OwnerStore | undefined;
   /** Passes the clients that can write on to the next daemon (client-registry.ts). */
   readonly writerStore?: WriterStore | undefined;
+  readonly getVerifier?: (name: string) => string | undefined;
   /** Returns true if the device admits only one writer at a time. */
   readonly isExclusive?: (name: string) => boolean;
   /**
@@ -238,6 +240,10 @@ export class NbdServer {
       authorizeWriter: ({ name }, writer, mayWrite) =>
         forwarding.refuseWriter(name, writer) ??
         this.owners.admitWriter(name, writer, mayWrite, client),
+      identifySession: ({ name }) => ({
+        sessionId: randomBytes(8).toString('hex'),
+        verifier: this.options.getVerifier?.(name),
+      }),
       isReserved: ({ name }) =>
         this.owners.isReserved(name) ||
         this.clients.isLockedOut(name, connection.identity) ||

@@ -16,7 +16,7 @@ import {
   type Discovery,
   type ServerInfo,
 } from '../../core/nbd/client-handshake.ts';
-import { REPLY } from '../../core/nbd/proto.ts';
+import { OPTION, REPLY, SIZE } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
 import { getSocketFd } from '../net/socket-handoff.ts';
@@ -24,6 +24,7 @@ import type { ClientTlsConfig } from '../tls/client-config.ts';
 import { startTunnel, type TunnelAttempt } from '../tls/tunnel.ts';
 import { isPeerName, resolveAddress, resolveTlsConfig } from './peers.ts';
 import { RemoteSocket } from './socket.ts';
+import { writeOption } from '../../core/nbd/wire.ts';
 
 /**
  * A connection that has completed the handshake, with the export's properties as the server
@@ -145,7 +146,17 @@ export function isServerReachable(uri: NbdUri, timeoutMs: number): Promise<boole
       resolve(isReachable);
     };
     const timer = setTimeout(() => end(false), timeoutMs);
-    socket.setListener({ onData: () => end(true), onEnd: () => end(false) });
+    // A peer is probed every second, and would log each client that leaves without NBD_OPT_ABORT.
+    const abort = (): void => {
+      const bytes = Uint8Array.of(0, 0, 0, 1, ...new Uint8Array(SIZE.OPTION));
+      writeOption(new DataView(bytes.buffer), 4, OPTION.ABORT, 0);
+      socket.socket.write(bytes);
+      socket.setListener({ onData: () => end(true), onEnd: () => end(true) });
+    };
+    socket.setListener({
+      onData: uri.address.kind === 'peer' ? abort : () => end(true),
+      onEnd: () => end(false),
+    });
   });
 }
 

@@ -20,7 +20,13 @@ import type { NbdUri } from '../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
 import { findIncompatibleChange, validateRemoteExport } from '../../core/remote/capabilities.ts';
 import type { TlsCloseInfo } from '../tls/tunnel.ts';
-import { connectNbd, getReplyCode, type ConnectAttempt, type NbdConnection } from './connect.ts';
+import {
+  connectAsWriter,
+  connectNbd,
+  getReplyCode,
+  type ConnectAttempt,
+  type NbdConnection,
+} from './connect.ts';
 import { fenceConnection, type ConnectionRemnant } from './fence.ts';
 import { recordConnection } from './ledger.ts';
 import type { RemoteSocket } from './socket.ts';
@@ -100,6 +106,7 @@ export class Dialer {
    * the leg currently uses, below which the export must not shrink.
    */
   private serverInfo: ServerInfo;
+  private readonly sessionBySlot = new Map<number, string | undefined>();
   private isClosed = false;
   /** For each slot, the function that removes its connection from the ledger. */
   private readonly unregisterBySlot = new Map<number, () => void>();
@@ -108,6 +115,7 @@ export class Dialer {
     this.options = options;
     this.serverInfo = options.serverInfo;
     this.sizeBySlot.set(0, options.serverInfo.sizeBytes);
+    this.sessionBySlot.set(0, options.serverInfo.sessionId);
     this.listener = listener;
   }
 
@@ -195,7 +203,12 @@ export class Dialer {
     tlsClose: Promise<TlsCloseInfo> | null,
     onFenced: () => void,
   ): void {
-    void fenceConnection(this.options.keys, remnant, tlsClose).then(() => {
+    const [{ writer }, activation] = [this, this.sessionBySlot.get(slot)];
+    const askServer =
+      writer === undefined || activation === undefined
+        ? undefined
+        : () => this.requestFence({ ...writer, activation, intent: 'fence' });
+    void fenceConnection(this.options.keys, remnant, tlsClose, askServer).then(() => {
       this.unregisterConnection(slot);
       if (!this.isClosed) onFenced();
     });
@@ -209,6 +222,16 @@ export class Dialer {
     this.isClosed = true;
     for (const timer of this.timers.values()) clearTimeout(timer);
     for (const attempt of this.attempts.values()) attempt.cancel();
+  }
+
+  private async requestFence(request: WriterRequest): Promise<boolean> {
+    const { uri } = this.options;
+    try {
+      (await connectAsWriter(uri, getConnectTimeoutMs(uri), request)).socket.destroy();
+      return false;
+    } catch (error) {
+      return getReplyCode(error) === REPLY.ERR_FENCED;
+    }
   }
 
   private scheduleAttempt(slot: number, delayMs: number, backoffMs: number): void {
@@ -244,6 +267,7 @@ export class Dialer {
       if (reason === '' && !this.isClosed) {
         this.lastConnectError = null;
         this.sizeBySlot.set(slot, connection.serverInfo.sizeBytes);
+        this.sessionBySlot.set(slot, connection.serverInfo.sessionId);
         this.registerConnection(slot, connection.socket);
         this.listener.onConnected(slot, connection.socket, connection.serverInfo);
         return;

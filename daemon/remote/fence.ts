@@ -8,12 +8,14 @@
  * reopened.
  *
  * A connection counts as fenced half a second after the server has closed it, or a minute after it
- * failed for any other reason. core/remote/README.md explains how the device uses this rule.
+ * failed for any other reason. A dmiod server also closes a connection on request, and confirms when
+ * its requests have ended. core/remote/README.md explains how the device uses this rule.
  *
  * An export is identified by keys: strings derived from its URI and from the server's actual
  * address (see leg.ts).
  */
 import type { Socket } from 'node:net';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { getErrorCode } from '../os/system-error.ts';
 import type { TlsCloseInfo } from '../tls/tunnel.ts';
@@ -28,6 +30,8 @@ export const FENCE_GRACE_MS = 500;
  * server are assumed to complete well within this time.
  */
 const UNCONFIRMED_CLOSE_GRACE_MS = 60_000;
+/** The delay before each request to close a connection. An ordinary close is faster and needs none. */
+const ASK_INTERVAL_MS = 1000;
 
 /**
  * The number of unfenced connections for each export key. The map is global, so that a connection
@@ -61,13 +65,23 @@ type PendingTlsClose = Promise<TlsCloseInfo> | null;
  * Resolves when nothing that was sent on the connection can take effect anymore. Until then the
  * connection counts as unfenced under all `keys`, because the next user of the export may know it
  * by only one of them.
+ * @param askServer asks the server to close the connection, and resolves to true if it is now fenced
  */
 export function fenceConnection(
   keys: readonly string[],
   remnant: ConnectionRemnant,
   tlsClose: PendingTlsClose,
+  askServer?: () => Promise<boolean>,
 ): Promise<void> {
-  return markUnfencedUntil(keys, waitUntilFenced(remnant, tlsClose));
+  let hasEnded = false;
+  const ended = waitUntilFenced(remnant, tlsClose).finally(() => (hasEnded = true));
+  if (askServer === undefined) return markUnfencedUntil(keys, ended);
+  const keepAsking = async (): Promise<void> => {
+    do await sleep(ASK_INTERVAL_MS, undefined, { ref: false });
+    while (!hasEnded && !(await askServer()));
+    if (typeof remnant !== 'string') remnant.destroy();
+  };
+  return markUnfencedUntil(keys, Promise.race([ended, keepAsking()]));
 }
 
 /** Counts one more unfenced connection under each of `keys` until `fenced` resolves. */

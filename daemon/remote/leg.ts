@@ -566,11 +566,10 @@ export class RemoteLeg implements BlockDevice {
     // transferred synchronously.
     while (this.hasBusyLink) await sleep(POLL_MS);
     for (const nodeLink of this.releaseLocalLinks()) {
-      this.dialer.listener.onConnected(
-        nodeLink.link.slot,
-        nodeLink.releaseSocket(),
-        this.spec.serverInfo,
-      );
+      this.dialer.listener.onConnected(nodeLink.link.slot, nodeLink.releaseSocket(), {
+        ...this.spec.serverInfo,
+        verifier: nodeLink.link.verifier,
+      });
     }
   }
 
@@ -688,7 +687,7 @@ export class RemoteLeg implements BlockDevice {
 
   private attachLocalLink(slot: number, socket: RemoteSocket, serverInfo: ServerInfo): void {
     const { isStructured, allocationId = null } = serverInfo;
-    const link = new RemoteLink(slot, this.device, isStructured, allocationId);
+    const link = new RemoteLink(slot, this.device, isStructured, allocationId, serverInfo.verifier);
     this.localLinks.set(slot, new NodeLink(socket, link));
     this.device.onConnected(link);
   }

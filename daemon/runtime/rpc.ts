@@ -106,6 +106,11 @@ const CALLS = {
       reply.done(exported.handOverSync(activation));
     },
   ),
+  'has-session': defineCall<{ sessionId: string }, boolean>(
+    ({ exported }, { sessionId }, reply) => {
+      reply.done(exported.hasSessionSync(sessionId));
+    },
+  ),
   ...CHANGE_CALLS,
   ...HANDOVER_CALLS,
   ...LEG_CALLS,

@@ -70,6 +70,7 @@ import { demoteFormerServers } from '../handover/demotion.ts';
 import type { AccessPolicy } from '../net/access.ts';
 import { isLegDeviceName } from '../../core/control/leg-name.ts';
 import { withdrawLegs } from '../handover/outdating.ts';
+import { saveVerifiers, takeVerifiers } from '../state/verifier-file.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */
 const DRAIN_MS = 5000;
@@ -153,6 +154,7 @@ export class Daemon {
       policy: this.buildPolicy(),
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
+      getVerifier: (name) => this.manager.getVerifier(name),
       ownerStore: store?.owners,
       writerStore: store?.clients,
       isExclusive: (name) => this.manager.isExclusive(name),
@@ -232,6 +234,7 @@ export class Daemon {
     try {
       daemon.attachments.loadState();
       daemon.server.clients.load();
+      if (store !== null) await takeVerifiers(store.verifiersPath, daemon.manager.verifiers, log);
       const devices = await daemon.listKnownDevices();
       daemon.markStarting(devices);
       await daemon.startServing(settings);
@@ -400,6 +403,8 @@ export class Daemon {
       await waitForOwners();
     });
     const unflushed = await this.manager.stopAll(0);
+    if (this.store !== null && !this.isUnlocked)
+      await saveVerifiers(this.store.verifiersPath, this.manager.verifiers, this.log);
     this.unlock();
     return unflushed;
   }

@@ -61,6 +61,7 @@ export class StateStore {
   readonly owners: OwnerFiles;
   readonly outdated: OutdatedMarks;
   readonly clients: ClientFile;
+  readonly verifiersPath: string;
   readonly eventsPath: string;
   readonly transfersDir: string;
   readonly incidentsDir: string;
@@ -81,6 +82,7 @@ export class StateStore {
     this.owners = new OwnerFiles(join(dirname(dir), 'owners'));
     this.outdated = new OutdatedMarks(join(dirname(dir), 'outdated'));
     this.clients = new ClientFile(join(dirname(dir), 'clients.json'));
+    this.verifiersPath = join(dirname(dir), 'verifiers.json');
     this.eventsPath = join(dirname(dir), 'events');
     this.transfersDir = join(dirname(dir), 'transfers');
     this.incidentsDir = join(dirname(dir), 'incidents');

@@ -138,6 +138,10 @@ export class WorkerExport implements HandoffTarget {
     return this.shutdown;
   }
 
+  hasSession(sessionId: string): Promise<boolean> {
+    return this.runner.call('has-session', { sessionId });
+  }
+
   handOver(activation: string): Promise<boolean> {
     return this.runner.call('hand-over', { activation });
   }
@@ -249,6 +253,10 @@ class WorkerChildExport implements HandoffTarget {
 
   beginShutdown(): Promise<void> {
     return this.parent.beginShutdown();
+  }
+
+  hasSession(sessionId: string): Promise<boolean> {
+    return this.parent.hasSession(sessionId);
   }
 
   /** A snapshot has no writers that a takeover would have to wait for. */

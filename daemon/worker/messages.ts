@@ -107,6 +107,7 @@ export type ToWorkerLeg =
       readonly fd: number;
       readonly isStructured: boolean;
       readonly allocationId: number | null;
+      readonly verifier?: string | undefined;
     }
   | { readonly kind: 'leg-fenced'; readonly id: number; readonly slot: number }
   | {

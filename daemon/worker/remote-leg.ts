@@ -74,8 +74,8 @@ export class WorkerRemoteLeg {
   onMessage(message: ToWorkerLeg): void {
     switch (message.kind) {
       case 'leg-link': {
-        const { slot, fd, isStructured, allocationId } = message;
-        const link = new RemoteLink(slot, this.device, isStructured, allocationId);
+        const { slot, fd, isStructured, allocationId, verifier } = message;
+        const link = new RemoteLink(slot, this.device, isStructured, allocationId, verifier);
         new UringLink(this.plane, fd, link);
         this.device.onConnected(link);
         return;

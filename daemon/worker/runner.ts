@@ -315,8 +315,16 @@ export function createLinkHandoff(id: number, runner: WorkerRunner): LinkHandoff
       // Give up this connection if dup(2) fails because the process has no free file descriptor.
       // The leg keeps reconnecting.
       if (copy < 0) return undefined;
-      const { isStructured, allocationId = null } = serverInfo;
-      runner.postToLeg({ kind: 'leg-link', id, slot, fd: copy, isStructured, allocationId });
+      const { isStructured, allocationId = null, verifier } = serverInfo;
+      runner.postToLeg({
+        kind: 'leg-link',
+        id,
+        slot,
+        fd: copy,
+        isStructured,
+        allocationId,
+        verifier,
+      });
       return copy;
     },
     onFenced: (slot) => runner.postToLeg({ kind: 'leg-fenced', id, slot }),

@@ -1,5 +1,7 @@
 // Tests that only a silent peer suspends the I/O of a volume, with real daemons.
-import { renameSync, rmSync, writeFileSync } from 'node:fs';
+import { readdirSync, renameSync, rmSync, writeFileSync } from 'node:fs';
+import { once } from 'node:events';
+import { connect, createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
 
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
@@ -7,6 +9,7 @@ import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts
 import { MoveHost, waitForProgress, waitForServer } from '../support/process/move-hosts.ts';
 import { formatPeersSection } from '../support/process/peers.ts';
 import { pollUntil } from '../support/util/poll.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
 
 const ASSEMBLE = 'assemble peer://a/data.leg peer://b/data.leg';
 const fixture = useMoveFixture();
@@ -74,4 +77,46 @@ it('starts without a command after both hosts have shut down, in any order', asy
     for (const group of groups) await Promise.all(group.map((host) => host.start()));
     expect(await waitForServer([a, b])).toBe(a);
   }
+});
+
+it('hides a clean restart of the host with the last leg', async () => {
+  const [a, b] = await createVolume();
+  await a.ok('leg fail data 0');
+  for (let round = 0; round < 2; round += 1) {
+    const client = await QemuIo.open(a.socket, 'data', '-t', 'writeback');
+    expect(await client.run('write 0 4k')).toMatch(/^wrote/);
+    await b.kill('SIGTERM');
+    await b.start();
+    expect(await client.run('write -f 4k 4k')).toMatch(/^wrote/);
+    // A crash from now on must change the verifier.
+    expect(readdirSync(join(b.dir, 'state'))).not.toContain('verifiers.json');
+    await client.close();
+  }
+});
+
+it('has the server close silent connections, of a redundant leg and of the last one', async () => {
+  const a = await new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS).start();
+  const sockets: Socket[] = [];
+  const proxy = createServer({ allowHalfOpen: true }, (client) => {
+    const server = connect({ path: a.socket, allowHalfOpen: true });
+    client.pipe(server).pipe(client);
+    for (const socket of [client, server])
+      sockets.push(socket.on('error', () => undefined).unref());
+  });
+  await once(proxy.listen(join(a.dir, 'p')).unref(), 'listening');
+  const leg = `nbd+unix:///disk?socket=${a.dir}/p&timeout=2`;
+  await a.ok(`create data --mirror 0.img ${leg} --size 32M --on-peer-loss wait-for-fence`);
+  const oracle = new WriteOracle(2 ** 20);
+  const writer = await a.startWriter(oracle);
+  for (const isLast of [false, true]) {
+    if (isLast) await a.ok('leg fail data 0');
+    for (const socket of sockets) socket.unpipe();
+    // The first replies can predate the silence.
+    await waitForProgress(writer);
+    await waitForProgress(writer);
+    if (!isLast) await waitForServer([a]);
+  }
+  await writer.stop();
+  expect(oracle.findViolations(await a.read())).toEqual([]);
+  proxy.close();
 });

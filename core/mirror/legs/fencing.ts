@@ -74,7 +74,11 @@ export class PeerLossGate {
 
   /** Returns true if the policy requires waiting for this leg, because no other in-sync leg works. */
   private mustWaitFor(leg: Leg): boolean {
-    if (this.policy === 'continue' || this.isShuttingDown || leg.state !== 'in-sync') return false;
+    return this.policy !== 'continue' && this.isLastLeg(leg);
+  }
+
+  private isLastLeg(leg: Leg): boolean {
+    if (this.isShuttingDown || leg.state !== 'in-sync') return false;
     return this.mirror.legs.every(
       (other) =>
         other === leg ||
@@ -101,7 +105,9 @@ export class PeerLossGate {
     const { updateQueue, legs, loop } = this.mirror;
     for (const leg of legs) {
       const remote = leg.device?.remote;
-      if (remote !== undefined) remote.mustWait = () => this.mustWaitFor(leg);
+      if (remote === undefined) continue;
+      remote.mustWait = () => this.mustWaitFor(leg);
+      remote.isLastLeg = () => this.isLastLeg(leg);
     }
     const mustSuspend = legs.some(isAwaited);
     if (!mustSuspend && !updateQueue.isSuspended) return;

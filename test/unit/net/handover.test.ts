@@ -64,6 +64,7 @@ function createRecordingExport(earlyData: Buffer[], hasCapacity = true): Handoff
     ...{ readOnly: false, preferredBlockBytes: 4096, logicalBlockBytes: 512 },
     ...{ connections: 0, requestsInFlight: 0, isShuttingDown: false },
     beginShutdown: () => Promise.resolve(),
+    hasSession: () => Promise.resolve(false),
     handOver: () => Promise.resolve(true),
     take: (_fds, bytes, _agreed, onClosed) => {
       earlyData.push(Buffer.from(bytes));

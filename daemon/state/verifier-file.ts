@@ -1,0 +1,41 @@
+/**
+ * Passes the write verifiers (core/remote/write-verifiers.ts) to the next daemon. Errors are only
+ * logged, because a client that finds a new verifier assumes the worst.
+ */
+import * as z from 'zod';
+
+import type { Log } from '../../core/base/ports.ts';
+import type { WriteVerifiers } from '../../core/remote/write-verifiers.ts';
+import { readStateJson } from '../os/state-reader.ts';
+import { describeError } from '../os/system-error.ts';
+import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
+
+const schema = z.array(z.tuple([z.string(), z.string().regex(/^[0-9a-f]{16}$/)]));
+
+/** Reads the file and deletes it, so that no verifier survives a crash of this daemon. */
+export async function takeVerifiers(
+  path: string,
+  { inherited }: WriteVerifiers,
+  log: Log,
+): Promise<void> {
+  try {
+    const stored = readStateJson({ path, kind: 'verifier file', remedy: 'Delete it' }, schema);
+    if (stored === null) return;
+    await removeFileDurably(path, '+verifiers');
+    for (const [name, verifier] of stored) inherited.set(name, verifier);
+  } catch (error) {
+    log.warn({ why: describeError(error) }, 'the exports get new write verifiers');
+  }
+}
+
+/** Stores the verifiers of the exports that have stopped with a successful sync. */
+export async function saveVerifiers(
+  path: string,
+  { kept }: WriteVerifiers,
+  log: Log,
+): Promise<void> {
+  if (kept.size === 0) return;
+  await writeFileAtomic(path, Buffer.from(JSON.stringify([...kept]))).catch((error: unknown) => {
+    log.warn({ why: describeError(error) }, 'cannot save the write verifiers');
+  });
+}
