@@ -45,7 +45,7 @@ export function addResize(program: Command): void {
         the size of an open connection. --reconnect makes a virtual machine do that without an I/O error,
         provided that QEMU has the option reconnect-delay.
 
-        The new space is usable while it is being resynced. On a terminal, the command shows the
+        The new space of a mirror is zeroed first, and is usable while it is being resynced. On a terminal, the command shows the
         progress of that resync. Ctrl-C stops the progress display but not the resync.
       `),
     )

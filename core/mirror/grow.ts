@@ -2,7 +2,7 @@
  * Grows a running mirror in place. growing.md explains why a crash at any step is safe.
  *
  * 1. For each leg whose device has grown, move the metadata to the new end, at the old mirror size.
- * 2. Zero the old metadata, which may become data, and the checksums of the added space.
+ * 2. Zero the old metadata, which may become data, and the added space with its checksums.
  * 3. Switch to the new size.
  *
  * Steps 1 and 3 each pause client I/O for a flush, a bitmap write and a few superblock updates. All
@@ -38,6 +38,8 @@ import type { ChecksumMove, Leg } from './legs/leg.ts';
 
 /** The size of one copy or one write of zeros: 1 MiB, which holds the checksums of 1 GiB. */
 const CHUNK_SECTORS = 2048;
+/** The size of one WRITE_ZEROES: 32 MiB, which a slow disk can write within the leg timeout. */
+const ZEROING_SECTORS = 32 * CHUNK_SECTORS;
 /** The number of chunks after which the checksum writeback gets its turn. */
 const CHUNKS_PER_TURN = 16;
 
@@ -90,6 +92,11 @@ export class Growth {
       }
       yield* this.zeroAddedChecksums(leg);
     }
+    // The snapshot layer zeroes the parts of a store that it later gives to the origin.
+    const { sectors, originSectors = 0 } = this.request;
+    const end = originSectors === 0 ? sectors : originSectors;
+    for (const leg of this.reAddCounts.keys())
+      yield* this.zero(leg, { firstSector: mirror.sectors, sectors: end - mirror.sectors });
     yield* this.steps.whilePaused(this.clients, this.switchSize());
   }
 
@@ -268,7 +275,7 @@ export class Growth {
   /** Copies at most one chunk within a leg. A hole stays a hole. */
   private *copy(leg: Leg, from: SectorRange, firstSector: number, buffer: Uint8Array): Task {
     const to = { firstSector, sectors: from.sectors };
-    if (isHole(leg, from)) {
+    if (countHoleSectors(leg, from) === from.sectors) {
       yield* this.zero(leg, to);
       return;
     }
@@ -276,19 +283,25 @@ export class Growth {
     throwIfFailed(yield* this.transfer(leg, REQ_OP.WRITE, to, buffer), leg);
   }
 
-  /** Makes a range of a leg read as zeros, without touching its holes. */
+  /** Makes a range of a leg read as zeros, skipping the holes between requests. */
   private *zero(leg: Leg, range: SectorRange): Task {
     const end = range.firstSector + range.sectors;
     let zeros: Uint8Array | null = null;
-    for (let firstSector = range.firstSector; firstSector < end; firstSector += CHUNK_SECTORS) {
-      const chunk = { firstSector, sectors: Math.min(CHUNK_SECTORS, end - firstSector) };
-      if (isHole(leg, chunk)) continue;
-      let errno = yield* this.transfer(leg, REQ_OP.WRITE_ZEROES, chunk, null);
-      if (errno === ERRNO.EOPNOTSUPP) {
-        zeros ??= this.mirror.allocate(sectorsToBytes(chunk.sectors)).fill(0);
-        errno = yield* this.transfer(leg, REQ_OP.WRITE, chunk, zeros);
+    for (let { firstSector } = range; firstSector < end;) {
+      const holeSectors = countHoleSectors(leg, { firstSector, sectors: end - firstSector });
+      firstSector += holeSectors;
+      if (holeSectors > 0) continue;
+      const sectors = Math.min(zeros === null ? ZEROING_SECTORS : CHUNK_SECTORS, end - firstSector);
+      const op = zeros === null ? REQ_OP.WRITE_ZEROES : REQ_OP.WRITE;
+      const errno = yield* this.transfer(leg, op, { firstSector, sectors }, zeros);
+      if (errno === ERRNO.EOPNOTSUPP && zeros === null) {
+        zeros = this.mirror
+          .allocate(sectorsToBytes(Math.min(CHUNK_SECTORS, end - firstSector)))
+          .fill(0);
+        continue;
       }
       throwIfFailed(errno, leg);
+      firstSector += sectors;
     }
   }
 
@@ -323,10 +336,11 @@ function measureLeg(leg: Leg): { recordedSectors: number; sectors: number } {
   return { recordedSectors: leg.deviceSectors, sectors: leg.device?.sectors ?? 0 };
 }
 
-function isHole({ device }: Leg, { firstSector, sectors }: SectorRange): boolean {
+/** Returns the number of sectors at the start of the range that are known to read as zeros. */
+function countHoleSectors({ device }: Leg, { firstSector, sectors }: SectorRange): number {
   const extent = new Extent();
   device?.getAllocation?.(firstSector, sectors, extent);
-  return extent.sectors === sectors && (extent.flags & EXTENT_FLAG.ZERO) !== 0;
+  return (extent.flags & EXTENT_FLAG.ZERO) === 0 ? 0 : extent.sectors;
 }
 
 function throwIfFailed(errno: number, leg: Leg | null): void {

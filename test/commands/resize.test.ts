@@ -110,7 +110,7 @@ it.each(['internal', 'external:.'])(
   },
 );
 
-it('copies the first leg over new space that is not a hole, and refuses invalid resizes', async () => {
+it('zeroes new space that is not a hole, and refuses invalid resizes', async () => {
   setFileSizes(8, 'a', 'b');
   await start();
   await ok('create d --mirror a b --metadata external:. --assume-clean');

@@ -60,6 +60,15 @@ describe('used legs', () => {
     await expectErased(`${createUsedFile('a')} ${createUsedFile('b')} --metadata ${metadata}`);
   });
 
+  it.each(['', ' --snapshot-space 2M'])('expose no old data after "resize 5M%s"', async (more) => {
+    const plain = await exportFile(createUsedFile('a'), '--filter=nozero');
+    await ok(
+      `create data --mirror ${plain} ${createUsedFile('b')} --force --size 2M --snapshot-space 0`,
+    );
+    await ok(`resize data 5M${more}`);
+    await expectIo('data', 'read -P 0 0 5M');
+  });
+
   it('are zeroed on servers with and without WRITE_ZEROES', async () => {
     const plain = await exportFile(createUsedFile('a'), '--filter=nozero');
     await expectErased(`${plain} ${await exportFile(createUsedFile('b'))}`);
