@@ -44,7 +44,7 @@ async function setOptions(device: Device, changes: GivenOptions): Promise<void> 
   if (fixed !== undefined) {
     throw new ControlError(
       'unsupported',
-      `${fixed.name} cannot be changed while ${name} is running. Remove the device, and start it again with --${fixed.name}`,
+      `${fixed.name} cannot be changed while ${name} is running. Remove the device, and start it again ${changes[fixed.key] === false ? 'without' : 'with'} --${fixed.name}`,
     );
   }
   const { legs, regions, keepsChecksums } = await runner.call('status', null);

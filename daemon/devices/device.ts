@@ -70,6 +70,7 @@ export class Device {
   definition: DeviceDefinition;
   /** True while a restore or replication has reserved the device. */
   isReceiving = false;
+  private resizesInFlight = 0;
   readonly log: Log;
   /** The connection to the serving host, or null unless the device forwards its clients. */
   readonly forwarding: Forwarding | null;
@@ -258,7 +259,7 @@ export class Device {
         ? { ...this.definition.options, checksums: 'on' }
         : mergeOptions(this.definition.options, { checksums: 'off' }),
     );
-    const grownLegs = listGrownLegs(this);
+    const grownLegs = this.resizesInFlight > 0 ? [] : listGrownLegs(this);
     return {
       name: this.name,
       sizeBytes,
@@ -289,6 +290,14 @@ export class Device {
       ...(grownLegs.length > 0 && { grownLegs }),
       ...deviceReasonFields(cause, this.name),
     };
+  }
+
+  /** Runs `resize`, during which the status does not warn about legs that have grown. */
+  whileResizing<T>(resize: () => Promise<T>): Promise<T> {
+    this.resizesInFlight += 1;
+    return resize().finally(() => {
+      this.resizesInFlight -= 1;
+    });
   }
 
   /**

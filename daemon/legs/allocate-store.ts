@@ -11,6 +11,7 @@ import { formatBytes, sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
+import { preallocateFile } from './preallocate.ts';
 
 /** A leg file and the size in sectors that it needs, which may be its current size. */
 export interface FileGrowth {
@@ -53,8 +54,20 @@ export async function allocateStore(
   await extendFiles(files);
 }
 
-/** Extends the files that are too small, without allocating space. */
-export async function extendFiles(files: readonly FileGrowth[]): Promise<void> {
+/**
+ * Extends the files that are too small. With `preallocate`, first allocates all their space, so that
+ * no file changes its size unless all have the space.
+ */
+export async function extendFiles(
+  files: readonly FileGrowth[],
+  preallocate = false,
+): Promise<void> {
+  try {
+    if (preallocate) for (const { file, sectors } of files) await preallocateFile(file, sectors);
+  } catch (error) {
+    for (const { file } of files) await file.runCall(releaseBeyondEnd).catch(() => undefined);
+    throw error;
+  }
   for (const { file, sectors } of files) {
     if (sectors <= file.sectors) continue;
     await file.extend(sectors).catch((error: unknown) => {

@@ -21,27 +21,38 @@ const STAT_BLOCK_BYTES = 512;
 export async function preallocateLegs(legs: OpenLegs, paths: Iterable<string>): Promise<void> {
   for (const path of legs.isReadOnly ? [] : paths) {
     const file = legs.devices.get(path);
-    if (!(file instanceof FileDevice) || !file.canExtend) continue;
-    const errno = await allocate(file);
-    if (errno === ERRNO.OK) continue;
-    const problem =
-      errno === ERRNO.EOPNOTSUPP
-        ? 'its filesystem does not support fallocate. Use another filesystem'
-        : `${errnoName(errno)}. Free some space on its filesystem`;
-    throw new ControlError(
-      'io',
-      `cannot preallocate leg ${path}: ${problem}, or run the mirror without --preallocate`,
-    );
+    if (file instanceof FileDevice && file.canExtend) await preallocateFile(file, file.sectors);
   }
 }
 
-/** Allocates the whole file, and returns 0 or an errno. */
-async function allocate(file: FileDevice): Promise<number> {
+/**
+ * Allocates the first `sectors` of a file, also beyond its end, without changing its size.
+ * @throws ControlError with code `io`
+ */
+export async function preallocateFile(file: FileDevice, sectors: number): Promise<void> {
+  const errno = await allocate(file, sectors);
+  if (errno === ERRNO.OK) return;
+  const problem =
+    errno === ERRNO.EOPNOTSUPP
+      ? 'its filesystem does not support fallocate. Use another filesystem'
+      : `${errnoName(errno)}. Free some space on its filesystem`;
+  throw new ControlError(
+    'io',
+    `cannot preallocate leg ${file.name}: ${problem}, or run the mirror without --preallocate`,
+  );
+}
+
+/** Returns 0 or an errno. */
+async function allocate(file: FileDevice, sectors: number): Promise<number> {
   // Check the free space first, because fallocate(2) can fill the filesystem before it fails.
   const { bavail, bsize, blocks } = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`));
   const stats = await file.runCall((fd) => stat(`/proc/self/fd/${fd}`));
-  const neededBytes = sectorsToBytes(file.sectors) - stats.blocks * STAT_BLOCK_BYTES;
+  const neededBytes = sectorsToBytes(sectors) - stats.blocks * STAT_BLOCK_BYTES;
   // A filesystem without a size limit reports 0 blocks.
   if (blocks > 0 && neededBytes > bavail * bsize) return ERRNO.ENOSPC;
-  return file.allocate(0, file.sectors, FALLOC_FL.ALLOCATE);
+  return file.allocate(
+    0,
+    sectors,
+    sectors > file.sectors ? FALLOC_FL.KEEP_SIZE : FALLOC_FL.ALLOCATE,
+  );
 }

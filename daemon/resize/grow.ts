@@ -19,7 +19,6 @@ import type { DeviceSpec, MirrorSpec } from '../spec/spec.ts';
 import type { Device } from '../devices/device.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
-import { preallocateLegs } from '../legs/preallocate.ts';
 import type { FileGrowth } from '../legs/allocate-store.ts';
 import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
@@ -33,7 +32,6 @@ export async function growMirrorTo(device: Device, spec: MirrorSpec): Promise<vo
   const { currentLegs, runner } = device;
   // The record has to store where the metadata of the legs will be, so try it first.
   await device.recordWriter?.save();
-  if (device.definition.options.preallocate === true) await preallocateLegs(currentLegs, spec.legs);
   const { stateFile } = currentLegs;
   if (stateFile !== null && !device.capabilities.isOnLegs) await extendBitmapFile(stateFile, spec);
   const deviceSectors = new Map([...currentLegs.devices].map(([path, leg]) => [path, leg.sectors]));

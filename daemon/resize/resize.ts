@@ -46,7 +46,7 @@ export async function resizeDevice(
   } else {
     checkNoStoreOptions(request);
     const grow = (): Promise<void> => growDevice(device, request.sizeBytes ?? null);
-    await device.legManager.runExclusive(grow, signal);
+    await device.legManager.runExclusive(() => device.whileResizing(grow), signal);
   }
   const status = await device.runner.call('snapshot-status', null);
   const snapshotSpaceBytes = status && sectorsToBytes(status.storeSectors);
@@ -77,7 +77,10 @@ async function growDevice(device: Device, sizeBytes: number | null): Promise<voi
   const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(MAX_SECTORS, ...limits));
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') checkRegionLimit(device, spec, sectors);
-  await extendFiles(planFileGrowth(device, measured, sectors));
+  await extendFiles(
+    planFileGrowth(device, measured, sectors),
+    device.definition.options.preallocate,
+  );
   if (spec.kind !== 'mirror') return growLinearTo(device, sectors);
   return growMirrorTo(device, { ...spec, sectors, originSectors: 0 });
 }

@@ -37,7 +37,7 @@ import {
   measureLegs,
   planFileGrowth,
 } from './grow.ts';
-import { allocateStore } from '../legs/allocate-store.ts';
+import { allocateStore, extendFiles } from '../legs/allocate-store.ts';
 import {
   checkNewStore,
   getStoreSectors,
@@ -55,7 +55,9 @@ const lastChanges = new WeakMap<Device, Promise<unknown>>();
 
 /** Runs `change` after all earlier changes of the device's store have ended. */
 export function withStoreLock<T>(device: Device, change: () => Promise<T>): Promise<T> {
-  const result = (lastChanges.get(device) ?? Promise.resolve()).then(change);
+  const result = (lastChanges.get(device) ?? Promise.resolve()).then(() =>
+    device.whileResizing(change),
+  );
   lastChanges.set(
     device,
     result.catch(() => undefined),
@@ -242,7 +244,9 @@ export class StoreGrowth {
         if (file === undefined && missing > 0) throw this.noSpareSpaceError(path, missing);
       }
       const range = { startSector: Math.max(storeSector, spec.sectors), endSector: sectors };
-      await allocateStore(planFileGrowth(device, measured, sectors), range, action, alternative);
+      const files = planFileGrowth(device, measured, sectors);
+      if (device.definition.options.preallocate === true) await extendFiles(files, true);
+      else await allocateStore(files, range, action, alternative);
       const grown = { ...spec, sectors, originSectors: boundarySector };
       await growMirrorTo(device, grown);
     });

@@ -37,3 +37,15 @@ it('refuses a size that the filesystem cannot hold, and leaves no leg files behi
   await expectRefused(1, 'ENOSPC', 'create data --size 15T --preallocate --mirror a.img b.img');
   expect(['a.img', 'b.img'].filter((leg) => existsSync(path(leg)))).toEqual([]);
 });
+
+it('leaves the leg files unchanged if a resize does not fit', async () => {
+  await start();
+  await ok('create data --size 8M --region-size 8M --preallocate --mirror a.img b.img');
+  const { size } = statSync('a.img');
+  await expectRefused(1, 'ENOSPC', 'resize data 4T');
+  await expectRefused(1, 'ENOSPC', 'resize data 4T --snapshot-space 1G');
+  expect(statSync('a.img').size).toBe(size);
+  await ok('resize data +4M');
+  expect(getAllocatedBytes('a.img')).toBeGreaterThanOrEqual(12 * MIB);
+  await expectRefused(1, 'without --preallocate', 'set data --no-preallocate');
+});
