@@ -119,13 +119,17 @@ export async function trackTransfer<T>(
   const report = async (outcome: CommandArgs<'transfer-report'>['outcome']): Promise<void> => {
     await context.call('transfer-report', { ...key, maxAgeSeconds, outcome });
   };
+  // The daemon counts the run as interrupted if this connection ends before the result is reported.
+  const daemon = context.connect();
   const progress = { hasStarted: false };
   try {
     return await run({
       started: async () => {
         progress.hasStarted = true;
         // A full state directory must not prevent the transfer. `finished` reports that problem.
-        await report({ code: 'started' }).catch(() => undefined);
+        await daemon
+          .call('transfer-report', { ...key, maxAgeSeconds, outcome: { code: 'started' } })
+          .catch(() => undefined);
       },
       finished: ({ snapshot, unreadable }, mountPoint) => {
         if (unreadable.totalBytes === 0)
@@ -138,6 +142,8 @@ export async function trackTransfer<T>(
     if (progress.hasStarted || !(error instanceof ControlError && error.code === 'busy'))
       await report({ code: 'failed', error: (error as Error).message }).catch(() => undefined);
     throw error;
+  } finally {
+    daemon.close();
   }
 }
 

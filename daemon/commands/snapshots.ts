@@ -53,9 +53,9 @@ export const SNAPSHOT_HANDLERS = {
   },
   'snapshot-diff': ({ from, to, offsetBytes = 0 }, { device }) =>
     device.runner.call('snapshot-diff', { from, to: to ?? null, offsetBytes }),
-  'transfer-report': async (report, { manager }) => {
+  'transfer-report': async (report, { manager, signal }) => {
     for (const status of await manager.status(report.name))
-      await manager.transfers.record(status, report);
+      await manager.transfers.record(status, report, signal);
     return { name: report.name };
   },
   'incoming-open': (_, { incoming, device, signal }) => incoming.open(device, signal),

@@ -7,6 +7,7 @@
  * last backup then stands in, so that the backups cannot stop unnoticed at that point either.
  */
 
+import { randomUUID } from 'node:crypto';
 import * as z from 'zod';
 import { ControlError, escapeControlChars } from '../../core/control/error.ts';
 import type { CommandArgs } from '../../core/control/commands.ts';
@@ -24,6 +25,7 @@ import { DeviceFiles } from './device-files.ts';
 
 /** Beyond this many transfers of one device, the one that ran least recently is forgotten. */
 const MAX_ENTRIES = 64;
+const INTERRUPTED = 'the run was interrupted';
 
 const entriesSchema = z.array(
   z.object({
@@ -34,6 +36,8 @@ const entriesSchema = z.array(
     maxAgeSeconds: z.number().nullable(),
     error: z.string().nullable(),
     mountPoint: z.string().optional(),
+    /** Identifies a run that has started, until it reports its result. */
+    runId: z.string().optional(),
   }),
 );
 type Entry = Readonly<z.infer<typeof entriesSchema>[number]>;
@@ -41,6 +45,8 @@ type Entry = Readonly<z.infer<typeof entriesSchema>[number]>;
 /** The recurring transfers of all devices. */
 export class TransferLog extends DeviceFiles<readonly Entry[]> {
   private readonly onFailure: (device: string, event: TransferEventData) => void;
+  /** The runs that have no result yet, and whose control connection is still open. */
+  private readonly liveRuns = new Set<string>();
 
   /** @param dir null for a daemon without a state directory */
   constructor(dir: string | null, onFailure: TransferLog['onFailure']) {
@@ -59,24 +65,36 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
     } catch (error) {
       entries = [{ ...createEntry('backup', null), error: describeError(error) }];
     }
-    return entries.map(({ firstAttemptMs, ...entry }) => {
+    return entries.map(({ firstAttemptMs, runId, ...entry }) => {
+      const error = this.getError({ ...entry, runId });
       // A time in the future stems from a wrong clock, and must not postpone the alert.
       const ageMs = Math.abs(Date.now() - (entry.dataTimeMs ?? firstAttemptMs));
       const overdue = ageMs > (entry.maxAgeSeconds ?? Infinity) * 1000;
-      return { ...entry, ageSeconds: Math.floor(ageMs / 1000), overdue };
+      return { ...entry, error, ageSeconds: Math.floor(ageMs / 1000), overdue };
     });
   }
 
   /**
    * Records a report. A transfer that fails before it has ever started, as with a mistyped
    * directory, raises an event but is not remembered. Repeated failures raise only one event.
+   * @param connection is aborted when the control connection that has sent the report ends
    * @throws ControlError with code `bad-argument` if there is nothing to forget, or `io`
    */
-  async record(status: DeviceStatus, report: CommandArgs<'transfer-report'>): Promise<void> {
+  async record(
+    status: DeviceStatus,
+    report: CommandArgs<'transfer-report'>,
+    connection: AbortSignal,
+  ): Promise<void> {
     const { name, kind, peer, outcome, maxAgeSeconds } = report;
     const entries = this.load(name) ?? [];
     const known = entries.find((entry) => entry.kind === kind && entry.peer === peer);
     const others = entries.filter((entry) => entry !== known);
+    const error = known === undefined ? null : this.getError(known);
+    const raise = (message: string): void => {
+      const event = { kind: 'transfer-failed', leg: null, transfer: kind, peer } as const;
+      if (error === null) this.onFailure(name, { ...event, error: message });
+    };
+    if (known?.runId !== undefined) this.liveRuns.delete(known.runId);
     if (outcome.code === 'forgotten') {
       const isListed = (listed: TransferStatus): boolean =>
         listed.kind === kind && (listed.peer ?? peer) === peer;
@@ -85,12 +103,13 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
       throw new ControlError('bad-argument', `${name} has no ${describeTransfer(report)}. ${list}`);
     }
     if (outcome.code === 'failed') {
-      const event = { kind: 'transfer-failed', leg: null, transfer: kind, peer } as const;
-      if ((known?.error ?? null) === null) this.onFailure(name, { ...event, error: outcome.error });
+      raise(outcome.error);
       if (known === undefined) return;
     }
     const entry = {
       ...(known ?? createEntry(kind, peer)),
+      error,
+      runId: outcome.code === 'started' ? this.watchRun(connection, raise) : undefined,
       ...(maxAgeSeconds !== undefined && { maxAgeSeconds }),
       ...(outcome.code === 'succeeded' && {
         dataTimeMs: outcome.dataTimeMs,
@@ -100,6 +119,21 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
       ...(outcome.code === 'failed' && { error: escapeControlChars(outcome.error) }),
     };
     return this.save(name, [...others, entry].slice(-MAX_ENTRIES));
+  }
+
+  /** Returns the ID for a new run, which is live until it has a result or its connection ends. */
+  private watchRun(connection: AbortSignal, raise: (message: string) => void): string {
+    const runId = randomUUID();
+    if (!connection.aborted) this.liveRuns.add(runId);
+    connection.addEventListener('abort', () => {
+      if (this.liveRuns.delete(runId)) raise(INTERRUPTED);
+    });
+    return runId;
+  }
+
+  /** A run without a result has failed if its process or the daemon has ended since the start. */
+  private getError({ runId, error }: Pick<Entry, 'runId' | 'error'>): string | null {
+    return runId === undefined || this.liveRuns.has(runId) ? error : INTERRUPTED;
   }
 }
 

@@ -1,7 +1,7 @@
 // Tests that a condition appears in every output, survives a restart, and ends with its command.
 import { rmSync, writeFileSync } from 'node:fs';
 
-import { call } from '../../cli/client/connection.ts';
+import { call, ControlConnection } from '../../cli/client/connection.ts';
 import { followAlerts } from '../../cli/monitor/alerts.ts';
 import { renderMetricsPage } from '../../daemon/monitoring/metrics.ts';
 import {
@@ -101,6 +101,35 @@ it('reports a failed backup', async () => {
   rmSync('bk');
   await expectLifecycle('transfer-failed');
 });
+
+it('reports a backup whose process has ended without a result', async () => {
+  const connection = new ControlConnection(path('control.sock'));
+  const outcome = { code: 'started' } as const;
+  await connection.call('transfer-report', {
+    name: 'data',
+    kind: 'backup',
+    peer: path('bk'),
+    outcome,
+  });
+  expect(await listCodes()).toEqual([]);
+  connection.close();
+  await expectLifecycle('transfer-failed');
+});
+
+it.each([{ sizeBytes: 32 * MIB }, { snapshotSpaceBytes: 8 * MIB }])(
+  'does not report the legs that a resize to %j is extending',
+  async (sizes) => {
+    const resize = { isDone: false };
+    const result = call(path('control.sock'), 'resize', { name: 'data', ...sizes }).finally(() => {
+      resize.isDone = true;
+    });
+    while (!resize.isDone) {
+      const { devices } = await call(path('control.sock'), 'status', {});
+      expect(devices[0]?.grownLegs).toBeUndefined();
+    }
+    await result;
+  },
+);
 
 it('reports a split brain, which cannot be acknowledged', async () => {
   for (const leg of ['b.img', 'a.img']) {
