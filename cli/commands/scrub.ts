@@ -20,7 +20,7 @@ interface ScrubOptions {
   repair?: boolean;
   /** The path, URI or index of the leg to copy from in a repair. */
   from?: string;
-  /** Copies from the leg `from` even where the checksums show that another leg is correct. */
+  /** Copies from the leg `from` also where no leg matches the checksum. */
   force?: boolean;
   stop?: boolean;
   /** Starts from the beginning instead of continuing a stopped scrub. */
@@ -52,13 +52,14 @@ export function addScrub(program: Command): void {
         independent copy, so it does not count in the vote until a scrub has found all legs identical.
         If there is no majority, as in a mirror with two legs, choose the correct leg with --from.
         If the checksums show that the chosen leg is wrong for a block, that block is reported and
-        left unchanged, unless you add --force.
+        left unchanged. No repair overwrites data that matches its checksum.
 
         A block for which no leg matches the checksum cannot be repaired. Overwrite the block, or
-        accept its contents with --repair --from LEG --force.
+        accept its damaged contents with --repair --from LEG --force. LEG must be able to read the
+        block, and must not have been rebuilt since the damage.
 
-        Exit status: 0 if the legs match or were repaired, 13 if mismatches or corruption remain, 1 if
-        the scrub failed or was stopped before the end.
+        Exit status: 0 if the legs match or were repaired, 13 if mismatches, corruption or unreadable
+        data remain, 1 if the scrub failed, was stopped or had to skip data.
       `),
     )
     .argument(
@@ -70,7 +71,7 @@ export function addScrub(program: Command): void {
       '--from <LEG>',
       'with --repair, copy from this leg, except where the checksums show that another leg is correct',
     )
-    .option('--force', 'with --from, also overwrite copies that match their checksums')
+    .option('--force', 'with --from, accept the blocks that match their checksums on no leg')
     .option('--due', 'without NAME, skip the mirrors that completed a scrub in the last 30 days')
     .option('--stop', 'stop the running scrub; the next scrub continues from the same position')
     .option('--restart', 'start from the beginning instead of continuing a stopped scrub')
@@ -151,7 +152,15 @@ async function scrubDevice(
   context.print(report, formatScrubReport(name, report.scrub, legs));
   if (waits ? report.scrub?.state !== 'done' : report.scrub?.state === 'failed')
     process.exitCode = 1;
-  if (report.scrub?.state !== 'done' || report.scrub.mismatchedBytes === 0) return;
+  if (report.scrub?.state !== 'done') return;
+  const { mismatchedBytes, outOfSyncSectors, doneBytes, totalBytes } = report.scrub;
+  if (mismatchedBytes === 0 && (devices[0]?.badBlocks.length ?? 0) === 0) {
+    if (!waits || (outOfSyncSectors === 0 && doneBytes === totalBytes)) return;
+    throw new ControlError(
+      'io',
+      `the scrub of ${name} could not check all data. Run it again when all legs are in sync`,
+    );
+  }
   const condition = devices[0]?.conditions.find(({ health }) => health === 'INCONSISTENT');
   const advice = condition === undefined ? 'the legs differ' : formatAdvice(condition);
   throw new ControlError('legs-differ', `${name}: ${advice}`);

@@ -65,7 +65,9 @@ function formatScrubFindings(scrub: ScrubStatus): string {
   } else parts.push('no mismatches');
   if (scrub.repair !== 'none' && mismatchedSectors > 0) {
     const left = mismatchedSectors - repairedSectors;
-    parts.push(left === 0 ? 'all repaired' : `${pluralize(left, 'sector')} not repaired`);
+    const isAccepted = scrub.mismatches.some(({ noCorrectCopy }) => noCorrectCopy);
+    const outcome = isAccepted ? 'damaged data accepted' : 'all repaired';
+    parts.push(left === 0 ? outcome : `${pluralize(left, 'sector')} not repaired`);
   }
   if (unreadableSectors > 0) parts.push(pluralize(unreadableSectors, 'unreadable sector'));
   if (scrub.rewrittenSectors !== undefined)
@@ -101,6 +103,8 @@ export function formatScrubReport(
 }
 
 function formatMismatch(found: ScrubMismatch, getLegName: (leg: number) => string): string {
+  if (found.groups.length === 0)
+    return `${formatSectorRange(found.sector, found.sectors)}: no in-sync leg can read the data`;
   if (found.noCorrectCopy === true) {
     const end = found.repaired ? ', accepted because of --force' : '';
     return `${formatSectorRange(found.sector, found.sectors)}: no in-sync leg matches the checksums${end}`;
@@ -112,10 +116,7 @@ function formatMismatch(found: ScrubMismatch, getLegName: (leg: number) => strin
   const summary = `${formatSectorRange(found.sector, found.sectors)}: ${sides.join(' differs from ')}`;
   const end = found.repaired ? ', repaired' : '';
   if (found.right === undefined) return `${summary}${guess}${end}`;
-  const correctLeg = getLegName(found.right);
-  return found.overridden === true && found.repaired
-    ? `${summary}; ${correctLeg} matched the checksums, but was overwritten because of --force`
-    : `${summary}; ${correctLeg} is correct${end}`;
+  return `${summary}; ${getLegName(found.right)} is correct${end}`;
 }
 
 function formatSectorRange(sector: number, sectors: number): string {

@@ -74,11 +74,6 @@ export interface MismatchFound {
   readonly correctLeg: string | null;
   /** Set if no readable leg matches the checksums. The legs may all hold the same data. */
   readonly noCorrectCopy?: true;
-  /**
-   * Set if the operator forced a repair from another leg, which overwrote the data that matched the
-   * checksums.
-   */
-  readonly overridden?: true;
   readonly repaired: boolean;
 }
 

@@ -152,7 +152,7 @@ export interface UnreadableRange {
 export interface ScrubMismatch {
   readonly sector: number;
   readonly sectors: number;
-  /** The leg indexes, grouped by identical content, with the largest group first. */
+  /** The leg indexes, grouped by identical content, largest first. Empty if no leg is readable. */
   readonly groups: readonly (readonly number[])[];
   /** The index of the leg whose data matches the checksums. Omitted if unknown. */
   readonly right?: number;
@@ -160,11 +160,6 @@ export interface ScrubMismatch {
   readonly noCorrectCopy?: true;
   /** With `noCorrectCopy`, what the first sector holds if it lies in the snapshot store. */
   readonly store?: StorePlace;
-  /**
-   * Set if the operator forced a repair from another leg, which overwrote the data that matched the
-   * checksums.
-   */
-  readonly overridden?: true;
   readonly repaired: boolean;
 }
 

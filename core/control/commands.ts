@@ -282,7 +282,7 @@ const COMMANDS = {
        */
       repair: z.enum(['none', 'majority', 'from-leg']).optional(),
       from: z.string().optional(),
-      /** Copy from the leg `from` even where the checksums show that another leg is correct. */
+      /** Copy from the leg `from` also where no leg matches the checksum. */
       force: z.boolean().optional(),
       /** Starts from the beginning instead of continuing a stopped scrub. */
       anew: z.boolean().optional(),

@@ -269,7 +269,7 @@ function adviseOnMismatches({ name, legs }: DeviceStatus, scrub: ScrubStatus): A
     const source = legs.find(({ index }) => index === scrub.fromLeg)?.leg;
     if (source === undefined)
       return adviseRepairing(name, `${summary}, and the checksums identify the correct copy`);
-    const message = `${summary}, and the checksums show that ${source} does not have the correct copy. To keep its data anyway, repeat the repair with --force`;
+    const message = `${summary}, and the checksums show that ${source} does not have the correct copy`;
     return adviseRepairing(name, message, 'To restore the correct copy');
   }
   // A restart keeps only the amount.

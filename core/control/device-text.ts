@@ -55,8 +55,8 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
     return leg === undefined
       ? advise(
           message,
-          'To accept the current contents instead',
-          `dmio scrub ${device} --repair --from LEG --force`,
+          'To check them again and repair any other damage',
+          `dmio scrub ${device} --repair`,
         )
       : advise(message, 'To try that copy', `dmio leg re-add ${device} ${shellQuote(leg)}`);
   }

@@ -306,19 +306,17 @@ function describeMismatch({
   sectors,
   groups,
   correctLeg,
-  overridden,
   noCorrectCopy,
   repaired,
 }: MismatchFound): string {
   const where = sectors === 1 ? `sector ${sector}` : `sectors ${sector}-${sector + sectors - 1}`;
   const sides = groups.map((legs) => legs.join(' = ')).join(' differs from ');
   const summary = `mismatch at ${where} (byte ${sectorsToBytes(sector)}): ${sides}`;
+  if (groups.length === 0) return `no in-sync leg can read ${where}`;
   if (noCorrectCopy === true) {
     const end = repaired ? ', and a forced repair accepted the data' : '';
     return `corruption at ${where} (byte ${sectorsToBytes(sector)}): no in-sync leg matches the checksums${end}`;
   }
-  if (overridden === true && repaired)
-    return `${summary}; ${correctLeg} matched its checksums, but a forced repair overwrote it`;
   const correct =
     correctLeg === null ? '' : `; ${correctLeg} is correct according to its checksums`;
   return `${summary}${correct}${repaired ? ' (repaired)' : ''}`;

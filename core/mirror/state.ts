@@ -325,6 +325,7 @@ interface DirtyLogOps {
 
 /** The same range as read from several legs, each into its own buffer (resync/compare.ts). */
 export interface ComparedLegs {
+  readonly areEqual: boolean;
   readonly legs: readonly Leg[];
   /** The result of each read (0 or an errno), in the order of `legs`. */
   readonly errors: readonly number[];
@@ -348,8 +349,10 @@ export interface Arbiter {
   findCorrectLeg(block: number): number;
   /** Returns the blocks that have a trusted checksum, which no leg that could be read matches. */
   listCorruptBlocks(): number[];
+  /** Returns true if the block that contains `sector` has a trusted checksum or is listed as bad. */
+  hasChecksum(sector: number): boolean;
   /**
-   * Updates the checksums after the legs compared equal, and returns true if any checksum changed.
+   * Updates the checksums after all legs were read, and returns true if any checksum changed.
    * If the legs store conflicting checksums for a block, the one that matches the data is kept. A
    * missing checksum is computed only if `areIndependent` is true, which means that the legs are
    * not resync copies of each other.

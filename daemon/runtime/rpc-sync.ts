@@ -116,7 +116,7 @@ function toSyncResult(mirror: MirrorDevice): SyncCommandResult {
 
 function toScrubRepair(mirror: MirrorDevice, { repair, from, force }: ScrubCommand): ScrubRepair {
   if (repair !== 'from-leg') return repair;
-  return { fromLeg: requireLeg(mirror, from ?? '').slot, overridesChecksums: force === true };
+  return { fromLeg: requireLeg(mirror, from ?? '').slot, acceptsBadBlocks: force === true };
 }
 
 function scrubRefusedError(

@@ -100,7 +100,9 @@ describe('a block that is corrupt on the last leg', () => {
     await expectIo('data', READ);
   });
 
-  it('can be salvaged with a forced scrub', async () => {
+  it('can be salvaged with a forced scrub, but not from the rebuilt leg', async () => {
+    expect((await status()).conditions).toMatchObject([{ command: 'dmio scrub data --repair' }]);
+    expect((await dmio('scrub data --repair --from c.img --force')).code).toBe(13);
     await ok(`scrub data --repair --from ${path('a.img')} --force`);
     await ok('leg remove data a.img');
     expect((await status()).badBlocks).toEqual([]);

@@ -7,20 +7,27 @@
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
 // offset and a length, both in MiB.
+import { statSync } from 'node:fs';
+
 import {
   create,
+  createSparseFile,
   dmio,
   expectEqualData,
   expectPattern,
   expectRefused,
+  MIB,
   ok,
   overwrite,
   path,
   readLegData,
+  restart,
   start,
+  stop,
   status,
   write,
 } from '../support/daemon/in-process.ts';
+import { serveWithBadSector } from '../support/process/bad-sector.ts';
 
 /** Removes the test's directory from every path in `text`. */
 const stripDir = (text: string): string => text.replaceAll(path('/'), '');
@@ -65,26 +72,21 @@ describe('--from', () => {
     expect(stripDir(stdout)).toMatch(
       /1 sector not repaired.*\n.*b\.img is correct\n.*a\.img is correct, repaired\n$/,
     );
-    expect(stripDir(stderr)).toMatch(
-      /run: dmio scrub data --repair\. .* --repair --from a\.img --force\n$/,
-    );
+    expect(stderr).toMatch(/run: dmio scrub data --repair\n$/);
 
     await ok('scrub data --repair');
     expectEqualData('a.img', 'b.img');
     await expectPattern(7, 0, 1);
   });
 
-  it('overwrites the correct copy with --force, and says so', async () => {
+  it('accepts only the blocks without a correct copy with --force', async () => {
     await startCorruptMirror();
-    const output = stripDir(await ok('scrub data --repair --from a.img --force'));
-    expect(readBytes(0)).toEqual([CHANGED, CHANGED]);
-    expect(output).toMatch(
-      /sector 0 .*; b\.img matched the checksums, but was overwritten because of --force\n/,
-    );
-    expect(output).toMatch(/sector 16 .*; a\.img is correct, repaired\n/);
-    expect(stripDir(await ok('events data'))).toContain(
-      'b.img matched its checksums, but a forced repair overwrote it',
-    );
+    overwrite('a.img', 8192 + 512, 'x');
+    expect((await dmio('scrub data --repair --from a.img --force')).code).toBe(13);
+    expect(readBytes(0)).toEqual([CHANGED, 7]);
+    expect(readBytes(8192 + 512)).toEqual([CHANGED, CHANGED]);
+    await ok('scrub data --repair');
+    expect(readBytes(0)).toEqual([7, 7]);
   });
 
   it('needs no --force for any leg that has the correct copy', async () => {
@@ -101,4 +103,27 @@ describe('--from', () => {
     await start();
     await expectRefused(2, '--force requires --from', 'scrub data --repair --force');
   });
+});
+
+it('restores the checksums of a leg that was zeroed completely', async () => {
+  await start();
+  await create('--checksums', 'on');
+  await write(7, 0, 1);
+  await restart();
+  overwrite('a.img', 0, '\0'.repeat(statSync('a.img').size));
+  await ok('scrub data --repair');
+  await stop();
+  expect(JSON.parse(await ok('verify a.img --json'))).toMatchObject({ checkedBytes: 16 * MIB });
+});
+
+it('does not pass if no leg can read a sector, even with --force', async () => {
+  await start('engine = "auto"');
+  createSparseFile('a', 2 * MIB);
+  const leg = await serveWithBadSector(path('a'), 9);
+  await ok(`create data --mirror ${leg.uri} --size 1M --checksums on`);
+  await write(7, 0, 1);
+  leg.damage();
+  expect((await dmio('scrub data --repair --from 0 --force')).code).toBe(13);
+  expect((await status()).badBlocks).toEqual([{ firstSector: 8, sectors: 8 }]);
+  await stop();
 });

@@ -81,18 +81,20 @@ export class ChecksumArbiter {
     return blocks;
   }
 
+  hasChecksum(sector: number): boolean {
+    return this.cache.isVerifiable(Math.floor(sector / CHECKSUM_BLOCK_SECTORS));
+  }
+
   learn(areIndependent: boolean): boolean {
     const { sector, sectors } = this.activeComparison;
     const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
     let hasLearned = false;
     for (let block = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1) {
       if (this.cache.isUnambiguous(block)) continue;
-      const checksum = this.computeLegChecksum(0, block);
-      const isConfirmed = this.cache.isVerifiable(block)
-        ? this.cache.matches(block, checksum)
-        : areIndependent;
-      if (!isConfirmed) continue;
-      this.table.put(block, checksum);
+      const isAgreed = areIndependent && !this.cache.isVerifiable(block);
+      const legIndex = isAgreed ? 0 : this.findCorrectLeg(block);
+      if (legIndex < 0) continue;
+      this.table.put(block, this.computeLegChecksum(legIndex, block));
       hasLearned = true;
     }
     return hasLearned;

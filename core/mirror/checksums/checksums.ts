@@ -325,13 +325,14 @@ export class Checksums {
   }
 
   /**
-   * Fills in missing checksums from legs that a scrub found equal, unless the table is full. The
+   * Fills in missing checksums from the legs that a scrub has compared, unless the table is full. The
    * second argument holds the data that the scrub read from the legs. The caller must first have
    * passed it to `arbiter.start`, which loads the stored checksums, and waited for that call to
    * finish.
    */
-  learn(arbiter: Arbiter, { legs }: ComparedLegs): void {
-    if (!this.table.isFull && arbiter.learn(hasIndependentCopies(legs))) this.writeback.schedule();
+  learn(arbiter: Arbiter, { legs, areEqual }: ComparedLegs): void {
+    if (!this.table.isFull && arbiter.learn(areEqual && hasIndependentCopies(legs)))
+      this.writeback.schedule();
   }
 
   hasUnsaved(region: number): boolean {

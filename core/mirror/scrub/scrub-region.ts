@@ -20,7 +20,8 @@
  * A block that one leg cannot read is rewritten there if the readable legs agree, even when no
  * repair was requested. If they disagree and no source can be chosen, the block is left alone,
  * because copying one version would give that version a false majority. A block for which no leg
- * matches the checksum is only reported and listed as bad, unless the administrator overrides the checksums.
+ * matches the checksum is only reported and listed as bad, unless the administrator accepts it.
+ * No repair overwrites data that matches its checksum.
  */
 
 import type { ScrubMismatch } from '../../base/status.ts';
@@ -29,7 +30,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import type { Completion } from '../../block/loop.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
-import { isEqual } from '../resync/compare-bytes.ts';
+import { isEqual, isZero } from '../resync/compare-bytes.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import {
@@ -62,11 +63,8 @@ export type RepairSource = 'none' | 'majority' | Leg;
 
 interface RegionScrubberOwner {
   readonly repair: RepairSource;
-  /**
-   * True if the specified source leg is used even where the checksums show that another leg is
-   * correct.
-   */
-  readonly overridesChecksums: boolean;
+  /** True if the specified source leg is also used where no leg matches the checksum. */
+  readonly acceptsBadBlocks: boolean;
   readonly findings: ScrubFindings;
   /** The slots of the legs that count toward a majority. */
   readonly voters: readonly number[];
@@ -122,7 +120,7 @@ export class RegionScrubber
    */
   private findings: ScrubFindings;
   private repair: RepairSource = 'none';
-  private overridesChecksums = false;
+  private acceptsBadBlocks = false;
   private usesVotes = true;
   private chunkBytes = 0;
   /**
@@ -141,6 +139,10 @@ export class RegionScrubber
    * The repair writes that remain for the current chunk, keyed by the `legIndex` of their source.
    */
   private readonly repairsBySource = new Map<number, RepairExtent[]>();
+  /** The sectors of the region that have a checksum, and for which every leg has returned EIO. */
+  private readonly lostSectors: number[] = [];
+  /** True if some leg has returned data from the region, which rules out a total outage. */
+  private sawData = false;
   private failedWrites = 0;
   private outcome: ScrubOutcome = 'checked';
 
@@ -173,11 +175,12 @@ export class RegionScrubber
     this.region = region;
     this.findings = this.scrub.findings;
     this.repair = this.scrub.repair;
-    this.overridesChecksums = this.scrub.overridesChecksums;
+    this.acceptsBadBlocks = this.scrub.acceptsBadBlocks;
     this.usesVotes = !this.scrub.isAutomatic;
     this.sector = region * this.mirror.regionSectors;
     this.maxChunkSectors = Infinity;
     this.canWrite = true;
+    this.sawData = false;
     this.acquire(false);
   }
 
@@ -370,6 +373,8 @@ export class RegionScrubber
     const { arbiter, comparison } = this;
     if (this.restartIfOutdated() || arbiter === null) return;
     this.mismatches = applyChecksums(this.mismatches, arbiter, comparison);
+    // A leg that has lost data may have lost its copy of the checksums too.
+    if (comparison.allSucceeded) this.mirror.checksums?.learn(arbiter, comparison);
     this.planAndRepair();
   }
 
@@ -382,7 +387,7 @@ export class RegionScrubber
     arbiter.start(comparison, () => {
       if (this.restartIfOutdated()) return;
       this.mismatches = applyChecksums([], arbiter, comparison);
-      if (this.mismatches.length > 0 && this.overridesChecksums && !this.lockRequest.exclusive) {
+      if (this.mismatches.length > 0 && this.acceptsBadBlocks && !this.lockRequest.exclusive) {
         this.unlock();
         this.acquire(true);
         return;
@@ -429,12 +434,22 @@ export class RegionScrubber
     const first = errors.indexOf(ERRNO.OK);
     if (first < 0 || first >= legs.length) {
       this.findings.isPartial = true;
+      this.mismatches = [{ sector, sectors, groups: [], noCorrectCopy: true, repaired: false }];
+      // Without a checksum, a listed block would stay bad even if a leg could read it again.
+      if (
+        legs.every((_, i) => errors[i] === ERRNO.EIO) &&
+        this.arbiter?.hasChecksum(sector) === true
+      )
+        this.lostSectors.push(sector);
       return;
     }
+    this.sawData = true;
     if (!this.canWrite) return;
     // Rewriting a truncated leg would hide that the rest of its data is gone too.
     // At a bad block, the data of the readable legs is arbitrary.
-    const isBad = this.mirror.badBlocks.overlaps(sector, sectors) && !this.overridesChecksums;
+    const isAccepted =
+      this.acceptsBadBlocks && legs.some((leg, i) => leg === this.repair && errors[i] === ERRNO.OK);
+    const isBad = this.mirror.badBlocks.overlaps(sector, sectors) && !isAccepted;
     const unreadable = legs.filter(
       (leg, i) => errors[i] !== ERRNO.OK && !leg.health.isTruncated && !isBad,
     );
@@ -444,8 +459,7 @@ export class RegionScrubber
       position = mismatch.sector + mismatch.sectors;
       const sourceSlot = this.chooseRepairSource(mismatch);
       if (sourceSlot === null) continue;
-      const overridden = contradictsChecksums(mismatch, sourceSlot);
-      const isVerified = mismatch.right !== undefined && !overridden;
+      const isVerified = mismatch.right !== undefined;
       if (!isVerified) this.mirror.checksums?.invalidate(mismatch.sector, mismatch.sectors);
       const badLegs = legs.filter(({ slot }) =>
         mismatch.groups.some((group) => group.includes(slot) && !group.includes(sourceSlot)),
@@ -459,7 +473,7 @@ export class RegionScrubber
         ...badLegs,
         ...unreadable,
       ]);
-      this.mismatches[i] = { ...mismatch, ...(overridden && { overridden }), repaired: true };
+      this.mismatches[i] = { ...mismatch, repaired: true };
     }
     this.addRepairExtent(first, position, sector + sectors - position, unreadable);
   }
@@ -467,8 +481,8 @@ export class RegionScrubber
   /**
    * Returns the slot of the leg from which to repair a mismatch, or null to leave the mismatch
    * alone. In the mode `majority`, a leg that the checksums identify (`mismatch.right`) takes
-   * precedence over the majority. A leg that the administrator specified must have been readable.
-   * If the checksums show that leg to be wrong, the leg is used only with `overridesChecksums`.
+   * precedence over the majority. A leg that the administrator specified must have been readable,
+   * and must match the checksum if any leg does.
    */
   private chooseRepairSource(mismatch: ScrubMismatch): number | null {
     const { repair } = this;
@@ -477,9 +491,24 @@ export class RegionScrubber
       const mayVote = this.usesVotes && mismatch.noCorrectCopy !== true;
       return mismatch.right ?? (mayVote ? findMajorityLeg(mismatch, this.scrub.voters) : null);
     }
-    if (contradictsChecksums(mismatch, repair.slot) && !this.overridesChecksums) return null;
-    const { legs, errors } = this.comparison;
-    return errors[legs.indexOf(repair)] === ERRNO.OK ? repair.slot : null;
+    const group = mismatch.groups.find((slots) => slots.includes(repair.slot));
+    if (group === undefined) return null;
+    if (mismatch.right !== undefined) return group.includes(mismatch.right) ? repair.slot : null;
+    if (mismatch.noCorrectCopy === true)
+      return this.acceptsBadBlocks && !this.wasSkippedByResync(repair, mismatch)
+        ? repair.slot
+        : null;
+    // After a read error, the chunk can be too small to tell which leg matches the checksum.
+    const isFragment = this.comparison.sectors % CHECKSUM_BLOCK_SECTORS !== 0;
+    return isFragment && this.arbiter?.hasChecksum(mismatch.sector) === true ? null : repair.slot;
+  }
+
+  /** A resync does not copy bad blocks, so the zeros on a rebuilt leg are not a version of the data. */
+  private wasSkippedByResync(leg: Leg, { sector, sectors }: ScrubMismatch): boolean {
+    const { comparison } = this;
+    const bytes = comparison.getBuffer(comparison.legs.indexOf(leg));
+    const offset = sectorsToBytes(sector - comparison.sector);
+    return !leg.hasVote && isZero(bytes.subarray(offset), sectorsToBytes(sectors));
   }
 
   private addRepairExtent(
@@ -574,6 +603,8 @@ export class RegionScrubber
   }
 
   private unlock(): void {
+    for (const sector of this.lostSectors.splice(0))
+      if (this.sawData) this.mirror.checksums?.listAsBad(sector);
     if (this.isPinned) this.mirror.pendingWrites.unpin(this.region);
     this.isPinned = false;
     if (this.lockRequest.isEnqueued) this.mirror.rangeLock.release(this.lockRequest);
@@ -589,14 +620,6 @@ export class RegionScrubber
     this.isBusy = false;
     this.scrub.onRegionDone(this, this.outcome);
   }
-}
-
-function contradictsChecksums(
-  { groups, right, noCorrectCopy }: ScrubMismatch,
-  slot: number,
-): boolean {
-  if (right === undefined) return noCorrectCopy === true;
-  return !groups.some((group) => group.includes(right) && group.includes(slot));
 }
 
 /**

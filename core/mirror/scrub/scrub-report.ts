@@ -17,8 +17,8 @@ export type ScrubRepair =
   | 'majority'
   | {
       readonly fromLeg: number;
-      /** Copy from that leg even where the checksums show that another leg is correct. */
-      readonly overridesChecksums?: boolean;
+      /** Copy from that leg also where no leg matches the checksum. */
+      readonly acceptsBadBlocks?: boolean;
     };
 
 /** The maximum length of each list of ranges. Further ranges are only counted. */
@@ -119,7 +119,6 @@ export function canMerge(last: ScrubMismatch, next: ScrubMismatch): boolean {
     last.repaired === next.repaired &&
     last.right === next.right &&
     last.noCorrectCopy === next.noCorrectCopy &&
-    last.overridden === next.overridden &&
     JSON.stringify(last.groups) === JSON.stringify(next.groups)
   );
 }

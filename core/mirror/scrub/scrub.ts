@@ -50,10 +50,10 @@ export type ScrubRefusal = 'running' | 'no-second-leg' | 'no-majority' | 'leg-no
 export class Scrub {
   repair: RepairSource = 'none';
   /**
-   * True if a repair from a leg that the administrator specified also overwrites data that matches
-   * its checksums. This setting is not saved in the checkpoint.
+   * True if a repair from a leg that the administrator specified also covers the blocks for which
+   * no leg matches the checksum. This setting is not saved in the checkpoint.
    */
-  overridesChecksums = false;
+  acceptsBadBlocks = false;
   findings = new ScrubFindings();
   /** True if the mirror started the scrub by itself. Such a scrub never repairs by vote. */
   isAutomatic = false;
@@ -216,9 +216,8 @@ export class Scrub {
     const refusal = this.checkCanStart(repair);
     if (refusal !== null) return refusal;
     const replacesAutomatic = this.stop();
-    const overridesChecksums =
-      typeof requested !== 'string' && requested.overridesChecksums === true;
-    const isSameKind = repair === this.repair && overridesChecksums === this.overridesChecksums;
+    const acceptsBadBlocks = typeof requested !== 'string' && requested.acceptsBadBlocks === true;
+    const isSameKind = repair === this.repair && acceptsBadBlocks === this.acceptsBadBlocks;
     if (fromStart || replacesAutomatic || this.state !== 'stopped' || !isSameKind) {
       this.priorMismatchSectors = this.differingSectors;
       this.findings = new ScrubFindings();
@@ -230,7 +229,7 @@ export class Scrub {
     }
     this.isAutomatic = isAutomatic;
     this.repair = repair;
-    this.overridesChecksums = overridesChecksums;
+    this.acceptsBadBlocks = acceptsBadBlocks;
     this.reason = null;
     this.state = 'running';
     // An automatic scrub starts again from region 0. A repair from one leg is not continued unasked,
@@ -309,7 +308,7 @@ export class Scrub {
     if (findings !== this.findings || this.eventsLeft === 0) return;
     this.eventsLeft -= 1;
     const nameAt = (slot: number): string => this.findLegBySlot(slot)?.name ?? `leg ${slot}`;
-    const { sector, sectors, groups, right, overridden, noCorrectCopy, repaired } = mismatch;
+    const { sector, sectors, groups, right, noCorrectCopy, repaired } = mismatch;
     this.mirror.emit({
       kind: 'scrub-mismatch',
       leg: null,
@@ -317,7 +316,6 @@ export class Scrub {
       sectors,
       groups: groups.map((slots) => slots.map(nameAt)),
       correctLeg: right === undefined ? null : nameAt(right),
-      ...(overridden === true && { overridden }),
       ...(noCorrectCopy === true && { noCorrectCopy }),
       repaired,
     });

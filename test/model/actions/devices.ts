@@ -374,7 +374,7 @@ export const DEVICE_ACTIONS = {
     plan: ({ device, prng }) => {
       const { name, host } = device;
       const repair = prng.pick(['none', 'majority', 'from-leg'] as const);
-      // Without --force, even a corrupt source must not overwrite a copy that matches its checksum.
+      // Even a corrupt source must not overwrite a copy that matches its checksum.
       const force = prng.ratio(1, 2) && device.content.damage.size === 0 && !device.isScrubbing;
       const source = repair === 'from-leg' && { from: device.anchor?.name, force };
       const args = { repair, anew: prng.ratio(1, 2), ...source };

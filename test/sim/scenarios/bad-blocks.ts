@@ -66,6 +66,7 @@ class BadBlockScenario {
       this.recoverFromTransientError();
       return;
     }
+    if (sim.options.seed % 3 === 0) this.scrub();
     // An unverified read would accept corrupt data that nothing has found yet.
     if (isUnreadable || sim.options.verifiesReads === true) {
       if (prng.ratio(1, 2)) this.request(REQ_OP.READ, block);
@@ -88,6 +89,15 @@ class BadBlockScenario {
       else medium.corruptBlock(Math.floor(sector / medium.blockSectors), values);
     }
     return isUnreadable;
+  }
+
+  /** Checks that a scrub finds the block before any client has read it. */
+  private scrub(): void {
+    const { scrub } = this.sim.daemon.mirror;
+    scrub.start('none', true);
+    this.settle();
+    if (scrub.status()?.mismatchedBytes === 0) fail('the scrub has passed');
+    this.expectBad('a scrub');
   }
 
   /** Checks that a block leaves the list if a leg can read it after all. */

@@ -117,16 +117,11 @@ describe('a scrub of two legs with checksums', () => {
     expect(runScrub(fixture)).toEqual([{ region: 7, right: 0, repaired: false }]);
   });
 
-  it('replaces the checksum if the operator repairs from the leg that does not match it', () => {
+  it('keeps the copy that matches the checksum in a forced repair from the other leg', () => {
     const fixture = createFixture();
     corruptRegion(fixture, 0, 6, 50);
-    expect(runScrub(fixture, { fromLeg: 0, overridesChecksums: true })).toEqual([
-      { region: 6, right: 1, repaired: true },
-    ]);
-    expect(readFirstBytes(fixture, 6)).toEqual([50, 50]);
-    expect(runScrub(fixture)).toEqual([]);
-    corruptRegion(fixture, 1, 6);
-    expect(runScrub(fixture)).toEqual([{ region: 6, right: 0, repaired: false }]);
+    runScrub(fixture, { fromLeg: 0, acceptsBadBlocks: true });
+    expect(readFirstBytes(fixture, 6)).toEqual([50, 6]);
   });
 });
 
@@ -145,7 +140,7 @@ describe('a block for which no leg matches the checksum', () => {
   it('is accepted by a forced repair, and gets a new checksum', () => {
     const fixture = createFixture();
     for (const leg of [0, 1]) corruptRegion(fixture, leg, 6);
-    const forced = { fromLeg: 0, overridesChecksums: true };
+    const forced = { fromLeg: 0, acceptsBadBlocks: true };
     expect(runScrub(fixture, forced)).toMatchObject([{ region: 6, repaired: true }]);
     expect(runScrub(fixture)).toEqual([]);
     corruptRegion(fixture, 1, 6, 6);
