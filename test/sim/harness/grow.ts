@@ -67,19 +67,8 @@ export function computeGrownSectors(
 }
 
 /**
- * Returns the values that a new sector may hold until a client writes it: zeros, or the tail tag of
- * any leg. A leg without metadata also has its initial tag there.
- */
-export function listTailValues({ grow, latencyUs, log }: SimOptions): readonly SectorValue[] {
-  const tails = grow?.hasDirtyTail === true ? latencyUs.map((_, i) => getTailTag(i)) : [];
-  const initial =
-    log === 'native' ? [] : [FIRST_TAG, ...latencyUs.map((_, i) => FIRST_TAG + 1 + i)];
-  return [0, ...tails, ...initial];
-}
-
-/**
  * Returns the tag that fills a leg's tail if `hasDirtyTail` is set. Each leg has its own, so that
- * the tails differ until the mirror has resynced them.
+ * the tails differ until the mirror has zeroed them.
  */
 function getTailTag(leg: number): SectorValue {
   return FIRST_TAG + 500 + leg;
