@@ -83,7 +83,8 @@ export function replayScript(
 function checkScrub({ daemon }: Simulation): void {
   const status = daemon.mirror.scrub.status();
   if (status === null) return;
-  const [mismatch] = status.mismatches;
+  // Injected read errors can make a sector unreadable on all legs.
+  const mismatch = status.mismatches.find(({ groups }) => groups.length > 0);
   if (mismatch !== undefined) {
     throw new SimFailure('scrub', `unexpected mismatch: ${JSON.stringify(mismatch)}`);
   }
