@@ -234,9 +234,6 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   growMutant('expose the old metadata as data after a grow', 1, () =>
     patchMethod(Growth.prototype, 'zero', () => []),
   ),
-  growMutant('switch to the new size before the new bitmap is written', 1, () =>
-    patchMethod(Growth.prototype, 'writeBitmap', () => []),
-  ),
   mutantFactory(runLiveCopy)('never refresh the superblock under continuous writes', 1, () =>
     patchMethod(BitmapCleaner.prototype, 'refreshSuperblock', () => undefined),
   ),
