@@ -45,6 +45,7 @@ export async function assemble(
     metadata: metadataSpec,
   });
   const { name } = device;
+  await manager.incidents.flush();
   const [status] = await manager.status(name);
   if (status === undefined) throw new ControlError('no-device', `device ${name} does not exist`);
   const { sizeBytes } = device.exported;

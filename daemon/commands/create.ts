@@ -22,6 +22,8 @@ export async function create(
   const { device, createdLegs } = await (args.forward === undefined
     ? createAndList(manager, { ...argsToDeviceRequest(args), epoch: args.epoch, signal })
     : createForwarder(manager, handover, name, checkForwardArgs(args)));
+  // The log has the time from which a scrub becomes overdue.
+  await manager.incidents.flush();
   const { sizeBytes } = device.exported;
   return { name, sizeBytes, uri: manager.options.getUri(name), createdLegs };
 }

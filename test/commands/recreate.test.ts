@@ -160,7 +160,7 @@ it('quotes leg paths that contain shell metacharacters in suggested commands', a
   await ok('create data --mirror a&b.img c.img --size 1M');
   await waitForSync();
   const leg = `'${path('a&b.img')}'`;
-  expect(await ok('leg fail data 0')).toContain(`dmio leg replace data ${leg} NEW\n`);
+  expect(await ok('leg fail data 0')).toContain(`dmio leg re-add data ${leg}\n`);
   await ok('leg re-add data 0');
   await waitForSync();
   const output = await ok('remove data');

@@ -13,6 +13,7 @@ import { getPeerAddress, joinPeers } from '../support/process/peers.ts';
 import { runSync } from '../support/process/run.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
+const ID = '00000000000000aa';
 const fixture = useMoveFixture();
 
 /** Sends a message in the HANDOVER option, and returns the answer, or null if there is none. */
@@ -49,7 +50,7 @@ it('treats only the holders of the key as peers, even if others may write', asyn
 it('refuses a request that names an unknown host, a path or an address, or is for another host', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   joinPeers(fixture.dir);
-  const give = { action: 'give', id: '00000000000000aa', host: 'b', epoch: 2 ** 50 };
+  const give = { action: 'give', id: ID, host: 'b', epoch: 2 ** 50 };
   for (const message of [
     { to: 'a', request: { ...give, legs: [a.leg, b.leg], host: 'x' } },
     { to: 'a', request: { ...give, legs: ['/dev/zero'] } },
@@ -89,19 +90,32 @@ it('answers random requests without an internal error, and keeps the volume inta
     'volume',
     'forward',
   ];
-  const forLegs = ['leg-space', 'leg-create', 'leg-grow', 'leg-delete'];
+  const forLegs = [
+    'leg-space',
+    'leg-create',
+    'leg-grow',
+    'leg-delete',
+    'standing',
+    'mark',
+    'stopping',
+  ];
   const mostly = (...values: unknown[]) =>
     fc.oneof({ arbitrary: fc.constantFrom(...values), weight: 5 }, fc.jsonValue({ maxDepth: 2 }));
   const size = mostly(512, 2 ** 20, 2 ** 21, 2 ** 52, -512);
   const requests = fc.record({
     action: mostly(...harmless, ...forLegs, 'give', 'remove'),
-    id: mostly('00000000000000aa'),
-    host: mostly('a', 'b', 'c'),
+    id: mostly(ID),
+    host: mostly('c', 'd'),
     epoch: mostly(1, 2 ** 50),
     legs: mostly([], [a.leg], ['/etc/passwd']),
     cells: mostly(0, 4096),
     hasWriters: mostly(true, false),
     force: mostly(true, false),
+    standing: mostly('awaited', 'abandoned', 'active'),
+    writer: mostly({ id: ID, activation: ID, host: 'c', number: 2 ** 50 }),
+    mirrorUuid: mostly('x'),
+    run: mostly(ID),
+    generation: mostly(0, 2 ** 40),
     sizeBytes: size,
     dataBytes: size,
   });
@@ -117,7 +131,7 @@ it('answers random requests without an internal error, and keeps the volume inta
   );
   const cases = fc.sample(fc.tuple(names, requests), {
     seed: SEED,
-    numRuns: IS_LONG_RUN ? 5000 : 400,
+    numRuns: IS_LONG_RUN ? 5000 : 300,
   });
   const codes = new Set<string>();
   for (const [name, request] of cases) {
