@@ -1,40 +1,50 @@
 // A simulated host that runs dmiod at its default paths, so that documented commands run unchanged.
 import { mkdirSync, readFileSync } from 'node:fs';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
 
-import type { DeviceStatus, StatusReport } from '../../../core/control/status.ts';
+import { call } from '../../../cli/client/connection.ts';
+import type { DeviceStatus } from '../../../core/control/status.ts';
 import { DMIO, DMIOD } from '../../support/process/test-process.ts';
 import { ROOT } from '../../support/root.ts';
-import { ClusterHost, waitUntil, type NetworkSwitch } from './host.ts';
+import { ClusterHost, type NetworkSwitch } from './host.ts';
 
 const ADDRESSES = { 'node-a': '192.0.2.1', 'node-b': '192.0.2.2' } as const;
+/** The directories that the documented commands write to. The rest of /etc is read-only. */
+const WRITABLE_DIRS = ['etc/dmiod', 'etc/systemd/system', 'srv'];
 export type HostName = keyof typeof ADDRESSES;
 
 export const readShipped = (file: string): string =>
   readFileSync(join(ROOT, 'systemd', file), 'utf8');
 
 export class DaemonHost extends ClusterHost {
-  /** True if the next start of the daemon is to export the host's disk. */
-  private needsDisk = false;
-
   constructor(dir: string, name: HostName, network: NetworkSwitch) {
     super(dir, name, ADDRESSES[name], network);
-    const dmio = `#!/bin/sh\nexec ${process.execPath} ${DMIO} "$@"\n`;
+    for (const [program, path] of Object.entries({ dmio: DMIO, dmiod: DMIOD }))
+      this.putFile(
+        `usr/bin/${program}`,
+        `#!/bin/sh\nexec ${process.execPath} ${path} "$@"\n`,
+        0o755,
+      );
+    for (const shim of ['scp', 'ssh', 'systemctl'])
+      this.putFile(
+        `usr/bin/${shim}`,
+        readFileSync(join(ROOT, 'test/system/cluster/shims', shim)),
+        0o755,
+      );
     const hosts = Object.entries(ADDRESSES).map(([host, address]) => `${address} ${host}\n`);
-    this.putFile('usr/bin/dmio', dmio, 0o755);
     this.putFile('etc/hosts', hosts.join(''));
     this.putFile('etc/dmiod/dmiod.toml', readShipped('dmiod.toml'));
+    this.putFile('usr/lib/systemd/system/dmiod.socket', readShipped('dmiod.socket'));
     this.putFile('log/dmiod.log', '');
-    this.putFile('disk.img', Buffer.alloc(48 * 2 ** 20));
-    mkdirSync(join(this.dir, 'lib'));
+    this.putFile('disk.img', Buffer.alloc(4096));
+    for (const path of ['lib', ...WRITABLE_DIRS])
+      mkdirSync(join(this.dir, path), { recursive: true });
   }
 
-  /** Installs the files of docs/pair.md, with which the host exports its disk over TLS. */
-  configurePair(keyHex: string, edit = (config: string) => config): void {
-    const config = readShipped('pair/dmiod.toml');
-    this.needsDisk = true;
-    this.putFile('etc/dmiod/keys', `pair:${keyHex}\n`, 0o600);
-    this.putFile('etc/dmiod/dmiod.toml', edit(config));
+  override async powerOn(): Promise<void> {
+    await super.powerOn();
+    const mounts = WRITABLE_DIRS.map((path) => `mount --bind ${this.dir}/${path} /${path}`);
+    await this.sh([...mounts, `ln -s ${dirname(this.dir)} /run/hosts`].join(' && '));
   }
 
   /** Powers the host on, and starts dmiod. */
@@ -43,27 +53,29 @@ export class DaemonHost extends ClusterHost {
     await this.startDaemon();
   }
 
-  /** Starts dmiod, and gives its socket the owner and mode that it has with the shipped dmiod.socket. */
+  /** Stops dmiod while the network is still up, as systemd does, and powers the host off. */
+  async shutDown(): Promise<void> {
+    await this.stopDaemon();
+    await this.powerOff();
+  }
+
   async startDaemon(): Promise<void> {
-    const countStarts = (): number =>
-      this.getFile('log/dmiod.log').toString().split('"ready"').length;
-    const before = countStarts();
-    const start = `echo $$ >/run/dmiod.pid; exec ${process.execPath} ${DMIOD}`;
-    this.startInBackground(`${start} 2>>/var/log/dmiod.log`);
-    await waitUntil(`dmiod runs on ${this.name}`, () => countStarts() > before);
-    const [, mode = ''] = /^SocketMode=(.*)/m.exec(readShipped('dmiod.socket')) ?? [];
-    await this.sh(`chmod ${mode} /run/dmiod/nbd.sock`);
-    if (this.needsDisk) await this.sh('dmio create disk --linear /run/disk/nbd');
-    this.needsDisk = false;
+    await this.sh('systemctl start dmiod');
   }
 
   async stopDaemon(): Promise<void> {
-    await this.sh('read p </run/dmiod.pid; kill $p; while [ -e /proc/$p/exe ]; do sleep 0.1; done');
+    await this.sh('systemctl stop dmiod');
   }
 
-  /** Returns the status of the device "data". */
+  /** Returns the status of the device "vm1". */
   async status(): Promise<DeviceStatus> {
-    const { devices } = JSON.parse(await this.sh('dmio --json status data')) as StatusReport;
+    const control = join(dirname(this.socket), 'control.sock');
+    const { devices } = await call(control, 'status', { name: 'vm1' });
     return devices[0] as DeviceStatus;
+  }
+
+  /** Returns a hash of the first 32 MiB of this host's leg of "vm1", which hold the guest's filesystem. */
+  hashLeg(): Promise<string> {
+    return this.sh('exec </srv/dmiod/vm1.img; head -c 32M | sha1sum');
   }
 }

@@ -102,6 +102,11 @@ export class ClusterHost {
     return `/proc/${this.init?.pid ?? 0}/root/run/dmiod/nbd.sock`;
   }
 
+  /** The arguments with which nsenter(1) runs a program on this host. */
+  get nsenterArgs(): readonly string[] {
+    return ['-t', String(this.init?.pid ?? 0), '-n', '-m', '-u', '-i', '-p'];
+  }
+
   /**
    * Writes a file in the host's directory. The subdirectories usr/ and etc/ overlay the machine's
    * /usr and /etc, and lib/ and log/ become the host's /var/lib and /var/log.
@@ -180,8 +185,7 @@ export class ClusterHost {
    * the command fails.
    */
   run(command: string): Promise<RunResult> {
-    const nsenterArgs = ['-t', String(this.init?.pid ?? 0), '-n', '-m', '-u', '-i', '-p'];
-    return runAsync('/', 'nsenter', ...nsenterArgs, 'sh', '-c', command);
+    return runAsync('/', 'nsenter', ...this.nsenterArgs, 'sh', '-c', command);
   }
 
   /** Runs a shell command on the host and returns its stdout. Throws if the command fails. */

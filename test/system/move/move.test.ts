@@ -80,7 +80,7 @@ it('loses no write when the other daemon is killed at a random time during a mov
 it('has exactly one server after simultaneous moves to all hosts', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
-  await c.ok(`create data --forward ${a.uri}`);
+  await c.ok('create data --forward a');
   const oracle = new WriteOracle(MIB, 1536);
   const writers = [await a.startWriter(oracle, 1), await c.startWriter(oracle, 2)];
   const servers = new Set<MoveHost>();

@@ -1,26 +1,26 @@
 // Follows docs/moving.md on two hosts in network namespaces, which talk over TCP and TLS. A partition
 // drops all packets without notice, unlike the killed daemons of move.test.ts. The tests need root.
-import { randomBytes } from 'node:crypto';
 import { watch } from 'node:fs';
 import { join } from 'node:path';
 
 import { Prng } from '../../../core/base/prng.ts';
 import { DaemonHost } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
-import { findMoveCommand, runMoveCommand } from '../qemu/documented.ts';
+import { followSection, setUpPeers } from '../qemu/documented.ts';
 import { TaggedWriter, WriteOracle } from '../../support/nbd/tagged-writer.ts';
 import { waitForProgress, waitForServer } from '../../support/process/move-hosts.ts';
 import { QemuIo } from '../../support/process/qemu-io.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const MIB = 2 ** 20;
+const LEG_FILE = 'srv/dmiod/vm1.img';
 let network: NetworkSwitch;
 let a: DaemonHost;
 let b: DaemonHost;
 let oracle: WriteOracle;
 
 async function startWriter(host: DaemonHost, seed: number): Promise<TaggedWriter> {
-  const writer = await TaggedWriter.start(host.socket, 'data', oracle, new Prng(seed));
+  const writer = await TaggedWriter.start(host.socket, 'vm1', oracle, new Prng(seed));
   await waitForProgress(writer);
   return writer;
 }
@@ -38,15 +38,15 @@ async function findViolations(
 ): Promise<readonly unknown[]> {
   for (const writer of writers) await waitForProgress(writer);
   for (const writer of writers) await writer.stop();
-  return hosts.flatMap((host) => oracle.findViolations(host.getFile('disk.img').subarray(0, MIB)));
+  return hosts.flatMap((host) => oracle.findViolations(host.getFile(LEG_FILE).subarray(0, MIB)));
 }
 
-/** Resolves when the host replaces its record of the device "data" for the `count`th time. */
+/** Resolves when the host replaces its record of the device "vm1" for the `count`th time. */
 function waitForRecord({ dir }: DaemonHost, count: number): Promise<void> {
   let seen = 0;
   return new Promise((resolve) => {
     const watcher = watch(join(dir, 'lib/dmiod/devices'), (_, file) => {
-      if (file !== 'data.json' || (seen += 1) < count) return;
+      if (file !== 'vm1.json' || (seen += 1) < count) return;
       watcher.close();
       resolve();
     });
@@ -58,13 +58,9 @@ beforeEach(async () => {
   const dir = createTempDir();
   [a, b] = [new DaemonHost(dir, 'node-a', network), new DaemonHost(dir, 'node-b', network)];
   oracle = new WriteOracle(MIB, 1536);
-  const key = randomBytes(32).toString('hex');
-  for (const host of [a, b]) host.configurePair(key);
-  await Promise.all([a.boot(), b.boot()]);
+  await setUpPeers([a, b]);
   // Both hosts have a writer, which an exclusive device would not admit.
-  const create = findMoveCommand('dmio create data --mirror').replace(' --exclusive', '');
-  await a.sh(`bash -c '${create} --size 32M' && dmio wait data --in-sync`);
-  await runMoveCommand(b, 'dmio create data --forward');
+  await a.sh('dmio create vm1 --on node-a node-b --size 32M --no-exclusive');
 });
 
 afterEach(async () => {
@@ -76,17 +72,17 @@ it('reports a partition on the forwarding host, refuses to move, and continues a
   const writers = [await startWriter(a, 1)];
   // The second writer is idle when the partition begins, so that its requests are never acknowledged
   // by TCP. The kernel sends no keepalive probes on such a connection.
-  const guest = await QemuIo.open(b.socket, 'data');
+  const guest = await QemuIo.open(b.socket, 'vm1');
   await b.disconnectNetwork();
   const written = guest.run('write -P 7 8M 4k');
   await waitUntil('node-b reports the partition', () => hasNoServer(b), 500);
-  expect((await b.run('dmio move data')).stderr).toContain('cannot reach');
+  expect((await b.run('dmio move vm1')).stderr).toContain('cannot reach');
   await b.reconnectNetwork();
   expect(await written).toContain('wrote 4096');
   await guest.close();
   expect(await waitForServer([a, b])).toBe(a);
   expect(await findViolations(writers, [a, b])).toEqual([]);
-  expect([a, b].map((host) => host.getFile('disk.img')[8 * MIB])).toEqual([7, 7]);
+  expect([a, b].map((host) => host.getFile(LEG_FILE)[8 * MIB])).toEqual([7, 7]);
 });
 
 it.each([
@@ -96,7 +92,7 @@ it.each([
 ])('has one server after a partition that begins when %s', async (_, waitForStep) => {
   const writers = [await startWriter(a, 1), await startWriter(b, 2)];
   const step = waitForStep();
-  const move = b.run('dmio move data');
+  const move = b.run('dmio move vm1');
   await step;
   await b.disconnectNetwork();
   const isNoticed = async (): Promise<boolean> => (await hasNoServer(a)) || hasNoServer(b);
@@ -106,7 +102,7 @@ it.each([
   const server = await waitForServer([a, b]);
   expect({ isReportCorrect: code !== 0 || server === b }).toEqual({ isReportCorrect: true });
   for (const writer of writers) await waitForProgress(writer);
-  await runMoveCommand(server === a ? b : a, 'dmio move');
+  await (server === a ? b : a).sh('dmio move vm1');
   await waitForServer([a, b]);
   expect(await findViolations(writers, [a, b])).toEqual([]);
 });
@@ -114,13 +110,10 @@ it.each([
 it('fails over after a power cut of the serving host, which later returns as a forwarder', async () => {
   const writer = await startWriter(b, 1);
   await a.powerOff();
-  await runMoveCommand(b, 'dmio assemble');
-  await runMoveCommand(b, 'dmio confirm-fenced');
+  await followSection([a, b], 'Fail over');
   await waitForProgress(writer);
   await a.boot();
-  await waitUntil('node-a notices the takeover', async () => (await a.status()).state === 'failed');
-  await a.sh('dmio remove data');
-  await a.sh(findMoveCommand('dmio create data --forward').replace('node-a', 'node-b'));
+  await waitUntil('node-a forwards', async () => (await a.status()).role === 'forward');
   const writers = [writer, await startWriter(a, 2)];
   expect(await waitForServer([a, b])).toBe(b);
   expect(await findViolations(writers, [a, b])).toEqual([]);

@@ -2,7 +2,7 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import type { ClusterHost } from '../cluster/host.ts';
+import type { DaemonHost } from '../cluster/daemon-host.ts';
 import { ROOT } from '../../support/root.ts';
 
 /** Returns the first match in a page of docs/. @throws Error if there is none */
@@ -17,7 +17,25 @@ export function findMoveCommand(start: string): string {
   return findDocumented(new RegExp(`(?<=\\$  )${start}.*`), 'moving.md');
 }
 
-/** Runs that command in bash, because the page uses brace expansion. */
-export function runMoveCommand(host: ClusterHost, start: string): Promise<string> {
-  return host.sh(`bash -e <<'END'\n${findMoveCommand(start)}\nEND`);
+type Hosts = readonly [DaemonHost, DaemonHost];
+
+/** Runs each command of a section of docs/moving.md on the hosts that its prompt names. */
+export async function followSection(hosts: Hosts, heading: string): Promise<void> {
+  const section = findDocumented(new RegExp(`# ${heading}\n[^]*?\n#`), 'moving.md');
+  const steps = [...section.matchAll(/^(\S+)\$ +(.*)/gm)];
+  if (steps.length === 0) throw new Error(`the section "${heading}" has no commands`);
+  for (const [, prompt = '', command = ''] of steps) {
+    const targets = hosts.filter(({ name }) => prompt === name || prompt === 'both');
+    if (targets.length === 0) throw new Error(`the test has no host ${prompt}`);
+    const run = (host: DaemonHost): Promise<unknown> =>
+      command === 'reboot' ? host.shutDown().then(() => host.boot()) : host.sh(command);
+    await Promise.all(targets.map(run));
+  }
+}
+
+/** Boots two fresh hosts, and makes them peers as docs/moving.md describes. */
+export async function setUpPeers(hosts: Hosts): Promise<void> {
+  await Promise.all(hosts.map((host) => host.boot()));
+  hosts[0].putFile('etc/dmiod/dmiod.toml', findDocumented(/(?<=```toml\n)[^`]*/, 'moving.md'));
+  await followSection(hosts, 'Set up the hosts');
 }

@@ -24,7 +24,7 @@ export class QemuGuest {
   private stderr = '';
   private hasExited = false;
 
-  private constructor(dir: string, args: readonly string[]) {
+  private constructor(dir: string, wrapper: readonly string[], args: readonly string[]) {
     processCount += 1;
     this.dir = dir;
     this.prefix = join(dir, `qemu-${processCount}`);
@@ -46,7 +46,15 @@ export class QemuGuest {
       `unix:${this.prefix}.qmp,server=on,wait=off`,
     ];
     // setpriv makes QEMU exit with the test, even if the test is killed.
-    const command = ['--pdeathsig', 'KILL', 'qemu-system-x86_64', ...machine, ...channels, ...args];
+    const command = [
+      '--pdeathsig',
+      'KILL',
+      ...wrapper,
+      'qemu-system-x86_64',
+      ...machine,
+      ...channels,
+      ...args,
+    ];
     this.child = spawn('setpriv', command, { env: CHILD_ENV, stdio: ['ignore', 'ignore', 'pipe'] });
     this.child.stderr?.on('data', (data: Buffer) => (this.stderr += data.toString()));
     this.exited = once(this.child, 'close').then(() => (this.hasExited = true));
@@ -55,11 +63,16 @@ export class QemuGuest {
   /**
    * Starts QEMU, and resolves when QEMU has opened its disk. The guest then takes some seconds to boot.
    * @param diskArgs QEMU's arguments for a virtio disk that `formatDisk` has prepared
+   * @param wrapper a command that runs QEMU on a simulated host. QEMU then ends with that host instead of `kill`.
    * @throws Error with QEMU's message if QEMU exits
    */
-  static async start(dir: string, diskArgs: readonly string[]): Promise<QemuGuest> {
+  static async start(
+    dir: string,
+    diskArgs: readonly string[],
+    wrapper: readonly string[] = [],
+  ): Promise<QemuGuest> {
     const { kernel, initrd } = await buildImage();
-    const guest = new QemuGuest(dir, [
+    const guest = new QemuGuest(dir, wrapper, [
       '-kernel',
       kernel,
       '-initrd',

@@ -1,10 +1,10 @@
 // A simulated host that also runs Debian's libvirtd. libvirt runs QEMU as its usual user, libvirt-qemu.
 import { randomUUID } from 'node:crypto';
-import { existsSync, mkdirSync } from 'node:fs';
+import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { DaemonHost, readShipped, type HostName } from '../cluster/daemon-host.ts';
-import { waitUntil, type NetworkSwitch } from '../cluster/host.ts';
+import type { NetworkSwitch } from '../cluster/host.ts';
 import { GuestConsole } from './console.ts';
 import { findDocumented } from './documented.ts';
 import { buildImage, KERNEL_ARGS } from './image.ts';
@@ -13,28 +13,25 @@ export class LibvirtHost extends DaemonHost {
   constructor(dir: string, name: HostName, network: NetworkSwitch) {
     super(dir, name, network);
     this.putFile('usr/lib/dmiod/libvirt-hook', readShipped('libvirt-hook'), 0o755);
-    // Migrations use plain TCP instead of ssh, which is safe in the private network of the test.
+    // The stand-in for ssh uses plain TCP, which is safe in the private network of the test.
     const libvirtd = `listen_tls = 0\nlisten_tcp = 1\nauth_tcp = "none"\nhost_uuid = "${randomUUID()}"\n`;
     this.putFile('libvirt/libvirtd.conf', libvirtd);
     // The hosts share the machine's kernel, and must leave its cgroups and AppArmor profiles alone.
     this.putFile('libvirt/qemu.conf', 'cgroup_controllers = []\nsecurity_driver = "none"\n');
-    for (const name of ['lib/libvirt', 'srv', 'cache'])
+    for (const name of ['lib/libvirt', 'cache'])
       mkdirSync(join(this.dir, name), { recursive: true });
   }
 
-  /** Powers the host on, and starts dmiod and libvirtd with the documented hook. */
+  /** Powers the host on, and starts dmiod and libvirtd. */
   override async boot(): Promise<void> {
     const { kernel, initrd } = await buildImage();
     await this.powerOn();
     // Copy the guest's image, because libvirt changes the owner of the files.
     await this.sh(`set -e; cd ${this.dir}
-      mount --bind srv /srv; mount --bind libvirt /etc/libvirt; mount --bind cache /var/cache/libvirt
+      mount --bind libvirt /etc/libvirt; mount --bind cache /var/cache/libvirt
       mount -t tmpfs cgroup /sys/fs/cgroup; cp ${kernel} ${initrd} /srv`);
-    if (!existsSync(join(this.dir, 'libvirt/hooks')))
-      await this.sh(findDocumented(/^mkdir -p \/etc\/libvirt\/hooks.*/m));
-    this.startInBackground('virtlogd & libvirtd --listen 2>>/var/log/libvirtd.log');
-    await this.startDaemon();
-    await waitUntil('libvirtd runs', async () => (await this.run('virsh list')).code === 0, 500);
+    this.startInBackground('virtlogd');
+    await Promise.all([this.sh('systemctl start libvirtd'), this.startDaemon()]);
   }
 
   /** Runs the documented command that lets libvirt's user open the socket. */

@@ -1,23 +1,22 @@
-// Follows docs/moving.md on two hosts with libvirt, its hook, and a guest that verifies its own writes. The guest's
-// disk has neither <reconnect> nor an error policy, so every failed request or lost connection reaches the guest.
-import { randomBytes } from 'node:crypto';
-
+// Follows docs/moving.md on two hosts with libvirt, its hook, and a guest that verifies its own writes.
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { findDocumented, findMoveCommand, runMoveCommand } from './documented.ts';
+import { findDocumented, findMoveCommand, followSection, setUpPeers } from './documented.ts';
 import { LibvirtHost } from './libvirt-host.ts';
 
 const MIGRATIONS = 10;
-const DISK = findDocumented(/<disk type=[^]*?<\/disk>/)
-  .replace("name='vm1'", "name='data'")
-  .replace(/<reconnect .*/, '')
-  .replaceAll("policy='stop'", "policy='report'");
+const DISK = findDocumented(/<disk type=[^]*?<\/disk>/, 'moving.md');
+/** With this disk, every failed request or lost connection reaches the guest. */
+const STRICT_DISK = DISK.replace(/<reconnect .*/, '').replaceAll(
+  "policy='stop'",
+  "policy='report'",
+);
 let network: NetworkSwitch;
 let a: LibvirtHost;
 let b: LibvirtHost;
 
 const getMigrateCommand = (to: LibvirtHost): string =>
-  findMoveCommand('virsh migrate').replace('ssh://node-b', `tcp://${to.name}`);
+  findMoveCommand('virsh migrate').replace('node-b', to.name);
 const waitForWrites = (host: LibvirtHost): Promise<void> =>
   host.getConsole('vm1').waitForWrites(20);
 const countResyncLines = (): number =>
@@ -32,31 +31,26 @@ const countResyncLines = (): number =>
 async function migrateAndMove(from: LibvirtHost, to: LibvirtHost): Promise<void> {
   await from.sh(getMigrateCommand(to));
   await waitForWrites(to);
-  expect(await runMoveCommand(to, 'dmio move')).toContain(`now served by ${to.name}`);
+  expect(await to.sh(findMoveCommand('dmio move'))).toContain(`now served by ${to.name}`);
   await waitForWrites(to);
   expect(await to.status()).toMatchObject({ role: 'serve', state: 'in-sync' });
   expect(await from.status()).toMatchObject({ role: 'forward' });
+}
+
+async function startStrictGuest(): Promise<void> {
+  await a.define('vm1', STRICT_DISK);
+  await a.sh('virsh start vm1');
+  await waitForWrites(a);
 }
 
 beforeEach(async () => {
   network = await NetworkSwitch.start();
   const dir = createTempDir();
   [a, b] = [new LibvirtHost(dir, 'node-a', network), new LibvirtHost(dir, 'node-b', network)];
-  const key = randomBytes(32).toString('hex');
-  const allow = findDocumented(/allow = \[.*?\]/, 'moving.md');
-  for (const host of [a, b]) {
-    host.configurePair(key, (config) => config.replace(/^allow = .*/m, allow));
-    await host.boot();
-    await host.grantSocket();
-  }
-  const create = `${findMoveCommand('dmio create data --mirror')} --size 32M --snapshot-space 8M`;
-  await a.sh(`bash -c '${create}' && dmio wait data --in-sync`);
-  await runMoveCommand(b, 'dmio create data --forward');
-  await a.format('data');
-  await a.sh('dmio snapshot create data@before');
-  await a.define('vm1', DISK);
-  await a.sh('virsh start vm1');
-  await waitForWrites(a);
+  await setUpPeers([a, b]);
+  await followSection([a, b], 'Set up libvirt');
+  await followSection([a, b], 'Create a volume');
+  await a.format('vm1');
 });
 
 afterEach(async () => {
@@ -64,34 +58,41 @@ afterEach(async () => {
   network.close();
 });
 
+it('the page leads from two fresh hosts to a migrated guest, a reboot, growth and deletion', async () => {
+  await a.define('vm1', DISK);
+  await followSection([a, b], 'Migrate a guest');
+  await waitForWrites(b);
+  expect(await b.status()).toMatchObject({ role: 'serve', state: 'in-sync' });
+  expect(await b.sh('virsh list --persistent --name')).toContain('vm1');
+
+  await followSection([a, b], 'Reboot or upgrade a host');
+  await waitForWrites(b);
+  // The guest can return only if the socket's group and the hook have survived the reboot.
+  await b.sh(getMigrateCommand(a));
+  await waitForWrites(a);
+  await a.sh('virsh suspend vm1 && virsh destroy vm1');
+  expect(await a.hashLeg()).toBe(await b.hashLeg());
+
+  await followSection([a, b], 'Grow or delete a volume');
+  for (const host of [a, b]) expect(await host.sh('ls /srv/dmiod')).toBe('');
+});
+
 it('ten migrations with moves cause no error and no resync, and keep a snapshot', async () => {
+  await a.sh('dmio snapshot create vm1@before');
+  await startStrictGuest();
   const resyncLines = countResyncLines();
   for (let round = 0; round < MIGRATIONS / 2; round += 1) {
     await migrateAndMove(a, b);
     await migrateAndMove(b, a);
   }
   expect(countResyncLines()).toBe(resyncLines);
-  const snapshot = 'nbd+unix:///data@before?socket=/run/dmiod/nbd.sock';
-  expect(await a.sh(`qemu-img compare /srv/fs.img '${snapshot}'`)).toContain('identical');
-});
-
-it('a guest keeps running while its former host reboots and resyncs, and can return', async () => {
-  await migrateAndMove(a, b);
-  await runMoveCommand(b, 'dmio leg fail');
-  await a.stopDaemon();
-  await a.powerOff();
-  await waitForWrites(b);
-  await a.boot();
-  await a.grantSocket();
-  await runMoveCommand(b, 'dmio leg re-add');
-  await waitForWrites(b);
-  await migrateAndMove(b, a);
-  await a.sh('virsh destroy vm1');
-  const readData = (host: LibvirtHost): Buffer => host.getFile('disk.img').subarray(0, 2 ** 25);
-  expect(readData(a).equals(readData(b))).toBe(true);
+  const snapshot = 'nbd+unix:///vm1@before?socket=/run/dmiod/nbd.sock';
+  await a.sh(`qemu-img dd -f raw bs=1M count=32 'if=${snapshot}' of=/srv/before.img`);
+  expect(await a.sh('qemu-img compare /srv/fs.img /srv/before.img')).toContain('identical');
 });
 
 it('a canceled migration needs no cleanup, and leaves the disk exclusive', async () => {
+  await startStrictGuest();
   const migration = a.run(`${getMigrateCommand(b)} --bandwidth 1`);
   await waitUntil('the migration has sent memory', async () =>
     /Memory processed: +[\d.]+ MiB/.test(await a.sh('virsh domjobinfo vm1')),

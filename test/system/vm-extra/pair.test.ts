@@ -68,16 +68,21 @@ it('keeps a filesystem mounted while its mirror moves to another daemon and back
   guest = new Guest('pair-move');
   const { code, console } = await guest.boot(`
     other() { dmio --control /run/other/control.sock "$@"; }
-    systemctl start dmiod
-    mkdir /run/other; : > /run/other/dmiod.toml
-    systemd-run --unit=other dmiod --config /run/other/dmiod.toml --control /run/other/control.sock \\
+    echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key
+    cat > /etc/dmiod/dmiod.toml <<END
+[peers]
+hosts = { $(uname -n) = "127.0.0.1", other = "127.0.0.2" }
+key-file = "/etc/dmiod/peers.key"
+directory = "/srv/dmiod"
+END
+    systemctl restart dmiod
+    mkdir /run/other
+    systemd-run --unit=other dmiod --host-name other --control /run/other/control.sock \\
       --listen unix:/run/other/nbd.sock --state-dir /run/other/state
     until other ls; do sleep 1; done
     dmio create disk --linear /dev/ubdb
     other create disk --linear /dev/ubdc
-    dmio create data --size 64M --assume-clean --on-peer-loss wait-for-fence \\
-      --mirror 'nbd+unix:///disk?socket=/run/dmiod/nbd.sock' 'nbd+unix:///disk?socket=/run/other/nbd.sock'
-    other create data --forward 'nbd+unix:///data?socket=/run/dmiod/nbd.sock'
+    dmio create data --on $(uname -n)/disk other/disk --size 64M
     dmio attach data /dev/nbd0
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
     until [ -e /run/stop ]; do rm -rf /mnt/udev; cp -r /usr/lib/udev /mnt; sync; done &
