@@ -67,7 +67,8 @@ it('a guest writes throughout a disk failure on each host, two upgrades and a re
     await host.failDisk();
     await waitUntil('vm1 is degraded', async () => (await a.status()).state === 'degraded');
     await waitForWrites();
-    await host.sh(findMoveCommand('dmio remove vm1.leg'));
+    const { stderr } = await host.run(findMoveCommand('dmio remove vm1.leg'));
+    expect(stderr).toContain('was removed, but the final flush');
     await host.replaceDisk();
     await a.sh(findMoveCommand('dmio leg replace').replaceAll('node-b', host.name));
     await waitForRecovery();
