@@ -4,7 +4,7 @@ import { DaemonHost } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
 import { waitForServer } from '../../support/process/move-hosts.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { findDocumented, findMoveCommand, followSection, setUpPeers } from './documented.ts';
+import { findDocumented, findMoveCommand, setUpPeers } from './documented.ts';
 import { QemuGuest } from './guest.ts';
 import { formatDisk } from './image.ts';
 
@@ -36,7 +36,7 @@ class DiskHost extends DaemonHost {
 
   private async mountDisk(): Promise<void> {
     const { image } = this;
-    await this.sh(`[ -e ${image} ] || mke2fs -q -t ext4 ${image} 4G; mount -o loop ${image} /srv`);
+    await this.sh(`[ -e ${image} ] || mke2fs -q -t ext4 ${image} 1G; mount -o loop ${image} /srv`);
   }
 }
 
@@ -44,7 +44,8 @@ beforeAll(async () => {
   network = await NetworkSwitch.start();
   [a, b] = [new DiskHost(dir, 'node-a', network), new DiskHost(dir, 'node-b', network)];
   await setUpPeers([a, b]);
-  await followSection([a, b], 'Create a volume');
+  // A full resync visits every region, even an empty one, so the documented size would take minutes.
+  await a.sh(findMoveCommand('dmio create').replace('20G', '64M'));
   await formatDisk(dir, `nbd+unix:///vm1?socket=${a.socket}`);
 });
 
