@@ -35,6 +35,8 @@ type AtlasMode = 'calm' | 'anchor' | 'latent' | 'broken';
  * faults.
  */
 export interface RemoteConfig {
+  /** See `SimServer.isDmiod`. */
+  readonly isDmiod?: boolean;
   readonly legs: readonly boolean[];
   readonly links: number;
   readonly timeoutMs: number;

@@ -15,12 +15,16 @@ import { RemoteRequest } from '../../../core/remote/request.ts';
 import { ContentFingerprints } from '../../../core/remote/fingerprints.ts';
 import { genRemoteOptions } from '../harness/options.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
-import { runLastLegOutage } from '../scenarios/last-leg-outage.ts';
+import { runLastLegOutage, runServerRestart } from '../scenarios/last-leg-outage.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
+import { WriteVerifiers } from '../../../core/remote/write-verifiers.ts';
+import { Deadlines } from '../../../core/remote/deadlines.ts';
+import { SimServer } from '../net/server.ts';
 
 const remoteMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed)));
 const swapMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'swaps')));
 const outageMutant = mutantFactory(runLastLegOutage);
+const restartMutant = mutantFactory(runServerRestart);
 const renewalMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'renewals')));
 
 /** The members of `RemoteDevice`, mostly private, that the mutants use. */
@@ -35,6 +39,21 @@ interface RemoteDeviceInternals {
 }
 
 export const REMOTE_MUTANTS: readonly Mutant[] = [
+  restartMutant('accept any write verifier', 1, () =>
+    patchMethod(RemoteDevice.prototype, 'hasKeptWrites', () => true),
+  ),
+  restartMutant('ignore the write verifier', 3, () =>
+    patchMethod(RemoteDevice.prototype, 'hasKeptWrites', () => false),
+  ),
+  restartMutant('keep the write verifier after a failed sync', 1, () =>
+    patchMethod(WriteVerifiers.prototype, 'onStopped', (_, call, [started]) => call(started, true)),
+  ),
+  restartMutant('wait for TCP to end a silent connection', 6, () =>
+    patchMethod(Deadlines.prototype, 'isReconnectDue', () => false),
+  ),
+  restartMutant('confirm a fence without closing the connection', 6, () =>
+    patchMethod(SimServer.prototype, 'fence', () => true),
+  ),
   outageMutant('give up on the last leg despite the peer-loss policy', 1, () =>
     patchMethod(PeerLossGate.prototype, 'mustWaitFor', () => false),
   ),

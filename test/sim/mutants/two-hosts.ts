@@ -14,11 +14,43 @@ import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts
 import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';
 import { LegServer } from '../net/leg-server.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
-import { runTwoHosts } from '../scenarios/two-hosts.ts';
+import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
+import type { Leg } from '../../../core/mirror/legs/leg.ts';
+import type { StandingReport } from '../../../core/handover/outdating.ts';
 
 const twoHostMutant = mutantFactory(runTwoHosts);
+const outdatingMutant = mutantFactory(runOutdating);
 
 export const TWO_HOST_MUTANTS: readonly Mutant[] = [
+  outdatingMutant('start from an outdated leg', 7, () =>
+    patchMethod(LegServer.prototype, 'isOutdated', () => false),
+  ),
+  outdatingMutant('lose the outdated mark in a power cut', 143, () =>
+    patchMethod<LegServer>(LegServer.prototype, 'dropCache', (server, call) => {
+      server.mark = null;
+      call();
+    }),
+  ),
+  outdatingMutant('mark a leg for a mirror that does not own it', 28, () =>
+    patchMethod<LegServer, [StandingReport]>(
+      LegServer.prototype,
+      'recordStanding',
+      ({ owner }, call, [report]) => call({ ...report, writer: owner ?? report.writer }),
+    ),
+  ),
+  outdatingMutant('let a delayed report delete a newer mark', 15, () =>
+    patchMethod<LegServer, [StandingReport]>(
+      LegServer.prototype,
+      'recordStanding',
+      (_, call, [report]) =>
+        report.standing === 'active' ? call({ ...report, generation: Infinity }) : call(),
+    ),
+  ),
+  outdatingMutant('rely on a mark from before the leg returned', 349, () =>
+    patchMethod<unknown, [Leg]>(PeerLossGate.prototype, 'onLegOutdated', (_, call, [leg]) =>
+      call(leg, leg.transitionCount),
+    ),
+  ),
   twoHostMutant('continue without the peer instead of suspending I/O', 7, () =>
     patchMethod(SuperblockUpdateQueue.prototype, 'suspend', () => undefined),
   ),

@@ -24,6 +24,14 @@ import {
 } from '../../../core/nbd/writer.ts';
 import type { SimClock } from '../harness/clock.ts';
 import { SimFailure } from '../harness/failure.ts';
+import { needsSync } from '../../../core/block/sync-error-latch.ts';
+import {
+  decideMark,
+  isOutdated,
+  type MirrorVersion,
+  type OutdatedMark,
+  type StandingReport,
+} from '../../../core/handover/outdating.ts';
 
 const TIMEOUT_MS = 500;
 
@@ -33,16 +41,21 @@ interface WriterConnection {
   isOpen: boolean;
 }
 
-/**
- * Serves one leg from memory. The disk has no write cache, because other scenarios cover power
- * cuts.
- */
+/** Serves one leg from memory. */
 export class LegServer {
   readonly name: string;
   readonly bytes: Uint8Array;
   /** The writer whose connection attempt was accepted last, or null. */
   owner: StoredOwner | null = null;
   isUp = true;
+  /** While this is set, the host answers reports, but does not export the leg. */
+  isDiskFailed = false;
+  mark: OutdatedMark | null = null;
+  /** The ID of the writer that last ran on this server's host, if this was its only in-sync leg. */
+  soleWriterId: string | null = null;
+  powerCuts = 0;
+  /** The durable content of each sector that has a cached write, by byte offset. */
+  private readonly overwritten = new Map<number, Uint8Array>();
   /**
    * The hosts that cannot reach this server, each with its held packets. The packets are resent
    * when the partition heals.
@@ -92,6 +105,33 @@ export class LegServer {
     this.inFlight.clear();
   }
 
+  /** Loses a random subset of the cached writes. */
+  dropCache(): void {
+    this.powerCuts += 1;
+    for (const [offset, old] of this.overwritten)
+      if (this.prng.ratio(2, 3)) this.bytes.set(old, offset);
+    this.overwritten.clear();
+  }
+
+  failDisk(): void {
+    this.isDiskFailed = true;
+    this.closeConnections();
+  }
+
+  /** Returns true if the host accepts the report. */
+  recordStanding(report: StandingReport): boolean {
+    const { id, host } = report.writer;
+    const owner = this.owner && { ...this.owner, isConnected: this.isOwnerAlive(host) };
+    const hasServedAlone = (this.soleWriterId ?? id) !== id;
+    const mark = decideMark({ owner, mark: this.mark, hasServedAlone }, report);
+    if (mark !== 'refused') this.mark = mark;
+    return mark !== 'refused';
+  }
+
+  isOutdated(superblock: MirrorVersion): boolean {
+    return isOutdated(this.mark, superblock);
+  }
+
   /**
    * Handles a connection attempt. `reply` receives the new connection, or null if the writer is
    * refused. An accepted writer becomes the owner. The server closes all earlier connections,
@@ -99,7 +139,7 @@ export class LegServer {
    * if the server is down, or if the new connection is closed in the meantime.
    */
   accept(writer: WriterRequest, reply: (connection: WriterConnection | null) => void): void {
-    if (!this.isUp) return;
+    if (!this.isUp || this.isDiskFailed) return;
     if (this.isStaleWriter(writer)) {
       reply(null);
       return;
@@ -137,6 +177,7 @@ export class LegServer {
     offset: number,
     bytes: Uint8Array | null,
     done: () => void,
+    isSync = false,
   ): void {
     if (!connection.isOpen) return;
     const request = Symbol();
@@ -146,6 +187,12 @@ export class LegServer {
       const isOwner = connection.writer?.activation === this.admitted?.activation;
       if (bytes !== null && !isOwner) {
         throw new SimFailure('one writer', `a write of another client has landed on ${this.name}`);
+      }
+      if (bytes === null && isSync) this.overwritten.clear();
+      for (let at = offset; at < offset + (bytes?.length ?? 0); at += SECTOR_SIZE) {
+        if (isSync) this.overwritten.delete(at);
+        else if (!this.overwritten.has(at))
+          this.overwritten.set(at, this.bytes.slice(at, at + SECTOR_SIZE));
       }
       if (bytes !== null) this.bytes.set(bytes, offset);
       if (connection.isOpen) done();
@@ -210,6 +257,8 @@ export class LegClient implements BlockDevice {
   readonly limits = { ...DEFAULT_LIMITS, maxDiscardSectors: 0, maxWriteZeroesSectors: 0 };
   readonly loop: Loop;
   connection: WriterConnection | null = null;
+  /** The power cuts of the server that the mirror knows of. Any other fails the next sync. */
+  private knownPowerCuts = 0;
   private readonly inFlightBios = new Set<Bio>();
   private readonly server: LegServer;
   private readonly writer: Writer;
@@ -238,6 +287,7 @@ export class LegClient implements BlockDevice {
       if (isFinished) return;
       isFinished = true;
       this.connection = connection;
+      if (intent === 'claim') this.knownPowerCuts = server.powerCuts;
       this.loop.defer({ complete: () => done(connection === null ? outcome : 'connected') });
     };
     this.clock.after(TIMEOUT_MS, () => finish(null, 'unreachable'));
@@ -258,7 +308,10 @@ export class LegClient implements BlockDevice {
   submit(bio: Bio): void {
     const { server, connection } = this;
     this.inFlightBios.add(bio);
-    if (connection === null) {
+    const hasLostWrites = connection?.isOpen === true && this.knownPowerCuts !== server.powerCuts;
+    const isSync = needsSync(bio);
+    if (hasLostWrites && isSync) this.knownPowerCuts = server.powerCuts;
+    if (connection === null || hasLostWrites) {
       this.completeBio(bio, ERRNO.ENOTCONN);
       return;
     }
@@ -284,7 +337,9 @@ export class LegClient implements BlockDevice {
         this.completeBio(bio, ERRNO.OK);
       });
     };
-    server.transmit(this.writer.host, () => server.serve(connection, offset, payload, reply));
+    server.transmit(this.writer.host, () =>
+      server.serve(connection, offset, payload, reply, isSync),
+    );
   }
 
   private completeBio(bio: Bio, errno: number): void {

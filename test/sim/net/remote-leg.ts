@@ -130,6 +130,7 @@ export class RemoteSite {
     this.prng = prng;
     this.log = log;
     this.server = new SimServer(disk, clock, prng);
+    this.server.isDmiod = options.isDmiod === true;
   }
 
   private get name(): string {
@@ -311,7 +312,7 @@ export class RemoteSite {
     const { device, server } = this;
     if (device === null) return;
     const connection = server.accept();
-    const link = new RemoteLink(slot, device, server.info.isStructured);
+    const link = new RemoteLink(slot, device, server.info.isStructured, null, server.verifier);
     this.transports.set(slot, new SimTransport(link, connection, this.clock, this.prng));
     this.log(() => `net: ${this.name} connection ${slot}`);
     device.onConnected(link);
@@ -354,7 +355,12 @@ export class RemoteSite {
       };
       this.clock.schedule(waitMs * 1000, completeFence);
     };
+    const askServer = (): void => {
+      if (this.server.fence(transport.connection)) onConnectionEnd('closed by peer');
+      else this.clock.schedule(FENCE_AFTER_CLOSE_MS * 1000, askServer);
+    };
     if (transport.endCause !== null) onConnectionEnd(transport.endCause);
+    else if (this.server.isDmiod) askServer();
     else transport.onEnd = () => onConnectionEnd(transport.endCause ?? 'timed out');
   }
 

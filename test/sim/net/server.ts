@@ -18,6 +18,7 @@ import { RequestReader } from '../../support/nbd/request-reader.ts';
 import { createSimLoop, type SimClock } from '../harness/clock.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimConnection, type ConnectionEnd, type Endpoint } from './connection.ts';
+import { WriteVerifiers } from '../../../core/remote/write-verifiers.ts';
 
 const OP_BY_COMMAND: Readonly<Record<number, ReqOp>> = {
   [COMMAND.READ]: REQ_OP.READ,
@@ -34,6 +35,10 @@ export type CloseMode = 'after draining' | 'without draining';
 export class SimServer {
   readonly info: ServerInfo;
   isUp = true;
+  /** Set if the server behaves like dmiod, with a write verifier and `fence` requests. */
+  isDmiod = false;
+  private verifierCount = 0;
+  private verifiers = this.createVerifiers();
   readonly connections = new Set<ServerSession>();
   /**
    * Sessions that are closing but still have requests in flight, which can take minutes on a stuck
@@ -81,9 +86,40 @@ export class SimServer {
    */
   start(isTrusted: boolean): void {
     this.isUp = true;
+    const { kept } = this.verifiers;
+    this.verifiers = this.createVerifiers();
+    for (const [name, verifier] of kept) this.verifiers.inherited.set(name, verifier);
     this.connections.clear();
     this.closing.clear();
     this.disk.open(createSimLoop(this.clock, this.prng), isTrusted);
+  }
+
+  private createVerifiers(): WriteVerifiers {
+    return new WriteVerifiers(() => String((this.verifierCount += 1)));
+  }
+
+  get verifier(): string | undefined {
+    return this.isDmiod ? this.verifiers.get(this.disk) : undefined;
+  }
+
+  /** Performs the final sync of a stop, unless that sync is meant to fail, and then calls `exit`. */
+  stop(isSynced: boolean, exit: () => void): void {
+    const endIo = (): void => {
+      this.verifiers.onStopped(this.disk, isSynced);
+      exit();
+    };
+    if (isSynced)
+      this.disk.submit(Object.assign(new Bio(), { op: REQ_OP.FLUSH, owner: { endIo } }));
+    else endIo();
+  }
+
+  /** Closes a connection at its client's request. Returns true once its requests have ended. */
+  fence(connection: SimConnection): boolean {
+    const session = [...this.connections, ...this.closing].find(
+      (one) => one.connection === connection,
+    );
+    session?.close('after draining');
+    return session === undefined;
   }
 
   /**

@@ -21,7 +21,7 @@ import { runFlapping } from '../scenarios/flapping.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
-import { runLastLegOutage } from '../scenarios/last-leg-outage.ts';
+import { runLastLegOutage, runServerRestart } from '../scenarios/last-leg-outage.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
 import {
@@ -46,7 +46,7 @@ import { runScrub } from '../scenarios/scrub.ts';
 import { runSlowResync } from '../scenarios/slow-resync.ts';
 import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
-import { runTwoHosts } from '../scenarios/two-hosts.ts';
+import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
 import { runSnapshotBursts, runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
@@ -127,6 +127,8 @@ export const SCENARIO_KINDS = {
   'late-leg': scriptedKind(0, 50, runLateLeg),
   'last-copy': scriptedKind(0, 100, runLastCopy),
   'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),
+  outdating: scriptedKind(0, 100, runOutdating),
+  'server-restart': scriptedKind(0, 50, runServerRestart),
   'live-copies': scriptedKind(0, 300, runLiveCopy),
   'slow-copies': scriptedKind(0, 4, runSlowResync),
   'stall-after-slow': scriptedKind(0, 50, runStallAfterSlow),

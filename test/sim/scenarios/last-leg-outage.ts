@@ -5,40 +5,24 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { SimFailure } from '../harness/failure.ts';
-import { smallMirrorOptions } from '../harness/options.ts';
+import { smallMirrorOptions, type SimOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Simulation, Trace } from '../harness/simulation.ts';
+import { assert } from '../../../core/base/assert.ts';
 
 const REGIONS = 4;
 const TIMEOUT_MS = 1000;
 const DOWN_MS = 20 * TIMEOUT_MS;
 /** Several times the longest interval between connection attempts, of which one in five fails. */
 const RECOVERY_MS = 120_000;
+const TCP_TIMEOUT_MS = 2 * RECOVERY_MS;
 const FLUSH = { op: REQ_OP.FLUSH, flags: REQ_FLAG.NONE, sector: 0, sectors: 0 };
 
 /** Runs one outage. The seed selects the numbers of legs and links, the fault and the requests. */
 export function runLastLegOutage(seed: number, trace: Trace = null): SimResult {
   const prng = new Prng(seed + 2 ** 45);
   const legs = prng.pick([1, 2, 3]);
-  const remote = {
-    legs: new Array<boolean>(legs).fill(true),
-    links: prng.pick([1, 2]),
-    timeoutMs: TIMEOUT_MS,
-    faultEvery: 0,
-    swapsContent: false,
-    renewsConnections: false,
-    waitsForLastLeg: true,
-  };
-  const options = {
-    ...smallMirrorOptions({ seed, legs }),
-    // Regions are large, so that the client recognizes the servers by blocks that nothing overwrites.
-    regionSectors: 64,
-    sectors: REGIONS * 64,
-    atlas: 'broken' as const,
-    cleanAfterMs: 5000,
-    remote,
-  };
-  return runScenario(options, trace, (sim) => {
+  return runScenario(genOptions(seed, prng, legs, false), trace, (sim) => {
     sim.start();
     for (let region = 0; region < REGIONS; region += 1) writeBlock(sim, region);
     sim.advanceTime(RECOVERY_MS);
@@ -70,6 +54,69 @@ export function runLastLegOutage(seed: number, trace: Trace = null): SimResult {
     sim.runUntilIdle();
     checkRecovered(sim);
   });
+}
+
+/**
+ * Interrupts a dmiod that serves the only leg and has an unflushed write. After a clean stop or a change
+ * of address, no request may fail. After a power cut without a sync, the flush must fail.
+ */
+export function runServerRestart(seed: number, trace: Trace = null): SimResult {
+  const prng = new Prng(seed + 2 ** 45);
+  return runScenario(genOptions(seed, prng, 1, true), trace, (sim) => {
+    sim.start();
+    const [site] = sim.remoteSites;
+    assert(site !== null && site !== undefined, 'the leg is not remote');
+    const cutPower = (): void => site.crashServer(true, DOWN_MS);
+    for (let region = 0; region < REGIONS; region += 1) writeBlock(sim, region);
+    sim.advanceTime(RECOVERY_MS);
+    for (;;) {
+      writeBlock(sim, 0);
+      sim.advanceTime(100);
+      const fault = prng.pick(['stop', 'stop', 'new address', 'failed sync', 'power cut']);
+      const losesCache = fault === 'failed sync' || fault === 'power cut';
+      if (fault === 'new address')
+        for (const { connection } of site.server.connections)
+          connection.stall(TCP_TIMEOUT_MS * 1000);
+      else if (fault === 'power cut') cutPower();
+      else site.server.stop(!losesCache, cutPower);
+      site.server.disk.lastFaultStep = sim.step;
+      sim.advanceTime(100);
+      const errors: number[] = [];
+      sim.onOpDone = ({ error }) => errors.push(error);
+      if (!losesCache) writeBlock(sim, 0);
+      sim.submit(FLUSH);
+      sim.advanceTime(RECOVERY_MS);
+      if (errors.length === 0 || errors.some((error) => (error !== ERRNO.OK) !== losesCache))
+        throw new SimFailure('last leg', `after a ${fault}, the results are [${errors.join()}]`);
+      if (losesCache) return;
+      // A write that is still in the old connection must not undo this one.
+      writeBlock(sim, 0);
+      sim.advanceTime(TCP_TIMEOUT_MS);
+      checkRecovered(sim);
+    }
+  });
+}
+
+function genOptions(seed: number, prng: Prng, legs: number, isDmiod: boolean): SimOptions {
+  const remote = {
+    legs: new Array<boolean>(legs).fill(true),
+    links: prng.pick([1, 2]),
+    timeoutMs: TIMEOUT_MS,
+    faultEvery: 0,
+    swapsContent: false,
+    renewsConnections: false,
+    isDmiod,
+    waitsForLastLeg: true,
+  };
+  return {
+    ...smallMirrorOptions({ seed, legs }),
+    // Regions are large, so that the client recognizes the servers by blocks that nothing overwrites.
+    regionSectors: 64,
+    sectors: REGIONS * 64,
+    atlas: 'broken' as const,
+    cleanAfterMs: 5000,
+    remote,
+  };
 }
 
 function writeBlock(sim: Simulation, region: number): void {

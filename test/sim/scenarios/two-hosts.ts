@@ -16,14 +16,17 @@
 // in-sync legs were all abandoned earlier, because the other host may have continued without those
 // legs and may have newer data.
 //
-// This scenario does not use the general `Simulation` class. Its disks have no caches, and each
-// write stores an increasing number in its region.
+// With `hasPeers`, disks also fail, hosts shut down, every kill loses cached writes, and the mirrors
+// mark legs as outdated (core/handover/outdating.ts). The manager knows nothing of those marks.
+//
+// This scenario does not use the general `Simulation` class. Each write
+// stores an increasing number in its region.
 import { SILENT_LOG, type Clock } from '../../../core/base/ports.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio, BioVec } from '../../../core/block/bio.ts';
 import { Loop } from '../../../core/block/loop.ts';
-import { REQ_OP } from '../../../core/block/op.ts';
+import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { runTaskNow } from '../../../core/block/task.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
@@ -33,7 +36,7 @@ import {
   loadMirrorBitmap,
 } from '../../../core/mirror/assemble/load.ts';
 import { isActiveState, type Leg } from '../../../core/mirror/legs/leg.ts';
-import { reAddLeg } from '../../../core/mirror/legs/membership.ts';
+import { ejectStoppingLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
 import { locateAtDeviceEnd, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { toLegMetadata, probeSuperblocks } from '../../../core/mirror/format/read.ts';
@@ -65,9 +68,13 @@ const TURNS = 30;
 /** Formats `n` as the ID of an incarnation, which is one activation of the mirror. */
 const makeIncarnationId = (n: number): string => n.toString(16).padStart(16, '0');
 
+export function runOutdating(seed: number, trace: Trace = null): SimResult {
+  return runTwoHosts(seed, trace, true);
+}
+
 /** Runs the scenario for one seed. */
-export function runTwoHosts(seed: number, trace: Trace = null): SimResult {
-  const cluster = new Cluster(seed, trace);
+export function runTwoHosts(seed: number, trace: Trace = null, hasPeers = false): SimResult {
+  const cluster = new Cluster(seed, trace, hasPeers);
   try {
     cluster.run();
   } catch (error) {
@@ -99,18 +106,20 @@ class Cluster {
    */
   readonly ackedWrites = new Array<number>(REGIONS).fill(0);
   writeCount = 0;
+  readonly hasPeers: boolean;
   private readonly instances = new Map<string, MirrorInstance>();
   private startCount = 0;
   private readonly hasIntruders: boolean;
   private readonly trace: Trace;
 
-  constructor(seed: number, trace: Trace) {
+  constructor(seed: number, trace: Trace, hasPeers: boolean) {
+    this.hasPeers = hasPeers;
     this.prng = new Prng(seed);
     this.trace = trace;
-    this.hasIntruders = seed % 4 === 3;
-    this.peerLossPolicy = this.prng.ratio(1, 6) ? 'continue' : 'wait-for-fence';
+    this.hasIntruders = !hasPeers && seed % 4 === 3;
+    this.peerLossPolicy = !hasPeers && this.prng.ratio(1, 6) ? 'continue' : 'wait-for-fence';
     const sectors = computeMinLegSectors(SECTORS, REGION_SECTORS);
-    const names = ['leg0', 'leg1', ...(this.prng.ratio(1, 3) ? ['leg2'] : [])];
+    const names = ['leg0', 'leg1', ...(!hasPeers && this.prng.ratio(1, 3) ? ['leg2'] : [])];
     this.servers = names.map((name) => new LegServer(name, sectors, this.clock, this.prng));
   }
 
@@ -132,7 +141,8 @@ class Cluster {
     for (let turn = 0; turn < TURNS; turn += 1) {
       for (let remaining = prng.below(prng.pick([10, 60, 400])); remaining > 0; remaining -= 1)
         clock.step();
-      this.injectFault(prng.pick(HOSTS));
+      if (this.hasPeers && prng.ratio(1, 3)) this.injectPeerFault(prng.pick(HOSTS));
+      else this.injectFault(prng.pick(HOSTS));
       if (this.hasIntruders && prng.ratio(1, 3)) this.injectIntruder(prng.pick(HOSTS));
     }
     this.recoverAndVerify();
@@ -200,6 +210,27 @@ class Cluster {
     }
   }
 
+  /** Fails or repairs the host's disk, restarts its mirror, or shuts the host down. */
+  private injectPeerFault(host: string): void {
+    const slot = HOSTS.indexOf(host);
+    const [server, own] = [at(this.servers, slot), this.instances.get(host)];
+    if (!server.isUp) return;
+    const fault = server.isDiskFailed
+      ? 'repair'
+      : this.prng.pick(['disk failure', 'restart', 'shutdown']);
+    this.log(`${host}: ${fault}`);
+    if (fault === 'repair') server.isDiskFailed = false;
+    else if (fault === 'disk failure') server.failDisk();
+    else if (fault === 'restart') this.startInstance(host, own?.writer).assemble();
+    else {
+      const { mirror, isServing } = this.instances.get(at(HOSTS, 1 - slot)) ?? {};
+      const leg = mirror?.legs[slot];
+      if (isServing && mirror && leg?.isActive) ejectStoppingLeg(mirror, leg);
+      for (let left = this.prng.below(100); left > 0; left -= 1) this.clock.step();
+      this.kill(host);
+    }
+  }
+
   /** Overwrites the first sector of the leg repeatedly, for as long as the server allows that. */
   private runPlainClient(server: LegServer): void {
     const connection = server.acceptPlainClient();
@@ -213,6 +244,7 @@ class Cluster {
     this.log(`${host} is killed`);
     this.instances.get(host)?.terminate('killed');
     at(this.servers, HOSTS.indexOf(host)).kill();
+    if (this.hasPeers) at(this.servers, HOSTS.indexOf(host)).dropCache();
   }
 
   /**
@@ -241,8 +273,12 @@ class Cluster {
     this.log('faults have stopped');
     for (const server of this.servers) {
       server.isUp = true;
+      server.isDiskFailed = false;
       for (const host of HOSTS) server.healPartition(host);
     }
+    // The claim of a killed host may still be in flight, and would compete with the last takeover.
+    const endMs = this.clock.nowMs() + 1000;
+    while (this.hasPeers && this.clock.step(endMs));
     const instances = [...this.instances.values()];
     this.runUntil('the recovery', () =>
       instances.every((instance) => instance.isStopped || instance.isInSync),
@@ -253,6 +289,7 @@ class Cluster {
     last.mayWrite = false;
     last.assemble();
     this.runUntil('the last takeover', () => last.isInSync);
+    this.runUntil('the outdating', () => this.servers.every(({ mark }) => mark === null));
     const [first, ...others] = this.servers.map(({ bytes }) =>
       bytes.subarray(0, SECTORS * SECTOR_SIZE),
     );
@@ -315,7 +352,10 @@ class MirrorInstance {
     this.cluster = cluster;
     this.writer = writer;
     this.host = writer.host;
-    const run = ifAlive(() => this.loop.run());
+    const run = ifAlive(() => {
+      this.loop.run();
+      if (this.mirror !== null) this.recordOwnLeg(this.mirror);
+    });
     this.loop = new Loop({ wake: () => clock.schedule(prng.below(3), run), block: () => false });
     this.clock = {
       nowMs: () => clock.nowMs(),
@@ -449,6 +489,20 @@ class MirrorInstance {
           this.terminate(planned.reason);
           return;
         }
+        const isOutdated = inputs.every(
+          ({ name, metadata }) =>
+            metadata.kind === 'superblock' &&
+            cluster.servers.some((one) => one.name === name && one.isOutdated(metadata.superblock)),
+        );
+        if (
+          isOutdated &&
+          planned.legs.some(
+            ({ entry, state }) => isActiveState(entry.state) && !isActiveState(state),
+          )
+        ) {
+          this.terminate('the leg is outdated');
+          return;
+        }
         runTaskNow(loadMirrorBitmap(client, planned, devices), (bitmap) => {
           if (abortIfDisconnected()) return;
           const parts = buildNativeOptions({
@@ -491,9 +545,51 @@ class MirrorInstance {
       const isConnected = at(this.links, leg.slot).connection?.isOpen === true;
       if (isInSync && isConnected)
         for (const legs of [abandonedLegs, resyncingLegs]) legs.delete(leg.name);
+      if (!this.isStopped && this.cluster.hasPeers) this.reportStanding(mirror, leg);
       if (!this.isStopped && !this.busy.has(leg)) this.recoverLeg(mirror, leg);
     }
     this.clock.after(prng.below(prng.pick([5, 100, 600])), () => this.runWorkload(mirror));
+  }
+
+  /** Sends a report to the host of the leg. The report and its answer can each be delayed for seconds. */
+  private reportStanding({ peerLossGate, updateQueue }: MirrorDevice, leg: Leg): void {
+    const {
+      writer,
+      host,
+      cluster: { servers, prng, clock },
+    } = this;
+    const [server, standing] = [at(servers, leg.slot), peerLossGate.getStanding(leg)];
+    if (standing === null) return;
+    const { transitionCount } = leg;
+    const version = {
+      mirrorUuid: makeUuid(0xabc),
+      run: writer.activation,
+      generation: updateQueue.generation,
+    };
+    const send = (via: Clock, deliver: () => void): void =>
+      server.transmit(host, () => via.after(prng.ratio(1, 4) ? prng.below(3000) : 0, deliver));
+    send(clock, () => {
+      if (!server.isUp || !server.recordStanding({ ...version, standing, writer })) return;
+      this.log(`${leg.name} was ${standing} at generation ${version.generation}`);
+      if (standing === 'awaited')
+        send(this.clock, () => {
+          const before = peerLossGate.getStanding(leg);
+          peerLossGate.onLegOutdated(leg, transitionCount);
+          const isUnmarked = server.mark === null && server.owner?.activation === writer.activation;
+          if (isUnmarked && peerLossGate.getStanding(leg) !== before)
+            throw new SimFailure('outdated', `${leg.name} was abandoned without a mark`);
+        });
+    });
+  }
+
+  /** Notes what the mirror state file of this host says about the host's own leg. */
+  private recordOwnLeg({ updateQueue }: MirrorDevice): void {
+    const own = HOSTS.indexOf(this.host);
+    const isAlone = updateQueue.lastCommitted?.legs.every(
+      ({ slot, state }) => slot === own || state !== 'in-sync',
+    );
+    if (isAlone !== undefined)
+      at(this.cluster.servers, own).soleWriterId = isAlone ? this.writer.id : null;
   }
 
   /**
@@ -509,17 +605,26 @@ class MirrorInstance {
     const ackedBefore = at(cluster.ackedWrites, region);
     const writeNumber = this.mayWrite && cluster.prng.ratio(2, 3) ? (cluster.writeCount += 1) : 0;
     new DataView(bytes.buffer).setUint32(0, writeNumber);
+    const isFua = cluster.hasPeers && writeNumber % 2 === 1;
     const endIo = ({ error }: Bio): void => {
       this.busy.delete(region);
       if (error !== 0) return;
       const observed = writeNumber > 0 ? writeNumber : checkRead(bytes, region, ackedBefore);
       this.log(`region ${region}: ${writeNumber > 0 ? 'wrote' : 'read'} ${observed}`);
+      // A power cut may take back any other write, even after it has been read.
+      if (cluster.hasPeers && !isFua) return;
       cluster.ackedWrites[region] = Math.max(at(cluster.ackedWrites, region), observed);
     };
     const op = writeNumber > 0 ? REQ_OP.WRITE : REQ_OP.READ;
     const range = { sector: region * REGION_SECTORS, sectors: 1 };
     const memory = { vecs: [new BioVec(bytes, 0, SECTOR_SIZE)], vecCount: 1 };
-    mirror.map(Object.assign(new Bio(), range, memory, { op, owner: { endIo } }));
+    mirror.map(
+      Object.assign(new Bio(), range, memory, {
+        op,
+        flags: isFua ? REQ_FLAG.FUA : REQ_FLAG.NONE,
+        owner: { endIo },
+      }),
+    );
   }
 
   /**
