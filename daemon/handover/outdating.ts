@@ -61,8 +61,11 @@ export async function letLegLeave(
   for (const { currentLegs, standings, legManager, runner } of manager.devices.listRunning()) {
     const leg = currentLegs.openPaths.find((path) => isExport(path, host, name));
     if (leg === undefined || !standings.outdatesLegs) continue;
-    await legManager.runExclusive(() => runner.call('report-host-stopping', { leg }));
-    await standings.report();
+    // The request of another host must wait until I/O has resumed.
+    await legManager.runExclusive(async () => {
+      await runner.call('report-host-stopping', { leg });
+      await standings.report();
+    });
   }
 }
 

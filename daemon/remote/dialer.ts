@@ -35,6 +35,8 @@ import { getErrorMessage } from '../../core/control/error.ts';
 const MIN_BACKOFF_MS = 100;
 const MAX_BACKOFF_MS = 5000;
 const CONNECT_TIMEOUT_MS = 5000;
+/** How long a `fence` request is repeated at once. A hung disk can delay the confirmation for days. */
+const FENCE_RETRY_MS = 200;
 
 export function getConnectTimeoutMs({ timeoutMs }: NbdUri): number {
   return Math.min(timeoutMs, CONNECT_TIMEOUT_MS);
@@ -227,7 +229,13 @@ export class Dialer {
   private async requestFence(request: WriterRequest): Promise<boolean> {
     const { uri } = this.options;
     try {
-      (await connectAsWriter(uri, getConnectTimeoutMs(uri), request)).socket.destroy();
+      (
+        await connectAsWriter(
+          { ...uri, timeoutMs: FENCE_RETRY_MS },
+          getConnectTimeoutMs(uri),
+          request,
+        )
+      ).socket.destroy();
       return false;
     } catch (error) {
       return getReplyCode(error) === REPLY.ERR_FENCED;

@@ -30,8 +30,9 @@ export const FENCE_GRACE_MS = 500;
  * server are assumed to complete well within this time.
  */
 const UNCONFIRMED_CLOSE_GRACE_MS = 60_000;
-/** The delay before each request to close a connection. An ordinary close is faster and needs none. */
-const ASK_INTERVAL_MS = 1000;
+/** The delay before the first request to close a connection. An ordinary close is faster and needs none. */
+const ASK_DELAY_MS = 1000;
+const MAX_ASK_DELAY_MS = 5000;
 
 /**
  * The number of unfenced connections for each export key. The map is global, so that a connection
@@ -77,8 +78,10 @@ export function fenceConnection(
   const ended = waitUntilFenced(remnant, tlsClose).finally(() => (hasEnded = true));
   if (askServer === undefined) return markUnfencedUntil(keys, ended);
   const keepAsking = async (): Promise<void> => {
-    do await sleep(ASK_INTERVAL_MS, undefined, { ref: false });
-    while (!hasEnded && !(await askServer()));
+    for (let delayMs = ASK_DELAY_MS; ; delayMs += ASK_DELAY_MS) {
+      await sleep(Math.min(delayMs, MAX_ASK_DELAY_MS), undefined, { ref: false });
+      if (hasEnded || (await askServer())) break;
+    }
     if (typeof remnant !== 'string') remnant.destroy();
   };
   return markUnfencedUntil(keys, Promise.race([ended, keepAsking()]));

@@ -20,7 +20,6 @@ import type { Leg } from './leg.ts';
 import type { MirrorOptions } from '../options.ts';
 import type { OnPeerLoss } from '../settings.ts';
 import type { SuperblockContext } from '../state.ts';
-import type { LegStanding } from '../../handover/outdating.ts';
 
 /**
  * Suspends a mirror's superblock updates, and with them client I/O, while a leg that the peer could
@@ -129,7 +128,7 @@ export class PeerLossGate {
   }
 
   /** Returns what to report to the host of a leg, or null while that depends on a superblock update. */
-  getStanding(leg: Leg): LegStanding | null {
+  getStanding(leg: Leg): 'awaited' | 'abandoned' | 'active' | null {
     if (!leg.isActive) return isAwaited(leg) ? 'awaited' : 'abandoned';
     const { blocksWrites, lastCommitted } = this.mirror.updateQueue;
     return blocksWrites || lastCommitted === null || leg.membership.phase === 'evacuating'
