@@ -296,8 +296,8 @@ export interface LinkHandoffTarget {
    * size.
    */
   reconnectAll(): void;
-  /** Reports that the leg is closed, so that the thread must no longer use the connections. */
-  onClosed(): void;
+  /** Reports that the leg is closed. The thread may use the connections until the result resolves. */
+  onClosed(): Promise<void> | void;
 }
 
 /** A connection that an I/O thread is using. The leg is responsible for closing the descriptor. */
@@ -635,7 +635,8 @@ export class RemoteLeg implements BlockDevice {
   async close(): Promise<void> {
     this.dialer.close();
     await this.waitForIdle();
-    this.handoffTarget?.onClosed();
+    // The thread may be verifying a new link, and would send its READ to the next user of the descriptor.
+    await this.handoffTarget?.onClosed();
     for (const key of this.keys) openExports.delete(key);
     const disconnects: Promise<void>[] = [];
     for (const nodeLink of this.releaseLocalLinks()) {

@@ -191,6 +191,11 @@ export class WorkerDevice {
           (value) => this.post({ kind: 'answer', id, value }),
         );
         return;
+      case 'submit':
+        // The kernel looks up the descriptor of a queued operation only when it is submitted.
+        this.plane.ring.enter(0);
+        this.post({ kind: 'answer', id, value: 0 });
+        return;
       case 'shut-down':
         exported.shutDown(() => {
           this.post({ kind: 'answer', id, value: 0 });

@@ -149,6 +149,8 @@ export type WorkerCall =
    * flight.
    */
   | { readonly name: 'shut-down' }
+  /** Submits the queued io_uring operations, so that the control thread can close their descriptors. */
+  | { readonly name: 'submit' }
   /**
    * Flushes the device, marks a mirror clean and drops all clients. The answer is 0 or an errno.
    */

@@ -148,6 +148,12 @@ export class WorkerRunner implements Runner {
     this.post(message);
   }
 
+  /** Resolves when the I/O thread no longer refers to the descriptors of a remote leg, or has exited. */
+  async closeLeg(id: number): Promise<void> {
+    this.post({ kind: 'leg-closed', id });
+    await this.request({ name: 'submit' }).catch(() => undefined);
+  }
+
   /**
    * Stops reading from a client, and closes the connection after answering the accepted requests.
    */
@@ -332,6 +338,6 @@ export function createLinkHandoff(id: number, runner: WorkerRunner): LinkHandoff
       runner.postToLeg({ kind: 'leg-refused', id, reason, isTruncated }),
     onGrown: (sectors) => runner.postToLeg({ kind: 'leg-grown', id, sectors }),
     reconnectAll: () => runner.postToLeg({ kind: 'leg-reconnect', id }),
-    onClosed: () => runner.postToLeg({ kind: 'leg-closed', id }),
+    onClosed: () => runner.closeLeg(id),
   };
 }

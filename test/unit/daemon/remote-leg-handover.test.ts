@@ -78,6 +78,7 @@ it('hands the connections to the thread only after the pending request has compl
   const clock = new ManualClock();
   const leg = await openWithPendingLink(clock);
   const taken: number[] = [];
+  let openWhileClosing = 0;
   const handoffTarget: LinkHandoffTarget = {
     take: (slot, { socket }) => {
       taken.push(slot);
@@ -89,7 +90,10 @@ it('hands the connections to the thread only after the pending request has compl
     onRejected: () => undefined,
     onGrown: () => undefined,
     reconnectAll: () => undefined,
-    onClosed: () => undefined,
+    onClosed: async () => {
+      for (let i = 0; i < 100; i += 1) await turn();
+      openWhileClosing = clients.filter(({ readableEnded }) => !readableEnded).length;
+    },
   };
   leg.handOffTo(handoffTarget);
   // Let everything run that does not depend on the stalled request.
@@ -101,6 +105,8 @@ it('hands the connections to the thread only after the pending request has compl
   clock.advance(2 * TIMEOUT_MS);
   expect(taken).toEqual([0, 1]);
   await leg.close();
+  // The descriptors must not be reused before the thread has stopped using them.
+  expect(openWhileClosing).toBe(2);
 });
 
 it('closes a leg whose own request on a lost connection is waiting to be resent', async () => {
