@@ -194,12 +194,13 @@ it('does not resync the other legs from a first leg that cannot read a block', a
   setFileSizes(8, 'a', 'b');
   await start();
   const bad = await serveWithBadSector(path('a'), 9);
-  await ok(`create d --mirror ${bad.uri} b --size 4M --metadata external:. --assume-clean`);
+  await ok(
+    `create d --mirror ${bad.uri} b --write-mostly b --size 4M --metadata external:. --assume-clean`,
+  );
   await expectIo('d', 'write -P 1 0 4M');
   await ok('resync d --pause');
   bad.damage();
-  // Read until the read policy picks the leg with the bad block.
-  while ((await status('d')).legs[0]?.errors.read === 0) await expectIo('d', 'read -P 1 0 64k');
+  await expectIo('d', 'read -P 1 0 64k');
   expect(await resize()).toMatchObject({ sizeBytes: 8 * MIB });
   expect((await status('d')).legs[0]?.outOfSyncBytes).toBeGreaterThan(0);
   await ok('resync d');

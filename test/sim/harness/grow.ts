@@ -66,9 +66,20 @@ export function computeGrownSectors(
   return computeMinLegSectors(grow?.sectors ?? sectors, regionSectors) + 8 * index;
 }
 
+/** True if the added space becomes a snapshot store, which the mirror resyncs without zeroing it. */
+function addsStore({ seed, log }: SimOptions): boolean {
+  return log === 'native' && seed % 2 === 1;
+}
+
+/** Returns the values that a new sector may hold until a client writes it. */
+export function listTailValues(options: SimOptions): readonly SectorValue[] {
+  const keepsTails = options.grow?.hasDirtyTail === true && addsStore(options);
+  return [0, ...(keepsTails ? options.latencyUs.map((_, i) => getTailTag(i)) : [])];
+}
+
 /**
  * Returns the tag that fills a leg's tail if `hasDirtyTail` is set. Each leg has its own, so that
- * the tails differ until the mirror has zeroed them.
+ * the tails differ until the mirror has zeroed or resynced them.
  */
 function getTailTag(leg: number): SectorValue {
   return FIRST_TAG + 500 + leg;
@@ -112,7 +123,8 @@ export function growMirror(sim: Simulation, sectors: number, done = (): void => 
     adoptMirrorSize(sim, { sectors, legs: [] });
   };
   daemon.isChanging = true;
-  mirror.lifecycle.grow({ sectors, onGrown }, device, (failure) => {
+  const originSectors = addsStore(sim.options) ? mirror.sectors : undefined;
+  mirror.lifecycle.grow({ sectors, originSectors, onGrown }, device, (failure) => {
     sim.log(() => `grown: ${JSON.stringify(failure)}`);
     daemon.isChanging = false;
     if (failure === null && mirror.sectors !== sectors)

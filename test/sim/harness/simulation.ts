@@ -50,6 +50,7 @@ import { SimClock } from './clock.ts';
 import { FIRST_TAG, ZEROS } from '../model/content.ts';
 import { SimDaemon, type DaemonStart } from './daemon.ts';
 import { DurableState } from '../model/durable-state.ts';
+import { listTailValues } from './grow.ts';
 import { createDisk, getMetadataStart } from '../devices/create-disk.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimFailure } from './failure.ts';
@@ -193,7 +194,7 @@ export class Simulation {
     const maxSectors = options.grow?.sectors ?? options.sectors;
     this.pages = new PagePool(sectorsToBytes(maxSectors));
     this.model = new ReferenceModel(options.sectors, options.zeroed ? ZEROS : FIRST_TAG);
-    this.model.extend(maxSectors, [0]);
+    this.model.extend(maxSectors, listTailValues(options));
     this.writesInFlight = new Uint16Array(maxSectors);
     const isNative = options.log === 'native';
     this.metadataStart = getMetadataStart(options);

@@ -22,7 +22,7 @@ import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-qu
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
 import { BITMAP_CHECKSUM, MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import { DIRTY_STATE, RegionDirtyState } from '../../../core/mirror/bitmap/dirty-state.ts';
-import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
+import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { SUPERBLOCK_CHECKSUM } from '../../../core/mirror/format/superblock.ts';
 import { BITMAP_EVIDENCE } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import { runSplitBrain } from '../scenarios/split-brain.ts';
@@ -38,6 +38,7 @@ import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.
 import { runStallAfterSlow } from '../scenarios/stall-after-slow.ts';
 import { SlowLegMonitor } from '../../../core/mirror/legs/slow-legs.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
+import { editable } from '../../support/editable.ts';
 
 type ErrnoCallback = (errno: number) => void;
 
@@ -231,8 +232,17 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   defineMutant('write only one copy of the superblock', 9, () =>
     patchMethod(LegSuperblockStore.prototype, 'writeSecondCopy', () => undefined),
   ),
+  growMutant('assume that the legs are identical in the space added by a grow', 1, () =>
+    patchMethod<MirrorDevice>(MirrorDevice.prototype, 'switchSize', (mirror, call) => {
+      call();
+      editable(mirror.regionStates.inconsistent).clearAll();
+    }),
+  ),
   growMutant('expose the old metadata as data after a grow', 1, () =>
     patchMethod(Growth.prototype, 'zero', () => []),
+  ),
+  growMutant('switch to the new size before the new bitmap is written', 1, () =>
+    patchMethod(Growth.prototype, 'writeBitmap', () => []),
   ),
   mutantFactory(runLiveCopy)('never refresh the superblock under continuous writes', 1, () =>
     patchMethod(BitmapCleaner.prototype, 'refreshSuperblock', () => undefined),

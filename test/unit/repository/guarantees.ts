@@ -114,10 +114,6 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     leg: ['commands/legs', 'changes legs under traffic without client errors'],
     clients: ['integration/commands/clients', 'has one entry for all connections of a client'],
     owner: ['integration/takeover', 'refuses a clone of a running host'],
-    pair: [
-      'integration/takeover',
-      'waits for an unreachable host, continues after fencing, and re-adds the leg automatically',
-    ],
     'zero-superblock': ['commands/migrate', 'keeps the data and makes the leg an ordinary file'],
     examine: [
       'integration/commands/remote-legs',
