@@ -179,7 +179,7 @@ type AwaitingDevice = Pick<DeviceStatus, 'name' | 'waitsFor'>;
 /** Explains why the mirror has suspended I/O for lost legs, and how to resume I/O. */
 export function adviseOnPeerLoss({ name, waitsFor }: AwaitingDevice): Advice {
   const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} available again`;
-  const message = `to prevent split brain, I/O is suspended until ${legs}`;
+  const message = `to prevent split brain, I/O is suspended until ${legs}. If the other host has served the mirror alone, continuing here loses its writes`;
   return advise(
     message,
     'To continue now, fence the other host. Afterward',

@@ -82,8 +82,8 @@ export function toQueueLimits(
     readOnly,
     // Declare that ENOSPC can come from a flush, in which case earlier writes may have been lost
     // too. When a FUA write fails with ENOSPC, the server does not say whether the write or its
-    // flush failed.
-    flushMayReturnEnospc: true,
+    // flush failed. An export with a write verifier is a dmiod's file or disk, whose syncs fail with EIO.
+    flushMayReturnEnospc: serverInfo.verifier === undefined,
   };
 }
 

@@ -7,7 +7,8 @@ import { dirname, join } from 'node:path';
 
 import { formatBytes, sectorsFloor } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { toLegDeviceName } from '../../core/control/leg-name.ts';
+import { isLegDeviceName, toLegDeviceName } from '../../core/control/leg-name.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import type { PeerAnswer, PeerRequest } from '../devices/peer-messages.ts';
 import { hasData } from '../legs/erase.ts';
@@ -31,10 +32,9 @@ function locateLeg({ devices }: DeviceManager, volume: string): { name: string; 
   throw new ControlError('exists', `its device ${name} does not export ${path}`);
 }
 
-/** Returns the free space of the directory, less a reserve. Creates a missing directory. */
+/** Returns the free space of the directory, less a reserve. */
 export async function measureSpareBytes(): Promise<number> {
   const { directory } = requirePeers();
-  if (!(await pathMayExist(directory))) makeDirectory(directory, 0o700);
   const stats = await statfs(directory);
   return Math.max(0, stats.bavail * stats.bsize - getReserveBytes(stats));
 }
@@ -51,6 +51,7 @@ export async function createLegFile(
 ): Promise<PeerAnswer<'leg-create'>> {
   const { manager } = call;
   const { name, path } = locateLeg(manager, volume);
+  await provideDirectory(manager, force);
   const spareBytes = await measureSpareBytes();
   const isCreated = !(await pathMayExist(path)) || (await stat(path)).size === 0;
   if (isCreated && spareBytes < Math.min(sizeBytes, MIN_SPARE_BYTES)) {
@@ -66,6 +67,20 @@ export async function createLegFile(
     foundBytes === sizeBytes &&
     !(await hasData(file, sectorsFloor(dataBytes)));
   return { isCreated, isBlank, spareBytes };
+}
+
+/**
+ * Creates the directory for the first leg of this host. If it is missing later, its disk is probably not
+ * mounted. A new leg would then fill another filesystem, and the old file would reappear as that leg.
+ */
+async function provideDirectory({ devices }: DeviceManager, isReplacement: boolean): Promise<void> {
+  const { directory } = requirePeers();
+  if (await pathMayExist(directory)) return;
+  if (isReplacement || [...devices.keys()].some(isLegDeviceName)) {
+    const remedy = `Mount its disk. If the disk is new, run there: mkdir -m 700 ${shellQuote(directory)}`;
+    throw new ControlError('io', `${directory} is missing. ${remedy}`);
+  }
+  makeDirectory(directory, 0o700);
 }
 
 async function createSparseFile(path: string, sizeBytes: number): Promise<void> {

@@ -115,7 +115,8 @@ export async function openMirror(
     if (onPeerLoss === 'continue' && unreachable !== undefined)
       throw openErrorToControlError(unreachable);
     checkOverrides(options, matchUnreachableLegs(plan, listUnreachableLegs(paths, legs)));
-    if (!readOnly) await checkNotOutdated(plan);
+    // A move requires all active legs anyway, and must not advise overriding a mark.
+    if (!readOnly && options.isMove !== true) await checkNotOutdated(plan);
     return { legs, plan, paths, options };
   } catch (error) {
     await legs.close();

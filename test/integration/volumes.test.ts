@@ -110,8 +110,11 @@ it('uses an exported disk as a leg, hides all legs from clients, and replaces a 
   ]);
 
   await a.ok('leg fail data 1');
-  rmSync(join(b.dir, 'legs/data.img'));
-  await a.ok('leg replace data peer://b/data.leg peer://b/data.leg');
+  rmSync(join(b.dir, 'legs'), { recursive: true });
+  const replace = 'leg replace data peer://b/data.leg peer://b/data.leg';
+  expect((await a.dmio(replace)).stderr).toContain('Mount its disk');
+  mkdirSync(join(b.dir, 'legs'));
+  await a.ok(replace);
   await pollUntil(async () => (await a.status()).state === 'in-sync');
   expect((await b.read('data.leg'))[0]).toBe(7);
   expect(await a.ok('remove data --delete-legs')).toContain('peer://a/disk was not deleted');
@@ -122,19 +125,38 @@ it('uses an exported disk as a leg, hides all legs from clients, and replaces a 
   expect(existsSync(join(a.dir, '1.img'))).toBe(false);
 });
 
+function mountSmallDisk({ dir }: MoveHost): void {
+  const args = ['--mkdir', '-t', 'tmpfs', '-o', 'size=64M', 'tmpfs', 'legs'];
+  expect(runSync(dir, 'mount', ...args).code).toBe(0);
+}
+
 describe('a full host', () => {
   needs('mounts');
   afterEach(() => void runSync(fixture.dir, 'umount', '-l', 'b/legs'));
 
   it('is refused by name, and nothing is left half done', async () => {
     const [a, b] = await startHosts();
-    const mount = ['--mkdir', '-t', 'tmpfs', '-o', 'size=64M', 'tmpfs', 'legs'];
-    expect(runSync(b.dir, 'mount', ...mount).code).toBe(0);
+    mountSmallDisk(b);
     await a.ok(CREATE);
     writeFileSync(join(b.dir, 'legs/filler'), Buffer.alloc(56 * MIB));
     for (const line of ['create more --on a b --size 32M', 'resize data 64M'])
       expect((await a.dmio(line)).stderr).toMatch(/host b.* to spare/);
     expect(listFiles(a)).toEqual(['data.img']);
     expect(await a.status()).toMatchObject({ sizeBytes: 32 * MIB, conditions: [] });
+  });
+
+  it('fails only the writes that find no space if it has the last leg, and reports that', async () => {
+    const [a, b] = await startHosts();
+    mountSmallDisk(b);
+    await a.ok('create data --on b --size 32M');
+    runSync(b.dir, 'fallocate', '--length', '63M', 'legs/filler');
+    const guest = await QemuIo.open(b.socket, 'data');
+    expect(await guest.run('write 8M 2M')).toContain('No space left');
+    expect((await b.status()).conditions).toContainEqual(
+      expect.objectContaining({ code: 'no-space' }),
+    );
+    rmSync(join(b.dir, 'legs/filler'));
+    expect(await guest.run('write 8M 2M')).toMatch(/^wrote/);
+    await guest.close();
   });
 });

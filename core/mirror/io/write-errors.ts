@@ -80,7 +80,7 @@ function handlePartialFailure(mirror: WriteContext, write: CompletedWrite): void
 function handleTotalFailure(mirror: WriteContext, write: CompletedWrite): void {
   const { request } = write;
   const isOutOfSpace = failedOnlyForNoSpace(request, write.targetLegs);
-  mirror.markBroken(isOutOfSpace);
+  mirror.markBroken(getInSyncLegErrno(write) === ERRNO.ENOSPC);
   for (let i = 0; i < request.regionCount; i += 1) {
     if (!request.errorBits.test(i)) continue;
     write.targetLegs[i]?.health.recordError('write', request.regions[i]?.error ?? ERRNO.EIO);
