@@ -64,7 +64,7 @@ it('suspends I/O and refuses changes until the peer is confirmed as fenced', asy
     waitsFor: [remoteUri()],
   });
   const hint =
-    'is available again. To continue now, fence the other host. Afterward, run: dmio confirm-fenced data';
+    'is available again. If the other host has served the mirror alone, continuing here loses its writes. To continue now, fence the other host. Afterward, run: dmio confirm-fenced data';
   expect((await ok('status')).replace(/\n {2,}/g, ' ')).toContain(
     `I/O is suspended until ${remoteUri()} ${hint}\n`,
   );
