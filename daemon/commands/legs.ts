@@ -47,7 +47,6 @@ async function addLeg(
   { device, signal }: Call<'leg-add'>,
 ): Promise<CommandResults['leg-add']> {
   checkAbsolutePath(leg);
-  await provideLeg(device, leg);
-  const options = { writeMostly, force, create, replaces };
+  const options = { writeMostly, force, create, replaces, prepare: () => provideLeg(device, leg) };
   return { name, ...(await device.legManager.add(leg, options, signal)) };
 }

@@ -174,8 +174,10 @@ export class AutoReAdd {
   }: LegStatus): Promise<string | null> {
     if (parsePeerUri(leg) === null || failedByHand) return this.legManager.identifyDisk(leg);
     // The peer may be back before the first poll.
-    const wasAway = !this.disks.has(leg) && (state === 'missing' || cause?.code === 'host-stopped');
-    return !wasAway && (await isExportAvailable(leg)) ? leg : null;
+    const wasAway = !this.disks.has(leg) && (state !== 'failed' || cause?.code === 'host-stopped');
+    // Connections that a failing disk keeps unfenced must not look like an absence of its host.
+    const ignoresUnfenced = this.disks.get(leg) !== null;
+    return !wasAway && (await isExportAvailable(leg, ignoresUnfenced)) ? leg : null;
   }
 
   private async tryReAdd(leg: string): Promise<void> {

@@ -29,6 +29,8 @@ import { SerialQueue, withTimeout } from '../os/timing.ts';
 const RESOLVE_NAME_TIMEOUT_MS = 2000;
 
 export interface LegAddOptions {
+  /** Runs in the change queue, so that no automatic re-add takes the leg that it provides. */
+  readonly prepare?: () => Promise<void>;
   readonly writeMostly: boolean;
   /** Overwrite any data or metadata on the leg. */
   readonly force: boolean;
@@ -271,6 +273,7 @@ export class LegManager {
   private async addLocked(path: string, options: LegAddOptions): Promise<LegAddResult> {
     const { name, runner, currentLegs: openLegs } = this.context;
     const { writeMostly, force, create } = options;
+    await options.prepare?.();
     await runner.call('check-not-awaiting-peer', null);
     if (this.unpersistedLegs.has(path)) {
       await this.waitForRelease(path, () => runner.call('wait-for-commit', null));

@@ -182,9 +182,10 @@ export function wasExportInUse(legUri: string): boolean {
  * the URI's address. Does not check that the export exists or is free. Returns false for an invalid
  * URI.
  */
-export async function isExportAvailable(legUri: string): Promise<boolean> {
+export async function isExportAvailable(legUri: string, ignoresUnfenced = false): Promise<boolean> {
   const uri = parseNbdUri(legUri);
-  if (typeof uri === 'string' || countUnfenced([toExportKey(uri)]) > 0) return false;
+  if (typeof uri === 'string') return false;
+  if (!ignoresUnfenced && countUnfenced([toExportKey(uri)]) > 0) return false;
   return isServerReachable(uri, getConnectTimeoutMs(uri));
 }
 
