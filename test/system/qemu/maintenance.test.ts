@@ -71,6 +71,7 @@ it('a guest writes throughout a disk failure on each host, two upgrades and a re
     const { stderr } = await host.run(findMoveCommand('dmio remove vm1.leg'));
     expect(stderr).toContain('was removed, but the final flush');
     await host.replaceDisk();
+    await host.sh(findMoveCommand('mkdir -p -m'));
     await a.sh(findMoveCommand('dmio leg replace').replaceAll('node-b', host.name));
     await waitForRecovery();
   }
