@@ -59,6 +59,12 @@ export function hasExited({ process }: ClientKey): boolean {
   return process !== null && readProcess(process.pid)?.start !== process.start;
 }
 
+/** Returns true for a local program that inspects disks, and so cannot be the destination of a migration. */
+export function isProbe({ process }: ClientKey): boolean {
+  const command = process && readProcess(process.pid)?.command;
+  return command === 'qemu-img' || command === 'nbdinfo';
+}
+
 /** Returns the name of a client for messages, such as "qemu-system-x86 (PID 812, UID 64055)". */
 export function describeClient(key: ClientKey): string {
   const { process, uid, address, tlsName, forwarder } = key;

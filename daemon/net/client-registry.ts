@@ -20,7 +20,13 @@ import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { RateLimitedLog } from '../log/rate-limit.ts';
 import { describeError } from '../os/system-error.ts';
-import { createClientKey, describeClient, hasExited, type ClientKey } from './client-key.ts';
+import {
+  createClientKey,
+  describeClient,
+  hasExited,
+  isProbe,
+  type ClientKey,
+} from './client-key.ts';
 import { isInternalClient, STDIO_CLIENT, type ClientIdentity } from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 import { SerialQueue, withTimeout } from '../os/timing.ts';
@@ -151,6 +157,7 @@ export class ClientRegistry {
     const known = this.findWriter(name, client);
     known?.connections.add(connection);
     if (known !== undefined) return undefined;
+    if (!isProbe(client)) this.admissions.delete(name);
     this.replaceWriters([
       ...this.writers,
       { device: name, client, connections: new Set([connection]) },
@@ -178,13 +185,15 @@ export class ClientRegistry {
       );
     }
     const attempt = { name };
+    if (isNew) this.admissions.delete(name);
     this.attaching.add(attempt);
     return attach().finally(() => this.attaching.delete(attempt));
   }
 
   /**
-   * Lets an exclusive device admit a second writer beside the present one for `ADMISSION_MS`. A client that
-   * leaves again, such as `qemu-img info`, does not use up the admission. Does nothing for other devices.
+   * Lets an exclusive device admit a second writer beside the present one for `ADMISSION_MS`. Every new writer
+   * except a known probe uses up the admission, so that no second guest can start after a canceled migration.
+   * Does nothing for other devices.
    * @throws ControlError with code `busy` if the device already has two writers
    */
   admitOne(name: string): void {

@@ -209,6 +209,15 @@ describe('an exclusive device', () => {
     expect(await destination.run('write 0 4k')).toMatch(/^wrote 4096/);
   });
 
+  it('is exclusive again when the destination of a canceled migration has left', async () => {
+    await startMirror('--exclusive');
+    await startGuest();
+    await ok('clients data --admit-one');
+    await (await startGuest()).close();
+    await waitForClients(1);
+    await expect(startGuest()).rejects.toThrow(READ_ONLY);
+  });
+
   it('still admits the further writer after a probe', async () => {
     await startMirror('--exclusive');
     await startGuest();
