@@ -41,16 +41,21 @@ async function findViolations(
   return hosts.flatMap((host) => oracle.findViolations(host.getFile(LEG_FILE).subarray(0, MIB)));
 }
 
-/** Resolves when the host replaces its record of the device "vm1" for the `count`th time. */
-function waitForRecord({ dir }: DaemonHost, count: number): Promise<void> {
-  let seen = 0;
+/** Resolves when the host replaces its record of the device "vm1". */
+function waitForRecord({ dir }: DaemonHost): Promise<void> {
   return new Promise((resolve) => {
     const watcher = watch(join(dir, 'lib/dmiod/devices'), (_, file) => {
-      if (file !== 'vm1.json' || (seen += 1) < count) return;
+      if (file !== 'vm1.json') return;
       watcher.close();
       resolve();
     });
   });
+}
+
+function waitForInspection(): Promise<void> {
+  const connection = new RegExp(`"peer":"${b.address}:\\d+","export":"vm1.leg"`);
+  const isConnected = (): boolean => connection.test(a.getFile('log/dmiod.log').toString());
+  return waitUntil('node-b opens the leg of node-a', isConnected, 5);
 }
 
 beforeEach(async () => {
@@ -86,9 +91,9 @@ it('reports a partition on the forwarding host, refuses to move, and continues a
 });
 
 it.each([
-  ['the destination has inspected the legs', () => waitForRecord(b, 1)],
-  ['the source has recorded the grant', () => waitForRecord(a, 1)],
-  ['the destination has claimed the legs', () => waitForRecord(b, 2)],
+  ['the destination inspects the legs', waitForInspection],
+  ['the source has recorded the grant', () => waitForRecord(a)],
+  ['the destination has claimed the legs', () => waitForRecord(b)],
 ])('has one server after a partition that begins when %s', async (_, waitForStep) => {
   const writers = [await startWriter(a, 1), await startWriter(b, 2)];
   const step = waitForStep();
