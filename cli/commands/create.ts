@@ -49,9 +49,15 @@ interface CreateOptions extends LayoutFlags, StoreFlags {
   epoch?: number;
 }
 
+const ON_HELP = reflow(`
+  create a mirror with a leg on each of these peers, and make it available on all of them; HOST/DEVICE
+  uses a disk that the host exports with --linear instead of a new file. Implies --exclusive and
+  --on-peer-loss wait-for-fence
+`);
+
 const SHORT_DESCRIPTION = reflow(`
   Create a device and export it over NBD. A LEG is a file, a disk or an NBD export (nbd://HOST/NAME). A
-  new mirror is usable immediately, and reads as zeros unless you use --from.
+  new mirror reads as zeros unless you use --from.
 `);
 
 const COMMON_OPTIONS = {
@@ -113,11 +119,7 @@ export function addCreate(program: Command): void {
       'export a single file, block device or NBD export without mirroring',
       parseLegOption,
     )
-    .option(
-      '--on <HOST...>',
-      'create a mirror with a leg on each of these peers, and make it available on all of them; HOST/DEVICE uses a disk that the host exports with --linear instead of a new file. Implies --exclusive and --on-peer-loss wait-for-fence',
-      collectLegsOption,
-    )
+    .option('--on <HOST...>', ON_HELP, collectLegsOption)
     .option(
       '--forward <HOST>',
       'forward clients to the mirror of the same name that this peer serves',

@@ -6,7 +6,7 @@
 import { formatBytes } from '../../core/base/units.ts';
 import type { DeviceState, LegState } from '../../core/control/status.ts';
 
-export type Color = 'green' | 'yellow' | 'red';
+type Color = 'green' | 'yellow' | 'red';
 
 /** A line of output. In the object form, the characters from `start` to `end` are colored on a terminal. */
 export type Line =

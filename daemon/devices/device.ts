@@ -88,20 +88,14 @@ export class Device {
    */
   constructor(options: DeviceOptions, context: DeviceContext) {
     const { definition, runner, legs: currentLegs, recordWriter } = options;
-    const { environment, daemon, reAddPolicy } = context;
+    const { environment, reAddPolicy } = context;
     const { name } = definition;
     const { log } = environment;
     this.name = name;
     this.definition = definition;
     this.log = log;
     this.exported = options.exported;
-    this.exported.describeSettings = () =>
-      formatSettings(
-        this.exported.logicalBlockBytes,
-        this.capabilities.isOnLegs ? this.definition.options : {},
-      ) + formatWriters(daemon.countWriters(name));
-    this.exported.describeServer = () =>
-      formatServer(this.forwarding ? listPeerAliases(this.forwarding.record.host) : []);
+    this.describeExports(context);
     this.runner = runner;
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
@@ -159,6 +153,17 @@ export class Device {
     this.truncationWatcher = new TruncationWatcher(name, runner, currentLegs, log);
     this.legManager.beforeChange = () => this.truncationWatcher.poll();
     this.forwarding = definition.forward ? new Forwarding(this, context.getForwardingHost()) : null;
+  }
+
+  /** Sets the descriptions from which a replication learns about its source. */
+  private describeExports({ daemon }: DeviceContext): void {
+    this.exported.describeSettings = () =>
+      formatSettings(
+        this.exported.logicalBlockBytes,
+        this.capabilities.isOnLegs ? this.definition.options : {},
+      ) + formatWriters(daemon.countWriters(this.name));
+    this.exported.describeServer = () =>
+      formatServer(this.forwarding ? listPeerAliases(this.forwarding.record.host) : []);
   }
 
   get kind(): DeviceKind {

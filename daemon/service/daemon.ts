@@ -281,7 +281,7 @@ export class Daemon {
     const own = { kind: 'unix', path: this.peerSocket, mode: 0o600 } as const;
     for (const address of [own, getPeerListenAddress(peers)]) {
       if (this.peerAddresses.has(formatAddress(address))) continue;
-      const open = async (): Promise<void> => void (await this.server.listen(address, 'peers'));
+      const open = () => this.server.listen(address, 'peers').then(() => undefined);
       await listenWhenAvailable(open, this.log, this.running.signal);
       this.peerAddresses.add(formatAddress(address));
     }

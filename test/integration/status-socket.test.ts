@@ -17,7 +17,8 @@ it('runs only read-only commands for a user without access to the control socket
   const prefix = ['--bounding-set=-all', process.execPath, DMIO, '--control', 'control.sock'];
   const run = (line: string) => runSync(sandbox.dir, 'setpriv', ...prefix, ...line.split(' '));
 
-  expect(run('remove data')).toMatchObject({ code: 3, stderr: expect.stringContaining('sudo') });
+  const { code, stderr } = run('remove data');
+  expect([code, stderr]).toEqual([3, expect.stringContaining('sudo')]);
   for (const line of ['status data', 'ls', 'stats', 'events', 'snapshot ls', 'wait data --in-sync'])
     expect({ line, ...run(line) }).toMatchObject({ line, code: 0, stderr: '' });
 });

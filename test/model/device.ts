@@ -69,6 +69,8 @@ export class Device {
   readonly doubts: FactValues = new Map();
   /** True if a scrub has been started or seen since the last event that ended one. */
   isScrubbing = false;
+  /** True from a crash until the legs have been observed again. */
+  hasJustCrashed = false;
   /** True if the store has dropped a snapshot between the last two observations. */
   hasDroppedSnapshot = false;
   /** The number of devices that have had this name. */
@@ -178,6 +180,7 @@ export class Device {
 
   /** In a dirty region, a block that matches its checksum on no leg is accepted after a crash. */
   onCrash(): void {
+    this.hasJustCrashed = true;
     for (const damage of this.content.damage) damage.isDetectable &&= damage.isRepairable;
   }
 

@@ -40,7 +40,10 @@ class Network {
   }
 
   private relay(from: Socket, to: Socket): void {
-    const deliver = (action: () => void): void => void (this.held?.push(action) ?? action());
+    const deliver = (action: () => void): void => {
+      if (this.held === null) action();
+      else this.held.push(action);
+    };
     this.sockets.add(from.on('close', () => this.sockets.delete(from)));
     from.on('data', (data: Buffer) => deliver(() => to.write(data)));
     from.on('end', () => deliver(() => to.end()));

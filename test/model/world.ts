@@ -267,6 +267,10 @@ export class World {
 
   private observeLegs(device: Device, status: DeviceStatus): Facts {
     const facts: Record<string, string> = {};
+    // A crash during a superblock update can leave any leg a generation behind, and that leg is resynced.
+    const anchor = status.legs.find(({ leg }) => leg === device.anchor?.name);
+    if (device.hasJustCrashed && anchor?.state === 'resyncing') device.setAtRisk(true);
+    device.hasJustCrashed = false;
     const isAnchored = device.content.damage.size === 0 && !device.isAtRisk;
     device.legs = status.legs.map(({ leg: name, state, failedByHand }) => {
       const leg = this.storage.legs.get(name);

@@ -20,7 +20,7 @@ import {
   ok,
   overwrite,
   path,
-  restart,
+  stop,
   runIo,
   start,
   status,
@@ -113,7 +113,7 @@ describe('a running scrub', () => {
   it.each([
     ['is stopped', () => ok('scrub data --stop')],
     ['loses its device', () => ok('remove data')],
-    ['loses its daemon', () => restart()],
+    ['loses its daemon', () => stop()],
   ])('does not exit with 0 if it %s', async (_, interrupt) => {
     const { code } = await startSlowScrub();
     await interrupt();

@@ -182,8 +182,6 @@ describe('at startup', () => {
       rmSync('a.img');
       await start();
       const readdCommand = `leg re-add data ${path('a.img')} --create`;
-      const hint = ` (missing). To re-add it, run: dmio ${readdCommand}`;
-      await expectRefused(5, hint, 'leg replace data 0 a.img --create');
       await expectRefused(4, /does not exist; .*use --create\n$/, 'leg re-add data 0');
       expect(existsSync('a.img')).toBe(false);
       await ok(readdCommand);

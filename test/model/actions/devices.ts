@@ -90,7 +90,10 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
       device.reset(sizeBytes / SECTOR_BYTES, legs);
       Object.assign(device, { isDirect, metadata });
       for (const leg of usedLegs) await writeLeg(leg, 0, Buffer.alloc(sizeBytes, 'old'));
-      if (source === undefined) return device.restartRecording();
+      if (source === undefined) {
+        device.restartRecording();
+        return;
+      }
       await writeLeg(source, 0, data);
       for (let sector = 0; sector < data.length / SECTOR_BYTES; sector += 1)
         device.content.onAcknowledged(sector, [tag], true);
