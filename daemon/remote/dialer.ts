@@ -169,13 +169,13 @@ export class Dialer {
    *
    * Silently records nothing if the leg is read-only, or if the socket has no trace (an entry in
    * the kernel's socket tables), as happens when the socket is no longer connected. Also records
-   * nothing if the mirror owns the export, because the server then waits for this connection's
-   * requests before it admits the next activation of the mirror.
+   * nothing if the server knows the writer, even before a claim, because the server then waits for this
+   * connection's requests before it grants the claim of the next activation.
    */
   registerConnection(slot: number, socket: RemoteSocket): void {
     const { keys, uri, readOnly } = this.options;
-    const isOwner = this.serverInfo.owner !== undefined && this.writer?.intent === 'reconnect';
-    const trace = readOnly || isOwner ? undefined : socket.trace();
+    const isFencedByServer = this.serverInfo.owner !== undefined && this.writer !== undefined;
+    const trace = readOnly || isFencedByServer ? undefined : socket.trace();
     const { timeoutMs } = uri;
     if (trace !== undefined)
       this.unregisterBySlot.set(slot, recordConnection({ keys, timeoutMs, trace }));

@@ -399,10 +399,7 @@ export class RemoteLeg implements BlockDevice {
    */
   async claim(writer: Writer): Promise<void> {
     if (this.dialer.writer?.intent !== 'inspect') return;
-    if (this.owner !== undefined) {
-      await this.sendWriterRequest({ ...writer, intent: 'claim' });
-      for (let slot = 0; slot < this.spec.links; slot += 1) this.dialer.unregisterConnection(slot);
-    }
+    if (this.owner !== undefined) await this.sendWriterRequest({ ...writer, intent: 'claim' });
     this.dialer.writer = { ...writer, intent: 'reconnect' };
   }
 
