@@ -435,6 +435,6 @@ export function getAcknowledgeAction(device: string): Action {
     title: 'Acknowledge the loss of the dropped snapshots?',
     description:
       'The warning disappears. The snapshots cannot be recovered, but their bookmarks remain.',
-    buildCommand: () => ({ name: 'snapshot acknowledge', operands: [device] }),
+    buildCommand: () => ({ name: 'acknowledge', operands: [device] }),
   };
 }

@@ -383,7 +383,7 @@ export interface RemoveReport {
 export function formatNotInSyncWarning(notInSync: RemoveReport['notInSync']): string {
   const legs = notInSync.map(({ leg, state }) => `${leg} (${state})`);
   return escapeControlChars(
-    `these legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${legs.join(', ')}`,
+    `these legs are not in sync, so do not use them as the source (--from) of a new mirror: ${legs.join(', ')}`,
   );
 }
 

@@ -111,7 +111,7 @@ describe('a mirror', () => {
     expect({ a: readFileSync(a)[0], b: readFileSync(b)[0] }).toEqual({ a: 9, b: 7 });
 
     expect(await ok('remove data')).toBe(
-      `removed data\nthese legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${b} (failed)\nTo start it again, run: dmio assemble ${a}\n`,
+      `removed data\nthese legs are not in sync, so do not use them as the source (--from) of a new mirror: ${b} (failed)\nTo start it again, run: dmio assemble ${a}\n`,
     );
     expect(await ok('ls')).toBe('no devices\n');
     await expectRefused(

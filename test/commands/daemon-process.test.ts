@@ -142,7 +142,7 @@ describe('dmio serve', () => {
       if (isDegraded) ok('leg', 'fail', 'data', 'a.img');
       if (isStdio) writeFileSync(sandbox.path('gone'), '');
       expect(await (isStdio ? serve.exited : serve.stop())).toBe(0);
-      const warning = `these legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${sandbox.path('a.img')} (failed)`;
+      const warning = `these legs are not in sync, so do not use them as the source (--from) of a new mirror: ${sandbox.path('a.img')} (failed)`;
       // Check only the last line of stderr, because log lines may precede the warning.
       expect(serve.stderr.trimEnd().split('\n').at(-1)).toBe(isDegraded ? warning : '');
     },
