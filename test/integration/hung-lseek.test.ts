@@ -13,6 +13,7 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 const LIBRARY = join(createTempDir(), 'hang-lseek.so');
 const SOURCE = join(import.meta.dirname, '../../../test/support/process/hang-lseek.c');
 const SIZE_BYTES = 4 * 2 ** 20;
+const NBD_STATE_HOLE = 1;
 const sandbox = new Sandbox();
 /** A directory on another filesystem than the sandbox. */
 let otherDir = '';
@@ -21,7 +22,7 @@ let otherDir = '';
 function countHoleBytes(name: string): number {
   const map = runProgram('timeout', '30', 'nbdinfo', '--map', '--json', sandbox.exportUri(name));
   const extents = JSON.parse(map) as readonly { length: number; type: number }[];
-  return extents.reduce((sum, { length, type }) => sum + (type === 0 ? 0 : length), 0);
+  return extents.reduce((sum, { length, type }) => sum + (type & NBD_STATE_HOLE ? length : 0), 0);
 }
 
 beforeAll(() => {

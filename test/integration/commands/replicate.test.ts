@@ -545,6 +545,8 @@ describe('a later run', () => {
       expect(command).toBe('snapshot rollback copy@mon');
       await ok(command);
       await expectSame('copy', 'data@mon');
+      expect(await ok('status copy')).toContain('copy needs ATTENTION');
+      await ok('replicate', uri('data'), 'copy', '--forget');
       expect(await ok('status copy')).toContain('copy is HEALTHY');
     });
 
