@@ -36,7 +36,7 @@ describe.each(['internal', 'external:other'])('a new mirror with %s metadata', (
 
   it('does not start from the stale leg of a removed mirror, with or without assume-clean', async () => {
     await startWithStaleLeg();
-    expect(await ok('remove data')).toMatch(/source \(first\) leg of a new mirror: .*\/a/);
+    expect(await ok('remove data')).toMatch(/source \(--from\) of a new mirror: .*\/a/);
     await restart();
     const message =
       /leg .*\/a was failed in device data and is missing writes .*(Specify|--from with) .*\/b/;
