@@ -21,7 +21,7 @@ import { addBackup } from './commands/backup.ts';
 import { addClients } from './commands/clients.ts';
 import { addComplete, addCompletion, addManual } from './commands/completion.ts';
 import { addCreate } from './commands/create.ts';
-import { addDetach } from './commands/detach.ts';
+import { addDetach, addLeavePeers } from './commands/detach.ts';
 import { addDoctor } from './commands/doctor.ts';
 import { addExamine } from './commands/examine.ts';
 import { addEvents } from './commands/events.ts';
@@ -61,6 +61,7 @@ const COMMAND_GROUPS = {
     addStatus,
     addAttach,
     addDetach,
+    addLeavePeers,
     addLeg,
     addSnapshot,
     addBackup,

@@ -13,6 +13,7 @@ import { CommandContext, parseCountOption, withExample } from '../client/context
 import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
 import { unmountSnapshotsOn } from './snapshot-mount.ts';
 import { runProgramSync } from '../../daemon/os/programs.ts';
+import { parsePeerUri } from '../../core/nbd/uri.ts';
 
 /**
  * Delay between attempts with `--unmount`. Retries are needed at shutdown, when the processes that
@@ -91,6 +92,25 @@ export function addDetach(program: Command): void {
       { detached },
       detached.map((device) => `detached ${device}`),
     );
+  });
+}
+
+/** Registers the hidden command `dmio leave-peers`, which dmiod-peers.service runs at shutdown. */
+export function addLeavePeers(program: Command): void {
+  const command = program
+    .command('leave-peers', { hidden: true })
+    .description("detach and stop all volumes, and withdraw this host's legs");
+  command.action(async () => {
+    const context = new CommandContext(command);
+    try {
+      const { devices } = await context.call('status', {});
+      const attached = devices
+        .filter(({ forward, legs }) => forward ?? legs.some(({ leg }) => parsePeerUri(leg)))
+        .flatMap((volume) => volume.attached);
+      await detachAll(context, attached, { unmount: true });
+    } finally {
+      await context.call('leave-peers', {});
+    }
   });
 }
 

@@ -397,6 +397,8 @@ const COMMANDS = {
     result: returns<DetachReport>(),
     isImmediate: true,
   }),
+  /** Ends all work with other hosts until the daemon restarts, because the network is about to stop. */
+  'leave-peers': command({ args: {}, result: returns<null>(), isImmediate: true }),
   /** Lists each /dev/nbdN that is connected to one of the daemon's devices. */
   attached: command({
     args: {},

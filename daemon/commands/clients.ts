@@ -5,6 +5,7 @@ import type { ExportOwnerStatus } from '../../core/control/owner.ts';
 import { listSysfsDirs } from '../attach/udev.ts';
 import type { ExportOwners } from '../net/owners.ts';
 import type { Handlers } from './handler.ts';
+import { leavePeers } from '../handover/outdating.ts';
 
 export const CLIENT_HANDLERS = {
   attach: (args, { manager, handover, attachments }) => {
@@ -19,6 +20,7 @@ export const CLIENT_HANDLERS = {
     );
   },
   detach: ({ target, force = false }, { attachments }) => attachments.detach(target, force),
+  'leave-peers': (_, { manager }) => leavePeers(manager).then(() => null),
   attached: (_, { attachments }) => attachments.report(),
   clients: async ({ name, action }, { manager, handover }) => {
     // An admission needs a running device, and the other actions need a device that exists.

@@ -83,6 +83,7 @@ export async function withdrawLegs({
     try {
       const owner = owners.getOwner(name);
       if (!owner?.isPeer || owner.isReleased || !listOtherPeers().includes(owner.host)) return;
+      if (owners.withdrawn.has(name)) return;
       owners.withdrawn.add(name);
       await ask({ host: owner.host, name }, { action: 'stopping', host: getHostName() });
     } catch (error) {
@@ -104,4 +105,12 @@ export async function withdrawLegs({
     const isUsed = (name: string): boolean => owners.getOwner(name)?.isConnected === true;
     while (unanswered.some(isUsed) && performance.now() < deadlineMs) await sleep(POLL_MS);
   };
+}
+
+/** Performs the part of a shutdown that needs the peers: withdraws the legs, and stops the volumes. */
+export async function leavePeers(manager: DeviceManager): Promise<void> {
+  const waitForOwners = await withdrawLegs(manager);
+  for (const [name, legs] of manager.listOpenLegs())
+    if (legs.some(parsePeerUri)) await manager.stopEarly(name, DISCONNECT_TIMEOUT_MS);
+  await waitForOwners();
 }

@@ -319,6 +319,7 @@ const COMMANDS: Record<
   // Attaching and detaching need the kernel's nbd driver.
   attach: 'see test/system/vm',
   detach: 'see test/system/vm',
+  'leave-peers': 'see test/system/vm',
   assemble: 'changes no running device',
   attached: 'changes no running device',
   create: 'changes no running device',

@@ -27,6 +27,7 @@ const ON_FORWARDER: { [C in CommandName]: [CommandArgs<C>, string] | `see ${stri
   move: 'see move.test.ts',
   remove: 'see move.test.ts',
   attach: 'see test/system/vm-extra/pair.test.ts',
+  'leave-peers': 'see test/system/vm-extra/pair.test.ts',
   detach: 'see test/system/vm-extra/pair.test.ts',
   acknowledge: [{ name }, 'forwarded'],
   suspend: [{ name, flush: true }, 'forwarded'],

@@ -4,7 +4,7 @@ import { join } from 'node:path';
 import { runSync } from '../../support/process/run.ts';
 import { ROOT } from '../../support/root.ts';
 
-it.each(['monitor', 'scrub', 'snapshot@', 'backup@', 'replicate@', 'attach@', 'detach'])(
+it.each(['monitor', 'scrub', 'snapshot@', 'backup@', 'replicate@', 'attach@', 'detach', 'peers'])(
   'dmiod-%s.service has an exposure level of 4 or lower',
   (name) => {
     const unit = join(ROOT, `systemd/dmiod-${name}.service`);

@@ -93,4 +93,24 @@ function declareRestart(weight: number, signal: 'SIGKILL' | 'SIGTERM'): Action {
 export const RESTART_ACTIONS = {
   'kill -9': declareRestart(2, 'SIGKILL'),
   restart: declareRestart(3, 'SIGTERM'),
+  shutdown: {
+    commands: ['leave-peers'],
+    weight: 1,
+    needs: 'any',
+    isAlone: true,
+    plan: ({ world, device, prng }) => {
+      const host = prng.pick(device.hosts);
+      return {
+        text: `host ${host.name}`,
+        claims: ['daemon', 'storage'],
+        isAlone: true,
+        isFragile: true,
+        run: async () => {
+          await world.endFaults(({ isBlocking }) => isBlocking);
+          await host.call('leave-peers', {});
+          await restart(world, [host], 'SIGTERM');
+        },
+      };
+    },
+  },
 } satisfies Record<string, Action>;

@@ -98,3 +98,56 @@ END
   expect(console).toContain('data: now served by');
   expect(code).toBe(0);
 });
+
+// The other host outlives the guest's shutdown. network.service cuts the link, and then acts as the
+// other host's guest. A device that is attached at boot makes dmiod stop after that.
+it('leaves its peer before the network stops, although a device is attached at boot', async () => {
+  guest = new Guest('pair-shutdown');
+  const { code, console } = await guest.boot(
+    `other() { dmio --control /run/other/control.sock "$@"; }
+    if [ ! -e /host/rebooted ]; then
+      echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key
+      cat > /etc/dmiod/dmiod.toml <<END
+[peers]
+hosts = { $(uname -n) = "127.0.0.1", other = "127.0.0.2" }
+key-file = "/etc/dmiod/peers.key"
+directory = "/srv/dmiod"
+END
+      cat > /root/stop-network <<END
+ip link set lo down
+timeout 60 nbdcopy --flush /usr/bin/perl 'nbd+unix:///theirs?socket=/run/other/nbd.sock' && echo PEER WROTE
+mountpoint -q /mnt || echo VOLUME UNMOUNTED
+END
+      cat > /etc/systemd/system/network.service <<END
+[Unit]
+Wants=network.target
+Before=network.target
+[Service]
+RemainAfterExit=yes
+ExecStart=true
+ExecStop=sh /root/stop-network
+StandardOutput=tty
+[Install]
+WantedBy=multi-user.target
+END
+      systemctl enable network
+      dmio create local --linear /dev/ubdb
+      dmio attach local --persistent
+      touch /host/rebooted
+      systemctl --no-block reboot
+      sleep infinity
+    fi
+    mkdir /run/other
+    sed s,/srv/dmiod,/srv/other, /etc/dmiod/dmiod.toml > /run/other/dmiod.toml
+    systemd-run --unit=other --property=DefaultDependencies=no dmiod --host-name other --config /run/other/dmiod.toml \\
+      --control /run/other/control.sock --listen unix:/run/other/nbd.sock --state-dir /run/other/state
+    until other ls; do sleep 1; done
+    other create theirs --on other $(uname -n) --size 32M
+    dmio create ours --on $(uname -n) other --size 32M
+    dmio attach ours; mkfs.ext4 -q /dev/dmiod/ours; mount /dev/dmiod/ours /mnt; cp /usr/bin/perl /mnt`,
+    { orderly: true },
+  );
+  expect(console).toMatch(/PEER WROTE\s[^]*VOLUME UNMOUNTED/);
+  expect(console).not.toMatch(/I\/O error|ordering cycle/);
+  expect(code).toBe(0);
+});
