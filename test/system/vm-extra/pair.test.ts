@@ -147,7 +147,7 @@ END
     dmio attach ours; mkfs.ext4 -q /dev/dmiod/ours; mount /dev/dmiod/ours /mnt; cp /usr/bin/perl /mnt`,
     { orderly: true },
   );
-  expect(console).toMatch(/PEER WROTE\s[^]*VOLUME UNMOUNTED/);
+  expect(console).toMatch(/^PEER WROTE\s[^]*^VOLUME UNMOUNTED/m);
   expect(console).not.toMatch(/I\/O error|ordering cycle/);
   expect(code).toBe(0);
 });
