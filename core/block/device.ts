@@ -59,6 +59,8 @@ export interface BlockDevice extends ExtentSource {
  * gets no reply within the timeout.
  */
 export interface RemoteControl {
+  /** True if the server is reached through a Unix socket, so that no data crosses the network. */
+  readonly isOnThisHost?: boolean;
   /**
    * If true, a request keeps waiting after the timeout, even across a reconnect, and fails only
    * after four times the timeout. This lets the caller decide when to give up on the device.

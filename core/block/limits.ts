@@ -29,6 +29,8 @@ export interface QueueLimits {
   readonly maxWriteZeroesSectors: number;
   /** True if WRITE_ZEROES may take as long as an ordinary write of zeros. */
   readonly slowZeroes?: boolean;
+  /** True for a local block device, whose space no other file can take. */
+  readonly isDisk?: boolean;
   /** True if discarded sectors are guaranteed to read as zeros. */
   readonly discardZeroes: boolean;
   readonly readOnly: boolean;

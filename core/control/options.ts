@@ -82,7 +82,7 @@ const OPTIONS = {
   readPolicy: declare({
     type: textType('POLICY', READ_POLICY_FORMAT, (text) => parseReadPolicy(text) !== undefined),
     default: 'least-pending',
-    help: `how to choose the leg for a read: "least-pending" (fewest requests in flight),
+    help: `how to choose the leg for a read: "least-pending" (the least busy leg, on this host if possible),
       "round-robin" or "prefer=N" (leg N, counted from 0)`,
     needs: 'mirror',
     change: 'live',

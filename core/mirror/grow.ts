@@ -12,7 +12,7 @@
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { sectorsToBytes } from '../base/units.ts';
-import { Extent, EXTENT_FLAG } from '../block/extent.ts';
+import { MAX_QUERY_SECTORS } from '../block/extent.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { awaitCallback, type Task } from '../block/task.ts';
 import { DmIoRequest } from '../dm-io/request.ts';
@@ -35,11 +35,11 @@ import {
 } from './format/layout.ts';
 import { submitRequest } from './format/read.ts';
 import type { ChecksumMove, Leg } from './legs/leg.ts';
+import { areChecksumsUnused, ZeroMap } from './resync/zero-map.ts';
+import { ZEROING_SECTORS } from './resync/region-copy.ts';
 
 /** The size of one copy or one write of zeros: 1 MiB, which holds the checksums of 1 GiB. */
 const CHUNK_SECTORS = 2048;
-/** The size of one WRITE_ZEROES: 32 MiB, which a slow disk can write within the leg timeout. */
-const ZEROING_SECTORS = 32 * CHUNK_SECTORS;
 /** The number of chunks after which the checksum writeback gets its turn. */
 const CHUNKS_PER_TURN = 16;
 
@@ -92,11 +92,8 @@ export class Growth {
       }
       yield* this.zeroAddedChecksums(leg);
     }
-    // The snapshot layer zeroes the parts of a store that it later gives to the origin.
-    const { sectors, originSectors = 0 } = this.request;
-    const end = originSectors === 0 ? sectors : originSectors;
-    for (const leg of this.reAddCounts.keys())
-      yield* this.zero(leg, { firstSector: mirror.sectors, sectors: end - mirror.sectors });
+    const added = { firstSector: mirror.sectors, sectors: this.request.sectors - mirror.sectors };
+    for (const leg of this.reAddCounts.keys()) yield* this.zero(leg, added);
     yield* this.steps.whilePaused(this.clients, this.switchSize());
   }
 
@@ -185,7 +182,14 @@ export class Growth {
           const sectors = Math.min(chunkSectors, move.sectors);
           const offset = move.sectors - sectors;
           const from = { firstSector: move.firstSector + offset, sectors };
-          yield* this.copy(leg, from, target + offset, buffer);
+          const to = { firstSector: target + offset, sectors };
+          const isUnused = areChecksumsUnused(this.mirror, { firstSector: offset, sectors });
+          if (isUnused || (yield* this.countHoleSectors(leg, from)) === sectors)
+            yield* this.zero(leg, to);
+          else {
+            throwIfFailed(yield* this.transfer(leg, REQ_OP.READ, from, buffer), leg);
+            throwIfFailed(yield* this.transfer(leg, REQ_OP.WRITE, to, buffer), leg);
+          }
           move.sectors = offset;
           checksums.onMoved();
         }
@@ -256,7 +260,7 @@ export class Growth {
 
   /**
    * Writes the bitmap for a mirror of `sectors` to the given device sizes of the legs, or to the
-   * external metadata file. Added space is dirty, because it can differ between the legs.
+   * external metadata file. Added space is dirty, so that a leg that has missed the growth gets it.
    */
   private *writeBitmap(ends: ReadonlyMap<Leg, number>, sectors: number): Task {
     const { mirror } = this;
@@ -272,15 +276,15 @@ export class Growth {
     throwIfFailed(errno, leg);
   }
 
-  /** Copies at most one chunk within a leg. A hole stays a hole. */
-  private *copy(leg: Leg, from: SectorRange, firstSector: number, buffer: Uint8Array): Task {
-    const to = { firstSector, sectors: from.sectors };
-    if (countHoleSectors(leg, from) === from.sectors) {
-      yield* this.zero(leg, to);
-      return;
-    }
-    throwIfFailed(yield* this.transfer(leg, REQ_OP.READ, from, buffer), leg);
-    throwIfFailed(yield* this.transfer(leg, REQ_OP.WRITE, to, buffer), leg);
+  /** Returns the number of sectors at the start of the range that are known to read as zeros. */
+  private *countHoleSectors(leg: Leg, { firstSector, sectors }: SectorRange): Task<number> {
+    const length = Math.min(sectors, MAX_QUERY_SECTORS);
+    this.checkLegs();
+    return yield* awaitCallback<number>(this.mirror.loop, (done) => {
+      const onZeroMapReady = (): void => done(holes.countZeroes(leg, firstSector, length));
+      const holes = new ZeroMap({ onZeroMapReady }, this.mirror.blockSectors);
+      if (!holes.query([leg], firstSector, length)) onZeroMapReady();
+    });
   }
 
   /** Makes a range of a leg read as zeros, skipping the holes between requests. */
@@ -288,7 +292,10 @@ export class Growth {
     const end = range.firstSector + range.sectors;
     let zeros: Uint8Array | null = null;
     for (let { firstSector } = range; firstSector < end;) {
-      const holeSectors = countHoleSectors(leg, { firstSector, sectors: end - firstSector });
+      const holeSectors = yield* this.countHoleSectors(leg, {
+        firstSector,
+        sectors: end - firstSector,
+      });
       firstSector += holeSectors;
       if (holeSectors > 0) continue;
       const sectors = Math.min(zeros === null ? ZEROING_SECTORS : CHUNK_SECTORS, end - firstSector);
@@ -334,13 +341,6 @@ export class Growth {
 
 function measureLeg(leg: Leg): { recordedSectors: number; sectors: number } {
   return { recordedSectors: leg.deviceSectors, sectors: leg.device?.sectors ?? 0 };
-}
-
-/** Returns the number of sectors at the start of the range that are known to read as zeros. */
-function countHoleSectors({ device }: Leg, { firstSector, sectors }: SectorRange): number {
-  const extent = new Extent();
-  device?.getAllocation?.(firstSector, sectors, extent);
-  return (extent.flags & EXTENT_FLAG.ZERO) === 0 ? 0 : extent.sectors;
 }
 
 function throwIfFailed(errno: number, leg: Leg | null): void {

@@ -57,6 +57,7 @@ import type { LegMetadata } from './format/superblock.ts';
 import { MirrorWrite } from './io/write.ts';
 import type { LegReason, StateFileUnwritable, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
+import { countUnwritten } from './resync/zero-map.ts';
 
 /**
  * The limit for each of three counts: bios in flight on the legs, client reads in progress, and
@@ -195,7 +196,7 @@ export class MirrorDevice {
     this.inSyncFlushQueue = new FlushQueue(this, false);
     this.throttle = new ResyncThrottle(
       options.clock,
-      options.clientStats ?? null,
+      options.clientLoad ?? new Float64Array(0),
       options.resyncRate,
     );
     this.resync = new Resync(this, this.throttle);
@@ -248,20 +249,22 @@ export class MirrorDevice {
    */
   switchSize(sectors: number, originSectors = this.originSectors): void {
     const trust = this.checksums?.trust;
+    const hadPartialBlock = this.sectors % CHECKSUM_BLOCK_SECTORS !== 0;
+    const wasCovered = trust?.coveredSectors === this.sectors;
     const firstAdded = this.sectorToRegion(this.sectors);
     const regions = Math.ceil(sectors / this.regionSectors);
     this.sectors = sectors;
     this.originSectors = originSectors;
     this.regions = regions;
     this.pendingWrites = new PendingWrites(regions);
-    this.regionStates.onGrown(regions, firstAdded);
+    this.regionStates.onGrown(regions);
     this.resync.grow(regions);
     this.dirtyLog.grow(firstAdded);
-    this.clearInconsistentIfSingleLeg();
     if (trust !== undefined) {
       trust.dirtyRegions.grow(regions);
-      trust.dirtyRegions.setRange(firstAdded, regions - 1);
-      this.replaceChecksums(true, trust);
+      // An incomplete block has no checksum.
+      if (hadPartialBlock) trust.dirtyRegions.setRange(firstAdded, firstAdded);
+      this.replaceChecksums(true, wasCovered ? { ...trust, coveredSectors: sectors } : trust);
     }
     this.updateQueue.markUnclean();
     this.onLayoutChanged();
@@ -320,7 +323,7 @@ export class MirrorDevice {
       this.updateQueue.requestUpdate();
     for (const leg of this.legs) leg.setTimeoutMs(this.getLegTimeoutMs(leg.name));
     this.accounting.timeoutMonitor.rearm();
-    if (settings.resyncRate !== undefined) this.throttle.setLimits(settings.resyncRate);
+    if (settings.resyncRate !== undefined) this.throttle.limits = settings.resyncRate;
   }
 
   /**
@@ -600,7 +603,13 @@ export class MirrorDevice {
   }
 
   isNoopDiscard(bio: Bio): boolean {
-    return bio.op === REQ_OP.DISCARD && this.currentLimits.maxDiscardSectors === 0;
+    if (bio.op !== REQ_OP.DISCARD) return false;
+    // mkfs discards the whole device, which must not make every region count as written.
+    const first = this.sectorToRegion(bio.sector);
+    const count = this.sectorToRegion(bio.sector + bio.sectors - 1) - first + 1;
+    return (
+      this.currentLimits.maxDiscardSectors === 0 || countUnwritten(this, first, count) === count
+    );
   }
 
   /**

@@ -5,7 +5,6 @@
 
 import type { AllocateBytes, Clock, CompareBytes, Log } from '../base/ports.ts';
 import type { Loop } from '../block/loop.ts';
-import type { IoStats } from '../stats/io-stats.ts';
 import type { MirrorLegOptions } from './legs/leg.ts';
 import type { SuperblockStore } from './superblock/store.ts';
 import type { DirtyLogOptions } from './bitmap/store.ts';
@@ -87,11 +86,8 @@ export interface MirrorOptions extends MirrorSettings {
    * is not reported.
    */
   readonly wallClockMs?: () => number;
-  /**
-   * Statistics of client requests, maintained by the caller. The resync uses them to give way to
-   * client I/O.
-   */
-  readonly clientStats?: IoStats;
+  /** The load table (../stats/io-stats.ts) of the clients to which resync and scrub give way. */
+  readonly clientLoad?: Float64Array;
   readonly onEvent?: (event: MirrorEvent) => void;
 }
 

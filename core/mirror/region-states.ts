@@ -131,15 +131,14 @@ export class RegionStates {
     else edit(this.inconsistent).addAll(dirty);
   }
 
-  /** Enlarges all bitmaps. The legs can differ in the regions from `firstAdded` on. */
-  onGrown(regions: number, firstAdded: number): void {
+  /** Enlarges all bitmaps. The added space must be durably zeroed on all legs. */
+  onGrown(regions: number): void {
     for (const bits of [this.inconsistent, this.unflushed, this.flushingRegions])
       edit(bits).grow(regions);
     for (const { outOfSync, lostWrites, corruptRegions, unreadableRegions } of this.legs) {
       for (const bits of [outOfSync, lostWrites, corruptRegions, unreadableRegions])
         edit(bits).grow(regions);
     }
-    edit(this.inconsistent).setRange(firstAdded, regions - 1);
   }
 
   // Writes and flushes.
@@ -234,9 +233,9 @@ export class RegionStates {
 
   // Resync and scrub.
 
-  /** Records that the resync has written a region, which is not durable yet. */
-  onCopyUnflushed(region: number): void {
-    this.unflushed.setRange(region, region);
+  /** Records that the resync has written regions, which are not durable yet. */
+  onCopyUnflushed(first: number, last: number): void {
+    this.unflushed.setRange(first, last);
   }
 
   /**

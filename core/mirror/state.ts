@@ -135,7 +135,7 @@ export interface ReadContext extends MirrorBase, Geometry, RegionAccess, ReadRou
 export interface WriteContext extends MirrorBase, Geometry, RegionAccess, FlushState, Metadata {
   readonly writes: { release(write: PooledRequest): void };
   /**
-   * Returns true for a DISCARD that must be ignored because it could leave the legs different
+   * Returns true for a DISCARD of unwritten regions, and for one that could leave the legs different
    * (invariant I17). Ignoring a DISCARD is allowed because the command is only a hint.
    */
   isNoopDiscard(bio: Bio): boolean;

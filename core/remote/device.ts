@@ -166,6 +166,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     for (let slot = 0; slot < links; slot += 1) this.parked.push(new Ring<RemoteRequest>(16));
   }
 
+  get isOnThisHost(): boolean {
+    return this.options.isOnThisHost === true;
+  }
+
   get remote(): RemoteControl {
     return this;
   }

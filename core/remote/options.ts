@@ -36,6 +36,7 @@ export interface RemoteDeviceOptions {
   readonly timeoutMs: number;
   /** The number of connections to use in parallel. */
   readonly links: number;
+  readonly isOnThisHost?: boolean;
   readonly loop: Loop;
   readonly clock: Clock;
   readonly logger: RemoteLegLogger;

@@ -646,6 +646,7 @@ function computeQueueLimits(file: OpenedFile): QueueLimits {
     // no command to zero a range, so the kernel implements the remaining mode,
     // FALLOC_FL_ZERO_RANGE, with ordinary writes of zeros.
     slowZeroes: file.isBlockDevice && !canPunch,
+    isDisk: file.isBlockDevice,
     discardZeroes: canDiscard,
     readOnly: file.readOnly,
   };

@@ -57,6 +57,7 @@ import { getFenceWaitStartMs, wasUsedByPreviousDaemon } from './ledger.ts';
 import { NodeLink } from './node-link.ts';
 import { tryRealpath, type RemoteSocket } from './socket.ts';
 import { withTimeout } from '../os/timing.ts';
+import { resolveAddress } from './peers.ts';
 
 export interface OpenRemoteOptions {
   readonly loop: Loop;
@@ -271,6 +272,7 @@ export interface RemoteLegSpec {
   readonly timeoutMs: number;
   /** The number of connections to use in parallel. */
   readonly links: number;
+  readonly isOnThisHost: boolean;
   readonly readOnly: boolean;
   readonly savedFingerprints: readonly SavedFingerprint[];
 }
@@ -356,6 +358,7 @@ export class RemoteLeg implements BlockDevice {
       id: nextOpenId(),
       serverInfo,
       timeoutMs: uri.timeoutMs,
+      isOnThisHost: resolveAddress(uri.address).kind === 'unix',
       links,
       readOnly,
       savedFingerprints,

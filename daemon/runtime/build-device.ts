@@ -15,7 +15,7 @@ import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.
 import { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { Forwarder } from '../../core/remote/forwarder.ts';
-import { IoStats } from '../../core/stats/io-stats.ts';
+import type { IoStats } from '../../core/stats/io-stats.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
@@ -48,6 +48,7 @@ import {
 import { parseReadPolicy, parseSlowLeg } from '../../core/control/option-types.ts';
 import { LinearTarget } from '../../core/target/linear.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
+import { CLIENT_LOAD, createClientStats } from './client-load.ts';
 
 /**
  * Everything that defines a device, apart from its open legs, as plain data. A field that is added
@@ -121,13 +122,13 @@ export function buildDevice(
   predecessor?: BuiltDevice,
 ): BuiltDevice {
   const { name, spec, readOnly, legs, onExportChange } = request;
-  const clientStats = predecessor?.clientStats ?? new IoStats();
+  const clientStats = predecessor?.clientStats ?? createClientStats();
   const onEvent = (event: MirrorEvent): void => {
     request.onEvent(event);
     if (event.kind === 'resync-finished') repairStore(parts, event.unreadable);
     if (event.kind === 'scrub-finished') repairStore(parts, listLostRanges(parts));
   };
-  const { target, ...built } = buildTarget({ ...request, onEvent }, environment, clientStats);
+  const { target, ...built } = buildTarget({ ...request, onEvent }, environment);
   const suspendable = new SuspendableDevice(name, target, spec.sectors, environment.loop);
   const storeStart = chooseStoreStart(request.plan);
   const topOptions: TopDeviceOptions = {
@@ -197,7 +198,6 @@ export function startDevice({ mirror, forwarder, top }: BuiltDevice): void {
 export function buildTarget(
   request: BuildRequest,
   environment: TargetEnvironment,
-  clientStats = new IoStats(),
 ): BuiltTarget & { readonly target: Target } {
   const { spec, plan, legs } = request;
   for (const path of spec.legs) checkLeg(request, path, legs.getDeviceOrAbsent(path));
@@ -206,7 +206,7 @@ export function buildTarget(
     case 'mirror': {
       assert(plan !== null, 'cannot start a mirror without a plan');
       const start = loadMirrorFromPlan(plan, legs);
-      const mirror = createMirror(request, start, spec, environment, clientStats);
+      const mirror = createMirror(request, start, spec, environment);
       checkWholeBlocks(spec, mirror.limits);
       const { legSuperblocks } = start;
       return { ...none, mirror, legSuperblocks, target: new MirrorTarget(mirror) };
@@ -283,7 +283,6 @@ function createMirror(
   { legSuperblocks: _, ...start }: LoadedMirror,
   { sectors, regionSectors }: MirrorSpec,
   environment: TargetEnvironment,
-  clientStats: IoStats,
 ): MirrorDevice {
   return new MirrorDevice({
     ...environment,
@@ -295,7 +294,7 @@ function createMirror(
     keepsChecksums: options.checksums === 'on',
     blockBytes,
     isShared: isLegUri,
-    clientStats,
+    clientLoad: CLIENT_LOAD,
     onEvent,
     wallClockMs: () => Date.now(),
   });

@@ -32,15 +32,11 @@ export class WorkerRemoteLeg {
     log: Log,
     post: (message: FromWorkerLeg) => void,
   ) {
-    const { id, serverInfo, readOnly, timeoutMs, links, savedFingerprints } = spec;
+    const { id } = spec;
     this.plane = plane;
     this.device = new RemoteDevice({
+      ...spec,
       name: path,
-      serverInfo,
-      readOnly,
-      timeoutMs,
-      links,
-      savedFingerprints,
       loop: plane.loop,
       clock: plane.clock,
       logger: new RemoteLegLogger(path, log),

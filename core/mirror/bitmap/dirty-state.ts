@@ -73,7 +73,7 @@ export class RegionDirtyState {
     }
   }
 
-  /** Enlarges the bitmap. The regions from `firstAdded` on start like those stored as dirty. */
+  /** Enlarges the bitmap. The regions from `firstAdded` on start as dirty, but unwritten. */
   grow(regions: number, firstAdded: number): void {
     const { states, activity } = this;
     // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror grows
@@ -82,7 +82,6 @@ export class RegionDirtyState {
     // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror grows
     this.activity = new Uint8Array(regions);
     this.activity.set(activity);
-    this.activity.fill(EVER_WRITTEN, firstAdded);
     for (let region = firstAdded; region < regions; region += 1) this.requestMark(region);
   }
 

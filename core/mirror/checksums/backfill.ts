@@ -20,6 +20,7 @@ import { isZero } from '../resync/compare-bytes.ts';
 import type { ChecksumContext } from '../state.ts';
 import { ChecksumIo, getChecksumArea } from './io.ts';
 import type { ChecksumState } from './settlement.ts';
+import { areChecksumsUnused } from '../resync/zero-map.ts';
 
 /** The maximum size of one request: 1 MiB, which covers 1 GiB of data. */
 const CHUNK_SECTORS = 2048;
@@ -130,9 +131,10 @@ export class ChecksumBackfill {
       this.state.coverage.uncover(0, this.mirror.regions - 1);
     }
     // Copy holes and data separately, so that a sparse checksum area stays sparse.
-    const extent = source === undefined ? null : this.io.findExtent(source, chunk);
+    const isBlank = source === undefined || areChecksumsUnused(this.mirror, chunk);
+    const extent = isBlank ? null : this.io.findExtent(source, chunk);
     const range = { ...chunk, sectors: extent?.sectors ?? sectors };
-    if (source === undefined || extent?.isHole === true) {
+    if (isBlank || extent?.isHole === true) {
       this.writeChunk(leg, backfill, range, true, done);
       return;
     }
@@ -142,8 +144,8 @@ export class ChecksumBackfill {
       // A source that has failed in the meantime may have lost checksums that it had received.
       if (errno !== ERRNO.OK || !this.isSource(source)) done(errno);
       else {
-        const isBlank = isZero(this.io.bytes, sectorsToBytes(range.sectors));
-        this.writeChunk(leg, backfill, range, isBlank, done);
+        const isAllZeros = isZero(this.io.bytes, sectorsToBytes(range.sectors));
+        this.writeChunk(leg, backfill, range, isAllZeros, done);
       }
     });
   }

@@ -19,6 +19,7 @@ import type { ChecksumContext, ChecksumSpaceWaiter } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 import { listCurrentLegs, RegionSettlement, type ChecksumState } from './settlement.ts';
 import type { ChecksumWriteback } from './writeback.ts';
+import { CLIENT_SHARE } from '../resync/throttle.ts';
 
 const RETRY_MS = 30_000;
 /**
@@ -94,7 +95,7 @@ export class ChecksumScanner
       return;
     }
     this.burstRegions = (this.burstRegions + 1) % REGIONS_PER_BURST;
-    const waitMs = this.burstRegions === 0 ? 1 : mirror.throttle.reserve(0);
+    const waitMs = this.burstRegions === 0 ? 1 : mirror.throttle.reserve(0, CLIENT_SHARE.SCRUB);
     if (waitMs > 0) {
       this.delayTimer = mirror.clock.after(waitMs, () => {
         this.delayTimer = null;

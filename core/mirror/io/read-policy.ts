@@ -42,21 +42,22 @@ export function selectReadLeg(
  *    deferred.
  * 2. A leg that is not write-mostly wins.
  * 3. A leg that is not marked as slow wins.
- * 4. The policy decides. Under `least-pending`, the leg with fewer reads in flight wins. `prefer`
- *    does the same unless one of the two is the preferred leg. Under `round-robin`, `best` stays.
+ * 4. The policy decides. Under `least-pending`, a leg on this host wins, and then the leg with fewer
+ *    reads in flight. `prefer` does the same unless one of the two is the preferred leg. Under
+ *    `round-robin`, `best` stays.
  */
 function isBetter(leg: Leg, best: Leg, policy: ReadPolicy): boolean {
   if (leg.health.pendingFlushErrors > 0 !== best.health.pendingFlushErrors > 0)
     return best.health.pendingFlushErrors > 0;
   if (leg.writeMostly !== best.writeMostly) return best.writeMostly;
   if (leg.latency.isSlow !== best.latency.isSlow) return best.latency.isSlow;
-  switch (policy.kind) {
-    case 'least-pending':
-      return leg.latency.pendingReads < best.latency.pendingReads;
-    case 'round-robin':
-      return false;
-    case 'prefer':
-      if (leg.slot === policy.leg || best.slot === policy.leg) return leg.slot === policy.leg;
-      return leg.latency.pendingReads < best.latency.pendingReads;
-  }
+  if (policy.kind === 'round-robin') return false;
+  if (policy.kind === 'prefer' && (leg.slot === policy.leg || best.slot === policy.leg))
+    return leg.slot === policy.leg;
+  if (isOnThisHost(leg) !== isOnThisHost(best)) return isOnThisHost(leg);
+  return leg.latency.pendingReads < best.latency.pendingReads;
+}
+
+export function isOnThisHost({ device }: Leg): boolean {
+  return device?.remote === undefined || device.remote.isOnThisHost === true;
 }

@@ -28,6 +28,7 @@ import { SYNC_ALLOWANCE_MS, SYNC_OPERATIONS, type SyncOperation } from './sync-l
 import { holdsLastCopy } from './last-copy.ts';
 import { abandonLegBios } from './timeout.ts';
 import type { LegMonitorContext } from '../state.ts';
+import { isOnThisHost } from '../io/read-policy.ts';
 
 /**
  * The check interval while clients are reading. Writes cannot be redirected, so a longer interval
@@ -341,11 +342,11 @@ export class SlowLegMonitor {
   }
 
   private compareLatencies(): void {
-    const fastestReadMs = this.getFastestMs('read');
+    const fastestReader = this.findFastestLeg('read');
     const fastestWriteMs = this.getFastestMs('write');
     for (const leg of this.mirror.legs) {
       if (this.isEjected(leg)) continue;
-      if (isReadable(leg) && isSlower(leg.latency.readMs, fastestReadMs, MIN_READ_GAP_MS))
+      if (isReadable(leg) && fastestReader !== null && readsSlower(leg, fastestReader))
         leg.latency.markSlow();
       const isSlow =
         leg.latency.isSlow ||
@@ -541,4 +542,15 @@ function isReadable({ state, health, writeMostly, device }: Leg): boolean {
 
 function isSlower(durationMs: number, fastestMs: number, minGapMs: number): boolean {
   return fastestMs > 0 && durationMs > SLOW_FACTOR * fastestMs && durationMs > fastestMs + minGapMs;
+}
+
+/**
+ * A leg on this host gets all reads, and one on another host only probes. The time that reads spend
+ * waiting for each other therefore does not count against the local leg.
+ */
+function readsSlower(leg: Leg, other: Leg): boolean {
+  const { readMs, pendingReads } = leg.latency;
+  return isOnThisHost(leg) && !isOnThisHost(other)
+    ? isSlower(readMs / Math.max(1, pendingReads), other.latency.readMs, MIN_REPORTED_GAP_MS)
+    : isSlower(readMs, other.latency.readMs, MIN_READ_GAP_MS);
 }

@@ -21,6 +21,9 @@
  * Such a region is therefore compared, and only the blocks that differ are written. After a failed
  * write or flush everything is written, because the data that a leg returns may not be durable.
  *
+ * Regions that were never written need no source. One copy zeroes a whole run of them on resyncing
+ * legs, and writes nothing where those legs have holes, so that empty space costs almost nothing.
+ *
  * With checksums, every inconsistent region is compared first, and in each block that differs, a
  * leg that matches the checksum wins. If the copy has seen the data of all in-sync legs, it also
  * gives the region current checksums (../checksums/settlement.ts).
@@ -48,7 +51,7 @@ import {
   isUnsupportedByAnyLeg,
   canRetryAsPlainWrite,
 } from '../io/write-errors.ts';
-import { ZeroMap, type ZeroMapOwner } from './zero-map.ts';
+import { countUnwritten, ZeroMap, type ZeroMapOwner } from './zero-map.ts';
 
 const NO_BYTES = new Uint8Array(0);
 /**
@@ -56,6 +59,8 @@ const NO_BYTES = new Uint8Array(0);
  * data, to avoid many tiny requests.
  */
 const MIN_DATA_CHUNK_SECTORS = 128;
+/** The size of one WRITE_ZEROES: 32 MiB, which a slow disk can write within the leg timeout. */
+export const ZEROING_SECTORS = 2 ** 16;
 
 /**
  * The result of a copy:
@@ -94,6 +99,9 @@ export class RegionCopy
     Completion
 {
   region = 0;
+  /** Equals `region`, except for a run of regions that were never written. */
+  lastRegion = 0;
+  startMs = 0;
   isBusy = false;
   /**
    * Belongs to the superblock update queue. While the copy waits for a superblock write, the queue
@@ -162,7 +170,9 @@ export class RegionCopy
    * True if the region has never been written and is known to be all zeros, so that no read is
    * needed.
    */
-  private isNeverWritten = false;
+  isNeverWritten = false;
+  /** True if the current chunk is known to be zeros. `payload` then does not hold the chunk. */
+  private isZeroChunk = false;
   private hasFailed = false;
   /** True if writing the differences of a comparison failed with ENOSPC on some leg. */
   private repairHitNoSpace = false;
@@ -185,16 +195,36 @@ export class RegionCopy
 
   /**
    * Starts copying the region, beginning with the range lock. The owner's `onCopyDone` receives the
-   * result.
+   * result. If the region was never written, the copy may cover up to `maxRegions`.
    */
-  start(region: number): void {
+  start(region: number, maxRegions: number): void {
     assert(!this.isBusy, 'started a region copy that is already in use');
     this.isBusy = true;
     this.region = region;
+    this.lastRegion = this.findLastUnwritten(maxRegions);
+    this.startMs = this.mirror.clock.nowMs();
     this.skippedSectors = 0;
     this.lockRequest.start = region * this.mirror.regionSectors;
-    this.lockRequest.end = this.lockRequest.start + this.mirror.getRegionSectors(region);
+    this.lockRequest.end = this.endSector;
     if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
+  }
+
+  private get endSector(): number {
+    return Math.min(this.mirror.sectors, (this.lastRegion + 1) * this.mirror.regionSectors);
+  }
+
+  /** Returns the end of the unwritten regions that the same resyncing legs, and no other legs, need. */
+  private findLastUnwritten(maxRegions: number): number {
+    const { mirror, region } = this;
+    const { inconsistent } = mirror.regionStates;
+    const end = region + countUnwritten(mirror, region, maxRegions);
+    let next = region;
+    const isAlike = ({ isActive, state, outOfSync, lostWrites }: Leg): boolean =>
+      !isActive ||
+      (!lostWrites.test(next) &&
+        outOfSync.test(next) === (state === 'resyncing' && outOfSync.test(region)));
+    while (next < end && !inconsistent.test(next) && mirror.legs.every(isAlike)) next += 1;
+    return Math.max(region, next - 1);
   }
 
   freeBuffers(): void {
@@ -212,6 +242,8 @@ export class RegionCopy
    */
   onRangeGranted(): void {
     if (this.mirror.checksums?.waitForSpace(this) === true) return;
+    // Clients may have written while the copy waited for the lock.
+    this.lastRegion = this.findLastUnwritten(this.lastRegion - this.region + 1);
     this.sector = this.lockRequest.start;
     this.writtenBytes = 0;
     this.isInvalidated = false;
@@ -233,15 +265,16 @@ export class RegionCopy
     );
     this.chunkBytes = this.resync.getChunkBytes(this.isComparing);
     this.sourceSelector.begin(sectorsFloor(this.chunkBytes));
-    const { start, end } = this.lockRequest;
-    if (!this.zeroMap.query(this.listZeroQueryLegs(), start, end - start)) this.nextChunk();
+    if (!this.zeroMap.query(this.listZeroQueryLegs(), this.sector, this.endSector - this.sector))
+      this.nextChunk();
   }
 
   private listZeroQueryLegs(): readonly Leg[] {
     const noneSupportsQuery = this.mirror.legs.every(
       ({ device }) => device?.queryZeroes === undefined,
     );
-    if (noneSupportsQuery || this.isNeverWritten) return [];
+    if (noneSupportsQuery) return [];
+    if (this.isNeverWritten) return this.targets;
     if (this.isComparing) return this.listInSyncLegs();
     const source = this.sourceSelector.chooseLeg(this.region, this.isInconsistent);
     return source === null ? [] : [source];
@@ -260,6 +293,7 @@ export class RegionCopy
   }
 
   private nextChunk(): void {
+    this.isZeroChunk = false;
     if (this.isComparing) this.compareChunk();
     else this.readChunk();
   }
@@ -267,19 +301,19 @@ export class RegionCopy
   private compareChunk(): void {
     const inSyncLegs = this.listInSyncLegs();
     if (this.skipCommonZeroes(inSyncLegs)) return;
-    this.sectors = this.sourceSelector.getChunkSectors(this.lockRequest.end - this.sector);
+    this.sectors = this.sourceSelector.getChunkSectors(this.endSector - this.sector);
     this.dropAbandonedBuffers();
     this.comparison.start(inSyncLegs, this.sector, this.sectors, this.chunkBytes);
   }
 
   private skipCommonZeroes(inSyncLegs: readonly Leg[]): boolean {
     if (this.mustRewrite || this.targets.some((leg) => leg.state === 'resyncing')) return false;
-    const remainingSectors = this.lockRequest.end - this.sector;
+    const remainingSectors = this.endSector - this.sector;
     const holeSectors = this.zeroMap.countCommonZeroes(inSyncLegs, this.sector, remainingSectors);
     this.settlement?.addHole(this.sector, holeSectors);
     this.sector += holeSectors;
     this.skippedSectors += holeSectors;
-    if (this.sector < this.lockRequest.end) return false;
+    if (this.sector < this.endSector) return false;
     this.sectors = 0;
     this.finishChunk();
     return true;
@@ -361,7 +395,7 @@ export class RegionCopy
    */
   private handleTargetError(leg: Leg, errno: number, mayBeFlushError: boolean): boolean {
     const wasInvalidated = this.isInvalidated;
-    const regions = { first: this.region, last: this.region };
+    const regions = { first: this.region, last: this.lastRegion };
     if (
       this.mirror.legErrors.handleWriteError(leg, {
         kind: 'resync',
@@ -406,6 +440,7 @@ export class RegionCopy
   }
 
   private readChunk(): void {
+    this.isZeroChunk = false;
     this.targets = this.targets.filter((leg) => leg.isActive);
     if (this.targets.length === 0) {
       this.finish(this.unwritableLegs.length === 0 ? 'resynced' : 'failed');
@@ -418,7 +453,7 @@ export class RegionCopy
     this.source = this.sourceSelector.planChunk(
       this.region,
       this.isInconsistent,
-      this.lockRequest.end - this.sector,
+      this.endSector - this.sector,
     );
     this.sectors = this.sourceSelector.chunkSectors;
     const device = this.source?.device ?? null;
@@ -444,7 +479,7 @@ export class RegionCopy
       this.sourceSelector.sawData = true;
       this.sectors = zeroSectors;
       this.settlement?.addHole(this.sector, zeroSectors);
-      this.buffer.fill(0, 0, sectorsToBytes(zeroSectors));
+      this.isZeroChunk = true;
       this.writeTo(this.listChunkTargets(this.source));
       return;
     }
@@ -500,11 +535,26 @@ export class RegionCopy
    * leg that was never in sync may hold arbitrary data.
    */
   private writeZeroChunk(): void {
-    this.sectors = this.sourceSelector.getChunkSectors(this.lockRequest.end - this.sector);
-    this.ensureBuffer();
-    this.buffer.fill(0, 0, sectorsToBytes(this.sectors));
+    const { mirror, sector, targets } = this;
+    const end =
+      sector < mirror.originSectors
+        ? Math.min(mirror.originSectors, this.endSector)
+        : this.endSector;
+    this.sectors = Math.min(ZEROING_SECTORS, end - sector);
+    const usesHoles = this.lastRegion > this.region && !this.mustAllocate(targets);
+    const holeSectors = usesHoles
+      ? this.zeroMap.countCommonZeroes(targets, sector, end - sector)
+      : 0;
     this.source = null;
-    this.writeTo([...this.targets]);
+    if (holeSectors >= this.sectors) {
+      this.sectors = holeSectors;
+      this.writeTo([]);
+      return;
+    }
+    // Zeroing can be slow, so leave the rest of the run to further copies, and release the lock.
+    this.lastRegion = mirror.sectorToRegion(sector + this.sectors - 1);
+    this.isZeroChunk = true;
+    this.writeTo([...targets]);
   }
 
   /**
@@ -603,7 +653,8 @@ export class RegionCopy
       return;
     }
     const canZero = legs.every(({ device }) => (device?.limits.maxWriteZeroesSectors ?? 0) > 0);
-    this.useWriteZeroes = canZero && isZero(this.payload, sectorsToBytes(this.sectors));
+    this.useWriteZeroes =
+      canZero && (this.isZeroChunk || isZero(this.payload, sectorsToBytes(this.sectors)));
     if (this.ensureVotesRevoked()) this.writeChunk();
   }
 
@@ -652,15 +703,14 @@ export class RegionCopy
     const needsFua = this.isInconsistent || this.hasLostWrites || hadCorruption;
     this.request.flags = needsFua ? REQ_FLAG.FUA : REQ_FLAG.BACKGROUND;
     if (this.useWriteZeroes) {
-      // A leg that gets the snapshot store also gets its space, so that copying a chunk is unlikely to
-      // fill a filesystem. A repair must not allocate, because a full filesystem may have caused it.
-      // A remote leg stays sparse, as it does when the store is created.
-      const { originSectors, settings } = this.mirror;
-      const isInStore = originSectors > 0 && this.sector + this.sectors > originSectors;
-      const reservesStore = isInStore && !this.isInconsistent && this.chunkTargets.every(isLocal);
-      if (settings.preallocate === true || reservesStore) this.request.flags |= REQ_FLAG.NOUNMAP;
+      if (this.mustAllocate(this.chunkTargets)) this.request.flags |= REQ_FLAG.NOUNMAP;
       this.request.memory.setNone();
     } else {
+      if (this.isZeroChunk) {
+        this.sectors = Math.min(this.sectors, sectorsFloor(this.chunkBytes));
+        this.ensureBuffer();
+        this.buffer.fill(0, 0, sectorsToBytes(this.sectors));
+      }
       this.request.memory.setBytes(this.payload, 0);
       this.writtenBytes += sectorsToBytes(this.sectors);
     }
@@ -673,20 +723,34 @@ export class RegionCopy
     this.mirror.ioClient.submit(this.request);
   }
 
+  /**
+   * Returns true if zeroing the chunk must allocate its space. A file that gets the snapshot store also
+   * gets its space, so that copying a chunk is unlikely to fill a filesystem. A repair must not allocate,
+   * because a full filesystem may have caused it. Remote legs and disks stay thin, as when the store is created.
+   */
+  private mustAllocate(legs: readonly Leg[]): boolean {
+    const { originSectors, settings } = this.mirror;
+    const isInStore = originSectors > 0 && this.sector + this.sectors > originSectors;
+    return (
+      settings.preallocate === true ||
+      (isInStore && !this.isInconsistent && legs.every(isLocalFile))
+    );
+  }
+
   private onChunkWritten(request: DmIoRequest): void {
     if (request.errorBits.isEmpty || this.handleWriteErrors(request)) this.finishChunk();
   }
 
   private finishChunk(): void {
     this.sector += this.sectors;
-    if (this.sector < this.lockRequest.end) {
+    if (this.sector < this.endSector) {
       this.sourceSelector.nextChunk();
       this.nextChunk();
       return;
     }
     const { regionStates } = this.mirror;
     if (!this.isDurableOnAll) {
-      regionStates.onCopyUnflushed(this.region);
+      regionStates.onCopyUnflushed(this.region, this.lastRegion);
       this.mirror.dirtyLog.onUnflushedWrite();
       this.resync.onRegionWritten(this.writtenBytes);
     }
@@ -701,18 +765,19 @@ export class RegionCopy
       this.finish(outcome);
       return;
     }
-    this.mirror.skippedBlocks.clearRange(this.region, this.region);
+    this.mirror.skippedBlocks.clearRange(this.region, this.lastRegion);
     if (this.unwritableLegs.length === 0) this.settlement?.finish();
     if (this.isDurableOnAll) regionStates.onCopyDurable(this.region);
     for (const leg of this.targets) {
-      if (!leg.isActive) continue;
-      regionStates.onCopied(leg, this.region);
-      this.mirror.checksums?.onRegionRepaired(leg, this.region);
-      if (leg.health.damagedRegion === this.region) this.mirror.legErrors.reportRepair(leg);
+      for (let { region } = this; leg.isActive && region <= this.lastRegion; region += 1) {
+        regionStates.onCopied(leg, region);
+        this.mirror.checksums?.onRegionRepaired(leg, region);
+        if (leg.health.damagedRegion === region) this.mirror.legErrors.reportRepair(leg);
+      }
     }
     if (this.isInconsistent) regionStates.onLegsEqual(this.region);
     for (const leg of this.unwritableLegs)
-      regionStates.onWriteMissed(leg, this.region, this.region);
+      regionStates.onWriteMissed(leg, this.region, this.lastRegion);
     // Report a failure if a leg was unwritable, so that the retry is delayed. That leg may be the
     // only readable source, and immediate retries would then fail forever.
     this.finish(this.unwritableLegs.length === 0 ? 'resynced' : 'failed');
@@ -810,6 +875,6 @@ export class RegionCopy
   }
 }
 
-function isLocal({ device }: Leg): boolean {
-  return device?.remote === undefined;
+function isLocalFile({ device }: Leg): boolean {
+  return device?.remote === undefined && device?.limits.isDisk !== true;
 }

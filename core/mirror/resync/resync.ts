@@ -22,15 +22,14 @@ import { commitPromotions } from '../legs/membership.ts';
 import type { Leg } from '../legs/leg.ts';
 import { RegionBitset, type ReadonlyRegionBitset } from '../bitmap/bitset.ts';
 import { RegionCopy, type CopyOutcome } from './region-copy.ts';
-import { IDLE_QUEUE_DEPTH, type ResyncThrottle } from './throttle.ts';
+import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from './throttle.ts';
 import { ThroughputMeter } from './throughput.ts';
 import type { ResyncContext, ResyncWaiter } from '../state.ts';
+import { MAX_QUERY_SECTORS } from '../../block/extent.ts';
 
-/**
- * The maximum chunk size while clients are idle. BUSY_CHUNK_BYTES applies while they are active.
- */
 const CHUNK_BYTES = 2 ** 20;
-const BUSY_CHUNK_BYTES = 2 ** 17;
+/** Copies of unwritten regions get longer while they are faster than this. Clients may wait for them. */
+const FAST_ZEROING_MS = 50;
 /**
  * The memory budget for the buffers of all concurrent comparisons. Chunks shrink as the number of
  * legs grows, but not below MIN_CHUNK_BYTES.
@@ -63,6 +62,8 @@ export class Resync {
   /** The reads and scrubs that wait for inconsistent regions. Their regions are copied first. */
   private waiters: ResyncWaiter[] = [];
   private cursor = 0;
+  /** The number of unwritten regions that the next copy may cover. */
+  private maxUnwritten = 1;
   /** The number of copies, flushes and promotions in progress. */
   private inFlight = 0;
   private running = false;
@@ -194,9 +195,7 @@ export class Resync {
    */
   getChunkBytes(isComparing: boolean): number {
     const regionBytes = sectorsToBytes(this.mirror.regionSectors);
-    const preferredBytes =
-      this.throttle.queueDepth === IDLE_QUEUE_DEPTH ? CHUNK_BYTES : BUSY_CHUNK_BYTES;
-    const chunkBytes = Math.min(preferredBytes, regionBytes);
+    const chunkBytes = Math.min(CHUNK_BYTES, regionBytes);
     if (!isComparing) return chunkBytes;
     let maxBytes = COMPARE_MEMORY_BYTES / IDLE_QUEUE_DEPTH;
     while (maxBytes * this.mirror.legs.length > COMPARE_MEMORY_BYTES / IDLE_QUEUE_DEPTH)
@@ -211,7 +210,7 @@ export class Resync {
   invalidateCopies(first: number, last: number): void {
     this.needsRewrite.setRange(first, last);
     for (const copy of this.copies) {
-      if (copy.isBusy && first <= copy.region && copy.region <= last) copy.isInvalidated = true;
+      if (copy.isBusy && first <= copy.lastRegion && copy.region <= last) copy.isInvalidated = true;
     }
   }
 
@@ -280,11 +279,14 @@ export class Resync {
   onCopyDone(copy: RegionCopy, outcome: CopyOutcome): void {
     this.inFlight -= 1;
     if (copy.skippedSectors > 0) this.refundHoles(copy.skippedSectors);
-    if (outcome !== 'again') this.mirror.regionStates.onCopyEnded(copy.region);
+    if (copy.isNeverWritten) this.adaptZeroing(copy);
+    for (let { region } = copy; outcome !== 'again' && region <= copy.lastRegion; region += 1) {
+      this.mirror.regionStates.onCopyEnded(region);
+      if (outcome === 'failed') continue;
+      if (!this.mirror.regionStates.inconsistent.test(region)) this.needsRewrite.clear(region);
+      this.doneBytes += sectorsToBytes(this.mirror.getRegionSectors(region));
+    }
     if (outcome === 'resynced') {
-      if (!this.mirror.regionStates.inconsistent.test(copy.region))
-        this.needsRewrite.clear(copy.region);
-      this.doneBytes += sectorsToBytes(this.mirror.getRegionSectors(copy.region));
       this.speed.record(this.mirror.clock.nowMs(), this.doneBytes);
       this.reportStart();
     } else if (outcome === 'failed') {
@@ -303,6 +305,19 @@ export class Resync {
     }
     this.startCopies();
     this.finishIfDone();
+  }
+
+  private adaptZeroing({ region, lastRegion, startMs }: RegionCopy): void {
+    const factor = this.mirror.clock.nowMs() - startMs < FAST_ZEROING_MS ? 2 : 0.5;
+    const limit = MAX_QUERY_SECTORS / this.mirror.regionSectors;
+    this.maxUnwritten = Math.ceil(Math.min(limit, (lastRegion - region + 1) * factor));
+  }
+
+  /** Returns how many regions a copy may cover at most, if it starts at `region`. */
+  private chooseCopyLimit(region: number): number {
+    const ahead = this.copies.filter((copy) => copy.isBusy && copy.region > region);
+    const isCheap = this.failedRegions.count === 0 && this.estimateCostBytes(region) === 1;
+    return Math.min(isCheap ? this.maxUnwritten : 1, ...ahead.map((copy) => copy.region - region));
   }
 
   /**
@@ -354,6 +369,7 @@ export class Resync {
     this.speed.reset(this.mirror.clock.nowMs(), 0);
     this.doneBytes = 0;
     this.cursor = 0;
+    this.maxUnwritten = 1;
     this.unreadable.clear();
     this.isStartUnreported = true;
     if (!this.madeNoProgress) this.reportStart();
@@ -390,7 +406,8 @@ export class Resync {
       const region = this.pickDemandedRegion() ?? this.pickThrottledRegion();
       if (region === null) return;
       this.inFlight += 1;
-      copy.start(region);
+      copy.start(region, this.chooseCopyLimit(region));
+      if (this.cursor === region + 1) this.cursor = copy.lastRegion + 1;
     }
   }
 
@@ -413,7 +430,7 @@ export class Resync {
     if (this.canPromote()) return null;
     const region = this.findNextToCopy();
     if (region < 0) return null;
-    const waitMs = this.throttle.reserve(this.estimateCostBytes(region));
+    const waitMs = this.throttle.reserve(this.estimateCostBytes(region), CLIENT_SHARE.RESYNC);
     if (waitMs > 0) {
       this.throttleTimer = this.mirror.clock.after(waitMs, () => {
         this.throttleTimer = null;
@@ -483,7 +500,9 @@ export class Resync {
   }
 
   private isCopying(region: number): boolean {
-    return this.copies.some((copy) => copy.isBusy && copy.region === region);
+    return this.copies.some(
+      (copy) => copy.isBusy && copy.region <= region && region <= copy.lastRegion,
+    );
   }
 
   private findNextToCopy(): number {

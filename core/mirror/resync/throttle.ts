@@ -1,25 +1,23 @@
 /*
- * Limits the rate of resync and scrub in a RAID 1 mirror, so that they use the available bandwidth
- * without slowing down the clients much.
+ * Shares the disks between the clients and the resync or scrub of a mirror.
  *
- * The throttle measures the 99th percentile (p99) of the latency of client reads and writes, in
- * windows of 0.1 to 1 second. A probe is a window in which background work runs at the minimum
- * rate, and its p99 becomes the baseline. The rate then follows additive increase and
- * multiplicative decrease:
+ * Client latency cannot decide the rate, because any copy multiplies the latency of a fast disk. The
+ * throttle divides time instead. Each period starts with a pause of the background work, which then
+ * runs at full speed for the rest of the period. The pause shows how much of the time a device's
+ * clients use, and how fast they are when left alone. The next pause is just long enough for them to
+ * keep their share of that speed. For example, clients that are always busy, and that fall to a fifth
+ * of their speed beside a resync, get half of each period: 0.5 + 0.5 / 5 is their share of 0.6.
+ * Clients that are busy for a tenth of the pause get a tenth of that.
  *
- *     condition                                     rate for the next window
- *     almost no client requests                     the maximum
- *     clients have appeared, or 24 windows passed   the minimum (a probe)
- *     p99 above 1.5 times the baseline              half of the current rate
- *     otherwise                                     one eighth more, and at least 4 MiB/s more
+ * The periods of all mirrors begin together, and each mirror watches the clients of all devices of the
+ * daemon. Mirrors on the same disks therefore share one budget, without knowing their disks.
  *
- * The rate never falls below the minimum, so a resync always finishes (invariant I9). A token
- * bucket enforces the rate. The throttle has no timer: it evaluates the window when `reserve` is
- * called, before each region (the unit that is resynced or scrubbed).
+ * A pause never brings the rate below the minimum, so a resync always finishes (invariant I9). The
+ * throttle has no timer, and does its work in `reserve`.
  */
 
 import type { Clock } from '../../base/ports.ts';
-import { type IoStats, StatsWindow } from '../../stats/io-stats.ts';
+import { LOAD } from '../../stats/io-stats.ts';
 
 /** The bounds of the rate, in bytes per second. `max` may be Infinity. */
 export interface RateLimits {
@@ -32,82 +30,58 @@ export interface RateLimits {
  */
 export const DEFAULT_RESYNC_RATE: RateLimits = { min: 4 * 2 ** 20, max: Infinity };
 
+/** The fraction of their speed that clients keep. A resync takes more, because it restores redundancy. */
+export const CLIENT_SHARE = { RESYNC: 0.6, SCRUB: 0.9 } as const;
+
+const PERIOD_MS = 500;
+/** The shortest pause while any client is active, which is needed for the measurement. */
+const MIN_PAUSE_MS = 20;
 /**
- * A window ends once it has WINDOW_REQUESTS client requests and has lasted WINDOW_MIN_MS, or at the
- * latest after WINDOW_MAX_MS.
+ * The least part of a period for clients that are always busy. In a shorter pause, the disk may still
+ * be working on the last copies, and the clients would seem to gain nothing from pauses.
  */
-const WINDOW_REQUESTS = 64;
-const WINDOW_MIN_MS = 100;
-const WINDOW_MAX_MS = 1000;
-/** Clients count as idle if a whole window has fewer requests than this. */
-const IDLE_REQUESTS = 4;
-/**
- * The factor by which client latency may exceed the baseline. SLACK_US is added to allow for the
- * resolution of the clock.
- */
-const LATENCY_TOLERANCE = 1.5;
-const SLACK_US = 50;
-const QUANTILE = 0.99;
-/**
- * The number of windows between probes. The baseline is measured repeatedly because client latency
- * also varies by itself.
- */
-const WINDOWS_PER_PROBE = 24;
-const MIN_RATE_STEP = 4 * 2 ** 20;
-/** The capacity of the token bucket, in milliseconds at the current rate. */
+const MIN_BUSY_PAUSE = 0.25;
+/** The weight that the earlier measurements keep with each new one. */
+const DECAY = 0.6;
+/** Each reservation counts at least this much toward the minimum rate, because zeroing takes time too. */
+const MIN_COST_BYTES = 2 ** 17;
+/** The work that may start at once under the maximum rate, in milliseconds at that rate. */
 const BURST_MS = 20;
-/** A long pause is taken in steps of this length, so that a higher limit takes effect promptly. */
-const MAX_PAUSE_MS = 1000;
-/**
- * The number of regions in progress at once while clients are active. IDLE_QUEUE_DEPTH applies
- * otherwise.
- */
-const BUSY_QUEUE_DEPTH = 2;
+/** The number of regions in progress at once. A client request may have to queue behind them. */
+const BUSY_QUEUE_DEPTH = 4;
 export const IDLE_QUEUE_DEPTH = 8;
 
-/**
- * The rate limiter that the resync and the scrub of one mirror share. Without client statistics,
- * only the maximum rate applies.
- */
+/** The recent increase of a load table during either the pauses or the work. */
+interface Measurement {
+  ms: number;
+  readonly load: Float64Array;
+}
+
+/** The rate limiter that the resync and the scrub of one mirror share. */
 export class ResyncThrottle {
+  limits: RateLimits;
   private readonly clock: Clock;
-  private readonly window: StatsWindow | null;
-  private rateLimits: RateLimits;
-  /**
-   * The current rate in bytes per second, before it is clamped to `rateLimits`. A value of 0
-   * therefore selects the minimum rate.
-   */
-  private rate = Infinity;
-  /** The rate to restore when the probe ends. */
-  private rateAfterProbe: number;
-  private areClientsActive = false;
-  private isProbing = false;
-  private baselineUs = 0;
-  private windowsToProbe = 0;
-  private windowStartMs: number;
-  /**
-   * The bytes in the token bucket. The value is negative after a reservation that exceeded the
-   * credit.
-   */
-  private creditBytes = 0;
-  private creditUpdatedMs: number;
+  private readonly load: Float64Array;
+  private readonly loadAtPhaseStart: Float64Array;
+  private readonly paused: Measurement;
+  private readonly working: Measurement;
+  private isPausing = false;
+  private phaseStartMs = 0;
+  private phaseEndMs = 0;
+  private lastRequestMs = -Infinity;
+  /** The token buckets of the two limits, in bytes. They are negative after a large reservation. */
+  private readonly credit = { min: 0, max: 0 };
+  private creditUpdatedMs = 0;
 
-  constructor(clock: Clock, clientStats: IoStats | null, limits: RateLimits = DEFAULT_RESYNC_RATE) {
+  /** `load` is the table of client activity (`LOAD`). If it is empty, only the maximum rate applies. */
+  constructor(clock: Clock, load: Float64Array, limits: RateLimits = DEFAULT_RESYNC_RATE) {
     this.clock = clock;
-    this.window = clientStats === null ? null : new StatsWindow(clientStats);
-    this.rateLimits = limits;
-    this.rateAfterProbe = limits.min;
-    this.windowStartMs = clock.nowMs();
-    this.creditUpdatedMs = this.windowStartMs;
-  }
-
-  get limits(): RateLimits {
-    return this.rateLimits;
-  }
-
-  /** The current rate, or Infinity if there is no limit. */
-  get bytesPerSecond(): number {
-    return this.clamp(this.rate);
+    this.load = load;
+    this.loadAtPhaseStart = load.slice();
+    this.paused = { ms: 0, load: new Float64Array(load.length) };
+    this.working = { ms: 0, load: new Float64Array(load.length) };
+    this.limits = limits;
+    this.reset();
   }
 
   /** The number of regions that may be in progress at once. */
@@ -115,42 +89,35 @@ export class ResyncThrottle {
     return this.areClientsActive ? BUSY_QUEUE_DEPTH : IDLE_QUEUE_DEPTH;
   }
 
-  setLimits(limits: RateLimits): void {
-    this.rateLimits = limits;
+  private get areClientsActive(): boolean {
+    return this.phaseStartMs - this.lastRequestMs < 2 * PERIOD_MS;
   }
 
-  /**
-   * Starts a new window and empties the token bucket. Call this when background work starts,
-   * because earlier latencies do not show the effect of that work.
-   */
+  /** Call this when background work starts, because earlier activity does not show its effect. */
   reset(): void {
-    this.window?.restart();
-    this.windowStartMs = this.clock.nowMs();
-    this.creditUpdatedMs = this.windowStartMs;
-    this.creditBytes = 0;
+    this.loadAtPhaseStart.set(this.load);
+    this.phaseStartMs = this.creditUpdatedMs = this.clock.nowMs();
+    this.phaseEndMs = this.phaseStartMs + MIN_PAUSE_MS;
+    this.isPausing = false;
+    this.credit.min = this.credit.max = 0;
   }
 
   /**
-   * Returns 0 if the work may start now, and deducts `bytes` from the credit in the token bucket.
-   * Work may start whenever the credit is not negative, even if the credit is less than `bytes`.
-   * Otherwise deducts nothing and returns the number of milliseconds after which to call again. The
-   * call also adjusts the rate if the current window has ended.
+   * Returns 0 and charges `bytes` if the work may start now. Otherwise returns the number of
+   * milliseconds after which to call again.
    */
-  reserve(bytes: number): number {
+  reserve(bytes: number, clientShare: number): number {
+    const { credit, limits } = this;
     const nowMs = this.clock.nowMs();
-    this.evaluateWindow(nowMs);
-    const rate = this.bytesPerSecond;
-    if (rate === Infinity) {
-      this.creditBytes = 0;
-      this.creditUpdatedMs = nowMs;
-      return 0;
-    }
-    const earned = ((nowMs - this.creditUpdatedMs) * rate) / 1000;
-    this.creditBytes = Math.min(this.creditBytes + earned, (rate * BURST_MS) / 1000);
-    this.creditUpdatedMs = nowMs;
-    if (this.creditBytes < 0)
-      return Math.min(MAX_PAUSE_MS, Math.max(1, (-this.creditBytes * 1000) / rate));
-    this.creditBytes -= bytes;
+    if (nowMs >= this.phaseEndMs) this.startPhase(nowMs, clientShare);
+    this.earnCredit(nowMs);
+    const minRateWaitMs = limits.min === 0 ? Infinity : (-credit.min * 1000) / limits.min;
+    const pauseMs = this.isPausing ? Math.min(this.phaseEndMs - nowMs, minRateWaitMs) : 0;
+    const waitMs = Math.max(pauseMs, (-credit.max * 1000) / limits.max);
+    // A long wait is taken in steps, so that a higher limit takes effect promptly.
+    if (waitMs > 0) return Math.min(PERIOD_MS, Math.max(1, waitMs));
+    credit.max -= bytes;
+    credit.min -= Math.max(bytes, MIN_COST_BYTES);
     return 0;
   }
 
@@ -159,61 +126,48 @@ export class ResyncThrottle {
    * `reserve`. A negative amount returns credit that was reserved but not used.
    */
   charge(bytes: number): void {
-    if (this.bytesPerSecond !== Infinity) this.creditBytes -= bytes;
+    this.credit.min -= bytes;
+    this.credit.max -= bytes;
   }
 
-  private evaluateWindow(nowMs: number): void {
-    const { window } = this;
-    if (window === null) return;
-    const ageMs = nowMs - this.windowStartMs;
-    const isFull = ageMs >= WINDOW_MIN_MS && window.requests >= WINDOW_REQUESTS;
-    if (!isFull && ageMs < WINDOW_MAX_MS) {
-      // If clients have just become active, start a probe now, so that the resync slows down
-      // without waiting for the end of the window.
-      if (!this.areClientsActive && window.requests >= IDLE_REQUESTS) this.startProbe(nowMs);
-      return;
+  private earnCredit(nowMs: number): void {
+    const { credit } = this;
+    const { min, max } = this.limits;
+    const seconds = (nowMs - this.creditUpdatedMs) / 1000;
+    const periodBytes = (min * PERIOD_MS) / 1000;
+    credit.min = Math.min(periodBytes, Math.max(-periodBytes, credit.min) + seconds * min);
+    credit.max =
+      max === Infinity ? 0 : Math.min((max * BURST_MS) / 1000, credit.max + seconds * max);
+    this.creditUpdatedMs = nowMs;
+  }
+
+  private startPhase(nowMs: number, clientShare: number): void {
+    const ended = this.isPausing ? this.paused : this.working;
+    ended.ms = ended.ms * DECAY + nowMs - this.phaseStartMs;
+    this.load.forEach((value, i) => {
+      const increase = value - this.loadAtPhaseStart[i]!;
+      if (increase > 0) this.lastRequestMs = nowMs;
+      ended.load[i] = ended.load[i]! * DECAY + increase;
+      this.loadAtPhaseStart[i] = value;
+    });
+    this.phaseStartMs = nowMs;
+    this.isPausing = !this.isPausing && this.areClientsActive;
+    this.phaseEndMs = this.isPausing
+      ? nowMs + Math.max(MIN_PAUSE_MS, this.choosePause(clientShare) * PERIOD_MS)
+      : nowMs - (nowMs % PERIOD_MS) + PERIOD_MS;
+  }
+
+  /** Returns the fraction of a period that the clients of the most affected device need. */
+  private choosePause(clientShare: number): number {
+    const { paused, working } = this;
+    let pause = 0;
+    for (let row = 0; row < this.load.length; row += LOAD.ROW_LENGTH) {
+      const ownRate = paused.load[row + LOAD.REQUESTS]! / paused.ms;
+      if (!(ownRate > 0)) continue;
+      const loss = Math.max(0, 1 - working.load[row + LOAD.REQUESTS]! / working.ms / ownRate);
+      const busy = Math.min(1, paused.load[row + LOAD.BUSY_MS]! / paused.ms);
+      pause = Math.max(pause, busy * Math.max(MIN_BUSY_PAUSE, 1 - (1 - clientShare) / loss));
     }
-    if (window.requests < IDLE_REQUESTS) {
-      this.areClientsActive = false;
-      this.isProbing = false;
-      this.rate = Infinity;
-    } else this.adjustRate(window.quantileUs(QUANTILE));
-    window.restart();
-    this.windowStartMs = nowMs;
-  }
-
-  /** Starts a window at the minimum rate, to measure the baseline latency after an idle period. */
-  private startProbe(nowMs: number): void {
-    this.areClientsActive = true;
-    this.isProbing = true;
-    this.rate = 0;
-    this.window?.restart();
-    this.windowStartMs = nowMs;
-  }
-
-  /**
-   * Sets the rate for the next window from the p99 of the window that has ended, as the table in
-   * the file header shows.
-   */
-  private adjustRate(p99Us: number): void {
-    this.areClientsActive = true;
-    if (this.isProbing) {
-      this.isProbing = false;
-      this.baselineUs = p99Us;
-      this.windowsToProbe = WINDOWS_PER_PROBE;
-      this.rate = this.rateAfterProbe;
-      return;
-    }
-    if (p99Us > this.baselineUs * LATENCY_TOLERANCE + SLACK_US) this.rate = this.bytesPerSecond / 2;
-    else this.rate = this.bytesPerSecond + Math.max(MIN_RATE_STEP, this.bytesPerSecond / 8);
-    this.windowsToProbe -= 1;
-    if (this.windowsToProbe > 0) return;
-    this.rateAfterProbe = this.clamp(this.rate);
-    this.isProbing = true;
-    this.rate = 0;
-  }
-
-  private clamp(rate: number): number {
-    return Math.min(this.rateLimits.max, Math.max(this.rateLimits.min, rate));
+    return pause;
   }
 }

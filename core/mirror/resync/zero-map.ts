@@ -17,6 +17,29 @@ import {
   type ZeroQueryOwner,
 } from '../../block/extent.ts';
 import type { Leg } from '../legs/leg.ts';
+import { DATA_PER_CHECKSUM_SECTOR, type SectorRange } from '../format/layout.ts';
+import type { RepairContext } from '../state.ts';
+
+type Regions = Pick<RepairContext, 'dirtyLog' | 'regions' | 'sectorToRegion'>;
+
+/** Returns the number of never-written regions from `first` on, up to `limit`. They contain only zeros. */
+export function countUnwritten(mirror: Regions, first: number, limit: number): number {
+  const end = Math.min(mirror.regions, first + limit);
+  let region = first;
+  while (region < end && mirror.dirtyLog.readsZeros(region)) region += 1;
+  return region - first;
+}
+
+/** Returns true if a range of the checksum area belongs only to regions that were never written. */
+export function areChecksumsUnused(
+  mirror: Regions,
+  { firstSector, sectors }: SectorRange,
+): boolean {
+  const first = mirror.sectorToRegion(firstSector * DATA_PER_CHECKSUM_SECTOR);
+  const last = mirror.sectorToRegion((firstSector + sectors) * DATA_PER_CHECKSUM_SECTOR - 1);
+  const count = Math.min(last + 1, mirror.regions) - first;
+  return countUnwritten(mirror, first, count) >= count;
+}
 
 export interface ZeroMapOwner {
   /** Called from the event loop when all queried legs have replied. */

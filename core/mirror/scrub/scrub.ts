@@ -22,7 +22,7 @@ import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Leg } from '../legs/leg.ts';
-import { IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../resync/throttle.ts';
+import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../resync/throttle.ts';
 import { ThroughputMeter } from '../resync/throughput.ts';
 import { RequiredScrub } from './required-scrub.ts';
 import { ScrubFindings } from './scrub-report.ts';
@@ -30,6 +30,8 @@ import type { ScrubCheckpoint, ScrubRepair } from './scrub-report.ts';
 import { RegionScrubber, type ScrubOutcome, type RepairSource } from './scrub-region.ts';
 import type { RepairContext } from '../state.ts';
 import type { ScrubFailure } from '../../base/reasons.ts';
+import { EXTENT_FLAG, MAX_QUERY_SECTORS } from '../../block/extent.ts';
+import { countUnwritten, ZeroMap } from '../resync/zero-map.ts';
 
 /**
  * The number of `scrub-mismatch` events per scrub. Further mismatches appear only in the counts of
@@ -38,6 +40,8 @@ import type { ScrubFailure } from '../../base/reasons.ts';
 const MAX_MISMATCH_EVENTS = 16;
 /** The time between checkpoints, which bounds the work that a crash can lose. */
 const CHECKPOINT_INTERVAL_MS = 60_000;
+/** A leg that reports no hole in this much unwritten space (256 MiB) cannot report holes, like a disk. */
+const MIN_HOLELESS_SECTORS = 2 ** 19;
 
 /**
  * Why a scrub cannot start: one is already running, the only in-sync leg has no checksums, neither
@@ -70,6 +74,9 @@ export class Scrub {
   /** The next region to start. All earlier regions are finished or in progress. */
   private cursor = 0;
   private inFlight = 0;
+  private isSkipping = false;
+  /** The end of the regions that `skipUnwritten` has left to the scrubbers. */
+  private unskippedEnd = 0;
   private throttleTimer: Timer | null = null;
   private eventsLeft = 0;
   private onShutdown: (() => void) | null = null;
@@ -227,6 +234,7 @@ export class Scrub {
       for (const leg of this.listInSyncLegs()) this.voteCandidates.add(leg);
       this.required.onPassStarted();
     }
+    this.unskippedEnd = 0;
     this.isAutomatic = isAutomatic;
     this.repair = repair;
     this.acceptsBadBlocks = acceptsBadBlocks;
@@ -339,6 +347,10 @@ export class Scrub {
     // scrubbed again when the scrub continues.
     if (outcome === 'interrupted' && this.isShuttingDown && scrubber.region < this.cursor)
       this.cursor = scrubber.region;
+    this.onProgress();
+  }
+
+  private onProgress(): void {
     this.speed.record(this.mirror.clock.nowMs(), sectorsToBytes(this.findings.checkedSectors));
     const isDue = this.mirror.clock.nowMs() - this.lastCheckpointMs >= CHECKPOINT_INTERVAL_MS;
     if (this.state === 'running' && isDue) this.saveCheckpoint();
@@ -420,10 +432,11 @@ export class Scrub {
         if (this.inFlight === 0) this.onPassComplete();
         return;
       }
+      if (this.skipUnwritten()) return;
       const region = this.cursor;
       // Only ask the throttle whether to wait. Each read counts toward the rate limit when it is
       // submitted, so that holes, which are not read, cost nothing.
-      const waitMs = this.throttle.reserve(0);
+      const waitMs = this.throttle.reserve(0, CLIENT_SHARE.SCRUB);
       if (waitMs > 0) {
         this.throttleTimer = this.mirror.clock.after(waitMs, () => {
           this.throttleTimer = null;
@@ -437,9 +450,48 @@ export class Scrub {
     }
   }
 
+  /**
+   * Starts to skip the never-written regions at the cursor in one step, and returns false if there are
+   * none. Data that a sparse leg has there is corruption, and is left to the scrubbers. No lock is needed,
+   * because a write in the meantime is like one that follows the scrub.
+   */
+  private skipUnwritten(): boolean {
+    const { mirror, cursor, findings } = this;
+    const { regionSectors } = mirror;
+    const limit = Math.min(MAX_QUERY_SECTORS / regionSectors, mirror.regions - 1 - cursor);
+    const count = cursor < this.unskippedEnd ? 0 : countUnwritten(mirror, cursor, limit);
+    if (count < 2) return false;
+    const legs = this.listInSyncLegs();
+    const [sector, sectors] = [cursor * regionSectors, count * regionSectors];
+    const countSkippable = (leg: Leg): number => {
+      const holeSectors = holes.countZeroes(leg, sector, sectors);
+      const dataSectors = holes.extent.flags === EXTENT_FLAG.DATA ? holes.extent.sectors : 0;
+      if (dataSectors === sectors && sectors >= MIN_HOLELESS_SECTORS) return count;
+      const end = cursor + Math.floor((holeSectors + dataSectors) / regionSectors) + 1;
+      if (holeSectors < regionSectors) this.unskippedEnd = Math.max(this.unskippedEnd, end);
+      return Math.floor(holeSectors / regionSectors);
+    };
+    const complete = (): void => {
+      this.isSkipping = false;
+      this.inFlight -= 1;
+      if (this.isRunning && findings === this.findings) {
+        const skipped = Math.min(...legs.map(countSkippable));
+        this.cursor += skipped;
+        findings.checkedSectors += skipped * regionSectors;
+        findings.holeSectors += skipped * regionSectors;
+      }
+      this.onProgress();
+    };
+    const holes = new ZeroMap({ onZeroMapReady: complete }, mirror.blockSectors);
+    this.isSkipping = true;
+    this.inFlight += 1;
+    if (!holes.query(legs, sector, sectors)) mirror.loop.defer({ complete });
+    return true;
+  }
+
   private canStartRegion(): boolean {
     if (this.state !== 'running' || this.paused || this.throttleTimer !== null) return false;
-    return this.inFlight < this.throttle.queueDepth;
+    return !this.isSkipping && this.inFlight < this.throttle.queueDepth;
   }
 
   private checkCanContinue(): ScrubFailure | null {

@@ -120,7 +120,7 @@ export class SimDaemon {
       slowLeg: options.slowLeg,
       ...(options.remote?.waitsForLastLeg === true && { onPeerLoss: 'wait-for-fence' }),
       onEvent,
-      clientStats: this.clientStats,
+      clientLoad: this.clientStats.load,
       resyncRate: options.resyncRate,
       maxDirty: options.maxDirtyRegions * options.regionSectors * 512,
       legTimeoutMs: (leg) => {

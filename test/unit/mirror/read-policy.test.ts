@@ -59,3 +59,13 @@ describe.each(POLICIES)('the read policy $kind', (policy) => {
     expect(choose(legs, policy, legs)).toBe('none');
   });
 });
+
+it('reads from another host only while the local leg is slow', () => {
+  const device = { remote: {} } as BlockDevice;
+  const remote = new Leg({ name: 'remote', device, state: 'in-sync' }, 1, 8);
+  const local = at(createLegs(false), 0);
+  Object.assign(local.latency, { pendingReads: 1000 });
+  expect(choose([remote, local], { kind: 'least-pending' })).toBe('leg0');
+  local.latency.markSlow();
+  expect(choose([remote, local], { kind: 'least-pending' })).toBe('remote');
+});

@@ -114,7 +114,7 @@ it('keeps all but the last few seconds of progress if the target leg fails', () 
 function startSlowResync() {
   const fixture = new Fixture();
   const bytes = 8 * REGION_BYTES;
-  fixture.mirror.throttle.setLimits({ min: bytes, max: bytes });
+  fixture.mirror.throttle.limits = { min: bytes, max: bytes };
   fixture.mirror.start();
   return { fixture, mirror: fixture.mirror, advanceTime: (ms: number) => fixture.advanceTime(ms) };
 }

@@ -1,93 +1,82 @@
-// Tests `ResyncThrottle`, which adapts the resync rate to the latency of client requests, and
-// `ThroughputMeter`, which measures that rate. Time and client load are simulated.
-import type { Clock } from '../../../core/base/ports.ts';
+// Tests `ResyncThrottle` on a simulated disk and clock, and `ThroughputMeter`.
 import { REQ_OP } from '../../../core/block/op.ts';
-import { ResyncThrottle } from '../../../core/mirror/resync/throttle.ts';
+import {
+  CLIENT_SHARE,
+  type RateLimits,
+  ResyncThrottle,
+} from '../../../core/mirror/resync/throttle.ts';
 import { ThroughputMeter } from '../../../core/mirror/resync/throughput.ts';
-import { IoStats } from '../../../core/stats/io-stats.ts';
+import { IoStats, LOAD } from '../../../core/stats/io-stats.ts';
 
 const MIB = 2 ** 20;
+/** The disk needs 1 ms for a region, and 0.1 ms for a client request. */
 const REGION_BYTES = MIB / 2;
+const IDLE_RATE = REGION_BYTES * 1000;
+const SATURATING = 10_000;
+const RUN_MS = 20_000;
 
 /**
- * Simulates a resync that copies as fast as the throttle allows, alongside client reads. The
- * constructor takes the minimum and maximum rate in bytes per second. The resync copies at most one
- * region per millisecond, so the unthrottled rate is `REGION_BYTES * 1000`.
+ * Runs resyncs beside a client of another device that wants `demand` requests per second. While any
+ * resync copies, the client gets only one request per millisecond. Returns the combined rate of the
+ * resyncs as a fraction of the idle rate, and the fraction of the demand that was served.
  */
-class ThrottleHarness {
-  nowMs = 0;
-  readonly clientStats = new IoStats();
-  readonly throttle: ResyncThrottle;
-  private readonly clock: Clock = {
-    nowMs: () => this.nowMs,
-    after: () => ({ cancel: () => undefined }),
-  };
-
-  constructor(limits?: { readonly min: number; readonly max: number }) {
-    this.throttle = new ResyncThrottle(this.clock, this.clientStats, limits);
+function share(
+  demand: number,
+  {
+    mirrors = 1,
+    clientShare = CLIENT_SHARE.RESYNC,
+    limits,
+  }: { mirrors?: number; clientShare?: number; limits?: RateLimits } = {},
+): { resync: number; client: number } {
+  let [nowMs, regions, served] = [0, 0, 0];
+  const clock = { nowMs: () => nowMs, after: () => ({ cancel: () => undefined }) };
+  const load = new Float64Array(2 * LOAD.ROW_LENGTH);
+  const client = new IoStats(load.subarray(LOAD.ROW_LENGTH));
+  const resyncs: { throttle: ResyncThrottle; dueMs: number }[] = [];
+  for (; nowMs < RUN_MS; nowMs += 1) {
+    if (nowMs % 130 === 0 && resyncs.length < mirrors)
+      resyncs.push({ throttle: new ResyncThrottle(clock, load, limits), dueMs: 0 });
+    for (const resync of resyncs)
+      if (resync.dueMs <= nowMs)
+        resync.dueMs = nowMs + resync.throttle.reserve(REGION_BYTES, clientShare);
+    const isCopying = resyncs.some(({ dueMs }) => dueMs === nowMs);
+    const requests = Math.min(isCopying ? 1 : 10, Math.floor((nowMs * demand) / 1000) - served);
+    for (let i = 0; i < requests; i += 1) client.record(REQ_OP.READ, 8, isCopying ? 1 : 0.1, 0);
+    served += requests;
+    if (isCopying) regions += 1 - requests / 10;
   }
-
-  /**
-   * Simulates `ms` milliseconds and returns the resync rate in bytes per second. In each
-   * millisecond, the resync copies at most one region and clients complete `requestsPerMs` reads.
-   * `getLatencyMs` returns the latency of those reads, given the number of regions copied in that
-   * millisecond.
-   */
-  run(ms: number, requestsPerMs: number, getLatencyMs: (regions: number) => number): number {
-    let regions = 0;
-    let waitUntilMs = 0;
-    for (const end = this.nowMs + ms; this.nowMs < end; this.nowMs += 1) {
-      let copied = 0;
-      if (this.nowMs >= waitUntilMs) {
-        const waitMs = this.throttle.reserve(REGION_BYTES);
-        if (waitMs > 0) waitUntilMs = this.nowMs + waitMs;
-        else copied = 1;
-      }
-      regions += copied;
-      for (let i = 0; i < requestsPerMs; i += 1)
-        this.clientStats.record(REQ_OP.READ, 8, getLatencyMs(copied), 0);
-    }
-    return (regions * REGION_BYTES * 1000) / ms;
-  }
+  return { resync: regions / RUN_MS, client: (served * 1000) / RUN_MS / demand };
 }
 
 describe('ResyncThrottle', () => {
   it('does not limit the rate while there is no client I/O', () => {
-    expect(new ThrottleHarness().run(2000, 0, () => 0)).toBe(REGION_BYTES * 1000);
+    expect(share(0).resync).toBe(1);
   });
 
-  it('slows toward the minimum rate while client latency suffers, and recovers when clients leave', () => {
-    const harness = new ThrottleHarness({ min: 4 * MIB, max: Infinity });
-    harness.run(1000, 2, () => 0.2);
-    // Copying a region makes the client requests of that millisecond ten times slower.
-    const speed = harness.run(20_000, 2, (copied) => (copied > 0 ? 2 : 0.2));
-    expect(speed).toBeGreaterThanOrEqual(3.9 * MIB);
-    expect(speed).toBeLessThan(30 * MIB);
-    harness.run(3000, 0, () => 0);
-    expect(harness.run(2000, 0, () => 0)).toBe(REGION_BYTES * 1000);
+  it('gives the resync what a light client leaves, although its latency rises tenfold', () => {
+    const { resync, client } = share(200);
+    expect(resync).toBeGreaterThan(0.9);
+    expect(client).toBeGreaterThan(0.99);
   });
 
-  it('allows more than 60 MiB/s while client latency is unaffected', () => {
-    const harness = new ThrottleHarness();
-    harness.run(10_000, 2, () => 0.2);
-    expect(harness.run(5000, 2, () => 0.2)).toBeGreaterThan(60 * MIB);
+  it.each([1, 4])('leaves a saturating client half, and %i resyncs a quarter', (mirrors) => {
+    const { resync, client } = share(SATURATING, { mirrors });
+    expect(resync).toBeGreaterThan(0.25);
+    expect(client).toBeGreaterThan(0.5);
   });
 
-  it('respects the maximum rate, and applies new limits', () => {
-    const capped = new ThrottleHarness({ min: MIB, max: 8 * MIB });
-    const speed = capped.run(10_000, 0, () => 0);
-    expect(speed).toBeGreaterThan(7 * MIB);
-    expect(speed).toBeLessThan(8.5 * MIB);
-    capped.throttle.setLimits({ min: MIB, max: Infinity });
-    capped.run(1000, 0, () => 0);
-    expect(capped.run(1000, 0, () => 0)).toBe(REGION_BYTES * 1000);
+  it('takes less from the client for a scrub', () => {
+    expect(share(SATURATING, { clientShare: CLIENT_SHARE.SCRUB }).client).toBeGreaterThan(0.85);
   });
 
-  it('reduces the queue depth from 8 to 2 while clients are active', () => {
-    const harness = new ThrottleHarness();
-    expect(harness.throttle.queueDepth).toBe(8);
-    harness.run(1000, 2, () => 0.2);
-    expect(harness.throttle.queueDepth).toBe(2);
+  it('reaches the minimum rate at the expense of the client', () => {
+    const limits = { min: 0.8 * IDLE_RATE, max: Infinity };
+    expect(share(SATURATING, { limits }).resync).toBeGreaterThan(0.7);
+  });
+
+  it('respects the maximum rate', () => {
+    const { resync } = share(0, { limits: { min: MIB, max: 8 * MIB } });
+    expect((resync * IDLE_RATE) / MIB).toBeCloseTo(8, 0);
   });
 });
 

@@ -32,14 +32,16 @@ function addAllocationMap(leg: NativeLeg, dataRegion: number): void {
 }
 
 /**
- * Like `addAllocationMap`, but `leg` answers asynchronous queries, as an NBD server does. A query
- * that starts in `dataRegion` finds no zeros, and any other query finds only zeros.
+ * Like `addAllocationMap`, but `leg` answers asynchronous queries, as an NBD server does. A reply
+ * ends at `dataRegion`.
  */
 function addZeroQuery(leg: NativeLeg, dataRegion: number): void {
   const queryZeroes = (query: ZeroQuery): void => {
     const { sector, sectors } = query;
     query.count = 0;
-    if (Math.floor(sector / REGION_SECTORS) !== dataRegion) query.add(sector, sector + sectors);
+    const isAfterData = sector >= (dataRegion + 1) * REGION_SECTORS;
+    const end = Math.min(sector + sectors, isAfterData ? Infinity : dataRegion * REGION_SECTORS);
+    if (end > sector) query.add(sector, end);
     leg.loop.defer(query);
   };
   Object.assign(leg, { queryZeroes } satisfies ExtentSource);
@@ -62,7 +64,7 @@ it.each([
     fixture.drain();
     fixture.submitted = [];
     // At 1 KiB/s, reading everything would take an hour, but the test allows only 10 seconds.
-    fixture.mirror.throttle.setLimits({ min: 1024, max: 1024 });
+    fixture.mirror.throttle.limits = { min: 1024, max: 1024 };
     expect(fixture.mirror.scrub.start('none', true)).toBeNull();
     fixture.drain();
     fixture.advanceTime(10_000);

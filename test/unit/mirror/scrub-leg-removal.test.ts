@@ -51,12 +51,12 @@ it('finishes comparing the remaining legs if a leg is removed during the scrub',
 
 it('does not resume a repair from a new leg that reuses the slot of the original source', () => {
   const { mirror, advanceSeconds, createLeg } = startFaultyFixture({ legs: 3 });
-  mirror.throttle.setLimits({ min: REGION_SECTORS * 512, max: REGION_SECTORS * 512 });
+  mirror.throttle.limits = { min: REGION_SECTORS * 512, max: REGION_SECTORS * 512 };
   expect(mirror.scrub.start({ fromLeg: 0 }, true)).toBeNull();
   advanceSeconds(1);
   mirror.scrub.stop();
   expect(mirror.scrub.status()?.doneBytes).toBeGreaterThan(0);
-  mirror.throttle.setLimits({ min: 1, max: Infinity });
+  mirror.throttle.limits = { min: 1, max: Infinity };
   expect(removeLeg(mirror, at(mirror.legs, 0), () => undefined)).toBe(true);
   advanceSeconds(1);
   const options = { name: 'new', writeMostly: false, replaces: null };

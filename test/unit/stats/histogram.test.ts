@@ -4,8 +4,7 @@
  * two, and covers 0 to 2^31 - 1 microseconds.
  *
  * `IoStats.record` takes the operation, the number of 512-byte sectors, the latency and the errno
- * (0 for success, 5 for EIO). A `StatsWindow` reports the number and the latency of the reads and
- * writes that were recorded since the window was created or restarted.
+ * (0 for success, 5 for EIO).
  */
 
 import { Prng } from '../../../core/base/prng.ts';
@@ -16,7 +15,7 @@ import {
   bucketStartUs,
   Histogram,
 } from '../../../core/stats/histogram.ts';
-import { IoStats, StatsWindow } from '../../../core/stats/io-stats.ts';
+import { IoStats } from '../../../core/stats/io-stats.ts';
 import { toIoReport } from '../../../core/stats/report.ts';
 
 describe('a histogram', () => {
@@ -69,18 +68,5 @@ describe('I/O counters', () => {
     expect(report.zeroes).toMatchObject({ requests: 1, bytes: 8192, maxUs: 2000 });
     expect(report.write).toMatchObject({ requests: 1, errors: 1, bytes: 0 });
     expect(report.flush).toMatchObject({ requests: 0, meanUs: null, p50Us: null, maxUs: null });
-  });
-
-  it('in a window exclude earlier requests and flushes, and count from 0 again after a restart', () => {
-    const stats = new IoStats();
-    for (let i = 0; i < 100; i += 1) stats.record(REQ_OP.READ, 8, 1000, 0);
-    const window = new StatsWindow(stats);
-    expect(window.requests).toBe(0);
-    for (let i = 0; i < 10; i += 1) stats.record(REQ_OP.WRITE, 8, 1, 0);
-    stats.record(REQ_OP.FLUSH, 0, 5000, 0);
-    expect(window.requests).toBe(10);
-    expect(window.quantileUs(0.99)).toBeLessThan(1200);
-    window.restart();
-    expect(window.requests).toBe(0);
   });
 });

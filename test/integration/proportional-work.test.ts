@@ -1,0 +1,95 @@
+// Counts the I/O of the legs in the documented configurations: empty space must cost almost nothing,
+// and reads must stay on their host.
+import { truncateSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import type { StatsReport } from '../../core/control/status.ts';
+import { needs } from '../support/capabilities.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost } from '../support/process/move-hosts.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
+import { runProgram } from '../support/process/run.ts';
+
+const [MIB, GIB] = [2 ** 20, 2 ** 30];
+const fixture = useMoveFixture();
+
+const start = (name: string) => new MoveHost(join(fixture.dir, name), HOST_OPTIONS).start();
+
+async function runIo(host: MoveHost, ...commands: string[]): Promise<void> {
+  const client = await QemuIo.open(host.socket, 'data');
+  for (const command of commands)
+    expect(await client.run(command)).toMatch(/^(wrote|read|discard) \d/);
+  await client.close();
+}
+
+async function getLegStats(host: MoveHost) {
+  const { devices } = JSON.parse(await host.ok('--json stats data')) as StatsReport;
+  return devices.flatMap(({ legs }) => legs.map(({ io }) => io));
+}
+
+/** Gives a mirror of 64 GiB (131,072 regions) 8 MiB of data, and runs each of the `commands`. */
+async function expectLittleWork(host: MoveHost, ...commands: string[]): Promise<void> {
+  await runIo(host, 'discard 0 1G', 'write -P 7 20G 8M');
+  for (const command of commands) {
+    await host.ok(command);
+    await host.ok('wait data --in-sync');
+  }
+  expect(await host.ok('scrub data')).not.toMatch(/mismatched/);
+  const legs = await getLegStats(host);
+  expect(legs.length).toBeGreaterThan(1);
+  for (const { read, write, zeroes } of legs) {
+    expect(read.bytes + write.bytes).toBeLessThan(512 * MIB);
+    expect(read.requests + write.requests + zeroes.requests).toBeLessThan(20_000);
+  }
+  await runIo(host, 'read -P 7 20G 8M', 'read -P 0 63G 1M');
+}
+
+it('grows, extends and scrubs a thin mirror on files without touching its empty space', async () => {
+  const a = await start('a');
+  await a.ok(`create data --mirror ${a.dir}/1 ${a.dir}/2 --size 64G`);
+  await expectLittleWork(a, 'resize data 128G', `leg add data ${a.dir}/3 --create`);
+});
+
+it('does the same on a pair', async () => {
+  const [a, b] = await Promise.all([start('a'), start('b')]);
+  await a.ok('create data --on a b --size 64G');
+  await b.ok(`create spare --linear ${b.dir}/spare --size 200G`);
+  await expectLittleWork(a, 'resize data 128G', 'leg add data peer://b/spare');
+});
+
+describe('on disks', () => {
+  needs('loop devices');
+  const disks: string[] = [];
+  afterAll(() => disks.forEach((disk) => runProgram('losetup', '--detach', disk)));
+
+  it('reads no empty space, and zeroes it on a used disk', async () => {
+    const a = await start('a');
+    for (const path of ['1', '2', '3'].map((name) => join(a.dir, name))) {
+      writeFileSync(path, Buffer.alloc(8 * MIB, 9));
+      truncateSync(path, 100 * GIB);
+      disks.push(runProgram('losetup', '--find', '--show', path));
+    }
+    await a.ok(`create data --mirror ${disks[0]} ${disks[1]} --size 64G --force`);
+    await expectLittleWork(a, 'resize data 70G', `leg add data ${disks[2]} --force`);
+    await a.ok('set data --read-policy prefer=2');
+    await runIo(a, 'read -P 0 0 8M');
+  });
+});
+
+it('reads from the leg of the serving host, also after a move', async () => {
+  const [a, b] = await Promise.all([start('a'), start('b')]);
+  await a.ok('create data --on a b --size 32M');
+  await runIo(a, 'write -P 7 0 32M');
+  await b.ok('move data');
+  const before = await getLegStats(b);
+  runProgram(
+    'qemu-img',
+    ...'bench -f raw -c 4000 -d 4 -s 64k'.split(' '),
+    `nbd+unix:///data?socket=${b.socket}`,
+  );
+  const [remote, local] = (await getLegStats(b)).map(
+    ({ read }, i) => read.bytes - before[i]!.read.bytes,
+  );
+  // The other leg still gets probes, and the reads that a busy machine delays.
+  expect(remote).toBeLessThan(local! / 2);
+});
