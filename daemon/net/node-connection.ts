@@ -609,7 +609,9 @@ export class NodeConnection implements SessionStream, ByteSink {
         (client) => this.onTlsEstablished(handshake, client),
         (error: unknown) => {
           this.tlsAttempt = undefined;
-          this.reject(`TLS: ${(error as Error).message}`);
+          const { message } = error as Error;
+          if (message === '') this.drop('closed during the handshake');
+          else this.reject(`TLS: ${message}`);
         },
       );
     });

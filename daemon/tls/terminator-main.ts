@@ -14,7 +14,7 @@ import { assert } from '../../core/base/assert.ts';
 import { PSK_CIPHERS } from './ciphers.ts';
 import { toSecureContextOptions, type TlsCredentials } from './credentials.ts';
 import type { FromTlsThread, AcceptMessage, TlsPeer, ToTerminator } from './messages.ts';
-import { describeClientTlsError } from './error-messages.ts';
+import { describeClientTlsError, isHangUp } from './error-messages.ts';
 
 assert(parentPort !== null, 'this file is the entry of a worker thread');
 const port = parentPort;
@@ -57,11 +57,18 @@ function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
     post({ kind: 'failed', id, reason });
   };
   abandonHandlers.set(id, () => fail('the TLS handshake was canceled'));
-  raw.on('error', (error) => fail(describeClientTlsError(error, null)));
+  let pskIdentity: string | null = null;
+  const onError = (error: Error, certificateError: string | null): void => {
+    // A hangup suggests a TLS problem only if the client can have seen our certificate.
+    const hasSpoken = earlyData.length + raw.bytesRead > 0;
+    const usesCertificate = hasSpoken && credentials?.cert !== null && pskIdentity === null;
+    const hasLeft = isHangUp(error) && certificateError === null && !usesCertificate;
+    fail(hasLeft ? '' : describeClientTlsError(error, certificateError));
+  };
+  raw.on('error', (error) => onError(error, null));
   // Each client gets its own tls.Server. A server is needed because a bare TLSSocket does not
   // enforce certificate verification, and creating one per client ensures that it has the current
   // credentials.
-  let pskIdentity: string | null = null;
   const server = createServer({
     ...toServerOptions(credentials),
     handshakeTimeout: timeoutMs,
@@ -75,9 +82,7 @@ function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
     }),
   });
   // This event reports every failed handshake, whichever side ended it.
-  server.on('tlsClientError', (error, socket) => {
-    fail(describeClientTlsError(error, getAuthorizationError(socket)));
-  });
+  server.on('tlsClientError', (error, socket) => onError(error, getAuthorizationError(socket)));
   server.on('secureConnection', (socket) => {
     if (isHandshakeDone) return;
     if (credentials?.ca !== null && !socket.authorized && !isPskAuthenticated(socket)) {

@@ -17,7 +17,8 @@ import type { AbandonMessage, TlsCloseInfo, FromTlsThread, TlsSocketFds } from '
 export interface HandshakeAttempt<Secured> {
   /**
    * Resolves with the secured connection. If the handshake fails, rejects with an Error that gives
-   * the reason, and the attempt leaves no descriptors open.
+   * the reason, and the attempt leaves no descriptors open. The reason is empty if a client has merely
+   * disconnected.
    */
   readonly done: Promise<Secured>;
   /**

@@ -120,7 +120,6 @@ it.each<[string, TlsTerminator, ClientBehavior, string]>([
   ['a certificate from an unknown authority', certServer, withCertificate(mallory), UNTRUSTED_CA],
   ['no certificate', certServer, startTls({ ca }), 'the client did not present a certificate'],
   ['no trust in our certificate', certServer, startTls({ ca: [] }), HUNG_UP],
-  ['an immediate disconnect', certServer, (socket) => socket.end(), HUNG_UP],
   ['a protocol other than TLS', certServer, (socket) => socket.write('GET /\r\n\r\n'), NO_TLS],
   ['an obsolete TLS version', certServer, startTls(TLS_1_1), NO_SHARED_CIPHER],
   ['a wrong key in TLS 1.3', pskServer, withPsk('carol', WRONG_KEY, TLS_1_3), WRONG_PSK],
@@ -129,6 +128,13 @@ it.each<[string, TlsTerminator, ClientBehavior, string]>([
   ['an unknown PSK identity in TLS 1.2', pskServer, withPsk('bob', KEY, TLS_1_2), NO_SHARED_CIPHER],
 ])('refuses a client with %s', async (_, server, behavior, message) => {
   expect(await identifyClient(server, behavior)).toBe(message);
+});
+
+it.each<[string, TlsTerminator, ClientBehavior]>([
+  ['before its first message', dualServer, (socket) => socket.end()],
+  ['from a server without a certificate', pskServer, (socket) => socket.end('\x16')],
+])('reports no TLS problem if a client disconnects %s', async (_, server, behavior) => {
+  expect(await identifyClient(server, behavior)).toBe('');
 });
 
 it('refuses a client that stays silent until the handshake timeout', async () => {
