@@ -196,8 +196,10 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
   // EIO indicates broken media rather than a lost connection, so a re-add would not last.
   if (cause?.code === 'io-error' && cause.errno === 'EIO') return adviseReplacing(name, leg, what);
   if (!isRetried) return reAdd(what, 'To re-add it');
-  if (why === 'unchecked')
-    return reAdd(`leg ${leg} cannot be checked for other data`, 'To try again');
+  if (why === 'unchecked') {
+    const message = `leg ${leg} cannot be checked for other data. If its disk works, run: ${formatReAdd(leg)}`;
+    return adviseReplacing(name, leg, message);
+  }
   if (why === 'not-the-leg')
     return advise(
       `leg ${leg} may be another file or disk`,

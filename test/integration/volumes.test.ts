@@ -2,6 +2,7 @@
 import { existsSync, mkdirSync, readdirSync, rmdirSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { call } from '../../cli/client/connection.ts';
 import { needs } from '../support/capabilities.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
@@ -95,6 +96,15 @@ it('refuses bad input and an unreachable host, and completes a forced deletion l
   await a.ok('remove data --delete-legs');
   expect([a, b].flatMap(listFiles)).toEqual([]);
   expect(await b.ok('ls')).not.toContain('data');
+});
+
+it('advises replacing a lost leg immediately after a move', async () => {
+  const [a, b] = await startHosts();
+  await a.ok(CREATE);
+  await a.ok('remove data.leg --force');
+  await runIo(a, 'write 0 4k');
+  await call(b.control, 'move', { name: 'data' });
+  expect((await b.status()).conditions).toMatchObject([{ code: 'leg-down', remedy: 'replace' }]);
 });
 
 it('uses an exported disk as a leg, hides all legs from clients, and replaces a lost file', async () => {

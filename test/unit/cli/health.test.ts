@@ -59,6 +59,21 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
+    `${DEGRADED} cannot be checked for other data. If its disk works, run: ${RE_ADD}. ${REPLACE}`,
+    degraded({
+      recovery: {
+        code: 'gave-up',
+        attempts: 8,
+        lastError: {
+          code: 'io',
+          message: '',
+          refusal: { code: 're-add-refused', leg: '/srv/b.img', reason: 'unchecked' },
+        },
+      },
+    }),
+    false,
+  ],
+  [
     `${DEGRADED} is missing. It could not be re-added. ${REPLACE}`,
     degraded({
       recovery: { code: 'gave-up', attempts: 8, lastError: { code: 'io', message: '--force' } },
