@@ -172,13 +172,18 @@ export class LegChecksums {
   /**
    * Compares the first 2 MiB with their valid checksums. This detects use of the leg outside the
    * mirror, because mounting or checking a filesystem modifies its superblock.
+   * @param isSkipped selects regions that are not compared
    * @throws ControlError with code `io`
    */
-  async examineHead(): Promise<'intact' | 'modified'> {
+  async examineHead(isSkipped?: (region: number) => boolean): Promise<'intact' | 'modified'> {
+    const regionBlocks = (this.metadata.superblock?.regionSectors ?? 1) / CHECKSUM_BLOCK_SECTORS;
     const checksums = await this.readUnits(0, 1);
     const head = Array.from({ length: Math.min(this.blocks, HEAD_BLOCKS) }, (_, block) => block);
     const validBlocks = head.filter(
-      (block) => this.hasValidChecksum(checksums, block) && !this.isBad(block),
+      (block) =>
+        this.hasValidChecksum(checksums, block) &&
+        !this.isBad(block) &&
+        isSkipped?.(Math.floor(block / regionBlocks)) !== true,
     );
     const end = (validBlocks.at(-1) ?? -1) + 1;
     const data = await readRange(this.device, 0, end * CHECKSUM_BLOCK_SECTORS);

@@ -63,7 +63,7 @@ interface NewLegOptions {
 }
 
 /** A device that may be added. `leg` is the mirror's name for the leg, or null for a new leg. */
-type ValidatedLeg = AcceptedLeg & { readonly leg: string | null; readonly wasModified: boolean };
+type ValidatedLeg = AcceptedLeg & { readonly leg: string | null };
 
 /**
  * The mirror accepted the leg but could not store the change in the metadata. The leg must stay
@@ -145,7 +145,6 @@ export class LegHotAdder {
       return {
         ...(await decideNewLeg(mirror, path, initiator, marked)),
         leg: null,
-        wasModified: false,
       };
     }
     const former =
@@ -159,9 +158,7 @@ export class LegHotAdder {
         `${message}, so it needs a full resync`,
       );
     }
-    // Raise no alert after an interrupted re-add, whose own writes may be what has changed the leg.
-    const wasModified = suspicion !== undefined && former.history?.hasUnrecordedReAdd !== true;
-    return { ...accepted, leg: former.leg, wasModified };
+    return { ...accepted, leg: former.leg };
   }
 
   /**
@@ -190,7 +187,7 @@ export class LegHotAdder {
       await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');
     await currentLegs.allowWrites([path]);
-    if (validated.wasModified) {
+    if (validated.suspicion !== undefined) {
       this.context.publish({ kind: 'leg-modified', leg: path, hasIntactLeg: true });
     }
     await eraseLegMetadata(foreignMetadata);

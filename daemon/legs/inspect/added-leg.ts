@@ -31,7 +31,7 @@ import {
   readOneLegMetadata,
   type LegWithMetadata,
 } from './superblocks.ts';
-import { hasUntrackedData } from './untracked-data.ts';
+import { hasUntrackedData, readTrackedRegions } from './untracked-data.ts';
 import { classifyStamp, compareWithBaseline, isAsLeft, type LegBaseline } from './write-stamps.ts';
 
 const OVERWRITE_HINT = 'adding it would overwrite its contents. To add it anyway, use --force';
@@ -158,7 +158,14 @@ function createReturnProbes(
       (open && compareWithBaseline(baseline, await readLegIdentity(open))) ?? classifyStamp(stamp),
     async head() {
       const end = superblock?.deviceSectors ?? device.sectors;
-      return (await examineHead(device, end, [stamp?.content ?? []].flat())).state;
+      const digests = [stamp?.content ?? []].flat();
+      const { state } = await examineHead(device, end, digests);
+      if (state !== 'modified' || history?.hasUnrecordedReAdd !== true) return state;
+      // The interrupted re-add may have written to the regions that the leg has missed. As in a dirty
+      // region, the checksums prove nothing there, and the bitmap resync overwrites the data.
+      const [reference, sizes] = [await mirror.openReference(), await mirror.listLegSizes()];
+      const isTracked = await readTrackedRegions(reference, sizes, history.legUuid);
+      return (await examineHead(device, end, digests, isTracked)).state;
     },
     async tag() {
       const stamps = [legs.writeStamps.get(leg) ?? []].flat();

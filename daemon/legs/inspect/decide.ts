@@ -332,6 +332,9 @@ function decideReAdd(is: Is, purpose: ReAddPurpose): LegVerdict {
   const isBehind = !hasOwnSuperblock || is('newerWrites', 'no');
   if (!isBehind && by !== 'force' && is('newerWrites', 'yes')) return refuse('newer-writes');
   if (!isBehind && by === 'automatic') return refuse('unchecked');
+  // A disk that is still broken may answer the other probes from the page cache. Starting a full resync
+  // would discard the out-of-sync bitmap, which is enough once the disk works again.
+  if (by === 'automatic' && hasOwnSuperblock && is('head', 'unknown')) return refuse('unchecked');
   const isWritten = is('stamp', 'changed') || (hasOwnSuperblock && isHeadSuspect(is));
   const seemsUnchanged = hasSuperblocks
     ? isIdentified && isBehind && !isWritten

@@ -47,12 +47,13 @@ export async function readContentDigests(
  * `recorded` holds the digests of the legs that were active when the mirror last stopped. The tail
  * selects the leg's own entry, because disk names can change at a reboot, and because it shows that
  * no other daemon has run the mirror since. Without such an entry, as after a crash, the head is
- * compared with the leg's data checksums.
+ * compared with the leg's data checksums, except in the regions that `isSkipped` selects.
  */
 export async function examineHead(
   device: BlockDevice,
   deviceSectors: number,
   recorded: readonly ContentDigests[],
+  isSkipped?: (region: number) => boolean,
 ): Promise<{ state: HeadResult; isTailAsLeft: boolean }> {
   let isTailAsLeft = false;
   try {
@@ -66,7 +67,7 @@ export async function examineHead(
     if (dump.superblock === null && [dump.copies.a, dump.copies.b].some((c) => c.kind !== 'none'))
       return { state: 'unknown', isTailAsLeft };
     if (isTailAsLeft) return { state: 'modified', isTailAsLeft };
-    const state = (await LegChecksums.open(device, dump)?.examineHead()) ?? 'no-baseline';
+    const state = (await LegChecksums.open(device, dump)?.examineHead(isSkipped)) ?? 'no-baseline';
     return { state, isTailAsLeft };
   } catch {
     return { state: 'unknown', isTailAsLeft };

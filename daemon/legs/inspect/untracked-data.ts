@@ -63,7 +63,7 @@ async function readValidDump(
 }
 
 /** Returns a test for whether the mirror knows that a region of the leg may be different. */
-async function readTrackedRegions(
+export async function readTrackedRegions(
   inSync: BlockDevice,
   legSizes: readonly number[],
   legUuid: string,

@@ -38,6 +38,7 @@ import {
   restart,
   dmio,
   ok,
+  overwrite,
   expectRefused,
   waitForSync,
   status,
@@ -215,17 +216,22 @@ describe('a mirror of a file and an export', () => {
     },
   );
 
-  it('fully resyncs a leg that an interrupted re-add has made impossible to check, without an alert', async () => {
+  it.each([
+    ['keeps the bitmap resync if the copy failed', '', false],
+    ['keeps the bitmap resync if the copy was acknowledged', ' && exit', false],
+    ['still detects a write by another program', '', true],
+  ])('after an interrupted re-add, %s', async (_, acknowledge, isModified) => {
     const server = await startServer();
     await start(MANUAL_READD_CONFIG);
-    await create();
-    await expectIo('data', 'write -P 1 0 4k');
+    await ok('create data --size 8M --region-size 1M --mirror a.img', uri('far'));
+    await waitForSync();
+    await write(1, 0, 2);
     // Restart, so that the region is clean and its checksum is on the export.
     await restart();
     await ok('leg fail data 1');
     await expectIo('data', 'write -P 2 0 4k');
     await server.kill();
-    // This server fails every write, but data stays visible as it can in a page cache. Metadata writes
+    // This server fails writes, but data stays visible as it can in a page cache. Metadata writes
     // wait for the first data, so that they do not fail the leg before the resync has written.
     const writeData = 'dd of=far.img seek=$4 oflag=seek_bytes conv=notrunc && touch copied';
     const awaitData = 'cat >/dev/null; until [ -e copied ]; do sleep 0.05; done';
@@ -234,17 +240,19 @@ describe('a mirror of a file and an export', () => {
       'far',
       ...['eval', 'thread_model=echo parallel', `get_size=echo ${SIZE + MIB}`, 'flush=true'],
       'pread=dd if=far.img skip=$4 count=$3 iflag=skip_bytes,count_bytes',
-      `pwrite=if [ $4 -lt ${SIZE} ]; then ${writeData}; else ${awaitData}; fi; echo EIO >&2; exit 1`,
+      `pwrite=if [ $4 -lt ${SIZE} ]; then ${writeData}${acknowledge}; else ${awaitData}; fi; echo EIO >&2; exit 1`,
     );
     servers.push(await faulty.start());
     await retryReadd('1');
     expect((await status()).legs[1]?.state).toBe('failed');
     expect(readFileSync('far.img')[0]).toBe(2);
     await faulty.kill();
+    if (isModified) overwrite('far.img', MIB + 8192, 'other data');
     await server.start();
     const { outOfSyncBytes } = await readd();
-    expect(await ok('events')).not.toContain('modified outside the mirror');
-    expect(outOfSyncBytes).toBe(SIZE);
+    expect((await ok('events --json')).includes('"leg-modified"')).toBe(isModified);
+    expect(outOfSyncBytes === SIZE).toBe(isModified);
+    await expectLegsEqual();
   });
 
   it('leaves out a leg whose first block cannot be read at the start, until a re-add', async () => {

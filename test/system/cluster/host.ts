@@ -4,6 +4,7 @@
 import { spawn, type ChildProcessWithoutNullStreams } from 'node:child_process';
 import { once } from 'node:events';
 import { chmodSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import { createInterface } from 'node:readline';
 
@@ -162,12 +163,9 @@ export class ClusterHost {
     return this.network.ip(`link set ${this.switchPort} master switch`);
   }
 
-  /**
-   * Makes all I/O on the host's disk fail with EIO until `repairDisk` is called. This drops the page cache
-   * too, because a leg that can still be read is re-added, and an interrupted re-add can require a full resync.
-   */
-  async failDisk(): Promise<void> {
-    await this.sh(`: >${this.dir}/broken && dd if=/run/disk/nbd iflag=nocache count=0`);
+  /** Makes all I/O on the host's disk fail with EIO until `repairDisk` is called. */
+  failDisk(): Promise<void> {
+    return writeFile(join(this.dir, 'broken'), '');
   }
 
   repairDisk(): void {

@@ -212,6 +212,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['an untouched leg with another filesystem', reAdd('automatic'), { ...UNTOUCHED, signature: 'found', signatures: 'foreign', match: 'other' }, 'refuse has-data'],
   ['a split brain', reAdd('operator'), { superblock: 'foreign' }, 'refuse foreign-superblock'],
   ['an unreadable leg', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'refuse unchecked'],
+  ['an unreadable leg whose first blocks are cached', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'none' }, 'refuse unchecked'],
   ['an unreadable leg, for an operator', reAdd('operator'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'full-resync'],
   ['a replaced disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'data' }, 'refuse not-the-leg'],
   ['a new disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'zeros' }, 'refuse blank'],
