@@ -195,6 +195,8 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
   }
   // EIO indicates broken media rather than a lost connection, so a re-add would not last.
   if (cause?.code === 'io-error' && cause.errno === 'EIO') return adviseReplacing(name, leg, what);
+  // Just after a start or a move, no automatic re-add has been scheduled for a missing leg yet.
+  if (state === 'missing' && recovery === null) return adviseReplacing(name, leg, what);
   if (!isRetried) return reAdd(what, 'To re-add it');
   if (why === 'unchecked') {
     const message = `leg ${leg} cannot be checked for other data. If its disk works, run: ${formatReAdd(leg)}`;

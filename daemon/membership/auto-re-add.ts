@@ -79,8 +79,8 @@ export class AutoReAdd {
   /**
    * Returns, for `dmio status`, what an inactive leg is waiting for: an operator's action or the
    * next automatic attempt. The result is `retrying` only if a poll is pending and that poll will
-   * consider the leg. Returns null if the leg is active, or if the device has failed or is
-   * stopping, in which case the leg cannot be re-added at all.
+   * consider the leg. Returns null if the leg is active, if no poll has seen the leg yet, or if the
+   * device has failed or is stopping, in which case the leg cannot be re-added at all.
    */
   recoveryOf(status: LegStatus): LegRecovery | null {
     if (isActiveState(status.state) || this.stopped) return null;
@@ -89,11 +89,7 @@ export class AutoReAdd {
     // No poll is pending if automatic re-add is disabled, or if an error has ended the polling.
     if (this.timer === null) return { code: 'needs-re-add' };
     const retry = this.backoff.get(status.leg);
-    if (retry === undefined) {
-      // No poll has seen the leg yet, as just after a start or a move.
-      const inSeconds = Math.ceil(this.policy.delayMs / 1000);
-      return { code: 'retrying', inSeconds, attempts: 0, lastError: null };
-    }
+    if (retry === undefined) return null;
     const failures = { attempts: retry.attempts, lastError: retry.lastError };
     if (retry.attempts >= MAX_RE_ADD_ATTEMPTS && !retry.isBlockingIo)
       return { code: 'gave-up', ...failures };
