@@ -258,11 +258,13 @@ describe('a mirror of a file and an export', () => {
       path('.'),
       'far',
       ...['eval', `get_size=echo ${SIZE + MIB}`, 'flush=true'],
-      'pread=[ $4 != 0 ] || [ -e written ] || { echo EIO >&2; exit 1; }; dd if=far.img skip=$4 count=$3 iflag=skip_bytes,count_bytes',
-      'pwrite=dd of=far.img seek=$4 oflag=seek_bytes conv=notrunc; [ $4 != 0 ] || touch written',
+      'pread=[ $4 != 0 ] || [ -e written ] || { echo EIO >&2; exit 1; }; dd if=far.img skip=$4 count=$3 bs=1M iflag=skip_bytes,count_bytes',
+      'pwrite=dd of=far.img seek=$4 bs=1M oflag=seek_bytes conv=notrunc; [ $4 != 0 ] || touch written',
     );
     servers.push(await faulty.start());
     await start(MANUAL_READD_CONFIG);
+    // The daemon reports an inactive leg once the I/O thread has answered, which can be after `start`.
+    await waitUntil(async () => (await ok('events --json')).includes('"leg-failed"'));
     expect(await ok('events --json')).toContain('cannot be checked for existing data');
     expect(existsSync('written')).toBe(false);
     await readd();
