@@ -41,6 +41,8 @@ it.each(['source', 'destination'])('survives a kill of the %s at every step', as
     const pattern = step % 256;
     expect(await guest.run(`write -P ${pattern} 0 4k`)).toContain('wrote 4096');
     writeFileSync(stepFile, `${step} 0 ${step}`);
+    // If the source dies after the destination has claimed its leg, this takes about 10 s, because a
+    // remote leg has until its timeout to reconnect. These steps cover the loss of a leg during the start.
     const failure = await tryMove(b);
     rmSync(stepFile);
     if (lstatSync(hitFile, { throwIfNoEntry: false }) === undefined) {
