@@ -10,7 +10,11 @@ import { pickRetention } from '../../core/base/retention.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { chooseStoreBytes, type ByteRange } from '../../core/control/snapshots.ts';
+import {
+  chooseStoreBytes,
+  chooseThinStoreBytes,
+  type ByteRange,
+} from '../../core/control/snapshots.ts';
 import type { DeviceSettings, ReplicationReport } from '../../core/control/transfers.ts';
 import {
   collectLegsOption,
@@ -136,7 +140,7 @@ function addCreationFlags(command: Command): Command {
   command.option('--mirror <LEG...>', help, collectLegsOption);
   addStoreFlags(
     command,
-    'with --mirror, the size of the snapshot store (default: 20% of the size)',
+    'with --mirror, the size of the snapshot store (default: up to 20% of the size)',
   );
   return command;
 }
@@ -289,11 +293,14 @@ async function withNewDevice<T>(
 ): Promise<T> {
   const { sizeBytes, settings } = source;
   const mirror = options.mirror?.map(resolveLegPath) ?? [];
-  const defaults = { snapshotSpace: chooseStoreBytes(sizeBytes), snapshotLimit: sizeBytes };
+  const { areLocalFiles, checkLegSpace } = await import('../../daemon/transfer/leg-space.ts');
+  const snapshotSpace = (await areLocalFiles(mirror))
+    ? chooseThinStoreBytes(sizeBytes, 0)
+    : chooseStoreBytes(sizeBytes);
+  const defaults = { snapshotSpace, snapshotLimit: sizeBytes };
   const store = toStoreArgs(
     options.snapshotSpace === undefined ? { ...defaults, ...options } : options,
   );
-  const { checkLegSpace } = await import('../../daemon/transfer/leg-space.ts');
   const storeBytes =
     store.snapshotSpaceBytes ?? chooseStoreBytes(sizeBytes, store.snapshotSpacePercent);
   await checkLegSpace(name, mirror, source, storeBytes);

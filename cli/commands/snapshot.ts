@@ -80,7 +80,7 @@ function addSnapshotCreate(parent: Command): void {
         command started. Filesystems on an attached device are synced first, but not frozen. The snapshots
         of several devices capture a single point in time.
 
-        If the device has no snapshot store, the command adds one with 20% of the device's size. That
+        If the device has no snapshot store, the command adds one with up to 20% of the device's size. That
         needs legs that are files or have spare space, and all legs must be in sync.
       `),
     )

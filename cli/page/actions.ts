@@ -372,7 +372,7 @@ export function getOptionsAction(device: DeviceStatus): Action {
 export function getSnapshotAction({ name, snapshots, sizeBytes }: DeviceStatus): Action {
   const storeSize = formatBytes(chooseStoreBytes(sizeBytes ?? 0));
   const store =
-    snapshots === null ? ` The first snapshot adds a store of ${storeSize} to each leg.` : '';
+    snapshots === null ? ` The first snapshot adds a store of up to ${storeSize} to each leg.` : '';
   return {
     label: 'Create snapshot',
     title: `Create a snapshot of ${name}`,

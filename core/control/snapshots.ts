@@ -127,6 +127,14 @@ export function chooseStoreBytes(sizeBytes: number, percent = DEFAULT_STORE_PERC
   return Math.max(MIN_STORE_BYTES, Math.ceil((sizeBytes * percent) / 100 / 2 ** 20) * 2 ** 20);
 }
 
+/** Holds the tables of any device, which take at most 133 MiB with the default chunk size, and some slots. */
+const BASE_STORE_BYTES = 2 ** 28;
+
+/** Returns the first size of a store that can grow, for a device of `sizeBytes` that holds `dataBytes`. */
+export function chooseThinStoreBytes(sizeBytes: number, dataBytes: number): number {
+  return Math.min(chooseStoreBytes(sizeBytes), chooseStoreBytes(dataBytes) + BASE_STORE_BYTES);
+}
+
 export interface ByteRange {
   readonly offsetBytes: number;
   readonly lengthBytes: number;

@@ -118,6 +118,7 @@ export function queryMirrorAllocation(
       findExtentEnd(mirror, first, sector + sectors, isUnknown) - sector,
       EXTENT_FLAG.DATA,
     );
+    findUnwritten(mirror, sector, extent);
     return;
   }
   const end = findExtentEnd(
@@ -134,8 +135,10 @@ export function queryMirrorAllocation(
 /** Reports the unwritten regions of a zeroed mirror in a data extent, because a disk has no holes. */
 function findUnwritten(mirror: MirrorDevice, sector: number, extent: Extent): void {
   const first = mirror.sectorToRegion(sector);
-  const isZero = mirror.dirtyLog.readsZeros(first);
-  const isSame = (region: number): boolean => mirror.dirtyLog.readsZeros(region) === isZero;
+  const isUnwritten = (region: number): boolean =>
+    mirror.dirtyLog.readsZeros(region) && isStable(mirror, region);
+  const isZero = isUnwritten(first);
+  const isSame = (region: number): boolean => isUnwritten(region) === isZero;
   const end = findExtentEnd(mirror, first, sector + extent.sectors, isSame);
   extent.set(end - sector, isZero ? EXTENT_FLAG.ZERO : EXTENT_FLAG.DATA);
 }

@@ -164,9 +164,15 @@ export class Store {
    * Without NOUNMAP in `flags`, holes are skipped.
    */
   *zeroRange(start: number, end: number, flags: number): Task {
-    for (let sector = start; sector < end; sector += ZERO_STEP_SECTORS) {
+    // The steps are aligned, so that one step never makes a region of the next count as written.
+    for (
+      let step = start - (start % ZERO_STEP_SECTORS);
+      step < end && start < end;
+      step += ZERO_STEP_SECTORS
+    ) {
+      const sector = Math.max(start, step);
       if (this.isClosing) throw new SnapshotError({ code: 'closed' });
-      const sectors = Math.min(ZERO_STEP_SECTORS, end - sector);
+      const sectors = Math.min(step + ZERO_STEP_SECTORS, end) - sector;
       if ((flags & REQ_FLAG.NOUNMAP) === 0 && this.isHole(sector, sectors)) continue;
       yield* this.io.zero(sector, sector + sectors, flags);
     }
@@ -175,9 +181,12 @@ export class Store {
 
   private isHole(sector: number, sectors: number): boolean {
     const { extent } = this;
-    extent.set(0, EXTENT_FLAG.DATA);
-    this.options.lower.getAllocation?.(sector, sectors, extent);
-    return extent.sectors === sectors && (extent.flags & EXTENT_FLAG.ZERO) !== 0;
+    for (let done = 0; done < sectors; done += extent.sectors) {
+      extent.set(0, EXTENT_FLAG.DATA);
+      this.options.lower.getAllocation?.(sector + done, sectors - done, extent);
+      if ((extent.flags & EXTENT_FLAG.ZERO) === 0) return false;
+    }
+    return true;
   }
 
   /** Makes a new exception visible. */

@@ -42,6 +42,8 @@ import { getCapabilities } from '../spec/metadata.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
 import { type DetachedLeg, LegDetacher } from './detached-legs.ts';
 import type { ExternalWriteDetector } from './write-detector.ts';
+import { isDiskGone } from '../fsio/block-device-info.ts';
+import { FileDevice } from '../fsio/file-device.ts';
 
 export interface AddLegRequest {
   readonly path: string;
@@ -93,6 +95,7 @@ export class LegHotAdder {
   async hotAdd(request: AddLegRequest): Promise<LegInfo> {
     const { currentLegs } = this.context;
     const { path } = request;
+    await this.checkHasSource(path);
     const savedKey = currentLegs.keys.get(path);
     const detachedLeg =
       request.mode === 're-add' ? await this.detachedLegs.detachAndClose(path) : null;
@@ -107,6 +110,22 @@ export class LegHotAdder {
       currentLegs.setKey(path, savedKey);
       throw error;
     }
+  }
+
+  /** An addition can erase the leg's superblock, and without a source the leg may be the last copy. */
+  private async checkHasSource(path: string): Promise<void> {
+    const { runner, currentLegs } = this.context;
+    const legs = (await runner.call('get-leg-states', null))?.legs ?? [];
+    const sources = legs.flatMap((leg) => (leg.state === 'in-sync' ? leg.path : []));
+    const devices = sources.map((leg) => currentLegs.devices.get(leg));
+    if (
+      devices.length > 0 &&
+      devices.every((device) => device instanceof FileDevice && isDiskGone(device.storage))
+    )
+      throw new ControlError(
+        'busy',
+        `cannot add leg ${path}: every in-sync disk has been disconnected. First reconnect ${sources.join(' or ')}`,
+      );
   }
 
   private async open(

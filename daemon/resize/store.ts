@@ -15,6 +15,8 @@
  * would then fail at random, so the changes of one store also wait for each other. Only steps 1 and 2
  * exclude leg commands, because step 3 may have to wait until a lost leg has been re-added.
  */
+import { fstat } from 'node:fs';
+import { promisify } from 'node:util';
 import type { SnapshotStatus } from '../../core/base/snapshots.ts';
 import {
   formatBytes,
@@ -25,7 +27,11 @@ import {
 } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { chooseStoreBytes, snapshotError } from '../../core/control/snapshots.ts';
+import {
+  chooseStoreBytes,
+  chooseThinStoreBytes,
+  snapshotError,
+} from '../../core/control/snapshots.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
 import type { Device } from '../devices/device.ts';
 import {
@@ -44,6 +50,7 @@ import {
   toLimitSectors,
   type StoreRequest,
 } from '../spec/new-store.ts';
+import { getExtendableFile } from '../legs/reserve-metadata.ts';
 
 /** The arguments of `dmio resize`. */
 export interface ResizeRequest extends StoreRequest {
@@ -136,6 +143,19 @@ export function areLegsFiles(device: Device): boolean {
   return device.currentLegs.openPaths.every((leg) => canExtend(device, leg));
 }
 
+/** Returns the size of a new store. On leg files, it follows the data, and grows when it has to. */
+export async function chooseDefaultStoreBytes(device: Device, sizeBytes: number): Promise<number> {
+  if (!areLegsFiles(device)) return chooseStoreBytes(sizeBytes);
+  const { currentLegs, runner } = device;
+  const files = currentLegs.openPaths.flatMap((leg) => getExtendableFile(currentLegs, leg) ?? []);
+  const stats = await Promise.all(files.map((file) => file.runCall((fd) => promisify(fstat)(fd))));
+  const writtenBytes = await runner.call('count-written-bytes', null);
+  return chooseThinStoreBytes(
+    sizeBytes,
+    Math.min(writtenBytes, ...stats.map(({ blocks }) => sectorsToBytes(blocks))),
+  );
+}
+
 /** One change of a device's store. The caller uses `withStoreLock`. */
 export class StoreGrowth {
   private readonly device: Device;
@@ -149,7 +169,9 @@ export class StoreGrowth {
   /** Adds a store to a device that has none. */
   async addStore(originSectors: number, request: StoreRequest): Promise<void> {
     const { device, action } = this;
-    const { snapshotSpaceBytes = chooseStoreBytes(sectorsToBytes(originSectors)) } = request;
+    const {
+      snapshotSpaceBytes = await chooseDefaultStoreBytes(device, sectorsToBytes(originSectors)),
+    } = request;
     const sectors = originSectors + getStoreSectors({ snapshotSpaceBytes });
     const geometry = { originSectors, sectors, blockBytes: device.exported.logicalBlockBytes };
     checkNewStore(geometry, request, action, device.name);

@@ -55,6 +55,13 @@ export const SNAPSHOT_CALLS = {
   'snapshot-status': defineCall<null, SnapshotStatus | null>(({ top }, _, reply) => {
     reply.done(top.layer?.getStatus() ?? null);
   }),
+  /** Returns the size of the regions that may hold data. */
+  'count-written-bytes': defineCall<null, number>(({ mirror }, _, reply) => {
+    let sectors = 0;
+    for (let region = 0; mirror !== null && region < mirror.regions; region += 1)
+      if (!mirror.dirtyLog.readsZeros(region)) sectors += mirror.regionSectors;
+    reply.done(sectorsToBytes(sectors));
+  }),
   /** Formats the part of the mirror behind the origin as an empty store. */
   'snapshot-format': defineCall<FormatOptions>(({ top }, format, reply) => {
     top.format(format, toReply(`add a snapshot store to ${top.name}`, top.name, reply));

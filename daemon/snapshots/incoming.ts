@@ -23,11 +23,7 @@ import { INCOMING_NAME } from '../../core/base/snapshots.ts';
 import { formatBytes, sectorsCeil, sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { type CommandArgs, type CommandResults, MAY_MODIFY } from '../../core/control/commands.ts';
-import {
-  chooseStoreBytes,
-  snapshotError,
-  type IncomingReport,
-} from '../../core/control/snapshots.ts';
+import { snapshotError, type IncomingReport } from '../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { isSnapshot } from '../../core/snapshot/checkpoints.ts';
 import { toStoreUsage } from '../runtime/rpc-snapshots.ts';
@@ -37,6 +33,7 @@ import { describeCheckpoint, createSnapshot } from './create.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import { growStore } from '../resize/auto-grow.ts';
+import { chooseDefaultStoreBytes } from '../resize/store.ts';
 
 /** The same users may connect as to the control socket. */
 const SOCKET_MODE = 0o660;
@@ -258,7 +255,9 @@ class IncomingTransfer {
     const sizeBytes = await this.chooseSize(minSizeBytes);
     const request = {
       sizeBytes: sizeBytes > exported.sizeBytes ? sizeBytes : undefined,
-      snapshotSpaceBytes: needsStore ? chooseStoreBytes(sizeBytes) : undefined,
+      snapshotSpaceBytes: needsStore
+        ? await chooseDefaultStoreBytes(this.device, sizeBytes)
+        : undefined,
       snapshotLimitBytes: needsStore ? sizeBytes : undefined,
     };
     await this.waitForResync();

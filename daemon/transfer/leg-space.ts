@@ -50,6 +50,10 @@ export async function checkLegSpace(
   }
 }
 
+export async function areLocalFiles(legs: readonly string[]): Promise<boolean> {
+  return !(await Promise.all(legs.map((leg) => examineLeg(leg).catch(() => null)))).includes(null);
+}
+
 async function examineLeg(leg: string) {
   if (!isAbsolute(leg)) return null;
   const existing = await stat(leg).catch(() => null);

@@ -14,10 +14,13 @@ import type { ByteRange } from '../../core/control/snapshots.ts';
 import { connectNbd, describeSocketError, type NbdConnection } from '../remote/connect.ts';
 import type { RemoteSocket } from '../remote/socket.ts';
 import { BLOCK_BYTES, WINDOW_BYTES } from './plan.ts';
-import { addRange, getEnd, intersect, toRange } from './ranges.ts';
+import { addRange, getEnd, intersect, spanRanges, toRange, unite } from './ranges.ts';
 
 /** Data that arrives together with a header has to be copied, so headers get a small buffer. */
 const HEADER_BUFFER_BYTES = 20 * 1024;
+/** dmiod lists 64 extents in a reply, which is enough for any query of this size. */
+const MIN_QUERY_BYTES = 64 * BLOCK_BYTES;
+const QUERY_FAN_OUT = 16;
 const TICK_MS = 1000;
 /** A slower server counts as silent, so that a trickle cannot keep a transfer alive. */
 const MIN_BYTES_PER_SECOND = 2048;
@@ -131,25 +134,32 @@ export class NbdClient {
     ranges: readonly ByteRange[],
     isWanted: (flags: number) => boolean,
   ): Promise<ByteRange[]> {
-    const last = ranges.at(-1);
-    if (this.contextId === null || last === undefined) return [...ranges];
-    const found: ByteRange[] = [];
-    let position = 0;
-    const onExtent = (lengthBytes: number, flags: number): void => {
-      // Whole blocks bound the length of the list.
-      const start = position - (position % BLOCK_BYTES);
-      position += lengthBytes;
-      if (isWanted(flags)) addRange(found, start, Math.ceil(position / BLOCK_BYTES) * BLOCK_BYTES);
-    };
+    if (this.contextId === null) return [...ranges];
+    const found: ByteRange[][] = [];
     // Each query extends across the gaps between the ranges, so that one reply can cover many.
-    for (const range of ranges) {
-      position = Math.max(position, range.offsetBytes);
-      while (position < getEnd(range)) {
-        const query = toRange(position, Math.min(getEnd(last), position + WINDOW_BYTES));
-        await this.send({ ...query, type: COMMAND.BLOCK_STATUS, onExtent });
-      }
+    let queries = spanRanges(ranges, WINDOW_BYTES);
+    const ask = async (query: ByteRange): Promise<ByteRange> => {
+      const extents: ByteRange[] = [];
+      let position = query.offsetBytes;
+      const onExtent = (lengthBytes: number, flags: number): void => {
+        // Whole blocks bound the length of the list.
+        const start = position - (position % BLOCK_BYTES);
+        position += lengthBytes;
+        if (isWanted(flags))
+          addRange(extents, start, Math.ceil(position / BLOCK_BYTES) * BLOCK_BYTES);
+      };
+      await this.send({ ...query, type: COMMAND.BLOCK_STATUS, onExtent });
+      if (extents.length > 0) found.push(extents);
+      return toRange(position, getEnd(query));
+    };
+    // A reply may end early. The rest is asked for in smaller pieces, all at once, so that the number
+    // of round trips does not grow with the number of extents.
+    for (let pieceBytes = WINDOW_BYTES; queries.length > 0;) {
+      const unanswered = unite(await Promise.all(queries.map(ask)), []);
+      pieceBytes = Math.max(MIN_QUERY_BYTES, pieceBytes / QUERY_FAN_OUT);
+      queries = spanRanges(intersect(unanswered, ranges), pieceBytes);
     }
-    return intersect(found, ranges);
+    return intersect(unite(found.flat(), []), ranges);
   }
 
   close(): void {

@@ -73,7 +73,7 @@ export class NbdSource implements TransferSource {
   /** Names the snapshot by its ID. */
   private readonly uri: NbdUri;
   private readonly client: NbdClient;
-  private bitmap: { readonly id: string; readonly client: NbdClient } | null = null;
+  private bitmap: { readonly id: string; readonly client: Promise<NbdClient> } | null = null;
   /** Makes the checks of `read` run one at a time, because each needs a connection. */
   private lastCheck = Promise.resolve();
 
@@ -161,11 +161,11 @@ export class NbdSource implements TransferSource {
   async listChanges(sinceId: string, range: ByteRange): Promise<ByteRange[]> {
     if (sinceId === this.checkpoint.id) return [];
     if (this.bitmap?.id !== sinceId) {
-      this.bitmap?.client.close();
+      this.closeBitmap();
       const context = DIRTY_BITMAP_PREFIX + sinceId;
-      this.bitmap = { id: sinceId, client: await NbdClient.connect(this.uri, { context }) };
+      this.bitmap = { id: sinceId, client: NbdClient.connect(this.uri, { context }) };
     }
-    return this.bitmap.client.listExtents([range], (flags) => (flags & STATE_DIRTY) !== 0);
+    return (await this.bitmap.client).listExtents([range], (flags) => (flags & STATE_DIRTY) !== 0);
   }
 
   /** Returns how much of the device may have been written since the snapshot. */
@@ -218,8 +218,13 @@ export class NbdSource implements TransferSource {
     );
   }
 
+  private closeBitmap(): void {
+    // `listChanges` has reported a failure to connect.
+    this.bitmap?.client.then((client) => client.close()).catch(() => undefined);
+  }
+
   close(): void {
-    this.bitmap?.client.close();
+    this.closeBitmap();
     this.client.close();
   }
 }

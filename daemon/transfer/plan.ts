@@ -31,6 +31,8 @@ import {
 export const BLOCK_BYTES = NH_BYTES;
 /** The range that is planned at a time. It bounds the memory use, and fits in one NBD request. */
 export const WINDOW_BYTES = 2 ** 30;
+/** This many windows share their round trips to a remote source. */
+const CONCURRENT_WINDOWS = 8;
 const MAX_STATE_RANGES = 32;
 /** A longer list of unreadable ranges is coarsened, so that it fits in a manifest. */
 export const MAX_UNREADABLE_RANGES = 512;
@@ -178,9 +180,12 @@ export async function* planTransfer(
 
   let start = 0;
   for (const { endBytes, checkpointId } of beginState(target.state, source).ranges) {
-    for (const window of splitRange(toRange(start, endBytes), WINDOW_BYTES)) {
-      const steps = checkpointId === null ? planUnknown(window) : planKnown(window, checkpointId);
-      yield (await steps).sort((a, b) => a.offsetBytes - b.offsetBytes);
+    for (const batch of splitRange(toRange(start, endBytes), CONCURRENT_WINDOWS * WINDOW_BYTES)) {
+      const plans = [...splitRange(batch, WINDOW_BYTES)].map((window) =>
+        checkpointId === null ? planUnknown(window) : planKnown(window, checkpointId),
+      );
+      for (const steps of await Promise.all(plans))
+        yield steps.sort((a, b) => a.offsetBytes - b.offsetBytes);
     }
     start = endBytes;
   }

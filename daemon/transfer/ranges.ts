@@ -84,3 +84,13 @@ export function* splitRange(range: ByteRange, pieceBytes: number): Generator<Byt
     start = end;
   }
 }
+
+/** Returns one range for each aligned piece that `ranges` touch, from their first byte in it to their last. */
+export function spanRanges(ranges: Ranges, pieceBytes: number): ByteRange[] {
+  const spans = new Map<number, ByteRange>();
+  for (const part of ranges.flatMap((range) => [...splitRange(range, pieceBytes)])) {
+    const piece = Math.floor(part.offsetBytes / pieceBytes);
+    spans.set(piece, toRange((spans.get(piece) ?? part).offsetBytes, getEnd(part)));
+  }
+  return [...spans.values()];
+}

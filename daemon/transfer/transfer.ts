@@ -36,7 +36,8 @@ import { addRange, coarsen, countBytes, getEnd, splitRange, subtract, unite } fr
 
 const MAX_REQUEST_BYTES = 2 ** 20;
 const RING_BYTES = 16 * MAX_REQUEST_BYTES;
-const MAX_REQUESTS = 128;
+/** Even single blocks can fill the ring, so that only the amount of data decides the round trips. */
+const MAX_REQUESTS = RING_BYTES / BLOCK_BYTES;
 /**
  * Progress is saved after this much time or data, unless the previous save is still running.
  * Frequent flushes also let the target's disk work while the source is being read.

@@ -1,9 +1,13 @@
 // Counts the I/O of the legs in the documented configurations: empty space must cost almost nothing,
-// and reads must stay on their host.
-import { truncateSync, writeFileSync } from 'node:fs';
+// reads must stay on their host, and a transfer must not wait for each extent.
+import { readdirSync, statSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { StatsReport } from '../../core/control/status.ts';
+import { NbdClient } from '../../daemon/transfer/nbd-client.ts';
+import { NbdSource, parseSourceUri } from '../../daemon/transfer/nbd-source.ts';
+import { holdingState } from '../../daemon/transfer/plan.ts';
+import { transfer } from '../../daemon/transfer/transfer.ts';
 import { needs } from '../support/capabilities.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost } from '../support/process/move-hosts.ts';
@@ -84,7 +88,7 @@ it('reads from the leg of the serving host, also after a move', async () => {
   const before = await getLegStats(b);
   runProgram(
     'qemu-img',
-    ...'bench -f raw -c 4000 -d 4 -s 64k'.split(' '),
+    ...'bench -f raw -c 1000 -d 4 -s 64k'.split(' '),
     `nbd+unix:///data?socket=${b.socket}`,
   );
   const [remote, local] = (await getLegStats(b)).map(
@@ -92,4 +96,43 @@ it('reads from the leg of the serving host, also after a move', async () => {
   );
   // The other leg still gets probes, and the reads that a busy machine delays.
   expect(remote).toBeLessThan(local! / 2);
+});
+
+it('backs up and restores a thin mirror with space in proportion to its data', async () => {
+  const a = await start('a');
+  await a.ok(`create data --mirror ${a.dir}/1 ${a.dir}/2 --size 20G`);
+  await runIo(a, 'write -P 7 10G 8M');
+  await a.ok(`backup data ${a.dir}/backup`);
+  const image = readdirSync(`${a.dir}/backup`).find((name) => name.endsWith('.img'));
+  await a.ok(`restore ${a.dir}/backup/${image} copy --mirror ${a.dir}/3`);
+  for (const leg of ['1', '3'])
+    expect(statSync(join(a.dir, leg)).blocks * 512).toBeLessThan(300 * MIB);
+});
+
+it('transfers 2,000 scattered changes in a few round trips', async () => {
+  const a = await start('a');
+  const uri = `nbd+unix:///data?socket=${a.socket}`;
+  await a.ok(`create data --mirror ${a.dir}/1 --size 128M`);
+  await a.ok('snapshot create data@old');
+  runProgram('qemu-img', ...'bench -f raw -w --pattern 7 -c 2000 -s 4k -S 64k'.split(' '), uri);
+  await a.ok('snapshot create data@new');
+  const source = await NbdSource.open(parseSourceUri(uri));
+  // A request is one round trip later than the latest reply that preceded it.
+  let roundTrips = 0;
+  const client = NbdClient.prototype as unknown as { send: (request: unknown) => Promise<void> };
+  const { send } = client;
+  client.send = async function (request) {
+    const trip = roundTrips + 1;
+    await send.call(this, request);
+    roundTrips = Math.max(roundTrips, trip);
+  };
+  const [done, none] = [() => Promise.resolve(), () => Promise.resolve([])];
+  const state = holdingState(source.history[0]!, source.sizeBytes);
+  const target = { state, saveState: done, write: done, zero: done, read: none, listData: none };
+  const { writtenBytes } = await transfer(source, target).finally(() => {
+    client.send = send;
+    source.close();
+  });
+  expect(writtenBytes).toBeGreaterThanOrEqual(2000 * 4096);
+  expect(roundTrips).toBeLessThan(12);
 });

@@ -178,6 +178,16 @@ describe('a disk that is disconnected', () => {
     expect(readHead('c').equals(readHead('a'))).toBe(true);
   });
 
+  it('leaves a returning disk alone while the only in-sync disk is gone', async () => {
+    await createOnDisks();
+    unplug('a');
+    await write(9, 0, 1);
+    unplug('b');
+    const a = plug('a');
+    await expectRefused(5, /every in-sync disk has been disconnected/, `leg re-add data ${a}`);
+    expect(probe(a)).toBeDefined();
+  });
+
   it('restarts the mirror if all disks had gone', async () => {
     await createOnDisks(undefined, 'engine = "auto"');
     unplug('a');
