@@ -13,7 +13,6 @@ import { CommandContext, parseCountOption, withExample } from '../client/context
 import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
 import { unmountSnapshotsOn } from './snapshot-mount.ts';
 import { runProgramSync } from '../../daemon/os/programs.ts';
-import { parsePeerUri } from '../../core/nbd/uri.ts';
 
 /**
  * Delay between attempts with `--unmount`. Retries are needed at shutdown, when the processes that
@@ -105,7 +104,7 @@ export function addLeavePeers(program: Command): void {
     try {
       const { devices } = await context.call('status', {});
       const attached = devices
-        .filter(({ forward, legs }) => forward ?? legs.some(({ leg }) => parsePeerUri(leg)))
+        .filter(({ forward, legs }) => forward ?? legs.some(({ leg }) => leg.startsWith('peer://')))
         .flatMap((volume) => volume.attached);
       await detachAll(context, attached, { unmount: true });
     } finally {

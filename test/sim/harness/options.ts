@@ -498,3 +498,16 @@ function genReadPolicy(prng: Prng, legs: number): ReadPolicy {
 export function genLiveChangeOptions(seed: number): SimOptions {
   return { ...genChecksumOptions(seed), changeEvery: seed % 3 === 0 ? 20 : 80 };
 }
+
+/** Returns options for leg changes and scrubs on a mirror whose regions mostly stay unwritten. */
+export function genThinOptions(seed: number): SimOptions {
+  const options = genLegChangeOptions(seed, 'native');
+  return {
+    ...options,
+    zeroed: true,
+    sectors: 128 * options.regionSectors,
+    maxOpSectors: Math.min(options.maxOpSectors, options.regionSectors),
+    actions: 150,
+    zeroReporting: (['never', 'at once', 'when asked'] as const)[seed % 3]!,
+  };
+}

@@ -21,7 +21,7 @@ import { ResyncThrottle } from '../../../core/mirror/resync/throttle.ts';
 import { Scrub } from '../../../core/mirror/scrub/scrub.ts';
 import { RegionScrubber } from '../../../core/mirror/scrub/scrub-region.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
-import { genOptions, type SimOptions } from '../harness/options.ts';
+import { genOptions, genThinOptions, type SimOptions } from '../harness/options.ts';
 import { InjectionError, patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runScrub } from '../scenarios/scrub.ts';
@@ -45,6 +45,7 @@ const crashMutant = mutantFactory((seed) => runSwarm(genCrashOptions(seed)));
 const scrubCrashMutant = mutantFactory((seed) =>
   runSwarm({ ...genCrashOptions(seed), crashEvery: 25, scrubEvery: 10, actions: 500 }),
 );
+const thinMutant = mutantFactory((seed) => runSwarm(genThinOptions(seed)));
 const scrubMutant = mutantFactory(runScrub);
 /**
  * Defines a mutant whose scenario resyncs to a slow disk (odd seeds) or repeatedly interrupts a
@@ -112,6 +113,16 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
         return call();
       },
     ),
+  ),
+  thinMutant(
+    'zero a run of regions that a client wrote while the copy waited for its lock',
+    1,
+    () =>
+      patchMethod<{ lockRequest: RangeLockRequest; lastRegion: number }, [number]>(
+        RegionCopy.prototype,
+        'findLastUnwritten',
+        (copy, call, [max]) => (copy.lockRequest.isEnqueued ? copy.lastRegion : call(max)),
+      ),
   ),
   defineMutant('throttle the resync forever', 4, () =>
     patchMethod(ResyncThrottle.prototype, 'reserve', () => 1000),

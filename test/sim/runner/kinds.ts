@@ -27,6 +27,7 @@ import { runLiveCopy } from '../scenarios/live-copy.ts';
 import {
   genTruncationOptions,
   genLegChangeOptions,
+  genThinOptions,
   genSingleLegOptions,
   genOptions,
   genRemoteOptions,
@@ -93,6 +94,7 @@ export const SCENARIO_KINDS = {
   'native-meta-legs': swarmKind(1, 15, (seed) =>
     withMetadataFaults(genLegChangeOptions(seed, 'native')),
   ),
+  thin: swarmKind(1, 30, genThinOptions),
   'native-grow': swarmKind(1, 40, (seed) => genGrowOptions(seed)),
   'native-sums': swarmKind(2, 25, genChecksumOptions),
   'grow-sums': swarmKind(1, 10, (seed) =>

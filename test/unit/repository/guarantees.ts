@@ -135,6 +135,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     attach: ['system/vm/attach', 'attaches, mounts and detaches a mirror'],
     detach: ['system/vm/attach', 'attaches, mounts and detaches a mirror'],
+    'leave-peers': ['system/vm-extra/pair', 'leaves its peer before the network stops'],
     attached: ['system/vm/attach', 'attaches, mounts and detaches a mirror'],
     doctor: ['commands/cli', 'doctor checks the machine without a daemon'],
     completion: [
