@@ -276,7 +276,7 @@ export class RegionCopy
     if (noneSupportsQuery) return [];
     if (this.isNeverWritten) return this.targets;
     if (this.isComparing) return this.listInSyncLegs();
-    const source = this.sourceSelector.chooseLeg(this.region, this.isInconsistent);
+    const source = this.isInconsistent ? null : this.sourceSelector.chooseLeg(this.region, false);
     return source === null ? [] : [source];
   }
 
@@ -468,6 +468,9 @@ export class RegionCopy
     }
     this.ensureBuffer();
     if (!this.isOnlyCopy(this.source)) this.settlement?.abandon();
+    // In an inconsistent region the source is also a target, so a repair may have filled a hole since
+    // the query. Only the legs that report holes without a query remain trustworthy.
+    if (this.isInconsistent) this.zeroMap.forget();
     // A hole at a bad block is not its content, and the damage may reach further than the list says.
     // A region with a bad block is therefore read and verified completely.
     const { badBlocks, regionSectors } = this.mirror;

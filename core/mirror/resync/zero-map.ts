@@ -82,6 +82,11 @@ export class ZeroMap {
     return this.pending > 0;
   }
 
+  /** Discards the results, so that the queried legs count as all data. */
+  forget(): void {
+    this.queryCount = 0;
+  }
+
   /**
    * Returns how many consecutive sectors from `sector` on are holes on all the legs. The result is
    * at most `sectors`, and a multiple of the logical block size.

@@ -116,7 +116,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   ),
   thinMutant(
     'zero a run of regions that a client wrote while the copy waited for its lock',
-    1,
+    10,
     () =>
       patchMethod<{ lockRequest: RangeLockRequest; lastRegion: number }, [number]>(
         RegionCopy.prototype,

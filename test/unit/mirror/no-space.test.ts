@@ -2,6 +2,7 @@
 // all legs must not eject a leg, make later flushes fail, or leave the legs different.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
+import type { ZeroQuery } from '../../../core/block/extent.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
@@ -110,6 +111,21 @@ it('shows a no-space warning in the status for ten minutes', () => {
 
 it('makes the legs identical after a crash even if one leg has no free space', () => {
   const { legs, mirror, submit, state } = createFixture([2, 0], false);
+  at(legs, 0).bytes.fill(9, 0, 2 * BLOCK_SECTORS * 512);
+  mirror.start();
+  expect(submit(REQ_OP.READ, 0, 1)).toBe(ERRNO.OK);
+  expect(state()).toEqual(HEALTHY);
+});
+
+it('makes the legs identical after a crash if a remote leg fills up while its hole is repaired', () => {
+  const { legs, mirror, submit, state } = createFixture([8, 1], false);
+  const remote = at(legs, 1);
+  const queryZeroes = (query: ZeroQuery): void => {
+    query.count = 0;
+    if (!remote.bytes.includes(9)) query.add(query.sector, query.sector + query.sectors);
+    remote.loop.defer(query);
+  };
+  Object.assign(remote, { queryZeroes });
   at(legs, 0).bytes.fill(9, 0, 2 * BLOCK_SECTORS * 512);
   mirror.start();
   expect(submit(REQ_OP.READ, 0, 1)).toBe(ERRNO.OK);
