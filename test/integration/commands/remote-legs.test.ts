@@ -228,12 +228,14 @@ describe('a mirror of a file and an export', () => {
     await write(1, 0, 2);
     // Restart, so that the region is clean and its checksum is on the export.
     await restart();
+    // A read waits for the first superblock update. A leg that gets data without it needs a full resync.
+    await expectPattern(1, 0, 1);
     await ok('leg fail data 1');
     await expectIo('data', 'write -P 2 0 4k');
     await server.kill();
     // This server fails writes, but data stays visible as it can in a page cache. Metadata writes
     // wait for the first data, so that they do not fail the leg before the resync has written.
-    const writeData = 'dd of=far.img seek=$4 oflag=seek_bytes conv=notrunc && touch copied';
+    const writeData = 'dd of=far.img bs=1M seek=$4 oflag=seek_bytes conv=notrunc && touch copied';
     const awaitData = 'cat >/dev/null; until [ -e copied ]; do sleep 0.05; done';
     const faulty = createNbdkit(
       path('.'),
