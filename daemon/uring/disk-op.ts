@@ -18,7 +18,7 @@ import { copyBounceBuffer } from '../fsio/transfer.ts';
 import { IORING_OP, RWF_DSYNC } from '../ffi/abi.ts';
 import { IOVEC_BYTES, type MappedBytes, type RingMemory } from '../ffi/memory.ts';
 import type { PoolCall, SendPoolCall } from './pool-call.ts';
-import type { SerializedOp, WriteTurns } from './write-turns.ts';
+import type { SerializedFile, SerializedOp, WriteTurns } from './write-turns.ts';
 import { RingOp, type IoUring } from './ring.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
@@ -44,8 +44,7 @@ interface Device {
   readonly uncachedFd: number;
   readonly direct: boolean;
   readonly isRawDisk: boolean;
-  readonly isSerialized: boolean;
-  readonly storageId: string;
+  readonly serializedFile: SerializedFile | null;
   readonly storageLimit: CallLimit;
   readonly limits: QueueLimits;
   readonly syncError: { set(errno: number): void };
@@ -114,8 +113,8 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     device.storageLimit.acquire(this);
   }
 
-  get storageId(): string {
-    return this.device!.storageId;
+  get file(): SerializedFile {
+    return this.device!.serializedFile!;
   }
 
   onTurn(): void {
@@ -124,7 +123,8 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     this.isBounced = device.direct && hasData(bio.op) && !this.isAligned(bio);
     if (this.isBounced) this.fillBounce(bio);
     this.route = 'ring';
-    if (device.isSerialized && bio.op !== REQ_OP.READ) this.engine.writeTurns.submit(this);
+    if (device.serializedFile !== null && bio.op !== REQ_OP.READ)
+      this.engine.writeTurns.submit(this);
     else this.issue();
   }
 
@@ -213,7 +213,8 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
 
   /* eslint-disable no-restricted-syntax -- allocates only while another filesystem stalls */
   private toPoolCall(bio: Bio, fd: number, offset: number): PoolCall {
-    const { storageId, iovecAddress } = this;
+    const { iovecAddress } = this;
+    const { storageId } = this.file;
     const bytes = bio.sectors * SECTOR_SIZE - this.doneBytes;
     if (bio.op !== REQ_OP.WRITE)
       return { name: 'fallocate', storageId, fd, offset, flags: getFallocateMode(bio), bytes };
@@ -316,7 +317,7 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
     const device = this.device!;
     this.bio = null;
     this.device = null;
-    if (this.route === 'turn') this.engine.writeTurns.finish();
+    if (this.route === 'turn') this.engine.writeTurns.finish(device.serializedFile!);
     this.engine.releaseOp(this);
     device.storageLimit.release();
     device.onTransferred(bio, errno);

@@ -37,7 +37,8 @@ import { DiskOp, MAX_SEGMENTS } from './disk-op.ts';
 import { SMALL_WRITE_BYTES, type FolioSplitter } from '../ffi/folio-split.ts';
 import { isKernelAtLeast, PageCache } from '../ffi/page-cache.ts';
 import type { SendPoolCall } from './pool-call.ts';
-import { WriteTurns } from './write-turns.ts';
+import { createBucketProbe } from './bucket-probe.ts';
+import { SerializedFile, WriteTurns } from './write-turns.ts';
 import { CallLimits, type CallLimit } from '../fsio/call-limit.ts';
 import { IOVEC_BYTES, type RingMemory } from '../ffi/memory.ts';
 import type { IoUring } from './ring.ts';
@@ -88,7 +89,7 @@ export class UringEngine {
   private readonly deferredDevices = new Queue<UringDevice>(16);
 
   constructor(ring: IoUring, loop: Loop, memory: RingMemory, clock: Clock) {
-    this.writeTurns = new WriteTurns(clock);
+    this.writeTurns = new WriteTurns(clock, createBucketProbe(ring));
     this.ring = ring;
     this.loop = loop;
     this.memory = memory;
@@ -193,10 +194,9 @@ export class UringDevice implements BlockDevice {
   /** True for a block device with O_DIRECT, the only case in which no filesystem takes part. */
   readonly isRawDisk: boolean;
   readonly storageLimit: CallLimit;
-  readonly storageId: string;
   private readonly storage: Storage;
-  /** True if the kernel serializes the writes and fallocates of the file (write-turns.ts). */
-  readonly isSerialized: boolean;
+  /** Null unless the kernel serializes the writes and fallocates of the file (write-turns.ts). */
+  readonly serializedFile: SerializedFile | null;
   /**
    * True if the device uses the page cache and sync_file_range(2) can write that cache to a disk.
    */
@@ -219,9 +219,9 @@ export class UringDevice implements BlockDevice {
     const { fsMagic, isDisk, id } = options.storage;
     this.isRemoteFs = isRemoteFilesystem(fsMagic);
     this.isRawDisk = isDisk && this.direct;
-    this.isSerialized = !isDisk && !(this.direct && PARALLEL_DIO_FS_MAGICS.includes(fsMagic));
+    const isSerialized = !isDisk && !(this.direct && PARALLEL_DIO_FS_MAGICS.includes(fsMagic));
     this.storage = options.storage;
-    this.storageId = id;
+    this.serializedFile = isSerialized ? new SerializedFile(this.fd, id) : null;
     this.storageLimit = engine.storageLimits.get(id);
     this.supportsWriteback = !this.direct && !IN_MEMORY_FS_MAGICS.has(fsMagic);
     this.pageCache = this.direct ? null : new PageCache(options.fd, fsMagic);
