@@ -20,8 +20,6 @@ const ENTRIES = {
   dmio: 'cli/main.js',
   demo: 'daemon/demo.js',
   'seek-main': 'daemon/os/seek-main.js',
-  'terminator-main': 'daemon/tls/terminator-main.js',
-  'tunnel-main': 'daemon/tls/tunnel-main.js',
 };
 
 const NODE_BUILD_OPTIONS = {

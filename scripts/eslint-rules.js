@@ -64,6 +64,8 @@ export const HOT_FILES = [
   'daemon/uring/remote-link.ts',
   'daemon/uring/message-buffers.ts',
   'daemon/uring/stopwatch.ts',
+  'daemon/uring/tls-records.ts',
+  'daemon/tls/session.ts',
   'daemon/uring/write-turns.ts',
 ];
 

@@ -2,7 +2,7 @@ import { constants } from 'node:fs';
 import koffi from 'koffi';
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
-import { SYS } from './abi.ts';
+import { MSG_DONTWAIT, MSG_NOSIGNAL, SYS } from './abi.ts';
 
 /**
  * The system calls of the io_uring I/O threads, made through the FFI library koffi. Unless stated
@@ -38,6 +38,7 @@ const rawPwritev2 = libc.func(
 );
 const rawFallocate = libc.func('int fallocate(int fd, int mode, int64_t offset, int64_t length)');
 const rawSendmsg = libc.func('int64_t sendmsg(int fd, const void *message, int flags)');
+const rawSend = libc.func('int64_t send(int fd, const void *bytes, size_t count, int flags)');
 const rawRecvmsg = libc.func('int64_t recvmsg(int fd, void *message, int flags)');
 const rawClockGettime = libc.func('int clock_gettime(int clock, void *time)');
 const rawSetsockopt = libc.func(
@@ -235,6 +236,11 @@ export function fallocateAsync(
 export function sendmsg(fd: number, message: Uint32Array, flags: number): number {
   const value = rawSendmsg(fd, message, flags) as number;
   return value === -1 ? -koffi.errno() : value;
+}
+
+/** Sends as much as the socket accepts without blocking. */
+export function sendNow(fd: number, bytes: Uint8Array, count: number): void {
+  rawSend(fd, bytes, count, MSG_DONTWAIT | MSG_NOSIGNAL);
 }
 
 export function recvmsg(fd: number, message: Uint32Array, flags: number): number {

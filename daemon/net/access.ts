@@ -226,8 +226,7 @@ export class AccessPolicy {
   private selectTlsMode(client: ClientIdentity): TlsMode {
     if (client.tls !== null) return TLS_MODE.SECURED;
     if (client.usesPeerListener === true) return isPeer(client) ? TLS_MODE.OFF : TLS_MODE.FORCED;
-    // Turn TLS off for internal clients, because stdin and stdout may be pipes, and the TLS thread
-    // needs a socket.
+    // Internal clients need no TLS, and may use pipes, on which an I/O thread does not support it.
     if (client.kind === 'stdio') return TLS_MODE.OFF;
     if (this.tls === TLS_MODE.FORCED && this.allowsPlainUnix && client.kind === 'unix') {
       return TLS_MODE.SELECTIVE;

@@ -5,7 +5,7 @@
 import type { Socket } from 'node:net';
 import { systemCalls, type PeerCredentials } from '../os/syscalls.ts';
 import { PEER_KEY_IDENTITY } from '../tls/credentials.ts';
-import type { TlsPeer } from '../tls/messages.ts';
+import type { TlsPeer } from '../tls/handshake.ts';
 import { getStreamFds } from './socket-handoff.ts';
 
 /**

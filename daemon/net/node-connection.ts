@@ -2,9 +2,8 @@
  * One NBD client connection on Node's streams, from the handshake until the connection closes.
  *
  * Every client starts here, in the daemon's main thread, with the NBD handshake. If the client
- * sends NBD_OPT_STARTTLS, the socket moves to the TLS thread (daemon/tls), and the handshake
- * continues on a local socket that carries the plaintext. Once the client has selected an export,
- * the connection continues in one of two ways:
+ * sends NBD_OPT_STARTTLS, all further bytes pass through a `TlsChannel`. Once the client has
+ * selected an export, the connection continues in one of two ways:
  *
  * - If the export runs in this thread, a `Session` (core/export) parses and executes the requests.
  *   This module feeds received bytes to the session and writes the session's replies.
@@ -16,7 +15,6 @@
  * holds a slot of the arena until its reply has been written.
  */
 
-import { Socket } from 'node:net';
 import type { Readable, Writable } from 'node:stream';
 
 import { assert } from '../../core/base/assert.ts';
@@ -31,7 +29,11 @@ import type { ClientPolicy } from '../../core/nbd/directory.ts';
 import { SIZE } from '../../core/nbd/proto.ts';
 import { ServerHandshake, type ByteSink } from '../../core/nbd/handshake.ts';
 import { SHUT, systemCalls } from '../os/syscalls.ts';
-import type { SecuredClient, TlsAttempt, TlsTerminator } from '../tls/terminator.ts';
+import { closeTls, TlsChannel } from '../tls/channel.ts';
+import { describeClientTlsError } from '../tls/error-messages.ts';
+import { TlsHandshake } from '../tls/handshake.ts';
+import { TlsSession } from '../tls/session.ts';
+import type { TlsTerminator } from '../tls/terminator.ts';
 import type { ClientIdentity } from './client.ts';
 import type { ServerLimits } from './limits.ts';
 import {
@@ -114,18 +116,14 @@ export class NodeConnection implements SessionStream, ByteSink {
   readonly closed: Promise<boolean>;
 
   private resolveClosed: (byRequest: boolean) => void = () => undefined;
-  private input: Readable;
-  private output: Writable;
+  private readonly input: Readable;
+  private readonly output: Writable;
   identity: ClientIdentity;
   /** The result of the handshake, or undefined until the client has selected an export. */
   negotiated: NegotiatedOptions | undefined;
   /** True if the connection ends for a reason that lies in the daemon, so that the client may return. */
   isEndedByServer = false;
-  /**
-   * The connection's handle in the TLS thread. The handle is kept after the TLS handshake, so that
-   * the thread can be notified when the connection closes.
-   */
-  private tlsAttempt: TlsAttempt | undefined;
+  private tls: TlsChannel | undefined;
   private readonly context: ConnectionContext;
   private handshakeTimer: NodeJS.Timeout;
   /** True while the handshake waits for a device that is starting. */
@@ -181,17 +179,19 @@ export class NodeConnection implements SessionStream, ByteSink {
   private startHandshakeTimer(): NodeJS.Timeout {
     const { handshakeTimeoutMs } = this.context.getLimits();
     return setTimeout(() => {
-      this.drop(`the client did not select an export within ${String(handshakeTimeoutMs)} ms`);
+      if (this.tls?.isSecured === false)
+        this.reject('TLS: the client did not finish the TLS handshake in time');
+      else this.drop(`the client did not select an export within ${String(handshakeTimeoutMs)} ms`);
     }, handshakeTimeoutMs);
   }
 
   /**
    * Installs the event handlers on `input` and `output`. An error or an unexpected close of either
-   * stream drops the connection. This method runs a second time when TLS replaces the streams.
+   * stream drops the connection.
    */
   private attachStreams(): void {
     const { input, output } = this;
-    output.on('error', (error) => this.drop(error.message));
+    output.on('error', (error) => this.onHangUp(error.message));
     output.on('close', () => {
       if (this.handoff === undefined) this.drop('closed by the client');
     });
@@ -313,12 +313,13 @@ export class NodeConnection implements SessionStream, ByteSink {
       return;
     }
     this.input.resume();
+    if (this.tls !== undefined) closeTls(this.tls.session, this.output);
     this.output.end(() => this.drop(''));
   }
 
   /**
    * Closes the connection immediately and logs `reason`, unless `reason` is empty. Unanswered
-   * requests get no reply, a TLS handshake is canceled, the server is notified and `closed`
+   * requests get no reply, the server is notified and `closed`
    * resolves. A connection that was handed off is closed gracefully instead; use `abort` to cut off
    * such a connection.
    */
@@ -331,7 +332,6 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.isClosed = true;
     this.isCloseRequested = true;
     clearTimeout(this.handshakeTimer);
-    this.tlsAttempt?.abandon();
     if (reason !== '') this.log.info({ peer: this.peer, why: reason }, 'client dropped');
     this.input.destroy();
     // An output pipe to which everything has been written is left open, so that the client can read
@@ -373,7 +373,12 @@ export class NodeConnection implements SessionStream, ByteSink {
 
   write(bytes: Uint8Array): void {
     this.handshakeReplyBytes += bytes.length;
-    if (!this.isCloseRequested) this.output.write(bytes);
+    if (!this.isCloseRequested) this.send(bytes);
+  }
+
+  private send(bytes: Uint8Array, done?: (error?: Error | null) => void): void {
+    if (this.tls === undefined) this.output.write(bytes, done);
+    else this.tls.write(bytes, done);
   }
 
   /**
@@ -386,10 +391,24 @@ export class NodeConnection implements SessionStream, ByteSink {
     );
   }
 
-  private onData(chunk: Buffer): void {
+  private onData(received: Buffer): void {
     this.activity += 1;
+    if (this.isCloseRequested) return;
+    const chunk = this.decrypt(received);
+    if (chunk === null) return;
+    this.inputEnded ||= this.tls?.session.hasEnded === true;
     if (this.unconsumed === undefined) this.consumeChunk(chunk, 0);
     else this.unconsumed = Buffer.concat([this.unconsumed, chunk]);
+  }
+
+  /** Returns the plaintext of received bytes. After a TLS error, refuses the client and returns null. */
+  private decrypt(received: Buffer): Buffer | null {
+    const { tls } = this;
+    if (tls === undefined) return received;
+    const plaintext = tls.decrypt(received);
+    if (tls.session.failure === null) return plaintext;
+    this.reject(`TLS: ${describeClientTlsError(tls.session, tls.isSecured)}`);
+    return null;
   }
 
   private consumeChunk(chunk: Buffer, start: number): void {
@@ -557,10 +576,16 @@ export class NodeConnection implements SessionStream, ByteSink {
         this.drop('closed during the handshake');
         return;
       }
-      const unconsumed = this.input.read() as Buffer | null;
-      const bytes = unconsumed === null ? earlyData : Buffer.concat([earlyData, unconsumed]);
-      this.handoff = handoffTarget.take(fds, new Uint8Array(bytes), options, (reason, byRequest) =>
-        this.onHandoffClosed(reason, byRequest),
+      const rest = this.decrypt((this.input.read() as Buffer | null) ?? Buffer.alloc(0));
+      if (rest === null) return;
+      const bytes = new Uint8Array(Buffer.concat([earlyData, rest]));
+      const tls = this.tls && new TlsSession(this.tls.session.handle);
+      void this.closed.then(() => tls?.release());
+      this.handoff = handoffTarget.take(
+        { ...fds, tls: tls?.handle },
+        bytes,
+        options,
+        (reason, byRequest) => this.onHandoffClosed(reason, byRequest),
       );
       if (this.handoff === undefined) {
         this.reject('no file descriptors left');
@@ -573,69 +598,42 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Passes the socket to the TLS thread, which returns a socket that carries the plaintext. If the
-   * TLS handshake fails, the client is refused with a warning.
+   * Starts the TLS handshake. If it fails, the client is refused with a warning.
    *
    * `excessBytes` is the number of bytes that followed NBD_OPT_STARTTLS in the same chunk. Any data
    * that arrives between that option and its acknowledgment closes the connection, because a
    * man-in-the-middle could have injected the data to have it treated as authenticated.
    */
   private startTls(handshake: ServerHandshake<ServedExport>, excessBytes: number): void {
-    const socket = this.output;
-    assert(
-      socket instanceof Socket && this.context.tls !== undefined,
-      'TLS requires a socket and a TLS context',
-    );
+    assert(this.context.tls !== undefined, 'TLS was offered without credentials');
     if (excessBytes > 0 || this.input.readableLength > 0) {
       this.reject('unencrypted data after STARTTLS');
       return;
     }
-    this.detachInput();
-    socket.write('', () => {
-      const fd = getStreamFds(socket, socket)?.input;
-      const { tls } = this.context;
-      if (this.isClosed || fd === undefined || tls === undefined) return;
-      const earlyData = (this.input.read() as Buffer | null) ?? new Uint8Array(0);
-      this.tlsAttempt = tls.start(
-        fd,
-        new Uint8Array(earlyData),
-        this.context.getLimits().handshakeTimeoutMs,
-      );
-      socket
-        .removeAllListeners()
-        .on('error', () => undefined)
-        .destroy();
-      this.tlsAttempt.done.then(
-        (client) => this.onTlsEstablished(handshake, client),
-        (error: unknown) => {
-          this.tlsAttempt = undefined;
-          const { message } = error as Error;
-          if (message === '') this.drop('closed during the handshake');
-          else this.reject(`TLS: ${message}`);
-        },
-      );
-    });
+    this.tls = new TlsChannel(
+      this.output,
+      new TlsHandshake(this.context.tls.credentials),
+      (peer) => {
+        this.identity = { ...this.identity, tls: peer };
+        handshake.onTlsEstablished(this.context.rulesFor(this));
+      },
+    );
   }
 
-  private onTlsEstablished(
-    handshake: ServerHandshake<ServedExport>,
-    { plain, peer }: SecuredClient,
-  ): void {
-    if (this.isClosed) {
-      plain.destroy();
-      return;
-    }
-    this.input = plain;
-    this.output = plain;
-    this.identity = { ...this.identity, tls: peer };
-    handshake.onTlsEstablished(this.context.rulesFor(this));
-    this.attachStreams();
-    if (this.isCloseRequested) this.output.end(() => this.drop(''));
+  /** Drops a client that has left. That suggests a TLS problem if the client can have seen our certificate. */
+  private onHangUp(reason: string): void {
+    const { tls } = this;
+    const usesNoKey =
+      tls?.isSecured === false && tls.hasReceived && tls.handshake.keyring.identity === null;
+    if (usesNoKey && this.context.tls?.credentials.cert !== null)
+      this.reject(
+        'TLS: the client closed the connection during the TLS handshake: it may not trust our certificate',
+      );
+    else this.drop(reason);
   }
 
   private onHandoffClosed(reason: string, byRequest: boolean): void {
     this.isClosed = true;
-    this.tlsAttempt?.abandon();
     if (reason !== '') this.context.log.info({ peer: this.peer, why: reason }, 'client dropped');
     this.isEndedByServer ||= reason === THREAD_FAILED_REASON;
     this.context.onConnectionClosed(this, byRequest);
@@ -656,7 +654,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   private onInputEnd(): void {
     this.inputEnded = true;
     if (this.unconsumed !== undefined || this.handoffTarget !== undefined) return;
-    if (this.session === undefined) this.drop('closed during the handshake');
+    if (this.session === undefined) this.onHangUp('closed during the handshake');
     else if (!this.session.isBlocked) this.session.endInput();
   }
 
@@ -700,8 +698,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     const { buffers } = this.batch;
     this.output.cork();
     const last = buffers.length - 1;
-    for (let i = 0; i < last; i += 1) this.output.write(buffers[i]);
-    this.output.write(buffers[last], this.onSent);
+    buffers.forEach((bytes, i) => this.send(bytes, i === last ? this.onSent : undefined));
     this.output.uncork();
     buffers.length = 0;
   }

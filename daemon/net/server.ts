@@ -66,10 +66,7 @@ export interface NbdServerOptions {
    * every export.
    */
   readonly policy?: AccessPolicy;
-  /**
-   * Required if the policy enables TLS. The server closes the terminator when the server itself is
-   * closed.
-   */
+  /** Required if the policy enables TLS. */
   readonly tls?: TlsTerminator;
   /**
    * Persists the owner of each export, which is the one dmiod mirror that may store a copy of its
@@ -426,7 +423,7 @@ export class NbdServer {
    * 3. Runs `stopOwnClients`, which stops the devices of this daemon that are clients of this
    *    server, and therefore need their connections for a final flush.
    * 4. Closes the other connections in the same way, and aborts those that remain after `drainMs`.
-   * 5. Waits for the remaining device I/O, and stops the TLS thread.
+   * 5. Waits for the remaining device I/O.
    *
    * No client on a socket receives ESHUTDOWN. QEMU resends a request after a lost connection, but passes every error
    * reply on to its guest.
@@ -457,7 +454,7 @@ export class NbdServer {
       () => [...this.connections],
       Math.max(0, deadlineMs - performance.now()),
     );
-    await Promise.all([this.options.tls?.close(), this.clients.waitForSave()]);
+    await this.clients.waitForSave();
   }
 
   /**

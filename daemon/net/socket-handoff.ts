@@ -8,6 +8,7 @@ import { Socket } from 'node:net';
 import type { Readable, Writable } from 'node:stream';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
+import type { TlsHandle } from '../tls/session.ts';
 
 /** Controls a client connection that another thread now serves. */
 export interface HandedOffClient {
@@ -63,6 +64,8 @@ export interface HandoffTarget extends ServedExport {
 export interface ClientFds {
   readonly input: number;
   readonly output: number;
+  /** The TLS session of the socket, which stays valid until the client is reported as closed. */
+  readonly tls?: TlsHandle | undefined;
 }
 
 export function isHandoffTarget(exported: ServedExport): exported is HandoffTarget {

@@ -5,12 +5,10 @@
  * A writer is the identity with which a dmiod mirror announces itself in the handshake. A dmiod
  * server lets only one writer at a time write to an export. In a takeover, the server replaces that
  * writer with one that presents a higher epoch number (core/nbd/writer.ts).
- *
- * TLS runs in a separate thread. A tunnel is that thread's relay between the encrypted connection
- * and a local plaintext socket, which this module then uses in place of the original socket.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { assert } from '../../core/base/assert.ts';
 import {
   ClientHandshake,
   type Discovery,
@@ -19,9 +17,7 @@ import {
 import { OPTION, REPLY, SIZE } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
-import { getSocketFd } from '../net/socket-handoff.ts';
 import type { ClientTlsConfig } from '../tls/client-config.ts';
-import { startTunnel, type TunnelAttempt } from '../tls/tunnel.ts';
 import { isPeerName, resolveAddress, resolveTlsConfig } from './peers.ts';
 import { RemoteSocket } from './socket.ts';
 import { writeOption } from '../../core/nbd/wire.ts';
@@ -139,7 +135,7 @@ export function getReplyCode(error: unknown): number {
 export function isServerReachable(uri: NbdUri, timeoutMs: number): Promise<boolean> {
   if (uri.address.kind === 'peer' && !isPeerName(uri.address.host)) return Promise.resolve(false);
   return new Promise((resolve) => {
-    const socket = RemoteSocket.connect(resolveAddress(uri.address), () => undefined);
+    const socket = new RemoteSocket(resolveAddress(uri.address), () => undefined);
     const end = (isReachable: boolean): void => {
       clearTimeout(timer);
       socket.destroy();
@@ -150,7 +146,7 @@ export function isServerReachable(uri: NbdUri, timeoutMs: number): Promise<boole
     const abort = (): void => {
       const bytes = Uint8Array.of(0, 0, 0, 1, ...new Uint8Array(SIZE.OPTION));
       writeOption(new DataView(bytes.buffer), 4, OPTION.ABORT, 0);
-      socket.socket.write(bytes);
+      socket.write(bytes);
       socket.setListener({ onData: () => end(true), onEnd: () => end(true) });
     };
     socket.setListener({
@@ -174,20 +170,14 @@ interface ConnectOptions {
  * begins to connect.
  */
 class Connector {
-  /**
-   * The socket to the server. After STARTTLS, this is replaced by the plaintext socket of the TLS
-   * tunnel.
-   */
-  private socket: RemoteSocket;
+  private readonly socket: RemoteSocket;
   private readonly tlsConfig: ClientTlsConfig | null;
-  private tunnel: TunnelAttempt | null = null;
   private readonly handshake: ClientHandshake;
   private readonly timer: NodeJS.Timeout;
   private readonly resolve: (connected: NbdConnection) => void;
   private readonly reject: (error: ConnectError) => void;
   /** True once the socket has connected. This only selects the wording of the timeout message. */
   private isOpen = false;
-  private isAborted = false;
 
   constructor(
     { uri, tlsConfig, timeoutMs, writer, discovery }: ConnectOptions,
@@ -199,14 +189,16 @@ class Connector {
     this.reject = reject;
     this.timer = setTimeout(() => {
       const handshakeStage =
-        this.tunnel === null ? 'no NBD greeting from the server' : 'the handshake did not finish';
+        this.socket.tls === undefined
+          ? 'no NBD greeting from the server'
+          : 'the handshake did not finish';
       const stage = this.isOpen ? handshakeStage : 'no response';
       this.fail(`${stage} within ${timeoutMs} ms`, true);
     }, timeoutMs);
-    this.socket = RemoteSocket.connect(resolveAddress(uri.address), () => {
+    this.socket = new RemoteSocket(resolveAddress(uri.address), () => {
       this.isOpen = true;
     });
-    const sink = { write: (bytes: Uint8Array) => this.socket.socket.write(bytes) };
+    const sink = { write: (bytes: Uint8Array) => this.socket.write(bytes) };
     this.handshake = new ClientHandshake(
       uri.exportName,
       sink,
@@ -214,18 +206,16 @@ class Connector {
       writer,
       discovery,
     );
-    this.attachListener();
-  }
-
-  private attachListener(): void {
     this.socket.setListener({
       onData: (bytes, count) => this.onData(bytes, count),
       // Fail the attempt when the socket ends, and report the server as unreachable unless the
       // cause is a TLS error. A TLS error, such as an alert about the client's certificate, means
       // that the server responded.
       onEnd: (code) => {
-        const why = code === '' ? this.describeHangup() : describeSocketError(code);
-        this.fail(why, this.tunnel === null || code === '');
+        const { tls } = this.socket;
+        const isHangup = ['', 'ECONNRESET', 'EPIPE'].includes(code);
+        const why = isHangup ? this.describeHangup() : describeSocketError(code);
+        this.fail(why, tls === undefined || (tls.isSecured && isHangup));
       },
     });
   }
@@ -236,7 +226,15 @@ class Connector {
    * alert.
    */
   private describeHangup(): string {
-    if (this.tunnel === null || this.tlsConfig?.psk !== null) {
+    const { tls } = this.socket;
+    if (tls?.isSecured === false) {
+      const guess =
+        this.tlsConfig?.psk === null
+          ? 'accept only pre-shared keys'
+          : 'not know our pre-shared key';
+      return `the server closed the connection during the TLS handshake: it may ${guess}`;
+    }
+    if (tls === undefined || this.tlsConfig?.psk !== null) {
       return 'the server closed the connection during the handshake';
     }
     const reason =
@@ -246,8 +244,6 @@ class Connector {
 
   fail(why: string, isUnreachable: boolean): void {
     clearTimeout(this.timer);
-    this.isAborted = true;
-    this.tunnel?.abandon();
     this.socket.destroy();
     this.reject(new ConnectError(why, isUnreachable, this.handshake.errorReply));
   }
@@ -259,7 +255,7 @@ class Connector {
       this.fail(handshake.failure, handshake.errorReply === REPLY.ERR_UNKNOWN);
     } else if (consumed < count) {
       this.fail('the server sent unexpected data during the handshake', false);
-    } else if (handshake.state === 'TLS') void this.startTls();
+    } else if (handshake.state === 'TLS') this.startTls();
     else if (handshake.serverInfo !== undefined) {
       clearTimeout(this.timer);
       this.socket.detach();
@@ -267,28 +263,13 @@ class Connector {
     }
   }
 
-  private async startTls(): Promise<void> {
-    const { tlsConfig, socket } = this;
-    const fd = getSocketFd(socket.socket);
-    if (tlsConfig === null || fd === undefined) {
-      this.fail('the server closed the connection during the handshake', true);
-      return;
-    }
-    const [peer, trace] = [socket.peer(), socket.trace()];
-    this.tunnel = startTunnel(fd, tlsConfig);
-    socket.destroy();
+  private startTls(): void {
+    assert(this.tlsConfig !== null, 'STARTTLS was sent without credentials');
     try {
-      this.socket = RemoteSocket.fromTlsTunnel(await this.tunnel.done, peer, trace);
+      this.socket.startTls(this.tlsConfig, () => this.handshake.onTlsEstablished());
     } catch (error) {
       this.fail((error as Error).message, false);
-      return;
     }
-    if (this.isAborted) {
-      this.socket.destroy();
-      return;
-    }
-    this.attachListener();
-    this.handshake.onTlsEstablished();
   }
 }
 

@@ -19,7 +19,6 @@ import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
 import { findIncompatibleChange, validateRemoteExport } from '../../core/remote/capabilities.ts';
-import type { TlsCloseInfo } from '../tls/tunnel.ts';
 import {
   connectAsWriter,
   connectNbd,
@@ -196,21 +195,14 @@ export class Dialer {
    * open. Does not reconnect the slot.
    * @param remnant What is left of the connection: either its socket, which is then drained until
    *   the server closes it, or a string that says how the connection ended.
-   * @param tlsClose For a TLS connection, a promise that reports whether the server closed the
-   *   encrypted connection, which the local plaintext socket cannot show. Null without TLS.
    */
-  fence(
-    slot: number,
-    remnant: ConnectionRemnant,
-    tlsClose: Promise<TlsCloseInfo> | null,
-    onFenced: () => void,
-  ): void {
+  fence(slot: number, remnant: ConnectionRemnant, onFenced: () => void): void {
     const [{ writer }, activation] = [this, this.sessionBySlot.get(slot)];
     const askServer =
       writer === undefined || activation === undefined
         ? undefined
         : () => this.requestFence({ ...writer, activation, intent: 'fence' });
-    void fenceConnection(this.options.keys, remnant, tlsClose, askServer).then(() => {
+    void fenceConnection(this.options.keys, remnant, askServer).then(() => {
       this.unregisterConnection(slot);
       if (!this.isClosed) onFenced();
     });

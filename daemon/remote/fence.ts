@@ -18,7 +18,6 @@ import type { Socket } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { getErrorCode } from '../os/system-error.ts';
-import type { TlsCloseInfo } from '../tls/tunnel.ts';
 
 /**
  * The additional wait after the server has closed a connection. qemu's server closes the socket
@@ -57,12 +56,6 @@ export type ObservedClose = 'closed by the server' | 'unobservable';
 export type ConnectionRemnant = Socket | ObservedClose;
 
 /**
- * For a TLS connection, resolves with how the socket to the server ended, because the local
- * plaintext socket does not show that. Null without TLS.
- */
-type PendingTlsClose = Promise<TlsCloseInfo> | null;
-
-/**
  * Resolves when nothing that was sent on the connection can take effect anymore. Until then the
  * connection counts as unfenced under all `keys`, because the next user of the export may know it
  * by only one of them.
@@ -71,11 +64,10 @@ type PendingTlsClose = Promise<TlsCloseInfo> | null;
 export function fenceConnection(
   keys: readonly string[],
   remnant: ConnectionRemnant,
-  tlsClose: PendingTlsClose,
   askServer?: () => Promise<boolean>,
 ): Promise<void> {
   let hasEnded = false;
-  const ended = waitUntilFenced(remnant, tlsClose).finally(() => (hasEnded = true));
+  const ended = waitUntilFenced(remnant).finally(() => (hasEnded = true));
   if (askServer === undefined) return markUnfencedUntil(keys, ended);
   const keepAsking = async (): Promise<void> => {
     for (let delayMs = ASK_DELAY_MS; ; delayMs += ASK_DELAY_MS) {
@@ -99,18 +91,14 @@ export async function markUnfencedUntil(
 
 /**
  * Waits for the connection to end, draining the socket if `remnant` is one. Then waits half a
- * second if the server closed the connection, or a minute otherwise. With TLS, `tlsClose` decides
- * which case applies. The wait does not keep the process alive.
+ * second if the server closed the connection, or a minute otherwise.
+ * The wait does not keep the process alive.
  */
-async function waitUntilFenced(
-  remnant: ConnectionRemnant,
-  tlsClose: PendingTlsClose,
-): Promise<void> {
-  const closed =
+async function waitUntilFenced(remnant: ConnectionRemnant): Promise<void> {
+  const closedByServer =
     typeof remnant === 'string'
       ? remnant === 'closed by the server'
       : await drainUntilClosed(remnant);
-  const closedByServer = tlsClose === null ? closed : (await tlsClose).closedByServer;
   await new Promise<void>((done) => {
     setTimeout(done, closedByServer ? FENCE_GRACE_MS : UNCONFIRMED_CLOSE_GRACE_MS).unref();
   });

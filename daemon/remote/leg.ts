@@ -44,7 +44,8 @@ import { RemoteLegLogger } from '../../core/remote/options.ts';
 import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
 import { OpenError, takenOverError } from '../fsio/open-error.ts';
 import { nextOpenId } from '../fsio/open-id.ts';
-import type { TlsCloseInfo } from '../tls/tunnel.ts';
+import { closeTls } from '../tls/channel.ts';
+import type { TlsSession } from '../tls/session.ts';
 import { connectAsWriter, ConnectError, isServerReachable, type NbdConnection } from './connect.ts';
 import { getConnectTimeoutMs, Dialer, type DialerListener } from './dialer.ts';
 import {
@@ -301,11 +302,10 @@ export interface LinkHandoffTarget {
   onClosed(): Promise<void> | void;
 }
 
-/** A connection that an I/O thread is using. The leg is responsible for closing the descriptor. */
+/** A connection that an I/O thread is using. The leg closes the descriptor and releases the session. */
 interface WorkerLink {
   readonly fd: number;
-  /** Resolves with how the TLS connection to the server ended, or is null without TLS. */
-  readonly tlsClose: Promise<TlsCloseInfo> | null;
+  readonly tls: TlsSession | undefined;
 }
 
 /** A block device that is backed by an export of an NBD server. Create one with `openRemoteLeg`. */
@@ -546,7 +546,7 @@ export class RemoteLeg implements BlockDevice {
       onConnected: (slot, socket, serverInfo) => {
         const fd = handoffTarget.take(slot, socket, serverInfo);
         if (fd === undefined) this.dialer.connect(slot);
-        else this.workerLinks.set(slot, { fd, tlsClose: socket.tlsClose });
+        else this.workerLinks.set(slot, { fd, tls: socket.retainTls() });
       },
       onRejected: (reason, isTruncated) => handoffTarget.onRejected(reason, isTruncated),
     };
@@ -598,9 +598,8 @@ export class RemoteLeg implements BlockDevice {
     this.workerLinks.delete(slot);
     const socket = new Socket({ fd: workerLink.fd, allowHalfOpen: true });
     if (end !== null) socket.destroy();
-    this.dialer.fence(slot, end ?? socket, workerLink.tlsClose, () =>
-      this.handoffTarget?.onFenced(slot),
-    );
+    workerLink.tls?.release();
+    this.dialer.fence(slot, end ?? socket, () => this.handoffTarget?.onFenced(slot));
   }
 
   /**
@@ -638,12 +637,12 @@ export class RemoteLeg implements BlockDevice {
     for (const key of this.keys) openExports.delete(key);
     const disconnects: Promise<void>[] = [];
     for (const nodeLink of this.releaseLocalLinks()) {
-      disconnects.push(
-        this.disconnect(nodeLink.link.slot, nodeLink.releaseSocket().detach(), nodeLink.tlsClose),
-      );
+      const socket = nodeLink.releaseSocket();
+      disconnects.push(this.disconnect(nodeLink.link.slot, socket.detach(), socket.tls?.session));
     }
-    for (const [slot, { fd, tlsClose }] of this.workerLinks) {
-      disconnects.push(this.disconnect(slot, new Socket({ fd, allowHalfOpen: true }), tlsClose));
+    for (const [slot, { fd, tls }] of this.workerLinks) {
+      disconnects.push(this.disconnect(slot, new Socket({ fd, allowHalfOpen: true }), tls));
+      tls?.release();
     }
     this.workerLinks.clear();
     await Promise.all(disconnects);
@@ -664,16 +663,17 @@ export class RemoteLeg implements BlockDevice {
   private async disconnect(
     slot: number,
     socket: Socket,
-    tlsClose: Promise<TlsCloseInfo> | null,
+    tls: TlsSession | undefined,
   ): Promise<void> {
     const header = new RequestHeader();
     header.type = COMMAND.DISC;
     const bytes = new Uint8Array(SIZE.REQUEST);
     writeRequest(new DataView(bytes.buffer), 0, header);
     socket.on('error', () => socket.destroy());
-    socket.write(bytes);
+    if (tls === undefined) socket.write(bytes);
+    else closeTls(tls, socket, bytes);
     if ((await withTimeout(drainUntilClosed(socket), CLOSE_TIMEOUT_MS, 'timeout')) === 'timeout') {
-      this.dialer.fence(slot, socket, tlsClose, () => undefined);
+      this.dialer.fence(slot, socket, () => undefined);
     } else this.dialer.unregisterConnection(slot);
   }
 
@@ -703,7 +703,7 @@ export class RemoteLeg implements BlockDevice {
     assert(nodeLink?.link === link, 'lost an unknown connection');
     this.localLinks.delete(link.slot);
     const remnant: ConnectionRemnant = nodeLink.remnant;
-    this.dialer.fence(link.slot, remnant, nodeLink.tlsClose, () => {
+    this.dialer.fence(link.slot, remnant, () => {
       // If the leg was handed off in the meantime, the I/O thread never knew this connection, so
       // just reconnect the slot.
       if (this.handoffTarget === null) this.device.onFenced(link.slot);

@@ -12,7 +12,6 @@ import { assert } from '../../core/base/assert.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../core/remote/link.ts';
 import { getSocketFd } from '../net/socket-handoff.ts';
 import { systemCalls } from '../os/syscalls.ts';
-import type { TlsCloseInfo } from '../tls/tunnel.ts';
 import { describeSocketError } from './connect.ts';
 import type { ConnectionRemnant } from './fence.ts';
 import type { RemoteSocket, SocketListener } from './socket.ts';
@@ -52,10 +51,6 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
     this.link = link;
     link.attach(this);
     socket.setListener(this);
-  }
-
-  get tlsClose(): Promise<TlsCloseInfo> | null {
-    return this.socket.tlsClose;
   }
 
   /**
@@ -108,8 +103,9 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
     const last = this.buffers.length - 1;
     assert(last >= 0, 'the request batch is empty');
     socket.cork();
-    for (let i = 0; i < last; i += 1) socket.write(this.buffers[i] ?? '');
-    socket.write(this.buffers[last] ?? '', this.onSent);
+    this.buffers.forEach((bytes, i) =>
+      this.socket.write(bytes, i === last ? this.onSent : undefined),
+    );
     socket.uncork();
     this.buffers.length = 0;
   }

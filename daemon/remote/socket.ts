@@ -1,15 +1,17 @@
 /**
  * A wrapper for the socket to the NBD server of a remote leg. The wrapper reads into one reusable
  * buffer instead of allocating for each read, and lets the receiver of the data change when the
- * handshake ends. It also hides whether the connection is direct or passes through a TLS tunnel, in
- * which another thread relays between the encrypted connection and a local plaintext socket
- * (daemon/tls/tunnel.ts).
+ * handshake ends. It also hides whether the connection uses TLS.
  */
 import { realpathSync } from 'node:fs';
-import { createConnection, Socket, type OnReadOpts, type SocketConstructorOpts } from 'node:net';
+import { createConnection, type Socket } from 'node:net';
 
 import type { SocketAddress } from '../../core/nbd/uri.ts';
-import type { TlsCloseInfo, Tunnel } from '../tls/tunnel.ts';
+import { TlsChannel } from '../tls/channel.ts';
+import type { ClientTlsConfig } from '../tls/client-config.ts';
+import { describeServerTlsError } from '../tls/error-messages.ts';
+import { TlsHandshake } from '../tls/handshake.ts';
+import { TlsSession } from '../tls/session.ts';
 import { traceSocket, type SocketTrace } from './socket-trace.ts';
 
 const READ_BYTES = 256 * 2 ** 10;
@@ -46,41 +48,32 @@ const NOOP_LISTENER: SocketListener = { onData: () => undefined, onEnd: () => un
  * listener.
  */
 export class RemoteSocket {
+  /** Carries ciphertext after `startTls`, so send data only through `write`. */
   readonly socket: Socket;
-  /**
-   * Returns the server's actual address, which is the same for two names of one host or two paths
-   * to one Unix socket. Returns undefined for a TCP socket that is not connected.
-   */
-  readonly peer: () => string | undefined;
-  /**
-   * Returns the connection's entry in the kernel's socket tables, or undefined if the socket is not
-   * connected.
-   */
-  readonly trace: () => SocketTrace | undefined;
-  /**
-   * With TLS, resolves with how the connection to the server ended, which the local plaintext
-   * socket does not show. Null without TLS.
-   */
-  readonly tlsClose: Promise<TlsCloseInfo> | null;
+  tls: TlsChannel | undefined;
+  private readonly address: SocketAddress;
   private listener: SocketListener = NOOP_LISTENER;
   /** The code that was reported through `onEnd`, or undefined while the connection is alive. */
   private endCode: string | undefined;
+  private onRead = (bytes: Uint8Array, count: number): void => this.listener.onData(bytes, count);
 
-  private constructor(
-    open: (onread: OnReadOpts) => Socket,
-    tlsClose: Promise<TlsCloseInfo> | null,
-    { peer, trace }: Pick<RemoteSocket, 'peer' | 'trace'>,
-  ) {
-    this.tlsClose = tlsClose;
-    this.peer = peer;
-    this.trace = trace;
-    this.socket = open({
-      buffer: () => this.listener.getBuffer?.() ?? SHARED_READ_BUFFER,
-      callback: (count, buffer) => {
-        this.listener.onData(buffer, count);
+  /**
+   * Starts connecting to a server. `onConnect` is called on success, and a failure is
+   * reported through the listener's `onEnd`.
+   */
+  constructor(address: SocketAddress, onConnect: () => void) {
+    this.address = address;
+    const target =
+      address.kind === 'unix' ? { path: address.path } : { host: address.host, port: address.port };
+    const socketOptions = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS };
+    const onread = {
+      buffer: () => (this.tls ? undefined : this.listener.getBuffer?.()) ?? SHARED_READ_BUFFER,
+      callback: (count: number, buffer: Uint8Array) => {
+        this.onRead(buffer, count);
         return true;
       },
-    });
+    };
+    this.socket = createConnection({ ...target, onread, ...socketOptions }, onConnect);
     this.socket.on('error', (error: NodeJS.ErrnoException) =>
       this.end(error.code ?? error.message),
     );
@@ -89,39 +82,45 @@ export class RemoteSocket {
   }
 
   /**
-   * Starts connecting to a server. `onConnect` is called on success, and a failure is
-   * reported through the listener's `onEnd`.
+   * Returns the server's actual address, which is the same for two names of one host or two paths
+   * to one Unix socket. Returns undefined for a TCP socket that is not connected.
    */
-  static connect(address: SocketAddress, onConnect: () => void): RemoteSocket {
-    const target =
-      address.kind === 'unix' ? { path: address.path } : { host: address.host, port: address.port };
-    const socketOptions = { noDelay: true, keepAlive: true, keepAliveInitialDelay: KEEP_ALIVE_MS };
-    let socket: Socket | undefined;
-    const peer = (): string | undefined => {
-      if (address.kind === 'unix') return `unix:${tryRealpath(address.path)}`;
-      const { remoteAddress, remotePort } = socket ?? {};
-      return remoteAddress === undefined ? undefined : `${remoteAddress}:${remotePort ?? 0}`;
-    };
-    const trace = (): SocketTrace | undefined => socket && traceSocket(socket);
-    const open = (onread: OnReadOpts): Socket =>
-      (socket = createConnection({ ...target, onread, ...socketOptions }, onConnect));
-    return new RemoteSocket(open, null, { peer, trace });
+  peer(): string | undefined {
+    if (this.address.kind === 'unix') return `unix:${tryRealpath(this.address.path)}`;
+    const { remoteAddress, remotePort } = this.socket;
+    return remoteAddress === undefined ? undefined : `${remoteAddress}:${remotePort ?? 0}`;
+  }
+
+  /** Returns the entry in the kernel's socket tables, or undefined if the socket is not connected. */
+  trace(): SocketTrace | undefined {
+    return traceSocket(this.socket);
   }
 
   /**
-   * Wraps the plaintext socket of a TLS tunnel and takes ownership of its descriptor. `peer` and
-   * `trace` describe the original socket to the server.
+   * Starts the TLS handshake. A TLS error is reported through `onEnd`, and leaves the socket open for the fence.
+   * @throws ControlError if TLS is unavailable or OpenSSL rejects a setting.
    */
-  static fromTlsTunnel(
-    { fd, closed: tlsClose }: Tunnel,
-    peer: string | undefined,
-    trace: SocketTrace | undefined,
-  ): RemoteSocket {
-    // Cast the options, because Node's Socket constructor accepts `onread` although the types
-    // declare that option only for `connect`.
-    const open = (onread: OnReadOpts): Socket =>
-      new Socket({ fd, readable: true, writable: true, onread } as SocketConstructorOpts);
-    return new RemoteSocket(open, tlsClose, { peer: () => peer, trace: () => trace });
+  startTls(config: ClientTlsConfig, onSecured: () => void): void {
+    const tls = new TlsChannel(this.socket, new TlsHandshake(config), onSecured);
+    const { session } = tls;
+    this.tls = tls;
+    this.onRead = (bytes, count) => {
+      const plaintext = tls.decrypt(bytes.subarray(0, count));
+      if (plaintext.length > 0) this.listener.onData(plaintext, plaintext.length);
+      if (session.failure !== null)
+        this.end(describeServerTlsError(session, config, tls.isSecured));
+      else if (session.hasEnded) this.end('');
+    };
+  }
+
+  /** Returns a reference to the TLS session that outlives the socket, which must not have emitted 'close'. */
+  retainTls(): TlsSession | undefined {
+    return this.tls && new TlsSession(this.tls.session.handle);
+  }
+
+  write(bytes: Uint8Array, done?: (error?: Error | null) => void): void {
+    if (this.tls === undefined) this.socket.write(bytes, done);
+    else this.tls.write(bytes, done);
   }
 
   /**
@@ -144,20 +143,7 @@ export class RemoteSocket {
     this.detach().destroy();
   }
 
-  /**
-   * Reports the end of the connection once. With TLS, the report waits for the tunnel's outcome and
-   * uses that instead of `code`.
-   */
   private end(code: string): void {
-    if (this.endCode !== undefined) return;
-    if (this.tlsClose === null) this.notifyEnd(code);
-    else
-      void this.tlsClose.then(({ closedByServer, reason }) =>
-        this.notifyEnd(closedByServer ? '' : reason),
-      );
-  }
-
-  private notifyEnd(code: string): void {
     if (this.endCode !== undefined) return;
     this.endCode = code;
     this.listener.onEnd(code);

@@ -1,8 +1,4 @@
-/**
- * Loads the TLS settings with which the daemon connects to a remote leg, which is an NBD export
- * (here with an `nbds://` URI) that holds one copy of a mirror's data. The result is plain data, so
- * that it can be sent to the TLS thread (tunnel-main.ts).
- */
+/** Loads the TLS settings with which the daemon connects to an `nbds://` URI. */
 import { join } from 'node:path';
 
 import type { UriTls } from '../../core/nbd/uri.ts';

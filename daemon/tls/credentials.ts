@@ -1,7 +1,6 @@
 /**
  * Loads and validates the NBD server's TLS credentials: certificates, pre-shared keys (PSK), and
- * the authorities for client certificates. The result is plain data, so that it can be sent to the
- * TLS thread. client-config.ts shares the helpers for reading and validating files.
+ * the authorities for client certificates. client-config.ts shares the helpers.
  */
 import { createPrivateKey, X509Certificate } from 'node:crypto';
 import { readFileSync, statSync } from 'node:fs';
@@ -84,22 +83,7 @@ export function loadCertificates(dir: string, verifyClients: boolean): Pems {
   return pems;
 }
 
-type Pems = Pick<TlsCredentials, 'cert' | 'key' | 'ca' | 'crl'>;
-
-/** Converts PEM texts to options for Node's `createSecureContext`, omitting those that are null. */
-export function toSecureContextOptions({ cert, key, ca, crl }: Pems): {
-  cert?: string;
-  key?: string;
-  ca?: string;
-  crl?: string;
-} {
-  return {
-    ...(cert !== null && { cert }),
-    ...(key !== null && { key }),
-    ...(ca !== null && { ca }),
-    ...(crl !== null && { crl }),
-  };
-}
+export type Pems = Pick<TlsCredentials, 'cert' | 'key' | 'ca' | 'crl'>;
 
 /**
  * Checks that the PEM texts are usable, so that a mistake is reported now instead of at the first
@@ -132,7 +116,7 @@ export function validatePems(pems: Pems, dir: string, role: 'server' | 'client')
     parse('ca-crl.pem', 'certificate revocation list', () => createSecureContext({ crl }));
   }
   try {
-    createSecureContext(toSecureContextOptions(pems));
+    createSecureContext({ cert: cert ?? undefined, key: key ?? undefined });
   } catch (error) {
     throw tlsConfigError(`the certificates in ${dir} cannot be used: ${(error as Error).message}`);
   }

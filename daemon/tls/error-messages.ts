@@ -1,36 +1,22 @@
-/**
- * Translates the TLS errors of Node and OpenSSL into short explanations for log and error messages.
- * The daemon is a TLS server for its NBD clients, and a TLS client of the NBD servers that store
- * copies of its mirrors, so the functions cover both directions.
- */
+/** Translates OpenSSL's errors into short explanations, for both the server and the client. */
 
+import { openssl } from '../ffi/openssl.ts';
 import type { ClientTlsConfig } from './client-config.ts';
-
-type Peer = 'server' | 'client';
+import type { TlsSession } from './session.ts';
 
 /**
- * Messages by exact error code. `PEER` is replaced by "server" or "client", and `NAME` by the
+ * Messages by X509_V_ERR_* code. `PEER` is replaced by "server" or "client", and `NAME` by the
  * expected server name.
  */
-const MESSAGES_BY_CODE: Readonly<Record<string, string>> = {
-  CERT_HAS_EXPIRED: "the PEER's certificate has expired",
-  CERT_NOT_YET_VALID: "the PEER's certificate is not valid yet",
-  CERT_REVOKED: "the PEER's certificate is revoked",
-  CRL_HAS_EXPIRED: 'the certificate revocation list (ca-crl.pem) has expired',
-  UNABLE_TO_GET_CRL: 'ca-crl.pem has no revocation list for the issuer of the certificate',
-  INVALID_PURPOSE: "the PEER's certificate is not valid for use by a PEER",
-  ERR_TLS_CERT_ALTNAME_INVALID: "the server's certificate is not valid for NAME",
-  ERR_TLS_HANDSHAKE_TIMEOUT: 'the PEER did not finish the TLS handshake in time',
-};
-/** Verification errors which mean that no trusted authority issued the peer's certificate. */
-const UNKNOWN_CA_CODES = [
-  'DEPTH_ZERO_SELF_SIGNED_CERT',
-  'SELF_SIGNED_CERT_IN_CHAIN',
-  'UNABLE_TO_GET_ISSUER_CERT',
-  'UNABLE_TO_GET_ISSUER_CERT_LOCALLY',
-  'UNABLE_TO_VERIFY_LEAF_SIGNATURE',
-  'CERT_SIGNATURE_FAILURE',
-  'CERT_UNTRUSTED',
+const MESSAGES_BY_CODE: readonly (readonly [readonly number[], string])[] = [
+  [[2, 7, 18, 19, 20, 21, 27], "the PEER's certificate was issued by an untrusted authority"],
+  [[3], 'ca-crl.pem has no revocation list for the issuer of the certificate'],
+  [[9], "the PEER's certificate is not valid yet"],
+  [[10], "the PEER's certificate has expired"],
+  [[12], 'the certificate revocation list (ca-crl.pem) has expired'],
+  [[23], "the PEER's certificate is revoked"],
+  [[26], "the PEER's certificate is not valid for use by a PEER"],
+  [[62, 64], "the server's certificate is not valid for NAME"],
 ];
 /**
  * Messages by a part of the error code, for alerts that the peer sent (`ALERT_*`) and for errors
@@ -56,77 +42,33 @@ const MESSAGES_BY_PATTERN: readonly (readonly [RegExp, string])[] = [
   [/HTTP_REQUEST|WRONG_VERSION_NUMBER/, 'the PEER sent data that is not TLS'],
 ];
 
-/**
- * Explains why the daemon, as a client with the settings `trust`, rejected a server or was rejected
- * by it. If a pre-shared key is configured, any alert or untrusted certificate is reported as a
- * rejection of that key.
- */
+/** Explains the failure of a session in which the daemon is the client. */
 export function describeServerTlsError(
-  error: NodeJS.ErrnoException,
+  session: TlsSession,
   trust: ClientTlsConfig,
+  isSecured: boolean,
 ): string {
-  const { code = '' } = error;
-  // If a pre-shared key is in use, report any alert or untrusted certificate as a rejection of the
-  // key. Servers answer a wrong key with different alerts (OpenSSL: illegal parameter, GnuTLS:
+  // Servers answer a wrong key with different alerts (OpenSSL: illegal parameter, GnuTLS:
   // decryption error), or they present a certificate instead.
-  if (trust.psk !== null && (code.includes('ALERT') || UNKNOWN_CA_CODES.includes(code))) {
+  if (!isSecured && trust.psk !== null && /alert|certificate verify/.test(session.failure ?? ''))
     return 'the server rejected our pre-shared key';
-  }
-  return describeTlsError(error, 'server').replace('NAME', trust.serverName);
+  return describeTlsError(session, 'server').replace('NAME', trust.serverName);
 }
 
-/**
- * Explains why the TLS handshake with a server failed. `error` is null if the connection closed
- * without an error. GnuTLS hangs up without sending an alert, so after a hangup the message can
- * only suggest the likely cause.
- */
-export function describeHandshakeError(
-  error: NodeJS.ErrnoException | null,
-  trust: ClientTlsConfig,
-): string {
-  if (error !== null && !isHangUp(error)) return describeServerTlsError(error, trust);
-  const guess = trust.psk === null ? 'accept only pre-shared keys' : 'not know our pre-shared key';
-  return `the server closed the connection during the TLS handshake: it may ${guess}`;
-}
-
-export function isHangUp({ code }: NodeJS.ErrnoException): boolean {
-  return code === 'ECONNRESET' || code === 'EPIPE';
-}
-
-/**
- * Explains why the TLS handshake with a client failed. `certificateError` is OpenSSL's verification
- * code for the client's certificate, or null if there is none. That code takes precedence over
- * `error`.
- */
-export function describeClientTlsError(
-  error: NodeJS.ErrnoException,
-  certificateError: string | null,
-): string {
-  if (certificateError !== null)
-    return describeTlsError({ code: certificateError, message: certificateError }, 'client');
-  if (isHangUp(error)) {
-    return 'the client closed the connection during the TLS handshake: it may not trust our certificate';
-  }
-  // A wrong pre-shared key causes BINDER_DOES_NOT_VERIFY in TLS 1.3 and BAD_RECORD_MAC in TLS 1.2.
-  if (/BINDER_DOES_NOT_VERIFY|BAD_RECORD_MAC/.test(error.code ?? '')) {
+/** Explains the failure of a session in which the daemon is the server. */
+export function describeClientTlsError(session: TlsSession, isSecured: boolean): string {
+  // A wrong key causes the first error in TLS 1.3, and the second in TLS 1.2.
+  if (!isSecured && /binder does not verify|bad record mac/.test(session.failure ?? ''))
     return "the client's pre-shared key does not match";
-  }
-  return describeTlsError(error, 'client');
+  return describeTlsError(session, 'client');
 }
 
-function describeTlsError(
-  { code = '', message }: Pick<NodeJS.ErrnoException, 'code' | 'message'>,
-  peer: Peer,
-): string {
-  const authority = "the PEER's certificate was issued by an untrusted authority";
-  const text =
-    MESSAGES_BY_CODE[code] ??
-    (UNKNOWN_CA_CODES.includes(code) ? authority : undefined) ??
-    MESSAGES_BY_PATTERN.find(([pattern]) => pattern.test(code))?.[1];
-  return text?.replaceAll('PEER', peer) ?? extractOpensslReason(message);
-}
-
-function extractOpensslReason(text: string): string {
-  const reason = /:error:\w+:[^:]*:[^:]*:([^:]+):/.exec(text)?.[1] ?? text;
-  return reason.replace(/\s+/g, ' ').trim().slice(0, 200);
+function describeTlsError({ handle, failure }: TlsSession, peer: 'server' | 'client'): string {
+  const code = openssl().SSL_get_verify_result(handle.ssl);
+  const reason = (code === 0 ? failure : openssl().X509_verify_cert_error_string(code)) ?? '';
+  const name = reason.toUpperCase().replaceAll(' ', '_');
+  const entry =
+    MESSAGES_BY_CODE.find(([codes]) => codes.includes(code)) ??
+    MESSAGES_BY_PATTERN.find(([pattern]) => pattern.test(name));
+  return entry?.[1].replaceAll('PEER', peer) ?? reason;
 }

@@ -164,7 +164,7 @@ export class NbdClient {
       this.nextCookie = (cookie + 1) >>> 0;
       this.pending.set(cookie, { ...request, resolve, reject, receivedBytes: 0, error: 0 });
       this.writeHeader(request, cookie);
-      if (payload !== undefined) this.socket.socket.write(payload);
+      if (payload !== undefined) this.socket.write(payload);
     });
   }
 
@@ -172,7 +172,7 @@ export class NbdClient {
     const fields = { type, offset: offsetBytes, lengthBytes, cookieLow: cookie };
     const bytes = new Uint8Array(SIZE.REQUEST);
     writeRequest(new DataView(bytes.buffer), 0, Object.assign(new RequestHeader(), fields));
-    this.socket.socket.write(bytes);
+    this.socket.write(bytes);
   }
 
   private onData(bytes: Uint8Array, count: number): void {

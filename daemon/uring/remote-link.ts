@@ -12,11 +12,13 @@
  */
 
 import { assert } from '../../core/base/assert.ts';
-import { errnoName } from '../../core/base/errno.ts';
+import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../core/remote/link.ts';
 import { MSG_DONTWAIT, MSG_NOSIGNAL, MSG_PEEK, MSG_WAITALL, IORING_OP } from '../ffi/abi.ts';
 import type { RingMemory, ScratchBuffer } from '../ffi/memory.ts';
 import { RingOp, type IoUring } from './ring.ts';
+import type { TlsHandle } from '../tls/session.ts';
+import { TlsRecords } from './tls-records.ts';
 import { isUnixSocket, setBlocking } from '../ffi/syscall.ts';
 
 /** The size of the receive buffer, which holds many small replies. */
@@ -114,6 +116,7 @@ export class UringLink implements LinkTransport, SegmentSink {
   private readonly host: LinkHost;
   private readonly link: RemoteLink;
   private readonly fd: number;
+  private readonly tls: TlsRecords | null;
   private readonly buffers: LinkBuffers;
   private readonly iovecs: Uint32Array;
   private readonly recvOp = new LinkOp((result) => this.onReceived(result));
@@ -131,7 +134,7 @@ export class UringLink implements LinkTransport, SegmentSink {
     ...[this.recvOp, this.sendOp, this.consumeOp],
     ...[this.cancelRecv, this.cancelSend],
   ];
-  private readonly isUnix: boolean;
+  private readonly isPlainUnix: boolean;
   /** The size of the message that is being sent without a CQE, or 0. */
   private skipCqeBytes = 0;
   /**
@@ -159,18 +162,24 @@ export class UringLink implements LinkTransport, SegmentSink {
    */
   private networkErrno = 0;
 
-  constructor(host: LinkHost, fd: number, link: RemoteLink) {
+  constructor(host: LinkHost, fd: number, link: RemoteLink, tls?: TlsHandle) {
+    this.tls = tls === undefined ? null : new TlsRecords(tls);
     this.host = host;
     this.fd = fd;
     this.link = link;
     this.buffers = host.freeLinkBuffers.pop() ?? new LinkBuffers(host.memory);
     this.iovecs = this.buffers.scratch.words;
-    this.isUnix = isUnixSocket(fd);
+    this.isPlainUnix = isUnixSocket(fd) && tls === undefined;
     setBlocking(fd);
     for (const op of this.ops) host.ring.register(op);
     host.linkCount += 1;
     link.attach(this);
     this.receive();
+  }
+
+  /** Null once the link is lost, because the control thread may then be using the session. */
+  private get liveTls(): TlsRecords | null {
+    return this.link.isLost ? null : this.tls;
   }
 
   // --- sending
@@ -192,8 +201,9 @@ export class UringLink implements LinkTransport, SegmentSink {
     if (this.sendOp.inFlight || this.isReleased || !this.link.hasUnsent) return;
     this.iovecCount = 0;
     this.lastEnd = -1;
-    const bytes = this.link.gather(this);
+    const plainBytes = this.link.gather(this);
     this.initMsghdr();
+    const bytes = this.tls === null ? plainBytes : this.tls.seal(this.iovecs);
     const { ring } = this.host;
     const { address } = this.buffers.scratch;
     // Send through the ring, so that one system call submits this iteration's requests to all legs
@@ -278,7 +288,8 @@ export class UringLink implements LinkTransport, SegmentSink {
     words[6] = this.iovecCount;
   }
 
-  private handleSendResult(result: number): void {
+  private handleSendResult(wireResult: number): void {
+    const result = this.liveTls?.finishSend(wireResult) ?? wireResult;
     this.recordNetworkError(result);
     if (this.link.isLost) {
       this.tryRelease();
@@ -296,7 +307,7 @@ export class UringLink implements LinkTransport, SegmentSink {
 
   private receive(): void {
     if (this.recvOp.inFlight || this.peekedBytes > 0 || this.link.isLost) return;
-    const { ring, memory } = this.host;
+    const { memory } = this.host;
     const wanted = this.link.dataWanted;
     if (wanted >= MIN_DIRECT_RECV_BYTES) {
       this.link.locateReadBuffer();
@@ -305,28 +316,25 @@ export class UringLink implements LinkTransport, SegmentSink {
         this.isDirect = true;
         this.wasDirect = true;
         const address = memory.getAddress(page) + pageOffset;
-        ring.prepare(this.recvOp, IORING_OP.RECV, this.fd, address, pageBytes, 0, MSG_WAITALL);
+        this.prepareReceive(address, pageBytes, MSG_WAITALL);
         return;
       }
     }
     this.isDirect = false;
     if (this.shouldPeek) {
       this.isPeek = true;
-      const { recvBufferAddress } = this.buffers;
-      ring.prepare(
-        this.recvOp,
-        IORING_OP.RECV,
-        this.fd,
-        recvBufferAddress,
-        PEEK_BYTES,
-        0,
-        MSG_PEEK,
-      );
+      this.prepareReceive(this.buffers.recvBufferAddress, PEEK_BYTES, MSG_PEEK);
       return;
     }
     const bytes = this.wasDirect && wanted === 0 ? HEADER_BYTES : RECV_BUFFER_BYTES;
     this.wasDirect = false;
-    ring.prepare(this.recvOp, IORING_OP.RECV, this.fd, this.buffers.recvBufferAddress, bytes, 0, 0);
+    this.prepareReceive(this.buffers.recvBufferAddress, bytes, 0);
+  }
+
+  private prepareReceive(address: number, bytes: number, flags: number): void {
+    const { ring } = this.host;
+    if (this.tls !== null) this.tls.prepareReceive(ring, this.recvOp, this.fd, address, bytes);
+    else ring.prepare(this.recvOp, IORING_OP.RECV, this.fd, address, bytes, 0, flags);
   }
 
   /**
@@ -340,7 +348,7 @@ export class UringLink implements LinkTransport, SegmentSink {
    */
   private get shouldPeek(): boolean {
     const { ring, isBusyPolling } = this.host;
-    if (!this.isUnix || !isBusyPolling || !ring.supportsPollFirst) return false;
+    if (!this.isPlainUnix || !isBusyPolling || !ring.supportsPollFirst) return false;
     return this.link.inFlight <= 1 && !this.wasDirect;
   }
 
@@ -374,7 +382,7 @@ export class UringLink implements LinkTransport, SegmentSink {
    * End of stream, or an error other than EINTR or EAGAIN, fails the link. If the link is already
    * lost, the bytes are discarded and the method calls `tryRelease`.
    */
-  private onReceived(result: number): void {
+  private onReceived(wireResult: number): void {
     if (this.consumeOp.inFlight) this.host.ring.retire(this.consumeOp);
     // Confirm the send first, because this reply may answer a request in that message. A message
     // that has not been submitted cannot have been answered.
@@ -382,6 +390,7 @@ export class UringLink implements LinkTransport, SegmentSink {
     if (this.sendOp.skipsCqe && ring.isSubmitted(this.sendOp)) this.confirmSend();
     const wasPeek = this.isPeek;
     this.isPeek = false;
+    const result = this.liveTls?.finishReceive(wireResult) ?? wireResult;
     this.recordNetworkError(result);
     if (this.link.isLost) {
       this.tryRelease();
@@ -410,7 +419,8 @@ export class UringLink implements LinkTransport, SegmentSink {
     if (errno === EAGAIN || errno === EINTR || errno === ECANCELED) return;
     if (errno === ECONNRESET || errno === EPIPE) return;
     this.networkErrno = errno;
-    this.link.hasNetworkError = true;
+    // After a TLS error, the socket can still show that the server closes the connection.
+    this.link.hasNetworkError = errno !== ERRNO.EBADMSG;
   }
 
   /**
@@ -420,7 +430,7 @@ export class UringLink implements LinkTransport, SegmentSink {
   private failLink(): void {
     const errno = this.networkErrno;
     if (errno === 0) this.link.onClosed('the server has closed the connection');
-    else this.link.disconnect(errnoName(errno), false);
+    else this.link.disconnect(this.tls?.session.failure ?? errnoName(errno), false);
   }
 
   /**
@@ -440,6 +450,7 @@ export class UringLink implements LinkTransport, SegmentSink {
     if (!this.link.isLost || this.isReleased) return;
     for (let i = 0; i < this.ops.length; i += 1) if (this.ops[i]!.inFlight) return;
     this.isReleased = true;
+    this.tls?.session.release();
     this.host.linkCount -= 1;
     this.host.freeLinkBuffers.push(this.buffers);
     for (let i = 0; i < this.ops.length; i += 1) this.host.ring.unregister(this.ops[i]!);

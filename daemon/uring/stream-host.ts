@@ -4,6 +4,7 @@
  */
 
 import type { RingMemory } from '../ffi/memory.ts';
+import type { TlsHandle } from '../tls/session.ts';
 import type { IoUring } from './ring.ts';
 import { SIZE } from '../../core/nbd/proto.ts';
 
@@ -47,6 +48,7 @@ export interface StreamFds {
   readonly input: number;
   readonly output: number;
   readonly isSocket: boolean;
+  readonly tls?: TlsHandle | undefined;
 }
 
 /**

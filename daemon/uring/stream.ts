@@ -48,6 +48,7 @@ import {
   SEND_BUFFER_BYTES,
 } from './stream-host.ts';
 import { CancelOp, RecvOp, LinkedSendOp, SendOp, type StreamOpOwner } from './stream-ops.ts';
+import { TlsRecords } from './tls-records.ts';
 import { recvmsg, sendmsg, setBlocking, setSendBuffer, shutdown } from '../ffi/syscall.ts';
 
 /**
@@ -87,6 +88,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
   readonly recvBufferOffset: number;
   readonly scratch: ScratchBuffer;
   private readonly fds: StreamFds;
+  private readonly tls: TlsRecords | null;
   private readonly host: StreamHost<UringStream>;
   private readonly recvOp = new RecvOp(this);
   private readonly sendOp = new SendOp(this);
@@ -133,6 +135,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
   ) {
     this.host = host;
     this.fds = fds;
+    assert(fds.isSocket || fds.tls === undefined, 'TLS requires a socket');
+    this.tls = fds.tls === undefined ? null : new TlsRecords(fds.tls);
     this.onClosed = onClosed;
     this.recvBufferOffset = buffers.recvBufferOffset;
     this.scratch = buffers.scratch;
@@ -301,6 +305,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
   private canReceiveInline(): boolean {
     return (
       this.fds.isSocket &&
+      this.tls === null &&
       !this.isClosing &&
       !this.recvOp.inFlight &&
       !this.isQueued &&
@@ -394,11 +399,11 @@ export class UringStream implements SessionStream, StreamOpOwner {
    * Returns true if the next receive should be held back and linked to the reply. This suits a
    * client that is waiting for a single reply, which will probably be ready in this iteration.
    * Returns false while the host is busy-polling, because sending the reply inline then lets the
-   * client's CPU wake up while the receive is being queued.
+   * client's CPU wake up while the receive is being queued. A linked reply would bypass TLS.
    */
   private get shouldDeferReceive(): boolean {
     const { ring, isBusyPolling } = this.host;
-    if (!this.coalescer.isClientSynchronous || isBusyPolling) return false;
+    if (!this.coalescer.isClientSynchronous || isBusyPolling || this.tls !== null) return false;
     return this.session!.requestsInUse === 1 && this.fds.isSocket && ring.supportsPollFirst;
   }
 
@@ -429,7 +434,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
       ring.supportsPollFirst && this.coalescer.isClientSynchronous
         ? OPCODE_WITH_FLAGS.RECV_POLL_FIRST
         : IORING_OP.RECV;
-    if (isSocket) ring.prepare(this.recvOp, opcode, input, address, length, 0, flags);
+    if (this.tls !== null) this.tls.prepareReceive(ring, this.recvOp, input, address, length);
+    else if (isSocket) ring.prepare(this.recvOp, opcode, input, address, length, 0, flags);
     else ring.prepare(this.recvOp, IORING_OP.READ, input, address, length, 0, 0);
   }
 
@@ -448,12 +454,14 @@ export class UringStream implements SessionStream, StreamOpOwner {
    *   arrived, the stream yields first.
    */
   onReceived(result: number, mayBeStale: boolean): void {
-    const session = this.session!;
     if (this.linkedSendOp.inFlight) this.host.ring.retire(this.linkedSendOp);
-    if (this.isClosing) {
-      this.tryFinishClose();
-      return;
-    }
+    if (this.isClosing) this.tryFinishClose();
+    else if (this.tls === null) this.onInput(result, mayBeStale);
+    else this.onInput(this.tls.finishReceive(result), this.tls.wasBacklogged);
+  }
+
+  private onInput(result: number, mayBeStale: boolean): void {
+    const session = this.session!;
     this.hasPendingEof = result === 0 && (session.isBlocked || this.start < this.end);
     if (this.hasPendingEof && this.hasClientHungUp) this.drop('');
     if (this.hasPendingEof) return;
@@ -470,7 +478,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
       return;
     }
     if (result < 0) {
-      this.drop(`receive failed with errno ${-result}`);
+      this.drop(this.tls?.session.failure ?? `receive failed with errno ${-result}`);
       return;
     }
     if (mayBeStale && this.hasClientHungUp) {
@@ -519,7 +527,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     if (this.isReceiveDeferred && this.replyAndReceive()) return;
     const { replies } = this.session!;
     while (!this.sendOp.inFlight && !this.isClosing && !this.isCorked && replies.length > 0) {
-      const bytes = this.messages.gather(replies);
+      const bytes = this.gather();
       if (!this.fds.isSocket || !this.sendInline(bytes)) this.prepareSend();
     }
   }
@@ -578,10 +586,17 @@ export class UringStream implements SessionStream, StreamOpOwner {
     // If the send fails, leave the message to the ring, which repeats the send and reports any real
     // error.
     if (result < 0) return false;
-    this.accountSent(result);
-    if (result === bytes || this.isClosing) return true;
-    this.messages.gather(this.session!.replies);
+    const sent = this.tls === null ? result : this.tls.finishSend(result);
+    if (sent >= 0) this.accountSent(sent);
+    if ((sent >= 0 && result === bytes) || this.isClosing) return true;
+    this.gather();
     return false;
+  }
+
+  /** Builds the next message, and returns its size on the wire. */
+  private gather(): number {
+    const bytes = this.messages.gather(this.session!.replies);
+    return this.tls === null ? bytes : this.tls.seal(this.messages.output);
   }
 
   private prepareSend(): void {
@@ -597,11 +612,12 @@ export class UringStream implements SessionStream, StreamOpOwner {
    * Handles a completed send, and schedules any remaining replies. An error other than EINTR or
    * EAGAIN drops the stream. A closing stream only tries to finish the close.
    */
-  onSent(result: number): void {
+  onSent(wireResult: number): void {
     if (this.isClosing) {
       this.tryFinishClose();
       return;
     }
+    const result = this.tls === null ? wireResult : this.tls.finishSend(wireResult);
     if (result < 0 && result !== -ERRNO.EINTR && result !== -ERRNO.EAGAIN) {
       this.drop(`send failed with errno ${-result}`);
       return;
@@ -632,6 +648,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
   private beginClose(): void {
     if (this.isClosing || this.isClosed) return;
     this.isClosing = true;
+    this.tls?.sendClose(this.fds.output);
     if (this.fds.isSocket) shutdown(this.fds.input, SHUT.RDWR);
     else {
       this.cancelOp(this.recvOp, this.cancelRecv);
@@ -672,6 +689,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     if (this.cancelRecv.inFlight || this.cancelSend.inFlight) return;
     this.isClosed = true;
     this.session!.abandon();
+    this.tls?.session.release();
     closeClient(this.fds);
     const ops = this.ops();
     for (let i = 0; i < ops.length; i += 1) this.host.ring.unregister(ops[i]!);

@@ -187,7 +187,7 @@ export class WorkerDevice {
       case 'forward':
         connectForwarder(
           this.assembled,
-          (link) => new UringLink(this.plane, call.fd, link),
+          (link) => new UringLink(this.plane, call.fd, link, call.tls),
           (value) => this.post({ kind: 'answer', id, value }),
         );
         return;
@@ -234,7 +234,7 @@ export class WorkerDevice {
 
   private connect({
     id,
-    fds: { input, output },
+    fds: { input, output, tls },
     earlyData,
     agreement,
     snapshotId,
@@ -243,7 +243,7 @@ export class WorkerDevice {
     const target = snapshotId === null ? exported : findChildExport(exported, snapshotId);
     // eslint-disable-next-line no-restricted-syntax -- the descriptors of a client
     const isSocket = [input, output].every((fd) => fstatSync(fd).isSocket());
-    const fds = { input, output, isSocket };
+    const fds = { input, output, isSocket, tls };
     // The stream can close before `plane.connect` returns, and must not be added to `streams` then.
     let isClosed = false;
     const onClosed = (reason: string, byRequest: boolean): void => {

@@ -273,7 +273,7 @@ function duplicateFds(fds: ClientFds): ClientFds | undefined {
   const input = dup(fds.input);
   if (input < 0) return undefined;
   const output = fds.output === fds.input ? input : dup(fds.output);
-  if (output >= 0) return { input, output };
+  if (output >= 0) return { ...fds, input, output };
   close(input);
   return undefined;
 }

@@ -12,6 +12,7 @@ import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { ClientFds } from '../net/socket-handoff.ts';
 import type { ObservedClose } from '../remote/fence.ts';
 import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
+import type { TlsHandle } from '../tls/session.ts';
 import type { PoolCall } from '../uring/pool-call.ts';
 import type { RingProfile } from '../uring/setup.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
@@ -105,6 +106,7 @@ export type ToWorkerLeg =
       readonly id: number;
       readonly slot: number;
       readonly fd: number;
+      readonly tls?: TlsHandle | undefined;
       readonly isStructured: boolean;
       readonly allocationId: number | null;
       readonly verifier?: string | undefined;
@@ -143,7 +145,7 @@ export type WorkerCall =
   /** See `Runner.replace`. The answer is the new ExportInfo. */
   | { readonly name: 'replace'; readonly next: WorkerDeviceSpec }
   /** See `Runner.forward`. The control thread closes the descriptor after the answer. */
-  | { readonly name: 'forward'; readonly fd: number }
+  | { readonly name: 'forward'; readonly fd: number; readonly tls: TlsHandle | undefined }
   /**
    * Makes new requests fail with ESHUTDOWN. Answered when the device has no client request in
    * flight.

@@ -76,7 +76,7 @@ export class WorkerRemoteLeg {
       case 'leg-link': {
         const { slot, fd, isStructured, allocationId, verifier } = message;
         const link = new RemoteLink(slot, this.device, isStructured, allocationId, verifier);
-        new UringLink(this.plane, fd, link);
+        new UringLink(this.plane, fd, link, message.tls);
         this.device.onConnected(link);
         return;
       }

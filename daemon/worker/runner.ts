@@ -188,10 +188,12 @@ export class WorkerRunner implements Runner {
     const fd = dup(getSocketFd(socket.socket) ?? -1);
     socket.destroy();
     if (fd < 0) return 'the connection cannot be passed to the I/O thread';
+    const tls = socket.retainTls();
     try {
-      return (await this.request({ name: 'forward', fd })) as string;
+      return (await this.request({ name: 'forward', fd, tls: tls?.handle })) as string;
     } finally {
       close(fd);
+      tls?.release();
     }
   }
 
@@ -327,6 +329,7 @@ export function createLinkHandoff(id: number, runner: WorkerRunner): LinkHandoff
         id,
         slot,
         fd: copy,
+        tls: socket.tls?.session.handle,
         isStructured,
         allocationId,
         verifier,

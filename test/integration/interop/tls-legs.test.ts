@@ -135,6 +135,11 @@ describe('a remote leg over TLS', () => {
       'is not valid for store',
     ],
     [
+      'a tls-hostname that OpenSSL would take as a pattern',
+      () => certificateUri('another host', alice, '&tls-hostname=.example'),
+      'is not a valid TLS host name',
+    ],
+    [
       'an expired server certificate',
       () => certificateUri('expired', alice),
       'certificate has expired',
@@ -142,7 +147,7 @@ describe('a remote leg over TLS', () => {
     [
       'a missing client certificate',
       () => certificateUri('good', noCertClient),
-      'it may require a client certificate',
+      'a client certificate',
     ],
     [
       'a client certificate from another CA',

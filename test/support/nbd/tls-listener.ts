@@ -1,49 +1,71 @@
-// A loopback listener for tests of TLS terminators. A terminator takes over an accepted socket,
-// performs the server side of the TLS handshake, and then relays the decrypted data.
-import { once } from 'node:events';
-import { connect, createServer, type AddressInfo, type Socket } from 'node:net';
+// NBD servers on the loopback interface, for tests that perform the client's side of TLS themselves.
+import type { Socket } from 'node:net';
 
-import { getStreamFds } from '../../../daemon/net/socket-handoff.ts';
-import type { TlsAttempt, TlsTerminator } from '../../../daemon/tls/terminator.ts';
+import { ExportTable } from '../../../core/export/export-table.ts';
+import { TLS_MODE } from '../../../core/nbd/directory.ts';
+import { OPTION, SIZE } from '../../../core/nbd/proto.ts';
+import { AccessPolicy } from '../../../daemon/net/access.ts';
+import type { ListenAddress } from '../../../daemon/net/address.ts';
+import { DEFAULT_SERVER_LIMITS } from '../../../daemon/net/limits.ts';
+import type { NodeConnection } from '../../../daemon/net/node-connection.ts';
+import { NbdServer } from '../../../daemon/net/server.ts';
+import { createNodeLoop } from '../../../daemon/os/timing.ts';
+import type { TlsTerminator } from '../../../daemon/tls/terminator.ts';
+import { SILENT_LOG } from '../../../core/base/ports.ts';
+import { encodeClientFlags, encodeOption } from './messages.ts';
+import { RawClient } from './raw-client.ts';
 
 interface TlsTestClient {
-  /**
-   * The client's TCP socket, without TLS. When the server closes its side, the socket stays open
-   * until the test closes it.
-   */
+  /** The client's socket, on which STARTTLS has been acknowledged. */
   readonly socket: Socket;
-  /** The terminator's handshake attempt for this connection. */
-  readonly attempt: TlsAttempt;
+  readonly server: NbdServer;
+  readonly connection: NodeConnection;
+  /** The reasons with which the server has refused the client. */
+  readonly refusals: readonly string[];
 }
 
-type ConnectTlsClient = (terminator: TlsTerminator, timeoutMs: number) => Promise<TlsTestClient>;
+/** Connects and negotiates STARTTLS. The socket stays open when the server closes its side. */
+export async function requestTls(address: ListenAddress): Promise<Socket> {
+  const client = await RawClient.connect(address);
+  client.socket.allowHalfOpen = true;
+  client.send(Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.STARTTLS)]));
+  await client.read(SIZE.GREETING + SIZE.OPTION_REPLY);
+  return client.socket.removeAllListeners('data');
+}
 
-/**
- * Registers hooks that run the listener during the test file and close the terminators afterward.
- * Call this at the top level of the file.
- *
- * Returns a function that opens a TCP connection to the listener and hands the accepted socket to a
- * terminator, which then waits up to `timeoutMs` for the TLS handshake. The test performs the
- * client's side of the handshake.
- */
-export function useTlsListener(terminators: readonly TlsTerminator[]): ConnectTlsClient {
-  const listener = createServer({ pauseOnConnect: true });
-  beforeAll(async () => {
-    listener.listen(0, '127.0.0.1');
-    await once(listener, 'listening');
+/** Returns a function that starts a server with one client. Both are closed after the test. */
+export function useTlsListener(): (
+  tls: TlsTerminator,
+  timeoutMs: number,
+) => Promise<TlsTestClient> {
+  const started: TlsTestClient[] = [];
+  afterEach(async () => {
+    for (const { socket, server } of started.splice(0)) {
+      socket.destroy();
+      await server.close();
+    }
   });
-  afterAll(async () => {
-    listener.close();
-    await Promise.all(terminators.map((terminator) => terminator.close()));
-  });
-  return async (terminator, timeoutMs) => {
-    const { port } = listener.address() as AddressInfo;
-    const socket = connect({ host: '127.0.0.1', port, allowHalfOpen: true });
-    socket.on('error', () => undefined);
-    const [accepted] = (await once(listener, 'connection')) as [Socket];
-    const fd = getStreamFds(accepted, accepted)?.input ?? -1;
-    const attempt = terminator.start(fd, new Uint8Array(), timeoutMs);
-    accepted.destroy();
-    return { socket, attempt };
+  return async (tls, handshakeTimeoutMs) => {
+    const refusals: string[] = [];
+    const log = {
+      ...SILENT_LOG,
+      warn: (fields: object) => refusals.push((fields as { why: string }).why),
+    };
+    const policy = new AccessPolicy(TLS_MODE.FORCED);
+    const server = new NbdServer({
+      exports: new ExportTable(),
+      loop: createNodeLoop(),
+      tls,
+      policy,
+      log,
+    });
+    server.setLimits({ ...DEFAULT_SERVER_LIMITS, handshakeTimeoutMs });
+    const socket = await requestTls(
+      await server.listen({ kind: 'tcp', host: '127.0.0.1', port: 0 }),
+    );
+    const [connection] = (server as unknown as { connections: [NodeConnection] }).connections;
+    const client = { socket, server, connection, refusals };
+    started.push(client);
+    return client;
   };
 }

@@ -10,7 +10,7 @@ import {
 } from '../../../daemon/config/network.ts';
 import { matchesRule, parseAccessRule } from '../../../daemon/net/access.ts';
 import { STDIO_CLIENT, type ClientIdentity } from '../../../daemon/net/client.ts';
-import type { TlsPeer } from '../../../daemon/tls/messages.ts';
+import type { TlsPeer } from '../../../daemon/tls/handshake.ts';
 
 /** Returns the identity of a TCP client. `tls` is its TLS identity, or null without TLS. */
 const tcp = (address: string, tls: TlsPeer | null = null): ClientIdentity => {

@@ -1,5 +1,5 @@
 // Tests how the NBD server hands a client's socket to the export's worker thread after the
-// handshake, or to the TLS thread after STARTTLS. Bytes that the client sent early must go with the
+// handshake, or to TLS after STARTTLS. Bytes that the client sent early must go with the
 // socket, and no descriptor may leak.
 import { readdirSync, writeFileSync } from 'node:fs';
 import type { Socket } from 'node:net';
@@ -165,7 +165,7 @@ describe('when no file descriptors are left', () => {
     expect(log).toEqual(Array(2).fill(expect.stringContaining('no file descriptors left')));
   });
 
-  it('leaks no descriptor from a handover that failed halfway', async () => {
+  it('leaks no descriptor from a handover that failed halfway', () => {
     const before = listOpenFds();
     const noHost: unknown = undefined;
     const workerExport = new WorkerExport('disk', noHost as WorkerRunner);
@@ -181,8 +181,6 @@ describe('when no file descriptors are left', () => {
         () => undefined,
       ),
     ).toBeUndefined();
-    const { done } = new TlsTerminator(loadTlsCredentials(KEYS)).start(-1, new Uint8Array(), 1000);
-    await expect(done).rejects.toThrow('no file descriptors left');
     // Look only for new descriptors, because those of earlier clients may still be closing.
     expect(listOpenFds().filter((fd) => !before.includes(fd))).toEqual([]);
   });
@@ -205,7 +203,6 @@ it('leaks no descriptors for clients that send data before STARTTLS is acknowled
     await client.closed;
     return listOpenFds().length;
   };
-  // The first client starts the TLS thread, so its descriptor count is the baseline.
   const first = await connectOnce();
   for (const _ of [1, 2, 3, 4]) await connectOnce();
   // The last descriptors may still be closing. A leak makes the test time out.

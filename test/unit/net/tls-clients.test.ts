@@ -5,11 +5,13 @@ import type { Socket } from 'node:net';
 import { join } from 'node:path';
 import { connect as connectTls, type ConnectionOptions } from 'node:tls';
 
+import { bindOpenSsl } from '../../../daemon/ffi/openssl.ts';
 import { loadTlsCredentials } from '../../../daemon/tls/credentials.ts';
-import type { TlsPeer } from '../../../daemon/tls/messages.ts';
+import type { TlsPeer } from '../../../daemon/tls/handshake.ts';
 import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
 import { TestCa } from '../../support/nbd/certificates.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 import { useTlsListener } from '../../support/nbd/tls-listener.ts';
 
 const dir = createTempDir();
@@ -28,7 +30,8 @@ writeFileSync(pskFile, `carol:${KEY}\n`);
 const certServer = createTerminator({ certificates, pskFile: undefined, verifyClients: true });
 const pskServer = createTerminator({ certificates: undefined, pskFile, verifyClients: false });
 const dualServer = createTerminator({ certificates, pskFile, verifyClients: false });
-const connectClient = useTlsListener([certServer, pskServer, dualServer]);
+const strictDualServer = createTerminator({ certificates, pskFile, verifyClients: true });
+const connectClient = useTlsListener();
 /** Long enough that only a client whose failure the server has missed reaches this timeout. */
 const HANDSHAKE_MS = 60_000;
 
@@ -48,17 +51,10 @@ async function identifyClient(
   behavior: ClientBehavior,
   timeoutMs = HANDSHAKE_MS,
 ): Promise<TlsPeer | string> {
-  const { socket, attempt } = await connectClient(server, timeoutMs);
+  const { socket, connection, refusals } = await connectClient(server, timeoutMs);
   behavior(socket);
-  try {
-    const { plain, peer } = await attempt.done;
-    plain.destroy();
-    return peer;
-  } catch (error) {
-    return (error as Error).message;
-  } finally {
-    socket.destroy();
-  }
+  await pollUntil(() => connection.isClosing || connection.identity.tls !== null);
+  return connection.identity.tls ?? refusals.join().replace('TLS: ', '');
 }
 
 /**
@@ -119,6 +115,18 @@ it.each<[string, TlsTerminator, ClientBehavior, string]>([
   ],
   ['a certificate from an unknown authority', certServer, withCertificate(mallory), UNTRUSTED_CA],
   ['no certificate', certServer, startTls({ ca }), 'the client did not present a certificate'],
+  [
+    'a PSK that it names but does not use',
+    strictDualServer,
+    withPsk('carol', WRONG_KEY, { ciphers: 'TLS_AES_256_GCM_SHA384' }),
+    'the client did not present a certificate',
+  ],
+  [
+    'no certificate in TLS 1.2',
+    strictDualServer,
+    startTls({ ca, maxVersion: 'TLSv1.2' }),
+    'the client did not present a certificate',
+  ],
   ['no trust in our certificate', certServer, startTls({ ca: [] }), HUNG_UP],
   ['a protocol other than TLS', certServer, (socket) => socket.write('GET /\r\n\r\n'), NO_TLS],
   ['an obsolete TLS version', certServer, startTls(TLS_1_1), NO_SHARED_CIPHER],
@@ -139,11 +147,12 @@ it.each<[string, TlsTerminator, ClientBehavior]>([
 
 it('refuses a client that stays silent until the handshake timeout', async () => {
   const message = 'the client did not finish the TLS handshake in time';
-  expect(await identifyClient(certServer, () => undefined, 100)).toBe(message);
+  expect(await identifyClient(certServer, () => undefined, 2000)).toBe(message);
 });
 
 it.each([
   ['TLSv1.3', dualServer, TLS_1_3],
+  ['TLSv1.3', strictDualServer, TLS_1_3],
   ['TLSv1.3', pskServer, { ciphers: 'TLS_CHACHA20_POLY1305_SHA256' }],
   ['TLSv1.2', pskServer, { ...TLS_1_2, ciphers: 'DHE-PSK-AES256-GCM-SHA384' }],
 ])('identifies a client by its PSK in %s', async (protocol, server, options) => {
@@ -159,4 +168,8 @@ it('treats the client as anonymous if the handshake did not use its PSK', async 
   for (const key of [WRONG_KEY, KEY]) {
     expect(await identifyClient(dualServer, withPsk('carol', key, options))).toEqual(anonymous);
   }
+});
+
+it('refuses TLS if the program does not export OpenSSL', () => {
+  expect(() => bindOpenSsl('libc.so.6')).toThrow(/^TLS is unavailable, .* Use a build of Node.js/);
 });
