@@ -1,9 +1,7 @@
 // Lists the servers and the configurations of dmiod that the benchmark compares.
 import type { CommandArgs } from '../../core/control/commands.ts';
-import { dmiodDaemon, NBDKIT, QEMU_NBD, qemuQuorum, type BenchServer } from './servers.ts';
-
-const KIB = 2 ** 10;
-const MIB = 2 ** 20;
+import type { Layout } from './layouts.ts';
+import { dmiodDaemon, NBDKIT, QEMU_NBD, QEMU_QUORUM, type BenchServer } from './servers.ts';
 
 export interface CandidateSpec {
   /** The candidate's key in the results, and its name in the tables. */
@@ -13,18 +11,15 @@ export interface CandidateSpec {
   readonly copies: 1 | 2;
   /** For dmiod, the arguments of `create` that differ from the defaults. */
   readonly create?: Partial<CommandArgs<'create'>>;
-  /** If set, the client divides its queue depth among this many connections. */
-  readonly connections?: number;
+  /** The storage of the legs. The default is files in one directory. */
+  readonly layout?: Layout;
   /** For the baseline of an A/B comparison, the directory of its build. */
   readonly dist?: string;
 }
 
 export const DMIOD: CandidateSpec = { label: 'dmiod', server: dmiodDaemon(), copies: 2 };
-const QUORUM: CandidateSpec = {
-  label: 'qemu quorum',
-  server: qemuQuorum({ isDirect: false }),
-  copies: 2,
-};
+const QUORUM: CandidateSpec = { label: 'qemu quorum', server: QEMU_QUORUM, copies: 2 };
+export const MIRRORS: readonly CandidateSpec[] = [DMIOD, QUORUM];
 
 /** dmiod and the servers that it is compared with, all of which use the page cache. */
 export const PEERS: readonly CandidateSpec[] = [
@@ -34,15 +29,12 @@ export const PEERS: readonly CandidateSpec[] = [
   { label: 'qemu-nbd', server: QEMU_NBD, copies: 1 },
 ];
 
-/** The two mirrors with O_DIRECT. */
-export const DIRECT_PEERS: readonly CandidateSpec[] = [
-  {
-    ...DMIOD,
-    server: { ...DMIOD.server, isDirect: true },
-    create: { options: { cache: ['none'] } },
-  },
-  { ...QUORUM, server: qemuQuorum({ isDirect: true }) },
-];
+/** The headline configurations. Each is a section that compares the two mirrors. */
+export const DEPLOYMENTS = [
+  { layout: 'disks', title: 'Two disks' },
+  { layout: 'filesystems', title: 'Two filesystems' },
+  { layout: 'pair', title: 'Two hosts over TLS' },
+] as const;
 
 export const NO_CHECKSUMS: CandidateSpec = {
   ...DMIOD,
@@ -54,20 +46,12 @@ export const NODE_ENGINE: CandidateSpec = {
   label: '--engine node',
   server: dmiodDaemon('--engine', 'node'),
 };
-export const FOUR_CONNECTIONS: CandidateSpec = { ...DMIOD, label: '4 connections', connections: 4 };
-export const LARGE_REGIONS: CandidateSpec = {
+export const UNVERIFIED_READS: CandidateSpec = {
   ...DMIOD,
-  label: '--region-size 64M',
-  create: { regionSizeBytes: 64 * MIB },
+  label: '--no-verify-reads',
+  create: { options: { verifyReads: false } },
 };
-
-export const LARGE_CHUNK_BYTES = 64 * KIB;
-export const DEFAULT_CHUNKS: CandidateSpec = { ...DMIOD, label: 'Snapshot, default chunks' };
-export const LARGE_CHUNKS: CandidateSpec = {
-  ...DMIOD,
-  label: 'Snapshot, 64 KiB chunks',
-  create: { chunkSizeBytes: LARGE_CHUNK_BYTES },
-};
+export const WITH_SNAPSHOT: CandidateSpec = { ...DMIOD, label: 'dmiod with a snapshot' };
 
 /** The label of the baseline for resync and scrub. */
 export const DD_LABEL = 'dd';

@@ -1,38 +1,37 @@
-// Generates docs/performance.svg: a grid of small bar charts that compare dmiod with its peers. Each
+// Generates docs/performance.svg: a grid of small bar charts that compare dmiod with quorum. Each
 // bar starts at zero and carries its own name and value, so the chart needs no axes and does not
 // depend on color. The background is opaque, because the theme of the page that embeds the chart can
 // differ from the color scheme that the browser reports.
-import { PEERS, type CandidateSpec } from './candidates.ts';
+import { DEPLOYMENTS, MIRRORS } from './candidates.ts';
 import { formatValue, UNITS } from './format.ts';
 import { getValues, type Figure, type Results } from './results.ts';
 import { median } from './stats.ts';
 import * as workloads from './workloads.ts';
 import { getFigure } from './workloads.ts';
 
-const PANELS: readonly Figure[] = [
-  getFigure('peers', workloads.SEQUENTIAL_READ),
-  getFigure('peers', workloads.RANDOM_READ),
-  getFigure('peers', workloads.READ_LATENCY),
-  getFigure('peers', workloads.SEQUENTIAL_WRITE),
-  getFigure('peers', workloads.RANDOM_WRITE),
-  getFigure('peers', workloads.WRITE_LATENCY),
-  getFigure('peers', workloads.FLUSHED_WRITE),
-  getFigure('cold', workloads.COLD_WRITE),
-  getFigure('peers', workloads.COMMIT),
-];
+/** One row per workload, and one column per configuration. */
+const PANELS = [
+  workloads.RANDOM_READ,
+  workloads.RANDOM_WRITE,
+  workloads.SEQUENTIAL_WRITE,
+  workloads.WRITE_LATENCY,
+  workloads.COMMIT,
+].flatMap((workload) =>
+  DEPLOYMENTS.map(({ layout, title }) => ({ ...getFigure(layout, workload), title })),
+);
 
 // All lengths are in pixels.
-const COLUMNS = 3;
+const COLUMNS = DEPLOYMENTS.length;
 const MARGIN = 24;
-const HEADER_HEIGHT = 88;
+const HEADER_HEIGHT = 116;
 const FOOTER_HEIGHT = 28;
 const PANEL_WIDTH = 280;
-const PANEL_HEIGHT = 148;
+const PANEL_HEIGHT = 100;
 const LABEL_WIDTH = 98;
 const MAX_BAR_WIDTH = 108;
 const BAR_PITCH = 21;
 
-const TITLE = 'dmiod compared with other NBD servers';
+const TITLE = "dmiod compared with qemu's quorum driver";
 const STYLE = `
   text { font: 13px -apple-system, 'Segoe UI', Helvetica, Arial, sans-serif; fill: #1f2328 }
   .title { font-size: 19px; font-weight: 600 }
@@ -42,19 +41,16 @@ const STYLE = `
   .card { fill: #ffffff; stroke: #d1d9e0 }
   .ours { fill: #0969da }
   .mirror { fill: #e08a1e }
-  .single { fill: #a5aeb8 }
   @media (prefers-color-scheme: dark) {
     text { fill: #f0f6fc }
     .note { fill: #9198a1 }
     .card { fill: #0d1117; stroke: #3d444d }
     .ours { fill: #4493f8 }
-    .single { fill: #656c76 }
   }
 `;
 const LEGEND = [
   { x: 0, color: 'ours', text: 'Two copies, with bitmap and checksums' },
   { x: PANEL_WIDTH, color: 'mirror', text: 'Two copies, no bitmap or checksums' },
-  { x: 2 * PANEL_WIDTH, color: 'single', text: 'One copy, no redundancy' },
 ];
 
 function escapeXml(text: string): string {
@@ -69,17 +65,12 @@ function drawBar(x: number, y: number, width: number, color: string): string {
   return `<rect x="${x}" y="${y}" width="${width}" height="14" rx="2" class="${color}"/>`;
 }
 
-function chooseColor({ server, copies }: CandidateSpec): string {
-  if (server.isDmiod) return 'ours';
-  return copies === 2 ? 'mirror' : 'single';
-}
-
 function formatUnit({ metric }: Figure): string {
   return `${UNITS[metric]} (${metric.endsWith('PerSecond') ? 'higher' : 'lower'} is better)`;
 }
 
 function listBars(results: Results, figure: Figure) {
-  return PEERS.map((spec) => ({ spec, value: median(getValues(results, figure, spec.label)) }));
+  return MIRRORS.map((spec) => ({ spec, value: median(getValues(results, figure, spec.label)) }));
 }
 
 function drawPanel(results: Results, figure: Figure, index: number): string[] {
@@ -96,7 +87,7 @@ function drawPanel(results: Results, figure: Figure, index: number): string[] {
       const style = spec.server.isDmiod ? 'strong' : '';
       return [
         drawText(x, top + 12, spec.label, style),
-        drawBar(x + LABEL_WIDTH, top, width, chooseColor(spec)),
+        drawBar(x + LABEL_WIDTH, top, width, spec.server.isDmiod ? 'ours' : 'mirror'),
         drawText(x + LABEL_WIDTH + width + 6, top + 12, formatValue(value), style),
       ];
     }),
@@ -109,7 +100,7 @@ function describeChart(results: Results): string {
     const values = listBars(results, figure).map(
       ({ spec, value }) => `${spec.label} ${formatValue(value)}`,
     );
-    return `${figure.workload.title} in ${formatUnit(figure)}: ${values.join('; ')}.`;
+    return `${figure.title}: ${figure.workload.title} in ${formatUnit(figure)}: ${values.join('; ')}.`;
   });
   return sentences.join('\n');
 }
@@ -121,8 +112,8 @@ function describeChart(results: Results): string {
 export function renderChart(results: Results): string {
   const width = 2 * MARGIN + COLUMNS * PANEL_WIDTH - 12;
   const height = HEADER_HEIGHT + Math.ceil(PANELS.length / COLUMNS) * PANEL_HEIGHT + FOOTER_HEIGHT;
-  const { cpu, cpuCount, fileSystem } = results.environment;
-  const setup = `Files on ${fileSystem.split(' ')[0] ?? ''} with the page cache, Unix socket, ${cpuCount} CPUs (${cpu}).`;
+  const { cpu, cpuCount } = results.environment;
+  const setup = `Default options, loop devices and loopback TCP, ${cpuCount} CPUs (${cpu}).`;
   return [
     `<svg xmlns="http://www.w3.org/2000/svg" width="${width}" height="${height}" viewBox="0 0 ${width} ${height}" role="img" aria-labelledby="title desc">`,
     `<title id="title">${TITLE}</title>`,
@@ -134,8 +125,9 @@ export function renderChart(results: Results): string {
       drawBar(MARGIN + x, 54, 14, color),
       drawText(MARGIN + x + 20, 65, text, 'note'),
     ]),
+    ...DEPLOYMENTS.map(({ title }, i) => drawText(MARGIN + i * PANEL_WIDTH, 104, title, 'title')),
     ...PANELS.flatMap((figure, index) => drawPanel(results, figure, index)),
-    drawText(MARGIN, height - 18, `${setup} Random I/O is 4 KiB. Source: npm run bench`, 'note'),
+    drawText(MARGIN, height - 18, `${setup} Random I/O is 4 KiB.`, 'note'),
     '</svg>\n',
   ].join('\n');
 }

@@ -5,12 +5,12 @@ import * as z from 'zod';
 export interface Load {
   readonly pattern: 'randread' | 'randwrite' | 'randrw' | 'read' | 'write';
   readonly blockBytes: number;
-  /** The requests in flight on all connections together. */
+  /** The requests in flight. */
   readonly depth: number;
-  /** If set, each connection sends a FLUSH after this many writes. */
+  /** If set, fio sends a FLUSH after this many writes. */
   readonly flushEvery?: number;
   /**
-   * If set, a connection ends early once it has transferred this much, and does not repeat the
+   * If set, fio ends early once it has transferred this much, and does not repeat the
    * offsets of earlier runs.
    */
   readonly maxBytes?: number;
@@ -22,10 +22,9 @@ export interface Load {
 interface FioTarget {
   readonly uri: string;
   readonly sizeBytes: number;
-  readonly connections: number;
 }
 
-/** What fio reports about one run, over all of its connections. */
+/** What fio reports about one run. */
 export interface LoadResult {
   readonly requests: number;
   readonly bytes: number;
@@ -34,13 +33,10 @@ export interface LoadResult {
   readonly p99Us: number;
 }
 
-/** Returns the command that runs `load` for `seconds`, with one fio job per connection. */
+/** Returns the command that runs `load` for `seconds`. */
 export function buildFioArgs(load: Load, target: FioTarget, seconds: number): readonly string[] {
   const { pattern, blockBytes, depth, flushEvery, maxBytes, rampSeconds = 0 } = load;
-  const { uri, sizeBytes, connections } = target;
-  // Each sequential job gets its own part of the device. Random jobs share the whole device.
-  const isSequential = pattern === 'read' || pattern === 'write';
-  const bytesPerJob = isSequential ? roundDown(sizeBytes / connections, blockBytes) : sizeBytes;
+  const { uri, sizeBytes } = target;
   return [
     'fio',
     '--name=bench',
@@ -51,10 +47,8 @@ export function buildFioArgs(load: Load, target: FioTarget, seconds: number): re
     `--uri=${uri}`,
     `--rw=${pattern}`,
     `--bs=${blockBytes}`,
-    `--iodepth=${Math.ceil(depth / connections)}`,
-    `--numjobs=${connections}`,
-    `--size=${bytesPerJob}`,
-    ...(isSequential && connections > 1 ? [`--offset_increment=${bytesPerJob}`] : []),
+    `--iodepth=${depth}`,
+    `--size=${sizeBytes}`,
     '--norandommap',
     ...(maxBytes === undefined ? ['--time_based'] : [`--io_size=${maxBytes}`, '--randrepeat=0']),
     `--runtime=${Math.round(seconds * 1000)}ms`,
@@ -67,10 +61,6 @@ export function buildFioArgs(load: Load, target: FioTarget, seconds: number): re
     ...(flushEvery === undefined ? [] : [`--fsync=${flushEvery}`]),
     '--output-format=json',
   ];
-}
-
-function roundDown(value: number, unit: number): number {
-  return Math.floor(value / unit) * unit;
 }
 
 const nanoseconds = z.number().nonnegative();

@@ -21,14 +21,11 @@ import type { Results, SectionId } from './results.ts';
 import { withRunContext } from './run-context.ts';
 import { SECTIONS, type SectionContext } from './sections.ts';
 import { renderSection, updateTables } from './tables.ts';
-import { RANDOM_READ, RANDOM_WRITE, SEQUENTIAL_READ, SEQUENTIAL_WRITE } from './workloads.ts';
 
 const MIB = 2 ** 20;
 const SIZE_UNIT_BYTES = 4 * MIB;
 const DEFAULT_ROUNDS = 3;
 const DEFAULT_AB_ROUNDS = 12;
-/** The workloads of the section `peers` that run if the user names no section. */
-const SHORT_WORKLOADS = [SEQUENTIAL_READ, SEQUENTIAL_WRITE, RANDOM_READ, RANDOM_WRITE];
 
 const REQUIREMENTS = [
   { command: 'fio', debianPackage: 'fio', reason: 'generates the load' },
@@ -56,7 +53,7 @@ const SCENARIOS = {
 
 const command = new Command('npm run bench --')
   .addArgument(
-    new Argument('[NAME...]', 'what to measure (default: a short part of peers)').choices([
+    new Argument('[NAME...]', 'what to measure (default: peers)').choices([
       ...SECTION_IDS,
       ...Object.keys(SCENARIOS),
     ]),
@@ -76,7 +73,10 @@ const command = new Command('npm run bench --')
     [20, 100, 500],
   )
   .addOption(
-    new Option('--workloads <LIST>', 'for peers, direct and options: run only these workloads')
+    new Option(
+      '--workloads <LIST>',
+      'for disks, filesystems, pair, peers and options: run only these workloads',
+    )
       .argParser((text) => text.split(','))
       .conflicts(['publish', 'json']),
   )
@@ -87,7 +87,10 @@ const command = new Command('npm run bench --')
     ]),
   )
   .addOption(new Option('--json <FILE>', 'store the results in FILE').conflicts('publish'))
-  .option('--publish', 'store the results in docs/, and update the page (default: all sections)')
+  .option(
+    '--publish',
+    'store the results in docs/, and update the page (default: all sections and guest)',
+  )
   .option('--render', 'measure nothing, and update the page from the results in docs/')
   .parse();
 const options = command.opts<{
@@ -102,7 +105,8 @@ const options = command.opts<{
   publish?: true;
   render?: true;
 }>();
-const names = command.args;
+const names =
+  options.publish && command.args.length === 0 ? [...SECTION_IDS, 'guest'] : command.args;
 const rounds =
   options.rounds ?? (options.before === undefined ? DEFAULT_ROUNDS : DEFAULT_AB_ROUNDS);
 const resultsPath = options.publish ? PUBLISHED.results : options.json;
@@ -112,7 +116,7 @@ function selectSections(): { ids: readonly SectionId[]; only: SectionContext['on
   const only = options.workloads;
   if (names.length > 0) return { ids: SECTION_IDS.filter((id) => names.includes(id)), only };
   if (resultsPath !== undefined) return { ids: SECTION_IDS, only };
-  return { ids: ['peers'], only: only ?? SHORT_WORKLOADS.map(({ id }) => id) };
+  return { ids: ['peers'], only };
 }
 
 /**

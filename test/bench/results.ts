@@ -18,9 +18,11 @@ export const PUBLISHED = {
 } as const;
 
 export const SECTION_IDS = [
+  'disks',
+  'filesystems',
+  'pair',
   'peers',
   'cold',
-  'direct',
   'options',
   'snapshots',
   'resync',

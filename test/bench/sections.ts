@@ -5,18 +5,17 @@ import { rmSync } from 'node:fs';
 import { pickRandomOffset, writeBlocks } from './block-writer.ts';
 import {
   DD_LABEL,
-  DEFAULT_CHUNKS,
-  DIRECT_PEERS,
   DMIOD,
-  FOUR_CONNECTIONS,
   labelBaseline,
-  LARGE_CHUNKS,
-  LARGE_REGIONS,
+  MIRRORS,
   NO_CHECKSUMS,
   NODE_ENGINE,
   PEERS,
+  UNVERIFIED_READS,
+  WITH_SNAPSHOT,
   type CandidateSpec,
 } from './candidates.ts';
+import type { Layout } from './layouts.ts';
 import type { Metrics, SectionId, WorkloadResults } from './results.ts';
 import { defineTrial, runRounds, type Trial } from './rounds.ts';
 import type { RunContext } from './run-context.ts';
@@ -39,7 +38,7 @@ export interface SectionContext extends RunContext {
   /** The measured time of one trial. */
   readonly seconds: number;
   readonly sizeBytes: number;
-  /** If set, the sections `peers`, `direct` and `options` run only the workloads with these IDs. */
+  /** If set, the sections of `defineSection` run only the workloads with these IDs. */
   readonly only?: readonly string[] | undefined;
   /** Set in an A/B comparison. `dist` is the directory of the build to compare with. */
   readonly baseline?: { readonly dist: string; readonly startsFirst: boolean };
@@ -135,8 +134,8 @@ function defineSection(steps: readonly Step[]): Section {
 /** Each option runs only the workloads that it is expected to affect. */
 export const OPTION_STEPS: readonly Step[] = [
   [workloads.SEQUENTIAL_WRITE, [DMIOD, NO_CHECKSUMS]],
-  [workloads.RANDOM_READ, [DMIOD, NODE_ENGINE, FOUR_CONNECTIONS]],
-  [workloads.RANDOM_WRITE, [DMIOD, NO_CHECKSUMS, NODE_ENGINE, FOUR_CONNECTIONS]],
+  [workloads.RANDOM_READ, [DMIOD, UNVERIFIED_READS]],
+  [workloads.RANDOM_WRITE, [DMIOD, NO_CHECKSUMS, NODE_ENGINE]],
 ];
 
 /**
@@ -153,7 +152,7 @@ function measureCold(context: SectionContext): Promise<WorkloadResults> {
     await subject.removeMirror();
     return metrics;
   };
-  const specs = selectCandidates(context, [...PEERS, LARGE_REGIONS]);
+  const specs = selectCandidates(context, MIRRORS);
   const daemonSpecs = specs.filter(({ server }) => server.isDmiod);
   return withSubjects(context, daemonSpecs, TIB, async (daemons) => {
     for (const daemon of daemons) await measureNewMirror(daemon);
@@ -170,14 +169,11 @@ function measureCold(context: SectionContext): Promise<WorkloadResults> {
 function measureSnapshots(context: SectionContext): Promise<WorkloadResults> {
   // The store must hold every chunk of the device, in addition to its own metadata.
   const snapshotSpaceBytes = context.sizeBytes + 16 * MIB;
-  const withStore = [DEFAULT_CHUNKS, LARGE_CHUNKS].map((spec) => ({
-    ...spec,
-    create: { ...spec.create, snapshotSpaceBytes },
-  }));
+  const withStore = { ...WITH_SNAPSHOT, create: { snapshotSpaceBytes } };
   // RANDOM_WRITE measures the steady state, because FIRST_SEQUENTIAL_WRITE has copied every chunk.
   const { FIRST_RANDOM_WRITE, FIRST_SEQUENTIAL_WRITE, RANDOM_WRITE } = workloads;
   const list = [FIRST_RANDOM_WRITE, FIRST_SEQUENTIAL_WRITE, RANDOM_WRITE];
-  return measureSteps(context, listSteps([DMIOD, ...withStore], list));
+  return measureSteps(context, listSteps([DMIOD, withStore], list));
 }
 
 function runDd(subject: Subject, ...args: readonly string[]): Promise<string> {
@@ -227,19 +223,11 @@ interface MemoryCase extends CandidateSpec {
 
 const SMALL_MIRROR = { ...DMIOD, mirrors: 1, sizeBytes: GIB };
 const LARGE_MIRROR = { ...DMIOD, mirrors: 1, sizeBytes: TIB };
-export const TWO_MIRRORS: MemoryCase = { ...SMALL_MIRROR, label: '2 mirrors of 1 GiB', mirrors: 2 };
-export const TEN_MIRRORS: MemoryCase = {
-  ...SMALL_MIRROR,
-  label: '10 mirrors of 1 GiB',
-  mirrors: 10,
-};
 export const MEMORY_CASES: readonly MemoryCase[] = [
   { ...SMALL_MIRROR, label: 'No devices', mirrors: 0 },
   { ...SMALL_MIRROR, label: '1 mirror of 1 GiB' },
-  TWO_MIRRORS,
-  TEN_MIRRORS,
+  { ...SMALL_MIRROR, label: '10 mirrors of 1 GiB', mirrors: 10 },
   { ...LARGE_MIRROR, label: '1 mirror of 1 TiB' },
-  { ...LARGE_MIRROR, ...NO_CHECKSUMS, label: '1 mirror of 1 TiB without checksums' },
   // The store is small, because dmiod allocates all of its space on both legs.
   {
     ...LARGE_MIRROR,
@@ -273,29 +261,17 @@ function measureMemory(context: SectionContext): Promise<WorkloadResults> {
   return runRounds(context, workloads.PEAK_MEMORY.id, trials);
 }
 
+function defineDeployment(layout: Layout): Section {
+  const specs = MIRRORS.map((spec) => ({ ...spec, layout }));
+  return defineSection(listSteps(specs, workloads.HEADLINE));
+}
+
 export const SECTIONS: Readonly<Record<SectionId, Section>> = {
-  peers: defineSection(
-    listSteps(PEERS, [
-      workloads.SEQUENTIAL_READ,
-      workloads.SEQUENTIAL_WRITE,
-      workloads.RANDOM_READ,
-      workloads.RANDOM_WRITE,
-      workloads.FLUSHED_WRITE,
-      workloads.READ_LATENCY,
-      workloads.WRITE_LATENCY,
-      workloads.COMMIT,
-      workloads.PEAK_MEMORY,
-    ]),
-  ),
+  disks: defineDeployment('disks'),
+  filesystems: defineDeployment('filesystems'),
+  pair: defineDeployment('pair'),
+  peers: defineSection(listSteps(PEERS, [...workloads.THROUGHPUT, workloads.PEAK_MEMORY])),
   cold: measureCold,
-  direct: defineSection(
-    listSteps(DIRECT_PEERS, [
-      workloads.SEQUENTIAL_WRITE,
-      workloads.RANDOM_READ,
-      workloads.RANDOM_WRITE,
-      workloads.COMMIT,
-    ]),
-  ),
   options: defineSection(OPTION_STEPS),
   snapshots: measureSnapshots,
   resync: measureResync,

@@ -5,6 +5,16 @@ import { join } from 'node:path';
 import type { Requirement } from '../support/requirements.ts';
 import { ROOT } from '../support/root.ts';
 
+/** The client uses the first host. */
+export const PAIR_HOSTS = ['near', 'far'] as const;
+
+/** The directory with the keys and config files of two hosts, and the TCP address of the far one. */
+export interface Pair {
+  readonly dir: string;
+  readonly host: string;
+  readonly port: number;
+}
+
 /** What a server exports, and where. */
 interface ServeTarget {
   /** The files to export. dmiod ignores them, because it gets its devices through `control`. */
@@ -16,13 +26,13 @@ interface ServeTarget {
   readonly dir: string;
   /** The build of dmiod to run, by default this checkout's. */
   readonly dist?: string | undefined;
+  /** Set for a server of a pair. */
+  readonly pair?: (Pair & { readonly self: (typeof PAIR_HOSTS)[number] }) | undefined;
 }
 
 export interface BenchServer {
   readonly isDmiod: boolean;
   readonly exportName: string;
-  /** Whether the server opens its files with O_DIRECT. */
-  readonly isDirect: boolean;
   /** The external program that must be installed, or null. */
   readonly requirement: Requirement | null;
   /** The command that prints the version. */
@@ -41,14 +51,15 @@ export function dmiodDaemon(...extraArgs: readonly string[]): BenchServer {
   return {
     isDmiod: true,
     exportName: DEVICE,
-    isDirect: false,
     requirement: null,
     version: [process.execPath, join(DIST, 'bin/dmio.js'), '--version'],
-    buildArgv: ({ socket, control, dir, dist = DIST }) => [
+    buildArgv: ({ socket, control, dir, pair, dist = DIST }) => [
       process.execPath,
       join(dist, 'bin/dmiod.js'),
-      // The configuration is empty, so that /etc/dmiod has no effect.
-      '--config=/dev/null',
+      // There is always a config file, so that /etc/dmiod has no effect.
+      ...(pair === undefined
+        ? ['--config=/dev/null']
+        : [`--config=${pair.dir}/${pair.self}.toml`, `--host-name=${pair.self}`]),
       `--listen=unix:${socket}`,
       `--control=${control}`,
       `--state-dir=${join(dir, 'state')}`,
@@ -60,7 +71,6 @@ export function dmiodDaemon(...extraArgs: readonly string[]): BenchServer {
 export const NBDKIT: BenchServer = {
   isDmiod: false,
   exportName: '',
-  isDirect: false,
   requirement: { command: 'nbdkit', debianPackage: 'nbdkit', reason: REASON },
   version: ['nbdkit', '--version'],
   buildArgv: ({ legs, socket }) => [
@@ -73,48 +83,67 @@ export const NBDKIT: BenchServer = {
   ],
 };
 
+// --shared=0 allows any number of clients.
+const QEMU_NBD_ARGV = [
+  'qemu-nbd',
+  '--persistent',
+  '--shared=0',
+  '--format=raw',
+  '--cache=writeback',
+  '--aio=io_uring',
+  '--discard=unmap',
+];
+
 export const QEMU_NBD: BenchServer = {
   isDmiod: false,
   exportName: '',
-  isDirect: false,
   requirement: { command: 'qemu-nbd', debianPackage: 'qemu-utils', reason: REASON },
   version: ['qemu-nbd', '--version'],
-  buildArgv: ({ legs, socket }) => {
-    const flags = ['--format=raw', '--cache=writeback', '--aio=io_uring', '--discard=unmap'];
-    // --shared=0 allows any number of clients.
-    return ['qemu-nbd', '--persistent', '--shared=0', ...flags, `--socket=${socket}`, ...legs];
-  },
+  buildArgv: ({ legs, socket }) => [...QEMU_NBD_ARGV, `--socket=${socket}`, ...legs],
 };
 
-/** Describes qemu's quorum driver, which writes to all legs and reads from the first. */
-export function qemuQuorum({ isDirect }: Pick<BenchServer, 'isDirect'>): BenchServer {
-  const flags = `aio=io_uring,discard=unmap,cache.direct=${isDirect ? 'on' : 'off'}`;
-  return {
-    isDmiod: false,
-    exportName: 'bench',
-    isDirect,
-    // Debian 12 ships qemu-storage-daemon in this package, not in qemu-utils.
-    requirement: {
-      command: 'qemu-storage-daemon',
-      debianPackage: 'qemu-system-common',
-      reason: REASON,
-    },
-    version: ['qemu-storage-daemon', '--version'],
-    buildArgv: ({ legs, socket }) => {
-      const children = legs.map((_, i) => `children.${i}=leg${i}`).join(',');
-      return [
-        'qemu-storage-daemon',
-        ...legs.flatMap((leg, i) => [
-          '--blockdev',
-          `node-name=leg${i},driver=file,filename=${leg.replaceAll(',', ',,')},${flags}`,
-        ]),
-        '--blockdev',
-        `driver=quorum,node-name=mirror,vote-threshold=1,read-pattern=fifo,${children}`,
-        '--nbd-server',
-        `addr.type=unix,addr.path=${socket},max-connections=0`,
-        '--export',
-        'type=nbd,id=bench,node-name=mirror,name=bench,writable=on',
-      ];
-    },
-  };
+/** Opens a disk with O_DIRECT and a file with the page cache, as dmiod does by default. */
+function describeQemuLeg(path: string): string {
+  const driver = path.startsWith('/dev/') ? 'host_device,cache.direct=on' : 'file';
+  return `driver=${driver},filename=${path.replaceAll(',', ',,')},aio=io_uring`;
 }
+
+/**
+ * qemu's quorum driver, which writes to all legs and reads from the first. The far host of a pair runs
+ * nbdkit, because qemu-nbd 7.2 delays many replies over TLS by 40 ms.
+ */
+export const QEMU_QUORUM: BenchServer = {
+  isDmiod: false,
+  exportName: 'bench',
+  // Debian 12 ships qemu-storage-daemon in this package, not in qemu-utils.
+  requirement: {
+    command: 'qemu-storage-daemon',
+    debianPackage: 'qemu-system-common',
+    reason: REASON,
+  },
+  version: ['qemu-storage-daemon', '--version'],
+  buildArgv: ({ legs: [first = '', second = ''], socket, pair }) => {
+    if (pair?.self === 'far') {
+      const flags = [
+        '--tls=require',
+        `--tls-psk=${pair.dir}/keys.psk`,
+        `--ipaddr=${pair.host}`,
+        `--port=${pair.port}`,
+      ];
+      return ['nbdkit', '--foreground', '--exit-with-parent', ...flags, 'file', second];
+    }
+    const tls = pair ? [`--object=tls-creds-psk,id=tls,dir=${pair.dir},endpoint=client`] : [];
+    const remote =
+      pair &&
+      `driver=nbd,server.type=inet,server.host=${pair.host},server.port=${pair.port},tls-creds=tls`;
+    return [
+      'qemu-storage-daemon',
+      ...tls,
+      `--blockdev=node-name=a,discard=unmap,${describeQemuLeg(first)}`,
+      `--blockdev=node-name=b,discard=unmap,${remote ?? describeQemuLeg(second)}`,
+      '--blockdev=driver=quorum,node-name=mirror,vote-threshold=1,read-pattern=fifo,children.0=a,children.1=b',
+      `--nbd-server=addr.type=unix,addr.path=${socket},max-connections=0`,
+      '--export=type=nbd,id=bench,node-name=mirror,name=bench,writable=on',
+    ];
+  },
+};

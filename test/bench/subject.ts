@@ -2,9 +2,9 @@
 //
 // Starting and warming up a server takes longer than a trial. A section therefore keeps all of its
 // subjects running, and the client visits them in turn.
-import { existsSync, mkdtempSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
-import { connect } from 'node:net';
-import { join } from 'node:path';
+import { existsSync, mkdirSync, mkdtempSync, rmSync } from 'node:fs';
+import { connect, type NetConnectOpts } from 'node:net';
+import { dirname, join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/commands.ts';
@@ -13,10 +13,11 @@ import { flush } from './block-writer.ts';
 import type { CandidateSpec } from './candidates.ts';
 import type { BenchProcess } from './child-processes.ts';
 import { buildFioArgs, parseFioReport, type Load, type LoadResult } from './fio.ts';
+import { configurePair, createDisk, createSparseFile, mountFilesystem } from './layouts.ts';
 import { dropCacheArgv, readIntoCache, type FolioSize } from './page-cache.ts';
 import { readCpuSeconds, readPeakMemoryMib } from './proc.ts';
 import type { RunContext } from './run-context.ts';
-import { DEVICE } from './servers.ts';
+import { DEVICE, PAIR_HOSTS, type Pair } from './servers.ts';
 
 /** Only guards against a hang. */
 export const TIMEOUT_MS = 300_000;
@@ -31,30 +32,33 @@ export class Subject {
   private readonly context: RunContext;
   /** The directory of the legs. */
   private readonly dir: string;
-  private readonly process: BenchProcess;
+  /** A pair has two servers. */
+  private readonly servers: BenchProcess[] = [];
+  private readonly disks: string[] = [];
+  private readonly cleanups: (() => unknown)[] = [];
   /** How the legs were last loaded into the page cache. */
   private folios: FolioSize | null = null;
 
-  /** Starts the server. Servers other than dmiod export new sparse files of `sizeBytes`. */
   constructor(context: RunContext, spec: CandidateSpec, sizeBytes: number) {
     this.context = context;
     this.spec = spec;
     this.sizeBytes = sizeBytes;
     this.dir = mkdtempSync(join(context.data, 'legs-'));
-    for (const leg of spec.server.isDmiod ? [] : this.legs) {
-      writeFileSync(leg, '');
-      truncateSync(leg, sizeBytes);
-    }
     const dir = mkdtempSync(join(context.sockets, 's-'));
     this.socket = join(dir, 'sock');
     this.control = join(dir, 'control');
-    const { legs, socket, control } = this;
-    const argv = spec.server.buildArgv({ legs, socket, control, dir, dist: spec.dist });
-    this.process = context.processes.start(argv, dir);
   }
 
   get legs(): string[] {
-    return listLegs(this.dir, DEVICE, this.spec.copies);
+    return this.listLegs(DEVICE);
+  }
+
+  private get legDirs(): string[] {
+    return PAIR_HOSTS.slice(0, this.spec.copies).map((host) => join(this.dir, host));
+  }
+
+  private listLegs(device: string): string[] {
+    return this.legDirs.map((dir, i) => this.disks[i] ?? join(dir, `${device}.img`));
   }
 
   get exportName(): string {
@@ -62,24 +66,48 @@ export class Subject {
   }
 
   /**
-   * Waits until the server sends the NBD greeting.
-   * @throws Error if the server exits first.
+   * Creates the storage and starts the servers. Servers other than dmiod export new sparse files.
+   * @throws Error if a server exits before it sends the NBD greeting.
    */
-  async waitUntilReady(): Promise<void> {
+  async start(): Promise<void> {
+    const { layout, server } = this.spec;
+    const defer = (cleanup: () => unknown): void => void this.cleanups.unshift(cleanup);
+    for (const dir of this.legDirs) {
+      mkdirSync(dir);
+      if (layout === 'filesystems') mountFilesystem(dir, this.sizeBytes, defer);
+      if (layout === 'disks') this.disks.push(createDisk(`${dir}.disk`, this.sizeBytes, defer));
+      else if (!server.isDmiod) createSparseFile(join(dir, `${DEVICE}.img`), this.sizeBytes);
+    }
+    const pair = layout === 'pair' ? configurePair(this.dir) : undefined;
+    if (pair !== undefined)
+      await this.startServer(mkdtempSync(join(this.context.sockets, 's-')), {
+        ...pair,
+        self: 'far',
+      });
+    await this.startServer(dirname(this.socket), pair && { ...pair, self: 'near' });
+  }
+
+  private async startServer(dir: string, pair?: Pair & { self: 'near' | 'far' }): Promise<void> {
+    const { legs, spec } = this;
+    const [socket, control] = [join(dir, 'sock'), join(dir, 'control')];
+    const argv = spec.server.buildArgv({ legs, socket, control, dir, pair, dist: spec.dist });
+    const server = this.context.processes.start(argv, dir);
+    this.servers.push(server);
+    this.cleanups.unshift(() => server.stop());
     const isReady = (): Promise<boolean> => {
       this.assertRunning();
-      return probeGreeting(this.socket);
+      return probeGreeting(pair?.self === 'far' ? pair : { path: socket });
     };
-    const description = `${this.spec.label} sends its greeting`;
+    const description = `${spec.label} sends its greeting`;
     await pollUntil(isReady, { description, timeoutMs: TIMEOUT_MS, intervalMs: 10 });
   }
 
   private assertRunning(): void {
-    const { exitStatus } = this.process;
-    if (exitStatus !== null)
-      throw new Error(
-        `${this.spec.label} ended with ${exitStatus}: ${this.process.lastErrorLine()}`,
-      );
+    for (const server of this.servers)
+      if (server.exitStatus !== null)
+        throw new Error(
+          `${this.spec.label} ended with ${server.exitStatus}: ${server.lastErrorLine()}`,
+        );
   }
 
   /** Sends a control command to dmiod. */
@@ -90,8 +118,8 @@ export class Subject {
   /** Creates a mirror on new sparse files, as `dmio create` does, and waits until it is in sync. */
   async createMirror(name = DEVICE): Promise<void> {
     const { sizeBytes, spec } = this;
-    const mirror = listLegs(this.dir, name, spec.copies);
-    await this.call('create', { name, mirror, sizeBytes, ...spec.create });
+    const legs = spec.layout === 'pair' ? { on: [...PAIR_HOSTS] } : { mirror: this.listLegs(name) };
+    await this.call('create', { name, ...legs, sizeBytes, ...spec.create });
     await this.call('wait', { name, timeoutMs: TIMEOUT_MS });
   }
 
@@ -108,8 +136,9 @@ export class Subject {
   async assertHealthy(): Promise<void> {
     this.assertRunning();
     if (!this.spec.server.isDmiod) return;
-    for (const { name, state } of (await this.call('status', {})).devices)
-      if (state !== 'in-sync') throw new Error(`the mirror ${name} is ${state}`);
+    for (const { name, state, target } of (await this.call('status', {})).devices)
+      if (target === 'mirror' && state !== 'in-sync')
+        throw new Error(`the mirror ${name} is ${state}`);
     for (const { name, checkpoints } of (await this.call('snapshot-ls', {})).devices)
       if (checkpoints.some(({ dropCause }) => dropCause !== null))
         throw new Error(`the mirror ${name} dropped a snapshot`);
@@ -124,7 +153,7 @@ export class Subject {
   startFio(load: Load, seconds: number): { client: BenchProcess; result: Promise<LoadResult> } {
     const { processes } = this.context;
     const uri = `nbd+unix:///${this.exportName}?socket=${this.socket}`;
-    const target = { uri, sizeBytes: this.sizeBytes, connections: this.spec.connections ?? 1 };
+    const target = { uri, sizeBytes: this.sizeBytes };
     const client = processes.start(buildFioArgs(load, target, seconds), this.dir);
     const output = processes.waitForOutput(client, 1000 * seconds + TIMEOUT_MS);
     return { client, result: output.then(parseFioReport) };
@@ -156,7 +185,7 @@ export class Subject {
    * trial, because some kernels reclaim pages that have been idle for seconds.
    */
   async loadCache(folios: FolioSize): Promise<void> {
-    if (this.spec.server.isDirect) return;
+    if (this.spec.layout === 'disks') return;
     if (folios !== this.folios) await this.evict();
     for (const leg of this.legs) readIntoCache(leg, folios);
     this.folios = folios;
@@ -164,24 +193,24 @@ export class Subject {
 
   /** Returns the server's peak resident memory since its start. */
   readPeakMemoryMib(): number {
-    return readPeakMemoryMib(this.process.pid);
+    return this.servers.reduce((sum, { pid }) => sum + readPeakMemoryMib(pid), 0);
   }
 
   /** Returns the CPU time that the server has used since its start. */
   readCpuSeconds(): number {
-    return readCpuSeconds(this.process.pid);
+    return this.servers.reduce((sum, { pid }) => sum + readCpuSeconds(pid), 0);
   }
 
   /** Stops the server and deletes its legs. */
   async stop(): Promise<void> {
-    await this.process.stop();
+    for (const cleanup of this.cleanups) await cleanup();
     rmSync(this.dir, { recursive: true });
   }
 }
 
 /** Returns whether the server accepts a connection and sends data. In NBD, the server speaks first. */
-async function probeGreeting(path: string): Promise<boolean> {
-  const socket = connect({ path });
+async function probeGreeting(address: NetConnectOpts): Promise<boolean> {
+  const socket = connect(address);
   try {
     return await new Promise((resolve) => {
       socket.once('data', () => resolve(true));
@@ -193,10 +222,6 @@ async function probeGreeting(path: string): Promise<boolean> {
   }
 }
 
-function listLegs(dir: string, device: string, copies: number): string[] {
-  return Array.from({ length: copies }, (_, i) => join(dir, `${device}-${i}.img`));
-}
-
 /** Starts one subject, calls `use`, and always stops the subject. */
 export async function withSubject<T>(
   context: RunContext,
@@ -206,7 +231,7 @@ export async function withSubject<T>(
 ): Promise<T> {
   const subject = new Subject(context, spec, sizeBytes);
   try {
-    await subject.waitUntilReady();
+    await subject.start();
     return await use(subject);
   } finally {
     await subject.stop();

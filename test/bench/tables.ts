@@ -1,21 +1,12 @@
 // Generates the tables that a run prints, and those of docs/performance.md. In that page, each table
 // replaces the text between the comments `<!-- generated: NAME -->` and `<!-- end -->`.
 import { formatBytes } from '../../core/base/units.ts';
-import {
-  DD_LABEL,
-  DEFAULT_CHUNKS,
-  DIRECT_PEERS,
-  DMIOD,
-  LARGE_CHUNKS,
-  LARGE_REGIONS,
-  PEERS,
-} from './candidates.ts';
-import { formatMedianRatio, formatRounds, formatValue, renderTable, UNITS } from './format.ts';
+import { DD_LABEL, DEPLOYMENTS, DMIOD, MIRRORS, PEERS, WITH_SNAPSHOT } from './candidates.ts';
+import { formatMedianRatio, formatRounds, renderTable, UNITS } from './format.ts';
 import { readGuestResults, renderGuestBlocks } from './guest/results.ts';
-import { getValues } from './results.ts';
+import { getValues, SECTION_IDS } from './results.ts';
 import type { Figure, Measurements, Results, SectionId } from './results.ts';
-import { MEMORY_CASES, OPTION_STEPS, TEN_MIRRORS, TWO_MIRRORS } from './sections.ts';
-import { median } from './stats.ts';
+import { MEMORY_CASES, OPTION_STEPS } from './sections.ts';
 import * as workloads from './workloads.ts';
 import { getFigure, type Workload } from './workloads.ts';
 
@@ -27,30 +18,8 @@ function listFigures(section: SectionId, list: readonly Workload[]): Figure[] {
   });
 }
 
-const THROUGHPUT = listFigures('peers', [
-  workloads.SEQUENTIAL_READ,
-  workloads.SEQUENTIAL_WRITE,
-  workloads.RANDOM_READ,
-  workloads.RANDOM_WRITE,
-  workloads.FLUSHED_WRITE,
-]);
-const LATENCY = listFigures('peers', [
-  workloads.READ_LATENCY,
-  workloads.WRITE_LATENCY,
-  workloads.COMMIT,
-]);
-const MEMORY_UNDER_LOAD = getFigure('peers', workloads.PEAK_MEMORY);
-const COLD = getFigure('cold', workloads.COLD_WRITE);
-const DIRECT = listFigures('direct', [
-  workloads.SEQUENTIAL_WRITE,
-  workloads.RANDOM_READ,
-  workloads.RANDOM_WRITE,
-  workloads.COMMIT,
-]);
-const RESYNC = listFigures('resync', [workloads.RESYNC, workloads.SCRUB]);
-
 const PEER_LABELS = PEERS.map(({ label }) => label);
-const DIRECT_LABELS = DIRECT_PEERS.map(({ label }) => label);
+const MIRROR_LABELS = MIRRORS.map(({ label }) => label);
 
 /** A figure of a configuration of dmiod, which is compared with the default configuration. */
 interface Variant {
@@ -121,7 +90,7 @@ function renderOptions(results: Measurements, variants: readonly Variant[]): str
   const rows = variants
     .toSorted((a, b) => labels.indexOf(a.label) - labels.indexOf(b.label))
     .map(({ label, figure }) => [
-      label.startsWith('--') ? `\`${label}\`` : label,
+      `\`${label}\``,
       figure.workload.title,
       UNITS[figure.metric],
       formatRounds(getValues(results, figure, DMIOD.label)),
@@ -131,21 +100,20 @@ function renderOptions(results: Measurements, variants: readonly Variant[]): str
   return renderTable(header, rows, 3);
 }
 
-function renderSnapshots(results: Measurements): string {
-  const labels = [DEFAULT_CHUNKS.label, LARGE_CHUNKS.label];
-  const figures = listFigures('snapshots', [
-    workloads.FIRST_RANDOM_WRITE,
-    workloads.FIRST_SEQUENTIAL_WRITE,
-    { ...workloads.RANDOM_WRITE, title: 'Later random writes' },
+/** Renders the ratio to the quorum driver for each headline workload, so that above 1 is always better. */
+function renderSummary(results: Measurements): string {
+  const rows = workloads.HEADLINE.map((workload) => [
+    workload.title,
+    ...DEPLOYMENTS.map(({ layout }) => {
+      const [own = [], other = []] = MIRROR_LABELS.map((label) =>
+        getValues(results, getFigure(layout, workload), label),
+      );
+      const ratio =
+        workload.metric === 'p50Us' ? formatMedianRatio(other, own) : formatMedianRatio(own, other);
+      return parseFloat(ratio) < 1 ? `**${ratio}**` : ratio;
+    }),
   ]);
-  const rows = figures.map((figure) => [
-    figure.workload.title,
-    UNITS[figure.metric],
-    formatRounds(getValues(results, figure, DMIOD.label)),
-    ...labels.flatMap((label) => formatVariant(results, { label, figure })),
-  ]);
-  const columns = labels.flatMap((label) => [label, 'Ratio']);
-  return renderTable(['Workload', 'Unit', 'No snapshot', ...columns], rows, 2);
+  return renderTable(['Workload', ...DEPLOYMENTS.map(({ title }) => title)], rows, 1);
 }
 
 function renderMemory(results: Measurements): string {
@@ -154,37 +122,39 @@ function renderMemory(results: Measurements): string {
     label,
     formatRounds(getValues(results, figure, label)),
   ]);
-  const [few, many] = [TWO_MIRRORS, TEN_MIRRORS];
-  const getMib = ({ label }: typeof few): number => median(getValues(results, figure, label));
-  const perMirrorMib = (getMib(many) - getMib(few)) / (many.mirrors - few.mirrors);
-  rows.push([
-    `Each further mirror of 1 GiB, from ${few.mirrors} to ${many.mirrors}`,
-    formatValue(perMirrorMib),
-  ]);
   return renderTable(['Devices of the daemon', 'Peak memory, MiB'], rows, 1);
 }
 
 /** Returns the table of one section, without the workloads that `--workloads` has left out. */
 export function renderSection(results: Measurements, id: SectionId): string {
   const isMeasured = ({ workload }: Figure): boolean =>
-    results.sections[id]?.workloads[workload.id] !== undefined;
+    results.sections[id] === undefined || workload.id in results.sections[id].workloads;
+  const compare = (list: readonly Workload[], labels: readonly string[]): string =>
+    renderComparison(results, listFigures(id, list).filter(isMeasured), labels);
   switch (id) {
-    case 'peers': {
-      const figures = [...THROUGHPUT, ...LATENCY, MEMORY_UNDER_LOAD];
-      return renderComparison(results, figures.filter(isMeasured), PEER_LABELS);
-    }
+    case 'disks':
+    case 'filesystems':
+    case 'pair':
+      return compare(workloads.HEADLINE, MIRROR_LABELS);
+    case 'peers':
+      return compare([...workloads.THROUGHPUT, workloads.PEAK_MEMORY], PEER_LABELS);
     case 'cold':
-      return renderComparison(results, [COLD], [...PEER_LABELS, LARGE_REGIONS.label]);
-    case 'direct':
-      return renderComparison(results, DIRECT.filter(isMeasured), DIRECT_LABELS);
+      return compare([workloads.COLD_WRITE], MIRROR_LABELS);
     case 'options': {
       const variants = OPTION_VARIANTS.filter(({ figure }) => isMeasured(figure));
       return renderOptions(results, variants);
     }
     case 'snapshots':
-      return renderSnapshots(results);
+      return compare(
+        [
+          workloads.FIRST_RANDOM_WRITE,
+          workloads.FIRST_SEQUENTIAL_WRITE,
+          { ...workloads.RANDOM_WRITE, title: 'Later random writes' },
+        ],
+        [WITH_SNAPSHOT.label, DMIOD.label],
+      );
     case 'resync':
-      return renderComparison(results, RESYNC, [DMIOD.label, DD_LABEL]);
+      return compare([workloads.RESYNC, workloads.SCRUB], [DMIOD.label, DD_LABEL]);
     case 'memory':
       return renderMemory(results);
   }
@@ -192,17 +162,10 @@ export function renderSection(results: Measurements, id: SectionId): string {
 
 /** Returns the text of every generated block of the page, by name. */
 function renderBlocks(results: Results): Map<string, string> {
-  const largeRegions = { label: LARGE_REGIONS.label, figure: COLD };
   return new Map([
     ['environment', renderEnvironment(results)],
-    ['throughput', renderComparison(results, [...THROUGHPUT, COLD], PEER_LABELS)],
-    ['latency', renderComparison(results, LATENCY, PEER_LABELS)],
-    ['direct', renderComparison(results, DIRECT, DIRECT_LABELS)],
-    ['options', renderOptions(results, [...OPTION_VARIANTS, largeRegions])],
-    ['snapshots', renderSnapshots(results)],
-    ['resync', renderSection(results, 'resync')],
-    ['memory', renderMemory(results)],
-    ['memory-under-load', renderComparison(results, [MEMORY_UNDER_LOAD], PEER_LABELS)],
+    ['summary', renderSummary(results)],
+    ...SECTION_IDS.map((id) => [id, renderSection(results, id)] as const),
     ['runs', renderRuns(results)],
     ...renderGuestBlocks(readGuestResults()),
   ]);

@@ -4,7 +4,6 @@ import { rmSync } from 'node:fs';
 
 import { pollUntil } from '../support/util/poll.ts';
 import { BLOCK_BYTES, DEPTH, shuffleOffsets, timeCommits, writeBlocks } from './block-writer.ts';
-import { LARGE_CHUNK_BYTES } from './candidates.ts';
 import type { Load, LoadResult } from './fio.ts';
 import type { FolioSize } from './page-cache.ts';
 import type { Figure, Metric, Metrics, SectionId } from './results.ts';
@@ -20,6 +19,8 @@ const MIB = 2 ** 20;
 const RAMP_FRACTION = 0.5;
 /** Bounds the scattered writes to a new device, because writing them back and freeing them is slow. */
 const COLD_MAX_BYTES = 64 * MIB;
+/** At least the size of a snapshot chunk. */
+const STRIDE_BYTES = 64 * 1024;
 const SNAPSHOT = 'trial';
 
 export interface Workload {
@@ -97,12 +98,12 @@ export const RANDOM_WRITE = defineSteadyLoad('random-write', 'Random write', {
   ...SMALL,
   pattern: 'randwrite',
 });
-export const FLUSHED_WRITE = defineSteadyLoad('flushed-write', 'Random write with flushes', {
+const FLUSHED_WRITE = defineSteadyLoad('flushed-write', 'Random write with flushes', {
   ...SMALL,
   pattern: 'randwrite',
   flushEvery: 32,
 });
-export const READ_LATENCY = defineSteadyLoad('read-latency', 'Read latency', {
+const READ_LATENCY = defineSteadyLoad('read-latency', 'Read latency', {
   ...SINGLE,
   pattern: 'randread',
 });
@@ -124,6 +125,20 @@ export const COMMIT: Workload = {
     return { p50Us: percentile(durationsUs, 50), p99Us: percentile(durationsUs, 99) };
   },
 };
+
+/** The workloads of the headline configurations. */
+export const HEADLINE = [
+  SEQUENTIAL_READ,
+  SEQUENTIAL_WRITE,
+  RANDOM_READ,
+  RANDOM_WRITE,
+  FLUSHED_WRITE,
+  READ_LATENCY,
+  WRITE_LATENCY,
+  COMMIT,
+];
+/** The workloads of the comparison with servers that have no redundancy. */
+export const THROUGHPUT = [SEQUENTIAL_READ, SEQUENTIAL_WRITE, RANDOM_READ, RANDOM_WRITE];
 
 /** Reads the peak memory, which covers all workloads that the subject has run. */
 export const PEAK_MEMORY: Workload = {
@@ -147,7 +162,7 @@ export const COLD_WRITE: Workload = {
 
 /** Writes the whole device once, and returns the bandwidth without the final flush. */
 export async function overwrite(subject: Subject): Promise<Metrics> {
-  const maxBytes = subject.sizeBytes / (subject.spec.connections ?? 1);
+  const maxBytes = subject.sizeBytes;
   const load = { ...LARGE, pattern: 'write', maxBytes } as const;
   return computeThroughput(load, await subject.runFio(load, TIMEOUT_MS / 1000));
 }
@@ -183,7 +198,7 @@ export const FIRST_SEQUENTIAL_WRITE: Workload = {
   },
 };
 
-/** Writes one block in each large chunk after a new snapshot, so that every write needs a copy. */
+/** Writes one block in each stride after a new snapshot, so that every write needs a copy. */
 export const FIRST_RANDOM_WRITE: Workload = {
   id: 'first-random-write',
   title: 'First random write',
@@ -192,7 +207,7 @@ export const FIRST_RANDOM_WRITE: Workload = {
     const { socket, exportName, sizeBytes } = subject;
     await subject.loadCache('small');
     await renewSnapshot(subject);
-    const offsets = shuffleOffsets(Math.floor(sizeBytes / LARGE_CHUNK_BYTES), LARGE_CHUNK_BYTES);
+    const offsets = shuffleOffsets(Math.floor(sizeBytes / STRIDE_BYTES), STRIDE_BYTES);
     const requestsPerSecond = await writeBlocks(socket, exportName, offsets);
     await subject.flush();
     return { requestsPerSecond };

@@ -53,7 +53,7 @@ it('prints dmiod beside the other servers, and leaves nothing behind', async () 
 
 describe('--before', () => {
   it('prints the ratios of two builds', async () => {
-    const args = ['--before', join(ROOT, 'dist'), '--workloads', 'random-read,commit'];
+    const args = ['--before', join(ROOT, 'dist'), '--workloads', 'random-read,commit', 'pair'];
     const { code, stdout, stderr } = await runBench(...args, '--seconds', '0.4');
     expect({ code, stderr }).toMatchObject({ code: 0 });
     expect(stdout).toMatch(/\| random-read \| dmiod +\| IOPS +\|( +[\d,.]+ \|){2} +[\d.]+x \|/);
@@ -76,10 +76,10 @@ describe('--json', () => {
     const { resync } = readResults(json).sections;
     expect(resync?.workloads['scrub']?.['dmiod']).toEqual({ mibPerSecond: [expect.any(Number)] });
 
-    expect(await runBench('--json', json, 'direct')).toMatchObject({ code: 0 });
+    expect(await runBench('--json', json, 'cold')).toMatchObject({ code: 0 });
     const { sections } = readResults(json);
     expect(sections.resync).toEqual(resync);
-    expect(Object.keys(sections.direct?.workloads['commit'] ?? {})).toEqual([
+    expect(Object.keys(sections.cold?.workloads['cold-write'] ?? {})).toEqual([
       'dmiod',
       'qemu quorum',
     ]);

@@ -10,28 +10,25 @@ import { buildImage, buildPackage, copySparse, LOG_DIR } from '../../system/vm/s
 import { parseFioReport } from '../fio.ts';
 import { describeCommit } from '../environment.ts';
 import type { GuestResults, Trial } from './results.ts';
-import { buildScript, DISK_BYTES, formatTrialName, STACKS, WORKLOADS } from './script.ts';
+import { buildScript, DISK_BYTES, formatTrialName, listTrials, STACKS } from './script.ts';
 
-/** Reads the files that the guest has written for one round. */
-function readRound(dir: string, round: number): readonly Trial[] {
-  return WORKLOADS.flatMap((workload) =>
-    STACKS.map((stack) => {
-      const path = join(dir, formatTrialName(workload, stack, round));
-      const { requests, bytes, seconds } = parseFioReport(readFileSync(`${path}.json`, 'utf8'));
-      const counters = readFileSync(`${path}.counters`, 'utf8').split(/\s/).map(Number);
-      const [bytesBefore = NaN, flushesBefore = NaN, bytesAfter = NaN, flushesAfter = NaN] =
-        counters;
-      return {
-        workload: workload.id,
-        stack: stack.id,
-        requests,
-        bytes,
-        seconds,
-        diskBytesWritten: bytesAfter - bytesBefore,
-        diskFlushes: flushesAfter - flushesBefore,
-      };
-    }),
-  );
+/** Reads the files that the guest has written. */
+function readTrials(dir: string, rounds: number): Trial[] {
+  return listTrials(rounds).map(([workload, stack, round]) => {
+    const path = join(dir, formatTrialName(workload, stack, round));
+    const { requests, bytes, seconds } = parseFioReport(readFileSync(`${path}.json`, 'utf8'));
+    const counters = readFileSync(`${path}.counters`, 'utf8').split(/\s/).map(Number);
+    const [bytesBefore = NaN, flushesBefore = NaN, bytesAfter = NaN, flushesAfter = NaN] = counters;
+    return {
+      workload: workload.id,
+      stack: stack.id,
+      requests,
+      bytes,
+      seconds,
+      diskBytesWritten: bytesAfter - bytesBefore,
+      diskFlushes: flushesAfter - flushesBefore,
+    };
+  });
 }
 
 /**
@@ -58,7 +55,7 @@ export async function measureGuest(rounds: number): Promise<GuestResults> {
       commit,
       versions: readFileSync(join(guest.shareDir, 'versions'), 'utf8').trim().split('\n'),
       loadAverage: loadavg()[1] ?? NaN,
-      trials: Array.from({ length: rounds }, (_, round) => readRound(guest.shareDir, round)).flat(),
+      trials: readTrials(guest.shareDir, rounds),
     };
   } finally {
     await guest.destroy();

@@ -8,7 +8,7 @@ import * as z from 'zod';
 import { ROOT } from '../../support/root.ts';
 import { formatMedianRatio, formatRounds, renderTable } from '../format.ts';
 import { median } from '../stats.ts';
-import { STACKS, WORKLOADS } from './script.ts';
+import { listTrials, MIRRORING, SNAPSHOTS, type Comparison } from './script.ts';
 
 const MIB = 2 ** 20;
 const RESULTS_PATH = join(ROOT, 'docs/performance-guest.json');
@@ -54,10 +54,11 @@ export function writeGuestResults(results: GuestResults): void {
  */
 function getSeries(
   { trials }: GuestResults,
+  stacks: Comparison['stacks'],
   workload: string,
   getValue: (trial: Trial) => number,
 ): readonly (readonly number[])[] {
-  return STACKS.map(({ id }) => {
+  return stacks.map(({ id }) => {
     const rounds = trials.filter((trial) => trial.workload === workload && trial.stack === id);
     if (rounds.length > 0) return rounds.map(getValue);
     throw new Error(
@@ -66,41 +67,58 @@ function getSeries(
   });
 }
 
-function renderRates(results: GuestResults): string {
-  const rows = WORKLOADS.map(({ id, title, pattern }) => {
+function renderRates(results: GuestResults, { stacks, workloads }: Comparison): string {
+  const rows = workloads.map(({ id, title, pattern }) => {
     const isSequential = pattern === 'write';
     const getRate = ({ bytes, requests, seconds }: Trial): number =>
       (isSequential ? bytes / MIB : requests) / seconds;
-    const [own = [], ...others] = getSeries(results, id, getRate);
+    const [own = [], ...others] = getSeries(results, stacks, id, getRate);
     const cells = [own, ...others].map(formatRounds);
     const ratios = others.map((values) => formatMedianRatio(own, values));
     return [title, isSequential ? 'MiB/s' : 'IOPS', ...cells, ...ratios];
   });
-  const labels = STACKS.map(({ label }) => label);
-  return renderTable(['Workload', 'Unit', ...labels, 'dmiod / md', 'dmiod / LVM'], rows, 2);
+  const labels = stacks.map(({ label }) => label);
+  return renderTable(
+    ['Workload', 'Unit', ...labels, ...labels.slice(1).map((label) => `dmiod / ${label}`)],
+    rows,
+    2,
+  );
 }
 
-function renderCounts(results: GuestResults, getValue: (trial: Trial) => number): string {
-  const rows = WORKLOADS.filter(({ pattern }) => pattern !== 'randread').map(({ id, title }) => [
-    title,
-    ...getSeries(results, id, getValue).map((values) => median(values).toFixed(3)),
-  ]);
-  return renderTable(['Workload', ...STACKS.map(({ label }) => label)], rows, 1);
+function renderCounts(
+  results: GuestResults,
+  { stacks, workloads }: Comparison,
+  getValue: (trial: Trial) => number,
+): string {
+  const rows = workloads
+    .filter(({ pattern }) => pattern !== 'randread')
+    .map(({ id, title }) => [
+      title,
+      ...getSeries(results, stacks, id, getValue).map((values) => median(values).toFixed(3)),
+    ]);
+  return renderTable(['Workload', ...stacks.map(({ label }) => label)], rows, 1);
 }
 
 /** Returns the name and the text of each generated block. */
 export function renderGuestBlocks(results: GuestResults): readonly (readonly [string, string])[] {
   const { date, commit, versions, loadAverage, trials } = results;
-  const rounds = trials.length / STACKS.length / WORKLOADS.length;
+  const rounds = trials.length / listTrials(1).length;
   const run = [
     `- **Run:** ${rounds} rounds on ${date.slice(0, 10)}, with commit \`${commit}\``,
     `- **Load average of the host:** ${loadAverage.toFixed(1)}, of which the guest causes about 1`,
     `- **Versions in the guest:** ${versions.join(', ')}`,
   ];
   return [
-    ['guest-bytes', renderCounts(results, (trial) => trial.diskBytesWritten / trial.bytes)],
-    ['guest-flushes', renderCounts(results, (trial) => trial.diskFlushes / trial.requests)],
-    ['guest-rates', renderRates(results)],
+    [
+      'guest-bytes',
+      renderCounts(results, MIRRORING, (trial) => trial.diskBytesWritten / trial.bytes),
+    ],
+    [
+      'guest-flushes',
+      renderCounts(results, MIRRORING, (trial) => trial.diskFlushes / trial.requests),
+    ],
+    ['guest-rates', renderRates(results, MIRRORING)],
+    ['guest-snapshots', renderRates(results, SNAPSHOTS)],
     ['guest-run', run.join('\n')],
   ];
 }

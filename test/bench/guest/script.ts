@@ -9,8 +9,8 @@ const KIB = 2 ** 10;
 const MIB = 2 ** 20;
 const DEVICE_MIB = 256;
 const DEVICE_BYTES = DEVICE_MIB * MIB;
-/** Leaves space for the metadata of every stack. */
-export const DISK_BYTES = DEVICE_BYTES + 32 * MIB;
+/** Leaves space for the metadata and the snapshot of every stack. */
+export const DISK_BYTES = 2 * DEVICE_BYTES + 128 * MIB;
 
 /** A way to mirror the disks $A and $B. All commands are shell code. */
 interface Stack {
@@ -25,7 +25,7 @@ interface Stack {
   readonly stop: string;
 }
 
-export const STACKS: readonly Stack[] = [
+const MIRROR_STACKS: readonly Stack[] = [
   {
     id: 'dmiod',
     label: 'dmiod',
@@ -62,6 +62,52 @@ export const STACKS: readonly Stack[] = [
   },
 ];
 
+/** Returns a stack of LVM on md, so that the snapshot is mirrored too, as it is in dmiod. */
+function defineLvmSnapshot(
+  id: string,
+  md: string,
+  lvOptions: string,
+  snapshotOptions: string,
+): Stack {
+  const snapshot = `lvcreate --snapshot ${snapshotOptions} --name snap ${id}/lv`;
+  return {
+    id,
+    label: `LVM ${id}`,
+    path: `/dev/${id}/lv`,
+    create: `mdadm --create ${md} --run --level 1 --raid-devices 2 --bitmap internal --assume-clean $A $B
+      vgcreate --setautoactivation n ${id} ${md}
+      lvcreate --yes ${lvOptions} --name lv ${id}`,
+    start: `mdadm --assemble ${md} $A $B; vgchange --activate y ${id}; ${snapshot}`,
+    // The fifth attribute is I if the snapshot has overflowed.
+    check: `lvs --noheadings -o lv_attr ${id}/snap | grep -v I`,
+    stop: `lvremove --yes --select 'lv_name=snap' ${id}; vgchange --activate n ${id}; udevadm settle; mdadm --stop ${md}`,
+  };
+}
+
+/** Each of these stacks takes a new snapshot when it starts. */
+const SNAPSHOT_STACKS: readonly Stack[] = [
+  {
+    id: 'dmiod-snapshot',
+    label: 'dmiod',
+    path: '/dev/dmiod/origin',
+    create: `dmio create origin --mirror $A $B --size ${DEVICE_MIB}M --snapshot-space ${DEVICE_MIB}M
+      dmio wait origin --in-sync
+      dmio attach origin`,
+    start: 'dmio assemble $A $B; dmio snapshot create origin@snap; dmio attach origin',
+    check: 'dmio status origin --check; dmio snapshot remove origin@snap',
+    stop: 'dmio detach origin; dmio remove origin',
+  },
+  defineLvmSnapshot('classic', '/dev/md1', `--size ${DEVICE_MIB}M`, `--size ${DEVICE_MIB}M`),
+  defineLvmSnapshot(
+    'thin',
+    '/dev/md2',
+    `--type thin --size ${2 * DEVICE_MIB + 32}M --virtualsize ${DEVICE_MIB}M`,
+    '',
+  ),
+];
+
+export const STACKS = [...MIRROR_STACKS, ...SNAPSHOT_STACKS];
+
 interface Workload {
   readonly id: string;
   readonly title: string;
@@ -74,7 +120,7 @@ interface Workload {
 
 const RANDOM_WRITE = { pattern: 'randwrite', blockBytes: 4 * KIB } as const;
 
-export const WORKLOADS: readonly Workload[] = [
+const MIRROR_WORKLOADS: readonly Workload[] = [
   { id: 'write-1', title: 'Random write, depth 1', ...RANDOM_WRITE, depth: 1, requests: 2048 },
   { id: 'write-32', title: 'Random write, depth 32', ...RANDOM_WRITE, depth: 32, requests: 8192 },
   {
@@ -103,6 +149,48 @@ export const WORKLOADS: readonly Workload[] = [
   },
 ];
 
+/** Stacks that run the same workloads. The first is dmiod. */
+export interface Comparison {
+  readonly stacks: readonly Stack[];
+  readonly workloads: readonly Workload[];
+}
+
+export const MIRRORING: Comparison = { stacks: MIRROR_STACKS, workloads: MIRROR_WORKLOADS };
+export const SNAPSHOTS: Comparison = {
+  stacks: SNAPSHOT_STACKS,
+  workloads: [
+    // With so few requests, nine in ten are the first in their chunk even if it has 64 KiB.
+    {
+      id: 'first-32',
+      title: 'First random write, depth 32',
+      ...RANDOM_WRITE,
+      depth: 32,
+      requests: 768,
+    },
+    {
+      id: 'first-sequential',
+      title: 'First sequential write',
+      pattern: 'write',
+      blockBytes: MIB,
+      depth: 4,
+      requests: 32,
+    },
+  ],
+};
+
+/** Returns all trials in the order in which they run. The order of the stacks reverses every round. */
+export function listTrials(rounds: number): readonly (readonly [Workload, Stack, round: number])[] {
+  return Array.from({ length: rounds }, (_, round) =>
+    [MIRRORING, SNAPSHOTS].flatMap(({ stacks, workloads }) =>
+      workloads.flatMap((workload) =>
+        (round % 2 === 0 ? stacks : stacks.toReversed()).map(
+          (stack) => [workload, stack, round] as const,
+        ),
+      ),
+    ),
+  ).flat();
+}
+
 /** Returns the name under which the script stores a trial in /host, without a file extension. */
 export function formatTrialName(workload: Workload, stack: Stack, round: number): string {
   return `${workload.id}.${stack.id}.${round}`;
@@ -110,7 +198,7 @@ export function formatTrialName(workload: Workload, stack: Stack, round: number)
 
 /** Sets $A and $B to the stack's disks. The first stack has /dev/ubdb and /dev/ubdc. */
 function selectDisks(stack: Stack): string {
-  const letters = 'bcdefg'.slice(2 * STACKS.indexOf(stack));
+  const letters = 'bcdefghijklm'.slice(2 * STACKS.indexOf(stack));
   return `A=/dev/ubd${letters.charAt(0)} B=/dev/ubd${letters.charAt(1)}`;
 }
 
@@ -139,7 +227,7 @@ function buildSetup(stack: Stack): string {
 /** Writes fio's report to NAME.json, and the counters before and after the trial to NAME.counters. */
 function buildTrial(workload: Workload, stack: Stack, round: number): string {
   const name = formatTrialName(workload, stack, round);
-  return `echo "TRIAL ${name}"; ${selectDisks(stack)}
+  return `echo "TRIAL ${name} at $SECONDS s"; ${selectDisks(stack)}
     ${stack.start}
     udevadm settle
     print_counters > ${name}.counters
@@ -152,15 +240,10 @@ function buildTrial(workload: Workload, stack: Stack, round: number): string {
 
 /**
  * Returns the whole script. It installs /host/dmiod.deb, writes the versions to /host/versions, and
- * prints a line that starts with TRIAL before each step. The order of the stacks reverses every round.
+ * prints a line that starts with TRIAL before each step.
  */
 export function buildScript(rounds: number): string {
-  const trials = Array.from({ length: rounds }, (_, round) => {
-    const stacks = round % 2 === 0 ? STACKS : STACKS.toReversed();
-    return WORKLOADS.flatMap((workload) =>
-      stacks.map((stack) => buildTrial(workload, stack, round)),
-    );
-  });
+  const trials = listTrials(rounds).map((trial) => buildTrial(...trial));
   return `
     # Prints the bytes written to $A and $B, and their flushes (Documentation/block/stat.rst).
     print_counters() {
@@ -168,7 +251,9 @@ export function buildScript(rounds: number): string {
     }
     rm /etc/systemd/system/dmiod.service.d/pool.conf
     dpkg -i /host/dmiod.deb
-    modprobe -a raid1 dm-raid dm-integrity
+    modprobe -a raid1 dm-raid dm-integrity dm-snapshot dm-thin-pool
+    # The guest does not have thin_check.
+    echo 'global { thin_check_executable = "" }' >> /etc/lvm/lvmlocal.conf
     { echo "Linux $(uname -r)"; dpkg-query -Wf '\${Package} \${Version}\\n' mdadm lvm2 fio; } > versions
-    ${[...STACKS.map(buildSetup), ...trials.flat()].join('\n')}`;
+    ${[...STACKS.map(buildSetup), ...trials].join('\n')}`;
 }

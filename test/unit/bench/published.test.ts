@@ -36,12 +36,12 @@ it('shows the median, the spread and the median of the ratios within each round'
 
 it('refuses results with a missing section, and names the command that measures it', () => {
   const incomplete = structuredClone(results);
-  delete incomplete.sections.cold;
-  expect(() => renderChart(incomplete)).toThrow('npm run bench -- --publish cold');
-  expect(() => updateTables(page, incomplete)).toThrow('npm run bench -- --publish cold');
+  delete incomplete.sections.pair;
+  expect(() => renderChart(incomplete)).toThrow('npm run bench -- --publish pair');
+  expect(() => updateTables(page, incomplete)).toThrow('npm run bench -- --publish pair');
 });
 
 it('refuses a page that has lost a table', () => {
-  const damaged = page.replace('<!-- generated: latency -->', '');
-  expect(() => updateTables(damaged, results)).toThrow('the page is missing the blocks: latency');
+  const damaged = page.replace('<!-- generated: summary -->', '');
+  expect(() => updateTables(damaged, results)).toThrow('the page is missing the blocks: summary');
 });
