@@ -405,9 +405,13 @@ export class NodeConnection implements SessionStream, ByteSink {
   private decrypt(received: Buffer): Buffer | null {
     const { tls } = this;
     if (tls === undefined) return received;
-    const plaintext = tls.decrypt(received);
-    if (tls.session.failure === null) return plaintext;
-    this.reject(`TLS: ${describeClientTlsError(tls.session, tls.isSecured)}`);
+    try {
+      const plaintext = tls.decrypt(received);
+      if (tls.session.failure === null) return plaintext;
+      this.reject(`TLS: ${describeClientTlsError(tls.session, tls.isSecured)}`);
+    } catch (error) {
+      this.onInternalError(error);
+    }
     return null;
   }
 
@@ -465,14 +469,18 @@ export class NodeConnection implements SessionStream, ByteSink {
     try {
       return this.advanceHandshake(chunk, offset);
     } catch (error) {
-      const stack = (error as Error).stack ?? '';
-      this.log.error(
-        { peer: this.peer, stack },
-        'internal error during the handshake; client dropped',
-      );
-      this.drop('');
+      this.onInternalError(error);
       return chunk.length - offset;
     }
+  }
+
+  private onInternalError(error: unknown): void {
+    const stack = (error as Error).stack ?? '';
+    this.log.error(
+      { peer: this.peer, stack },
+      'internal error during the handshake; client dropped',
+    );
+    this.drop('');
   }
 
   private advanceHandshake(chunk: Buffer, offset: number): number {

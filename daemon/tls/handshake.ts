@@ -68,7 +68,7 @@ export class TlsHandshake {
     this.session = createSession();
     try {
       const { ssl } = this.session.handle;
-      configureProtocol(ssl, keys.length > 0, isClient || config.cert !== null);
+      configureProtocol(ssl, keys.length > 0, isClient ? keys.length === 0 : config.cert !== null);
       loadPems(ssl, config);
       if (isClient) configureClient(ssl, config);
       else configureServer(ssl, config);
@@ -120,8 +120,9 @@ function configureProtocol(ssl: Pointer, usesKeys: boolean, usesCertificates: bo
   const c = openssl();
   check(c.SSL_ctrl(ssl, SSL_CTRL.SET_MIN_PROTO_VERSION, TLS1_2_VERSION, null));
   c.SSL_set_options(ssl, SSL_OP.NO_TICKET | SSL_OP.NO_RENEGOTIATION);
-  const names =
-    `${usesKeys ? PSK_CIPHERS : ''}:${usesCertificates ? tls.DEFAULT_CIPHERS : ''}`.split(':');
+  // Node's list bans all PSK suites of TLS 1.2. Ban only those without forward secrecy.
+  const defaults = tls.DEFAULT_CIPHERS.replace('!PSK', '!kPSK:!kRSAPSK');
+  const names = `${usesKeys ? PSK_CIPHERS : ''}:${usesCertificates ? defaults : ''}`.split(':');
   check(c.SSL_set_ciphersuites(ssl, names.filter((name) => name.startsWith('TLS_')).join(':')));
   check(c.SSL_set_cipher_list(ssl, names.filter((name) => !name.startsWith('TLS_')).join(':')));
 }

@@ -1,19 +1,24 @@
 /** The server side of TLS, with its current credentials. */
-import { openssl } from '../ffi/openssl.ts';
 import { tlsConfigError, checkCertificateDates, type TlsCredentials } from './credentials.ts';
+import { TlsHandshake } from './handshake.ts';
 
 function checkServerCertificate({ cert }: TlsCredentials): string | undefined {
   const error = checkCertificateDates(cert);
   return error === undefined ? undefined : `server-cert.pem: ${error}`;
 }
 
+/** Sets up one session, so that a problem is reported now and not to each client. */
+function checkUsable(credentials: TlsCredentials): TlsCredentials {
+  new TlsHandshake(credentials).session.release();
+  return credentials;
+}
+
 export class TlsTerminator {
   credentials: TlsCredentials;
 
-  /** @throws ControlError with code `bad-config` if this build of Node.js cannot provide TLS. */
+  /** @throws ControlError with code `bad-config` if OpenSSL is unavailable or rejects the credentials. */
   constructor(credentials: TlsCredentials) {
-    openssl();
-    this.credentials = credentials;
+    this.credentials = checkUsable(credentials);
   }
 
   /**
@@ -35,6 +40,6 @@ export class TlsTerminator {
     const isNew = credentials.cert !== this.credentials.cert;
     const error = isNew ? checkServerCertificate(credentials) : undefined;
     if (error !== undefined) throw tlsConfigError(error);
-    this.credentials = credentials;
+    this.credentials = checkUsable(credentials);
   }
 }

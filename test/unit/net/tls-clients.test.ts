@@ -130,6 +130,12 @@ it.each<[string, TlsTerminator, ClientBehavior, string]>([
   ['no trust in our certificate', certServer, startTls({ ca: [] }), HUNG_UP],
   ['a protocol other than TLS', certServer, (socket) => socket.write('GET /\r\n\r\n'), NO_TLS],
   ['an obsolete TLS version', certServer, startTls(TLS_1_1), NO_SHARED_CIPHER],
+  [
+    'a PSK suite without forward secrecy',
+    dualServer,
+    withPsk('carol', KEY, { ...TLS_1_2, ciphers: 'kPSK:kRSAPSK' }),
+    NO_SHARED_CIPHER,
+  ],
   ['a wrong key in TLS 1.3', pskServer, withPsk('carol', WRONG_KEY, TLS_1_3), WRONG_PSK],
   ['a wrong key in TLS 1.2', pskServer, withPsk('carol', WRONG_KEY, TLS_1_2), WRONG_PSK],
   ['an unknown PSK identity in TLS 1.3', pskServer, withPsk('bob', KEY, TLS_1_3), NO_SHARED_CIPHER],
@@ -152,6 +158,7 @@ it('refuses a client that stays silent until the handshake timeout', async () =>
 
 it.each([
   ['TLSv1.3', dualServer, TLS_1_3],
+  ['TLSv1.2', strictDualServer, TLS_1_2],
   ['TLSv1.3', strictDualServer, TLS_1_3],
   ['TLSv1.3', pskServer, { ciphers: 'TLS_CHACHA20_POLY1305_SHA256' }],
   ['TLSv1.2', pskServer, { ...TLS_1_2, ciphers: 'DHE-PSK-AES256-GCM-SHA384' }],
