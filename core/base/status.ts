@@ -35,6 +35,8 @@ export interface MirrorLegStatus {
   /** The path or URI of the leg, as the user gave it. */
   readonly leg: string;
   readonly state: LegState;
+  /** Set if the superblocks list the leg as in sync, and `state` only shows a repair of some regions. */
+  readonly repairing?: true;
   readonly errors: LegErrors;
   /** The amount of data that must be resynced to this leg. */
   readonly outOfSyncBytes: number;

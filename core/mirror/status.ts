@@ -66,6 +66,8 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
       index: leg.slot,
       leg: leg.name,
       state: leg.reportedState,
+      ...(leg.membership.phase === 'in-sync' &&
+        leg.reportedState === 'resyncing' && { repairing: true }),
       reason: leg.health.reason ?? slowReason(mirror, leg) ?? checksumReason(mirror, leg),
       errors: getReportedErrors(leg),
       healedBlocks: leg.healedBlocks,

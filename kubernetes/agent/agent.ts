@@ -4,20 +4,14 @@
  * Each pass compares all cached volumes with one status of dmiod, and starts a task for each
  * difference (volume.ts). Events only wake the loop, so a missed event merely delays the work.
  */
-import { mkdir, readdir, statfs, writeFile } from 'node:fs/promises';
+import { mkdir, readdir, stat, statfs, writeFile } from 'node:fs/promises';
 import { isIPv6 } from 'node:net';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import * as z from 'zod';
 
 import { Api } from '../api/client.ts';
-import {
-  DRIVER,
-  nodeStatusSchema,
-  type DmiodNode,
-  type Leg,
-  type Volume,
-} from '../api/resources.ts';
+import { DRIVER, nodeStatusSchema, type DmiodNode, type Volume } from '../api/resources.ts';
 import { defineMethod, IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
@@ -27,18 +21,22 @@ import { getLegDir, LocalVolume, toLaneKey } from './volume.ts';
 import type { AgentContext, AgentOptions, Devices } from './volume.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
-/** Events start a pass at once, so this only bounds the delay of changes that have no event. */
-const IDLE_MS = 15_000;
+/** The interval at which the agent renews its Lease, and looks for changes that have no event. */
+const IDLE_MS = 5000;
 const EVENT_WAIT_MS = 60_000;
 const DAEMON_RETRY_MS = 500;
-/** Limits the writes of the DmiodNode that only report the used space. */
-const USAGE_INTERVAL_MS = 60_000;
+/** The space is reported after it has changed by this fraction, because each report reaches all nodes. */
+const SPACE_STEP = 0.01;
+/** Placement leaves this fraction free. By default, the kubelet evicts pods below the same limit. */
+const RESERVE = 0.1;
+const FULL_BELOW_BYTES = 8 * rules.MIB;
 const MAX_REPORTED_NAMES = 20;
 
 /** The `agent` mode of dmiod-csi. */
 export class Agent {
   private readonly context: AgentContext;
-  private usage = { used: '', timeMs: -Infinity };
+  private space = { freeBytes: -Infinity, usableBytes: 0 };
+  private renewedMs = -Infinity;
   private isReady = false;
 
   constructor(options: AgentOptions, createAttacher: (daemon: Daemon) => Attacher) {
@@ -118,6 +116,13 @@ export class Agent {
         );
     }
     report(await this.describeNode([...volumes.values()], devices));
+    // Only a complete pass renews the Lease, so the Lease also expires if dmiod or the disk hangs.
+    const node = api.dmiodNodes.get(options.nodeName);
+    if (node !== undefined && performance.now() >= this.renewedMs + IDLE_MS)
+      scheduler.start('lease', async () => {
+        await api.renewLease(node);
+        this.renewedMs = performance.now();
+      });
     if (!this.isReady && nodes.has(options.nodeName) && !this.hasLegsToResync()) {
       await writeFile(options.readyFile, '');
       this.isReady = true;
@@ -143,19 +148,12 @@ export class Agent {
     const { options } = this.context;
     const { nodeName, host, port } = options;
     const files = new Set(await readdir(getLegDir(options)).catch(() => []));
-    const { bsize, blocks, bfree, bavail } = await statfs(options.dataDir);
-    if (performance.now() > this.usage.timeMs + USAGE_INTERVAL_MS)
-      this.usage = {
-        used: rules.formatQuantity((blocks - bfree) * bsize),
-        timeMs: performance.now(),
-      };
-    // The blocks that are reserved for root do not count.
-    const capacityBytes = Math.floor(((blocks - bfree + bavail) * bsize) / rules.MIB) * rules.MIB;
     const legs = volumes.flatMap((volume) =>
       volume.spec.legs
         .filter(({ node }) => node === nodeName)
         .map((leg) => ({
           id: leg.id,
+          sizeBytes: volume.spec.sizeBytes,
           name: rules.toExportName(volume, leg),
           isNeeded: volume.status.legs[leg.id] === 'member' && !rules.isDisposable(volume),
         })),
@@ -164,10 +162,8 @@ export class Agent {
     const lost = legs.filter((l) => l.isNeeded && !(files.has(l.name) && devices.has(l.name)));
     return {
       address: `${isIPv6(host) ? `[${host}]` : host}:${port}`,
-      capacityBytes,
-      capacity: rules.formatQuantity(capacityBytes),
+      ...(await this.measureSpace(legs)),
       provisioned: rules.formatQuantity(rules.sumProvisionedBytes(volumes, nodeName)),
-      used: this.usage.used,
       legs: legs.length,
       lostLegs: lost.map(({ id }) => id).sort(),
       unknownFiles: [...files].filter((name) => !known.has(name)).slice(0, MAX_REPORTED_NAMES),
@@ -175,13 +171,34 @@ export class Agent {
     };
   }
 
+  /** Counts what the legs have allocated as usable, because the controller subtracts their full sizes. */
+  private async measureSpace(legs: readonly { name: string; sizeBytes: number }[]) {
+    const { options } = this.context;
+    const { bsize, blocks, bfree, bavail } = await statfs(options.dataDir);
+    // The blocks that are reserved for root do not count.
+    const capacityBytes = (blocks - bfree + bavail) * bsize;
+    const freeBytes = bavail * bsize;
+    let usableBytes = freeBytes - RESERVE * capacityBytes;
+    for (const { name, sizeBytes } of legs) {
+      const file = await stat(join(getLegDir(options), name)).catch(() => undefined);
+      usableBytes += Math.min(sizeBytes, (file?.blocks ?? 0) * 512);
+    }
+    const changes = [freeBytes - this.space.freeBytes, usableBytes - this.space.usableBytes];
+    if (changes.some((bytes) => Math.abs(bytes) > SPACE_STEP * capacityBytes))
+      this.space = { freeBytes, usableBytes };
+    return {
+      usableBytes: Math.max(0, Math.floor(this.space.usableBytes / rules.MIB) * rules.MIB),
+      full: freeBytes < FULL_BELOW_BYTES,
+      capacity: rules.formatQuantity(capacityBytes),
+      used: rules.formatQuantity(Math.max(0, capacityBytes - this.space.freeBytes)),
+    };
+  }
+
   private describeConditions(daemonError: string): DmiodNode['status']['conditions'] {
     const { api, options } = this.context;
     const nodes = api.getNodes();
-    const isHere = ({ node }: Leg) => node === options.nodeName;
     const dependent = [...api.volumes.values()]
-      .filter((volume) => !rules.isDisposable(volume) && rules.getListedLegs(volume).some(isHere))
-      .filter((volume) => rules.getAvailableListedLegs(volume, nodes).every(isHere))
+      .filter((volume) => rules.dependsOnNode(volume, nodes, options.nodeName))
       .map(({ metadata }) => metadata.name);
     const names = dependent.sort().slice(0, MAX_REPORTED_NAMES).join(', ');
     const problems = {

@@ -1,5 +1,5 @@
 // The agent's access to its node: programs, mounts, filesystems, dmiod and the nbd driver.
-import { existsSync, realpathSync } from 'node:fs';
+import { existsSync, readFileSync, realpathSync, statSync } from 'node:fs';
 import { open } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
 
@@ -97,6 +97,21 @@ export function findMount(path: string): Mount | undefined {
   if (!existsSync(dirname(path))) return undefined;
   const realPath = join(realpathSync(dirname(path)), basename(path));
   return listMounts().findLast((mount) => mount.mountPoint === realPath);
+}
+
+/** Returns true if the kernel has shut down the filesystem on `device`, or made it read-only. */
+export function hasFilesystemFailed(device: string | undefined): boolean {
+  const mount = device === undefined ? undefined : listMounts().find((m) => m.source === device);
+  if (mount === undefined) return false;
+  try {
+    // XFS fails this call after a shutdown. The root inode is in memory, so the call cannot hang.
+    if (mount.type === 'xfs') statSync(mount.mountPoint);
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === 'EIO';
+  }
+  // The mount remains writable, while the superblock has one of these options, depending on the kernel.
+  const line = `^${mount.id} (\\S+ ){4}rw.* - .*[ ,](ro|emergency_ro|shutdown)(,|$)`;
+  return new RegExp(line, 'm').test(readFileSync('/proc/self/mountinfo', 'utf8'));
 }
 
 /** Removes all mounts that are stacked on `path`, if there are any. */

@@ -6,18 +6,19 @@
  * already has, and the calls that change a volume run one at a time in its `stage` lane.
  */
 import { mkdir, rm, rmdir, stat, statfs, writeFile } from 'node:fs/promises';
-import { dirname } from 'node:path';
+import { basename, dirname } from 'node:path';
 import * as z from 'zod';
 
 import { NODE_TOPOLOGY_KEY, SHARED_TOPOLOGY } from '../api/resources.ts';
 import { capability, capacityRange, defineMethod, objectName, required } from '../csi/server.ts';
 import type { Capability, Service } from '../csi/server.ts';
+import { summarize } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
 import { updateAsPrimary } from '../rules/protocol.ts';
-import { mayFormat } from '../rules/volume.ts';
+import { FILESYSTEM_FAILED, mayFormat } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
 import { findMount, formatIfBlank, growFilesystem, run, unmount } from './host.ts';
-import { hasSignature } from './host.ts';
+import { hasFilesystemFailed, hasSignature } from './host.ts';
 import { LocalVolume, toLaneKey, type AgentContext } from './volume.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { listMounts, type Mount } from '../../daemon/os/mounts.ts';
@@ -25,6 +26,7 @@ import { listMounts, type Mount } from '../../daemon/os/mounts.ts';
 const CAPABILITIES = [
   'STAGE_UNSTAGE_VOLUME',
   'GET_VOLUME_STATS',
+  'VOLUME_CONDITION',
   'EXPAND_VOLUME',
   'SINGLE_NODE_MULTI_WRITER',
 ];
@@ -67,7 +69,10 @@ export function createNodeService(context: AgentContext): Service {
     NodeUnpublishVolume: defineMethod({ volumeId: required, targetPath: required }, (request) =>
       inLane(request.volumeId, () => unpublish(request.targetPath)),
     ),
-    NodeGetVolumeStats: defineMethod(INSPECT, ({ volumePath }) => measure(volumePath)),
+    NodeGetVolumeStats: defineMethod(INSPECT, async ({ volumeId, volumePath }) => ({
+      ...(await measure(volumePath)),
+      volumeCondition: describeCondition(context, volumeId),
+    })),
     NodeExpandVolume: defineMethod(
       { ...INSPECT, capacityRange: capacityRange.prefault({}) },
       ({ volumePath, capacityRange: range }) => expand(volumePath, range.requiredBytes),
@@ -86,11 +91,18 @@ async function stage(
   const local = new LocalVolume(context, name);
   const { volume, mirror } = await local.acquire();
   let device = attacher.find(mirror);
+  if (hasFilesystemFailed(device)) {
+    // A new mount would share the failed superblock for as long as a pod has the old mount.
+    if (isPublished(path)) throw new DriverError('ABORTED', FILESYSTEM_FAILED);
+    device = undefined;
+  }
   if (device === undefined) {
     // A mount that is still there belongs to an earlier mirror, and only returns errors.
     await unmount(path);
     await attacher.detach(name);
     device = await attacher.attach(name);
+    if (volume.status.filesystemFailed)
+      await updateAsPrimary(local, mirror.epoch, () => ({ filesystemFailed: false }));
   }
   if (mount === undefined || findMount(path) === undefined) {
     try {
@@ -137,11 +149,32 @@ async function publish(
   // when a pod returns to a node that has been deposed meanwhile.
   const source = await stage(context, volumeId, stagingTargetPath, volumeCapability);
   if (findMount(targetPath) !== undefined) return;
+  if (volumeCapability.accessMode.mode === 'SINGLE_NODE_SINGLE_WRITER' && isPublished(source))
+    throw new DriverError('FAILED_PRECONDITION', `another pod is using volume ${volumeId}`);
   const isBlock = volumeCapability.mount === undefined;
   await mkdir(isBlock ? dirname(targetPath) : targetPath, { recursive: true });
   if (isBlock) await writeFile(targetPath, '', { flag: 'a' });
   const isReadOnly = request.readonly || volumeCapability.accessMode.mode.endsWith('READER_ONLY');
   await run('mount', '-o', isReadOnly ? 'bind,ro' : 'bind', source, targetPath);
+}
+
+/** Returns true if `source`, a staging directory or a device node, is bound to another path. */
+function isPublished(source: string): boolean {
+  const staged = findMount(source);
+  return listMounts().some(({ device, mountPoint, root }) =>
+    staged === undefined
+      ? device === findMount('/dev')?.device && root === `/${basename(source)}`
+      : device === staged.device && mountPoint !== staged.mountPoint,
+  );
+}
+
+/** Returns the CSI message VolumeCondition for a volume that is mounted on this node. */
+function describeCondition({ api, options }: AgentContext, name: string): object {
+  const volume = api.volumes.get(name);
+  if (volume?.status.primary !== options.nodeName || !volume.status.staged)
+    return { abnormal: true, message: 'The volume is not attached to this node. Replace the pod' };
+  const { state, message } = summarize(volume, api.getNodes());
+  return { abnormal: state !== 'Healthy', message };
 }
 
 async function unpublish(path: string): Promise<void> {
@@ -161,8 +194,8 @@ async function readDeviceBytes(path: string): Promise<number> {
 }
 
 async function measure(path: string): Promise<object> {
-  requireMount(path);
-  if ((await stat(path)).isBlockDevice())
+  // stat() fails on an XFS that has shut down.
+  if (requireMount(path).type !== 'xfs' && (await stat(path)).isBlockDevice())
     return { usage: [{ unit: 'BYTES', total: await readDeviceBytes(path) }] };
   const { bsize, blocks, bfree, bavail, files, ffree } = await statfs(path);
   const bytes = {

@@ -17,7 +17,14 @@ import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
 import { isNew, mayFormat, toExportName } from '../rules/volume.ts';
 import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
-import { hasCode, ignoreCode, run, type Attacher, type Daemon } from './host.ts';
+import {
+  hasCode,
+  hasFilesystemFailed,
+  ignoreCode,
+  run,
+  type Attacher,
+  type Daemon,
+} from './host.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { listMounts } from '../../daemon/os/mounts.ts';
 
@@ -54,7 +61,7 @@ export interface AgentContext {
  *     role      starts and stops the mirror, and corrects `staged`
  *     file ID   creates, grows and deletes a leg file of this node
  *     record    lists the in-sync legs, and then confirms the loss of the others
- *     failure   reports why a mirror that a pod uses has failed
+ *     failure   reports that the mirror or its filesystem has failed
  *     leg ID    adds, re-adds and retires a leg of the mirror
  *     content   copies the source of a new volume, and later creates and removes snapshots
  *     resize    grows the mirror and its snapshot store
@@ -98,6 +105,7 @@ export class LocalVolume implements protocol.Ports {
     const mirror = devices.get(this.name);
     const view = this.toView(volume, nodes, mirror, this.isStaging());
     const tasks = this.listNodeTasks(view, devices);
+    if (volume.status.primary === this.node) tasks.push(this.toFailureTask(view));
     if (mirror !== undefined && protocol.isPrimary(volume, this.node, mirror.epoch))
       tasks.push(...this.listPrimaryTasks({ ...view, mirror }, devices));
     for (const [lane, isNeeded, run] of tasks)
@@ -116,13 +124,25 @@ export class LocalVolume implements protocol.Ports {
     ];
   }
 
+  private toFailureTask(view: rules.View): LaneTask {
+    const { attacher, scheduler } = this.context;
+    const { volume, mirror } = view;
+    const device = mirror && attacher.find(mirror);
+    const failure = rules.describeFailure(view);
+    const change = ({ status }: Volume) =>
+      ifChanged(status, { failure, filesystemFailed: hasFilesystemFailed(device) });
+    const report = async () => {
+      // Every takeover stops the mirror briefly, which deserves no warning.
+      if (failure === '' || scheduler.isStuck(toLaneKey(this.name, 'failure')))
+        await protocol.updateAsPrimary(this, volume.status.epoch, change);
+    };
+    return ['failure', change(volume) !== undefined, report];
+  }
+
   private listPrimaryTasks(view: PrimaryView, devices: Devices): LaneTask[] {
     const { volume, mirror } = view;
-    const failure = { failure: rules.describeFailure(view, mirror) };
-    const isFailureNew = ifChanged(volume.status, failure) !== undefined;
     const tasks: LaneTask[] = [
       ['record', protocol.needsRecord(volume, mirror), () => protocol.recordLegs(this)],
-      ['failure', isFailureNew, () => protocol.updateAsPrimary(this, mirror.epoch, () => failure)],
     ];
     if (mirror.legStatesToken === null) return tasks;
     const legActions = rules.planLegs(view, mirror);
@@ -138,7 +158,9 @@ export class LocalVolume implements protocol.Ports {
     hasLegChanges: boolean,
   ): LaneTask[] {
     const needsContent = !volume.status.provisioned || rules.needsSnapshotUpdate(volume, mirror);
-    const needsResize = rules.needsResize(volume, mirror) && mirror.state === 'in-sync';
+    // A mirror with a single leg is always `degraded`.
+    const isInSync = mirror.resync === null && mirror.legs.every((leg) => leg.state === 'in-sync');
+    const needsResize = rules.needsResize(volume, mirror) && isInSync;
     const isScrubbing = [...devices.values()].some(({ scrub }) => scrub?.state === 'running');
     const needsScrub = rules.needsScrub(volume, mirror, Date.now()) && !isScrubbing;
     const readPolicy = rules.chooseReadPolicy(mirror);

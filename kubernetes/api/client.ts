@@ -8,7 +8,7 @@ import * as k8s from '@kubernetes/client-node';
 
 import { DriverError } from '../rules/error.ts';
 import type { StatusChange } from '../rules/protocol.ts';
-import { fillMissingStatus } from '../rules/volume.ts';
+import { fillMissingStatus, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
 import { API_VERSION, GROUP, nodeSchema, volumeSchema } from './resources.ts';
 import type { DmiodNode, NodeInfo, Nodes, Volume, VolumeSpec } from './resources.ts';
@@ -45,18 +45,28 @@ export function ignoreStatus<T>(status: number, request: Promise<T>): Promise<T 
   });
 }
 
+export function toLeaseName(node: string): string {
+  return `dmiod-node-${node}`;
+}
+
 /** A connection to the API server, with caches that may lag behind it by any amount. */
 export class Api {
   readonly core: k8s.CoreV1Api;
+  readonly leases: k8s.CoordinationV1Api;
+  /** The namespace of the driver's pods. */
+  readonly namespace: string;
   readonly volumes = new Map<string, Volume>();
   readonly dmiodNodes = new Map<string, DmiodNode>();
-  private readonly kubeNodes = new Map<string, Pick<NodeInfo, 'isReady' | 'labels'>>();
+  private readonly kubeNodes = new Map<string, ReturnType<typeof parseNode>>();
   private readonly config = new k8s.KubeConfig();
   private readonly custom: k8s.CustomObjectsApi;
 
   constructor() {
     this.config.loadFromDefault();
     this.core = this.config.makeApiClient(k8s.CoreV1Api);
+    this.leases = this.config.makeApiClient(k8s.CoordinationV1Api);
+    this.namespace =
+      this.config.getContextObject(this.config.currentContext)?.namespace ?? 'default';
     this.custom = this.config.makeApiClient(k8s.CustomObjectsApi);
   }
 
@@ -89,7 +99,8 @@ export class Api {
     const nodes = new Map<string, NodeInfo>();
     for (const [name, { spec, status }] of this.dmiodNodes) {
       const node = this.kubeNodes.get(name);
-      if (node !== undefined) nodes.set(name, { name, ...node, ...spec, status });
+      const isReady = node?.isKubeletReady === true && isDriverReady(status);
+      if (node !== undefined) nodes.set(name, { name, ...node, ...spec, status, isReady });
     }
     return nodes;
   }
@@ -154,6 +165,24 @@ export class Api {
     await this.custom.replaceClusterCustomObjectStatus({ ...NODES, name, body }, TIMEOUT);
   }
 
+  /** Renews or creates the Lease of a DmiodNode, with which Kubernetes also deletes the Lease. */
+  async renewLease({ metadata: { name: node, uid = '' } }: DmiodNode): Promise<void> {
+    const id = { name: toLeaseName(node), namespace: this.namespace };
+    const old = await ignoreStatus(HTTP_NOT_FOUND, this.leases.readNamespacedLease(id, TIMEOUT));
+    const owner = { apiVersion: `${GROUP}/${API_VERSION}`, kind: 'DmiodNode', name: node, uid };
+    const metadata = { ...old?.metadata, ...id, ownerReferences: [owner] };
+    const renewTime = new k8s.V1MicroTime();
+    const spec = { holderIdentity: node, leaseDurationSeconds: LEASE_SECONDS, renewTime };
+    await this.leases.replaceNamespacedLease({ ...id, body: { metadata, spec } }, TIMEOUT);
+  }
+
+  /** Deletes this pod, and never a later one with the same name. */
+  async deletePod({ metadata }: k8s.V1Pod, options: k8s.V1DeleteOptions = {}): Promise<void> {
+    const { name = '', namespace = '', uid = '' } = metadata ?? {};
+    const request = { name, namespace, body: { ...options, preconditions: { uid } } };
+    await ignoreStatus(HTTP_NOT_FOUND, this.core.deleteNamespacedPod(request, TIMEOUT));
+  }
+
   async deleteDmiodNode(name: string): Promise<void> {
     await ignoreStatus(
       HTTP_NOT_FOUND,
@@ -215,7 +244,13 @@ function parseVolume(object: unknown): Volume {
   return fillMissingStatus(volumeSchema.parse(object));
 }
 
-function parseNode({ metadata, status }: k8s.V1Node): Pick<NodeInfo, 'isReady' | 'labels'> {
-  const isReady = status?.conditions?.find(({ type }) => type === 'Ready')?.status === 'True';
-  return { isReady, labels: metadata?.labels ?? {} };
+function parseNode({ metadata, spec, status }: k8s.V1Node) {
+  const taints = spec?.taints?.filter(({ effect }) => effect !== 'PreferNoSchedule') ?? [];
+  return {
+    isKubeletReady: status?.conditions?.find(({ type }) => type === 'Ready')?.status === 'True',
+    isCordoned: spec?.unschedulable === true || metadata?.deletionTimestamp !== undefined,
+    // These two taints only follow the Ready condition, with a delay.
+    taints: taints.map(({ key }) => key).filter((key) => !/\/(not-ready|unreachable)$/.test(key)),
+    labels: metadata?.labels ?? {},
+  };
 }

@@ -26,7 +26,7 @@ const legSchema = z.object({
 
 export const volumeSpecSchema = z.object({
   sizeBytes: count,
-  legCount: z.int().min(1).max(3),
+  legCount: z.int().min(1).max(3).describe('Change this to add or remove legs.'),
   legs: z.array(legSchema),
   failover: z.enum(['automatic', 'manual']),
   verifyReads: z.boolean(),
@@ -65,7 +65,7 @@ export const volumeStatusSchema = z.object({
     .boolean()
     .default(false)
     .describe('An administrator has listed an outdated leg, and no mirror has started since.'),
-  resyncing: names.describe('The legs that are being resynced.'),
+  resyncing: names.describe('The legs that are being resynced, repaired or reconnected.'),
   resync: z.string().default('').describe('The progress of the resync.'),
   provisioned: z.boolean().default(false).describe('The mirror has its first content.'),
   formatMarker: marker.describe('Permits running mkfs, while it equals `metadata.uid`.'),
@@ -74,7 +74,8 @@ export const volumeStatusSchema = z.object({
   snapshots: z.record(z.string(), snapshotSchema).default({}),
   scrubTimeMs: count.default(0).describe('When the last scrub began, or the volume was created.'),
   corruptBytes: count.default(0).describe('The corruption that the last scrub could not repair.'),
-  failure: z.string().default('').describe('Why the mirror of a staged volume serves no I/O.'),
+  failure: z.string().default('').describe('Why the mirror serves no I/O.'),
+  filesystemFailed: z.boolean().default(false).describe('The filesystem needs a new mount.'),
   error: z.string().default('').describe("Why the primary's last operation has failed."),
   summary: z
     .object({
@@ -93,7 +94,10 @@ export const nodeSpecSchema = z.object({
 
 export const nodeStatusSchema = z.object({
   address: z.string().default('').describe('HOST:PORT of the NBD server.'),
-  capacityBytes: count.default(0),
+  usableBytes: count
+    .default(0)
+    .describe('The free space and the data of the legs, less a reserve.'),
+  full: z.boolean().default(false).describe('The data directory has no free space.'),
   capacity: z.string().default(''),
   provisioned: z.string().default('').describe('The total size of the volumes with a leg here.'),
   used: z.string().default(''),
@@ -101,7 +105,13 @@ export const nodeStatusSchema = z.object({
   lostLegs: names.describe('The IDs of the legs whose file or export has disappeared.'),
   unknownFiles: names.describe('The leg files of no volume. The driver never deletes them.'),
   conditions: z
-    .array(z.object({ type: z.string(), status: z.enum(['True', 'False']), message: z.string() }))
+    .array(
+      z.object({
+        type: z.string(),
+        status: z.enum(['True', 'False', 'Unknown']),
+        message: z.string(),
+      }),
+    )
     .default([]),
 });
 
@@ -134,7 +144,13 @@ export type DmiodNode = z.infer<typeof nodeSchema>;
 export interface NodeInfo {
   readonly name: string;
   /** The Ready condition of the Node. */
+  readonly isKubeletReady: boolean;
+  /** True if both the Node and the DmiodNode are Ready. */
   readonly isReady: boolean;
+  /** True if the Node is unschedulable or being deleted. */
+  readonly isCordoned: boolean;
+  /** The keys of the taints that keep pods away. */
+  readonly taints: readonly string[];
   readonly labels: Readonly<Record<string, string>>;
   readonly evacuate: boolean;
   readonly status: DmiodNode['status'];

@@ -5,18 +5,27 @@
 import { isDeepStrictEqual } from 'node:util';
 import type { V1PersistentVolume, V1Pod } from '@kubernetes/client-node';
 
-import { Api, HTTP_NOT_FOUND, ignoreStatus, TIMEOUT } from '../api/client.ts';
+import { Api, TIMEOUT } from '../api/client.ts';
 import { ACCEPT_DATA_LOSS, DRIVER } from '../api/resources.ts';
 import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
 import { IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/cluster.ts';
-import { CLONE_PREFIX, isDisposable, isNew, isNodeReady } from '../rules/volume.ts';
+import {
+  CLONE_PREFIX,
+  getHealthyLegs,
+  isDisposable,
+  isNew,
+  isOnFullDisk,
+} from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
+import { isRunning, NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
 /** A leg becomes overdue without a change of any object, so passes also run at this interval. */
 const IDLE_MS = 5000;
+/** A driver on a Ready node gets this many Lease durations to return, for example from an upgrade. */
+const FAILOVER_LEASES = 10;
 
 /** The options of `dmiod-csi controller`, which ../program.ts describes. */
 export interface ControllerOptions {
@@ -31,7 +40,8 @@ export class Controller {
   private readonly options: ControllerOptions;
   private readonly api = new Api();
   private readonly scheduler = new Scheduler();
-  /** When each leg was first seen to be down. A restart of the controller only delays the replacement. */
+  private readonly monitor = new NodeMonitor(this.api);
+  /** When each leg stopped being in sync. A restart of the controller only delays the replacement. */
   private downSinceMs = new Map<string, number>();
   /** The last reason for not deleting the pods of each volume, so that the event is not repeated. */
   private readonly obstacles = new Map<string, string>();
@@ -50,6 +60,7 @@ export class Controller {
       'csi.v1.Controller': methods,
     });
     log.info('ready');
+    void this.monitor.run();
     return scheduler.loop(() => this.runPass(), IDLE_MS);
   }
 
@@ -72,8 +83,8 @@ export class Controller {
       }
       if (this.planSpec(cluster, volume) !== undefined)
         start('spec', () => this.api.updateSpec(name, (v) => this.planSpec(this.getCluster(), v)));
-      if (status.staged && !isNodeReady(cluster.nodes, status.primary))
-        start('failover', () => this.failOver(name));
+      if (needsPodRestart(volume)) start('restart', () => this.restartPods(volume));
+      if (this.needsFailover(volume)) start('failover', () => this.failOver(name));
       else this.obstacles.delete(name);
       if (metadata.annotations?.[ACCEPT_DATA_LOSS] !== undefined)
         start('accept', () => this.acceptDataLoss(name));
@@ -95,7 +106,7 @@ export class Controller {
       // No leg can be in sync while the mirror has nowhere to start.
       volume.status.summary?.state === 'Unavailable'
         ? []
-        : volume.spec.legs.filter((leg) => rules.isLegDown(volume, nodes, leg)),
+        : volume.spec.legs.filter((leg) => !getHealthyLegs(volume, nodes).includes(leg)),
     );
     const nowMs = performance.now();
     this.downSinceMs = new Map(down.map(({ id }) => [id, this.downSinceMs.get(id) ?? nowMs]));
@@ -120,29 +131,51 @@ export class Controller {
     }));
   }
 
-  /** Deletes the volume's pods on a primary that is not Ready, and then clears `staged` (rule 6). */
-  private async failOver(name: string): Promise<void> {
+  private needsFailover({ status: { staged, primary } }: Volume): boolean {
+    const isAlive = this.api.getNodes().get(primary)?.isKubeletReady === true;
+    return staged && (!isAlive || this.monitor.measureSilence(primary) >= FAILOVER_LEASES);
+  }
+
+  /** Returns the unfinished pods that use the volume on its primary. */
+  private async listUsers({ metadata, status }: Volume): Promise<(V1Pod & rules.PodInfo)[]> {
     const { core } = this.api;
-    const volume = await this.api.readVolume(name);
-    const { staged, primary, epoch } = volume.status;
-    if (!staged || isNodeReady(this.api.getNodes(), primary)) return;
     const [{ items: pods }, { items: pvs }] = await Promise.all([
-      core.listPodForAllNamespaces({ fieldSelector: `spec.nodeName=${primary}` }, TIMEOUT),
+      core.listPodForAllNamespaces({ fieldSelector: `spec.nodeName=${status.primary}` }, TIMEOUT),
       core.listPersistentVolume({}, TIMEOUT),
     ]);
     const isOurs = (pv: V1PersistentVolume) => pv.spec?.csi?.driver === DRIVER;
-    const users = pods.filter(
-      (pod) =>
-        !['Succeeded', 'Failed'].includes(pod.status?.phase ?? '') &&
-        findPodVolumes(pod, pvs).some((pv) => isOurs(pv) && pv.spec?.csi?.volumeHandle === name),
-    );
-    for (const pod of users) {
-      const obstacle = rules.findFailoverObstacle(volume, this.api.getNodes(), {
+    const own = pvs.filter((pv) => isOurs(pv) && pv.spec?.csi?.volumeHandle === metadata.name);
+    return pods
+      .filter((pod) => !['Succeeded', 'Failed'].includes(pod.status?.phase ?? ''))
+      .filter((pod) => findPodVolumes(pod, own).length > 0)
+      .map((pod) => ({
+        ...pod,
         hasController: pod.metadata?.ownerReferences?.some((o) => o.controller) === true,
         hasForeignVolume: findPodVolumes(pod, pvs).some(
           (pv) => !isOurs(pv) && pv.spec?.accessModes?.every((m) => m.includes('Once')) === true,
         ),
-      });
+      }));
+  }
+
+  /** Deletes the pods of a failed filesystem, because a restarted container would get the same mount. */
+  private async restartPods(volume: Volume): Promise<void> {
+    const users = await this.listUsers(volume);
+    // The agent clears the report before a new pod can run, so this order spares the new pods.
+    if (!needsPodRestart(await this.api.readVolume(volume.metadata.name))) return;
+    for (const pod of users.filter((user) => user.hasController && isRunning(user))) {
+      await this.api.deletePod(pod);
+      await this.emit(volume, 'FilesystemFailed', `Deleted pod ${pod.metadata?.name}`);
+    }
+  }
+
+  /** Deletes the volume's pods on a dead primary, and then clears `staged` (rule 6). */
+  private async failOver(name: string): Promise<void> {
+    const volume = await this.api.readVolume(name);
+    const { primary, epoch } = volume.status;
+    if (!this.needsFailover(volume)) return;
+    const users = await this.listUsers(volume);
+    for (const pod of users) {
+      const obstacle = rules.findFailoverObstacle(volume, this.api.getNodes(), pod);
       if (obstacle === undefined) continue;
       const message =
         `Node ${primary} is not ready, but pod ${pod.metadata?.name} stays there, because ${obstacle}. ` +
@@ -151,13 +184,10 @@ export class Controller {
       this.obstacles.set(name, message);
       return;
     }
-    for (const { metadata: { name: pod = '', namespace = '', uid = '' } = {} } of users) {
-      const body = { gracePeriodSeconds: 0, preconditions: { uid } };
-      await ignoreStatus(
-        HTTP_NOT_FOUND,
-        core.deleteNamespacedPod({ name: pod, namespace, body }, TIMEOUT),
-      );
-      await this.emit(volume, 'Failover', `Deleted pod ${pod}, because ${primary} is not ready`);
+    for (const pod of users) {
+      await this.api.deletePod(pod, { gracePeriodSeconds: 0 });
+      const message = `Deleted pod ${pod.metadata?.name}, because ${primary} is not ready`;
+      await this.emit(volume, 'Failover', message);
     }
     await this.api.updateStatus(name, ({ status }) =>
       status.epoch === epoch ? { staged: false } : undefined,
@@ -197,6 +227,7 @@ export class Controller {
     if (summary === undefined || summary.message === previous) return;
     const isWarning =
       ['Degraded', 'Unavailable'].includes(summary.state) ||
+      volume.spec.legs.some((leg) => isOnFullDisk(this.api.getNodes(), leg)) ||
       error !== '' ||
       corruptBytes > 0 ||
       Object.values(snapshots).some(({ lost }) => lost);
@@ -229,6 +260,11 @@ export class Controller {
       log.warn(`cannot add an event to claim ${namespace}/${name}: ${getErrorMessage(error)}`);
     }
   }
+}
+
+/** A new mount helps only once the mirror serves I/O again. */
+function needsPodRestart({ spec, status }: Volume): boolean {
+  return status.filesystemFailed && status.failure === '' && spec.failover === 'automatic';
 }
 
 function isCloneDone(clone: Volume | undefined): boolean {

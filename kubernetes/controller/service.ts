@@ -12,7 +12,7 @@ import { capability, capacityRange, defineMethod, objectName, required } from '.
 import { toObjectName, type Service } from '../csi/server.ts';
 import { chooseNode, findObstacle, getUnprovisionedBytes, type Cluster } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
-import { CLONE_PREFIX, formatQuantity, isNew, MIB } from '../rules/volume.ts';
+import { CLONE_PREFIX, formatQuantity, isDisposable, isNew, MIB } from '../rules/volume.ts';
 import { waitFor, type Scheduler } from '../runtime.ts';
 
 /** The size of a volume whose request names none. */
@@ -28,6 +28,7 @@ const MAX_LISTED_OBSTACLES = 10;
 const SIDECAR_PREFIX = 'csi.storage.k8s.io/';
 const CAPABILITIES = [
   'CREATE_DELETE_VOLUME',
+  'GET_CAPACITY',
   'CREATE_DELETE_SNAPSHOT',
   'LIST_SNAPSHOTS',
   'CLONE_VOLUME',
@@ -113,6 +114,9 @@ export class ControllerService {
           : { confirmed: { volumeCapabilities } };
       },
     ),
+    GetCapacity: defineMethod({ parameters: CREATE_VOLUME.parameters }, ({ parameters }) =>
+      measureCapacity(this.getCluster(), Number(parameters.legs)),
+    ),
     ControllerExpandVolume: defineMethod({ volumeId: objectName, capacityRange }, (request) =>
       this.expandVolume(request.volumeId, request.capacityRange),
     ),
@@ -129,6 +133,13 @@ export class ControllerService {
   private async createVolume(request: CreateRequest): Promise<object> {
     const { name, capacityRange: range, volumeContentSource: contentSource } = request;
     const source = toSource(request);
+    // DeleteVolume returns before the agents have deleted the legs.
+    const earlier = await this.api.findVolume(name);
+    if (earlier !== undefined && isDisposable(earlier))
+      await waitFor(
+        () => this.api.volumes.get(name)?.metadata.uid !== earlier.metadata.uid || undefined,
+        () => `an earlier ${name} is still being deleted`,
+      );
     // One placement at a time, so that each one sees the space that the previous one has taken.
     const volume = await this.scheduler.enqueue('placement', () => this.place(request, source));
     const { spec } = volume;
@@ -359,6 +370,19 @@ function placeLegs(cluster: Cluster, count: number, sizeBytes: number, selected?
     taken.push(node);
   }
   return taken.map((node) => ({ id: createLegId(), node }));
+}
+
+/** Returns the space for volumes with this many legs. It is the same for pods on any node. */
+function measureCapacity(cluster: Cluster, legs: number): object {
+  const free = [...cluster.nodes.values()]
+    .filter((node) => findObstacle(cluster, node, MIN_BYTES) === undefined)
+    .map((node) => getUnprovisionedBytes(cluster, node))
+    .sort((a, b) => b - a);
+  // The n largest nodes hold at most n legs of each volume, so the other nodes must hold the rest.
+  const getLimit = (n: number) => free.slice(n).reduce((sum, bytes) => sum + bytes, 0) / (legs - n);
+  const totalBytes = Math.min(...Array.from({ length: legs }, (_, n) => getLimit(n)));
+  const value = Math.min(free[legs - 1] ?? 0, MAX_BYTES);
+  return { availableCapacity: Math.floor(totalBytes), maximumVolumeSize: { value } };
 }
 
 /** Returns a volume's snapshots as CSI messages, without the temporary snapshots of clones. */

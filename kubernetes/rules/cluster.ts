@@ -2,18 +2,25 @@
 import type { Leg, NodeInfo, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
 import { ACCEPT_DATA_LOSS } from '../api/resources.ts';
 import {
+  dependsOnNode,
   describeMissingLegs,
+  FILESYSTEM_FAILED,
   formatQuantity,
   getAvailableListedLegs,
+  getHealthyLegs,
   getListedLegs,
   getZone,
   isDisposable,
   isLegAvailable,
   isLegLost,
   isNodeReady,
+  isOnFullDisk,
   isRetired,
   sumProvisionedBytes,
 } from './volume.ts';
+
+/** The taints of a node that has a problem or is about to be removed. */
+const SYSTEM_TAINT = /^(node\.(cloudprovider\.)?kubernetes\.io\/|karpenter\.sh\/|ToBeDeletedBy)/;
 
 /** The controller's cached view of all nodes and volumes. */
 export interface Cluster {
@@ -23,11 +30,9 @@ export interface Cluster {
   readonly selector: Readonly<Record<string, string>>;
 }
 
-/**
- * Returns a node's capacity minus the sizes of the volumes that have a leg there. Can be negative.
- */
+/** Returns the space that a node has left once all its legs have been written completely. */
 export function getUnprovisionedBytes({ volumes }: Cluster, node: NodeInfo): number {
-  return node.status.capacityBytes - sumProvisionedBytes(volumes, node.name);
+  return Math.max(0, node.status.usableBytes - sumProvisionedBytes(volumes, node.name));
 }
 
 /** Returns why a node cannot take another leg of this size, or undefined if it can. */
@@ -36,12 +41,16 @@ export function findObstacle(
   node: NodeInfo,
   sizeBytes: number,
 ): string | undefined {
-  const hasDaemon = node.status.conditions.some((c) => c.type === 'Ready' && c.status === 'True');
-  if (!node.isReady || !hasDaemon) return 'is not ready';
+  if (!node.isReady) return 'is not ready';
   if (node.evacuate) return 'is being evacuated';
-  if (Object.entries(cluster.selector).some(([key, value]) => node.labels[key] !== value))
+  if (node.isCordoned) return 'is cordoned';
+  const labels = Object.entries(cluster.selector);
+  if (labels.some(([key, value]) => node.labels[key] !== value))
     return 'does not match storageNodeSelector';
-  const freeBytes = Math.max(0, getUnprovisionedBytes(cluster, node));
+  // Dedicated storage nodes are often tainted, so the selector overrides an administrator's taints.
+  const taint = node.taints.find((key) => labels.length === 0 || SYSTEM_TAINT.test(key));
+  if (taint !== undefined) return `has the taint ${taint}`;
+  const freeBytes = getUnprovisionedBytes(cluster, node);
   return freeBytes < sizeBytes ? `has only ${formatQuantity(freeBytes)} left` : undefined;
 }
 
@@ -71,14 +80,13 @@ export function chooseNode(
 
 /** Returns true if the leg is neither in sync nor on its way there. */
 export function isLegDown({ status }: Volume, nodes: Nodes, leg: Leg): boolean {
-  const isActive = status.inSync.includes(leg.id) || status.resyncing.includes(leg.id);
-  return !isActive || !isLegAvailable(nodes, leg);
+  const isResyncing = status.resyncing.includes(leg.id) && !isOnFullDisk(nodes, leg);
+  return !(status.inSync.includes(leg.id) || isResyncing) || !isLegAvailable(nodes, leg);
 }
 
 /**
- * Returns the legs that the spec should have next. A call replaces at most one leg, and only if a
- * node can take the new leg.
- * @param isOverdue says whether a leg has been down for longer than `replaceLegAfter`
+ * Returns the legs that the spec should have next. A call adds, replaces or retires at most one leg.
+ * @param isOverdue says whether a leg is down, and was last in sync more than `replaceLegAfter` ago
  */
 export function planSpecLegs(
   cluster: Cluster,
@@ -95,16 +103,27 @@ export function planSpecLegs(
   const hasSource = !status.provisioned || getAvailableListedLegs(volume, nodes).length > 0;
   if (isDisposable(volume) || !hasSource || status.lossAccepted) return legs;
   const current = legs.filter(({ retiring }) => retiring !== true);
-  for (const old of current) {
-    const isUnwanted = nodes.get(old.node)?.evacuate !== false || isRetired(status, old.id);
+  const retire = (old?: Leg) => legs.map((leg) => (leg === old ? { ...leg, retiring: true } : leg));
+  if (status.provisioned && current.length > spec.legCount) {
+    const healthy = getHealthyLegs(volume, nodes);
+    const rank = (leg: Leg) =>
+      healthy.includes(leg) ? 1 + Number(leg.node === status.primary) : 0;
+    return retire(current.toSorted((a, b) => rank(a) - rank(b))[0]);
+  }
+  // No resync would ever let the drains of these nodes finish.
+  const isDrained = current.every(({ node }) => nodes.get(node)?.isCordoned);
+  const unwanted = current.filter((old) => {
+    const isLeaving = nodes.get(old.node)?.evacuate !== false || isRetired(status, old.id);
     // A new volume cannot start without all its legs, and has no data that is worth waiting for.
-    const isBlocking = !status.provisioned && !isNodeReady(nodes, old.node);
-    if (!isUnwanted && !isBlocking && !isLegLost(nodes, old) && !isOverdue(old)) continue;
+    const isBlocking =
+      !status.provisioned && (!isNodeReady(nodes, old.node) || isOnFullDisk(nodes, old));
+    return isDrained || isLeaving || isBlocking || isLegLost(nodes, old) || isOverdue(old);
+  });
+  const needsMore = status.provisioned && current.length < spec.legCount;
+  for (const old of needsMore ? [...unwanted, undefined] : unwanted) {
     const taken = current.filter((leg) => leg !== old).map(({ node }) => node);
-    const node = chooseNode(cluster, spec.sizeBytes, taken, (name) => -Number(name === old.node));
-    if (node === undefined) continue;
-    const marked = legs.map((leg) => (leg === old ? { ...leg, retiring: true } : leg));
-    return [...marked, { id: newId, node }];
+    const node = chooseNode(cluster, spec.sizeBytes, taken, (name) => -Number(name === old?.node));
+    if (node !== undefined) return [...retire(old), { id: newId, node }];
   }
   return legs;
 }
@@ -154,8 +173,17 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
   const [state, text] = describeState(volume, nodes);
   const lost = Object.keys(status.snapshots).filter((name) => status.snapshots[name]?.lost);
   const isExpanding = status.sizeBytes > 0 && status.sizeBytes < spec.sizeBytes;
+  const full = spec.legs.filter((leg) => isOnFullDisk(nodes, leg));
+  const drained = spec.legs.filter(
+    ({ node }) => nodes.get(node)?.isCordoned === true && dependsOnNode(volume, nodes, node),
+  );
   const sentences = [
     text,
+    full.length > 0 ? `The data directory on ${join(full)} is full. Free some space there` : '',
+    drained.length > 0
+      ? `A drain of ${join(drained)} waits until an uncordoned node has an in-sync leg. To accept an ` +
+        'outage instead, drain with --pod-selector app.kubernetes.io/component!=guard'
+      : '',
     isExpanding && state !== 'Healthy' ? 'The expansion waits until all legs are in sync' : '',
     lost.length > 0 ? `These snapshots are lost: ${lost.join(', ')}` : '',
     status.corruptBytes > 0
@@ -167,7 +195,7 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
     state,
     message: sentences.filter((sentence) => sentence !== '').join('. '),
     size: formatQuantity(spec.sizeBytes),
-    inSync: `${getAvailableListedLegs(volume, nodes).length}/${spec.legCount}`,
+    inSync: `${getHealthyLegs(volume, nodes).length}/${spec.legCount}`,
   };
 }
 
@@ -201,17 +229,25 @@ function describeState(volume: Volume, nodes: Nodes): [Summary['state'], string]
     const copy = spec.source ? `, and copying ${spec.source.volume}@${spec.source.snapshot}` : '';
     return ['Creating', `Creating legs on ${join(current)}${copy}`];
   }
-  const inSync = getAvailableListedLegs(volume, nodes);
-  if (inSync.length === 0 || status.lossAccepted)
+  if (getAvailableListedLegs(volume, nodes).length === 0 || status.lossAccepted)
     return ['Unavailable', describeOutdatedLegs(volume, nodes)];
   if (status.staged && !isNodeReady(nodes, status.primary))
     return ['Unavailable', `The volume is in use on ${status.primary}, which is not ready`];
-  if (status.staged && status.failure !== '') return ['Unavailable', status.failure];
+  if (status.failure !== '') return ['Unavailable', status.failure];
+  if (status.filesystemFailed) return ['Unavailable', FILESYSTEM_FAILED];
+  return describeLegs(volume, nodes, current);
+}
+
+function describeLegs(volume: Volume, nodes: Nodes, current: Leg[]): [Summary['state'], string] {
+  const { spec } = volume;
+  const inSync = getHealthyLegs(volume, nodes);
   const behind = current.filter((leg) => !inSync.includes(leg));
   const down = behind.filter((leg) => isLegDown(volume, nodes, leg));
-  const good = `The legs on ${join(inSync)} are in sync`;
+  const good = `The legs on ${join(inSync) || 'no node'} are in sync`;
   if (down.length > 0 && inSync.length < spec.legCount)
     return ['Degraded', `${good}, but not those on ${join(down)}`];
   if (behind.length > 0) return ['Resyncing', `${good}. Resyncing the legs on ${join(behind)}`];
+  if (current.length < spec.legCount)
+    return ['Degraded', `${good}. Another leg needs a schedulable node with enough space`];
   return ['Healthy', good];
 }

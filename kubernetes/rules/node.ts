@@ -5,7 +5,7 @@
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import type { Leg, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
-import { isBlocked, isPrimary, mayRetire } from './protocol.ts';
+import { isBlocked, isInSync, isPrimary, mayRetire } from './protocol.ts';
 import {
   computeLegBytes,
   computeStoreBytes,
@@ -15,6 +15,7 @@ import {
   isLegAvailable,
   isLegLost,
   isNodeReady,
+  isOnFullDisk,
   isRetired,
   MIB,
   parseLegId,
@@ -85,10 +86,10 @@ export function needsRestart(view: View): boolean {
 
 /** Returns true if the mirror has an outdated address for each of its in-sync legs. */
 function haveLegsMoved({ node, nodes, volume }: View, mirror: DeviceStatus): boolean {
-  return mirror.legs.every(({ leg: uri, state }) => {
+  return mirror.legs.filter(isInSync).every(({ leg: uri }) => {
     const host = volume.spec.legs.find(({ id }) => id === parseLegId(uri))?.node ?? node;
     const address = nodes.get(host)?.status.address ?? '';
-    return state !== 'in-sync' || (host !== node && !uri.includes(address));
+    return host !== node && !uri.includes(address);
   });
 }
 
@@ -96,9 +97,11 @@ function haveLegsMoved({ node, nodes, volume }: View, mirror: DeviceStatus): boo
  * Returns `status.failure`. The agent restarts a failed mirror only if no pod uses the mirror, because
  * a restart would turn the pod's waiting requests into errors.
  */
-export function describeFailure(view: View, mirror: DeviceStatus): string {
-  const { node, volume, isAttached } = view;
-  if (!isAttached || mirror.state !== 'failed') return '';
+export function describeFailure(view: View): string {
+  const { node, volume, mirror, isAttached } = view;
+  if (mirror?.state === 'suspended' && !isBlocked(volume, mirror)) return '';
+  if (!isAttached || mirror?.state !== 'failed')
+    return isServing(mirror) ? '' : `The mirror on ${node} has not started`;
   const hosts = getListedLegs(volume).map((leg) => leg.node);
   const problem = `The mirror on ${node} cannot use the in-sync legs on ${hosts.join(', ')}`;
   return haveLegsMoved(view, mirror)
@@ -160,6 +163,7 @@ export function planLegs({ volume, nodes }: View, mirror: DeviceStatus): LegActi
     if (leg.retiring === true && status.legs[leg.id] !== 'removed' && mayRetire(volume, leg.id))
       return isServing(mirror) ? [{ kind: 'retire', leg }] : [];
     if (isRetired(status, leg.id) || !isLegAvailable(nodes, leg)) return [];
+    if (isOnFullDisk(nodes, leg)) return [];
     const state = mirror.legs.find((item) => parseLegId(item.leg) === leg.id)?.state;
     if (state === undefined) return isServing(mirror) ? [{ kind: 'leg-add', leg }] : [];
     return state === 'in-sync' || state === 'resyncing' ? [] : [{ kind: 'leg-re-add', leg }];
@@ -175,7 +179,9 @@ export function chooseReadPolicy(mirror: DeviceStatus): string {
 /** Returns the fields of the status that only repeat the mirror's status. */
 export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<VolumeStatus> {
   const { resync, snapshots: store } = mirror;
-  const resyncing = mirror.legs.filter(({ state }) => state === 'resyncing');
+  const resyncing = mirror.legs.filter(
+    ({ state, recovery }) => state === 'resyncing' || (state === 'in-sync' && recovery !== null),
+  );
   const percent =
     resync &&
     (100 / RESYNC_STEPS) * Math.floor((RESYNC_STEPS * resync.doneBytes) / (resync.totalBytes || 1));

@@ -10,11 +10,17 @@ import type { CommandArgs } from '../../core/control/commands.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import type { Volume, VolumeStatus } from '../api/resources.ts';
 import { DriverError } from './error.ts';
-import { describeMissingLegs, isDisposable, isRetired, parseLegId } from './volume.ts';
+import {
+  describeMissingLegs,
+  isDisposable,
+  isLegComplete,
+  isRetired,
+  parseLegId,
+} from './volume.ts';
 
 /** The part of a mirror's status that the protocol depends on. */
 export interface Mirror extends Pick<DeviceStatus, 'epoch' | 'waitsFor' | 'legStatesToken'> {
-  readonly legs: readonly Pick<LegStatus, 'leg' | 'state'>[];
+  readonly legs: readonly Pick<LegStatus, 'leg' | 'state' | 'repairing'>[];
 }
 
 /** Returns the fields of the status to write, or undefined to write nothing. Can throw to refuse. */
@@ -82,16 +88,23 @@ export function isPrimary({ status }: Volume, node: string, epoch: number | null
   return status.primary === node && status.epoch === epoch;
 }
 
+/** Returns true if the mirror's superblocks list the leg as in sync, whichever state is displayed. */
+export function isInSync({ state, repairing }: Mirror['legs'][number]): boolean {
+  return state === 'in-sync' || repairing === true;
+}
+
 /** Returns the in-sync legs of the mirror that may be listed. */
 function getListableLegs({ status }: Volume, mirror: Mirror): string[] {
-  const ids = mirror.legs.filter((leg) => leg.state === 'in-sync').map((l) => parseLegId(l.leg));
+  const ids = mirror.legs.filter(isInSync).map(({ leg }) => parseLegId(leg));
   return ids.filter((id) => !isRetired(status, id)).sort();
 }
 
-/** Returns true if the mirror waits for a leg, and none of its other legs is known to be up to date. */
+/** Returns true if the mirror has no leg to list, or waits for a leg and has no listed one. */
 export function isBlocked(volume: Volume, mirror: Mirror): boolean {
   const isListed = (id: string) => volume.status.inSync.includes(id);
-  return mirror.waitsFor.length > 0 && !getListableLegs(volume, mirror).some(isListed);
+  return !getListableLegs(volume, mirror).some(
+    (id) => mirror.waitsFor.length === 0 || isListed(id),
+  );
 }
 
 /** Returns true if `recordLegs` has something to do. */
@@ -130,7 +143,7 @@ export async function recordLegs(ports: Ports): Promise<void> {
 export function mayRetire({ spec, status }: Volume, id: string): boolean {
   if (status.legs[id] !== 'member') return status.legs[id] !== 'deleted';
   const others = spec.legs.filter((leg) => leg.retiring !== true && leg.id !== id);
-  return others.filter((leg) => status.inSync.includes(leg.id)).length >= spec.legCount;
+  return others.length > 0 && others.every((leg) => isLegComplete(status, leg.id));
 }
 
 /** Unlists a leg permanently, and only then removes it from the mirror (rule 5). */

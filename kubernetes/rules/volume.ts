@@ -1,9 +1,12 @@
 // Names, sizes and facts that follow from a DmiodVolume and the nodes.
-import type { Leg, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
+import type { DmiodNode, Leg, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
 
 export const MIB = 2 ** 20;
+/** How long the reports of an agent remain valid. */
+export const LEASE_SECONDS = 30;
 /** The prefix of a clone's temporary snapshot, which the name of the clone follows. */
 export const CLONE_PREFIX = 'clone.';
+export const FILESYSTEM_FAILED = 'The filesystem has failed, so all its pods have to be replaced';
 /** A store or leg file exceeds its content by this factor, plus a fixed margin, for metadata. */
 const MARGIN_FACTOR = 1.01;
 const STORE_MARGIN_MIB = 4;
@@ -77,7 +80,12 @@ export function isRetired(status: VolumeStatus, id: string): boolean {
   return (status.legs[id] ?? 'member') !== 'member';
 }
 
-/** Returns the Ready condition of a node, or false for an unknown or empty name. */
+/** Returns true if the node's dmiod has answered its agent, and that report has not expired. */
+export function isDriverReady({ conditions }: DmiodNode['status']): boolean {
+  return conditions.some(({ type, status }) => type === 'Ready' && status === 'True');
+}
+
+/** Returns true if a node and its driver are Ready, and false for an unknown or empty name. */
 export function isNodeReady(nodes: Nodes, name: string): boolean {
   return nodes.get(name)?.isReady === true;
 }
@@ -99,6 +107,29 @@ export function getListedLegs({ spec, status }: Volume): Leg[] {
 
 export function getAvailableListedLegs(volume: Volume, nodes: Nodes): Leg[] {
   return getListedLegs(volume).filter((leg) => isLegAvailable(nodes, leg));
+}
+
+/** Returns true if the leg is listed, and needs no data from another leg. */
+export function isLegComplete({ inSync, resyncing }: VolumeStatus, id: string): boolean {
+  return inSync.includes(id) && !resyncing.includes(id);
+}
+
+/** Returns the available legs that could each serve the volume alone. */
+export function getHealthyLegs(volume: Volume, nodes: Nodes): Leg[] {
+  return getAvailableListedLegs(volume, nodes).filter(({ id }) => isLegComplete(volume.status, id));
+}
+
+/** Returns true if `name` has a listed leg, and no other healthy leg is going to stay. */
+export function dependsOnNode(volume: Volume, nodes: Nodes, name: string): boolean {
+  if (isDisposable(volume) || getListedLegs(volume).every(({ node }) => node !== name))
+    return false;
+  return getHealthyLegs(volume, nodes).every(
+    ({ node, retiring }) => node === name || retiring === true || nodes.get(node)?.isCordoned,
+  );
+}
+
+export function isOnFullDisk(nodes: Nodes, leg: Leg): boolean {
+  return nodes.get(leg.node)?.status.full === true;
 }
 
 export function getZone(nodes: Nodes, name: string): string | undefined {

@@ -1,6 +1,7 @@
 {{- /* Each sidecar's flags. With --strict-topology, the provisioner names only the scheduler's node. */}}
 {{- $sidecars := dict
-  "provisioner" (list "--extra-create-metadata" "--strict-topology" "--default-fstype=ext4")
+  "provisioner" (list "--extra-create-metadata" "--strict-topology" "--default-fstype=ext4"
+    "--enable-capacity" "--capacity-ownerref-level=2")
   "resizer" (list "--handle-volume-inuse-error=false") }}
 {{- if include "dmiod.hasSnapshots" . }}
 {{- $_ := set $sidecars "snapshotter" (list "--feature-gates=CSIVolumeGroupSnapshot=false") }}
@@ -66,6 +67,9 @@ spec:
             - --timeout=30s
             - --retry-interval-max=30s
             {{- toYaml $flags | nindent 12 }}
+          env:
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           securityContext: {{ include "dmiod.unprivileged" $ }}
           resources: {{ toJson $.Values.sidecars.resources }}
           volumeMounts:

@@ -45,6 +45,7 @@ spec:
                   minimum: 0
                   type: integer
                 legCount:
+                  description: Change this to add or remove legs.
                   maximum: 3
                   minimum: 1
                   type: integer
@@ -141,7 +142,7 @@ spec:
                     has started since.
                   type: boolean
                 resyncing:
-                  description: The legs that are being resynced.
+                  description: The legs that are being resynced, repaired or reconnected.
                   items:
                     type: string
                   type: array
@@ -200,8 +201,11 @@ spec:
                   minimum: 0
                   type: integer
                 failure:
-                  description: Why the mirror of a staged volume serves no I/O.
+                  description: Why the mirror serves no I/O.
                   type: string
+                filesystemFailed:
+                  description: The filesystem needs a new mount.
+                  type: boolean
                 error:
                   description: Why the primary's last operation has failed.
                   type: string
@@ -280,10 +284,14 @@ spec:
                 address:
                   description: HOST:PORT of the NBD server.
                   type: string
-                capacityBytes:
+                usableBytes:
+                  description: The free space and the data of the legs, less a reserve.
                   maximum: 9007199254740991
                   minimum: 0
                   type: integer
+                full:
+                  description: The data directory has no free space.
+                  type: boolean
                 capacity:
                   type: string
                 provisioned:
@@ -316,6 +324,7 @@ spec:
                         enum:
                           - 'True'
                           - 'False'
+                          - Unknown
                       message:
                         type: string
                     required:

@@ -13,6 +13,15 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ . }}}
 subjects:
   - {kind: ServiceAccount, name: {{ . }}, namespace: {{ $.Release.Namespace }}}
 ---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ . }}
+  namespace: {{ $.Release.Namespace }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ . }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ . }}, namespace: {{ $.Release.Namespace }}}
+---
 {{- end }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -32,8 +41,8 @@ rules:
   # The driver. It deletes the pods of a dead node, so that they start elsewhere.
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
   - {apiGroups: [dmiod.io], resources: [dmiodvolumes], verbs: [get, list, watch, create, update, delete]}
-  - {apiGroups: [dmiod.io], resources: [dmiodvolumes/status], verbs: [update]}
-  - {apiGroups: [dmiod.io], resources: [dmiodnodes], verbs: [list, watch, delete]}
+  - {apiGroups: [dmiod.io], resources: [dmiodvolumes/status, dmiodnodes/status], verbs: [update]}
+  - {apiGroups: [dmiod.io], resources: [dmiodnodes], verbs: [get, list, watch, delete]}
   # The provisioner. The driver and the other sidecars also use these permissions.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
@@ -53,16 +62,20 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: dmiod-leader-election
+  name: dmiod-controller
   namespace: {{ .Release.Namespace }}
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, update, delete]}
+  # The guard pods, and the provisioner's capacity objects, which belong to its Deployment.
+  - {apiGroups: [""], resources: [podtemplates], verbs: [get]}
+  - {apiGroups: [""], resources: [pods], verbs: [get, create]}
+  - {apiGroups: [apps], resources: [replicasets], verbs: [get]}
+  - {apiGroups: [storage.k8s.io], resources: [csistoragecapacities], verbs: [get, list, watch, create, update, patch, delete]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
+kind: Role
 metadata:
-  name: dmiod-leader-election
+  name: dmiod-node
   namespace: {{ .Release.Namespace }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: dmiod-leader-election}
-subjects:
-  - {kind: ServiceAccount, name: dmiod-controller, namespace: {{ .Release.Namespace }}}
+rules:
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}

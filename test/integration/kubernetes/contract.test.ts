@@ -106,7 +106,7 @@ describe('the CSI driver', () => {
     const { volumeId } = first.volume;
     const [node] = await cluster.getNodesByLeg(volumeId);
     await fill(await node.use(volumeId), 7);
-    expect(await node.call('NodeGetVolumeStats', node.toRequest(volumeId))).toEqual({
+    expect(await node.call('NodeGetVolumeStats', node.toRequest(volumeId))).toMatchObject({
       usage: [{ unit: 'BYTES', total: 21 * MIB }],
     });
     await node.release(volumeId);

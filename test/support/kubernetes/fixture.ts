@@ -1,7 +1,7 @@
 // A real API server, a controller, and three nodes with a daemon and an agent each. No kubelet runs,
 // so the tests make the CSI calls and set the nodes' Ready conditions themselves.
 import { randomBytes } from 'node:crypto';
-import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { request } from 'node:https';
 import { join } from 'node:path';
 
@@ -83,14 +83,14 @@ export class TestNode {
   async powerOn(): Promise<void> {
     this.port ||= await findFreePort();
     mkdirSync(join(this.dir, 'data/state'), { recursive: true });
-    await Promise.all([this.startDaemon(), this.startAgent()]);
+    await this.startDaemon();
+    await this.startAgent();
     await this.setReady(true);
   }
 
   /** Kills the daemon and the agent, and drops the node's mounts. The Node stays Ready. */
   async kill(): Promise<void> {
-    await Promise.all([this.killAgent(), this.daemonProcess?.stop('SIGKILL')]);
-    this.daemonProcess = undefined;
+    await Promise.all([this.killAgent(), this.killDaemon()]);
     for (const { mountPoint: path } of listMounts().toReversed())
       if (path.startsWith(`${this.dir}/kubelet/`)) await runAsync('/', 'umount', '--lazy', path);
     for (const file of readdirSync(this.dir).filter((name) => name.endsWith('.loop'))) {
@@ -108,6 +108,11 @@ export class TestNode {
     await this.setReady(false);
   }
 
+  async killDaemon(): Promise<void> {
+    await this.daemonProcess?.stop('SIGKILL');
+    this.daemonProcess = undefined;
+  }
+
   async killAgent(): Promise<void> {
     await this.agentProcess?.stop('SIGKILL');
     this.agentProcess = undefined;
@@ -117,7 +122,10 @@ export class TestNode {
     if (this.agentProcess !== undefined) return;
     const { dir, cluster } = this;
     const kubeconfig = join(dir, 'kubeconfig');
-    cluster.api.writeKubeconfig(kubeconfig, { url: await this.proxy.listen() });
+    cluster.api.writeKubeconfig(kubeconfig, {
+      url: await this.proxy.listen(),
+      token: await cluster.createToken('dmiod-node'),
+    });
     const flags = {
       'node-name': this.name,
       host: '127.0.0.1',
@@ -149,6 +157,21 @@ export class TestNode {
     const flags = ['--config=dmiod.toml', '--control=control.sock', '--state-dir=data/state'];
     this.daemonProcess = await start(this.dir, [DMIOD, ...flags]);
     this.processes.push(this.daemonProcess);
+  }
+
+  /** Puts the data directory on a small ext4 filesystem. Call this before the first `powerOn`. */
+  async createDisk(mib: number): Promise<void> {
+    const disk = `${this.dir}-disk`;
+    await runOrThrow('mkfs.ext4', ['-q', '-b4096', '-m0', `${disk}.img`, `${mib}M`]);
+    await runOrThrow('mount', ['--mkdir', '-o', 'loop', `${disk}.img`, disk]);
+    mkdirSync(this.dir);
+    symlinkSync(disk, join(this.dir, 'data'));
+  }
+
+  /** Fills the filesystem from `createDisk`, or frees that space again. */
+  async setDiskFull(isFull: boolean): Promise<void> {
+    const fillUp = 'sync -f .; fallocate -l 9G filler; cat /dev/zero >> filler2';
+    await runAsync(`${this.dir}-disk`, 'sh', '-c', `${isFull ? fillUp : 'rm filler*'}; sync -f .`);
   }
 
   async setReady(isReady: boolean): Promise<void> {
@@ -221,7 +244,7 @@ export class TestCluster {
   async start(): Promise<void> {
     const { api, dir } = this;
     writeFileSync(join(dir, 'keys'), `dmiod:${randomBytes(32).toString('hex')}\n`, { mode: 0o600 });
-    await api.kubectl('apply', '-f', join(ROOT, 'kubernetes/chart/templates/crds.yaml'));
+    await api.helm('install', 'dmiod', join(ROOT, 'kubernetes/chart'), '--set=image.repository=x');
     for (const { name } of this.nodes)
       await this.send('POST', '/api/v1/nodes', { metadata: { name } });
     await Promise.all([this.restartController(), ...this.nodes.map((node) => node.powerOn())]);
@@ -229,9 +252,24 @@ export class TestCluster {
   }
 
   async restartController(...flags: readonly string[]): Promise<void> {
-    await this.controller?.stop('SIGKILL');
+    await this.killController();
     const args = [PROGRAM, 'controller', `--endpoint=${this.socket}`, ...flags];
-    this.controller = await start(this.dir, args, this.api.kubeconfig);
+    const kubeconfig = join(this.dir, 'controller.conf');
+    this.api.writeKubeconfig(kubeconfig, { token: await this.createToken('dmiod-controller') });
+    this.controller = await start(this.dir, args, kubeconfig);
+  }
+
+  async killController(): Promise<void> {
+    await this.controller?.stop('SIGKILL');
+  }
+
+  /** Returns a token of one of the chart's service accounts, so that the tests cover its roles. */
+  async createToken(account: string): Promise<string> {
+    const path = `/api/v1/namespaces/default/serviceaccounts/${account}/token`;
+    const spec = { expirationSeconds: 86_400 };
+    return (
+      (await this.send<{ status: { token: string } }>('POST', path, { spec }))?.status.token ?? ''
+    );
   }
 
   /** Brings all nodes back, and waits until each can take new legs. */
@@ -251,6 +289,9 @@ export class TestCluster {
     if (logDir !== undefined) writeFileSync(join(logDir, 'driver.log'), this.formatLogs(Infinity));
     await Promise.all([this.controller?.stop('SIGKILL'), ...this.nodes.map((node) => node.kill())]);
     for (const { proxy } of this.nodes) proxy.close();
+    for (const { mountPoint: path } of listMounts())
+      if (this.nodes.some(({ dir }) => path === `${dir}-disk`))
+        await runAsync('/', 'umount', '--lazy', path);
     await this.api.stop();
   }
 
@@ -380,10 +421,11 @@ export class TestCluster {
 }
 
 /** Starts a cluster before the tests of a file, and returns a function that gives access to it. */
-export function useCluster(): () => TestCluster {
+export function useCluster({ diskMib = 0 } = {}): () => TestCluster {
   let cluster: TestCluster;
   beforeAll(async () => {
     cluster = await TestCluster.create();
+    if (diskMib > 0) for (const node of cluster.nodes) await node.createDisk(diskMib);
     await cluster.start();
   });
   afterEach(() => cluster.recover());

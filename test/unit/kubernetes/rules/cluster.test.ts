@@ -7,8 +7,9 @@ const GIB = 2 ** 30;
 
 function createNode(name: string, fields: Partial<NodeInfo> = {}, capacityGib = 10): NodeInfo {
   const conditions = [{ type: 'Ready', status: 'True', message: '' }];
-  const status = nodeStatusSchema.parse({ capacityBytes: capacityGib * GIB, conditions });
-  return { name, isReady: true, labels: {}, evacuate: false, status, ...fields };
+  const status = nodeStatusSchema.parse({ usableBytes: capacityGib * GIB, conditions });
+  const health = { isReady: true, isKubeletReady: true, isCordoned: false, taints: [] };
+  return { name, ...health, labels: {}, evacuate: false, status, ...fields };
 }
 
 /** Returns a volume of 4 GiB with the legs A on node a and B on node b. */

@@ -1,0 +1,117 @@
+/**
+ * Expires the reports of silent nodes, and decides when a drain may finish (../README.md).
+ *
+ * Time is counted in successful polls of the Leases, so neither a wrong clock nor an outage of the
+ * API server makes a Lease expire.
+ */
+import { setTimeout as sleep } from 'node:timers/promises';
+import type { V1Pod } from '@kubernetes/client-node';
+
+import { getErrorMessage } from '../../core/control/error.ts';
+import { TIMEOUT, toLeaseName, type Api } from '../api/client.ts';
+import type { NodeInfo } from '../api/resources.ts';
+import { dependsOnNode, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
+import { log } from '../runtime.ts';
+
+const POLL_SECONDS = 3;
+/** The name of the chart's PodTemplate. */
+const GUARD = 'dmiod-guard';
+const GUARD_SELECTOR = 'app.kubernetes.io/name=dmiod,app.kubernetes.io/component=guard';
+
+export class NodeMonitor {
+  private readonly api: Api;
+  private poll = 0;
+  /** The last renewal of each node's Lease, and the poll that first saw it. */
+  private readonly renewals = new Map<string, { version: string; seconds: number; poll: number }>();
+  /** The poll since which no volume has depended on each cordoned node. */
+  private readonly safeSince = new Map<string, number>();
+
+  constructor(api: Api) {
+    this.api = api;
+  }
+
+  async run(): Promise<never> {
+    for (; ; await sleep(1000 * POLL_SECONDS)) {
+      try {
+        await this.expireReports();
+        await this.updateGuards();
+      } catch (error) {
+        this.safeSince.clear();
+        log.warn(`cannot check the nodes: ${getErrorMessage(error)}`);
+      }
+    }
+  }
+
+  /** Returns the time since a node renewed its Lease, as a multiple of the Lease's duration. */
+  measureSilence(name: string): number {
+    const { poll = this.poll, seconds = LEASE_SECONDS } = this.renewals.get(name) ?? {};
+    return ((this.poll - poll) * POLL_SECONDS) / seconds;
+  }
+
+  private async expireReports(): Promise<void> {
+    const { leases, namespace, dmiodNodes } = this.api;
+    const { items } = await leases.listNamespacedLease({ namespace }, TIMEOUT);
+    this.poll += 1;
+    for (const [name, { status }] of dmiodNodes) {
+      const lease = items.find(({ metadata }) => metadata?.name === toLeaseName(name));
+      const version = lease?.metadata?.resourceVersion ?? '';
+      const seconds = lease?.spec?.leaseDurationSeconds ?? LEASE_SECONDS;
+      if (this.renewals.get(name)?.version !== version)
+        this.renewals.set(name, { version, seconds, poll: this.poll });
+      if (this.measureSilence(name) < 1 || !isDriverReady(status)) continue;
+      const unknown = { status: 'Unknown', message: "The driver's pod is not reporting" } as const;
+      const conditions = status.conditions.map(({ type }) => ({ type, ...unknown }));
+      await this.api.reportNode(name, { ...status, conditions });
+    }
+  }
+
+  /** Keeps a guard pod on each node with legs, until the node is cordoned and safe to stop. */
+  private async updateGuards(): Promise<void> {
+    const { core, namespace } = this.api;
+    const [{ template, metadata: owner }, { items }] = await Promise.all([
+      core.readNamespacedPodTemplate({ namespace, name: GUARD }, TIMEOUT),
+      core.listNamespacedPod({ namespace, labelSelector: GUARD_SELECTOR }, TIMEOUT),
+    ]);
+    const guards = new Map(items.map((pod) => [pod.spec?.nodeName, pod]));
+    // Without a controlling owner, `kubectl drain` would demand --force.
+    const reference = { apiVersion: 'v1', kind: 'PodTemplate', name: GUARD, controller: true };
+    const ownerReferences = [{ ...reference, uid: owner?.uid ?? '' }];
+    for (const node of this.api.getNodes().values()) {
+      const name = `${GUARD}-${node.name}`;
+      const spec = { containers: [], ...template?.spec, nodeName: node.name };
+      const guard = guards.get(node.name);
+      const isWanted = this.needsGuard(node, guards);
+      const isStarting =
+        guard?.status?.phase === 'Pending' &&
+        guard.metadata?.annotations?.['template'] === owner?.resourceVersion;
+      if (guard === undefined && isWanted) {
+        const annotations = { template: owner?.resourceVersion ?? '' };
+        const metadata = { ...template?.metadata, name, annotations, ownerReferences };
+        await core.createNamespacedPod({ namespace, body: { metadata, spec } }, TIMEOUT);
+      } else if (guard !== undefined && !(isWanted && (isRunning(guard) || isStarting))) {
+        await this.api.deletePod(guard, { gracePeriodSeconds: 0 });
+      }
+    }
+  }
+
+  private needsGuard(node: NodeInfo, guards: ReadonlyMap<unknown, V1Pod>): boolean {
+    const volumes = [...this.api.volumes.values()];
+    const nodes = [...this.api.getNodes()];
+    // The budget protects only running pods, so any other node could be drained at the same time.
+    const guarded = new Map(nodes.filter(([name]) => isRunning(guards.get(name))));
+    if (!node.isCordoned || volumes.some((volume) => dependsOnNode(volume, guarded, node.name))) {
+      this.safeSince.delete(node.name);
+      return volumes.some(({ spec }) => spec.legs.some((leg) => leg.node === node.name));
+    }
+    const since = this.safeSince.get(node.name) ?? this.poll;
+    this.safeSince.set(node.name, since);
+    // A node that has just died still looks ready, so wait until each Lease is renewed or expires.
+    const isFresh = (name: string) => (this.renewals.get(name)?.poll ?? 0) > since + 1;
+    return guards.has(node.name) && nodes.some(([name, { isReady }]) => isReady && !isFresh(name));
+  }
+}
+
+/** Returns true if the pod has started, and is not being deleted. */
+export function isRunning(pod: V1Pod | undefined): boolean {
+  return pod?.status?.phase === 'Running' && pod.metadata?.deletionTimestamp === undefined;
+}
