@@ -19,7 +19,7 @@ metricsPort: 0
 # The name of a Secret whose entry `keys` is the line `dmiod:` followed by 64 hexadecimal digits. By default, the chart
 # generates this pre-shared key. Tools that render the chart without a cluster, such as Argo CD, must set this value.
 existingSecret: ""
-# Only nodes with these labels store legs. Pods on the other nodes can still use the volumes.
+# Only nodes with these labels store legs, even if they are tainted. Pods on the other nodes can still use the volumes.
 storageNodeSelector: {}
 # The number of seconds after which an unreachable leg is replaced by a new leg on another node.
 replaceLegAfter: 1800

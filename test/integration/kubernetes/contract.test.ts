@@ -108,6 +108,7 @@ describe('the CSI driver', () => {
     await fill(await node.use(volumeId), 7);
     expect(await node.call('NodeGetVolumeStats', node.toRequest(volumeId))).toMatchObject({
       usage: [{ unit: 'BYTES', total: 21 * MIB }],
+      volumeCondition: { abnormal: false },
     });
     await node.release(volumeId);
     const files = cluster.nodes.flatMap((each) => each.listLegFiles(volumeId));
@@ -229,6 +230,25 @@ describe('the CSI driver', () => {
     await expect(runOrThrow('touch', [`${request.targetPath}/file`])).rejects.toThrow(/Read-only/);
     await node.release('read');
     await cluster.deleteVolumes('read');
+  });
+
+  it('publishes a single-writer volume once, and reuses its name right after DeleteVolume', async () => {
+    const cluster = getCluster();
+    const [node] = cluster.nodes;
+    for (const [index, type] of [BLOCK, EXT4].entries()) {
+      const capability = { ...type, accessMode: { mode: 'SINGLE_NODE_SINGLE_WRITER' } };
+      const options = { node, legs: 1, sizeBytes: (32 + index) * MIB };
+      await cluster.call('CreateVolume', cluster.toCreateRequest('once', options));
+      const request = node.toRequest('once', capability);
+      const targetPath = `${await node.use('once', capability)}-2`;
+      await node.call('NodePublishVolume', request);
+      await expect(node.call('NodePublishVolume', { ...request, targetPath })).rejects.toThrow(
+        /FAILED_PRECONDITION.*another pod/,
+      );
+      await node.release('once');
+      await cluster.call('DeleteVolume', request);
+    }
+    await cluster.waitUntilGone('once');
   });
 
   const create = { name: 'bad', volumeCapabilities: [BLOCK] };

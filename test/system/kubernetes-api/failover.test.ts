@@ -2,7 +2,7 @@
 import { existsSync, rmSync, statSync, truncateSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { ACCEPT_DATA_LOSS, DRIVER } from '../../../kubernetes/api/resources.ts';
+import { ACCEPT_DATA_LOSS } from '../../../kubernetes/api/resources.ts';
 import { needs } from '../../support/capabilities.ts';
 import { findFreePort } from '../../support/process/nbd-servers.ts';
 import { pauseProcess } from '../../support/process/test-process.ts';
@@ -13,8 +13,7 @@ import {
   useCluster,
   type TestNode,
 } from '../../support/kubernetes/fixture.ts';
-
-const PODS = '/api/v1/namespaces/default/pods';
+import { describeWorkload, PODS } from '../../support/kubernetes/workload.ts';
 
 describe('a volume', () => {
   needs('mounts', 'loop devices', 'FUSE');
@@ -361,26 +360,3 @@ describe('a volume', () => {
     await finish(node, 'single');
   });
 });
-
-/** Returns a PersistentVolume, its claim, and a pod on `nodeName` that has a controlling owner. */
-function describeWorkload(name: string, nodeName: string): object[] {
-  const accessModes = ['ReadWriteOnce'];
-  const size = { storage: '32Mi' };
-  const owner = { apiVersion: 'apps/v1', kind: 'StatefulSet', name, uid: '1', controller: true };
-  const specs = {
-    PersistentVolume: {
-      accessModes,
-      capacity: size,
-      claimRef: { namespace: 'default', name },
-      csi: { driver: DRIVER, volumeHandle: name },
-    },
-    PersistentVolumeClaim: { accessModes, resources: { requests: size } },
-    Pod: {
-      nodeName,
-      containers: [{ name, image: 'none' }],
-      volumes: [{ name, persistentVolumeClaim: { claimName: name } }],
-    },
-  };
-  const metadata = { name, ownerReferences: [owner] };
-  return Object.entries(specs).map(([kind, spec]) => ({ apiVersion: 'v1', kind, metadata, spec }));
-}

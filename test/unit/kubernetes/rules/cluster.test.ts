@@ -2,6 +2,7 @@
 import { nodeStatusSchema, volumeSchema } from '../../../../kubernetes/api/resources.ts';
 import type { NodeInfo, Volume } from '../../../../kubernetes/api/resources.ts';
 import * as rules from '../../../../kubernetes/rules/cluster.ts';
+import { needsRecord } from '../../../../kubernetes/rules/protocol.ts';
 
 const GIB = 2 ** 30;
 
@@ -44,6 +45,16 @@ describe('placement', () => {
     expect(rules.findObstacle(cluster, a, 7 * GIB)).toBe('has only 6Gi left');
   });
 
+  it('avoids cordoned and tainted nodes, unless the selector names a dedicated node', () => {
+    const labels = { disk: 'ssd' };
+    const find = (fields: Partial<NodeInfo>, selector = {}) =>
+      rules.findObstacle({ ...createCluster(), selector }, { ...c, labels, ...fields }, GIB);
+    expect(find({ isCordoned: true })).toBe('is cordoned');
+    expect(find({ taints: ['storage'] })).toBe('has the taint storage');
+    expect(find({ taints: ['storage'] }, labels)).toBeUndefined();
+    expect(find({ taints: ['node.kubernetes.io/disk-pressure'] }, labels)).toMatch(/pressure/);
+  });
+
   it('uses only nodes that match the selector', () => {
     const labels = { disk: 'ssd' };
     const cluster = { ...createCluster(a, createNode('b', { labels }), c), selector: labels };
@@ -73,6 +84,24 @@ describe('the replacement of legs', () => {
       { id: 'B', node: 'b' },
       { id: 'NEW', node: 'c' },
     ]);
+  });
+
+  it('retires the stale leg if legCount is lowered', () => {
+    const volume = createVolume(['B']);
+    volume.spec.legCount = 1;
+    expect(plan(createCluster(a, b), volume).filter((leg) => leg.retiring)).toMatchObject([
+      { id: 'A' },
+    ]);
+  });
+
+  it('moves the only leg off a cordoned node, and says how to drain without another node', () => {
+    const volume = createVolume(['A']);
+    Object.assign(volume.spec, { legCount: 1, legs: [{ id: 'A', node: 'a' }] });
+    const cordoned = { ...a, isCordoned: true };
+    expect(plan(createCluster(cordoned, b), volume)).toContainEqual({ id: 'NEW', node: 'b' });
+    expect(rules.summarize(volume, createCluster(cordoned).nodes).message).toMatch(
+      /drain of a waits.*--pod-selector/,
+    );
   });
 
   it('waits for a node that can take the leg', () => {
@@ -115,5 +144,23 @@ describe('failover', () => {
   it('accepts no data loss while an up-to-date leg is available', () => {
     const cluster = createCluster(a, b, c);
     expect(rules.acceptDataLoss(createVolume(['A']), cluster.nodes, 'B')).toBeUndefined();
+  });
+});
+
+describe('the record', () => {
+  const [first, second] = ['aaaaaaaa', 'bbbbbbbb'];
+  const mirror = { epoch: 0, waitsFor: [], legStatesToken: '' };
+  const leg = { leg: `data.${first}?`, state: 'resyncing' } as const;
+
+  it('keeps a leg that is only being repaired', () => {
+    const legs = [
+      { ...leg, repairing: true },
+      { leg: `data.${second}?`, state: 'in-sync' },
+    ] as const;
+    expect(needsRecord(createVolume([first, second]), { ...mirror, legs })).toBe(false);
+  });
+
+  it('is never emptied', () => {
+    expect(needsRecord(createVolume([first]), { ...mirror, legs: [leg] })).toBe(false);
   });
 });

@@ -1,0 +1,170 @@
+// What the driver does without an administrator: expired reports, drains, full disks and failed filesystems.
+import { readFileSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { needs } from '../../support/capabilities.ts';
+import {
+  CUSTOM,
+  expectFilled,
+  EXT4,
+  fill,
+  MIB,
+  useCluster,
+  XFS,
+} from '../../support/kubernetes/fixture.ts';
+import type { TestNode } from '../../support/kubernetes/fixture.ts';
+import { describeWorkload, PODS } from '../../support/kubernetes/workload.ts';
+import { runOrThrow } from '../../support/process/run.ts';
+
+const LEASES = '/apis/coordination.k8s.io/v1/namespaces/default/leases';
+const RUNNING = { status: { phase: 'Running' } };
+
+describe('an unattended volume', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
+  const getCluster = useCluster({ diskMib: 512 });
+
+  const waitForMessage = (name: string, pattern: RegExp) =>
+    getCluster().waitForVolume(name, ({ status }) => pattern.test(status.summary?.message ?? ''));
+  const shortenLease = ({ name }: TestNode, leaseDurationSeconds: number) =>
+    getCluster().send('PATCH', `${LEASES}/dmiod-node-${name}`, { spec: { leaseDurationSeconds } });
+  const cordon = ({ name }: TestNode, unschedulable = true) =>
+    getCluster().send('PATCH', `/api/v1/nodes/${name}`, { spec: { unschedulable } });
+
+  /** Does what the kubelet would do once the controller has created the pod. */
+  function startGuard({ name }: TestNode): Promise<void> {
+    const start = () => getCluster().send('PATCH', `${PODS}/dmiod-guard-${name}/status`, RUNNING);
+    return getCluster().waitUntil(`${name} has a guard`, async () => (await start()) !== undefined);
+  }
+
+  it("is reported and released if its primary's driver pod stays dead", async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('dead');
+    const [first, second] = await cluster.getNodesByLeg('dead');
+    await fill(await first.use('dead'), 1);
+    await first.kill();
+    await shortenLease(first, 1);
+    await waitForMessage('dead', /in use on ., which is not ready/);
+    const readConditions = async ({ name }: TestNode) =>
+      (await cluster.readNode(name))?.status.conditions.slice(0, 2).map(({ status }) => status);
+    expect(await readConditions(first)).toEqual(['Unknown', 'Unknown']);
+    await cluster.waitUntil(
+      'the peer is needed',
+      async () => (await readConditions(second))?.[1] === 'False',
+    );
+    await expect(cluster.createVolume('new', { legs: 3 })).rejects.toThrow(/is not ready/);
+    await cluster.waitForVolume('dead', ({ status }) => !status.staged);
+    await expectFilled(await second.use('dead'), 1);
+    expect(await second.call('NodeGetVolumeStats', second.toRequest('dead'))).toMatchObject({
+      volumeCondition: { abnormal: true },
+    });
+    await second.release('dead');
+    await cluster.recover();
+    await cluster.deleteVolumes('dead');
+  });
+
+  it('holds a drain that starts before the death of the other leg is known', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('drain');
+    const [first, second] = await cluster.getNodesByLeg('drain');
+    await Promise.all([startGuard(first), startGuard(second)]);
+    const guard = `${PODS}/dmiod-guard-${second.name}`;
+    const before = await cluster.send('GET', guard);
+    await first.kill();
+    await shortenLease(first, 15);
+    const drain = cluster.api.kubectl('drain', second.name);
+    await waitForMessage('drain', /A drain of . waits/);
+    expect(await cluster.send('GET', guard)).toEqual(before);
+    await first.powerOn();
+    await drain;
+    expect((await cluster.readVolume('drain')).status.inSync).toHaveLength(2);
+    await cordon(second, false);
+    await cluster.deleteVolumes('drain');
+  });
+
+  it('moves a leg if all its nodes are drained at once', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('both');
+    const [first, second, third] = await cluster.getNodesByLeg('both');
+    await fill(await third.use('both'), 1);
+    await Promise.all([startGuard(first), startGuard(second)]);
+    const drains = [first, second].map(({ name }) => cluster.api.kubectl('drain', name));
+    await Promise.all([...drains, startGuard(third)]);
+    await expectFilled(third.listLegFiles('both')[0] ?? '', 1);
+    await Promise.all([cordon(first, false), cordon(second, false), third.release('both')]);
+    await cluster.deleteVolumes('both');
+  });
+
+  it('leaves a full disk, which gets no new legs', async () => {
+    const cluster = getCluster();
+    await cluster.restartController('--replace-leg-after=5');
+    await cluster.createVolume('full');
+    const [first, second, third] = await cluster.getNodesByLeg('full');
+    const path = await first.use('full');
+    await second.setDiskFull(true);
+    await waitForMessage('full', new RegExp(`directory on ${second.name} is full`));
+    await expect(cluster.createVolume('new', { legs: 3 })).rejects.toThrow(/has only 0Mi left/);
+    expect(await cluster.call('GetCapacity', { parameters: { legs: '3' } })).toMatchObject({
+      availableCapacity: 0,
+    });
+    await fill(path, 2, 0, 24);
+    await cluster.waitUntil('the leg is gone', () => second.listLegFiles('full').length === 0);
+    await expectFilled(third.listLegFiles('full')[0] ?? '', 2, 0, 24);
+    await Promise.all([
+      second.setDiskFull(false),
+      cluster.restartController(),
+      first.release('full'),
+    ]);
+    await cluster.deleteVolumes('full');
+  });
+
+  it('follows changes of legCount, and grows with a single leg', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('count', { legs: 1 });
+    await cluster.expand('count', 40 * MIB);
+    const [, node] = await cluster.getNodesByLeg('count');
+    await fill(await node.use('count'), 1, 39);
+    for (const legCount of [3, 1]) {
+      await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/count`, { spec: { legCount } });
+      await cluster.waitUntilHealthy('count');
+      expect(cluster.nodes.flatMap((each) => each.listLegFiles('count'))).toHaveLength(legCount);
+      await expectFilled(node.listLegFiles('count')[0] ?? '', 1, 39);
+    }
+    await node.release('count');
+    await cluster.deleteVolumes('count');
+  });
+
+  it.each([
+    ['ext4', EXT4, 'mount -o remount,abort "$0"'],
+    ['xfs', XFS, 'xfs_io -x -c shutdown "$0"'],
+  ])('gets a new pod and a new mount after %s has failed', async (name, capability, fail) => {
+    const cluster = getCluster();
+    await cluster.createVolume(name, { capability, legs: 1 });
+    const [node] = await cluster.getNodesByLeg(name);
+    const request = node.toRequest(name, capability);
+    const file = join(await node.use(name, capability), 'file');
+    writeFileSync(file, 'old', { flush: true });
+    await cluster.api.apply(...describeWorkload(name, node.name));
+    await cluster.send('PATCH', `${PODS}/${name}/status`, RUNNING);
+    await runOrThrow('sh', ['-c', fail, request.targetPath]);
+    await cluster.waitUntil('the pod is being deleted', async () =>
+      JSON.stringify(await cluster.send('GET', `${PODS}/${name}`)).includes('deletionTimestamp'),
+    );
+    expect(await node.call('NodeGetVolumeStats', request)).toMatchObject({
+      volumeCondition: { abnormal: true },
+    });
+    const early = node.call('NodePublishVolume', {
+      ...request,
+      targetPath: `${request.targetPath}-2`,
+    });
+    await expect(early).rejects.toThrow(/ABORTED.*filesystem has failed/);
+    // The kubelet does not unstage a volume that the next pod already waits for.
+    await node.call('NodeUnpublishVolume', request);
+    await node.call('NodePublishVolume', request);
+    expect(readFileSync(file, 'utf8')).toBe('old');
+    writeFileSync(file, 'new', { flush: true });
+    await cluster.waitUntilHealthy(name);
+    await node.release(name);
+    await cluster.deleteVolumes(name);
+  });
+});
