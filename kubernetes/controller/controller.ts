@@ -18,7 +18,7 @@ import {
   isOnFullDisk,
 } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
-import { isRunning, NodeMonitor } from './nodes.ts';
+import { NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
@@ -162,7 +162,7 @@ export class Controller {
     const users = await this.listUsers(volume);
     // The agent clears the report before a new pod can run, so this order spares the new pods.
     if (!needsPodRestart(await this.api.readVolume(volume.metadata.name))) return;
-    for (const pod of users.filter((user) => user.hasController && isRunning(user))) {
+    for (const pod of users.filter((user) => user.hasController && hasStarted(user))) {
       await this.api.deletePod(pod);
       await this.emit(volume, 'FilesystemFailed', `Deleted pod ${pod.metadata?.name}`);
     }
@@ -262,9 +262,14 @@ export class Controller {
   }
 }
 
-/** A new mount helps only once the mirror serves I/O again. */
 function needsPodRestart({ spec, status }: Volume): boolean {
-  return status.filesystemFailed && status.failure === '' && spec.failover === 'automatic';
+  return status.filesystemFailed && spec.failover === 'automatic';
+}
+
+/** Returns true if a container of the pod has had the mount, and the pod is not being deleted. */
+function hasStarted({ metadata, status }: V1Pod): boolean {
+  const hasInitRun = status?.initContainerStatuses?.some((c) => c.containerID) === true;
+  return (status?.phase === 'Running' || hasInitRun) && metadata?.deletionTimestamp === undefined;
 }
 
 function isCloneDone(clone: Volume | undefined): boolean {

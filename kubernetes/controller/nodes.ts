@@ -112,6 +112,6 @@ export class NodeMonitor {
 }
 
 /** Returns true if the pod has started, and is not being deleted. */
-export function isRunning(pod: V1Pod | undefined): boolean {
+function isRunning(pod: V1Pod | undefined): boolean {
   return pod?.status?.phase === 'Running' && pod.metadata?.deletionTimestamp === undefined;
 }

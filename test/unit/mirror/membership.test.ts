@@ -4,6 +4,7 @@
 // An update is one version of the superblock, which lists the state of every leg. An event is a
 // notification for the operator.
 import { ERRNO } from '../../../core/base/errno.ts';
+import type { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import {
   addLeg,
@@ -78,6 +79,7 @@ it('reports a new leg as in sync once a retried superblock update succeeds, with
     expect(recorded.events).toEqual([]);
     expect(state).toBe('resyncing');
     expect(legs[2]?.state).toBe('resyncing');
+    expect(legs[2]?.repairing).toBeUndefined();
     advanceToRetry();
   }
   recorded.errno = 0;
@@ -85,6 +87,12 @@ it('reports a new leg as in sync once a retried superblock update succeeds, with
   expect(recorded.events).toEqual(['leg-in-sync', 'resync-finished']);
   expect(getMirrorStatus(mirror).state).toBe('in-sync');
   expect(recorded.updates.at(-1)?.legs.map(({ state }) => state)).toEqual(Array(3).fill('in-sync'));
+});
+
+it('reports an in-sync leg with an out-of-sync region as repairing', () => {
+  const { mirror } = createRecordingMirror();
+  (at(mirror.legs, 1).outOfSync as RegionBitset).setRange(0, 0);
+  expect(getMirrorStatus(mirror).legs[1]).toMatchObject({ state: 'resyncing', repairing: true });
 });
 
 // A leg that an operator took out must stay out after a crash. The first update that marks the leg
