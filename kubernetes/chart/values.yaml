@@ -1,4 +1,4 @@
-# The image that `npm run package:image` builds. The tag defaults to the chart's appVersion.
+# The image that kubernetes/Containerfile builds. The tag defaults to the chart's appVersion.
 image:
   repository: ""
   tag: ""

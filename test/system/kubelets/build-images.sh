@@ -1,7 +1,7 @@
 #!/bin/bash
 # Usage: build-images.sh CACHE DIR [GUEST_IMAGE_DIRECTORY]
 #
-# Builds the image as `npm run package:image` does, without Docker and without a registry, and copies the files of
+# Builds the image from kubernetes/Containerfile, without Docker and without a registry, and copies the files of
 # that image to DIR. DIR/sidecar.js must be the bundled stand-in for the sidecars, which is added to each variant.
 #
 #   DIR/loop    the variant whose agent attaches volumes through nbdfuse and loop devices
@@ -30,8 +30,10 @@ if ! buildah inspect --type image localhost/base > /dev/null 2>&1; then
   buildah tag "$(buildah pull -q tarball:base.tar)" localhost/base
   rm base.tar
 fi
-node "$root/scripts/package-image.js" --builder buildah --base localhost/base --tag localhost/dmiod:test
-
+# The host's build replaces the first stage, which would download and compile everything again.
+node "$root/scripts/install-image.js" context/image
+sed '/ AS build$/,/^$/d; s/--from=build //' "$root/kubernetes/Containerfile" > context/Containerfile
+buildah build --build-arg BASE=localhost/base --tag localhost/dmiod:test context
 
 # Usage: add_files DIRECTORY FILE... Replaces files without changing their other hard links.
 add_files() { install -m 644 -t "$@"; }
