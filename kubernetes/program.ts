@@ -1,12 +1,15 @@
 // The command line of dmiod-csi, the CSI driver. README.md explains the design.
+import { text as readText } from 'node:stream/consumers';
 import { Command, InvalidArgumentError } from 'commander';
 
+import { getErrorMessage } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
 import { Agent } from './agent/agent.ts';
 import type { Attacher, Daemon } from './agent/host.ts';
 import type { AgentOptions } from './agent/volume.ts';
 import { formatCrds } from './api/crds.ts';
 import { Controller, type ControllerOptions } from './controller/controller.ts';
+import { recover } from './controller/recover.ts';
 
 const DEFAULT_REPLACE_LEG_AFTER_SECONDS = 1800;
 const DEFAULT_PORT = 10810;
@@ -43,10 +46,17 @@ export async function runProgram(createAttacher: (daemon: Daemon) => Attacher): 
     .option('--dmio <PROGRAM>', 'the dmio program', 'dmio')
     .action((options: AgentOptions) => new Agent(options, createAttacher).run());
   program
+    .command('recover')
+    .description('create volumes from the labels that recover.sh sends to stdin')
+    .option('--accept-missing-legs', 'start without legs that may have newer data', false)
+    .action(async ({ acceptMissingLegs }: { acceptMissingLegs: boolean }) =>
+      recover(await readText(process.stdin), acceptMissingLegs),
+    );
+  program
     .command('crds')
     .description('print the custom resource definitions')
     .action(() => void process.stdout.write(formatCrds()));
-  await program.parseAsync();
+  await program.parseAsync().catch((error: unknown) => program.error(getErrorMessage(error)));
 }
 
 function parseCount(text: string): number {

@@ -1,4 +1,5 @@
 // The log and the scheduling that the controller and the agent share.
+import { utimes } from 'node:fs/promises';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { destination, pino } from 'pino';
@@ -59,14 +60,18 @@ export class Scheduler {
   /** Makes the next pass start soon. */
   readonly wake = (): void => this.alarm.abort();
 
-  /** Calls `pass` after each `wake`, while tasks are pending, and at least every `idleMs`. */
-  async loop(pass: () => Promise<void> | void, idleMs: number): Promise<never> {
+  /**
+   * Calls `pass` after each `wake`, while tasks are pending, and at least every `idleMs`.
+   * @param socket is touched after each pass, for the chart's liveness probe
+   */
+  async loop(pass: () => Promise<void> | void, idleMs: number, socket: string): Promise<never> {
     for (;;) {
       this.alarm = new AbortController();
       this.previous = this.wanted;
       this.wanted = new Map();
       try {
         await pass();
+        await utimes(socket, new Date(), new Date());
       } catch (error) {
         log.warn(getErrorMessage(error));
       }

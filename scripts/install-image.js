@@ -16,20 +16,21 @@ const runScript = (name, args, env = {}) =>
     env: { ...process.env, ...env },
   });
 
-  runScript('install-system.js', ['--package'], { DESTDIR: root });
-  cpSync(join(ROOT, 'dist/csi'), join(root, 'usr/lib/dmiod/csi'), { recursive: true });
-  writeFileSync(
-    join(root, 'usr/bin/dmiod-csi'),
-    '#!/bin/sh\nexec /usr/lib/dmiod/node /usr/lib/dmiod/csi/dmiod-csi.js "$@"\n',
-    { mode: 0o755 },
-  );
-  const doc = join(root, 'usr/share/doc/dmiod');
-  mkdirSync(doc, { recursive: true });
-  cpSync(join(nodePackage, 'LICENSE'), join(doc, 'node-licenses'));
-  writeFileSync(
-    join(doc, 'copyright'),
-    readFileSync(join(ROOT, 'debian/copyright'), 'utf8').replace('licenses.gz', 'licenses') +
-      runScript('list-licenses.js', ['dist/csi/packages.json']),
-  );
-  // The controller does not run as root, and the checkout may be readable only by its owner.
-  execFileSync('chmod', ['-R', 'u=rwX,go=rX', root]);
+runScript('install-system.js', ['--package'], { DESTDIR: root });
+cpSync(join(ROOT, 'dist/csi'), join(root, 'usr/lib/dmiod/csi'), { recursive: true });
+writeFileSync(
+  join(root, 'usr/bin/dmiod-csi'),
+  '#!/bin/sh\nexec /usr/lib/dmiod/node /usr/lib/dmiod/csi/dmiod-csi.js "$@"\n',
+  { mode: 0o755 },
+);
+cpSync(join(ROOT, 'kubernetes/run-dmiod'), join(root, 'usr/bin/run-dmiod'));
+const doc = join(root, 'usr/share/doc/dmiod');
+mkdirSync(doc, { recursive: true });
+cpSync(join(nodePackage, 'LICENSE'), join(doc, 'node-licenses'));
+writeFileSync(
+  join(doc, 'copyright'),
+  readFileSync(join(ROOT, 'debian/copyright'), 'utf8').replace('licenses.gz', 'licenses') +
+    runScript('list-licenses.js', ['dist/csi/packages.json']),
+);
+// The controller does not run as root, and the checkout may be readable only by its owner.
+execFileSync('chmod', ['-R', 'u=rwX,go=rX', root]);

@@ -24,6 +24,7 @@ import { getErrorMessage } from '../../core/control/error.ts';
 /** The interval at which the agent renews its Lease, and looks for changes that have no event. */
 const IDLE_MS = 5000;
 const EVENT_WAIT_MS = 60_000;
+const MODULE_RETRY_MS = 30_000;
 const DAEMON_RETRY_MS = 500;
 /** The space is reported after it has changed by this fraction, because each report reaches all nodes. */
 const SPACE_STEP = 0.01;
@@ -38,11 +39,13 @@ export class Agent {
   private space = { freeBytes: -Infinity, usableBytes: 0 };
   private renewedMs = -Infinity;
   private isReady = false;
+  private attachProblem = '';
 
   constructor(options: AgentOptions, createAttacher: (daemon: Daemon) => Attacher) {
     const daemon = new Daemon(options.control);
     const attacher = createAttacher(daemon);
-    this.context = { options, daemon, attacher, api: new Api(), scheduler: new Scheduler() };
+    const scheduler = new Scheduler();
+    this.context = { options, daemon, attacher, scheduler, api: new Api(), labels: new Map() };
   }
 
   /** Fills the caches, serves the kubelet, and runs passes until the process ends. */
@@ -53,6 +56,21 @@ export class Agent {
     const endpoint = join(options.kubeletDir, 'plugins', DRIVER, 'csi.sock');
     const node = createNodeService(this.context);
     await serve(endpoint, { 'csi.v1.Identity': IDENTITY, 'csi.v1.Node': node });
+    await this.register(endpoint);
+    log.info('ready');
+    void this.followEvents();
+    return scheduler.loop(() => this.runPass(), IDLE_MS, endpoint);
+  }
+
+  /** Registers once volumes can be attached. The kubelet then sets the label that the scheduler requires. */
+  private async register(endpoint: string): Promise<void> {
+    const { attacher, options } = this.context;
+    this.attachProblem = await attacher.prepare().then(() => '', getErrorMessage);
+    if (this.attachProblem !== '') {
+      log.warn(`pods on this node cannot use volumes: ${this.attachProblem}`);
+      setTimeout(() => void this.register(endpoint), MODULE_RETRY_MS);
+      return;
+    }
     await serve(join(options.kubeletDir, 'plugins_registry', `${DRIVER}.sock`), {
       'pluginregistration.Registration': {
         GetInfo: () => ({
@@ -69,9 +87,6 @@ export class Agent {
         }),
       },
     });
-    log.info('ready');
-    void this.followEvents();
-    return scheduler.loop(() => this.runPass(), IDLE_MS);
   }
 
   /** Starts a pass after each event of dmiod, and while dmiod is unreachable. */
@@ -204,6 +219,7 @@ export class Agent {
     const problems = {
       Ready: daemonError,
       SafeToStop: names === '' ? '' : `This node has the only in-sync leg of ${names}`,
+      CanAttach: this.attachProblem,
     };
     return Object.entries(problems).map(([type, message]) => {
       return { type, status: message === '' ? 'True' : 'False', message };

@@ -15,6 +15,7 @@ import { runProgram } from '../../daemon/os/programs.ts';
 /** The longest time that dmiod allows I/O to wait for a restart of the daemon. */
 const DEAD_CONNECTION_SECONDS = 86_400;
 const BLKID_NOTHING_FOUND = 2;
+const FSCK_ERRORS_CORRECTED = 1;
 /** The offset of `sb_inprogress` in the XFS superblock. mkfs.xfs clears this flag with its last write. */
 const XFS_INPROGRESS_OFFSET = 126;
 
@@ -60,6 +61,8 @@ export function ignoreCode<T>(code: ErrorCode, command: Promise<T>): Promise<T |
 
 /** Turns mirrors into block devices. Tests on kernels without the nbd driver bring their own. */
 export interface Attacher {
+  /** Rejects if this node cannot attach anything. */
+  prepare(): Promise<void>;
   /** Returns the block device that is connected to this run of the mirror, if there is one. */
   find(mirror: DeviceStatus): string | undefined;
   attach(name: string): Promise<string>;
@@ -71,9 +74,10 @@ export interface Attacher {
 export function createNbdAttacher(daemon: Daemon): Attacher {
   return {
     find: (mirror) => mirror.attached[0],
+    async prepare() {
+      if (!existsSync('/sys/module/nbd')) await run('modprobe', 'nbd');
+    },
     async attach(name) {
-      // If this fails, `attach` explains what is missing.
-      if (!existsSync('/sys/module/nbd')) await run('modprobe', 'nbd').catch(() => undefined);
       const args = { name, connections: 1, deadSeconds: DEAD_CONNECTION_SECONDS };
       return (await daemon.call('attach', args)).device;
     },
@@ -162,11 +166,28 @@ export function hasSignature(device: string): Promise<boolean> {
   );
 }
 
-/** Grows a mounted filesystem to the size of its device. */
+/** Replays the journal of an ext4, and makes the repairs that are safe. Throws if errors remain. */
+export async function checkExt4(device: string): Promise<void> {
+  await run('e2fsck', '-p', device).catch((error: unknown) => {
+    if (!(error instanceof Error && error.cause === FSCK_ERRORS_CORRECTED)) throw error;
+    log.warn({ device }, 'e2fsck has repaired the filesystem');
+  });
+}
+
+export async function readDeviceBytes(path: string): Promise<number> {
+  return Number(await run('blockdev', '--getsize64', path));
+}
+
+/** Grows a mounted filesystem if it is smaller than its device. */
 export async function growFilesystem({
   source,
   mountPoint: path,
   type,
 }: Pick<Mount, 'source' | 'mountPoint' | 'type'>): Promise<void> {
-  await (type === 'xfs' ? run('xfs_growfs', path) : run('resize2fs', source));
+  const isXfs = type === 'xfs';
+  const info = await (isXfs ? run('xfs_io', '-rc', 'statfs', path) : run('dumpe2fs', '-h', source));
+  const read = (key: string) => Number(new RegExp(`^(?:${key})\\W+(\\d+)`, 'm').exec(info)?.[1]);
+  const sizeBytes = read('Block count|geom.datablocks') * read('Block size|geom.bsize');
+  if (sizeBytes >= (await readDeviceBytes(source))) return;
+  await (isXfs ? run('xfs_growfs', path) : run('resize2fs', source));
 }

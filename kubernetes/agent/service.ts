@@ -18,7 +18,7 @@ import { updateAsPrimary } from '../rules/protocol.ts';
 import { FILESYSTEM_FAILED, mayFormat } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
 import { findMount, formatIfBlank, growFilesystem, run, unmount } from './host.ts';
-import { hasFilesystemFailed, hasSignature } from './host.ts';
+import { checkExt4, hasFilesystemFailed, hasSignature, readDeviceBytes } from './host.ts';
 import { LocalVolume, toLaneKey, type AgentContext } from './volume.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { listMounts, type Mount } from '../../daemon/os/mounts.ts';
@@ -101,6 +101,8 @@ async function stage(
     await unmount(path);
     await attacher.detach(name);
     device = await attacher.attach(name);
+    // The flag of a read-only publication outlives its attachment.
+    await run('blockdev', '--setrw', device);
     if (volume.status.filesystemFailed)
       await updateAsPrimary(local, mirror.epoch, () => ({ filesystemFailed: false }));
   }
@@ -111,23 +113,7 @@ async function stage(
         await updateAsPrimary(local, mirror.epoch, () => ({ formatMarker: '' }));
       }
       if (mount === undefined) return device;
-      // A restored volume has the UUID of its source, which XFS would refuse.
-      const flags = [
-        'defaults',
-        ...mount.mountFlags,
-        ...(mount.fsType === 'xfs' ? ['nouuid'] : []),
-      ];
-      await mkdir(path, { recursive: true });
-      await run('mount', '-t', mount.fsType, '-o', flags.join(','), device, path).catch(
-        async (error: unknown) => {
-          if (await hasSignature(device)) throw error;
-          throw new DriverError(
-            'FAILED_PRECONDITION',
-            `refusing to run mkfs, because volume ${name} is not new, but its filesystem is unreadable ` +
-              `(${getErrorMessage(error)}). Repair the filesystem, restore a snapshot, or create another claim`,
-          );
-        },
-      );
+      await checkAndMount(name, device, path, mount);
     } catch (error) {
       // The kubelet may never unstage a volume that it could not stage.
       await attacher.detach(name).catch(() => undefined);
@@ -138,6 +124,30 @@ async function stage(
   if (!mount.mountFlags.includes('ro'))
     await growFilesystem({ source: device, mountPoint: path, type: mount.fsType });
   return path;
+}
+
+async function checkAndMount(
+  name: string,
+  device: string,
+  path: string,
+  { fsType, mountFlags }: NonNullable<Capability['mount']>,
+): Promise<void> {
+  // A restored volume has the UUID of its source, which XFS would refuse.
+  const flags = ['defaults', ...mountFlags, ...(fsType === 'xfs' ? ['nouuid'] : [])];
+  const isMounted = listMounts().some(({ source }) => source === device);
+  await mkdir(path, { recursive: true });
+  try {
+    // XFS checks itself during the mount.
+    if (fsType === 'ext4' && !isMounted && !flags.includes('ro')) await checkExt4(device);
+    await run('mount', '-t', fsType, '-o', flags.join(','), device, path);
+  } catch (error) {
+    if (await hasSignature(device)) throw error;
+    throw new DriverError(
+      'FAILED_PRECONDITION',
+      `refusing to run mkfs, because volume ${name} is not new, but its filesystem is unreadable ` +
+        `(${getErrorMessage(error)}). Repair the filesystem, restore a snapshot, or create another claim`,
+    );
+  }
 }
 
 async function publish(
@@ -155,7 +165,18 @@ async function publish(
   await mkdir(isBlock ? dirname(targetPath) : targetPath, { recursive: true });
   if (isBlock) await writeFile(targetPath, '', { flag: 'a' });
   const isReadOnly = request.readonly || volumeCapability.accessMode.mode.endsWith('READER_ONLY');
-  await run('mount', '-o', isReadOnly ? 'bind,ro' : 'bind', source, targetPath);
+  // A read-only mount of a device node does not prevent writes to the device.
+  if (isBlock && ((await run('blockdev', '--getro', source)) === '1') !== isReadOnly) {
+    if (isPublished(source))
+      throw new DriverError(
+        'FAILED_PRECONDITION',
+        `all pods of ${volumeId} must agree on readOnly`,
+      );
+    await run('blockdev', isReadOnly ? '--setro' : '--setrw', source);
+  }
+  // Making a bind mount read-only clears the flags that are not repeated, such as noexec.
+  const flags = isReadOnly ? [...(volumeCapability.mount?.mountFlags ?? []), 'ro'] : [];
+  await run('mount', '-o', ['bind', ...flags].join(','), source, targetPath);
 }
 
 /** Returns true if `source`, a staging directory or a device node, is bound to another path. */
@@ -187,10 +208,6 @@ function requireMount(path: string): Mount {
   const mount = findMount(path);
   if (mount === undefined) throw new DriverError('NOT_FOUND', `no volume is mounted at ${path}`);
   return mount;
-}
-
-async function readDeviceBytes(path: string): Promise<number> {
-  return Number(await run('blockdev', '--getsize64', path));
 }
 
 async function measure(path: string): Promise<object> {

@@ -4,7 +4,7 @@
  * The work is divided into lanes that never wait for each other. An unmount, a resize or a snapshot
  * can hang on a suspended mirror, and only the `record` and `role` lanes can end that suspension.
  */
-import { mkdir, open, rm } from 'node:fs/promises';
+import { mkdir, open, rename, rm, writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 
 import type { DeviceStatus } from '../../core/control/status.ts';
@@ -52,6 +52,8 @@ export interface AgentContext {
   readonly daemon: Daemon;
   readonly attacher: Attacher;
   readonly scheduler: Scheduler;
+  /** The label that this process has last written for each leg ID. */
+  readonly labels: Map<string, string>;
 }
 
 /**
@@ -59,7 +61,7 @@ export interface AgentContext {
  *
  *     stage     the CSI calls that attach and mount the mirror
  *     role      starts and stops the mirror, and corrects `staged`
- *     file ID   creates, grows and deletes a leg file of this node
+ *     file ID   creates, labels, grows and deletes a leg file of this node
  *     record    lists the in-sync legs, and then confirms the loss of the others
  *     failure   reports that the mirror or its filesystem has failed
  *     leg ID    adds, re-adds and retires a leg of the mirror
@@ -115,8 +117,10 @@ export class LocalVolume implements protocol.Ports {
   private listNodeTasks(view: rules.View, devices: Devices): LaneTask[] {
     const { volume } = view;
     const toFileTask = (leg: Leg): LaneTask => {
-      const action = rules.planLegFile(view, leg, devices.get(toExportName(volume, leg)));
-      return [`file ${leg.id}`, action !== undefined, () => this.updateLegFile(leg)];
+      const device = devices.get(toExportName(volume, leg));
+      const change =
+        rules.planLegFile(view, leg, device) ?? (device && this.planLabel(volume, leg));
+      return [`file ${leg.id}`, change !== undefined, () => this.updateLegFile(leg)];
     };
     return [
       ...volume.spec.legs.filter(({ node }) => node === this.node).map(toFileTask),
@@ -366,18 +370,31 @@ export class LocalVolume implements protocol.Ports {
     return this.toUri(leg.node, toExportName(volume, leg));
   }
 
+  private planLabel(volume: Volume, leg: Leg): string | undefined {
+    const label = rules.formatLabel(volume, leg);
+    return label === this.context.labels.get(leg.id) ? undefined : label;
+  }
+
   private async updateLegFile(leg: Leg): Promise<void> {
     const { daemon, options } = this.context;
     const view = await this.readView();
     if (!view.volume.spec.legs.some(({ id }) => id === leg.id)) return;
     const name = toExportName(view.volume, leg);
     const path = join(getLegDir(options), name);
-    const action = rules.planLegFile(view, leg, await daemon.find(name));
+    const labelPath = join(options.dataDir, 'labels', `${name}.json`);
+    const device = await daemon.find(name);
+    const action = rules.planLegFile(view, leg, device);
+    const label = device && this.planLabel(view.volume, leg);
+    if (action === undefined && label !== undefined) {
+      await replaceFile(labelPath, label);
+      this.context.labels.set(leg.id, label);
+    }
     if (action === undefined) return;
     log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
     if (action === 'delete') {
       await daemon.remove(name);
-      await rm(path, { force: true });
+      for (const file of [path, labelPath, `${labelPath}.new`]) await rm(file, { force: true });
+      this.context.labels.delete(leg.id);
       await ignoreCode('no-device', daemon.call('clear-owner', { name, resetEpoch: true }));
       await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
       return;
@@ -431,7 +448,7 @@ export class LocalVolume implements protocol.Ports {
     if (source === undefined) return false;
     const { status } = await api.readVolume(source.volume);
     const snapshot = status.snapshots[source.snapshot];
-    if (snapshot === undefined || snapshot.lost)
+    if (snapshot === undefined || snapshot.lost || snapshot.id === '')
       throw new DriverError('ABORTED', `${source.volume} has no snapshot ${source.snapshot}`);
     const uri = this.toUri(status.primary, `${source.volume}@${snapshot.id}`);
     const args = ['--control', options.control, 'replicate', uri, this.name];
@@ -491,4 +508,12 @@ async function extendFile(path: string, mayCreate: boolean, minBytes: number): P
   } finally {
     await file.close();
   }
+}
+
+/** Writes a file atomically and durably. */
+async function replaceFile(path: string, text: string): Promise<void> {
+  await mkdir(dirname(path), { recursive: true });
+  await writeFile(`${path}.new`, text, { flush: true });
+  await rename(`${path}.new`, path);
+  await run('sync', dirname(path));
 }

@@ -10,7 +10,7 @@ import { DriverError } from '../rules/error.ts';
 import type { StatusChange } from '../rules/protocol.ts';
 import { fillMissingStatus, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
-import { API_VERSION, GROUP, nodeSchema, volumeSchema } from './resources.ts';
+import { API_VERSION, DRIVER, GROUP, nodeSchema, volumeSchema } from './resources.ts';
 import type { DmiodNode, NodeInfo, Nodes, Volume, VolumeSpec } from './resources.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
@@ -20,6 +20,8 @@ const MAX_CONFLICTS = 20;
 export const HTTP_NOT_FOUND = 404;
 /** The object already exists, or has changed since it was read. */
 const HTTP_CONFLICT = 409;
+/** Keeps a DmiodVolume for as long as its legs exist. */
+const FINALIZER = `${GROUP}/legs`;
 const VOLUMES = { group: GROUP, version: API_VERSION, plural: 'dmiodvolumes' };
 const NODES = { ...VOLUMES, plural: 'dmiodnodes' };
 
@@ -57,6 +59,7 @@ export class Api {
   readonly namespace: string;
   readonly volumes = new Map<string, Volume>();
   readonly dmiodNodes = new Map<string, DmiodNode>();
+  readonly persistentVolumes = new Map<string, k8s.V1PersistentVolume>();
   private readonly kubeNodes = new Map<string, ReturnType<typeof parseNode>>();
   private readonly config = new k8s.KubeConfig();
   private readonly custom: k8s.CustomObjectsApi;
@@ -94,6 +97,18 @@ export class Api {
     ]);
   }
 
+  /** Like `watch`, for `persistentVolumes`, which only the controller may read. */
+  watchPersistentVolumes(onChange: () => void): Promise<void> {
+    const list = () => this.core.listPersistentVolume({}, TIMEOUT);
+    return this.inform('/api/v1/persistentvolumes', list, (object, isDeleted) => {
+      const { csi } = (object as k8s.V1PersistentVolume).spec ?? {};
+      if (csi?.driver !== DRIVER) return;
+      if (isDeleted) this.persistentVolumes.delete(csi.volumeHandle);
+      else this.persistentVolumes.set(csi.volumeHandle, object as k8s.V1PersistentVolume);
+      onChange();
+    });
+  }
+
   /** Returns the cached nodes that have both a Node and a DmiodNode. */
   getNodes(): Nodes {
     const nodes = new Map<string, NodeInfo>();
@@ -123,13 +138,17 @@ export class Api {
   }
 
   /** Creates a volume, unless one with this name exists. */
-  async createVolume(name: string, spec: VolumeSpec): Promise<void> {
-    await this.create(VOLUMES, 'DmiodVolume', name, spec);
+  async createVolume(name: string, spec: VolumeSpec, annotations = {}): Promise<void> {
+    await this.create(VOLUMES, 'DmiodVolume', { name, annotations, finalizers: [FINALIZER] }, spec);
   }
 
-  /** Deletes the object, unless it has changed since it was read. */
-  async deleteVolume({ metadata: { name, resourceVersion = '' } }: Volume): Promise<void> {
-    const request = { ...VOLUMES, name, body: { preconditions: { resourceVersion } } };
+  /** Removes the finalizer and deletes the object, unless it has changed since it was read. */
+  async deleteVolume(volume: Volume): Promise<void> {
+    const { name, uid = '' } = volume.metadata;
+    const finalizers = volume.metadata.finalizers?.filter((item) => item !== FINALIZER);
+    const body = { ...volume, metadata: { ...volume.metadata, finalizers } };
+    await this.custom.replaceClusterCustomObject({ ...VOLUMES, name, body }, TIMEOUT);
+    const request = { ...VOLUMES, name, body: { preconditions: { uid } } };
     await ignoreStatus(HTTP_NOT_FOUND, this.custom.deleteClusterCustomObject(request, TIMEOUT));
   }
 
@@ -159,7 +178,7 @@ export class Api {
 
   /** Sets the status of a DmiodNode, which is created if necessary. */
   async reportNode(name: string, status: DmiodNode['status']): Promise<void> {
-    if (!this.dmiodNodes.has(name)) await this.create(NODES, 'DmiodNode', name, {});
+    if (!this.dmiodNodes.has(name)) await this.create(NODES, 'DmiodNode', { name }, {});
     const node: unknown = await this.custom.getClusterCustomObject({ ...NODES, name }, TIMEOUT);
     const body = { ...nodeSchema.parse(node), status };
     await this.custom.replaceClusterCustomObjectStatus({ ...NODES, name, body }, TIMEOUT);
@@ -190,8 +209,8 @@ export class Api {
     );
   }
 
-  private async create(type: typeof NODES, kind: string, name: string, spec: object) {
-    const body = { apiVersion: `${GROUP}/${API_VERSION}`, kind, metadata: { name }, spec };
+  private async create(type: typeof NODES, kind: string, metadata: object, spec: object) {
+    const body = { apiVersion: `${GROUP}/${API_VERSION}`, kind, metadata, spec };
     await ignoreStatus(
       HTTP_CONFLICT,
       this.custom.createClusterCustomObject({ ...type, body }, TIMEOUT),

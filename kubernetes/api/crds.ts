@@ -17,6 +17,7 @@ const VOLUME_COLUMNS = {
 };
 const NODE_COLUMNS = {
   Ready: '.status.conditions[?(@.type=="Ready")].status',
+  'Can-Attach': '.status.conditions[?(@.type=="CanAttach")].status',
   Capacity: '.status.capacity',
   Provisioned: '.status.provisioned',
   Used: '.status.used',

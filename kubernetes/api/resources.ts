@@ -24,6 +24,15 @@ const legSchema = z.object({
   retiring: z.boolean().optional().describe('The leg is being replaced.'),
 });
 
+export const persistentVolumeSchema = z.object({
+  accessModes: names,
+  mountOptions: names,
+  persistentVolumeReclaimPolicy: z.string(),
+  storageClassName: z.string().default(''),
+  volumeMode: z.string(),
+  fsType: z.string().default(''),
+});
+
 export const volumeSpecSchema = z.object({
   sizeBytes: count,
   legCount: z.int().min(1).max(3).describe('Change this to add or remove legs.'),
@@ -31,6 +40,11 @@ export const volumeSpecSchema = z.object({
   failover: z.enum(['automatic', 'manual']),
   verifyReads: z.boolean(),
   claim: z.string().optional().describe('NAMESPACE/NAME of the claim that receives the events.'),
+  persistentVolume: persistentVolumeSchema.optional().describe('A copy for the recovery.'),
+  volumeSnapshots: z
+    .record(z.string(), z.string())
+    .optional()
+    .describe("NAMESPACE/NAME of each snapshot's VolumeSnapshot."),
   source: z
     .object({ volume: z.string(), snapshot: z.string() })
     .optional()
@@ -38,6 +52,16 @@ export const volumeSpecSchema = z.object({
   createMarker: marker.describe('Permits creating the mirror, while it equals `metadata.uid`.'),
   snapshots: names,
   deleted: z.boolean().default(false).describe('The legs go with the last snapshot.'),
+});
+
+/** The file that describes a leg on its node. `epoch` and `generation` tell which label is newer. */
+export const legLabelSchema = z.object({
+  volume: z.string(),
+  id: z.string(),
+  epoch: count,
+  generation: count,
+  inSync: names,
+  spec: volumeSpecSchema,
 });
 
 const snapshotSchema = z.object({
@@ -120,6 +144,8 @@ const metadataSchema = z.looseObject({
   name: z.string(),
   uid: z.string().optional(),
   resourceVersion: z.string().optional(),
+  generation: count.optional(),
+  finalizers: z.array(z.string()).optional(),
   annotations: z.record(z.string(), z.string()).optional(),
 });
 
@@ -135,6 +161,7 @@ export const nodeSchema = z.looseObject({
 });
 
 export type Leg = z.infer<typeof legSchema>;
+export type LegLabel = z.infer<typeof legLabelSchema>;
 export type Volume = z.infer<typeof volumeSchema>;
 export type VolumeSpec = Volume['spec'];
 export type VolumeStatus = Volume['status'];

@@ -6,7 +6,7 @@ import { isDeepStrictEqual } from 'node:util';
 import type { V1PersistentVolume, V1Pod } from '@kubernetes/client-node';
 
 import { Api, TIMEOUT } from '../api/client.ts';
-import { ACCEPT_DATA_LOSS, DRIVER } from '../api/resources.ts';
+import { ACCEPT_DATA_LOSS, DRIVER, persistentVolumeSchema } from '../api/resources.ts';
 import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
 import { IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/cluster.ts';
@@ -53,7 +53,7 @@ export class Controller {
   /** Fills the caches, serves the sidecars, and runs passes until the process ends. */
   async run(): Promise<never> {
     const { api, scheduler } = this;
-    await api.watch(scheduler.wake);
+    await Promise.all([api.watch(scheduler.wake), api.watchPersistentVolumes(scheduler.wake)]);
     const { methods } = new ControllerService(api, scheduler, () => this.getCluster());
     await serve(this.options.endpoint, {
       'csi.v1.Identity': IDENTITY,
@@ -61,7 +61,7 @@ export class Controller {
     });
     log.info('ready');
     void this.monitor.run();
-    return scheduler.loop(() => this.runPass(), IDLE_MS);
+    return scheduler.loop(() => this.runPass(), IDLE_MS, this.options.endpoint);
   }
 
   private getCluster(): rules.Cluster {
@@ -120,7 +120,8 @@ export class Controller {
       rules.isLegDown(volume, cluster.nodes, leg);
     const legs = rules.planSpecLegs(cluster, volume, isOverdue, createLegId());
     const isCreated = isNew(volume) && status.provisioned;
-    return ifChanged(spec, { legs, ...(isCreated && { createMarker: '' }) });
+    const binding = describeBinding(spec, this.api.persistentVolumes.get(volume.metadata.name));
+    return ifChanged(spec, { legs, ...binding, ...(isCreated && { createMarker: '' }) });
   }
 
   /** Reads the clone from the server first, because the cache may not have a new clone yet. */
@@ -265,6 +266,19 @@ export class Controller {
 /** A new mount helps only once the mirror serves I/O again. */
 function needsPodRestart({ spec, status }: Volume): boolean {
   return status.filesystemFailed && status.failure === '' && spec.failover === 'automatic';
+}
+
+/** Returns the fields from which a recovery can create the PersistentVolume and its claim again. */
+function describeBinding({ claim }: VolumeSpec, { spec, status }: V1PersistentVolume = {}) {
+  return (
+    spec && {
+      persistentVolume: persistentVolumeSchema.parse({ ...spec, ...spec.csi }),
+      ...(status?.phase === 'Bound' && {
+        claim: `${spec.claimRef?.namespace}/${spec.claimRef?.name}`,
+      }),
+      ...(status?.phase === 'Released' && claim !== undefined && { claim: undefined }),
+    }
+  );
 }
 
 function isCloneDone(clone: Volume | undefined): boolean {

@@ -122,7 +122,8 @@ export class ControllerService {
     ),
     CreateSnapshot: defineMethod(
       { sourceVolumeId: objectName, name: objectName, parameters: defineParameters({}) },
-      ({ sourceVolumeId, name }) => this.createSnapshot(sourceVolumeId, name),
+      ({ sourceVolumeId, name, parameters }) =>
+        this.createSnapshot(sourceVolumeId, name, findReference(parameters, 'volumesnapshot')),
     ),
     DeleteSnapshot: defineMethod({ snapshotId: required }, ({ snapshotId }) =>
       this.deleteSnapshot(parseSnapshotId(snapshotId)),
@@ -190,14 +191,13 @@ export class ControllerService {
     );
     const selected = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
     const legCount = Number(parameters.legs);
-    const claim = ['namespace', 'name'].map((key) => parameters[`${SIDECAR_PREFIX}pvc/${key}`]);
     return {
       sizeBytes,
       legCount,
       legs: placeLegs(this.getCluster(), legCount, sizeBytes, selected),
       failover: parameters.failover,
       verifyReads: parameters.verifyReads === 'true',
-      claim: claim.includes(undefined) ? undefined : claim.join('/'),
+      claim: findReference(parameters, 'pvc'),
       source,
       createMarker: '',
       snapshots: [],
@@ -256,24 +256,27 @@ export class ControllerService {
     return { capacityBytes: status.sizeBytes, nodeExpansionRequired: true };
   }
 
-  private async createSnapshot(volume: string, name: string): Promise<object> {
+  private async createSnapshot(volume: string, name: string, reference?: string): Promise<object> {
     for (const [other, { spec }] of this.api.volumes) {
       if (other !== volume && spec.snapshots.includes(name))
         throw new DriverError('ALREADY_EXISTS', `snapshot ${name} belongs to volume ${other}`);
     }
-    await this.addSnapshot(volume, name);
+    await this.addSnapshot(volume, name, reference);
     const find = (reported: Volume) => describeSnapshots(reported).find((s) => s.name === name);
     return { snapshot: find(await this.waitForVolume(volume, (v) => find(v) !== undefined)) };
   }
 
-  private async addSnapshot(name: string, snapshot: string): Promise<void> {
+  private async addSnapshot(name: string, snapshot: string, reference?: string): Promise<void> {
     await this.api.updateSpec(name, (volume) => {
       const { snapshots } = volume.spec;
       if (snapshots.includes(snapshot)) return undefined;
       checkNotDeleted(volume);
       if (Object.hasOwn(volume.status.snapshots, snapshot))
         throw new DriverError('ABORTED', `an earlier snapshot ${snapshot} is still being deleted`);
-      if (snapshots.length < MAX_SNAPSHOTS) return { snapshots: [...snapshots, snapshot] };
+      const volumeSnapshots = { ...volume.spec.volumeSnapshots };
+      if (reference !== undefined) volumeSnapshots[snapshot] = reference;
+      if (snapshots.length < MAX_SNAPSHOTS)
+        return { snapshots: [...snapshots, snapshot], volumeSnapshots };
       const message = `volume ${name} already has ${MAX_SNAPSHOTS} snapshots. Delete some first`;
       throw new DriverError('RESOURCE_EXHAUSTED', message);
     });
@@ -285,9 +288,10 @@ export class ControllerService {
       if (isReader && !status.provisioned && !spec.deleted)
         throw new DriverError('FAILED_PRECONDITION', `${snapshot} is being restored to ${name}`);
     }
-    await this.updateIfPresent(volume, ({ spec }) => ({
-      snapshots: spec.snapshots.filter((name) => name !== snapshot),
-    }));
+    await this.updateIfPresent(volume, ({ spec }) => {
+      const { [snapshot]: _, ...volumeSnapshots } = spec.volumeSnapshots ?? {};
+      return { snapshots: spec.snapshots.filter((name) => name !== snapshot), volumeSnapshots };
+    });
     // ListSnapshots answers from the cache.
     await waitFor(
       () => (this.api.volumes.get(volume)?.spec.snapshots.includes(snapshot) ? undefined : true),
@@ -322,6 +326,12 @@ export class ControllerService {
       () => `still waiting for volume ${name}. ${get()?.status.summary?.message ?? ''}`,
     );
   }
+}
+
+/** Returns NAMESPACE/NAME of the object for which a sidecar makes a call. */
+function findReference(parameters: Record<string, unknown>, kind: string): string | undefined {
+  const parts = ['namespace', 'name'].map((key) => parameters[`${SIDECAR_PREFIX}${kind}/${key}`]);
+  return parts.includes(undefined) ? undefined : parts.join('/');
 }
 
 function checkNotDeleted({ metadata, spec }: Volume): void {
@@ -389,12 +399,12 @@ function measureCapacity(cluster: Cluster, legs: number): object {
 function describeSnapshots({ metadata, spec, status }: Volume) {
   return Object.entries(status.snapshots)
     .filter(([name]) => spec.snapshots.includes(name) && !name.startsWith(CLONE_PREFIX))
-    .map(([name, { sizeBytes, timeMs, lost }]) => ({
+    .map(([name, { id, sizeBytes, timeMs, lost }]) => ({
       name,
       snapshotId: `${metadata.name}@${name}`,
       sourceVolumeId: metadata.name,
       sizeBytes,
       creationTime: { seconds: Math.floor(timeMs / 1000), nanos: (timeMs % 1000) * 1e6 },
-      readyToUse: !lost,
+      readyToUse: !lost && id !== '',
     }));
 }

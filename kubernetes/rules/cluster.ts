@@ -185,6 +185,9 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
         'outage instead, drain with --pod-selector app.kubernetes.io/component!=guard'
       : '',
     isExpanding && state !== 'Healthy' ? 'The expansion waits until all legs are in sync' : '',
+    volume.metadata['deletionTimestamp'] !== undefined && !spec.deleted
+      ? 'The object stays as long as its data. To delete both, delete the claim or set spec.deleted'
+      : '',
     lost.length > 0 ? `These snapshots are lost: ${lost.join(', ')}` : '',
     status.corruptBytes > 0
       ? `The last scrub could not repair ${status.corruptBytes} bytes. Restore the data from a backup`

@@ -4,7 +4,7 @@
  */
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import type { Leg, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
+import type { Leg, LegLabel, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
 import { isBlocked, isInSync, isPrimary, mayRetire } from './protocol.ts';
 import {
   computeLegBytes,
@@ -151,6 +151,16 @@ export function planLegFile(
   return isTooSmall && isServing(device) && !isLegLost(nodes, leg) ? 'grow' : undefined;
 }
 
+/** Returns a leg's label. A volume that has not started keeps its old labels, which know more. */
+export function formatLabel({ metadata, spec, status }: Volume, { id }: Leg): string | undefined {
+  const { name: volume, generation = 0 } = metadata;
+  const { epoch, inSync } = status;
+  if (!status.provisioned || inSync.length === 0 || status.lossAccepted) return undefined;
+  const legs = spec.legs.filter((leg) => !isRetired(status, leg.id));
+  const label: LegLabel = { volume, id, epoch, generation, inSync, spec: { ...spec, legs } };
+  return `${JSON.stringify(label)}\n`;
+}
+
 export interface LegAction {
   readonly kind: 'leg-add' | 'leg-re-add' | 'retire';
   readonly leg: Leg;
@@ -214,6 +224,7 @@ export function needsSnapshotUpdate({ spec, status }: Volume, mirror: DeviceStat
   const intact = Object.values(status.snapshots).filter(({ lost }) => !lost);
   return (
     String(spec.snapshots.toSorted()) !== String(Object.keys(status.snapshots).sort()) ||
+    intact.some(({ id }) => id === '') ||
     mirror.snapshots?.count !== intact.length
   );
 }
@@ -230,11 +241,12 @@ export function reportSnapshots(
   const snapshots: VolumeStatus['snapshots'] = {};
   for (const name of spec.snapshots) {
     const found = checkpoints.find((checkpoint) => checkpoint.name === name);
-    const known = status.snapshots[name] ?? found;
+    const entry = status.snapshots[name];
+    const known = entry?.id === '' ? (found ?? entry) : (entry ?? found);
     if (known === undefined) continue;
     const lost = found?.id !== known.id || found.kind !== 'snapshot';
     const { id, sizeBytes, timeMs } = known;
-    snapshots[name] = { formatted, ...status.snapshots[name], id, sizeBytes, timeMs, lost };
+    snapshots[name] = { formatted, ...entry, id, sizeBytes, timeMs, lost };
   }
   return snapshots;
 }

@@ -60,14 +60,17 @@ export function mayFormat({ metadata, status }: Volume): boolean {
 
 /**
  * Fills in the status of a volume that is not new but has no status, as after a restore from a backup.
- * Any leg may hold the only current data, so all become members, and none becomes listed.
+ * Any leg may hold the only current data, so all become members, and none becomes listed. Each
+ * snapshot gets an entry without an ID, so that a missing one is reported as lost and not taken again.
  */
 export function fillMissingStatus(volume: Volume): Volume {
   const { spec, status } = volume;
   if (status.provisioned || isNew(volume) || spec.legs.length === 0) return volume;
   const members = Object.fromEntries(spec.legs.map(({ id }) => [id, 'member' as const]));
   const legs = { ...members, ...status.legs };
-  return { ...volume, status: { ...status, legs, provisioned: true } };
+  const unknown = { id: '', sizeBytes: spec.sizeBytes, timeMs: 0, formatted: true, lost: false };
+  const snapshots = Object.fromEntries(spec.snapshots.map((name) => [name, unknown]));
+  return { ...volume, status: { ...status, legs, snapshots, provisioned: true } };
 }
 
 /** Returns true if nothing needs the volume's data anymore. This never becomes false again. */

@@ -153,6 +153,7 @@ export const KUBERNETES_REQUIREMENTS: readonly Requirement[] = [
   { command: 'ip', debianPackage: 'iproute2', reason: "creates the cluster's network" },
   { command: 'openssl', debianPackage: 'openssl', reason: "creates the API server's certificate" },
   { command: 'pgrep', debianPackage: 'procps', reason: 'finds the processes of the nodes' },
+  { command: 'restic', debianPackage: 'restic', reason: 'backs up a volume' },
   { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a volume' },
 ];
 

@@ -27,3 +27,8 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- define "dmiod.unprivileged" -}}
 {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 {{- end }}
+
+{{/* Fails if the driver has not touched the given socket for two minutes. */}}
+{{- define "dmiod.liveness" -}}
+{exec: {command: [sh, -c, '! find "$0" -mmin +2 | grep .', {{ quote . }}]}, periodSeconds: 30, timeoutSeconds: 30, failureThreshold: 4}
+{{- end }}

@@ -19,6 +19,8 @@ metadata:
   {{- end }}
 provisioner: {{ include "dmiod.driver" $ }}
 volumeBindingMode: WaitForFirstConsumer
+# Only a node that can attach volumes has this label.
+allowedTopologies: [{matchLabelExpressions: [{key: {{ include "dmiod.driver" $ }}/enabled, values: ["true"]}]}]
 allowVolumeExpansion: true
 reclaimPolicy: {{ .reclaimPolicy }}
 parameters:

@@ -4,7 +4,7 @@
     "--enable-capacity" "--capacity-ownerref-level=2")
   "resizer" (list "--handle-volume-inuse-error=false") }}
 {{- if include "dmiod.hasSnapshots" . }}
-{{- $_ := set $sidecars "snapshotter" (list "--feature-gates=CSIVolumeGroupSnapshot=false") }}
+{{- $_ := set $sidecars "snapshotter" (list "--extra-create-metadata" "--feature-gates=CSIVolumeGroupSnapshot=false") }}
 {{- end }}
 {{- $labels := list }}
 {{- range $key, $value := .Values.storageNodeSelector }}
@@ -51,6 +51,7 @@ spec:
             - --endpoint=/csi/csi.sock
             - --replace-leg-after={{ int64 .Values.replaceLegAfter }}
             - --storage-node-selector={{ join "," $labels }}
+          livenessProbe: {{ include "dmiod.liveness" "/csi/csi.sock" }}
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext: {{ include "dmiod.unprivileged" . }}
           resources: {{ toJson .Values.controller.resources }}

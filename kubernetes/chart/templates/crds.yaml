@@ -72,6 +72,34 @@ spec:
                 claim:
                   description: NAMESPACE/NAME of the claim that receives the events.
                   type: string
+                persistentVolume:
+                  description: A copy for the recovery.
+                  properties:
+                    accessModes:
+                      items:
+                        type: string
+                      type: array
+                    mountOptions:
+                      items:
+                        type: string
+                      type: array
+                    persistentVolumeReclaimPolicy:
+                      type: string
+                    storageClassName:
+                      type: string
+                    volumeMode:
+                      type: string
+                    fsType:
+                      type: string
+                  required:
+                    - persistentVolumeReclaimPolicy
+                    - volumeMode
+                  type: object
+                volumeSnapshots:
+                  additionalProperties:
+                    type: string
+                  description: NAMESPACE/NAME of each snapshot's VolumeSnapshot.
+                  type: object
                 source:
                   description: The snapshot from which the volume gets its first content.
                   properties:
@@ -253,6 +281,9 @@ spec:
     - additionalPrinterColumns:
         - jsonPath: .status.conditions[?(@.type=="Ready")].status
           name: Ready
+          type: string
+        - jsonPath: .status.conditions[?(@.type=="CanAttach")].status
+          name: Can-Attach
           type: string
         - jsonPath: .status.capacity
           name: Capacity

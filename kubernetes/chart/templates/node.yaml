@@ -19,12 +19,13 @@ spec:
       priorityClassName: system-node-critical
       # The kernel's nbd driver accepts netlink requests only from the host's network namespace.
       hostNetwork: true
+      # run-dmiod asks the host's systemd whether the node is shutting down.
+      hostPID: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.node.nodeSelector | toJson }}
       tolerations: {{ toJson .Values.node.tolerations }}
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       containers:
-        # The daemon has its own container, so that a crash of the agent does not pause I/O. It has no liveness probe,
-        # because killing a busy daemon only adds delay.
+        # The daemon has its own container, so that a crash of the agent does not pause I/O.
         - name: dmiod
           {{- include "dmiod.image" . | nindent 10 }}
           # The daemon listens on the node's address, which needs brackets if it is an IPv6 address.
@@ -33,7 +34,7 @@ spec:
             - -c
             - |
               case $NODE_IP in *:*) NODE_IP=[$NODE_IP] ;; esac
-              exec dmiod --listen unix:/run/dmiod/nbd.sock --listen "tcp:$NODE_IP:$0" --state-dir "$1"
+              exec run-dmiod --listen unix:/run/dmiod/nbd.sock --listen "tcp:$NODE_IP:$0" --state-dir "$1"
               {{- with .Values.metricsPort }} --metrics "$NODE_IP:{{ . }}" --allow-remote-metrics{{ end }}
             - {{ .Values.port | quote }}
             - {{ printf "%s/state" .Values.dataDir | quote }}
@@ -46,17 +47,20 @@ spec:
             {{- with .Values.metricsPort }}
             - {name: metrics, containerPort: {{ . }}}
             {{- end }}
+          # The probe is patient, because killing a busy daemon only adds delay.
+          livenessProbe: {exec: {command: [dmio, attached]}, initialDelaySeconds: 60, periodSeconds: 60, timeoutSeconds: 50}
           # The default path is in /dev, where the runtime would create a file on the host.
           terminationMessagePath: /tmp/termination-log
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext: {privileged: true}
           resources: {{ toJson .Values.node.dmiodResources }}
-          volumeMounts:
+          volumeMounts: &mounts
             - {name: config, mountPath: /etc/dmiod, readOnly: true}
             - {name: run, mountPath: /run/dmiod}
             - {name: data, mountPath: {{ quote .Values.dataDir }}}
             - {name: dev, mountPath: /dev}
             - {name: modules, mountPath: /lib/modules, readOnly: true}
+            - {name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: Bidirectional}
         - name: agent
           {{- include "dmiod.image" . | nindent 10 }}
           command: [dmiod-csi, agent]
@@ -69,6 +73,8 @@ spec:
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            - {name: DATA_DIR, value: {{ quote .Values.dataDir }}}
+          livenessProbe: {{ include "dmiod.liveness" (print .Values.kubeletDir "/plugins/" (include "dmiod.driver" .) "/csi.sock") }}
           readinessProbe:
             exec:
               command: [test, -e, /tmp/ready]
@@ -78,13 +84,7 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext: {privileged: true}
           resources: {{ toJson .Values.node.agentResources }}
-          volumeMounts:
-            - {name: config, mountPath: /etc/dmiod, readOnly: true}
-            - {name: run, mountPath: /run/dmiod}
-            - {name: data, mountPath: {{ quote .Values.dataDir }}}
-            - {name: dev, mountPath: /dev}
-            - {name: modules, mountPath: /lib/modules, readOnly: true}
-            - {name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: Bidirectional}
+          volumeMounts: *mounts
       volumes:
         - name: config
           projected:

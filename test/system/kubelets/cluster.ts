@@ -26,6 +26,9 @@ export interface ClusterOptions {
   readonly image?: 'loop' | 'guest';
   /** How long a silent node remains Ready. Kubernetes' default is 50 seconds. */
   readonly nodeGraceSeconds?: number;
+  readonly nodeCount?: number;
+  /** Values of the chart, as for `helm --set`. */
+  readonly settings?: readonly string[];
 }
 
 /** Three nodes and a control plane. Test objects are in the namespace `default`. */
@@ -34,22 +37,29 @@ export class Cluster {
   readonly dir = mkdtempSync('/var/tmp/dmiod-kubernetes-');
   private readonly image: string;
   private readonly nodeGraceSeconds: number;
+  private readonly options: ClusterOptions;
 
-  constructor({ image = 'loop', nodeGraceSeconds = 25 }: ClusterOptions = {}) {
+  constructor(options: ClusterOptions = {}) {
+    const { image = 'loop', nodeGraceSeconds = 25 } = options;
+    this.options = options;
     this.image = image;
     this.nodeGraceSeconds = nodeGraceSeconds;
   }
 
   /** Starts the nodes and installs the chart. */
   async start(): Promise<void> {
-    await this.run('up', String(NODES.length), getImageDir());
+    await this.run('up', String(this.options.nodeCount ?? NODES.length), getImageDir());
     await this.kubectl('create', 'namespace', 'dmiod');
-    await this.install();
+    await this.install(...(this.options.settings ?? []));
+  }
+
+  async kill(): Promise<void> {
+    if (existsSync(join(this.dir, 'pid'))) await this.run('down');
   }
 
   /** Kills the cluster, and removes its files unless `shouldKeep` is set. */
   async stop(shouldKeep = false): Promise<void> {
-    if (existsSync(join(this.dir, 'pid'))) await this.run('down');
+    await this.kill();
     if (shouldKeep) process.stderr.write(`The logs of the cluster are in ${this.dir}.\n`);
     else rmSync(this.dir, { recursive: true, force: true });
   }
@@ -134,10 +144,16 @@ export class Cluster {
     await this.kubectl('apply', '--validate=false', '-f', path);
   }
 
-  /** Lets the scheduler use only the given nodes. */
+  /** Lets writers start only on the given nodes. A cordon would also keep legs away from the others. */
   async scheduleOn(...nodes: readonly string[]): Promise<void> {
-    await this.kubectl('cordon', '--selector=kubernetes.io/os');
-    await this.kubectl('uncordon', ...nodes);
+    await this.kubectl('label', 'nodes', '--all', '--overwrite', 'no-writers=');
+    if (nodes.length > 0) await this.kubectl('label', 'nodes', ...nodes, 'no-writers-');
+  }
+
+  /** Runs kubernetes/recover.sh as the administrator, and returns all its output. */
+  recover(flags = ''): Promise<string> {
+    const settings = `HOME=${this.dir} KUBECONFIG=${this.dir}/admin.conf`;
+    return this.runOnNode('n0', `${settings} ${ROOT}/kubernetes/recover.sh ${flags} 2>&1`);
   }
 
   /** Returns the objects at an API path. This is much cheaper than starting kubectl. */

@@ -1,4 +1,6 @@
 // Scenarios that need a real nbd device. They share one cluster, because the guest starts slowly.
+import { existsSync } from 'node:fs';
+
 import { Cluster, GUEST, NODES } from './cluster.ts';
 import { Writer } from './writer.ts';
 
@@ -13,7 +15,6 @@ let hasFinished = false;
 beforeAll(async () => {
   await cluster.start();
   await cluster.startGuest();
-  await cluster.scheduleOn(GUEST);
   await cluster.apply({
     apiVersion: 'storage.k8s.io/v1',
     kind: 'StorageClass',
@@ -33,8 +34,19 @@ async function expectUndisturbed(): Promise<void> {
   expect(writers.flatMap((writer) => writer.countEvents('failed'))).toEqual([0, 0, 0]);
 }
 
+it('keeps pods away from the nodes without the nbd module', async () => {
+  const condition = '{.items[*].status.conditions[?(@.type=="CanAttach")].status}';
+  const expected = existsSync('/sys/module/nbd') ? 'True True True True' : 'False False False True';
+  expect(await cluster.kubectl('get', 'dmiodnodes', `-o=jsonpath=${condition}`)).toBe(expected);
+  if (expected.startsWith('True')) await cluster.scheduleOn(GUEST);
+  await ext4.start();
+  expect(ext4.node).toBe(GUEST);
+  // The stand-in for the provisioner gives a PersistentVolume no node affinity.
+  await cluster.scheduleOn(GUEST);
+});
+
 it('provides ext4, XFS and a raw block volume on nbd devices', async () => {
-  for (const writer of writers) await writer.start();
+  for (const writer of [xfs, block]) await writer.start();
   expect(await ext4.run('grep /v0 /proc/mounts')).toMatch(/^\/dev\/nbd\d+ \/v0 ext4 /);
   expect(await xfs.run('grep /v0 /proc/mounts')).toMatch(/^\/dev\/nbd\d+ \/v0 xfs /);
   // 0x2b is the major number of the nbd driver.
@@ -70,7 +82,7 @@ it('unmounts the volumes of a deposed primary, and stages them there again', asy
   await cluster.waitUntil('other nodes have taken over', async () =>
     (await cluster.listVolumes()).every(({ status }) => NODES.includes(status.primary)),
   );
-  await cluster.kubectl('cordon', GUEST);
+  await cluster.scheduleOn();
   await cluster.control('reconnect', GUEST);
   await cluster.waitUntilHealthy();
   await cluster.waitUntil('the guest has unmounted and detached the volumes', async () => {
@@ -78,8 +90,8 @@ it('unmounts the volumes of a deposed primary, and stages them there again', asy
     return (await cluster.runInDriver(GUEST, 'agent', `set +e; ${script}`)) === '';
   });
 
-  const uncordon = cluster.kubectl('uncordon', GUEST);
-  await Promise.all(writers.map((writer) => writer.restartBy(() => uncordon)));
+  const allowed = cluster.scheduleOn(GUEST);
+  await Promise.all(writers.map((writer) => writer.restartBy(() => allowed)));
   expect(writers.flatMap((writer) => writer.findLostWrites())).toEqual([]);
   hasFinished = true;
 });

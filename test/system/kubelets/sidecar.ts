@@ -37,6 +37,9 @@ async function provision({ metadata = {}, spec = {} }: V1PersistentVolumeClaim):
   const size = spec.resources?.requests?.['storage'] ?? '';
   const topology = [{ segments: { [NODE_TOPOLOGY_KEY]: node, ...SHARED_TOPOLOGY } }];
   const accessType = volumeMode === 'Block' ? { block: {} } : { mount: { fsType } };
+  const source =
+    spec.dataSource &&
+    (await core.readNamespacedPersistentVolumeClaim({ namespace, name: spec.dataSource.name }));
   const { volume } = (await call('CreateVolume', {
     name: `pvc-${uid}`,
     parameters: {
@@ -47,6 +50,7 @@ async function provision({ metadata = {}, spec = {} }: V1PersistentVolumeClaim):
     },
     capacityRange: { requiredBytes: parseBytes(size) },
     volumeCapabilities: [{ ...accessType, accessMode: { mode: 'SINGLE_NODE_MULTI_WRITER' } }],
+    volumeContentSource: source && { volume: { volumeId: source.spec?.volumeName } },
     accessibilityRequirements: { requisite: topology, preferred: topology },
   })) as { volume: { volumeId: string } };
   await core.createPersistentVolume({

@@ -197,7 +197,13 @@ export class Writer {
       volumeDevices: (isBlock ? claims : []).map(({ name }) => ({ name, devicePath: `/${name}` })),
       ...this.options.container,
     };
+    const nodeSelectorTerms = [
+      { matchExpressions: [{ key: 'no-writers', operator: 'DoesNotExist' }] },
+    ];
     return {
+      affinity: {
+        nodeAffinity: { requiredDuringSchedulingIgnoredDuringExecution: { nodeSelectorTerms } },
+      },
       terminationGracePeriodSeconds: 1,
       hostNetwork: true,
       automountServiceAccountToken: false,

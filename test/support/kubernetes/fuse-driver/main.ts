@@ -20,6 +20,7 @@ function createFuseAttacher(daemon: Daemon): Attacher {
       ? (JSON.parse(readFileSync(toPath(name, '.loop'), 'utf8')) as Attachment)
       : undefined;
   return {
+    prepare: () => Promise.resolve(),
     find({ name, epoch, connections }) {
       const attachment = connections > 0 ? read(name) : undefined;
       return attachment?.epoch === epoch ? attachment.device : undefined;
@@ -43,7 +44,11 @@ function createFuseAttacher(daemon: Daemon): Attacher {
     async detach(name) {
       const attachment = read(name);
       rmSync(toPath(name, '.loop'), { force: true });
-      if (attachment !== undefined) await run('losetup', '--detach', attachment.device);
+      if (attachment !== undefined) {
+        // Other programs use the same loop devices.
+        await run('blockdev', '--setrw', attachment.device);
+        await run('losetup', '--detach', attachment.device);
+      }
       if (findMount(toPath(name, '.fuse'))) await run('umount', '--lazy', toPath(name, '.fuse'));
       for (const suffix of ['.fuse', '.pid']) rmSync(toPath(name, suffix), { force: true });
     },
