@@ -17,11 +17,11 @@ const VOLUME_COLUMNS = {
 };
 const NODE_COLUMNS = {
   Ready: '.status.conditions[?(@.type=="Ready")].status',
-  'Can-Attach': '.status.conditions[?(@.type=="CanAttach")].status',
   Capacity: '.status.capacity',
   Provisioned: '.status.provisioned',
   Used: '.status.used',
   Legs: '.status.legs',
+  'Can-Attach': '.status.conditions[?(@.type=="CanAttach")].status',
   'Safe-To-Stop': '.status.conditions[?(@.type=="SafeToStop")].status',
 };
 

@@ -282,9 +282,6 @@ spec:
         - jsonPath: .status.conditions[?(@.type=="Ready")].status
           name: Ready
           type: string
-        - jsonPath: .status.conditions[?(@.type=="CanAttach")].status
-          name: Can-Attach
-          type: string
         - jsonPath: .status.capacity
           name: Capacity
           type: string
@@ -296,6 +293,9 @@ spec:
           type: string
         - jsonPath: .status.legs
           name: Legs
+          type: string
+        - jsonPath: .status.conditions[?(@.type=="CanAttach")].status
+          name: Can-Attach
           type: string
         - jsonPath: .status.conditions[?(@.type=="SafeToStop")].status
           name: Safe-To-Stop

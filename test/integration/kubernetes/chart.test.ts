@@ -36,6 +36,13 @@ it('explains a missing image, and a key that cannot be kept', async () => {
   await expect(api.helm('template', CHART, IMAGE)).rejects.toThrow('set existingSecret');
 });
 
+it.each(['replaceLegAfter=30m', 'storageClass.legs=4', 'datadir=/srv'])(
+  'refuses %s',
+  async (value) => {
+    await expect(render(`--set=${value}`)).rejects.toThrow('schema');
+  },
+);
+
 it('runs the snapshotter only if the cluster has the snapshot CRDs', async () => {
   expect(await render()).not.toContain('csi-snapshotter');
   expect(await render(SNAPSHOT_API)).toContain('csi-snapshotter');

@@ -74,6 +74,8 @@ describe('the CSI driver', () => {
     await first.release('move');
     await first.release('move');
 
+    // The finalizer keeps the object.
+    await cluster.send('DELETE', `${CUSTOM}/dmiodvolumes/move`);
     const path = await other.use('move', EXT4);
     expect(readFileSync(join(path, 'file'), 'utf8')).toBe('content');
     const { usage } = await other.call<Usage>('NodeGetVolumeStats', other.toRequest('move'));
@@ -173,7 +175,7 @@ describe('the CSI driver', () => {
     await fill(await node.use('raw'), 5);
     await node.release('raw');
     await expect(node.call('NodeStageVolume', node.toRequest('raw', EXT4))).rejects.toThrow(
-      /mount/,
+      /e2fsck/,
     );
     // A backup tool restores the object without its status.
     await cluster.waitForVolume('raw', ({ status }) => !status.staged);
@@ -220,13 +222,25 @@ describe('the CSI driver', () => {
     await cluster.deleteVolumes('roomy');
   });
 
-  it('publishes a volume read-only', async () => {
+  it('repairs a filesystem before the mount, and honors read-only publications', async () => {
     const cluster = getCluster();
     const [node] = cluster.nodes;
     await cluster.createVolume('read', { node, legs: 1 });
-    const request = { ...node.toRequest('read', EXT4), readonly: true };
+    const device = await node.use('read');
+    await runOrThrow('mkfs.ext4', ['-b4096', device]);
+    await runOrThrow('debugfs', ['-w', '-R', 'ssv state 3', device]);
+    await node.release('read');
+    const capability = { ...EXT4, mount: { mountFlags: ['noexec'] } };
+    const request = { ...node.toRequest('read', capability), readonly: true };
     await retry(() => node.call('NodePublishVolume', request));
-    await expect(runOrThrow('touch', [`${request.targetPath}/file`])).rejects.toThrow(/Read-only/);
+    expect(await runOrThrow('findmnt', ['-no', 'OPTIONS', request.targetPath])).toMatch(
+      /^ro,noexec/,
+    );
+    await node.release('read');
+
+    await retry(() => node.call('NodePublishVolume', { ...request, volumeCapability: BLOCK }));
+    expect(await runOrThrow('dumpe2fs', ['-h', device])).toMatch(/state: +clean\n/);
+    await expect(fill(device, 1)).rejects.toThrow(/not writable|not permitted|denied/);
     await node.release('read');
     await cluster.deleteVolumes('read');
   });

@@ -93,5 +93,21 @@ it('unmounts the volumes of a deposed primary, and stages them there again', asy
   const allowed = cluster.scheduleOn(GUEST);
   await Promise.all(writers.map((writer) => writer.restartBy(() => allowed)));
   expect(writers.flatMap((writer) => writer.findLostWrites())).toEqual([]);
+});
+
+it('unmounts a filesystem when the node shuts down without a drain', async () => {
+  const { metadata, spec } = await ext4.readVolume();
+  await cluster.runInDriver(
+    GUEST,
+    'agent',
+    'nsenter -t 1 -m systemd-run --on-active=2 --timer-property=AccuracySec=1 systemctl poweroff',
+  );
+  await cluster.waitUntil(
+    'the guest is off',
+    async () => (await cluster.runOnNode('n0', 'pgrep -f "[u]mid=" || true')) === '',
+  );
+  const leg = spec.legs.find(({ node }) => node !== GUEST);
+  const script = `dumpe2fs -h /var/lib/dmiod-csi/legs/${metadata.name}.${leg?.id}`;
+  expect(await cluster.runOnNode(leg?.node ?? '', script)).not.toContain('needs_recovery');
   hasFinished = true;
 });

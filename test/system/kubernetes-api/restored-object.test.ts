@@ -1,7 +1,7 @@
 // Only the markers of CreateVolume permit creating a mirror or a filesystem. These tests replace a
 // DmiodVolume with a copy, as an administrator or a backup tool does, and interrupt CreateVolume.
-import { readFileSync, rmSync, truncateSync, statSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
+import { existsSync, readFileSync, rmSync, truncateSync, statSync, writeFileSync } from 'node:fs';
+import { basename, join } from 'node:path';
 
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { ACCEPT_DATA_LOSS, type Volume } from '../../../kubernetes/api/resources.ts';
@@ -12,8 +12,12 @@ import {
   EXT4,
   fill,
   MIB,
+  type TestNode,
+  retry,
   useCluster,
 } from '../../support/kubernetes/fixture.ts';
+import { runOrThrow } from '../../support/process/run.ts';
+import { ROOT } from '../../support/root.ts';
 
 const NO_MKFS = /FAILED_PRECONDITION.*refusing to run mkfs/;
 
@@ -25,6 +29,9 @@ describe('a DmiodVolume without a valid marker', () => {
   async function deleteObject(name: string): Promise<void> {
     const cluster = getCluster();
     await cluster.send('DELETE', `${CUSTOM}/dmiodvolumes/${name}`);
+    await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/${name}`, {
+      metadata: { finalizers: null },
+    });
     await cluster.recover();
     // A mirror disappears from the status before its last superblock update, so check the legs too.
     const isRunning = (device: DeviceStatus) =>
@@ -70,6 +77,83 @@ describe('a DmiodVolume without a valid marker', () => {
     );
     return status.summary?.state;
   }
+
+  /** Waits until a node's label matches `pattern`, and returns the line that recover.sh would send. */
+  async function readLabel(node: TestNode, name: string, pattern: RegExp): Promise<string> {
+    const path = join(
+      node.dir,
+      'data/labels',
+      `${basename(node.listLegFiles(name)[0] ?? '')}.json`,
+    );
+    const read = () => (existsSync(path) ? readFileSync(path, 'utf8') : '');
+    await getCluster().waitUntil('the label is up to date', () => pattern.test(read()));
+    return `${node.name} ${read()}`;
+  }
+
+  function recover(labels: string, ...flags: string[]): Promise<string> {
+    return runOrThrow('sh', [
+      ...[
+        '-c',
+        'printf %s "$0" | env "$@" 2>&1',
+        labels,
+        `KUBECONFIG=${getCluster().api.kubeconfig}`,
+      ],
+      ...[process.execPath, join(ROOT, 'dist/csi/dmiod-csi.js'), 'recover', ...flags],
+    ]);
+  }
+
+  it('is recovered from one leg with its snapshot', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('kept');
+    const [first, second] = await cluster.getNodesByLeg('kept');
+    const device = await first.use('kept');
+    await fill(device, 1);
+    const prefix = 'csi.storage.k8s.io/volumesnapshot';
+    const parameters = { [`${prefix}/namespace`]: 'shop', [`${prefix}/name`]: 'monday' };
+    await retry(() =>
+      cluster.call('CreateSnapshot', { sourceVolumeId: 'kept', name: 's', parameters }),
+    );
+    await fill(device, 2);
+    const label = await readLabel(second, 'kept', /monday/);
+    await first.kill();
+    rmSync(join(first.dir, 'data'), { recursive: true });
+    await deleteObject('kept');
+
+    expect(await recover(label, '--accept-missing-legs')).toContain(
+      '"source":{"snapshotHandle":"kept@s"},"volumeSnapshotRef":{"namespace":"shop","name":"monday"}',
+    );
+    await cluster.waitUntilHealthy('kept');
+    await cluster.createVolume('monday', { snapshotId: 'kept@s' });
+    for (const [name, byte] of Object.entries({ monday: 1, kept: 2 })) {
+      await expectFilled(await second.use(name), byte);
+      await second.release(name);
+    }
+    await cluster.deleteVolumes('monday', 'kept');
+  });
+
+  it('is not recovered from a stale leg without consent, and then reports its lost snapshot', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('stale');
+    const [first, second] = await cluster.getNodesByLeg('stale');
+    const device = await first.use('stale');
+    const oldLabel = await readLabel(second, 'stale', /inSync/);
+    await second.powerOff();
+    await fill(device, 2);
+    await cluster.createSnapshot('stale', 'missed');
+    await first.kill();
+    rmSync(join(first.dir, 'data'), { recursive: true });
+    await second.powerOn();
+    const label = await readLabel(second, 'stale', /missed/);
+    await deleteObject('stale');
+
+    expect(await recover(label, '--accept-missing-legs')).toContain('STALE');
+    expect(await recover(oldLabel)).toContain('WAITS');
+    const annotation = `${ACCEPT_DATA_LOSS}=${(await cluster.readVolume('stale')).spec.legs[1]?.id}`;
+    expect(await waitForOutcome('stale', new RegExp(annotation))).toBe('Unavailable');
+    await cluster.api.kubectl('annotate', 'dmiodvolume', 'stale', annotation);
+    await cluster.waitForVolume('stale', ({ status }) => status.snapshots['missed']?.lost === true);
+    await cluster.deleteVolumes('stale');
+  });
 
   it('waits if a leg is lost, and copies the survivor after the suggested command', async () => {
     const cluster = getCluster();
