@@ -21,6 +21,7 @@ const NODE_COLUMNS = {
   Provisioned: '.status.provisioned',
   Used: '.status.used',
   Legs: '.status.legs',
+  'Can-Attach': '.status.conditions[?(@.type=="CanAttach")].status',
   'Safe-To-Stop': '.status.conditions[?(@.type=="SafeToStop")].status',
 };
 

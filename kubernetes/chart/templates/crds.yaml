@@ -72,6 +72,34 @@ spec:
                 claim:
                   description: NAMESPACE/NAME of the claim that receives the events.
                   type: string
+                persistentVolume:
+                  description: A copy for the recovery.
+                  properties:
+                    accessModes:
+                      items:
+                        type: string
+                      type: array
+                    mountOptions:
+                      items:
+                        type: string
+                      type: array
+                    persistentVolumeReclaimPolicy:
+                      type: string
+                    storageClassName:
+                      type: string
+                    volumeMode:
+                      type: string
+                    fsType:
+                      type: string
+                  required:
+                    - persistentVolumeReclaimPolicy
+                    - volumeMode
+                  type: object
+                volumeSnapshots:
+                  additionalProperties:
+                    type: string
+                  description: NAMESPACE/NAME of each snapshot's VolumeSnapshot.
+                  type: object
                 source:
                   description: The snapshot from which the volume gets its first content.
                   properties:
@@ -265,6 +293,9 @@ spec:
           type: string
         - jsonPath: .status.legs
           name: Legs
+          type: string
+        - jsonPath: .status.conditions[?(@.type=="CanAttach")].status
+          name: Can-Attach
           type: string
         - jsonPath: .status.conditions[?(@.type=="SafeToStop")].status
           name: Safe-To-Stop
