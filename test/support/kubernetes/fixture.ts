@@ -408,8 +408,13 @@ export class TestCluster {
 
   /** Returns the last lines of all processes, in the order of their times. */
   private formatLogs(count: number): string {
+    // dmiod logs the time as a number, and the driver as text.
+    const toTime = (text = '') =>
+      /^\d+$/.test(text) ? new Date(Number(text)).toISOString() : text;
     const toLines = (name: string, { stderr = '' } = {}) =>
-      stderr.split('\n').map((line) => `${/"time":"?([^",]*)/.exec(line)?.[1]} ${name} ${line}`);
+      stderr
+        .split('\n')
+        .map((line) => `${toTime(/"time":"?([^",]*)/.exec(line)?.[1])} ${name} ${line}`);
     const lines = this.nodes.flatMap((n) => n.processes.flatMap((child) => toLines(n.name, child)));
     const all = [...lines, ...toLines('controller', this.controller)];
     return all

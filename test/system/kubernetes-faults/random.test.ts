@@ -6,7 +6,7 @@
  * become Healthy without help, every leg must hold that content, and no other leg file may exist.
  * The seed determines the choices, but not their timing.
  */
-import { readdirSync } from 'node:fs';
+import { existsSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -248,9 +248,11 @@ async function expectConverged(cluster: TestCluster, clients: readonly Client[])
         v.spec.legs.filter(({ node }) => node === name).map((leg) => toExportName(v, leg)),
       );
       const mirrors = volumes.filter((v) => v.status.primary === name).map((v) => v.metadata.name);
-      const files = readdirSync(join(dir, 'data/legs')).filter(
-        (file) => !legs.some((leg) => file.startsWith(leg)),
-      );
+      const files = ['legs', 'labels']
+        .map((sub) => join(dir, 'data', sub))
+        .filter((path) => existsSync(path))
+        .flatMap((path) => readdirSync(path))
+        .filter((file) => !legs.some((leg) => file.startsWith(leg)));
       const devices = (await daemon.call('ls', {})).devices.map((device) => device.name);
       const leaked = [...files, ...devices.filter((d) => ![...legs, ...mirrors].includes(d))];
       state += `\n${name} has leaked: ${leaked.join()}`;
