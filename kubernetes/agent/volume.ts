@@ -4,7 +4,7 @@
  * The work is divided into lanes that never wait for each other. An unmount, a resize or a snapshot
  * can hang on a suspended mirror, and only the `record` and `role` lanes can end that suspension.
  */
-import { mkdir, open, rm } from 'node:fs/promises';
+import { mkdir, open, rename, rm, writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 
 import type { DeviceStatus } from '../../core/control/status.ts';
@@ -17,7 +17,14 @@ import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
 import { isNew, mayFormat, toExportName } from '../rules/volume.ts';
 import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
-import { hasCode, ignoreCode, run, type Attacher, type Daemon } from './host.ts';
+import {
+  hasCode,
+  hasFilesystemFailed,
+  ignoreCode,
+  run,
+  type Attacher,
+  type Daemon,
+} from './host.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { listMounts } from '../../daemon/os/mounts.ts';
 
@@ -45,6 +52,8 @@ export interface AgentContext {
   readonly daemon: Daemon;
   readonly attacher: Attacher;
   readonly scheduler: Scheduler;
+  /** The label that this process has last written for each leg ID. */
+  readonly labels: Map<string, string>;
 }
 
 /**
@@ -52,9 +61,9 @@ export interface AgentContext {
  *
  *     stage     the CSI calls that attach and mount the mirror
  *     role      starts and stops the mirror, and corrects `staged`
- *     file ID   creates, grows and deletes a leg file of this node
+ *     file ID   creates, labels, grows and deletes a leg file of this node
  *     record    lists the in-sync legs, and then confirms the loss of the others
- *     failure   reports why a mirror that a pod uses has failed
+ *     failure   reports that the mirror or its filesystem has failed
  *     leg ID    adds, re-adds and retires a leg of the mirror
  *     content   copies the source of a new volume, and later creates and removes snapshots
  *     resize    grows the mirror and its snapshot store
@@ -98,6 +107,7 @@ export class LocalVolume implements protocol.Ports {
     const mirror = devices.get(this.name);
     const view = this.toView(volume, nodes, mirror, this.isStaging());
     const tasks = this.listNodeTasks(view, devices);
+    if (volume.status.primary === this.node) tasks.push(this.toFailureTask(view));
     if (mirror !== undefined && protocol.isPrimary(volume, this.node, mirror.epoch))
       tasks.push(...this.listPrimaryTasks({ ...view, mirror }, devices));
     for (const [lane, isNeeded, run] of tasks)
@@ -107,8 +117,10 @@ export class LocalVolume implements protocol.Ports {
   private listNodeTasks(view: rules.View, devices: Devices): LaneTask[] {
     const { volume } = view;
     const toFileTask = (leg: Leg): LaneTask => {
-      const action = rules.planLegFile(view, leg, devices.get(toExportName(volume, leg)));
-      return [`file ${leg.id}`, action !== undefined, () => this.updateLegFile(leg)];
+      const device = devices.get(toExportName(volume, leg));
+      const change =
+        rules.planLegFile(view, leg, device) ?? (device && this.planLabel(volume, leg));
+      return [`file ${leg.id}`, change !== undefined, () => this.updateLegFile(leg)];
     };
     return [
       ...volume.spec.legs.filter(({ node }) => node === this.node).map(toFileTask),
@@ -116,13 +128,25 @@ export class LocalVolume implements protocol.Ports {
     ];
   }
 
+  private toFailureTask(view: rules.View): LaneTask {
+    const { attacher, scheduler } = this.context;
+    const { volume, mirror } = view;
+    const device = mirror && attacher.find(mirror);
+    const failure = rules.describeFailure(view);
+    const change = ({ status }: Volume) =>
+      ifChanged(status, { failure, filesystemFailed: hasFilesystemFailed(device) });
+    const report = async () => {
+      // Every takeover stops the mirror briefly, which deserves no warning.
+      if (failure === '' || scheduler.isStuck(toLaneKey(this.name, 'failure')))
+        await protocol.updateAsPrimary(this, volume.status.epoch, change);
+    };
+    return ['failure', change(volume) !== undefined, report];
+  }
+
   private listPrimaryTasks(view: PrimaryView, devices: Devices): LaneTask[] {
     const { volume, mirror } = view;
-    const failure = { failure: rules.describeFailure(view, mirror) };
-    const isFailureNew = ifChanged(volume.status, failure) !== undefined;
     const tasks: LaneTask[] = [
       ['record', protocol.needsRecord(volume, mirror), () => protocol.recordLegs(this)],
-      ['failure', isFailureNew, () => protocol.updateAsPrimary(this, mirror.epoch, () => failure)],
     ];
     if (mirror.legStatesToken === null) return tasks;
     const legActions = rules.planLegs(view, mirror);
@@ -138,7 +162,9 @@ export class LocalVolume implements protocol.Ports {
     hasLegChanges: boolean,
   ): LaneTask[] {
     const needsContent = !volume.status.provisioned || rules.needsSnapshotUpdate(volume, mirror);
-    const needsResize = rules.needsResize(volume, mirror) && mirror.state === 'in-sync';
+    // A mirror with a single leg is always `degraded`.
+    const isInSync = mirror.resync === null && mirror.legs.every((leg) => leg.state === 'in-sync');
+    const needsResize = rules.needsResize(volume, mirror) && isInSync;
     const isScrubbing = [...devices.values()].some(({ scrub }) => scrub?.state === 'running');
     const needsScrub = rules.needsScrub(volume, mirror, Date.now()) && !isScrubbing;
     const readPolicy = rules.chooseReadPolicy(mirror);
@@ -344,18 +370,31 @@ export class LocalVolume implements protocol.Ports {
     return this.toUri(leg.node, toExportName(volume, leg));
   }
 
+  private planLabel(volume: Volume, leg: Leg): string | undefined {
+    const label = rules.formatLabel(volume, leg);
+    return label === this.context.labels.get(leg.id) ? undefined : label;
+  }
+
   private async updateLegFile(leg: Leg): Promise<void> {
     const { daemon, options } = this.context;
     const view = await this.readView();
     if (!view.volume.spec.legs.some(({ id }) => id === leg.id)) return;
     const name = toExportName(view.volume, leg);
     const path = join(getLegDir(options), name);
-    const action = rules.planLegFile(view, leg, await daemon.find(name));
+    const labelPath = join(options.dataDir, 'labels', `${name}.json`);
+    const device = await daemon.find(name);
+    const action = rules.planLegFile(view, leg, device);
+    const label = device && this.planLabel(view.volume, leg);
+    if (action === undefined && label !== undefined) {
+      await replaceFile(labelPath, label);
+      this.context.labels.set(leg.id, label);
+    }
     if (action === undefined) return;
     log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
     if (action === 'delete') {
       await daemon.remove(name);
-      await rm(path, { force: true });
+      for (const file of [path, labelPath, `${labelPath}.new`]) await rm(file, { force: true });
+      this.context.labels.delete(leg.id);
       await ignoreCode('no-device', daemon.call('clear-owner', { name, resetEpoch: true }));
       await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
       return;
@@ -409,7 +448,7 @@ export class LocalVolume implements protocol.Ports {
     if (source === undefined) return false;
     const { status } = await api.readVolume(source.volume);
     const snapshot = status.snapshots[source.snapshot];
-    if (snapshot === undefined || snapshot.lost)
+    if (snapshot === undefined || snapshot.lost || snapshot.id === '')
       throw new DriverError('ABORTED', `${source.volume} has no snapshot ${source.snapshot}`);
     const uri = this.toUri(status.primary, `${source.volume}@${snapshot.id}`);
     const args = ['--control', options.control, 'replicate', uri, this.name];
@@ -469,4 +508,12 @@ async function extendFile(path: string, mayCreate: boolean, minBytes: number): P
   } finally {
     await file.close();
   }
+}
+
+/** Writes a file atomically and durably. */
+async function replaceFile(path: string, text: string): Promise<void> {
+  await mkdir(dirname(path), { recursive: true });
+  await writeFile(`${path}.new`, text, { flush: true });
+  await rename(`${path}.new`, path);
+  await run('sync', dirname(path));
 }

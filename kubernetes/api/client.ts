@@ -8,9 +8,9 @@ import * as k8s from '@kubernetes/client-node';
 
 import { DriverError } from '../rules/error.ts';
 import type { StatusChange } from '../rules/protocol.ts';
-import { fillMissingStatus } from '../rules/volume.ts';
+import { fillMissingStatus, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
-import { API_VERSION, GROUP, nodeSchema, volumeSchema } from './resources.ts';
+import { API_VERSION, DRIVER, GROUP, nodeSchema, volumeSchema } from './resources.ts';
 import type { DmiodNode, NodeInfo, Nodes, Volume, VolumeSpec } from './resources.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
@@ -20,6 +20,8 @@ const MAX_CONFLICTS = 20;
 export const HTTP_NOT_FOUND = 404;
 /** The object already exists, or has changed since it was read. */
 const HTTP_CONFLICT = 409;
+/** Keeps a DmiodVolume for as long as its legs exist. */
+const FINALIZER = `${GROUP}/legs`;
 const VOLUMES = { group: GROUP, version: API_VERSION, plural: 'dmiodvolumes' };
 const NODES = { ...VOLUMES, plural: 'dmiodnodes' };
 
@@ -45,18 +47,29 @@ export function ignoreStatus<T>(status: number, request: Promise<T>): Promise<T 
   });
 }
 
+export function toLeaseName(node: string): string {
+  return `dmiod-node-${node}`;
+}
+
 /** A connection to the API server, with caches that may lag behind it by any amount. */
 export class Api {
   readonly core: k8s.CoreV1Api;
+  readonly leases: k8s.CoordinationV1Api;
+  /** The namespace of the driver's pods. */
+  readonly namespace: string;
   readonly volumes = new Map<string, Volume>();
   readonly dmiodNodes = new Map<string, DmiodNode>();
-  private readonly kubeNodes = new Map<string, Pick<NodeInfo, 'isReady' | 'labels'>>();
+  readonly persistentVolumes = new Map<string, k8s.V1PersistentVolume>();
+  private readonly kubeNodes = new Map<string, ReturnType<typeof parseNode>>();
   private readonly config = new k8s.KubeConfig();
   private readonly custom: k8s.CustomObjectsApi;
 
   constructor() {
     this.config.loadFromDefault();
     this.core = this.config.makeApiClient(k8s.CoreV1Api);
+    this.leases = this.config.makeApiClient(k8s.CoordinationV1Api);
+    this.namespace =
+      this.config.getContextObject(this.config.currentContext)?.namespace ?? 'default';
     this.custom = this.config.makeApiClient(k8s.CustomObjectsApi);
   }
 
@@ -84,12 +97,25 @@ export class Api {
     ]);
   }
 
+  /** Like `watch`, for `persistentVolumes`, which only the controller may read. */
+  watchPersistentVolumes(onChange: () => void): Promise<void> {
+    const list = () => this.core.listPersistentVolume({}, TIMEOUT);
+    return this.inform('/api/v1/persistentvolumes', list, (object, isDeleted) => {
+      const { csi } = (object as k8s.V1PersistentVolume).spec ?? {};
+      if (csi?.driver !== DRIVER) return;
+      if (isDeleted) this.persistentVolumes.delete(csi.volumeHandle);
+      else this.persistentVolumes.set(csi.volumeHandle, object as k8s.V1PersistentVolume);
+      onChange();
+    });
+  }
+
   /** Returns the cached nodes that have both a Node and a DmiodNode. */
   getNodes(): Nodes {
     const nodes = new Map<string, NodeInfo>();
     for (const [name, { spec, status }] of this.dmiodNodes) {
       const node = this.kubeNodes.get(name);
-      if (node !== undefined) nodes.set(name, { name, ...node, ...spec, status });
+      const isReady = node?.isKubeletReady === true && isDriverReady(status);
+      if (node !== undefined) nodes.set(name, { name, ...node, ...spec, status, isReady });
     }
     return nodes;
   }
@@ -112,13 +138,17 @@ export class Api {
   }
 
   /** Creates a volume, unless one with this name exists. */
-  async createVolume(name: string, spec: VolumeSpec): Promise<void> {
-    await this.create(VOLUMES, 'DmiodVolume', name, spec);
+  async createVolume(name: string, spec: VolumeSpec, annotations = {}): Promise<void> {
+    await this.create(VOLUMES, 'DmiodVolume', { name, annotations, finalizers: [FINALIZER] }, spec);
   }
 
-  /** Deletes the object, unless it has changed since it was read. */
-  async deleteVolume({ metadata: { name, resourceVersion = '' } }: Volume): Promise<void> {
-    const request = { ...VOLUMES, name, body: { preconditions: { resourceVersion } } };
+  /** Removes the finalizer and deletes the object, unless it has changed since it was read. */
+  async deleteVolume(volume: Volume): Promise<void> {
+    const { name, uid = '' } = volume.metadata;
+    const finalizers = volume.metadata.finalizers?.filter((item) => item !== FINALIZER);
+    const body = { ...volume, metadata: { ...volume.metadata, finalizers } };
+    await this.custom.replaceClusterCustomObject({ ...VOLUMES, name, body }, TIMEOUT);
+    const request = { ...VOLUMES, name, body: { preconditions: { uid } } };
     await ignoreStatus(HTTP_NOT_FOUND, this.custom.deleteClusterCustomObject(request, TIMEOUT));
   }
 
@@ -148,10 +178,28 @@ export class Api {
 
   /** Sets the status of a DmiodNode, which is created if necessary. */
   async reportNode(name: string, status: DmiodNode['status']): Promise<void> {
-    if (!this.dmiodNodes.has(name)) await this.create(NODES, 'DmiodNode', name, {});
+    if (!this.dmiodNodes.has(name)) await this.create(NODES, 'DmiodNode', { name }, {});
     const node: unknown = await this.custom.getClusterCustomObject({ ...NODES, name }, TIMEOUT);
     const body = { ...nodeSchema.parse(node), status };
     await this.custom.replaceClusterCustomObjectStatus({ ...NODES, name, body }, TIMEOUT);
+  }
+
+  /** Renews or creates the Lease of a DmiodNode, with which Kubernetes also deletes the Lease. */
+  async renewLease({ metadata: { name: node, uid = '' } }: DmiodNode): Promise<void> {
+    const id = { name: toLeaseName(node), namespace: this.namespace };
+    const old = await ignoreStatus(HTTP_NOT_FOUND, this.leases.readNamespacedLease(id, TIMEOUT));
+    const owner = { apiVersion: `${GROUP}/${API_VERSION}`, kind: 'DmiodNode', name: node, uid };
+    const metadata = { ...old?.metadata, ...id, ownerReferences: [owner] };
+    const renewTime = new k8s.V1MicroTime();
+    const spec = { holderIdentity: node, leaseDurationSeconds: LEASE_SECONDS, renewTime };
+    await this.leases.replaceNamespacedLease({ ...id, body: { metadata, spec } }, TIMEOUT);
+  }
+
+  /** Deletes this pod, and never a later one with the same name. */
+  async deletePod({ metadata }: k8s.V1Pod, options: k8s.V1DeleteOptions = {}): Promise<void> {
+    const { name = '', namespace = '', uid = '' } = metadata ?? {};
+    const request = { name, namespace, body: { ...options, preconditions: { uid } } };
+    await ignoreStatus(HTTP_NOT_FOUND, this.core.deleteNamespacedPod(request, TIMEOUT));
   }
 
   async deleteDmiodNode(name: string): Promise<void> {
@@ -161,8 +209,8 @@ export class Api {
     );
   }
 
-  private async create(type: typeof NODES, kind: string, name: string, spec: object) {
-    const body = { apiVersion: `${GROUP}/${API_VERSION}`, kind, metadata: { name }, spec };
+  private async create(type: typeof NODES, kind: string, metadata: object, spec: object) {
+    const body = { apiVersion: `${GROUP}/${API_VERSION}`, kind, metadata, spec };
     await ignoreStatus(
       HTTP_CONFLICT,
       this.custom.createClusterCustomObject({ ...type, body }, TIMEOUT),
@@ -215,7 +263,13 @@ function parseVolume(object: unknown): Volume {
   return fillMissingStatus(volumeSchema.parse(object));
 }
 
-function parseNode({ metadata, status }: k8s.V1Node): Pick<NodeInfo, 'isReady' | 'labels'> {
-  const isReady = status?.conditions?.find(({ type }) => type === 'Ready')?.status === 'True';
-  return { isReady, labels: metadata?.labels ?? {} };
+function parseNode({ metadata, spec, status }: k8s.V1Node) {
+  const taints = spec?.taints?.filter(({ effect }) => effect !== 'PreferNoSchedule') ?? [];
+  return {
+    isKubeletReady: status?.conditions?.find(({ type }) => type === 'Ready')?.status === 'True',
+    isCordoned: spec?.unschedulable === true || metadata?.deletionTimestamp !== undefined,
+    // These two taints only follow the Ready condition, with a delay.
+    taints: taints.map(({ key }) => key).filter((key) => !/\/(not-ready|unreachable)$/.test(key)),
+    labels: metadata?.labels ?? {},
+  };
 }

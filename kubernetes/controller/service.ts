@@ -12,7 +12,7 @@ import { capability, capacityRange, defineMethod, objectName, required } from '.
 import { toObjectName, type Service } from '../csi/server.ts';
 import { chooseNode, findObstacle, getUnprovisionedBytes, type Cluster } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
-import { CLONE_PREFIX, formatQuantity, isNew, MIB } from '../rules/volume.ts';
+import { CLONE_PREFIX, formatQuantity, isDisposable, isNew, MIB } from '../rules/volume.ts';
 import { waitFor, type Scheduler } from '../runtime.ts';
 
 /** The size of a volume whose request names none. */
@@ -28,6 +28,7 @@ const MAX_LISTED_OBSTACLES = 10;
 const SIDECAR_PREFIX = 'csi.storage.k8s.io/';
 const CAPABILITIES = [
   'CREATE_DELETE_VOLUME',
+  'GET_CAPACITY',
   'CREATE_DELETE_SNAPSHOT',
   'LIST_SNAPSHOTS',
   'CLONE_VOLUME',
@@ -113,12 +114,16 @@ export class ControllerService {
           : { confirmed: { volumeCapabilities } };
       },
     ),
+    GetCapacity: defineMethod({ parameters: CREATE_VOLUME.parameters }, ({ parameters }) =>
+      measureCapacity(this.getCluster(), Number(parameters.legs)),
+    ),
     ControllerExpandVolume: defineMethod({ volumeId: objectName, capacityRange }, (request) =>
       this.expandVolume(request.volumeId, request.capacityRange),
     ),
     CreateSnapshot: defineMethod(
       { sourceVolumeId: objectName, name: objectName, parameters: defineParameters({}) },
-      ({ sourceVolumeId, name }) => this.createSnapshot(sourceVolumeId, name),
+      ({ sourceVolumeId, name, parameters }) =>
+        this.createSnapshot(sourceVolumeId, name, findReference(parameters, 'volumesnapshot')),
     ),
     DeleteSnapshot: defineMethod({ snapshotId: required }, ({ snapshotId }) =>
       this.deleteSnapshot(parseSnapshotId(snapshotId)),
@@ -129,6 +134,13 @@ export class ControllerService {
   private async createVolume(request: CreateRequest): Promise<object> {
     const { name, capacityRange: range, volumeContentSource: contentSource } = request;
     const source = toSource(request);
+    // DeleteVolume returns before the agents have deleted the legs.
+    const earlier = await this.api.findVolume(name);
+    if (earlier !== undefined && isDisposable(earlier))
+      await waitFor(
+        () => this.api.volumes.get(name)?.metadata.uid !== earlier.metadata.uid || undefined,
+        () => `an earlier ${name} is still being deleted`,
+      );
     // One placement at a time, so that each one sees the space that the previous one has taken.
     const volume = await this.scheduler.enqueue('placement', () => this.place(request, source));
     const { spec } = volume;
@@ -179,14 +191,13 @@ export class ControllerService {
     );
     const selected = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
     const legCount = Number(parameters.legs);
-    const claim = ['namespace', 'name'].map((key) => parameters[`${SIDECAR_PREFIX}pvc/${key}`]);
     return {
       sizeBytes,
       legCount,
       legs: placeLegs(this.getCluster(), legCount, sizeBytes, selected),
       failover: parameters.failover,
       verifyReads: parameters.verifyReads === 'true',
-      claim: claim.includes(undefined) ? undefined : claim.join('/'),
+      claim: findReference(parameters, 'pvc'),
       source,
       createMarker: '',
       snapshots: [],
@@ -245,24 +256,27 @@ export class ControllerService {
     return { capacityBytes: status.sizeBytes, nodeExpansionRequired: true };
   }
 
-  private async createSnapshot(volume: string, name: string): Promise<object> {
+  private async createSnapshot(volume: string, name: string, reference?: string): Promise<object> {
     for (const [other, { spec }] of this.api.volumes) {
       if (other !== volume && spec.snapshots.includes(name))
         throw new DriverError('ALREADY_EXISTS', `snapshot ${name} belongs to volume ${other}`);
     }
-    await this.addSnapshot(volume, name);
+    await this.addSnapshot(volume, name, reference);
     const find = (reported: Volume) => describeSnapshots(reported).find((s) => s.name === name);
     return { snapshot: find(await this.waitForVolume(volume, (v) => find(v) !== undefined)) };
   }
 
-  private async addSnapshot(name: string, snapshot: string): Promise<void> {
+  private async addSnapshot(name: string, snapshot: string, reference?: string): Promise<void> {
     await this.api.updateSpec(name, (volume) => {
       const { snapshots } = volume.spec;
       if (snapshots.includes(snapshot)) return undefined;
       checkNotDeleted(volume);
       if (Object.hasOwn(volume.status.snapshots, snapshot))
         throw new DriverError('ABORTED', `an earlier snapshot ${snapshot} is still being deleted`);
-      if (snapshots.length < MAX_SNAPSHOTS) return { snapshots: [...snapshots, snapshot] };
+      const volumeSnapshots = { ...volume.spec.volumeSnapshots };
+      if (reference !== undefined) volumeSnapshots[snapshot] = reference;
+      if (snapshots.length < MAX_SNAPSHOTS)
+        return { snapshots: [...snapshots, snapshot], volumeSnapshots };
       const message = `volume ${name} already has ${MAX_SNAPSHOTS} snapshots. Delete some first`;
       throw new DriverError('RESOURCE_EXHAUSTED', message);
     });
@@ -274,9 +288,10 @@ export class ControllerService {
       if (isReader && !status.provisioned && !spec.deleted)
         throw new DriverError('FAILED_PRECONDITION', `${snapshot} is being restored to ${name}`);
     }
-    await this.updateIfPresent(volume, ({ spec }) => ({
-      snapshots: spec.snapshots.filter((name) => name !== snapshot),
-    }));
+    await this.updateIfPresent(volume, ({ spec }) => {
+      const { [snapshot]: _, ...volumeSnapshots } = spec.volumeSnapshots ?? {};
+      return { snapshots: spec.snapshots.filter((name) => name !== snapshot), volumeSnapshots };
+    });
     // ListSnapshots answers from the cache.
     await waitFor(
       () => (this.api.volumes.get(volume)?.spec.snapshots.includes(snapshot) ? undefined : true),
@@ -311,6 +326,12 @@ export class ControllerService {
       () => `still waiting for volume ${name}. ${get()?.status.summary?.message ?? ''}`,
     );
   }
+}
+
+/** Returns NAMESPACE/NAME of the object for which a sidecar makes a call. */
+function findReference(parameters: Record<string, unknown>, kind: string): string | undefined {
+  const parts = ['namespace', 'name'].map((key) => parameters[`${SIDECAR_PREFIX}${kind}/${key}`]);
+  return parts.includes(undefined) ? undefined : parts.join('/');
 }
 
 function checkNotDeleted({ metadata, spec }: Volume): void {
@@ -361,16 +382,29 @@ function placeLegs(cluster: Cluster, count: number, sizeBytes: number, selected?
   return taken.map((node) => ({ id: createLegId(), node }));
 }
 
+/** Returns the space for volumes with this many legs. It is the same for pods on any node. */
+function measureCapacity(cluster: Cluster, legs: number): object {
+  const free = [...cluster.nodes.values()]
+    .filter((node) => findObstacle(cluster, node, MIN_BYTES) === undefined)
+    .map((node) => getUnprovisionedBytes(cluster, node))
+    .sort((a, b) => b - a);
+  // The n largest nodes hold at most n legs of each volume, so the other nodes must hold the rest.
+  const getLimit = (n: number) => free.slice(n).reduce((sum, bytes) => sum + bytes, 0) / (legs - n);
+  const totalBytes = Math.min(...Array.from({ length: legs }, (_, n) => getLimit(n)));
+  const value = Math.min(free[legs - 1] ?? 0, MAX_BYTES);
+  return { availableCapacity: Math.floor(totalBytes), maximumVolumeSize: { value } };
+}
+
 /** Returns a volume's snapshots as CSI messages, without the temporary snapshots of clones. */
 function describeSnapshots({ metadata, spec, status }: Volume) {
   return Object.entries(status.snapshots)
     .filter(([name]) => spec.snapshots.includes(name) && !name.startsWith(CLONE_PREFIX))
-    .map(([name, { sizeBytes, timeMs, lost }]) => ({
+    .map(([name, { id, sizeBytes, timeMs, lost }]) => ({
       name,
       snapshotId: `${metadata.name}@${name}`,
       sourceVolumeId: metadata.name,
       sizeBytes,
       creationTime: { seconds: Math.floor(timeMs / 1000), nanos: (timeMs % 1000) * 1e6 },
-      readyToUse: !lost,
+      readyToUse: !lost && id !== '',
     }));
 }

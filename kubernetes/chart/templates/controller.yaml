@@ -1,9 +1,10 @@
 {{- /* Each sidecar's flags. With --strict-topology, the provisioner names only the scheduler's node. */}}
 {{- $sidecars := dict
-  "provisioner" (list "--extra-create-metadata" "--strict-topology" "--default-fstype=ext4")
+  "provisioner" (list "--extra-create-metadata" "--strict-topology" "--default-fstype=ext4"
+    "--enable-capacity" "--capacity-ownerref-level=2")
   "resizer" (list "--handle-volume-inuse-error=false") }}
 {{- if include "dmiod.hasSnapshots" . }}
-{{- $_ := set $sidecars "snapshotter" (list "--feature-gates=CSIVolumeGroupSnapshot=false") }}
+{{- $_ := set $sidecars "snapshotter" (list "--extra-create-metadata" "--feature-gates=CSIVolumeGroupSnapshot=false") }}
 {{- end }}
 {{- $labels := list }}
 {{- range $key, $value := .Values.storageNodeSelector }}
@@ -50,6 +51,7 @@ spec:
             - --endpoint=/csi/csi.sock
             - --replace-leg-after={{ int64 .Values.replaceLegAfter }}
             - --storage-node-selector={{ join "," $labels }}
+          livenessProbe: {{ include "dmiod.liveness" "/csi/csi.sock" }}
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext: {{ include "dmiod.unprivileged" . }}
           resources: {{ toJson .Values.controller.resources }}
@@ -66,6 +68,9 @@ spec:
             - --timeout=30s
             - --retry-interval-max=30s
             {{- toYaml $flags | nindent 12 }}
+          env:
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           securityContext: {{ include "dmiod.unprivileged" $ }}
           resources: {{ toJson $.Values.sidecars.resources }}
           volumeMounts:

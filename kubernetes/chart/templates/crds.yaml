@@ -45,6 +45,7 @@ spec:
                   minimum: 0
                   type: integer
                 legCount:
+                  description: Change this to add or remove legs.
                   maximum: 3
                   minimum: 1
                   type: integer
@@ -71,6 +72,34 @@ spec:
                 claim:
                   description: NAMESPACE/NAME of the claim that receives the events.
                   type: string
+                persistentVolume:
+                  description: A copy for the recovery.
+                  properties:
+                    accessModes:
+                      items:
+                        type: string
+                      type: array
+                    mountOptions:
+                      items:
+                        type: string
+                      type: array
+                    persistentVolumeReclaimPolicy:
+                      type: string
+                    storageClassName:
+                      type: string
+                    volumeMode:
+                      type: string
+                    fsType:
+                      type: string
+                  required:
+                    - persistentVolumeReclaimPolicy
+                    - volumeMode
+                  type: object
+                volumeSnapshots:
+                  additionalProperties:
+                    type: string
+                  description: NAMESPACE/NAME of each snapshot's VolumeSnapshot.
+                  type: object
                 source:
                   description: The snapshot from which the volume gets its first content.
                   properties:
@@ -141,7 +170,7 @@ spec:
                     has started since.
                   type: boolean
                 resyncing:
-                  description: The legs that are being resynced.
+                  description: The legs that are being resynced, repaired or reconnected.
                   items:
                     type: string
                   type: array
@@ -200,8 +229,11 @@ spec:
                   minimum: 0
                   type: integer
                 failure:
-                  description: Why the mirror of a staged volume serves no I/O.
+                  description: Why the mirror serves no I/O.
                   type: string
+                filesystemFailed:
+                  description: The filesystem needs a new mount.
+                  type: boolean
                 error:
                   description: Why the primary's last operation has failed.
                   type: string
@@ -262,6 +294,9 @@ spec:
         - jsonPath: .status.legs
           name: Legs
           type: string
+        - jsonPath: .status.conditions[?(@.type=="CanAttach")].status
+          name: Can-Attach
+          type: string
         - jsonPath: .status.conditions[?(@.type=="SafeToStop")].status
           name: Safe-To-Stop
           type: string
@@ -280,10 +315,14 @@ spec:
                 address:
                   description: HOST:PORT of the NBD server.
                   type: string
-                capacityBytes:
+                usableBytes:
+                  description: The free space and the data of the legs, less a reserve.
                   maximum: 9007199254740991
                   minimum: 0
                   type: integer
+                full:
+                  description: The data directory has no free space.
+                  type: boolean
                 capacity:
                   type: string
                 provisioned:
@@ -316,6 +355,7 @@ spec:
                         enum:
                           - 'True'
                           - 'False'
+                          - Unknown
                       message:
                         type: string
                     required:
