@@ -3,11 +3,14 @@
 #
 # Turns the leg files on the nodes into volumes, claims and snapshots of the cluster. See docs/kubernetes.md.
 set -eu
+status=0
 driver() { kubectl --namespace "${NAMESPACE:-dmiod}" "$@"; }
 pods=$(driver get pods --selector app.kubernetes.io/component=node --output name)
 labels=$(for pod in $pods; do
   driver exec "$pod" --container agent -- sh -ec 'cd "$DATA_DIR"; for leg in $(ls legs); do
-    sed "s/^/$NODE_NAME /" "labels/$leg.json" || echo "Skipping $leg on $NODE_NAME, which has no label." >&2; done' || exit
+    sed "s/^/$NODE_NAME /" "labels/$leg.json" || echo "$NODE_NAME:$leg"; done' || exit
 done)
-objects=$(printf %s "$labels" | driver exec -i deployment/dmiod-controller --container controller -- dmiod-csi recover "$@")
+objects=$(printf %s "$labels" | driver exec -i deployment/dmiod-controller --container controller -- dmiod-csi recover "$@") ||
+  status=1
 [ -z "$objects" ] || printf %s "$objects" | kubectl apply --server-side --field-manager dmiod --filename -
+exit $status

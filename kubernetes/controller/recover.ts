@@ -14,11 +14,17 @@ const RECOVERED = `${GROUP}/recovered`;
 type FoundLeg = LegLabel & { readonly node: string };
 
 /**
- * Creates the missing DmiodVolumes, and prints their other objects for `kubectl apply`.
- * @param input one line for each leg file, with the node's present name, a space and the label
+ * Creates the missing DmiodVolumes, and prints their other objects for `kubectl apply`. Sets the
+ * exit code if a file is skipped or a volume has to wait.
+ * @param input one line for each leg file, with the node's present name, a space and the label,
+ *   or NODE:FILE if the label is missing
  */
 export async function recover(input: string, acceptsMissingLegs: boolean): Promise<void> {
   const api = new Api();
+  for (const file of input.match(/^\S+$/gm) ?? []) {
+    console.error(`Skipping ${file}, which has no label`);
+    process.exitCode = 1;
+  }
   const all = [...input.matchAll(/^(\S+) (.*)$/gm)]
     .map(([, node = '', json = '']) => ({ ...legLabelSchema.parse(JSON.parse(json)), node }))
     .sort((a, b) => b.epoch - a.epoch || b.generation - a.generation);
@@ -52,6 +58,7 @@ async function checkLegs(api: Api, newest: FoundLeg, found: FoundLeg[], mayChoos
   const chosen = found.find(({ id }) =>
     found.every((l) => l.epoch < epoch || l.inSync.includes(id)),
   );
+  if (chosen === undefined || !mayChoose) process.exitCode = 1;
   if (chosen === undefined)
     return `WAITS for ${lack}, because the others are STALE. See: kubectl describe dmiodvolume ${volume}`;
   if (!mayChoose)

@@ -150,10 +150,10 @@ export class Cluster {
     if (nodes.length > 0) await this.kubectl('label', 'nodes', ...nodes, 'no-writers-');
   }
 
-  /** Runs kubernetes/recover.sh as the administrator, and returns all its output. */
+  /** Runs kubernetes/recover.sh as the administrator. */
   recover(flags = ''): Promise<string> {
     const settings = `HOME=${this.dir} KUBECONFIG=${this.dir}/admin.conf`;
-    return this.runOnNode('n0', `${settings} ${ROOT}/kubernetes/recover.sh ${flags} 2>&1`);
+    return this.runOnNode('n0', `${settings} ${ROOT}/kubernetes/recover.sh ${flags}`);
   }
 
   /** Returns the objects at an API path. This is much cheaper than starting kubectl. */

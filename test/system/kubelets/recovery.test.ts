@@ -32,7 +32,7 @@ it('restores every flushed write after the loss of etcd and of one node', async 
   await cluster.start();
   cpSync(join(old.dir, 'acks'), join(cluster.dir, 'acks'), { recursive: true });
 
-  expect(await cluster.recover()).toContain('(default/one-leg-0) WAITS for the legs from n3');
+  await expect(cluster.recover()).rejects.toThrow('(default/one-leg-0) WAITS for the legs from n3');
   const writers = createWriters(cluster);
   await writers[0].start();
   expect((await writers[1].readVolume()).status.summary?.state).toBe('Unavailable');

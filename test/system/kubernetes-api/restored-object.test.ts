@@ -92,12 +92,7 @@ describe('a DmiodVolume without a valid marker', () => {
 
   function recover(labels: string, ...flags: string[]): Promise<string> {
     return runOrThrow('sh', [
-      ...[
-        '-c',
-        'printf %s "$0" | env "$@" 2>&1',
-        labels,
-        `KUBECONFIG=${getCluster().api.kubeconfig}`,
-      ],
+      ...['-c', 'printf %s "$0" | env "$@"', labels, `KUBECONFIG=${getCluster().api.kubeconfig}`],
       ...[process.execPath, join(ROOT, 'dist/csi/dmiod-csi.js'), 'recover', ...flags],
     ]);
   }
@@ -146,8 +141,8 @@ describe('a DmiodVolume without a valid marker', () => {
     const label = await readLabel(second, 'stale', /missed/);
     await deleteObject('stale');
 
-    expect(await recover(label, '--accept-missing-legs')).toContain('STALE');
-    expect(await recover(oldLabel)).toContain('WAITS');
+    await expect(recover(label, '--accept-missing-legs')).rejects.toThrow('STALE');
+    await expect(recover(oldLabel)).rejects.toThrow('WAITS');
     const annotation = `${ACCEPT_DATA_LOSS}=${(await cluster.readVolume('stale')).spec.legs[1]?.id}`;
     expect(await waitForOutcome('stale', new RegExp(annotation))).toBe('Unavailable');
     await cluster.api.kubectl('annotate', 'dmiodvolume', 'stale', annotation);
