@@ -10,6 +10,8 @@ template:
     labels: {{ include "dmiod.labels" "guard" }}
   spec:
     priorityClassName: system-node-critical
+    # Only a running pod blocks a drain, so the pod must not wait for the network plugin.
+    hostNetwork: true
     automountServiceAccountToken: false
     terminationGracePeriodSeconds: 1
     tolerations: [{operator: Exists}]
