@@ -39,7 +39,9 @@ evictionHard: {memory.available: 10Mi}
 imageGCHighThresholdPercent: 100
 localStorageCapacityIsolation: false
 END
-containerd --config /run/containerd.toml >> /var/log/containerd.log 2>&1 &
+# As in containerd.service, a shutdown of the guest must spare the shims, or containerd would kill all containers at once.
+[ ! -d /run/systemd/system ] || as_service="systemd-run --wait -p StandardError=append:/var/log/containerd.log -E PATH=$PATH -p KillMode=process -p Delegate=yes"
+${as_service:-} containerd --config /run/containerd.toml >> /var/log/containerd.log 2>&1 &
 until [ -S /run/containerd/containerd.sock ]; do kill -0 $!; sleep 0.1; done
 kubelet --config /run/kubelet.yaml --kubeconfig "$2" --hostname-override "n$1" --node-ip "10.77.0.$((100 + $1))" \
   >> /var/log/kubelet.log 2>&1 &
