@@ -129,7 +129,10 @@ export default defineConfig(
   {
     // The Kubernetes client declares its plain JSON objects as classes.
     files: ['kubernetes/**/*.ts', 'test/*/{kubernetes,kubernetes-api,kubelets}/**/*.ts'],
-    rules: { '@typescript-eslint/no-unsafe-class-instance-assignment': 'off' },
+    rules: {
+      '@typescript-eslint/no-unsafe-class-instance-assignment': 'off',
+      '@typescript-eslint/no-misused-spread': 'off',
+    },
   },
   { files: ['core/**/*.ts'], rules: coreRules },
   { files: LEG_FILES, rules: { 'no-restricted-syntax': ['error', blockingSyntax] } },

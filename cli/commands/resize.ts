@@ -12,7 +12,6 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseSizeOption, withExample } from '../client/context.ts';
 import { pluralize } from '../format/text.ts';
 import { addStoreFlags, toStoreArgs, type StoreFlags } from './snapshot-options.ts';
-import { showProgressUntilSynced } from '../terminal/progress.ts';
 
 interface ResizeOptions extends StoreFlags {
   size?: RequestedSize;
@@ -27,9 +26,7 @@ interface RequestedSize {
 
 /**
  * Registers `dmio resize`. Without a size, the device grows as far as its legs allow. The command
- * prints the old and new sizes, and how to grow the filesystem on each attached /dev/nbdN. If the
- * device has grown and standard error is a terminal, the command then shows the progress of the
- * resync of the new space until that resync finishes or is paused.
+ * prints the old and new sizes, and how to grow the filesystem on each attached /dev/nbdN.
  */
 export function addResize(program: Command): void {
   const command = program
@@ -45,8 +42,7 @@ export function addResize(program: Command): void {
         the size of an open connection. --reconnect makes a virtual machine do that without an I/O error,
         provided that QEMU has the option reconnect-delay.
 
-        The new space of a mirror is zeroed first, and is usable while it is being resynced. On a terminal, the command shows the
-        progress of that resync. Ctrl-C stops the progress display but not the resync.
+        The new space of a mirror is zeroed first.
       `),
     )
     .argument('<NAME>', 'name of the device')
@@ -72,7 +68,6 @@ export function addResize(program: Command): void {
       ? context.call('resize', { name, reconnect: options.reconnect, ...toStoreArgs(options) })
       : resizeTo(name, requested, options, context));
     context.print(report, formatResize(report, options));
-    if (report.sizeBytes > report.beforeBytes) await showProgressUntilSynced(context, name);
   });
 }
 

@@ -53,29 +53,6 @@ export async function callWithProgress<C extends CommandName>(
   }
 }
 
-/**
- * Shows the progress of a device's resync until the resync finishes or is paused, or the status
- * becomes unavailable. Returns immediately if `shouldShowProgress` is false.
- *
- * Call this after the user's request has succeeded. Ctrl-C then exits the process with status 0, so
- * that a following `&& COMMAND` still runs.
- */
-export async function showProgressUntilSynced(
-  context: CommandContext,
-  name: string,
-): Promise<void> {
-  if (!shouldShowProgress(context)) return;
-  const daemon = context.connect();
-  process.once('SIGINT', () => process.exit());
-  const line = new ProgressLine();
-  try {
-    while (await showResyncProgress(daemon, name, line)) await waitForNextPoll();
-  } finally {
-    line.close();
-    daemon.close();
-  }
-}
-
 /** Waits for one polling interval. The timer does not keep the process alive. */
 const waitForNextPoll = (): Promise<void> => sleep(POLL_INTERVAL_MS, undefined, { ref: false });
 
@@ -83,17 +60,13 @@ async function showResyncProgress(
   daemon: ControlConnection,
   name: string,
   line: ProgressLine,
-): Promise<boolean> {
+): Promise<void> {
   const report = await daemon.call('status', { name }).catch(() => null);
   const device = report?.devices[0];
-  if (device === undefined) return false;
+  if (device === undefined) return;
   const { state, resync } = device;
   const prefix = `${name}: ${state}  `;
   line.show((columns) =>
     resync === null ? prefix : prefix + formatProgress(resync, columns - prefix.length),
   );
-  // Return true while an unpaused resync is running. If there is no progress report, use the
-  // device's state instead, because a resync that has just started may not have reported any
-  // progress yet.
-  return resync === null ? state === 'resyncing' : !resync.paused;
 }

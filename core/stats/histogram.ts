@@ -65,7 +65,7 @@ export function bucketStartUs(bucket: number): number {
  * Returns the upper bound, in microseconds, of the bucket that contains the quantile `ratio` (0 to
  * 1). `total` is the sum of `counts`. Returns 0 if there are no samples.
  */
-export function computeQuantile(counts: Float64Array, total: number, ratio: number): number {
+function computeQuantile(counts: Float64Array, total: number, ratio: number): number {
   if (total <= 0) return 0;
   let left = Math.max(1, Math.ceil(total * ratio));
   for (let bucket = 0; bucket < BUCKETS; bucket += 1) {

@@ -45,8 +45,6 @@ export async function createSnapshot(
   const { created, removed } = await withFreeNames([member], (rename) =>
     device.runner.call('snapshot-create', { ...rename(member), ...pickRetention(args) }),
   );
-  // The added space is resynced. That is normally quick, and the next command may depend on it.
-  if (addedStoreBytes !== null) await manager.waitForSync(name, SYNC_WAIT_MS);
   const release = (): void => void device.releaseBackupSnapshot(created.id);
   if (forBackup && disconnected.aborted) release();
   else if (forBackup) disconnected.addEventListener('abort', release);
@@ -83,7 +81,6 @@ export async function createSnapshotGroup(
     // Retention comes last, so that a group that has failed costs no older snapshot.
     const removed = await removeExpired(device, created.label, args);
     const addedStoreBytes = addedBytes.get(device) ?? null;
-    if (addedStoreBytes !== null) await manager.waitForSync(name, SYNC_WAIT_MS);
     return {
       name,
       snapshot: describeCheckpoint(manager, name, created),

@@ -1,4 +1,4 @@
-/** The server side of TLS, with its current credentials. */
+// The server side of TLS.
 import { tlsConfigError, checkCertificateDates, type TlsCredentials } from './credentials.ts';
 import { TlsHandshake } from './handshake.ts';
 
@@ -13,6 +13,7 @@ function checkUsable(credentials: TlsCredentials): TlsCredentials {
   return credentials;
 }
 
+/** Holds the credentials for new connections, which a reload can replace. */
 export class TlsTerminator {
   credentials: TlsCredentials;
 

@@ -16,12 +16,10 @@ const TWO32 = 4294967296;
 const IOVLEN = 6;
 const IOVECS = 16;
 
-/* eslint-disable no-restricted-syntax -- allocated once per thread */
 /** Receives a pointer from OpenSSL. It is large enough to be outside the V8 heap. */
 const POINTER = new Uint32Array(32);
 /** Collects small segments, so that a header and its payload share a record. */
 const STAGING = new Uint8Array(MAX_RECORD_BYTES);
-/* eslint-enable no-restricted-syntax -- the rest runs for each request */
 const STAGING_ADDRESS = getBufferAddress(STAGING);
 
 /** The TLS state of a socket with at most one receive and one send in flight. */

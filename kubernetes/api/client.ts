@@ -17,7 +17,7 @@ import { getErrorMessage } from '../../core/control/error.ts';
 const REQUEST_TIMEOUT_MS = 10_000;
 const WATCH_RETRY_MS = 1000;
 const MAX_CONFLICTS = 20;
-export const HTTP_NOT_FOUND = 404;
+const HTTP_NOT_FOUND = 404;
 /** The object already exists, or has changed since it was read. */
 const HTTP_CONFLICT = 409;
 /** Keeps a DmiodVolume for as long as its legs exist. */
@@ -40,7 +40,7 @@ export const TIMEOUT: k8s.ConfigurationOptions = {
 };
 
 /** Resolves with undefined if the request fails with this HTTP status. */
-export function ignoreStatus<T>(status: number, request: Promise<T>): Promise<T | undefined> {
+function ignoreStatus<T>(status: number, request: Promise<T>): Promise<T | undefined> {
   return request.catch((error: unknown) => {
     if (error instanceof k8s.ApiException && error.code === status) return undefined;
     throw error;

@@ -18,6 +18,7 @@ const POLL_SECONDS = 3;
 const GUARD = 'dmiod-guard';
 const GUARD_SELECTOR = 'app.kubernetes.io/name=dmiod,app.kubernetes.io/component=guard';
 
+/** Polls the Leases of the nodes, and manages their guard pods. */
 export class NodeMonitor {
   private readonly api: Api;
   private poll = 0;
@@ -31,7 +32,7 @@ export class NodeMonitor {
   }
 
   async run(): Promise<never> {
-    for (; ; await sleep(1000 * POLL_SECONDS)) {
+    for (;;) {
       try {
         await this.expireReports();
         await this.updateGuards();
@@ -39,6 +40,7 @@ export class NodeMonitor {
         this.safeSince.clear();
         log.warn(`cannot check the nodes: ${getErrorMessage(error)}`);
       }
+      await sleep(1000 * POLL_SECONDS);
     }
   }
 

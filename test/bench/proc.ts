@@ -18,7 +18,7 @@ interface ProcessStat {
  * Parses /proc/PID/stat (see proc_pid_stat(5)). Fields are counted from the last `)`, because the
  * command name can contain spaces and parentheses.
  */
-export function parseStat(text: string): ProcessStat {
+function parseStat(text: string): ProcessStat {
   const fields = text.slice(text.lastIndexOf(')') + 2).split(' ');
   const field = (index: number): number => Number(fields[index] ?? NaN);
   return {

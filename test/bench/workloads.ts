@@ -82,7 +82,7 @@ function defineSteadyLoad(id: string, title: string, load: Load): Workload {
   };
 }
 
-export const SEQUENTIAL_READ = defineSteadyLoad('sequential-read', 'Sequential read', {
+const SEQUENTIAL_READ = defineSteadyLoad('sequential-read', 'Sequential read', {
   ...LARGE,
   pattern: 'read',
 });

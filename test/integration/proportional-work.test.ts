@@ -8,6 +8,7 @@ import { NbdClient } from '../../daemon/transfer/nbd-client.ts';
 import { NbdSource, parseSourceUri } from '../../daemon/transfer/nbd-source.ts';
 import { holdingState } from '../../daemon/transfer/plan.ts';
 import { transfer } from '../../daemon/transfer/transfer.ts';
+import { at } from '../sim/util/at.ts';
 import { needs } from '../support/capabilities.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost } from '../support/process/move-hosts.ts';
@@ -91,11 +92,11 @@ it('reads from the leg of the serving host, also after a move', async () => {
     ...'bench -f raw -c 1000 -d 4 -s 64k'.split(' '),
     `nbd+unix:///data?socket=${b.socket}`,
   );
-  const [remote, local] = (await getLegStats(b)).map(
-    ({ read }, i) => read.bytes - before[i]!.read.bytes,
+  const [remote, local = 0] = (await getLegStats(b)).map(
+    ({ read }, i) => read.bytes - at(before, i).read.bytes,
   );
   // The other leg still gets probes, and the reads that a busy machine delays.
-  expect(remote).toBeLessThan(local! / 2);
+  expect(remote).toBeLessThan(local / 2);
 });
 
 it('backs up and restores a thin mirror with space in proportion to its data', async () => {
@@ -127,7 +128,7 @@ it('transfers 2,000 scattered changes in a few round trips', async () => {
     roundTrips = Math.max(roundTrips, trip);
   };
   const [done, none] = [() => Promise.resolve(), () => Promise.resolve([])];
-  const state = holdingState(source.history[0]!, source.sizeBytes);
+  const state = holdingState(at(source.history, 0), source.sizeBytes);
   const target = { state, saveState: done, write: done, zero: done, read: none, listData: none };
   const { writtenBytes } = await transfer(source, target).finally(() => {
     client.send = send;

@@ -145,9 +145,9 @@ export class ResyncThrottle {
     const ended = this.isPausing ? this.paused : this.working;
     ended.ms = ended.ms * DECAY + nowMs - this.phaseStartMs;
     this.load.forEach((value, i) => {
-      const increase = value - this.loadAtPhaseStart[i]!;
+      const increase = value - (this.loadAtPhaseStart[i] ?? 0);
       if (increase > 0) this.lastRequestMs = nowMs;
-      ended.load[i] = ended.load[i]! * DECAY + increase;
+      ended.load[i] = (ended.load[i] ?? 0) * DECAY + increase;
       this.loadAtPhaseStart[i] = value;
     });
     this.phaseStartMs = nowMs;
@@ -162,10 +162,10 @@ export class ResyncThrottle {
     const { paused, working } = this;
     let pause = 0;
     for (let row = 0; row < this.load.length; row += LOAD.ROW_LENGTH) {
-      const ownRate = paused.load[row + LOAD.REQUESTS]! / paused.ms;
+      const ownRate = (paused.load[row + LOAD.REQUESTS] ?? 0) / paused.ms;
       if (!(ownRate > 0)) continue;
-      const loss = Math.max(0, 1 - working.load[row + LOAD.REQUESTS]! / working.ms / ownRate);
-      const busy = Math.min(1, paused.load[row + LOAD.BUSY_MS]! / paused.ms);
+      const loss = Math.max(0, 1 - (working.load[row + LOAD.REQUESTS] ?? 0) / working.ms / ownRate);
+      const busy = Math.min(1, (paused.load[row + LOAD.BUSY_MS] ?? 0) / paused.ms);
       pause = Math.max(pause, busy * Math.max(MIN_BUSY_PAUSE, 1 - (1 - clientShare) / loss));
     }
     return pause;

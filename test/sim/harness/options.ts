@@ -508,6 +508,6 @@ export function genThinOptions(seed: number): SimOptions {
     sectors: 128 * options.regionSectors,
     maxOpSectors: Math.min(options.maxOpSectors, options.regionSectors),
     actions: 150,
-    zeroReporting: (['never', 'at once', 'when asked'] as const)[seed % 3]!,
+    zeroReporting: (['never', 'at once', 'when asked'] as const)[seed % 3] ?? 'never',
   };
 }

@@ -25,7 +25,7 @@ interface TlsTestClient {
 }
 
 /** Connects and negotiates STARTTLS. The socket stays open when the server closes its side. */
-export async function requestTls(address: ListenAddress): Promise<Socket> {
+async function requestTls(address: ListenAddress): Promise<Socket> {
   const client = await RawClient.connect(address);
   client.socket.allowHalfOpen = true;
   client.send(Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.STARTTLS)]));

@@ -186,7 +186,8 @@ async function isHealthy({ nodes }: TestCluster, { metadata, spec, status }: Vol
 /** Checks the reports until `isDone`. The API server and the controller must be running. */
 async function checkReports(cluster: TestCluster, isDone: () => boolean): Promise<void> {
   const trueAtMs = new Map<string, number>();
-  for (; !isDone(); await sleep(1000)) {
+  while (!isDone()) {
+    await sleep(1000);
     for (const volume of await listVolumes(cluster)) {
       const {
         metadata: { name },
@@ -286,7 +287,7 @@ describe('the CSI driver', () => {
         const round = { hasFaults: true, isOver: false };
         const faults = injectFaults(cluster, random).finally(() => (round.hasFaults = false));
         const work = clients.map(async (client) => {
-          for (; round.hasFaults; await sleep(700)) await client.step();
+          while (round.hasFaults) await client.step().then(() => sleep(700));
         });
         await Promise.all([
           faults.then(() => checkReports(cluster, () => round.isOver)),
