@@ -37,6 +37,8 @@ import { submitRequest } from './format/read.ts';
 import type { ChecksumMove, Leg } from './legs/leg.ts';
 import { areChecksumsUnused, ZeroMap } from './resync/zero-map.ts';
 import { ZEROING_SECTORS } from './resync/region-copy.ts';
+import { SECTORS_PER_UNIT } from './checksums/table.ts';
+import { isZero } from './resync/compare-bytes.ts';
 
 /** The size of one copy or one write of zeros: 1 MiB, which holds the checksums of 1 GiB. */
 const CHUNK_SECTORS = 2048;
@@ -188,7 +190,7 @@ export class Growth {
             yield* this.zero(leg, to);
           else {
             throwIfFailed(yield* this.transfer(leg, REQ_OP.READ, from, buffer), leg);
-            throwIfFailed(yield* this.transfer(leg, REQ_OP.WRITE, to, buffer), leg);
+            yield* this.writeSparse(leg, to, buffer);
           }
           move.sectors = offset;
           checksums.onMoved();
@@ -274,6 +276,20 @@ export class Growth {
     const regions = Math.ceil(sectors / regionSectors);
     const { errno, leg } = yield* dirtyLog.store.writeCopy(regions, source, ends);
     throwIfFailed(errno, leg);
+  }
+
+  /** Writes checksums, and leaves holes for the empty units, because the filesystem may be nearly full. */
+  private *writeSparse(leg: Leg, range: SectorRange, buffer: Uint8Array): Task {
+    const getBytes = (offset: number): Uint8Array => buffer.subarray(sectorsToBytes(offset));
+    const isEmpty = (offset: number): boolean =>
+      isZero(getBytes(offset), sectorsToBytes(SECTORS_PER_UNIT));
+    for (let start = 0, end = 0; start < range.sectors; start = end) {
+      const isHole = isEmpty(start);
+      while (end < range.sectors && isEmpty(end) === isHole) end += SECTORS_PER_UNIT;
+      const run = { firstSector: range.firstSector + start, sectors: end - start };
+      if (isHole) yield* this.zero(leg, run);
+      else throwIfFailed(yield* this.transfer(leg, REQ_OP.WRITE, run, getBytes(start)), leg);
+    }
   }
 
   /** Returns the number of sectors at the start of the range that are known to read as zeros. */

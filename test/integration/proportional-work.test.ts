@@ -137,3 +137,13 @@ it('transfers 2,000 scattered changes in a few round trips', async () => {
   expect(writtenBytes).toBeGreaterThanOrEqual(2000 * 4096);
   expect(roundTrips).toBeLessThan(12);
 });
+
+it('keeps scattered checksums sparse when a growth moves them', async () => {
+  const a = await start('a');
+  await a.ok(`create data --mirror ${a.dir}/1 --size 40G`);
+  const blocks = Array.from({ length: 39 }, (_, i) => `-P 7 ${1024 * i + 500}M 4k`);
+  await runIo(a, ...blocks.map((block) => `write ${block}`));
+  await a.ok('resize data 41G');
+  expect(statSync(`${a.dir}/1`).blocks * 512).toBeLessThan(10 * MIB);
+  await runIo(a, ...blocks.map((block) => `read ${block}`));
+});

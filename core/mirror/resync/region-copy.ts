@@ -113,7 +113,7 @@ export class RegionCopy
    * stays marked.
    */
   isInvalidated = false;
-  /** The sectors that needed no I/O because they are holes on all in-sync legs. */
+  /** The sectors that needed no I/O because they are holes on all active legs. */
   skippedSectors = 0;
   private readonly mirror: ResyncContext;
   private readonly resync: RegionCopyOwner;
@@ -274,8 +274,7 @@ export class RegionCopy
       ({ device }) => device?.queryZeroes === undefined,
     );
     if (noneSupportsQuery) return [];
-    if (this.isNeverWritten) return this.targets;
-    if (this.isComparing) return this.listInSyncLegs();
+    if (this.isNeverWritten || this.isComparing) return this.targets;
     const source = this.isInconsistent ? null : this.sourceSelector.chooseLeg(this.region, false);
     return source === null ? [] : [source];
   }
@@ -300,16 +299,17 @@ export class RegionCopy
 
   private compareChunk(): void {
     const inSyncLegs = this.listInSyncLegs();
-    if (this.skipCommonZeroes(inSyncLegs)) return;
+    if (this.skipCommonZeroes()) return;
     this.sectors = this.sourceSelector.getChunkSectors(this.endSector - this.sector);
     this.dropAbandonedBuffers();
     this.comparison.start(inSyncLegs, this.sector, this.sectors, this.chunkBytes);
   }
 
-  private skipCommonZeroes(inSyncLegs: readonly Leg[]): boolean {
-    if (this.mustRewrite || this.targets.some((leg) => leg.state === 'resyncing')) return false;
+  private skipCommonZeroes(): boolean {
+    if (this.mustRewrite) return false;
+    const legs = this.mirror.legs.filter(({ isActive }) => isActive);
     const remainingSectors = this.endSector - this.sector;
-    const holeSectors = this.zeroMap.countCommonZeroes(inSyncLegs, this.sector, remainingSectors);
+    const holeSectors = this.zeroMap.countCommonZeroes(legs, this.sector, remainingSectors);
     this.settlement?.addHole(this.sector, holeSectors);
     this.sector += holeSectors;
     this.skippedSectors += holeSectors;

@@ -539,16 +539,6 @@ export class Resync {
     ];
   }
 
-  private findNextNeedingCopy(from: number): number {
-    let best = this.mirror.regionStates.inconsistent.next(from);
-    for (const leg of this.mirror.legs) {
-      if (!leg.isActive) continue;
-      best = minRegion(best, leg.outOfSync.next(from));
-      best = minRegion(best, leg.lostWrites.next(from));
-    }
-    return best;
-  }
-
   private canPromote(): boolean {
     return !this.isPromotionDeferred && this.mirror.legs.some((leg) => leg.isReadyForPromotion);
   }
@@ -657,20 +647,10 @@ export class Resync {
   }
 
   private countRemainingSectors(): number {
-    let sectors = 0;
-    for (
-      let region = this.findNextNeedingCopy(0);
-      region >= 0;
-      region = this.findNextNeedingCopy(region + 1)
-    ) {
-      sectors += this.mirror.getRegionSectors(region);
-    }
-    return sectors;
+    const { regions, regionSectors, sectors } = this.mirror;
+    const remaining = new RegionBitset(regions);
+    for (const bits of this.listWorkByPriority()) remaining.addAll(bits);
+    const beyondEnd = remaining.test(regions - 1) ? regions * regionSectors - sectors : 0;
+    return remaining.count * regionSectors - beyondEnd;
   }
-}
-
-/** Returns the lower of two region numbers, where -1 means no region. */
-function minRegion(a: number, b: number): number {
-  if (a < 0 || b < 0) return Math.max(a, b);
-  return Math.min(a, b);
 }
