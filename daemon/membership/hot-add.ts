@@ -42,6 +42,8 @@ import { getCapabilities } from '../spec/metadata.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
 import { type DetachedLeg, LegDetacher } from './detached-legs.ts';
 import type { ExternalWriteDetector } from './write-detector.ts';
+import { isDiskGone } from '../fsio/block-device-info.ts';
+import { FileDevice } from '../fsio/file-device.ts';
 
 export interface AddLegRequest {
   readonly path: string;
@@ -63,7 +65,7 @@ interface NewLegOptions {
 }
 
 /** A device that may be added. `leg` is the mirror's name for the leg, or null for a new leg. */
-type ValidatedLeg = AcceptedLeg & { readonly leg: string | null; readonly wasModified: boolean };
+type ValidatedLeg = AcceptedLeg & { readonly leg: string | null };
 
 /**
  * The mirror accepted the leg but could not store the change in the metadata. The leg must stay
@@ -93,6 +95,7 @@ export class LegHotAdder {
   async hotAdd(request: AddLegRequest): Promise<LegInfo> {
     const { currentLegs } = this.context;
     const { path } = request;
+    await this.checkHasSource(path);
     const savedKey = currentLegs.keys.get(path);
     const detachedLeg =
       request.mode === 're-add' ? await this.detachedLegs.detachAndClose(path) : null;
@@ -107,6 +110,22 @@ export class LegHotAdder {
       currentLegs.setKey(path, savedKey);
       throw error;
     }
+  }
+
+  /** An addition can erase the leg's superblock, and without a source the leg may be the last copy. */
+  private async checkHasSource(path: string): Promise<void> {
+    const { runner, currentLegs } = this.context;
+    const legs = (await runner.call('get-leg-states', null))?.legs ?? [];
+    const sources = legs.flatMap((leg) => (leg.state === 'in-sync' ? leg.path : []));
+    const devices = sources.map((leg) => currentLegs.devices.get(leg));
+    if (
+      devices.length > 0 &&
+      devices.every((device) => device instanceof FileDevice && isDiskGone(device.storage))
+    )
+      throw new ControlError(
+        'busy',
+        `cannot add leg ${path}: every in-sync disk has been disconnected. First reconnect ${sources.join(' or ')}`,
+      );
   }
 
   private async open(
@@ -145,7 +164,6 @@ export class LegHotAdder {
       return {
         ...(await decideNewLeg(mirror, path, initiator, marked)),
         leg: null,
-        wasModified: false,
       };
     }
     const former =
@@ -159,9 +177,7 @@ export class LegHotAdder {
         `${message}, so it needs a full resync`,
       );
     }
-    // Raise no alert after an interrupted re-add, whose own writes may be what has changed the leg.
-    const wasModified = suspicion !== undefined && former.history?.hasUnrecordedReAdd !== true;
-    return { ...accepted, leg: former.leg, wasModified };
+    return { ...accepted, leg: former.leg };
   }
 
   /**
@@ -190,7 +206,7 @@ export class LegHotAdder {
       await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');
     await currentLegs.allowWrites([path]);
-    if (validated.wasModified) {
+    if (validated.suspicion !== undefined) {
       this.context.publish({ kind: 'leg-modified', leg: path, hasIntactLeg: true });
     }
     await eraseLegMetadata(foreignMetadata);
