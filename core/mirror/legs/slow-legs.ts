@@ -49,6 +49,8 @@ const MIN_READ_GAP_MS = 0.25;
 const MIN_REPORTED_GAP_MS = 5;
 /** A read is never hedged before it has waited this long. */
 const HEDGE_DELAY_MS = 20;
+/** Reads move to another host only above this latency, which a healthy leg can need for a large read. */
+const LOCAL_READ_MS = 100;
 /**
  * The hedge budget is the number of reads that may still be hedged. It grows by one for this many
  * completed reads, up to MAX_HEDGE_BUDGET.
@@ -313,6 +315,7 @@ export class SlowLegMonitor {
       (!other.latency.isSlow || other.inFlight === 0) &&
       other.health.pendingFlushErrors === 0 &&
       SLOW_FACTOR * other.latency.readMs < waitedMs &&
+      (waitedMs >= LOCAL_READ_MS || isOnThisHost(other) || !isOnThisHost(leg)) &&
       other.canRead(first, last);
     const better = this.mirror.legs.find(isBetter);
     if (better === undefined) return false;
@@ -551,6 +554,6 @@ function isSlower(durationMs: number, fastestMs: number, minGapMs: number): bool
 function readsSlower(leg: Leg, other: Leg): boolean {
   const { readMs, pendingReads } = leg.latency;
   return isOnThisHost(leg) && !isOnThisHost(other)
-    ? isSlower(readMs / Math.max(1, pendingReads), other.latency.readMs, MIN_REPORTED_GAP_MS)
+    ? isSlower(readMs / Math.max(1, pendingReads), other.latency.readMs, LOCAL_READ_MS)
     : isSlower(readMs, other.latency.readMs, MIN_READ_GAP_MS);
 }
