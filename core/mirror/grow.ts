@@ -298,7 +298,7 @@ export class Growth {
     this.checkLegs();
     return yield* awaitCallback<number>(this.mirror.loop, (done) => {
       const onZeroMapReady = (): void => done(holes.countZeroes(leg, firstSector, length));
-      const holes = new ZeroMap({ onZeroMapReady }, this.mirror.blockSectors);
+      const holes = new ZeroMap({ onZeroMapReady }, this.mirror.clock, this.mirror.blockSectors);
       if (!holes.query([leg], firstSector, length)) onZeroMapReady();
     });
   }

@@ -56,7 +56,11 @@ export class ChecksumScanner
     this.writeback = writeback;
     this.settlement = new RegionSettlement(state, () => writeback.schedule());
     this.comparison = new LegComparison(state.mirror, this);
-    this.zeroMap = new ZeroMap(this, Math.max(CHECKSUM_BLOCK_SECTORS, state.mirror.blockSectors));
+    this.zeroMap = new ZeroMap(
+      this,
+      state.mirror.clock,
+      Math.max(CHECKSUM_BLOCK_SECTORS, state.mirror.blockSectors),
+    );
     this.failedRegions = new RegionBitset(state.mirror.regions);
     this.lockRequest.owner = this;
   }

@@ -186,7 +186,7 @@ export class RegionCopy
     this.settlement = mirror.checksums?.createSettlement() ?? null;
     // With checksums, skip only holes of whole checksum blocks, so that the chunks stay aligned.
     const minHoleSectors = this.settlement === null ? 1 : CHECKSUM_BLOCK_SECTORS;
-    this.zeroMap = new ZeroMap(this, Math.max(minHoleSectors, mirror.blockSectors));
+    this.zeroMap = new ZeroMap(this, mirror.clock, Math.max(minHoleSectors, mirror.blockSectors));
     this.sourceSelector = new CopySourceSelector(mirror);
     this.lockRequest.owner = this;
     this.lockRequest.exclusive = true;

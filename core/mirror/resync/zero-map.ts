@@ -19,6 +19,13 @@ import {
 import type { Leg } from '../legs/leg.ts';
 import { DATA_PER_CHECKSUM_SECTOR, type SectorRange } from '../format/layout.ts';
 import type { RepairContext } from '../state.ts';
+import type { Clock, Timer } from '../../base/ports.ts';
+
+/**
+ * The leg timeout watches only bios. A query that takes this long is therefore abandoned, and the range
+ * counts as data, so that the owner continues with I/O that can time out (invariant I14).
+ */
+const QUERY_TIMEOUT_MS = 1000;
 
 type Regions = Pick<RepairContext, 'dirtyLog' | 'regions' | 'sectorToRegion'>;
 
@@ -59,8 +66,11 @@ export class ZeroMap {
   private readonly legQueries: LegZeroQuery[] = [];
   private queryCount = 0;
   private pending = 0;
+  private readonly clock: Clock;
+  private timer: Timer | null = null;
 
-  constructor(owner: ZeroMapOwner, blockSectors: number) {
+  constructor(owner: ZeroMapOwner, clock: Clock, blockSectors: number) {
+    this.clock = clock;
     this.owner = owner;
     this.blockSectors = blockSectors;
   }
@@ -79,8 +89,15 @@ export class ZeroMap {
       this.pending += 1;
       legQuery.start(leg, sector, sectors);
     }
+    if (this.pending > 0) this.timer = this.clock.after(QUERY_TIMEOUT_MS, this.abandon);
     return this.pending > 0;
   }
+
+  private readonly abandon = (): void => {
+    for (const legQuery of this.legQueries.splice(0)) legQuery.isAbandoned = true;
+    this.pending = this.queryCount = 0;
+    this.owner.onZeroMapReady();
+  };
 
   /** Discards the results, so that the queried legs count as all data. */
   forget(): void {
@@ -141,7 +158,9 @@ export class ZeroMap {
   /** Records that one leg has replied. Only `LegZeroQuery` calls this. */
   onQueryDone(): void {
     this.pending -= 1;
-    if (this.pending === 0) this.owner.onZeroMapReady();
+    if (this.pending > 0) return;
+    this.timer?.cancel();
+    this.owner.onZeroMapReady();
   }
 }
 
@@ -150,6 +169,7 @@ export class ZeroMap {
  */
 class LegZeroQuery implements ZeroQueryOwner {
   leg: Leg | null = null;
+  isAbandoned = false;
   /** The holes from all replies so far. */
   readonly merged: ZeroQuery;
   private readonly query: ZeroQuery;
@@ -186,13 +206,13 @@ class LegZeroQuery implements ZeroQueryOwner {
     const { leg, merged } = this;
     assert(leg !== null, 'a zero-extent reply has no leg');
     for (let i = 0; i < count; i += 1) merged.add(starts[i] ?? 0, ends[i] ?? 0);
-    if (leg.isActive && sector + sectors < this.endSector) {
+    if (leg.isActive && !this.isAbandoned && sector + sectors < this.endSector) {
       this.queryFrom(leg, sector + sectors);
       return;
     }
     leg.finishIo();
     // Discard the replies of a leg that has failed in the meantime, because its data may be stale.
     if (!leg.isActive) merged.count = 0;
-    this.zeroMap.onQueryDone();
+    if (!this.isAbandoned) this.zeroMap.onQueryDone();
   }
 }

@@ -152,7 +152,7 @@ export class RegionScrubber
     this.findings = scrub.findings;
     this.comparison = new LegComparison(mirror, this);
     this.repairWriter = new RepairWriter(mirror, this);
-    this.zeroMap = new ZeroMap(this, mirror.blockSectors);
+    this.zeroMap = new ZeroMap(this, mirror.clock, mirror.blockSectors);
     this.arbiter = mirror.checksums?.createArbiter() ?? null;
     this.lockRequest.owner = this;
   }

@@ -482,7 +482,7 @@ export class Scrub {
       }
       this.onProgress();
     };
-    const holes = new ZeroMap({ onZeroMapReady: complete }, mirror.blockSectors);
+    const holes = new ZeroMap({ onZeroMapReady: complete }, mirror.clock, mirror.blockSectors);
     this.isSkipping = true;
     this.inFlight += 1;
     if (!holes.query(legs, sector, sectors)) mirror.loop.defer({ complete });

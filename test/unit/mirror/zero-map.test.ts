@@ -15,6 +15,7 @@ import {
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { ZeroMap } from '../../../core/mirror/resync/zero-map.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { ManualClock } from '../../support/fakes/manual-clock.ts';
 
 const GIB_SECTORS = MAX_QUERY_SECTORS;
 const loop = createManualLoop();
@@ -53,7 +54,7 @@ function queryAll(onQuery: (leg: Leg) => void = () => undefined): {
   const leg = new Leg({ name: 'remote', device, state: 'in-sync' }, 0, 4);
   device.onQuery = () => onQuery(leg);
   let answers = 0;
-  const zeroMap = new ZeroMap({ onZeroMapReady: () => (answers += 1) }, 1);
+  const zeroMap = new ZeroMap({ onZeroMapReady: () => (answers += 1) }, new ManualClock(), 1);
   expect(zeroMap.query([leg], 0, 4.5 * GIB_SECTORS)).toBe(true);
   runUntilIdle(loop);
   expect(answers).toBe(1);
