@@ -9,7 +9,7 @@ import type { BlockDevice } from '../block/device.ts';
 import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
-import { hasData } from '../block/op.ts';
+import { hasData, REQ_FLAG, REQ_OP } from '../block/op.ts';
 import { DmIoClient } from '../dm-io/client.ts';
 import { DmIoRequest, type DmIoOwner } from '../dm-io/request.ts';
 import type { Target } from './target.ts';
@@ -60,6 +60,10 @@ export class LinearTarget implements Target {
     const request = remap.request;
     request.op = bio.op;
     request.flags = bio.flags;
+    // A mirror that uses this device has its superblock at the end. Without this flag, writing it would
+    // give a truncated file its old size before the truncation has been noticed.
+    if (bio.op === REQ_OP.WRITE && bio.sector + bio.sectors === this.leg.sectors)
+      request.flags |= REQ_FLAG.META;
     request.bufferRef = bio.bufferRef;
     if (hasData(bio.op)) request.memory.setVecs(bio.vecs, bio.vecCount);
     else request.memory.setNone();

@@ -1,5 +1,13 @@
 // Tests the commands that manage a volume on all of its hosts, with real daemons.
-import { existsSync, mkdirSync, readdirSync, rmdirSync, rmSync, writeFileSync } from 'node:fs';
+import {
+  existsSync,
+  mkdirSync,
+  readdirSync,
+  rmdirSync,
+  rmSync,
+  truncateSync,
+  writeFileSync,
+} from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
@@ -50,6 +58,17 @@ it('creates, grows, moves and deletes a volume with one command each', async () 
     expect(listFiles(host)).toEqual([]);
     expect(await host.ok('ls')).not.toContain('data');
   }
+});
+
+it('fails a truncated leg file, although the next superblock update would restore its size', async () => {
+  const [a, b] = await startHosts();
+  await a.ok(CREATE);
+  await runIo(a, 'write -P 1 0 1M');
+  truncateSync(join(b.dir, 'legs/data.img'));
+  // The two updates write both copies of the superblock.
+  for (const flag of ['--no-verify-reads', '--verify-reads']) await a.dmio(`set data ${flag}`);
+  await pollUntil(async () => (await a.status()).state === 'degraded');
+  await runIo(a, 'read -P 1 0 1M');
 });
 
 it('adds and enlarges the snapshot store by itself', async () => {
