@@ -68,13 +68,12 @@ export interface AgentContext {
  *     content   copies the source of a new volume, and later creates and removes snapshots
  *     resize    grows the mirror and its snapshot store
  *     scrub     starts the monthly scrub
- *     reads     sets the read policy
  *     report    copies the mirror's status into that of the volume
  */
 type Lane =
   | ('stage' | 'role' | `file ${string}`)
   | ('record' | 'failure' | `leg ${string}`)
-  | ('content' | 'resize' | 'scrub' | 'reads' | 'report');
+  | ('content' | 'resize' | 'scrub' | 'report');
 
 /** One row of the tables in `LocalVolume`. `isNeeded` is judged from cached objects. */
 type LaneTask = readonly [lane: Lane, isNeeded: boolean, run: () => Promise<unknown>];
@@ -167,9 +166,6 @@ export class LocalVolume implements protocol.Ports {
     const needsResize = rules.needsResize(volume, mirror) && isInSync;
     const isScrubbing = [...devices.values()].some(({ scrub }) => scrub?.state === 'running');
     const needsScrub = rules.needsScrub(volume, mirror, Date.now()) && !isScrubbing;
-    const readPolicy = rules.chooseReadPolicy(mirror);
-    const setReadPolicy = () =>
-      this.context.daemon.call('set', { name: this.name, options: { readPolicy } });
     const cleared = !hasLegChanges && !needsContent && !needsResize && { error: '' };
     const report = (now: Volume) =>
       ifChanged(now.status, { ...rules.reportMirror(now, mirror), ...cleared });
@@ -179,7 +175,6 @@ export class LocalVolume implements protocol.Ports {
       this.toReportedTask('content', needsContent, (v) => this.updateContent(v)),
       this.toReportedTask('resize', needsResize, (v) => this.resize(v)),
       ['scrub', needsScrub, () => this.runAsPrimary((v) => this.scrub(v))],
-      ['reads', readPolicy !== mirror.options.readPolicy, setReadPolicy],
       ['report', needsReport, () => protocol.updateAsPrimary(this, mirror.epoch, report)],
     ];
   }
@@ -408,6 +403,10 @@ export class LocalVolume implements protocol.Ports {
     const action = rules.planLegs(view, view.mirror).find(({ leg }) => leg.id === id);
     if (action === undefined) return;
     const { kind, leg } = action;
+    if (kind === 'retire' && rules.mayHaveOnlyGoodCopy(view.mirror, id, Date.now())) {
+      if (view.mirror.scrub?.state !== 'running') await this.startScrub(view.mirror);
+      return;
+    }
     const report = await (kind === 'retire'
       ? protocol.retireLeg(this, id).then(() => undefined)
       : this.context.daemon.call(kind, { name: this.name, leg: this.toLegUri(view.volume, leg) }));
@@ -424,9 +423,12 @@ export class LocalVolume implements protocol.Ports {
     await this.context.daemon.call('resize', { name: this.name, ...sizes });
   }
 
-  /** Starts or continues a scrub, which repairs a mismatch only if it knows the correct data. */
   private async scrub({ volume, mirror }: PrimaryView): Promise<void> {
-    if (!rules.needsScrub(volume, mirror, Date.now())) return;
+    if (rules.needsScrub(volume, mirror, Date.now())) await this.startScrub(mirror);
+  }
+
+  /** Starts or continues a scrub, which repairs a mismatch only if it knows the correct data. */
+  private async startScrub(mirror: DeviceStatus): Promise<void> {
     const { daemon } = this.context;
     await daemon.call('scrub', { name: this.name, action: 'start', repair: 'majority' });
     await protocol.updateAsPrimary(this, mirror.epoch, () => ({ scrubTimeMs: Date.now() }));

@@ -21,6 +21,8 @@ import {
   parseLegId,
 } from './volume.ts';
 
+const FRESH_SCRUB_MS = 60_000;
+
 /** The store stops growing once it has this multiple of the volume's size. */
 const MAX_STORE_FACTOR = 4;
 /** The store grows when more than this fraction of it is used. */
@@ -180,10 +182,17 @@ export function planLegs({ volume, nodes }: View, mirror: DeviceStatus): LegActi
   });
 }
 
-/** Returns the read policy that keeps reads off the network if this node has a leg. */
-export function chooseReadPolicy(mirror: DeviceStatus): string {
-  const local = mirror.legs.find((l) => l.state === 'in-sync' && l.leg.startsWith('nbd+unix:'));
-  return local === undefined ? 'least-pending' : `prefer=${local.index}`;
+/** Returns true if the leg is in sync, and no scrub has just repaired the legs that would remain. */
+export function mayHaveOnlyGoodCopy(
+  { legs, scrub }: DeviceStatus,
+  id: string,
+  nowMs: number,
+): boolean {
+  const isScrubbed =
+    scrub?.state === 'done' &&
+    scrub.repair === 'majority' &&
+    nowMs - (scrub.atMs ?? 0) < FRESH_SCRUB_MS;
+  return !isScrubbed && legs.some((leg) => isInSync(leg) && parseLegId(leg.leg) === id);
 }
 
 /** Returns the fields of the status that only repeat the mirror's status. */

@@ -125,6 +125,8 @@ describe('an unattended volume', () => {
     const [, node] = await cluster.getNodesByLeg('count');
     await fill(await node.use('count'), 1, 39);
     for (const legCount of [3, 1]) {
+      // Corrupt the leg that is going to remain.
+      if (legCount === 1) await fill(node.listLegFiles('count')[0] ?? '', 9, 39);
       await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/count`, { spec: { legCount } });
       await cluster.waitUntilHealthy('count');
       expect(cluster.nodes.flatMap((each) => each.listLegFiles('count'))).toHaveLength(legCount);
