@@ -61,7 +61,8 @@ export async function openLegOnPlane(
       const fd = dup(getSocketFd(connection.socket) ?? -1);
       connection.destroy();
       const { isStructured, allocationId = null } = info;
-      workerLeg.onMessage({ kind: 'leg-link', id, slot, fd, isStructured, allocationId });
+      const tls = connection.tls?.session.handle;
+      workerLeg.onMessage({ kind: 'leg-link', id, slot, fd, tls, isStructured, allocationId });
       return fd;
     },
     onFenced: (slot) => workerLeg.onMessage({ kind: 'leg-fenced', id, slot }),
