@@ -68,6 +68,7 @@ it('fails a truncated leg file, although the next superblock update would restor
   // The two updates write both copies of the superblock.
   for (const flag of ['--no-verify-reads', '--verify-reads']) await a.dmio(`set data ${flag}`);
   await pollUntil(async () => (await a.status()).state === 'degraded');
+  expect((await a.status()).legs[1]?.state).not.toBe('in-sync');
   await runIo(a, 'read -P 1 0 1M');
 });
 
