@@ -548,7 +548,7 @@ function isSlower(durationMs: number, fastestMs: number, minGapMs: number): bool
 }
 
 /**
- * A leg on this host gets all reads, and one on another host only probes. The time that reads spend
+ * A leg on this host gets all reads, while a remote leg gets only probes. The time that reads spend
  * waiting for each other therefore does not count against the local leg.
  */
 function readsSlower(leg: Leg, other: Leg): boolean {

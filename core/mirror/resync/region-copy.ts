@@ -554,7 +554,7 @@ export class RegionCopy
       this.writeTo([]);
       return;
     }
-    // Zeroing can be slow, so leave the rest of the run to further copies, and release the lock.
+    // Zeroing can be slow, and clients wait for the lock, so later copies get the rest of the run.
     this.lastRegion = mirror.sectorToRegion(sector + this.sectors - 1);
     this.isZeroChunk = true;
     this.writeTo([...targets]);

@@ -28,7 +28,7 @@ import type { ResyncContext, ResyncWaiter } from '../state.ts';
 import { MAX_QUERY_SECTORS } from '../../block/extent.ts';
 
 const CHUNK_BYTES = 2 ** 20;
-/** Copies of unwritten regions get longer while they are faster than this. Clients may wait for them. */
+/** If zeroing a run of regions takes less time than this, the next run may be twice as long. */
 const FAST_ZEROING_MS = 50;
 /**
  * The memory budget for the buffers of all concurrent comparisons. Chunks shrink as the number of
