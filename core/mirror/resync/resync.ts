@@ -316,7 +316,7 @@ export class Resync {
   /** Returns how many regions a copy may cover at most, if it starts at `region`. */
   private chooseCopyLimit(region: number): number {
     const ahead = this.copies.filter((copy) => copy.isBusy && copy.region > region);
-    const isCheap = this.failedRegions.count === 0 && this.estimateCostBytes(region) === 1;
+    const isCheap = this.failedRegions.count === 0 && this.needsOnlyZeroing(region);
     return Math.min(isCheap ? this.maxUnwritten : 1, ...ahead.map((copy) => copy.region - region));
   }
 
@@ -449,13 +449,17 @@ export class Resync {
    * quickly.
    */
   private estimateCostBytes(region: number): number {
-    const isHole =
+    return this.needsOnlyZeroing(region) ? 1 : sectorsToBytes(this.mirror.getRegionSectors(region));
+  }
+
+  private needsOnlyZeroing(region: number): boolean {
+    return (
       this.mirror.dirtyLog.readsZeros(region) &&
       this.mirror.legs.every(
         ({ isActive, outOfSync, device }) =>
           !isActive || !outOfSync.test(region) || (device?.limits.maxWriteZeroesSectors ?? 0) > 0,
-      );
-    return isHole ? 1 : sectorsToBytes(this.mirror.getRegionSectors(region));
+      )
+    );
   }
 
   private wakeWaiters(): void {
