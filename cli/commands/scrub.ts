@@ -154,9 +154,8 @@ async function scrubDevice(
   if (waits ? report.scrub?.state !== 'done' : report.scrub?.state === 'failed')
     process.exitCode = 1;
   if (report.scrub?.state !== 'done') return;
-  const { mismatchedBytes, outOfSyncSectors, doneBytes, totalBytes } = report.scrub;
-  if (mismatchedBytes === 0 && (devices[0]?.badBlocks.length ?? 0) === 0) {
-    if (!waits || (outOfSyncSectors === 0 && doneBytes === totalBytes)) return;
+  if (report.scrub.mismatchedBytes === 0 && (devices[0]?.badBlocks.length ?? 0) === 0) {
+    if (!waits || isComplete(report)) return;
     throw new ControlError(
       'io',
       `the scrub of ${name} could not check all data. Run it again when all legs are in sync`,
@@ -165,6 +164,11 @@ async function scrubDevice(
   const condition = devices[0]?.conditions.find(({ health }) => health === 'INCONSISTENT');
   const advice = condition === undefined ? 'the legs differ' : formatAdvice(condition);
   throw new ControlError('legs-differ', `${name}: ${advice}`);
+}
+
+function isComplete({ scrub }: ScrubReport): boolean {
+  if (scrub?.state !== 'done') return false;
+  return scrub.outOfSyncSectors === 0 && scrub.doneBytes === scrub.totalBytes;
 }
 
 async function waitForScrub(context: CommandContext, first: ScrubReport): Promise<ScrubReport> {
@@ -179,7 +183,7 @@ async function waitForScrub(context: CommandContext, first: ScrubReport): Promis
       await sleep(POLL_INTERVAL_MS);
       report = await daemon.call('scrub', { name, action: 'show' });
       // A mirror that has restarted after a crash may report the scrub before this one.
-      if (report.scrub?.state === 'done' && (report.scrub.atMs ?? 0) <= (scrub.atMs ?? 0))
+      if (isComplete(report) && (report.scrub?.atMs ?? 0) <= (scrub.atMs ?? 0))
         throw new ControlError('io', `the scrub of ${name} was interrupted. Run it again`);
     }
     return report;

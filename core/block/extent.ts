@@ -23,8 +23,11 @@ export const EXTENT_FLAG = {
 export class Extent {
   sectors = 0;
   flags = 0;
+  /** True if a query failed or timed out, so that DATA may be only the safe default. */
+  isUnknown = false;
 
-  set(sectors: number, flags: number): void {
+  set(sectors: number, flags: number, isUnknown = false): void {
+    this.isUnknown = isUnknown;
     this.sectors = sectors;
     this.flags = flags;
   }

@@ -242,9 +242,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * base:allocation or returns an error, if the device has failed, or if no request object is free.
    */
   queryZeroes(query: ZeroQuery): void {
-    query.count = query.examinedSectors = 0;
-    const canAnswer = (this.options.serverInfo.allocationId ?? null) !== null && !this.failed;
-    const request = canAnswer ? this.pool.get() : undefined;
+    const reportsHoles = (this.options.serverInfo.allocationId ?? null) !== null;
+    query.count = 0;
+    // Without base:allocation, "no holes" is the complete answer, as it is for a disk.
+    query.examinedSectors = reportsHoles ? 0 : query.sectors;
+    const request = reportsHoles && !this.failed ? this.pool.get() : undefined;
     if (request === undefined) {
       this.loop.defer(query);
       return;

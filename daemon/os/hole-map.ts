@@ -48,7 +48,7 @@ export class HoleMap {
     if (start < this.start || start >= this.end) {
       const extent = this.finder?.find(this.fd, start) ?? null;
       if (extent === null) {
-        run.set(sectors, EXTENT_FLAG.DATA);
+        run.set(sectors, EXTENT_FLAG.DATA, this.finder !== null);
         return;
       }
       if (extent.isHole) {

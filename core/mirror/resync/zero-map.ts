@@ -147,11 +147,13 @@ export class ZeroMap {
       const legQuery = this.legQueries[i];
       if (legQuery?.leg === leg) {
         legQuery.merged.getExtent(sector, sectors, extent);
+        extent.isUnknown = !legQuery.isComplete;
         return;
       }
     }
     const { device } = leg;
-    if (device?.getAllocation === undefined) extent.set(sectors, EXTENT_FLAG.DATA);
+    if (device?.getAllocation === undefined)
+      extent.set(sectors, EXTENT_FLAG.DATA, device?.queryZeroes !== undefined);
     else device.getAllocation(sector, sectors, extent);
   }
 
@@ -170,6 +172,8 @@ export class ZeroMap {
 class LegZeroQuery implements ZeroQueryOwner {
   leg: Leg | null = null;
   isAbandoned = false;
+  /** False if a reply was an error, or described only a part of its range. */
+  isComplete = true;
   /** The holes from all replies so far. */
   readonly merged: ZeroQuery;
   private readonly query: ZeroQuery;
@@ -185,6 +189,7 @@ class LegZeroQuery implements ZeroQueryOwner {
 
   start(leg: Leg, sector: number, sectors: number): void {
     this.leg = leg;
+    this.isComplete = true;
     this.merged.count = 0;
     this.endSector = sector + sectors;
     leg.beginIo();
@@ -202,9 +207,10 @@ class LegZeroQuery implements ZeroQueryOwner {
    * Adds the holes of one reply to `merged`, and then sends the next query or reports completion.
    * If the leg has failed in the meantime, the queries end and all of its holes are discarded.
    */
-  onZeroQueryDone({ sector, sectors, count, starts, ends }: ZeroQuery): void {
+  onZeroQueryDone({ sector, sectors, count, starts, ends, examinedSectors }: ZeroQuery): void {
     const { leg, merged } = this;
     assert(leg !== null, 'a zero-extent reply has no leg');
+    if (examinedSectors < sectors) this.isComplete = false;
     for (let i = 0; i < count; i += 1) merged.add(starts[i] ?? 0, ends[i] ?? 0);
     if (leg.isActive && !this.isAbandoned && sector + sectors < this.endSector) {
       this.queryFrom(leg, sector + sectors);

@@ -40,6 +40,8 @@ export class ScrubFindings {
    * True if some range could not be checked, or could not be marked as dirty for a repair.
    */
   isPartial = false;
+  /** True if a range was left out. A block that no leg can read is a finding, and does not count. */
+  hasSkipped = false;
   mismatchedSectors = 0;
   repairedSectors = 0;
   unreadableSectors = 0;
@@ -84,12 +86,12 @@ export class ScrubFindings {
   addOutOfSync(sectors: number): void {
     this.checkedSectors += sectors;
     this.outOfSyncSectors += sectors;
-    this.isPartial = true;
+    this.isPartial = this.hasSkipped = true;
   }
 
   /**
    * Restores the counts from a checkpoint. A checkpoint does not include the lists of ranges,
-   * `outOfSyncSectors` or `isPartial`, so those keep their initial values.
+   * `outOfSyncSectors`, `isPartial` or `hasSkipped`, so those keep their initial values.
    */
   restore(checkpoint: ScrubCheckpoint, checkedSectors: number): void {
     this.checkedSectors = checkedSectors;

@@ -142,9 +142,10 @@ export class Scrub {
     if (this.state === null) return null;
     const { repair } = this;
     // A checkpoint cannot say that regions were skipped, so a scrub that continued from there would
-    // discard the earlier mismatches. Such a scrub has to start again.
+    // count as complete, and discard the earlier mismatches. Such a scrub has to start again.
+    const { hasSkipped, isPartial } = this.findings;
     const mustRestart =
-      this.state !== 'done' && this.findings.isPartial && this.priorMismatchSectors > 0;
+      this.state !== 'done' && (hasSkipped || (isPartial && this.priorMismatchSectors > 0));
     const findings = mustRestart ? new ScrubFindings() : this.findings;
     let region = mustRestart ? 0 : this.cursor;
     for (const scrubber of this.scrubbers)
@@ -452,7 +453,8 @@ export class Scrub {
 
   /**
    * Starts to skip the never-written regions at the cursor in one step, and returns false if there are
-   * none. Data that a sparse leg has there is corruption, and is left to the scrubbers. No lock is needed,
+   * none. Data that a sparse leg has there is corruption, and is left to the scrubbers. So is the range of
+   * a query that failed, which is at most 1 GiB, after which the legs are asked again. No lock is needed,
    * because a write in the meantime is like one that follows the scrub.
    */
   private skipUnwritten(): boolean {
@@ -466,7 +468,8 @@ export class Scrub {
     const countSkippable = (leg: Leg): number => {
       const holeSectors = holes.countZeroes(leg, sector, sectors);
       const dataSectors = holes.extent.flags === EXTENT_FLAG.DATA ? holes.extent.sectors : 0;
-      if (dataSectors === sectors && sectors >= MIN_HOLELESS_SECTORS) return count;
+      const isHoleless = dataSectors === sectors && !holes.extent.isUnknown;
+      if (isHoleless && sectors >= MIN_HOLELESS_SECTORS) return count;
       const end = cursor + Math.floor((holeSectors + dataSectors) / regionSectors) + 1;
       if (holeSectors < regionSectors) this.unskippedEnd = Math.max(this.unskippedEnd, end);
       return Math.floor(holeSectors / regionSectors);
@@ -516,14 +519,14 @@ export class Scrub {
   }
 
   /**
-   * Ends a scrub that has reached the last region, and records the end time. If everything was
-   * checked, discards the mismatch count of earlier scrubs, and gives each of the `voteCandidates` a
-   * vote if no difference remains. Otherwise the earlier mismatches may lie in the skipped regions,
-   * so their count is only reduced by what was repaired.
+   * Ends a scrub that has reached the last region, and records the end time unless it skipped data.
+   * If everything was checked, discards the mismatch count of earlier scrubs, and gives each of the
+   * `voteCandidates` a vote if no difference remains. Otherwise the earlier mismatches may lie in the
+   * skipped regions, so their count is only reduced by what was repaired.
    */
   private onPassComplete(): void {
     const { findings } = this;
-    this.doneAtMs = this.wallClockMs();
+    if (!findings.hasSkipped) this.doneAtMs = this.wallClockMs();
     const remainingSectors = Math.max(0, this.priorMismatchSectors - findings.repairedSectors);
     this.priorMismatchSectors = findings.isPartial ? remainingSectors : 0;
     if (!findings.isPartial) this.required.onPassComplete(remainingSectors > 0);
@@ -564,7 +567,7 @@ export class Scrub {
    * findings as partial. If the region needs a resync, the resync keeps retrying by itself.
    */
   private recordSkippedRegion(region: number): void {
-    this.findings.isPartial = true;
+    this.findings.isPartial = this.findings.hasSkipped = true;
     const sector = region * this.mirror.regionSectors;
     const sectors = this.mirror.getRegionSectors(region);
     for (const { slot, state } of this.mirror.legs) {

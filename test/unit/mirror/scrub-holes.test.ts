@@ -7,11 +7,14 @@
 import { REQ_OP } from '../../../core/block/op.ts';
 import {
   EXTENT_FLAG,
+  MAX_QUERY_SECTORS,
   type Extent,
   type ExtentSource,
   type ZeroQuery,
 } from '../../../core/block/extent.ts';
 import { type NativeLeg, NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { HoleMap } from '../../../daemon/os/hole-map.ts';
+import { at } from '../../sim/util/at.ts';
 
 const REGIONS = 1000;
 
@@ -81,3 +84,54 @@ it.each([
     });
   },
 );
+
+describe('never-written space with corruption in its first sector', () => {
+  const regionSectors = 8192;
+
+  /** Returns a server without holes, whose first query ends as specified. */
+  const server =
+    (first: 'succeeds' | 'fails' | 'hangs') =>
+    (leg: NativeLeg): ExtentSource => {
+      let queries = 0;
+      const queryZeroes = (query: ZeroQuery): void => {
+        const outcome = queries++ === 0 ? first : 'succeeds';
+        query.count = 0;
+        query.examinedSectors = outcome === 'succeeds' ? query.sectors : 0;
+        // Holes in the answers for single regions keep the test from reading a gigabyte.
+        if (query.sector > 0 && query.sectors <= regionSectors)
+          query.add(query.sector, query.sector + query.sectors);
+        if (outcome !== 'hangs') leg.loop.defer(query);
+      };
+      return { queryZeroes };
+    };
+  const local = (map: HoleMap) => (): ExtentSource => ({
+    getAllocation: map.getAllocation.bind(map),
+  });
+  const find = (_: number, start: number) =>
+    start === 0 ? null : { isHole: true, endBytes: 2 ** 40 };
+
+  it.each([
+    ['is skipped on a disk', local(new HoleMap(0, null)), []],
+    ['is skipped on a server without holes', server('succeeds'), []],
+    ['is read where lseek has failed', local(new HoleMap(0, { find })), [0]],
+    ['is read where a query has failed', server('fails'), [0]],
+    ['is read where a query has timed out', server('hangs'), [0]],
+  ])('%s', (_, createSource, mismatches) => {
+    const regions = (3 * MAX_QUERY_SECTORS) / regionSectors + 1;
+    const fixture = new NativeFixture(regions, { zeroed: true, regionSectors });
+    const leg = at(fixture.legs, 1);
+    addAllocationMap(at(fixture.legs, 0), -1);
+    Object.assign(leg, createSource(leg));
+    leg.overwrite(new Uint8Array(512).fill(1));
+    fixture.drain();
+    fixture.submitted = [];
+    fixture.mirror.scrub.start('none', true);
+    fixture.drain();
+    fixture.advanceTime(10_000);
+    expect(fixture.mirror.scrub.status()).toMatchObject({
+      state: 'done',
+      mismatches: mismatches.map((sector) => ({ sector })),
+    });
+    expect(fixture.countDataSectors(1, REQ_OP.READ)).toBeLessThanOrEqual(regionSectors);
+  });
+});

@@ -109,9 +109,10 @@ describe('a scrub', () => {
   });
 });
 
-it('counts regions that are current on only one leg as skipped', () => {
+it('counts regions that are current on only one leg as skipped, and records no date', () => {
   const fixture = new NativeFixture(10);
-  const { mirror } = fixture;
+  fixture.mirrorOptions = { wallClockMs: () => 5000 };
+  const mirror = fixture.start();
   editable(at(mirror.legs, 0).outOfSync).setRange(3, 5);
   expect(mirror.scrub.start('none', true)).toBeNull();
   fixture.drain();
@@ -120,8 +121,20 @@ it('counts regions that are current on only one leg as skipped', () => {
     state: 'done',
     doneBytes: 10 * REGION_SECTORS * 512,
     outOfSyncSectors: 3 * REGION_SECTORS,
+    atMs: null,
   });
   expect(status === null ? '' : formatScrubSummary({ ...status, cause: null })).toBe(
     'done, no mismatches: 28 KiB compared, 12 KiB skipped (out of sync)',
   );
+});
+
+it('starts again after a restart if it has skipped regions', () => {
+  const fixture = new NativeFixture(REGIONS);
+  const outOfSync = editable(at(fixture.mirror.legs, 0).outOfSync);
+  outOfSync.setRange(3, 3);
+  startScrub(fixture);
+  scrubUntil(fixture, 100);
+  outOfSync.clear(3);
+  expect(fixture.stop()).toBe(0);
+  expect(restartAndContinue(fixture)).toBe(0);
 });

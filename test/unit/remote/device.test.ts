@@ -315,6 +315,14 @@ describe('a remote device', () => {
       expect(answer()).toEqual([8, 10, 11, 13, 16, 108]);
     });
 
+    it('gives a complete answer for a server that cannot report holes', () => {
+      const query = Object.assign(new ZeroQuery({ onZeroQueryDone: () => undefined }), {
+        sectors: 8,
+      });
+      new RemoteFixture().device.queryZeroes(query);
+      expect(query.examinedSectors).toBe(8);
+    });
+
     it('assumes data if the server has no context, returns an error, or describes only a part', () => {
       const noContextFixture = new RemoteFixture();
       expect(queryZeroes(noContextFixture, 0, 8)()).toEqual([]);
