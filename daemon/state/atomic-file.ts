@@ -1,9 +1,8 @@
-// Crash-safe replacement and removal of small files in the daemon's state directory.
+// Crash-safe replacement and removal of small files, such as those in the state directory.
 
 import { constants } from 'node:fs';
 import { mkdir, open, rename, unlink } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
-import { getErrorCode } from '../os/system-error.ts';
 
 export const TEMPORARY_SUFFIX = '.tmp';
 /**
@@ -56,7 +55,8 @@ export class AtomicFile {
     try {
       await writeAndSync(temporary, bytes);
     } catch (error) {
-      if (getErrorCode(error) !== 'ENOSPC' && getErrorCode(error) !== 'EDQUOT') throw error;
+      const { code } = error as NodeJS.ErrnoException;
+      if (code !== 'ENOSPC' && code !== 'EDQUOT') throw error;
       this.spareBytes = 0;
       await rename(this.sparePath, temporary).catch(() => {
         throw error;

@@ -4,7 +4,7 @@
  * The work is divided into lanes that never wait for each other. An unmount, a resize or a snapshot
  * can hang on a suspended mirror, and only the `record` and `role` lanes can end that suspension.
  */
-import { mkdir, open, rename, rm, writeFile } from 'node:fs/promises';
+import { mkdir, open, rm } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 
 import type { DeviceStatus } from '../../core/control/status.ts';
@@ -27,6 +27,7 @@ import {
 } from './host.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { listMounts } from '../../daemon/os/mounts.ts';
+import { writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 
 /** The memory of a store grows with its number of chunks. */
 const CHUNK_BYTES = 65_536;
@@ -381,7 +382,8 @@ export class LocalVolume implements protocol.Ports {
     const action = rules.planLegFile(view, leg, device);
     const label = device && this.planLabel(view.volume, leg);
     if (action === undefined && label !== undefined) {
-      await replaceFile(labelPath, label);
+      await mkdir(dirname(labelPath), { recursive: true });
+      await writeFileAtomic(labelPath, Buffer.from(label));
       this.context.labels.set(leg.id, label);
     }
     if (action === undefined) return;
@@ -510,12 +512,4 @@ async function extendFile(path: string, mayCreate: boolean, minBytes: number): P
   } finally {
     await file.close();
   }
-}
-
-/** Writes a file atomically and durably. */
-async function replaceFile(path: string, text: string): Promise<void> {
-  await mkdir(dirname(path), { recursive: true });
-  await writeFile(`${path}.new`, text, { flush: true });
-  await rename(`${path}.new`, path);
-  await run('sync', dirname(path));
 }

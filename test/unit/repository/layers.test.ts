@@ -52,7 +52,11 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
  */
 const KOFFI_DIRS = ['daemon/os/', 'daemon/ffi/', 'test/'];
 /** The modules of daemon/ that cli/ and kubernetes/ may import too. They import only Node.js. */
-const SHARED_MODULES = ['daemon/os/mounts.ts', 'daemon/os/programs.ts'];
+const SHARED_MODULES = [
+  'daemon/os/mounts.ts',
+  'daemon/os/programs.ts',
+  'daemon/state/atomic-file.ts',
+];
 /**
  * The other imports from cli/ to daemon/. These commands run daemon code in the CLI's own process,
  * and must import it dynamically so that other commands do not load it.
