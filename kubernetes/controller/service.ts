@@ -10,7 +10,8 @@ import { NODE_TOPOLOGY_KEY, SHARED_TOPOLOGY } from '../api/resources.ts';
 import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
 import { capability, capacityRange, defineMethod, objectName, required } from '../csi/server.ts';
 import { toObjectName, type Service } from '../csi/server.ts';
-import { chooseNode, findObstacle, getUnprovisionedBytes, type Cluster } from '../rules/cluster.ts';
+import { chooseNode, findObstacle, getUnprovisionedBytes, mayDelete } from '../rules/cluster.ts';
+import type { Cluster } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
 import { CLONE_PREFIX, formatQuantity, isDisposable, isNew, MIB } from '../rules/volume.ts';
 import { waitFor, type Scheduler } from '../runtime.ts';
@@ -102,7 +103,11 @@ export class ControllerService {
     }),
     CreateVolume: defineMethod(CREATE_VOLUME, (request) => this.createVolume(request)),
     DeleteVolume: defineMethod({ volumeId: objectName }, ({ volumeId }) =>
-      this.updateIfPresent(volumeId, () => ({ deleted: true })),
+      this.updateIfPresent(volumeId, (volume) => {
+        if (mayDelete(volume, this.getCluster().nodes)) return { deleted: true };
+        const problem = `volume ${volumeId} is in use on node ${volume.status.primary}`;
+        throw new DriverError('FAILED_PRECONDITION', `${problem}. Stop the pods that use it there`);
+      }),
     ),
     ValidateVolumeCapabilities: defineMethod(
       { volumeId: objectName, volumeCapabilities: z.array(z.unknown()).min(1) },

@@ -144,6 +144,11 @@ export function acceptDataLoss(
   return { inSync: [id], lossAccepted: true, primary: '', staged: false };
 }
 
+/** Returns false for a volume in use, unless its node is not ready and may thus never unstage it. */
+export function mayDelete({ spec, status }: Volume, nodes: Nodes): boolean {
+  return spec.deleted || !status.staged || !isNodeReady(nodes, status.primary);
+}
+
 /** What rule 6 needs to know about a pod that uses the volume on a node that is not Ready. */
 export interface PodInfo {
   readonly hasController: boolean;

@@ -80,8 +80,11 @@ describe('the CSI driver', () => {
     expect(readFileSync(join(path, 'file'), 'utf8')).toBe('content');
     const { usage } = await other.call<Usage>('NodeGetVolumeStats', other.toRequest('move'));
     expect(usage.map(({ unit }) => unit)).toEqual(['BYTES', 'INODES']);
-    // The legs must outlive the claim, or the unmount would hang.
-    await cluster.call('DeleteVolume', { volumeId: 'move' });
+    const deleteVolume = () => cluster.call('DeleteVolume', { volumeId: 'move' });
+    await expect(deleteVolume()).rejects.toThrow(/FAILED_PRECONDITION.*in use on node/);
+    // The legs must outlive a manual deletion, or the unmount would hang.
+    await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/move`, { spec: { deleted: true } });
+    await deleteVolume();
     writeFileSync(join(path, 'file'), 'more', { flush: true });
     await other.release('move');
     await cluster.waitUntilGone('move');

@@ -368,7 +368,8 @@ export class TestCluster {
   /** Deletes volumes and their snapshots, and waits until their objects are gone. */
   async deleteVolumes(...names: readonly string[]): Promise<void> {
     for (const name of names) {
-      for (const snapshot of (await this.readVolume(name)).spec.snapshots)
+      const { spec } = await this.waitForVolume(name, ({ status }) => !status.staged);
+      for (const snapshot of spec.snapshots)
         await retry(() => this.call('DeleteSnapshot', { snapshotId: `${name}@${snapshot}` }));
       await retry(() => this.call('DeleteVolume', { volumeId: name }));
     }

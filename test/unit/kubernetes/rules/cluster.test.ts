@@ -164,3 +164,12 @@ describe('the record', () => {
     expect(needsRecord(createVolume([first]), { ...mirror, legs: [leg] })).toBe(false);
   });
 });
+
+it('deletes a staged volume only if its node is not ready or gone', () => {
+  const volume = createVolume();
+  const staged = { ...volume, status: { ...volume.status, staged: true } };
+  expect(rules.mayDelete(volume, createCluster(a, b).nodes)).toBe(true);
+  expect(rules.mayDelete(staged, createCluster(a, b).nodes)).toBe(false);
+  expect(rules.mayDelete(staged, createCluster(deadA, b).nodes)).toBe(true);
+  expect(rules.mayDelete(staged, createCluster(b).nodes)).toBe(true);
+});
