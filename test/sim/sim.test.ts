@@ -7,6 +7,7 @@ import { genClientOptions } from './clients/options.ts';
 import { collectFailures, KIND_NAMES, SCENARIO_KINDS, type KindName } from './runner/kinds.ts';
 import { REGRESSIONS } from './runner/regressions.ts';
 import { runSwarm } from './scenarios/swarm.ts';
+import { genChecksumOptions } from './harness/options.ts';
 
 const REGRESSION_CASES = Object.entries(REGRESSIONS).flatMap(([kind, seeds]) =>
   Object.entries(seeds).map(([seed, bug]) => [kind as KindName, Number(seed), bug] as const),
@@ -21,6 +22,15 @@ describe('the simulated mirror', () => {
     const { run, seeds } = SCENARIO_KINDS[kind];
     expect(collectFailures(run, Math.ceil(seeds / 50))).toEqual([]);
   });
+
+  it.each([69, 70, 71, 77, 137])(
+    'may hold any data in the bad blocks that seed %i lists',
+    (seed) => {
+      expect(
+        runSwarm({ ...genChecksumOptions(seed), atlas: 'broken', scrubEvery: 10 }).failure,
+      ).toBeNull();
+    },
+  );
 
   it('produces the same trace when a seed runs twice', () => {
     const captureTrace = (): string[] => {

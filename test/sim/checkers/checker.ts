@@ -16,6 +16,7 @@ import { getDiskIndex } from '../util/disk-index.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { ClientOp } from '../model/client-op.ts';
 import type { Simulation } from '../harness/simulation.ts';
+import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 
 /**
  * Checks one invariant. The simulation calls the optional hooks, which report a violation with
@@ -63,6 +64,7 @@ export function hasNoWriteInFlight(sim: Simulation, sector: number): boolean {
  * Returns the legs that have a current copy of the sector according to the mirror's in-memory
  * bitmaps, except those for which `hasUndetectedLoss` is true. The list is empty if the mirror has
  * marked the sector's region as inconsistent, which means that the in-sync legs may differ there.
+ * The same holds for a listed bad block.
  *
  * The result is valid only until the next call. The array is reused because this function runs for
  * every sector of every request.
@@ -71,7 +73,8 @@ export function getUpToDateLegs(sim: Simulation, sector: number): readonly numbe
   const { mirror } = sim.daemon;
   const region = mirror.sectorToRegion(sector);
   UP_TO_DATE_SCRATCH.length = 0;
-  if (mirror.regionStates.inconsistent.test(region)) return UP_TO_DATE_SCRATCH;
+  if (mirror.regionStates.inconsistent.test(region) || isListedAsBad(sim, sector))
+    return UP_TO_DATE_SCRATCH;
   for (const leg of mirror.legs) {
     const disk = getDiskIndex(leg.name);
     if (leg.canRead(region, region) && !hasUndetectedLoss(sim, disk)) UP_TO_DATE_SCRATCH.push(disk);
@@ -105,4 +108,20 @@ export function getInSyncLegs(sim: Simulation): readonly number[] {
     if (state === 'in-sync') disks.push(getDiskIndex(name));
   }
   return disks;
+}
+
+/** Returns true if injected read errors can have left the sector's block without a good copy. */
+export function mayBeLost({ options, disks }: Simulation, sector: number): boolean {
+  const block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
+  return (
+    options.atlas === 'broken' && disks.some(({ faults }) => faults.failedReadBlocks.has(block))
+  );
+}
+
+/**
+ * Returns true if the mirror lists the sector as bad, and has a reason to. In-sync legs may hold any
+ * data there (core/mirror/bad-blocks.ts). The data that clients read is still checked.
+ */
+export function isListedAsBad(sim: Simulation, sector: number): boolean {
+  return sim.daemon.mirror.badBlocks.overlaps(sector, 1) && mayBeLost(sim, sector);
 }

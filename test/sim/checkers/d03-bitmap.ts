@@ -13,7 +13,14 @@ import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
 import { at } from '../util/at.ts';
 import type { SectorValue } from '../model/content.ts';
 import type { Simulation } from '../harness/simulation.ts';
-import { getTrustedLegs, fail, hasNoWriteInFlight, readVisible, type Checker } from './checker.ts';
+import {
+  getTrustedLegs,
+  fail,
+  hasNoWriteInFlight,
+  readVisible,
+  type Checker,
+  isListedAsBad,
+} from './checker.ts';
 
 export const bitmapCoverageChecker: Checker = {
   name: 'D3',
@@ -44,6 +51,7 @@ function check(sim: Simulation, start: number, end: number, afterPowerCut: boole
   const { regionSectors } = sim.options;
   for (let sector = start; sector < end; sector += 1) {
     if (!hasNoWriteInFlight(sim, sector) || legsAgree(sim, legs, sector, afterPowerCut)) continue;
+    if (isListedAsBad(sim, sector)) continue;
     const region = Math.floor(sector / regionSectors);
     for (const leg of legs) {
       if (isMarkedDirty(sim, leg, region, afterPowerCut)) continue;

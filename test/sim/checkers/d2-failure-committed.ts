@@ -30,6 +30,7 @@ import {
   hasNoWriteInFlight,
   readVisible,
   type Checker,
+  isListedAsBad,
 } from './checker.ts';
 
 export const failureCommittedChecker: Checker = {
@@ -94,6 +95,7 @@ function holdsSector(
   mustBeDurable: boolean,
 ): boolean {
   const { model, disks } = sim;
+  if (isListedAsBad(sim, sector)) return true;
   if (hasNoWriteInFlight(sim, sector) && !model.allows(sector, readVisible(sim, disk, sector)))
     return false;
   if (!mustBeDurable) return true;

@@ -8,7 +8,7 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';
 import type { Simulation } from '../harness/simulation.ts';
-import { getTrustedLegs, fail, isContentSwapped, type Checker } from './checker.ts';
+import { getTrustedLegs, fail, isContentSwapped, type Checker, isListedAsBad } from './checker.ts';
 
 export const flushDurabilityChecker: Checker = {
   name: 'I4',
@@ -31,7 +31,7 @@ function check(sim: Simulation, first: number, end: number): void {
     const { medium } = at(sim.disks, leg);
     for (let sector = first; sector < end; sector += 1) {
       medium.forEachPossibleValue(sector, (value) => {
-        if (sim.model.allowsAfterPowerCut(sector, value)) return;
+        if (sim.model.allowsAfterPowerCut(sector, value) || isListedAsBad(sim, sector)) return;
         const allowed = sim.model.describe(sector);
         fail(
           flushDurabilityChecker,

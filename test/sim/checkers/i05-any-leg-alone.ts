@@ -19,6 +19,7 @@ import {
   hasNoWriteInFlight,
   readVisible,
   type Checker,
+  isListedAsBad,
 } from './checker.ts';
 
 export const anyLegAloneChecker: Checker = {
@@ -48,7 +49,7 @@ function check(sim: Simulation, first: number, end: number): void {
     for (const leg of legs) {
       if (!at(sim.present, leg) || hasUndetectedLoss(sim, leg)) continue;
       const visible = readVisible(sim, leg, sector);
-      if (sim.model.allows(sector, visible)) continue;
+      if (sim.model.allows(sector, visible) || isListedAsBad(sim, sector)) continue;
       const allowed = sim.model.describe(sector);
       fail(
         anyLegAloneChecker,

@@ -4,7 +4,7 @@
  */
 
 import { at } from '../util/at.ts';
-import { fail, getInSyncLegs, readVisible, type Checker } from './checker.ts';
+import { fail, getInSyncLegs, readVisible, type Checker, isListedAsBad } from './checker.ts';
 
 export const convergenceChecker: Checker = {
   name: 'I9',
@@ -26,7 +26,7 @@ export const convergenceChecker: Checker = {
     for (let sector = 0; sector < sim.options.sectors; sector += 1) {
       const visible = readVisible(sim, first, sector);
       const different = others.find((leg) => readVisible(sim, leg, sector) !== visible);
-      if (different === undefined) continue;
+      if (different === undefined || isListedAsBad(sim, sector)) continue;
       const pair = `${visible} and ${readVisible(sim, different, sector)}`;
       fail(convergenceChecker, `legs ${first} and ${different} hold ${pair} in sector ${sector}`);
     }

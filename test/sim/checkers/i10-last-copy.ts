@@ -16,7 +16,7 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import type { ClientOp } from '../model/client-op.ts';
 import { at } from '../util/at.ts';
 import type { Simulation } from '../harness/simulation.ts';
-import { fail, getInSyncLegs, type Checker } from './checker.ts';
+import { fail, getInSyncLegs, type Checker, isListedAsBad } from './checker.ts';
 import { isFlushOrFua } from './d8-writeback-error.ts';
 
 export const lastCopyChecker: Checker = {
@@ -100,6 +100,9 @@ function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
       return true;
   }
   if (!isBroken) return false;
+  // Even a leg without faults has no copy of a block that its resync has skipped.
+  for (let i = 0; op.op === REQ_OP.READ && i < op.sectors; i += 1)
+    if (isListedAsBad(sim, op.sector + i)) return true;
   // Accept the error only if every in-sync leg has had a fault, before or during the request.
   return getInSyncLegs(sim).every((leg) => at(sim.disks, leg).lastFaultStep >= 0);
 }

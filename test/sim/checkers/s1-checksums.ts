@@ -21,7 +21,14 @@ import {
 import { at } from '../util/at.ts';
 import { encodeSector } from '../model/content.ts';
 import type { Simulation } from '../harness/simulation.ts';
-import { getTrustedLegs, fail, hasNoWriteInFlight, readVisible, type Checker } from './checker.ts';
+import {
+  getTrustedLegs,
+  fail,
+  hasNoWriteInFlight,
+  readVisible,
+  type Checker,
+  isListedAsBad,
+} from './checker.ts';
 
 export const checksumsChecker: Checker = {
   name: 'S1',
@@ -60,6 +67,7 @@ function check(sim: Simulation): void {
       const state = getRegionState(Math.floor((block * CHECKSUM_BLOCK_SECTORS) / regionSectors));
       if (stored === CHECKSUM.UNKNOWN || state === undefined || state === REGION_STATE.DIRTY)
         continue;
+      if (isListedAsBad(sim, block * CHECKSUM_BLOCK_SECTORS)) continue;
       const computed = computeVisibleChecksum(sim, leg, block);
       if (computed !== null && computed !== stored)
         fail(

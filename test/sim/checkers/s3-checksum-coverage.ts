@@ -9,7 +9,7 @@ import { locateChecksums } from '../../../core/mirror/format/layout.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import { at } from '../util/at.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
-import { fail, type Checker } from './checker.ts';
+import { fail, type Checker, isListedAsBad } from './checker.ts';
 import { computeVisibleChecksum } from './s1-checksums.ts';
 
 export const checksumCoverageChecker: Checker = {
@@ -36,6 +36,7 @@ export function checkChecksumCoverage(sim: Simulation, recentBlock = -1): void {
     for (const [block, stored] of readStoredChecksums(sim, disk, leg.deviceSectors).entries()) {
       const computed = computeVisibleChecksum(sim, disk, block);
       if (block === recentBlock || stored === computed) continue;
+      if (isListedAsBad(sim, block * CHECKSUM_BLOCK_SECTORS)) continue;
       if (stored === CHECKSUM.UNKNOWN && computed === CHECKSUM.ZEROS) continue;
       fail(checksumCoverageChecker, `leg ${disk} stores checksum ${stored} for block ${block}`);
     }

@@ -6,6 +6,7 @@
 import type { Bio } from '../../../core/block/bio.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { isWriteOp, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
+import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 
 /**
  * The requests that a fault affects. `zeroes` means WRITE_ZEROES and DISCARD, and `write` includes
@@ -38,6 +39,8 @@ export class DiskFaults {
   private faults: Fault[] = [];
   private delays: DelayRule[] = [];
   /** Blocks that cannot be read until they are written again. */
+  /** The 4 KiB blocks in which a read of at most that size has ever failed. */
+  readonly failedReadBlocks = new Set<number>();
   private readonly badBlocks = new Set<number>();
   private readonly blockSectors: number;
   /** A multiplier for all latencies. */
@@ -131,6 +134,13 @@ export class DiskFaults {
    */
   trigger(bio: Bio): number {
     this.countIo(bio.op);
+    const errno = this.consumeFault(bio);
+    if (errno !== 0 && bio.op === REQ_OP.READ && bio.sectors <= CHECKSUM_BLOCK_SECTORS)
+      this.failedReadBlocks.add(Math.floor(bio.sector / CHECKSUM_BLOCK_SECTORS));
+    return errno;
+  }
+
+  private consumeFault(bio: Bio): number {
     if (bio.op !== REQ_OP.FLUSH && bio.sector + bio.sectors > this.truncatedAt) {
       this.hasReportedTruncation = true;
       return ERRNO.ENXIO;

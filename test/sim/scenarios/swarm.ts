@@ -36,6 +36,7 @@ import { STEP_KINDS, restorePrngs, type StepKind, type ActionScript } from '../r
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import { Workload } from '../harness/workload.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
+import { mayBeLost } from '../checkers/checker.ts';
 
 /** The time within which the mirror must recover once faults have stopped (invariant I9). */
 const RECOVERY_MS = 120_000;
@@ -80,11 +81,16 @@ export function replayScript(
 }
 
 /** Fails the run if a scrub has found a mismatch, because this scenario never corrupts data. */
-function checkScrub({ daemon }: Simulation): void {
-  const status = daemon.mirror.scrub.status();
+function checkScrub(sim: Simulation): void {
+  const status = sim.daemon.mirror.scrub.status();
   if (status === null) return;
-  // Injected read errors can make a sector unreadable on all legs.
-  const mismatch = status.mismatches.find(({ groups }) => groups.length > 0);
+  // Injected read errors can make a sector unreadable on all legs. With checksums, its block is then
+  // listed as bad and skipped by the resync. A write or a repair may have unlisted it since.
+  const isExplained = (sector: number) =>
+    sim.daemon.mirror.checksums !== null && mayBeLost(sim, sector);
+  const mismatch = status.mismatches.find(
+    ({ groups, sector }) => groups.length > 0 && !isExplained(sector),
+  );
   if (mismatch !== undefined) {
     throw new SimFailure('scrub', `unexpected mismatch: ${JSON.stringify(mismatch)}`);
   }
