@@ -171,6 +171,6 @@ export const coreRules = {
   ],
   'no-restricted-properties': [
     'error',
-    { object: 'Math', property: 'random', message: 'core/ must use the seeded base/prng.ts.' },
+    { object: 'Math', property: 'random', message: 'core/ must be deterministic.' },
   ],
 };

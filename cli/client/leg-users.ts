@@ -1,7 +1,7 @@
 /** Asks the daemon which of its devices uses a file, disk or export as a leg. */
-import { realpathSync } from 'node:fs';
 import type { StatusReport } from '../../core/control/status.ts';
 import type { CommandContext } from './context.ts';
+import { tryRealpath } from '../../daemon/os/try-read.ts';
 
 interface LegUser {
   readonly device: StatusReport['devices'][number];
@@ -24,15 +24,6 @@ export async function listLegUsers(context: CommandContext): Promise<readonly Le
 
 /** Returns the name of the device that lists `leg`, possibly under another symbolic link. */
 export function findLegUser(users: readonly LegUser[], leg: string): string | undefined {
-  const target = resolveLinks(leg);
-  return users.find(({ legs }) => legs.some((path) => resolveLinks(path) === target))?.device.name;
-}
-
-function resolveLinks(leg: string): string {
-  try {
-    return realpathSync(leg);
-  } catch {
-    // The leg is a URI or a missing file.
-    return leg;
-  }
+  const target = tryRealpath(leg);
+  return users.find(({ legs }) => legs.some((path) => tryRealpath(path) === target))?.device.name;
 }

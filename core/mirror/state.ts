@@ -309,7 +309,6 @@ interface DirtyLogOps {
    */
   readsZeros(region: number): boolean;
   onUnflushedWrite(): void;
-  scheduleCleaner(): void;
   /**
    * Durably stores the out-of-sync bitmaps of the legs with these slot numbers. This must precede a
    * superblock update that lists such a leg as resyncing, because a resync after a crash would
@@ -454,8 +453,6 @@ interface ChecksumOps {
   kick(): void;
   /** Returns true if a resyncing leg has durably received all checksums, or cannot store any. */
   isReadyForPromotion(leg: Leg): boolean;
-  /** Returns false for a leg that was created without space for checksums. */
-  hasChecksumArea(leg: Leg): boolean;
   createArbiter(): Arbiter;
   /**
    * Fills in unknown checksums from legs that compared equal. The caller must first have loaded the

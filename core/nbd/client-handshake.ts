@@ -51,6 +51,7 @@ import {
   type SessionIds,
   type WriterRequest,
 } from './writer.ts';
+import { isPowerOfTwo } from '../base/units.ts';
 
 /**
  * The result of a successful handshake. This is plain data, so that it can be sent to another
@@ -107,67 +108,38 @@ export interface Discovery {
 }
 
 /**
- * The client's states in "Fixed newstyle negotiation". `next` maps each event to the resulting
- * state, and `transition` asserts that every step is listed here. Only one option is outstanding at
+ * The client's states in "Fixed newstyle negotiation", each with the states that may follow it.
+ * `transition` asserts that every step is listed here. Only one option is outstanding at
  * a time, so the state determines which option a reply belongs to.
  */
 const CLIENT_HANDSHAKE_STATES = {
-  GREETING: {
-    comment: 'waiting for the 18-byte greeting',
-    next: {
-      mirror: 'WRITER',
-      forwarder: 'HANDOVER',
-      plain: 'STRUCTURED',
-      tls: 'STARTTLS',
-      refused: 'CLOSED',
-    },
-  },
-  STARTTLS: {
-    comment: 'STARTTLS was sent; a refusal fails the handshake',
-    next: { acknowledged: 'TLS', refused: 'CLOSED' },
-  },
-  TLS: {
-    comment: 'the caller runs the TLS handshake and then calls onTlsEstablished',
-    next: { mirror: 'WRITER', forwarder: 'HANDOVER', secured: 'STRUCTURED', refused: 'CLOSED' },
-  },
-  WRITER: {
-    comment: 'WRITER was sent; only dmiod servers support it',
-    next: { answered: 'STRUCTURED', refused: 'CLOSED' },
-  },
-  HANDOVER: {
-    comment: 'HANDOVER was sent; pieces of the answer arrive until the ACK',
-    next: { opened: 'STRUCTURED', ended: 'CLOSED' },
-  },
-  STRUCTURED: {
-    comment: 'STRUCTURED_REPLY was sent; a refusal is not fatal',
-    next: { list: 'LIST', query: 'LIST_CONTEXTS', yes: 'CONTEXT', no: 'GO', refused: 'CLOSED' },
-  },
-  LIST: {
-    comment: 'LIST was sent; SERVER replies arrive until the ACK',
-    next: { query: 'LIST_CONTEXTS', answered: 'CONTEXT', refused: 'CLOSED' },
-  },
-  LIST_CONTEXTS: {
-    comment: 'LIST_META_CONTEXT was sent; a refusal is not fatal',
-    next: { answered: 'CONTEXT', refused: 'CLOSED' },
-  },
-  CONTEXT: {
-    comment: 'SET_META_CONTEXT for base:allocation was sent; a refusal is not fatal',
-    next: { answered: 'GO', refused: 'CLOSED' },
-  },
-  GO: {
-    comment: 'GO was sent; INFO replies arrive until the ACK',
-    next: { acknowledged: 'TRANSMISSION', unsupported: 'EXPORT_NAME', refused: 'CLOSED' },
-  },
-  EXPORT_NAME: {
-    comment: 'EXPORT_NAME was sent because GO is unsupported; the server replies or disconnects',
-    next: { answered: 'TRANSMISSION', refused: 'CLOSED' },
-  },
-  TRANSMISSION: {
-    comment: 'the handshake succeeded; further input belongs to the caller',
-    next: {},
-  },
-  CLOSED: { comment: 'the handshake failed; further input is discarded', next: {} },
-} as const satisfies Record<string, { comment: string; next: Readonly<Record<string, string>> }>;
+  /** Waiting for the 18-byte greeting. */
+  GREETING: ['WRITER', 'HANDOVER', 'STRUCTURED', 'STARTTLS', 'CLOSED'],
+  /** STARTTLS was sent; a refusal fails the handshake. */
+  STARTTLS: ['TLS', 'CLOSED'],
+  /** The caller runs the TLS handshake and then calls onTlsEstablished. */
+  TLS: ['WRITER', 'HANDOVER', 'STRUCTURED', 'CLOSED'],
+  /** WRITER was sent; only dmiod servers support it. */
+  WRITER: ['STRUCTURED', 'CLOSED'],
+  /** HANDOVER was sent; pieces of the answer arrive until the ACK. */
+  HANDOVER: ['STRUCTURED', 'CLOSED'],
+  /** STRUCTURED_REPLY was sent; a refusal is not fatal. */
+  STRUCTURED: ['LIST', 'LIST_CONTEXTS', 'CONTEXT', 'GO', 'CLOSED'],
+  /** LIST was sent; SERVER replies arrive until the ACK. */
+  LIST: ['LIST_CONTEXTS', 'CONTEXT', 'CLOSED'],
+  /** LIST_META_CONTEXT was sent; a refusal is not fatal. */
+  LIST_CONTEXTS: ['CONTEXT', 'CLOSED'],
+  /** SET_META_CONTEXT for base:allocation was sent; a refusal is not fatal. */
+  CONTEXT: ['GO', 'CLOSED'],
+  /** GO was sent; INFO replies arrive until the ACK. */
+  GO: ['TRANSMISSION', 'EXPORT_NAME', 'CLOSED'],
+  /** EXPORT_NAME was sent because GO is unsupported; the server replies or disconnects. */
+  EXPORT_NAME: ['TRANSMISSION', 'CLOSED'],
+  /** The handshake succeeded; further input belongs to the caller. */
+  TRANSMISSION: [],
+  /** The handshake failed; further input is discarded. */
+  CLOSED: [],
+} as const;
 export type ClientHandshakeState = keyof typeof CLIENT_HANDSHAKE_STATES;
 
 /**
@@ -315,9 +287,7 @@ export class ClientHandshake {
   }
 
   private transition(next: ClientHandshakeState, expectedBytes: number): void {
-    const allowed: readonly string[] = Object.values(
-      CLIENT_HANDSHAKE_STATES[this.currentState].next,
-    );
+    const allowed: readonly string[] = CLIENT_HANDSHAKE_STATES[this.currentState];
     assert(allowed.includes(next), 'client handshake: invalid state transition');
     this.currentState = next;
     this.expectedBytes = expectedBytes;
@@ -730,8 +700,4 @@ function encodeHandoverRequest(exportName: string, message: Uint8Array): Uint8Ar
 
 function isErrorReply(type: number): boolean {
   return type >= 2 ** 31;
-}
-
-function isPowerOfTwo(value: number): boolean {
-  return value > 0 && (value & (value - 1)) === 0;
 }

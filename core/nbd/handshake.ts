@@ -63,40 +63,25 @@ export interface ByteSink {
 }
 
 /**
- * The server's states in "Fixed newstyle negotiation". `comment` describes each state, and `next`
- * maps each event to the resulting state. `ServerHandshake.transition` asserts that every step is
- * listed here.
+ * The server's states in "Fixed newstyle negotiation", each with the states that may follow it.
+ * `ServerHandshake.transition` asserts that every step is listed here.
  */
 export const HANDSHAKE_STATES = {
-  CLIENT_FLAGS: {
-    comment: 'the greeting was sent; waiting for the 4 bytes of client flags',
-    next: { agreed: 'OPTION', refused: 'CLOSED' },
-  },
-  OPTION: {
-    comment: 'waiting for a 16-byte option header',
-    next: { wanted: 'DATA', unwanted: 'SKIP', refused: 'CLOSED' },
-  },
-  DATA: {
-    comment: 'buffering the data of a supported option',
-    next: { answered: 'OPTION', chosen: 'TRANSMISSION', secure: 'TLS', closed: 'CLOSED' },
-  },
-  SKIP: {
-    comment: 'discarding the data of an unsupported, refused or oversized option',
-    next: { answered: 'OPTION', closed: 'CLOSED' },
-  },
-  TLS: {
-    comment: 'the caller runs the TLS handshake and then calls onTlsEstablished',
-    next: { secured: 'OPTION' },
-  },
-  TRANSMISSION: {
-    comment: 'an export was selected; further input belongs to the session',
-    next: {},
-  },
-  CLOSED: {
-    comment: 'the handshake ended without an export; further input is discarded',
-    next: {},
-  },
-} as const satisfies Record<string, { comment: string; next: Readonly<Record<string, string>> }>;
+  /** The greeting was sent; waiting for the 4 bytes of client flags. */
+  CLIENT_FLAGS: ['OPTION', 'CLOSED'],
+  /** Waiting for a 16-byte option header. */
+  OPTION: ['DATA', 'SKIP', 'CLOSED'],
+  /** Buffering the data of a supported option. */
+  DATA: ['OPTION', 'TRANSMISSION', 'TLS', 'CLOSED'],
+  /** Discarding the data of an unsupported, refused or oversized option. */
+  SKIP: ['OPTION', 'CLOSED'],
+  /** The caller runs the TLS handshake and then calls onTlsEstablished. */
+  TLS: ['OPTION'],
+  /** An export was selected; further input belongs to the session. */
+  TRANSMISSION: [],
+  /** The handshake ended without an export; further input is discarded. */
+  CLOSED: [],
+} as const;
 export type HandshakeState = keyof typeof HANDSHAKE_STATES;
 
 /**
@@ -277,7 +262,7 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   private transition(next: HandshakeState, expectedBytes: number): void {
-    const allowed: readonly string[] = Object.values(HANDSHAKE_STATES[this.currentState].next);
+    const allowed: readonly string[] = HANDSHAKE_STATES[this.currentState];
     assert(allowed.includes(next), 'handshake: invalid state transition');
     assert(
       next === 'SKIP' || expectedBytes <= this.buffer.length,

@@ -44,11 +44,6 @@ export class SuspendableDevice implements BlockDevice, BioCounter {
     return this.suspended;
   }
 
-  /** The number of bios that are deferred until `resumeIo`. */
-  get deferredCount(): number {
-    return this.deferredBios.length;
-  }
-
   /** Starts deferring new bios. Once no bio is in flight, the loop calls `drainCompletion.complete`. */
   suspendIo(drainCompletion: Completion): void {
     assert(!this.suspended, 'a device was suspended twice');

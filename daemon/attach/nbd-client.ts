@@ -2,10 +2,10 @@
  * Finds and runs the system's nbd-client program, which connects and disconnects /dev/nbdN, and
  * turns its failures into error messages.
  */
-import { readFileSync } from 'node:fs';
 import { ControlError } from '../../core/control/error.ts';
 import { nbdPath } from './nbd-sysfs.ts';
 import { findProgram, runProgram } from '../os/programs.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 /** The number of the capability's bit, from linux/capability.h. */
 const CAP_SYS_ADMIN = 21;
@@ -39,7 +39,7 @@ export function buildConnectArgs(options: ConnectOptions): readonly string[] {
   ];
 }
 
-export function hasCapSysAdmin(status = readProcStatus()): boolean {
+export function hasCapSysAdmin(status = tryReadFile('/proc/self/status') ?? ''): boolean {
   const match = /^CapEff:\s*([0-9a-f]+)$/m.exec(status);
   return match !== null && ((BigInt(`0x${match[1] ?? '0'}`) >> BigInt(CAP_SYS_ADMIN)) & 1n) === 1n;
 }
@@ -69,13 +69,4 @@ function findLastErrorLine(text: string): string {
   const lines = text.trim().split('\n');
   // Skip warnings, because nbd-client prints an irrelevant one whenever -unix is used.
   return lines.filter((line) => !line.startsWith('Warning: ')).at(-1) ?? '';
-}
-
-/** Returns the text of /proc/self/status, or an empty string if the file cannot be read. */
-function readProcStatus(): string {
-  try {
-    return readFileSync('/proc/self/status', 'utf8');
-  } catch {
-    return '';
-  }
 }

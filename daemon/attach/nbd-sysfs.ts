@@ -5,7 +5,8 @@
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { listDiskMounts, listDiskUsers, tryReadDir, tryReadFile } from '../os/disk-users.ts';
+import { listDiskMounts, listDiskUsers } from '../os/disk-users.ts';
+import { tryReadDir, tryReadFile } from '../os/try-read.ts';
 
 /**
  * Returns 7 for `/dev/nbd7` or `nbd7`. Returns undefined for anything else, including a partition.

@@ -10,8 +10,8 @@ import { formatDeviceNumber } from '../fsio/block-device-info.ts';
 import { FileDevice } from '../fsio/file-device.ts';
 import { NbdSysfs } from './nbd-sysfs.ts';
 import type { AttachedDevice } from './attach-state.ts';
-import { tryReadDir } from '../os/disk-users.ts';
 import { findProgram, runProgram } from '../os/programs.ts';
+import { tryReadDir } from '../os/try-read.ts';
 
 /** The directory from which the udev rules read the names of attached devices. */
 const NAMES_DIR = '/run/dmiod/udev';

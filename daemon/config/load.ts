@@ -40,7 +40,7 @@ export function loadConfig(
   try {
     text = readFileSync(file, 'utf8');
   } catch (error) {
-    if (explicitPath === undefined && isEnoent(error)) return NO_CONFIG;
+    if (explicitPath === undefined && getErrorCode(error) === 'ENOENT') return NO_CONFIG;
     throw new ControlError('bad-config', `${file}: ${describeError(error)}`);
   }
   return parseConfig(file, text, allowPlainTcp, tlsFiles);
@@ -114,10 +114,6 @@ function findError(file: string, text: string, allowPlainTcp: boolean): ControlE
   } catch (error) {
     return error instanceof ControlError ? error : null;
   }
-}
-
-function isEnoent(error: unknown): boolean {
-  return getErrorCode(error) === 'ENOENT';
 }
 
 interface ConfigIssue {

@@ -109,7 +109,7 @@ export function checkDeviceRequest(request: DeviceRequest): void {
       `the size must be a positive multiple of ${SECTOR_SIZE} bytes, got ${sizeBytes}`,
     );
   }
-  if (regionSizeBytes !== undefined && !isRegionSize(regionSizeBytes)) {
+  if (regionSizeBytes !== undefined && !isValidRegionSize(regionSizeBytes / SECTOR_SIZE)) {
     throw badArgument(
       `the region size must be a power of two from 1 KiB to 1 TiB, got ${regionSizeBytes}`,
     );
@@ -186,11 +186,6 @@ export function chooseRegionSectors(
 ): number {
   if (requested !== undefined) return sectorsFloor(requested);
   return Math.min(preferred, 2 ** Math.max(1, Math.floor(Math.log2(sectors))));
-}
-
-/** Returns true if `bytes` is a power of two from 1 KiB to 1 TiB. */
-function isRegionSize(bytes: number): boolean {
-  return isValidRegionSize(bytes / SECTOR_SIZE);
 }
 
 /** Returns the paths of the requested legs. */

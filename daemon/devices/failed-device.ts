@@ -59,7 +59,6 @@ interface RunningDevice {
 export class FailedDevice {
   readonly name: string;
   readonly reason: string;
-  readonly eventNr = 0;
   readonly record: DeviceRecord | null;
   /** True if another host has taken over the legs. Only an operator can take them back. */
   readonly isTakenOver: boolean;

@@ -17,22 +17,14 @@ export const IORING_OP = {
   READV: 1,
   WRITEV: 2,
   FSYNC: 3,
-  READ_FIXED: 4,
-  WRITE_FIXED: 5,
-  POLL_ADD: 6,
   SYNC_FILE_RANGE: 8,
   SENDMSG: 9,
-  RECVMSG: 10,
-  TIMEOUT: 11,
-  ACCEPT: 13,
   ASYNC_CANCEL: 14,
   FALLOCATE: 17,
-  CLOSE: 19,
   READ: 22,
   WRITE: 23,
   SEND: 26,
   RECV: 27,
-  SHUTDOWN: 34,
 } as const;
 
 /** Values for `io_uring_sqe.flags`. IOSQE_CQE_SKIP_SUCCESS needs Linux 5.17. */

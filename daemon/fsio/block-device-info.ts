@@ -3,8 +3,8 @@
 import { readFile } from 'node:fs/promises';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { ERRNO } from '../../core/base/errno.ts';
-import { tryReadFile } from '../os/disk-users.ts';
 import type { Storage } from '../os/filesystem.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 /** The properties of a block device. `logicalBlockSize` is in bytes. */
 export interface BlockDeviceInfo {

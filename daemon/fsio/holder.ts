@@ -12,10 +12,11 @@ import { realpath, stat } from 'node:fs/promises';
 import { basename } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { listDiskUsers, tryReadDir, tryReadFile } from '../os/disk-users.ts';
+import { listDiskUsers } from '../os/disk-users.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { formatDeviceNumber } from './block-device-info.ts';
 import { OpenError } from './open-error.ts';
+import { tryReadDir, tryReadFile } from '../os/try-read.ts';
 
 /** The time that the threads of a killed process get to exit before they count as blocked. */
 const EXIT_WAIT_MS = 2000;

@@ -17,7 +17,6 @@ import type { CacheMode } from '../../core/control/cache.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
 import { readBlockDeviceInfo, type BlockDeviceInfo } from './block-device-info.ts';
-import { tryReadFile } from '../os/disk-users.ts';
 import { readStorage } from '../os/filesystem.ts';
 import { findMountPoint, parseMounts } from '../os/mounts.ts';
 import { POOL_LIMITS } from './call-limit.ts';
@@ -28,6 +27,7 @@ import { resolveTrustedPath, verifyOpenedPath } from './trusted-path.ts';
 import { UnsupportedFallocModes, PROBE_MODE } from './zero-plan.ts';
 import { allocateAligned } from '../os/aligned-memory.ts';
 import { realpath } from 'node:fs/promises';
+import { tryReadFile } from '../os/try-read.ts';
 
 export interface OpenFileOptions {
   /** The event loop on which the device completes its I/O requests. */

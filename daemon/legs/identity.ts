@@ -6,12 +6,13 @@
  * for a block device it is valid only until the next reboot. A persistent key (`readPersistentKey`)
  * survives reboots and renames, and is stored in the state directory.
  */
-import { fstat as fstatCallback, readFileSync, statSync, type BigIntStats } from 'node:fs';
+import { fstat as fstatCallback, statSync, type BigIntStats } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { promisify } from 'node:util';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { LegDevice } from './open-leg.ts';
 import { formatDeviceNumber } from '../fsio/block-device-info.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 const fstat = promisify(fstatCallback);
 
@@ -156,15 +157,6 @@ function readDiskKey(number: string): string {
   return serial === '' ? '' : `disk ${serial}${part === '' ? '' : ` part ${part}`}`;
 }
 
-/**
- * Returns the trimmed content of a file in sysfs or procfs, or the empty string if it cannot be
- * read.
- */
 function readSysfsValue(path: string): string {
-  try {
-    // eslint-disable-next-line no-restricted-syntax -- a file in /sys or /proc
-    return readFileSync(path, 'ascii').trim();
-  } catch {
-    return '';
-  }
+  return tryReadFile(path) ?? '';
 }

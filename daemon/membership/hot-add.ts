@@ -36,7 +36,6 @@ import { eraseLegMetadata } from '../legs/metadata.ts';
 import { preallocateLegs } from '../legs/preallocate.ts';
 import { extendForMetadata } from '../legs/reserve-metadata.ts';
 import { RemoteLeg } from '../remote/leg.ts';
-import { createLegProxy } from '../runtime/leg-proxy.ts';
 import type { DetachedRemoteState, LegInfo } from '../runtime/rpc-legs.ts';
 import { getCapabilities } from '../spec/metadata.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
@@ -44,6 +43,7 @@ import { type DetachedLeg, LegDetacher } from './detached-legs.ts';
 import type { ExternalWriteDetector } from './write-detector.ts';
 import { isDiskGone } from '../fsio/block-device-info.ts';
 import { FileDevice } from '../fsio/file-device.ts';
+import { ProxyBlockDevice } from '../legs/proxy-device.ts';
 
 export interface AddLegRequest {
   readonly path: string;
@@ -307,7 +307,10 @@ function describeMirror(context: LegContext): RunningMirror {
     async openReference() {
       const [leg] = await listInSyncLegs();
       if (leg === undefined) throw new Error(`device ${name} currently has no in-sync leg`);
-      return createLegProxy(runner, leg, legs.getBlockDeviceOrAbsent(leg));
+      // The bios go through the I/O thread, which may own the connections of a remote leg.
+      return new ProxyBlockDevice(leg, legs.getBlockDeviceOrAbsent(leg), (order) =>
+        runner.call('submit-leg-bio', { leg, order }),
+      );
     },
     findLocalReference: async () =>
       legs.getBlockDevice((await listInSyncLegs()).find((leg) => !isLegUri(leg)) ?? ''),

@@ -3,12 +3,12 @@
  * Each event has an increasing sequence number (`seq`). The history can also be written to a file,
  * so that it survives a restart.
  */
-import { readFileSync } from 'node:fs';
 import { appendFile, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import type { EventsReport, EventStatus } from '../../core/control/status.ts';
 import { SerialQueue } from '../os/timing.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 /**
  * The maximum number of events in memory. When the limit is exceeded, the device that has the
@@ -92,10 +92,6 @@ export class EventLog {
     this.evictedByDevice.set(busiestDevice, { count, lastSeq });
   }
 
-  get lastSeq(): number {
-    return this.count;
-  }
-
   /**
    * Returns true if the history has an event for this device name, even if the device no longer
    * exists.
@@ -150,13 +146,8 @@ const storedEvent = z.object({
  * line truncated by a crash. Returns an empty list if the file cannot be read.
  */
 function readEventFile(file: string): EventStatus[] {
-  let text = '';
-  try {
-    text = readFileSync(file, 'utf8');
-  } catch {
-    // Treat a missing or unreadable file as empty, so that it does not prevent the daemon from
-    // starting.
-  }
+  // An unreadable file must not prevent the daemon from starting.
+  const text = tryReadFile(file) ?? '';
   const events = text.split('\n').flatMap((line) => {
     try {
       return [storedEvent.parse(JSON.parse(line))];

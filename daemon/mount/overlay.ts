@@ -31,6 +31,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { listMounts } from '../os/mounts.ts';
 import { ENVIRONMENT, run, tryRun } from './programs.ts';
 import { startDetachedProgram } from '../os/programs.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 /** Holds one directory for each overlay. systemd/udev/64-0-dmiod.rules knows this path. */
 export const OVERLAYS_DIRECTORY = '/run/dmiod_mount';
@@ -176,15 +177,8 @@ async function detachLoopDevices(prefix: string): Promise<void> {
 }
 
 function listLoopDevices(prefix: string): string[] {
-  const isOurs = (name: string): boolean => {
-    try {
-      return readFileSync(`/sys/block/${name}/loop/backing_file`, 'utf8').startsWith(prefix);
-    } catch {
-      // Only a loop device that is in use has this file.
-      return false;
-    }
-  };
+  // Only a loop device that is in use has a backing file.
   return readdirSync('/sys/block')
-    .filter(isOurs)
+    .filter((name) => tryReadFile(`/sys/block/${name}/loop/backing_file`)?.startsWith(prefix))
     .map((name) => `/dev/${name}`);
 }

@@ -5,10 +5,10 @@
  * `sysfsDir` is the directory of the disk or partition in sysfs, and must end with the kernel's
  * name for it. `root` is the directory that contains /proc, which tests replace.
  */
-import { readdirSync, readFileSync } from 'node:fs';
 import { basename, join } from 'node:path';
 
 import { parseMounts, unescapeOctal } from './mounts.ts';
+import { tryReadDir, tryReadFile } from './try-read.ts';
 
 /** A mounted filesystem: its mount point, and the device that /proc/self/mountinfo names. */
 interface DiskMount {
@@ -75,22 +75,4 @@ function toDevicePath(sysfsDir: string): string {
 function toMapperPath(sysfsDir: string): string | undefined {
   const name = tryReadFile(join(sysfsDir, 'dm/name'));
   return name === undefined ? undefined : `/dev/mapper/${name}`;
-}
-
-/** Returns the trimmed contents of a file, or undefined if it cannot be read. */
-export function tryReadFile(path: string): string | undefined {
-  try {
-    return readFileSync(path, 'utf8').trim();
-  } catch {
-    return undefined;
-  }
-}
-
-/** Returns the names in a directory, or an empty list if the directory cannot be read. */
-export function tryReadDir(path: string): readonly string[] {
-  try {
-    return readdirSync(path);
-  } catch {
-    return [];
-  }
 }

@@ -51,8 +51,6 @@ export interface SystemCalls {
   setMtime(fd: number, mtimeNs: bigint): Promise<number>;
   /** Calls lseek(2) and returns the new offset. `whence` is a `SEEK` value. */
   lseek(fd: number, offsetBytes: number, whence: number): number;
-  /** Calls lseek(2) on the thread pool, for filesystems that may be slow to respond. */
-  lseekAsync(fd: number, offsetBytes: number, whence: number): Promise<number>;
   /**
    * Returns the SO_PEERCRED and SO_PEERGROUPS of a Unix socket, or undefined for any other
    * descriptor.
@@ -315,12 +313,6 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
     },
     setMtime: (fd, mtimeNs) => callAsync(c.futimens, fd, encodeMtime(mtimeNs)),
     lseek: (...args) => result(c.lseek(...args)),
-    lseekAsync: (...args) =>
-      new Promise((resolve) => {
-        c.lseek.async(...args, (error: Error | null, value: number) =>
-          resolve(error === null ? result(value) : -ERRNO.EAGAIN),
-        );
-      }),
     peerCredentials: (fd) => peerCredentials(c.getsockopt, fd),
     peerPath: (fd) => peerPath(c.getpeername, fd),
     setKeepIdle: (fd, seconds) =>

@@ -56,9 +56,10 @@ import {
 } from './fence.ts';
 import { getFenceWaitStartMs, wasUsedByPreviousDaemon } from './ledger.ts';
 import { NodeLink } from './node-link.ts';
-import { tryRealpath, type RemoteSocket } from './socket.ts';
+import type { RemoteSocket } from './socket.ts';
 import { withTimeout } from '../os/timing.ts';
 import { resolveAddress } from './peers.ts';
+import { tryRealpath } from '../os/try-read.ts';
 
 export interface OpenRemoteOptions {
   readonly loop: Loop;

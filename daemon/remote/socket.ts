@@ -3,7 +3,6 @@
  * buffer instead of allocating for each read, and lets the receiver of the data change when the
  * handshake ends. It also hides whether the connection uses TLS.
  */
-import { realpathSync } from 'node:fs';
 import { createConnection, type Socket } from 'node:net';
 
 import type { SocketAddress } from '../../core/nbd/uri.ts';
@@ -13,6 +12,7 @@ import { describeServerTlsError } from '../tls/error-messages.ts';
 import { TlsHandshake } from '../tls/handshake.ts';
 import { TlsSession } from '../tls/session.ts';
 import { traceSocket, type SocketTrace } from './socket-trace.ts';
+import { tryRealpath } from '../os/try-read.ts';
 
 const READ_BYTES = 256 * 2 ** 10;
 /**
@@ -147,17 +147,5 @@ export class RemoteSocket {
     if (this.endCode !== undefined) return;
     this.endCode = code;
     this.listener.onEnd(code);
-  }
-}
-
-/**
- * Resolves symbolic links and `.` and `..` in a path, so that two paths to one Unix socket compare
- * equal. Returns the path unchanged if it cannot be resolved.
- */
-export function tryRealpath(path: string): string {
-  try {
-    return realpathSync(path);
-  } catch {
-    return path;
   }
 }

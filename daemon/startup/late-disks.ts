@@ -16,13 +16,13 @@ import { isActiveState } from '../../core/mirror/legs/leg.ts';
 import { isUdevRunning } from '../attach/udev.ts';
 import { isConnected, sightDisk, type SoughtLeg } from '../legs/find-disk.ts';
 import { pathMayExist } from '../legs/open-leg.ts';
-import { tryReadFile } from '../os/disk-users.ts';
 import { parseMounts } from '../os/mounts.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import { isUnconfirmedKey } from '../state/leg-keys.ts';
 import { getCapabilities } from '../spec/metadata.ts';
 import { NameLockedError } from '../devices/name-lock.ts';
 import { withTimeout } from '../os/timing.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 const POLL_INTERVAL_MS = 500;
 /** Leaves time to start degraded before systemd gives up on a device in /etc/fstab after 90 s. */

@@ -11,8 +11,8 @@ import { basename, dirname, join, resolve } from 'node:path';
 import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import type { ListenAddress } from '../net/address.ts';
 import { getHostName } from '../remote/peers.ts';
-import { tryRealpath } from '../remote/socket.ts';
 import { DeviceQueue } from '../os/device-queue.ts';
+import { tryRealpath } from '../os/try-read.ts';
 
 /** A list of legs or device names for each device. */
 type ByDevice = ReadonlyMap<string, readonly string[]>;

@@ -3,11 +3,11 @@
  * or a clone, for `dmio status` and `dmio doctor`. The host can mount such a device in place of the
  * mirror. The search uses udev's database and reads no disk, so a hung disk cannot block it.
  */
-import { realpathSync } from 'node:fs';
 import { join } from 'node:path';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import { listDiskMounts, tryReadDir, tryReadFile } from '../os/disk-users.ts';
+import { listDiskMounts } from '../os/disk-users.ts';
+import { tryReadDir, tryReadFile, tryRealpath } from '../os/try-read.ts';
 
 export interface ContentCopy {
   /** The name of the mirror. */
@@ -125,13 +125,4 @@ function listUdevDevices(root: string): readonly UdevDevice[] {
 /** Resolves only paths in /dev, because a leg file may be on a hung filesystem. */
 function resolveDiskPath(leg: string): string {
   return leg.startsWith('/dev/') ? tryRealpath(leg) : leg;
-}
-
-function tryRealpath(path: string): string {
-  try {
-    return realpathSync(path);
-  } catch {
-    // The device is absent.
-    return path;
-  }
 }

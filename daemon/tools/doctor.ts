@@ -4,7 +4,7 @@
  * throwing. To "attach" a device is to connect it to a kernel /dev/nbdN device. A "leg" is a file,
  * disk or NBD export that holds one copy of a mirror's data.
  */
-import { accessSync, constants, existsSync, readFileSync } from 'node:fs';
+import { accessSync, constants, existsSync } from 'node:fs';
 import { release } from 'node:os';
 import { dirname } from 'node:path';
 import { errnoName } from '../../core/base/errno.ts';
@@ -19,6 +19,7 @@ import { getLegSizesDir } from '../state/leg-sizes.ts';
 import type { HostCheck } from './host-check.ts';
 import { checkLvm, installLvmFilter } from './lvm-check.ts';
 import { findProgram } from '../os/programs.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 /**
  * Enough file descriptors for a mirror of 64 legs with two descriptors each, 256 clients, and some
@@ -255,12 +256,4 @@ function makeCheck(
   remedy: string | null,
 ): HostCheck {
   return { name, verdict, finding, remedy: verdict === 'ok' ? null : remedy };
-}
-
-function tryReadFile(path: string): string | undefined {
-  try {
-    return readFileSync(path, 'utf8');
-  } catch {
-    return undefined;
-  }
 }

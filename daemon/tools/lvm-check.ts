@@ -6,10 +6,10 @@
  */
 import { existsSync, readFileSync, realpathSync, renameSync, writeFileSync } from 'node:fs';
 import { ControlError } from '../../core/control/error.ts';
-import { tryReadDir } from '../os/disk-users.ts';
 import { describeError } from '../os/system-error.ts';
 import type { HostCheck } from './host-check.ts';
 import { findProgram, runProgramSync } from '../os/programs.ts';
+import { tryReadDir } from '../os/try-read.ts';
 
 /** The links of all legs and snapshots, present or future. */
 const HIDDEN_LINKS = ['^/dev/disk/by-id/dmiod-leg-', '^/dev/dmiod/.*@'];

@@ -23,10 +23,10 @@ import {
 import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX, LIVE_BITMAP } from '../../core/nbd/proto.ts';
 import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { checkIdentity, MAX_CHECKPOINTS } from '../../core/snapshot/checkpoints.ts';
-import { tryRealpath } from '../remote/socket.ts';
 import { describeExport, NbdClient, RemoteIoError } from './nbd-client.ts';
 import { BLOCK_BYTES, WINDOW_BYTES, type TransferSource } from './plan.ts';
 import { countBytes, splitRange, toRange, unite } from './ranges.ts';
+import { tryRealpath } from '../os/try-read.ts';
 
 /** The flag of a changed range in a dirty bitmap (qemu's NBD_STATE_DIRTY). */
 const STATE_DIRTY = 1;

@@ -98,27 +98,12 @@ export async function transfer(
   target: TransferTarget,
   options: TransferOptions = {},
 ): Promise<TransferResult> {
-  const total = options.onProgress && (await measureTransfer(source, target, options));
-  return new Transfer(source, target, options, total?.readBytes ?? 0).run();
-}
-
-/**
- * Returns how much a transfer would read from the source, and how much of the target it would
- * overwrite without comparing. Reads no data.
- */
-async function measureTransfer(
-  source: TransferSource,
-  target: Pick<TransferTarget, 'state' | 'listData'>,
-  options: PlanOptions = {},
-): Promise<{ readBytes: number; changedBytes: number }> {
-  const total = { readBytes: 0, changedBytes: 0 };
-  for await (const steps of planTransfer(source, target, options)) {
-    for (const { action, lengthBytes } of steps) {
-      if (action !== 'zero') total.readBytes += lengthBytes;
-      if (action === 'zero' || action === 'copy') total.changedBytes += lengthBytes;
-    }
+  let totalBytes = 0;
+  if (options.onProgress !== undefined) {
+    for await (const steps of planTransfer(source, target, options))
+      totalBytes += countBytes(steps.filter(({ action }) => action !== 'zero'));
   }
-  return total;
+  return new Transfer(source, target, options, totalBytes).run();
 }
 
 /** A piece of a step that has been started. */

@@ -1,7 +1,7 @@
 // Turns a failure of io_uring_setup(2) into a message for the administrator.
 
-import { readFileSync } from 'node:fs';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 export function describeRingSetupError(errno: number): string {
   return `io_uring_setup: ${errnoName(errno)}; ${describeLikelyCause(errno)}`;
@@ -14,22 +14,12 @@ function describeLikelyCause(errno: number): string {
       'run ulimit -l unlimited, or use --engine node'
     );
   }
-  const disabled = readSysctl('/proc/sys/kernel/io_uring_disabled');
+  const disabled = tryReadFile('/proc/sys/kernel/io_uring_disabled');
   if (disabled !== undefined && disabled !== '0') {
     return `sysctl kernel.io_uring_disabled is ${disabled}. Set it to 0 to allow io_uring`;
   }
   return disabled === undefined &&
-    readSysctl('/proc/sys/kernel/osrelease')?.startsWith('4.') === true
+    tryReadFile('/proc/sys/kernel/osrelease')?.startsWith('4.') === true
     ? 'the kernel is too old for io_uring'
     : 'a seccomp filter or container policy blocks io_uring, or the kernel was built without it';
-}
-
-/** Returns the trimmed content of a /proc/sys file, or undefined if the file cannot be read. */
-function readSysctl(path: string): string | undefined {
-  try {
-    // eslint-disable-next-line no-restricted-syntax -- a file in /proc
-    return readFileSync(path, 'utf8').trim();
-  } catch {
-    return undefined;
-  }
 }

@@ -17,18 +17,21 @@ export interface StreamOpOwner {
   onCancelled(result: number): void;
 }
 
-/** Receives requests or payload from the client. */
-export class RecvOp extends RingOp {
-  /** The size of the buffer of the current receive, in bytes. */
-  capacity = 0;
-  private readonly owner: StreamOpOwner;
-  /** True if the previous receive filled its buffer, and so may have left data in the socket. */
-  private wasFull = false;
+abstract class StreamOp extends RingOp {
+  protected readonly owner: StreamOpOwner;
 
   constructor(owner: StreamOpOwner) {
     super();
     this.owner = owner;
   }
+}
+
+/** Receives requests or payload from the client. */
+export class RecvOp extends StreamOp {
+  /** The size of the buffer of the current receive, in bytes. */
+  capacity = 0;
+  /** True if the previous receive filled its buffer, and so may have left data in the socket. */
+  private wasFull = false;
 
   onComplete(result: number): void {
     const mayBeStale = this.wasFull;
@@ -38,14 +41,7 @@ export class RecvOp extends RingOp {
 }
 
 /** Sends replies to the client. */
-export class SendOp extends RingOp {
-  private readonly owner: StreamOpOwner;
-
-  constructor(owner: StreamOpOwner) {
-    super();
-    this.owner = owner;
-  }
-
+export class SendOp extends StreamOp {
   onComplete(result: number): void {
     this.owner.onSent(result);
   }
@@ -55,28 +51,14 @@ export class SendOp extends RingOp {
  * Sends a reply that is linked to the next receive (IOSQE_IO_LINK). Completes only if the send
  * fails.
  */
-export class LinkedSendOp extends RingOp {
-  private readonly owner: StreamOpOwner;
-
-  constructor(owner: StreamOpOwner) {
-    super();
-    this.owner = owner;
-  }
-
+export class LinkedSendOp extends StreamOp {
   onComplete(result: number): void {
     this.owner.onLinkedSendFailed(result);
   }
 }
 
 /** Cancels an operation that shutdown(2) cannot end, such as a read from a pipe. */
-export class CancelOp extends RingOp {
-  private readonly owner: StreamOpOwner;
-
-  constructor(owner: StreamOpOwner) {
-    super();
-    this.owner = owner;
-  }
-
+export class CancelOp extends StreamOp {
   onComplete(result: number): void {
     this.owner.onCancelled(result);
   }

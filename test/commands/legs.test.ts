@@ -14,7 +14,7 @@
 // the end of each leg, "core" in memory, and "disk" in a separate file.
 import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from 'node:fs';
 
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import type { LegAddReport } from '../../core/control/status.ts';
 import { runSync } from '../support/process/run.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';

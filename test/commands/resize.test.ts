@@ -12,7 +12,7 @@ import { readFileSync, rmdirSync, truncateSync, writeFileSync } from 'node:fs';
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
 import { computeDataSectors } from '../../core/mirror/format/layout.ts';
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';

@@ -8,7 +8,7 @@
 // argument of `expectRefused` is the expected exit code: 1 (failed).
 import { readFileSync, rmdirSync, truncateSync } from 'node:fs';
 
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import {
   MIB,

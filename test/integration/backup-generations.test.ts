@@ -3,7 +3,7 @@
 import { readFileSync } from 'node:fs';
 
 import { call, ControlConnection } from '../../cli/client/connection.ts';
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import { BackupImage } from '../../daemon/transfer/image.ts';
 import { NbdSource, parseSourceUri } from '../../daemon/transfer/nbd-source.ts';
 import { replicate } from '../../daemon/transfer/replicate.ts';

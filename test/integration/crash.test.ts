@@ -11,7 +11,7 @@
 import { readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { needs } from '../support/capabilities.ts';
 import { SEED } from '../support/long-run.ts';

@@ -16,7 +16,7 @@ import {
 } from 'node:fs';
 import { dirname } from 'node:path';
 
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import { needs } from '../support/capabilities.ts';
 import { SEED } from '../support/long-run.ts';
 import { pollUntil } from '../support/util/poll.ts';

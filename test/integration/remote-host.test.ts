@@ -11,7 +11,7 @@
 import { spawn } from 'node:child_process';
 import { writeFileSync } from 'node:fs';
 
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import type { StatsReport } from '../../core/control/status.ts';
 import { needs } from '../support/capabilities.ts';
 import { createRemoteHost, type RemoteHost } from '../support/process/network-namespaces.ts';

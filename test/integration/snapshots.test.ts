@@ -8,7 +8,7 @@ import { statfsSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import type { CommandArgs, CommandName } from '../../core/control/commands.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { needs } from '../support/capabilities.ts';

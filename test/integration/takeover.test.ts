@@ -14,7 +14,7 @@ import { hostname } from 'node:os';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { readLegData } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';

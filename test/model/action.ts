@@ -1,5 +1,5 @@
 // The interface through which a command or a fault takes part in the test.
-import type { Prng } from '../../core/base/prng.ts';
+import type { Prng } from '../support/util/prng.ts';
 import type { ErrorCode } from '../../core/control/error.ts';
 import type { CommandName } from '../../core/control/commands.ts';
 import type { ChangeRule, Device, Facts } from './device.ts';

@@ -1,5 +1,5 @@
 // The NBD clients, which check every reply against the model.
-import type { Prng } from '../../core/base/prng.ts';
+import type { Prng } from '../support/util/prng.ts';
 import { COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../core/nbd/proto.ts';
 import { encodeRequest, type RequestFields } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';

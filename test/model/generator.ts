@@ -4,7 +4,7 @@
 // less likely each time it has run, which lets those with rare preconditions catch up. And once an
 // error has struck a command, the next steps sweep through that command: they repeat it with later
 // errors, and finally without one, because an operator would repeat it too.
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import type { Action, Claim, Context, Plan } from './action.ts';
 import { ACTIONS } from './actions/all.ts';
 import { STEP_FAULTS } from './actions/step-faults.ts';

@@ -1,7 +1,7 @@
 // One step: a few actions run concurrently with the clients, and the result is compared with the model.
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import type { ClientStatus } from '../../core/control/clients.ts';
 import { ControlError, EXIT } from '../../core/control/error.ts';
 import type { Claim, Plan } from './action.ts';

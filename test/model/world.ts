@@ -5,7 +5,7 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import type { Prng } from '../../core/base/prng.ts';
+import type { Prng } from '../support/util/prng.ts';
 import type { CommandResults } from '../../core/control/commands.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { ROOT } from '../support/root.ts';

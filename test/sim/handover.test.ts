@@ -1,7 +1,7 @@
 // Simulates three hosts that move one mirror by the rules of core/handover. Messages are delayed,
 // reordered, duplicated and lost, and a host can crash between any two steps. The hosts here follow
 // the steps in core/handover/README.md. test/system/move runs the daemon's implementation of those steps.
-import { Prng } from '../../core/base/prng.ts';
+import { Prng } from '../support/util/prng.ts';
 import { chooseEpoch, decideContact, mayGrant } from '../../core/handover/rules.ts';
 import type { HostRole, Pointer } from '../../core/handover/rules.ts';
 

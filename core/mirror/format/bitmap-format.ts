@@ -158,11 +158,6 @@ export class MergedBitmap {
     return bits;
   }
 
-  /** The number of sectors for which no leg had a valid copy. This is 0 until `finish` has run. */
-  get badSectors(): number {
-    return this.badSectorCount;
-  }
-
   /**
    * Merges the sector at `bytes[offset]`, which was read from position `index` of a leg's bitmap
    * area. Returns false and ignores the sector if the sector is invalid.

@@ -7,7 +7,7 @@
 // test process, in a new directory for each test.
 import { closeSync, openSync, readSync, writeSync } from 'node:fs';
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { ScrubReport } from '../../../core/control/status.ts';
 import {
   locateBitmap,

@@ -21,7 +21,7 @@ import {
   writeFileSync,
 } from 'node:fs';
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { LegReport, StatsReport } from '../../../core/control/status.ts';
 import { SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
 import { decodeSuperblock } from '../../../core/mirror/format/superblock.ts';

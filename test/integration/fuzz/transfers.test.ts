@@ -5,7 +5,7 @@
 import { readFileSync, writeFileSync } from 'node:fs';
 import type { Socket } from 'node:net';
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { BackupReport } from '../../../core/control/transfers.ts';
 import { parseManifest } from '../../../daemon/transfer/manifest.ts';

@@ -8,7 +8,7 @@
 import { closeSync, openSync, writeSync } from 'node:fs';
 
 import { crc32c } from '../../../core/base/crc32c.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { computeMirrorTag, sealBitmapSector } from '../../../core/mirror/format/bitmap-format.ts';
 import { countRegions } from '../../../core/mirror/format/describe.ts';

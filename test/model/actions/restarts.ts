@@ -1,5 +1,5 @@
 // Stops and crashes of the daemons.
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 import type { Action } from '../action.ts';
 import type { Host } from '../host.ts';

@@ -6,7 +6,7 @@ import { constants } from 'node:os';
 import { dirname } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import type { Action, Context, Plan } from '../action.ts';
 import type { Operation } from '../storage/interceptor.ts';
 import type { Victim } from '../world.ts';

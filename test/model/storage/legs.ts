@@ -3,7 +3,7 @@
 import { mkdir, open, readFile, readlink, rm, stat, truncate, writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 import type { Host } from '../host.ts';
 import { changeSystem, Filesystem, type Undo } from './filesystem.ts';

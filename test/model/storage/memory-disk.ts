@@ -2,7 +2,7 @@
 import { once } from 'node:events';
 import { createServer, type Socket } from 'node:net';
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import * as nbd from '../../../core/nbd/proto.ts';
 import { encodeUint32s } from '../../support/nbd/messages.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';

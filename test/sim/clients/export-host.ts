@@ -5,7 +5,7 @@
  * buffers.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { Arena } from '../../../core/block/arena.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { Export } from '../../../core/export/export.ts';

@@ -4,7 +4,7 @@
  * link is the client's end of one connection, and the trace is the event log of a simulation run.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { COMMAND, COMMAND_FLAG, CONTEXT, NBD_ERROR } from '../../../core/nbd/proto.ts';
 import { concatBytes } from '../../support/util/hex.ts';

@@ -7,7 +7,7 @@
 //
 // A "link" is the client's end of one connection. An "attempt" is one transmission of a request. A
 // connection is "drained" when it is closed and the server has none of its requests in flight.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import type { SimClock } from '../harness/clock.ts';
 import type { SimDaemon } from '../harness/daemon.ts';

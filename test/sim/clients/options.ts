@@ -4,7 +4,7 @@
  * because recorded seeds are regression tests.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { CONTEXT } from '../../../core/nbd/proto.ts';
 import { genOptions, type SimOptions } from '../harness/options.ts';

@@ -3,7 +3,7 @@
  * limited buffer and flow control.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import type { SimClock } from '../harness/clock.ts';
 
 /** The reading end of a pipe. */

@@ -3,7 +3,7 @@
  * limited buffers.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import type { SimClock } from '../harness/clock.ts';
 import { Pipe, type Receiver } from './pipe.ts';
 

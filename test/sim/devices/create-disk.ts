@@ -4,7 +4,7 @@
  * the legs, each disk also has a metadata area after the data.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { at } from '../util/at.ts';

@@ -9,7 +9,7 @@
  * sequence number counts completed writes, and determines which writes a flush covers.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { at, wordAt } from '../util/at.ts';
 import type { SectorValue } from '../model/content.ts';
 

@@ -14,7 +14,7 @@
  * 14. A `SectorValue` is a number that stands for the content of one sector.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { Loop } from '../../../core/block/loop.ts';

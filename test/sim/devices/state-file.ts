@@ -8,7 +8,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import {

@@ -9,7 +9,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { at } from '../util/at.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import type { FaultKind } from './disk-faults.ts';

@@ -6,7 +6,7 @@
  * fault mode, every leg is expendable.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import {
   addLeg,
   failLeg,

@@ -6,7 +6,7 @@
  * except on one leg called the anchor (`anchor`), or any fault on any leg (`broken`).
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { isWriteOp } from '../../../core/block/op.ts';

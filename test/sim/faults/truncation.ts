@@ -4,7 +4,7 @@
  * would read from it.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { FaultAtlas } from './atlas.ts';
 import { at } from '../util/at.ts';

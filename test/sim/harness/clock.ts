@@ -5,7 +5,7 @@
  */
 
 import type { Clock, Timer } from '../../../core/base/ports.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { Loop } from '../../../core/block/loop.ts';
 
 /** A scheduled timer or event. */

@@ -15,7 +15,7 @@ import { MirrorTarget } from '../../../core/target/mirror.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
 import { createSimLoop, type SimClock } from './clock.ts';
 import { getDiskIndex } from '../util/disk-index.ts';

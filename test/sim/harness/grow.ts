@@ -7,7 +7,7 @@
  * real bytes; only metadata sectors hold real ("raw") bytes.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { LoadedMirrorOptions } from '../../../core/mirror/assemble/load.ts';
 import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { getDiskIndex } from '../util/disk-index.ts';

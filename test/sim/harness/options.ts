@@ -12,7 +12,7 @@
  * write-intent bitmap. In the other modes, a separate state file stores the leg states.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { ReadPolicy, SlowLegRule } from '../../../core/mirror/settings.ts';
 import { DEFAULT_RESYNC_RATE, type RateLimits } from '../../../core/mirror/resync/throttle.ts';
 import type { FrontendConfig } from '../clients/frontend.ts';

@@ -26,7 +26,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { IoOrigin } from '../../../core/block/buffer-ref.ts';

@@ -5,7 +5,7 @@
 // To assemble is to read the stored leg states and decide which legs are in sync. An "update" is
 // one write of those states. A leg's "ancestry" is the history of earlier activations in its
 // superblock, from which assembly detects a split brain.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import type { SuperblockStore } from '../../../core/mirror/superblock/store.ts';
 import { at } from '../util/at.ts';

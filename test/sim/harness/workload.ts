@@ -1,6 +1,6 @@
 // Generates the random client requests of a simulator run.
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { SimOptions } from './options.ts';
 

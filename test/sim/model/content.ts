@@ -6,7 +6,7 @@
  * its real bytes, so its value is an index into a `RawSectorStore`.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { SUPERBLOCK_SECTORS } from '../../../core/mirror/format/layout.ts';

@@ -3,7 +3,7 @@
 //
 // Most of these bugs leave a checksum on a leg that the mirror trusts although it no longer matches
 // the data. The mirror would then mistake a good copy for a corrupt one.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Completion } from '../../../core/block/loop.ts';

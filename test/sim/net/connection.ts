@@ -3,7 +3,7 @@
  * are unlimited, latency is random, and the connection can stall, close or be partitioned.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import type { SimClock } from '../harness/clock.ts';
 
 /**

@@ -4,7 +4,7 @@
  * disturbed, so that a good copy of the data remains.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { validateLegDevice, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { FaultAtlas } from '../faults/atlas.ts';
 import { at } from '../util/at.ts';

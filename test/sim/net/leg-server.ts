@@ -8,7 +8,7 @@
 // server admits one writer at a time. The choice between two writers, called arbitration, uses the
 // real code in core/nbd/writer.ts. A plain client is one that is not a mirror.
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';

@@ -4,7 +4,7 @@
  * The link is lost once the client has stopped using the connection.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../../core/remote/link.ts';
 import type { SimClock } from '../harness/clock.ts';
 import type { SimConnection, ConnectionEnd, Endpoint } from './connection.ts';

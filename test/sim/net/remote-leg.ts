@@ -11,7 +11,7 @@
 // - content swap: a fault in which the server restarts with an empty or older disk image.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { Loop, type Completion } from '../../../core/block/loop.ts';

@@ -2,7 +2,7 @@
 // specification (proto.md), on top of a simulated disk. The client reads the handshake's results
 // directly from `SimServer.info`.
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { ServerInfo } from '../../../core/nbd/client-handshake.ts';

@@ -11,7 +11,7 @@
  * quick succession.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { genClientOptions, genStalledClientOptions } from '../clients/options.ts';
 import { DOUBLE_EJECTION_CASES, runDoubleEjection } from '../scenarios/double-ejection.ts';

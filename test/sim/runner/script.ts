@@ -6,7 +6,7 @@
  * completions and timers.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { at } from '../util/at.ts';
 
 /**

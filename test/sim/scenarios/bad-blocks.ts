@@ -8,7 +8,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 import { addLeg, validateLegDevice } from '../../../core/mirror/legs/membership.ts';

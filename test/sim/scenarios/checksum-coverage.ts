@@ -8,7 +8,7 @@
  * The simulation's other checkers are paused while a leg is corrupt.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { CHECKSUM, CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 import { addLeg, validateLegDevice } from '../../../core/mirror/legs/membership.ts';

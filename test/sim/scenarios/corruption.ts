@@ -12,7 +12,7 @@
 
 import type { MirrorScrubStatus } from '../../../core/base/status.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { locateChecksums } from '../../../core/mirror/format/layout.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';

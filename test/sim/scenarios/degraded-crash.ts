@@ -1,7 +1,7 @@
 // A simulator scenario for a crash of a degraded mirror with checksums. A block that no client has
 // written recently is corrupt on the only in-sync leg, while scattered writes go elsewhere. The block
 // must keep its checksum through the crash, and the returning leg must keep its good copy (S3).
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 import { ejectLegManually } from '../../../core/mirror/legs/membership.ts';
 import { fail, readVisible } from '../checkers/checker.ts';

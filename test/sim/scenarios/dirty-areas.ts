@@ -2,7 +2,7 @@
 // Scattered writes make the mirror mark large areas as dirty. The load then ends, is interrupted by
 // a crash, or continues while a leg fails. The simulation's checkers verify the data, and the
 // scenario verifies the cost of the large areas (check B1).
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { ejectLegManually } from '../../../core/mirror/legs/membership.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { smallMirrorOptions } from '../harness/options.ts';

@@ -3,7 +3,7 @@
 // `--slow-leg` rule), and the leg is then re-added after increasing delays, as the daemon would do.
 // Clients must see no error. The leg must be ejected once initially and once after each of the
 // `MAX_RE_ADD_ATTEMPTS` re-adds, and the cycle must then stop.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { ReAddBackoff, MAX_RE_ADD_ATTEMPTS } from '../../../daemon/membership/backoff.ts';

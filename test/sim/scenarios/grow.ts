@@ -4,7 +4,7 @@
 //
 // An "event" is one callback of the simulated clock, such as an I/O completion.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { at } from '../util/at.ts';
 import { enlargeLegs, growMirror } from '../harness/grow.ts';
 import { smallMirrorOptions } from '../harness/options.ts';

@@ -2,7 +2,7 @@
 // only readable copy of a sector. The resync is paused, so that the other legs stay unrepaired
 // while clients write. No request may fail, and the leg must be ejected after the repair.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { locateSuperblocks } from '../../../core/mirror/format/layout.ts';
 import { fail, getInSyncLegs } from '../checkers/checker.ts';

@@ -2,7 +2,7 @@
 // for much longer than the leg timeout. Requests must wait. If all acknowledged writes were durable,
 // the requests must then succeed. Otherwise the next flush must fail.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { smallMirrorOptions, type SimOptions } from '../harness/options.ts';

@@ -1,7 +1,7 @@
 // A simulator scenario in which a leg is added to a mirror that is mostly unwritten. The resync
 // zeroes never-written regions instead of copying them, so it loses any write that the bitmap has
 // overlooked. Random workloads rarely show that, because they soon write to every region.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { addLeg } from '../../../core/mirror/legs/membership.ts';
 import { getInSyncLegs } from '../checkers/checker.ts';

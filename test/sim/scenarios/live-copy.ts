@@ -6,7 +6,7 @@
 // recognize from the copy's older superblock that the leg was restored. For this purpose, the
 // mirror rewrites ("refreshes") its superblocks with a higher sequence number at regular intervals
 // while clients write.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';
 import { smallMirrorOptions } from '../harness/options.ts';

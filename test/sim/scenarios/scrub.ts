@@ -13,7 +13,7 @@
  */
 
 import type { MirrorScrubStatus } from '../../../core/base/status.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';

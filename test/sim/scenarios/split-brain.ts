@@ -9,7 +9,7 @@
 // completion. An "incarnation" is one run of the daemon.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { checkSplitBrain, type Partition } from '../checkers/i11-split-brain.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { at } from '../util/at.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { listInSyncDisks } from '../devices/native-legs.ts';

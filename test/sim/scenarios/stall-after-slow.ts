@@ -1,7 +1,7 @@
 // A simulator scenario in which one leg is slow for a moment, and the other leg then stops
 // responding. The average latencies still blame the first leg. If the `--slow-leg` policy ejected
 // that leg, clients would wait for a stalled last leg, which is what the policy should prevent.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { smallMirrorOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';

@@ -15,7 +15,7 @@
  * random draws must not change, because recorded seeds are regression tests.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ejectLegManually } from '../../../core/mirror/legs/membership.ts';

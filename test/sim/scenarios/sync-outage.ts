@@ -3,7 +3,7 @@
 // sets an error on the disk, which also fails later flushes and FUA writes until the error has been
 // cleared. The mirror must recover without a restart, a command or a client request.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import type { SimDisk } from '../devices/disk.ts';

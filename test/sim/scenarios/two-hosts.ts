@@ -22,7 +22,7 @@
 // This scenario does not use the general `Simulation` class. Each write
 // stores an increasing number in its region.
 import { SILENT_LOG, type Clock } from '../../../core/base/ports.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio, BioVec } from '../../../core/block/bio.ts';
 import { Loop } from '../../../core/block/loop.ts';

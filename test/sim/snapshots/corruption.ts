@@ -16,7 +16,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { Checkpoint, SnapshotResult, UnreadableRanges } from '../../../core/base/snapshots.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio } from '../../../core/block/bio.ts';

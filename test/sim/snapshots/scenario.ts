@@ -13,7 +13,7 @@
  * - `errors`: Clients get no errors unless the whole lower device fails.
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { Checkpoint, SnapshotEvent, SnapshotResult } from '../../../core/base/snapshots.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { isWriteOp, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';

@@ -5,7 +5,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../../core/block/device.ts';
 import type { Extent } from '../../../core/block/extent.ts';

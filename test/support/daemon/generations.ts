@@ -4,7 +4,7 @@
 import { readFileSync } from 'node:fs';
 
 import { call } from '../../../cli/client/connection.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import type { CommandArgs, CommandName } from '../../../core/control/commands.ts';
 import { startDaemon } from '../process/programs.ts';
 import { runOrThrow } from '../process/run.ts';

@@ -6,7 +6,7 @@
 // A case uses one of three APIs: DmIoServices (the "services", modeled on the kernel's dm_io_sync
 // and dm_io_async, which hide the request object), `dmIo`, or `client.submit`. The "log" is the
 // scheduler's list of all bios that the disks have received.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';

@@ -5,7 +5,7 @@
 // memory: a page list (`pages`), an array of BioVecs (`vecs`) and a contiguous buffer (`vm`).
 // model.ts defines the expected outcome.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../util/prng.ts';
 import { MAX_SECTORS, SECTOR_SIZE } from '../../../core/base/units.ts';
 import { BioVec } from '../../../core/block/bio.ts';
 import { hasData, REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';

@@ -3,7 +3,7 @@
 // their queue limits. A shared scheduler completes the bios in a reproducible order and logs each
 // of them. Completion callbacks are queued on a Loop, and run only when the loop is run.
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../../core/block/device.ts';

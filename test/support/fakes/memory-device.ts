@@ -4,7 +4,7 @@
  * of that loop.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../../core/block/device.ts';

@@ -1,6 +1,6 @@
 // Generates the byte streams that the fuzzer sends to the NBD server: handshakes and requests that
 // follow the NBD specification (proto.md) exactly or nearly.
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import { REPLY_STYLE, type ReplyStyle } from '../../../core/nbd/chunk.ts';
 import { COMMAND, COMMAND_FLAG, CONTEXT, OPTION } from '../../../core/nbd/proto.ts';
 import { concatBytes } from '../util/hex.ts';

@@ -3,7 +3,7 @@
 //
 // The run also has a control device: a client whose server always follows the protocol. It shares a
 // completion queue with the fuzzed clients, which must not disturb it.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../util/prng.ts';
 import { ClientHandshake, type ServerInfo } from '../../../core/nbd/client-handshake.ts';
 import { OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
 import { validateRemoteExport } from '../../../core/remote/capabilities.ts';

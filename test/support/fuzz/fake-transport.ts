@@ -7,7 +7,7 @@
 //
 // When the link gives up the connection, it "abandons" the transport. The transport then "releases"
 // the link, which means reporting that no send uses the link's buffers anymore.
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../../core/remote/link.ts';
 import { concatBytes } from '../util/hex.ts';
 import { RequestReader, type ReceivedRequest } from '../nbd/request-reader.ts';

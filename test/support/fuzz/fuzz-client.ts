@@ -3,7 +3,7 @@
 //
 // The session is the server's state for the connection after the handshake. The fixture is the
 // server under test, and its arena is its pool of request buffers.
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import type { Export } from '../../../core/export/export.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
 import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';

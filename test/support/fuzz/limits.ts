@@ -1,5 +1,5 @@
 // Runs the seeds of the fuzzers for untrusted input within limits on CPU time and memory.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../util/prng.ts';
 import { dmio } from '../daemon/in-process.ts';
 import { IS_LONG_RUN, SEED } from '../long-run.ts';
 import { assertThat, FuzzStats } from './finding.ts';

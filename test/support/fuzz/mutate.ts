@@ -1,6 +1,6 @@
 // Random corruption of byte streams for the NBD fuzzer.
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import { concatBytes } from '../util/hex.ts';
 
 const EDGE_BYTES = [0, 1, 2, 3, 7, 8, 0x7f, 0x80, 0xff] as const;

@@ -14,7 +14,7 @@
 // - extent: one of the equal-sized ranges into which the start of the export is divided. Each bio
 //   addresses one extent.
 import { SILENT_LOG } from '../../../core/base/ports.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import type { Loop } from '../../../core/block/loop.ts';

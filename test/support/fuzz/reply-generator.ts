@@ -1,6 +1,6 @@
 // Generates NBD replies for fuzzing the client: valid ones, and protocol violations that the client
 // must reject.
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import { CHUNK, NBD_ERROR, SIMPLE_REPLY_MAGIC } from '../../../core/nbd/proto.ts';
 import { concatBytes } from '../util/hex.ts';
 import {

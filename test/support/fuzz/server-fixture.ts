@@ -1,7 +1,7 @@
 // The NBD server that the fuzzer attacks, without a network: exports on memory devices and one
 // shared pool of request buffers (the arena).
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import { Arena } from '../../../core/block/arena.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { EXTENT_FLAG, type Extent } from '../../../core/block/extent.ts';

@@ -1,6 +1,6 @@
 // Generates what an NBD server sends, for fuzzing the client: valid and malformed handshakes, and
 // the building blocks of replies.
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import {
   CHUNK_FLAG,
   CONTEXT,

@@ -2,7 +2,7 @@
 // of which some follow the protocol and some do not. An additional, well-behaved client verifies
 // that its own data stays intact. At the end, all clients that follow the protocol must have their
 // replies, and the server must hold no resources.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../util/prng.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
 import { runUntilIdle } from '../fakes/manual-loop.ts';
 import { encodeRequest } from '../nbd/messages.ts';

@@ -5,7 +5,7 @@
 // The oracle tracks which tags each slot may contain: the tag of the last acknowledged write, and
 // the tags of later writes that failed or were never answered. Such a write may be torn, so a slot
 // may contain a mixture of its allowed tags. Any other content is a violation.
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../util/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
 import { encodeRequest } from './messages.ts';
 import { ConnectionClosedError, RawClient } from './raw-client.ts';

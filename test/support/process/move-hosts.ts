@@ -5,7 +5,7 @@ import { mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 import { basename, dirname, join } from 'node:path';
 
 import { call } from '../../../cli/client/connection.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../util/prng.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { TaggedWriter, type WriteOracle } from '../nbd/tagged-writer.ts';
 import { pollUntil } from '../util/poll.ts';

@@ -4,7 +4,7 @@
 // both hosts serve at the same time.
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';

@@ -4,7 +4,7 @@
 // "The agent" is the OCF resource agent through which Pacemaker starts and monitors the mirror.
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { FailoverClient, type AckedWrite } from './client.ts';
 import { waitUntil, type ClusterHost } from './host.ts';
 import { SIZE_BYTES, UNTOUCHED_OFFSET, type HostPair } from './pair.ts';

@@ -10,7 +10,7 @@ import { existsSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { volumeSchema, type Volume } from '../../../kubernetes/api/resources.ts';
 import { LEASE_SECONDS, parseLegId, toExportName } from '../../../kubernetes/rules/volume.ts';
 import { needs } from '../../support/capabilities.ts';

@@ -3,7 +3,7 @@
 import { watch } from 'node:fs';
 import { join } from 'node:path';
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { DaemonHost } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
 import { followSection, setUpPeers } from '../qemu/documented.ts';

@@ -6,7 +6,7 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DeviceHarness } from './harness.ts';
 import { CHECKS } from './checks.ts';

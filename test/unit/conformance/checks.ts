@@ -9,7 +9,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { sectorsToBytes, isPowerOfTwo, SECTOR_SIZE } from '../../../core/base/units.ts';
 import { BioVec } from '../../../core/block/bio.ts';
 import { opName, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';

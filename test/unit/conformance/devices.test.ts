@@ -8,7 +8,7 @@
  */
 
 import { join } from 'node:path';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import type { QueueLimits } from '../../../core/block/limits.ts';

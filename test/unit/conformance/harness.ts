@@ -4,7 +4,7 @@
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises';
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import type { BioOwner, BioVec } from '../../../core/block/bio.ts';

@@ -4,7 +4,7 @@
  * ContractViolation if they differ.
  */
 
-import type { Prng } from '../../../core/base/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { ReqOp } from '../../../core/block/op.ts';

@@ -4,7 +4,7 @@ import { join } from 'node:path';
 import { setImmediate as turn } from 'node:timers/promises';
 import { promisify } from 'node:util';
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { Extent, EXTENT_FLAG } from '../../../core/block/extent.ts';
 import { createHoleMap, HoleMap } from '../../../daemon/os/hole-map.ts';

@@ -22,7 +22,7 @@ import {
   dmIoSyncVm,
 } from '../../../core/index.ts';
 import { BioVec } from '../../../core/block/bio.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { REQ_OP } from '../../../core/block/op.ts';

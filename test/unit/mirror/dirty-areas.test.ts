@@ -1,7 +1,7 @@
 // Counts what the adaptive write-intent bitmap (core/mirror/bitmap/area-policy.ts) costs and saves
 // under random writes. The mirror has 2^20 regions, like a mirror of 4 TiB with the default region
 // size. Its regions are smaller, which makes no difference to the bitmap. Time is simulated.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { EXTENT_FLAG, type Extent } from '../../../core/block/extent.ts';
 import { REQ_OP } from '../../../core/block/op.ts';

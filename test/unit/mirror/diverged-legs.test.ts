@@ -6,7 +6,7 @@
 // A branch is a series of incarnations that each continue from the previous one. A split brain
 // means that assembly refuses the legs because two branches may each have writes that the other
 // does not.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
 import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';

@@ -4,7 +4,7 @@
 //
 // A region is the range of the mirror that one bitmap entry covers. `write` takes a region number
 // and returns the errno.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { addLeg, ejectLegManually } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';

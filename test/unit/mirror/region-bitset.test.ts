@@ -4,7 +4,7 @@
 //
 // A region is a fixed-size part of the mirror. In both classes, `next` returns the first set or
 // busy region at or after its argument, or -1 if there is none.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { PendingWrites } from '../../../core/mirror/bitmap/pending-writes.ts';
 import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
 

@@ -17,8 +17,8 @@ import { encodeInfoData, encodeOption } from '../../support/nbd/messages.ts';
 it('the state table reaches every state, and no undefined one', () => {
   const reached = new Set(['CLIENT_FLAGS']);
   for (const name of reached) {
-    const { next } = HANDSHAKE_STATES[name as keyof typeof HANDSHAKE_STATES];
-    for (const target of Object.values(next)) reached.add(target);
+    const next = HANDSHAKE_STATES[name as keyof typeof HANDSHAKE_STATES];
+    for (const target of next) reached.add(target);
   }
   expect([...reached].sort()).toEqual(Object.keys(HANDSHAKE_STATES).sort());
 });

@@ -10,7 +10,7 @@
 // answer the FLUSH that the device sends on opening, a function that initializes `content`, and
 // saved fingerprints.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { BioVec } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND, NBD_ERROR } from '../../../core/nbd/proto.ts';

@@ -55,6 +55,7 @@ const KOFFI_DIRS = ['daemon/os/', 'daemon/ffi/', 'test/'];
 const SHARED_MODULES = [
   'daemon/os/mounts.ts',
   'daemon/os/programs.ts',
+  'daemon/os/try-read.ts',
   'daemon/state/atomic-file.ts',
 ];
 /**

@@ -1,5 +1,5 @@
 // Counts the I/O that the snapshot layer adds to the writes of a client.
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { SnapshotLayer } from '../../../core/snapshot/layer.ts';

@@ -1,7 +1,7 @@
 // Tests the snapshot layer with a store that is corrupt, forged, failing or read-only.
 import { crc32c } from '../../../core/base/crc32c.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { MAX_CHECKPOINTS } from '../../../core/snapshot/checkpoints.ts';
 import {

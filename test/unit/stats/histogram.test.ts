@@ -7,7 +7,7 @@
  * (0 for success, 5 for EIO).
  */
 
-import { Prng } from '../../../core/base/prng.ts';
+import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import {
   BUCKETS,

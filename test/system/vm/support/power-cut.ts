@@ -5,7 +5,7 @@
 // device must return the same data.
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { Prng } from '../../../../core/base/prng.ts';
+import { Prng } from '../../../support/util/prng.ts';
 import { Guest } from './guest.ts';
 import { parseLastAcked, parseFoundCount, INSTALL_WRITER } from './record-writer.ts';
 import { IS_LONG_RUN, SEED } from '../../../support/long-run.ts';

@@ -7,7 +7,7 @@
 import { ERRNO, errnoName } from '../../../../core/base/errno.ts';
 import { ErrorBits } from '../../../../core/base/error-bits.ts';
 import { Pool } from '../../../../core/base/pool.ts';
-import { Prng } from '../../../../core/base/prng.ts';
+import { Prng } from '../../../support/util/prng.ts';
 import { Ring } from '../../../../core/base/ring.ts';
 import {
   sectorsToBytes,

@@ -2,7 +2,7 @@
 // allocations. A slot is an allocation, identified by its byte offset. A quarantined slot belongs
 // to a timed-out request whose device may still access the memory, so the slot might stay allocated
 // forever.
-import { Prng } from '../../../../core/base/prng.ts';
+import { Prng } from '../../../support/util/prng.ts';
 import { Arena, NO_SLOT, SlotRequest } from '../../../../core/block/arena.ts';
 import { createManualLoop, runUntilIdle } from '../../../support/fakes/manual-loop.ts';
 

@@ -3,7 +3,7 @@
  * under random workloads.
  */
 
-import { Prng } from '../../../../core/base/prng.ts';
+import { Prng } from '../../../support/util/prng.ts';
 import { RangeLockRequest, RangeLock } from '../../../../core/block/range-lock.ts';
 import type { RangeLockOwner } from '../../../../core/block/range-lock.ts';
 import { SEED } from '../../../support/long-run.ts';

@@ -8,7 +8,7 @@
 import fs from 'node:fs';
 import { join } from 'node:path';
 import { ERRNO, toSyncError } from '../../../../core/base/errno.ts';
-import { Prng } from '../../../../core/base/prng.ts';
+import { Prng } from '../../../support/util/prng.ts';
 import { sectorsToBytes } from '../../../../core/base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
 import { openFileDevice } from '../../../../daemon/fsio/open-file.ts';

@@ -9,7 +9,7 @@ import koffi from 'koffi';
 
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { SILENT_LOG } from '../../../../core/base/ports.ts';
-import { Prng } from '../../../../core/base/prng.ts';
+import { Prng } from '../../../support/util/prng.ts';
 import { SECTOR_SIZE } from '../../../../core/base/units.ts';
 import { REQ_OP, type ReqOp } from '../../../../core/block/op.ts';
 import { SIZE } from '../../../../core/nbd/proto.ts';

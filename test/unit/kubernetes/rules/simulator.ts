@@ -13,7 +13,7 @@
  */
 import { setImmediate as settle } from 'node:timers/promises';
 
-import { Prng } from '../../../../core/base/prng.ts';
+import { Prng } from '../../../support/util/prng.ts';
 import { volumeSchema, type Volume } from '../../../../kubernetes/api/resources.ts';
 import * as protocol from '../../../../kubernetes/rules/protocol.ts';
 

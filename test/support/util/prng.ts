@@ -1,9 +1,9 @@
 /*
- * The source of randomness for core/ and the simulator, which must be able to reproduce a run from
+ * The source of randomness for tests and the simulator, which must be able to reproduce a run from
  * its seed.
  */
 
-import { assert } from './assert.ts';
+import { assert } from '../../../core/base/assert.ts';
 
 /**
  * A seeded xoshiro128** generator. It is implemented here, instead of coming from a library, so
