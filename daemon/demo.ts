@@ -80,7 +80,10 @@ function makeShortPathToDemoDir(): string {
 }
 
 /**
- * Returns the startup text, which shows the NBD URI of the demo device and some commands to try.
+ * Returns the startup text, which shows the NBD URI of the demo device and the commands to try.
+ *
+ * The tour damages a mirror of its own, because the user may have stored data in the demo device. Its
+ * comments contain no shell syntax, because an interactive zsh does not treat them as comments.
  */
 function formatBanner(uri: string): string {
   return `
@@ -88,11 +91,35 @@ Serving a RAID 1 mirror of var/a.img and var/b.img at
 
   ${uri}
 
-Try these commands in another terminal:
+Try these commands in another terminal, in this directory:
+
+  export DMIO_CONTROL=var/${CONTROL_SOCKET}
+  ./dmio status
+
+  # 1. Write some data, and make it a second mirror to experiment with. Each copy is a leg.
+  mkdir var/tour && yes 'precious data' | head -c 12M > var/tour/a.img
+  ./dmio create tour --mirror var/tour/a.img var/tour/b.img --from var/tour/a.img
+  ./dmio wait tour --in-sync
+
+  # 2. Corrupt one leg. The checksums show which leg is right, so a scrub can repair the other.
+  printf CORRUPT_ | dd of=var/tour/a.img conv=notrunc status=none
+  head -n 1 var/tour/*.img
+  ./dmio scrub tour --repair
+  head -n 1 var/tour/*.img
+
+  # 3. Fail that leg, and delete it. Then watch a slowed-down resync bring the data back.
+  ./dmio leg fail tour var/tour/a.img && rm var/tour/a.img
+  ./dmio resync tour --max-rate 4M
+  ./dmio leg re-add tour var/tour/a.img --create && ./dmio wait tour --in-sync
+  head -n 1 var/tour/*.img
+
+  # 4. Delete the second mirror and its data.
+  ./dmio remove tour > /dev/null && rm -r var/tour
+
+Any NBD client can use the first mirror. If you have libnbd or QEMU installed, try:
 
   nbdinfo ${shellQuote(uri)}
   qemu-img bench -f raw -c 20000 -d 16 ${shellQuote(uri)}
-  ./dmio --control var/${CONTROL_SOCKET} status
 
 Press Ctrl-C to stop. The data is kept for the next \`npm start\`.
 `;

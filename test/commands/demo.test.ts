@@ -33,6 +33,25 @@ function expectSuccess(command: string, ...args: readonly string[]): string {
   return result.stdout;
 }
 
+/** Runs the commands that the demo has printed in one shell, and checks what they show. */
+function expectCommandsToWork(demo: TestProcess, cwd: string): void {
+  const [, ...commands] = demo.stdout.match(/(?<=^ {2})[^\s#].*/gm) ?? [];
+  // `set -e` would ignore a failure on the left of `&&`.
+  const { code, stdout, stderr } = runSync(cwd, 'sh', '-c', commands.join(' &&\n'));
+  expect({ code, stderr }).toEqual({ code: 0, stderr: '' });
+  const intactLegs = ['precious data', 'precious data'];
+  expect(stdout.match(/^\w+ data$|^\w+ is [A-Z]+|all repaired|12 MiB to copy/gm)).toEqual([
+    'demo is HEALTHY',
+    'CORRUPT_ data',
+    'precious data',
+    'all repaired',
+    ...intactLegs,
+    'tour is DEGRADED',
+    '12 MiB to copy',
+    ...intactLegs,
+  ]);
+}
+
 it('the demo serves unmodified clients, and keeps its data across a restart', async () => {
   const first = await startDemo();
   expect(first.stdout).toContain(uri);
@@ -58,22 +77,20 @@ it('the demo serves unmodified clients, and keeps its data across a restart', as
 }, 600_000);
 
 it.each([
-  ['special characters', "Zoë's 100% & more", true],
-  ['more bytes than the path of a socket may have', 'a long name '.repeat(10), false],
+  ['special characters', "Zoë's 100% & more", true, 2],
+  ['more bytes than the path of a socket may have', 'a long name '.repeat(10), false, 1],
 ])(
-  'prints commands that work in a directory whose name has %s',
-  async (_, name, keepsSocketDir) => {
+  'prints commands that repair and resync a leg, and spare the demo device, in a directory whose name has %s',
+  async (_, name, keepsSocketDir, runs) => {
     const cwd = join(dir, name);
     mkdirSync(cwd);
     symlinkSync(DMIO, join(cwd, 'dmio'));
     const demo = await startDemo(cwd);
-    const [printedUri = '', ...commands] = demo.stdout.match(/(?<=^ {2})\S.*/gm) ?? [];
-    expect(commands).toHaveLength(3);
-    for (const command of commands) {
-      expect({ command, ...runSync(cwd, 'sh', '-c', command) }).toMatchObject({ command, code: 0 });
-    }
     // The URI also works in another directory.
-    expect(expectSuccess('nbdinfo', '--size', printedUri)).toBe('1073741824\n');
+    const [printedUri = ''] = /nbd\+unix:.*/.exec(demo.stdout) ?? [];
+    expectSuccess('qemu-io', '-f', 'raw', '-c', 'write -P 7 0 1M', printedUri);
+    for (let i = 0; i < runs; i += 1) expectCommandsToWork(demo, cwd);
+    expectSuccess('qemu-io', '-f', 'raw', '-c', 'read -P 7 0 1M', printedUri);
     expect(await demo.stop('SIGINT')).toBe(0);
     expect(readdirSync(join(cwd, 'var')).sort()).toEqual(['a.img', 'b.img', 'state']);
     const socket = decodeURIComponent(printedUri.split('socket=')[1] ?? '');
