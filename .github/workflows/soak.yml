@@ -25,6 +25,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The suite `upgrade` builds an earlier commit.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
       # A cache entry cannot change, so each run saves a new entry and restores the latest one.
       - uses: actions/cache/restore@v4
