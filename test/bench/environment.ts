@@ -24,7 +24,7 @@ export async function describeEnvironment(context: RunContext): Promise<Results[
   ];
   const versions: Record<string, string> = {};
   for (const [label, argv] of programs) {
-    const number = /\d+(?:\.\d+)+/.exec(await run(argv));
+    const number = /\d+(?:\.\d+)+(?:-rc\.\d+)?/.exec(await run(argv));
     if (number === null) throw new Error(`"${argv.join(' ')}" did not print a version`);
     versions[label] = number[0];
   }

@@ -22,7 +22,7 @@ const NEXT_VERSION = `${VERSION}+next`;
  */
 function buildNextPackage(dir: string): void {
   const script = `dpkg-deb --raw-extract "$0" tree
-    sed -i 's/^Version: .*/Version: ${NEXT_VERSION}/' tree/DEBIAN/control
+    sed -i 's/^Version: .*/&+next/' tree/DEBIAN/control
     sed -i 's/VERSION = "${VERSION}"/VERSION = "${NEXT_VERSION}"/' tree/usr/lib/dmiod/dist/bin/*.js
     dpkg-deb --root-owner-group -Znone --build tree next.deb
     rm -r tree`;

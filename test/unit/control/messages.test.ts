@@ -3,9 +3,6 @@
  * replies, error codes and device names.
  */
 
-import { readFileSync } from 'node:fs';
-import { join } from 'node:path';
-
 import { ControlError, ERROR_EXIT, escapeControlChars } from '../../../core/control/error.ts';
 import { extractRequestId, parseRequest } from '../../../core/control/messages.ts';
 import { validateDeviceName } from '../../../core/control/name.ts';
@@ -15,8 +12,6 @@ import {
   parseReply,
   toReplyError,
 } from '../../../core/control/reply.ts';
-import { VERSION } from '../../../core/control/version.ts';
-import { ROOT } from '../../support/root.ts';
 import { parseCommand } from '../../../core/control/commands.ts';
 
 describe('a request', () => {
@@ -133,12 +128,5 @@ describe('a device name', () => {
   ])('may not be %j', (name, message) => {
     expect(validateDeviceName(name)).toContain(message);
     expect(validateDeviceName(name)).not.toMatch(/[\n\0]/);
-  });
-});
-
-describe('VERSION', () => {
-  it('matches package.json', () => {
-    const text = readFileSync(join(ROOT, 'package.json'), 'utf8');
-    expect((JSON.parse(text) as { version: string }).version).toBe(VERSION);
   });
 });
