@@ -1,5 +1,5 @@
 # Prometheus alerting rules for dmiod. List this file under `rule_files` in prometheus.yml. The rules assume that
-# the scrape job is named "dmiod", as in docs/monitoring.md.
+# the scrape job is named "dmiod", as in docs/tasks/monitoring.md.
 groups:
   - name: dmiod
     rules:

@@ -1,4 +1,4 @@
-/* The card with a mirror's snapshots and bookmarks on the Cockpit page (see docs/snapshots.md). */
+/* The card with a mirror's snapshots and bookmarks on the Cockpit page (see docs/tasks/snapshots.md). */
 import { useState } from 'react';
 import { formatBytes } from '../../core/base/units.ts';
 import type { CheckpointInfo, SnapshotSummary } from '../../core/control/snapshots.ts';

@@ -1,6 +1,6 @@
 /*
  * The results of the snapshot commands, and the texts for the snapshot layer's failures.
- * docs/snapshots.md defines the terms. As in status.ts, the keys are a stable interface.
+ * docs/tasks/snapshots.md defines the terms. As in status.ts, the keys are a stable interface.
  */
 
 import type {

@@ -192,7 +192,7 @@ export interface Condition extends Advice {
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
     | ('health-unknown' | 'access-rules-differ')
     | ('snapshot-dropped' | 'snapshot-store-nearly-full' | 'snapshot-store-blocked');
-  /** The word in the headline if this is the worst condition. docs/glossary.md defines the words. */
+  /** The word in the headline if this is the worst condition. docs/reference/glossary.md defines the words. */
   readonly health:
     | ('FAILED' | 'SUSPENDED' | 'DEGRADED' | 'STARTING')
     | ('RESYNCING' | 'INCONSISTENT' | 'CLOSED' | 'ATTENTION');

@@ -2,7 +2,7 @@
  * The zod schema of the config file, dmiod.toml: the keys, their allowed values, and the error
  * message for each mistake. network.ts contributes the keys for access rules, TLS and limits.
  * load.ts applies the schema and adds the file name, line and key to each message.
- * docs/configuration.md describes the file for users.
+ * docs/reference/configuration.md describes the file for users.
  */
 import * as z from 'zod';
 import { validateDeviceName } from '../../core/control/name.ts';

@@ -1,7 +1,7 @@
 // The list of files in a dmiod installation. install-system.js installs them, both for the Debian
 // package (see debian/rules) and under /usr/local, and uninstall-system.js removes them.
 import { execFileSync } from 'node:child_process';
-import { existsSync, readdirSync, readFileSync, realpathSync } from 'node:fs';
+import { existsSync, globSync, readdirSync, readFileSync, realpathSync } from 'node:fs';
 import { basename, dirname, join } from 'node:path';
 
 export const ROOT = join(import.meta.dirname, '../..');
@@ -58,7 +58,7 @@ function listDocumentation(dir) {
   const files = [
     ...pages.map((page) => `${page}.md`),
     ...['README.md', 'fstab.example'].map((file) => `systemd/${file}`),
-    ...listDir('docs').map((file) => `docs/${file}`),
+    ...globSync('docs/**/*.*', { cwd: ROOT }).sort(),
   ];
   const installed = new Set(['docs', ...files]);
   const replaceSourceLinks = (page) =>

@@ -1,4 +1,4 @@
-// Generates docs/performance.svg: a grid of small bar charts that compare dmiod with quorum. Each
+// Generates docs/reference/performance.svg: a grid of small bar charts that compare dmiod with quorum. Each
 // bar starts at zero and carries its own name and value, so the chart needs no axes and does not
 // depend on color. The background is opaque, because the theme of the page that embeds the chart can
 // differ from the color scheme that the browser reports.

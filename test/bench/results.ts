@@ -1,5 +1,5 @@
-// Defines docs/performance.json, which `npm run bench -- --publish` writes and from which the chart
-// and the tables of docs/performance.md are generated.
+// Defines docs/reference/performance.json, which `npm run bench -- --publish` writes and from which the chart
+// and the tables of docs/reference/performance.md are generated.
 //
 // The file consists of sections, which can be measured separately. A section has several workloads,
 // each workload has several candidates (servers or configurations), and each candidate has one
@@ -12,9 +12,9 @@ import { ROOT } from '../support/root.ts';
 
 /** The committed files. The chart and the page's tables are generated from the results. */
 export const PUBLISHED = {
-  results: join(ROOT, 'docs/performance.json'),
-  chart: join(ROOT, 'docs/performance.svg'),
-  page: join(ROOT, 'docs/performance.md'),
+  results: join(ROOT, 'docs/reference/performance.json'),
+  chart: join(ROOT, 'docs/reference/performance.svg'),
+  page: join(ROOT, 'docs/reference/performance.md'),
 } as const;
 
 export const SECTION_IDS = [

@@ -1,4 +1,4 @@
-// Generates the tables that a run prints, and those of docs/performance.md. In that page, each table
+// Generates the tables that a run prints, and those of docs/reference/performance.md. In that page, each table
 // replaces the text between the comments `<!-- generated: NAME -->` and `<!-- end -->`.
 import { formatBytes } from '../../core/base/units.ts';
 import { DD_LABEL, DEPLOYMENTS, DMIOD, MIRRORS, PEERS, WITH_SNAPSHOT } from './candidates.ts';

@@ -1,4 +1,4 @@
-// Defines the workloads of the benchmark. docs/performance.md describes them for users, so
+// Defines the workloads of the benchmark. docs/reference/performance.md describes them for users, so
 // update that page when a parameter changes.
 import { rmSync } from 'node:fs';
 

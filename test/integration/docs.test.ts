@@ -20,12 +20,13 @@ import { CHILD_ENV, runAsync, runOrThrow } from '../support/process/run.ts';
 import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
-const VM_PAGE = readFileSync(join(ROOT, 'docs/virtual-machines.md'), 'utf8');
+const VM_PAGE = readFileSync(join(ROOT, 'docs/tasks/virtual-machines.md'), 'utf8');
 /**
  * The pages in docs/ that show at least one command, each with its commands and their documented
  * output.
  */
-const PAGES = readdirSync(join(ROOT, 'docs'))
+const PAGES = readdirSync(join(ROOT, 'docs'), { recursive: true, encoding: 'utf8' })
+  .filter((name) => name.endsWith('.md'))
   .map((name) => `docs/${name}`)
   .map((path) => ({
     path,

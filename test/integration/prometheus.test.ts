@@ -41,7 +41,7 @@ let prometheus: TestProcess | undefined;
 afterEach(() => prometheus?.stop('SIGKILL'));
 
 /**
- * Starts Prometheus as docs/monitoring.md describes, but with a shorter scrape interval, and
+ * Starts Prometheus as docs/tasks/monitoring.md describes, but with a shorter scrape interval, and
  * returns its URL. `daemon` is the HOST:PORT of the metrics page.
  */
 async function startPrometheus(daemon: string): Promise<string> {

@@ -1,4 +1,4 @@
-// The model of the pair in docs/moving.md. A guest does I/O through a random host while random events
+// The model of the pair in docs/setup/two-hosts.md. A guest does I/O through a random host while random events
 // strike. After each event, only the documented commands run, and both hosts must report a healthy volume.
 import { once } from 'node:events';
 import { readFileSync, writeFileSync } from 'node:fs';

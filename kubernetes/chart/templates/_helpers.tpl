@@ -5,7 +5,7 @@ csi.dmiod.io
 
 {{/* The image and its pull policy, as fields of a container. */}}
 {{- define "dmiod.image" -}}
-{{- $hint := "image.repository is not set. Build and push the image as docs/kubernetes.md describes, then add: " }}
+{{- $hint := "image.repository is not set. Build and push the image as docs/setup/kubernetes.md describes, then add: " }}
 {{- $repository := required (print $hint "--set image.repository=REGISTRY/dmiod") .Values.image.repository -}}
 image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}

@@ -1,5 +1,5 @@
-// Defines docs/performance-guest.json, which `npm run bench -- --publish guest` writes, and
-// generates its tables for docs/performance.md. The file is separate from performance.json, because
+// Defines docs/reference/performance-guest.json, which `npm run bench -- --publish guest` writes, and
+// generates its tables for docs/reference/performance.md. The file is separate from performance.json, because
 // it comes from another kernel and is measured at other times.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -11,7 +11,7 @@ import { median } from '../stats.ts';
 import { listTrials, MIRRORING, SNAPSHOTS, type Comparison } from './script.ts';
 
 const MIB = 2 ** 20;
-const RESULTS_PATH = join(ROOT, 'docs/performance-guest.json');
+const RESULTS_PATH = join(ROOT, 'docs/reference/performance-guest.json');
 
 const trialSchema = z.strictObject({
   workload: z.string(),

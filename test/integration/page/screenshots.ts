@@ -1,6 +1,6 @@
 // `npm run pictures` regenerates the screenshots of dmiod's page in the Cockpit web console:
-// docs/cockpit.png shows a mirror under load while a leg is being replaced, and
-// docs/cockpit-create.png shows a dialog in the dark theme. The script runs its own daemon in
+// docs/tasks/cockpit.png shows a mirror under load while a leg is being replaced, and
+// docs/tasks/cockpit-create.png shows a dialog in the dark theme. The script runs its own daemon in
 // DEMO_DIR, which must not exist and is deleted afterwards.
 import { execFileSync, spawn } from 'node:child_process';
 import { existsSync, mkdirSync, rmSync } from 'node:fs';
@@ -68,7 +68,7 @@ try {
     bottom: card.getBoundingClientRect().bottom,
   }));
   const clip = { x: 0, y: 0, width: 1120, height: Math.round(bottom) + 8 };
-  await page.screenshot({ path: join(ROOT, 'docs/cockpit.png'), clip });
+  await page.screenshot({ path: join(ROOT, 'docs/tasks/cockpit.png'), clip });
 
   await page.setViewport({ width: 1120, height: 850 });
   await page.emulateMediaFeatures([{ name: 'prefers-color-scheme', value: 'dark' }]);
@@ -78,7 +78,7 @@ try {
   await fill(page, 'legs-1', 'nbd://backup/vm');
   await fill(page, 'space', '20G');
   await sleep(1000);
-  await page.screenshot({ path: join(ROOT, 'docs/cockpit-create.png') });
+  await page.screenshot({ path: join(ROOT, 'docs/tasks/cockpit-create.png') });
   await cockpit.stop();
   load.kill();
 } finally {

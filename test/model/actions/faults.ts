@@ -107,7 +107,7 @@ function planDamage(
   if (isTaken || !device.isOpen || !device.is('option checksums', 'on')) return null;
   const needed = isRepairable ? legs : device.legs.filter((leg) => isActive(device, leg));
   if (legs.length === 0 || needed.some((leg) => world.isFaulty(leg))) return null;
-  // Until the resync after a crash has settled a region, its checksums prove nothing (docs/failures.md).
+  // Until the resync after a crash has settled a region, its checksums prove nothing (docs/reference/failures.md).
   const isSettled = device.status?.state !== 'resyncing' || device.status.checksumCoverage === 1;
   const damage = { sector, isRepairable, isDetectable: isRepairable || isSettled };
   return {

@@ -1,4 +1,4 @@
-// Sets up the two simulated hosts of the cluster test (the "pair") as docs/pair.md describes, from
+// Sets up the two simulated hosts of the cluster test (the "pair") as docs/tasks/pair.md describes, from
 // the configuration files that dmiod ships in systemd/pair. Each host exports its disk as one leg
 // of the mirror `data`. Pacemaker runs the mirror on one of the hosts through dmiod's resource
 // agent. This module also provides the power switch, a Unix socket through which the fence agent
@@ -33,11 +33,11 @@ function readShippedFile(file: string): string {
   return readFileSync(join(ROOT, 'systemd/pair', file), 'utf8');
 }
 
-/** Returns the shipped corosync.conf with the `quorum` section of docs/pair.md, but without TLS. */
+/** Returns the shipped corosync.conf with the `quorum` section of docs/tasks/pair.md, but without TLS. */
 function readQdeviceConfig(): string {
-  const page = readFileSync(join(ROOT, 'docs/pair.md'), 'utf8');
+  const page = readFileSync(join(ROOT, 'docs/tasks/pair.md'), 'utf8');
   const [quorum] = /quorum \{[^`]*/.exec(page) ?? [];
-  if (quorum === undefined) throw new Error('docs/pair.md has no quorum section');
+  if (quorum === undefined) throw new Error('docs/tasks/pair.md has no quorum section');
   return readShippedFile('corosync.conf').replace(
     /^quorum \{[^}]*\}/m,
     quorum.replace('tls: required', 'tls: off'),

@@ -1,4 +1,4 @@
-// Follows docs/moving.md on two hosts in network namespaces, which talk over TCP and TLS. A partition
+// Follows docs/setup/two-hosts.md on two hosts in network namespaces, which talk over TCP and TLS. A partition
 // drops all packets without notice, unlike the killed daemons of move.test.ts. The tests need root.
 import { watch } from 'node:fs';
 import { join } from 'node:path';

@@ -1,4 +1,4 @@
-// Follows the libvirt recipes of docs/virtual-machines.md on one host, with a real libvirtd and booted guests.
+// Follows the libvirt recipes of docs/tasks/virtual-machines.md on one host, with a real libvirtd and booted guests.
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { findDocumented } from './documented.ts';

@@ -1,11 +1,11 @@
-// Follows docs/moving.md on two hosts with libvirt, its hook, and a guest that verifies its own writes.
+// Follows docs/setup/two-hosts.md on two hosts with libvirt, its hook, and a guest that verifies its own writes.
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { findDocumented, findMoveCommand, followSection, setUpPeers } from './documented.ts';
 import { LibvirtHost } from './libvirt-host.ts';
 
 const MIGRATIONS = 10;
-const DISK = findDocumented(/<disk type=[^]*?<\/disk>/, 'moving.md');
+const DISK = findDocumented(/<disk type=[^]*?<\/disk>/, 'setup/two-hosts.md');
 /** With this disk, every failed request or lost connection reaches the guest. */
 const STRICT_DISK = DISK.replace(/<reconnect .*/, '').replaceAll(
   "policy='stop'",

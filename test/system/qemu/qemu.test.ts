@@ -1,4 +1,4 @@
-// Runs guests with the QEMU options of docs/virtual-machines.md against a real daemon.
+// Runs guests with the QEMU options of docs/tasks/virtual-machines.md against a real daemon.
 import { spawn } from 'node:child_process';
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';

@@ -71,7 +71,7 @@ const HOT_REMOVAL = `
   verify byid during; verify plain during
   fsfreeze --unfreeze /srv/idle; verify idle; store idle after; verify idle after
   dmio scrub plain
-  ${quoteManual('host.md', 'All disks are disconnected', 'both')
+  ${quoteManual('reference/host.md', 'All disks are disconnected', 'both')
     .replace(/--unmount/, '$& || true')
     .replace(/^fsck.*/m, '$& -p || [ $? = 1 ]')
     .replace(/^mount /m, 'mount /dev/dmiod/both ')}
@@ -202,7 +202,7 @@ const SECOND_BOOT = `
   cat > /root/emergency <<'C'
   until dmio status late | grep 'No leg is available' > /run/emergency; do sleep 2; done
   modprobe loop; losetup --find /root/late1
-  ${quoteManual('troubleshooting.md', 'The boot ends in emergency mode', 'late').replace('systemctl default', '$& --no-block')}
+  ${quoteManual('tasks/troubleshooting.md', 'The boot ends in emergency mode', 'late').replace('systemctl default', '$& --no-block')}
 C`;
 
 /** The administrator has connected one of the two disks in emergency mode. */

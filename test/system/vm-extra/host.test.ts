@@ -51,8 +51,8 @@ hidden() {
 }
 has_event() { dmio events $NAME --json > /run/events; grep -o "\\"kind\\":\\"$1\\"" /run/events; }`;
 
-/** The commands of "Convert a disk" in docs/migration.md, for the disks and name of a scenario. */
-const CONVERSION_RECIPE = readFileSync(join(ROOT, 'docs/migration.md'), 'utf8')
+/** The commands of "Convert a disk" in docs/tasks/migration.md, for the disks and name of a scenario. */
+const CONVERSION_RECIPE = readFileSync(join(ROOT, 'docs/tasks/migration.md'), 'utf8')
   .split('## Convert a disk')[1]
   ?.split('```')[1]
   ?.replaceAll('/dev/sdb', '$A')

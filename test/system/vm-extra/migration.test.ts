@@ -1,4 +1,4 @@
-// Follows the move from an md mirror in docs/migration.md, on 512e disks.
+// Follows the move from an md mirror in docs/tasks/migration.md, on 512e disks.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -11,7 +11,7 @@ afterEach(() => guest.destroy());
 
 it('moves a filesystem from md to dmiod, and keeps its sector size', async () => {
   guest = new Guest('migration');
-  const page = readFileSync(join(ROOT, 'docs/migration.md'), 'utf8');
+  const page = readFileSync(join(ROOT, 'docs/tasks/migration.md'), 'utf8');
   const { code } = await guest.boot(`
     modprobe sd_mod; modprobe scsi_debug add_host=3 per_host_store=1 dev_size_mb=32 physblk_exp=3 delay=0
     until [ -b /dev/sdb -a -b /dev/sdc ]; do sleep 0.2; done; udevadm settle

@@ -1,5 +1,5 @@
 // Tests snapshots under a real kernel, in two boots with a power cut between them. The commands that
-// mount a snapshot are taken from docs/snapshots.md. The legs are files, so the power cut discards
+// mount a snapshot are taken from docs/tasks/snapshots.md. The legs are files, so the power cut discards
 // everything that the daemon has not flushed.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -7,12 +7,13 @@ import { join } from 'node:path';
 import { ROOT } from '../../support/root.ts';
 import { Guest } from '../vm/support/guest.ts';
 
-const MANUAL = readFileSync(join(ROOT, 'docs/snapshots.md'), 'utf8');
+const MANUAL = readFileSync(join(ROOT, 'docs/tasks/snapshots.md'), 'utf8');
 
 /** Returns the first group of `pattern` in the manual. Throws if the manual does not match. */
 function quoteManual(pattern: RegExp): string {
   const text = pattern.exec(MANUAL)?.[1];
-  if (text === undefined) throw new Error(`docs/snapshots.md does not match ${String(pattern)}`);
+  if (text === undefined)
+    throw new Error(`docs/tasks/snapshots.md does not match ${String(pattern)}`);
   return text;
 }
 

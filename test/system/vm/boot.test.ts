@@ -66,7 +66,7 @@ function readReadmeScript(): string {
 
 /** Runs the documented commands that give libvirt's group the NBD socket, and checks them across a restart. */
 function readLibvirtScript(): string {
-  const text = readFileSync(join(ROOT, 'docs/virtual-machines.md'), 'utf8');
+  const text = readFileSync(join(ROOT, 'docs/tasks/virtual-machines.md'), 'utf8');
   const [commands = 'false'] = /chgrp libvirt-qemu [^`]*/.exec(text) ?? [];
   return `groupadd --system libvirt-qemu
       fails ${OPEN_AS_QEMU}

@@ -1,4 +1,4 @@
-// Runs the commands of README.md and of two sections of docs/recipes.md in a user-mode-linux guest
+// Runs the commands of README.md and of two sections of docs/tasks/recipes.md in a user-mode-linux guest
 // with the package installed, and compares the output with the transcripts in README.md. Also tests
 // the sandboxed monitor, with a fake sendmail, and the monthly scrub service. The README's commands create
 // the mirror `data` of /srv/a.img and /srv/c.img, which the rest of the script uses.
@@ -20,7 +20,7 @@ const README = readDoc('README.md');
 const commands = parseDocCommands('README.md', README);
 /** The walkthrough's shell commands that set up mail alerts. */
 const alertScript = sectionToScript(README, 'Five-minute walkthrough');
-const RECIPES = readDoc('docs/recipes.md');
+const RECIPES = readDoc('docs/tasks/recipes.md');
 /** The recipe involves two machines, and the guest acts as both. */
 const remoteLegScript = sectionToScript(RECIPES, 'Add a leg on another machine')
   .replace('192.0.2.10', '127.0.0.1')

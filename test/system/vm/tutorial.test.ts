@@ -1,4 +1,4 @@
-// Follows docs/tutorial.md in a guest, and then two tasks that need a real kernel: rolling back the
+// Follows docs/setup/one-host.md in a guest, and then two tasks that need a real kernel: rolling back the
 // mounted filesystem, and growing a mirror that holds LVM. /dev/ubdd is the backup disk.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -39,7 +39,7 @@ systemctl enable --now disks`;
 
 /** Returns the commands of a section, preceded by a check that `dmio status` prints the first one. */
 function followStatus(title: string): string {
-  const commands = readCommands('tutorial.md', title);
+  const commands = readCommands('setup/one-host.md', title);
   const [first = ''] = commands.replace(/\S*DISK3/, 'NEW').split('\n');
   return `timeout 300 sh -c 'until dmio status | grep -x " *${first}"; do sleep 0.2; done'
     dmio status
@@ -72,7 +72,7 @@ afterEach(() => guest.destroy());
 it('sets up and repairs a server as the tutorial says, rolls its filesystem back, and grows LVM', async () => {
   guest = new Guest('tutorial', { disks: 4 });
   const setUp = readCommands(
-    'tutorial.md',
+    'setup/one-host.md',
     'Create the mirror',
     'Create and mount the filesystem',
     'Take hourly snapshots',
@@ -102,18 +102,18 @@ it('sets up and repairs a server as the tutorial says, rolls its filesystem back
 
   const waitForMail = `until grep 'data is DEGRADED' /var/spool/sent; do sleep 0.2; done\n`;
   const second = await guest.boot(
-    `${readCommands('tutorial.md', 'Check the result').replace('dmio leg re-add', `${waitForMail}$&`)}
+    `${readCommands('setup/one-host.md', 'Check the result').replace('dmio leg re-add', `${waitForMail}$&`)}
     cmp /srv/data/perl /usr/bin/perl
     for timer in snapshot@data backup@data scrub; do systemctl is-active dmiod-$timer.timer; done
     systemctl start dmiod-snapshot@data
     dmio snapshot ls | grep data@hourly-
-    ${readCommands('tutorial.md', 'Rehearse a recovery')}
+    ${readCommands('setup/one-host.md', 'Rehearse a recovery')}
     grep important /srv/data/note
     ls /backup/data/*.img
 
     dmio snapshot create data@mon
     rm /srv/data/perl
-    ${readCommands('snapshots.md', 'Roll back a mounted device')}
+    ${readCommands('tasks/snapshots.md', 'Roll back a mounted device')}
     cmp /srv/data/perl /usr/bin/perl
     systemctl is-enabled dmiod-attach@data
     ${AGE_DISKS}
@@ -123,7 +123,7 @@ it('sets up and repairs a server as the tutorial says, rolls its filesystem back
     mkfs.ext4 -q /dev/vg/home; mkdir /srv/home
     dmio detach pv --unmount; dmio attach pv; mount /dev/vg/home /srv/home
     truncate -s 96M /root/a.img /root/b.img
-    ${readCommands('recipes.md', 'Grow a mirror that holds LVM').replaceAll('data', 'pv')}
+    ${readCommands('tasks/recipes.md', 'Grow a mirror that holds LVM').replaceAll('data', 'pv')}
     [ $(findmnt --bytes --noheadings --output SIZE /srv/home) -gt $((64 << 20)) ]`,
   );
   expect(second.code).toBe(0);

@@ -30,9 +30,14 @@ it('install:system makes every file world-readable, even with umask 077', () => 
   expect(result.stdout).toContain('systemctl restart dmiod');
   const installed = readdirSync(root, { recursive: true, encoding: 'utf8' });
   expect(installed).toContain('usr/local/bin/dmio');
-  const pages = ['SECURITY.md', 'CONTRIBUTING.md', 'docs/README.md', 'docs/troubleshooting.md'];
+  const pages = [
+    'SECURITY.md',
+    'CONTRIBUTING.md',
+    'docs/README.md',
+    'docs/tasks/troubleshooting.md',
+  ];
   for (const page of pages) expect(installed).toContain(`usr/local/share/doc/dmiod/${page}`);
-  // docs/monitoring.md refers to these files.
+  // docs/tasks/monitoring.md refers to these files.
   expect(installed).toContain('usr/local/share/cockpit/dmiod/index.html');
   expect(installed).toContain('usr/local/share/dmiod/grafana-dashboard.json');
   expect(installed).toContain('usr/local/share/dmiod/prometheus-alerts.yml');
@@ -41,7 +46,7 @@ it('install:system makes every file world-readable, even with umask 077', () => 
   expect(rules).toContain('"/usr/bin/partx ');
   expect(installed).toContain('usr/local/lib/dmiod/dmiod-probe');
   expect(installed).toContain('etc/initramfs-tools/hooks/dmiod');
-  // docs/pair.md refers to these files.
+  // docs/tasks/pair.md refers to these files.
   expect(installed).toContain('usr/local/share/dmiod/pair/cluster.xml');
   expect(statSync(join(root, 'usr/lib/ocf/resource.d/dmiod/device')).mode & 0o777).toBe(0o755);
   const isUnreadableByOthers = (path: string): boolean => {

@@ -54,18 +54,20 @@ describe('checkLayerReadmes', () => {
 });
 
 describe('findBrokenLinks', () => {
-  const page = (text: string) => ({ path: 'docs/troubleshooting.md', text });
+  const page = (text: string) => ({ path: 'docs/tasks/troubleshooting.md', text });
 
   it('reports a missing file and a missing heading', () => {
-    expect(findBrokenLinks(page('[a](absent.md) [b](../README.md#absent) [c](#absent)'))).toEqual([
-      'docs/troubleshooting.md: broken link (absent.md)',
-      'docs/troubleshooting.md: broken link (../README.md#absent)',
-      'docs/troubleshooting.md: broken link (#absent)',
+    expect(
+      findBrokenLinks(page('[a](absent.md) [b](../../README.md#absent) [c](#absent)')),
+    ).toEqual([
+      'docs/tasks/troubleshooting.md: broken link (absent.md)',
+      'docs/tasks/troubleshooting.md: broken link (../../README.md#absent)',
+      'docs/tasks/troubleshooting.md: broken link (#absent)',
     ]);
   });
 
   it('accepts existing targets and ignores URLs', () => {
-    const text = '[a](../README.md#dmiod) [b](#io-hangs) [c](https://example.org/absent.md)';
+    const text = '[a](../../README.md#dmiod) [b](#io-hangs) [c](https://example.org/absent.md)';
     expect(findBrokenLinks(page(text))).toEqual([]);
   });
 });
