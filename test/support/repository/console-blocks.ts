@@ -28,20 +28,35 @@ export function parseDocCommands(path: string, markdown: string): readonly DocCo
   return commands;
 }
 
+export interface CodeBlock {
+  /** The title of the second-level section that contains the block. */
+  readonly title: string;
+  readonly kind: string;
+  readonly text: string;
+}
+
+/** Returns the fenced code blocks of a page, except for indented ones. */
+export function listCodeBlocks(markdown: string): readonly CodeBlock[] {
+  return markdown.split('\n## ').flatMap((section) => {
+    const [title = ''] = section.split('\n');
+    const blocks = [...section.matchAll(/^```(\w*)\n([^]*?)^```$/gm)];
+    return blocks.map(([, kind = '', text = '']) => ({ title, kind, text }));
+  });
+}
+
 /**
- * Returns a shell script made of the code blocks in the section `## title`. A block without a type
- * is copied as commands. A TOML block becomes a command that appends its text to
+ * Returns a shell script made of the code blocks in the section `## title`. A block without a type,
+ * or of type `sh`, is copied as commands. A TOML block becomes a command that appends its text to
  * /etc/dmiod/dmiod.toml. Other blocks are ignored.
- * @throws Error if there is no such section.
+ * @throws Error if there is no such section, or if it has no blocks.
  */
 export function sectionToScript(markdown: string, title: string): string {
-  const section = markdown.split('\n## ').find((candidate) => candidate.startsWith(`${title}\n`));
-  if (section === undefined) throw new Error(`the page has no section "${title}"`);
-  const blocks = [...section.matchAll(/^```(\w*)\n([^]*?)^```$/gm)];
+  const blocks = listCodeBlocks(markdown).filter((block) => block.title === title);
+  if (blocks.length === 0) throw new Error(`the page has no code in a section "${title}"`);
   return blocks
-    .map(([, kind, text = '']) => {
+    .map(({ kind, text }) => {
       if (kind === 'toml') return `cat >> /etc/dmiod/dmiod.toml <<'TOML'\n${text}TOML\n`;
-      return kind === '' ? text : '';
+      return kind === '' || kind === 'sh' ? text : '';
     })
     .join('');
 }

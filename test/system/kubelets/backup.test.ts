@@ -1,4 +1,4 @@
-// Runs the backup and the restore of docs/setup/kubernetes.md, with the host's restic instead of its image.
+// Runs the backup and the restore of docs/tasks/kubernetes.md, with the host's restic instead of its image.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -8,7 +8,7 @@ import { withCluster } from './scenario.ts';
 import { Writer } from './writer.ts';
 
 const ONE_NODE = { nodeCount: 1, settings: ['controller.replicas=1,storageClass.legs=1'] };
-const GUIDE = readFileSync(join(ROOT, 'docs/setup/kubernetes.md'), 'utf8');
+const GUIDE = readFileSync(join(ROOT, 'docs/tasks/kubernetes.md'), 'utf8');
 
 /** Applies the guide's manifest of this kind. The repository is in a directory outside the cluster. */
 async function applyExample(cluster: Cluster, kind: string): Promise<void> {

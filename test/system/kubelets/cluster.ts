@@ -27,6 +27,8 @@ export interface ClusterOptions {
   /** How long a silent node remains Ready. Kubernetes' default is 50 seconds. */
   readonly nodeGraceSeconds?: number;
   readonly nodeCount?: number;
+  /** False if the scenario installs the chart itself. */
+  readonly hasChart?: boolean;
   /** Values of the chart, as for `helm --set`. */
   readonly settings?: readonly string[];
 }
@@ -49,6 +51,7 @@ export class Cluster {
   /** Starts the nodes and installs the chart. */
   async start(): Promise<void> {
     await this.run('up', String(this.options.nodeCount ?? NODES.length), getImageDir());
+    if (this.options.hasChart === false) return;
     await this.kubectl('create', 'namespace', 'dmiod');
     await this.install(...(this.options.settings ?? []));
   }
@@ -64,17 +67,21 @@ export class Cluster {
     else rmSync(this.dir, { recursive: true, force: true });
   }
 
-  /** Installs or upgrades the chart, and waits until the driver is ready on every node. */
-  async install(...settings: readonly string[]): Promise<void> {
-    const values = [
+  /** Returns the values that adapt the chart to this cluster. */
+  listChartValues(): readonly string[] {
+    return [
       `image.repository=localhost/dmiod,image.tag=${this.image}`,
       // The host may have no /lib/modules, which the runtime would then create.
       'modulesDir=/run/modules',
       ...(SIDECAR_DIR === undefined ? ['provisioner', 'resizer'] : []).map(
         (name) => `sidecars.${name}=localhost/dmiod:${this.image}`,
       ),
-      ...settings,
     ];
+  }
+
+  /** Installs or upgrades the chart, and waits until the driver is ready on every node. */
+  async install(...settings: readonly string[]): Promise<void> {
+    const values = [...this.listChartValues(), ...settings];
     const chart = join(ROOT, 'kubernetes/chart');
     await this.helm('upgrade', '--install', 'dmiod', chart, '--set', values.join(','));
     await this.waitForDriver();
@@ -152,8 +159,13 @@ export class Cluster {
 
   /** Runs kubernetes/recover.sh as the administrator. */
   recover(flags = ''): Promise<string> {
+    return this.runAsAdmin(`${ROOT}/kubernetes/recover.sh ${flags}`);
+  }
+
+  /** Runs a shell script in which kubectl and helm have the administrator's rights. */
+  runAsAdmin(script: string): Promise<string> {
     const settings = `HOME=${this.dir} KUBECONFIG=${this.dir}/admin.conf`;
-    return this.runOnNode('n0', `${settings} ${ROOT}/kubernetes/recover.sh ${flags}`);
+    return this.runOnNode('n0', `export ${settings}\n${script}`);
   }
 
   /** Returns the objects at an API path. This is much cheaper than starting kubectl. */

@@ -5,23 +5,26 @@ import { join } from 'node:path';
 import type { DaemonHost } from '../cluster/daemon-host.ts';
 import { ROOT } from '../../support/root.ts';
 
-/** Returns the first match in a page of docs/. @throws Error if there is none */
-export function findDocumented(pattern: RegExp, page = 'tasks/virtual-machines.md'): string {
-  const [text] = pattern.exec(readFileSync(join(ROOT, 'docs', page), 'utf8')) ?? [];
-  if (text === undefined) throw new Error(`docs/${page} has no match for ${String(pattern)}`);
+const VOLUME_PAGES = ['setup/two-hosts.md', 'tasks/volumes.md'];
+
+/** Returns the first match in pages of docs/. @throws Error if there is none */
+export function findDocumented(pattern: RegExp, pages = ['tasks/virtual-machines.md']): string {
+  const markdown = pages.map((page) => readFileSync(join(ROOT, 'docs', page), 'utf8')).join('');
+  const [text] = pattern.exec(markdown) ?? [];
+  if (text === undefined) throw new Error(`no match for ${String(pattern)} in ${pages.join(', ')}`);
   return text;
 }
 
-/** Returns the first command of docs/setup/two-hosts.md that starts with `start`. */
+/** Returns the first command of VOLUME_PAGES that starts with `start`. */
 export function findMoveCommand(start: string): string {
-  return findDocumented(new RegExp(`(?<=\\$  )${start}.*`), 'setup/two-hosts.md');
+  return findDocumented(new RegExp(`(?<=\\$  )${start}.*`), VOLUME_PAGES);
 }
 
 type Hosts = readonly [DaemonHost, DaemonHost];
 
-/** Runs each command of a section of docs/setup/two-hosts.md on the hosts that its prompt names. */
+/** Runs each command of a section of VOLUME_PAGES on the hosts that its prompt names. */
 export async function followSection(hosts: Hosts, heading: string): Promise<void> {
-  const section = findDocumented(new RegExp(`# ${heading}\n[^]*?\n#`), 'setup/two-hosts.md');
+  const section = findDocumented(new RegExp(`# ${heading}\n[^]*?\n#`), VOLUME_PAGES);
   const steps = [...section.matchAll(/^(\S+)\$ +(.*)/gm)];
   if (steps.length === 0) throw new Error(`the section "${heading}" has no commands`);
   for (const [, prompt = '', command = ''] of steps) {
@@ -36,9 +39,6 @@ export async function followSection(hosts: Hosts, heading: string): Promise<void
 /** Boots two fresh hosts, and makes them peers as docs/setup/two-hosts.md describes. */
 export async function setUpPeers(hosts: Hosts): Promise<void> {
   await Promise.all(hosts.map((host) => host.boot()));
-  hosts[0].putFile(
-    'etc/dmiod/dmiod.toml',
-    findDocumented(/(?<=```toml\n)[^`]*/, 'setup/two-hosts.md'),
-  );
+  hosts[0].putFile('etc/dmiod/dmiod.toml', findDocumented(/(?<=```toml\n)[^`]*/, VOLUME_PAGES));
   await followSection(hosts, 'Set up the hosts');
 }

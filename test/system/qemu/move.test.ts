@@ -5,7 +5,7 @@ import { findDocumented, findMoveCommand, followSection, setUpPeers } from './do
 import { LibvirtHost } from './libvirt-host.ts';
 
 const MIGRATIONS = 10;
-const DISK = findDocumented(/<disk type=[^]*?<\/disk>/, 'setup/two-hosts.md');
+const DISK = findDocumented(/<disk type=[^]*?<\/disk>/, ['setup/two-hosts.md']);
 /** With this disk, every failed request or lost connection reaches the guest. */
 const STRICT_DISK = DISK.replace(/<reconnect .*/, '').replaceAll(
   "policy='stop'",

@@ -1,5 +1,5 @@
-// Follows docs/setup/one-host.md in a guest, and then two tasks that need a real kernel: rolling back the
-// mounted filesystem, and growing a mirror that holds LVM. /dev/ubdd is the backup disk.
+// Follows docs/setup/one-host.md in a guest, and then the tasks that need a real kernel: rolling back the
+// mounted filesystem, repairing and replacing disks, and growing mirrors. /dev/ubdd is the backup disk.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -39,7 +39,7 @@ systemctl enable --now disks`;
 
 /** Returns the commands of a section, preceded by a check that `dmio status` prints the first one. */
 function followStatus(title: string): string {
-  const commands = readCommands('setup/one-host.md', title);
+  const commands = readCommands('tasks/recipes.md', title);
   const [first = ''] = commands.replace(/\S*DISK3/, 'NEW').split('\n');
   return `timeout 300 sh -c 'until dmio status | grep -x " *${first}"; do sleep 0.2; done'
     dmio status
@@ -55,14 +55,14 @@ const AGE_DISKS = `
     dmsetup message DISK2 0 addbadblock $((2048 + block * 8)); dmsetup message DISK2 0 enable
     dmio scrub data
     dmsetup message DISK2 0 countbadblocks | grep ' 0 badblock'
-    ${followStatus('When a sector goes bad')}
+    ${followStatus('Handle a bad sector')}
 
     dmsetup wipe_table DISK2
     cp /usr/bin/dash /srv/data; sync /srv/data/dash
-    ${followStatus('When a disk dies')}
+    ${followStatus('Replace a failed disk')}
 
     dmsetup load DISK1 --table '0 163840 dust /dev/mapper/base1 2048 512'; dmsetup resume DISK1
-    ${followStatus('When the disks are full')}
+    ${followStatus('Grow a mirror')}
     [ $(findmnt --bytes --noheadings --output SIZE /srv/data) -gt $((48 << 20)) ]
     dmio scrub data`;
 
