@@ -255,7 +255,7 @@ async function buildNativePlan(
   const map = await readMirrorBitmap(found, blocks);
   // Set `lost` if either the superblock or the state file has that flag, because the legs may have
   // been unable to store it. `lost` means that a failed flush may have lost unflushed writes (rule
-  // D8 in ARCHITECTURE.md).
+  // D8 in core/mirror/invariants.md).
   const lost = found.authoritative.lost || known.record?.lost === true;
   return {
     assembly: { ...found, authoritative: { ...found.authoritative, lost } },

@@ -9,7 +9,7 @@
  *
  * A connection counts as fenced half a second after the server has closed it, or a minute after it
  * failed for any other reason. A dmiod server also closes a connection on request, and confirms when
- * its requests have ended. core/remote/README.md explains how the device uses this rule.
+ * its requests have ended. core/remote/device.ts explains how the device uses this rule.
  *
  * An export is identified by keys: strings derived from its URI and from the server's actual
  * address (see leg.ts).

@@ -1,4 +1,4 @@
-// The entry point of `npm run soak -- model`. README.md describes the options.
+// The entry point of `npm run soak -- model`. README.md describes the test.
 import { once } from 'node:events';
 import { mkdtempSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';

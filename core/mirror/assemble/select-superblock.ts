@@ -20,7 +20,7 @@
  *                records the last update that the leg is known to have received (`last`).
  * incarnation    One activation of the mirror, identified by a random ID (`run`).
  * history        The updates from which an incarnation and its ancestors started, newest first. A
- *                superblock keeps at most 14 of them.
+ *                superblock keeps at most 12 of them.
  * update         One version of the superblock, written to all active legs and identified by
  *                incarnation and sequence number (`UpdateId`). "R1/10" means sequence number 10 of
  *                incarnation R1. An update that no in-sync leg accepted is retried under the same

@@ -443,7 +443,7 @@ export class RemoteSite {
     const image = isEmpty ? currentImage.map(() => ZEROS) : prng.pick(this.images);
     const isSame = image.every((value, i) => value === currentImage[i]);
     // The client cannot detect a swap that leaves all fingerprinted blocks unchanged
-    // (core/remote/README.md), so skip such a swap.
+    // (core/remote/device.ts), so skip such a swap.
     const matchesFingerprints = fingerprints.every(({ sector, sectors }) => {
       const end = sector + sectors;
       return image.subarray(sector, end).every((value, i) => value === currentImage[sector + i]);

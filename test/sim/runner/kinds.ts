@@ -1,5 +1,5 @@
 /*
- * Lists the kinds of scenarios that the simulator can run (`--kind`). ../README.md describes them.
+ * Lists the kinds of scenarios that the simulator can run (`--kind`).
  *
  * A swarm kind derives options such as the workload and the fault rates from the seed, and passes
  * them to the generic random scenario, `runSwarm`. A scripted kind has its own scenario code.

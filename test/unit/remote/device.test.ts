@@ -1,5 +1,5 @@
 // Tests how RemoteDevice, the NBD client behind a remote leg, handles lost connections and timeouts
-// (see core/remote/README.md): what it resends, when it fails, and when it recovers. The device
+// (see core/remote/device.ts): what it resends, when it fails, and when it recovers. The device
 // fails if unflushed writes may have been lost together with a connection. `onWritersGone` tells
 // the device that all clients which wrote data have disconnected. While `isTimeoutDeferred` is set,
 // a request fails only after four times the usual timeout, or when `abort` is called.
