@@ -1,7 +1,7 @@
 #!/bin/sh
 # Usage: [NAMESPACE=dmiod] recover.sh [--accept-missing-legs]
 #
-# Turns the leg files on the nodes into volumes, claims and snapshots of the cluster. See docs/setup/kubernetes.md.
+# Turns the leg files on the nodes into volumes, claims and snapshots of the cluster. See docs/tasks/kubernetes.md.
 set -eu
 status=0
 driver() { kubectl --namespace "${NAMESPACE:-dmiod}" "$@"; }
