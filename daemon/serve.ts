@@ -1,7 +1,6 @@
 /**
  * Implements `dmio serve`, which serves one device over NBD from a private daemon in the
- * foreground. This daemon has no config file and no state directory. A "leg" is a file, block
- * device or NBD export that holds the device's data. Each leg of a mirror holds a full copy.
+ * foreground. This daemon has no config file and no state directory.
  */
 import { fstatSync } from 'node:fs';
 import { resolve } from 'node:path';

@@ -3,7 +3,6 @@
 import { snapshotError, type CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { CommandContext } from './context.ts';
 
-/** A device, and the name or ID of one of its checkpoints. */
 export interface Target {
   readonly name: string;
   readonly snapshot: string;

@@ -22,7 +22,6 @@ export async function listLegUsers(context: CommandContext): Promise<readonly Le
     }));
 }
 
-/** Returns the name of the device that lists `leg`, possibly under another symbolic link. */
 export function findLegUser(users: readonly LegUser[], leg: string): string | undefined {
   const target = tryRealpath(leg);
   return users.find(({ legs }) => legs.some((path) => tryRealpath(path) === target))?.device.name;

@@ -66,10 +66,6 @@ export class PendingCalls {
     return this.partialLine.length > MAX_REPLY_LENGTH ? 'the reply exceeds the size limit' : null;
   }
 
-  /**
-   * Resolves or rejects the call that the reply belongs to. A reply with an unknown ID is ignored,
-   * and a reply with a null ID applies to the latest call.
-   */
   private dispatchReply(reply: Reply): void {
     // If the reply's ID is null, match the reply to the most recent request. The daemon sends a
     // null ID when it refuses a request without reading the request's ID.

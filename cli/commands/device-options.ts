@@ -7,14 +7,12 @@ import { OPTION_LIST, parseOptions, type GivenOptions } from '../../core/control
 import { reflow } from '../../core/control/reflow.ts';
 import { collectLegsOption, parseSizeOption, resolveLegPath } from '../client/context.ts';
 
-/** The values of the flags that `addLegFlags` adds. */
 export interface LegFlags {
   metadata?: string;
   writeMostly?: string[];
   readOnly?: boolean;
 }
 
-/** The values of the flags that `addLayoutFlags` adds. */
 export interface LayoutFlags extends LegFlags {
   size?: number;
   regionSize?: number;

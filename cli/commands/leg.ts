@@ -20,7 +20,6 @@ import { getColumns } from '../terminal/screen.ts';
 
 interface NewLegOptions {
   writeMostly?: boolean;
-  /** Creates the leg file if it does not exist. */
   create?: boolean;
   /** Overwrites the leg even if it contains a filesystem or other data. */
   force?: boolean;

@@ -26,7 +26,6 @@ interface MonitorOptions {
   webhook?: string;
   webhookFile?: string;
   stateFile?: string;
-  /** The program to run for each alert. */
   run?: string;
   test?: boolean;
 }

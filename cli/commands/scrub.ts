@@ -23,7 +23,6 @@ interface ScrubOptions {
   /** Copies from the leg `from` also where no leg matches the checksum. */
   force?: boolean;
   stop?: boolean;
-  /** Starts from the beginning instead of continuing a stopped scrub. */
   restart?: boolean;
   background?: boolean;
   due?: boolean;

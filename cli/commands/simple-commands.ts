@@ -13,7 +13,6 @@ import { formatStats } from '../format/stats.ts';
 import { VERSION } from '../../core/control/version.ts';
 import { ControlError } from '../../core/control/error.ts';
 
-/** The help texts and the output format of a subcommand. */
 interface SimpleCommand<C extends CommandName> {
   readonly summary: string;
   readonly description: string;

@@ -33,7 +33,6 @@ export interface TransferCliOptions extends RetentionPolicy {
   forget?: boolean;
 }
 
-/** A recurring transfer of the device `name`. */
 interface TrackedTransfer extends TransferKey {
   readonly name: string;
   /** The value of `--max-age`. If undefined, the transfer keeps its previous limit. */

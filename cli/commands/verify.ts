@@ -17,7 +17,6 @@ import { verifyDirectory, verifyImage } from './verify-image.ts';
 
 /** Maximum number of corrupt ranges to list in the human-readable output. */
 const MAX_RANGES_SHOWN = 20;
-/** The amount of data that one checksum covers. */
 const CHECKSUM_BLOCK_BYTES = 4096;
 
 /**

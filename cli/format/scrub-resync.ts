@@ -37,10 +37,6 @@ export function formatScrubSummary(scrub: ScrubStatus): string {
   }
 }
 
-/**
- * Returns the progress line of a running scrub, shortened for a width of `columns`. Findings, if
- * any, come first.
- */
 export function formatScrubProgress(scrub: ScrubStatus, columns: number): string {
   const isClean = scrub.mismatchedSectors === 0 && scrub.unreadableSectors === 0;
   const found = isClean ? '' : `${formatScrubFindings(scrub)}  `;

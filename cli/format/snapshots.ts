@@ -75,7 +75,6 @@ function formatPending({ pending }: StoreUsage): string {
   return `; a restore or replication has not finished, so clients cannot use the device. ${remedy}`;
 }
 
-/** Returns the `snapshots` line of `dmio status`. */
 export function formatSnapshotSummary(summary: SnapshotSummary): string {
   const { count, bookmarks } = summary;
   return `${pluralize(count, 'snapshot')}, ${pluralize(bookmarks, 'bookmark')}, ${formatUsage(summary)}${formatPending(summary)}`;

@@ -33,7 +33,6 @@ import {
   type TerminalSize,
 } from './text.ts';
 
-/** The data sampled from the daemon. */
 export interface TopModel {
   readonly devices: readonly DeviceStatus[];
   /** The I/O during the last interval. Empty until the first interval has passed. */
@@ -49,12 +48,10 @@ export interface TopModel {
 
 const SORT_KEYS = ['name', 'throughput', 'latency', 'state'] as const;
 
-/** The display settings that the user controls with the keyboard. */
 export interface TopView {
   readonly sort: (typeof SORT_KEYS)[number];
   /** Name of the selected device. Null selects the first device. */
   readonly selected: string | null;
-  /** True to show the details of the selected device instead of the list. */
   readonly isDetailView: boolean;
 }
 
@@ -63,7 +60,6 @@ export const INITIAL_VIEW: TopView = { sort: 'name', selected: null, isDetailVie
 /** Enough samples to fill a sparkline on a very wide terminal. */
 const MAX_HISTORY_SAMPLES = 1000;
 
-/** Returns the history key of a device, or of one of the device's legs. */
 const makeHistoryKey = (device: string, leg = ''): string => `${device}\n${leg}`;
 
 /**

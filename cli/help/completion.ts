@@ -9,7 +9,6 @@ import type { Command } from 'commander';
 export const SHELLS = ['bash', 'zsh', 'fish'] as const;
 export type Shell = (typeof SHELLS)[number];
 
-/** The completion script for each shell, as printed by `dmio completion SHELL`. */
 export const SCRIPTS: Readonly<Record<Shell, string>> = {
   bash: `# bash completion for dmio
 _dmio() {

@@ -40,7 +40,6 @@ const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/( \d+) (?=[KMGT]\b)/, '$1'],
 ];
 
-/** Commander errors for which an example of the command helps more than the message alone. */
 const ERRORS_NEEDING_EXAMPLE = new Set([
   'commander.excessArguments',
   'commander.missingArgument',

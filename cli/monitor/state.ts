@@ -71,10 +71,6 @@ export class MonitorState {
     return index >= 0 ? log.slice(index + 1) : log.filter(({ time }) => time > last.time);
   }
 
-  /**
-   * Replaces the names and, if one is given, the last handled event. Atomically rewrites the file if
-   * its content differs.
-   */
   update(names: readonly string[], lastEvent?: EventStatus): void {
     const { seq, time } = lastEvent ?? this.current?.lastEvent ?? NO_EVENT;
     this.current = { names: names.toSorted(), lastEvent: { seq, time } };

@@ -20,10 +20,8 @@ export interface Action {
   /** The text of the button that opens the dialog, and of the button that runs the command. */
   readonly label: string;
   readonly title: string;
-  /** Explains the effect of the action. */
   readonly description: string;
   readonly fields?: readonly Field[];
-  /** True if the action discards data. */
   readonly isDestructive?: boolean;
   /** Returns the command for the values in the form, or null if there is nothing to do. */
   readonly buildCommand: (read: ReadField) => Command | null;

@@ -15,9 +15,6 @@ interface Channel {
   addEventListener(type: 'close', listener: (event: unknown, closeInfo: CloseInfo) => void): void;
 }
 
-/**
- * The reason why a channel closed or a process failed. `problem` is one of Cockpit's error codes.
- */
 interface CloseInfo {
   readonly problem?: string;
   readonly message?: string;

@@ -99,7 +99,6 @@ function Cell({ label, children }: { readonly label: string; readonly children: 
   );
 }
 
-/** The reason why a poll of the daemon failed. */
 export interface ConnectionError {
   /** Cockpit's error code, `timeout` if the reply is overdue, or null if the daemon itself replied with an error. */
   readonly problem: string | null;

@@ -109,7 +109,6 @@ export function StateLabel({ text, severity, isCompact = false }: StateLabelProp
 
 interface SectionProps {
   readonly title: string;
-  /** The buttons in the card's header. */
   readonly actions?: ReactNode;
   /** Follows the title. */
   readonly label?: ReactNode;

@@ -48,10 +48,6 @@ export function pickSparklineRamp(environment: NodeJS.ProcessEnv): string {
   return /utf-?8/i.test(locale) && TERM !== 'linux' ? ' ▁▂▃▄▅▆▇█' : ' .:-=+*#@';
 }
 
-/**
- * Returns the terminal's size. A terminal that does not know its size reports 0, in which case 24
- * rows and 80 columns are assumed.
- */
 export function getTerminalSize({ rows, columns }: TerminalSize): TerminalSize {
   return { rows: rows > 0 ? rows : 24, columns: columns > 0 ? columns : 80 };
 }
@@ -98,7 +94,6 @@ export class Screen {
     if (process.stdin.isTTY) process.stdin.setEncoding('utf8').on('data', this.onInput);
   }
 
-  /** Draws the screen again with the most recent `frame` callback. */
   readonly redraw = (): void => this.draw(this.frame);
 
   /**
@@ -183,10 +178,6 @@ export class ProgressLine {
   private readonly stream: WriteStream = process.stderr;
   private readonly restoreTerminal = registerCleanup(() => this.stream.write(`\r${CLEAR_LINE}`));
 
-  /**
-   * Replaces the line with the result of `text`, which receives the available width. Control
-   * characters are escaped, and a result that is too long is clipped.
-   */
   show(text: (columns: number) => string): void {
     // Leave the last column empty, because some terminals start a new line after writing there.
     const columns = getTerminalSize(this.stream).columns - 1;

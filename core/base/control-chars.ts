@@ -10,12 +10,10 @@
  */
 const CONTROL_CHARS = /[\p{Cc}\p{Zl}\p{Zp}\p{Bidi_Control}]/gu;
 
-/** Returns true if `text` contains any of the characters in `CONTROL_CHARS`. */
 export function hasControlChars(text: string): boolean {
   return text.search(CONTROL_CHARS) >= 0;
 }
 
-/** Replaces each control character with `replacement`. */
 export function replaceControlChars(text: string, replacement: string): string {
   return text.replace(CONTROL_CHARS, replacement);
 }

@@ -1,7 +1,6 @@
 /** The events of a mirror, with their fields. core/control/events.ts declares how each is reported. */
 import type { LegReason, ScrubFailure, Slowdown, TakenOver } from './reasons.ts';
 
-/** An event about one leg, which `leg` names. */
 type LegEvent = { readonly leg: string } & (
   | {
       readonly kind: 'leg-failed';
@@ -36,7 +35,6 @@ type LegEvent = { readonly leg: string } & (
   | { readonly kind: 'device-failed'; readonly cause: TakenOver }
 );
 
-/** An event about the mirror as a whole. */
 type WholeMirrorEvent = { readonly leg: null } & (
   | { readonly kind: 'device-io-resumed' | 'resync-started' }
   | ({ readonly kind: 'resync-finished' } & ResyncOutcome)
@@ -64,7 +62,6 @@ export interface ResyncOutcome {
   readonly unreachableLegs: readonly string[];
 }
 
-/** A range of sectors in which a scrub found that the legs differ. */
 export interface MismatchFound {
   readonly sector: number;
   readonly sectors: number;
@@ -85,7 +82,6 @@ export interface ScrubOutcome {
   readonly mismatchedRanges: number;
   readonly mismatchedSectors: number;
   readonly repairedSectors: number;
-  /** The number of sectors that at least one leg could not read. */
   readonly unreadableSectors: number;
   /** The number of sectors that were not compared, because only one leg has their current data. */
   readonly outOfSyncSectors: number;

@@ -8,7 +8,6 @@
  * other buffer is first copied to a scratch area.
  */
 
-/** The size of a checksummed block. */
 export const NH_BYTES = 4096;
 
 /**
@@ -56,7 +55,6 @@ interface Hasher {
   readonly memory: Uint8Array;
 }
 
-/** Maps the buffer of each WebAssembly memory to its hasher. */
 const hashers = new WeakMap<ArrayBufferLike, Hasher>();
 let module: object | null = null;
 let fallbackHasher: Hasher | null = null;

@@ -9,7 +9,6 @@
  */
 import type { StorePlace } from './snapshots.ts';
 
-/** Why a leg is not in sync, or why an in-sync leg needs attention. */
 export type LegReason =
   | {
       readonly code: 'io-error';
@@ -106,10 +105,6 @@ export interface TakenOver {
   readonly detail: string | null;
 }
 
-/**
- * The mirror cannot write its state file, the file on this host that records which legs are in
- * sync.
- */
 export interface StateFileUnwritable {
   readonly code: 'state-file-unwritable';
   readonly path: string;

@@ -13,7 +13,6 @@ export const NEARLY_FULL = 0.8;
 /** Why the layer gave up snapshots without being asked to. */
 export type SnapshotDropCause = 'store-full' | 'store-damaged' | 'store-io-error';
 
-/** What the caller decides about a new checkpoint. */
 export interface CheckpointIdentity {
   /** A lowercase UUID. Checkpoints with the same ID stand for the same content, on any device. */
   readonly id: string;
@@ -78,7 +77,6 @@ export interface SnapshotStatus {
   readonly copiedChunks: number;
 }
 
-/** The parts of a snapshot that cannot be read. */
 export interface UnreadableRanges {
   /** The first ranges, in ascending order. */
   readonly ranges: readonly { readonly offsetBytes: number; readonly lengthBytes: number }[];
@@ -86,7 +84,6 @@ export interface UnreadableRanges {
   readonly totalBytes: number;
 }
 
-/** What a sector of the store holds. */
 export type StorePlace =
   | { readonly kind: 'metadata' | 'free' }
   /** The content that the named snapshots have at `sector`. */
@@ -116,7 +113,6 @@ export type SnapshotEvent =
   /** No leg could read a chunk that had to be preserved. Snapshots return EIO for that chunk. */
   | { readonly kind: 'snapshot-chunk-unreadable'; readonly sector: number };
 
-/** Why an operation of the snapshot layer failed. */
 export type SnapshotFailure =
   /** `rule` describes the valid values. */
   | {

@@ -18,7 +18,6 @@ export type LegState =
   /** The leg was present at assembly, but the metadata shows that it has missed writes. */
   | 'stale';
 
-/** The number of failed requests on a leg, by kind. */
 export interface LegErrors {
   readonly read: number;
   readonly write: number;
@@ -46,9 +45,7 @@ export interface MirrorLegStatus {
   readonly failedByHand: boolean;
   /** The leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
-  /** Why the leg is not in sync, or why an in-sync leg needs attention. */
   readonly reason: LegReason | null;
-  /** The recent read latency in microseconds, or null if unknown. */
   readonly readLatencyUs: number | null;
   /**
    * True if other legs are much faster. Reads then go to the other legs, but writes still wait for
@@ -173,7 +170,6 @@ export interface OpCounts {
   readonly requests: number;
   readonly errors: number;
   readonly bytes: number;
-  /** The sum of the latencies of all requests. */
   readonly totalUs: number;
   readonly meanUs: number | null;
   readonly p50Us: number | null;

@@ -16,12 +16,10 @@ export function sectorsToBytes(sectors: number): number {
   return sectors * SECTOR_SIZE;
 }
 
-/** Converts bytes to sectors, rounding down. */
 export function sectorsFloor(bytes: number): number {
   return Math.floor(bytes / SECTOR_SIZE);
 }
 
-/** Converts bytes to sectors, rounding up. */
 export function sectorsCeil(bytes: number): number {
   return Math.ceil(bytes / SECTOR_SIZE);
 }

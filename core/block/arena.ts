@@ -90,7 +90,6 @@ export class Arena {
   readonly maxSlotBytes: number;
   /** The total size of all allocated slots, excluding spare slots. */
   usedBytes = 0;
-  /** The number of requests in the wait queue. */
   waiters = 0;
   /**
    * The number of spare slots allocated since a caller last reset this counter. A nonzero value
@@ -178,7 +177,6 @@ export class Arena {
     return slot >= this.maxSlotBytes;
   }
 
-  /** Returns true if a spare slot is free and can hold `lengthBytes`. */
   hasSpareSlot(lengthBytes: number): boolean {
     return lengthBytes <= SPARE_SLOT_BYTES && this.spareCount > 0;
   }
@@ -294,10 +292,6 @@ export class Arena {
     return wait !== null;
   }
 
-  /**
-   * Returns true if the request could not be satisfied even if every slot outside quarantine were
-   * released.
-   */
   private isBlockedByQuarantine(wait: SlotRequest): boolean {
     if (this.quarantined.bytes === 0) return false;
     return this.quarantined.blocksAllChunks(1 << bytesToOrder(wait.lengthBytes), this.maxSlotBytes);

@@ -18,7 +18,6 @@ export interface BlockDevice extends ExtentSource {
   /** The capacity in 512-byte sectors. */
   readonly sectors: number;
   readonly limits: QueueLimits;
-  /** The loop that delivers the device's completions. */
   readonly loop: Loop;
 
   /**
@@ -50,7 +49,6 @@ export interface BlockDevice extends ExtentSource {
   /** Accepts I/O up to `sectors` from now on. Absent if the device follows its size by itself. */
   extendTo?(sectors: number): void;
 
-  /** Controls for a remote device. Absent for a local device. */
   readonly remote?: RemoteControl | undefined;
 }
 

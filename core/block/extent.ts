@@ -39,7 +39,6 @@ const MAX_ZERO_EXTENTS = 32;
 /** The maximum length of one query (1 GiB), chosen to fit the 32-bit length of an NBD request. */
 export const MAX_QUERY_SECTORS = 2 ** 21;
 
-/** The object that is notified when a `ZeroQuery` completes. */
 export interface ZeroQueryOwner {
   /** Called from the loop, once per query. */
   onZeroQueryDone(query: ZeroQuery): void;
@@ -81,10 +80,6 @@ export class ZeroQuery implements Completion {
     }
   }
 
-  /**
-   * Stores in `extent` the extent that starts at `sector`, limited to `sectors` sectors. The flags
-   * are ZERO inside a reported range and DATA elsewhere.
-   */
   getExtent(sector: number, sectors: number, extent: Extent): void {
     const limit = sector + sectors;
     for (let i = 0; i < this.count; i += 1) {

@@ -18,7 +18,6 @@ export interface QueueLimits {
   readonly logicalBlockSize: number;
   /** The largest READ or WRITE, in sectors. This must be a whole number of logical blocks. */
   readonly maxSectors: number;
-  /** The maximum number of memory segments in one bio. */
   readonly maxSegments: number;
   /** The largest DISCARD, in sectors, or 0 if DISCARD is not supported. */
   readonly maxDiscardSectors: number;

@@ -94,7 +94,6 @@ export function isWriteOp(op: ReqOp): boolean {
   return op === REQ_OP.WRITE || op === REQ_OP.WRITE_ZEROES || op === REQ_OP.DISCARD;
 }
 
-/** Returns true for operations that transfer data to or from memory. */
 export function hasData(op: ReqOp): boolean {
   return op === REQ_OP.READ || op === REQ_OP.WRITE;
 }

@@ -9,7 +9,6 @@
  * after a timeout.
  */
 export class QuarantinedSlots {
-  /** The total size of the quarantined slots. */
   bytes = 0;
   /** Maps the offset of each slot to its size in bytes. */
   private readonly slots = new Map<number, number>();

@@ -23,7 +23,6 @@ import { Ring } from '../base/ring.ts';
 import type { Bio } from './bio.ts';
 import { isWriteOp, REQ_FLAG, REQ_OP } from './op.ts';
 
-/** The device that a latch belongs to. */
 export interface LatchedDevice {
   /**
    * Syncs each file description once, ignores the results, and then calls `done`. No other sync
@@ -113,7 +112,6 @@ export class SyncErrorLatch {
   };
 }
 
-/** Returns true for a FLUSH and for a write with FUA. */
 export function needsSync({ op, flags }: Bio): boolean {
   return op === REQ_OP.FLUSH || (isWriteOp(op) && (flags & REQ_FLAG.FUA) !== 0);
 }

@@ -80,7 +80,6 @@ export class Mutex {
     this.loop = loop;
   }
 
-  /** True if a task is waiting for the mutex. */
   get isContended(): boolean {
     return this.waiting.length > 0;
   }

@@ -23,6 +23,5 @@ export interface ClientsReport {
   /** The remaining time in which one further writer is admitted, or 0. */
   readonly admitsOneForMs: number;
   readonly clients: readonly ClientStatus[];
-  /** The expected clients that this command has forgotten. */
   readonly forgotten: readonly ClientStatus[];
 }

@@ -100,7 +100,6 @@ export const MAY_RE_ADD = rule('re-add a leg to', OWNED, NATIVE);
 /** For the step of a longer command that changes the size or the content of a device. */
 export const MAY_MODIFY: Rule = { ...rule('modify', ACTIVE, NATIVE), lock: 'name' };
 
-/** A value, or a function that computes the value from the arguments of a command. */
 type PerArgs<A, T> = T | ((args: A) => T);
 
 interface Declaration<A, R> {
@@ -157,7 +156,6 @@ const newLegArgs = {
   create: z.boolean().optional(),
 };
 
-/** The arguments that `create` and `assemble` share. */
 const deviceArgs = {
   cwd: z.string().optional(),
   /** The writer epoch with which the mirror claims legs that a dmiod exports. */
@@ -173,7 +171,6 @@ const deviceArgs = {
 const COMMANDS = {
   // Devices.
 
-  /** Creates and starts a device. */
   create: command({
     args: {
       name: z.string(),
@@ -250,7 +247,6 @@ const COMMANDS = {
     result: returns<ResizeReport>(),
     requires: { ...rule('resize', ACTIVE, ['native-log', 'linear']), lock: 'name' },
   }),
-  /** Changes the given options of a running device. */
   set: command({
     args: { name: z.string(), options: optionsSchema },
     result: returns<SetReport>(),
@@ -326,12 +322,10 @@ const COMMANDS = {
     result: returns<LegRemoveReport>(),
     requires: rule('remove a leg from', OWNED, NATIVE),
   }),
-  /** Reactivates a failed, missing or stale leg. */
   'leg-re-add': command({
     args: {
       name: z.string(),
       leg: z.string(),
-      /** Creates the leg file if the file no longer exists. */
       create: z.boolean().optional(),
       force: z.boolean().optional(),
     },
@@ -437,7 +431,6 @@ const COMMANDS = {
     },
     result: returns<{ readonly snapshots: readonly SnapshotCreateReport[] }>(),
   }),
-  /** Holds or releases a snapshot. */
   'snapshot-hold': command({
     args: { name: z.string(), snapshot: z.string(), isHeld: z.boolean() },
     result: returns<SnapshotReport>(),

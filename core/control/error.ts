@@ -12,13 +12,10 @@ import type { Refusal } from './refusal.ts';
  */
 export const EXIT = {
   DONE: 0,
-  /** The operation was attempted and failed. */
   FAILED: 1,
   /** The command line is invalid, regardless of the state of the host. */
   USAGE: 2,
-  /** No daemon answers on the control socket. */
   UNREACHABLE: 3,
-  /** The device, leg or snapshot does not exist. */
   NOT_FOUND: 4,
   /**
    * The device is busy, or data would be lost. If `--force` overrides the refusal, the message says
@@ -111,7 +108,6 @@ export class ControlError extends Error {
 
 export { escapeControlChars };
 
-/** Returns the message of any thrown value. */
 export function getErrorMessage(error: unknown): string {
   return error instanceof Error ? error.message : String(error);
 }

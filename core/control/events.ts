@@ -18,7 +18,6 @@ import type { SnapshotEventData } from './snapshots.ts';
 import type { ErrorInfo, LegState } from './status.ts';
 import type { TransferEventData } from './transfers.ts';
 
-/** An event that the daemon itself raises. */
 type DaemonEventData =
   | {
       readonly kind: 'device-created';
@@ -252,7 +251,6 @@ export function findEventType(kind: string): Omit<EventType<never>, 'describe'> 
   return Object.hasOwn(EVENT_TYPES, kind) ? EVENT_TYPES[kind as EventData['kind']] : undefined;
 }
 
-/** Returns the message for an event of `device`. */
 export function describeEvent(event: EventData, device: string): string {
   // The compiler cannot see that the row for `event.kind` accepts `event`.
   return (EVENT_TYPES[event.kind] as EventType<EventData>).describe(event, device);

@@ -7,7 +7,6 @@ import { MAX_REGIONS } from '../base/error-bits.ts';
 
 const MIN_LEGS = 1;
 
-/** Returns true for a remote leg, and false for a path. */
 export function isLegUri(leg: string): boolean {
   return /^(?:nbds?(?:\+unix)?|peer):\/\//.test(leg);
 }

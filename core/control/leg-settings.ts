@@ -4,11 +4,8 @@
  * legs, or `LEG=VALUE` for one leg.
  */
 
-/** Describes one such option. */
 export interface LegSetting<T> {
-  /** The accepted syntax, as shown in error messages. */
   readonly format: string;
-  /** Parses the VALUE part. Returns undefined if the value is invalid. */
   readonly parse: (value: string) => T | undefined;
 }
 
@@ -35,10 +32,6 @@ export function parseLegSetting<T>(
   return { leg: at < 0 ? undefined : arg.slice(0, at), value };
 }
 
-/**
- * Returns the argument with its LEG part replaced by the result of `mapName`, for example to make a
- * path absolute. An argument without a LEG part is returned unchanged.
- */
 export function mapLegSettingName(arg: string, mapName: (leg: string) => string): string {
   const at = arg.lastIndexOf('=');
   return at <= 0 ? arg : mapName(arg.slice(0, at)) + arg.slice(at);

@@ -84,7 +84,6 @@ type ReadPolicy =
   | { readonly kind: 'least-pending' | 'round-robin' }
   | { readonly kind: 'prefer'; readonly leg: number };
 
-/** What `parseReadPolicy` accepts, for error messages. */
 export const READ_POLICY_FORMAT = 'least-pending, round-robin or prefer=N (leg number N)';
 
 /**
@@ -102,7 +101,6 @@ export function parseReadPolicy(text: string): ReadPolicy | undefined {
  * is persistently slow. Without the option, a slow leg is reported but stays in the mirror.
  */
 
-/** Fail a leg that has been `times` times slower than the fastest leg for `ms` milliseconds. */
 interface SlowLegRule {
   readonly times: number;
   readonly ms: number;
@@ -112,7 +110,6 @@ const MIN_FACTOR = 4;
 const MAX_FACTOR = 10_000;
 const MAX_SECONDS = 86_400;
 
-/** The accepted syntax, for use in error messages. */
 export const SLOW_LEG_FORMAT = 'eject=FACTOR/SECONDS (FACTOR 4 to 10000, SECONDS 1 to 86400)';
 
 /** Parses a rule, and returns undefined if the syntax is wrong or a value is out of range. */

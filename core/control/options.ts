@@ -216,13 +216,11 @@ const OPTIONS = {
 
 export type OptionKey = keyof typeof OPTIONS;
 
-/** The value of every option. */
 export type DeviceOptions = { readonly [K in OptionKey]: (typeof OPTIONS)[K]['default'] };
 
 /** The options that one source specifies. A key is never present with the value undefined. */
 export type GivenOptions = Partial<DeviceOptions>;
 
-/** An option's declaration, with its key and its name on the command line. */
 export interface Option extends OptionDeclaration<unknown> {
   readonly key: OptionKey;
   readonly name: string;
@@ -241,7 +239,6 @@ export function buildOptions(getValue: (option: Option) => unknown): GivenOption
   return Object.fromEntries(entries.filter(([, value]) => value !== undefined));
 }
 
-/** Returns the declarations of the options that `options` specifies. */
 export function listGivenOptions(options: GivenOptions): readonly Option[] {
   return OPTION_LIST.filter(({ key }) => key in options);
 }

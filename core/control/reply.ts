@@ -9,7 +9,6 @@ import type * as z from 'zod';
 import { ControlError, ERROR_EXIT, isErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
 
-/** The result or the error for the request with the same ID. */
 export type Reply =
   | { readonly id: number; readonly result: unknown }
   /**
@@ -50,21 +49,15 @@ export function parseReply(line: string): Reply | undefined {
   return { id, error: { code, exit, message, ...(refusal && { refusal }) } };
 }
 
-/**
- * Converts the error in a reply back into a `ControlError`. An unknown code, such as one from a
- * newer daemon, becomes `internal`.
- */
 export function fromReplyError(error: ReplyError): ControlError {
   const code = isErrorCode(error.code) ? error.code : 'internal';
   return new ControlError(code, error.message, error.refusal);
 }
 
-/** Converts a `ControlError` to its JSON form. */
 export function toReplyError({ code, message, refusal }: ControlError): ReplyError {
   return { code, exit: ERROR_EXIT[code], message, ...(refusal && { refusal }) };
 }
 
-/** Returns a request or reply as one line of JSON, including the newline. */
 export function encodeLine(message: unknown): string {
   return `${JSON.stringify(message)}\n`;
 }

@@ -35,7 +35,6 @@ export interface CheckpointInfo {
   readonly uri: string | null;
 }
 
-/** The size and usage of a device's snapshot store. */
 export interface StoreUsage {
   readonly chunkBytes: number;
   /** The size of the store, including its metadata. */
@@ -51,12 +50,9 @@ export interface StoreUsage {
   readonly pending: SnapshotIntent | null;
 }
 
-/** The part of a device's status that describes its snapshots. */
 export interface SnapshotSummary extends StoreUsage {
-  /** The number of snapshots. */
   readonly count: number;
   readonly bookmarks: number;
-  /** The time of the newest checkpoint, or null if there is none. */
   readonly newestTimeMs: number | null;
   /** The time of the newest checkpoint that `dmio backup` has created, or null. */
   readonly newestBackupTimeMs: number | null;
@@ -108,9 +104,7 @@ export interface IncomingReport {
   /** The Unix socket on which the transfer can open `NAME@incoming` and the other exports. */
   readonly socket: string;
   readonly sizeBytes: number;
-  /** The logical block size. */
   readonly blockBytes: number;
-  /** Null if the device has no store. */
   readonly store: StoreUsage | null;
   /** Oldest first. */
   readonly checkpoints: readonly CheckpointInfo[];

@@ -42,7 +42,6 @@ export type DeviceState =
 
 export const NO_LEG_ERRORS: LegErrors = { read: 0, write: 0, flush: 0, resync: 0 };
 
-/** An error that is part of a status report. */
 export interface ErrorInfo {
   readonly code: ErrorCode;
   readonly message: string;
@@ -55,7 +54,6 @@ export interface ReAddAttempts {
   readonly lastError: ErrorInfo | null;
 }
 
-/** How a leg can return to the mirror. */
 export type LegRecovery =
   /** Only an operator re-adds the leg, because it was failed manually or automatic re-add is off. */
   | { readonly code: 'needs-re-add' }
@@ -140,7 +138,6 @@ export interface ScrubStatus extends Omit<MirrorScrubStatus, 'reason'> {
   readonly cause: { readonly code: ScrubFailure } | null;
 }
 
-/** A problem and its remedy. */
 export interface Advice {
   /** What has happened, without a final period. */
   readonly message: string;
@@ -248,7 +245,6 @@ export interface DeviceStatus {
   readonly epoch: number | null;
   /** The NBD URI under which clients reach the device, or null if there is none. */
   readonly uri: string | null;
-  /** The number of open NBD connections to the device. */
   readonly connections: number;
   /** The number of writers that are expected to reconnect (`dmio clients`). Absent if there are none. */
   readonly expectedClients?: number;
@@ -256,9 +252,7 @@ export interface DeviceStatus {
   readonly attached: readonly string[];
   /** The mount points of the `attached` devices, in the daemon's mount namespace. */
   readonly mounts: readonly MountPoint[];
-  /** The device's event counter. */
   readonly eventNr: number;
-  /** The status of the device's regions, or null if the device is not a mirror. */
   readonly regions: RegionsStatus | null;
   /** Null unless the device is a running mirror with a persistent write-intent bitmap. */
   readonly bitmap: BitmapStatus | null;
@@ -327,7 +321,6 @@ export interface CreateReport {
   readonly name: string;
   readonly sizeBytes: number;
   readonly uri: string | null;
-  /** The leg files that the command created. */
   readonly createdLegs: readonly string[];
   readonly warnings?: readonly string[];
 }
@@ -396,7 +389,6 @@ export interface WaitReport {
 /** One line for each problem that did not prevent the command. */
 type Warnings = readonly string[];
 
-/** The result of `suspend` and `resume`. */
 export interface SuspendReport {
   readonly name: string;
   readonly state: 'ACTIVE' | 'SUSPENDED';
@@ -405,7 +397,6 @@ export interface SuspendReport {
 export interface ResizeReport {
   readonly name: string;
   readonly sizeBytes: number;
-  /** The size before the resize. */
   readonly beforeBytes: number;
   /** The size of the snapshot store, or null if the device has none. */
   readonly snapshotSpaceBytes: number | null;
@@ -425,7 +416,6 @@ export interface SetReport {
   readonly warnings: Warnings;
 }
 
-/** The state of a leg after a command has changed the leg. */
 export interface LegReport {
   readonly name: string;
   readonly leg: string;
@@ -437,7 +427,6 @@ export interface LegReport {
 
 export interface LegAddReport extends LegReport {
   readonly warnings: Warnings;
-  /** True if the command created the leg file. */
   readonly isCreated: boolean;
   /** The leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
@@ -455,7 +444,6 @@ export interface LegRemoveReport {
 }
 
 export interface AttachReport {
-  /** The attached /dev/nbdN. */
   readonly device: string;
   readonly name: string;
   /** A problem that did not prevent the attachment, or null. */
@@ -463,7 +451,6 @@ export interface AttachReport {
 }
 
 export interface DetachReport {
-  /** Each /dev/nbdN that was detached. */
   readonly detached: readonly string[];
 }
 
@@ -571,7 +558,6 @@ export interface EventStatus {
   /** The time in ISO 8601 format. */
   readonly time: string;
   readonly device: string;
-  /** The device's event number. */
   readonly eventNr: number;
   readonly kind: string;
   readonly leg: string | null;
@@ -582,7 +568,6 @@ export interface EventStatus {
 
 export interface EventsReport {
   readonly events: readonly EventStatus[];
-  /** The sequence number of the newest event in the log. */
   readonly lastSeq: number;
   /** The number of requested events that have already been dropped from the log. */
   readonly lost: number;

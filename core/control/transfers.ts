@@ -35,14 +35,12 @@ export interface DeviceSettings {
   readonly options: GivenOptions;
 }
 
-/** Identifies a recurring transfer of one device. */
 export interface TransferKey {
   readonly kind: (typeof TRANSFER_KINDS)[number];
   /** The directory of a backup, or the URI of a replication's source. */
   readonly peer: string;
 }
 
-/** The state of a recurring transfer. */
 export interface TransferStatus extends Omit<TransferKey, 'peer'> {
   /** Null for a backup that this host knows only from the device's bookmarks. */
   readonly peer: string | null;
@@ -74,16 +72,13 @@ export interface TransferProgressReport {
   readonly etaSeconds: number | null;
 }
 
-/** The result of `dmio backup`. */
 export interface BackupReport {
   readonly name: string;
-  /** The path of the new image. */
   readonly image: string;
   readonly snapshot: { readonly id: string; readonly name: string; readonly timeMs: number };
   readonly sizeBytes: number;
   /** False if there was no earlier backup or progress whose checkpoint the device knows. */
   readonly incremental: boolean;
-  /** True if the run continued an interrupted backup. */
   readonly resumed: boolean;
   /** True if the image shares its unchanged blocks with an earlier image. */
   readonly reflinked: boolean;
@@ -123,21 +118,17 @@ export interface BackupInfo extends Pick<
   readonly missing: UnreadableRanges['ranges'];
 }
 
-/** The result of `dmio restore`. */
 export interface RestoreReport extends Pick<
   BackupReport,
   'name' | 'snapshot' | 'sizeBytes' | 'unreadable' | 'durationMs' | 'warnings'
 > {
   readonly image: string;
-  /** True if the command has created the device. */
   readonly created: boolean;
   /** True if an interrupted transfer had left the device half written. */
   readonly resumed: boolean;
   /** The snapshot that holds the overwritten content, or null if there is none. */
   readonly previous: string | null;
-  /** Read from the source. */
   readonly readBytes: number;
-  /** Written to the device. */
   readonly writtenBytes: number;
   /** Zeroed in the device without being read. */
   readonly zeroedBytes: number;

@@ -71,9 +71,6 @@ export class ZeroingThrottle {
     return Math.max(MIN_BIO_SECTORS, this.budgetSectors - this.inFlightSectors);
   }
 
-  /**
-   * Counts a bio as in flight. Returns the current time, which the caller passes to `onComplete`.
-   */
   onSubmit(sectors: number): number {
     this.inFlightSectors += sectors;
     return this.clock?.nowMs() ?? 0;

@@ -29,7 +29,6 @@ export class BlockRange {
   alignedStart = 0;
   alignedBytes = 0;
 
-  /** Recomputes all fields for the client's range [offset, offset + lengthBytes). */
   set(offset: number, lengthBytes: number, blockBytes: number): void {
     const end = offset + lengthBytes;
     const remainder = end % blockBytes;

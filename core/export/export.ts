@@ -42,7 +42,6 @@ export interface ExportOptions {
   readonly snapshot?: Checkpoint;
 }
 
-/** The part of the snapshot layer (core/snapshot/layer.ts) that exports use. */
 export interface DeviceHistory {
   readonly checkpoints: readonly Checkpoint[];
   /** The device as an incoming transfer sees it. Its I/O fails at all other times. */
@@ -279,15 +278,11 @@ export class Export implements ServedExport {
     return [...this.writers.values()].some((other) => other.sessionId === sessionId);
   }
 
-  /**
-   * Counts a new session. First calls `onWritersGone` if the export has no other session.
-   */
   onClientConnected(): void {
     this.checkWritersGone();
     this.connections += 1;
   }
 
-  /** Calls `onWritersGone` if the export has no sessions. */
   checkWritersGone(): void {
     if (this.connections === 0) this.onWritersGone?.();
   }

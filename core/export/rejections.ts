@@ -75,7 +75,6 @@ export const REJECTIONS: Readonly<Record<Rejection, RejectionInfo>> = {
   },
 };
 
-/** Messages for the common errors of a request that passed validation. */
 const ERRNO_MESSAGES: Readonly<Record<number, string>> = {
   [ERRNO.EIO]: 'input/output error',
   [ERRNO.ENXIO]: 'input/output error: the device has shrunk',

@@ -204,9 +204,6 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.extents.scan(this.target.device, this.offset, this.lengthBytes, isSingleChunk);
   }
 
-  /**
-   * True for a WRITE, and for a READ unless the DF flag demands that the reply be a single chunk.
-   */
   get isSplittable(): boolean {
     if (this.type === COMMAND.WRITE) return true;
     return this.type === COMMAND.READ && (this.flags & COMMAND_FLAG.DF) === 0;
@@ -723,7 +720,6 @@ function commandToOp(type: number): ReqOp {
   }
 }
 
-/** Returns the bio flags for NBD command flags: FUA becomes FUA, and NO_HOLE becomes NOUNMAP. */
 function toBioFlags(commandFlags: number): number {
   let flags: number = REQ_FLAG.NONE;
   if ((commandFlags & COMMAND_FLAG.FUA) !== 0) flags |= REQ_FLAG.FUA;

@@ -17,7 +17,6 @@ export interface ServedExport extends NegotiableExport {
   readonly snapshots?: Pick<SnapshotExports<ServedExport>, 'find' | 'list' | 'connections'>;
   /** The export `DEVICE@incoming`, through which a restore or replication writes to the device. */
   readonly incoming?: ServedExport | undefined;
-  /** The snapshot that this export serves, if any. */
   readonly snapshot?: Checkpoint | undefined;
   /** Returns the end of each snapshot's description. The device's owner may set this. */
   describeSettings?: () => string;

@@ -70,7 +70,6 @@ export const MAX_REQUESTS = 256;
  */
 const FREE_PER_HELD = 3;
 
-/** The reason why the session is not consuming input. */
 const BLOCKED = {
   NO: 0,
   REQUEST_POOL: 1,
@@ -126,10 +125,6 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   private abandoned = false;
   private ended = false;
 
-  /**
-   * Counts the connection in the export, and registers the client's writer ID if the client is a
-   * mirror that writes to the export.
-   */
   constructor(
     target: Export,
     arena: Arena,

@@ -13,7 +13,6 @@
 import { Bio, type BioOwner } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 
-/** A device that may support suspension. */
 type SuspendableDevice = BlockDevice & { readonly isSuspended?: boolean };
 
 export interface ResumeWaiter {
@@ -37,10 +36,6 @@ export class Suspension implements BioOwner {
     return this.device.isSuspended === true;
   }
 
-  /**
-   * Registers `waiter` to be called once when the device resumes, and submits the probe bio unless
-   * it is already in flight.
-   */
   addWaiter(waiter: ResumeWaiter): void {
     this.waiters.add(waiter);
     if (this.isProbeInFlight) return;

@@ -24,7 +24,6 @@ export interface ChangeableMirror extends RepairContext {
   onLayoutChanged(): void;
 }
 
-/** The steps of `MirrorLifecycle` from which a change is made. */
 export interface ChangeSteps {
   readonly isStopping: boolean;
   whilePaused(clients: ClientQueue, task: Task): Task;

@@ -91,5 +91,4 @@ export interface MirrorOptions extends MirrorSettings {
   readonly onEvent?: (event: MirrorEvent) => void;
 }
 
-/** An event for the operator, such as a leg failure, with its sequence number. */
 export type MirrorEvent = MirrorEventData & { readonly eventNr: number };

@@ -23,7 +23,6 @@ export interface MirrorSettings {
   readonly verifyReads?: boolean | undefined;
   /** What to do when a leg that another host can use is lost. Defaults to `continue`. */
   readonly onPeerLoss?: OnPeerLoss | undefined;
-  /** The bytes that each superblock update stores as `Superblock.optionCodes`. */
   readonly optionCodes?: readonly number[] | undefined;
 }
 
@@ -44,10 +43,6 @@ export type ReadPolicy =
   | { readonly kind: 'round-robin' }
   | { readonly kind: 'prefer'; readonly leg: number };
 
-/**
- * Ejects a leg whose latency has been at least `times` times that of the fastest leg for `ms`
- * milliseconds.
- */
 export interface SlowLegRule {
   readonly times: number;
   readonly ms: number;

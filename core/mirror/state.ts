@@ -70,7 +70,6 @@ interface Geometry {
   halveLength(sectors: number): number;
 }
 
-/** Which regions are in use, and the resync. */
 interface RegionAccess {
   /** Serializes overlapping client requests and resync copies. */
   readonly rangeLock: RangeLock;
@@ -80,11 +79,9 @@ interface RegionAccess {
   readonly resync: ResyncOps;
 }
 
-/** Whether writes were lost, and whether the legs accept writes and flushes. */
 interface FlushState {
   /** Tracks which clients still have to be notified of lost writes. */
   readonly writebackErrors: WritebackErrors;
-  /** Flushes all active legs. `done` receives 0 or an errno. */
   flush(done: (errno: number) => void): void;
   clearBroken(): void;
   markBroken(isOutOfSpace?: boolean): void;
@@ -123,15 +120,12 @@ interface LegChanges {
 
 // The contexts, one for each component.
 
-/** For the read path (io/read.ts). */
 export interface ReadContext extends MirrorBase, Geometry, RegionAccess, ReadRouting {
   readonly updateQueue: SuperblockUpdateQueue;
-  /** Returns the mirror's checksums if this read is to be verified, and otherwise null. */
   getReadVerifier(bio: Bio): ChecksumOps | null;
   readonly reads: { release(read: PooledRequest): void };
 }
 
-/** For the write path (io/write.ts and io/write-errors.ts). */
 export interface WriteContext extends MirrorBase, Geometry, RegionAccess, FlushState, Metadata {
   readonly writes: { release(write: PooledRequest): void };
   /**
@@ -146,7 +140,6 @@ export interface WriteContext extends MirrorBase, Geometry, RegionAccess, FlushS
   markInconsistent(first: number, last: number): void;
 }
 
-/** For the flush path (io/flush.ts). */
 export interface FlushContext extends MirrorBase, FlushState {
   readonly checksums: ChecksumOps | null;
   readonly updateQueue: SuperblockUpdateQueue;
@@ -158,7 +151,6 @@ export interface FlushContext extends MirrorBase, FlushState {
   mustFlush(leg: Leg): boolean;
 }
 
-/** For the error policy (legs/errors.ts). */
 export type LegErrorContext = MirrorBase &
   Geometry &
   RegionAccess &
@@ -187,7 +179,6 @@ export interface LegMonitorContext extends MirrorBase, Geometry, RegionAccess, L
   markRecovered(leg: Leg): void;
 }
 
-/** For adding and removing legs (legs/membership.ts). */
 export interface MembershipContext
   extends MirrorBase, Geometry, RegionAccess, Metadata, LegChanges {
   /**
@@ -202,7 +193,6 @@ export interface MembershipContext
   findReplacedLeg(leg: Leg): Leg | null;
 }
 
-/** For the code that compares and rewrites regions, in resync/ and scrub/. */
 export interface RepairContext extends MirrorBase, Geometry, RegionAccess, FlushState, Metadata {
   readonly throttle: ResyncThrottle;
 }
@@ -226,7 +216,6 @@ export interface ResyncContext extends RepairContext, ReadRouting {
   markRecovered(leg: Leg): void;
 }
 
-/** For the write-intent bitmap and its cleaner (bitmap/). */
 export interface BitmapContext extends MirrorBase, Geometry, RegionAccess, FlushState, Metadata {
   /**
    * True while the latest write or flush has failed on all in-sync legs, unless another host has
@@ -235,12 +224,10 @@ export interface BitmapContext extends MirrorBase, Geometry, RegionAccess, Flush
   readonly needsProbe: boolean;
 }
 
-/** For the implementations of `BitmapStore` (bitmap/store.ts). */
 export interface BitmapStoreContext extends MirrorBase, RegionAccess, FlushState {
   readonly removingLegs: Leg[];
 }
 
-/** For the implementations of `SuperblockStore` (superblock/), and for legs/fencing.ts. */
 export interface SuperblockContext extends MirrorBase, Geometry, Metadata {
   /**
    * Set once another host has taken over the mirror, after which this host serves no more I/O.
@@ -251,7 +238,6 @@ export interface SuperblockContext extends MirrorBase, Geometry, Metadata {
   stopAfterTakeover(leg: Leg): void;
 }
 
-/** For the checksums (checksums/). */
 export type ChecksumContext = RepairContext;
 
 // The operations of the components.
@@ -263,7 +249,6 @@ interface ResyncOps {
    * because a comparison needs a buffer for each leg.
    */
   getChunkBytes(isComparing: boolean): number;
-  /** Makes the resync look for new work. */
   kick(): void;
   /**
    * Resyncs the waiter's inconsistent regions ahead of all others, and then calls
@@ -429,7 +414,6 @@ interface ChecksumOps {
    * checksum, or CHECKSUMS_NOT_LOADED if `load` has to be called first.
    */
   countEmptySectors(sector: number, sectors: number): number;
-  /** The first sector of the first corrupt block that the last `countCorruptBlocks` call found. */
   readonly firstCorruptSector: number;
   /** Attributes the corrupt blocks that the last `countCorruptBlocks` call found to this leg. */
   recordCorruptBlocks(leg: Leg): void;
@@ -437,9 +421,6 @@ interface ChecksumOps {
   listCorruptBlocksAsBad(): void;
   /** Lists the block that contains `sector` as bad. Returns false if that is not possible. */
   listAsBad(sector: number): boolean;
-  /**
-   * Counts the leg's corrupt blocks in the region as repaired, after the region has been rewritten.
-   */
   onRegionRepaired(leg: Leg, region: number): void;
   /** Reads the checksums of the range from the legs, and then notifies the waiter. */
   load(sector: number, sectors: number, waiter: ChecksumWaiter): void;
@@ -512,6 +493,5 @@ export interface WriteFault {
   readonly mayBeFlushError: boolean;
   /** The regions whose content is now undefined on the leg. Absent for a flush. */
   readonly regions?: { readonly first: number; readonly last: number };
-  /** True for a write to a superblock or a bitmap. */
   readonly isMetadata?: boolean;
 }

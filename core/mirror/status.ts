@@ -19,14 +19,12 @@ import { isNeverWritten } from './block-status.ts';
 /** The overall state. `failed` means that the mirror cannot serve I/O (`MirrorDevice.isBroken`). */
 type MirrorState = 'in-sync' | 'degraded' | 'resyncing' | 'failed';
 
-/** The mirror's part of the output of `dmio status --json`. */
 export interface MirrorStatus {
   readonly state: MirrorState;
   /** A problem of the mirror as a whole, as opposed to a problem of one leg, or null. */
   readonly reason: MirrorReason | null;
   readonly eventNr: number;
   readonly regions: RegionsStatus;
-  /** Null if the mirror has no persistent write-intent bitmap. */
   readonly bitmap: BitmapStatus | null;
   readonly resync: ResyncStatus | null;
   /** The running or most recent scrub, or null if none is known. */
@@ -37,7 +35,6 @@ export interface MirrorStatus {
   readonly legs: readonly MirrorLegStatus[];
 }
 
-/** The number of corrupt ranges that the reason `unrecoverable-corruption` lists. */
 const MAX_LISTED_RANGES = 8;
 
 /** Returns the current status of the mirror and all its legs. */

@@ -62,7 +62,6 @@ export class ChunkHeader {
   lengthBytes = 0;
 }
 
-/** Returns the size of a chunk header: 32 bytes with extended headers, otherwise 20. */
 export function chunkHeaderBytes(style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? EXTENDED.END : STRUCTURED.END;
 }
@@ -111,7 +110,6 @@ export function readChunk(
   return true;
 }
 
-/** Size of the u64 offset that precedes the data in an OFFSET_DATA chunk. */
 export const OFFSET_DATA_BYTES = 8;
 /** Size of an OFFSET_HOLE payload: u64 offset, u32 length. */
 export const OFFSET_HOLE_BYTES = 12;
@@ -120,7 +118,6 @@ export const ERROR_BYTES = 6;
 /** Size of the u64 offset that follows the message in an ERROR_OFFSET chunk. */
 export const ERROR_OFFSET_BYTES = 8;
 
-/** Writes the payload of an OFFSET_HOLE chunk. */
 export function writeHole(view: DataView, at: number, offset: number, lengthBytes: number): void {
   writeU64(view, at, offset);
   view.setUint32(at + 8, lengthBytes);
@@ -175,17 +172,14 @@ export function writeExtent(
   }
 }
 
-/** Returns the length in bytes from the extent descriptor at `at`. */
 export function readExtentLength(view: DataView, at: number, style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? readU64(view, at) : view.getUint32(at);
 }
 
-/** Returns the status flags from the extent descriptor at `at`. */
 export function readExtentFlags(view: DataView, at: number, style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? readU64(view, at + 8) : view.getUint32(at + 4);
 }
 
-/** Returns the chunk type that answers a BLOCK_STATUS request in the given reply style. */
 export function statusChunkType(style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? CHUNK.BLOCK_STATUS_EXT : CHUNK.BLOCK_STATUS;
 }

@@ -162,9 +162,6 @@ const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> =
   GO: OPTION.GO,
 };
 
-/**
- * Limits on the number and the size of replies to one option. Exceeding one fails the handshake.
- */
 const MAX_REPLIES = 64;
 const MAX_LIST_REPLIES = 65536;
 const MAX_LIST_BYTES = 16 * 2 ** 20;
@@ -413,10 +410,6 @@ export class ClientHandshake {
     else this.onGo(lengthBytes);
   }
 
-  /**
-   * Enters the TLS state after an ACK. Any other reply fails the handshake, with no fallback to
-   * plaintext.
-   */
   private onStartTls(lengthBytes: number): void {
     if (this.replyType !== REPLY.ACK) {
       this.fail(`the server does not support TLS (${getConstantName(REPLY, this.replyType)})`);

@@ -76,7 +76,6 @@ export type ReplyKind = (typeof REPLY_KIND)[keyof typeof REPLY_KIND];
 const STYLE = REPLY_STYLE.STRUCTURED;
 const STATUS_HEAD_BYTES = statusHeaderBytes(STYLE);
 const EXTENT_BYTES = extentBytes(STYLE);
-/** The bit that is set in every chunk type that reports an error. */
 const ERROR_BIT = 0x8000;
 /** The maximum number of extents that one chunk may have ("NBD_REPLY_TYPE_BLOCK_STATUS"). */
 const MAX_EXTENTS = 2 ** 20;

@@ -10,7 +10,6 @@
 
 import type { Owner, SessionIds, WriterRequest } from './writer.ts';
 
-/** The properties of an export that the handshake needs. */
 export interface NegotiableExport {
   readonly name: string;
   /** Human-readable text for LIST and INFO_DESCRIPTION. Empty if the export has no description. */
@@ -127,5 +126,4 @@ export type WriterDecision =
       readonly reason: string;
     };
 
-/** A policy that gives the client write access to every export and does not offer TLS. */
 export const ALLOW_ALL_POLICY: ClientPolicy = { tls: TLS_MODE.OFF, getAccess: () => ACCESS.WRITE };

@@ -51,7 +51,6 @@ import { decodeUtf8 } from '../base/utf8.ts';
 import { isOption, readOptionLength, readOptionType } from './wire.ts';
 import { decodeWriter, isOwned, type WriterRequest } from './writer.ts';
 
-/** The destination of handshake output, such as a socket. */
 export interface ByteSink {
   /** Sends the bytes and takes ownership of the array. */
   write(bytes: Uint8Array): void;
@@ -84,9 +83,6 @@ export const HANDSHAKE_STATES = {
 } as const;
 export type HandshakeState = keyof typeof HANDSHAKE_STATES;
 
-/**
- * The error reply to GO for each way in which `ClientPolicy.authorizeWriter` can refuse a mirror.
- */
 const WRITER_ERROR_REPLIES = {
   'not-yet': REPLY.ERR_NOT_YET,
   duplicate: REPLY.ERR_DUPLICATE_WRITER,
@@ -248,7 +244,6 @@ export class ServerHandshake<E extends NegotiableExport> {
     return name !== undefined && this.policy.isStarting(name, mayOpen) ? name : undefined;
   }
 
-  /** Returns the export name in the buffered option, '' for LIST, or undefined if there is none. */
   private parseExportName(): string | undefined {
     const { option, buffer, expectedBytes } = this;
     if (option === OPTION.LIST) return '';

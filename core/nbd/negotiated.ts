@@ -10,7 +10,6 @@ export const FIRST_BITMAP_ID = 3;
 
 /** The settings of one connection. This is plain data, so that it can be sent to another thread. */
 export interface NegotiatedOptions {
-  /** Whether the connection uses simple, structured or extended replies. */
   readonly style: ReplyStyle;
   /**
    * Bitmask of the selected metadata contexts. Bit i stands for the context with ID i + 1, which is

@@ -84,7 +84,6 @@ function server(entry: NegotiableExport): Uint8Array {
   return optionReply(OPTION.LIST, REPLY.SERVER, data);
 }
 
-/** Returns an NBD_INFO_EXPORT reply with the export's size and the given transmission flags. */
 export function infoExport(option: number, entry: NegotiableExport, flags: number): Uint8Array {
   const data = new Uint8Array(SIZE.INFO_EXPORT);
   writeInfoExport(new DataView(data.buffer), 0, entry.sizeBytes, flags);
@@ -99,7 +98,6 @@ export function infoName(option: number, entry: NegotiableExport): Uint8Array {
   return infoText(option, INFO.NAME, entry.name);
 }
 
-/** Returns an NBD_INFO_DESCRIPTION reply. */
 export function infoDescription(option: number, entry: NegotiableExport): Uint8Array {
   return infoText(option, INFO.DESCRIPTION, entry.description);
 }

@@ -10,7 +10,6 @@ import { FIRST_BITMAP_ID } from './negotiated.ts';
 import { CHECKPOINTS_QUERY, DIRTY_BITMAP_PREFIX, LIMIT, LIVE_BITMAP, INFO } from './proto.ts';
 import { decodeUtf8 } from '../base/utf8.ts';
 
-/** The decoded data of a LIST_META_CONTEXT or SET_META_CONTEXT option. */
 export interface ContextRequest {
   readonly exportName: string;
   readonly queries: readonly string[];
@@ -82,7 +81,6 @@ export function listContexts(
   ];
 }
 
-/** A context that SET_META_CONTEXT has selected. */
 interface SelectedContext {
   readonly id: number;
   readonly name: string;

@@ -202,7 +202,6 @@ export const SIZE = {
   EXTENDED_CHUNK: 32,
 } as const;
 
-/** Limits on what a peer may send. */
 export const LIMIT = {
   /** The maximum length of any string ("Conventions"). */
   STRING_BYTES: 4096,
@@ -239,10 +238,6 @@ export const LIMIT = {
 
 type Table = Readonly<Record<string, number>>;
 
-/**
- * Returns the name of `value` in a table of constants, or the value in hexadecimal if the table has
- * no such entry. For example, `getConstantName(OPTION, 7)` returns "GO".
- */
 export function getConstantName(table: Table, value: number): string {
   for (const [name, number] of Object.entries(table)) if (number === value) return name;
   return `0x${value.toString(16)}`;

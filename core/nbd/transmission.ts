@@ -92,7 +92,6 @@ export class RequestFramer {
     this.state = this.payloadLeft > 0 ? FRAME.PAYLOAD : FRAME.HEADER;
   }
 
-  /** Records that the caller has taken `count` payload bytes from the stream. */
   onPayloadConsumed(count: number): void {
     assert(this.state === FRAME.PAYLOAD, 'framer: payload in the wrong state');
     assert(count > 0 && count <= this.payloadLeft, 'framer: more payload than announced');

@@ -18,7 +18,6 @@ export type SocketAddress =
   | { readonly kind: 'tcp'; readonly host: string; readonly port: number }
   | { readonly kind: 'unix'; readonly path: string };
 
-/** A parsed URI: the location of an export, and how to connect to it. */
 export interface NbdUri {
   readonly address: SocketAddress | { readonly kind: 'peer'; readonly host: string };
   /** The TLS settings from the URI, or null for a plaintext connection and for a peer. */
@@ -128,7 +127,6 @@ export function formatPeerUri(host: string, name: string): string {
   return `peer://${host}/${encodeURIComponent(name)}`;
 }
 
-/** Returns the host and the device of `peer://HOST/NAME`, or null for any other text. */
 export function parsePeerUri(text: string): { host: string; name: string } | null {
   const uri = parseNbdUri(text);
   if (typeof uri === 'string' || uri.address.kind !== 'peer') return null;

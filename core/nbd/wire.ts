@@ -28,9 +28,7 @@ const OPTION = { MAGIC: 0, TYPE: 8, LENGTH: 12, END: 16 } as const;
 const OPTION_REPLY = { MAGIC: 0, OPTION: 8, TYPE: 12, LENGTH: 16, END: 20 } as const;
 /** The server's response to EXPORT_NAME ("Newstyle negotiation"). 124 zero bytes may follow. */
 const EXPORT_NAME_REPLY = { SIZE: 0, FLAGS: 8, END: 10 } as const;
-/** The data of an "NBD_INFO_EXPORT" reply. */
 const INFO_EXPORT = { TYPE: 0, SIZE: 2, FLAGS: 10, END: 12 } as const;
-/** The data of an "NBD_INFO_BLOCK_SIZE" reply. */
 const INFO_BLOCK_SIZE = { TYPE: 0, MINIMUM: 2, PREFERRED: 6, MAXIMUM: 10, END: 14 } as const;
 /** A compact "Request message". */
 const REQUEST = {
@@ -112,7 +110,6 @@ export function writeOption(view: DataView, at: number, type: number, lengthByte
   view.setUint32(at + OPTION.LENGTH, lengthBytes);
 }
 
-/** Returns true if the bytes at `at` start with the option magic. */
 export function isOption(view: DataView, at: number): boolean {
   return hasMagic(view, at + OPTION.MAGIC, OPTION_MAGIC.HIGH, OPTION_MAGIC.LOW);
 }
@@ -140,12 +137,10 @@ export function writeOptionReply(
   view.setUint32(at + OPTION_REPLY.LENGTH, lengthBytes);
 }
 
-/** Returns true if the bytes at `at` start with the option reply magic. */
 export function isOptionReply(view: DataView, at: number): boolean {
   return hasMagic(view, at, OPTION_REPLY_MAGIC.HIGH, OPTION_REPLY_MAGIC.LOW);
 }
 
-/** Returns the number of the option that a reply answers. */
 export function readOptionReplyOption(view: DataView, at: number): number {
   return view.getUint32(at + OPTION_REPLY.OPTION);
 }
@@ -250,7 +245,6 @@ export function readExtendedRequest(view: DataView, at: number, into: RequestHea
   return true;
 }
 
-/** Writes an extended request header. */
 export function writeExtendedRequest(view: DataView, at: number, header: RequestHeader): void {
   writeRequest(view, at, header);
   view.setUint32(at + REQUEST.MAGIC, EXTENDED_REQUEST_MAGIC);

@@ -59,7 +59,6 @@ export interface SessionIds {
   readonly verifier?: string | undefined;
 }
 
-/** The content of the WRITER option. */
 export interface WriterRequest extends Writer {
   readonly intent: (typeof INTENTS)[number];
 }
@@ -79,7 +78,6 @@ export interface Owner extends StoredOwner {
   readonly isConnected: boolean;
 }
 
-/** Returns true if a writer has claimed the export and has not released it. */
 export function isOwned<T extends StoredOwner>(
   owner: T | null | undefined,
 ): owner is T & { readonly isReleased: false } {
@@ -170,7 +168,6 @@ export function computeWriterLimit(owner: Writer | null, nowMs: number): number 
   return Math.max(BASE_WRITER_LIMIT + nowMs * WRITER_LIMIT_GROWTH_PER_MS, (owner?.number ?? 0) + 1);
 }
 
-/** Byte offsets of the fields in an encoded writer. */
 const FIELD_OFFSET = { NUMBER: 0, ID: 8, HOST: 24 } as const;
 const MAX_HOST_BYTES = 255;
 /** The length of the fields after the host name: NUL, u8 intent, activation. */

@@ -14,7 +14,6 @@ import type { RemoteRequest } from './request.ts';
  * lost, the device can then tell whether that group was interrupted.
  */
 export class ActiveLinks {
-  /** The number of active links. */
   count = 0;
   private readonly links: (RemoteLink | null)[];
   /** The link that carries the `syncsInFlight` unanswered sync requests. */
@@ -35,10 +34,6 @@ export class ActiveLinks {
     this.count += 1;
   }
 
-  /**
-   * Removes a lost link and forgets any sync requests on it. Returns false if the link was not
-   * active.
-   */
   remove(link: RemoteLink): boolean {
     if (this.links[link.slot] !== link) return false;
     this.links[link.slot] = null;
@@ -93,7 +88,6 @@ export class ActiveLinks {
   }
 }
 
-/** Returns true for a FLUSH, and for any request that is sent with the FUA flag. */
 export function isSyncRequest({ type, flags }: RemoteRequest): boolean {
   return type === COMMAND.FLUSH || (flags & COMMAND_FLAG.FUA) !== 0;
 }

@@ -19,7 +19,6 @@ const MAX_RANGE_BYTES = 2 ** 30;
 const MAX_SEGMENTS = 64;
 const MAX_LOGICAL_BLOCK = 65536;
 
-/** Returns true if the server advertised `flag`, a TRANSMISSION_FLAG bit, for the export. */
 export function hasTransmissionFlag(serverInfo: ServerInfo, flag: number): boolean {
   return (serverInfo.transmissionFlags & flag) !== 0;
 }

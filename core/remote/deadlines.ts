@@ -46,9 +46,6 @@ export class Deadlines {
     if (this.timer === null) this.arm();
   }
 
-  /**
-   * Returns true if some request has been outstanding for more than `timeouts` times the timeout.
-   */
   isAnyOlderThan(timeouts: number): boolean {
     const { oldest } = this.requests;
     return oldest !== null && this.ticks - oldest.tick > timeouts * TICKS_PER_TIMEOUT;

@@ -99,7 +99,6 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    */
   private readonly requests = new AgeList();
   private readonly deadlines: Deadlines;
-  /** Bios that are waiting for a request object from the pool. */
   private readonly waitingBios = new Ring<Bio>(64);
   /** Requests that are waiting for a link with free capacity. */
   private readonly queue = new Ring<RemoteRequest>(64);
@@ -142,7 +141,6 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   private mustFailNextFlush = false;
   /** True once `rejectServer` has been called. The device then never reconnects or recovers. */
   private isServerRejected = false;
-  /** The errno with which a failed device completes bios. */
   private failureErrno: number = ERRNO.ENOTCONN;
   private failureReason = '';
 

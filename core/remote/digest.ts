@@ -20,7 +20,6 @@ let scratch = new Uint8Array(4096);
 export class Digest {
   first = 0;
   second = 0;
-  /** True if every hashed byte was zero. */
   isZero = true;
 
   /**

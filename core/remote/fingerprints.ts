@@ -132,7 +132,6 @@ export class ContentFingerprints {
   /** True once the first connection is in service. No samples are taken after that. */
   hasSamples = false;
   readonly sampleSectors: number;
-  /** The number of sectors in a logical block. */
   readonly blockSectors: number;
   /**
    * The length in sectors of the largest fingerprint. This exceeds `sampleSectors` if a saved
@@ -149,10 +148,6 @@ export class ContentFingerprints {
    */
   private epoch = 0;
 
-  /**
-   * Creates the table, and fills its durable entries with the `saved` fingerprints of an earlier
-   * device.
-   */
   constructor(blockSectors: number, saved: readonly SavedFingerprint[]) {
     this.blockSectors = blockSectors;
     this.sampleSectors = Math.max(SAMPLE_SECTORS, blockSectors);
@@ -319,7 +314,6 @@ export class ContentFingerprints {
     );
   }
 
-  /** Returns true if the entry is reserved for a sample and is empty. */
   isSampleFree(index: number): boolean {
     return index >= SAMPLE && this.fingerprints[index]!.sector === NO_SECTOR;
   }
@@ -364,10 +358,6 @@ export class ContentFingerprints {
     );
   }
 
-  /**
-   * Returns the first sector of the sample for entry `index`, on an export of `sectors` sectors.
-   * The samples are spaced evenly from the start of the export to its end.
-   */
   getSampleSector(index: number, sectors: number): number {
     const last = sectors - this.sampleSectors;
     const at = Math.floor((last * (index - SAMPLE)) / (SAMPLE_COUNT - 1));

@@ -24,7 +24,6 @@ import { RemoteRequest } from './request.ts';
 /** A full link limits the number of requests long before the pool does. */
 const MAX_REQUESTS = 1024;
 
-/** The callbacks of one connection. */
 export interface ForwardListener {
   /** Called before any bio completes with ERESTART. New bios should wait from now on. */
   onLost(): void;
@@ -55,7 +54,6 @@ export class Forwarder implements LinkOwner {
     this.listener = listener;
   }
 
-  /** Drops the connection, if there is one. */
   disconnect(): void {
     this.link?.disconnect('', false);
   }

@@ -35,7 +35,6 @@ export class LinkVerifier {
    * wait.
    */
   isCoveredByFlush = false;
-  /** The current READ. */
   readonly bio = new Bio();
   private readonly fingerprints: ContentFingerprints;
   private readonly sectors: number;
@@ -177,10 +176,6 @@ export class PendingLinks {
     this.verifiers = new Array<LinkVerifier | null>(slots).fill(null);
   }
 
-  /**
-   * Returns the verifier for `slot`, or null if the slot is disconnected or its link is already in
-   * service.
-   */
   at(slot: number): LinkVerifier | null {
     return this.verifiers[slot] ?? null;
   }

@@ -38,7 +38,6 @@ export interface LinkTransport {
   abandon(): void;
 }
 
-/** The callbacks through which a link reports to its device. */
 export interface LinkOwner {
   /** Called when a request has been fully sent and fully answered. `errno` is 0 on success. */
   onRequestCompleted(link: RemoteLink, request: RemoteRequest, errno: number): void;
@@ -51,13 +50,11 @@ export interface LinkOwner {
   onLinkReleased(link: RemoteLink): void;
 }
 
-/** Collects the memory segments for one vectored send. */
 export interface SegmentSink {
   /** Appends a segment. Returns false, without appending it, if the sink is full. */
   addSegment(page: Uint8Array, offset: number, length: number): boolean;
 }
 
-/** The maximum number of requests that one link can have in flight. */
 const LINK_DEPTH = 128;
 
 /** Encodes requests for one connection, and matches the server's replies to them. */
@@ -74,7 +71,6 @@ export class RemoteLink {
    * only once, and afterward looks as if the server had closed the connection.
    */
   hasNetworkError = false;
-  /** The number of requests in the request table. */
   inFlight = 0;
   // The destination of the next READ data, as set by `locateReadBuffer`.
   page: Uint8Array;
@@ -323,9 +319,6 @@ export class RemoteLink {
     this.disconnect(reason, true);
   }
 
-  /**
-   * Marks the link as lost, notifies the device, and stops the transport. Further calls do nothing.
-   */
   disconnect(reason: string, isClosedByServer: boolean): void {
     if (this.lost) return;
     this.lost = true;

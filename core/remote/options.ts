@@ -34,7 +34,6 @@ export interface RemoteDeviceOptions {
   readonly readOnly: boolean;
   /** How long a request may stay unanswered before it is overdue. */
   readonly timeoutMs: number;
-  /** The number of connections to use in parallel. */
   readonly links: number;
   readonly isOnThisHost?: boolean;
   readonly loop: Loop;

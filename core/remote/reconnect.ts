@@ -44,10 +44,6 @@ export class LazyReconnect {
     return this.isActive;
   }
 
-  /**
-   * Ends the pause and reconnects the remembered slots. If `connector` is null, they stay
-   * disconnected.
-   */
   end(connector: RemoteConnector | null): void {
     if (!this.isActive) return;
     this.isActive = false;

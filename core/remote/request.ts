@@ -117,7 +117,6 @@ export class RemoteRequest {
   }
 }
 
-/** Returns true if the bio is a FLUSH or has the FUA flag. */
 export function isFlushOrFua({ op, flags }: Bio): boolean {
   return op === REQ_OP.FLUSH || (flags & REQ_FLAG.FUA) !== 0;
 }

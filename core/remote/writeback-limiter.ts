@@ -16,7 +16,6 @@ import { isSyncRequest } from './active-links.ts';
 import type { RemoteDeviceOptions } from './options.ts';
 import type { RemoteRequest } from './request.ts';
 
-/** The initial, minimum and maximum limit on the bytes written between two flushes. */
 const INITIAL_LIMIT_BYTES = 2 ** 25;
 const MIN_LIMIT_BYTES = 2 ** 20;
 const MAX_LIMIT_BYTES = 2 ** 28;
@@ -56,10 +55,6 @@ export class WritebackLimiter {
     return this.bytes >= this.limitBytes;
   }
 
-  /**
-   * Resets the count of unflushed bytes when a FLUSH is sent. For an internal FLUSH, also starts
-   * measuring its latency.
-   */
   onFlushSent(isInternal: boolean): void {
     if (isInternal) {
       this.coveredBytes = this.bytes;

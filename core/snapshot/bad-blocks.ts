@@ -36,7 +36,6 @@ export function findPlace(store: Store, sector: number): StorePlace | undefined 
   };
 }
 
-/** Returns the block of the tables that contains the sector, or -1. */
 function findTableBlock({ tables: { layout } }: Store, sector: number): number {
   const block = Math.floor((sector - layout.tablesSector) / BLOCK_SECTORS);
   return block >= 0 && block < layout.tableBlocks ? block : -1;

@@ -32,7 +32,6 @@ import type { WritePath } from './write-path.ts';
 
 /** One dm-io request writes the slots of a batch, and may need a region for each. */
 export const BATCH_CHUNKS = MAX_REGIONS;
-/** The number of batches that are copied at the same time. */
 export const MAX_BATCHES = 4;
 /** With copies of 1 MiB, the transfer costs more than the syncs, so a commit waits for no others. */
 const LARGE_COMMIT_SECTORS = 2048;
@@ -68,7 +67,6 @@ export class CopyPipeline {
   private readonly freeBuffers: IoBuffer[];
   /** The free slots that no batch has taken. The lock keeps further slots from becoming free. */
   private freeSlots: number;
-  /** The batches that are being copied. */
   private readonly batches = new Set<Batch>();
   /** The batches for which the next commit waits, or null if that commit is not due yet. */
   private awaited: Batch[] | null = null;
@@ -121,7 +119,6 @@ export class CopyPipeline {
     return !isEnding && !this.options.isRetry && this.batches.size < MAX_BATCHES;
   }
 
-  /** Starts copying the next batch. Returns false if there is no chunk or no buffer for one. */
   private startBatch(): boolean {
     const batch = this.claimChunks().map((chunk) => this.planCopy(chunk));
     if (batch.length === 0) return false;

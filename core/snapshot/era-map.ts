@@ -37,7 +37,6 @@ export class EraMap {
   readonly unsaved: Uint8Array;
   /** 1 for each extent in which an era has changed during the current cleaning period. */
   readonly recent: Uint8Array;
-  /** The highest value in `eras`. */
   lastWriteEra = 0;
   /** Flags are set in aligned groups of this size, which bounds the syncs of random writes. */
   private groupExtents = 1;

@@ -25,7 +25,6 @@ export interface EraRange {
   readonly lastEra: number;
 }
 
-/** One entry of the table. */
 export interface Exception extends EraRange {
   readonly kind: number;
   readonly chunk: number;

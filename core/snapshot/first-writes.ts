@@ -33,7 +33,6 @@ export class FirstWrites {
   private readonly onCleaningNeeded: () => void;
   private readonly buffers: ChunkBuffers;
   private isRunning = false;
-  /** The pipeline of the current round. */
   private pipeline: CopyPipeline | null = null;
   /** True if the last round has found the store full, and the store may still grow. */
   private needsGrowth = false;

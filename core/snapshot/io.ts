@@ -71,7 +71,6 @@ export function toView(bytes: Uint8Array): DataView {
   return new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
 }
 
-/** The part of a store that determines its chunk buffers. */
 interface BufferOwner {
   readonly chunkSectors: number;
   readonly options: { readonly allocateBytes: AllocateBytes };
@@ -102,14 +101,12 @@ export class ChunkBuffers {
   }
 }
 
-/** Appends a range to `ranges`, or extends the last range if the two are adjacent. */
 export function appendRange(ranges: Range[], sector: number, sectors: number): void {
   const last = ranges.at(-1);
   if (last === undefined || last.sector + last.sectors !== sector) ranges.push({ sector, sectors });
   else ranges[ranges.length - 1] = { sector: last.sector, sectors: last.sectors + sectors };
 }
 
-/** Returns true if the result is an I/O error with this errno. */
 export function hasErrno(result: SnapshotResult<unknown>, errno: number): boolean {
   return !result.ok && result.failure.code === 'io-error' && result.failure.errno === errno;
 }

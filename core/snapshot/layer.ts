@@ -223,7 +223,6 @@ export class SnapshotLayer extends OriginDevice {
     this.enqueue(this.changeHeader(change), done);
   }
 
-  /** Holds or releases a snapshot. */
   setHeld(ref: string, isHeld: boolean, done: Done<void>): void {
     const change = ({ checkpoints }: Header): Partial<Header> => {
       const snapshot = this.requireSnapshot(ref);

@@ -29,7 +29,6 @@ export const DEFAULT_MAX_CHUNKS = 2 ** 24;
 /** Bounds the memory that a header can make the layer allocate. */
 const MAX_CHUNKS = 2 ** 26;
 
-/** The numbers from which the layout is computed. */
 export interface Geometry {
   readonly chunkSectors: number;
   /** The largest origin that the layout has room for. Growth raises this before the real size. */

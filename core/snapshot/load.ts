@@ -174,7 +174,6 @@ export class StoreLoader {
     return store;
   }
 
-  /** Returns one copy of the header, or null if that copy is unreadable or invalid. */
   private *readHeader(copy: number): Task<Header | null> {
     const { io, buffer } = this;
     const sector = getHeaderSector(this.options.originSectors, copy);

@@ -33,7 +33,6 @@ import type { WritePath } from './write-path.ts';
 /** Step 4 frees the copies of about this many chunks at a time, which bounds its memory. */
 const CHUNKS_PER_RELEASE = 65_536;
 
-/** The number of unreadable ranges that a result lists. */
 const MAX_LISTED_RANGES = 1000;
 
 /** What the plan says about a chunk. Only UNREADABLE applies to one that is shared with the origin. */
@@ -332,7 +331,6 @@ function getChunkSectors({ chunkSectors }: Store, snapshot: Checkpoint, chunk: n
   return Math.min(chunkSectors, snapshot.sectors - chunk * chunkSectors);
 }
 
-/** Fails with `no-space` unless the free slots can hold `neededBytes`. */
 export function checkFreeSpace(store: Store, neededBytes: number): void {
   const freeBytes = store.tables.exceptions.freeSlots * store.chunkSectors * SECTOR_SIZE;
   if (neededBytes > freeBytes)

@@ -15,7 +15,6 @@ import { attempt } from './task.ts';
 
 /** The store must fall below this level before it is reported as nearly full again. */
 export const NO_LONGER_FULL = 0.7;
-/** The longest time for which writes wait for a full store to grow. */
 const GROWTH_WAIT_MS = 20_000;
 /** After a request that has not enlarged the store, the next one waits this long, unless it is urgent. */
 const GROWTH_RETRY_MS = 10_000;
@@ -34,7 +33,6 @@ export class StoreSpace {
     this.store = store;
   }
 
-  /** True if `discardReleased` has work to do. */
   get hasReleasedSlots(): boolean {
     const { options, tables } = this.store;
     const isDiscardable = options.lower.limits.maxDiscardSectors > 0;
@@ -93,7 +91,6 @@ export class StoreSpace {
     };
   }
 
-  /** Ends `waitForGrowth`. */
   stopWaiting(): void {
     const { waiter } = this;
     if (waiter === null) return;

@@ -116,7 +116,6 @@ export class Store {
     return neededSectors > storeSectors ? roundUp(neededSectors, BLOCK_SECTORS) : storeSectors;
   }
 
-  /** The flags for zeroing a part of the origin. */
   get zeroFlags(): number {
     return this.options.isPreallocated === true ? REQ_FLAG.NOUNMAP : REQ_FLAG.NONE;
   }
@@ -189,7 +188,6 @@ export class Store {
     return true;
   }
 
-  /** Makes a new exception visible. */
   linkException(slot: number): void {
     this.tables.exceptions.link(slot);
     this.charge(slot, 1);

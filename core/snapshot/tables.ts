@@ -41,10 +41,8 @@ export const TABLE_BUFFER_BYTES = BLOCKS_PER_REQUEST * BLOCK_BYTES;
 export const FLAGS_BLOCK = 0;
 /** The fields that follow the payload of a sector. */
 const OFFSET = { OWNER: PAYLOAD_BYTES, INDEX: 500, RESERVED: 504, CHECKSUM: 508 } as const;
-/** The CRC of a payload of zeros. */
 const BLANK_PAYLOAD_CRC = crc32c(new Uint8Array(PAYLOAD_BYTES));
 
-/** Returns true if the payload of the sector at `offset` consists of zeros. */
 function isBlank(view: DataView, offset: number): boolean {
   for (let at = offset; at < offset + PAYLOAD_BYTES; at += 8) {
     if ((view.getInt32(at, true) | view.getInt32(at + 4, true)) !== 0) return false;
@@ -60,7 +58,6 @@ function computeChecksum(bytes: Uint8Array, offset: number, hasBlankPayload: boo
     : crc32c(bytes, offset, end);
 }
 
-/** What `Tables.load` could not use. */
 export interface TableDamage {
   hasBadFlags: boolean;
   /** The first chunk of each bad sector of the zero map. */
@@ -104,7 +101,6 @@ export class Tables {
     return this.layout.firstZeroBlock + Math.floor(chunk / ZERO_PAGE_CHUNKS);
   }
 
-  /** Returns the blocks that hold the eras of the given extents. */
   getEraBlocks(extents: readonly number[]): Set<number> {
     const { extentChunks, eras } = this.eraMap;
     const toBlock = (chunk: number): number =>
@@ -251,7 +247,6 @@ export class Tables {
     );
   }
 
-  /** Returns the first chunk that sector `index` of the tables describes. */
   private getFirstChunk(index: number): number {
     return (index - BLOCK_SECTORS) * ERAS_PER_SECTOR;
   }

@@ -18,7 +18,6 @@ export class SnapshotError extends Error {
   }
 }
 
-/** Fails the current task, unless `failure` is null. */
 export function throwIfFailed(failure: SnapshotFailure | null): void {
   if (failure !== null) throw new SnapshotError(failure);
 }
@@ -38,7 +37,6 @@ export function* attempt<T>(task: Task<T>): Task<SnapshotResult<T>> {
   }
 }
 
-/** Starts `task` from the loop, and passes the result to `done`. */
 export function runTask<T>(loop: Loop, task: Task<T>, done: Done<T>): void {
   startTask(loop, attempt(task), done);
 }

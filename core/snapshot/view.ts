@@ -207,7 +207,6 @@ class ViewRead implements DmIoOwner, Completion {
   }
 }
 
-/** Zeroes `lengthBytes` bytes of the bio's memory, starting `startBytes` bytes into that memory. */
 function fillZeros(bio: Bio, startBytes: number, lengthBytes: number): void {
   let position = 0;
   for (let i = 0; i < bio.vecCount; i += 1) {

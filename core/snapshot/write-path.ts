@@ -80,7 +80,6 @@ export class WritePath {
     }
   }
 
-  /** Admits every waiting write that has become ready. */
   admitWaiting(): void {
     for (let left = this.waiting.length; left > 0; left -= 1) {
       const write = this.waiting.shift()!;
@@ -88,7 +87,6 @@ export class WritePath {
     }
   }
 
-  /** Fails every waiting write. */
   failWaiting(errno: number): void {
     while (this.waiting.length > 0)
       this.lower.loop.defer(this.release(this.waiting.shift()!, errno));

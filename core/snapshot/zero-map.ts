@@ -29,12 +29,10 @@ export class ZeroMap {
     this.pages = new Array<null>(Math.ceil(chunks / ZERO_PAGE_CHUNKS)).fill(null);
   }
 
-  /** The highest zero era of any chunk. */
   get lastEra(): number {
     return this.pages.reduce((era, page) => Math.max(era, findLastEra(page)), 0);
   }
 
-  /** Returns the chunk's zero era, or 0 if it has none. */
   getEra(chunk: number): number {
     return this.getEntry(chunk) & MAX_ERA;
   }
@@ -57,7 +55,6 @@ export class ZeroMap {
     this.setEntry(chunk, era | LOST);
   }
 
-  /** Returns false if no chunk on the same page as `chunk` has an entry. */
   hasPage(chunk: number): boolean {
     return (this.pages[Math.floor(chunk / ZERO_PAGE_CHUNKS)] ?? null) !== null;
   }

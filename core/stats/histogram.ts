@@ -17,7 +17,6 @@ export class Histogram {
    * about an hour at a million requests per second.
    */
   readonly counts = new Float64Array(BUCKETS);
-  /** The number of recorded samples. */
   total = 0;
   sumUs = 0;
   maxUs = 0;

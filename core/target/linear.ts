@@ -96,7 +96,6 @@ export class LinearTarget implements Target {
   }
 }
 
-/** A pooled dm-io request together with the bio that the request is serving. */
 class Remap implements DmIoOwner {
   readonly request = new DmIoRequest();
   bio: Bio | null = null;

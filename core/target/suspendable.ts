@@ -24,7 +24,6 @@ export class SuspendableDevice implements BlockDevice, BioCounter {
   /** The number of submitted bios in flight, excluding deferred bios. */
   bioCount = 0;
   private suspended = false;
-  /** Bios that arrived while the device was suspended, in order of arrival. */
   private readonly deferredBios = new Ring<Bio>(16);
   private drainCompletion: Completion | null = null;
 
@@ -121,14 +120,12 @@ export class SuspendableDevice implements BlockDevice, BioCounter {
     this.target.map(bio);
   }
 
-  /** Reports the allocation state at `sector`, or data if the target cannot tell. */
   getAllocation(sector: number, sectors: number, extent: Extent): void {
     const inside = Math.min(sectors, this.sectors - sector);
     if (this.target.getAllocation === undefined) extent.set(inside, EXTENT_FLAG.DATA);
     else this.target.getAllocation(sector, inside, extent);
   }
 
-  /** Passes the call to the target, unless the device is suspended and allows no I/O. */
   fetchAllocation(sector: number, sectors: number, done: FetchCallback): boolean {
     const inside = Math.min(sectors, this.sectors - sector);
     return !this.suspended && this.target.fetchAllocation?.(sector, inside, done) === true;

@@ -6,7 +6,6 @@ import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
 import type { ExtentSource } from '../block/extent.ts';
 
-/** The services that a target can use. */
 export interface TargetEnvironment {
   readonly loop: Loop;
   readonly clock: Clock;
@@ -33,6 +32,5 @@ export interface Target extends ExtentSource {
   postsuspend?(done: (errno: number) => void): void;
   /** Called before the device starts submitting bios again. */
   resume?(): void;
-  /** See `BlockDevice.progress`. */
   progress?(): number;
 }

@@ -66,7 +66,6 @@ export interface AttachmentsOptions {
   readonly log: Log;
   /** An existing directory in which temporary sockets for nbd-client are created. */
   readonly socketDir: string;
-  /** The path of the state file, or null if attachments are not persisted. */
   readonly statePath: string | null;
   /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;
@@ -87,7 +86,6 @@ export class Attachments {
   private readonly reconnectors = new Map<number, Reconnector>();
   /** The indexes of the nbd devices that an attach in progress has chosen. */
   private readonly reserved = new Set<number>();
-  /** The attach that is in progress for each device. */
   private readonly attaching = new Map<string, Promise<unknown>>();
   private isStopped = false;
 
@@ -179,7 +177,6 @@ export class Attachments {
     return { attached, warnings };
   }
 
-  /** Lists all managed and manual attachments, ordered by index. */
   report(): AttachedReport {
     const { sysfs, server } = this.options;
     const managed = this.pruneAndListManaged().map(({ index, name }) => {
@@ -639,7 +636,6 @@ const MAX_SECONDS = 86_400;
 const MAX_CONNECTIONS = 16;
 
 interface AttachRequest {
-  /** The name of the dmiod device. */
   readonly name: string;
   readonly mirrorUuid?: string | null;
   /** The sysfs directories of the legs that are disks. */
@@ -648,11 +644,8 @@ interface AttachRequest {
   readonly device?: string | undefined;
   /** If true, the kernel rejects writes to the nbd device. */
   readonly readOnly?: boolean | undefined;
-  /** The number of parallel connections between the kernel and the daemon. */
   readonly connections: number;
-  /** Overrides `DEFAULT_TIMEOUT_SECONDS`. */
   readonly timeoutSeconds?: number | undefined;
-  /** Overrides `DEFAULT_DEAD_CONN_SECONDS`. */
   readonly deadSeconds?: number | undefined;
 }
 

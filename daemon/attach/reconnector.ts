@@ -141,10 +141,6 @@ export class Reconnector {
     return errno;
   }
 
-  /**
-   * Calls `tryReconnect` once. Stops permanently if the result is `stop`. Otherwise, schedules
-   * another attempt if this one failed or connections are still missing.
-   */
   private async reconnect(): Promise<void> {
     this.isReconnecting = true;
     const outcome = await this.tryReconnect();

@@ -12,7 +12,6 @@ import type { Handover } from '../handover/handover.ts';
 import type { StatsHistory } from '../monitoring/stats-history.ts';
 import type { IncomingTransfers } from '../snapshots/incoming.ts';
 
-/** The parts of the daemon that the commands use. */
 export interface Services {
   readonly manager: DeviceManager;
   readonly handover: Handover;

@@ -43,7 +43,6 @@ export const REPORT_HANDLERS = {
   overview,
 } satisfies Partial<Handlers>;
 
-/** The number of cells in the region map of an overview. */
 const MAP_CELLS = 512;
 const OVERVIEW_EVENT_COUNT = 20;
 

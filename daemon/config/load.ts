@@ -190,7 +190,6 @@ function formatAllowedKeys(path: readonly PropertyKey[]): string {
     .join(', ');
 }
 
-/** The top-level keys that are written as TOML tables, with their headers. */
 const TOML_TABLE_HEADERS: Readonly<Record<string, string>> = {
   device: '[device.NAME]',
   tls: '[tls]',

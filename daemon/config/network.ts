@@ -117,7 +117,6 @@ export const NETWORK_KEYS = {
     .optional(),
 };
 
-/** The schemas of the access keys in a `[device.NAME]` section. */
 export const ACCESS_KEYS = {
   tls: z.literal('required', { error: 'expected "required"' }).optional(),
   allow: ruleList.optional(),
@@ -129,10 +128,8 @@ const accessSchema = z.object(ACCESS_KEYS);
 type NetworkConfig = z.infer<typeof networkSchema>;
 type AccessConfig = z.infer<typeof accessSchema>;
 
-/** The server-wide network settings, together with the access settings of each device. */
 export interface NetworkSettings {
   readonly config: NetworkConfig;
-  /** By device name. */
   readonly devices: Readonly<Record<string, AccessConfig>>;
   readonly peers?: Peers | undefined;
 }

@@ -6,7 +6,6 @@
 import { getStaticTOMLValue, ParseError, parseTOML } from 'toml-eslint-parser';
 import type { AST } from 'toml-eslint-parser';
 
-/** A parsed TOML document: its values and their locations. */
 export interface TomlDocument {
   readonly value: unknown;
   /**

@@ -210,7 +210,6 @@ export class ControlServer {
     socket.on('close', () => clearTimeout(timer));
   }
 
-  /** Parses and runs one request. Any error is returned as an error reply. */
   private async handleLine(line: string, signal: AbortSignal): Promise<Reply> {
     try {
       const request = parseRequest(line);
@@ -221,10 +220,6 @@ export class ControlServer {
     }
   }
 
-  /**
-   * Returns a ControlError unchanged. Logs any other error, and converts it to an I/O error if a
-   * system call has failed, or else to an internal error.
-   */
   private toControlError(error: unknown): ControlError {
     if (error instanceof ControlError) return error;
     const stack = error instanceof Error ? (error.stack ?? error.message) : String(error);

@@ -62,7 +62,6 @@ export async function adoptMirror(creation: Creation): Promise<PreparedMirror | 
 
 const CREATE_HINT = 'To create a new mirror, use --create --size SIZE';
 
-/** Returns true if any of the legs has a valid superblock. */
 export function hasSuperblock(marked: readonly LegWithMetadata[]): boolean {
   return marked.some(({ metadata }) => metadata.kind === 'superblock');
 }

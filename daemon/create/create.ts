@@ -48,7 +48,6 @@ export interface CreateResult {
   readonly device: Device;
   /** The paths of the leg files that did not exist before. */
   readonly createdLegs: readonly string[];
-  /** See `PreparedMirror`. */
   readonly newStoreBytes?: number | undefined;
 }
 
@@ -200,10 +199,6 @@ async function keepSourceBlockSize(
   return larger.length > 0;
 }
 
-/**
- * Opens and locks the legs of a request, and creates missing files if the
- * request allows that.
- */
 async function openRequestedLegs(
   request: DeviceRequest,
   { environment }: DeviceContext,

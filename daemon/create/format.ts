@@ -320,7 +320,6 @@ function buildNativeSpec(
   return buildMirrorSpec(request, NATIVE_METADATA, sectors, region);
 }
 
-/** Returns the requested region size in sectors, or else the default for a mirror of `sectors`. */
 function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): number {
   return chooseRegionSectors(regionSizeBytes, sectors, chooseNativeRegionSectors(sectors));
 }

@@ -128,7 +128,6 @@ export function checkDeviceRequest(request: DeviceRequest): void {
     throw badArgument(`metadata ${EXTERNAL_PREFIX}${stateDir}: not an existing directory`);
 }
 
-/** Throws unless the options for a snapshot store are absent, or suit the requested device. */
 function checkStoreRequest(request: DeviceRequest): void {
   if (request.source === 'create' && request.mirror !== undefined && !request.readOnly) return;
   if ((request.snapshotSpaceBytes ?? request.snapshotSpacePercent) !== undefined)
@@ -223,7 +222,6 @@ function validateFrom({ from, mirror, assumeClean }: DeviceRequest): string | un
   return assumeClean ? '--from copies the data to the other legs. Omit --assume-clean' : undefined;
 }
 
-/** Returns an error message if a write-mostly entry is not one of the mirror's legs. */
 function validateWriteMostly({ mirror, writeMostly }: DeviceRequest): string | undefined {
   const unknownLeg = (writeMostly ?? []).find((leg) => mirror?.includes(leg) !== true);
   return unknownLeg === undefined

@@ -29,7 +29,6 @@ const PROGRESS_POLL_MS = 10_000;
 /** The longest time that the daemon's shutdown waits for a mirror to fail a hung leg. */
 const MAX_FAILOVER_MS = 90_000;
 
-/** Returns the path and state of each leg that is not in sync, for the report of `dmio remove`. */
 export function listOutOfSyncLegs(mirror: SuperblockUpdate | null): RemoveReport['notInSync'] {
   const outOfSync = mirror?.legs.filter(({ state }) => state !== 'in-sync') ?? [];
   return outOfSync.map(({ path, state }) => ({ leg: path, state }));

@@ -16,7 +16,6 @@ import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { AccessRules } from '../net/access.ts';
 import type { ServingState } from './peer-messages.ts';
 
-/** What a forwarding device (forwarding.ts) needs from its daemon. */
 export interface ForwardingHost {
   /** Returns the `[device.NAME]` section of this host. */
   getAccessRules(name: string): AccessRules | undefined;
@@ -40,7 +39,6 @@ interface DaemonView {
   }[];
   /** Returns the number of connected and expected writers, including an attachment and a remote mirror. */
   countWriters(name: string): number;
-  /** See `DeviceRegistry.checkMirrorUnclaimed`. */
   checkMirrorUnclaimed(mirrorUuid: string, name: string): void;
   /** Returns true if a mirror owns the device's export, which it uses as a leg. */
   isReserved(name: string): boolean;

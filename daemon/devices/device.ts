@@ -54,9 +54,6 @@ export interface DeviceOptions {
   readonly exported: ServedExport;
   readonly runner: Runner;
   readonly legs: OpenLegs;
-  /**
-   * Saves the device's record in the state directory. Null if the daemon has no state directory.
-   */
   readonly recordWriter: DeviceRecordWriter | null;
 }
 
@@ -367,12 +364,6 @@ export class Device {
     return { ...reason, connectError: remote?.lastConnectError ?? null };
   }
 
-  /**
-   * Forwards a mirror event to the leg manager. If the whole
-   * device has failed, which means that another host has taken it over, stops the automatic
-   * re-adding of legs and records the takeover. After any other event, schedules a check for legs
-   * to re-add.
-   */
   onMirrorEvent(event: MirrorEvent): void {
     this.legManager.onMirrorEvent(event);
     if (event.kind !== 'device-failed') {
@@ -387,10 +378,6 @@ export class Device {
     this.recordWriter?.saveTakeover(event.cause).catch(() => undefined);
   }
 
-  /**
-   * Returns a counter that increases while local legs make writeback progress
-   * (`BlockDevice.progress`).
-   */
   progress(): number {
     let sum = 0;
     for (const leg of this.currentLegs.devices.values())
@@ -476,10 +463,6 @@ export class Device {
     await this.currentLegs.close();
   }
 
-  /**
-   * Stops a newly created device, and deletes the record and the leg files that were created for
-   * it.
-   */
   async rollBackCreate(): Promise<void> {
     await this.shutDown();
     await this.runner.waitUntilIdle();

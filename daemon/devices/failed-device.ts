@@ -62,7 +62,6 @@ export class FailedDevice {
   readonly record: DeviceRecord | null;
   /** True if another host has taken over the legs. Only an operator can take them back. */
   readonly isTakenOver: boolean;
-  /** The reason, followed by advice for the operator. */
   readonly reasonWithHint: string;
   private readonly cause: DeviceReason;
   private readonly missingLegs: MissingLegs;
@@ -160,10 +159,6 @@ function getRecordedSizeBytes({ spec, mirror }: DeviceRecord): number {
   return sectorsToBytes(getImageSectors(spec.sectors, mirror));
 }
 
-/**
- * Returns the status of a leg: missing if it could not be opened, and otherwise the recorded state.
- * The leg is not read.
- */
 function toLegStatus(leg: LegRecord, index: number, missingLegs: MissingLegs): LegStatus {
   const { path, errors, writeMostly, failedByHand } = leg;
   const missingReason = missingLegs.get(path);

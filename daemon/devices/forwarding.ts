@@ -38,7 +38,6 @@ const MAX_RETRY_MS = 1000;
 /** The interval at which a working forwarder looks for a moved mirror and for clients that have exited. */
 const POLL_MS = 5000;
 
-/** The members of `Device` that forwarding needs. */
 interface ForwardingDevice {
   readonly name: string;
   definition: DeviceDefinition;
@@ -117,12 +116,10 @@ export class Forwarding {
     return forward;
   }
 
-  /** The serving host, for messages. */
   get servingHost(): string {
     return `host ${this.record.host}`;
   }
 
-  /** The device to which this one points. */
   get target(): { readonly host: string; readonly name: string } {
     return { host: this.record.host, name: this.device.name };
   }
@@ -172,7 +169,6 @@ export class Forwarding {
     return new Promise((resolve) => this.waiters.push(resolve));
   }
 
-  /** Runs `action` while the device counts as having a client. */
   async withClient<T>(action: () => Promise<T>): Promise<T> {
     this.pins += 1;
     try {

@@ -65,10 +65,6 @@ export interface ManagerOptions extends Pick<
   readonly log: Log;
   /** Has a failed device started again as soon as its disks allow. */
   awaitDisks(name: string): void;
-  /**
-   * Returns the NBD URI of an export, or null if the daemon has no address that can be expressed as
-   * a URI.
-   */
   getUri(name: string): string | null;
   /**
    * Returns the writable /dev/nbdN of a device on this host, if any, even if currently
@@ -198,10 +194,6 @@ export class DeviceManager {
     return this.devices.getFailed(name)?.isTakenOver === false;
   }
 
-  /**
-   * Lists a device as failed. Publishes an event unless the device had already failed for the same
-   * reason.
-   */
   addFailed(name: string, error: unknown, record: DeviceRecord | null): void {
     const failed = new FailedDevice(name, error, record);
     const { reason } = failed;
@@ -370,10 +362,6 @@ export class DeviceManager {
     await Promise.all([...resumed, withChangeTimeout(this.nameLock.close())]);
   }
 
-  /**
-   * Returns the I/O statistics of one device, or of all running devices. A failed device has no
-   * statistics.
-   */
   async stats(name?: string, withLatencies = false): Promise<StatsReport> {
     const found = await this.devices.query(name, async (entry) => {
       if (entry instanceof Device)
@@ -420,7 +408,6 @@ export class DeviceManager {
     await this.wait(name, { timeoutMs }, new AbortController().signal).catch(() => undefined);
   }
 
-  /** Calls `listener` with the name of each device that changes, until `signal` is aborted. */
   subscribe(listener: (name: string) => void, signal: AbortSignal): void {
     signal.addEventListener('abort', this.notifier.subscribe(undefined, listener));
   }

@@ -129,7 +129,6 @@ export class DeviceRegistry extends Map<string, Entry> {
     return failed.find(({ record }) => record?.mirrorUuid === mirrorUuid);
   }
 
-  /** Returns the running or failed device that serves or forwards to the mirror with this UUID. */
   findByMirror(mirrorUuid: string): Entry | undefined {
     return [...this.values()].find((entry) => {
       const definition = entry instanceof Device ? entry.definition : entry.record;

@@ -7,7 +7,6 @@
 
 import { Ring } from '../../core/base/ring.ts';
 
-/** A call that waits for its turn. */
 export interface LimitedCall {
   /** Starts the call, which must call `CallLimit.release` once it has finished. */
   onTurn(): void;

@@ -48,7 +48,6 @@ const MAX_SECTORS_PER_BIO = 2048;
 /** Limits an fallocate call to 1 GiB, so that no call occupies a thread for minutes. */
 const MAX_ZERO_SECTORS_PER_BIO = 2097152;
 
-/** The size of libuv's thread pool. */
 const THREADPOOL_SIZE = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 4) || 4);
 /**
  * The maximum number of concurrent reads, writes and fallocate calls per device. The device's sync
@@ -70,7 +69,6 @@ export interface CallTimeouts {
 
 const NO_TIMEOUTS: CallTimeouts = { runOnOpenLeg: (_, call) => call() };
 
-/** An open file or disk, as `openFileDevice` passes it to FileDevice. */
 export interface OpenedFile {
   readonly name: string;
   readonly loop: Loop;
@@ -94,7 +92,6 @@ export interface OpenedFile {
   readonly identity: string;
   readonly readOnly: boolean;
   readonly isBlockDevice: boolean;
-  /** See `BlockDeviceInfo`. */
   readonly canUnmap: boolean;
   readonly storage: Storage;
   /** False if the file has no directory entry, as a file opened through /proc/self/fd may not. */
@@ -153,7 +150,6 @@ export class FileDevice implements BlockDevice {
   private isMetaBusy = false;
   /** Buffered metadata writes that wait for the one in flight (`isMetaBusy`). */
   private readonly metaWaiting = new Ring<Bio>(16);
-  /** Bios that are waiting for a free FileOp. */
   private readonly waiting = new Ring<Bio>(64);
   private inFlightCount = 0;
   private isClosed = false;
@@ -289,7 +285,6 @@ export class FileDevice implements BlockDevice {
     }
   }
 
-  /** Returns true for a regular file. A block device cannot be extended. */
   get canExtend(): boolean {
     return !this.file.isBlockDevice;
   }

@@ -6,7 +6,6 @@
 import { getErrorCode } from '../os/system-error.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
-/** The reason why a leg cannot be opened. */
 export type OpenErrorCode =
   | 'missing'
   | 'directory'

@@ -13,7 +13,6 @@ import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { preallocateFile } from './preallocate.ts';
 
-/** A leg file and the size in sectors that it needs, which may be its current size. */
 export interface FileGrowth {
   readonly file: FileDevice;
   readonly sectors: number;
@@ -76,7 +75,6 @@ export async function extendFiles(
   }
 }
 
-/** Returns false if the filesystem is known to have less free space than `bytes`. */
 async function hasFreeSpace(file: FileDevice, bytes: number): Promise<boolean> {
   const found = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`)).catch(() => null);
   return found === null || found.blocks === 0 || found.bavail * found.bsize >= bytes;

@@ -36,7 +36,6 @@ export async function runBlkid(fd: number): Promise<BlkidTags | 'nothing' | 'amb
   throw new Error(`blkid ${ending} (${stderr.trim().split('\n').at(-1) || 'no message'})`);
 }
 
-/** Parses the NAME=VALUE lines of `blkid -o export`. */
 function parseTags(output: string): BlkidTags {
   const lines = [...output.matchAll(/^(\w+)=(.*)$/gm)];
   return new Map(lines.map(([, name = '', value = '']) => [name, value]));

@@ -25,7 +25,6 @@ const LINK_PREFIX = 'dmiod-leg-';
 /** `deviceSectors` is 0 or absent for a leg that has no superblock. */
 export type SoughtLeg = Pick<LegRecord, 'uuid' | 'path' | 'deviceSectors'>;
 
-/** Returns the path of the link that udev creates for a leg. */
 export function getLegLink({ uuid = '' }: SoughtLeg): string {
   return join(LINK_DIR, LINK_PREFIX + uuid);
 }

@@ -22,7 +22,6 @@ import { withTimeout } from '../os/timing.ts';
 /** Limits the wait for a leg's size, because a hung filesystem never answers. */
 const SIZE_QUERY_TIMEOUT_MS = 1000;
 
-/** The parts of a running `Device` that this module needs. */
 interface RecordedDevice {
   readonly name: string;
   readonly currentLegs: OpenLegs;
@@ -97,10 +96,6 @@ export function listGrownLegs({ currentLegs, recordWriter }: RecordedDevice): re
   });
 }
 
-/**
- * Returns the current size of a leg in sectors, or 0 if the leg is not open, or the query fails or
- * takes longer than SIZE_QUERY_TIMEOUT_MS.
- */
 async function queryLegSectors({ devices }: OpenLegs, path: string): Promise<number> {
   const device = devices.get(path);
   if (device === undefined) return 0;

@@ -25,7 +25,6 @@ import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
 import { readRange } from './sector-io.ts';
 import { readLegDump } from './metadata.ts';
 
-/** The result of verifying a leg. */
 interface VerifyResult {
   /** The number of bytes that match a checksum, or that are known to be corrupt. */
   readonly checkedBytes: number;
@@ -87,9 +86,6 @@ export class LegChecksums {
     this.blocks = Math.floor(dataSectors / CHECKSUM_BLOCK_SECTORS);
   }
 
-  /**
-   * Returns a reader for the leg with the given metadata, or null if the leg stores no checksums.
-   */
   static open(device: BlockDevice, leg: LegMetadataDump): LegChecksums | null {
     const { superblock } = leg;
     if (superblock?.hasChecksums !== true) return null;
@@ -156,7 +152,6 @@ export class LegChecksums {
     return isZero(await readRange(this.device, sector, this.dataSectors), bytes) ? 0 : bytes;
   }
 
-  /** Returns false if the blocks from `first` up to `end` (exclusive) are a hole. */
   private mayHoldData(first: number, end: number): boolean {
     const blocks = Math.min(end, this.blocks) - first;
     return !this.isHole(first * CHECKSUM_BLOCK_SECTORS, blocks * CHECKSUM_BLOCK_SECTORS);
@@ -300,25 +295,16 @@ export class LegChecksums {
     }
   }
 
-  /** Reads `units` units of checksums from the leg, starting at unit number `unit`. */
   private readUnits(unit: number, units: number): Promise<Buffer> {
     const sector = this.area.firstSector + unit * SECTORS_PER_UNIT;
     return readRange(this.device, sector, sector + units * SECTORS_PER_UNIT);
   }
 }
 
-/**
- * Returns the checksum of `block`, a block number within the leg, from the unit that covers that
- * block.
- */
 function getStoredChecksum(unit: Buffer, block: number): number {
   return unit.readInt32LE((block % CHECKSUMS_PER_UNIT) * 4);
 }
 
-/**
- * Returns a test for whether a block's region is not dirty. Without a bitmap, every region counts
- * as dirty.
- */
 function createCleanPredicate({ superblock, bitmap }: LegMetadataDump): BlockPredicate {
   return (block) => {
     const region = Math.floor((block * CHECKSUM_BLOCK_SECTORS) / (superblock?.regionSectors ?? 1));
@@ -326,7 +312,6 @@ function createCleanPredicate({ superblock, bitmap }: LegMetadataDump): BlockPre
   };
 }
 
-/** Computes the checksum of `block` from `data`, a buffer that starts at block number `first`. */
 function computeChecksum(data: Uint8Array, first: number, block: number): number {
   return computeBlockChecksum(data, (block - first) * CHECKSUM_BLOCK_BYTES, block);
 }

@@ -98,7 +98,6 @@ export function readLegDump(device: BlockDevice, deviceSectors: number): Promise
   return toPromise(dumpLegMetadata(createIoClient([device]), { device, deviceSectors }));
 }
 
-/** Like `readLegDump`, for an external metadata file. */
 export function readExternalDump(device: BlockDevice): Promise<LegMetadataDump> {
   return toPromise(dumpExternalMetadata(createIoClient([device]), device));
 }
@@ -179,7 +178,6 @@ export async function eraseLegMetadata(legs: readonly MetadataLocation[]): Promi
   checkWritten(await toPromise(eraseSuperblocks(createIoClient(devices), legs)), devices, 'erased');
 }
 
-/** Throws an error that names the first of `legs` whose errno is not 0. */
 function checkWritten(
   errnos: readonly number[],
   legs: readonly { readonly name: string }[],

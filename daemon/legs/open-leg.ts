@@ -19,7 +19,6 @@ import type { Storage } from '../os/filesystem.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
-/** An open leg, which is a block device with methods for closing it. */
 export type LegDevice = FileDevice | RemoteLeg;
 
 /** Describes an open leg as plain data that can be sent to another thread. */
@@ -40,7 +39,6 @@ export interface LegHandle {
    * daemon/uring/sync-batcher.ts.
    */
   readonly syncFds: readonly number[];
-  /** True if the file was opened with O_DIRECT. */
   readonly direct: boolean;
   /** The filesystem or disk of a local leg, or null for a remote leg. */
   readonly storage: Storage | null;
@@ -60,11 +58,7 @@ export interface OpenLegOptions {
   readonly readOnly: boolean;
   /** The size of the file to create if the path does not exist, or null to create nothing. */
   readonly createBytes: number | null;
-  /**
-   * The cache mode of a file or block device. Undefined selects the default for that kind of leg.
-   */
   readonly cache: CacheMode | undefined;
-  /** See `OpenFileOptions`. */
   readonly defersWrites?: boolean;
   /** The largest logical block size to present for a block device. See `OpenFileOptions`. */
   readonly maxBlockBytes?: number | undefined;
@@ -82,10 +76,6 @@ export interface OpenLegOptions {
   readonly writer?: WriterRequest | undefined;
 }
 
-/**
- * Returns an error message if `leg` is a malformed NBD URI, and otherwise undefined. Performs no
- * I/O.
- */
 export function validateLegName(leg: string): string | undefined {
   const uri = isLegUri(leg) ? parseNbdUri(leg) : null;
   return typeof uri === 'string' ? uri : undefined;
@@ -99,10 +89,6 @@ export function openLeg(leg: string, options: OpenLegOptions): Promise<LegDevice
   return isLegUri(leg) ? openRemoteLeg(leg, options) : openFile(leg, options);
 }
 
-/**
- * Opens and exclusively locks a file or block device. Creates a missing file if `createBytes` is
- * set.
- */
 function openFile(leg: string, options: OpenLegOptions): Promise<FileDevice> {
   const { loop, readOnly, createBytes, cache, maxBlockBytes, defersWrites = false } = options;
   const create = createBytes === null ? {} : { create: { sizeBytes: createBytes } };

@@ -41,13 +41,11 @@ import { isUnconfirmedKey, type LegKey } from '../state/leg-keys.ts';
 
 export interface OpenLegsOptions {
   readonly purpose: OpenPurpose;
-  /** The name of the device that will use the legs. */
   readonly device: string;
   readonly loop: Loop;
   readonly clock: Clock;
   readonly log: Log;
   readonly readOnly: boolean;
-  /** The entries of the `cache` option. */
   readonly cache: readonly string[];
   /** Limits the time of each call on a local leg. If omitted, the default leg timeout applies. */
   readonly timeouts?: LegTimeouts;
@@ -78,7 +76,6 @@ interface Leg {
 
 /** The legs of one device, by the paths that the spec uses. */
 export class OpenLegs {
-  /** The open mirror state file (state/mirror-state-files.ts), or null if there is none. */
   stateFile: FileDevice | null = null;
   /** Lets `rollBack` remove a state file that was created for a device that has not started yet. */
   removeNewStateFile: () => Promise<void> = () => Promise.resolve();
@@ -134,7 +131,6 @@ export class OpenLegs {
     }
   }
 
-  /** The open files, block devices and remote legs. */
   get devices(): ReadonlyMap<string, LegDevice> {
     return this.collect(({ open }) => open);
   }
@@ -147,7 +143,6 @@ export class OpenLegs {
     return this.listPaths(({ isCreated }) => isCreated === true);
   }
 
-  /** The reason why each missing leg is missing. */
   get missing(): ReadonlyMap<string, string> {
     return this.collect(({ missing }) => missing?.reason);
   }
@@ -173,7 +168,6 @@ export class OpenLegs {
     this.getLeg(path).writeStamp = stamp;
   }
 
-  /** Returns true if the leg is an open block device. */
   isOpenDisk(path: string): boolean {
     const device = this.devices.get(path);
     return device instanceof FileDevice && !device.canExtend;
@@ -183,7 +177,6 @@ export class OpenLegs {
     return this.legs.get(path)?.open !== undefined;
   }
 
-  /** Returns true if the `cache` option explicitly requires O_DIRECT for the leg. */
   requiresDirect(path: string): boolean {
     return resolveCacheMode(this.options.cache, path) === 'none';
   }
@@ -206,7 +199,6 @@ export class OpenLegs {
     return this.getBlockDevice(path) ?? new AbsentDevice(path, this.loop);
   }
 
-  /** Returns the result of `getBlockDevice` for each path, omitting the legs that are not open. */
   getBlockDevices(paths: readonly string[]): ReadonlyMap<string, BlockDevice> {
     const found = new Map<string, BlockDevice>();
     for (const path of paths) {
@@ -441,13 +433,11 @@ export class OpenLegs {
     await this.closeDevice(path);
   }
 
-  /** Closes a leg if it is open, and records it as missing. */
   async markMissing(path: string, reason: string): Promise<void> {
     this.getLeg(path).missing = { reason };
     await this.closeOne(path);
   }
 
-  /** Closes all legs and the mirror state file. */
   async close(): Promise<void> {
     await this.closeAllExcept([]);
   }
@@ -488,7 +478,6 @@ export class OpenLegs {
     return leg;
   }
 
-  /** Returns a copy of one field of all legs, without the legs for which `pick` returns undefined. */
   private collect<T>(pick: (leg: Leg) => T | undefined): ReadonlyMap<string, T> {
     const all = [...this.legs].map(([path, leg]) => [path, pick(leg)] as const);
     return new Map(all.filter((entry): entry is [string, T] => entry[1] !== undefined));

@@ -130,7 +130,6 @@ export function findStaleRecord(
   return null;
 }
 
-/** The records of a daemon, and its running devices. */
 interface LegOwners {
   readonly store: StateStore | null;
   readonly daemon: {

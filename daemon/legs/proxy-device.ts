@@ -31,7 +31,6 @@ export const FLUSH_COMMAND: BlockCommand = {
   bytes: null,
 };
 
-/** The result of a `BlockCommand`. */
 export interface BlockResult {
   readonly errno: number;
   /** The data of a READ, or null for other operations. */
@@ -90,10 +89,6 @@ export class ProxyBlockDevice implements BlockDevice {
     });
   }
 
-  /**
-   * Sends the bio as a command, copies the data of a successful READ into the bio, and returns the
-   * errno. Returns ENXIO if the command cannot be delivered.
-   */
   private async forward(bio: Bio): Promise<number> {
     const { op, flags, sector, sectors } = bio;
     const bytes = op === REQ_OP.WRITE ? gather(bio) : null;
@@ -109,7 +104,6 @@ export class ProxyBlockDevice implements BlockDevice {
   }
 }
 
-/** Copies the data of a bio into one new buffer. */
 function gather(bio: Bio): Uint8Array {
   const bytes = new Uint8Array(sectorsToBytes(bio.sectors));
   forEachSegment(bio, (page, offset, length, position) => {
@@ -118,7 +112,6 @@ function gather(bio: Bio): Uint8Array {
   return bytes;
 }
 
-/** Copies `bytes` into the buffers of a bio. */
 function scatter(bytes: Uint8Array, bio: Bio): void {
   forEachSegment(bio, (page, offset, length, position) => {
     page.set(bytes.subarray(position, position + length), offset);

@@ -73,7 +73,6 @@ export function locateLegs(
 
 const NO_MATCH = -1;
 
-/** Returns true if `key` occurs at most once in `keys`. */
 function isUnique(keys: readonly (string | null)[], key: string): boolean {
   return keys.indexOf(key) === keys.lastIndexOf(key);
 }

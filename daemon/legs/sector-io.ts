@@ -7,7 +7,6 @@ import { ControlError } from '../../core/control/error.ts';
 import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
 import { submitBlockCommand } from './proxy-device.ts';
 
-/** Data that was read from a device, starting at `sector`. */
 export interface Chunk {
   readonly sector: number;
   readonly bytes: Buffer;

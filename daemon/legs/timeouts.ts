@@ -107,7 +107,6 @@ export class LegTimeouts implements CallTimeouts {
     return Promise.race([result, expired]).finally(() => clearInterval(timer));
   }
 
-  /** Like `run`, but reports a timeout as a ControlError with code `io`. */
   async runOnOpenLeg<T>(path: string, call: () => Promise<T>, progress?: () => number): Promise<T> {
     try {
       return await this.run(path, call, { progress });

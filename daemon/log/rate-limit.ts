@@ -11,7 +11,6 @@ const WINDOW_MS = 10_000;
 
 type ScheduleTimer = (delayMs: number, fire: () => void) => void;
 
-/** Schedules a timer that does not keep the process alive. */
 const scheduleUnrefTimer: ScheduleTimer = (delayMs, fire) => void setTimeout(fire, delayMs).unref();
 
 /**

@@ -14,13 +14,11 @@ import type { EventData } from '../../core/control/events.ts';
 import type { DeviceRecordWriter, ListedLeg } from '../state/device-record.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 
-/** The parts of one running device that a leg change needs. */
 export interface LegContext {
   readonly name: string;
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
   readonly environment: TargetEnvironment;
-  /** True if the mirror keeps its superblocks on the legs. */
   readonly hasSuperblocks: boolean;
   /** The device option `preallocate`, which cannot change while the device runs. */
   readonly preallocates: boolean;

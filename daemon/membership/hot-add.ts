@@ -48,7 +48,6 @@ import { ProxyBlockDevice } from '../legs/proxy-device.ts';
 export interface AddLegRequest {
   readonly path: string;
   readonly initiator: AddInitiator;
-  /** Create the leg file if it does not exist. */
   readonly create: boolean;
   /**
    * `re-add` re-adds the inactive leg that has this path. `moved` means
@@ -380,10 +379,6 @@ async function checkNotAlias(
   );
 }
 
-/**
- * Returns the superblock of the first entry, or null if the list is empty or that superblock is
- * damaged.
- */
 function firstSuperblock([first]: readonly LegWithMetadata[]): Superblock | null {
   return first?.metadata.kind === 'superblock' ? first.metadata.superblock : null;
 }

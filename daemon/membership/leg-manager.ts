@@ -25,7 +25,6 @@ import { isUnconfirmedKey } from '../state/leg-keys.ts';
 import { describeLegRecovery } from '../../core/control/leg-text.ts';
 import { SerialQueue, withTimeout } from '../os/timing.ts';
 
-/** The time limit for resolving the paths of legs in the filesystem. */
 const RESOLVE_NAME_TIMEOUT_MS = 2000;
 
 export interface LegAddOptions {
@@ -34,7 +33,6 @@ export interface LegAddOptions {
   readonly writeMostly: boolean;
   /** Overwrite any data or metadata on the leg. */
   readonly force: boolean;
-  /** Create the leg file if it does not exist. */
   readonly create: boolean;
   /** The leg to remove once the new leg is in sync, as specified by the user, or null. */
   readonly replaces: string | null;
@@ -98,7 +96,6 @@ export class LegManager {
     return isUnconfirmedKey(this.context.currentLegs.keys.get(leg));
   }
 
-  /** Returns true if this device has the leg open. */
   isOpen(leg: string): boolean {
     return this.context.currentLegs.isOpen(leg);
   }
@@ -190,14 +187,10 @@ export class LegManager {
     return runner.call('confirm-fenced', { legs, ifToken });
   }
 
-  /** Starts detecting external writes to a leg that was inactive when the device started. */
   onInactiveAtStart({ leg, state }: LegStatus): void {
     if (state !== 'missing') this.externalWrites.stampWhenIdle(leg);
   }
 
-  /**
-   * Updates the detection of external writes when a leg changes state, and closes a removed leg.
-   */
   onMirrorEvent({ kind, leg }: MirrorEvent): void {
     if (leg === null) return;
     if (kind === 'leg-failed') this.externalWrites.onLegFailed(leg);

@@ -57,7 +57,6 @@ export class RemovedDiskWatcher {
     if (this.timer !== null) clearTimeout(this.timer);
   }
 
-  /** Returns true if the last disk that was open as this leg was disconnected. */
   wasRemoved(leg: string): boolean {
     return this.removed.has(leg);
   }

@@ -40,7 +40,6 @@ import type { MirrorPlan, MirrorAssembly } from '../runtime/mirror-plan.ts';
 import type { MetadataSpec } from '../spec/metadata.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 
-/** The open inputs by path. */
 type LegDevices = ReadonlyMap<string, BlockDevice>;
 
 /** What the daemon knows about a mirror apart from the metadata on the legs. */
@@ -351,10 +350,6 @@ export function newIncarnationId(): string {
   return randomBytes(8).toString('hex');
 }
 
-/**
- * Throws a ControlError with code `bad-leg` if a particular mirror is expected and the
- * authoritative superblock belongs to another.
- */
 function checkMirrorUuid(
   { authoritative, authoritativeInput }: MirrorAssembly,
   { mirrorUuid }: KnownMirrorState,
@@ -429,10 +424,6 @@ function buildLegRecords(
   });
 }
 
-/**
- * Returns the reason code that `dmio status` shows for a leg's initial state, or null if the state
- * needs no explanation.
- */
 function describeLegState(state: LegState, isManuallyFailed: boolean): LegReason | null {
   if (state === 'missing') return { code: 'not-found' };
   if (state !== 'stale') return null;
@@ -455,7 +446,6 @@ export function listExcludedInputs(
   });
 }
 
-/** Returns the spec of the mirror that stored metadata describes. */
 export function planToSpec({ assembly, legs }: MirrorPlan, metadata: MetadataSpec): MirrorSpec {
   const { dataSectors: sectors, regionSectors } = assembly.authoritative;
   return { kind: 'mirror', sectors, regionSectors, metadata, legs: legs.map(({ path }) => path) };

@@ -27,7 +27,6 @@ export class EventLog {
   private events: EventStatus[] = [];
   /** The sequence number of the latest event, or 0 if there has been none. */
   private count = 0;
-  /** For each device, the number of evicted events and the sequence number of the last one. */
   private readonly evictedByDevice = new Map<
     string,
     { readonly count: number; readonly lastSeq: number }
@@ -92,10 +91,6 @@ export class EventLog {
     this.evictedByDevice.set(busiestDevice, { count, lastSeq });
   }
 
-  /**
-   * Returns true if the history has an event for this device name, even if the device no longer
-   * exists.
-   */
   hasEventsFor(name: string): boolean {
     return this.events.some(({ device }) => device === name);
   }

@@ -32,9 +32,6 @@ export function parseMetricsAddress(text: string): MetricsAddress | undefined {
   return { host: host === '' ? '127.0.0.1' : host, port };
 }
 
-/**
- * The part of the device manager that supplies the data. An undefined `name` selects all devices.
- */
 interface MetricsSource {
   status(): Promise<readonly DeviceStatus[]>;
   stats(
@@ -349,10 +346,8 @@ const BUCKET_BOUNDS_US = [6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 18, 20, 22].map(
 const BUCKETS = BUCKET_BOUNDS_US.map((us) => ({ us, label: `le="${us / 1e6}"` }));
 /** The basic page has the bounds 256 µs, 1 ms, 4 ms, 16 ms, 66 ms and 1 s. */
 const BASIC_BUCKETS = BUCKETS.filter(({ us }) => [8, 10, 12, 14, 16, 20].includes(Math.log2(us)));
-/** The operations whose latency the basic page reports. */
 const BASIC_OPS = ['read', 'write', 'flush'];
 
-/** The request counters and latency metrics for either devices or legs. */
 class RequestMetrics {
   private readonly requests: Metric;
   private readonly errors: Metric;

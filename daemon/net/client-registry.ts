@@ -225,7 +225,6 @@ export class ClientRegistry {
     return expected.map(({ client }) => ({ ...toStatus(name, client), state: 'expected' }));
   }
 
-  /** Returns the clients of a device and of its snapshots. */
   list(name: string): readonly ClientStatus[] {
     const connected = new Map<string, ClientStatus>();
     for (const { target, identity, negotiated, peer } of this.options.connections) {

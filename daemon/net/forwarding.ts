@@ -17,7 +17,6 @@ export interface PeerSender {
 
 /** The device manager's side. `name` is always the name of an existing export. */
 export interface HandoverService {
-  /** Returns the serving host if the device forwards its clients, and otherwise undefined. */
   findServingHost(name: string): string | undefined;
   /** Returns true if the device forwards its clients, and the serving host lets them only read. */
   isReadOnly(name: string): boolean;
@@ -50,7 +49,6 @@ export class ForwardingHandshakes {
     this.clients = clients;
   }
 
-  /** See `ClientPolicy.answerHandover`. */
   answer(connection: NodeConnection, name: string, message: Uint8Array): Uint8Array | undefined {
     const visit = this.getVisit(connection);
     const { answer } = visit;

@@ -11,8 +11,7 @@
  *   (socket-handoff.ts). The `NodeConnection` remains as a handle with which the server can count
  *   and close the connection.
  *
- * The arena is the memory for request payloads that all connections of this thread share. A request
- * holds a slot of the arena until its reply has been written.
+ * A request holds a slot of the arena until its reply has been written.
  */
 
 import type { Readable, Writable } from 'node:stream';
@@ -61,7 +60,6 @@ const PROGRESS_UNIT_BYTES = 2 ** 20;
 const DEVICE_BUSY_REQUESTS = 32;
 const FAIR_SHARE_REQUESTS = 2;
 
-/** The state and services that the server shares with its connections. */
 export interface ConnectionContext {
   readonly exports: ExportTable;
   readonly arena: Arena;

@@ -54,7 +54,6 @@ const NOT_YET = {
   reason: 'the previous owner still has requests in flight',
 } as const;
 
-/** Persistent storage for the owner of each export, by export name. */
 export interface OwnerStore {
   /**
    * Returns the stored owner, or null if the export has never had one.
@@ -263,7 +262,6 @@ export class ExportOwners {
     return NOT_YET;
   }
 
-  /** Logs and returns the reason why the stored owner cannot be read, or returns null. */
   private findLoadError(name: string): string | null {
     try {
       this.load(name);

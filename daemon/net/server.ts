@@ -94,9 +94,6 @@ const DEFAULTS = {
   drainMs: 5000,
 } as const;
 
-/**
- * The interval at which a draining server checks whether all clients have received their replies.
- */
 const DRAIN_POLL_MS = 10;
 /**
  * The time to wait for device I/O after the last clients were dropped. A large request is executed
@@ -104,7 +101,6 @@ const DRAIN_POLL_MS = 10;
  * long to complete.
  */
 const FINAL_IO_GRACE_MS = 500;
-/** The number of checks for stalled clients within `ServerLimits.stallTimeoutMs`. */
 const STALL_CHECKS = 4;
 
 /** The prefix of the `peer` name that marks a connection from the kernel's nbd driver. */
@@ -133,10 +129,6 @@ export class NbdServer {
   private readonly connections = new Set<NodeConnection>();
   private limits: ServerLimits;
   private stallTimer: NodeJS.Timeout;
-  /**
-   * For each connection, its `progress` at the last stall check and the number of consecutive
-   * checks that found it stalled.
-   */
   private readonly stallStates = new Map<NodeConnection, { progress: number; checks: number }>();
   private closed: Promise<void> | undefined;
 

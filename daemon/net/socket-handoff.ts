@@ -28,13 +28,8 @@ export interface HandedOffClient {
   readonly fd: number;
 }
 
-/**
- * The interval and the maximum number of the checks with which `quiesce` waits for a client to stop
- * sending.
- */
 export const QUIESCE = { POLL_MS: 10, MAX_POLLS: 100 } as const;
 
-/** The reason with which connections close when their I/O thread has failed. */
 export const THREAD_FAILED_REASON = 'the I/O thread of the device has failed';
 
 /**

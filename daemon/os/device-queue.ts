@@ -19,7 +19,6 @@ export class DeviceQueue {
   private limit = MIN_LIMIT;
   private stallTimer: NodeJS.Timeout | undefined;
 
-  /** Runs `action` when its turn has come. */
   async run(action: () => Promise<void>): Promise<void> {
     let admit = (): void => undefined;
     await new Promise<void>((resolve) => {

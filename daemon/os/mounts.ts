@@ -1,7 +1,6 @@
 // Parses the kernel's mount table, /proc/self/mountinfo (see proc_pid_mountinfo(5)).
 import { readFileSync } from 'node:fs';
 
-/** One line of the mount table. */
 export interface Mount {
   readonly id: string;
   /**

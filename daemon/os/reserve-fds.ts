@@ -24,7 +24,6 @@ export async function withReservedFds(work: () => Promise<void>): Promise<void> 
   }
 }
 
-/** Opens /dev/null up to `count` times, and returns the descriptors that could be opened. */
 function reserveFds(count: number): readonly number[] {
   const fds: number[] = [];
   try {

@@ -2,7 +2,6 @@
 
 export const SEEK_STATE = { STARTING: 0, IDLE: 1, BUSY: 2 } as const;
 
-/** The indexes of `SeekMemory.words`. */
 export const SEEK_WORD = {
   /** A SEEK_STATE. The caller sets BUSY, and the helper thread sets IDLE. */
   STATE: 0,

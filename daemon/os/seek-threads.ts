@@ -32,13 +32,11 @@ const MAX_HELPERS = 8;
 /** The pause after a helper has failed to start, for example for lack of descriptors. */
 const RESTART_DELAY_MS = 60_000;
 
-/** A hole or a run of data in a file. */
 export interface FileExtent {
   readonly isHole: boolean;
   readonly endBytes: number;
 }
 
-/** Finds extents in the files of one filesystem. */
 export interface ExtentFinder {
   /**
    * Returns the extent at byte `start`, which is valid until the next call. Returns null if the
@@ -47,7 +45,6 @@ export interface ExtentFinder {
   find(fd: number, start: number): FileExtent | null;
 }
 
-/** One helper thread, and the answer to its last query. */
 class Helper implements FileExtent {
   private readonly memory: SeekMemory = {
     words: new Int32Array(new SharedArrayBuffer(16)),
@@ -68,7 +65,6 @@ class Helper implements FileExtent {
     return this.memory.offset[0] ?? 0;
   }
 
-  /** Starts the thread and waits for it. Returns false if the thread is not ready in time. */
   start(): boolean {
     const { memory } = this;
     try {
@@ -129,7 +125,6 @@ function findHelper(user: ExtentFinder): Helper | null {
   return null;
 }
 
-/** Queries one filesystem within its budget. */
 class BudgetedFinder implements ExtentFinder {
   private budgetMs = MAX_BUDGET_MS;
   private refilledAtMs = 0;

@@ -6,7 +6,6 @@
 import { readFileSync } from 'node:fs';
 import { isIPv4 } from 'node:net';
 
-/** The name of a table file. */
 export type SocketTable = 'unix' | 'tcp' | 'tcp6';
 
 /**

@@ -22,10 +22,6 @@ import { isPeerName, resolveAddress, resolveTlsConfig } from './peers.ts';
 import { RemoteSocket } from './socket.ts';
 import { writeOption } from '../../core/nbd/wire.ts';
 
-/**
- * A connection that has completed the handshake, with the export's properties as the server
- * reported them.
- */
 export interface NbdConnection {
   readonly socket: RemoteSocket;
   readonly serverInfo: ServerInfo;

@@ -70,7 +70,6 @@ export interface DialerOptions {
    * 0.
    */
   readonly serverInfo: ServerInfo;
-  /** The number of connections that the leg uses in parallel. */
   readonly links: number;
   readonly readOnly: boolean;
   readonly log: Log;
@@ -79,10 +78,6 @@ export interface DialerOptions {
 /** Connects the slots of one leg, and keeps the ledger entries of their connections up to date. */
 export class Dialer {
   listener: DialerListener;
-  /**
-   * The identity that new connections announce to the server (core/nbd/writer.ts), or undefined for
-   * none.
-   */
   writer: WriterRequest | undefined;
   /**
    * Called when the server refuses a slot's connection because another writer now owns the export.
@@ -98,9 +93,6 @@ export class Dialer {
    * leaves this field unchanged, because that reason goes to `listener.onRejected`.
    */
   lastConnectError: string | null = null;
-  /**
-   * For each connected slot, the export size in bytes that the server reported on that connection.
-   */
   private readonly sizeBySlot = new Map<number, number>();
   /**
    * The export properties that a new connection must be compatible with. They include the size that
@@ -109,7 +101,6 @@ export class Dialer {
   private serverInfo: ServerInfo;
   private readonly sessionBySlot = new Map<number, string | undefined>();
   private isClosed = false;
-  /** For each slot, the function that removes its connection from the ledger. */
   private readonly unregisterBySlot = new Map<number, () => void>();
 
   constructor(options: DialerOptions, listener: DialerListener) {

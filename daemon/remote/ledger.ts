@@ -74,10 +74,6 @@ export function recordConnection(connection: LedgerEntry): () => void {
   return ledger?.recordConnection(connection) ?? ((): void => undefined);
 }
 
-/**
- * Returns true if the previous daemon left connections to the export with these keys, even if they
- * have been fenced since.
- */
 export function wasUsedByPreviousDaemon(keys: readonly string[]): boolean {
   return ledger?.wasUsedByPreviousDaemon(keys) ?? false;
 }

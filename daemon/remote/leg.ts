@@ -272,7 +272,6 @@ export interface RemoteLegSpec {
   readonly id: number;
   readonly serverInfo: ServerInfo;
   readonly timeoutMs: number;
-  /** The number of connections to use in parallel. */
   readonly links: number;
   readonly isOnThisHost: boolean;
   readonly readOnly: boolean;
@@ -294,7 +293,6 @@ export interface LinkHandoffTarget {
    * smaller.
    */
   onRejected(reason: string, isTruncated: boolean): void;
-  /** Reports the export's new size in sectors. */
   onGrown(sectors: number): void;
   /**
    * Asks the thread to replace all of its connections, so that they report the export's current
@@ -728,9 +726,7 @@ export class RemoteLeg implements BlockDevice {
 const RECONNECT_TIMEOUT_MS = 3000;
 const RECONNECT_POLL_MS = 5;
 
-/** An export that is now larger than the size that the leg's current connections reported. */
 interface GrownExport {
-  /** The name of the leg. */
   readonly name: string;
   /**
    * Replaces all connections of the leg. The caller must have no I/O in flight on the leg and must

@@ -51,7 +51,6 @@ export async function growMirrorTo(device: Device, spec: MirrorSpec): Promise<vo
   await reprobeLegs(currentLegs.devices.values());
 }
 
-/** Makes space for the bitmap of `spec` in an external metadata file. */
 async function extendBitmapFile(file: FileDevice, spec: MirrorSpec): Promise<void> {
   const sectors = STATE_FILE_SECTORS + computeBitmapLayout(countSpecRegions(spec)).totalSectors;
   if (sectors <= file.sectors) return;

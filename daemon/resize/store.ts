@@ -52,7 +52,6 @@ import {
 } from '../spec/new-store.ts';
 import { getExtendableFile } from '../legs/reserve-metadata.ts';
 
-/** The arguments of `dmio resize`. */
 export interface ResizeRequest extends StoreRequest {
   readonly sizeBytes?: number | undefined;
 }
@@ -166,7 +165,6 @@ export class StoreGrowth {
     this.action = action;
   }
 
-  /** Adds a store to a device that has none. */
   async addStore(originSectors: number, request: StoreRequest): Promise<void> {
     const { device, action } = this;
     const {

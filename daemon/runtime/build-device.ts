@@ -65,7 +65,6 @@ export interface BuildDefinition {
   readonly plan: MirrorPlan | null;
 }
 
-/** Supplies the open block devices for the paths in a spec. */
 interface LegSource extends MirrorDevices {
   /** Returns the block device for a leg that the control thread has opened while the device runs. */
   attach(leg: LegHandle): BlockDevice;
@@ -83,14 +82,12 @@ export interface BuildRequest extends BuildDefinition {
 /** The parts that depend on the kind of device. Each is null for the other kinds. */
 interface BuiltTarget {
   readonly mirror: MirrorDevice | null;
-  /** The store that writes the superblocks on the legs, if a mirror has them. */
   readonly legSuperblocks: LegSuperblockStore | null;
   readonly linear: LinearTarget | null;
   /** The connection to the serving host. */
   readonly forwarder: Forwarder | null;
 }
 
-/** The parts of a running device. */
 export interface BuiltDevice extends BuiltTarget {
   /** A mirror's legs may have changed since the device was built from this spec. */
   spec: DeviceSpec;
@@ -100,12 +97,9 @@ export interface BuiltDevice extends BuiltTarget {
   readonly top: TopDevice;
   /** Serves `top` to NBD clients. */
   readonly exported: Export;
-  /** See `LegSource.attach`. */
   attach(leg: LegHandle): BlockDevice;
-  /** The mirror state file, or null. */
   readonly stateFile: BlockDevice | null;
   readonly onExportChange: () => void;
-  /** Request counts and latencies of the NBD clients. */
   readonly clientStats: IoStats;
 }
 
@@ -171,7 +165,6 @@ export function buildDevice(
   return parts;
 }
 
-/** Returns what happens to the snapshot store when a device starts with this plan. */
 function chooseStoreStart(plan: MirrorPlan | null): StoreStart {
   if (plan === null || plan.isStoreNew === true) return 'none';
   if (plan.assembly.authoritative.originSectors === 0) return 'none';
@@ -248,7 +241,6 @@ function checkWholeBlocks({ sectors }: DeviceSpec, { logicalBlockSize }: QueueLi
   );
 }
 
-/** Returns the NBD export that a linear device uses as its leg, or undefined for any other device. */
 export function findRemoteDevice({ linear }: BuiltDevice): RemoteDevice | undefined {
   const local = linear?.leg instanceof RemoteLeg ? linear.leg.localDevice : linear?.leg;
   return local instanceof RemoteDevice ? local : undefined;

@@ -66,23 +66,11 @@ export function getOptionCodes(plan: MirrorPlan | null): readonly number[] {
 }
 
 export interface MirrorDevices {
-  /** Maps the path of each missing leg to the reason. */
   readonly missing: ReadonlyMap<string, string>;
-  /**
-   * Returns the open device at `path`, or a placeholder that fails all I/O if the leg is missing.
-   */
   getDeviceOrAbsent(path: string): BlockDevice;
-  /**
-   * The open mirror state file, which records the leg states on this host, or null if there is
-   * none.
-   */
   readonly stateFile: BlockDevice | null;
 }
 
-/**
- * The options for constructing a mirror. `legSuperblocks` is null unless the superblocks are on the
- * legs.
- */
 export type LoadedMirror = LoadedMirrorOptions & {
   readonly legSuperblocks: LegSuperblockStore | null;
 };

@@ -18,10 +18,6 @@ import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import type { Leg } from '../../core/mirror/legs/leg.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 
-/**
- * Returns the names of the lost legs that the mirror is waiting for. The list is empty if I/O is
- * not suspended.
- */
 export function listAwaitedLegs(mirror: MirrorDevice | null): readonly string[] {
   return mirror?.peerLossGate.awaitedLegs.map(({ name }) => name) ?? [];
 }

@@ -50,7 +50,6 @@ import type { LegStanding, MirrorVersion } from '../../core/handover/outdating.t
 /** The name, slot, state and out-of-sync byte count of a leg. */
 export type LegInfo = Omit<LegReport, 'name'>;
 
-/** What is known about the content of a remote leg (an NBD export) when its device is detached. */
 export interface DetachedRemoteState {
   /**
    * Fingerprints (hashes of sample blocks) of data that the leg must still hold when it is
@@ -229,10 +228,6 @@ export const LEG_CALLS = {
     const { uuid } = requireLeg(requireMirror(parts), leg);
     reply.done(uuid === null ? null : (parts.legSuperblocks?.getLineage(uuid) ?? null));
   }),
-  /**
-   * Returns the leg with the given mirror UUID and leg UUID, regardless of its path, or null if
-   * there is no such leg.
-   */
   'find-leg-by-uuid': defineCall<{ mirrorUuid: string; legUuid: string }, LegInfo | null>(
     (parts, { mirrorUuid, legUuid }, reply) => {
       const mirror = requireMirror(parts);

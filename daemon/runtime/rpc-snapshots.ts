@@ -125,7 +125,6 @@ export const SNAPSHOT_CALLS = {
       });
     },
   ),
-  /** Holds or releases a snapshot, and returns it. */
   'snapshot-hold': operation<{ ref: string; isHeld: boolean }, Checkpoint>(
     (name, { ref, isHeld }) => `${isHeld ? 'hold' : 'release'} ${name}@${ref}`,
     (layer, { ref, isHeld }, done, parts) => {

@@ -29,7 +29,6 @@ export interface ScrubCommand {
   readonly from: string | null;
   /** If true, a `from-leg` repair also overwrites copies that match their checksums. */
   readonly force?: boolean;
-  /** Start from the beginning instead of continuing an interrupted scrub. */
   readonly anew: boolean;
 }
 

@@ -34,7 +34,6 @@ export interface ExportInfo {
   readonly transmissionFlags: number;
   readonly preferredBlockBytes: number;
   readonly logicalBlockBytes: number;
-  /** The NBD metadata contexts that the export supports for block status. */
   readonly contexts: readonly string[];
   /** The snapshots and bookmarks of the device, oldest first. */
   readonly checkpoints: readonly Checkpoint[];

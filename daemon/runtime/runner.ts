@@ -45,7 +45,6 @@ export interface Runner {
   waitUntilIdle(): Promise<void>;
 }
 
-/** A device to build, with its open legs and the initial state of its mirror. */
 export interface BuildPlan {
   readonly definition: Pick<
     DeviceDefinition,

@@ -33,10 +33,6 @@ export interface RuntimeStatus extends Pick<
   readonly sizeBytes: number;
   /** The live spec, which lists the current legs of a mirror. */
   readonly spec: DeviceSpec;
-  /**
-   * The reason why the device has failed, or null. Each leg of a mirror has its own reason in
-   * `legs`.
-   */
   readonly reason: DeviceReason | null;
   /** Whether the mirror keeps checksums, which also depends on its legs and its region size. */
   readonly keepsChecksums: boolean;
@@ -116,7 +112,6 @@ function findFileLoss({ linear, spec }: BuiltDevice): DeviceReason | null {
   return loss && { code: 'file-lost', leg: spec.legs[0] ?? '', loss };
 }
 
-/** Returns the reason for a device that a restore or replication has closed, or null. */
 function findTransfer({ top: { layer } }: BuiltDevice): DeviceReason | null {
   if (layer?.intent?.kind !== 'incoming') return null;
   const snapshot = layer.find(layer.intent.snapshotId ?? '')?.name ?? null;
@@ -151,7 +146,6 @@ export function getScrubStatus(mirror: MirrorDevice): ScrubStatus | null {
   return { ...scrub, reason: describeScrubFailure(scrub.reason), cause: { code: scrub.reason } };
 }
 
-/** Returns the error of a linear device whose leg is an unavailable export, or null. */
 function findRemoteError(parts: BuiltDevice): DeviceReason | null {
   const remote = findRemoteDevice(parts);
   if (remote === undefined || remote.unavailableReason === null) return null;

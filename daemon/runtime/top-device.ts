@@ -41,7 +41,6 @@ export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'all
   /** Returns the size of the origin according to the superblock, or 0 if there is no store. */
   readonly getOriginSectors: () => number;
   readonly isMirrorFailed: () => boolean;
-  /** The device option `preallocate`. */
   readonly isPreallocated: boolean;
   readonly onEvent: (message: SnapshotMessage) => void;
   /** Called when the size or the checkpoints have changed. */
@@ -309,7 +308,6 @@ export class TopDevice implements BlockDevice {
     });
   }
 
-  /** Counts the event for the status, and passes it on. */
   report(event: SnapshotEventData): void {
     if (event.kind === 'snapshot-dropped') this.droppedCount += 1;
     this.options.onEvent(event);

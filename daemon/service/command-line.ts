@@ -54,7 +54,6 @@ const NO_IO_FLUSHER_MESSAGE =
   'cannot set PR_SET_IO_FLUSHER (requires CAP_SYS_RESOURCE); a device ' +
   'attached on this host may deadlock under memory pressure';
 
-/** The parsed command-line options. `makeProgram` describes each one. */
 interface Options {
   config?: string;
   control?: string;

@@ -75,7 +75,6 @@ import { saveVerifiers, takeVerifiers } from '../state/verifier-file.ts';
 /** The time that in-flight NBD requests get to complete at shutdown. */
 const DRAIN_MS = 5000;
 
-/** The devices to start, by name. */
 type KnownDevices = ReadonlyMap<string, LoadedRecord>;
 
 export interface DaemonSettings {
@@ -83,7 +82,6 @@ export interface DaemonSettings {
   readonly control: string | null;
   /** The path of an additional control socket that accepts only read-only commands. */
   readonly statusSocket?: string;
-  /** The state directory, or null if the daemon stores no state. */
   readonly stateDir: string | null;
   readonly listen: readonly ListenAddress[];
   /** The address of the Prometheus endpoint, or null for none. */

@@ -16,7 +16,6 @@ import type { DaemonLog } from '../log/log.ts';
  * complete, so that waiting for those requests is not mistaken for a hang.
  */
 const STOP_TIMEOUT_MS = 20_000;
-/** The number of progress checks within one timeout period. */
 const STOP_PROGRESS_CHECKS = 10;
 
 /**

@@ -29,7 +29,6 @@ interface NewCheckpoint extends GroupMember {
 
 const SYNC_WAIT_MS = 5000;
 
-/** The additions of a store that are in progress. */
 const storeAdditions = new WeakMap<Device, Promise<void>>();
 
 /** Creates a snapshot or a bookmark, after adding a store if the device has none. */

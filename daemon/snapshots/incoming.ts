@@ -135,7 +135,6 @@ export class IncomingTransfers {
   }
 }
 
-/** One run of a transfer into a device. */
 class IncomingTransfer {
   private readonly manager: DeviceManager;
   private readonly device: Device;

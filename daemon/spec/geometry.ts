@@ -11,7 +11,6 @@ const MIN_REGION_SECTORS = 2;
 /** The largest power of two that fits the 32-bit field in the superblock. */
 const MAX_REGION_SECTORS = 2 ** 31;
 
-/** Returns true if `sectors` is a power of two from 2 to 2^31. */
 export function isValidRegionSize(sectors: number): boolean {
   return isPowerOfTwo(sectors) && sectors >= MIN_REGION_SECTORS && sectors <= MAX_REGION_SECTORS;
 }
@@ -32,10 +31,6 @@ export function minRegionSectors(sectors: number): number {
   return region;
 }
 
-/**
- * Returns an error message if the region size is too small for a mirror of this size, and otherwise
- * undefined.
- */
 function validateRegionCount(sizeBytes: number, regionBytes: number): string | undefined {
   const minBytes = sectorsToBytes(minRegionSectors(sectorsFloor(sizeBytes)));
   if (regionBytes >= minBytes) return undefined;

@@ -42,7 +42,6 @@ export function getCapabilities(metadata: MetadataSpec | null): MetadataCapabili
 export const NATIVE_METADATA: MetadataSpec = { mode: 'native' };
 export const CORE_METADATA: MetadataSpec = { mode: 'core' };
 
-/** The options that select a mode, as the user wrote them. */
 export interface MetadataOptions {
   /** `native` or `core`. Only `dmio serve` has this option. */
   readonly log?: string | undefined;
@@ -72,7 +71,6 @@ export function parseMetadataOptions(
   return (log ?? metadata) === undefined ? undefined : NATIVE_METADATA;
 }
 
-/** Returns `DeviceStatus.metadata`. */
 export function formatMetadataLocation(spec: MetadataSpec): string {
   if (spec.mode === 'external') return EXTERNAL_PREFIX + spec.dir;
   return spec.mode === 'native' ? 'internal' : 'none';

@@ -125,7 +125,6 @@ export async function startRecordedDevice(
 interface Activation extends BuildPlan {
   readonly definition: DeviceDefinition;
   readonly persistMode: PersistMode;
-  /** The existing record of the device, if there is one. */
   readonly record?: DeviceRecord | null;
   /** Missing legs that an operator has named, and that may therefore be re-added automatically. */
   readonly confirmedLegs?: readonly string[];

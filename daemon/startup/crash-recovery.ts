@@ -27,13 +27,11 @@ interface RecoveryHost {
   readonly log: Log;
   /** Starts the device if it is listed as failed. Rejects if the device cannot start. */
   retryStart(name: string): Promise<void>;
-  /** Returns true if the device has failed and may be retried. */
   isWaitingForLegs(name: string): boolean;
 }
 
 interface CrashedDevice {
   readonly record: DeviceRecord;
-  /** Resolves when the legs have been closed. */
   readonly closed: Promise<void>;
 }
 

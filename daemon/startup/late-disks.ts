@@ -37,9 +37,7 @@ interface LateDiskOptions {
   readonly firstWaitMs: number;
   /** How long a failed device waits for its other legs after one has appeared. */
   readonly degradedDelayMs: number;
-  /** Returns true if the device has failed and may be retried. */
   readonly isWaitingForLegs: (name: string) => boolean;
-  /** Returns the record of a device, or null if the record is unreadable. */
   readonly findRecord: (name: string) => DeviceRecord | null;
   readonly retryStart: (name: string) => Promise<void>;
 }
@@ -159,7 +157,6 @@ function listLocalLegs(record: DeviceRecord | null): readonly LocalLeg[] {
   });
 }
 
-/** Returns the paths of the active legs that are absent. */
 async function listAbsent(legs: readonly LocalLeg[]): Promise<readonly string[]> {
   const absent: string[] = [];
   for (const leg of legs.filter(({ isActive }) => isActive)) {

@@ -22,7 +22,6 @@ const MAX_BACKOFF_MS = 10_000;
 export interface LateLegWatcherOptions {
   readonly manager: DeviceManager;
   readonly log: Log;
-  /** Tries again to start a failed device. */
   retryStart(name: string): Promise<void>;
 }
 

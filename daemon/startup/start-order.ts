@@ -14,7 +14,6 @@ import { getHostName } from '../remote/peers.ts';
 import { DeviceQueue } from '../os/device-queue.ts';
 import { tryRealpath } from '../os/try-read.ts';
 
-/** A list of legs or device names for each device. */
 type ByDevice = ReadonlyMap<string, readonly string[]>;
 
 /**

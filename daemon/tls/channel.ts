@@ -58,7 +58,6 @@ export class TlsChannel {
     return plaintext.subarray(0, length);
   }
 
-  /** Works like the socket's `write`. */
   write(bytes: Uint8Array, done?: (error?: Error | null) => void): void {
     assert(this.isSecured, 'data was written during the TLS handshake');
     if (this.socket.writable) writeEncrypted(this.session, this.socket, bytes);

@@ -10,7 +10,6 @@ import { listDiskMounts } from '../os/disk-users.ts';
 import { tryReadDir, tryReadFile, tryRealpath } from '../os/try-read.ts';
 
 export interface ContentCopy {
-  /** The name of the mirror. */
   readonly name: string;
   /** The device node of the copy. */
   readonly path: string;

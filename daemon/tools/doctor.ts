@@ -1,8 +1,7 @@
 /**
  * Implements `dmio doctor`, which checks whether this host meets dmiod's requirements and suggests
  * a remedy for each problem. The checks change nothing, and each returns its result instead of
- * throwing. To "attach" a device is to connect it to a kernel /dev/nbdN device. A "leg" is a file,
- * disk or NBD export that holds one copy of a mirror's data.
+ * throwing.
  */
 import { accessSync, constants, existsSync } from 'node:fs';
 import { release } from 'node:os';
@@ -198,7 +197,6 @@ function checkIoFlusher(): HostCheck {
   );
 }
 
-/** Warns if io_uring cannot be used, in which case dmiod needs its slower thread pool engine. */
 async function checkIoUring(): Promise<HostCheck> {
   const probe = await probeUring();
   if (probe.error === undefined)

@@ -1,4 +1,3 @@
-/** The result of one check of `dmio doctor`. */
 export interface HostCheck {
   readonly name: string;
   /**

@@ -18,7 +18,6 @@ const SYSFS_BLOCK_DIR = '/sys/class/block';
 
 interface FoundMirror {
   readonly name: string;
-  /** The paths at which legs were found. */
   readonly legs: string[];
   /**
    * The recorded names of the in-sync legs that were not found although they may exist, because the

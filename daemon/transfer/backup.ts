@@ -92,7 +92,6 @@ function isOutOfSpace(error: unknown): boolean {
   return error instanceof ReserveError || ['ENOSPC', 'EDQUOT'].includes(getErrorCode(error) ?? '');
 }
 
-/** Returns the remedy for a full disk. */
 function adviseOnSpace(path: string, { length }: readonly ListedImage[]): string {
   const remedy = 'Free some space, or use a larger filesystem';
   if (length === 0) return remedy;

@@ -53,7 +53,6 @@ export interface TransferSource {
   readonly missing?: readonly ByteRange[] | undefined;
 }
 
-/** What a target holds. */
 export interface TargetState {
   /**
    * From the previous entry's end up to `endBytes`, the target holds the checkpoint with this ID.

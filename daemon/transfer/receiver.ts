@@ -27,7 +27,6 @@ import {
 import { addRange, getEnd, intersect, splitRange, toRange } from './ranges.ts';
 import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
 
-/** One connection to the control socket. */
 export interface Control {
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]>;
 }

@@ -60,7 +60,6 @@ const SHARED_ID_LENGTH = 18;
 
 interface ReplicateOptions
   extends Pick<TransferOptions, 'compare' | 'bytesPerSecond' | 'onProgress'>, RetentionPolicy {
-  /** The device to update. */
   readonly name: string;
   /**
    * Overwrites content that did not come from the source, after taking a snapshot of it. Also skips
@@ -76,7 +75,6 @@ interface ReplicateOptions
 type Report = Omit<ReplicationReport, 'created' | 'durationMs'>;
 type Outcome = Omit<Report, 'newerBytes' | 'sourceWriters'>;
 
-/** How a transfer begins. */
 interface Start extends SavedProgress {
   /** `foreign` content is not known to the source, and `replicated` content has come from there. */
   readonly content: 'worthless' | 'replicated' | 'foreign';

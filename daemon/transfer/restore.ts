@@ -28,14 +28,12 @@ import { Receiver, type Control } from './receiver.ts';
 import { toUnreadable, transfer } from './transfer.ts';
 
 interface RestoreOptions {
-  /** The device to overwrite. */
   readonly name: string;
   /** Accepts a damaged or incomplete image, and drops snapshots if the store is too small. */
   readonly force: boolean;
   /** True if the device has just been created, after a successful `checkImage`. */
   readonly isNew: boolean;
   readonly bytesPerSecond?: number | undefined;
-  /** Runs one pass, and may show its progress. */
   runPass<T>(
     pass: 'checking' | 'restoring',
     action: (onProgress?: (progress: TransferProgressReport) => void) => Promise<T>,

@@ -7,7 +7,6 @@ import { MSG_DONTWAIT, MSG_NOSIGNAL, SHUT } from '../ffi/abi.ts';
 import type { StreamFds } from './stream-host.ts';
 import { close, sendmsg, shutdown } from '../ffi/syscall.ts';
 
-/** A zeroed struct msghdr, which describes an empty message. */
 const EMPTY_MSGHDR = new Uint32Array(32);
 
 /**

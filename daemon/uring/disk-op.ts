@@ -29,7 +29,6 @@ const FALLOC_FL_PUNCH_HOLE = 2;
 const FALLOC_FL_ZERO_RANGE = 16;
 const EINTR = 4;
 
-/** The part of UringEngine (engine.ts) that a DiskOp uses. */
 interface Engine {
   readonly ring: IoUring;
   readonly memory: RingMemory;
@@ -38,7 +37,6 @@ interface Engine {
   releaseOp(op: DiskOp): void;
 }
 
-/** The part of UringDevice (engine.ts) that a DiskOp uses. */
 interface Device {
   readonly fd: number;
   readonly uncachedFd: number;

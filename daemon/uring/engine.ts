@@ -49,7 +49,6 @@ import { SyncBatcher } from './sync-batcher.ts';
 import { setDirect } from '../ffi/syscall.ts';
 import { WritebackRange, WritebackOp } from './writeback.ts';
 
-/** The size of the largest bio that is read inline. */
 const MAX_INLINE_BYTES = 1024 * 1024;
 /**
  * The number of bytes that one iteration reads inline before the loop sends the finished
@@ -133,10 +132,6 @@ export class UringEngine {
     return this.deferredDevices.length > 0;
   }
 
-  /**
-   * Resets the inline budget for a new iteration, and spends it on deferred bios, round-robin by
-   * device.
-   */
   runDeferred(): void {
     this.inlineBudgetBytes = INLINE_BUDGET_BYTES;
     while (this.inlineBudgetBytes > 0) {

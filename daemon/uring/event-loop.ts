@@ -54,7 +54,6 @@ export interface DataPlaneOptions {
   readonly ringProfile?: RingProfile;
 }
 
-/** A stream or link that has data to send. */
 interface Flushable {
   flushReplies(): void;
   /** True if sending should wait for the next iteration. The loop then does not sleep. */
@@ -104,7 +103,6 @@ export class DataPlane implements StreamHost<UringStream> {
   readonly engine: UringEngine;
   readonly streams = new Set<UringStream>();
   readonly clock = new DataPlaneClock();
-  /** The number of open links. */
   linkCount = 0;
   readonly freeLinkBuffers: LinkBuffers[] = [];
   /** Called when the control thread has signaled the eventfd. */

@@ -49,7 +49,6 @@ const EPIPE = 32;
 const ECONNRESET = 104;
 const ECANCELED = 125;
 
-/** The services that a link needs from the event loop (event-loop.ts). */
 interface LinkHost {
   readonly ring: IoUring;
   readonly memory: RingMemory;
@@ -58,7 +57,6 @@ interface LinkHost {
    * count to tell whether it is waiting for any other I/O.
    */
   linkCount: number;
-  /** The buffers of closed links, available for reuse. */
   readonly freeLinkBuffers: LinkBuffers[];
   /** Arranges for `flushReplies` to be called before the loop next enters the ring. */
   scheduleFlush(link: { flushReplies(): void }): void;
@@ -149,7 +147,6 @@ export class UringLink implements LinkTransport, SegmentSink {
   private needsFlush = false;
   /** True if the current receive goes straight into the buffer of a READ. */
   private isDirect = false;
-  /** True if the current receive uses MSG_PEEK. */
   private isPeek = false;
   /** The number of bytes that have been peeked at and processed, but are still in the socket. */
   private peekedBytes = 0;

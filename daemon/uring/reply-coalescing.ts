@@ -34,7 +34,6 @@ export class ReplyCoalescer {
   private readonly nowUs: () => number;
   private hasNewRequests = false;
   private lastRequestUs = 0;
-  /** The number of replies in the last message. */
   private lastBatchSize = 0;
   /**
    * The client's estimated queue depth. The estimate rises to the number of ready replies whenever

@@ -280,7 +280,6 @@ export class IoUring {
     return ((this.submitted - op.sqPosition) | 0) >= 0;
   }
 
-  /** Returns true if a CQE for the operation is waiting to be reaped. */
   hasCqe(op: RingOp): boolean {
     const { words } = this;
     for (let head = this.cqHead; head !== this.cqTail; head = (head + 1) >>> 0) {

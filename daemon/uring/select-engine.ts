@@ -12,7 +12,6 @@ export type EngineOption = (typeof ENGINES)[number];
 
 export type EngineName = 'uring' | 'node';
 
-/** The selected engine, with the fields and message of the log entry that explains the choice. */
 export interface SelectedEngine {
   readonly name: EngineName;
   readonly fields: LogFields;

@@ -8,7 +8,6 @@ import type { TlsHandle } from '../tls/session.ts';
 import type { IoUring } from './ring.ts';
 import { SIZE } from '../../core/nbd/proto.ts';
 
-/** The services that a stream needs from the event loop. */
 export interface StreamHost<Stream> {
   readonly ring: IoUring;
   readonly memory: RingMemory;
@@ -19,7 +18,6 @@ export interface StreamHost<Stream> {
    * that started now would only hold memory while it waits for a later iteration.
    */
   readonly isBudgetExhausted: boolean;
-  /** True if streams are waiting to be resumed. */
   readonly hasQueuedStreams: boolean;
   /**
    * Queues the stream, so that `stream.resume` is called in a later iteration, before the loop

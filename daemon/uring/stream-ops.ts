@@ -5,7 +5,6 @@
 
 import { RingOp } from './ring.ts';
 
-/** The callbacks of the stream that owns the operations. */
 export interface StreamOpOwner {
   /**
    * `mayBeStale` is true if the previous receive filled its buffer. The data may then have been

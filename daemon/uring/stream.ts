@@ -234,10 +234,6 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   // --- receiving
 
-  /**
-   * Continues processing input after the session was blocked, that is, temporarily unable to accept
-   * requests.
-   */
   onInputResumed(): void {
     // Do not reenter `intake` if the session calls this method from within it, because the running
     // `intake` continues by itself.

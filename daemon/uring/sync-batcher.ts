@@ -20,7 +20,6 @@ const MAX_RANGE_BYTES = 2 ** 30;
 /** Each range costs a cache flush of the disk, so more than this many are replaced by a full sync. */
 const MAX_RANGES = 4;
 
-/** The part of UringDevice (engine.ts) that the batcher uses. */
 interface Device {
   readonly loop: Loop;
   readonly engine: { readonly ring: IoUring };
@@ -76,10 +75,6 @@ export class SyncBatcher implements Completion {
     this.metaSync?.consumeKernelError();
   }
 
-  /**
-   * Called when one description has consumed its error. After the last one, calls the `done`
-   * callback of `consumeKernelErrors`.
-   */
   errorConsumed(): void {
     if (this.metaSync?.inFlight === true) return;
     for (let i = 0; i < this.syncs.length; i += 1) if (this.syncs[i]!.inFlight) return;
@@ -161,10 +156,6 @@ class FsyncOp extends RingOp {
     this.fd = fd;
   }
 
-  /**
-   * Takes all bios from `waiting` and starts their sync, or fails them if a sync error is
-   * latched.
-   */
   begin(waiting: Queue<Bio>): void {
     this.ranges = 0;
     let isRanged = this.isRanged;

@@ -43,7 +43,6 @@ export class DataPlaneClock implements Clock {
     return this.time[0] ?? 0;
   }
 
-  /** Schedules `fire` to run once, `delayMs` after the cached time. */
   after(delayMs: number, fire: () => void): Timer {
     const entry: TimerEntry = { dueMs: this.nowMs() + delayMs, fire };
     this.entries.splice(this.countDueBy(entry.dueMs), 0, entry);

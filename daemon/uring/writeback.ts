@@ -47,13 +47,11 @@ export class WritebackRange {
   }
 }
 
-/** The part of UringEngine (engine.ts) that a WritebackOp uses. */
 interface Engine {
   readonly ring: IoUring;
   releaseWriteback(writeback: WritebackOp): void;
 }
 
-/** The part of UringDevice (engine.ts) that a WritebackOp uses. */
 interface Device {
   readonly fd: number;
   onWritebackComplete(bio: Bio, errno: number): void;

@@ -35,7 +35,6 @@ import type { LegHandle } from '../legs/open-leg.ts';
 
 type ConnectMessage = Extract<ToWorker, { kind: 'connect' }>;
 
-/** The services that a device needs from its I/O thread. */
 export interface DeviceThread {
   readonly plane: DataPlane;
   post(message: FromWorker): void;

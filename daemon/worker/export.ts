@@ -24,7 +24,6 @@ import { close, dup } from '../ffi/syscall.ts';
 import type { WorkerRunner } from './runner.ts';
 import type { ExportInfo } from '../runtime/rpc.ts';
 
-/** A client that the I/O thread has not yet reported as closed. */
 interface WorkerClient {
   /** The duplicated descriptors. The I/O thread closes them, unless that thread dies first. */
   readonly fds: ClientFds;

@@ -20,15 +20,10 @@ import type { BuildDefinition } from '../runtime/build-device.ts';
 import type { SnapshotMessage } from '../runtime/top-device.ts';
 import type { Refusal } from '../../core/control/refusal.ts';
 
-/** The definition of a device together with its open legs. */
 export interface WorkerDeviceSpec {
   readonly definition: BuildDefinition;
   readonly legs: readonly LegHandle[];
-  /**
-   * The open mirror state file, which records the legs that are in sync, or null if there is none.
-   */
   readonly stateFile: LegHandle | null;
-  /** The legs that could not be opened, each with the reason. */
   readonly missing: readonly (readonly [path: string, reason: string])[];
 }
 

@@ -21,7 +21,6 @@ import type {
   WorkerDeviceSpec,
 } from './messages.ts';
 
-/** Dispatches the control thread's messages to the data plane and to its devices. */
 class DataPlaneWorker {
   private readonly port: MessagePort;
   private readonly plane: DataPlane;

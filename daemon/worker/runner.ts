@@ -35,7 +35,6 @@ export interface WorkerRunnerOptions {
   /** Called when the thread has built the device of `Runner.replace`. */
   onReplaced(plan: BuildPlan): void;
   readonly log: Log;
-  /** Called for each state change that the device's mirror reports. */
   onEvent(event: MirrorEvent): void;
   onSnapshotEvent(event: SnapshotMessage): void;
   /**
@@ -61,7 +60,6 @@ interface PendingCall {
 export class WorkerRunner implements Runner {
   private currentExportInfo: ExportInfo;
   private readonly thread: DataPlaneThread;
-  /** The number that identifies the device within its thread. */
   private readonly device: number;
   private readonly options: WorkerRunnerOptions;
   private readonly pending = new Map<number, PendingCall>();

@@ -22,7 +22,6 @@ import type { WorkerDeviceSpec } from './messages.ts';
  */
 const MAX_THREADS = Math.min(16, Math.max(2, availableParallelism()));
 
-/** The callbacks through which a device's WorkerRunner receives events from its thread. */
 export interface DeviceListener {
   onMessage(message: FromWorker): void;
   /** Called once if the thread exits unexpectedly. No further callbacks follow. */
@@ -133,10 +132,6 @@ export class DataPlaneThread {
     this.stopIfOutdated();
   }
 
-  /**
-   * Stops the thread and calls `onRetired`, if the thread has no devices and `arenaBytes` or
-   * `maxConnections` has changed since it was created.
-   */
   stopIfOutdated(): void {
     const { arenaBytes, maxConnections } = this.limits;
     const isUpToDate = arenaBytes === limits.arenaBytes && maxConnections === limits.maxConnections;

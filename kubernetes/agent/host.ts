@@ -46,7 +46,6 @@ export class Daemon {
   }
 }
 
-/** Returns true if `error` is a refusal of dmiod with this code. */
 export function hasCode(error: unknown, code: ErrorCode): boolean {
   return error instanceof ControlError && error.code === code;
 }
@@ -143,7 +142,6 @@ export async function formatIfBlank(device: string, type: 'ext4' | 'xfs'): Promi
   else await run('mkfs.ext4', '-q', '-F', '-b', '4096', '-m', '0', '-E', 'nodiscard', device);
 }
 
-/** Returns the first 4 KiB of a device. */
 async function readHead(device: string): Promise<Buffer> {
   const file = await open(device);
   try {

@@ -33,7 +33,6 @@ import { writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 const CHUNK_BYTES = 65_536;
 const PSK_IDENTITY = 'dmiod';
 
-/** The options of `dmiod-csi agent`, which ../program.ts describes. */
 export interface AgentOptions {
   readonly nodeName: string;
   readonly host: string;

@@ -39,7 +39,6 @@ export const TIMEOUT: k8s.ConfigurationOptions = {
   ],
 };
 
-/** Resolves with undefined if the request fails with this HTTP status. */
 function ignoreStatus<T>(status: number, request: Promise<T>): Promise<T | undefined> {
   return request.catch((error: unknown) => {
     if (error instanceof k8s.ApiException && error.code === status) return undefined;
@@ -55,7 +54,6 @@ export function toLeaseName(node: string): string {
 export class Api {
   readonly core: k8s.CoreV1Api;
   readonly leases: k8s.CoordinationV1Api;
-  /** The namespace of the driver's pods. */
   readonly namespace: string;
   readonly volumes = new Map<string, Volume>();
   readonly dmiodNodes = new Map<string, DmiodNode>();
@@ -137,7 +135,6 @@ export class Api {
     return volume;
   }
 
-  /** Creates a volume, unless one with this name exists. */
   async createVolume(name: string, spec: VolumeSpec, annotations = {}): Promise<void> {
     await this.create(VOLUMES, 'DmiodVolume', { name, annotations, finalizers: [FINALIZER] }, spec);
   }

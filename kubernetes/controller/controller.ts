@@ -27,7 +27,6 @@ const IDLE_MS = 5000;
 /** A driver on a Ready node gets this many Lease durations to return, for example from an upgrade. */
 const FAILOVER_LEASES = 10;
 
-/** The options of `dmiod-csi controller`, which ../program.ts describes. */
 export interface ControllerOptions {
   readonly endpoint: string;
   /** In seconds. */

@@ -25,7 +25,6 @@ const MIN_XFS_BYTES = 300 * MIB;
 const MAX_BYTES = 4 * 2 ** 40;
 const MAX_SNAPSHOTS = 250;
 const MAX_LISTED_OBSTACLES = 10;
-/** The prefix of the parameters that the sidecars add. */
 const SIDECAR_PREFIX = 'csi.storage.k8s.io/';
 const CAPABILITIES = [
   'CREATE_DELETE_VOLUME',

@@ -71,7 +71,6 @@ function toHandler(method: string, run: Method): grpc.handleUnaryCall<unknown, o
   };
 }
 
-/** The CSI Identity service, which the controller and the agent both offer. */
 export const IDENTITY: Service = {
   GetPluginInfo: () => ({ name: DRIVER, vendorVersion: VERSION }),
   GetPluginCapabilities: () => ({

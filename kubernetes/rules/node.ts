@@ -25,7 +25,6 @@ const FRESH_SCRUB_MS = 60_000;
 
 /** The store stops growing once it has this multiple of the volume's size. */
 const MAX_STORE_FACTOR = 4;
-/** The store grows when more than this fraction of it is used. */
 const STORE_GROW_FRACTION = 0.75;
 /** Limits the writes that report the progress of a resync, each of which reaches every node. */
 const RESYNC_STEPS = 20;

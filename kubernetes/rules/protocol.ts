@@ -18,7 +18,6 @@ import {
   parseLegId,
 } from './volume.ts';
 
-/** The part of a mirror's status that the protocol depends on. */
 export interface Mirror extends Pick<DeviceStatus, 'epoch' | 'waitsFor' | 'legStatesToken'> {
   readonly legs: readonly Pick<LegStatus, 'leg' | 'state' | 'repairing'>[];
 }
@@ -26,7 +25,6 @@ export interface Mirror extends Pick<DeviceStatus, 'epoch' | 'waitsFor' | 'legSt
 /** Returns the fields of the status to write, or undefined to write nothing. Can throw to refuse. */
 export type StatusChange = (volume: Volume) => Partial<VolumeStatus> | undefined;
 
-/** The access of one node to one volume. */
 export interface Ports {
   readonly node: string;
   /** Applies `change` to the freshly read volume by compare-and-swap, and returns the result. */
@@ -107,7 +105,6 @@ export function isBlocked(volume: Volume, mirror: Mirror): boolean {
   );
 }
 
-/** Returns true if `recordLegs` has something to do. */
 export function needsRecord(volume: Volume, mirror: Mirror): boolean {
   if (mirror.legStatesToken === null || isBlocked(volume, mirror)) return false;
   const isSame = String(getListableLegs(volume, mirror)) === String(volume.status.inSync);

@@ -13,7 +13,6 @@ const STORE_MARGIN_MIB = 4;
 const LEG_MARGIN_MIB = 16;
 const ZONE_LABEL = 'topology.kubernetes.io/zone';
 
-/** Returns the name of a leg's file, which is also the name of its export. */
 export function toExportName({ metadata }: Volume, leg: Leg): string {
   return `${metadata.name}.${leg.id}`;
 }
@@ -139,7 +138,6 @@ export function getZone(nodes: Nodes, name: string): string | undefined {
   return nodes.get(name)?.labels[ZONE_LABEL];
 }
 
-/** Returns the total size of the legs on a node. */
 export function sumProvisionedBytes(volumes: readonly Volume[], node: string): number {
   const countLegs = ({ spec }: Volume) => spec.legs.filter((leg) => leg.node === node).length;
   return volumes.reduce((sum, volume) => sum + countLegs(volume) * volume.spec.sizeBytes, 0);

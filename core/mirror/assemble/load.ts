@@ -67,7 +67,6 @@ export interface NativeLoadOptions extends MirrorLoadOptions {
   readonly bitmap: LoadedBitmap;
 }
 
-/** The fields of `MirrorOptions` that come from the stored metadata. */
 export type LoadedMirrorOptions = Pick<
   MirrorOptions,
   | 'superblockStore'

@@ -26,7 +26,6 @@ import {
   type LegMetadata,
 } from '../format/superblock.ts';
 
-/** A device that was named as a leg for assembly, and the metadata found on the device. */
 export interface NativeLegInput {
   /** The path or URI as the user gave it. */
   readonly name: string;

@@ -37,7 +37,6 @@ export class RegionBitset {
     this.words = new Uint32Array(Math.ceil(total / 32));
   }
 
-  /** Returns the set that `toWords` has serialized. */
   static fromWords(total: number, words: Uint32Array): RegionBitset {
     // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror is assembled
     const bits = new RegionBitset(total);
@@ -65,7 +64,6 @@ export class RegionBitset {
     return this.bitCount;
   }
 
-  /** Returns the bits of the 32 regions from `32 * index` on. */
   getWord(index: number): number {
     return this.words[index]!;
   }
@@ -108,7 +106,6 @@ export class RegionBitset {
     }
   }
 
-  /** Returns true if this bitmap and `other` differ in any bit from `first` to `last`. */
   differsInRange(other: RegionBitset, first: number, last: number): boolean {
     for (let region = first; region <= last;) {
       const wordIndex = toWordIndex(region);
@@ -143,7 +140,6 @@ export class RegionBitset {
     this.bitCount = bitCount;
   }
 
-  /** Sets every bit from `first` to `last` that is set in `other`. */
   addRangeFrom(other: RegionBitset, first: number, last: number): void {
     for (let region = other.next(first); region >= 0 && region <= last;) {
       this.setRange(region, region);

@@ -53,7 +53,6 @@ const COUNTDOWN = 0x3f;
  */
 export class RegionDirtyState {
   readonly isEnabled: boolean;
-  /** The DIRTY_STATE of each region. */
   states: Uint8Array;
   /** The number of regions that may be dirty on disk, and would need a resync after a crash. */
   dirtyCount = 0;
@@ -90,7 +89,6 @@ export class RegionDirtyState {
     this.states[region] = DIRTY_STATE.SET_PENDING;
   }
 
-  /** Returns true if data may be written to the region now. */
   isWritable(region: number): boolean {
     return !this.isEnabled || this.states[region] === DIRTY_STATE.DIRTY;
   }

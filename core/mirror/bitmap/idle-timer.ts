@@ -44,7 +44,6 @@ export class IdleTimer {
   private isBusy = false;
   private isStopped = false;
   private isPaused = false;
-  /** The number of passes and probes that have failed since the last success. */
   private consecutiveFailures = 0;
   private onPassDone: (() => void) | null = null;
 

@@ -37,7 +37,6 @@ import { DIRTY_STATE, type RegionDirtyState } from './dirty-state.ts';
 import type { BitmapContext } from '../state.ts';
 import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 
-/** The part of `DirtyLog` (write-intent.ts) that the cleaner uses. */
 interface CleanableLog {
   readonly store: BitmapStore | null;
   readonly dirtyState: RegionDirtyState;

@@ -328,9 +328,6 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     return ERRNO.OK;
   }
 
-  /**
-   * Returns the errno of one target's extents, or 0. Any other error takes precedence over ENOSPC.
-   */
   private getTargetErrno(request: DmIoRequest, target: number): number {
     let errno = 0;
     for (let extentIndex = 0; extentIndex < this.extentCount; extentIndex += 1) {

@@ -25,15 +25,7 @@ export interface BitmapStore {
    */
   readonly isOnLegs: boolean;
   regionToBlock(region: number): number;
-  /**
-   * Returns the inclusive range of regions whose states the block holds, or null if the block holds
-   * none.
-   */
   getBlockRegions(block: number): { readonly first: number; readonly last: number } | null;
-  /**
-   * Adds all blocks that are in use to `used`: those with region states, and those with the
-   * out-of-sync bits of existing legs.
-   */
   addUsedBlocks(used: RegionBitset): void;
   addChangedOutOfSyncBlocks(result: RegionBitset): void;
   addOutOfSyncBlocks(slot: number, result: RegionBitset): void;
@@ -75,7 +67,6 @@ export interface BitmapStore {
   attach(mirror: BitmapStoreContext): void;
 }
 
-/** The store and the initial content of a mirror's write-intent bitmap. */
 export interface DirtyLogOptions {
   readonly store: BitmapStore;
   /** The REGION_STATE of each region, as read at startup. */

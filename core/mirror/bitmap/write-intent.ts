@@ -99,10 +99,6 @@ export class DirtyLog {
     this.idleTimer = new IdleTimer(mirror, task, initial?.cleanAfterMs);
   }
 
-  /**
-   * True if every leg stores a copy of the bitmap. False if the bitmap is stored elsewhere or not
-   * at all.
-   */
   get isOnLegs(): boolean {
     return this.store?.isOnLegs === true;
   }
@@ -117,7 +113,6 @@ export class DirtyLog {
     return this.dirtyState.dirtyCount;
   }
 
-  /** Returns the current status, or null if the mirror has no persistent bitmap. */
   status(): BitmapStatus | null {
     if (this.store === null) return null;
     const { sectors, regionSectors } = this.mirror;
@@ -210,10 +205,6 @@ export class DirtyLog {
     this.pendingBlocks.grow(store.blockCount);
   }
 
-  /**
-   * Restarts the countdown to the idle flush after a write. Does nothing if the mirror has a
-   * persistent bitmap.
-   */
   onUnflushedWrite(): void {
     if (this.idleFlush === null) return;
     this.idleFlush.onWrite();
@@ -250,10 +241,6 @@ export class DirtyLog {
     this.writeNext();
   }
 
-  /**
-   * Writes the whole bitmap to its store, and calls `done` with 0 or an errno. Without a store,
-   * `done` is called at once with 0.
-   */
   rewriteAll(done: (errno: number) => void): void {
     if (this.store === null) {
       done(ERRNO.OK);
@@ -277,10 +264,6 @@ export class DirtyLog {
     this.waitForBlocks(blocks, done);
   }
 
-  /**
-   * Writes the given blocks, allows the store to clear out-of-sync bits in them, and calls `done`
-   * with 0 or an errno. Only the cleaner calls this.
-   */
   clear(blocks: RegionBitset, done: (errno: number) => void): void {
     this.pendingBlocks.addAll(blocks);
     this.mayClear = true;

@@ -11,7 +11,6 @@ import { BufferRef } from '../../block/buffer-ref.ts';
 import type { ChecksumContext } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 
-/** Returns true if the request starts and ends on a boundary of the checksum blocks. */
 export function isBlockAligned({ sector, sectors }: Bio): boolean {
   return (sector | sectors) % CHECKSUM_BLOCK_SECTORS === 0;
 }

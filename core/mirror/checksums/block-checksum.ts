@@ -22,9 +22,6 @@ export const CHECKSUM = {
   ZEROS: 1,
 } as const;
 
-/**
- * The result of `Checksums.countCorruptBlocks` if the checksums have to be read from disk first.
- */
 export const CHECKSUMS_NOT_LOADED = -1;
 
 /*

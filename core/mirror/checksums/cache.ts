@@ -144,7 +144,6 @@ export class ChecksumCache {
     this.load(first, last, done);
   }
 
-  /** Like `load`, for the blocks that overlap a range of data sectors. */
   loadRange(sector: number, sectors: number, done: () => void): void {
     const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
     this.load(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last, done);

@@ -46,7 +46,6 @@ const DEFAULT_WRITEBACK_DELAY_MS = 1000;
 export interface ChecksumTrust {
   /** The suspect regions, such as those that were dirty at assembly. */
   readonly dirtyRegions: RegionBitset;
-  /** The covered prefix, in sectors. */
   readonly coveredSectors: number;
 }
 
@@ -128,7 +127,6 @@ export class Checksums {
     return !this.table.isEmpty;
   }
 
-  /** See `ChecksumWriteback.takeTurn`. */
   takeTurn(onGranted: (release: () => void) => void): void {
     this.writeback.takeTurn(onGranted);
   }
@@ -312,10 +310,6 @@ export class Checksums {
     this.scanner.kick();
   }
 
-  /**
-   * Returns false if the leg has no space for checksums. A leg without a device is assumed to have
-   * the space.
-   */
   hasChecksumArea(leg: Leg): boolean {
     return leg.device === null || getChecksumArea(this.mirror, leg) !== null;
   }

@@ -37,7 +37,6 @@ export class ChecksumCoverage {
    */
   private readonly prefix = { written: 0, flushing: 0, durable: 0 };
 
-  /** `coveredSectors` is the covered prefix from the superblock. */
   constructor(mirror: ChecksumContext, dirtyRegions: RegionBitset, coveredSectors: number) {
     this.mirror = mirror;
     this.suspect = dirtyRegions;

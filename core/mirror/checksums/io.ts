@@ -105,7 +105,6 @@ export class ChecksumIo implements DmIoOwner {
     return { isHole, sectors: (isHole ? Math.floor(units) : Math.ceil(units)) * SECTORS_PER_UNIT };
   }
 
-  /** Returns true if the whole range is known to be a hole on the leg. */
   isHole(leg: Leg, range: SectorRange): boolean {
     const { isHole, sectors } = this.findExtent(leg, range);
     return isHole && sectors === range.sectors;

@@ -25,7 +25,6 @@ import type { ChecksumCache } from './cache.ts';
 import type { ChecksumCoverage } from './coverage.ts';
 import type { ChecksumTable } from './table.ts';
 
-/** The state that the components in this directory share. */
 export interface ChecksumState {
   readonly mirror: ChecksumContext;
   readonly table: ChecksumTable;
@@ -41,7 +40,6 @@ export const NO_COPY = {
   UNDECIDED: -2,
 } as const;
 
-/** Returns the legs that hold the current data of the region. */
 export function listCurrentLegs({ legs }: ChecksumContext, region: number): Leg[] {
   return legs.filter((leg) => leg.state === 'in-sync' || leg.canRead(region, region));
 }
@@ -50,7 +48,6 @@ function getBlockOffset({ sector }: ComparedLegs, block: number): number {
   return sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
 }
 
-/** Returns the checksum of the data that one leg of a comparison returned for a block. */
 export function computeCopyChecksum(copies: ComparedLegs, legIndex: number, block: number): number {
   return computeBlockChecksum(copies.getBuffer(legIndex), getBlockOffset(copies, block), block);
 }
@@ -91,7 +88,6 @@ export class RegionSettlement implements Settlement {
   private lossCount = 0;
   private isDisputed = false;
 
-  /** `onChanged` is called when there are new checksums to write back. */
   constructor(state: ChecksumState, onChanged: () => void) {
     this.state = state;
     this.onChanged = onChanged;

@@ -115,7 +115,6 @@ export class ChecksumTable {
     return this.pending.anyInRange(first, last);
   }
 
-  /** Returns the first unit at or above `from` that has a pending sector, or -1. */
   findPendingUnit(from: number): number {
     const sector = this.pending.next(from * SECTORS_PER_UNIT);
     return sector < 0 ? -1 : Math.floor(sector / SECTORS_PER_UNIT);

@@ -28,7 +28,6 @@ import { RegionBitset } from '../bitmap/bitset.ts';
  * highest.
  */
 export const REGION_STATE = {
-  /** No client has ever written to the region. */
   NEVER_WRITTEN: 0,
   CLEAN: 1,
   /**
@@ -38,9 +37,6 @@ export const REGION_STATE = {
   DIRTY: 2,
 } as const;
 
-/**
- * Returns the mirror tag, a CRC-32C of the mirror's UUID that ties a bitmap sector to its mirror.
- */
 export function computeMirrorTag(mirrorUuid: string): number {
   const bytes = new Uint8Array(16);
   putHex(bytes, 0, mirrorUuid);
@@ -93,7 +89,6 @@ export function isValidBitmapSector(
   );
 }
 
-/** Returns the byte offset of the payload of the bitmap sector that starts at byte `offset`. */
 export function getPayloadOffset(offset: number): number {
   return offset + BITMAP_HEADER_BYTES;
 }
@@ -118,7 +113,6 @@ export interface BitmapCounts {
  */
 export class MergedBitmap {
   readonly layout: BitmapLayout;
-  /** One `REGION_STATE` value per region. */
   readonly states: Uint8Array;
   private readonly outOfSyncBySlot = new Map<number, RegionBitset>();
   private readonly mirrorTag: number;

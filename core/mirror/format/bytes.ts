@@ -79,7 +79,6 @@ export function getUuid(bytes: Uint8Array, offset: number): string {
     .join('-');
 }
 
-/** Returns true if `text` is a lowercase UUID in the 8-4-4-4-12 notation. */
 export function isUuid(text: string): boolean {
   return /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/.test(text);
 }
@@ -95,7 +94,6 @@ export function putText(bytes: Uint8Array, offset: number, length: number, text:
   bytes.fill(0, offset, offset + length).set(encoded.subarray(0, end), offset);
 }
 
-/** Returns the length of `text` in UTF-8 bytes. */
 export function utf8Length(text: string): number {
   return toUtf8(text).length;
 }

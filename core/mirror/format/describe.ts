@@ -78,10 +78,6 @@ interface SuperblockDescription {
   readonly legs: readonly LegEntry[];
 }
 
-/**
- * The location of the bitmap area, the number of regions in each state, and the number of invalid
- * sectors.
- */
 interface BitmapDescription {
   readonly sector: number;
   readonly sectors: number;

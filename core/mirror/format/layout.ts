@@ -29,7 +29,6 @@ export const SUPERBLOCK_SECTORS = 16;
 export const STATE_FILE_SECTORS = 2 * SUPERBLOCK_SECTORS;
 /** The maximum number of legs, and thus the number of out-of-sync bitmaps. */
 export const MAX_SLOTS = 64;
-/** The size of the header that precedes the payload in every bitmap sector. */
 export const BITMAP_HEADER_BYTES = 16;
 const BITMAP_PAYLOAD_BYTES = 496;
 export const STATES_PER_SECTOR = BITMAP_PAYLOAD_BYTES;
@@ -57,15 +56,10 @@ export interface MetadataLocation {
   readonly deviceSectors: number;
 }
 
-/** Returns the location of metadata at the current end of `device`. */
 export function locateAtDeviceEnd(device: BlockDevice): MetadataLocation {
   return { device, deviceSectors: device.sectors };
 }
 
-/**
- * Returns true if the device is large enough for both superblock copies and its logical block size
- * is supported.
- */
 export function canHoldSuperblocks({ device, deviceSectors }: MetadataLocation): boolean {
   const { logicalBlockSize } = device.limits;
   return logicalBlockSize <= MAX_LOGICAL_BLOCK_BYTES && locateSuperblocks(deviceSectors).b >= 0;
@@ -120,7 +114,6 @@ export function locateSuperblocks(deviceSectors: number): {
   return { a: end - SUPERBLOCK_SECTORS, b: end - 2 * SUPERBLOCK_SECTORS };
 }
 
-/** Returns the first sector of the bitmap area. */
 export function locateBitmap(deviceSectors: number, regions: number): number {
   return locateSuperblocks(deviceSectors).b - computeBitmapLayout(regions).totalSectors;
 }
@@ -178,7 +171,6 @@ export function computeDataSectors(deviceSectors: number, regionSectors: number)
   return Math.max(0, availableSectors - roundUpToUnit(availableSectors / DATA_PER_CHECKSUM_SECTOR));
 }
 
-/** The sizes of a leg whose device may have grown. */
 export interface GrownLeg {
   /** The device size when the metadata was placed at the end of the device. */
   readonly recordedSectors: number;

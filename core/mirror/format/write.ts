@@ -76,11 +76,8 @@ export interface FormatSpec {
    * start, because a checksum of 0 means "unknown".
    */
   readonly keepsChecksums?: boolean;
-  /** See `Superblock.optionCodes`. */
   readonly optionCodes?: readonly number[];
-  /** See `Superblock.originSectors`. */
   readonly originSectors?: number | undefined;
-  /** See `Superblock.blockBytes`. */
   readonly blockBytes?: number | undefined;
   readonly nowMs: number;
   /** The legs. The index of a leg becomes its slot. */

@@ -26,7 +26,6 @@ export class RequestPool<T extends PooledRequest> {
     this.pool = new Pool(16, limit, create);
   }
 
-  /** The number of bios that are in progress or queued. */
   get inUse(): number {
     return this.pool.inUse + this.queuedBios.length;
   }

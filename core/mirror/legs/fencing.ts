@@ -30,7 +30,6 @@ export class PeerLossGate {
   onSuspend: (() => void) | null = null;
   private readonly mirror: SuperblockContext;
   private readonly isShared: (leg: string) => boolean;
-  /** The legs for which `device-io-suspended` has been emitted. */
   private reportedLegs: readonly Leg[] = [];
   private isShuttingDown = false;
 

@@ -61,7 +61,6 @@ function markIn(phase: LegPhase): Partial<Record<LegEvent, LegPhase>> {
   return { 'fail-manually': phase, 'undo-manual-failure': phase };
 }
 
-/** For each phase, the events that are allowed and the phase to which each of them leads. */
 export const TRANSITIONS: Readonly<Record<LegPhase, Partial<Record<LegEvent, LegPhase>>>> = {
   resyncing: { ...FAILURES, promote: 'promoting' },
   promoting: { ...FAILURES, 'commit-promotion': 'in-sync', demote: 'resyncing' },

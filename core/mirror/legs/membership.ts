@@ -146,7 +146,6 @@ export function commitPromotions(mirror: CommitContext): void {
   });
 }
 
-/** Returns true if another leg can be added. */
 export function hasFreeSlot(mirror: MembershipContext): boolean {
   return mirror.legs.length + mirror.removingLegs.length < MAX_LEGS;
 }

@@ -82,7 +82,6 @@ export class SyncLatency {
       (this.backlogMs[0] ?? 0) + ALLOWANCE_PER_WRITE_MS + sectors * ALLOWANCE_PER_SECTOR_MS;
   }
 
-  /** Records a successful operation of `sectors` sectors that completed at `nowMs`. */
   record(operation: SyncOperation, sectors: number, latencyMs: number, nowMs: number): void {
     const isLong = latencyMs > this.allowanceMs + sectors * ALLOWANCE_PER_SECTOR_MS;
     this.samples[operation].add(latencyMs, isLong, nowMs);

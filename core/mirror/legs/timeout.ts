@@ -156,7 +156,6 @@ export class LegTimeoutMonitor {
     return overdue.sort((a, b) => a.bio.submittedMs - b.bio.submittedMs);
   }
 
-  /** Returns the dm-io regions (the per-leg parts of requests) that have a bio in flight. */
   private listInFlightRegions(): ReadonlySet<IoRegion> {
     const inFlightRegions = new Set<IoRegion>();
     this.mirror.ioClient.forEachInFlight(({ request, tag }) => {
@@ -238,10 +237,6 @@ export function abandonLegBios({ ioClient }: LegMonitorContext, leg: Leg, reason
   ioClient.abandon(device, ERRNO.ETIMEDOUT);
 }
 
-/**
- * Returns the status of the request's part on this leg: `none` if there is no such part, and `pending`
- * if the part is still queued or in flight.
- */
 function getLegIoStatus(
   leg: Leg,
   request: DmIoRequest,
@@ -288,7 +283,6 @@ class ProcessPauses {
     if (this.intervals.length > MAX_PAUSES) this.intervals.shift();
   }
 
-  /** Returns the total time spent in pauses after `sinceMs`. */
   totalMsSince(sinceMs: number): number {
     let totalMs = 0;
     for (const { startMs, endMs } of this.intervals) {

@@ -74,7 +74,6 @@ export class LegComparison {
     }
   }
 
-  /** Returns the buffer with the data of one leg. The range starts at offset 0. */
   getBuffer(legIndex: number): Uint8Array {
     const read = this.reads[legIndex];
     assert(read !== undefined, 'requested the data of a leg that was not read');

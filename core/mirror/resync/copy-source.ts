@@ -65,7 +65,6 @@ export class CopySourceSelector {
     this.mirror = mirror;
   }
 
-  /** Starts a new region, with chunks of at most `maxSectors`. */
   begin(maxSectors: number): void {
     this.maxSectors = maxSectors;
     this.limitSectors = maxSectors;
@@ -196,10 +195,6 @@ const MAX_LISTED_RANGES = 4;
 export class UnreadableRangeReport {
   private ranges: SectorRange[] = [];
 
-  /**
-   * Records a range, by extending a stored range that ends at `firstSector` or by adding a new one.
-   * If the list is full, a new range is dropped.
-   */
   add(firstSector: number, sectors: number): void {
     const isKnown = (known: SectorRange): boolean =>
       known.firstSector <= firstSector && firstSector < known.firstSector + known.sectors;

@@ -40,7 +40,6 @@ const LIMIT_GROWTH_FACTOR = 1.25;
 /** Limits the amount of data that the resync has written but not flushed. */
 export class ResyncFlusher {
   private readonly mirror: RepairContext;
-  /** The bytes copied since the last flush was submitted. */
   private unflushedBytes = 0;
   private unflushedRegions = 0;
   /** The time of the first copy since the last flush was submitted, or -1 if there was none. */
@@ -59,9 +58,6 @@ export class ResyncFlusher {
     return this.flushing && this.unflushedBytes >= this.limitBytes;
   }
 
-  /**
-   * Records that a region was copied by writing `unflushedBytes` of data, which is 0 for a hole.
-   */
   onRegionCopied(unflushedBytes: number): void {
     this.unflushedBytes += unflushedBytes;
     this.unflushedRegions += 1;

@@ -1,9 +1,7 @@
 /*
  * Resyncs one region of a RAID 1 mirror. resync.ts decides which regions to copy.
  *
- * TERMS
- *
- * - A region is the range that one bitmap entry covers. A chunk is the part that is copied at once.
+ * A chunk is the part of a region that is copied at once.
  *
  * APPROACH
  *
@@ -123,7 +121,6 @@ export class RegionCopy
   private readonly repairWriter: RepairWriter;
   private readonly zeroMap: ZeroMap;
   private readonly sourceSelector: CopySourceSelector;
-  /** Null if the mirror has no checksums. */
   private readonly settlement: Settlement | null;
   /** The legs on which the region will be current after the copy. */
   private targets: Leg[] = [];

@@ -87,7 +87,6 @@ export class Resync {
   private isInitialFlushDone = false;
   private isInitialFlushRunning = false;
   private retryTimer: Timer | null = null;
-  /** Set while the throttle delays the next copy. */
   private throttleTimer: Timer | null = null;
   /**
    * True if the administrator has paused the resync. Only regions that a waiter needs are then
@@ -256,10 +255,6 @@ export class Resync {
     };
   }
 
-  /**
-   * Records that a copy wrote `bytes` of data that are not durable yet, and starts a flush if one
-   * is due.
-   */
   onRegionWritten(bytes: number): void {
     this.flusher.onRegionCopied(bytes);
     if (this.flusher.flushIfDue(this.onFlushed)) this.inFlight += 1;

@@ -84,7 +84,6 @@ export class ResyncThrottle {
     this.reset();
   }
 
-  /** The number of regions that may be in progress at once. */
   get queueDepth(): number {
     return this.areClientsActive ? BUSY_QUEUE_DEPTH : IDLE_QUEUE_DEPTH;
   }

@@ -157,7 +157,6 @@ export class ZeroMap {
     else device.getAllocation(sector, sectors, extent);
   }
 
-  /** Records that one leg has replied. Only `LegZeroQuery` calls this. */
   onQueryDone(): void {
     this.pending -= 1;
     if (this.pending > 0) return;

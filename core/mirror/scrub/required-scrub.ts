@@ -71,7 +71,6 @@ export class RequiredScrub {
     return this.mirror.legs.some((leg) => leg.needsScrub && this.isChecked(leg));
   }
 
-  /** Records that a scrub starts at region 0. */
   onPassStarted(): void {
     this.checkedLegs.clear();
     for (const leg of this.mirror.legs)

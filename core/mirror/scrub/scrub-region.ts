@@ -2,8 +2,8 @@
  * Scrubs one region of a RAID 1 mirror: compares the legs, and repairs them if requested. scrub.ts
  * schedules the regions.
  *
- * A leg is one copy of the data. Its slot is its permanent number, whereas a `legIndex` is a
- * position in the current comparison.
+ * A leg's slot is its permanent number, whereas a `legIndex` is a position in the current
+ * comparison.
  *
  * 1. Take a shared range lock, which excludes writes. If the region is inconsistent, have it
  *    resynced first. Any remaining difference means that some leg is corrupt.
@@ -55,10 +55,6 @@ import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
  */
 export type ScrubOutcome = 'checked' | 'unreadable' | 'interrupted';
 
-/**
- * How to repair a mismatch: not at all, by checksums and then by majority, or from one specific
- * leg.
- */
 export type RepairSource = 'none' | 'majority' | Leg;
 
 interface RegionScrubberOwner {
@@ -109,10 +105,6 @@ export class RegionScrubber
   private readonly comparison: LegComparison;
   private readonly repairWriter: RepairWriter;
   private readonly zeroMap: ZeroMap;
-  /**
-   * The arbiter that uses the checksums to identify the correct leg, or null if the mirror stores
-   * no checksums.
-   */
   private readonly arbiter: Arbiter | null;
   /**
    * The findings of the scrub that started this region. A new scrub may begin before the region is
@@ -132,7 +124,6 @@ export class RegionScrubber
   private isPinned = false;
   /** False if the region could not be marked as dirty, which rules out a repair. */
   private canWrite = true;
-  /** The repair writes that have been issued for the current chunk. */
   private readonly repairs: RepairExtent[] = [];
   private mismatches: ScrubMismatch[] = [];
   /**
@@ -165,10 +156,6 @@ export class RegionScrubber
     return this.region;
   }
 
-  /**
-   * Starts scrubbing the region with the scrub's current settings. The owner's `onRegionDone`
-   * receives the result.
-   */
   start(region: number): void {
     assert(!this.isBusy, 'a region is being scrubbed already');
     this.isBusy = true;

@@ -46,7 +46,6 @@ export class ScrubFindings {
   repairedSectors = 0;
   unreadableSectors = 0;
   rewrittenSectors = 0;
-  /** The slots of the legs for which this scrub has emitted `leg-repaired`. */
   readonly repairedLegs = new Set<number>();
   readonly mismatches: ScrubMismatch[] = [];
   readonly unreadable: UnreadableRange[] = [];

@@ -84,7 +84,6 @@ export class Scrub {
   private onPaused: (() => void) | null = null;
   private lastCheckpointMs = 0;
   private doneAtMs = 0;
-  /** The number of sectors that earlier scrubs left mismatched. */
   private priorMismatchSectors = 0;
   /**
    * The legs that have been in sync, without receiving a copy, since this scrub started at region
@@ -185,7 +184,6 @@ export class Scrub {
     return Math.max(this.priorMismatchSectors, this.findings.differingSectors);
   }
 
-  /** The slots of the legs that have a vote. */
   get voters(): readonly number[] {
     return this.mirror.legs.flatMap(({ hasVote, slot }) => (hasVote ? [slot] : []));
   }
@@ -308,10 +306,6 @@ export class Scrub {
     this.notifyIfDrained();
   }
 
-  /**
-   * Adds a mismatch to `findings`. Also emits an event, unless the findings belong to an earlier
-   * scrub or the limit of events has been reached.
-   */
   onMismatch(mismatch: ScrubMismatch, findings: ScrubFindings): void {
     findings.addMismatch(mismatch);
     if (findings !== this.findings || this.eventsLeft === 0) return;
