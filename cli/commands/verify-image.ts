@@ -43,7 +43,7 @@ export async function verifyDirectory(context: CommandContext, directory: string
       const { report, lines } = await checkImage(context, image);
       results.push({ report: { ...report, error: null }, lines });
     } catch (error) {
-      if (!(error instanceof ControlError)) throw error;
+      if (!(error instanceof ControlError) || error.code === 'unsupported') throw error;
       // A backup that is running may have removed the image.
       if (!(await listImagePaths(directory)).includes(image)) continue;
       results.push({

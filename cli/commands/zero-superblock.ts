@@ -28,7 +28,7 @@ export function addZeroSuperblock(program: Command): void {
     .argument('<LEG>', 'a file, a block device or an NBD URI')
     .option(
       '--force',
-      'also erase an invalid superblock, or that of an NBD export whose mirror was not stopped cleanly',
+      'also erase an invalid or newer superblock, or that of an NBD export whose mirror was not stopped cleanly',
     );
   withExample(command, 'dmio zero-superblock /dev/sdb');
   command.action(async (legArg: string, { force }: { force?: boolean }) => {

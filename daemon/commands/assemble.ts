@@ -49,6 +49,8 @@ export async function assemble(
   const [status] = await manager.status(name);
   if (status === undefined) throw new ControlError('no-device', `device ${name} does not exist`);
   const { sizeBytes } = device.exported;
+  if (status.state === 'failed')
+    throw new ControlError('io', `device ${name} was assembled, but has failed: ${status.reason}`);
   return {
     name,
     sizeBytes,

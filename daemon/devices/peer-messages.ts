@@ -1,13 +1,15 @@
 /**
  * The messages between peers, as JSON in the NBD option HANDOVER. Each connection carries one request
  * about one device, and its answer. A message names only hosts and devices, never a path or an address.
- * Unknown keys are ignored, so that the hosts can be upgraded one after the other.
+ * Unknown keys are ignored, so that the hosts can be upgraded one after the other. A request that an
+ * older host must not misread needs a new action, which that host refuses.
  */
 import * as z from 'zod';
 
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { ControlError, isErrorCode } from '../../core/control/error.ts';
+import { VERSION } from '../../core/control/version.ts';
 import { assert } from '../../core/base/assert.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
 import { formatPeerUri, parseNbdUri, parsePeerUri } from '../../core/nbd/uri.ts';
@@ -96,8 +98,9 @@ const hostStateSchema = z.discriminatedUnion('role', [
     /** The options that the superblocks do not store, and that name no leg. */
     options: z.record(z.string(), z.unknown()),
     access: accessRulesSchema.optional(),
-    transfers: entriesSchema.readonly().nullable(),
-    incidents: historySchema.nullable(),
+    // A new kind of entry in these logs must not keep an older forwarder from serving its clients.
+    transfers: entriesSchema.readonly().nullable().catch(null),
+    incidents: historySchema.nullable().catch(null),
   }),
   z.object({ role: z.literal('forward'), ...hostFields, holderId: id, holderHost: host }),
 ]);
@@ -135,6 +138,7 @@ export type PeerAnswer<A extends PeerAction = PeerAction> = z.infer<(typeof ANSW
 
 /** A request names its recipient, so that a wrong address in `[peers]` has no effect on another host. */
 const envelopeSchema = z.object({ to: text, request: requestSchema });
+const actionSchema = z.object({ request: z.object({ action: text }) });
 const errorSchema = z.object({ error: z.object({ code: z.string(), message: z.string() }) });
 const SAME_SETUP = 'Check that all hosts have the same [peers] and the same version of dmiod';
 
@@ -150,9 +154,15 @@ export function encodeMessage(message: object): Uint8Array {
 
 /**
  * Validates a request about the device `name`.
- * @throws ControlError with code `bad-request`
+ * @throws ControlError with code `bad-request` or `unsupported`
  */
 export function decodeRequest(name: string, bytes: Uint8Array): PeerRequest {
+  const action = decode(actionSchema, bytes)?.request.action;
+  if (action !== undefined && !Object.hasOwn(ANSWERS, action))
+    throw new ControlError(
+      'unsupported',
+      `dmiod ${VERSION} does not know the request "${action}". Upgrade that host`,
+    );
   const envelope = decode(envelopeSchema, bytes);
   if (envelope === undefined || validateDeviceName(name) !== undefined)
     throw new ControlError('bad-request', `the request is invalid. ${SAME_SETUP}`);

@@ -77,6 +77,9 @@ export class DeviceRegistry extends Map<string, Entry> {
     requestedName: string | null,
   ): { readonly name: string; readonly record: DeviceRecord | null } {
     const existing = this.findFailedByUuid(mirrorUuid);
+    // A record that cannot be read may be this mirror's, and another name would bypass its leg states.
+    const namesake = this.getFailed(mirrorName);
+    if (existing === undefined && namesake?.record === null) throw namesake.toError();
     const name = requestedName ?? existing?.name ?? mirrorName;
     const hint = requestedName === null ? '. To use another name, add --name NAME' : '';
     const errorText = validateDeviceName(name);

@@ -1,17 +1,22 @@
 /**
  * Promise wrappers for the tasks in core/mirror that read and write mirror metadata. The "inputs"
  * of an assembly are the devices whose superblocks were read to plan it.
+ *
+ * The `read` functions throw a ControlError with code `unsupported` for a superblock in a newer format. Every
+ * command reads the superblocks before it writes to a leg, so not even `--force` overwrites such a leg.
  */
 import { assert } from '../../core/base/assert.ts';
 import { errnoName } from '../../core/base/errno.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { runTaskNow, type Task } from '../../core/block/task.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { unknownFormatError } from '../../core/control/formats.ts';
 import { DmIoClient } from '../../core/dm-io/client.ts';
 import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
 import type { NativeLegInput } from '../../core/mirror/assemble/no-divergent-writes.ts';
 import {
   decodeRemovedSuperblock,
+  isNewerFormat,
   isSuperblockFor,
   type LegMetadata,
   type Superblock,
@@ -94,13 +99,26 @@ export async function findMetadataEnd(
  * result then has a null superblock.
  * @param deviceSectors the size of the device when the metadata was placed at its end
  */
-export function readLegDump(device: BlockDevice, deviceSectors: number): Promise<LegMetadataDump> {
-  return toPromise(dumpLegMetadata(createIoClient([device]), { device, deviceSectors }));
+export async function readLegDump(
+  device: BlockDevice,
+  deviceSectors: number,
+): Promise<LegMetadataDump> {
+  const dump = await toPromise(
+    dumpLegMetadata(createIoClient([device]), { device, deviceSectors }),
+  );
+  checkKnownFormat(device, toLegMetadata(dump.copies));
+  return dump;
+}
+
+function checkKnownFormat({ name }: BlockDevice, found: LegMetadata | undefined): void {
+  if (found !== undefined && isNewerFormat(found)) throw unknownFormatError(name, found.reason);
 }
 
 /** Like `readLegDump`, for an external metadata file. */
-export function readExternalDump(device: BlockDevice): Promise<LegMetadataDump> {
-  return toPromise(dumpExternalMetadata(createIoClient([device]), device));
+export async function readExternalDump(device: BlockDevice): Promise<LegMetadataDump> {
+  const dump = await toPromise(dumpExternalMetadata(createIoClient([device]), device));
+  checkKnownFormat(device, toLegMetadata(dump.copies));
+  return dump;
 }
 
 /** Returns the last superblock of a leg that was removed from its mirror, or otherwise null. */
@@ -110,11 +128,21 @@ export async function readRemovedSuperblock(device: BlockDevice): Promise<Superb
   const found = toLegMetadata(
     await toPromise(readSuperblocks(client, leg, decodeRemovedSuperblock)),
   );
+  checkKnownFormat(device, found);
   return found.kind === 'superblock' ? found.superblock : null;
 }
 
 /** Reads the superblock of each device, and returns the results in the order of `legs`. */
 export async function readLegsMetadata(
+  legs: readonly LegCandidate[],
+): Promise<readonly LegMetadata[]> {
+  const found = await probeLegsMetadata(legs);
+  for (const [i, { device }] of legs.entries()) checkKnownFormat(device, found[i]);
+  return found;
+}
+
+/** Like `readLegsMetadata`, but returns a newer format as `invalid`. */
+export async function probeLegsMetadata(
   legs: readonly LegCandidate[],
 ): Promise<readonly LegMetadata[]> {
   if (legs.length === 0) return [];

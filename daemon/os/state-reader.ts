@@ -7,6 +7,7 @@ import { readFileSync, renameSync, rmSync, statSync, writeFileSync } from 'node:
 import type * as z from 'zod';
 
 import { ControlError } from '../../core/control/error.ts';
+import { checkFormat, isUnsupported, unknownFormatError } from '../../core/control/formats.ts';
 import { formatZodError, parseJson } from '../../core/control/reply.ts';
 import { describeError, getErrorCode } from './system-error.ts';
 import { uptime } from 'node:os';
@@ -23,7 +24,7 @@ export interface StatePath {
 /**
  * Returns the result of `read`, or null if the path does not exist.
  * @param read reads and validates the content, and throws if the content is invalid
- * @throws ControlError with code `io` that names the path
+ * @throws ControlError with code `io` or `unsupported` that names the path
  */
 export function readState<T>(
   { path, kind, remedy }: StatePath,
@@ -33,7 +34,9 @@ export function readState<T>(
     return read(path);
   } catch (error) {
     if (getErrorCode(error) === 'ENOENT') return null;
-    throw new ControlError('io', `cannot read ${kind} ${path}: ${describeError(error)}. ${remedy}`);
+    const message = `cannot read ${kind} ${path}: ${describeError(error)}`;
+    if (isUnsupported(error)) throw new ControlError('unsupported', message);
+    throw new ControlError('io', `${message}. ${remedy}`);
   }
 }
 
@@ -42,11 +45,19 @@ export function readStateJson<T>(file: StatePath, schema: z.ZodType<T>): T | nul
   return readState(file, (path) => parseStateJson(readFileSync(path, 'utf8'), schema));
 }
 
-/** Returns the validated content of `text`. @throws an error that says what is invalid */
-export function parseStateJson<T>(text: string, schema: z.ZodType<T>): T {
+/**
+ * Returns the validated content of `text`.
+ * @throws ControlError with code `unsupported` if the text has another `format`, or if its only fault is a key
+ *   that a strict schema does not know; otherwise an error that says what is invalid
+ */
+export function parseStateJson<T>(text: string, schema: z.ZodType<T>, format = 1): T {
   const value = parseJson(text);
+  checkFormat('the file', value, format);
   const parsed = schema.safeParse(value);
   if (parsed.success) return parsed.data;
+  const { issues } = parsed.error;
+  if (issues.every((issue) => issue.code === 'unrecognized_keys'))
+    throw unknownFormatError('the file', `the key "${issues[0]?.keys[0]}"`);
   throw new Error(value === undefined ? 'not valid JSON' : formatZodError(parsed.error));
 }
 

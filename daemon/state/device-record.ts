@@ -87,9 +87,7 @@ const forwardSchema = z.strictObject({
 export type ForwardRecord = Readonly<z.infer<typeof forwardSchema>>;
 
 const deviceRecordSchema = z.strictObject({
-  format: z.literal(FORMAT, {
-    error: `expected ${FORMAT}, so another version of dmiod wrote the record`,
-  }),
+  format: z.literal(FORMAT),
   name: z.string(),
   spec: deviceSpecSchema,
   readOnly: z.boolean(),
@@ -198,7 +196,7 @@ export function recordToDefinition(record: DeviceRecord): DeviceDefinition {
 
 /** Parses the record of the device `name`. @throws an error that says what is invalid */
 export function parseDeviceFile(text: string, name: string): DeviceFile {
-  const file = parseStateJson(text, deviceRecordSchema);
+  const file = parseStateJson(text, deviceRecordSchema, FORMAT);
   if (file.name !== name) throw new Error(`it belongs to another device, "${file.name}"`);
   if ((file.spec.kind === 'forward') !== (file.forward !== undefined))
     throw new Error('"spec" and "forward" contradict each other');

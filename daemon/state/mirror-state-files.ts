@@ -13,10 +13,12 @@ import { join } from 'node:path';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { unknownFormatError } from '../../core/control/formats.ts';
 import { toStateFileSuperblock } from '../../core/mirror/superblock/state-file.ts';
 import { STATE_FILE_BYTES, SUPERBLOCK_BYTES } from '../../core/mirror/format/layout.ts';
 import {
   decodeSuperblock,
+  isNewerFormat,
   encodeSuperblock,
   pickNewerCopy,
   type CommonSuperblock,
@@ -61,6 +63,7 @@ export class StateFileDir {
       const decode = (at: number) => decodeSuperblock(bytes, at, STATE_FILE_BYTES / SECTOR_SIZE);
       const found = pickNewerCopy(decode(SUPERBLOCK_BYTES), decode(0));
       if (found.kind === 'valid') return found.superblock;
+      if (isNewerFormat(found)) throw unknownFormatError('the file', found.reason);
       throw new Error(found.kind === 'invalid' ? found.reason : 'no superblock');
     });
   }

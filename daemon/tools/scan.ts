@@ -13,6 +13,7 @@ import { createNodeLoop } from '../os/timing.ts';
 import { OpenError } from '../fsio/open-error.ts';
 import { describeError } from '../os/system-error.ts';
 import { openLegReadOnly } from './examine.ts';
+import { isUnsupported } from '../../core/control/formats.ts';
 
 const SYSFS_BLOCK_DIR = '/sys/class/block';
 
@@ -32,7 +33,8 @@ interface FoundMirror {
  * @param places legs and directories, which are not searched recursively. If there are none, all
  *   block devices are searched.
  * @param attached the /dev/nbdN of the daemon's own devices, whose content belongs to their clients
- * @throws ControlError if a directory cannot be listed
+ * @throws ControlError if a directory cannot be listed, or if a leg has a newer format, because its
+ *   mirror would otherwise start without that leg
  */
 export async function scanForMirrors(
   places: readonly string[],
@@ -44,6 +46,7 @@ export async function scanForMirrors(
   const unreadable: string[] = [];
   for (const path of new Set(candidates)) {
     const superblock = await readSuperblock(path).catch((error: unknown) => {
+      if (isUnsupported(error)) throw error;
       unreadable.push(error instanceof OpenError ? error.message : describeError(error));
     });
     if (!superblock) continue;

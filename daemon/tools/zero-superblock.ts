@@ -4,8 +4,9 @@
  */
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { isUnsupported } from '../../core/control/formats.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
-import { describeLeg } from '../../core/mirror/format/describe.ts';
+import { describeLeg, type LegDescription } from '../../core/mirror/format/describe.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { listImageUsers } from '../fsio/holder.ts';
 import { statLeg } from '../legs/inspect/sample.ts';
@@ -15,10 +16,12 @@ import { openLeg } from '../legs/open-leg.ts';
 import { NODE_CLOCK, createNodeLoop } from '../os/timing.ts';
 import { findFile } from '../legs/timeouts.ts';
 
+const FORCE_HINT = 'To erase it anyway, use --force';
+
 /**
  * Locks the leg and erases its superblocks. Returns the name of the mirror that the leg belonged to,
  * or null if the superblock was invalid.
- * @param force also erase an invalid superblock, or that of an NBD export that may be in use
+ * @param force also erase an invalid or newer superblock, or that of an NBD export that may be in use
  * @throws ControlError with code `busy` if the leg is in use; with code `bad-leg` if it has no
  *   superblock; with code `would-lose-data`, `no-leg` or `io`
  */
@@ -36,27 +39,33 @@ export async function zeroSuperblock(leg: string, force: boolean): Promise<strin
   });
   try {
     const deviceSectors = await searchMetadataEnd(device);
-    const { superblock, superblockA, superblockB, removed } = describeLeg(
-      await readLegDump(device, deviceSectors),
-    );
-    const damage = superblockA.reason ?? superblockB.reason;
-    if (superblock === null && damage === null)
-      throw new ControlError('bad-leg', `${leg} has no dmiod superblock, so nothing was erased`);
-    const hint = 'To erase it anyway, use --force';
-    // A superblock is also invalid if it belongs to the last partition of the disk, or is unreadable.
-    if (superblock === null && !force) {
-      const message = `${leg} has an invalid superblock (${damage ?? ''}), which may be part of its data`;
-      throw new ControlError('would-lose-data', `${message}. ${hint}`);
-    }
-    // An export cannot be locked, so the clean flag is the only evidence of another user.
-    if (isLegUri(leg) && superblock?.clean === false && !removed && !force) {
-      const message = `${leg} may be in use by mirror ${superblock.set.name}, which was not stopped cleanly`;
-      throw new ControlError('busy', `${message}. ${hint}`);
-    }
+    const dump = await readLegDump(device, deviceSectors).catch((error: unknown) => {
+      if (!isUnsupported(error)) throw error;
+      if (!force) throw new ControlError('would-lose-data', `${error.message}. ${FORCE_HINT}`);
+      return null;
+    });
+    if (dump !== null) checkErasable(leg, describeLeg(dump), force);
     await findFile(device)?.allowWrites();
     await eraseLegMetadata([{ device, deviceSectors }]);
-    return superblock?.set.name ?? null;
+    return dump?.superblock?.mirrorName ?? null;
   } finally {
     await device.close();
+  }
+}
+
+function checkErasable(leg: string, description: LegDescription, force: boolean): void {
+  const { superblock, superblockA, superblockB, removed } = description;
+  const damage = superblockA.reason ?? superblockB.reason;
+  if (superblock === null && damage === null)
+    throw new ControlError('bad-leg', `${leg} has no dmiod superblock, so nothing was erased`);
+  // A superblock is also invalid if it belongs to the last partition of the disk, or is unreadable.
+  if (superblock === null && !force) {
+    const message = `${leg} has an invalid superblock (${damage ?? ''}), which may be part of its data`;
+    throw new ControlError('would-lose-data', `${message}. ${FORCE_HINT}`);
+  }
+  // An export cannot be locked, so the clean flag is the only evidence of another user.
+  if (isLegUri(leg) && superblock?.clean === false && !removed && !force) {
+    const message = `${leg} may be in use by mirror ${superblock.set.name}, which was not stopped cleanly`;
+    throw new ControlError('busy', `${message}. ${FORCE_HINT}`);
   }
 }

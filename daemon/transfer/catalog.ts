@@ -6,6 +6,7 @@
 import { basename, dirname } from 'node:path';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { isUnsupported } from '../../core/control/formats.ts';
 import type { BackupInfo } from '../../core/control/transfers.ts';
 import { describeError } from '../os/system-error.ts';
 import { DirectoryHandle, ignore, resolveLinks } from './directory-handle.ts';
@@ -31,7 +32,10 @@ export interface ListedImage {
   readonly allocatedBytes: number;
 }
 
-/** Lists the backups in the order of their runs. Other files are ignored, and so are never deleted. */
+/**
+ * Lists the backups in the order of their runs. Other files are ignored, and so are never deleted.
+ * @throws ControlError with code `unsupported` if a backup has a newer format, which may depend on the others
+ */
 export async function listImages(
   directory: DirectoryHandle,
   onWarning: (warning: string) => void,
@@ -41,6 +45,7 @@ export async function listImages(
     try {
       images.push(await describeImage(directory, name));
     } catch (error) {
+      if (isUnsupported(error)) throw error;
       onWarning(`${describeError(error)}. That image is neither used nor deleted`);
     }
   }

@@ -15,6 +15,7 @@ import * as z from 'zod';
 import { ERRNO } from '../../core/base/errno.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { checkFormat } from '../../core/control/formats.ts';
 import { parseJson } from '../../core/control/reply.ts';
 import type { ByteRange } from '../../core/control/snapshots.ts';
 import { getReserveBytes } from '../os/filesystem.ts';
@@ -87,8 +88,9 @@ export class BackupDirectory {
   }
 
   async readWork() {
-    const text = await this.files.readText(WORK_STATE).catch(() => '');
-    return workSchema.safeParse(parseJson(text)).data ?? null;
+    const value = parseJson(await this.files.readText(WORK_STATE).catch(() => ''));
+    checkFormat(WORK_STATE, value);
+    return workSchema.safeParse(value).data ?? null;
   }
 
   /** Opens the work image, or creates an empty one if there is none or it cannot be trusted. */

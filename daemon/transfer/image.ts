@@ -11,6 +11,7 @@ import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { allocateHashableMemory, computeBlockChecksum } from '../../core/base/nh.ts';
 import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { isUnsupported } from '../../core/control/formats.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { formatRanges, RANGES_IN_ERROR, type ByteRange } from '../../core/control/snapshots.ts';
 import type { DeviceSettings } from '../../core/control/transfers.ts';
@@ -48,17 +49,20 @@ export function resolveImage(path: string): string {
 
 /**
  * Reads the manifest of the image `name`.
- * @throws ControlError with code `bad-image` if the manifest is missing or invalid, or `io`
+ * @throws ControlError with code `bad-image` if the manifest is missing or invalid, `unsupported` or `io`
  */
 export async function readManifest(directory: DirectoryHandle, name: string): Promise<Manifest> {
   const path = directory.getPath(name);
   const text = await directory.readText(name + MANIFEST_SUFFIX).catch((error: unknown) => {
     throw toOpenError(path, MANIFEST_SUFFIX, error);
   });
-  const manifest = parseManifest(text);
-  if (manifest !== null) return manifest;
-  const reason = 'is invalid, or was written by another version of dmiod';
-  throw unverifiableError(path, `${path}${MANIFEST_SUFFIX} ${reason}`);
+  try {
+    return parseManifest(text);
+  } catch (error) {
+    const file = path + MANIFEST_SUFFIX;
+    if (!isUnsupported(error)) throw unverifiableError(path, `${file} is invalid`);
+    throw new ControlError('unsupported', `cannot read ${file}: ${error.message}`);
+  }
 }
 
 /** Returns true if an image has the size and the possibly rounded time that its manifest records. */

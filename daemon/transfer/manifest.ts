@@ -7,9 +7,9 @@ import * as z from 'zod';
 import { validateDeviceName } from '../../core/control/name.ts';
 import { optionsSchema } from '../../core/control/option-schema.ts';
 import { pickSafetyOptions } from '../../core/control/options.ts';
-import { parseJson } from '../../core/control/reply.ts';
 import { BLOCK_SIZES } from '../../core/control/transfers.ts';
 import { checkIdentity } from '../../core/snapshot/checkpoints.ts';
+import { parseStateJson } from '../os/state-reader.ts';
 import { MAX_UNREADABLE_RANGES } from './plan.ts';
 import { getEnd } from './ranges.ts';
 
@@ -61,6 +61,7 @@ const manifestSchema = z
 export type Manifest = Readonly<z.infer<typeof manifestSchema>>;
 export type Owner = Readonly<z.infer<typeof ownerSchema>>;
 
-export function parseManifest(text: string): Manifest | null {
-  return manifestSchema.safeParse(parseJson(text)).data ?? null;
+/** Returns the validated manifest. @throws as `parseStateJson` */
+export function parseManifest(text: string): Manifest {
+  return parseStateJson(text, manifestSchema);
 }

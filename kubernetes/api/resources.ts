@@ -149,15 +149,20 @@ const metadataSchema = z.looseObject({
   annotations: z.record(z.string(), z.string()).optional(),
 });
 
+/** During a rolling upgrade, an older pod must write back the fields that a newer pod has added. */
+function keepUnknownKeys<T extends z.ZodObject>(schema: T): T {
+  return schema.loose() as T;
+}
+
 export const volumeSchema = z.looseObject({
   metadata: metadataSchema,
-  spec: volumeSpecSchema,
-  status: volumeStatusSchema.prefault({}),
+  spec: keepUnknownKeys(volumeSpecSchema),
+  status: keepUnknownKeys(volumeStatusSchema).prefault({}),
 });
 export const nodeSchema = z.looseObject({
   metadata: metadataSchema,
   spec: nodeSpecSchema.prefault({}),
-  status: nodeStatusSchema.prefault({}),
+  status: keepUnknownKeys(nodeStatusSchema).prefault({}),
 });
 
 export type Leg = z.infer<typeof legSchema>;

@@ -4,6 +4,7 @@
  * A label can be outdated, so it never lists a leg. The volume is created without a status, and starts
  * only if the superblocks show that no absent leg can be newer, or after `accept-data-loss`.
  */
+import { checkFormat } from '../../core/control/formats.ts';
 import { Api } from '../api/client.ts';
 import { ACCEPT_DATA_LOSS, DRIVER, GROUP, SHARED_TOPOLOGY } from '../api/resources.ts';
 import { legLabelSchema, type LegLabel, type Volume } from '../api/resources.ts';
@@ -26,7 +27,7 @@ export async function recover(input: string, acceptsMissingLegs: boolean): Promi
     process.exitCode = 1;
   }
   const all = [...input.matchAll(/^(\S+) (.*)$/gm)]
-    .map(([, node = '', json = '']) => ({ ...legLabelSchema.parse(JSON.parse(json)), node }))
+    .map(([, node = '', json = '']) => parseLabel(node, json))
     .sort((a, b) => b.epoch - a.epoch || b.generation - a.generation);
   if (all.length === 0) throw new Error("no node has a leg. Check the chart's value dataDir");
   for (const newest of all) {
@@ -45,6 +46,12 @@ export async function recover(input: string, acceptsMissingLegs: boolean): Promi
     for (const object of [...buildClaim(volume), ...buildSnapshots(volume)])
       console.log(JSON.stringify(object));
   }
+}
+
+function parseLabel(node: string, json: string): FoundLeg {
+  const value: unknown = JSON.parse(json);
+  checkFormat(`a leg label on ${node}`, value);
+  return { ...legLabelSchema.parse(value), node };
 }
 
 /** Says whether the volume can start, after choosing a leg if that is needed and permitted. */

@@ -26,6 +26,7 @@ import {
 import { MergedBitmap } from './bitmap-format.ts';
 import {
   decodeSuperblock,
+  isNewerFormat,
   isSameAttempt,
   pickNewerCopy,
   type DecodedSuperblock,
@@ -155,7 +156,8 @@ function* probeCandidate(
  *
  * A valid superblock at the earlier end wins, unless the current end holds a newer superblock of
  * the same mirror. The reason is that a grown disk may now end where an unrelated mirror once had
- * its metadata. If the earlier end has no valid superblock, the result is `atCurrentEnd`.
+ * its metadata. If the earlier end has no valid superblock, the result is `atCurrentEnd`. A newer
+ * format wins at either end, because it cannot be compared.
  */
 export function chooseCopies(
   atCurrentEnd: SuperblockCopies,
@@ -163,7 +165,8 @@ export function chooseCopies(
 ): SuperblockCopies {
   const old = toLegMetadata(atOldEnd);
   const current = toLegMetadata(atCurrentEnd);
-  if (old.kind !== 'superblock') return atCurrentEnd;
+  if (isNewerFormat(old)) return atOldEnd;
+  if (old.kind !== 'superblock' || isNewerFormat(current)) return atCurrentEnd;
   if (current.kind !== 'superblock') return atOldEnd;
   const { mirrorUuid, sequence } = old.superblock;
   const isCurrentNewer =

@@ -279,6 +279,8 @@ const FLAG_ZEROED = 2;
 const FLAG_LOST_WRITES = 4;
 const FLAG_CHECKSUMS = 8;
 const FLAG_BAD_BLOCKS = 16;
+/** Every other flag names a feature that a reader must know. */
+const KNOWN_FLAGS = FLAG_CLEAN | FLAG_ZEROED | FLAG_LOST_WRITES | FLAG_CHECKSUMS | FLAG_BAD_BLOCKS;
 const BAD_RANGE_COUNT_OFFSET = SUPERBLOCK_BYTES - 4;
 const BAD_RANGE_BYTES = 12;
 const CONTENT_TAG_OFFSET = 138;
@@ -574,12 +576,25 @@ function encodeUpdateId(block: Uint8Array, view: DataView, offset: number, updat
 export type DecodedSuperblock =
   | { readonly kind: 'valid'; readonly superblock: Superblock }
   | { readonly kind: 'none' }
-  | {
-      readonly kind: 'invalid';
-      readonly reason: string;
-      /** True if the device did not respond, so that nothing is known about the copy. */
-      readonly isUnreachable?: boolean;
-    };
+  | InvalidSuperblock;
+
+interface InvalidSuperblock {
+  readonly kind: 'invalid';
+  readonly reason: string;
+  /** True if the device did not respond, so that nothing is known about the superblock. */
+  readonly isUnreachable?: boolean;
+  /** True if a later version has written the superblock. `reason` then names its version or features. */
+  readonly isNewer?: boolean;
+  /** The version field of a copy whose checksum does not match. */
+  readonly version?: number;
+}
+
+/** Returns true if a later version has written the superblock, so that the leg must be left alone. */
+export function isNewerFormat(
+  found: DecodedSuperblock | LegMetadata,
+): found is InvalidSuperblock & { readonly isNewer: true } {
+  return found.kind === 'invalid' && found.isNewer === true;
+}
 
 /**
  * Replaces the magic number of the encoded superblock at `bytes[offset]` with `REMOVED_MAGIC`. All
@@ -646,16 +661,18 @@ export function decodeSuperblock(
   const view = new DataView(block.buffer);
   if (getText(block, 0, MAGIC.length) !== MAGIC) return { kind: 'none' };
   const version = view.getUint32(12, true);
-  if (version !== VERSION)
-    return invalid(`unsupported superblock version ${version} (supported: ${VERSION})`);
   const storedCrc = view.getUint32(CRC_OFFSET, true);
   view.setUint32(CRC_OFFSET, 0, true);
   const computedCrc = crc32c(block);
-  if (!SUPERBLOCK_CHECKSUM.matches(storedCrc, computedCrc))
-    return invalid(
-      `superblock checksum mismatch (stored ${formatCrc(storedCrc)}, ` +
-        `computed ${formatCrc(computedCrc)}): torn write or corruption`,
-    );
+  if (!SUPERBLOCK_CHECKSUM.matches(storedCrc, computedCrc)) {
+    const reason =
+      `superblock checksum mismatch (stored ${formatHex(storedCrc)}, ` +
+      `computed ${formatHex(computedCrc)}): torn write or corruption`;
+    return { kind: 'invalid', reason, version };
+  }
+  if (version !== VERSION) return newerFormat(`superblock version ${version}`);
+  const features = (view.getUint32(20, true) & ~KNOWN_FLAGS) >>> 0;
+  if (features !== 0) return newerFormat(`the required features ${formatHex(features)}`);
   const decoded = decodeFields(block, view, deviceSectors);
   if (decoded.kind !== 'valid') return decoded;
   const { superblock } = decoded;
@@ -840,15 +857,28 @@ function invalid(reason: string): DecodedSuperblock {
   return { kind: 'invalid', reason };
 }
 
-function formatCrc(crc: number): string {
-  return `0x${crc.toString(16).padStart(8, '0')}`;
+function newerFormat(reason: string): DecodedSuperblock {
+  return { kind: 'invalid', reason, isNewer: true };
+}
+
+function formatHex(value: number): string {
+  return `0x${value.toString(16).padStart(8, '0')}`;
 }
 
 /**
  * Returns the valid copy with the higher sequence number, or `a` in a tie. If neither copy is
  * valid, an 'invalid' result is preferred to 'none', because it carries a reason.
+ *
+ * A copy in a newer format wins even over a valid one, which may be left from before the conversion.
+ * Two copies that state the same later version need no matching checksums, because that version may
+ * compute them differently.
  */
 export function pickNewerCopy(a: DecodedSuperblock, b: DecodedSuperblock): DecodedSuperblock {
+  const newer = [a, b].find(isNewerFormat);
+  if (newer !== undefined) return newer;
+  if (a.kind === 'invalid' && b.kind === 'invalid' && a.version === b.version) {
+    if ((a.version ?? 0) > VERSION) return newerFormat(`superblock version ${a.version}`);
+  }
   if (a.kind === 'valid' && b.kind === 'valid') {
     return b.superblock.sequence > a.superblock.sequence ? b : a;
   }
@@ -873,8 +903,4 @@ export type LegMetadata =
     }
   /** The device has no dmiod superblock. */
   | { readonly kind: 'none' }
-  /**
-   * The superblock is corrupt or unreadable. With `isUnreachable`, the device did not respond at
-   * all.
-   */
-  | { readonly kind: 'invalid'; readonly reason: string; readonly isUnreachable?: boolean };
+  | InvalidSuperblock;

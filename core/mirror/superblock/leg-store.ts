@@ -75,6 +75,7 @@ import {
   type UpdateId,
   type Superblock,
   type SuperblockCopy,
+  isNewerFormat,
 } from '../format/superblock.ts';
 
 interface LoadedSuperblock {
@@ -384,9 +385,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       runTaskNow(readSuperblocks(mirror.ioClient, { device, deviceSectors }), (copies) => {
         leg.finishIo();
         const metadata = toLegMetadata(copies);
-        if (metadata.kind === 'superblock' && this.isFromOtherHost(metadata.superblock)) {
-          mirror.stopAfterTakeover(leg);
-        }
+        const isForeign =
+          metadata.kind === 'superblock' && this.isFromOtherHost(metadata.superblock);
+        if (isForeign || isNewerFormat(metadata)) mirror.stopAfterTakeover(leg);
         remaining -= 1;
         if (remaining === 0) onChecked();
       });

@@ -13,7 +13,7 @@ import type { LegKey } from '../../state/leg-keys.ts';
 import { hasData } from '../erase.ts';
 import { readLegIdentity } from '../identity.ts';
 import { HEAD_SECTORS } from '../leg-checksums.ts';
-import { readLegsMetadata } from '../metadata.ts';
+import { probeLegsMetadata } from '../metadata.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { readRange, readSectors } from '../sector-io.ts';
 import type { AddInitiator, FactValue, Suspicion } from './decide.ts';
@@ -204,14 +204,14 @@ async function findForeignMetadata(
   mirror: RunningMirror,
   path: string,
 ): Promise<readonly LegWithMetadata[]> {
-  const marked = await findLegsWithMetadata(mirror.legs, [path]);
-  const found = marked[0]?.metadata;
-  if (found === undefined || (found.kind === 'invalid' && found.isUnreachable === true))
-    return marked;
-  const [reference] = await readLegsMetadata([{ device: await mirror.openReference() }]);
-  const identify = (metadata: LegMetadata | undefined): string | undefined =>
-    metadata?.kind === 'superblock' ? metadata.superblock.legUuid : metadata?.kind;
-  return identify(found) === identify(reference) ? [] : marked;
+  const identify = async (device: BlockDevice): Promise<string | undefined> => {
+    const [found] = await probeLegsMetadata([{ device }]);
+    if (found?.kind === 'superblock') return found.superblock.legUuid;
+    return found?.kind === 'invalid' && found.isUnreachable !== true ? found.kind : undefined;
+  };
+  const own = await identify(mirror.legs.getBlockDeviceOrAbsent(path));
+  const isData = own !== undefined && own === (await identify(await mirror.openReference()));
+  return isData ? [] : findLegsWithMetadata(mirror.legs, [path]);
 }
 
 /** The approximate number of blocks that `sampleExport` reads. */

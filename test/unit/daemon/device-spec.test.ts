@@ -37,6 +37,6 @@ it.each([
 
 it('says that a record with a table comes from another version', () => {
   expect(() => loadRecord({ format: 2, table: ['0 8 linear /a 0'] })).toThrow(
-    'another version of dmiod wrote the record',
+    'has format version 2, which dmiod',
   );
 });

@@ -184,7 +184,7 @@ describe('a superblock', () => {
     );
   });
 
-  it('is invalid, with a reason, for a wrong device size, a newer version or an impossible geometry', () => {
+  it('is invalid, with a reason, for a wrong device size or an impossible geometry', () => {
     const getReason = (bytes: Uint8Array, device?: number) => {
       const decoded = decode(bytes, device);
       return decoded.kind === 'invalid' ? decoded.reason : decoded.kind;
@@ -192,9 +192,6 @@ describe('a superblock', () => {
     expect(getReason(encode(), 4000)).toBe(
       'the superblock was written for a device of 2000 sectors, but this device has 4000',
     );
-    const newerVersion = encode();
-    newerVersion[512 + 12] = 3;
-    expect(getReason(newerVersion)).toBe('unsupported superblock version 3 (supported: 1)');
     expect(getReason(encode({ originSectors: 1999 }))).toMatch(/snapshot store does not begin/);
     expect(getReason(encode({ regionSectors: 12 }))).toMatch(/power of two/);
     expect(getReason(encode({ dataSectors: 1999 }))).toMatch(/invalid location/);
