@@ -1,7 +1,7 @@
 // The list of files in a dmiod installation. install-system.js installs them, both for the Debian
 // package (see debian/rules) and under /usr/local, and uninstall-system.js removes them.
 import { execFileSync } from 'node:child_process';
-import { existsSync, globSync, readdirSync, readFileSync, realpathSync } from 'node:fs';
+import { existsSync, readdirSync, readFileSync, realpathSync } from 'node:fs';
 import { basename, dirname, join } from 'node:path';
 
 export const ROOT = join(import.meta.dirname, '../..');
@@ -58,7 +58,10 @@ function listDocumentation(dir) {
   const files = [
     ...pages.map((page) => `${page}.md`),
     ...['README.md', 'fstab.example'].map((file) => `systemd/${file}`),
-    ...globSync('docs/**/*.*', { cwd: ROOT }).sort(),
+    'docs/README.md',
+    ...['setup', 'tasks', 'reference'].flatMap((part) =>
+      listDir(`docs/${part}`).map((file) => `docs/${part}/${file}`),
+    ),
   ];
   const installed = new Set(['docs', ...files]);
   const replaceSourceLinks = (page) =>
