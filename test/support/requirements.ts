@@ -201,6 +201,7 @@ const SUITE_REQUIREMENTS: Readonly<Record<string, readonly Requirement[]>> = {
   cluster: CLUSTER_REQUIREMENTS,
   qemu: QEMU_REQUIREMENTS,
   vm: VM_REQUIREMENTS,
+  upgrade: VM_REQUIREMENTS,
   'vm-extra': VM_REQUIREMENTS,
 };
 

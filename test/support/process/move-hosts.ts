@@ -11,7 +11,7 @@ import { TaggedWriter, type WriteOracle } from '../nbd/tagged-writer.ts';
 import { pollUntil } from '../util/poll.ts';
 import { formatPeersSection, getPeerAddress } from './peers.ts';
 import { runAsync, type RunResult } from './run.ts';
-import { DMIO, DMIOD, TestProcess } from './test-process.ts';
+import { DMIOD, TestProcess } from './test-process.ts';
 
 export interface HostOptions {
   readonly engine: string;
@@ -40,6 +40,8 @@ export class MoveHost {
   readonly leg: string;
   readonly uri: string;
   daemon: TestProcess | undefined;
+  /** The directory of the programs that the host runs. */
+  binDir = dirname(DMIOD);
   private readonly options: HostOptions;
 
   /** Creates the directory, the disk file and the config file. Does not start the daemon. */
@@ -61,7 +63,14 @@ export class MoveHost {
   /** Starts the daemon, also after `kill`, and waits until it is ready. */
   async start(): Promise<this> {
     const paths = ['--control', 'control.sock', '--state-dir', 'state', '--config', 'dmiod.toml'];
-    const args = [DMIOD, ...paths, '--listen', 'unix:nbd.sock', '--engine', this.options.engine];
+    const args = [
+      join(this.binDir, 'dmiod.js'),
+      ...paths,
+      '--listen',
+      'unix:nbd.sock',
+      '--engine',
+      this.options.engine,
+    ];
     args.push('--host-name', this.name);
     const { clientPort } = this.options;
     if (clientPort !== undefined)
@@ -87,7 +96,7 @@ export class MoveHost {
     return runAsync(
       this.dir,
       process.execPath,
-      DMIO,
+      join(this.binDir, 'dmio.js'),
       '--control',
       'control.sock',
       ...line.split(' '),

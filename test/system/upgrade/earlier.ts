@@ -1,0 +1,25 @@
+// The earlier version from which this suite upgrades.
+import { execFileSync } from 'node:child_process';
+import { existsSync, mkdirSync, rmSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { ROOT } from '../../support/root.ts';
+
+/** The last commit before the formats were frozen. After a release, pin the commit of that release. */
+const COMMIT = '99e9b636bb1da087bdb8c1f3978b779c8d6c70a8';
+export const EARLIER_VERSION = '0.1.0';
+
+const DIR = join(ROOT, 'var/upgrade', COMMIT);
+export const EARLIER_BIN = join(DIR, 'dist/bin');
+export const EARLIER_PACKAGE = join(DIR, 'earlier.deb');
+
+/** Builds the programs and the package of the pinned commit with its own dependencies, unless they exist. */
+export function buildEarlierVersion(): void {
+  if (existsSync(EARLIER_PACKAGE)) return;
+  rmSync(DIR, { recursive: true, force: true });
+  mkdirSync(DIR, { recursive: true });
+  const script = `set -o pipefail
+    git -C "$0" archive ${COMMIT} | tar -x || { echo 'This suite needs the history: git fetch --unshallow'; exit 1; }
+    npm ci && npm run package:deb && mv var/dmiod_*.deb earlier.deb`;
+  execFileSync('bash', ['-c', script, ROOT], { cwd: DIR, stdio: 'inherit' });
+}
