@@ -11,6 +11,10 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
 import { NativeFixture } from './native-fixture.ts';
+import { encodeSuperblock } from '../../../core/mirror/format/superblock.ts';
+import { locateSuperblocks, SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
+import { setSuperblockField } from '../../support/formats/fixture.ts';
+import { makeSuperblock } from './superblock-builders.ts';
 
 /** Longer than the interval at which a mirror that is being written refreshes its superblock. */
 const SUPERBLOCK_REFRESH_MS = 15_000;
@@ -79,4 +83,17 @@ it('detects a takeover even if the other host started with only one of the legs'
   fixture.reAddsStaleLegs = true;
   fixture.start();
   for (const leg of fixture.legs) expect(at([...fixture.readImage(leg)], 2 * 8 * 512)).toBe(7);
+});
+
+it('detects a takeover by a host that writes a newer format', () => {
+  const fixture = new NativeFixture(8);
+  expect(fixture.write(1)).toBe(0);
+  const block = new Uint8Array(SUPERBLOCK_BYTES);
+  encodeSuperblock(makeSuperblock(1), block, 0);
+  setSuperblockField(block, 12, 2);
+  const leg = at(fixture.legs, 1);
+  leg.overwriteAt(locateSuperblocks(leg.sectors).a, block);
+  expect(fixture.write(3)).toBe(0);
+  fixture.advanceTime(SUPERBLOCK_REFRESH_MS);
+  expect(getMirrorStatus(fixture.mirror).reason).toMatchObject({ code: 'taken-over' });
 });
