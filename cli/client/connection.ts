@@ -39,7 +39,9 @@ export class ControlConnection {
   private openSocket(): Socket {
     const socket = connect(this.socketPath);
     socket.setEncoding('utf8');
-    socket.on('error', (error) => this.fail(formatConnectError(error)));
+    socket.on('error', ({ code = '', message }: NodeJS.ErrnoException) =>
+      this.fail(CONNECT_ERROR_MESSAGES[code] ?? message),
+    );
     socket.on('close', () => {
       if (this.socket === socket) this.fail('the connection was closed without a reply');
     });
@@ -87,7 +89,3 @@ const CONNECT_ERROR_MESSAGES: Readonly<Record<string, string>> = {
   EACCES:
     'permission denied. Run dmio with sudo, or join the group dmiod-monitor for read-only commands',
 };
-
-function formatConnectError(error: NodeJS.ErrnoException): string {
-  return CONNECT_ERROR_MESSAGES[error.code ?? ''] ?? error.message;
-}

@@ -32,11 +32,7 @@ const STRUCTURED = {
 } as const;
 /** Byte offsets of the header fields in an "Extended reply chunk message". */
 const EXTENDED = {
-  MAGIC: 0,
-  FLAGS: 4,
-  TYPE: 6,
-  COOKIE_HIGH: 8,
-  COOKIE_LOW: 12,
+  ...STRUCTURED,
   OFFSET: 16,
   LENGTH: 24,
   END: 32,

@@ -110,7 +110,7 @@ export function getRecordedStatus(
   const options = withDefaults(record?.options ?? {});
   return {
     name,
-    sizeBytes: record && getRecordedSizeBytes(record),
+    sizeBytes: record && sectorsToBytes(getImageSectors(record.spec.sectors, record.mirror)),
     ...describeDefinition(record),
     onPeerLoss: options.onPeerLoss,
     options,
@@ -153,10 +153,6 @@ export function describeDefinition(
       forward: { host: forward.host, uri: formatPeerUri(forward.host, definition.name) },
     }),
   };
-}
-
-function getRecordedSizeBytes({ spec, mirror }: DeviceRecord): number {
-  return sectorsToBytes(getImageSectors(spec.sectors, mirror));
 }
 
 function toLegStatus(leg: LegRecord, index: number, missingLegs: MissingLegs): LegStatus {

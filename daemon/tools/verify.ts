@@ -32,7 +32,7 @@ export async function verifyLeg(
     if (metadata.superblock === null) {
       const hint =
         'A backup image can be verified only together with its .json and .checksums files';
-      throw badLegError(leg, `no dmiod superblock found. ${hint}`);
+      throw new ControlError('bad-leg', `leg ${leg}: no dmiod superblock found. ${hint}`);
     }
     const checksums = LegChecksums.open(device, metadata);
     if (checksums === null)
@@ -57,10 +57,6 @@ export async function verifyLeg(
   } finally {
     await device.close();
   }
-}
-
-function badLegError(leg: string, reason: string): ControlError {
-  return new ControlError('bad-leg', `leg ${leg}: ${reason}`);
 }
 
 function toByteRanges(blocks: readonly number[]): VerifyReport['wrong'] {
