@@ -47,7 +47,6 @@ interface ReceiveOptions extends StoreFlags, TransferCliOptions {
   ifActive?: boolean;
 }
 
-/** The image or snapshot from which `--mirror` creates a device. */
 interface NewContent {
   readonly sizeBytes: number;
   readonly settings: DeviceSettings;

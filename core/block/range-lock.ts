@@ -69,7 +69,6 @@ export class RangeLock {
   private wideLockCount = 0;
   private lockCount = 0;
 
-  /** The number of lock requests that are granted or waiting. */
   get length(): number {
     return this.lockCount;
   }

@@ -226,7 +226,6 @@ export interface Option extends OptionDeclaration<unknown> {
   readonly name: string;
 }
 
-/** All options, in the order of the help text. */
 export const OPTION_LIST: readonly Option[] = Object.entries(OPTIONS).map(([key, declaration]) => ({
   ...declaration,
   key: key as OptionKey,

@@ -21,7 +21,6 @@ export const DISCARDED_LABELS = {
   RESTORE: 'before-restore',
   REPLICATE: 'before-replicate',
 } as const;
-/** The logical block sizes that a device with snapshots can have. */
 export const BLOCK_SIZES = [512, 1024, 2048, 4096] as const;
 /** Allows one nightly run to be late, or to take most of a day. */
 export const DEFAULT_MAX_AGE_SECONDS = 2 * 86400;
@@ -82,7 +81,6 @@ export interface BackupReport {
   readonly resumed: boolean;
   /** True if the image shares its unchanged blocks with an earlier image. */
   readonly reflinked: boolean;
-  /** Read from the device. */
   readonly readBytes: number;
   /** The data from the device that was written to the image, including runs of zeros. */
   readonly writtenBytes: number;

@@ -54,7 +54,6 @@ export class ChunkHeader {
   /** The request's offset as two 32-bit words. Only extended replies echo this field. */
   offsetHigh = 0;
   offsetLow = 0;
-  /** Length of the payload that follows the header. */
   lengthBytes = 0;
 }
 

@@ -22,7 +22,6 @@ export class OriginDevice implements BlockDevice {
   protected readonly store: Store;
   protected readonly path: WritePath;
   private readonly lower: BlockDevice;
-  /** The limits of the lower device from which `ownLimits` was derived. */
   private lowerLimits: QueueLimits;
   private ownLimits: QueueLimits;
 

@@ -84,7 +84,6 @@ export class Attachments {
   private readonly options: AttachmentsOptions;
   /** The managed attachments, by index. */
   private readonly reconnectors = new Map<number, Reconnector>();
-  /** The indexes of the nbd devices that an attach in progress has chosen. */
   private readonly reserved = new Set<number>();
   private readonly attaching = new Map<string, Promise<unknown>>();
   private isStopped = false;

@@ -27,7 +27,6 @@ export class StartingDevice {
     this.ended = new Promise((resolve) => (this.end = resolve));
   }
 
-  /** Returns the status, in which the legs have the states that were last recorded. */
   status(): DeviceStatus {
     const recorded = getRecordedStatus(this.name, this.record);
     return { ...recorded, state: 'starting', reason: null, cause: null };

@@ -132,7 +132,6 @@ export class ReAddBackoff {
     this.retries.delete(leg);
   }
 
-  /** Discards the retry state of legs that are no longer in the mirror. */
   keepOnly(legs: readonly Pick<LegStatus, 'leg'>[]): void {
     for (const leg of this.retries.keys()) {
       if (!legs.some((item) => item.leg === leg)) this.retries.delete(leg);

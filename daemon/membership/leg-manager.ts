@@ -340,7 +340,6 @@ export class LegManager {
     return this.reAddAt(path, initiator, create);
   }
 
-  /** Gives the inactive leg `path` the device that now has that path. */
   private reAddAt(path: string, initiator: AddInitiator, create: boolean): Promise<LegInfo> {
     const result = this.hotAdder.hotAdd({ path, initiator, create, mode: 're-add' });
     this.reAdding = { path, ended: Promise.allSettled([result]) };

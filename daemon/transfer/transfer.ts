@@ -59,7 +59,6 @@ export interface TransferOptions extends PlanOptions {
 }
 
 export interface TransferResult {
-  /** Read from the source. */
   readBytes: number;
   /** Passed to the target as data. */
   writtenBytes: number;
@@ -106,7 +105,6 @@ export async function transfer(
   return new Transfer(source, target, options, totalBytes).run();
 }
 
-/** A piece of a step that has been started. */
 interface Request {
   readonly endBytes: number;
   /** The ring space that the request occupies, including any unused space at the ring's end. */

@@ -30,7 +30,6 @@ const STORE_GROW_FRACTION = 0.75;
 const RESYNC_STEPS = 20;
 const SCRUB_INTERVAL_MS = 30 * 86_400_000;
 
-/** What one node knows about one volume. */
 export interface View {
   readonly node: string;
   readonly nodes: Nodes;

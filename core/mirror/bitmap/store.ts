@@ -69,7 +69,6 @@ export interface BitmapStore {
 
 export interface DirtyLogOptions {
   readonly store: BitmapStore;
-  /** The REGION_STATE of each region, as read at startup. */
   readonly states: Uint8Array;
   /**
    * True if regions that are marked as never written read as zeros on every leg, except on a
