@@ -279,6 +279,7 @@ export function formatCheck(devices: readonly DeviceStatus[]): string[] {
   );
 }
 
+/** Returns the exit code for the worst condition of all devices, or 0 if there is none. */
 export function getCheckExitCode(devices: readonly DeviceStatus[]): number {
   const [worst] = sortWorstFirst(devices.flatMap(({ conditions }) => conditions));
   return worst === undefined ? EXIT.DONE : HEALTH_EXIT_CODES[worst.health];

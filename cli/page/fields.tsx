@@ -30,6 +30,7 @@ export type Field = {
   readonly isAdvanced?: boolean;
   /** True if a text or list field holds legs, so that the user can choose from the unused disks. */
   readonly offersDisks?: boolean;
+  /** Returns what is wrong with a value, or undefined if the value is valid. */
   readonly validate?: (value: string) => string | undefined;
 } & (
   | { readonly kind: 'text'; readonly placeholder?: string }

@@ -46,6 +46,7 @@ export interface MirrorLegStatus {
   /** The leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
   readonly reason: LegReason | null;
+  /** The recent read latency in microseconds, or null if unknown. */
   readonly readLatencyUs: number | null;
   /**
    * True if other legs are much faster. Reads then go to the other legs, but writes still wait for

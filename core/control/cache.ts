@@ -17,6 +17,10 @@ export const CACHE_SETTING: LegSetting<CacheMode> = {
   parse: (value) => CACHE_MODES.find((mode) => mode === value),
 };
 
+/**
+ * Returns the cache mode that `args` selects for a leg, or undefined for the default. A mode for
+ * that leg overrides the mode for all legs.
+ */
 export function resolveCacheMode(args: readonly string[], leg: string): CacheMode | undefined {
   return findLegSetting(CACHE_SETTING, args, leg) ?? findLegSetting(CACHE_SETTING, args, undefined);
 }

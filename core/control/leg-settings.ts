@@ -6,6 +6,7 @@
 
 export interface LegSetting<T> {
   readonly format: string;
+  /** Parses the VALUE part. Returns undefined if the value is invalid. */
   readonly parse: (value: string) => T | undefined;
 }
 

@@ -7,6 +7,10 @@ import type { LegReason, Slowdown, SlowOperation } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import type { LegRecovery, LegStatus, ReAddAttempts } from './status.ts';
 
+/**
+ * Returns two fields for a leg's status: the typed `cause`, and its text as `reason`. Both are null
+ * if there is no problem.
+ */
 export function legReasonFields(cause: LegReason | null): Pick<LegStatus, 'reason' | 'cause'> {
   return { reason: cause === null ? null : describeLegReason(cause), cause };
 }

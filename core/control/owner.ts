@@ -7,6 +7,7 @@ export interface ExportOwnerStatus {
   readonly name: string;
   /** `disconnected` means that the export still belongs to a mirror that is stopped or cut off. */
   readonly state: 'connected' | 'disconnected' | 'unowned';
+  /** The host of the owner, or null if the export is unowned. */
   readonly host: string | null;
   /**
    * The export's writer epoch, below which no mirror can claim the export. Null if the export has

@@ -49,6 +49,10 @@ export function parseReply(line: string): Reply | undefined {
   return { id, error: { code, exit, message, ...(refusal && { refusal }) } };
 }
 
+/**
+ * Converts the error in a reply back into a `ControlError`. An unknown code, such as one from a
+ * newer daemon, becomes `internal`.
+ */
 export function fromReplyError(error: ReplyError): ControlError {
   const code = isErrorCode(error.code) ? error.code : 'internal';
   return new ControlError(code, error.message, error.refusal);

@@ -53,6 +53,7 @@ export interface StoreUsage {
 export interface SnapshotSummary extends StoreUsage {
   readonly count: number;
   readonly bookmarks: number;
+  /** The time of the newest checkpoint, or null if there is none. */
   readonly newestTimeMs: number | null;
   /** The time of the newest checkpoint that `dmio backup` has created, or null. */
   readonly newestBackupTimeMs: number | null;
@@ -105,6 +106,7 @@ export interface IncomingReport {
   readonly socket: string;
   readonly sizeBytes: number;
   readonly blockBytes: number;
+  /** Null if the device has no store. */
   readonly store: StoreUsage | null;
   /** Oldest first. */
   readonly checkpoints: readonly CheckpointInfo[];

@@ -253,6 +253,7 @@ export interface DeviceStatus {
   /** The mount points of the `attached` devices, in the daemon's mount namespace. */
   readonly mounts: readonly MountPoint[];
   readonly eventNr: number;
+  /** The status of the device's regions, or null if the device is not a mirror. */
   readonly regions: RegionsStatus | null;
   /** Null unless the device is a running mirror with a persistent write-intent bitmap. */
   readonly bitmap: BitmapStatus | null;

@@ -204,6 +204,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.extents.scan(this.target.device, this.offset, this.lengthBytes, isSingleChunk);
   }
 
+  /**
+   * True for a WRITE, and for a READ unless the DF flag demands that the reply be a single chunk.
+   */
   get isSplittable(): boolean {
     if (this.type === COMMAND.WRITE) return true;
     return this.type === COMMAND.READ && (this.flags & COMMAND_FLAG.DF) === 0;

@@ -36,6 +36,10 @@ export class Suspension implements BioOwner {
     return this.device.isSuspended === true;
   }
 
+  /**
+   * Registers `waiter` to be called once when the device resumes, and submits the probe bio unless
+   * it is already in flight.
+   */
   addWaiter(waiter: ResumeWaiter): void {
     this.waiters.add(waiter);
     if (this.isProbeInFlight) return;

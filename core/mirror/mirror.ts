@@ -135,6 +135,9 @@ export class MirrorDevice {
   /** True if the most recent write or flush failed on every in-sync leg. */
   private broken = false;
   private lastNoSpaceMs = -Infinity;
+  /**
+   * The evidence that another host has taken over the legs, or null if none has.
+   */
   takeoverMessage: TakenOver | null = null;
 
   constructor(options: MirrorOptions) {

@@ -82,6 +82,7 @@ interface RegionAccess {
 interface FlushState {
   /** Tracks which clients still have to be notified of lost writes. */
   readonly writebackErrors: WritebackErrors;
+  /** Flushes all active legs. `done` receives 0 or an errno. */
   flush(done: (errno: number) => void): void;
   clearBroken(): void;
   markBroken(isOutOfSpace?: boolean): void;
@@ -122,6 +123,7 @@ interface LegChanges {
 
 export interface ReadContext extends MirrorBase, Geometry, RegionAccess, ReadRouting {
   readonly updateQueue: SuperblockUpdateQueue;
+  /** Returns the mirror's checksums if this read is to be verified, and otherwise null. */
   getReadVerifier(bio: Bio): ChecksumOps | null;
   readonly reads: { release(read: PooledRequest): void };
 }

@@ -127,6 +127,7 @@ export function formatPeerUri(host: string, name: string): string {
   return `peer://${host}/${encodeURIComponent(name)}`;
 }
 
+/** Returns the host and the device of `peer://HOST/NAME`, or null for any other text. */
 export function parsePeerUri(text: string): { host: string; name: string } | null {
   const uri = parseNbdUri(text);
   if (typeof uri === 'string' || uri.address.kind !== 'peer') return null;

@@ -34,6 +34,10 @@ export class ActiveLinks {
     this.count += 1;
   }
 
+  /**
+   * Removes a lost link and forgets any sync requests on it. Returns false if the link was not
+   * active.
+   */
   remove(link: RemoteLink): boolean {
     if (this.links[link.slot] !== link) return false;
     this.links[link.slot] = null;

@@ -176,6 +176,10 @@ export class PendingLinks {
     this.verifiers = new Array<LinkVerifier | null>(slots).fill(null);
   }
 
+  /**
+   * Returns the verifier for `slot`, or null if the slot is disconnected or its link is already in
+   * service.
+   */
   at(slot: number): LinkVerifier | null {
     return this.verifiers[slot] ?? null;
   }

@@ -44,6 +44,10 @@ export class LazyReconnect {
     return this.isActive;
   }
 
+  /**
+   * Ends the pause and reconnects the remembered slots. If `connector` is null, they stay
+   * disconnected.
+   */
   end(connector: RemoteConnector | null): void {
     if (!this.isActive) return;
     this.isActive = false;

@@ -107,6 +107,7 @@ export function appendRange(ranges: Range[], sector: number, sectors: number): v
   else ranges[ranges.length - 1] = { sector: last.sector, sectors: last.sectors + sectors };
 }
 
+/** Returns true if the result is an I/O error with this errno. */
 export function hasErrno(result: SnapshotResult<unknown>, errno: number): boolean {
   return !result.ok && result.failure.code === 'io-error' && result.failure.errno === errno;
 }

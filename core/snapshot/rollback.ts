@@ -331,6 +331,7 @@ function getChunkSectors({ chunkSectors }: Store, snapshot: Checkpoint, chunk: n
   return Math.min(chunkSectors, snapshot.sectors - chunk * chunkSectors);
 }
 
+/** Fails with `no-space` unless the free slots can hold `neededBytes`. */
 export function checkFreeSpace(store: Store, neededBytes: number): void {
   const freeBytes = store.tables.exceptions.freeSlots * store.chunkSectors * SECTOR_SIZE;
   if (neededBytes > freeBytes)

@@ -18,6 +18,7 @@ export class SnapshotError extends Error {
   }
 }
 
+/** Fails the current task, unless `failure` is null. */
 export function throwIfFailed(failure: SnapshotFailure | null): void {
   if (failure !== null) throw new SnapshotError(failure);
 }

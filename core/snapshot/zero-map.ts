@@ -33,6 +33,7 @@ export class ZeroMap {
     return this.pages.reduce((era, page) => Math.max(era, findLastEra(page)), 0);
   }
 
+  /** Returns the chunk's zero era, or 0 if it has none. */
   getEra(chunk: number): number {
     return this.getEntry(chunk) & MAX_ERA;
   }
@@ -55,6 +56,7 @@ export class ZeroMap {
     this.setEntry(chunk, era | LOST);
   }
 
+  /** Returns false if no chunk on the same page as `chunk` has an entry. */
   hasPage(chunk: number): boolean {
     return (this.pages[Math.floor(chunk / ZERO_PAGE_CHUNKS)] ?? null) !== null;
   }

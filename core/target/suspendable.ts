@@ -126,6 +126,7 @@ export class SuspendableDevice implements BlockDevice, BioCounter {
     else this.target.getAllocation(sector, inside, extent);
   }
 
+  /** Passes the call to the target, unless the device is suspended and allows no I/O. */
   fetchAllocation(sector: number, sectors: number, done: FetchCallback): boolean {
     const inside = Math.min(sectors, this.sectors - sector);
     return !this.suspended && this.target.fetchAllocation?.(sector, inside, done) === true;

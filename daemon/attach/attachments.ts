@@ -66,6 +66,7 @@ export interface AttachmentsOptions {
   readonly log: Log;
   /** An existing directory in which temporary sockets for nbd-client are created. */
   readonly socketDir: string;
+  /** The path of the state file, or null if attachments are not persisted. */
   readonly statePath: string | null;
   /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;

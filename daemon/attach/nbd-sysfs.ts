@@ -8,6 +8,9 @@ import { join } from 'node:path';
 import { listDiskMounts, listDiskUsers } from '../os/disk-users.ts';
 import { tryReadDir, tryReadFile } from '../os/try-read.ts';
 
+/**
+ * Returns 7 for `/dev/nbd7` or `nbd7`. Returns undefined for anything else, including a partition.
+ */
 export function parseNbdIndex(text: string): number | undefined {
   const match = /^(?:\/dev\/)?nbd(0|[1-9]\d{0,4})$/.exec(text);
   return match === null ? undefined : Number(match[1]);
@@ -48,6 +51,7 @@ export class NbdSysfs {
     return text === undefined ? null : Number(text);
   }
 
+  /** Returns the size of the device in bytes, or 0 if the size cannot be read. */
   readSizeBytes(index: number): number {
     return Number(tryReadFile(this.path(`sys/block/nbd${index}/size`)) ?? '0') * 512;
   }

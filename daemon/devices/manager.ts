@@ -65,6 +65,10 @@ export interface ManagerOptions extends Pick<
   readonly log: Log;
   /** Has a failed device started again as soon as its disks allow. */
   awaitDisks(name: string): void;
+  /**
+   * Returns the NBD URI of an export, or null if the daemon has no address that can be expressed as
+   * a URI.
+   */
   getUri(name: string): string | null;
   /**
    * Returns the writable /dev/nbdN of a device on this host, if any, even if currently
@@ -194,6 +198,10 @@ export class DeviceManager {
     return this.devices.getFailed(name)?.isTakenOver === false;
   }
 
+  /**
+   * Lists a device as failed. Publishes an event unless the device had already failed for the same
+   * reason.
+   */
   addFailed(name: string, error: unknown, record: DeviceRecord | null): void {
     const failed = new FailedDevice(name, error, record);
     const { reason } = failed;

@@ -35,6 +35,7 @@ export async function adaptLegsToBlockSize(
   }
 }
 
+/** Returns the logical block size of a leg, or 0 if the leg is not open. */
 export function getBlockBytes(legs: OpenLegs, path: string): number {
   return legs.getBlockDevice(path)?.limits.logicalBlockSize ?? 0;
 }

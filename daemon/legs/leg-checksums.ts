@@ -86,6 +86,9 @@ export class LegChecksums {
     this.blocks = Math.floor(dataSectors / CHECKSUM_BLOCK_SECTORS);
   }
 
+  /**
+   * Returns a reader for the leg with the given metadata, or null if the leg stores no checksums.
+   */
   static open(device: BlockDevice, leg: LegMetadataDump): LegChecksums | null {
     const { superblock } = leg;
     if (superblock?.hasChecksums !== true) return null;

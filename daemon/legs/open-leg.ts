@@ -76,6 +76,10 @@ export interface OpenLegOptions {
   readonly writer?: WriterRequest | undefined;
 }
 
+/**
+ * Returns an error message if `leg` is a malformed NBD URI, and otherwise undefined. Performs no
+ * I/O.
+ */
 export function validateLegName(leg: string): string | undefined {
   const uri = isLegUri(leg) ? parseNbdUri(leg) : null;
   return typeof uri === 'string' ? uri : undefined;

@@ -76,6 +76,7 @@ interface Leg {
 
 /** The legs of one device, by the paths that the spec uses. */
 export class OpenLegs {
+  /** The open mirror state file (state/mirror-state-files.ts), or null if there is none. */
   stateFile: FileDevice | null = null;
   /** Lets `rollBack` remove a state file that was created for a device that has not started yet. */
   removeNewStateFile: () => Promise<void> = () => Promise.resolve();

@@ -44,6 +44,7 @@ export async function extendForMetadata(
   }
 }
 
+/** Returns the leg if it is an open regular file, and otherwise undefined. */
 export function getExtendableFile(legs: OpenLegs, path: string): FileDevice | undefined {
   const device = legs.devices.get(path);
   return device instanceof FileDevice && device.canExtend ? device : undefined;

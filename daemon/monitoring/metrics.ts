@@ -32,6 +32,9 @@ export function parseMetricsAddress(text: string): MetricsAddress | undefined {
   return { host: host === '' ? '127.0.0.1' : host, port };
 }
 
+/**
+ * The part of the device manager that supplies the data. An undefined `name` selects all devices.
+ */
 interface MetricsSource {
   status(): Promise<readonly DeviceStatus[]>;
   stats(

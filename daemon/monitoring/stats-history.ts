@@ -49,6 +49,7 @@ class IoSeries {
     this.length = Math.min(SAMPLE_COUNT, this.length + 1);
   }
 
+  /** Returns the last `count` samples. Samples from before the series began are null. */
   getHistory(count: number): IoHistory {
     const listLast = (values: Float32Array): (number | null)[] =>
       Array.from(values.subarray(SAMPLE_COUNT - count), (value) =>

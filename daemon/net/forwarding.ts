@@ -17,6 +17,7 @@ export interface PeerSender {
 
 /** The device manager's side. `name` is always the name of an existing export. */
 export interface HandoverService {
+  /** Returns the serving host if the device forwards its clients, and otherwise undefined. */
   findServingHost(name: string): string | undefined;
   /** Returns true if the device forwards its clients, and the serving host lets them only read. */
   isReadOnly(name: string): boolean;

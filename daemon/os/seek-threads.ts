@@ -65,6 +65,7 @@ class Helper implements FileExtent {
     return this.memory.offset[0] ?? 0;
   }
 
+  /** Starts the thread and waits for it. Returns false if the thread is not ready in time. */
   start(): boolean {
     const { memory } = this;
     try {

@@ -56,6 +56,9 @@ export interface SystemCalls {
    * descriptor.
    */
   peerCredentials(fd: number): PeerCredentials | undefined;
+  /**
+   * Returns the path to which the peer of a Unix socket is bound, or undefined if there is none.
+   */
   peerPath(fd: number): string | undefined;
   /** Sets TCP_KEEPIDLE, the idle time after which the kernel starts to send keepalive probes. */
   setKeepIdle(fd: number, seconds: number): void;

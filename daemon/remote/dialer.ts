@@ -78,6 +78,10 @@ export interface DialerOptions {
 /** Connects the slots of one leg, and keeps the ledger entries of their connections up to date. */
 export class Dialer {
   listener: DialerListener;
+  /**
+   * The identity that new connections announce to the server (core/nbd/writer.ts), or undefined for
+   * none.
+   */
   writer: WriterRequest | undefined;
   /**
    * Called when the server refuses a slot's connection because another writer now owns the export.

@@ -98,6 +98,7 @@ export interface BuiltDevice extends BuiltTarget {
   /** Serves `top` to NBD clients. */
   readonly exported: Export;
   attach(leg: LegHandle): BlockDevice;
+  /** The mirror state file, or null. */
   readonly stateFile: BlockDevice | null;
   readonly onExportChange: () => void;
   readonly clientStats: IoStats;
@@ -241,6 +242,7 @@ function checkWholeBlocks({ sectors }: DeviceSpec, { logicalBlockSize }: QueueLi
   );
 }
 
+/** Returns the NBD export that a linear device uses as its leg, or undefined for any other device. */
 export function findRemoteDevice({ linear }: BuiltDevice): RemoteDevice | undefined {
   const local = linear?.leg instanceof RemoteLeg ? linear.leg.localDevice : linear?.leg;
   return local instanceof RemoteDevice ? local : undefined;

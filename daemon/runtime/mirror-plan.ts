@@ -68,9 +68,17 @@ export function getOptionCodes(plan: MirrorPlan | null): readonly number[] {
 export interface MirrorDevices {
   readonly missing: ReadonlyMap<string, string>;
   getDeviceOrAbsent(path: string): BlockDevice;
+  /**
+   * The open mirror state file, which records the leg states on this host, or null if there is
+   * none.
+   */
   readonly stateFile: BlockDevice | null;
 }
 
+/**
+ * The options for constructing a mirror. `legSuperblocks` is null unless the superblocks are on the
+ * legs.
+ */
 export type LoadedMirror = LoadedMirrorOptions & {
   readonly legSuperblocks: LegSuperblockStore | null;
 };

@@ -228,6 +228,10 @@ export const LEG_CALLS = {
     const { uuid } = requireLeg(requireMirror(parts), leg);
     reply.done(uuid === null ? null : (parts.legSuperblocks?.getLineage(uuid) ?? null));
   }),
+  /**
+   * Returns the leg with the given mirror UUID and leg UUID, regardless of its path, or null if
+   * there is no such leg.
+   */
   'find-leg-by-uuid': defineCall<{ mirrorUuid: string; legUuid: string }, LegInfo | null>(
     (parts, { mirrorUuid, legUuid }, reply) => {
       const mirror = requireMirror(parts);

@@ -33,6 +33,10 @@ export interface RuntimeStatus extends Pick<
   readonly sizeBytes: number;
   /** The live spec, which lists the current legs of a mirror. */
   readonly spec: DeviceSpec;
+  /**
+   * The reason why the device has failed, or null. Each leg of a mirror has its own reason in
+   * `legs`.
+   */
   readonly reason: DeviceReason | null;
   /** Whether the mirror keeps checksums, which also depends on its legs and its region size. */
   readonly keepsChecksums: boolean;

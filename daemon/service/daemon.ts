@@ -82,6 +82,7 @@ export interface DaemonSettings {
   readonly control: string | null;
   /** The path of an additional control socket that accepts only read-only commands. */
   readonly statusSocket?: string;
+  /** The state directory, or null if the daemon stores no state. */
   readonly stateDir: string | null;
   readonly listen: readonly ListenAddress[];
   /** The address of the Prometheus endpoint, or null for none. */

@@ -38,6 +38,7 @@ interface LateDiskOptions {
   /** How long a failed device waits for its other legs after one has appeared. */
   readonly degradedDelayMs: number;
   readonly isWaitingForLegs: (name: string) => boolean;
+  /** Returns the record of a device, or null if the record is unreadable. */
   readonly findRecord: (name: string) => DeviceRecord | null;
   readonly retryStart: (name: string) => Promise<void>;
 }

@@ -29,6 +29,9 @@ type Rows = readonly (readonly string[])[];
 /** The metadata of a leg, both as structured data (`description`) and as table rows for display. */
 export interface ExamineResult {
   readonly description: LegDescription & {
+    /**
+     * The number of data bytes that have a valid checksum, or null if the leg stores no checksums.
+     */
     readonly checksumBytes: number | null;
   };
   /** Rows of label and value that describe the leg and its mirror. */

@@ -23,6 +23,9 @@ import type { Refusal } from '../../core/control/refusal.ts';
 export interface WorkerDeviceSpec {
   readonly definition: BuildDefinition;
   readonly legs: readonly LegHandle[];
+  /**
+   * The open mirror state file, which records the legs that are in sync, or null if there is none.
+   */
   readonly stateFile: LegHandle | null;
   readonly missing: readonly (readonly [path: string, reason: string])[];
 }

@@ -135,6 +135,7 @@ export class Api {
     return volume;
   }
 
+  /** Creates a volume, unless one with this name exists. */
   async createVolume(name: string, spec: VolumeSpec, annotations = {}): Promise<void> {
     await this.create(VOLUMES, 'DmiodVolume', { name, annotations, finalizers: [FINALIZER] }, spec);
   }

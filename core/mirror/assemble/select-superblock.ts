@@ -169,6 +169,7 @@ import {
 } from './no-divergent-writes.ts';
 
 export interface NativeLegPlan {
+  /** The index of the leg in the inputs, or null if the leg is missing. */
   readonly input: number | null;
   /** The state in which the leg starts. The state is never 'failed' (see `NEXT_STATE`). */
   readonly state: LegState;
@@ -195,6 +196,7 @@ export interface NativeLegPlan {
   /** The update that the next leg table records as this leg's last update. */
   readonly lastUpdate: UpdateId;
   readonly entry: LegEntry;
+  /** The leg's own superblock and the copy it was read from, or null if the leg is missing. */
   readonly onDisk: { readonly superblock: Superblock; readonly copy: SuperblockCopy } | null;
 }
 

@@ -25,6 +25,10 @@ export interface BitmapStore {
    */
   readonly isOnLegs: boolean;
   regionToBlock(region: number): number;
+  /**
+   * Returns the inclusive range of regions whose states the block holds, or null if the block holds
+   * none.
+   */
   getBlockRegions(block: number): { readonly first: number; readonly last: number } | null;
   addUsedBlocks(used: RegionBitset): void;
   addChangedOutOfSyncBlocks(result: RegionBitset): void;

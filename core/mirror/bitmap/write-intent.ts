@@ -113,6 +113,7 @@ export class DirtyLog {
     return this.dirtyState.dirtyCount;
   }
 
+  /** Returns the current status, or null if the mirror has no persistent bitmap. */
   status(): BitmapStatus | null {
     if (this.store === null) return null;
     const { sectors, regionSectors } = this.mirror;
@@ -241,6 +242,10 @@ export class DirtyLog {
     this.writeNext();
   }
 
+  /**
+   * Writes the whole bitmap to its store, and calls `done` with 0 or an errno. Without a store,
+   * `done` is called at once with 0.
+   */
   rewriteAll(done: (errno: number) => void): void {
     if (this.store === null) {
       done(ERRNO.OK);
@@ -264,6 +269,10 @@ export class DirtyLog {
     this.waitForBlocks(blocks, done);
   }
 
+  /**
+   * Writes the given blocks, allows the store to clear out-of-sync bits in them, and calls `done`
+   * with 0 or an errno. Only the cleaner calls this.
+   */
   clear(blocks: RegionBitset, done: (errno: number) => void): void {
     this.pendingBlocks.addAll(blocks);
     this.mayClear = true;

@@ -310,6 +310,10 @@ export class Checksums {
     this.scanner.kick();
   }
 
+  /**
+   * Returns false if the leg has no space for checksums. A leg without a device is assumed to have
+   * the space.
+   */
   hasChecksumArea(leg: Leg): boolean {
     return leg.device === null || getChecksumArea(this.mirror, leg) !== null;
   }

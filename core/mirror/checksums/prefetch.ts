@@ -40,6 +40,7 @@ export class ChecksumPrefetcher {
     this.mirror = mirror;
   }
 
+  /** Returns the block's checksum, which may be CHECKSUM.UNKNOWN, or null if its unit is absent. */
   get(block: number): number | null {
     const unit = this.units.get(Math.floor(block / CHECKSUMS_PER_UNIT));
     return unit === undefined ? null : (unit[block % CHECKSUMS_PER_UNIT] ?? CHECKSUM.UNKNOWN);

@@ -17,6 +17,7 @@ import type { CommitWaiter } from '../superblock/update-queue.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { FlushContext } from '../state.ts';
 
+/** Receives the result of a flush: 0 or an errno. */
 export type FlushCallback = (errno: number) => void;
 
 /**

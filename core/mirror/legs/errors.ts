@@ -104,6 +104,10 @@ export class LegErrorHandler {
     handleLostWrites(this.mirror, errno);
   }
 
+  /**
+   * Ejects a leg that does not respond. Returns false if it is the last in-sync leg, for which the
+   * mirror keeps waiting.
+   */
   handleTimeout(leg: Leg, reason: LegReason): boolean {
     if (!this.mirror.ejectLeg(leg, reason)) return false;
     leg.health.recordError('timeout', ERRNO.ETIMEDOUT);

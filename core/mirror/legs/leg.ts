@@ -69,6 +69,10 @@ export const MIN_LATENCY_MS = 0.001;
 
 export interface MirrorLegOptions {
   readonly name: string;
+  /**
+   * The open block device that stores the leg's data, or null if the device is absent, in which
+   * case `state` is `missing`.
+   */
   readonly device: BlockDevice | null;
   readonly state: LegState;
   /** The leg's unique number, from 0 to 63. Defaults to the position in the leg list. */
@@ -130,6 +134,10 @@ class MutableLeg extends TrackedLeg {
 
   // The device.
 
+  /**
+   * The open block device that stores the leg's data, or null if the device is missing or has been
+   * closed.
+   */
   device: BlockDevice | null = null;
   /**
    * The size of the device when the metadata was written at its end. The device may have grown

@@ -144,6 +144,10 @@ export class SlowLegMonitor {
     return this.isEjected(leg) || this.measureSlowdown(leg) !== null;
   }
 
+  /**
+   * Returns the current slowdown of a leg that has been reported as slow, and the clock time at
+   * which it began. Otherwise returns null.
+   */
   getReportedSlowdown(leg: Leg): (Slowdown & { readonly sinceMs: number }) | null {
     const slowState = this.slowStates.get(leg);
     const slowdown = this.measureSlowdown(leg);

@@ -27,6 +27,10 @@ export class ThroughputMeter {
       this.push(nowMs, doneBytes);
   }
 
+  /**
+   * Returns the average speed from the oldest sample to the current counter value `doneBytes`, or
+   * null if there are fewer than two samples.
+   */
   bytesPerSecond(nowMs: number, doneBytes: number): number | null {
     if (this.count < 2) return null;
     const oldest = this.count <= MAX_SAMPLES ? 0 : this.count % MAX_SAMPLES;

@@ -306,6 +306,10 @@ export class Scrub {
     this.notifyIfDrained();
   }
 
+  /**
+   * Adds a mismatch to `findings`. Also emits an event, unless the findings belong to an earlier
+   * scrub or the limit of events has been reached.
+   */
   onMismatch(mismatch: ScrubMismatch, findings: ScrubFindings): void {
     findings.addMismatch(mismatch);
     if (findings !== this.findings || this.eventsLeft === 0) return;
