@@ -27,7 +27,7 @@ import {
 } from './host.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { listMounts } from '../../daemon/os/mounts.ts';
-import { writeFileAtomic } from '../../daemon/state/atomic-file.ts';
+import { TEMPORARY_SUFFIX, writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 
 /** The memory of a store grows with its number of chunks. */
 const CHUNK_BYTES = 65_536;
@@ -389,7 +389,8 @@ export class LocalVolume implements protocol.Ports {
     log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
     if (action === 'delete') {
       await daemon.remove(name);
-      for (const file of [path, labelPath, `${labelPath}.new`]) await rm(file, { force: true });
+      for (const file of [path, labelPath, labelPath + TEMPORARY_SUFFIX])
+        await rm(file, { force: true });
       this.context.labels.delete(leg.id);
       await ignoreCode('no-device', daemon.call('clear-owner', { name, resetEpoch: true }));
       await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));

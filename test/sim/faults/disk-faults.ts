@@ -38,9 +38,9 @@ interface DelayRule {
 export class DiskFaults {
   private faults: Fault[] = [];
   private delays: DelayRule[] = [];
-  /** Blocks that cannot be read until they are written again. */
   /** The 4 KiB blocks in which a read of at most that size has ever failed. */
   readonly failedReadBlocks = new Set<number>();
+  /** Blocks that cannot be read until they are written again. */
   private readonly badBlocks = new Set<number>();
   private readonly blockSectors: number;
   /** A multiplier for all latencies. */
