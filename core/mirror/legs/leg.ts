@@ -112,6 +112,7 @@ export interface MirrorLegOptions {
   readonly canResyncFromBitmap?: boolean;
 }
 
+/** One leg of a mirror, with its device, state, bitmaps and statistics. */
 class MutableLeg extends TrackedLeg {
   // Identity and configuration.
 
@@ -173,10 +174,12 @@ class MutableLeg extends TrackedLeg {
    * (../checksums/README.md).
    */
   hasChecksums: boolean;
+  /** The number of blocks that failed checksum verification and have been rewritten. */
   healedBlocks = 0;
   private readonly corruptSectors = new Set<number>();
   /** The first sector of each block that failed verification and has not been rewritten yet. */
   readonly corruptBlocks: ReadonlySet<number> = this.corruptSectors;
+  /** True once an event has reported that a resync rejected data of this leg by its checksum. */
   hasReportedResyncMismatch = false;
 
   // Re-adds and requests in flight.
@@ -197,6 +200,7 @@ class MutableLeg extends TrackedLeg {
   private inFlightCount = 0;
   private idleCallbacks: (() => void)[] = [];
 
+  /** `regions` is the number of regions of the mirror. */
   constructor(options: MirrorLegOptions, slot: number, regions: number) {
     super(regions);
     assert(slot >= 0 && slot < MAX_LEGS, 'the leg slot is outside 0..63');
@@ -406,6 +410,7 @@ class MutableLeg extends TrackedLeg {
     this.corruptSectors.delete(sector);
   }
 
+  /** Counts the `corruptBlocks` in a range that has been rewritten as healed. */
   healCorruptBlocks(firstSector: number, sectors: number): void {
     for (const sector of this.corruptSectors) {
       if (sector < firstSector || sector >= firstSector + sectors) continue;
@@ -450,12 +455,14 @@ class MutableLeg extends TrackedLeg {
   }
 }
 
+/** A leg as other files see it. */
 export type Leg = Readonly<MutableLeg>;
 export const Leg: {
   new (options: MirrorLegOptions, slot: number, regions: number): Leg;
   readonly prototype: Leg;
 } = MutableLeg;
 
+/** The errors of a leg, and what the mirror has concluded from them. */
 class LegHealth {
   /** Why the leg is unhealthy or not in sync, or null. */
   reason: LegReason | null;
@@ -476,6 +483,10 @@ class LegHealth {
    * While this is nonzero, the leg's results are not trusted (../io/pending-flush-errors.ts).
    */
   pendingFlushErrors = 0;
+  /**
+   * The number of read errors in the one-hour window that began at `errorWindowStartMs`. Too many
+   * fail the leg.
+   */
   private recentReadErrors = 0;
   private errorWindowStartMs = 0;
 
@@ -564,7 +575,9 @@ class LegLatency {
   /** True if reads should avoid this leg because other legs are much faster (slow-legs.ts). */
   isSlow = false;
   pendingReads = 0;
+  /** True if the slow-leg monitor found a stalled bio at its last check. */
   hasStalledBio = false;
+  /** The time of the leg's most recent response to any request. */
   lastResponseMs = -Infinity;
   lastClientReadMs = -Infinity;
   /** The last sample of the device's writeback progress counter (`BlockDevice.progress`). */
@@ -685,6 +698,7 @@ class LegMetadataState {
   clearedWhenLeft = 0;
   /** An earlier value of `Leg.deviceSectors`, at which old metadata still has to be wiped, or 0. */
   oldDeviceSectors = 0;
+  /** See `Superblock.oldMetadata`. */
   oldMetadata: SectorRange | null;
   /** Set while the checksums follow the trailer to the new end of the device (../grow.ts). */
   checksumMove: ChecksumMove | null = null;
@@ -748,6 +762,7 @@ class LegMetadataState {
   }
 }
 
+/** Returns the status reason that describes an I/O error. */
 export function ioErrorReason(operation: LegErrorKind, errno: number): LegReason {
   return { code: 'io-error', operation, errno: errnoName(errno) };
 }

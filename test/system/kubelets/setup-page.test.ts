@@ -17,22 +17,23 @@ function followSection(cluster: Cluster, title: string): Promise<string> {
   return cluster.runAsAdmin(`cd ${ROOT}\n${script}`);
 }
 
-async function followPage(cluster: Cluster): Promise<void> {
-  await followSection(cluster, 'Install the driver');
-
-  const manifest = listCodeBlocks(PAGE).find(({ kind }) => kind === 'yaml')?.text ?? '';
-  writeFileSync(
-    join(cluster.dir, 'data.yaml'),
-    manifest.replace('image: busybox', 'image: localhost/busybox:test'),
-  );
-  expect(await followSection(cluster, 'Create a volume')).toContain('default/data');
-  const [before] = await cluster.listVolumes();
-
-  expect(await followSection(cluster, 'Move the pod to another node')).toMatch(/^monday$/m);
-  await cluster.waitUntilHealthy();
-  const [after] = await cluster.listVolumes();
-  expect(after?.status.primary).not.toBe(before?.status.primary);
-}
-
 it('the page leads from an empty cluster to a volume that follows its pod', () =>
-  withCluster(followPage, { hasChart: false }));
+  withCluster(
+    async (cluster) => {
+      await followSection(cluster, 'Install the driver');
+
+      const manifest = listCodeBlocks(PAGE).find(({ kind }) => kind === 'yaml')?.text ?? '';
+      writeFileSync(
+        join(cluster.dir, 'data.yaml'),
+        manifest.replace('image: busybox', 'image: localhost/busybox:test'),
+      );
+      expect(await followSection(cluster, 'Create a volume')).toContain('default/data');
+      const [before] = await cluster.listVolumes();
+
+      expect(await followSection(cluster, 'Move the pod to another node')).toMatch(/^monday$/m);
+      await cluster.waitUntilHealthy();
+      const [after] = await cluster.listVolumes();
+      expect(after?.status.primary).not.toBe(before?.status.primary);
+    },
+    { hasChart: false },
+  ));

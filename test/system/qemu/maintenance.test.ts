@@ -1,5 +1,6 @@
-// A guest writes to a volume of docs/setup/two-hosts.md while its hosts go through disk failures and maintenance. The guest runs
-// in plain QEMU, because Debian 12's libvirt cannot make it reconnect. Every failed request reaches the guest.
+// A guest writes to a volume of docs/setup/two-hosts.md while its hosts go through disk failures and maintenance.
+// The guest runs in plain QEMU, because Debian 12's libvirt cannot make it reconnect.
+// Every failed request reaches the guest.
 import { DaemonHost } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
 import { waitForServer } from '../../support/process/move-hosts.ts';

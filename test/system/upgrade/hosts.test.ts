@@ -63,7 +63,8 @@ it('upgrades and downgrades one host, with its snapshots, its backups and an old
     await underLoad(install(host, version));
     expect((await a.status()).state).toBe('in-sync');
     await a.ok(`snapshot create data@step${i}`);
-    await replica.ok(`replicate nbd+unix:///data?socket=${a.socket} data`);
+    const replicated = await replica.dmio(`replicate nbd+unix:///data?socket=${a.socket} data`);
+    expect(replicated).toMatchObject({ code: 0 });
     expect((await replica.read(`data@step${i}`)).equals(await a.read(`data@step${i}`))).toBe(true);
     expect((await a.dmio('backup data backup')).code).toBe(0);
     await a.ok('verify backup');
