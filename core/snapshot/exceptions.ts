@@ -129,6 +129,7 @@ export class Exceptions {
       before = after;
       after = this.next[after]!;
     }
+    assert(after !== slot, 'an exception is linked twice');
     this.next[slot] = after;
     if (before === NO_SLOT) this.buckets[bucket] = slot;
     else this.next[before] = slot;

@@ -160,12 +160,12 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       (_, call, [update, done]) => call({ ...update, clean: true }, done),
     ),
   ),
-  defineMutant('submit writes before the mirror is recorded as dirty', 4, () =>
+  defineMutant('submit writes before the mirror is recorded as dirty', 3, () =>
     patchMethod(SuperblockUpdateQueue.prototype, 'ensureMarkedDirty', () => true),
   ),
   defineMutant(
     'promote a resynced leg without the writes that clients flushed in the meantime',
-    692,
+    457,
     () =>
       patchMethod<MirrorDevice, [(errno: number) => void]>(
         MirrorDevice.prototype,
@@ -173,7 +173,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
         (mirror, _, [done]) => mirror.flush(done),
       ),
   ),
-  defineMutant('promote a resynced leg without a flush', 147, () =>
+  defineMutant('promote a resynced leg without a flush', 82, () =>
     patchMethod<{ mirror: MirrorDevice; kick(): void }>(
       Resync.prototype,
       'promoteResyncedLegs',
@@ -199,7 +199,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       ({ kind }, call, [startBytes]) => call(kind === MEMORY_KIND.BVEC ? 0 : startBytes),
     ),
   ),
-  defineMutant('treat the shorter last region as a full region', 11, () =>
+  defineMutant('treat the shorter last region as a full region', 82, () =>
     patchMethod<MirrorDevice>(
       MirrorDevice.prototype,
       'getRegionSectors',
@@ -209,7 +209,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
   defineMutant('never retry a failed resync', 17, () =>
     patchMethod(Resync.prototype, 'retryLater', () => undefined),
   ),
-  defineMutant('trust the first in-sync leg after a failed write', 222, () =>
+  defineMutant('trust the first in-sync leg after a failed write', 263, () =>
     patchMethod<MirrorDevice, [number, number]>(
       MirrorDevice.prototype,
       'markInconsistent',

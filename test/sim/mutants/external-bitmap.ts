@@ -69,11 +69,11 @@ function runCrashAfterReAdd(seed: number): SimResult {
 }
 
 export const EXTERNAL_BITMAP_MUTANTS: readonly Mutant[] = [
-  reuseNativeMutant('write data before the dirty bit', 3),
+  reuseNativeMutant('write data before the dirty bit', 4),
   reuseNativeMutant('clear dirty bits before the flush', 11),
   reuseNativeMutant('treat a dirty bit as durable on submission', 24),
   reuseNativeMutant('clear the dirty bit of a region that is being written', 361),
-  forgottenLossMutant(4, 'external'),
+  forgottenLossMutant(14, 'external'),
   mutantFactory(runCrashAfterFailedBitmapWrite)(
     'write data although setting the dirty bit failed',
     4,

@@ -105,7 +105,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
   mutantFactory(runSyncOutage)('leave an idle mirror failed after its legs work again', 13, () =>
     patchMethod(MirrorDevice.prototype, 'needsProbe', () => false),
   ),
-  writeLossMutant('do not record a flush that failed on every in-sync leg', 4, () =>
+  writeLossMutant('do not record a flush that failed on every in-sync leg', 13, () =>
     patchMethod(WritebackErrors.prototype, 'recordError', () => undefined),
   ),
   truncationMutant('skip the full resync of a truncated leg', 35, () =>
@@ -126,7 +126,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
   writeLossMutant('acknowledge a flush before lost writes have been rewritten', 79, () =>
     patchMethod(RegionStates.prototype, 'hasLostWrites', () => false),
   ),
-  forgottenLossMutant(230),
+  forgottenLossMutant(137),
   mutantFactory(createCrashRunner())('report a writeback error before it is persisted', 88, () =>
     patchMethod(WritebackErrors.prototype, 'persistLostFlag', () => undefined),
   ),

@@ -93,7 +93,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   splitBrainMutant('trust a torn or corrupt superblock', 73, () =>
     patchMethod(SUPERBLOCK_CHECKSUM, 'matches', () => true),
   ),
-  defineMutant('trust a corrupt bitmap sector', 1501, () =>
+  defineMutant('trust a corrupt bitmap sector', 198, () =>
     patchMethod(BITMAP_CHECKSUM, 'matches', () => true),
   ),
   splitBrainMutant('merge the two sides of a split brain', 370, () =>
@@ -139,12 +139,12 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     230,
     commitOutdatedUpdates,
   ),
-  mutantFactory(runStallAfterSlow)('eject a slow leg while the other leg is stalled', 1, () =>
+  mutantFactory(runStallAfterSlow)('eject a slow leg while the other leg is stalled', 337, () =>
     patchMethod(SlowLegMonitor.prototype, 'areOthersResponding', () => true),
   ),
   metadataFaultMutant(
     'acknowledge a write after a superblock update that failed on a second leg',
-    511,
+    975,
     commitOutdatedUpdates,
   ),
   defineMutant('ignore a bitmap write that failed on a leg', 18, () =>
@@ -203,7 +203,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       (cleaner, _, args) => cleaner.clearDirtyBits(...args),
     ),
   ),
-  metadataLegMutant('record a leg as resyncing before its out-of-sync bitmap is written', 285, () =>
+  metadataLegMutant('record a leg as resyncing before its out-of-sync bitmap is written', 419, () =>
     patchMethod(BitmapBarrier.prototype, 'findPendingLegs', () => []),
   ),
   defineMutant('do not resync dirty regions after a crash', 3, () =>
@@ -217,7 +217,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
         call(legs.filter(({ isActive }) => isActive).slice(0, 1), common),
     ),
   ),
-  defineMutant('overwrite the newest copy of the superblock', 21, () =>
+  defineMutant('overwrite the newest copy of the superblock', 92, () =>
     patchMethod<{ trackedLegs: Map<string, { copy: string }> }, [Leg]>(
       LegSuperblockStore.prototype,
       'addTarget',
@@ -232,7 +232,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   defineMutant('write only one copy of the superblock', 9, () =>
     patchMethod(LegSuperblockStore.prototype, 'writeSecondCopy', () => undefined),
   ),
-  growMutant('assume that the legs are identical in the space added by a grow', 1, () =>
+  growMutant('assume that the legs are identical in the space added by a grow', 181, () =>
     patchMethod<MirrorDevice>(MirrorDevice.prototype, 'switchSize', (mirror, call) => {
       call();
       editable(mirror.regionStates.inconsistent).clearAll();
@@ -241,7 +241,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   growMutant('expose the old metadata as data after a grow', 1, () =>
     patchMethod(Growth.prototype, 'zero', () => []),
   ),
-  growMutant('switch to the new size before the new bitmap is written', 1, () =>
+  growMutant('switch to the new size before the new bitmap is written', 1729, () =>
     patchMethod(Growth.prototype, 'writeBitmap', () => []),
   ),
   mutantFactory(runLiveCopy)('never refresh the superblock under continuous writes', 1, () =>

@@ -67,7 +67,7 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  swapMutant('trust a server regardless of its content', 724, () =>
+  swapMutant('trust a server regardless of its content', 303, () =>
     patchMethod(ContentFingerprints.prototype, 'matches', () => true),
   ),
   remoteMutant(
@@ -101,7 +101,7 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
   ),
   remoteMutant(
     'assume that a flush covers writes that were acknowledged after it was sent',
-    580,
+    977,
     () => {
       // Disable the comparison of content fingerprints too. Otherwise it would notice the lost data
       // after the reconnect, and mask this bug.

@@ -27,6 +27,7 @@ import { runSwarm } from '../scenarios/swarm.ts';
 import { runScrub } from '../scenarios/scrub.ts';
 import { runSlowResync } from '../scenarios/slow-resync.ts';
 import { editable } from '../../support/editable.ts';
+import { runDoubleCrash } from '../scenarios/double-crash.ts';
 
 /**
  * Returns options with frequent kills and power cuts and no disk faults, so that a daemon often
@@ -37,7 +38,6 @@ function genCrashOptions(seed: number): SimOptions {
   return { ...genOptions(seed), ...calm, crashEvery: 15, actions: 600 };
 }
 
-const crashMutant = mutantFactory((seed) => runSwarm(genCrashOptions(seed)));
 /**
  * Defines a mutant whose scenario has frequent crashes and usually starts a scrub between one crash
  * and the next.
@@ -84,16 +84,19 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  crashMutant('serve data that a previous daemon resynced before flushing it', 428, () =>
-    patchMethod<{ mirror: MirrorDevice; isInitialFlushDone: boolean }>(
-      Resync.prototype,
-      'ensureInitialFlush',
-      (resync) => {
-        resync.isInitialFlushDone = true;
-        resync.mirror.clearInconsistentIfSingleLeg();
-        return true;
-      },
-    ),
+  mutantFactory(runDoubleCrash)(
+    'serve data that a previous daemon resynced before flushing it',
+    4,
+    () =>
+      patchMethod<{ mirror: MirrorDevice; isInitialFlushDone: boolean }>(
+        Resync.prototype,
+        'ensureInitialFlush',
+        (resync) => {
+          resync.isInitialFlushDone = true;
+          resync.mirror.clearInconsistentIfSingleLeg();
+          return true;
+        },
+      ),
   ),
   scrubMutant('treat differing legs as identical in a scrub', 1, () =>
     patchMethod(LegComparison.prototype, 'areEqual', () => true),
@@ -133,7 +136,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   slowResyncMutant('never flush the progress of a resync', 2, () =>
     patchMethod(ResyncFlusher.prototype, 'flushIfDue', () => false),
   ),
-  defineMutant('do not prioritize the inconsistent regions for which reads are waiting', 79, () =>
+  defineMutant('do not prioritize the inconsistent regions for which reads are waiting', 131, () =>
     patchMethod(Resync.prototype, 'findDemandedRegion', () => -1),
   ),
   scrubMutant('scrub without the range lock', 3, () =>

@@ -22,6 +22,7 @@ import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
 import { runLastLegOutage, runServerRestart } from '../scenarios/last-leg-outage.ts';
+import { runDoubleCrash } from '../scenarios/double-crash.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
 import {
@@ -126,6 +127,7 @@ export const SCENARIO_KINDS = {
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
   'dirty-areas': scriptedKind(0, 50, runDirtyAreas),
   flapping: scriptedKind(0, 1, runFlapping),
+  'double-crash': scriptedKind(0, 500, runDoubleCrash),
   'late-leg': scriptedKind(0, 50, runLateLeg),
   'last-copy': scriptedKind(0, 100, runLastCopy),
   'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),

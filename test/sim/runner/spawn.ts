@@ -17,6 +17,8 @@ export const SIM_TIMEOUT_MS = 1_800_000;
 export function runSimCli(...args: readonly string[]): { status: number | null; stdout: string } {
   const mainPath = join(ROOT, 'dist/test/sim/main.js');
   return spawnSync(process.execPath, [...V8_FLAGS, mainPath, ...args], {
+    // Jest's timeout cannot interrupt a synchronous call.
+    timeout: SIM_TIMEOUT_MS,
     encoding: 'utf8',
     stdio: ['ignore', 'pipe', 'inherit'],
   });
