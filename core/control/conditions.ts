@@ -187,6 +187,8 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
   if (recovery?.code === 'needs-confirmation') return reAdd(what, 'If it belongs to this mirror');
   const isRetried = recovery?.code === 'retrying' || recovery?.code === 'gave-up';
   const error = isRetried ? recovery.lastError : null;
+  if (error?.code === 'unsupported')
+    return advise(`leg ${leg} cannot be re-added: ${error.message}`);
   const refusal = error?.refusal;
   const why = refusal?.code === 're-add-refused' ? refusal.reason : null;
   if (why === 'blank') {

@@ -158,7 +158,7 @@ export class LegHotAdder {
     if (initiator === 'force' || typeof mode === 'object')
       context.currentLegs.checkNotInUse([path]);
     if (typeof mode === 'object') {
-      const marked = await findLegsWithMetadata(context.currentLegs, [path]);
+      const marked = await findLegsWithMetadata(context.currentLegs, [path], new Map());
       await checkNotAlias(context, path, marked);
       return {
         ...(await decideNewLeg(mirror, path, initiator, marked)),

@@ -1,6 +1,14 @@
 // Data that a later version has written is refused by name, and never changed (docs/reference/compatibility.md).
 import { execFileSync } from 'node:child_process';
-import { readdirSync, readFileSync, rmSync, statSync, truncateSync, writeFileSync } from 'node:fs';
+import {
+  readdirSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  statSync,
+  truncateSync,
+  writeFileSync,
+} from 'node:fs';
 import { join } from 'node:path';
 
 import { crc32c } from '../../core/base/crc32c.ts';
@@ -19,6 +27,7 @@ import {
   status,
   stop,
   waitForSync,
+  waitUntil,
 } from '../support/daemon/in-process.ts';
 import {
   hashBytes,
@@ -128,6 +137,25 @@ describe('a leg of a later version', () => {
     editSuperblocks('b.img', toVersion2);
     truncateSync('b.img', 16 * MIB);
     await expectStartRefused('superblock version 2');
+    truncateSync('a.img', 16 * MIB);
+    rmSync('state', { recursive: true });
+    await start();
+    await ok('create other --mirror c.img --size 1M');
+    await expectRefused(5, 'belongs to mirror data', 'leg add other a.img');
+    for (const command of ['leg add other b.img --force', 'create new --mirror b.img --force'])
+      await expectRefused(1, 'superblock version 2', command);
+  });
+
+  it('is named in the status if it appears after the start', async () => {
+    // The first start writes this test's paths to the superblocks.
+    await start();
+    await stop();
+    editSuperblocks('b.img', toVersion2);
+    renameSync('b.img', 'away');
+    await start('re-add-delay = 1');
+    renameSync('away', 'b.img');
+    await waitUntil(async () => JSON.stringify((await status()).legs).includes('"unsupported"'));
+    expect((await status()).conditions[0]?.message).toContain('superblock version 2');
   });
 
   it('is not re-added', async () => {

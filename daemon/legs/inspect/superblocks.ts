@@ -14,8 +14,9 @@ import {
   findLegEntry,
   type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
+import { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
-import { findAtFormerEnds } from '../former-end.ts';
+import { findAtFormerEnds, searchMetadataEnd } from '../former-end.ts';
 import type { FormattedSizes } from '../grown-legs.ts';
 import { readLegsMetadata } from '../metadata.ts';
 import type { OpenLegs } from '../open-legs.ts';
@@ -36,19 +37,23 @@ export interface LegWithMetadata extends MetadataLocation {
  * Returns the legs among `paths` that contain a valid or damaged superblock. A leg that is
  * unreachable counts as having a damaged one.
  * @param formattedSizes earlier sizes of the legs. Metadata is at the end of a leg, so these
- *   positions are also searched in case the leg has grown.
+ *   positions are also searched in case the leg has grown. With this argument, the former end of an
+ *   enlarged file is found even if no record lists it.
  */
 export async function findLegsWithMetadata(
   legs: OpenLegs,
   paths: readonly string[],
-  formattedSizes: FormattedSizes = new Map(),
+  formattedSizes?: FormattedSizes,
 ): Promise<readonly LegWithMetadata[]> {
   const named = [...legs.getBlockDevices(paths)].map(([path, device]) => ({ path, device }));
-  const candidates = named.map(({ path, device }) => ({
-    device,
-    otherSectors: formattedSizes.get(path) ?? [],
-  }));
-  const found = await readLegsMetadata(candidates);
+  const candidates = named.map(async ({ path, device }) => {
+    const otherSectors = [...(formattedSizes?.get(path) ?? [])];
+    const open = legs.devices.get(path);
+    if (formattedSizes !== undefined && open instanceof FileDevice && !open.storage.isDisk)
+      otherSectors.push(await searchMetadataEnd(device));
+    return { device, otherSectors };
+  });
+  const found = await readLegsMetadata(await Promise.all(candidates));
   return named.flatMap(({ path, device }, i) => {
     const metadata = found[i];
     if (metadata === undefined || metadata.kind === 'none') return [];
