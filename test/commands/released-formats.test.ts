@@ -60,6 +60,18 @@ describe.each(Object.keys(FIXTURES))('the data of version %s', (version) => {
     });
   });
 
+  it('tells written regions from unwritten ones, and knows what a failed leg has missed', async () => {
+    unpack('degraded');
+    await start();
+    await ok('resync data --pause');
+    await reAddLeg('b.img');
+    expect((await status()).legs[1]?.outOfSyncBytes).toBeLessThan(MIB);
+    await ok('resync data');
+    await ok('leg add data c.img --create');
+    await waitForSync();
+    expect(readLegData('c.img', MIB).equals(Buffer.alloc(MIB, 2))).toBe(true);
+  });
+
   it('matches its checksums', async () => {
     unpack('clean');
     expect(await readJson('verify a.img')).toMatchObject({ wrong: [], checkedBytes: 5_308_416 });
