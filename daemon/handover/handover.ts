@@ -127,9 +127,11 @@ export class Handover implements HandoverService, ForwardingHost {
     const getEpoch = (owners: readonly number[]): number => chooseEpoch(found.sourceEpoch, owners);
     const options = listPortableOptions(device.definition.options);
     const opened = await inspectLegs(forwarding, options, getEpoch, this.manager.context).catch(
-      (error: unknown) => {
-        // The epoch is above those of the owners that were found, so the owner has changed since.
-        throw toErrorInfo(error).code === 'taken-over'
+      async (error: unknown) => {
+        // Another host's claim either outranks this one, or cuts the connections that inspect the legs.
+        const now = await ask(target, { action: 'identify' }).catch(() => null);
+        const hasMoved = now !== null && now.state.epoch !== found.sourceEpoch;
+        throw hasMoved || toErrorInfo(error).code === 'taken-over'
           ? new ControlError('busy', LOST_RACE)
           : error;
       },

@@ -3,6 +3,7 @@ import { ControlError } from '../../core/control/error.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import { createWriter } from '../legs/writer.ts';
+import { listExcludedInputs } from '../metadata/plan.ts';
 import { NATIVE_METADATA } from '../spec/metadata.ts';
 import { openMirror, type OpenedMirror } from '../startup/assemble.ts';
 import type { DeviceContext } from '../devices/context.ts';
@@ -57,7 +58,10 @@ export async function inspectLegs(
         isActiveState(state) && plan.legs.find((leg) => leg.uuid === uuid)?.state === 'missing',
     );
     if (absent !== undefined) {
-      const reasons = [...legs.missing.values()].map((reason) => ` (${reason})`).join('');
+      const excluded = listExcludedInputs(plan).map(({ reason }) => reason);
+      const reasons = [...legs.missing.values(), ...excluded]
+        .map((reason) => ` (${reason})`)
+        .join('');
       throw new ControlError('not-movable', `this host cannot use leg ${absent.name}${reasons}`);
     }
     await legs.checkTakeover(getEpoch(legs.ownerEpochs));
