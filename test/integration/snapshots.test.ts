@@ -4,7 +4,7 @@
 // Each write fills one 4 KiB block with a tag, which is higher than all earlier tags. A block has at
 // most one write in flight, so the tag in a snapshot must lie between the block's last tag that was
 // acknowledged before the snapshot and its last tag that was sent before the snapshot was reported.
-import { statfsSync, statSync } from 'node:fs';
+import { rmSync, statfsSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
@@ -328,10 +328,16 @@ describe('on a small filesystem', () => {
     await control('snapshot-create', { name: 'data', snapshot: 'tue' });
     await runAsync(dir, 'dd', 'if=/dev/zero', 'of=filler', 'bs=4k');
     await fillDevice(3, 1);
-    expect(sandbox.getStatus('data')).toMatchObject({
-      state: 'in-sync',
-      snapshots: { dropped: ['tue'] },
-    });
+    const { snapshots, legs } = sandbox.getStatus('data');
+    expect(snapshots?.dropped).toEqual(['tue']);
+    // The resync after the failed copy can punch holes that leave space for a write to only one leg.
+    // The other leg then has to fail, and returns when there is space again.
+    rmSync(join(dir, 'filler'));
+    for (const { leg } of legs.filter(({ state }) => state === 'failed'))
+      sandbox.reAddLeg('data', leg);
+    await control('wait', { name: 'data' });
+    for (const { leg } of legs)
+      expect(sandbox.readLegData(leg, MIB).equals(Buffer.alloc(MIB, 3))).toBe(true);
   });
 
   it('preserves old data and removes snapshots when the filesystem is full', async () => {
