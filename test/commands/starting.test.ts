@@ -115,7 +115,8 @@ it('makes commands wait that need the device, its name or its legs', async () =>
 it('applies a reload after the start', async () => {
   await startMirror();
   const release = await restartAndHold('data');
-  const reloaded = reload('[device.data]\nallow = ["uid:54321"]\n');
+  const otherUid = (process.getuid?.() ?? 0) + 1;
+  const reloaded = reload(`[device.data]\nallow = ["uid:${otherUid}"]\n`);
   await release();
   await reloaded;
   expect((await status()).state).toBe('in-sync');
