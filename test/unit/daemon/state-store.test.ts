@@ -99,7 +99,7 @@ describe('the state directory', () => {
 
   it.each<[string, () => void, RegExp]>([
     ['empty', () => truncateSync(file, 0), /device record .*data\.json: not valid JSON/],
-    ['in a newer format', () => replace('"format": 3', '"format": 4'), /json: format: /],
+    ['in a newer format', () => replace('"format": 3', '"format": 4'), /has format version 4/],
     ['for another device', () => replace('"data"', '"atad"'), /belongs to another device, "atad"/],
     [
       'not a file',

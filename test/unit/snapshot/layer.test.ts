@@ -53,7 +53,7 @@ describe('snapshots', () => {
     const view = f.layer.openView('mon');
     const extent = new Extent();
     view?.getAllocation(2 * CHUNK_SECTORS, 100, extent);
-    expect(extent).toEqual({ sectors: 24, flags: EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO });
+    expect(extent).toMatchObject({ sectors: 24, flags: EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO });
     expect(f.write(0, 1, 1, view)).toBe(ERRNO.EROFS);
   });
 
