@@ -10,13 +10,7 @@ import { ACCEPT_DATA_LOSS, DRIVER, persistentVolumeSchema } from '../api/resourc
 import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
 import { IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/cluster.ts';
-import {
-  CLONE_PREFIX,
-  getHealthyLegs,
-  isDisposable,
-  isNew,
-  isOnFullDisk,
-} from '../rules/volume.ts';
+import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
 import { NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
@@ -101,12 +95,7 @@ export class Controller {
   }
 
   private trackDownLegs({ volumes, nodes }: rules.Cluster): void {
-    const down = volumes.flatMap((volume) =>
-      // No leg can be in sync while the mirror has nowhere to start.
-      volume.status.summary?.state === 'Unavailable'
-        ? []
-        : volume.spec.legs.filter((leg) => !getHealthyLegs(volume, nodes).includes(leg)),
-    );
+    const down = volumes.flatMap((volume) => rules.listAwaitedLegs(volume, nodes));
     const nowMs = performance.now();
     this.downSinceMs = new Map(down.map(({ id }) => [id, this.downSinceMs.get(id) ?? nowMs]));
   }

@@ -78,6 +78,20 @@ export function chooseNode(
     )[0]?.name;
 }
 
+/**
+ * Returns the legs for which `replaceLegAfter` is running. That time does not count while the primary is to
+ * blame: it has nowhere to start, or has yet to remove a replaced leg. Each further replacement would add to
+ * the backlog of a slow primary, so that no new leg would ever join in time.
+ */
+export function listAwaitedLegs(volume: Volume, nodes: Nodes): Leg[] {
+  const { spec, status } = volume;
+  const awaitsRemoval = ({ id, retiring }: Leg): boolean =>
+    retiring === true && [undefined, 'retired'].includes(status.legs[id]);
+  const hasBacklog = status.provisioned && spec.legs.some(awaitsRemoval);
+  if (hasBacklog || status.summary?.state === 'Unavailable') return [];
+  return spec.legs.filter((leg) => !getHealthyLegs(volume, nodes).includes(leg));
+}
+
 /** Returns true if the leg is neither in sync nor on its way there. */
 export function isLegDown({ status }: Volume, nodes: Nodes, leg: Leg): boolean {
   const isResyncing = status.resyncing.includes(leg.id) && !isOnFullDisk(nodes, leg);

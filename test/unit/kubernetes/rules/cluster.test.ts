@@ -86,6 +86,22 @@ describe('the replacement of legs', () => {
     ]);
   });
 
+  it.each([
+    [undefined, false],
+    ['retired', false],
+    ['member', true],
+    ['removed', true],
+  ] as const)(
+    'with a replaced leg in state %s, lets the next leg become overdue: %s',
+    (state, isAwaited) => {
+      const volume = createVolume(['A']);
+      volume.spec.legs.push({ id: 'OLD', node: 'c', retiring: true });
+      if (state !== undefined) volume.status.legs['OLD'] = state;
+      const awaited = rules.listAwaitedLegs(volume, createCluster(a, b, c).nodes);
+      expect(awaited.some(({ id }) => id === 'B')).toBe(isAwaited);
+    },
+  );
+
   it('retires the stale leg if legCount is lowered', () => {
     const volume = createVolume(['B']);
     volume.spec.legCount = 1;
