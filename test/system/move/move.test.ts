@@ -5,6 +5,7 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { call } from '../../../cli/client/connection.ts';
+import { ask, CHANGE_TIMEOUT } from '../../../daemon/devices/peer-messages.ts';
 import { WriteOracle } from '../../support/nbd/tagged-writer.ts';
 import { runProgram } from '../../support/process/run.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../../support/process/move-fixture.ts';
@@ -14,6 +15,7 @@ import {
   waitForProgress,
   waitForServer,
 } from '../../support/process/move-hosts.ts';
+import { joinPeers } from '../../support/process/peers.ts';
 import { QemuIo } from '../../support/process/qemu-io.ts';
 import { ROOT } from '../../support/root.ts';
 
@@ -33,6 +35,7 @@ it.each(['source', 'destination'])('survives a kill of the %s at every step', as
   // The path of the step file is relative to each daemon's directory.
   const wrapper = ['env', `LD_PRELOAD=${library}`, 'FAIL_STEP_FILE=step'];
   const [a, b] = await startPair(fixture.dir, { engine: 'node', wrapper });
+  joinPeers(fixture.dir);
   const [victim, survivor] = side === 'source' ? [a, b] : [b, a];
   const guest = await QemuIo.open(survivor.socket, 'data');
   const [stepFile, hitFile] = [join(victim.dir, 'step'), join(victim.dir, 'step.hit')];
@@ -52,6 +55,9 @@ it.each(['source', 'destination'])('survives a kill of the %s at every step', as
     rmSync(hitFile);
     await victim.kill();
     await victim.start();
+    // The source may still be granting the killed destination's request. It answers a peer only afterward.
+    if (victim === b)
+      await ask({ host: 'a', name: 'data' }, { action: 'identify' }, CHANGE_TIMEOUT);
     servers.add(await waitForServer([a, b]));
     expect(await guest.run(`read -P ${pattern} 0 4k`)).not.toContain('failed');
     expect({ step, failure: await tryMove(a) }).toEqual({ step, failure: null });
