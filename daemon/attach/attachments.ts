@@ -241,7 +241,8 @@ export class Attachments {
   /**
    * Returns the report for a device that is already attached. A device is never attached twice,
    * because the two nbd devices would have separate page caches, which would not be coherent.
-   * @throws ControlError with code `exists` if the attachment has another index or access mode
+   * @throws ControlError with code `exists` if the attachment has another index or access mode,
+   *   or `busy` if it is disconnected but still open
    */
   private confirmAttached(
     { index, name }: AttachedDevice,
@@ -249,6 +250,13 @@ export class Attachments {
     wantsReadOnly: boolean,
   ): AttachReport {
     const device = nbdPath(index);
+    if (this.reconnectors.get(index)?.isDisconnected === true) {
+      throw new ControlError(
+        'busy',
+        `cannot attach ${name}: another program disconnected ${device}, which is still in use. ` +
+          'Unmount or close it, and then try again',
+      );
+    }
     const isReadOnly = this.options.sysfs.isReadOnly(index);
     if ((requestedIndex ?? index) === index && isReadOnly === wantsReadOnly) {
       return { device, name, warning: null };

@@ -24,8 +24,10 @@ import { systemCalls } from '../os/syscalls.ts';
  */
 const MIN_BACKOFF_MS = 20;
 const MAX_BACKOFF_MS = 5000;
-/** The delay returns to its minimum if the last successful reconnect was longer ago than this. */
+/** The delay returns to its minimum if the last reconnect was longer ago than this. */
 const BACKOFF_RESET_MS = 30_000;
+/** How often sysfs is checked for the last close of a disconnected nbd device. */
+const RELEASE_POLL_MS = 500;
 /**
  * The number of checks for connections that the kernel has closed, per dead-connection timeout:
  * with a timeout of 300 s, a check runs every 75 s. The daemon's NBD server keeps its end of such a
@@ -58,15 +60,19 @@ export class Reconnector {
    * of connections. `setSize` replaces this object.
    */
   attached: AttachedDevice;
+  /**
+   * Whether another program has disconnected the nbd device. That is final, although sysfs shows the
+   * nbd device as connected for as long as it is mounted or open.
+   */
+  isDisconnected = false;
   private readonly options: ReconnectorOptions;
   private timer: NodeJS.Timeout | null = null;
   private readonly pollTimer: NodeJS.Timeout;
   private backoffMs = MIN_BACKOFF_MS;
-  /** The time (`performance.now()`) of the last successful reconnect. */
-  private connectedAtMs = 0;
+  /** The time (`performance.now()`) at which the kernel was last offered connections. */
+  private offeredAtMs = 0;
   private isReconnecting = false;
   private isStopped = false;
-  private hasReportedDisconnect = false;
 
   /**
    * Starts a timer that periodically aborts the server's end of each connection that the kernel has
@@ -88,18 +94,18 @@ export class Reconnector {
    */
   scheduleReconnect(): void {
     if (this.isStopped || this.timer !== null || this.isReconnecting) return;
-    if (performance.now() - this.connectedAtMs > BACKOFF_RESET_MS) this.backoffMs = MIN_BACKOFF_MS;
+    if (performance.now() - this.offeredAtMs > BACKOFF_RESET_MS) this.backoffMs = MIN_BACKOFF_MS;
+    const delayMs = this.isDisconnected ? RELEASE_POLL_MS : this.backoffMs;
     this.timer = setTimeout(() => {
       this.timer = null;
       void this.reconnect();
-    }, this.backoffMs);
+    }, delayMs);
     this.backoffMs = Math.min(2 * this.backoffMs, MAX_BACKOFF_MS);
   }
 
   /**
    * Handles the end of one connection. `byRequest` means that the kernel sent NBD_CMD_DISC, which
-   * it does only when a program disconnects the nbd device. sysfs does not show such a disconnect
-   * while the nbd device is mounted or open.
+   * it does only when a program disconnects the nbd device.
    */
   onConnectionClosed(byRequest: boolean): void {
     if (byRequest) this.reportDisconnect();
@@ -111,8 +117,8 @@ export class Reconnector {
    * which precedes the daemon's own disconnect.
    */
   reportDisconnect(): void {
-    if (this.isStopped || this.hasReportedDisconnect) return;
-    this.hasReportedDisconnect = true;
+    if (this.isStopped || this.isDisconnected) return;
+    this.isDisconnected = true;
     this.options.onForeignDisconnect(this.attached.name, nbdPath(this.attached.index));
   }
 
@@ -160,9 +166,10 @@ export class Reconnector {
    * Makes one attempt to open all missing connections and pass them to the kernel. After
    * reconnecting, also enlarges the nbd device if the export has grown. Returns:
    * - `done` if the connections were replaced or none was missing.
-   * - `retry` if the export is not running yet, or a handshake or the netlink request failed.
-   * - `stop` if another process has disconnected or reconnected the nbd device, the export has
-   *   shrunk, or the daemon is not permitted to reconfigure the nbd device.
+   * - `retry` if the export is not running yet, a handshake or the netlink request failed, or the
+   *   nbd device is disconnected but still open.
+   * - `stop` if the kernel no longer has the attachment, the export has shrunk, or the daemon is
+   *   not permitted to reconfigure the nbd device.
    */
   private async tryReconnect(): Promise<'done' | 'retry' | 'stop'> {
     const { attached, options } = this;
@@ -173,6 +180,7 @@ export class Reconnector {
       options.onGone();
       return 'stop';
     }
+    if (this.isDisconnected) return 'retry';
     const { missingConnections } = this;
     if (missingConnections <= 0) return 'done';
     // Retry later if the export is missing. An export is missing if its dmiod device failed to
@@ -197,6 +205,10 @@ export class Reconnector {
       const { timeoutSeconds, deadSeconds } = attached;
       const sockets = opened.map(({ fd }) => fd);
       const errno = options.reconfigure({ index, timeoutSeconds, deadSeconds, sockets });
+      this.offeredAtMs = performance.now();
+      // NBD_CMD_DISC is lost if a reply hits the closed socket first, or if no daemon was running.
+      // The refusal by nbd_genl_reconfigure is then the only sign of a disconnect.
+      if (errno === ERRNO.EINVAL) this.reportDisconnect();
       if (errno !== ERRNO.OK) {
         log.error(
           { device: name, nbd, errno: errnoName(errno) },
@@ -204,7 +216,6 @@ export class Reconnector {
         );
         return errno === ERRNO.EPERM ? 'stop' : 'retry';
       }
-      this.connectedAtMs = performance.now();
       log.info(
         { device: name, nbd, connections: missingConnections },
         'reconnected the nbd device',

@@ -60,6 +60,19 @@ const ATTACH_SCRIPT = `
     umount /mnt
     while [ -L /dev/dmiod/data ]; do dmio attached; done
     [ "$(dmio events data | grep -c disconnected)" = 1 ]
+    echo A DISCONNECT WHOSE NBD_CMD_DISC THE DAEMON DOES NOT RECEIVE
+    dmio attach data --read-only
+    mount -o ro /dev/dmiod/data /mnt
+    systemctl stop dmiod.socket dmiod
+    nbd-client -d /dev/nbd100
+    dmesg --clear
+    systemctl start dmiod
+    until grep 'cannot reconfigure' <(dmesg); do sleep 0.2; done
+    refused 5 dmio attach data --read-only
+    [ "$(dmio events data | grep -c disconnected)" = 2 ]
+    umount /mnt
+    while [ -L /dev/dmiod/data ]; do sleep 0.2; done
+    [ "$(dmesg | grep -c 'cannot reconfigure')" = 1 ]
     # Discard the messages about any reads that the disconnect interrupted.
     dmesg --clear
 `;

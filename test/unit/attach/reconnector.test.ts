@@ -6,6 +6,7 @@
 import { once } from 'node:events';
 import { Socket } from 'node:net';
 
+import { ERRNO } from '../../../core/base/errno.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
@@ -118,4 +119,28 @@ it('replaces a connection that the kernel timed out while its requests are still
   reconnector.stop();
   await server.close(0);
   kernelSockets[3]?.destroy();
+});
+
+it('reports a disconnect when the kernel refuses a connection, and then only waits for the last close', async () => {
+  const { server, services } = serveData();
+  const calls: string[] = [];
+  const pids = [ATTACHED.pid, ATTACHED.pid];
+  await new Promise<void>((onGone) => {
+    new Reconnector(
+      { ...ATTACHED, connections: 1, timeoutSeconds: 10, deadSeconds: 300 },
+      {
+        ...services,
+        server,
+        sysfs: { readPid: () => pids.pop() ?? null } as unknown as NbdSysfs,
+        reconfigure: () => {
+          calls.push('refused');
+          return ERRNO.EINVAL;
+        },
+        onForeignDisconnect: () => calls.push('reported'),
+        onGone,
+      },
+    ).scheduleReconnect();
+  });
+  await server.close(0);
+  expect(calls).toEqual(['refused', 'reported']);
 });
