@@ -109,7 +109,9 @@ it('runs a program and posts JSON to a webhook, and reports a failed delivery', 
   writeFileSync('handler', '#!/bin/sh\necho "$@" > "$0.args"; cat > "$0.json"\n');
   chmodSync('handler', 0o755);
   let posted = '';
+  let connection: string | undefined;
   const server = createServer((request, response) => {
+    connection = request.headers.connection;
     request.on('data', (part: Buffer) => (posted += part.toString()));
     request.on('end', () => response.end());
   }).listen(0, '127.0.0.1');
@@ -123,6 +125,7 @@ it('runs a program and posts JSON to a webhook, and reports a failed delivery', 
   };
   expect(JSON.parse(readFileSync('handler.json', 'utf8'))).toMatchObject(message);
   expect(JSON.parse(posted)).toMatchObject(message);
+  expect(connection).toBe('close');
   server.close();
   const { code, stderr } = await dmio(`monitor --test --webhook http://127.0.0.1:${port}/`);
   expect(code).toBe(1);
