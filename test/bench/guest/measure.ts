@@ -5,7 +5,7 @@ import { loadavg } from 'node:os';
 import { join } from 'node:path';
 
 import { ensureRequirements, VM_REQUIREMENTS } from '../../support/requirements.ts';
-import { Guest } from '../../system/vm/support/guest.ts';
+import { BOOT_TIMEOUT_MS, Guest } from '../../system/vm/support/guest.ts';
 import { buildImage, buildPackage, copySparse, LOG_DIR } from '../../system/vm/support/image.ts';
 import { parseFioReport } from '../fio.ts';
 import { describeCommit } from '../environment.ts';
@@ -48,7 +48,10 @@ export async function measureGuest(rounds: number): Promise<GuestResults> {
     const commit = describeCommit();
     copySparse(packagePath, join(guest.shareDir, 'dmiod.deb'));
     console.error(`measuring in the guest, whose console is in ${log}`);
-    const { code } = await guest.boot(buildScript(rounds), { memory: '1G' });
+    const { code } = await guest.boot(buildScript(rounds), {
+      memory: '1G',
+      timeoutMs: rounds * BOOT_TIMEOUT_MS,
+    });
     if (code !== 0) throw new Error(`the guest did not finish. See ${log}`);
     return {
       date: new Date().toISOString(),

@@ -28,10 +28,10 @@ import { startKernel } from './kernel.ts';
 import type { Kernel } from './kernel.ts';
 
 /**
- * A guest counts as hung once its console has been silent for this long. The timeout is generous
- * because the host may be busy.
+ * A guest counts as hung after this long, even if it still prints. The timeout is generous because the
+ * host may be busy, but shorter than Jest's, whose report would not show the console.
  */
-const SILENCE_TIMEOUT_MS = 1_200_000;
+export const BOOT_TIMEOUT_MS = 1_200_000;
 
 /**
  * Default size of each leg disk. It is small because guests spend much of their time hashing the
@@ -57,6 +57,8 @@ interface BootOptions {
    * Shuts down with a normal `systemctl poweroff` after the script, instead of a forced power-off.
    */
   readonly orderly?: boolean;
+  /** Replaces BOOT_TIMEOUT_MS. */
+  readonly timeoutMs?: number;
 }
 
 interface BootResult {
@@ -70,16 +72,14 @@ export class RunningBoot {
   console = '';
   private readonly child: ChildProcess;
   private readonly exited: Promise<void>;
-  private readonly logPath: string;
+  private readonly deadlineMs: number;
   private hasExited = false;
-  private lastOutputMs = performance.now();
 
-  constructor(child: ChildProcess, logPath: string) {
+  constructor(child: ChildProcess, logPath: string, timeoutMs: number) {
     this.child = child;
-    this.logPath = logPath;
+    this.deadlineMs = performance.now() + timeoutMs;
     const onOutput = (data: Buffer): void => {
       this.console += data.toString();
-      this.lastOutputMs = performance.now();
       appendFileSync(logPath, data);
     };
     child.stdout?.on('data', onOutput);
@@ -97,9 +97,8 @@ export class RunningBoot {
     });
   }
 
-  /** Whether the console has been silent for more than SILENCE_TIMEOUT_MS. */
-  private get isSilent(): boolean {
-    return performance.now() - this.lastOutputMs > SILENCE_TIMEOUT_MS;
+  private get isHung(): boolean {
+    return performance.now() > this.deadlineMs;
   }
 
   /**
@@ -109,7 +108,7 @@ export class RunningBoot {
   async waitForConsole(pattern: RegExp): Promise<void> {
     const hasAppeared = (): boolean => {
       if (pattern.test(this.console)) return true;
-      if (this.hasExited || this.isSilent) {
+      if (this.hasExited || this.isHung) {
         throw new Error(`no ${String(pattern)} on the console:\n${this.console.slice(-3000)}`);
       }
       return false;
@@ -126,17 +125,17 @@ export class RunningBoot {
   }
 
   /**
-   * Waits until the guest exits. A hung guest is killed, and a FAILED line is added to `console`.
+   * Waits until the guest exits.
+   * @throws Error with the end of the console, after killing a hung guest.
    */
   async waitForExit(): Promise<void> {
-    while (!this.hasExited && !this.isSilent) {
+    while (!this.hasExited && !this.isHung) {
       await Promise.race([this.exited, sleep(1000)]);
     }
     if (this.hasExited) return;
-    const message = `\nFAILED: no console output for ${SILENCE_TIMEOUT_MS / 1000} s\n`;
-    this.console += message;
-    appendFileSync(this.logPath, message);
     await this.cutPower();
+    const distinctLines = [...new Set(this.console.split('\n'))].join('\n');
+    throw new Error(`the guest did not finish in time:\n${distinctLines.slice(-3000)}`);
   }
 
   /**
@@ -241,8 +240,7 @@ export class Guest {
 
   /**
    * Boots the guest, runs PRELUDE and the shell script as root, and waits until the guest has
-   * powered off. A hung guest is killed. A failed script does not reject the promise, so check
-   * `code`.
+   * powered off. A hung guest rejects the promise, but a failed script does not, so check `code`.
    */
   async boot(script: string, options: BootOptions = {}): Promise<BootResult> {
     const boot = this.start(script, options);
@@ -256,7 +254,10 @@ export class Guest {
    * Boots the guest and starts the script like `boot`, but returns immediately. Discards the
    * previous boot's exit code, and appends the script to the console log.
    */
-  start(script: string, { memory = '768M', orderly = false }: BootOptions = {}): RunningBoot {
+  start(
+    script: string,
+    { memory = '768M', orderly = false, timeoutMs = BOOT_TIMEOUT_MS }: BootOptions = {},
+  ): RunningBoot {
     for (const name of ['rc', 'orderly']) rmSync(join(this.shareDir, name), { force: true });
     if (orderly) writeFileSync(join(this.shareDir, 'orderly'), '');
     writeFileSync(join(this.shareDir, 'job.sh'), `${PRELUDE}\n${script}\n`);
@@ -269,7 +270,7 @@ export class Guest {
       `uml_dir=${mkdtempSync(join(this.dir, 'uml-'))}`,
       `guest.share=${this.shareDir}`,
     ]);
-    const boot = new RunningBoot(child, this.logPath);
+    const boot = new RunningBoot(child, this.logPath, timeoutMs);
     this.running.add(boot);
     return boot;
   }
