@@ -111,10 +111,14 @@ export function getInSyncLegs(sim: Simulation): readonly number[] {
 }
 
 /** Returns true if injected read errors can have left the sector's block without a good copy. */
-export function mayBeLost({ options, disks }: Simulation, sector: number): boolean {
+export function mayBeLost(sim: Simulation, sector: number): boolean {
   const block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
+  if (!sim.disks.some(({ faults }) => faults.failedReadBlocks.has(block))) return false;
   return (
-    options.atlas === 'broken' && disks.some(({ faults }) => faults.failedReadBlocks.has(block))
+    sim.options.atlas === 'broken' ||
+    [...sim.badRangesWithoutAnchor].some(
+      ({ firstSector, sectors }) => firstSector <= sector && sector < firstSector + sectors,
+    )
   );
 }
 

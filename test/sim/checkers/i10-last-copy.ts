@@ -99,10 +99,10 @@ function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
     if (op.isWrite && sim.daemon.mirror.writebackErrors.serial > op.errorSerialAtSubmit)
       return true;
   }
-  if (!isBroken) return false;
   // Even a leg without faults has no copy of a block that its resync has skipped.
   for (let i = 0; op.op === REQ_OP.READ && i < op.sectors; i += 1)
     if (isListedAsBad(sim, op.sector + i)) return true;
+  if (!isBroken) return false;
   // Accept the error only if every in-sync leg has had a fault, before or during the request.
   return getInSyncLegs(sim).every((leg) => at(sim.disks, leg).lastFaultStep >= 0);
 }

@@ -62,6 +62,7 @@ import type { SimOptions } from './options.ts';
 import { SimStateFile } from '../devices/state-file.ts';
 import { updateModel } from '../model/update-model.ts';
 import type { OpSpec } from './workload.ts';
+import type { SectorRange } from '../../../core/mirror/format/layout.ts';
 
 const OP_CHECKERS = CHECKERS.filter((checker) => checker.onOpDone !== undefined);
 /**
@@ -154,6 +155,8 @@ export class Simulation {
   hasReadErrorEjection = false;
   /** Whether a loss occurred while the anchor was out of sync, so that no leg had the lost data. */
   hasLossWithoutAnchor = false;
+  /** The ranges that were listed as bad while the anchor was out of sync, and so had no copy either. */
+  readonly badRangesWithoutAnchor = new Set<SectorRange>();
   /** Pauses the checkers while a scenario corrupts legs on purpose. The model is still updated. */
   areCheckersPaused = false;
   /** Called when a request completes, after the model has been updated. */
@@ -355,8 +358,11 @@ export class Simulation {
     this.frontend?.tick();
     this.trackWritebackError();
     const isPaused = this.daemon.isChanging && this.daemon.isSuspended;
-    if (isPaused || isAnchorOutOfSync(this) || isAnchorStalled(this))
-      this.lastBlockedStep = this.step;
+    const lacksAnchor = isAnchorOutOfSync(this);
+    if (lacksAnchor)
+      for (const range of this.daemon.mirror.badBlocks.ranges)
+        this.badRangesWithoutAnchor.add(range);
+    if (isPaused || lacksAnchor || isAnchorStalled(this)) this.lastBlockedStep = this.step;
     return hasMore;
   }
 
