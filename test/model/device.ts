@@ -252,10 +252,20 @@ export class Device {
     this.content.grow(this.sectors);
     for (const { id } of checkpoints)
       if (!contents.has(id)) contents.set(id, new Content(this.recording));
+    if (this.isAtRisk) this.recordLostChunks(contents);
     this.restartRecording();
     this.changeRules = [];
     this.hasDroppedSnapshot = this.events.some(({ kind }) => kind === 'snapshot-dropped');
     this.events = [];
+  }
+
+  /** A write proceeds even if no leg can read the old data. Snapshots then lose the reported chunk. */
+  private recordLostChunks(contents: ReadonlyMap<string, Content>): void {
+    for (const { kind, details } of this.events) {
+      if (kind !== 'snapshot-chunk-unreadable') continue;
+      const damage = { sector: Number(details['sector']), isRepairable: false, isDetectable: true };
+      for (const { id } of this.snapshots) contents.get(id)?.damage.add(damage);
+    }
   }
 
   /** Makes checkpoints that appear from now on require the present content, or a later one. */

@@ -124,7 +124,12 @@ export async function recover(context: Context, perform: Perform): Promise<void>
   for (const { sector, isRepairable } of damage) {
     if (isRepairable || sector >= device.sectors) continue;
     const run = async (): Promise<void> => {
-      await Client.use(device, (client) => client.write(sector, 8).then(() => client.flush()));
+      await Client.use(device, async (client) => {
+        await client.write(sector, 8);
+        // The first flush may report the writes that were lost while all legs were failing.
+        if (device.isAtRisk) await client.flush().catch(() => undefined);
+        await client.flush();
+      });
       // This only saves the 30 seconds after which the resync would retry the block anyway.
       await device.host.call('resync', { name: device.name, action: 'start' });
     };

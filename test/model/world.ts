@@ -235,7 +235,8 @@ export class World {
     this.lastEvents.set(host, lastSeq);
     const isNew = ({ time, kind, device, leg, details }: EventStatus): boolean =>
       this.seenEvents.size <
-      this.seenEvents.add([time, kind, device, leg, details['name']].join()).size;
+      this.seenEvents.add([time, kind, device, leg, details['name'], details['sector']].join())
+        .size;
     return { host, statuses, stores, events: events.filter(isNew) };
   }
 
