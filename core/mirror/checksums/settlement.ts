@@ -62,8 +62,12 @@ export function findCorrectCopy(cache: ChecksumCache, copies: ComparedLegs, bloc
   const matching = findMatchingCopy(cache, copies, block);
   if (matching >= 0) return matching;
   if (cache.isVerifiable(block)) return NO_COPY.CORRUPT;
+  return isBlockEqual(copies, block) ? first : NO_COPY.UNDECIDED;
+}
+
+function isBlockEqual(copies: ComparedLegs, block: number): boolean {
   const offset = getBlockOffset(copies, block);
-  return copies.isRangeEqual(offset, offset + CHECKSUM_BLOCK_BYTES) ? first : NO_COPY.UNDECIDED;
+  return copies.isRangeEqual(offset, offset + CHECKSUM_BLOCK_BYTES);
 }
 
 function findMatchingCopy(cache: ChecksumCache, copies: ComparedLegs, block: number): number {
@@ -130,8 +134,9 @@ export class RegionSettlement implements Settlement {
     const first = sector / CHECKSUM_BLOCK_SECTORS;
     const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
     for (let block = first; block < end; block += 1) {
-      if (cache.isVerifiable(block)) continue;
-      table.put(block, computeBlockChecksum(bytes, (block - first) * CHECKSUM_BLOCK_BYTES, block));
+      if (this.isSettled(block)) continue;
+      const checksum = computeBlockChecksum(bytes, (block - first) * CHECKSUM_BLOCK_BYTES, block);
+      if (!cache.isVerifiable(block) || cache.matches(block, checksum)) table.put(block, checksum);
     }
   }
 
@@ -141,8 +146,10 @@ export class RegionSettlement implements Settlement {
     const { cache, table } = this.state;
     const end = Math.floor((copies.sector + copies.sectors) / CHECKSUM_BLOCK_SECTORS);
     for (let block = copies.sector / CHECKSUM_BLOCK_SECTORS; block < end; block += 1) {
-      if (cache.isVerifiable(block)) continue;
+      if (this.isSettled(block)) continue;
       const legIndex = findCorrectCopy(cache, copies, block);
+      // Trusted checksums are the evidence that a scrub needs if the data is corrupt or differs.
+      if (cache.isVerifiable(block) && (legIndex < 0 || !isBlockEqual(copies, block))) continue;
       if (legIndex < 0) this.isDisputed = true;
       table.put(
         block,
@@ -152,15 +159,24 @@ export class RegionSettlement implements Settlement {
   }
 
   /**
-   * Adds a chunk without reading its data, and returns true, if all its blocks have trusted
-   * checksums already. The checksums must be loaded.
+   * Adds a chunk without reading its data, and returns true, if all its blocks are settled
+   * already. The checksums must be loaded.
    */
   addIfCovered(sector: number, sectors: number): boolean {
     const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
     for (let block = sector / CHECKSUM_BLOCK_SECTORS; block < end; block += 1)
-      if (!this.state.cache.isVerifiable(block)) return false;
+      if (!this.isSettled(block)) return false;
     this.advance(sector, sectors);
     return true;
+  }
+
+  /**
+   * Returns true if the block needs no new checksum. One leg's checksum is not enough, because a crash
+   * may have interrupted its writeback to the others, and the scan marks no region as dirty.
+   */
+  private isSettled(block: number): boolean {
+    const { cache } = this.state;
+    return cache.isBad(block) || cache.isUnambiguous(block);
   }
 
   chooseBlocks(copies: ComparedLegs, merged: Uint8Array): void {
