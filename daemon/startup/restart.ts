@@ -5,6 +5,7 @@ import type { LoadedRecord } from '../state/store.ts';
 import { stillFailedError } from '../devices/failed-device.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import { startRecordedDevice } from './activate.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 
 /** Starts a device from its record. On error, lists the device as failed instead of throwing. */
 export async function restoreDevice(
@@ -45,6 +46,8 @@ export async function retryStart(manager: DeviceManager, name: string): Promise<
 /** @throws ControlError with code `bad-config` if the record is missing or unreadable */
 function requireRecord(name: string, stored: LoadedRecord | undefined): DeviceRecord {
   if (stored?.record) return stored.record;
-  const reason = stored?.loadError ?? `device ${name} is not in the state directory`;
+  const reason =
+    stored?.loadError ??
+    `device ${name} is not in the state directory. To finish its removal, run: dmio remove ${shellQuote(name)}`;
   throw new ControlError('bad-config', reason);
 }

@@ -100,8 +100,8 @@ export async function writeFileAtomic(path: string, bytes: Buffer): Promise<void
  */
 export async function removeFileDurably(path: string, spareName?: string): Promise<void> {
   await unlink(getSparePath(path, spareName)).catch(() => undefined);
-  await unlink(path);
-  await syncDir(dirname(path));
+  // A missing file needs the sync too, because an earlier removal may have failed at that step.
+  await unlink(path).finally(() => syncDir(dirname(path)));
 }
 
 /**

@@ -1,5 +1,6 @@
 // The end of a round: the faults end, an operator follows the advice of `dmio status` until every
 // mirror is healthy, and all data is compared with the model.
+import { readdir } from 'node:fs/promises';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { formatHealth } from '../../cli/format/health.ts';
@@ -10,7 +11,7 @@ import { setTimeouts } from './actions/faults.ts';
 import { planAddLeg, planReAdd } from './actions/legs.ts';
 import { verifyBackup, verifyDevice, verifySnapshot } from './audit.ts';
 import { Client } from './client.ts';
-import type { Device } from './device.ts';
+import { ABSENT, type Device } from './device.ts';
 import { check } from './violation.ts';
 import type { World } from './world.ts';
 
@@ -90,9 +91,19 @@ async function waitUntilHealthy(context: Context, perform: Perform): Promise<voi
 const testLegs = ({ name, host }: Device): Promise<unknown> =>
   host.call('resync', { name, action: 'start' });
 
+async function hasRecord({ name, host }: Device): Promise<boolean> {
+  return (await readdir(`${host.stateDir}/devices`)).includes(`${name}.json`);
+}
+
 /** Makes the device exist, and opens it to clients. */
 export async function reopen(context: Context, perform: Perform): Promise<void> {
   const { device } = context;
+  // A removal that has failed after deleting the record can only be repeated, as its error says.
+  if (device.status !== null && !device.isRunning && !(await hasRecord(device))) {
+    const run = (): Promise<unknown> =>
+      device.host.call('remove', { name: device.name, force: false });
+    await perform('remove', { effects: { device: ABSENT }, run });
+  }
   if (device.status === null) {
     const action = device.legs.length > 0 ? 'assemble' : 'create';
     const plan = await DEVICE_ACTIONS[action].plan(context);

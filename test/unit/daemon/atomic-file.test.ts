@@ -11,7 +11,10 @@ import {
   truncateSync,
   writeFileSync,
 } from 'node:fs';
+import { open, type FileHandle } from 'node:fs/promises';
 import { join } from 'node:path';
+
+import { jest } from '@jest/globals';
 
 import { removeFileDurably, AtomicFile } from '../../../daemon/state/atomic-file.ts';
 import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
@@ -96,4 +99,19 @@ describe('a file on a full disk', () => {
       [path, join(mountPoint, 'spare/d.json')].filter((candidate) => existsSync(candidate)),
     ).toEqual([]);
   });
+});
+
+it('syncs the directory when a removal is repeated after a failed sync', async () => {
+  const path = join(dir, 'removed.json');
+  const file = await open(path, 'w');
+  await file.close();
+  const sync = jest.spyOn(Object.getPrototypeOf(file) as FileHandle, 'sync');
+  try {
+    sync.mockRejectedValueOnce(new Error('EIO'));
+    await expect(removeFileDurably(path)).rejects.toThrow('EIO');
+    await expect(removeFileDurably(path)).rejects.toThrow('ENOENT');
+    expect(sync).toHaveBeenCalledTimes(2);
+  } finally {
+    sync.mockRestore();
+  }
 });
