@@ -119,9 +119,12 @@ export class ChecksumWriteback {
    * errno if a backfill has to be retried later.
    */
   drain(done: Callback): void {
+    const { failedSyncCount } = this;
     this.runPassSoon((errno) => {
-      if (errno === ERRNO.OK && this.backfill.hasWork) this.drain(done);
-      else done(errno);
+      if (errno !== ERRNO.OK || !this.backfill.hasWork) done(errno);
+      // A failed sync restarts every backfill, so continuing would loop for as long as syncs fail.
+      else if (failedSyncCount !== this.failedSyncCount) done(ERRNO.EIO);
+      else this.drain(done);
     });
   }
 

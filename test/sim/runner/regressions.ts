@@ -195,6 +195,8 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
     '239': 'S3: a second leg gets a zeroed checksum area although the first has checksums already',
     '585139192':
       'S3: a power cut during the scan leaves a checksum on only some legs, and the next scan skips the block',
+    '710000455':
+      'liveness: a promotion repeats the checksum backfill without a pause while every flush fails',
     '89763871':
       'I10: the checker itself expects a copy of a block that was lost while the anchor was resyncing',
   },
