@@ -341,7 +341,8 @@ export class Pair {
       return [
         role,
         connections + expectedClients,
-        ...conditions.map(({ message }) => message),
+        // On a busy machine, the relay in this process does make the remote leg slow.
+        ...conditions.filter(({ code }) => code !== 'leg-slow').map(({ message }) => message),
       ].join(' ');
     };
     const isHealthy = async (): Promise<boolean> => {

@@ -185,6 +185,8 @@ export async function restart(config?: string): Promise<void> {
  * that the shutdown creates is not removed.
  */
 export async function kill(): Promise<void> {
+  // Otherwise the next daemon may expect a client that has just left, because this process lives on.
+  await daemon?.server.clients.waitForSave();
   const files = readdirSync('.', { recursive: true, encoding: 'utf8' });
   const contents = files.flatMap((name) => {
     try {
