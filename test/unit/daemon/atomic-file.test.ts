@@ -11,10 +11,8 @@ import {
   truncateSync,
   writeFileSync,
 } from 'node:fs';
-import { open, type FileHandle } from 'node:fs/promises';
+import { open } from 'node:fs/promises';
 import { join } from 'node:path';
-
-import { jest } from '@jest/globals';
 
 import { removeFileDurably, AtomicFile } from '../../../daemon/state/atomic-file.ts';
 import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
@@ -105,13 +103,16 @@ it('syncs the directory when a removal is repeated after a failed sync', async (
   const path = join(dir, 'removed.json');
   const file = await open(path, 'w');
   await file.close();
-  const sync = jest.spyOn(Object.getPrototypeOf(file) as FileHandle, 'sync');
+  const prototype = Object.getPrototypeOf(file) as { sync: () => Promise<void> };
+  const { sync } = prototype;
+  let syncs = 0;
+  prototype.sync = () =>
+    (syncs += 1) === 1 ? Promise.reject(new Error('EIO')) : Promise.resolve();
   try {
-    sync.mockRejectedValueOnce(new Error('EIO'));
     await expect(removeFileDurably(path)).rejects.toThrow('EIO');
     await expect(removeFileDurably(path)).rejects.toThrow('ENOENT');
-    expect(sync).toHaveBeenCalledTimes(2);
+    expect(syncs).toBe(2);
   } finally {
-    sync.mockRestore();
+    prototype.sync = sync;
   }
 });
