@@ -147,7 +147,7 @@ async function postWebhook(url: URL, alert: Alert): Promise<string | null> {
   try {
     const response = await fetch(url, {
       method: 'POST',
-      // The next alert would be lost on a kept connection that the server closes at that moment.
+      // Disable keep-alive, because a delivery fails if the server has just closed the idle connection.
       headers: { 'content-type': 'application/json', connection: 'close' },
       body: JSON.stringify({ ...payload, content: payload.text }),
       signal: AbortSignal.timeout(SEND_TIMEOUT_MS),

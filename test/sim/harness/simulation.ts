@@ -155,7 +155,7 @@ export class Simulation {
   hasReadErrorEjection = false;
   /** Whether a loss occurred while the anchor was out of sync, so that no leg had the lost data. */
   hasLossWithoutAnchor = false;
-  /** The ranges that were listed as bad while the anchor was out of sync, and so had no copy either. */
+  /** The ranges that were listed as bad while the anchor was out of sync and could not supply them. */
   readonly badRangesWithoutAnchor = new Set<SectorRange>();
   /** Pauses the checkers while a scenario corrupts legs on purpose. The model is still updated. */
   areCheckersPaused = false;

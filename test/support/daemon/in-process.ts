@@ -185,7 +185,7 @@ export async function restart(config?: string): Promise<void> {
  * that the shutdown creates is not removed.
  */
 export async function kill(): Promise<void> {
-  // Otherwise the next daemon may expect a client that has just left, because this process lives on.
+  // Let the daemon save its client list, so that the next one does not expect a client that has left.
   await daemon?.server.clients.waitForSave();
   const files = readdirSync('.', { recursive: true, encoding: 'utf8' });
   const contents = files.flatMap((name) => {
