@@ -1,15 +1,12 @@
 /**
- * Reads and writes attached.json in the daemon's state directory. The file lists the /dev/nbdN
+ * Reads and writes attached.json in the daemon's runtime directory. The file lists the /dev/nbdN
  * devices that the daemon has attached (connected to its own NBD exports). The kernel keeps these
  * devices when the daemon stops or crashes, and the daemon uses the file to reconnect them when it
  * starts again. The file is valid only for the boot in which it was written.
  */
-import { rmSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 import * as z from 'zod';
-import type { Log } from '../../core/base/ports.ts';
 import { readVolatileJson, writeVolatileJson } from '../os/state-reader.ts';
-import { describeError } from '../os/system-error.ts';
 
 const nonNegativeInt = z.int().nonnegative();
 
@@ -47,29 +44,6 @@ export type AttachedDevice = z.infer<typeof attachedDeviceSchema>;
 
 export function getAttachStatePath(dir: string): string {
   return join(dir, 'attached.json');
-}
-
-/**
- * Creates or replaces a symbolic link to attached.json in the service's runtime directory. The
- * uninstaller (scripts/system/left-attached) reads the file to detect devices that are still
- * attached, and needs the link because it does not know where the state directory is.
- *
- * `runtimeDir` is systemd's RUNTIME_DIRECTORY, a colon-separated list of which the first entry is
- * used. Does nothing if `runtimeDir` is undefined. A failure is logged and not thrown.
- */
-export function linkAttachState(runtimeDir: string | undefined, stateDir: string, log: Log): void {
-  const [dir] = runtimeDir?.split(':') ?? [];
-  if (dir === undefined) return;
-  const link = getAttachStatePath(dir);
-  try {
-    rmSync(link, { force: true });
-    symlinkSync(getAttachStatePath(stateDir), link);
-  } catch (error) {
-    log.warn(
-      { path: link, reason: describeError(error) },
-      'cannot create the symbolic link to the list of attached devices; the uninstaller will not detect attached devices',
-    );
-  }
 }
 
 /** Replaces the file atomically, or removes it if nothing is attached. */

@@ -68,6 +68,11 @@ export interface AttachmentsOptions {
   readonly socketDir: string;
   /** The path of the state file, or null if attachments are not persisted. */
   readonly statePath: string | null;
+  /**
+   * The path of a copy of the state file in the state directory, or null for none. Only 1.0.0-rc.1
+   * and a daemon that is started manually read the copy, so it may fail to be written.
+   */
+  readonly copyPath: string | null;
   /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;
   /** Called when another program has disconnected `nbd`, the /dev/nbdN of the device `name`. */
@@ -270,8 +275,8 @@ export class Attachments {
 
   /**
    * Connects the nbd device `index`, sets its timeouts, creates its `Reconnector`, saves the
-   * state file and waits for udev and LVM. If a step after the connection fails,
-   * the attach still succeeds with a warning. The caller
+   * state file and waits for udev and LVM. If the state file cannot be saved, the attach is undone.
+   * If a later step fails, the attach still succeeds with a warning. The caller
    * has reserved `index`, and this method always releases the reservation.
    */
   private async attachAs(
@@ -285,7 +290,14 @@ export class Attachments {
       const attached = await this.connect(index, exported, request);
       const timeoutWarning = this.applyTimeouts(attached);
       this.track(attached);
-      this.saveState();
+      const saveError = this.saveState();
+      if (saveError !== null) {
+        await this.disconnect(attached);
+        throw new ControlError(
+          'io',
+          `cannot attach ${name}, because it would not survive a restart of the daemon: ${saveError}`,
+        );
+      }
       const { log } = this.options;
       log.info({ device: name, nbd: nbdPath(index), connections: request.connections }, 'attached');
       const queueWarning = await inheritQueueSettings(index, request.disks ?? []).then(
@@ -391,7 +403,7 @@ export class Attachments {
   private track(attached: AttachedDevice): Reconnector {
     const reconnector = new Reconnector(attached, {
       ...this.options,
-      onChange: () => this.saveState(),
+      onChange: () => void this.saveState(),
       onGone: () => void this.pruneAndListManaged(),
     });
     this.reconnectors.set(attached.index, reconnector);
@@ -399,18 +411,22 @@ export class Attachments {
     return reconnector;
   }
 
-  private saveState(): void {
-    const { statePath, sysfs, log } = this.options;
-    if (statePath === null) return;
+  /** Writes the state file and its copy. Logs and returns a failure of the former, or returns null. */
+  private saveState(): string | null {
+    const { statePath, copyPath, sysfs, log } = this.options;
     const attached = [...this.reconnectors.values()].map((reconnector) => reconnector.attached);
-    try {
-      writeAttachState(statePath, sysfs.bootId, attached);
-    } catch (error) {
-      log.error(
-        { path: statePath, reason: describeError(error) },
-        'cannot save the list of attachments',
-      );
-    }
+    const tryWrite = (path: string | null): string | null => {
+      try {
+        if (path !== null) writeAttachState(path, sysfs.bootId, attached);
+        return null;
+      } catch (error) {
+        return `cannot write ${path}: ${describeError(error)}`;
+      }
+    };
+    const reason = tryWrite(statePath);
+    if (reason !== null) log.error({ reason }, 'cannot save the list of attachments');
+    tryWrite(copyPath);
+    return reason;
   }
 
   private async checkHostSupport(): Promise<void> {

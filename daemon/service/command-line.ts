@@ -17,7 +17,6 @@ import { validateMetricsHost } from '../config/network.ts';
 import { toPeers } from '../config/peers.ts';
 import { LOG_LEVELS, type LogLevel } from '../log/levels.ts';
 import type { Config } from '../config/schema.ts';
-import { linkAttachState } from '../attach/attach-state.ts';
 import { Daemon, toNetworkSettings } from './daemon.ts';
 import type { DaemonSettings } from './daemon.ts';
 import { chooseLegWaitMs } from '../startup/late-disks.ts';
@@ -224,10 +223,9 @@ async function run(options: Options): Promise<number> {
   const signals = new SignalHandlers();
   exitOnUncaughtException(log);
   const settings = resolveSettings(options, config);
-  const runtimeDir = process.env['RUNTIME_DIRECTORY'];
-  linkAttachState(runtimeDir, settings.stateDir, log);
+  const [runtimeDir] = process.env['RUNTIME_DIRECTORY']?.split(':') ?? [];
   const daemon = await Daemon.start(
-    { ...settings, legWaitMs: await chooseLegWaitMs(runtimeDir) },
+    { ...settings, runtimeDir, legWaitMs: await chooseLegWaitMs(runtimeDir) },
     log,
   );
   log.info({ isFlusher }, isFlusher ? IO_FLUSHER_MESSAGE : NO_IO_FLUSHER_MESSAGE);

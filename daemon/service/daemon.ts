@@ -84,6 +84,11 @@ export interface DaemonSettings {
   readonly statusSocket?: string;
   /** The state directory, or null if the daemon stores no state. */
   readonly stateDir: string | null;
+  /**
+   * The directory for state that lasts only until a reboot, which is /run/dmiod under systemd. The
+   * default is the state directory.
+   */
+  readonly runtimeDir?: string | undefined;
   readonly listen: readonly ListenAddress[];
   /** The address of the Prometheus endpoint, or null for none. */
   readonly metrics: MetricsAddress | null;
@@ -199,14 +204,15 @@ export class Daemon {
   }
 
   private createAttachments(settings: DaemonSettings, exports: ExportTable): Attachments {
-    const { control, stateDir } = settings;
+    const { control, stateDir, runtimeDir = stateDir } = settings;
     return new Attachments({
       server: this.server,
       exports,
       sysfs: settings.nbdBlocks ?? new NbdSysfs(),
       log: this.log,
       socketDir: control === null ? tmpdir() : dirname(control),
-      statePath: stateDir === null ? null : getAttachStatePath(stateDir),
+      statePath: runtimeDir === null ? null : getAttachStatePath(runtimeDir),
+      copyPath: stateDir === null || stateDir === runtimeDir ? null : getAttachStatePath(stateDir),
       reconfigure: reconfigureNbd,
       onForeignDisconnect: (name, nbd) =>
         this.manager.publish(name, { kind: 'device-disconnected', leg: null, nbd }),

@@ -46,10 +46,9 @@ interface LateDiskOptions {
 /**
  * Returns how long devices wait for their legs: BOOT_WAIT_MS the first time that systemd starts the
  * daemon in a boot, and otherwise 0, because clients are waiting after a restart.
- * @param runtimeDirs systemd's RUNTIME_DIRECTORY, which is empty after a boot
+ * @param dir systemd's RUNTIME_DIRECTORY, which is empty after a boot
  */
-export async function chooseLegWaitMs(runtimeDirs: string | undefined): Promise<number> {
-  const [dir] = runtimeDirs?.split(':') ?? [];
+export async function chooseLegWaitMs(dir: string | undefined): Promise<number> {
   if (dir === undefined) return 0;
   return writeFile(join(dir, 'started'), '', { flag: 'wx' }).then(
     () => BOOT_WAIT_MS,

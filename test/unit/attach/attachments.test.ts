@@ -57,6 +57,7 @@ function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []
     socketDir: root,
     onForeignDisconnect: (name, nbd) => errors.push(`${name} lost ${nbd}`),
     statePath,
+    copyPath: null,
     reconfigure: (change) => {
       reconfigures.push(change);
       return 0;

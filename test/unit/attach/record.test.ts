@@ -6,9 +6,7 @@
 import { existsSync, mkdirSync, utimesSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
-import { SILENT_LOG } from '../../../core/base/ports.ts';
 import {
-  linkAttachState,
   readAttachState,
   getAttachStatePath,
   writeAttachState,
@@ -82,15 +80,8 @@ it('left-attached lists the devices that are still connected, for the current bo
   writeAttachState(recordPath, 'boot-0', attached);
   expect(runLeftAttached()).toBe('');
 
-  // With a non-default state directory, the script follows the link that the daemon creates in its
-  // runtime directory.
   const runtimeDir = join(root, 'run/dmiod');
   mkdirSync(runtimeDir, { recursive: true });
-  for (const dir of ['before', 'elsewhere']) {
-    mkdirSync(join(root, dir));
-    linkAttachState(runtimeDir, join(root, dir), SILENT_LOG);
-  }
-  expect(runLeftAttached()).toBe('');
-  writeAttachState(getAttachStatePath(join(root, 'elsewhere')), 'boot-1', attached);
+  writeAttachState(getAttachStatePath(runtimeDir), 'boot-1', attached);
   expect(runLeftAttached()).toBe('/dev/nbd2\n/dev/nbd13\n');
 });
