@@ -55,6 +55,7 @@ export const HOT_FILES = [
   'core/export/block-range.ts',
   'core/export/validate.ts',
   'daemon/uring/ring.ts',
+  'daemon/uring/kernel-workers.ts',
   'daemon/uring/engine.ts',
   'daemon/uring/reply-coalescing.ts',
   'daemon/uring/disk-op.ts',

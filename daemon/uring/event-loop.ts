@@ -21,6 +21,7 @@ import { Session } from '../../core/export/session.ts';
 import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import { IORING_OP } from '../ffi/abi.ts';
 import { UringEngine } from './engine.ts';
+import { WorkerWaker } from './kernel-workers.ts';
 import { RingMemory, type ScratchBuffer } from '../ffi/memory.ts';
 import { MESSAGE_BUFFERS_BYTES } from './message-buffers.ts';
 import type { LinkBuffers } from './remote-link.ts';
@@ -124,6 +125,7 @@ export class DataPlane implements StreamHost<UringStream> {
   private readonly peekedLinks = new Queue<PeekingReceiver>(64);
   private readonly skipCqeSenders = new Queue<SkipCqeSender>(64);
   private readonly stallWatch: StallWatch;
+  private readonly workerWaker: WorkerWaker;
   private readonly freeRecvSlots: number[] = [];
   private readonly freeScratch: ScratchBuffer[] = [];
   private readonly wakeOp = new WakeOp(this);
@@ -153,6 +155,7 @@ export class DataPlane implements StreamHost<UringStream> {
     this.engine = new UringEngine(this.ring, this.loop, this.memory, this.clock);
     for (let i = maxConnections - 1; i >= 0; i -= 1) this.freeRecvSlots.push(i);
     this.wakeFd = wakeFd;
+    this.workerWaker = new WorkerWaker(this.ring, this.clock);
     this.stallWatch = new StallWatch(this, options.stallTimeoutMs ?? STALL_TIMEOUT_MS);
     this.wakeScratch = this.memory.allocateScratch(16);
     this.ring.register(this.wakeOp);
@@ -309,6 +312,7 @@ export class DataPlane implements StreamHost<UringStream> {
     const hasReplies = this.flushQueue.length > 0;
     this.sendReplies();
     this.armDeferredReceives();
+    this.workerWaker.update();
     // If operations are about to be submitted anyway, also remove the peeked replies from their
     // sockets, so that both share one system call.
     if (this.ring.unsubmitted > 0) this.consumePeekedReplies();
@@ -343,11 +347,11 @@ export class DataPlane implements StreamHost<UringStream> {
 
   private sleep(): void {
     this.consumePeekedReplies();
-    if (this.clock.isEmpty) {
+    if (this.clock.isEmpty && !this.workerWaker.isArmed) {
       this.ring.enter(1);
       return;
     }
-    const ms = Math.min(this.clock.untilNextMs(), MAX_SLEEP_MS);
+    const ms = Math.min(this.clock.untilNextMs(), this.workerWaker.untilNextMs(), MAX_SLEEP_MS);
     const seconds = Math.floor(ms / 1000);
     const words = this.timeoutScratch.words;
     words[8] = seconds;

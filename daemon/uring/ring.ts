@@ -20,7 +20,7 @@ import {
   IORING_SQ_TASKRUN,
   type Opcode,
 } from '../ffi/abi.ts';
-import { setupRing, type RingProfile } from './setup.ts';
+import { setupRing, WorkerLimit, type RingProfile } from './setup.ts';
 import { close, ioUringEnter, mapRing, unmap, type Mapping } from '../ffi/syscall.ts';
 
 /**
@@ -80,7 +80,14 @@ const SLEEP_CELL = new Int32Array(new SharedArrayBuffer(4));
 /** One io_uring instance, for use by a single thread. */
 export class IoUring {
   readonly setupFlags: number;
+  /** The number of prepared operations with `isDiskIo` that have not completed. */
+  diskOpsInFlight = 0;
+  /** The serial number of the latest such operation. It wraps around as a 32-bit integer. */
+  diskOpSerial = 0;
+  /** The serial number of the latest sync. */
+  lastSyncSerial = 0;
   private readonly fd: number;
+  private readonly workerLimit: WorkerLimit;
   private readonly mappings: readonly Mapping[];
   private readonly words: Uint32Array;
   private readonly results: Int32Array;
@@ -117,6 +124,7 @@ export class IoUring {
     const ringMap = mapRing(fd, Math.max(cqBytes, sqBytes), IORING_OFF.SQ_RING);
     const sqeMap = mapRing(fd, field(PARAMS.sqEntries) * SQE.WORDS * 4, IORING_OFF.SQES);
     this.fd = fd;
+    this.workerLimit = new WorkerLimit(fd);
     this.mappings = [ringMap, sqeMap];
     this.setupFlags = flags;
     this.words = new Uint32Array(ringMap.buffer);
@@ -194,6 +202,11 @@ export class IoUring {
     op.inFlight = true;
     op.generation = (op.generation + 1) >>> 0;
     this.opsInFlight += 1;
+    if (op.isDiskIo) {
+      this.diskOpsInFlight += 1;
+      this.diskOpSerial = (this.diskOpSerial + 1) | 0;
+      if (opcode === IORING_OP.FSYNC) this.lastSyncSerial = this.diskOpSerial;
+    }
     const sqes = this.sqes;
     const base = (this.tail & this.sqMask) * SQE.WORDS;
     const offsetHigh = Math.floor(offset / TWO32);
@@ -302,6 +315,7 @@ export class IoUring {
     assert(op.inFlight, 'retired an operation that is not in flight');
     op.inFlight = false;
     if (!op.skipsCqe) this.opsInFlight -= 1;
+    if (op.isDiskIo) this.diskOpsInFlight -= 1;
     op.skipsCqe = false;
   }
 
@@ -324,6 +338,7 @@ export class IoUring {
    * error fails an assertion.
    */
   enter(minComplete: number, timeoutArgument = 0): void {
+    if (this.unsubmitted > 0) this.workerLimit.update(this.diskOpsInFlight);
     this.words[this.sqTailIndex] = this.tail;
     const flags =
       timeoutArgument === 0

@@ -33,14 +33,6 @@ const SETUP_CHOICES: Readonly<Record<RingProfile, readonly number[]>> = {
   ],
 };
 
-/**
- * The limit on kernel worker threads for file I/O. The kernel creates workers on demand and ends
- * idle ones. Its default limit of four per CPU is too low, because each request to a hung
- * filesystem occupies a worker. The limit is meant to be out of reach: engine.ts bounds the
- * transfers of each filesystem, and each file has at most three syncs.
- */
-const MAX_IOWQ_WORKERS = 16384;
-
 const EINVAL = 22;
 
 /**
@@ -81,8 +73,7 @@ const REQUIRED_FEATURES = {
 
 /**
  * Creates a ring with the first flags of the profile that the kernel accepts, and returns its
- * descriptor and those flags. Also raises the limit on kernel workers to `MAX_IOWQ_WORKERS` where
- * possible. The kernel fills in `params`, a struct io_uring_params.
+ * descriptor and those flags. The kernel fills in `params`, a struct io_uring_params.
  * @throws RingSetupError if io_uring_setup(2) fails.
  * @throws MissingFeatureError if a required feature is missing.
  */
@@ -101,19 +92,48 @@ export function setupRing(
     if (result >= 0) {
       const features = view.getUint32(PARAMS.features, true);
       const missing = Object.entries(REQUIRED_FEATURES).find(([, bit]) => (features & bit) === 0);
-      if (missing === undefined) {
-        // Ignore the result. Kernels before 5.15 reject this call and keep their default limit.
-        ioUringRegister(
-          result,
-          IORING_REGISTER_IOWQ_MAX_WORKERS,
-          Uint32Array.of(MAX_IOWQ_WORKERS, 0),
-        );
-        return { fd: result, flags };
-      }
+      if (missing === undefined) return { fd: result, flags };
       close(result);
       throw new MissingFeatureError(missing[0]);
     }
     if (result !== -EINVAL) break;
   }
   throw new RingSetupError(-result);
+}
+
+const MIN_WORKERS = 8;
+/** The limit falls only after this many submissions, so that a changing load needs few system calls. */
+const SUBMISSIONS_PER_PERIOD = 64;
+
+/**
+ * Keeps the limit on a ring's kernel workers above the number of its disk operations in flight, and at
+ * most twice their recent peak. kernel-workers.ts gives the reason.
+ */
+export class WorkerLimit {
+  private readonly fd: number;
+  private readonly argument = new Uint32Array(2);
+  private limit = 0;
+  private peak = 0;
+  private submissions = 0;
+
+  constructor(fd: number) {
+    this.fd = fd;
+  }
+
+  /** Adjusts the limit. Call this before each submission, and include the new operations in the count. */
+  update(diskOpsInFlight: number): void {
+    this.peak = Math.max(this.peak, diskOpsInFlight);
+    this.submissions += 1;
+    if (this.peak < this.limit && this.submissions < SUBMISSIONS_PER_PERIOD) return;
+    const limit = Math.max(MIN_WORKERS, 1 << (32 - Math.clz32(this.peak)));
+    this.peak = diskOpsInFlight;
+    this.submissions = 0;
+    if (limit === this.limit) return;
+    this.limit = limit;
+    // The kernel overwrites both values with the previous limits.
+    this.argument[0] = limit;
+    this.argument[1] = 0;
+    // Kernels before 5.15 reject this call and keep their default limit.
+    ioUringRegister(this.fd, IORING_REGISTER_IOWQ_MAX_WORKERS, this.argument);
+  }
 }

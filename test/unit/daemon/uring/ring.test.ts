@@ -12,10 +12,7 @@ import { pollUntil } from '../../../support/util/poll.ts';
 
 needs('io_uring');
 
-/**
- * More operations than the kernel's default limit of four worker threads per CPU, but fewer than
- * the limit that our ring sets.
- */
+/** More operations than the kernel's default limit of four worker threads per CPU. */
 const STUCK_OPS = 300;
 /** Bounds each wait, because the filesystem must be thawed even if the test fails. */
 const LIMIT_MS = 100_000;
@@ -23,6 +20,7 @@ const dir = createTempDir();
 
 /** An operation that stores its CQE result. `result` is null until the operation completes. */
 class TestOp extends RingOp {
+  override readonly isDiskIo = true;
   result: number | null = null;
 
   onComplete(result: number): void {
