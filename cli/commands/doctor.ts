@@ -20,8 +20,8 @@ export function addDoctor(program: Command): void {
       reflow(`
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
         io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror, and
-        whether the daemon is reachable. Each problem is printed with a suggested fix. This command
-        also works when the daemon is not running.
+        whether the daemon is reachable and protected against a shortage of memory. Each problem is
+        printed with a suggested fix. This command also works when the daemon is not running.
       `),
     )
     .option('--check', 'exit with status 1 if any verdict is BAD (default: exit with 0)')
@@ -34,10 +34,12 @@ export function addDoctor(program: Command): void {
     const context = new CommandContext(command);
     // Run the daemon's host checks in this process, so that they work when no daemon is running.
     // The import is dynamic to keep the other commands fast to start.
-    const { runHostChecks } = await import('../../daemon/tools/doctor.ts');
+    const { runHostChecks, checkMemoryProtection } = await import('../../daemon/tools/doctor.ts');
+    const daemon = await checkDaemon(context);
     const checks = [
       ...(await runHostChecks(options.installLvmFilter === true)),
-      await checkDaemon(context),
+      checkMemoryProtection(daemon.memory),
+      daemon.check,
       ...(await checkContentCopies(context)),
     ];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
@@ -67,15 +69,16 @@ async function checkContentCopies(context: CommandContext) {
 
 const VERDICT_LABELS = { ok: 'ok', warn: 'warn', bad: 'BAD' } as const;
 
+/** Returns the check of the daemon, and the daemon's report on its memory if it has answered. */
 async function checkDaemon(context: CommandContext) {
   const name = 'daemon';
   try {
-    const { version, engine, pid } = await context.call('version', {});
+    const { version, engine, pid, memory } = await context.call('version', {});
     const finding = `dmiod ${version} on ${context.control}, engine ${engine}, pid ${pid}`;
-    return { name, verdict: 'ok', finding, remedy: null } as const;
+    return { check: { name, verdict: 'ok', finding, remedy: null }, memory } as const;
   } catch (error) {
     if (!(error instanceof ControlError)) throw error;
     const remedy = 'if the daemon uses a different control socket, specify it with --control';
-    return { name, verdict: 'warn', finding: error.message, remedy } as const;
+    return { check: { name, verdict: 'warn', finding: error.message, remedy } } as const;
   }
 }

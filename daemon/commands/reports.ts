@@ -4,6 +4,7 @@ import { isRedundant, withoutLegDevices } from '../../core/control/redundancy.ts
 import type { DeviceDetails } from '../../core/control/status.ts';
 import { VERSION, PROTOCOL_VERSION } from '../../core/control/version.ts';
 import { checkNotForwarded } from '../devices/gate.ts';
+import { readMemoryProtection } from '../os/memory-lock.ts';
 import type { Handlers, Call } from './handler.ts';
 import { listSnapshots } from './snapshots.ts';
 
@@ -31,6 +32,7 @@ export const REPORT_HANDLERS = {
     pid: process.pid,
     node: process.version,
     engine: manager.context.engine,
+    memory: readMemoryProtection(),
   }),
   wait: ({ name, ...condition }, { manager, signal }) => {
     if (condition.isStarted !== true && condition.eventNr === undefined)

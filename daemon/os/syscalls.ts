@@ -32,6 +32,10 @@ export interface SystemCalls {
   readonly offsetInPage: (bytes: Uint8Array, pageBytes?: number) => number;
   /** Calls madvise(2) with MADV_HUGEPAGE on a page-aligned buffer. */
   adviseHugePages(bytes: Uint8Array): void;
+  /** Calls mlock(2), which reads the range into memory and keeps it there. */
+  mlock(address: bigint, lengthBytes: number): number;
+  /** Calls munlockall(2). */
+  munlockAll(): void;
   /**
    * Calls fallocate(2) on the thread pool. `done` is called once, asynchronously, with 0 or an
    * errno. `mode` combines `FALLOC_FL` values.
@@ -121,7 +125,8 @@ interface Koffi {
   address(bytes: Uint8Array): bigint;
 }
 
-type Argument = number | string | Int32Array | Uint8Array | null | readonly (string | null)[];
+type Argument =
+  number | bigint | string | Int32Array | Uint8Array | null | readonly (string | null)[];
 
 interface NativeFunction {
   (...args: readonly Argument[]): number;
@@ -252,6 +257,8 @@ const PROTOTYPES = {
   fallocate: 'int fallocate(int fd, int mode, int64_t offset, int64_t length)',
   fadvise: 'int posix_fadvise(int fd, int64_t offset, int64_t length, int advice)',
   madvise: 'int madvise(void *address, size_t length, int advice)',
+  mlock: 'int mlock(uintptr_t address, size_t length)',
+  munlockall: 'int munlockall()',
   lseek: 'int64_t lseek(int fd, int64_t offset, int whence)',
   futimens: 'int futimens(int fd, int32_t *times)',
   getsockopt: 'int getsockopt(int fd, int level, int name, int32_t *value, int32_t *length)',
@@ -303,6 +310,8 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
     offsetInPage: (bytes, pageBytes = PAGE_BYTES) =>
       Number(koffi.address(bytes) % BigInt(pageBytes)),
     adviseHugePages: (bytes) => void c.madvise(bytes, bytes.length, MADV_HUGEPAGE),
+    mlock: (...args) => result(c.mlock(...args)),
+    munlockAll: () => void c.munlockall(),
     fallocateAsync: (fd, mode, offsetBytes, lengthBytes, done) =>
       c.fallocate.async(fd, mode, offsetBytes, lengthBytes, (error, value) =>
         done(error === null ? errno(value) : ERRNO.EAGAIN),

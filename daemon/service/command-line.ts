@@ -23,6 +23,7 @@ import { chooseLegWaitMs } from '../startup/late-disks.ts';
 import { DEFAULT_RE_ADD_POLICY } from '../membership/auto-re-add.ts';
 import { LISTEN_FORMAT, parseListenAddress, takeListenFds } from '../net/listen.ts';
 import { consumeIoFlusherEnv } from '../os/io-flusher.ts';
+import { lockCode } from '../os/memory-lock.ts';
 import { openLog } from '../log/log.ts';
 import { METRICS_FORMAT, parseMetricsAddress, type MetricsAddress } from '../monitoring/metrics.ts';
 import type { ListenAddress } from '../net/address.ts';
@@ -47,11 +48,13 @@ const DEFAULTS = {
  */
 const READY_GRACE_MS = 5000;
 
-const IO_FLUSHER_MESSAGE =
-  'PR_SET_IO_FLUSHER is set, so attaching devices on this host is safe under memory pressure';
+const IO_FLUSHER_MESSAGE = 'PR_SET_IO_FLUSHER is set';
 const NO_IO_FLUSHER_MESSAGE =
   'cannot set PR_SET_IO_FLUSHER (requires CAP_SYS_RESOURCE); a device ' +
   'attached on this host may deadlock under memory pressure';
+const NO_LOCK_MESSAGE =
+  'cannot lock the code in memory (requires LimitMEMLOCK=infinity); a device ' +
+  'attached on this host may stall under memory pressure';
 
 interface Options {
   config?: string;
@@ -219,6 +222,7 @@ async function run(options: Options): Promise<number> {
   }
   const log = openLog(resolveLogLevel(options, config));
   const isFlusher = consumeIoFlusherEnv(process.env);
+  const lockError = lockCode();
   const notifier = openNotifier(process.env, process.pid, pingThreads);
   const signals = new SignalHandlers();
   exitOnUncaughtException(log);
@@ -229,6 +233,7 @@ async function run(options: Options): Promise<number> {
     log,
   );
   log.info({ isFlusher }, isFlusher ? IO_FLUSHER_MESSAGE : NO_IO_FLUSHER_MESSAGE);
+  if (lockError !== null) log.info({ errno: lockError }, NO_LOCK_MESSAGE);
   const running = new AbortController();
   if (notifier.isConnected)
     void reportHealth(daemon.manager, (text) => notifier.status(text), log, running.signal);

@@ -8,6 +8,7 @@ import { release } from 'node:os';
 import { dirname } from 'node:path';
 import { errnoName } from '../../core/base/errno.ts';
 import { formatBytes } from '../../core/base/units.ts';
+import type { MemoryProtection } from '../../core/control/status.ts';
 import { NbdSysfs } from '../attach/nbd-sysfs.ts';
 import { hasCapSysAdmin } from '../attach/nbd-client.ts';
 import { isUdevRunning } from '../attach/udev.ts';
@@ -195,6 +196,38 @@ function checkIoFlusher(): HostCheck {
     finding,
     'run dmiod with CAP_SYS_RESOURCE (as dmiod.service does) on Linux 5.6 or later',
   );
+}
+
+/**
+ * Warns unless the running daemon can keep writing when the host runs out of memory.
+ * @param protection the daemon's report, or undefined if the daemon has not given one
+ */
+export function checkMemoryProtection(protection: MemoryProtection | undefined): HostCheck {
+  const name = 'memory protection';
+  if (protection === undefined) {
+    const finding = 'unknown, because no daemon has reported it';
+    return { name, verdict: 'warn', finding, remedy: 'systemctl restart dmiod' };
+  }
+  const { lockedBytes, isIoFlusher, canBeSwapped, canBeOomKilled } = protection;
+  const gaps = [
+    lockedBytes === 0 && ['its code is not locked in memory', 'LimitMEMLOCK=infinity'],
+    !isIoFlusher && ['it does not have PR_SET_IO_FLUSHER', 'CAP_SYS_RESOURCE'],
+    canBeSwapped && [
+      'it can be swapped out',
+      'MemorySwapMax=0 and the memory controller of cgroup v2',
+    ],
+    canBeOomKilled && ['the OOM killer can end it', 'OOMScoreAdjust=-1000'],
+  ].filter((gap) => gap !== false);
+  if (gaps.length === 0) {
+    const finding = `the daemon has locked ${formatBytes(lockedBytes)} of code, and is exempt from swap and the OOM killer`;
+    return { name, verdict: 'ok', finding, remedy: null };
+  }
+  return {
+    name,
+    verdict: 'warn',
+    finding: `the daemon may stall when memory runs out: ${gaps.map(([problem]) => problem).join(', ')}`,
+    remedy: `run dmiod as dmiod.service, with ${gaps.map(([, setting]) => setting).join(', ')}`,
+  };
 }
 
 async function checkIoUring(): Promise<HostCheck> {

@@ -1,5 +1,5 @@
-// Tests that the daemon does not deadlock in writeback throttling, in a user-mode-linux guest with
-// little memory.
+// Tests that the daemon neither deadlocks in writeback throttling nor stalls when programs use up the
+// memory, in a user-mode-linux guest with little of it.
 //
 // The kernel writes the dirty pages of a filesystem on /dev/nbd0 back through the daemon. If the
 // kernel throttled the daemon because of those same pages, writeback would stall. The daemon sets
@@ -32,7 +32,7 @@ const NEGATIVE_CONTROL =
   printf '[Service]\\nEnvironment=DMIOD_IO_FLUSHER=0\\n' > /run/systemd/system/dmiod.service.d/control.conf`;
 
 /**
- * Returns a guest script in which 64 writers dirty twice the guest's memory in a filesystem on a
+ * Returns a guest script in which 64 writers dirty more than the guest's memory in a filesystem on a
  * mirror of `a` and `b`. The script then checks the filesystem and compares the legs. `prepare` is
  * shell code that runs first.
  *
@@ -88,11 +88,74 @@ const CASES = [
 ] as const;
 
 it.each(CASES)(
-  '%s: writes 448 MB through ext4 on %s with 224 MB of memory, and leaves the legs identical',
+  '%s: writes 448 MB through ext4 on %s with 288 MB of memory, and leaves the legs identical',
   async (name, _, script) => {
     guest = new Guest(name, { legBytes: DISK_BYTES });
-    const { code, console } = await guest.boot(script, { memory: '224M' });
+    const { code, console } = await guest.boot(script, { memory: '288M' });
     expect(console).toContain('WRITTEN');
     expect(code).toBe(0);
   },
 );
+
+const ROUNDS = 10;
+
+/**
+ * Returns a guest script in which programs use up the memory during a copy, until the OOM killer has
+ * ended one. It prints the seconds that each round took, three times on md and then on the mirror.
+ * A stalled guest cannot report anything, so the test also bounds the time of the whole boot.
+ */
+const buildExhaustionScript = (prepare: string): string => `
+  ${prepare}
+  rm /etc/systemd/system/dmiod.service.d/pool.conf
+  systemctl daemon-reload
+  systemctl restart dmiod
+  mdadm --create /dev/md0 --quiet --run --level 1 --raid-devices 2 --assume-clean /dev/ubd[de]
+  dmio create data --mirror /dev/ubd[bc] --assume-clean
+  attach
+  dmio doctor | grep 'memory protection'
+  exhaust_memory() {
+    mkfs.ext4 -qF /dev/$1
+    mount /dev/$1 /mnt
+    local start=$SECONDS
+    touch /run/copying
+    while [ -e /run/copying ]; do dd if=/dev/zero of=/mnt/file bs=1M count=120 conv=notrunc status=none; done & copy=$!
+    until [ -s /mnt/file ]; do sleep 0.1; done
+    # One process of this guest cannot map enough memory. systemd stops the others after the first OOM kill.
+    systemd-run --quiet --wait -p OOMScoreAdjust=500 -p LimitAS=200M \\
+      sh -c 'for i in 1 2 3 4 5; do tail /dev/zero & done; wait' || true
+    rm /run/copying
+    wait $copy
+    sync /mnt/file
+    echo "ROUND $1 $((SECONDS - start))"
+    umount /mnt
+  }
+  for round in 1 2 3; do exhaust_memory md0; done
+  for round in $(seq ${ROUNDS}); do exhaust_memory nbd0; done
+  dmesg > /run/dmesg
+  echo "OOM KILLS $(grep -c 'Killed process' /run/dmesg)"
+  fails grep -E 'I/O error|EXT4-fs error' /run/dmesg
+  [ "$(systemctl show -P NRestarts dmiod)" = 0 ]
+  dmio status --check
+  legs_equal`;
+
+it.each([
+  ['memory-exhausted', 'without swap', ''],
+  ['memory-exhausted-swap', 'with swap', 'mkswap /dev/ubdf 65536; swapon /dev/ubdf'],
+])('%s: keeps writing like md while the OOM killer works, %s', async (name, _, prepare) => {
+  guest = new Guest(name, { legBytes: 2 ** 28, disks: 5 });
+  const { code, console } = await guest.boot(buildExhaustionScript(prepare), {
+    memory: '512M',
+    timeoutMs: 600_000,
+  });
+  const listSeconds = (device: string): number[] =>
+    [...console.matchAll(new RegExp(`ROUND ${device} (\\d+)`, 'g'))].map(([, text]) =>
+      Number(text),
+    );
+  expect(code).toBe(0);
+  expect(listSeconds('nbd0')).toHaveLength(ROUNDS);
+  expect(Math.max(...listSeconds('nbd0'))).toBeLessThanOrEqual(
+    2 * Math.max(...listSeconds('md0')) + 30,
+  );
+  expect(Number(/OOM KILLS (\d+)/.exec(console)?.[1])).toBeGreaterThanOrEqual(ROUNDS);
+  expect(console).toMatch(/ok +memory protection/);
+});
