@@ -94,10 +94,11 @@ export const addResume = defineSimpleCommand('resume', {
 });
 
 export const addAcknowledge = defineSimpleCommand('acknowledge', {
-  summary: 'clear the warnings about repaired sectors and lost snapshots',
+  summary: 'clear the warnings about repaired sectors, lost snapshots and I/O errors',
   description: reflow(`
-    Clear the warnings of "dmio status" about sectors that dmiod has repaired and snapshots that it
-    has lost. The error counters of the legs and the bookmarks of dropped snapshots remain.
+    Clear the warnings of "dmio status" about sectors that dmiod has repaired, snapshots that it has
+    lost, and I/O that has failed on the attached device. The error counters of the legs and the
+    bookmarks of dropped snapshots remain.
   `),
   examples: ['dmio acknowledge data'],
   name: '<NAME>',

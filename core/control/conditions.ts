@@ -116,6 +116,37 @@ function* checkDevice(device: DeviceStatus): Generator<Condition> {
   );
 }
 
+/** Why applications may be unable to use the /dev/nbdN of a device. */
+export type AttachmentProblem =
+  | { readonly kind: 'reconnecting'; readonly command: null }
+  /** `command` attaches the device again, and mounts its filesystems. */
+  | { readonly kind: 'io-errors' | 'disconnected'; readonly command: string };
+
+/** Returns the condition for a problem of an attachment, once the device itself can serve I/O. */
+export function checkAttachment(
+  { name, state }: DeviceStatus,
+  problem: AttachmentProblem | null,
+): Condition[] {
+  if (problem === null || state === 'starting' || state === 'failed') return [];
+  if (problem.kind === 'reconnecting') {
+    const advice = advise('dmiod is reconnecting the attached device, and its I/O waits');
+    return [createCondition('attachment-disconnected', 'STARTING', advice, { severity: 'info' })];
+  }
+  const message =
+    problem.kind === 'disconnected'
+      ? 'the attached device has no connection, so its I/O hangs or fails'
+      : 'I/O on the attached device has failed, so a filesystem on it may be read-only or shut down. ' +
+        `If the filesystem works, clear this warning with "dmio acknowledge ${shellQuote(name)}"`;
+  const advice = advise(
+    message,
+    'To recover, stop the programs that use the device. Then',
+    problem.command,
+  );
+  return [
+    createCondition(`attachment-${problem.kind}`, 'ATTENTION', advice, { severity: 'critical' }),
+  ];
+}
+
 function* checkRedundancy(
   device: DeviceStatus,
   { incidents }: DeviceHistory,

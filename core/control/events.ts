@@ -34,6 +34,8 @@ type DaemonEventData =
     }
   /** Another program has disconnected `nbd`, the /dev/nbdN as which the device was attached. */
   | { readonly kind: 'device-disconnected'; readonly leg: null; readonly nbd: string }
+  /** The kernel has failed I/O on `nbd`, the /dev/nbdN as which the device is attached. */
+  | { readonly kind: 'attachment-io-errors'; readonly leg: null; readonly nbd: string }
   /**
    * Another program has written to the leg, and a resync is about to discard those writes.
    * `hasIntactLeg` is false if that happened to all in-sync legs, so that the first leg wins.
@@ -155,6 +157,12 @@ export const EVENT_TYPES: {
     'alert',
     ({ nbd }, device) =>
       `another program disconnected ${nbd}, so a filesystem on it may have failed. Unmount that filesystem, and then run: dmio attach ${shellQuote(device)}`,
+  ),
+  'attachment-io-errors': define(
+    0x90,
+    'error',
+    'alert',
+    ({ nbd }) => `I/O on ${nbd} has failed, so a filesystem on it may be read-only or shut down`,
   ),
   'device-io-suspended': define(
     0x20,

@@ -188,12 +188,13 @@ export interface Condition extends Advice {
     | ('leg-down' | 'leg-slow' | 'last-copy-deleted' | 'no-space-for-checksums' | 'legs-grown')
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
     | ('health-unknown' | 'access-rules-differ')
+    | ('attachment-io-errors' | 'attachment-disconnected')
     | ('snapshot-dropped' | 'snapshot-store-nearly-full' | 'snapshot-store-blocked');
   /** The word in the headline if this is the worst condition. docs/reference/glossary.md defines the words. */
   readonly health:
     | ('FAILED' | 'SUSPENDED' | 'DEGRADED' | 'STARTING')
     | ('RESYNCING' | 'INCONSISTENT' | 'CLOSED' | 'ATTENTION');
-  /** `critical` means that the device has failed or lost its redundancy. `info` needs no action. */
+  /** `critical` means that the device is unusable or has lost its redundancy. `info` needs no action. */
   readonly severity: 'critical' | 'warning' | 'info';
   readonly leg: string | null;
   /** For a backup or replication, its `TransferStatus.peer`. */
@@ -308,7 +309,18 @@ export interface ListReport {
   }[];
 }
 
+/** What keeps the daemon running when the host is out of memory (daemon/os/memory-lock.ts). */
+export interface MemoryProtection {
+  /** The size of the code that is locked in memory, or 0 if it could not be locked. */
+  readonly lockedBytes: number;
+  readonly isIoFlusher: boolean;
+  readonly canBeSwapped: boolean;
+  readonly canBeOomKilled: boolean;
+}
+
 export interface VersionReport {
+  /** Absent if the daemon is 1.0.0-rc.1. */
+  readonly memory?: MemoryProtection;
   readonly version: string;
   readonly protocol: number;
   readonly pid: number;

@@ -124,14 +124,18 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   private inputClosed = false;
   private abandoned = false;
   private ended = false;
+  /** Called for each reply that reports an error. */
+  private readonly onErrorReply: (() => void) | null;
 
   constructor(
     target: Export,
     arena: Arena,
     stream: SessionStream,
     negotiated: NegotiatedOptions = DEFAULT_NEGOTIATED,
+    onErrorReply: (() => void) | null = null,
   ) {
     this.target = target;
+    this.onErrorReply = onErrorReply;
     this.arena = arena;
     this.stream = stream;
     this.negotiated = negotiated;
@@ -563,6 +567,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     }
     if (this.blocked === BLOCKED.PART && !this.finishPart(request)) return;
     if (getReplyPayloadBytes(request) === 0) this.releaseSlot(request);
+    if (request.error !== 0) this.onErrorReply?.();
     const wasEmpty = this.replies.length === 0;
     this.replies.push(request);
     if (wasEmpty) this.stream.onRepliesReady();

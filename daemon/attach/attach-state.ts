@@ -8,6 +8,17 @@ import { join } from 'node:path';
 import * as z from 'zod';
 import { readVolatileJson, writeVolatileJson } from '../os/state-reader.ts';
 
+/**
+ * The default request timeout. The kernel resends a request that gets no reply within this time, so
+ * I/O can pause this long after a crash of the daemon.
+ */
+export const DEFAULT_TIMEOUT_SECONDS = 10;
+/**
+ * The default dead-connection timeout. While the daemon is down, I/O waits this long and then
+ * fails.
+ */
+export const DEFAULT_DEAD_CONN_SECONDS = 300;
+
 const nonNegativeInt = z.int().nonnegative();
 
 const attachedDeviceSchema = z.strictObject({

@@ -13,9 +13,10 @@
  */
 import { open } from 'node:fs/promises';
 import { constants, mkdtempSync, rmSync } from 'node:fs';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import type { Log } from '../../core/base/ports.ts';
+import type { AttachmentProblem } from '../../core/control/conditions.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
@@ -37,7 +38,15 @@ import {
   NO_CAP_SYS_ADMIN,
 } from './nbd-client.ts';
 import type { NbdReconfigure } from './netlink.ts';
-import { readAttachState, writeAttachState, type AttachedDevice } from './attach-state.ts';
+import { IoErrors } from './io-errors.ts';
+import { formatReattachCommand } from './reattach.ts';
+import {
+  DEFAULT_DEAD_CONN_SECONDS,
+  DEFAULT_TIMEOUT_SECONDS,
+  readAttachState,
+  writeAttachState,
+  type AttachedDevice,
+} from './attach-state.ts';
 import {
   markConnecting,
   publishAttachment,
@@ -69,14 +78,16 @@ export interface AttachmentsOptions {
   /** The path of the state file, or null if attachments are not persisted. */
   readonly statePath: string | null;
   /**
-   * The path of a copy of the state file in the state directory, or null for none. Only 1.0.0-rc.1
-   * and a daemon that is started manually read the copy, so it may fail to be written.
+   * The path of a copy of the state file in the state directory, or null for none. The copy is
+   * shared with 1.0.0-rc.1 and with a daemon that is started manually. It may fail to be read or written.
    */
   readonly copyPath: string | null;
   /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;
   /** Called when another program has disconnected `nbd`, the /dev/nbdN of the device `name`. */
   onForeignDisconnect(name: string, nbd: string): void;
+  /** Called when I/O on `nbd`, the /dev/nbdN of the device `name`, has failed in the kernel. */
+  onFailedIo(name: string, nbd: string): void;
 }
 
 /** The paths of the nbd devices that were resized, and a warning for each one that could not be. */
@@ -92,10 +103,21 @@ export class Attachments {
   private readonly reconnectors = new Map<number, Reconnector>();
   private readonly reserved = new Set<number>();
   private readonly attaching = new Map<string, Promise<unknown>>();
+  private readonly ioErrors: IoErrors;
   private isStopped = false;
 
   constructor(options: AttachmentsOptions) {
     this.options = options;
+    const { statePath, sysfs, log } = options;
+    this.ioErrors = new IoErrors({
+      path: statePath === null ? null : join(dirname(statePath), 'attached-io.json'),
+      sysfs,
+      log,
+      onFailedIo: ({ name, index }) => {
+        // A snapshot has no status of its own, and its loss is a condition of the device already.
+        if (splitSnapshotName(name).snapshot === null) options.onFailedIo(name, nbdPath(index));
+      },
+    });
   }
 
   /**
@@ -106,12 +128,29 @@ export class Attachments {
   loadState(): void {
     const { statePath, sysfs, log } = this.options;
     if (statePath === null) return;
-    for (const attached of readAttachState(statePath, sysfs.bootId)) {
+    const recorded = readAttachState(statePath, sysfs.bootId);
+    const all = [
+      ...recorded,
+      ...this.readCopy().filter((copied) => !recorded.some(({ index }) => index === copied.index)),
+    ];
+    this.ioErrors.load(all);
+    for (const attached of all) {
       log.info(
         { device: attached.name, nbd: nbdPath(attached.index) },
         'restoring an existing attachment',
       );
       this.track(attached);
+    }
+  }
+
+  /** Returns the attachments in the copy of the state file that the kernel still has, if it is readable. */
+  private readCopy(): readonly AttachedDevice[] {
+    const { copyPath, sysfs } = this.options;
+    try {
+      const copied = copyPath === null ? [] : readAttachState(copyPath, sysfs.bootId);
+      return copied.filter(({ index, pid }) => sysfs.readPid(index) === pid);
+    } catch {
+      return [];
     }
   }
 
@@ -134,7 +173,44 @@ export class Attachments {
    */
   stop(): void {
     this.isStopped = true;
-    for (const reconnector of this.reconnectors.values()) reconnector.stop();
+    for (const reconnector of this.reconnectors.values()) {
+      reconnector.checkIo();
+      reconnector.stop();
+    }
+  }
+
+  /** Handles an error reply to the client `peer`, which matters if that is an attached /dev/nbdN. */
+  onErrorReply(peer: string): void {
+    const reconnector = this.reconnectors.get(parseNbdIndex(peer) ?? -1);
+    if (reconnector !== undefined) this.ioErrors.recordFailure(reconnector.attached);
+  }
+
+  /** Returns why applications may be unable to use the device `name` on this host, or null. */
+  findProblem(name: string): AttachmentProblem | null {
+    const { sysfs } = this.options;
+    const [attached] = this.pruneAndListManaged(name);
+    const hasFailedIo = this.ioErrors.hasFailedIo(name);
+    const reconnector = attached && this.reconnectors.get(attached.index);
+    if (attached === undefined || reconnector === undefined)
+      return hasFailedIo ? { kind: 'io-errors', command: `dmio attach ${shellQuote(name)}` } : null;
+    const { index } = attached;
+    const isConnected = reconnector.hasConnection && !reconnector.isDisconnected;
+    if (isConnected && !hasFailedIo) return null;
+    if (!hasFailedIo && reconnector.isReconnectExpected)
+      return { kind: 'reconnecting', command: null };
+    const command = formatReattachCommand(
+      attached,
+      sysfs.isReadOnly(index),
+      sysfs.listMounts(index),
+      sysfs.listFstabPaths(),
+    );
+    return { kind: hasFailedIo ? 'io-errors' : 'disconnected', command };
+  }
+
+  /** Forgets the I/O errors of a device, because the operator has dealt with them or removed the device. */
+  forgetIoErrors(name: string): void {
+    this.ioErrors.forget(name);
+    for (const { index } of this.pruneAndListManaged(name)) this.reconnectors.get(index)?.checkIo();
   }
 
   listNbdPaths(name: string): readonly string[] {
@@ -298,6 +374,7 @@ export class Attachments {
           `cannot attach ${name}, because it would not survive a restart of the daemon: ${saveError}`,
         );
       }
+      this.forgetIoErrors(name);
       const { log } = this.options;
       log.info({ device: name, nbd: nbdPath(index), connections: request.connections }, 'attached');
       const queueWarning = await inheritQueueSettings(index, request.disks ?? []).then(
@@ -403,6 +480,7 @@ export class Attachments {
   private track(attached: AttachedDevice): Reconnector {
     const reconnector = new Reconnector(attached, {
       ...this.options,
+      ioErrors: this.ioErrors,
       onChange: () => void this.saveState(),
       onGone: () => void this.pruneAndListManaged(),
     });
@@ -590,6 +668,7 @@ export class Attachments {
     }
     this.reconnectors.delete(index);
     this.saveState();
+    if (!this.ioErrors.hasFailedIo(name)) this.ioErrors.forget(name);
     this.options.log.info({ device: name, nbd: nbdPath(index) }, 'detached');
   }
 }
@@ -641,16 +720,6 @@ export function formatManualAttachment({ index, name }: ManualAttachment): strin
   return `device ${name} was attached manually as ${device}. To detach it, run: nbd-client -d ${device}`;
 }
 
-/**
- * The default request timeout. The kernel resends a request that gets no reply within this time, so
- * I/O can pause this long after a crash of the daemon.
- */
-const DEFAULT_TIMEOUT_SECONDS = 10;
-/**
- * The default dead-connection timeout. While the daemon is down, I/O waits this long and then
- * fails.
- */
-const DEFAULT_DEAD_CONN_SECONDS = 300;
 /**
  * The lowest N of a /dev/nbdN that is chosen automatically. Other tools and their instructions
  * assume that the low numbers are free, and `qemu-nbd -d /dev/nbd0` disconnects whatever is there.

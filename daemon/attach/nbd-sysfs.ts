@@ -3,9 +3,10 @@
  * connected, its size, and what is using it. `index` is always the N of /dev/nbdN.
  */
 import { existsSync } from 'node:fs';
-import { join } from 'node:path';
+import { join, resolve } from 'node:path';
 
 import { listDiskMounts, listDiskUsers } from '../os/disk-users.ts';
+import { unescapeOctal } from '../os/mounts.ts';
 import { tryReadDir, tryReadFile } from '../os/try-read.ts';
 
 /**
@@ -62,6 +63,24 @@ export class NbdSysfs {
    */
   isReadOnly(index: number): boolean {
     return tryReadFile(this.path(`sys/block/nbd${index}/ro`)) === '1';
+  }
+
+  /**
+   * Returns the total duration of the device's finished requests, in milliseconds modulo 2^32, or null
+   * if the kernel keeps no statistics. This is `time_in_queue` in Documentation/block/stat.rst.
+   */
+  readRequestTimeMs(index: number): number | null {
+    if (tryReadFile(this.path(`sys/block/nbd${index}/queue/iostats`)) !== '1') return null;
+    const field = tryReadFile(this.path(`sys/block/nbd${index}/stat`))?.split(/\s+/)[10];
+    return field === undefined ? null : Number(field);
+  }
+
+  /** Returns the mount points in /etc/fstab. */
+  listFstabPaths(): readonly string[] {
+    const lines = (tryReadFile(this.path('etc/fstab')) ?? '').matchAll(
+      /^[ \t]*[^#\s]\S*[ \t]+(\S+)/gm,
+    );
+    return [...lines].map(([, path = '']) => resolve(unescapeOctal(path)));
   }
 
   listMounts(index: number): ReturnType<typeof listDiskMounts> {

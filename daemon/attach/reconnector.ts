@@ -13,6 +13,7 @@ import type { NbdServer } from '../net/server.ts';
 import type { NbdReconfigure } from './netlink.ts';
 import { nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
 import type { AttachedDevice } from './attach-state.ts';
+import type { IoErrors } from './io-errors.ts';
 import { Socket } from 'node:net';
 import { CLIENT_FLAG, OPTION, OPTION_MAGIC } from '../../core/nbd/proto.ts';
 import { getStreamFds } from '../net/socket-handoff.ts';
@@ -26,6 +27,8 @@ const MIN_BACKOFF_MS = 20;
 const MAX_BACKOFF_MS = 5000;
 /** The delay returns to its minimum if the last reconnect was longer ago than this. */
 const BACKOFF_RESET_MS = 30_000;
+/** A missing connection is reported as a problem after this many attempts to replace it. */
+const MAX_QUIET_ATTEMPTS = 3;
 /** How often sysfs is checked for the last close of a disconnected nbd device. */
 const RELEASE_POLL_MS = 500;
 /**
@@ -41,6 +44,7 @@ export interface ReconnectorOptions {
   readonly exports: ExportTable;
   readonly sysfs: NbdSysfs;
   readonly log: Log;
+  readonly ioErrors: Pick<IoErrors, 'checkOutage' | 'recordConnected'>;
   /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;
   /** Called when `Reconnector.attached` has changed, so that the change can be saved. */
@@ -71,6 +75,8 @@ export class Reconnector {
   private backoffMs = MIN_BACKOFF_MS;
   /** The time (`performance.now()`) at which the kernel was last offered connections. */
   private offeredAtMs = 0;
+  /** The number of consecutive attempts that failed although the export was running. */
+  private failedAttempts = 0;
   private isReconnecting = false;
   private isStopped = false;
 
@@ -83,8 +89,27 @@ export class Reconnector {
     this.attached = attached;
     this.options = options;
     const { index, deadSeconds } = attached;
-    const poll = (): void => options.server.dropHungUp(nbdPath(index));
+    const poll = (): void => {
+      this.checkIo();
+      options.server.dropHungUp(nbdPath(index));
+    };
     this.pollTimer = setInterval(poll, (deadSeconds * 1000) / POLLS_PER_DEAD_TIMEOUT).unref();
+  }
+
+  get hasConnection(): boolean {
+    return this.missingConnections < this.attached.connections;
+  }
+
+  /** True while a missing connection is no cause for alarm, because it is about to be replaced. */
+  get isReconnectExpected(): boolean {
+    return !this.isStopped && !this.isDisconnected && this.failedAttempts < MAX_QUIET_ATTEMPTS;
+  }
+
+  /** Looks for I/O that has timed out in the kernel, and renews the sample for the next check. */
+  checkIo(): void {
+    const { ioErrors } = this.options;
+    ioErrors.checkOutage(this.attached);
+    if (this.hasConnection) ioErrors.recordConnected(this.attached);
   }
 
   /**
@@ -189,6 +214,7 @@ export class Reconnector {
       exports.find(attached.exportName ?? name)?.sizeBytes;
     if (getExportSize() === undefined) return 'retry';
     const opened = await this.openConnections(missingConnections);
+    this.failedAttempts += 1;
     try {
       // Read the size again, because the export may have grown while the connections were being
       // opened.
@@ -204,6 +230,7 @@ export class Reconnector {
       }
       const { timeoutSeconds, deadSeconds } = attached;
       const sockets = opened.map(({ fd }) => fd);
+      options.ioErrors.checkOutage(this.attached);
       const errno = options.reconfigure({ index, timeoutSeconds, deadSeconds, sockets });
       this.offeredAtMs = performance.now();
       // NBD_CMD_DISC is lost if a reply hits the closed socket first, or if no daemon was running.
@@ -216,6 +243,8 @@ export class Reconnector {
         );
         return errno === ERRNO.EPERM ? 'stop' : 'retry';
       }
+      this.failedAttempts = 0;
+      options.ioErrors.recordConnected(this.attached);
       log.info(
         { device: name, nbd, connections: missingConnections },
         'reconnected the nbd device',

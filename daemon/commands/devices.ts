@@ -28,15 +28,22 @@ export const DEVICE_HANDLERS = {
     };
     return { name, ...sizes, ...notified, ...closed };
   },
-  acknowledge: async ({ name }, { manager }) => {
-    checkNotForwarded(manager.devices.findRunning(name), `cannot acknowledge ${name}`);
+  acknowledge: async ({ name }, { manager, attachments }) => {
     const conditions = (await manager.status(name)).flatMap((status) => status.conditions);
+    const ioErrors = conditions.filter(({ code }) => code === 'attachment-io-errors');
+    if (ioErrors.length > 0) {
+      attachments.forgetIoErrors(name);
+      // A host that forwards the device can acknowledge only the errors of its own attachment.
+      if (manager.devices.findRunning(name)?.forwarding) return { name, acknowledged: ioErrors };
+    }
+    checkNotForwarded(manager.devices.findRunning(name), `cannot acknowledge ${name}`);
     if (conditions.some(({ code }) => code === 'snapshot-dropped'))
       await manager.withDevice(name, MAY_ACKNOWLEDGE_DROPS, ({ runner }) =>
         runner.call('snapshot-acknowledge', null),
       );
     await manager.incidents.acknowledge(name);
-    return { name, acknowledged: conditions.filter(({ remedy }) => remedy === 'acknowledge') };
+    const others = conditions.filter(({ remedy }) => remedy === 'acknowledge');
+    return { name, acknowledged: [...ioErrors, ...others] };
   },
   move: ({ name }, { handover }) => handover.move(name),
 } satisfies Partial<Handlers>;

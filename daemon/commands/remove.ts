@@ -65,6 +65,7 @@ export async function remove(
     if (!isFailed) await handover.onRemoved(entry);
     await owners.onExportRemoved(name);
     await clients.forget(name);
+    attachments.forgetIoErrors(name);
     manager.devices.delete(name);
     manager.publish(name, { kind: 'device-removed', leg: null });
     return removed;

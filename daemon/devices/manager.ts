@@ -21,7 +21,12 @@ import type {
 import type { Log } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
-import { listConditions } from '../../core/control/conditions.ts';
+import {
+  checkAttachment,
+  listConditions,
+  sortWorstFirst,
+  type AttachmentProblem,
+} from '../../core/control/conditions.ts';
 import { IncidentLog } from '../state/incident-log.ts';
 import { TransferLog } from '../state/transfer-log.ts';
 import type { NbdServer } from '../net/server.ts';
@@ -75,6 +80,7 @@ export interface ManagerOptions extends Pick<
    * disconnected.
    */
   getAttachedPath(name: string): string | undefined;
+  findAttachmentProblem(name: string): AttachmentProblem | null;
   /** Called when the I/O thread of a recorded device has crashed. `closed` awaits its legs. */
   onCrashed(record: DeviceRecord, closed: Promise<void>): void;
 }
@@ -317,7 +323,11 @@ export class DeviceManager {
 
   private addConditions(status: DeviceStatus): DeviceStatus {
     const history = this.incidents.getHistory(status.name);
-    return { ...status, conditions: listConditions(status, history, Date.now()) };
+    const conditions = sortWorstFirst([
+      ...listConditions(status, history, Date.now()),
+      ...checkAttachment(status, this.options.findAttachmentProblem(status.name)),
+    ]);
+    return { ...status, conditions };
   }
 
   /**

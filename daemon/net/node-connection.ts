@@ -88,6 +88,8 @@ export interface ConnectionContext {
    * on the device. `byRequest` is true if the client sent NBD_CMD_DISC.
    */
   onConnectionClosed(connection: NodeConnection, byRequest: boolean): void;
+  /** Called when the client named `peer` is sent an error. */
+  onErrorReply(peer: string): void;
 }
 
 /**
@@ -518,6 +520,7 @@ export class NodeConnection implements SessionStream, ByteSink {
         this.context.arena,
         this,
         this.applyLimits(handshake),
+        () => this.context.onErrorReply(this.peer),
       );
     } else if (handshake.state === 'TLS') {
       this.startTls(handshake, chunk.length - offset - consumed);
@@ -592,6 +595,7 @@ export class NodeConnection implements SessionStream, ByteSink {
         bytes,
         options,
         (reason, byRequest) => this.onHandoffClosed(reason, byRequest),
+        () => this.context.onErrorReply(this.peer),
       );
       if (this.handoff === undefined) {
         this.reject('no file descriptors left');

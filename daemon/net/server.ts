@@ -88,6 +88,8 @@ export interface NbdServerOptions {
    * undefined. The empty name stands for the default export and the list of exports.
    */
   readonly findExportDelay?: (exportName: string) => Promise<void> | undefined;
+  /** Called when the client named `peer`, such as "/dev/nbd0", is sent an error. */
+  readonly onErrorReply?: (peer: string) => void;
 }
 
 const DEFAULTS = {
@@ -187,6 +189,7 @@ export class NbdServer {
         this.clients.findDeparture(name),
       onExportSelected: (connection, name) => this.clients.onConnected(connection, name),
       tls: options.tls,
+      onErrorReply: (peer) => options.onErrorReply?.(peer),
       onConnectionClosed: (connection, byRequest) => {
         this.connections.delete(connection);
         this.clients.onClosed(connection, byRequest);

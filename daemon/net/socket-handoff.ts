@@ -42,6 +42,7 @@ export interface HandoffTarget extends ServedExport {
    * duplicated before this method returns, so the caller must still close its own. `earlyData`
    * holds the bytes that were already received after the handshake. `onClosed` is called once, when
    * the connection has closed, with `byRequest` set if the client sent NBD_CMD_DISC.
+   * `onErrorReply` is called when the client is sent an error, but only once for a burst of errors.
    *
    * Returns undefined, without taking over the client, if the process is out of file descriptors.
    */
@@ -50,6 +51,7 @@ export interface HandoffTarget extends ServedExport {
     earlyData: Uint8Array,
     options: NegotiatedOptions,
     onClosed: (reason: string, byRequest: boolean) => void,
+    onErrorReply: () => void,
   ): HandedOffClient | undefined;
 }
 

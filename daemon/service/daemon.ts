@@ -164,6 +164,7 @@ export class Daemon {
       isExclusive: (name) => this.manager.isExclusive(name),
       findExportDelay: (name) => this.manager.starting.findExportDelay(name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
+      onErrorReply: (peer) => this.attachments.onErrorReply(peer),
     });
     this.manager = new DeviceManager({
       environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, ...NATIVE_MEMORY },
@@ -178,6 +179,7 @@ export class Daemon {
       getForwardingHost: () => this.handover,
       onSpaceRequest: (name) => void provideSpace(this.manager, name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
+      findAttachmentProblem: (name) => this.attachments.findProblem(name),
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
     this.handover = new Handover(this.manager, {
@@ -216,6 +218,8 @@ export class Daemon {
       reconfigure: reconfigureNbd,
       onForeignDisconnect: (name, nbd) =>
         this.manager.publish(name, { kind: 'device-disconnected', leg: null, nbd }),
+      onFailedIo: (name, nbd) =>
+        this.manager.publish(name, { kind: 'attachment-io-errors', leg: null, nbd }),
     });
   }
 

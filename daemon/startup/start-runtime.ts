@@ -96,6 +96,7 @@ export async function startWorkerRuntime(
     ...forwardEvents(name, context),
     onLegMessage: (message) => onWorkerLegMessage(legs, message),
     onClosed: (id, reason, byRequest) => workerExport.onClientClosed(id, reason, byRequest),
+    onErrorReply: (id) => workerExport.onErrorReply(id),
     onDeath: (reason) => {
       workerExport.onWorkerDied();
       for (const leg of listRemoteLegs(legs)) leg.onWorkerDied();

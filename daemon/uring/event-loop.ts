@@ -178,6 +178,7 @@ export class DataPlane implements StreamHost<UringStream> {
     earlyData: Uint8Array,
     onClosed: (failure: string, byRequest: boolean) => void,
     agreement: NegotiatedOptions = DEFAULT_NEGOTIATED,
+    onErrorReply: (() => void) | null = null,
   ): UringStream | null {
     const slot = this.freeRecvSlots.pop();
     if (slot === undefined) return null;
@@ -185,7 +186,7 @@ export class DataPlane implements StreamHost<UringStream> {
     const recvBufferOffset = this.recvBuffersOffset + slot * RECV_BUFFER_BYTES;
     const stream = new UringStream(this, fds, { recvBufferOffset, scratch }, onClosed);
     this.streams.add(stream);
-    stream.begin(new Session(target, this.arena, stream, agreement), earlyData);
+    stream.begin(new Session(target, this.arena, stream, agreement, onErrorReply), earlyData);
     return stream;
   }
 

@@ -33,6 +33,9 @@ import type { FromWorker, LogLevel, ToWorker, WorkerCall } from './messages.ts';
 import type { WorkerDeviceSpec } from './messages.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
 
+/** Keeps a client whose every request fails from flooding the control thread. */
+const ERROR_REPORT_INTERVAL_MS = 20;
+
 type ConnectMessage = Extract<ToWorker, { kind: 'connect' }>;
 
 export interface DeviceThread {
@@ -250,7 +253,16 @@ export class WorkerDevice {
       this.streams.delete(id);
       this.post({ kind: 'closed', id, reason, byRequest });
     };
-    const stream = target ? this.plane.connect(fds, target, earlyData, onClosed, agreement) : null;
+    let reportedAtMs = -Infinity;
+    const onErrorReply = (): void => {
+      const nowMs = this.plane.clock.nowMs();
+      if (nowMs - reportedAtMs < ERROR_REPORT_INTERVAL_MS) return;
+      reportedAtMs = nowMs;
+      this.post({ kind: 'error-reply', id });
+    };
+    const stream = target
+      ? this.plane.connect(fds, target, earlyData, onClosed, agreement, onErrorReply)
+      : null;
     if (stream === null) {
       closeClient({ input, output });
       const reason = target

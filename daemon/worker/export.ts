@@ -28,6 +28,7 @@ interface WorkerClient {
   /** The duplicated descriptors. The I/O thread closes them, unless that thread dies first. */
   readonly fds: ClientFds;
   readonly onClosed: (reason: string, byRequest: boolean) => void;
+  readonly onErrorReply: () => void;
   readonly view: View;
 }
 
@@ -157,13 +158,14 @@ export class WorkerExport implements HandoffTarget {
     earlyData: Uint8Array,
     agreement: NegotiatedOptions,
     onClosed: (reason: string, byRequest: boolean) => void,
+    onErrorReply: () => void,
     view: View = null,
   ): HandedOffClient | undefined {
     const copies = duplicateFds(fds);
     if (copies === undefined) return undefined;
     this.lastClientId += 1;
     const id = this.lastClientId;
-    this.clients.set(id, { fds: copies, onClosed, view });
+    this.clients.set(id, { fds: copies, onClosed, onErrorReply, view });
     const ref = view === INCOMING_NAME ? view : (view?.id ?? null);
     this.runner.connect(id, copies, earlyData, agreement, ref);
     // If the I/O thread is dead, report the client as closed from here, because the thread cannot
@@ -175,6 +177,10 @@ export class WorkerExport implements HandoffTarget {
       drop: (reason) => this.runner.drop(id, reason),
       fd: copies.input,
     };
+  }
+
+  onErrorReply(id: number): void {
+    this.clients.get(id)?.onErrorReply();
   }
 
   onClientClosed(id: number, reason: string, byRequest = false): void {

@@ -183,6 +183,8 @@ export type FromWorker =
       readonly reason: string;
       readonly byRequest?: boolean;
     }
+  /** The client has been sent an error. */
+  | { readonly kind: 'error-reply'; readonly id: number }
   | FromWorkerLeg
   | { readonly kind: 'event'; readonly event: MirrorEvent }
   | { readonly kind: 'snapshot-event'; readonly event: SnapshotMessage }

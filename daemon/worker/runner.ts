@@ -44,6 +44,7 @@ export interface WorkerRunnerOptions {
   onLegMessage(message: FromWorkerLeg): void;
   /** Called when a client that was passed to `connect` has been closed. */
   onClosed(id: number, reason: string, byRequest: boolean): void;
+  onErrorReply(id: number): void;
   /**
    * Called if the I/O thread exits unexpectedly, unless `drainAndStop` has been called. `reason`
    * describes the error.
@@ -253,6 +254,9 @@ export class WorkerRunner implements Runner {
         return;
       case 'closed':
         this.options.onClosed(message.id, message.reason, message.byRequest === true);
+        return;
+      case 'error-reply':
+        this.options.onErrorReply(message.id);
         return;
       case 'leg-connect':
       case 'leg-fence':

@@ -69,6 +69,7 @@ const ATTACH_SCRIPT = `
     systemctl start dmiod
     until grep 'cannot reconfigure' <(dmesg); do sleep 0.2; done
     refused 5 dmio attach data --read-only
+    dmio status --json | grep -q attachment-disconnected
     [ "$(dmio events data | grep -c disconnected)" = 2 ]
     umount /mnt
     while [ -L /dev/dmiod/data ]; do sleep 0.2; done
@@ -123,6 +124,9 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
     fails dd if=/dev/nbd100 iflag=direct of=/dev/null bs=4k count=1
     systemctl start dmiod
     until dd if=/dev/nbd100 iflag=direct of=/dev/null bs=4k count=1; do sleep 0.2; done
+    refused 15 dmio status --check
+    dmio acknowledge data | grep 'I/O on the attached device has failed'
+    dmio status --check
     dmio detach data
     echo SUSPENDED FOR THREE TIMES THE DEAD TIMEOUT
     dmio attach data --timeout 1 --dead-timeout 2
@@ -170,6 +174,7 @@ it('attaches, mounts and detaches a mirror, and reports a missing daemon, module
   expect(console).toMatch(/attached as \/dev\/nbd100 on \/mnt/);
   expect(console).toContain('no devices are attached');
   expect(console).toMatch(/ok +I\/O flusher/);
+  expect(console).toMatch(/ok +memory protection/);
   expect(code).toBe(0);
 });
 

@@ -11,6 +11,7 @@ import { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
 import type { NbdReconfigure } from '../../../daemon/attach/netlink.ts';
 import { readAttachState, writeAttachState } from '../../../daemon/attach/attach-state.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
+import { systemCalls } from '../../../daemon/os/syscalls.ts';
 import { createNodeLoop } from '../../../daemon/os/timing.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { pollUntil } from '../../support/util/poll.ts';
@@ -22,6 +23,7 @@ const BOOT_ID = 'boot-1';
 const PID = 812;
 
 const statePath = join(root, 'attached.json');
+const kernelFds: number[] = [];
 const started: { attachments: Attachments; server: NbdServer }[] = [];
 
 beforeAll(() => {
@@ -36,6 +38,7 @@ afterEach(async () => {
     attachments.stop();
     await server.close(0);
   }
+  for (const fd of kernelFds.splice(0)) systemCalls().close(fd);
 });
 
 /**
@@ -56,10 +59,13 @@ function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []
     log: { ...SILENT_LOG, error: (_, message) => errors.push(message) },
     socketDir: root,
     onForeignDisconnect: (name, nbd) => errors.push(`${name} lost ${nbd}`),
+    onFailedIo: (name, nbd) => errors.push(`${name} failed I/O on ${nbd}`),
     statePath,
     copyPath: null,
     reconfigure: (change) => {
       reconfigures.push(change);
+      // Keep the connections open, as the kernel does.
+      kernelFds.push(...(change.sockets ?? []).map((fd) => systemCalls().dup(fd)));
       return 0;
     },
   });
@@ -105,6 +111,7 @@ describe('after a restart', () => {
     await pollUntil(() => errors.length !== 0);
     expect(errors).toEqual(['cannot reconnect the nbd device, because the export has shrunk']);
     expect(reconfigures).toEqual([]);
+    expect(attachments.findProblem('data')).toMatchObject({ kind: 'disconnected' });
     expect(readRecordedSize()).toBe(2 * SIZE_BYTES);
   });
 });
@@ -128,6 +135,31 @@ it('reports an attachment that was disconnected while no daemon was running', as
   await pollUntil(() => errors.length !== 0);
   expect(attachments.listNbdPaths('data')).toEqual([]);
   expect(errors).toEqual(['data lost /dev/nbd1']);
+});
+
+it('reports an attachment without a connection, until it has been reconnected', async () => {
+  writeRecordWithSize(SIZE_BYTES);
+  const attachments = createAttachments([]);
+  attachments.loadState();
+  expect(attachments.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
+  attachments.reconnectAll();
+  await pollUntil(() => attachments.findProblem('data') === null);
+});
+
+it('reports an error reply to the kernel across restarts, until it is acknowledged', () => {
+  writeRecordWithSize(SIZE_BYTES);
+  const events: string[] = [];
+  const first = createAttachments([], events);
+  first.loadState();
+  for (const peer of ['unix', '/dev/nbd1']) first.onErrorReply(peer);
+  expect(events).toEqual([]);
+  for (const peer of ['/dev/nbd0', '/dev/nbd0']) first.onErrorReply(peer);
+  expect(events).toEqual(['data failed I/O on /dev/nbd0']);
+  const second = createAttachments([]);
+  second.loadState();
+  expect(second.findProblem('data')).toMatchObject({ kind: 'io-errors' });
+  second.forgetIoErrors('data');
+  expect(second.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
 });
 
 it('accepts a repeated attach, unless it asks for another nbd device or access mode', async () => {

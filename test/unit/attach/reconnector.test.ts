@@ -40,6 +40,7 @@ function serveData() {
     exports,
     sysfs,
     log: SILENT_LOG,
+    ioErrors: { checkOutage: ignore, recordConnected: ignore },
     onChange: ignore,
     onGone: ignore,
     onForeignDisconnect: ignore,

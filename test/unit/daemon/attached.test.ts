@@ -30,10 +30,15 @@ function writeFakeFile(path: string, text: string): void {
  * Starts a daemon with the device `data` and no NBD listeners. `root` holds its state directory and its fake /sys and
  * /proc. `control` is the path of the control socket, or null for none.
  */
-async function startDaemon(root: string, control: string | null): Promise<Daemon> {
+async function startDaemon(
+  root: string,
+  control: string | null,
+  runtimeDir?: string,
+): Promise<Daemon> {
   const settings: DaemonSettings = {
     control,
     stateDir: join(root, 'state'),
+    runtimeDir,
     listen: [],
     metrics: null,
     engine: 'node',
@@ -85,5 +90,45 @@ describe('a stop in the middle of an attach', () => {
       { index: INDEX },
     ]);
     client.remove();
+  });
+});
+
+describe('an attach that cannot be recorded everywhere', () => {
+  needs('CAP_SYS_ADMIN');
+
+  /** Attaches `data` while the list of attachments cannot be written in the directory `blocked`. */
+  async function attachWithout(blocked: 'state' | 'run') {
+    const root = join(dir, `without-${blocked}`);
+    const control = join(root, 'control');
+    writeFakeFile(join(root, `sys/block/nbd${INDEX}/size`), '0\n');
+    mkdirSync(join(root, 'run'));
+    mkdirSync(join(root, blocked, 'attached.json.new'), { recursive: true });
+    const client = installSlowNbdClient(root, INDEX, PID);
+    client.resume();
+    const first = await startDaemon(root, control, join(root, 'run'));
+    const request = { name: 'data', device: `/dev/nbd${INDEX}`, connections: 1 };
+    const [outcome] = await Promise.allSettled([call(control, 'attach', request)]);
+    await first.stop(0);
+    const second = await startDaemon(root, control, join(root, 'run'));
+    const { devices } = await call(control, 'status', {});
+    await second.stop(0);
+    client.remove();
+    return { outcome, status: devices[0] };
+  }
+
+  it('is taken over by the next daemon if only the state directory is unwritable', async () => {
+    const { outcome, status } = await attachWithout('state');
+    expect(outcome.status).toBe('fulfilled');
+    // No kernel accepts the new connection here.
+    expect(status).toMatchObject({
+      attached: [`/dev/nbd${INDEX}`],
+      conditions: [{ code: 'attachment-disconnected' }],
+    });
+  });
+
+  it('is undone if the runtime directory is unwritable', async () => {
+    const { outcome, status } = await attachWithout('run');
+    expect(outcome).toMatchObject({ status: 'rejected', reason: { code: 'io' } });
+    expect(status?.attached).toEqual([]);
   });
 });

@@ -91,6 +91,7 @@ class Harness {
       onSnapshotEvent: noop,
       onLegMessage: noop,
       onClosed: (id, reason) => workerExport.onClientClosed(id, reason),
+      onErrorReply: (id) => workerExport.onErrorReply(id),
       onDeath: (reason) => {
         failures.push(reason);
         workerExport.onWorkerDied();
@@ -104,7 +105,7 @@ class Harness {
    * Hands a client in the NBD transmission phase to the worker. `closeReason` resolves with the
    * reason that the control thread receives when the connection ends.
    */
-  connect(): TestClient {
+  connect(onErrorReply = (): void => undefined): TestClient {
     const [clientFd, serverFd] = socketPair();
     let taken: HandedOffClient | undefined;
     const closeReason = new Promise<string>((resolve) => {
@@ -113,6 +114,7 @@ class Harness {
         new Uint8Array(0),
         DEFAULT_NEGOTIATED,
         resolve,
+        onErrorReply,
       );
     });
     closeSync(serverFd);
@@ -202,6 +204,19 @@ it('reuses an idle thread for the next device, and frees its ring and arena when
   retireIdleThreads();
   // The counts may end up lower than before, if a thread of an earlier test has exited.
   await pollUntil(() => countRings() <= before.rings && countArenas() <= before.arenas);
+});
+
+it('tells the control thread which client has been sent an error', async () => {
+  const harness = await Harness.start();
+  const failed: string[] = [];
+  const good = harness.connect(() => void failed.push('good'));
+  const bad = harness.connect(() => void failed.push('bad'));
+  good.socket.write(encodeRequest({ type: COMMAND.READ, length: 4096 }));
+  await once(good.socket, 'data');
+  bad.socket.resume().write(encodeRequest({ type: COMMAND.READ, length: 2 * LEG_BYTES }));
+  await pollUntil(() => failed.length > 0);
+  await harness.stop();
+  expect(failed).toEqual(['bad']);
 });
 
 it('disconnects existing and arriving clients when a thread fails with an internal error', async () => {

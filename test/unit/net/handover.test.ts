@@ -169,16 +169,18 @@ describe('when no file descriptors are left', () => {
     const before = listOpenFds();
     const noHost: unknown = undefined;
     const workerExport = new WorkerExport('disk', noHost as WorkerRunner);
+    const ignore = (): void => undefined;
     const badFds = { input: -1, output: -1 };
     expect(
-      workerExport.take(badFds, new Uint8Array(), DEFAULT_NEGOTIATED, () => undefined),
+      workerExport.take(badFds, new Uint8Array(), DEFAULT_NEGOTIATED, ignore, ignore),
     ).toBeUndefined();
     expect(
       workerExport.take(
         { ...badFds, input: 0 },
         new Uint8Array(),
         DEFAULT_NEGOTIATED,
-        () => undefined,
+        ignore,
+        ignore,
       ),
     ).toBeUndefined();
     // Look only for new descriptors, because those of earlier clients may still be closing.

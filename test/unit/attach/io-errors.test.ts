@@ -1,0 +1,103 @@
+// Tests how the daemon finds out that the kernel has failed I/O on an attached device, and the command
+// that it then advises.
+import { rmSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { SILENT_LOG } from '../../../core/base/ports.ts';
+import { IoErrors } from '../../../daemon/attach/io-errors.ts';
+import { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
+import { formatReattachCommand } from '../../../daemon/attach/reattach.ts';
+import { root, writeFakeFile } from './fake-sysfs.ts';
+
+const ATTACHED = {
+  index: 0,
+  name: 'data',
+  connections: 1,
+  timeoutSeconds: 10,
+  deadSeconds: 300,
+  sizeBytes: 4096,
+  pid: 812,
+};
+const path = join(root, 'attached-io.json');
+let nowMs = 0;
+
+function setRequestTime(ms: number): void {
+  writeFakeFile('sys/block/nbd0/stat', `  1 2 3 4 5 6 7 8 0 10 ${ms} 12 13 14 15 16 17\n`);
+}
+
+function startDaemon(): IoErrors {
+  const options = { path, sysfs: new NbdSysfs(root), log: SILENT_LOG, nowMs: () => nowMs };
+  const ioErrors = new IoErrors({ ...options, onFailedIo: () => undefined });
+  ioErrors.load([ATTACHED]);
+  return ioErrors;
+}
+
+/** Returns the daemon that starts after an outage, during which requests took `requestSeconds` in total. */
+function restartAfter(outageSeconds: number, requestSeconds: number, fromMs = 1000): IoErrors {
+  setRequestTime(fromMs);
+  startDaemon().recordConnected(ATTACHED);
+  nowMs += 1000 * outageSeconds;
+  setRequestTime((fromMs + 1000 * requestSeconds) % 2 ** 32);
+  const ioErrors = startDaemon();
+  ioErrors.checkOutage(ATTACHED);
+  return ioErrors;
+}
+
+beforeEach(() => {
+  rmSync(path, { force: true });
+  writeFakeFile('proc/sys/kernel/random/boot_id', 'boot-1\n');
+  writeFakeFile('sys/block/nbd0/queue/iostats', '1\n');
+});
+
+it.each([
+  ['a request has waited for the whole timeout', 310, 300, true],
+  ['the outage was shorter than the timeout', 200, 5000, false],
+  ['the device was idle during a long outage', 3600, 2, false],
+])('decides whether I/O has failed if %s', (_, outageSeconds, requestSeconds, expected) => {
+  expect(restartAfter(outageSeconds, requestSeconds).hasFailedIo('data')).toBe(expected);
+});
+
+it('detects a failure although the total in the statistics has wrapped around', () => {
+  expect(restartAfter(310, 300, 2 ** 32 - 5).hasFailedIo('data')).toBe(true);
+});
+
+it('assumes a failure after a long outage if the kernel keeps no statistics', () => {
+  writeFakeFile('sys/block/nbd0/queue/iostats', '0\n');
+  expect(restartAfter(310, 0).hasFailedIo('data')).toBe(true);
+});
+
+it('remembers a failure across a reconnect and a restart, but not across a reboot', () => {
+  restartAfter(310, 300).recordConnected(ATTACHED);
+  expect(startDaemon().hasFailedIo('data')).toBe(true);
+  writeFakeFile('proc/sys/kernel/random/boot_id', 'boot-2\n');
+  expect(startDaemon().hasFailedIo('data')).toBe(false);
+});
+
+it('does not report a forgotten failure again after a restart', () => {
+  restartAfter(310, 300).forget('data');
+  const ioErrors = startDaemon();
+  ioErrors.checkOutage(ATTACHED);
+  expect(ioErrors.hasFailedIo('data')).toBe(false);
+});
+
+it('assumes a failure if its file is damaged', () => {
+  writeFileSync(path, '{');
+  expect(startDaemon().hasFailedIo('data')).toBe(true);
+});
+
+it('advises the same settings, and the options in /etc/fstab, for the new attachment', () => {
+  writeFakeFile(
+    'etc/fstab',
+    '#x /mnt\n/dev/dmiod/data-part1  /srv/my\\040data/ ext4 noatime 0 2\n',
+  );
+  const mounts = [
+    { source: '/dev/nbd0p1', path: '/srv/my data' },
+    { source: '/dev/nbd0p2', path: '/mnt' },
+    { source: '/dev/nbd0p2', path: '/bind' },
+  ];
+  const fstabPaths = new NbdSysfs(root).listFstabPaths();
+  expect(formatReattachCommand({ ...ATTACHED, deadSeconds: 5 }, true, mounts, fstabPaths)).toBe(
+    'dmio detach data --unmount; dmio attach data /dev/nbd0 --read-only --dead-timeout 5 && ' +
+      "mount '/srv/my data' && mount /dev/nbd0p2 /mnt",
+  );
+});
