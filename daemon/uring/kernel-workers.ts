@@ -13,9 +13,14 @@
  *   worker. Workers take operations in order, so its completion shows that all earlier ones have started.
  */
 
+import type { Clock } from '../../core/base/ports.ts';
 import { IORING_OP } from '../ffi/abi.ts';
 import { RingOp, type IoUring } from './ring.ts';
-import type { DataPlaneClock } from './timers.ts';
+
+type Ring = Pick<
+  IoUring,
+  'diskOpsInFlight' | 'diskOpSerial' | 'lastSyncSerial' | 'register' | 'prepare' | 'setAsync'
+>;
 
 /** How long a sync may wait for a worker. The legs of a mirror should flush in parallel. */
 const SYNC_WAKE_MS = 0.1;
@@ -40,8 +45,8 @@ class NopOp extends RingOp {
 
 /** Wakes kernel workers until every disk operation in flight is known to have started. */
 export class WorkerWaker {
-  private readonly ring: IoUring;
-  private readonly clock: DataPlaneClock;
+  private readonly ring: Ring;
+  private readonly clock: Pick<Clock, 'nowMs'>;
   private readonly freeNops: NopOp[] = [];
   private nopsInFlight = 0;
   /** All disk operations up to this serial number have started. */
@@ -49,7 +54,7 @@ export class WorkerWaker {
   /** The time of the next wakeup. A typed array holds it, because a field would allocate. */
   private readonly dueMs = Float64Array.of(Infinity);
 
-  constructor(ring: IoUring, clock: DataPlaneClock) {
+  constructor(ring: Ring, clock: Pick<Clock, 'nowMs'>) {
     this.ring = ring;
     this.clock = clock;
   }
