@@ -139,7 +139,7 @@ export function checkAttachment(
         `If the filesystem works, clear this warning with "dmio acknowledge ${shellQuote(name)}"`;
   const advice = advise(
     message,
-    'To recover, stop the programs that use the device. Then',
+    'To recover, make sure that no program uses the device. Then',
     problem.command,
   );
   return [

@@ -113,6 +113,7 @@ export class Attachments {
       path: statePath === null ? null : join(dirname(statePath), 'attached-io.json'),
       sysfs,
       log,
+      formatRecovery: (attached) => this.formatRecovery(attached),
       onFailedIo: ({ name, index }) => {
         // A snapshot has no status of its own, and its loss is a condition of the device already.
         if (splitSnapshotName(name).snapshot === null) options.onFailedIo(name, nbdPath(index));
@@ -187,24 +188,28 @@ export class Attachments {
 
   /** Returns why applications may be unable to use the device `name` on this host, or null. */
   findProblem(name: string): AttachmentProblem | null {
-    const { sysfs } = this.options;
     const [attached] = this.pruneAndListManaged(name);
-    const hasFailedIo = this.ioErrors.hasFailedIo(name);
     const reconnector = attached && this.reconnectors.get(attached.index);
-    if (attached === undefined || reconnector === undefined)
-      return hasFailedIo ? { kind: 'io-errors', command: `dmio attach ${shellQuote(name)}` } : null;
+    const recovery = this.ioErrors.findRecovery(name);
+    if (reconnector === undefined)
+      return recovery === null ? null : { kind: 'io-errors', command: recovery };
+    // The attach follows unconditionally, because a detach that reports lost writes exits with 1.
+    const detach = `dmio detach ${shellQuote(name)} --unmount; `;
+    if (recovery !== null) return { kind: 'io-errors', command: detach + recovery };
+    if (reconnector.hasConnection && !reconnector.isDisconnected) return null;
+    if (reconnector.isReconnectExpected) return { kind: 'reconnecting', command: null };
+    return { kind: 'disconnected', command: detach + this.formatRecovery(reconnector.attached) };
+  }
+
+  private formatRecovery(attached: AttachedDevice): string {
+    const { sysfs } = this.options;
     const { index } = attached;
-    const isConnected = reconnector.hasConnection && !reconnector.isDisconnected;
-    if (isConnected && !hasFailedIo) return null;
-    if (!hasFailedIo && reconnector.isReconnectExpected)
-      return { kind: 'reconnecting', command: null };
-    const command = formatReattachCommand(
+    return formatReattachCommand(
       attached,
       sysfs.isReadOnly(index),
       sysfs.listMounts(index),
       sysfs.listFstabPaths(),
     );
-    return { kind: hasFailedIo ? 'io-errors' : 'disconnected', command };
   }
 
   /** Forgets the I/O errors of a device, because the operator has dealt with them or removed the device. */
@@ -668,7 +673,7 @@ export class Attachments {
     }
     this.reconnectors.delete(index);
     this.saveState();
-    if (!this.ioErrors.hasFailedIo(name)) this.ioErrors.forget(name);
+    if (this.ioErrors.findRecovery(name) === null) this.ioErrors.forget(name);
     this.options.log.info({ device: name, nbd: nbdPath(index) }, 'detached');
   }
 }

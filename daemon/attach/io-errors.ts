@@ -33,7 +33,8 @@ const entrySchema = z.object({
   connectedAtMs: z.number(),
   /** The result of `NbdSysfs.readRequestTimeMs` at that time. */
   requestTimeMs: z.number().nullable(),
-  hasFailedIo: z.boolean(),
+  /** Set after a failure: the command that restores the attachment and the mounts of that time. */
+  recovery: z.string().nullable(),
 });
 const fileSchema = z.object({
   format: z.literal(1),
@@ -47,6 +48,7 @@ interface IoErrorsOptions {
   readonly path: string | null;
   readonly sysfs: Pick<NbdSysfs, 'bootId' | 'readRequestTimeMs'>;
   readonly log: Log;
+  formatRecovery(attached: AttachedDevice): string;
   /** Called when a device has its first failure since it was attached or acknowledged. */
   onFailedIo(attached: AttachedDevice): void;
   /** Replaces CLOCK_MONOTONIC in tests. */
@@ -82,13 +84,14 @@ export class IoErrors {
     }
   }
 
-  hasFailedIo(name: string): boolean {
-    return this.entries.get(name)?.hasFailedIo === true;
+  /** Returns the command that restores a device after its detach, or null if its I/O has not failed. */
+  findRecovery(name: string): string | null {
+    return this.entries.get(name)?.recovery ?? null;
   }
 
   /** Takes a new sample. Call this only while the nbd device has a connection, and after `checkOutage`. */
   recordConnected(attached: AttachedDevice): void {
-    this.store(attached, this.hasFailedIo(attached.name));
+    this.store(attached, this.findRecovery(attached.name));
   }
 
   /** Records a failure if requests have timed out since the last sample. */
@@ -104,8 +107,8 @@ export class IoErrors {
   }
 
   recordFailure(attached: AttachedDevice): void {
-    if (this.hasFailedIo(attached.name)) return;
-    this.store(attached, true);
+    if (this.findRecovery(attached.name) !== null) return;
+    this.store(attached, this.options.formatRecovery(attached));
     this.options.onFailedIo(attached);
   }
 
@@ -114,9 +117,9 @@ export class IoErrors {
     if (this.entries.delete(name)) this.save();
   }
 
-  private store({ name, pid, index }: AttachedDevice, hasFailedIo: boolean): void {
+  private store({ name, pid, index }: AttachedDevice, recovery: string | null): void {
     const requestTimeMs = this.options.sysfs.readRequestTimeMs(index);
-    this.entries.set(name, { name, pid, connectedAtMs: this.nowMs(), requestTimeMs, hasFailedIo });
+    this.entries.set(name, { name, pid, connectedAtMs: this.nowMs(), requestTimeMs, recovery });
     this.save();
   }
 

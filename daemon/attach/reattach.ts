@@ -1,4 +1,4 @@
-// Builds the shell command that replaces a failed attachment and mounts its filesystems again.
+// Builds the shell command that restores an attachment and its mounts after a detach.
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { MountPoint } from '../../core/control/status.ts';
 import {
@@ -32,6 +32,5 @@ export function formatReattachCommand(
     const isFirst = mounts.find((other) => other.source === source) === mount;
     return isFirst ? [`mount ${shellQuote(source)} ${shellQuote(path)}`] : [];
   });
-  // The attach follows unconditionally, because a detach that reports lost writes exits with 1.
-  return `dmio detach ${shellQuote(name)} --unmount; ${[attach, ...remounts].join(' && ')}`;
+  return [attach, ...remounts].join(' && ');
 }

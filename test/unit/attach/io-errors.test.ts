@@ -27,7 +27,11 @@ function setRequestTime(ms: number): void {
 
 function startDaemon(): IoErrors {
   const options = { path, sysfs: new NbdSysfs(root), log: SILENT_LOG, nowMs: () => nowMs };
-  const ioErrors = new IoErrors({ ...options, onFailedIo: () => undefined });
+  const ioErrors = new IoErrors({
+    ...options,
+    formatRecovery: () => 'recover',
+    onFailedIo: () => undefined,
+  });
   ioErrors.load([ATTACHED]);
   return ioErrors;
 }
@@ -54,35 +58,35 @@ it.each([
   ['the outage was shorter than the timeout', 200, 5000, false],
   ['the device was idle during a long outage', 3600, 2, false],
 ])('decides whether I/O has failed if %s', (_, outageSeconds, requestSeconds, expected) => {
-  expect(restartAfter(outageSeconds, requestSeconds).hasFailedIo('data')).toBe(expected);
+  expect(restartAfter(outageSeconds, requestSeconds).findRecovery('data') !== null).toBe(expected);
 });
 
 it('detects a failure although the total in the statistics has wrapped around', () => {
-  expect(restartAfter(310, 300, 2 ** 32 - 5).hasFailedIo('data')).toBe(true);
+  expect(restartAfter(310, 300, 2 ** 32 - 5).findRecovery('data')).toBe('recover');
 });
 
 it('assumes a failure after a long outage if the kernel keeps no statistics', () => {
   writeFakeFile('sys/block/nbd0/queue/iostats', '0\n');
-  expect(restartAfter(310, 0).hasFailedIo('data')).toBe(true);
+  expect(restartAfter(310, 0).findRecovery('data')).toBe('recover');
 });
 
 it('remembers a failure across a reconnect and a restart, but not across a reboot', () => {
   restartAfter(310, 300).recordConnected(ATTACHED);
-  expect(startDaemon().hasFailedIo('data')).toBe(true);
+  expect(startDaemon().findRecovery('data')).toBe('recover');
   writeFakeFile('proc/sys/kernel/random/boot_id', 'boot-2\n');
-  expect(startDaemon().hasFailedIo('data')).toBe(false);
+  expect(startDaemon().findRecovery('data')).toBeNull();
 });
 
 it('does not report a forgotten failure again after a restart', () => {
   restartAfter(310, 300).forget('data');
   const ioErrors = startDaemon();
   ioErrors.checkOutage(ATTACHED);
-  expect(ioErrors.hasFailedIo('data')).toBe(false);
+  expect(ioErrors.findRecovery('data')).toBeNull();
 });
 
 it('assumes a failure if its file is damaged', () => {
   writeFileSync(path, '{');
-  expect(startDaemon().hasFailedIo('data')).toBe(true);
+  expect(startDaemon().findRecovery('data')).toBe('recover');
 });
 
 it('advises the same settings, and the options in /etc/fstab, for the new attachment', () => {
@@ -97,7 +101,7 @@ it('advises the same settings, and the options in /etc/fstab, for the new attach
   ];
   const fstabPaths = new NbdSysfs(root).listFstabPaths();
   expect(formatReattachCommand({ ...ATTACHED, deadSeconds: 5 }, true, mounts, fstabPaths)).toBe(
-    'dmio detach data --unmount; dmio attach data /dev/nbd0 --read-only --dead-timeout 5 && ' +
+    'dmio attach data /dev/nbd0 --read-only --dead-timeout 5 && ' +
       "mount '/srv/my data' && mount /dev/nbd0p2 /mnt",
   );
 });
