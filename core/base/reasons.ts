@@ -23,8 +23,8 @@ export type LegReason =
   /** The server of a remote leg has given the leg to another owner, and the mirror continues. */
   | { readonly code: 'claimed-elsewhere'; readonly detail: string }
   /**
-   * The leg is still in the mirror, but has been taking `factor` times as long as `fasterLeg` for
-   * `durationMs`. `readsAvoided` is true if reads go to the other legs.
+   * The leg is still in the mirror, but has been much slower than usual for `durationMs`, and takes
+   * `factor` times as long as `fasterLeg`. `readsAvoided` is true if reads go to the other legs.
    */
   | ({
       readonly code: 'slow';

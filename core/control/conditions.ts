@@ -348,8 +348,13 @@ function adviseOnMismatches({ name, legs }: DeviceStatus, scrub: ScrubStatus): A
 function* checkActiveLegs(device: DeviceStatus): Generator<Condition> {
   const name = shellQuote(device.name);
   for (const { leg, cause, reason } of getHealthyLegs(device)) {
-    const code = cause?.code === 'slow' ? 'leg-slow' : cause?.code;
-    if (code === 'leg-slow' || code === 'last-copy-deleted' || code === 'no-space-for-checksums')
+    const code = cause?.code;
+    if (code === 'slow') {
+      // Timing alone does not show that a disk is failing, so no command is suggested.
+      const message = `leg ${leg} has slowed down: ${reason}. Check the kernel log, the disk's SMART data, and whether another program uses the disk`;
+      yield createCondition('leg-slow', 'ATTENTION', advise(message), { leg });
+    }
+    if (code === 'last-copy-deleted' || code === 'no-space-for-checksums')
       yield createCondition(
         code,
         'ATTENTION',

@@ -93,13 +93,13 @@ export const EVENT_TYPES: {
     0x0f,
     'warn',
     'alert',
-    (slow) => `leg ${slow.leg} is ${describeSlowdown(slow)}`,
+    (slow) => `leg ${slow.leg} has slowed down, and is ${describeSlowdown(slow)}`,
   ),
   'leg-latency-recovered': define(
     0x10,
     'info',
     'alert',
-    ({ leg }) => `leg ${leg} is no longer slow`,
+    ({ leg }) => `leg ${leg} is no longer slow, or is idle`,
   ),
   'leg-corruption': define(0x11, 'warn', 'alert', describeCorruption),
   'leg-repaired': define(

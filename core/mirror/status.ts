@@ -99,13 +99,13 @@ function checksumReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
 }
 
 function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
-  const slowdown = mirror.slowLegs.getReportedSlowdown(leg);
+  const slowdown = mirror.slowLegs.warnings.find(leg);
   if (slowdown === null) return null;
   return {
     code: 'slow',
     operation: slowdown.operation,
     factor: slowdown.factor,
-    fasterLeg: slowdown.fastestLeg.name,
+    fasterLeg: slowdown.fasterLeg,
     durationMs: Math.round(mirror.clock.nowMs() - slowdown.sinceMs),
     readsAvoided: leg.latency.isSlow,
   };

@@ -341,8 +341,7 @@ export class Pair {
       return [
         role,
         connections + expectedClients,
-        // On a busy machine, the relay in this process does make the remote leg slow.
-        ...conditions.filter(({ code }) => code !== 'leg-slow').map(({ message }) => message),
+        ...conditions.map(({ message }) => message),
       ].join(' ');
     };
     const isHealthy = async (): Promise<boolean> => {

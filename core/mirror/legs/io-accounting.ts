@@ -16,7 +16,7 @@ import type { Completion } from '../../block/loop.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import type { BioObserver, InFlightBio } from '../../dm-io/client.ts';
 import { LegTimeoutMonitor } from './timeout.ts';
-import { classifySyncOperation } from './slow-legs.ts';
+import { classifySyncOperation } from './sync-latency.ts';
 import { isTruncatedErrno, type Leg } from './leg.ts';
 import type { LegMonitorContext } from '../state.ts';
 
@@ -58,8 +58,8 @@ export class LegIoAccounting implements BioObserver, Completion {
       leg.stats.record(bio.op, bio.sectors, latencyMs, bio.error);
       if (bio.error === ERRNO.ENOTCONN) this.onDisconnected(leg);
       else if (bio.error !== ERRNO.ETIMEDOUT) {
-        leg.latency.onResponse(bio, latencyMs);
         if (bio.error === 0) this.recordLatency(leg, bio, latencyMs);
+        else leg.latency.onResponse(bio, latencyMs);
         if (leg.health.isUnreachable) this.onReachable(leg);
       }
       return;
@@ -70,6 +70,11 @@ export class LegIoAccounting implements BioObserver, Completion {
     const { op, request } = bio;
     const { latency } = leg;
     const operation = classifySyncOperation(this.mirror, bio);
+    // The history needs the time of the previous response.
+    if (operation !== null) latency.history[operation].record(bio, latencyMs, latency);
+    else if (op === REQ_OP.READ) latency.history.read.record(bio, latencyMs, latency);
+    else if (op === REQ_OP.WRITE) latency.history.write.record(bio, latencyMs, latency);
+    latency.onResponse(bio, latencyMs);
     if (operation !== null) {
       latency.sync.record(operation, bio.sectors, latencyMs, latency.lastResponseMs);
       if (operation === 'metadata-write')

@@ -14,6 +14,7 @@ import type { ReadonlyRegionBitset } from '../bitmap/bitset.ts';
 import { TrackedLeg } from '../region-states.ts';
 import type { SectorRange } from '../format/layout.ts';
 import type { LegReason, SlowOperation } from '../../base/reasons.ts';
+import { createLatencyHistories } from './latency-history.ts';
 import { SYNC_OPERATIONS, SyncLatency } from './sync-latency.ts';
 import { applyLegEvent, isActiveState } from './leg-state.ts';
 import type { LegEvent, LegMembership } from './leg-state.ts';
@@ -570,6 +571,7 @@ class LegLatency {
   private readonly avgLatencyMs = new Float64Array(2);
   /** The latency of flushes and of writes with FUA, which the averages leave out. */
   sync = new SyncLatency();
+  history = createLatencyHistories();
   /** The device sector of the latest metadata write with FUA. */
   lastMetadataSector = 0;
   /** True if reads should avoid this leg because other legs are much faster (slow-legs.ts). */
@@ -667,6 +669,7 @@ class LegLatency {
   reset(): void {
     this.avgLatencyMs.fill(0);
     this.sync = new SyncLatency();
+    this.history = createLatencyHistories();
     this.isSlow = false;
   }
 }

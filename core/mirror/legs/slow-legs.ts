@@ -3,7 +3,7 @@
  *
  * A timer compares the legs while I/O is in flight, separately for each kind of operation that
  * clients wait for. Reads and plain writes are compared by their average latency. Flushes, FUA
- * writes and metadata writes have their own rule (sync-latency.ts). The monitor reacts in four ways:
+ * writes and metadata writes have their own rule (sync-latency.ts). The monitor reacts in three ways:
  *
  * - Avoidance: a leg whose reads are much slower than those of the fastest leg gets `isSlow`,
  *   and the read policy then prefers other legs. Probe reads detect when the leg has recovered. If
@@ -11,20 +11,29 @@
  * - Hedging: a client read that has waited much longer than another leg would need is abandoned,
  *   and the submitter retries it with a new buffer. The old buffer stays reserved until the slow
  *   leg responds (core/block/buffer-ref.ts), and the late result is ignored.
- * - Reporting: a leg that stays slow causes a `leg-slow` event.
  * - Ejection: writes have to wait for every leg, so the `--slow-leg` option lets the monitor mark a
  *   persistently slow leg as failed. This happens only while all other legs are healthy, so at most
  *   one leg is ejected for being slow. The leg counts as recovered once probes of the operations
  *   that were slow are fast again (heartbeat.ts).
+ *
+ * None of this warns the operator. Warnings have a much stricter rule (slow-warnings.ts).
  */
 
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import type { SlowOperation } from '../../base/reasons.ts';
-import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { REQ_OP } from '../../block/op.ts';
 import type { InFlightBio } from '../../dm-io/client.ts';
 import { MIN_LATENCY_MS, type Leg } from './leg.ts';
-import { SYNC_ALLOWANCE_MS, SYNC_OPERATIONS, type SyncOperation } from './sync-latency.ts';
+import { SLOW_FACTOR } from './latency-history.ts';
+import { EXPIRY_MS, isReadable, SlowLegWarnings } from './slow-warnings.ts';
+import {
+  classifySyncOperation,
+  OPERATIONS,
+  SYNC_ALLOWANCE_MS,
+  SYNC_OPERATIONS,
+  type SyncOperation,
+} from './sync-latency.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { abandonLegBios } from './timeout.ts';
 import type { LegMonitorContext } from '../state.ts';
@@ -36,14 +45,10 @@ import { isOnThisHost } from '../io/read-policy.ts';
  */
 const READ_CHECK_INTERVAL_MS = 10;
 const WRITE_CHECK_INTERVAL_MS = 100;
-/**
- * A leg is slow if its latency exceeds that of the fastest leg both by this factor and by a minimum
- * gap.
- */
-const SLOW_FACTOR = 4;
+/** A leg is slow if its latency exceeds that of the fastest leg by SLOW_FACTOR and by a minimum gap. */
 const MIN_READ_GAP_MS = 0.25;
 /**
- * The minimum gap for write latencies, which caches make uneven. Reporting and ejection require
+ * The minimum gap for write latencies, which caches make uneven. The status and ejection require
  * this gap for reads too, because a few slow reads on a lightly loaded mirror mean little.
  */
 const MIN_REPORTED_GAP_MS = 5;
@@ -61,18 +66,12 @@ const MAX_HEDGE_BUDGET = 256;
 const PROBE_INTERVAL_MS = 1000;
 /** The number of consecutive fast probes after which a leg no longer counts as slow. */
 const FAST_PROBES_TO_RECOVER = 3;
-/** How long a leg must be slow before it is reported. */
-const REPORT_DELAY_MS = 10_000;
 
 /** An operation in flight has stalled after this time, plus any allowance for cached writes. */
 const STALL_MS = 1000;
 
-const OPERATIONS: readonly SlowOperation[] = ['read', 'write', ...SYNC_OPERATIONS];
-
 interface SlowLegState {
-  readonly sinceMs: number;
   fastProbes: number;
-  isReported: boolean;
   /** How long the leg has continuously exceeded the factor of the `--slow-leg` rule. */
   tooSlowMs: number;
   /** The operations that were slow when the leg was ejected, or null if it has not been ejected. */
@@ -93,6 +92,7 @@ interface Slowdown {
  * `isEnabled` is false, the monitor does nothing at all.
  */
 export class SlowLegMonitor {
+  readonly warnings: SlowLegWarnings;
   private readonly mirror: LegMonitorContext;
   private readonly isEnabled: boolean;
   private timer: Timer | null = null;
@@ -117,6 +117,7 @@ export class SlowLegMonitor {
   constructor(mirror: LegMonitorContext, isEnabled: boolean) {
     this.mirror = mirror;
     this.isEnabled = isEnabled;
+    this.warnings = new SlowLegWarnings(mirror);
   }
 
   onSubmit(isRead: boolean): void {
@@ -126,6 +127,7 @@ export class SlowLegMonitor {
   }
 
   stop(): void {
+    this.warnings.stop();
     this.timer?.cancel();
     this.timer = null;
     for (const { done } of this.probeWaiters.splice(0)) done(false);
@@ -140,20 +142,14 @@ export class SlowLegMonitor {
     else done(true);
   }
 
+  /** Returns true if recent measurements show another leg to be much faster, which may be normal. */
   isSlow(leg: Leg): boolean {
-    return this.isEjected(leg) || this.measureSlowdown(leg) !== null;
-  }
-
-  /**
-   * Returns the current slowdown of a leg that has been reported as slow, and the clock time at
-   * which it began. Otherwise returns null.
-   */
-  getReportedSlowdown(leg: Leg): (Slowdown & { readonly sinceMs: number }) | null {
-    const slowState = this.slowStates.get(leg);
-    const slowdown = this.measureSlowdown(leg);
-    return slowState?.isReported !== true || slowdown === null
-      ? null
-      : { ...slowdown, sinceMs: slowState.sinceMs };
+    if (this.slowStates.get(leg)?.ejectedFor !== null) return this.isEjected(leg);
+    const { history, hasStalledBio } = leg.latency;
+    const sinceMs = this.mirror.clock.nowMs() - EXPIRY_MS;
+    return this.listSlowdowns(leg).some(
+      ({ operation }) => hasStalledBio || history[operation].isMeasuredSince(sinceMs),
+    );
   }
 
   private get hasEjectionPolicy(): boolean {
@@ -165,11 +161,6 @@ export class SlowLegMonitor {
     return (
       ejectedFor !== null && !leg.isActive && !leg.membership.failedByHand && leg.device !== null
     );
-  }
-
-  private measureSlowdown(leg: Leg): Slowdown | null {
-    if (this.slowStates.get(leg)?.ejectedFor !== null) return null;
-    return this.listSlowdowns(leg)[0] ?? null;
   }
 
   private listSlowdowns(leg: Leg): Slowdown[] {
@@ -222,6 +213,7 @@ export class SlowLegMonitor {
     ioClient.forEachInFlight(this.inspectBio);
     if (this.hasOverdueRead) this.hedgeOverdueReads();
     this.compareLatencies();
+    this.warnings.arm();
     const hasRecentRead = legs.some(
       ({ latency }) => this.nowMs - latency.lastClientReadMs < PROBE_INTERVAL_MS,
     );
@@ -359,11 +351,8 @@ export class SlowLegMonitor {
   private handleSlowLeg(leg: Leg): void {
     const slowState = this.slowStates.get(leg);
     if (slowState === undefined) {
-      const sinceMs = this.nowMs;
       this.slowStates.set(leg, {
-        sinceMs,
         fastProbes: 0,
-        isReported: false,
         tooSlowMs: 0,
         ejectedFor: null,
         hasEarlierBios: false,
@@ -393,15 +382,10 @@ export class SlowLegMonitor {
       this.slowStates.set(leg, {
         ...slowState,
         fastProbes: 0,
-        isReported: false,
         ejectedFor,
         hasEarlierBios: true,
       });
-      return;
     }
-    if (slowState.isReported || this.nowMs - slowState.sinceMs < REPORT_DELAY_MS) return;
-    slowState.isReported = true;
-    this.mirror.emit({ kind: 'leg-slow', leg: leg.name, ...slowdown });
   }
 
   /**
@@ -445,12 +429,8 @@ export class SlowLegMonitor {
   }
 
   private clearSlow(leg: Leg): void {
-    const isReported = this.slowStates.get(leg)?.isReported === true;
     this.slowStates.delete(leg);
     leg.latency.clearSlow();
-    // Emit no recovery event for an inactive or unreachable leg, because that leg has not recovered.
-    if (isReported && leg.isActive && !leg.health.isUnreachable)
-      this.mirror.emit({ kind: 'leg-latency-recovered', leg: leg.name });
   }
 
   /**
@@ -514,17 +494,6 @@ export class SlowLegMonitor {
   }
 }
 
-/** Returns the kind of a flush or of a write with FUA, and null for any other bio. */
-export function classifySyncOperation(
-  mirror: { readonly sectors: number },
-  { request, tag }: InFlightBio,
-): SyncOperation | null {
-  if (request?.op === REQ_OP.FLUSH) return 'flush';
-  if (request?.op !== REQ_OP.WRITE || (request.flags & REQ_FLAG.FUA) === 0) return null;
-  const sector = request.regions[tag]?.sector ?? 0;
-  return sector >= mirror.sectors ? 'metadata-write' : 'fua-write';
-}
-
 function isSync(operation: SlowOperation): operation is SyncOperation {
   return operation !== 'read' && operation !== 'write';
 }
@@ -533,10 +502,6 @@ function getLatencyMs({ latency }: Leg, operation: SlowOperation): number {
   if (!isSync(operation)) return operation === 'read' ? latency.readMs : latency.writeMs;
   const { typicalMs, lastSampleMs } = latency.sync.samples[operation];
   return lastSampleMs === -Infinity ? typicalMs : Math.max(MIN_LATENCY_MS, typicalMs);
-}
-
-function isReadable({ state, health, writeMostly, device }: Leg): boolean {
-  return state === 'in-sync' && !health.isUnreachable && !writeMostly && device !== null;
 }
 
 function isSlower(durationMs: number, fastestMs: number, minGapMs: number): boolean {

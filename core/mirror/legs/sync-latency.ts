@@ -9,19 +9,33 @@
  */
 
 import type { SlowOperation } from '../../base/reasons.ts';
+import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import type { InFlightBio } from '../../dm-io/client.ts';
 
 export const SYNC_OPERATIONS = ['fua-write', 'metadata-write', 'flush'] as const;
+export const OPERATIONS: readonly SlowOperation[] = ['read', 'write', ...SYNC_OPERATIONS];
 export type SyncOperation = Exclude<SlowOperation, 'read' | 'write'>;
 
 /** The time allowed for an operation with an empty cache: a few seeks and a network round trip. */
 export const SYNC_ALLOWANCE_MS = 100;
 /** The additional time for each cached write, and for each of its sectors (10 MiB/s). */
 const ALLOWANCE_PER_WRITE_MS = 5;
-const ALLOWANCE_PER_SECTOR_MS = 100 / 2048;
+export const ALLOWANCE_PER_SECTOR_MS = 100 / 2048;
 const WINDOW = 9;
 const MAJORITY = 5;
 
 const sortBuffer = new Float64Array(WINDOW);
+
+/** Returns the kind of a flush or of a write with FUA, and null for any other bio. */
+export function classifySyncOperation(
+  mirror: { readonly sectors: number },
+  { request, tag }: InFlightBio,
+): SyncOperation | null {
+  if (request?.op === REQ_OP.FLUSH) return 'flush';
+  if (request?.op !== REQ_OP.WRITE || (request.flags & REQ_FLAG.FUA) === 0) return null;
+  const sector = request.regions[tag]?.sector ?? 0;
+  return sector >= mirror.sectors ? 'metadata-write' : 'fua-write';
+}
 
 /** The latest operations of one kind on one leg. */
 class SyncSamples {

@@ -46,7 +46,7 @@ const CHECK_SCRIPT = `
     grep -i 'nbd100.*mounted' /run/kernel
     fails grep 'EXT4-fs (nbd100).*recover' /run/kernel
     fails grep -i resync /run/dmiod.log
-    in_sync data
+    dmio status data --check
     for copy in /srv/data/copy-*; do cmp $copy /usr/bin/perl; done
     rm /srv/data/copy-*`;
 

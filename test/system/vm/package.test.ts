@@ -84,7 +84,7 @@ it('upgrades under a busy filesystem, refuses removal while mounted, and keeps t
     fails systemctl is-active dmiod.service
     dpkg -i /host/next.deb
     systemctl is-active dmiod.service
-    in_sync data
+    dmio status data --check
     dpkg --purge dmiod
     for path in /etc/dmiod /var/lib/dmiod /run/dmiod /usr/lib/dmiod /usr/bin/dmio; do [ ! -e $path ]; done
     fails systemctl is-active dmiod.service

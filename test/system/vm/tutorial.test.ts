@@ -45,7 +45,7 @@ function followStatus(title: string): string {
     dmio status
     ${commands}
     dmio wait data --in-sync
-    dmio status --json | jq -e '[.devices[].conditions[].code] - ["leg-slow"] == []'
+    dmio status --check
     read_file`;
 }
 

@@ -1,6 +1,7 @@
 // Tests a mirror with one slow or stalled leg. Reads move to the other leg within milliseconds,
-// lasting slowness is reported, and the optional `slowLeg` policy ejects the leg. While the mirror
+// and the optional `slowLeg` policy ejects the leg. While the mirror
 // avoids a leg, it sends its own probe reads to find out when the leg has recovered.
+// slow-warnings.test.ts tests the warnings.
 //
 // A stalled device holds back its bios until `release`. The policy `{ times, ms }` ejects a leg
 // whose latency has been at least `times` times that of the fastest leg for `ms` milliseconds.
@@ -116,43 +117,6 @@ it('keeps a read waiting if both legs are stalled', () => {
   b.release();
   advanceTime(10);
   expect(at(requests, 1).errno).toBe(0);
-});
-
-it('reports a leg that has been slow for ten seconds, and reports its recovery', () => {
-  const { mirror, a, read, advanceTime, events } = createFixture();
-  a.stall();
-  read();
-  const readFor = (ms: number): void => {
-    for (let i = 0; i < ms; i += 10) {
-      read();
-      advanceTime(10);
-    }
-  };
-  readFor(5000);
-  expect(events).toEqual([]);
-  expect(getMirrorStatus(mirror).legs[0]?.reason).toBeNull();
-  readFor(6000);
-  expect(events).toMatchObject([{ kind: 'leg-slow', leg: 'a', fasterLeg: 'b' }]);
-  const [slow] = getMirrorStatus(mirror).legs;
-  expect(slow?.state).toBe('in-sync');
-  expect(slow?.slow).toBe(true);
-  expect(slow?.reason).toMatchObject({ code: 'slow', fasterLeg: 'b', readsAvoided: true });
-  a.release();
-  readFor(3000);
-  expect(events.slice(1)).toMatchObject([{ kind: 'leg-latency-recovered', leg: 'a' }]);
-  expect(getMirrorStatus(mirror).legs.map((leg) => leg.slow)).toEqual([false, false]);
-});
-
-it('reports no recovery when a slow leg becomes unreachable', () => {
-  const { mirror, a, advanceTime, events } = createFixture();
-  a.stall();
-  submitToMirror(mirror, REQ_OP.WRITE);
-  advanceTime(12_000);
-  mirror.heartbeat.markUnreachable(at(mirror.legs, 0), { code: 'unreachable' });
-  advanceTime(1000);
-  const kinds = events.map(({ kind }) => kind);
-  expect(kinds).toContain('leg-slow');
-  expect(kinds).not.toContain('leg-latency-recovered');
 });
 
 describe('with a policy that ejects slow legs', () => {
@@ -310,19 +274,6 @@ describe('a leg that is slow to make data durable', () => {
     ['flush', isFlush, REQ_FLAG.NONE],
     ['fua-write', isFua, REQ_FLAG.FUA],
   ] as const;
-
-  it.each(CASES)('is reported for a slow %s, and recovers', (operation, isDelayed, flags) => {
-    const { commitFor, delay, events, mirror } = createDelayedFixture(isDelayed, 200);
-    commitFor(13_000, flags);
-    expect(events).toMatchObject([{ kind: 'leg-slow', leg: 'b', operation }]);
-    expect(getMirrorStatus(mirror).legs[1]?.reason).toMatchObject({
-      operation,
-      readsAvoided: false,
-    });
-    delay.ms = 0;
-    commitFor(1000, flags);
-    expect(events.slice(1)).toMatchObject([{ kind: 'leg-latency-recovered', leg: 'b' }]);
-  });
 
   it.each(CASES)('stays ejected until a %s is fast again', (operation, isDelayed, flags) => {
     const { commitFor, delay, mirror, b, advanceTime } = createDelayedFixture(isDelayed, 200, true);

@@ -299,7 +299,7 @@ function listProductionPackages(): readonly string[] {
  *
  * - `fails COMMAND` requires the command to fail. `! COMMAND` would assert nothing under `set -e`.
  * - `refused CODE COMMAND` requires the command to exit with CODE.
- * - `in_sync [NAME]` is `dmio status --check` that accepts warnings, because a busy host makes legs slow.
+ * - `in_sync [NAME]` is `dmio status --check` that accepts warnings, such as `legs-grown`, but no slow leg.
  * - `attach [OPTION...]` attaches the device `data` as /dev/nbd0 and stores its size in /root/size.
  * - `legs_equal [LEG LEG]` compares the first /root/size bytes of the legs, and so excludes the
  *   metadata, which differs. It compares hashes because `cmp` is three times slower in the guest.
@@ -318,7 +318,7 @@ legs_equal() {
   [ "$a" = "$b" ] || { echo "FAILED: the legs differ"; exit 1; }
 }
 attach() { dmio attach data /dev/nbd0 "$@"; blockdev --getsize64 /dev/nbd0 > /root/size; }
-in_sync() { dmio status "$@" --check || [ $? = 15 ]; }
+in_sync() { dmio status "$@" --check || { [ $? = 15 ] && dmio status "$@" --json | fails grep '"leg-slow"'; }; }
 fails() { if "$@"; then echo "FAILED: unexpected success: $*"; exit 1; fi; }
 trap 'echo "FAILED: line $LINENO: $BASH_COMMAND"; journalctl -u dmiod --no-pager -o cat 2>/dev/null | tail -40' ERR
 trap 'journalctl --sync || true' EXIT`;
