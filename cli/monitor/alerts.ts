@@ -31,6 +31,8 @@ export interface Alert {
   readonly subject?: string;
 }
 
+/** Leaves space for a path in /dev/disk/by-id and what has happened to that disk. */
+const MAX_SUMMARY_LENGTH = 160;
 const RETRY_MS = 1000;
 /**
  * How long a request to the daemon is retried before an alert is raised. The delay gives the daemon
@@ -135,15 +137,25 @@ function findConditionAlerts(
   // Earlier conditions count as lasting until a start or a resync has finished.
   const isChanging = device.state === 'starting' || device.state === 'resyncing';
   reported.set(name, isChanging ? [...before, ...added.map(toKey)] : current.map(toKey));
-  const common = { device: name, subject: formatHeadline(device) };
+  const headline = formatHeadline(device);
   if (conditions.length === 0 && before.length > 0)
-    return [{ kind: 'safe', ...common, leg: null, message: formatHealth(device) }];
+    return [
+      { kind: 'safe', device: name, subject: headline, leg: null, message: formatHealth(device) },
+    ];
   return added.map((condition) => ({
     kind: getAlertKind(condition),
-    ...common,
+    device: name,
+    subject: `${headline}${headline.includes(':') ? ';' : ':'} ${summarize(condition.message)}`,
     leg: condition.leg,
     message: formatHealth(device, condition),
   }));
+}
+
+/** Returns the first sentence of a message, which says what has happened, shortened for a subject. */
+function summarize(message: string): string {
+  const [sentence = ''] = message.split('. ');
+  if (sentence.length <= MAX_SUMMARY_LENGTH) return sentence;
+  return `${sentence.slice(0, MAX_SUMMARY_LENGTH).replace(/ \S*$/, '')} ...`;
 }
 
 function getAlertKind({ code, health }: Condition): string {
@@ -190,7 +202,7 @@ function eventToAlert({ kind, device, leg, message }: EventStatus): Alert {
  */
 export function formatMail(alerts: readonly Alert[], address: string, prefix: string): string {
   const lines = [...new Set(alerts.map(({ message }) => message))];
-  const subject = alerts[0]?.subject ?? alerts[0]?.message ?? '';
+  const subject = alerts[0]?.subject ?? summarize(alerts[0]?.message ?? '');
   const mail = [`To: ${address}`, `Subject: ${prefix}${subject}`, ''];
   mail.push(...lines.map((line, i) => (i === 0 ? prefix + line : line)));
   return mail.map((line) => `${escapeControlChars(line)}\n`).join('');

@@ -139,7 +139,7 @@ export interface ScrubStatus extends Omit<MirrorScrubStatus, 'reason'> {
 }
 
 export interface Advice {
-  /** What has happened, without a final period. */
+  /** What has happened, without a final period. The first sentence is also the subject of a mail. */
   readonly message: string;
   /** The words before ", run:", such as "To replace it". Null if `command` is. */
   readonly action: string | null;

@@ -37,7 +37,9 @@ async function expectLifecycle(code: string, exitCode = 15): Promise<void> {
   const text = await ok('status');
   expect(text).not.toContain('HEALTHY');
   const [, command = 'none'] = /^ {4}dmio (.*)$/m.exec(text) ?? [];
-  expect((await alerts.next()).value[0]?.message).toContain(command);
+  const [alert] = (await alerts.next()).value;
+  expect(alert?.message).toContain(command);
+  expect(alert?.subject).toContain((await status()).conditions[0]?.message.slice(0, 20));
   await ok(...[...command.matchAll(/'([^']*)'|\S+/g)].map(([word, quoted]) => quoted ?? word));
   await waitForSync();
   await restart();
