@@ -3,9 +3,10 @@
  * A bookmark is a point in time without the data, since which the changed blocks are known.
  */
 
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Option, type Command } from 'commander';
-import type { RetentionPolicy } from '../../core/base/retention.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { hasRetention, type RetentionPolicy } from '../../core/base/retention.ts';
+import { ControlError, getErrorMessage } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -30,6 +31,8 @@ import { addSnapshotMount, addSnapshotUnmount, explainMounted } from './snapshot
 import { runProgramSync } from '../../daemon/os/programs.ts';
 
 const SYNC_TIMEOUT_MS = 120_000;
+const REPORT_TIMEOUT_MS = 30_000;
+const REPORT_RETRY_MS = 1000;
 
 interface CreateOptions extends RetentionPolicy {
   label?: string;
@@ -60,6 +63,7 @@ export function addSnapshot(program: Command): void {
     'dmio snapshot rollback data@mon',
   );
   addSnapshotCreate(snapshot);
+  addSnapshotReportFailure(snapshot);
   addSnapshotLs(snapshot);
   addSnapshotMount(snapshot);
   addSnapshotUnmount(snapshot);
@@ -82,6 +86,9 @@ function addSnapshotCreate(parent: Command): void {
 
         If the device has no snapshot store, the command adds one with up to 20% of the device's size. That
         needs legs that are files or have spare space, and all legs must be in sync.
+
+        A run with --if-active or a --keep option counts as scheduled. If it fails, "dmio status" warns
+        until a snapshot with the same label succeeds, or until you run "dmio acknowledge".
       `),
     )
     .argument(
@@ -103,7 +110,47 @@ function addSnapshotCreate(parent: Command): void {
     'dmio snapshot create data --label auto --keep-hourly 24 --keep-daily 7',
   );
   command.action(async (targets: [string, ...string[]], options: CreateOptions) => {
-    await createSnapshots(new CommandContext(command), targets, options);
+    const context = new CommandContext(command);
+    try {
+      await createSnapshots(context, targets, options);
+    } catch (error) {
+      const isScheduled = options.ifActive === true || hasRetention(options);
+      const failure = { label: options.label ?? '', error: getErrorMessage(error) };
+      for (const target of isScheduled ? targets : []) {
+        const args = { name: splitSnapshotName(target).device, ...failure };
+        // The error of the snapshot matters more than that of the report.
+        await context.call('snapshot-failed', args, REPORT_TIMEOUT_MS).catch(() => undefined);
+      }
+      throw error;
+    }
+  });
+}
+
+/**
+ * Registers the hidden command with which dmiod-snapshot@.service reports the failures that `create`
+ * cannot report itself, such as a wrong option, a kill, or a restart of the daemon.
+ */
+function addSnapshotReportFailure(parent: Command): void {
+  const command = parent
+    .command('report-failure', { hidden: true })
+    .description('record that a scheduled snapshot has failed')
+    .argument('<NAME>', 'name of the device')
+    .argument('<LABEL>', 'the label of the schedule')
+    .argument('<REASON>', 'what has happened');
+  command.action(async (name: string, label: string, error: string) => {
+    const context = new CommandContext(command);
+    const args = { name, label, error, isFallback: true };
+    const deadlineMs = performance.now() + REPORT_TIMEOUT_MS;
+    for (;;) {
+      try {
+        await context.call('snapshot-failed', args, REPORT_TIMEOUT_MS);
+        return;
+      } catch (failure) {
+        const isUnreachable = failure instanceof ControlError && failure.code === 'unreachable';
+        if (!isUnreachable || performance.now() >= deadlineMs) throw failure;
+      }
+      await sleep(REPORT_RETRY_MS);
+    }
   });
 }
 

@@ -440,7 +440,19 @@ const COMMANDS = {
   acknowledge: command({
     args: { name: z.string() },
     result: returns<{ readonly name: string; readonly acknowledged: readonly Condition[] }>(),
-    requires: rule('acknowledge the warnings of', ACTIVE, [...MIRROR, 'read-only']),
+    requires: rule('acknowledge the warnings of', OWNED, ANY_KIND),
+  }),
+  /** Records that a scheduled snapshot has failed. Does nothing unless the device belongs to this host. */
+  'snapshot-failed': command({
+    args: {
+      name: z.string(),
+      label: z.string(),
+      error: z.string(),
+      /** Leaves an earlier report of the same schedule in place, because that one says more. */
+      isFallback: z.boolean().optional(),
+    },
+    result: returns<null>(),
+    isImmediate: true,
   }),
   'snapshot-ls': command({
     args: { name: z.string().optional() },

@@ -56,7 +56,11 @@ export function listConditions(
   history: DeviceHistory,
   nowMs: number,
 ): Condition[] {
-  const found = [...checkDevice(device), ...checkTransfers(device)];
+  const found = [
+    ...checkDevice(device),
+    ...checkTransfers(device),
+    ...checkSchedules(device, history),
+  ];
   // The other remedies need a running mirror.
   if (device.state !== 'failed' && device.state !== 'starting' && device.legs.length > 0) {
     found.push(
@@ -431,6 +435,13 @@ function* checkSnapshots({ name, snapshots, legs }: DeviceStatus): Generator<Con
       `dmio resize ${shellQuote(name)} --snapshot-space SIZE`,
     );
     yield createCondition('snapshot-store-nearly-full', 'ATTENTION', advice);
+  }
+}
+
+function* checkSchedules({ name }: DeviceStatus, history: DeviceHistory): Generator<Condition> {
+  for (const { message } of history.failedSnapshots ?? []) {
+    const text = `${message}. This warning ends when the next such snapshot succeeds`;
+    yield createCondition('snapshot-failed', 'ATTENTION', adviseAcknowledging(name, text));
   }
 }
 

@@ -178,6 +178,13 @@ export const EVENT_TYPES: {
     'quiet',
     ({ checkpoint, name }, device) => `${checkpoint} ${device}@${name} was created`,
   ),
+  'snapshot-failed': define(
+    0x59,
+    'warn',
+    'quiet',
+    ({ label, error }) =>
+      `a scheduled snapshot${label === '' ? '' : ` (${label})`} has failed: ${error}`,
+  ),
   'snapshot-removed': define(
     0x51,
     'info',

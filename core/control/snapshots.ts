@@ -162,12 +162,15 @@ export type SnapshotEventData = { readonly leg: null } & (
   | SnapshotEvent
   | { readonly kind: 'checkpoints-dropped'; readonly cause: 'external-write' }
   | { readonly kind: 'checkpoints-suspect' }
+  /** A run of the schedule that takes the snapshots with this label has failed. */
+  | { readonly kind: 'snapshot-failed'; readonly label: string; readonly error: string }
   /** dmiod has enlarged the store automatically. */
   | { readonly kind: 'snapshot-store-grown'; readonly storeBytes: number }
   | {
       readonly kind: 'snapshot-created' | 'snapshot-removed' | 'snapshot-rolled-back';
       readonly id: string;
       readonly name: string;
+      readonly label: string;
       readonly checkpoint: Checkpoint['kind'];
     }
 );

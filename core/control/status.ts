@@ -176,6 +176,9 @@ export interface DeviceHistory {
     readonly leg: string | null;
     readonly message: string;
   }[];
+  /** The schedules whose last run has failed. Version 1.0.0-rc.1 ignores this key. */
+  readonly failedSnapshots?:
+    readonly { readonly label: string; readonly message: string }[] | undefined;
 }
 
 /** One reason why a device is not healthy (conditions.ts). */
@@ -189,7 +192,8 @@ export interface Condition extends Advice {
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
     | ('health-unknown' | 'access-rules-differ')
     | ('attachment-io-errors' | 'attachment-disconnected')
-    | ('snapshot-dropped' | 'snapshot-store-nearly-full' | 'snapshot-store-blocked');
+    | ('snapshot-dropped' | 'snapshot-failed')
+    | ('snapshot-store-nearly-full' | 'snapshot-store-blocked');
   /** The word in the headline if this is the worst condition. docs/reference/glossary.md defines the words. */
   readonly health:
     | ('FAILED' | 'SUSPENDED' | 'DEGRADED' | 'STARTING')

@@ -1,5 +1,5 @@
 // The commands for snapshots, and those through which a backup, restore or replication uses them.
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, escapeControlChars } from '../../core/control/error.ts';
 import type { SnapshotListReport } from '../../core/control/snapshots.ts';
 import { checkNotForwarded } from '../devices/gate.ts';
 import type { DeviceManager } from '../devices/manager.ts';
@@ -15,6 +15,15 @@ export const SNAPSHOT_HANDLERS = {
   'snapshot-create-group': async (args, { manager }) => ({
     snapshots: await createSnapshotGroup(manager, args),
   }),
+  'snapshot-failed': async ({ name, label, error, isFallback = false }, { manager }) => {
+    if (!manager.has(name) || manager.devices.findRunning(name)?.forwarding) return null;
+    const { failedSnapshots = [] } = manager.incidents.getHistory(name);
+    if (isFallback && failedSnapshots.some((failed) => failed.label === label)) return null;
+    const fields = { label: escapeControlChars(label), error: escapeControlChars(error) };
+    manager.publish(name, { kind: 'snapshot-failed', leg: null, ...fields });
+    await manager.incidents.flush();
+    return null;
+  },
   'snapshot-hold': async ({ name, snapshot: ref, isHeld }, { manager, device }) => {
     const changed = await device.runner.call('snapshot-hold', { ref, isHeld });
     const listed = (await device.getStoreStatus())?.checkpoints.find(({ id }) => id === changed.id);

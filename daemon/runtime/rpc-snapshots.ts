@@ -327,9 +327,9 @@ function listDropped({ checkpoints }: SnapshotLayer): Checkpoint[] {
 function report(
   { top }: BuiltDevice,
   kind: 'snapshot-created' | 'snapshot-removed' | 'snapshot-rolled-back',
-  { id, name, kind: checkpoint }: Checkpoint,
+  { id, name, label, kind: checkpoint }: Checkpoint,
 ): void {
-  top.report({ kind, leg: null, id, name, checkpoint });
+  top.report({ kind, leg: null, id, name, label, checkpoint });
 }
 
 function listChanges(

@@ -2,6 +2,8 @@
  * Remembers incidents, which are events that need attention but leave no trace in the state of a
  * device, such as the repair of a bad sector. The event log cannot do that, because it is neither
  * durable nor complete. Only the latest incident of each kind and leg is kept.
+ *
+ * A failed scheduled snapshot also ends when a snapshot with the same label is created.
  */
 import { isDeepStrictEqual } from 'node:util';
 import * as z from 'zod';
@@ -22,7 +24,14 @@ export const historySchema = z.object({
       }),
     )
     .readonly(),
+  failedSnapshots: z
+    .array(z.object({ label: z.string(), message: z.string().transform(escapeControlChars) }))
+    .readonly()
+    .optional(),
 });
+
+/** Beyond this many failed schedules of one device, the oldest failure is forgotten. */
+const MAX_FAILED_SNAPSHOTS = 16;
 
 /** The files incidents/NAME.json in the state directory. */
 export class IncidentLog extends DeviceFiles<DeviceHistory> {
@@ -47,6 +56,13 @@ export class IncidentLog extends DeviceFiles<DeviceHistory> {
   async record(name: string, event: EventData, message: string): Promise<void> {
     const { leg } = event;
     const history = this.getHistory(name);
+    if (event.kind === 'snapshot-failed' || event.kind === 'snapshot-created') {
+      const before = history.failedSnapshots ?? [];
+      const failed = before.filter(({ label }) => label !== event.label);
+      if (event.kind === 'snapshot-failed') failed.push({ label: event.label, message });
+      if (isDeepStrictEqual(failed, before)) return;
+      return this.save(name, { ...history, failedSnapshots: failed.slice(-MAX_FAILED_SNAPSHOTS) });
+    }
     const kind = INCIDENT_KINDS.find((known) => known === event.kind);
     const endsAll = event.kind === 'leg-removed' || event.kind === 'leg-added';
     const ended =

@@ -209,9 +209,10 @@ it.each(['', ...COMMANDS.split(',')])('%s --help has an example', async (command
 it('gives every visible command a summary and a description', () => {
   const commands = makeProgram().commands.flatMap((command) => [command, ...command.commands]);
   const incomplete = commands.filter((one) => one.summary() === '' || one.description() === '');
-  // The commands "complete" and "manual" are exempt because they are hidden from the help.
+  // These commands are exempt because they are hidden from the help.
   expect(incomplete.map((command) => command.name())).toEqual([
     'leave-peers',
+    'report-failure',
     'complete',
     'manual',
   ]);

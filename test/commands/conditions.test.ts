@@ -1,5 +1,5 @@
 // Tests that a condition appears in every output, survives a restart, and ends with its command.
-import { rmSync, writeFileSync } from 'node:fs';
+import { mkdirSync, rmSync, writeFileSync } from 'node:fs';
 
 import { call, ControlConnection } from '../../cli/client/connection.ts';
 import { followAlerts } from '../../cli/monitor/alerts.ts';
@@ -93,6 +93,49 @@ it('reports the loss of all snapshots', async () => {
   await write(7, 0, 2);
   await ok('scrub data --repair');
   await expectLifecycle('checkpoints-dropped');
+});
+
+describe('a scheduled snapshot that fails', () => {
+  async function failSnapshot(options: string): Promise<void> {
+    await ok('suspend data');
+    await expectRefused(5, /suspended/, `snapshot create data ${options}`);
+    await ok('resume data');
+  }
+
+  it('is reported until it is acknowledged', async () => {
+    await failSnapshot('--label hourly --keep 24 --if-active');
+    await expectLifecycle('snapshot-failed');
+  });
+
+  it('is reported until a snapshot with the same label succeeds', async () => {
+    await failSnapshot('--label daily --keep 7');
+    await ok('snapshot create data --label hourly --keep 24');
+    expect(await listCodes()).toEqual(['snapshot-failed']);
+    await ok('snapshot create data --label daily --keep 7');
+    expect(await listCodes()).toEqual([]);
+  });
+
+  it('is reported if the incident log cannot be written', async () => {
+    rmSync('state/incidents/data.json');
+    mkdirSync('state/incidents/data.json/in-the-way', { recursive: true });
+    await failSnapshot('--keep 24 --label hourly');
+    expect(await listCodes()).toEqual(['snapshot-failed']);
+  });
+
+  it('is reported by its unit, unless the command has already given a reason', async () => {
+    await failSnapshot('--label hourly --if-active');
+    for (const label of ['hourly', 'daily'])
+      await ok('snapshot report-failure data', label, 'killed');
+    expect((await status()).conditions.map(({ message }) => message)).toEqual([
+      expect.stringMatching(/hourly.*suspended/),
+      expect.stringMatching(/daily.*killed/),
+    ]);
+  });
+
+  it('differs from a manual snapshot, whose failure the operator has seen', async () => {
+    await failSnapshot('--label test');
+    expect(await listCodes()).toEqual([]);
+  });
 });
 
 it('reports a failed backup', async () => {

@@ -154,6 +154,7 @@ const COMMANDS: Record<
   },
   acknowledge: 'see snapshots.test.ts',
   'snapshot-abandon': 'see snapshots.test.ts',
+  'snapshot-failed': 'changes no running device',
   'transfer-report': 'changes no running device',
   'incoming-open': 'see replicate.test.ts',
   'incoming-begin': 'see replicate.test.ts',

@@ -50,6 +50,7 @@ const ON_FORWARDER: { [C in CommandName]: [CommandArgs<C>, string] | `see ${stri
   'snapshot-rollback': [{ name, snapshot }, 'forwarded'],
   'snapshot-abandon': [{ name }, 'forwarded'],
   'snapshot-diff': [{ name, from: snapshot }, 'forwarded'],
+  'snapshot-failed': [{ name, label: 'hourly', error: 'killed' }, 'done'],
   'transfer-report': [transfer, 'forwarded'],
   'incoming-open': [{ name }, 'forwarded'],
   'incoming-begin': 'see incoming-open, which must precede it',
