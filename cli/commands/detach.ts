@@ -3,9 +3,10 @@
  * filesystems on that /dev/nbdN first.
  */
 
+import { basename } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
-import type { Command } from 'commander';
-import { ControlError } from '../../core/control/error.ts';
+import { Option, type Command } from 'commander';
+import { ControlError, escapeControlChars } from '../../core/control/error.ts';
 import type { DetachReport } from '../../core/control/status.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
@@ -20,6 +21,10 @@ import { runProgramSync } from '../../daemon/os/programs.ts';
  */
 const RETRY_MS = 250;
 const DEFAULT_TIMEOUT_SECONDS = 60;
+const HOLDER_POLL_MS = 1000;
+/** The time that a container or service which is already stopping gets to exit. */
+const NAMESPACE_GRACE_MS = 2000;
+const MAX_LISTED_HOLDERS = 8;
 
 interface DetachOptions {
   all?: boolean;
@@ -27,6 +32,8 @@ interface DetachOptions {
   persistent?: boolean;
   unmount?: boolean;
   timeout?: number;
+  /** Unmounts whatever can be unmounted, because a refusal would leave the filesystems dirty. */
+  shutdown?: boolean;
 }
 
 /**
@@ -43,6 +50,10 @@ export function addDetach(program: Command): void {
         Disconnect a /dev/nbdN that was set up by "dmio attach". The device keeps running and stays
         available to other NBD clients. The command fails if the /dev/nbdN is mounted or otherwise in
         use.
+
+        With --unmount, nothing is unmounted while a process has a file open on one of the filesystems.
+        If a container or a service would keep one mounted in its own mount namespace, the command names
+        the processes and fails without waiting for the timeout.
       `),
     )
     .argument(
@@ -63,7 +74,8 @@ export function addDetach(program: Command): void {
       '--timeout <SECONDS>',
       'with --unmount, how long to keep retrying (default: 60)',
       parseCountOption,
-    );
+    )
+    .addOption(new Option('--shutdown').hideHelp());
   withExample(command, 'dmio detach data', 'dmio detach data --unmount --persistent');
   command.action(async (target: string | undefined, options: DetachOptions) => {
     if ((target === undefined) !== (options.all === true)) {
@@ -106,7 +118,7 @@ export function addLeavePeers(program: Command): void {
       const attached = devices
         .filter(({ forward, legs }) => forward ?? legs.some(({ leg }) => leg.startsWith('peer://')))
         .flatMap((volume) => volume.attached);
-      await detachAll(context, attached, { unmount: true });
+      await detachAll(context, attached, { unmount: true, shutdown: true });
     } finally {
       await context.call('leave-peers', {});
     }
@@ -120,7 +132,7 @@ async function detachAll(
 ): Promise<readonly string[]> {
   const reports = targets.map((target) =>
     options.unmount === true
-      ? unmountAndDetach(context, target, options.timeout ?? DEFAULT_TIMEOUT_SECONDS)
+      ? unmountAndDetach(context, target, options)
       : context.call('detach', { target, force: options.force }),
   );
   // Let every target finish before an error ends the process.
@@ -162,24 +174,32 @@ async function listManagedAttachments(context: CommandContext): Promise<readonly
  * from a manual attachment, which is a /dev/nbdN that a user connected with nbd-client.
  *
  * This process runs umount itself, because the daemon may be in a different mount namespace.
- * @throws ControlError with code `busy` after `timeoutSeconds`, or any other error from the daemon
- *   immediately.
+ * @throws ControlError with code `busy` after the timeout or as `waitForHolders`, or any other error
+ *   from the daemon immediately.
  */
 async function unmountAndDetach(
   context: CommandContext,
   target: string,
-  timeoutSeconds: number,
+  { timeout = DEFAULT_TIMEOUT_SECONDS, shutdown = false }: DetachOptions,
 ): Promise<DetachReport> {
-  const deadlineMs = performance.now() + timeoutSeconds * 1000;
+  const deadlineMs = performance.now() + timeout * 1000;
+  const listAttachments = async () =>
+    (await context.call('attached', {})).attached.filter(
+      // The daemon does not detach manual attachments, so their filesystems must stay mounted.
+      ({ device, name, byHand }) => !byHand && (device === target || name === target),
+    );
+  // Without a running device, umount would block for the whole dead-connection timeout.
+  const isDead = async ({ name, connections }: { name: string; connections: number }) =>
+    connections === 0 && (await hasFailed(context, name));
+  const before = await listAttachments();
+  for (const attachment of shutdown ? [] : before)
+    if (!(await isDead(attachment))) await waitForHolders(attachment.device, deadlineMs);
   for (;;) {
-    const { attached } = await context.call('attached', {});
+    const attached = await listAttachments();
     let forced: DetachReport | undefined;
-    for (const { device, name, mounts, byHand, connections } of attached) {
-      // Unmount only the attachments that match the target. Skip manual attachments, because the
-      // daemon does not detach them and their filesystems must stay mounted.
-      if (byHand || (device !== target && name !== target)) continue;
-      // Without a running device, umount would block for the whole dead-connection timeout.
-      if (connections === 0 && (await hasFailed(context, name)))
+    for (const attachment of attached) {
+      const { device, name, mounts } = attachment;
+      if (await isDead(attachment))
         forced = await context.call('detach', { target: device, force: true });
       // Unmount in reverse order, because a later mount can cover an earlier one. If umount fails,
       // the detach below reports that the device is busy.
@@ -198,9 +218,44 @@ async function unmountAndDetach(
       return await context.call('detach', { target });
     } catch (error) {
       const isBusy = error instanceof ControlError && error.code === 'busy';
-      if (!isBusy || performance.now() >= deadlineMs) throw error;
+      if (!isBusy) throw error;
+      if (performance.now() >= deadlineMs) {
+        const left = attached.flatMap(({ mounts }) => mounts);
+        const gone = before.flatMap(({ mounts }) => mounts).filter((path) => !left.includes(path));
+        if (gone.length === 0) throw error;
+        throw new ControlError('busy', `unmounted ${gone.join(', ')}, but ${error.message}`);
+      }
     }
     await sleep(RETRY_MS);
+  }
+}
+
+/**
+ * Waits until no process is known to keep a filesystem on `device` in use, so that the command does not
+ * unmount some filesystems and then fail.
+ * @throws ControlError with code `busy` at the deadline, or soon if another mount namespace is the cause
+ */
+async function waitForHolders(device: string, deadlineMs: number): Promise<void> {
+  const { findMountHolders } = await import('../../daemon/os/mount-holders.ts');
+  const startMs = performance.now();
+  for (;;) {
+    const { inOtherNamespaces, withOpenFiles } = findMountHolders(`/sys/block/${basename(device)}`);
+    const isElsewhere = inOtherNamespaces.length > 0;
+    const holders = isElsewhere ? inOtherNamespaces : withOpenFiles;
+    if (holders.length === 0) return;
+    const limitMs = isElsewhere ? startMs + NAMESPACE_GRACE_MS : Infinity;
+    if (performance.now() >= Math.min(deadlineMs, limitMs)) {
+      const more = holders.length - MAX_LISTED_HOLDERS;
+      const names = `${holders.slice(0, MAX_LISTED_HOLDERS).join(', ')}${more > 0 ? ` and ${more} more` : ''}`;
+      const reason = isElsewhere
+        ? `is also mounted in another mount namespace, by ${names}. Stop that container or service`
+        : `is in use by ${names}. Stop that use`;
+      throw new ControlError(
+        'busy',
+        `cannot detach ${device}, and nothing was unmounted: its filesystem ${escapeControlChars(reason)}, and try again`,
+      );
+    }
+    await sleep(HOLDER_POLL_MS);
   }
 }
 

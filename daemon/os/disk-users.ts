@@ -7,7 +7,7 @@
  */
 import { basename, join } from 'node:path';
 
-import { parseMounts, unescapeOctal } from './mounts.ts';
+import { parseMounts, unescapeOctal, type Mount } from './mounts.ts';
 import { tryReadDir, tryReadFile } from './try-read.ts';
 
 /** A mounted filesystem: its mount point, and the device that /proc/self/mountinfo names. */
@@ -24,12 +24,20 @@ export function listDiskMounts(sysfsDir: string, root = '/'): readonly DiskMount
   return findMounts(listWithHolders(sysfsDir), root);
 }
 
-function findMounts(dirs: readonly string[], root: string): readonly DiskMount[] {
+/** Returns a test for the mounts of a disk, its partitions, and the devices that are stacked on them. */
+export function createMountFilter(sysfsDir: string): (mount: Mount) => boolean {
+  return matchMounts(listWithHolders(sysfsDir));
+}
+
+function matchMounts(dirs: readonly string[]): (mount: Mount) => boolean {
   const numbers = dirs.map((dir) => tryReadFile(join(dir, 'dev')));
   const paths = dirs.map(toDevicePath);
-  const matching = parseMounts(tryReadFile(join(root, 'proc/self/mountinfo')) ?? '').filter(
-    ({ device, source }) => numbers.includes(device) || paths.includes(source),
-  );
+  return ({ device, source }) => numbers.includes(device) || paths.includes(source);
+}
+
+function findMounts(dirs: readonly string[], root: string): readonly DiskMount[] {
+  const mounts = parseMounts(tryReadFile(join(root, 'proc/self/mountinfo')) ?? '');
+  const matching = mounts.filter(matchMounts(dirs));
   const sources = new Map(matching.map(({ mountPoint, source }) => [mountPoint, source]));
   return [...sources].map(([path, source]) => ({ path, source }));
 }

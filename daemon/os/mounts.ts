@@ -3,6 +3,11 @@ import { readFileSync } from 'node:fs';
 
 export interface Mount {
   readonly id: string;
+  readonly parentId: string;
+  /** The peer group with which this mount shares mounts and unmounts below it, or null. */
+  readonly peerGroup: string | null;
+  /** The peer group from which this mount only receives them, or null. */
+  readonly master: string | null;
   /**
    * The device number, such as `8:17`. Filesystems such as btrfs report an anonymous number that
    * belongs to no disk.
@@ -23,11 +28,17 @@ export interface Mount {
 export function parseMounts(text: string): readonly Mount[] {
   return text.split('\n').flatMap((line) => {
     const fields = line.split(' ').map(unescapeOctal);
-    const [id, , device, root = '/', mountPoint] = fields;
+    const [id, parentId = '', device, root = '/', mountPoint] = fields;
     // A `-` ends the optional fields, and is followed by the filesystem type and then the source.
     const [type = '', source = ''] = fields.slice(fields.indexOf('-') + 1);
     if (id === undefined || device === undefined || mountPoint === undefined) return [];
-    return [{ id, device, root, mountPoint, type, source }];
+    const findTag = (tag: string): string | null =>
+      fields
+        .slice(6, fields.indexOf('-'))
+        .find((field) => field.startsWith(tag))
+        ?.slice(tag.length) ?? null;
+    const [peerGroup, master] = [findTag('shared:'), findTag('master:')];
+    return [{ id, parentId, peerGroup, master, device, root, mountPoint, type, source }];
   });
 }
 

@@ -90,6 +90,16 @@ it('attaches, mounts and detaches a mirror on the Debian 12 kernel', async () =>
 it('attaches, mounts and detaches a mirror, and reports a missing daemon, module, client or capability', async () => {
   guest = new Guest('attach');
   const { code, console } = await guest.boot(`${ATTACH_SCRIPT}
+    echo OTHER MOUNT NAMESPACES
+    mount "$(dmio attach data)" /mnt
+    systemd-run -q --unit=sandboxed -p Type=exec -p ProtectSystem=strict -p ReadWritePaths=/mnt sleep infinity
+    systemd-run -q --unit=container -p Type=exec -p BindPaths=/mnt:/srv sleep infinity
+    refused 5 dmio detach data --unmount 2> /run/refusal
+    grep "namespace, by process $(systemctl show -P MainPID container) (sleep)\\. " /run/refusal
+    mountpoint /mnt
+    systemctl stop container
+    dmio detach data --unmount
+    systemctl stop sandboxed
     echo DETACH CAUSES NO READ ERRORS
     dmio attach data
     udevadm settle

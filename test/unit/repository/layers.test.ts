@@ -67,6 +67,7 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/doctor.ts', to: 'daemon/tools/doctor.ts' },
   { from: 'cli/client/content-copies.ts', to: 'daemon/tools/content-copies.ts' },
   { from: 'cli/commands/snapshot-mount.ts', to: 'daemon/mount/mount.ts' },
+  { from: 'cli/commands/detach.ts', to: 'daemon/os/mount-holders.ts' },
   { from: 'cli/commands/examine.ts', to: 'daemon/tools/examine.ts' },
   { from: 'cli/commands/verify.ts', to: 'daemon/tools/verify.ts' },
   { from: 'cli/commands/assemble.ts', to: 'daemon/tools/scan.ts' },
