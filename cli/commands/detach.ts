@@ -249,7 +249,7 @@ async function waitForHolders(device: string, deadlineMs: number): Promise<void>
       const names = `${holders.slice(0, MAX_LISTED_HOLDERS).join(', ')}${more > 0 ? ` and ${more} more` : ''}`;
       const reason = isElsewhere
         ? `is also mounted in another mount namespace, by ${names}. Stop that container or service`
-        : `is in use by ${names}. Stop that use`;
+        : `is in use by ${names}. End that use`;
       throw new ControlError(
         'busy',
         `cannot detach ${device}, and nothing was unmounted: its filesystem ${escapeControlChars(reason)}, and try again`,

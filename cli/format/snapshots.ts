@@ -1,7 +1,6 @@
 // Formats the daemon's reports for `dmio snapshot`, and the snapshot line of `dmio status`.
 
 import { formatBytes } from '../../core/base/units.ts';
-import { shellQuote } from '../../core/control/shell-quote.ts';
 import type {
   CheckpointInfo,
   SnapshotCreateReport,
@@ -94,8 +93,7 @@ export function formatSnapshotRemoved(report: SnapshotRemoveReport): string {
 }
 
 export function formatAddedStore(name: string, storeBytes: number): string {
-  const enlarge = `To enlarge it, run: dmio resize ${shellQuote(name)} --snapshot-space SIZE`;
-  return `${name}: added a snapshot store of ${formatBytes(storeBytes)} to each leg. ${enlarge}`;
+  return `${name}: added a snapshot store of ${formatBytes(storeBytes)} to each leg`;
 }
 
 /** Returns the changed ranges as a table in bytes, followed by their total. */

@@ -6,9 +6,11 @@
 import type { CorruptRanges } from '../base/reasons.ts';
 import { NEARLY_FULL } from '../base/snapshots.ts';
 import { formatBytes } from '../base/units.ts';
+import { withoutBlockedCommand } from './blockers.ts';
 import {
   advise,
   adviseOnDevice,
+  adviseOnFullStore,
   adviseOnPeerLoss,
   describeCorruptRanges,
   NATIVE_LOG_HINT,
@@ -71,7 +73,7 @@ export function listConditions(
       ...checkSnapshots(device),
     );
   }
-  return sortWorstFirst(found);
+  return sortWorstFirst(found).map((condition) => withoutBlockedCommand(device, condition));
 }
 
 function createCondition(
@@ -403,7 +405,8 @@ function* checkHistory(
   yield createCondition('scrub-overdue', 'ATTENTION', advice, { remedy: 'scrub' });
 }
 
-function* checkSnapshots({ name, snapshots, legs }: DeviceStatus): Generator<Condition> {
+function* checkSnapshots(device: DeviceStatus): Generator<Condition> {
+  const { name, snapshots, legs, spareBytes } = device;
   if (snapshots === null) return;
   const { dropped, count, usedBytes, capacityBytes, storeBytes, limitBytes } = snapshots;
   if (dropped.length > 0) {
@@ -416,10 +419,9 @@ function* checkSnapshots({ name, snapshots, legs }: DeviceStatus): Generator<Con
   if (count === 0) return;
   const isNearlyFull = usedBytes >= capacityBytes * NEARLY_FULL;
   const blocker = legs.find(({ state }) => state !== 'in-sync');
-  const risk = 'the device will lose snapshots when its store is full';
   if (blocker !== undefined && (isNearlyFull || storeBytes < limitBytes)) {
     const advice = advise(
-      `${risk}. The store cannot grow while ${blocker.leg} is ${blocker.state}`,
+      `the device will lose snapshots when its store is full, and the store cannot grow while ${blocker.leg} is ${blocker.state}`,
     );
     yield createCondition('snapshot-store-blocked', 'ATTENTION', advice, {
       severity: isNearlyFull ? 'warning' : 'info',
@@ -427,13 +429,10 @@ function* checkSnapshots({ name, snapshots, legs }: DeviceStatus): Generator<Con
   } else if (isNearlyFull) {
     const limit =
       storeBytes >= limitBytes
-        ? 'The store has reached its limit'
-        : 'The store grows automatically only on leg files whose filesystems have ample free space';
-    const advice = advise(
-      `${risk}. ${limit}`,
-      'To enlarge it',
-      `dmio resize ${shellQuote(name)} --snapshot-space SIZE`,
-    );
+        ? '. The store has reached its limit'
+        : '. The store grows automatically only while the filesystems of the legs have ample free space';
+    const message = 'the snapshot store is nearly full, so the device will lose snapshots';
+    const advice = adviseOnFullStore(device, message + (spareBytes === undefined ? limit : ''));
     yield createCondition('snapshot-store-nearly-full', 'ATTENTION', advice);
   }
 }

@@ -4,6 +4,7 @@
  */
 import type { CorruptRanges, ScrubFailure } from '../base/reasons.ts';
 import type { StorePlace } from '../base/snapshots.ts';
+import { formatBytes } from '../base/units.ts';
 import { shellQuote } from './shell-quote.ts';
 import { snapshotError } from './snapshots.ts';
 import type { Advice, DeviceReason, DeviceStatus } from './status.ts';
@@ -172,6 +173,37 @@ export function describeScrubFailure(failure: ScrubFailure): string {
   return failure === 'too-few-legs'
     ? 'fewer than two legs are in sync'
     : 'the source leg of the repair is no longer in sync';
+}
+
+/** A store needs at least this much free space on the legs to grow. */
+const MIN_STORE_GROWTH_BYTES = 2 ** 20;
+
+type StoreDevice = Pick<DeviceStatus, 'name' | 'spareBytes'> & {
+  readonly legs: readonly { readonly leg: string; readonly state: string }[];
+};
+
+/**
+ * Continues `message` with a way to get space in the snapshot store that works on this device.
+ * @param wanted the size for `--snapshot-space`, and the growth that it means, if they are known
+ */
+export function adviseOnFullStore(
+  { name, legs, spareBytes = Infinity }: StoreDevice,
+  message: string,
+  wanted = { size: 'SIZE', growthBytes: MIN_STORE_GROWTH_BYTES },
+): Advice {
+  const adviseRemoving = (why: string): Advice =>
+    advise(
+      `${message}. ${why}`,
+      'To free space by removing a snapshot',
+      `dmio snapshot remove ${shellQuote(name)}@SNAPSHOT`,
+    );
+  const blocker = legs.find(({ state }) => state !== 'in-sync');
+  if (blocker !== undefined)
+    return adviseRemoving(`The store cannot grow while leg ${blocker.leg} is ${blocker.state}`);
+  if (spareBytes < wanted.growthBytes) return adviseRemoving('A larger store needs larger legs');
+  const limit = spareBytes === Infinity ? '' : ` by up to ${formatBytes(spareBytes)}`;
+  const command = `dmio resize ${shellQuote(name)} --snapshot-space ${wanted.size}`;
+  return advise(message, `To enlarge the store${limit}`, command);
 }
 
 type AwaitingDevice = Pick<DeviceStatus, 'name' | 'waitsFor'>;

@@ -198,8 +198,7 @@ export const EVENT_TYPES: {
     ({ name }, device) => `device ${device} was rolled back to snapshot ${name}`,
   ),
   'snapshot-dropped': define(0x53, 'warn', 'alert', ({ name, cause, wasHeld }, device) => {
-    const hint = cause === 'store-full' ? `. ${formatEnlargeHint(device)}` : '';
-    return `${wasHeld ? 'held ' : ''}snapshot ${device}@${name} was dropped because ${DROP_CAUSES[cause]}${hint}`;
+    return `${wasHeld ? 'held ' : ''}snapshot ${device}@${name} was dropped because ${DROP_CAUSES[cause]}`;
   }),
   'checkpoints-dropped': define(
     0x54,
@@ -220,9 +219,9 @@ export const EVENT_TYPES: {
     0x55,
     'warn',
     'alert',
-    ({ usedBytes, capacityBytes }, device) =>
+    ({ usedBytes, capacityBytes }) =>
       `the snapshot store is nearly full (${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)}). ` +
-      `When it is full, snapshots are dropped. ${formatEnlargeHint(device)}`,
+      'When it is full, snapshots are dropped',
   ),
   'snapshot-store-grown': define(
     0x5f,
@@ -277,11 +276,6 @@ const DROP_CAUSES = {
   'store-io-error': 'the snapshot store could not be written',
   'external-write': 'another program may have written to the legs',
 } as const;
-
-function formatEnlargeHint(device: string): string {
-  const command = `dmio resize ${shellQuote(device)} --snapshot-space SIZE`;
-  return `To enlarge the store, make sure that all legs are in sync, and run: ${command}`;
-}
 
 function describeLegFailure(event: Extract<EventData, { kind: 'leg-failed' }>): string {
   const reason = event.cause === null ? '' : `: ${describeLegReason(event.cause)}`;

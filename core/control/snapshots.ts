@@ -100,8 +100,9 @@ export interface SnapshotRemoveReport {
 
 /** The state of a device that a restore or replication has reserved. */
 export interface IncomingReport {
-  /** A leg that is not in sync, and so keeps the device and its store from growing. */
-  readonly unsyncedLeg: { readonly path: string; readonly state: string } | null;
+  /** The state of the legs, and `DeviceStatus.spareBytes`, which decide whether the store can grow. */
+  readonly legs: readonly { readonly leg: string; readonly state: string }[];
+  readonly spareBytes?: number;
   /** The Unix socket on which the transfer can open `NAME@incoming` and the other exports. */
   readonly socket: string;
   readonly sizeBytes: number;
@@ -210,7 +211,6 @@ export function formatRanges(
 
 function explainFailure(failure: SnapshotFailure, device: string): readonly [ErrorCode, string] {
   const list = `To list the snapshots, run: dmio snapshot ls ${device}`;
-  const enlarge = `dmio resize ${device} --snapshot-space SIZE`;
   switch (failure.code) {
     case 'invalid-argument':
       return ['bad-argument', `invalid ${failure.argument}: expected ${failure.rule}`];
@@ -244,10 +244,10 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
       return [
         'no-space',
         `preserving the snapshots takes ${formatBytes(failure.neededBytes)}, but the store has only ` +
-          `${formatBytes(failure.freeBytes)} free. Remove snapshots, or run: ${enlarge}`,
+          `${formatBytes(failure.freeBytes)} free`,
       ];
     case 'dropped':
-      return ['no-space', `the store filled up meanwhile. To enlarge it, run: ${enlarge}`];
+      return ['no-space', 'the store filled up meanwhile'];
     case 'intent-pending':
       return ['busy', `a rollback or an incoming transfer has not finished. ${list}`];
     case 'no-transfer':

@@ -234,6 +234,11 @@ export interface DeviceStatus {
    * if there are none.
    */
   readonly grownLegs?: readonly string[];
+  /**
+   * The space by which the snapshot store can grow on the legs as they are. Absent if the device has
+   * no store, or if all legs are files, which dmiod extends.
+   */
+  readonly spareBytes?: number;
   /** The effective value of every option. A failed device reports those of its device record. */
   readonly options: DeviceOptions;
   /**

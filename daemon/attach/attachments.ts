@@ -350,7 +350,7 @@ export class Attachments {
     throw new ControlError(
       'exists',
       `device ${name} is already attached ${isReadOnly ? 'read-only' : 'read-write'} as ` +
-        `${device}. To attach it differently, first run: dmio detach ${shellQuote(name)}`,
+        `${device}. To attach it differently, first run: dmio detach ${shellQuote(name)} --unmount`,
     );
   }
 

@@ -84,7 +84,7 @@ export async function remove(
 function checkNotAttached(name: string, attachments: Attachments): void {
   const [attached] = attachments.listUsers(name);
   if (attached === undefined) return;
-  const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${shellQuote(attached.name)}`;
+  const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${shellQuote(attached.name)} --unmount`;
   throw new ControlError(
     'busy',
     `cannot remove device ${name}: ${attached.name === name ? 'it' : attached.name} is attached as ${attached.path}. ${hint}`,

@@ -1,5 +1,6 @@
 // The commands for snapshots, and those through which a backup, restore or replication uses them.
-import { ControlError, escapeControlChars } from '../../core/control/error.ts';
+import { adviseOnFullStore, formatAdvice } from '../../core/control/device-text.ts';
+import { ControlError, escapeControlChars, getErrorMessage } from '../../core/control/error.ts';
 import type { SnapshotListReport } from '../../core/control/snapshots.ts';
 import { checkNotForwarded } from '../devices/gate.ts';
 import type { DeviceManager } from '../devices/manager.ts';
@@ -50,8 +51,14 @@ export const SNAPSHOT_HANDLERS = {
       const refusal = error instanceof ControlError ? error.refusal : undefined;
       if (refusal?.code !== 'snapshot' || refusal.failure.code !== 'no-space') throw error;
       const { neededBytes, freeBytes } = refusal.failure;
-      if (!(await growStore(manager, device, neededBytes - freeBytes))) throw error;
-      return rollBack();
+      if (await growStore(manager, device, neededBytes - freeBytes)) return rollBack();
+      const wanted = { size: 'SIZE', growthBytes: neededBytes - freeBytes };
+      const advice = adviseOnFullStore(
+        await device.status(null, 0),
+        getErrorMessage(error),
+        wanted,
+      );
+      throw new ControlError('no-space', formatAdvice(advice), refusal);
     });
     return { name, snapshot: describeCheckpoint(manager, name, checkpoint), unreadable };
   },

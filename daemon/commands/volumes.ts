@@ -19,7 +19,7 @@ import { ask, CHANGE_TIMEOUT, type PeerAnswer } from '../devices/peer-messages.t
 import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import { describeError, toErrorInfo } from '../os/system-error.ts';
 import { getHostName, listOtherPeers, requirePeers } from '../remote/peers.ts';
-import { findLegHost } from '../resize/peer-legs.ts';
+import { findLegHost } from '../legs/extendable.ts';
 import { getStoreSectors } from '../spec/new-store.ts';
 import { create } from './create.ts';
 import type { Call, Services } from './handler.ts';

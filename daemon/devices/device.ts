@@ -17,7 +17,7 @@ import type { ServedExport } from '../../core/export/served-export.ts';
 import type { DeviceDefinition, DeviceRecordWriter } from '../state/device-record.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { type MetadataCapabilities, getCapabilities } from '../spec/metadata.ts';
-import { listGrownLegs } from '../legs/grown-legs.ts';
+import { computeSpareBytes, listGrownLegs } from '../legs/grown-legs.ts';
 import { transferLegOwnership } from '../legs/ownership.ts';
 import { PersistedLegList } from '../membership/context.ts';
 import { TruncationWatcher } from '../membership/truncation-watch.ts';
@@ -271,6 +271,7 @@ export class Device {
         : mergeOptions(this.definition.options, { checksums: 'off' }),
     );
     const grownLegs = this.resizesInFlight > 0 ? [] : listGrownLegs(this);
+    const spareBytes = runtimeStatus.snapshots === null ? undefined : computeSpareBytes(this);
     return {
       name: this.name,
       sizeBytes,
@@ -299,6 +300,7 @@ export class Device {
       regionMap,
       legs: legs.map((leg) => this.completeLegStatus(leg)),
       ...(grownLegs.length > 0 && { grownLegs }),
+      ...(spareBytes !== undefined && { spareBytes }),
       ...deviceReasonFields(cause, this.name),
     };
   }

@@ -21,6 +21,7 @@ import type {
 import type { Log } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
+import { withDetachStep } from '../../core/control/blockers.ts';
 import {
   checkAttachment,
   listConditions,
@@ -327,7 +328,8 @@ export class DeviceManager {
       ...listConditions(status, history, Date.now()),
       ...checkAttachment(status, this.options.findAttachmentProblem(status.name)),
     ]);
-    return { ...status, conditions };
+    if (this.options.getAttachedPath(status.name) === undefined) return { ...status, conditions };
+    return { ...status, conditions: conditions.map((one) => withDetachStep(status.name, one)) };
   }
 
   /**

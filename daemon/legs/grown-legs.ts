@@ -10,12 +10,13 @@
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { chooseMetadataEnd } from '../../core/mirror/format/layout.ts';
+import { chooseMetadataEnd, computeGrownCapacity } from '../../core/mirror/format/layout.ts';
 import { readDiskSectors } from '../fsio/block-device-info.ts';
 import { FileDevice } from '../fsio/file-device.ts';
 import { getCapabilities } from '../spec/metadata.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateStore } from '../state/store.ts';
+import { canExtend } from './extendable.ts';
 import type { OpenLegs } from './open-legs.ts';
 import { withTimeout } from '../os/timing.ts';
 
@@ -84,16 +85,40 @@ export async function checkNoGrownLegs({
 export function listGrownLegs({ currentLegs, recordWriter }: RecordedDevice): readonly string[] {
   const { spec, mirror } = recordWriter?.current ?? {};
   if (spec?.kind !== 'mirror' || !getCapabilities(spec.metadata).isOnLegs) return [];
-  const { devices } = currentLegs;
   return (mirror?.legs ?? []).flatMap(({ path, deviceSectors: recordedSectors = 0 }) => {
-    const device = devices.get(path);
-    const isDisk = device instanceof FileDevice && device.storage.isDisk;
-    const sectors = isDisk ? readDiskSectors(device.storage) : (device?.sectors ?? 0);
+    const sectors = getKnownSectors(currentLegs, path);
     const hasGrown = recordedSectors !== 0 && sectors > recordedSectors;
     return hasGrown && chooseMetadataEnd({ recordedSectors, sectors }, spec) === sectors
       ? [path]
       : [];
   });
+}
+
+/**
+ * Returns by how many bytes a mirror can grow on the legs that dmiod cannot extend, or undefined if there
+ * is no such leg. Like `listGrownLegs`, performs no I/O.
+ */
+export function computeSpareBytes(
+  device: RecordedDevice & { readonly name: string },
+): number | undefined {
+  const { currentLegs, recordWriter } = device;
+  const { spec, mirror } = recordWriter?.current ?? {};
+  if (spec?.kind !== 'mirror') return undefined;
+  const fixed = currentLegs.openPaths.filter((path) => !canExtend(device, path));
+  const capacities = fixed.map((path) => {
+    const sectors = getKnownSectors(currentLegs, path);
+    if (!getCapabilities(spec.metadata).isOnLegs) return sectors;
+    const recordedSectors = mirror?.legs.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
+    return computeGrownCapacity({ recordedSectors, sectors }, spec);
+  });
+  if (capacities.length === 0) return undefined;
+  return sectorsToBytes(Math.max(0, Math.min(...capacities) - spec.sectors));
+}
+
+function getKnownSectors({ devices }: OpenLegs, path: string): number {
+  const device = devices.get(path);
+  const isDisk = device instanceof FileDevice && device.storage.isDisk;
+  return isDisk ? readDiskSectors(device.storage) : (device?.sectors ?? 0);
 }
 
 async function queryLegSectors({ devices }: OpenLegs, path: string): Promise<number> {

@@ -9,7 +9,8 @@ import { sectorsCeil, sectorsFloor, sectorsToBytes } from '../../core/base/units
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
 import { NO_LONGER_FULL } from '../../core/snapshot/space.ts';
 import { getExtendableFile } from '../legs/reserve-metadata.ts';
-import { fetchSpareBytes, findLegHost } from './peer-legs.ts';
+import { findLegHost } from '../legs/extendable.ts';
+import { fetchSpareBytes } from './peer-legs.ts';
 import { getReserveBytes } from '../os/filesystem.ts';
 import type { Device } from '../devices/device.ts';
 import { areLegsFiles, StoreGrowth, withStoreLock } from './store.ts';

@@ -22,7 +22,8 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import type { FileGrowth } from '../legs/allocate-store.ts';
 import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
-import { extendPeerLegs, findLegHost, MIN_SPARE_BYTES } from './peer-legs.ts';
+import { findLegHost } from '../legs/extendable.ts';
+import { extendPeerLegs, MIN_SPARE_BYTES } from './peer-legs.ts';
 
 /**
  * Grows a mirror whose legs have the space for `spec`.
@@ -89,11 +90,6 @@ export async function measureLegs(
 }
 
 type Measured = Awaited<ReturnType<typeof measureLegs>>;
-
-/** Returns true if the leg is a file that this host or a peer can extend. */
-export function canExtend({ name, currentLegs }: Device, leg: string): boolean {
-  return (getExtendableFile(currentLegs, leg) ?? findLegHost(name, leg)) !== undefined;
-}
 
 /** Returns the size that leg `i` needs to hold `sectors` of data, or null if it is large enough. */
 function planLegSectors(

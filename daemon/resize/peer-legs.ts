@@ -1,18 +1,10 @@
 // Extends the leg files that peers manage for a volume (commands/leg-files.ts).
 import { formatBytes, sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { toLegDeviceName } from '../../core/control/leg-name.ts';
-import { parsePeerUri } from '../../core/nbd/uri.ts';
 import { ask, CHANGE_TIMEOUT } from '../devices/peer-messages.ts';
 
 /** Leg files are sparse, so a host counts as full only if it cannot hold this much of the added size. */
 export const MIN_SPARE_BYTES = 2 ** 30;
-
-/** Returns the peer that manages `leg` as a file of the volume `name`, or undefined for any other leg. */
-export function findLegHost(name: string, leg: string): string | undefined {
-  const peer = parsePeerUri(leg);
-  return peer?.name === toLegDeviceName(name) ? peer.host : undefined;
-}
 
 export async function fetchSpareBytes(name: string, host: string): Promise<number> {
   return (await ask({ host, name }, { action: 'leg-space' })).spareBytes;

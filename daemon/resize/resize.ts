@@ -8,8 +8,8 @@ import type { ResizeReport } from '../../core/control/status.ts';
 import type { Device } from '../devices/device.ts';
 import { checkNoStoreOptions } from '../spec/new-store.ts';
 import { removeStore, resizeWithStore, type ResizeRequest } from './store.ts';
+import { canExtend } from '../legs/extendable.ts';
 import {
-  canExtend,
   growPeerLegs,
   checkRegionLimit,
   chooseSectors,

@@ -34,8 +34,8 @@ import {
 } from '../../core/control/snapshots.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
 import type { Device } from '../devices/device.ts';
+import { canExtend } from '../legs/extendable.ts';
 import {
-  canExtend,
   growPeerLegs,
   checkRegionLimit,
   chooseSectors,

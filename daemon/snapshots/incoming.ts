@@ -151,10 +151,10 @@ class IncomingTransfer {
   async describe(): Promise<IncomingReport> {
     const { name, runner, exported } = this.device;
     const status = await this.device.getStoreStatus();
-    const legs = (await runner.call('get-leg-states', null))?.legs ?? [];
-    const unsynced = legs.find(({ state }) => state !== 'in-sync');
+    const { legs, spareBytes } = await this.device.status(null, 0);
     return {
-      unsyncedLeg: unsynced === undefined ? null : { path: unsynced.path, state: unsynced.state },
+      legs: legs.map(({ leg, state }) => ({ leg, state })),
+      ...(spareBytes !== undefined && { spareBytes }),
       socket: this.socket,
       sizeBytes: exported.sizeBytes,
       blockBytes: exported.logicalBlockBytes,

@@ -11,6 +11,7 @@
 import { hasRetention, selectExpired, type RetentionPolicy } from '../../core/base/retention.ts';
 import type { CheckpointIdentity } from '../../core/base/snapshots.ts';
 import { formatBytes } from '../../core/base/units.ts';
+import { adviseOnFullStore, formatAdvice } from '../../core/control/device-text.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/commands.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -424,11 +425,10 @@ class Backup {
     const resume = 'The existing backups are intact, and the next run resumes this one';
     if ((await this.findCheckpoint(snapshot.id))?.dropCause !== 'store-full')
       return new ControlError('io', `${error.message}. ${resume}`);
-    return new ControlError(
-      'no-space',
-      `the snapshot was dropped because the snapshot store is full. ${resume}. ` +
-        `To enlarge the store, run: dmio resize ${shellQuote(this.request.name)} --snapshot-space SIZE`,
-    );
+    const message = `the snapshot was dropped because the snapshot store is full. ${resume}`;
+    const [device] = (await this.daemon.call('status', { name: this.request.name })).devices;
+    const text = device === undefined ? message : formatAdvice(adviseOnFullStore(device, message));
+    return new ControlError('no-space', text);
   }
 
   private async listCheckpointIds(): Promise<string[]> {

@@ -7,6 +7,7 @@ import { pickRetention, type RetentionPolicy } from '../../core/base/retention.t
 import { INCOMING_NAME, type CheckpointIdentity } from '../../core/base/snapshots.ts';
 import type { TransferProgress } from '../../core/base/snapshots.ts';
 import { formatBytes, sectorsCeil, sectorsToBytes } from '../../core/base/units.ts';
+import { adviseOnFullStore, formatAdvice } from '../../core/control/device-text.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/commands.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
@@ -236,16 +237,15 @@ export class Receiver {
 
   /** Returns the refusal of a transfer for whose overwritten data the store has no space. */
   noSpaceError(action: string, neededBytes: number, freeBytes: number, alternative: string) {
-    const spaceMib = Math.ceil(
-      (this.store.storeBytes + (neededBytes - freeBytes) * 1.05) / 2 ** 20,
-    );
-    const advice = this.adviseResize(`${spaceMib + 1}M`);
-    return new ControlError(
-      'no-space',
+    const growthBytes = (neededBytes - freeBytes) * 1.05 + 2 ** 20;
+    const size = `${Math.ceil((this.store.storeBytes + growthBytes) / 2 ** 20)}M`;
+    const message =
       `cannot ${action}: keeping the present content takes ${formatBytes(neededBytes)} in the snapshot ` +
-        `store, but only ${formatBytes(freeBytes)} is available. ${alternative}. ${advice}`,
-      { code: 'snapshot', failure: { code: 'no-space', neededBytes, freeBytes } },
-    );
+      `store, but only ${formatBytes(freeBytes)} is available. ${alternative}`;
+    return new ControlError('no-space', this.explainFullStore(message, { size, growthBytes }), {
+      code: 'snapshot',
+      failure: { code: 'no-space', neededBytes, freeBytes },
+    });
   }
 
   warnIfLarger({ sizeBytes }: TransferSource): string[] {
@@ -265,14 +265,11 @@ export class Receiver {
     });
   }
 
-  private adviseResize(size: string): string {
-    const leg = this.device.unsyncedLeg;
-    const resize = `dmio resize ${shellQuote(this.name)} --snapshot-space ${size}`;
-    if (leg === null) return `To enlarge the store, run: ${resize}`;
-    return (
-      `The store cannot grow while leg ${leg.path} is ${leg.state}. Bring that leg back in sync or remove it, ` +
-      `and then run: ${resize}`
-    );
+  private explainFullStore(
+    message: string,
+    wanted?: { size: string; growthBytes: number },
+  ): string {
+    return formatAdvice(adviseOnFullStore({ ...this.device, name: this.name }, message, wanted));
   }
 
   private explainUnfinished({ code, refusal }: ControlError): string {
@@ -281,7 +278,7 @@ export class Receiver {
     // A refusal has already named its remedy, whereas a failed write has only an errno.
     const isFull = code === 'no-space' && refusal === undefined;
     return [
-      ...(isFull ? ['The snapshot store or a leg is full', this.adviseResize('SIZE')] : []),
+      ...(isFull ? [this.explainFullStore('The snapshot store or a leg is full')] : []),
       `Clients cannot use ${name} until the transfer is complete`,
       // The same command would be refused again.
       ...(code === 'would-lose-data' ? [] : ['To resume it, repeat the command']),

@@ -5,6 +5,7 @@ import { call, ControlConnection } from '../../cli/client/connection.ts';
 import { followAlerts } from '../../cli/monitor/alerts.ts';
 import { renderMetricsPage } from '../../daemon/monitoring/metrics.ts';
 import {
+  createLinear,
   dmio,
   expectPattern,
   expectRefused,
@@ -135,6 +136,25 @@ describe('a scheduled snapshot that fails', () => {
   it('differs from a manual snapshot, whose failure the operator has seen', async () => {
     await failSnapshot('--label test');
     expect(await listCodes()).toEqual([]);
+  });
+});
+
+describe('a nearly full snapshot store on disks', () => {
+  it.each([
+    ['', 'dmio snapshot remove data@SNAPSHOT'],
+    ['--size 8M', 'dmio resize data --snapshot-space SIZE'],
+  ])('ends with the suggested command after a create with "%s"', async (size, expected) => {
+    await ok('remove data');
+    const disks = [await createLinear('d1', 32 * MIB), await createLinear('d2', 32 * MIB)];
+    await ok(`create data --assume-clean --snapshot-space 4M ${size} --mirror`, ...disks);
+    await write(7, 0, 3);
+    await ok('snapshot create data@mon');
+    await write(8, 0, 3);
+    expect((await status()).conditions).toMatchObject([
+      { code: 'snapshot-store-nearly-full', command: expected },
+    ]);
+    await ok(expected.replace('dmio ', '').replace('SNAPSHOT', 'mon').replace('SIZE', '12M'));
+    await waitUntil(async () => (await listCodes()).length === 0);
   });
 });
 

@@ -1,0 +1,62 @@
+/**
+ * Keeps the status from suggesting a command that the daemon would refuse. Each check in conditions.ts
+ * chooses its command for one problem alone, but a second problem can stand in the way: a scrub cannot
+ * repair a mirror that is suspended, for example.
+ */
+import { shellQuote } from './shell-quote.ts';
+import type { Condition, DeviceStatus } from './status.ts';
+
+/** Returns what must happen first, or false if the device is not in this state. */
+type Blocker = (device: DeviceStatus) => string | false;
+
+const failed: Blocker = ({ state }) => state === 'failed' && 'the device must run';
+const suspended: Blocker = ({ state }) => state === 'suspended' && 'I/O must be resumed';
+const readOnly: Blocker = (device) =>
+  device.readOnly && 'the device must be started without the read-only option';
+const scrubbing: Blocker = ({ scrub }) =>
+  scrub?.state === 'running' && 'the running scrub must finish';
+const nothingToCompare: Blocker = ({ legs, checksumCoverage }) =>
+  checksumCoverage === null &&
+  legs.filter(({ state }) => state === 'in-sync').length < 2 &&
+  'a second leg must be in sync';
+const notInSync: Blocker = ({ legs }) =>
+  legs.some(({ state }) => state !== 'in-sync') && 'all legs must be in sync';
+const noRecord: Blocker = ({ cause }) =>
+  cause?.code === 'record-unwritable' && 'the state directory must be writable';
+/** Dropped snapshots are acknowledged on the legs. */
+const dropsUnwritable: Blocker = (device) =>
+  (device.snapshots?.dropped.length ?? 0) > 0 && (suspended(device) || readOnly(device));
+
+/** The states in which each command is refused (commands.ts and the handlers). */
+const BLOCKERS: readonly (readonly [command: RegExp, ...Blocker[]])[] = [
+  [/^dmio scrub /, suspended, scrubbing, nothingToCompare],
+  [/^dmio scrub \S+ --repair/, readOnly],
+  [/^dmio resize /, suspended, readOnly, notInSync],
+  [/^dmio leg /, readOnly],
+  [/^dmio leg (add|replace) /, noRecord],
+  [/^dmio snapshot /, suspended, readOnly],
+  [/^dmio backup /, failed, suspended],
+  [/^dmio acknowledge /, failed, dropsUnwritable],
+];
+
+/** Replaces a command that cannot work now with what must happen first. */
+export function withoutBlockedCommand(device: DeviceStatus, condition: Condition): Condition {
+  const first = BLOCKERS.flatMap(([command, ...blockers]) =>
+    command.test(condition.command ?? '') ? blockers : [],
+  )
+    .map((blocker) => blocker(device))
+    .find((reason) => reason !== false);
+  if (first === undefined) return condition;
+  const { remedy: _, message, ...rest } = condition;
+  return { ...rest, message: `${message}. First, ${first}`, action: null, command: null };
+}
+
+/** Adds a `dmio detach` before each suggested `dmio remove`, which refuses an attached device. */
+export function withDetachStep(name: string, condition: Condition): Condition {
+  const remove = `dmio remove ${shellQuote(name)}`;
+  // The detach of a failed device succeeds with an error about lost writes, so `&&` would stop there.
+  const addStep = (text: string): string =>
+    text.replaceAll(remove, () => `dmio detach ${shellQuote(name)} --unmount; ${remove}`);
+  const { message, command } = condition;
+  return { ...condition, message: addStep(message), command: command && addStep(command) };
+}

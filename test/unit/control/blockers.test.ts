@@ -1,0 +1,43 @@
+// Tests that a condition suggests no command that a second problem would make fail.
+import { withDetachStep } from '../../../core/control/blockers.ts';
+import type { DeviceStatus } from '../../../core/control/status.ts';
+import {
+  makeDeviceStatus,
+  makeLegStatus,
+  SCRUB_WITH_MISMATCH as scrub,
+} from '../../support/daemon/status-builders.ts';
+
+const legs = [makeLegStatus(0), makeLegStatus(1, { state: 'failed' })];
+const grownLegs = ['/srv/a.img'];
+
+it.each<[string, Partial<DeviceStatus>, Partial<DeviceStatus>]>([
+  ['legs-differ', { scrub }, { state: 'suspended' }],
+  ['legs-differ', { scrub }, { readOnly: true }],
+  ['legs-differ', { scrub }, { legs }],
+  ['legs-differ', { scrub }, { scrub: { ...scrub, state: 'running' } }],
+  ['legs-grown', { grownLegs }, { legs }],
+  ['legs-grown', { grownLegs }, { state: 'suspended' }],
+  ['single-leg', { legs: [makeLegStatus(0)] }, { readOnly: true }],
+])('suggests no command for %s while it would be refused (case %#)', (code, problem, blocker) => {
+  const findCommand = (fields: Partial<DeviceStatus>) =>
+    makeDeviceStatus(fields).conditions.find((condition) => condition.code === code)?.command;
+  expect(findCommand(problem)).toMatch(/^dmio /);
+  expect(findCommand({ ...problem, ...blocker })).toBeNull();
+});
+
+it('suggests no replacement of a slow leg', () => {
+  const slowdown = { operation: 'write', factor: 50, fasterLeg: 'a', durationMs: 1 } as const;
+  const cause = { code: 'slow', ...slowdown, readsAvoided: false } as const;
+  const { conditions } = makeDeviceStatus({
+    legs: [makeLegStatus(0), makeLegStatus(1, { cause })],
+  });
+  expect(conditions).toMatchObject([{ code: 'leg-slow', command: null }]);
+});
+
+it('detaches a device before it removes the device', () => {
+  const cause = { code: 'taken-over', leg: 'b', detail: null } as const;
+  const { conditions } = makeDeviceStatus({ state: 'failed', cause });
+  expect(conditions.map((condition) => withDetachStep('data', condition).command)).toEqual([
+    'dmio detach data --unmount; dmio remove data',
+  ]);
+});
