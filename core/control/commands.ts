@@ -95,6 +95,7 @@ function storeRule(verb: string): Rule {
 
 // The rules that the daemon also applies outside its dispatcher.
 export const MAY_TAKE_SNAPSHOT = storeRule('take a snapshot of');
+export const MAY_ACKNOWLEDGE = rule('acknowledge the warnings of', OWNED, ANY_KIND);
 export const MAY_ACKNOWLEDGE_DROPS = storeRule('acknowledge the dropped snapshots of');
 export const MAY_RE_ADD = rule('re-add a leg to', OWNED, NATIVE);
 /** For the step of a longer command that changes the size or the content of a device. */
@@ -440,7 +441,6 @@ const COMMANDS = {
   acknowledge: command({
     args: { name: z.string() },
     result: returns<{ readonly name: string; readonly acknowledged: readonly Condition[] }>(),
-    requires: rule('acknowledge the warnings of', OWNED, ANY_KIND),
   }),
   /** Records that a scheduled snapshot has failed. Does nothing unless the device belongs to this host. */
   'snapshot-failed': command({

@@ -1,5 +1,5 @@
 // The short commands that change a whole device.
-import { MAY_ACKNOWLEDGE_DROPS } from '../../core/control/commands.ts';
+import { MAY_ACKNOWLEDGE, MAY_ACKNOWLEDGE_DROPS } from '../../core/control/commands.ts';
 import type { SuspendReport } from '../../core/control/status.ts';
 import type { Device } from '../devices/device.ts';
 import { resizeDevice } from '../resize/resize.ts';
@@ -31,17 +31,19 @@ export const DEVICE_HANDLERS = {
   acknowledge: async ({ name }, { manager, attachments }) => {
     const conditions = (await manager.status(name)).flatMap((status) => status.conditions);
     const ioErrors = conditions.filter(({ code }) => code === 'attachment-io-errors');
-    if (ioErrors.length > 0) {
+    // A host that forwards the device can acknowledge only the errors of its own attachment.
+    if (ioErrors.length > 0 && manager.devices.findRunning(name)?.forwarding) {
       attachments.forgetIoErrors(name);
-      // A host that forwards the device can acknowledge only the errors of its own attachment.
-      if (manager.devices.findRunning(name)?.forwarding) return { name, acknowledged: ioErrors };
+      return { name, acknowledged: ioErrors };
     }
-    checkNotForwarded(manager.devices.findRunning(name), `cannot acknowledge ${name}`);
-    if (conditions.some(({ code }) => code === 'snapshot-dropped'))
-      await manager.withDevice(name, MAY_ACKNOWLEDGE_DROPS, ({ runner }) =>
-        runner.call('snapshot-acknowledge', null),
-      );
-    await manager.incidents.acknowledge(name);
+    await manager.withDevice(name, MAY_ACKNOWLEDGE, async () => {
+      if (conditions.some(({ code }) => code === 'snapshot-dropped'))
+        await manager.withDevice(name, MAY_ACKNOWLEDGE_DROPS, ({ runner }) =>
+          runner.call('snapshot-acknowledge', null),
+        );
+      await manager.incidents.acknowledge(name);
+    });
+    if (ioErrors.length > 0) attachments.forgetIoErrors(name);
     const others = conditions.filter(({ remedy }) => remedy === 'acknowledge');
     return { name, acknowledged: [...ioErrors, ...others] };
   },
