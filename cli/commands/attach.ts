@@ -7,7 +7,7 @@ import { availableParallelism } from 'node:os';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../client/context.ts';
-import { checkCanPersist, enableAtBoot } from './persistent.ts';
+import { checkCanPersist, checkSpaceForSettings, enableAtBoot } from './persistent.ts';
 
 /**
  * Without `--connections`, the kernel gets one NBD connection per CPU, up to this limit. More than
@@ -67,7 +67,10 @@ export function addAttach(program: Command): void {
   withExample(command, 'dmio attach data', 'dmio attach data --persistent');
   command.action(async (name: string, device: string | undefined, options: AttachOptions) => {
     const context = new CommandContext(command);
-    if (options.persistent === true) checkCanPersist(name, context.control);
+    if (options.persistent === true) {
+      checkCanPersist(name, context.control);
+      checkSpaceForSettings();
+    }
     const connections =
       options.connections ?? Math.min(availableParallelism(), MAX_DEFAULT_CONNECTIONS);
     const report = await context.call('attach', {

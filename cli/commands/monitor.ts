@@ -56,8 +56,8 @@ export function addMonitor(program: Command): void {
         Watch all devices and send an alert when "dmio status" reports a new problem, when a device
         vanishes or recovers, or when the daemon stops.
         This is the equivalent of mdadm --monitor. Alerts are also printed to standard
-        output. A failed delivery is retried every 30 seconds for about 10 minutes, and does not delay
-        the other destinations.
+        output. A failed delivery is retried every 30 seconds, and does not delay the other destinations.
+        A webhook or program is given up after about 10 minutes, and mail never.
 
         The command runs in the foreground until it is stopped. To run it as a service, put a line such
         as OPTIONS="--mail you@example.org" in /etc/dmiod/monitor and run "systemctl enable --now

@@ -4,7 +4,7 @@
  */
 
 import { accessSync, constants, existsSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, getErrorMessage } from '../../core/control/error.ts';
 import { DEFAULT_CONTROL_SOCKET } from '../client/context.ts';
 import { runProgramSync } from '../../daemon/os/programs.ts';
 
@@ -34,9 +34,34 @@ export function checkCanPersist(name: string, control: string): void {
   }
   try {
     accessSync('/etc/systemd/system', constants.W_OK);
-  } catch {
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== 'EACCES') throw unwritableError(error);
     throw new ControlError('unsupported', '--persistent cannot write to /etc. Run dmio as root');
   }
+}
+
+/**
+ * Checks that `enableAtBoot` can write its settings, so that a full disk is noticed before the device
+ * is attached.
+ * @throws ControlError with code `io`
+ */
+export function checkSpaceForSettings(): void {
+  const probe = `${SETTINGS_DIR}/.probe`;
+  try {
+    mkdirSync(SETTINGS_DIR, { recursive: true });
+    try {
+      writeFileSync(probe, '\n', { flush: true });
+    } finally {
+      rmSync(probe, { force: true });
+    }
+  } catch (error) {
+    throw unwritableError(error);
+  }
+}
+
+function unwritableError(error: unknown): ControlError {
+  const reason = `--persistent cannot write to /etc: ${getErrorMessage(error)}`;
+  return new ControlError('io', `${reason}. For this boot only, omit --persistent`);
 }
 
 /**

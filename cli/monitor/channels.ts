@@ -32,14 +32,20 @@ export class Channel {
   private readonly name: string;
   private readonly prepare: (batch: readonly Alert[]) => readonly Delivery[];
   private readonly queue: Delivery[] = [];
+  private readonly maxAttempts: number;
   private isSending = false;
 
   /**
    * @param name identifies the destination in error messages, and must not contain a secret
    * @param prepare turns a batch of alerts into deliveries, without sending anything yet
    */
-  constructor(name: string, prepare: (batch: readonly Alert[]) => readonly Delivery[]) {
+  constructor(
+    name: string,
+    prepare: (batch: readonly Alert[]) => readonly Delivery[],
+    maxAttempts = MAX_ATTEMPTS,
+  ) {
     this.name = name;
+    this.maxAttempts = maxAttempts;
     this.prepare = prepare;
   }
 
@@ -62,8 +68,8 @@ export class Channel {
     this.isSending = true;
     for (let send = this.queue.shift(); send !== undefined; send = this.queue.shift()) {
       for (let attempts = 1; !(await this.attempt(send)); attempts += 1) {
-        if (attempts === MAX_ATTEMPTS) {
-          this.report(`${MAX_ATTEMPTS} attempts have failed, so this alert was dropped`);
+        if (attempts === this.maxAttempts) {
+          this.report(`${attempts} attempts have failed, so this alert was dropped`);
           break;
         }
         await sleep(RETRY_MS);
@@ -83,10 +89,18 @@ export class Channel {
   }
 }
 
+/**
+ * Returns a channel that never gives up on a mail. sendmail only queues the mail, so its failure says
+ * nothing about the mail itself, and lasts as long as the system disk is full.
+ */
 export function createMailChannel(address: string): Channel {
-  return new Channel(SENDMAIL, (batch) => [
-    () => deliverToProgram(SENDMAIL, ['-t'], formatMail(batch, address, formatPrefix())),
-  ]);
+  return new Channel(
+    SENDMAIL,
+    (batch) => [
+      () => deliverToProgram(SENDMAIL, ['-t'], formatMail(batch, address, formatPrefix())),
+    ],
+    Infinity,
+  );
 }
 
 /** Returns a channel that runs `PROGRAM KIND DEVICE [LEG]` for each alert, with JSON as input. */

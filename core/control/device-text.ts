@@ -78,6 +78,11 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
     return advise(message, 'To keep the partial content instead', abandon);
   if (reason.code === 'data-plane-died')
     return advise(message, 'Unless the device restarts by itself', `dmio resume ${device}`);
+  if (reason.code === 'record-unwritable' || reason.code === 'state-file-unwritable') {
+    // A remount of the host's filesystem does not change the flags of the mount in the daemon's sandbox.
+    const hint = 'Free space on that filesystem, or make it writable';
+    return advise(`${message}. ${hint}`, 'If this warning then stays', 'systemctl restart dmiod');
+  }
   if (reason.code === 'not-responding')
     return advise(message, 'If that lasts', 'systemctl restart dmiod');
   return advise(message);
@@ -95,7 +100,7 @@ function explainReason(reason: DeviceReason, name: string): string {
       return `cannot write the mirror state file ${reason.path} (${reason.errno}), so ${effect}`;
     }
     case 'record-unwritable':
-      return `cannot write the device record ${reason.path} (${reason.detail}), so legs cannot be added`;
+      return `cannot write the device record ${reason.path} (${reason.detail}), so legs cannot be added, and options cannot be changed`;
     case 'no-space':
       return 'recent writes failed because the storage under the legs is full';
     case 'unrecoverable-corruption':

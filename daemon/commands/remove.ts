@@ -30,8 +30,8 @@ interface Removed {
  * device with dead legs could otherwise never be removed.
  * @throws ControlError with code `no-device`; without `force`, with code `busy` if the device is
  *   attached or has clients, and with code `would-lose-data` if only the record says where the
- *   metadata of a grown leg is; with code `io` if the record cannot be deleted, in which case the
- *   device is stopped and listed as failed
+ *   metadata of a grown leg is; without `force`, with code `io` if the state directory is read-only;
+ *   with code `io` if the record cannot be deleted, in which case the device is stopped and listed as failed
  */
 export async function remove(
   { name, force = false }: CommandArgs<'remove'>,
@@ -46,6 +46,7 @@ export async function remove(
   if (isFailed ? entry.isTakenOver : entry.state.kind === 'taken-over')
     forwarding.forgetForwarders(name);
   if (!force) clients.checkNoneExpected(name, `remove device ${name} without --force`);
+  if (!force) await manager.context.store?.checkWritable(`remove device ${name}`);
   // A command that waits for an unreachable leg would otherwise hold the lock indefinitely.
   if (force && !isFailed && manager.isLocked(name))
     await entry.runner.call('abort-wait-for-last-legs', null);

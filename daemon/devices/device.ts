@@ -39,6 +39,7 @@ import { sectorsFloor } from '../../core/base/units.ts';
 import type { DeviceKind } from '../../core/control/commands.ts';
 import { listPeerAliases } from '../remote/peers.ts';
 import { StandingReporter } from './standing-reporter.ts';
+import { StateCatchUp } from './state-catch-up.ts';
 
 /**
  * core/control/commands.ts says which commands each state accepts. The health of a mirror is not part
@@ -78,6 +79,7 @@ export class Device {
   private readonly autoReAdd: AutoReAdd;
   private readonly removedDisks: RemovedDiskWatcher;
   private readonly truncationWatcher: TruncationWatcher;
+  private readonly stateCatchUp: StateCatchUp;
 
   /**
    * Also starts the automatic re-adding of inactive legs and the polling of leg files for
@@ -96,8 +98,12 @@ export class Device {
     this.runner = runner;
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
+    const stateFiles = this.kind === 'native-log' ? context.store?.stateFiles : undefined;
+    this.stateCatchUp = new StateCatchUp(this, stateFiles ?? null);
     if (recordWriter !== null) {
+      recordWriter.onDeviceStarted();
       recordWriter.onHealthChange = (errorText) => {
+        this.stateCatchUp.check();
         if (errorText !== null) log.error({ device: name }, describeDeviceReason(errorText, name));
         else log.info({ device: name }, 'the device record is writable again');
       };
@@ -132,6 +138,7 @@ export class Device {
     // produces no event that would trigger the re-add.
     this.autoReAdd.schedule();
     void this.standings.report();
+    this.stateCatchUp.check();
     this.removedDisks = new RemovedDiskWatcher({
       name,
       runner,
@@ -264,7 +271,9 @@ export class Device {
       removal ??
       waiting ??
       this.recordWriter?.writeError ??
-      (state === 'failed' ? failure : warning);
+      (state === 'failed' ? failure : (warning ?? this.currentLegs.stateFileError));
+    // A failed write of the state file raises no event.
+    if (reason?.code === 'state-file-unwritable') this.stateCatchUp.check();
     const options = withDefaults(
       runtimeStatus.keepsChecksums
         ? { ...this.definition.options, checksums: 'on' }
@@ -368,6 +377,7 @@ export class Device {
 
   onMirrorEvent(event: MirrorEvent): void {
     this.legManager.onMirrorEvent(event);
+    this.stateCatchUp.check();
     if (event.kind !== 'device-failed') {
       void this.standings.report();
       this.autoReAdd.schedule();
@@ -412,6 +422,7 @@ export class Device {
   async stopLegChanges(): Promise<void> {
     this.autoReAdd.stop();
     this.standings.stop();
+    this.stateCatchUp.stop();
     this.removedDisks.stop();
     this.truncationWatcher.stop();
     await Promise.all([this.legManager.stop(), this.forwarding?.stop()]);
@@ -428,6 +439,8 @@ export class Device {
     await this.stopLegChanges();
     await this.exported.beginShutdown();
     const errno = await this.runner.drainAndStop();
+    // The call fails if the I/O thread has died.
+    await this.stateCatchUp.updateCopy().catch(() => undefined);
     const isExempt = this.currentLegs.isReadOnly || this.state.kind === 'taken-over';
     return isExempt ? undefined : describeShutdownError(errno);
   }

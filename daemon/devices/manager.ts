@@ -109,8 +109,9 @@ export class DeviceManager {
     this.server = options.server;
     this.log = options.log;
     this.closing = new ClosingDevices(options.log);
-    this.events = new EventLog(options.store?.eventsPath ?? null);
-    this.incidents = new IncidentLog(options.store?.incidentsDir ?? null);
+    const copies = options.store?.copies;
+    this.events = new EventLog(options.store?.eventsPath ?? null, copies);
+    this.incidents = new IncidentLog(options.store?.incidentsDir ?? null, copies);
     this.context = {
       ...options,
       daemon: {
@@ -131,8 +132,10 @@ export class DeviceManager {
       publish: (name, event) => this.publish(name, event),
       onWorkerDeath: (name, reason) => this.onWorkerDeath(name, reason),
     };
-    this.transfers = new TransferLog(options.store?.transfersDir ?? null, (name, event) =>
-      this.publish(name, event),
+    this.transfers = new TransferLog(
+      options.store?.transfersDir ?? null,
+      (name, event) => this.publish(name, event),
+      copies,
     );
   }
 

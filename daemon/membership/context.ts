@@ -56,6 +56,7 @@ export async function requireMirrorStatus({
 /**
  * Maintains the list of legs in the device record. A leg is listed before the mirror writes to the
  * leg and until the leg is closed, so that the next start finds every leg that may be in sync.
+ * A returning disk that udev has linked is found without that.
  */
 export class PersistedLegList {
   private readonly recordWriter: DeviceRecordWriter;

@@ -32,6 +32,7 @@ import {
   type LegWithMetadata,
   readOneLegMetadata,
 } from '../legs/inspect/superblocks.ts';
+import { sightDisk } from '../legs/find-disk.ts';
 import { eraseLegMetadata } from '../legs/metadata.ts';
 import { preallocateLegs } from '../legs/preallocate.ts';
 import { extendForMetadata } from '../legs/reserve-metadata.ts';
@@ -197,6 +198,8 @@ export class LegHotAdder {
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };
     const replaces = typeof mode === 'object' ? mode.replaces : null;
     await runner.call('check-leg', { leg, replaces, device });
+    // The record has to list a new leg, so try it before anything on the leg is erased.
+    if (leg === null) await this.context.saveRecord();
     // The following steps replace the leg's key and write stamp in the device record, which may be the
     // only evidence that the leg needs a full resync.
     if (leg !== null && validated.kind !== 'bitmap-resync')
@@ -259,7 +262,9 @@ export class LegHotAdder {
     assert(leg !== null, 'the leg is neither new nor known');
     if (mode === 'moved' && metadata?.kind === 'superblock') {
       const { legUuid: uuid, deviceSectors } = metadata.superblock;
-      await legList?.add({ uuid, path, deviceSectors });
+      // The next start finds a disk that udev has linked even under the old name in the record.
+      const disk = await sightDisk({ uuid, path: leg, deviceSectors });
+      if (disk?.isLinked !== true) await legList?.add({ uuid, path, deviceSectors });
     }
     const info = await this.awaitAttach(
       path,

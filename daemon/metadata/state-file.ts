@@ -6,7 +6,7 @@
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { countRegions } from '../../core/mirror/format/describe.ts';
 import { computeBitmapLayout } from '../../core/mirror/format/layout.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
+import type { OpenLegs } from '../legs/open-legs.ts';
 import { describeError } from '../os/system-error.ts';
 import type { MirrorPlan } from '../runtime/mirror-plan.ts';
 import { StateFileDir } from '../state/mirror-state-files.ts';
@@ -24,38 +24,45 @@ export function getStateFileDir(
   { store }: DeviceContext,
 ): StateFileDir | undefined {
   const dir = getCapabilities(spec.metadata).stateDir;
-  return dir === null ? store?.stateFiles : new StateFileDir(dir);
+  return dir === null ? store?.stateFiles.forSpec(spec) : new StateFileDir(dir);
 }
 
 /**
- * Opens the mirror state file, which is created first if the mirror is new or the file does
- * not exist. Returns null if there is no directory for the file. If the mirror is not new and has
- * superblocks on the legs, a file that can be read but not written is only logged, and the result
- * is null too.
+ * Opens the mirror state file as `legs.stateFile`, and creates it first if the mirror is new or the file
+ * does not exist. Does nothing if there is no directory for the file. If the mirror is not new and has
+ * superblocks on the legs, a file that cannot be written only sets `legs.stateFileError`.
  * @throws ControlError with code `io`
  */
 export async function openStateFile(
+  legs: OpenLegs,
   spec: DeviceSpec,
   { assembly: { authoritative }, hasMetadataOnLegs }: MirrorPlan,
   isNew: boolean,
   context: DeviceContext,
-): Promise<FileDevice | null> {
+): Promise<void> {
   const { loop, log } = context.environment;
   const stateFiles = getStateFileDir(spec, context);
+  if (stateFiles === undefined) return;
   const hasBitmap = getCapabilities(spec.metadata).stateDir !== null;
   const bitmapBytes = hasBitmap
     ? sectorsToBytes(computeBitmapLayout(countRegions(authoritative)).totalSectors)
     : 0;
-  const isKnown = !isNew && stateFiles?.read(authoritative.mirrorUuid) !== null;
+  const { mirrorUuid } = authoritative;
+  const isKnown = !isNew && stateFiles.read(mirrorUuid) !== null;
   try {
-    if (!isKnown) await stateFiles?.create(authoritative, bitmapBytes);
-    return (await stateFiles?.open(authoritative.mirrorUuid, loop)) ?? null;
+    if (!isKnown) await stateFiles.create(authoritative, bitmapBytes);
+    legs.stateFile = await stateFiles.open(mirrorUuid, loop);
   } catch (error) {
     if (isNew || !hasMetadataOnLegs) throw error;
     log.warn(
       { set: authoritative.mirrorName, why: describeError(error) },
       'cannot open the mirror state file; starting without it',
     );
-    return null;
+    legs.stateFileError = {
+      code: 'state-file-unwritable',
+      path: stateFiles.getPath(mirrorUuid),
+      errno: await stateFiles.findOpenErrno(mirrorUuid),
+      effect: 'no-rollback-check',
+    };
   }
 }

@@ -3,12 +3,12 @@
  * Each event has an increasing sequence number (`seq`). The history can also be written to a file,
  * so that it survives a restart.
  */
+import { readFileSync } from 'node:fs';
 import { appendFile, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import type { EventsReport, EventStatus } from '../../core/control/status.ts';
 import { SerialQueue } from '../os/timing.ts';
-import { tryReadFile } from '../os/try-read.ts';
 
 /**
  * The maximum number of events in memory. When the limit is exceeded, the device that has the
@@ -19,6 +19,17 @@ const MAX_EVENTS = 2000;
 
 /** When the file reaches this length, it is rewritten from the events in memory. */
 const MAX_FILE_LINES = 2 * MAX_EVENTS;
+
+/** Reads and replaces the file, and bridges a failure of the state directory (state/copies.ts). */
+interface FileCopies {
+  load(path: string): Buffer;
+  save(path: string, content: Buffer): Promise<void>;
+}
+
+const NO_COPIES: FileCopies = {
+  load: (path) => readFileSync(path),
+  save: (path, content) => writeFile(path, content, { mode: 0o600 }),
+};
 
 type NewEvent = Omit<EventStatus, 'seq' | 'time'>;
 
@@ -32,16 +43,20 @@ export class EventLog {
     { readonly count: number; readonly lastSeq: number }
   >();
   private readonly file: string | null;
+  private readonly copies: FileCopies;
   private linesInFile: number;
+  /** The latest event that a replacement of the file has included. */
+  private lastWrittenSeq = 0;
   private readonly writes = new SerialQueue();
 
   /**
    * Loads the stored events, if any.
    * @param file the file that stores the events as JSON lines, or null to keep them only in memory
    */
-  constructor(file: string | null = null) {
+  constructor(file: string | null = null, copies = NO_COPIES) {
     this.file = file;
-    this.events = file === null ? [] : readEventFile(file);
+    this.copies = copies;
+    this.events = file === null ? [] : readEventFile(file, copies);
     this.count = this.events.at(-1)?.seq ?? 0;
     // Make the next event rewrite the file, which discards damaged and surplus lines.
     this.linesInFile = MAX_FILE_LINES;
@@ -56,19 +71,31 @@ export class EventLog {
   }
 
   /**
-   * Queues a write that appends the event to the file. For the first event after startup, and
-   * whenever the file has reached `MAX_FILE_LINES`, the write instead replaces the file with all
-   * events in memory. Errors such as ENOSPC are ignored, because nothing depends on the file and a
-   * later write may succeed.
+   * Queues a write that appends the event to the file. For the first event after startup or after a
+   * failed write, and whenever the file has reached `MAX_FILE_LINES`, the write instead replaces the
+   * file with all events in memory. Errors are ignored, because `copies` repeats a failed replacement.
    */
   private persist(file: string, added: EventStatus): void {
-    const needsRewrite = this.linesInFile >= MAX_FILE_LINES;
-    this.linesInFile = needsRewrite ? this.events.length : this.linesInFile + 1;
-    const text = (needsRewrite ? this.events : [added]).map(
-      (event) => `${JSON.stringify(event)}\n`,
-    );
-    const write = needsRewrite ? writeFile : appendFile;
-    this.writes.run(() => write(file, text.join(''), { mode: 0o600 })).catch(() => undefined);
+    const write = async (): Promise<void> => {
+      if (added.seq <= this.lastWrittenSeq) return;
+      if (this.linesInFile < MAX_FILE_LINES) {
+        this.linesInFile += 1;
+        const appended = appendFile(file, formatLines([added]), { mode: 0o600 });
+        if (
+          await appended.then(
+            () => true,
+            () => false,
+          )
+        )
+          return;
+      }
+      const lines = this.events.length;
+      this.lastWrittenSeq = this.count;
+      this.linesInFile = MAX_FILE_LINES;
+      await this.copies.save(file, formatLines(this.events));
+      this.linesInFile = lines;
+    };
+    this.writes.run(write).catch(() => undefined);
   }
 
   /** Resolves when all queued writes have completed. Does not call fsync. */
@@ -119,6 +146,10 @@ export class EventLog {
   }
 }
 
+function formatLines(events: readonly EventStatus[]): Buffer {
+  return Buffer.from(events.map((event) => `${JSON.stringify(event)}\n`).join(''));
+}
+
 const storedText = z.string().transform(escapeControlChars);
 
 /** One line of the file. The limit on `seq` leaves room for the numbers of later events. */
@@ -140,9 +171,13 @@ const storedEvent = z.object({
  * Returns the last `MAX_EVENTS` events in the file. Skips lines that are not valid events, such as a
  * line truncated by a crash. Returns an empty list if the file cannot be read.
  */
-function readEventFile(file: string): EventStatus[] {
-  // An unreadable file must not prevent the daemon from starting.
-  const text = tryReadFile(file) ?? '';
+function readEventFile(file: string, copies: FileCopies): EventStatus[] {
+  let text = '';
+  try {
+    text = copies.load(file).toString();
+  } catch {
+    // An unreadable file must not prevent the daemon from starting.
+  }
   const events = text.split('\n').flatMap((line) => {
     try {
       return [storedEvent.parse(JSON.parse(line))];

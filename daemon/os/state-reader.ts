@@ -82,9 +82,13 @@ export function writeVolatileJson(path: string, content: object | null): void {
  * boot counts as absent too, because a power cut can truncate a file that was not synced.
  * @throws as `readState`
  */
-export function readVolatileJson<T>(file: StatePath, schema: z.ZodType<T>): T | null {
+export function readVolatileJson<T>(
+  file: StatePath,
+  schema: z.ZodType<T>,
+  read = (path: string): Buffer => readFileSync(path),
+): T | null {
   return readState(file, (path) => {
-    const text = readFileSync(path, 'utf8');
+    const text = read(path).toString();
     try {
       return parseStateJson(text, schema);
     } catch (error) {

@@ -52,6 +52,13 @@ function createLedgerSchema() {
 /** One connection in the ledger. `trace` identifies its socket in the kernel's tables. */
 export type LedgerEntry = z.infer<ReturnType<typeof createLedgerSchema>>['connections'][number];
 
+/** Passes the ledger to the next daemon if the state directory fails (state/copies.ts). */
+interface LedgerCopies {
+  read(path: string): Buffer;
+  keep(path: string, content: Buffer | null): void;
+  keepPending(path: string, content: Buffer | null): void;
+}
+
 let ledger: ConnectionLedger | null = null;
 
 /**
@@ -60,8 +67,8 @@ let ledger: ConnectionLedger | null = null;
  * `recordConnection` does nothing.
  * @throws ControlError with code `io` if the ledger cannot be read
  */
-export function openConnectionLedger(dir: string, log: Log): void {
-  ledger = new ConnectionLedger(join(dir, 'connections.json'), log);
+export function openConnectionLedger(dir: string, log: Log, copies?: LedgerCopies): void {
+  ledger = new ConnectionLedger(join(dir, 'connections.json'), log, copies);
   ledger.load();
 }
 
@@ -90,6 +97,7 @@ class ConnectionLedger {
   readonly openedMs = performance.now();
   private readonly path: string;
   private readonly log: Log;
+  private readonly copies: LedgerCopies | undefined;
   private readonly bootId = readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
   private readonly network = readlinkSync('/proc/self/ns/net');
   private readonly connections = new Set<LedgerEntry>();
@@ -98,7 +106,8 @@ class ConnectionLedger {
   /** The previous daemon's connections that are not fenced yet. */
   private orphans: readonly OrphanedConnection[] = [];
 
-  constructor(path: string, log: Log) {
+  constructor(path: string, log: Log, copies: LedgerCopies | undefined) {
+    this.copies = copies;
     this.path = path;
     this.log = log;
   }
@@ -115,7 +124,11 @@ class ConnectionLedger {
     const remedy =
       'Wait until the servers of all remote legs have closed their old connections, and then delete the file';
     const file = { path: this.path, kind: 'connection ledger', remedy };
-    const stored = readVolatileJson(file, createLedgerSchema());
+    const stored = readVolatileJson(
+      file,
+      createLedgerSchema(),
+      this.copies?.read.bind(this.copies),
+    );
     if (stored === null) return;
     const isThisBoot = stored.bootId === this.bootId;
     const isObservable = isThisBoot && stored.network === this.network;
@@ -188,15 +201,18 @@ class ConnectionLedger {
   private write(): void {
     const { path, bootId, network } = this;
     const connections = [...this.connections];
+    const content = connections.length === 0 ? null : { format: 1, bootId, network, connections };
+    const bytes = content && Buffer.from(`${JSON.stringify(content)}\n`);
     try {
-      const isEmpty = connections.length === 0;
-      writeVolatileJson(path, isEmpty ? null : { format: 1, bootId, network, connections });
+      writeVolatileJson(path, content);
+      this.copies?.keep(path, bytes);
     } catch (error) {
+      this.copies?.keepPending(path, bytes);
       const why = describeError(error);
       this.log.warn(
         { path, why },
         'cannot save the list of remote connections; after a crash, the ' +
-          'next daemon will not wait for them to close',
+          'next daemon may not wait for them to close',
       );
     }
   }

@@ -46,6 +46,7 @@ import {
   type GivenOptions,
 } from '../../core/control/options.ts';
 import { parseReadPolicy, parseSlowLeg } from '../../core/control/option-types.ts';
+import type { RollbackGuardStore } from '../../core/mirror/superblock/rollback-guard.ts';
 import { LinearTarget } from '../../core/target/linear.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import { CLIENT_LOAD, createClientStats } from './client-load.ts';
@@ -83,6 +84,7 @@ export interface BuildRequest extends BuildDefinition {
 interface BuiltTarget {
   readonly mirror: MirrorDevice | null;
   readonly legSuperblocks: LegSuperblockStore | null;
+  readonly rollbackGuard: RollbackGuardStore | null;
   readonly linear: LinearTarget | null;
   /** The connection to the serving host. */
   readonly forwarder: Forwarder | null;
@@ -195,15 +197,21 @@ export function buildTarget(
 ): BuiltTarget & { readonly target: Target } {
   const { spec, plan, legs } = request;
   for (const path of spec.legs) checkLeg(request, path, legs.getDeviceOrAbsent(path));
-  const none = { mirror: null, legSuperblocks: null, linear: null, forwarder: null };
+  const none = {
+    mirror: null,
+    legSuperblocks: null,
+    rollbackGuard: null,
+    linear: null,
+    forwarder: null,
+  };
   switch (spec.kind) {
     case 'mirror': {
       assert(plan !== null, 'cannot start a mirror without a plan');
       const start = loadMirrorFromPlan(plan, legs);
       const mirror = createMirror(request, start, spec, environment);
       checkWholeBlocks(spec, mirror.limits);
-      const { legSuperblocks } = start;
-      return { ...none, mirror, legSuperblocks, target: new MirrorTarget(mirror) };
+      const { legSuperblocks, rollbackGuard } = start;
+      return { ...none, mirror, legSuperblocks, rollbackGuard, target: new MirrorTarget(mirror) };
     }
     case 'linear': {
       const linear = new LinearTarget(legs.getDeviceOrAbsent(spec.legs[0]), environment.loop);

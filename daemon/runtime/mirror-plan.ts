@@ -10,6 +10,7 @@
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
 import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.ts';
+import type { RollbackGuardStore } from '../../core/mirror/superblock/rollback-guard.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import {
   buildStateFileOptions,
@@ -76,11 +77,12 @@ export interface MirrorDevices {
 }
 
 /**
- * The options for constructing a mirror. `legSuperblocks` is null unless the superblocks are on the
+ * The options for constructing a mirror. The two stores are null unless the superblocks are on the
  * legs.
  */
 export type LoadedMirror = LoadedMirrorOptions & {
   readonly legSuperblocks: LegSuperblockStore | null;
+  readonly rollbackGuard: RollbackGuardStore | null;
 };
 
 /**
@@ -105,16 +107,14 @@ export function loadMirrorFromPlan(plan: MirrorPlan, open: MirrorDevices): Loade
   const bitmap = plan.bitmap && deserializeBitmap(plan.bitmap);
   if (!hasMetadataOnLegs || bitmap === null) {
     const loaded = buildStateFileOptions(options, stateFile, bitmap);
-    return { ...loaded, legs: applyLegRecords(plan, loaded, open.missing), legSuperblocks: null };
+    const legs = applyLegRecords(plan, loaded, open.missing);
+    return { ...loaded, legs, legSuperblocks: null, rollbackGuard: null };
   }
   const parts = buildNativeOptions({ ...options, bitmap });
   const legSuperblocks = parts.superblockStore;
-  const superblockStore =
-    stateFile === null
-      ? legSuperblocks
-      : withRollbackGuard(legSuperblocks, stateFile, assembly.authoritative);
+  const rollbackGuard = withRollbackGuard(legSuperblocks, stateFile, assembly.authoritative);
   const legs = applyLegRecords(plan, parts, open.missing);
-  return { ...parts, legs, superblockStore, legSuperblocks };
+  return { ...parts, legs, superblockStore: rollbackGuard, legSuperblocks, rollbackGuard };
 }
 
 /**

@@ -9,6 +9,8 @@
  */
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { errnoName } from '../../core/base/errno.ts';
+import type { CommonSuperblock } from '../../core/mirror/format/superblock.ts';
+import { MirrorStateFile } from '../../core/mirror/superblock/state-file.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import type { ConfirmFencedReport, LegReport } from '../../core/control/status.ts';
@@ -218,6 +220,20 @@ export const LEG_CALLS = {
             ),
         );
     });
+  }),
+  /**
+   * Returns the superblock that belongs in the mirror state file, and whether the file has it. Returns
+   * null if the legs have no superblocks.
+   */
+  'get-state-file': defineCall<null, { latest: CommonSuperblock; isCurrent: boolean } | null>(
+    ({ rollbackGuard: guard }, _, reply) =>
+      reply.done(guard && { latest: guard.latest, isCurrent: guard.isFileCurrent }),
+  ),
+  /** Passes a state file to a mirror that has started without one. */
+  'set-state-file': defineCall<LegHandle | null, null>((parts, file, reply) => {
+    if (file !== null)
+      parts.rollbackGuard?.setFile(new MirrorStateFile(parts.attach(file), 'no-rollback-check'));
+    reply.done(null);
   }),
   /**
    * Returns what the mirror knows about an inactive leg's past superblock updates. The caller

@@ -237,8 +237,9 @@ export class Daemon {
     const engine = await selectEngine(settings.engine);
     if (stateDir !== null) await StateStore.checkNoKilledDaemon(stateDir);
     if (control !== null) await removeStaleSocket(control, 'control socket');
-    const store = stateDir === null ? null : StateStore.open(stateDir);
-    if (stateDir !== null) openConnectionLedger(stateDir, log);
+    const store =
+      stateDir === null ? null : StateStore.open(stateDir, undefined, settings.runtimeDir);
+    if (stateDir !== null) openConnectionLedger(stateDir, log, store?.copies);
     const daemon = new Daemon(settings, store, engine.name, log);
     try {
       daemon.attachments.loadState();
@@ -438,7 +439,12 @@ export class Daemon {
         { device: name },
         'deleting the device record, because the device was assembled with --no-restart',
       );
-      await this.store?.removeRecord(name);
+      await this.store?.removeRecord(name).catch((error: unknown) => {
+        this.log.warn(
+          { device: name, why: describeError(error) },
+          'cannot delete the device record',
+        );
+      });
     }
     return new Map(restartable.map((entry) => [entry.name, entry]));
   }

@@ -296,7 +296,7 @@ async function prepareMirrorLegs(
     restoreInactiveStamps(legs, plan.legs, context.store?.get(name)?.left, plan.suspectLegs);
   for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);
   if (legs.stateFile !== null) return;
-  legs.stateFile = await openStateFile(spec, plan, isNew, context);
+  await openStateFile(legs, spec, plan, isNew, context);
   if (isNew)
     legs.removeNewStateFile = async () => getStateFileDir(spec, context)?.remove(mirrorUuid);
 }

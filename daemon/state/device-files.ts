@@ -1,17 +1,16 @@
-import { rm } from 'node:fs/promises';
-import { dirname, join } from 'node:path';
+import { join } from 'node:path';
 import { isDeepStrictEqual } from 'node:util';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
-import { makeDirectory } from '../os/filesystem.ts';
-import { readStateJson } from '../os/state-reader.ts';
+import { parseStateJson, readState } from '../os/state-reader.ts';
 import { describeError } from '../os/system-error.ts';
 import { SerialQueue } from '../os/timing.ts';
-import { writeFileAtomic } from './atomic-file.ts';
+import { StateCopies } from './copies.ts';
 
 /** A cached directory with one file NAME.json for each device. */
 export class DeviceFiles<T> {
   private readonly dir: string | null;
+  private readonly copies: StateCopies;
   private readonly kind: string;
   private readonly schema: z.ZodType<T>;
   private readonly cache = new Map<string, T | null>();
@@ -21,7 +20,8 @@ export class DeviceFiles<T> {
    * @param dir null for a daemon without a state directory
    * @param kind names the files in messages
    */
-  constructor(dir: string | null, kind: string, schema: z.ZodType<T>) {
+  constructor(dir: string | null, kind: string, schema: z.ZodType<T>, copies = new StateCopies()) {
+    this.copies = copies;
     this.dir = dir;
     this.kind = kind;
     this.schema = schema;
@@ -32,22 +32,33 @@ export class DeviceFiles<T> {
     if (this.dir !== null && !this.cache.has(name)) {
       const remedy = 'Restore the file, or delete it to forget its entries';
       const file = { path: join(this.dir, `${name}.json`), kind: this.kind, remedy };
-      this.cache.set(name, readStateJson(file, this.schema));
+      const read = (path: string): T =>
+        parseStateJson(this.copies.load(path).toString(), this.schema);
+      this.cache.set(name, readState(file, read));
     }
     return this.cache.get(name) ?? null;
   }
 
-  /** Updates the cache at once, and then the file. @throws ControlError with code `io` */
+  /**
+   * Updates the cache at once, and then the file.
+   * @throws ControlError with code `io`. The write is then repeated in the background.
+   */
   async save(name: string, content: T): Promise<void> {
     this.cache.set(name, content);
-    await this.write(name, (path) => {
-      makeDirectory(dirname(path), 0o700);
-      return writeFileAtomic(path, Buffer.from(`${JSON.stringify(content)}\n`));
-    }).catch((error: unknown) => {
+    await this.write(name, Buffer.from(`${JSON.stringify(content)}\n`)).catch((error: unknown) => {
       throw new ControlError(
         'io',
         `cannot write the ${this.kind} in ${this.dir}: ${describeError(error)}`,
       );
+    });
+  }
+
+  /** Like `save`, for a command. A failure restores the previous content. */
+  async commit(name: string, content: T): Promise<void> {
+    const previous = this.tryLoad(name);
+    await this.save(name, content).catch(async (error: unknown) => {
+      if (previous !== null) await this.save(name, previous).catch(() => undefined);
+      throw error;
     });
   }
 
@@ -69,16 +80,16 @@ export class DeviceFiles<T> {
   async remove(name: string): Promise<void> {
     this.cache.set(name, null);
     // A file that stays behind at worst gives a later device of this name a false warning.
-    await this.write(name, (path) => rm(path, { force: true })).catch(() => undefined);
+    await this.write(name, null).catch(() => undefined);
   }
 
   flush(): Promise<void> {
     return this.writes.drain();
   }
 
-  private write(name: string, change: (path: string) => Promise<void>): Promise<void> {
+  private write(name: string, content: Buffer | null): Promise<void> {
     const { dir } = this;
     if (dir === null) return Promise.resolve();
-    return this.writes.run(() => change(join(dir, `${name}.json`)));
+    return this.writes.run(() => this.copies.save(join(dir, `${name}.json`), content));
   }
 }

@@ -15,6 +15,7 @@ import { NO_LEG_ERRORS } from '../../core/control/status.ts';
 import type { DeviceReason } from '../../core/control/status.ts';
 import { type DeviceSpec, withLegs } from '../spec/spec.ts';
 import { removeFileDurably, AtomicFile } from './atomic-file.ts';
+import type { StateCopies } from './copies.ts';
 import type { StateFileDir } from './mirror-state-files.ts';
 import { parseStateJson } from '../os/state-reader.ts';
 import { getErrorCode, toErrno, describeError } from '../os/system-error.ts';
@@ -291,6 +292,7 @@ export class DeviceRecordWriter {
   writeError: RecordProblem | null = null;
   private readonly path: string;
   private readonly stateFiles: StateFileDir;
+  private readonly copies: StateCopies;
   private readonly onFileChange: (file: DeviceFile | null) => void;
   private readonly file: AtomicFile;
   private definition: DeviceDefinition;
@@ -299,6 +301,7 @@ export class DeviceRecordWriter {
   private waiters: ((errno: number) => void)[] = [];
   private writing = false;
   private removed = false;
+  private isRunning = false;
   /**
    * True once this writer has replaced the file, so that any earlier record with the same name is
    * gone.
@@ -312,7 +315,7 @@ export class DeviceRecordWriter {
    */
   constructor(
     path: string,
-    stateFiles: StateFileDir,
+    { stateFiles, copies }: { readonly stateFiles: StateFileDir; readonly copies: StateCopies },
     onFileChange: (file: DeviceFile | null) => void,
     definition: DeviceDefinition,
     legs: readonly KnownLeg[],
@@ -320,11 +323,21 @@ export class DeviceRecordWriter {
   ) {
     this.path = path;
     this.stateFiles = stateFiles;
+    this.copies = copies;
     this.onFileChange = onFileChange;
     this.file = new AtomicFile(path);
     this.definition = definition;
     this.legs = legs.map(toListedLeg);
     this.identities = identities;
+  }
+
+  /**
+   * Tells the writer that its device has started. Content that cannot be written then reaches the next
+   * daemon of this boot as a copy. Before that, a failed write may fail the start, and leaves no trace.
+   */
+  onDeviceStarted(): void {
+    this.isRunning = true;
+    if (this.writeError !== null) this.copies.keepPending(this.path, serialize(this.fileContent));
   }
 
   /**
@@ -418,6 +431,7 @@ export class DeviceRecordWriter {
     this.removed = true;
     await this.save();
     await removeDeviceFile(this.path);
+    this.copies.keep(this.path, null);
     this.onFileChange(null);
     // The device is gone with its record. The next start of the daemon deletes a leftover state file.
     await this.stateFiles.remove(this.definition.mirrorUuid).catch(() => undefined);
@@ -442,10 +456,12 @@ export class DeviceRecordWriter {
     // Yield first, so that no callback runs synchronously inside `save`.
     await Promise.resolve();
     if (this.removed) return ERRNO.OK;
+    const file = this.fileContent;
+    const bytes = serialize(file);
     try {
-      const file = this.fileContent;
-      await this.file.replace(`${JSON.stringify(file, null, 2)}\n`, () => {
+      await this.file.replace(bytes.toString(), () => {
         this.hasWritten = true;
+        this.copies.keep(this.path, bytes);
         this.onFileChange(file);
       });
       // The mirror runs without the list, and `dmio doctor` reports a list that cannot be written.
@@ -454,6 +470,7 @@ export class DeviceRecordWriter {
       this.setHealth(null);
       return ERRNO.OK;
     } catch (error) {
+      if (this.isRunning) this.copies.keepPending(this.path, bytes);
       this.setHealth({ code: 'record-unwritable', path: this.path, detail: describeError(error) });
       return toErrno(error);
     }
@@ -464,6 +481,10 @@ export class DeviceRecordWriter {
     this.writeError = writeError;
     this.onHealthChange(writeError);
   }
+}
+
+function serialize(file: DeviceFile): Buffer {
+  return Buffer.from(`${JSON.stringify(file, null, 2)}\n`);
 }
 
 function toListedLeg({ uuid = '', path, deviceSectors = 0 }: KnownLeg): ListedLeg {

@@ -11,6 +11,7 @@ import { escapeControlChars } from '../../core/base/control-chars.ts';
 import type { EventData } from '../../core/control/events.ts';
 import { INCIDENT_KINDS, type DeviceHistory } from '../../core/control/status.ts';
 import { describeError } from '../os/system-error.ts';
+import type { StateCopies } from './copies.ts';
 import { DeviceFiles } from './device-files.ts';
 
 export const historySchema = z.object({
@@ -35,8 +36,8 @@ const MAX_FAILED_SNAPSHOTS = 16;
 
 /** The files incidents/NAME.json in the state directory. */
 export class IncidentLog extends DeviceFiles<DeviceHistory> {
-  constructor(dir: string | null) {
-    super(dir, 'incident log', historySchema);
+  constructor(dir: string | null, copies?: StateCopies) {
+    super(dir, 'incident log', historySchema, copies);
   }
 
   /** Returns the history of a device. An unreadable file is itself an incident. */
@@ -78,7 +79,7 @@ export class IncidentLog extends DeviceFiles<DeviceHistory> {
   /** Forgets all incidents except a split brain, which lasts until its leg is overwritten or removed. */
   acknowledge(name: string): Promise<void> {
     const { sinceMs, incidents } = this.getHistory(name);
-    return this.save(name, {
+    return this.commit(name, {
       sinceMs,
       incidents: incidents.filter(({ kind }) => kind === 'split-brain'),
     });

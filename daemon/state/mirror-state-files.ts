@@ -8,8 +8,10 @@
  * (core/mirror/superblock/state-file.ts). `read` and `readAll` take no lock, so the file may change
  * right after they have read it.
  */
-import { closeSync, openSync, readdirSync, readSync, rmSync } from 'node:fs';
+import { closeSync, constants, openSync, readdirSync, readSync, rmSync } from 'node:fs';
+import { access } from 'node:fs/promises';
 import { join } from 'node:path';
+import { errnoName } from '../../core/base/errno.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -29,10 +31,11 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { makeDirectory } from '../os/filesystem.ts';
 import { readState } from '../os/state-reader.ts';
-import { getErrorCode, describeError } from '../os/system-error.ts';
+import { getErrorCode, describeError, toErrno } from '../os/system-error.ts';
 import { getCapabilities } from '../spec/metadata.ts';
 import type { DeviceSpec } from '../spec/spec.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
+import type { StateCopies } from './copies.ts';
 
 /** An external metadata directory can also contain other files. */
 const STATE_FILE_NAME = /^[0-9a-f-]{36}$/;
@@ -40,15 +43,20 @@ const STATE_FILE_NAME = /^[0-9a-f-]{36}$/;
 /** A directory that contains mirror state files. */
 export class StateFileDir {
   private readonly dir: string;
+  private readonly copies: StateCopies | null;
 
-  constructor(dir: string) {
+  constructor(dir: string, copies: StateCopies | null = null) {
     this.dir = dir;
+    this.copies = copies;
   }
 
-  /** Returns the external metadata directory of a device, or this directory if there is none. */
+  /**
+   * Returns the external metadata directory of a device, or this directory if there is none. A copy
+   * can be outdated, so it never stands in for a file that alone says which legs are in sync.
+   */
   forSpec({ metadata }: DeviceSpec): StateFileDir {
-    const dir = getCapabilities(metadata).stateDir;
-    return dir === null ? this : new StateFileDir(dir);
+    const { stateDir, isOnLegs } = getCapabilities(metadata);
+    return isOnLegs ? this : new StateFileDir(stateDir ?? this.dir);
   }
 
   /**
@@ -59,7 +67,7 @@ export class StateFileDir {
     const remedy = 'Restore the file, or delete it to give up its record of which legs are in sync';
     const file = { path: this.getPath(mirrorUuid), kind: 'mirror state file', remedy };
     return readState(file, (path) => {
-      const bytes = readFileHead(path);
+      const bytes = readFileHead(path, this.copies);
       const decode = (at: number) => decodeSuperblock(bytes, at, STATE_FILE_BYTES / SECTOR_SIZE);
       const found = pickNewerCopy(decode(SUPERBLOCK_BYTES), decode(0));
       if (found.kind === 'valid') return found.superblock;
@@ -86,13 +94,12 @@ export class StateFileDir {
    * @throws ControlError with code `io`
    */
   async create(common: CommonSuperblock, bitmapBytes = 0): Promise<void> {
-    const bytes = Buffer.alloc(bitmapBytes + STATE_FILE_BYTES);
-    const superblock = toStateFileSuperblock(common);
-    for (const at of [0, SUPERBLOCK_BYTES]) encodeSuperblock(superblock, bytes, at);
+    const bytes = encodeStateFile(common, bitmapBytes);
     const path = this.getPath(common.mirrorUuid);
     try {
       makeDirectory(this.dir, 0o700);
       await writeFileAtomic(path, bytes);
+      this.copies?.keep(path, null);
     } catch (error) {
       throw new ControlError(
         'io',
@@ -115,6 +122,24 @@ export class StateFileDir {
     }
   }
 
+  /** Returns the name of the errno with which the file cannot be opened for writing. */
+  findOpenErrno(mirrorUuid: string): Promise<string> {
+    return access(this.getPath(mirrorUuid), constants.W_OK).then(
+      () => 'EIO',
+      (error: unknown) => errnoName(toErrno(error)),
+    );
+  }
+
+  /** Keeps a superblock that could not be written to the state file for the next daemon of this boot. */
+  keepPending(common: CommonSuperblock): void {
+    this.copies?.keepPending(this.getPath(common.mirrorUuid), encodeStateFile(common));
+  }
+
+  /** Replaces the copy of a state file that is current. */
+  refreshCopy(mirrorUuid: string): void {
+    this.copies?.refresh(this.getPath(mirrorUuid));
+  }
+
   /**
    * Durably deletes a state file. Does nothing if the UUID is null or the file does not exist.
    * @throws ControlError with code `io`
@@ -122,6 +147,7 @@ export class StateFileDir {
   async remove(mirrorUuid: string | null): Promise<void> {
     if (mirrorUuid === null) return;
     const path = this.getPath(mirrorUuid);
+    this.copies?.keep(path, null);
     await removeFileDurably(path).catch((error: unknown) => {
       if (getErrorCode(error) === 'ENOENT') return;
       throw new ControlError(
@@ -142,17 +168,28 @@ export class StateFileDir {
     return readState(dir, (path) => readdirSync(path)) ?? [];
   }
 
-  private getPath(mirrorUuid: string): string {
+  getPath(mirrorUuid: string): string {
     return join(this.dir, mirrorUuid);
   }
+}
+
+function encodeStateFile(common: CommonSuperblock, bitmapBytes = 0): Buffer {
+  const bytes = Buffer.alloc(bitmapBytes + STATE_FILE_BYTES);
+  const superblock = toStateFileSuperblock(common);
+  for (const at of [0, SUPERBLOCK_BYTES]) encodeSuperblock(superblock, bytes, at);
+  return bytes;
 }
 
 /**
  * Reads the start of the file, which holds both superblock copies. The result is a plain Uint8Array,
  * because `Buffer.slice` would share memory instead of copying.
  */
-function readFileHead(path: string): Uint8Array {
+function readFileHead(path: string, copies: StateCopies | null): Uint8Array {
   const bytes = new Uint8Array(STATE_FILE_BYTES);
+  if (copies !== null) {
+    bytes.set(copies.read(path).subarray(0, STATE_FILE_BYTES));
+    return bytes;
+  }
   const fd = openSync(path, 'r');
   try {
     readSync(fd, bytes, 0, STATE_FILE_BYTES, 0);

@@ -14,7 +14,7 @@
  *     STATE/incidents/NAME.json   events that still need attention (incident-log.ts)
  *     STATE/events                recent events (daemon/monitoring/event-log.ts)
  */
-import { closeSync, openSync, readdirSync, readFileSync, unlinkSync } from 'node:fs';
+import { closeSync, constants, existsSync, openSync, readdirSync, unlinkSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -33,13 +33,14 @@ import {
 } from './device-record.ts';
 import { OwnerFiles } from './owner-files.ts';
 import { TEMPORARY_SUFFIX, syncDir } from './atomic-file.ts';
+import { isDiskError, StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
 import { makeDirectory } from '../os/filesystem.ts';
 import { describeExitedLockOwner } from '../fsio/holder.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
 import { readState, parseStateJson } from '../os/state-reader.ts';
-import { describeError } from '../os/system-error.ts';
-import { rename, rm, writeFile } from 'node:fs/promises';
+import { describeError, toErrno } from '../os/system-error.ts';
+import { access, rename, rm, utimes, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { clientKeySchema } from '../net/client-key.ts';
 import type { StoredWriter, WriterStore } from '../net/client-registry.ts';
@@ -57,6 +58,7 @@ export interface LoadedRecord {
 
 /** An open and locked state directory. */
 export class StateStore {
+  readonly copies: StateCopies;
   readonly stateFiles: StateFileDir;
   readonly owners: OwnerFiles;
   readonly outdated: OutdatedMarks;
@@ -66,7 +68,8 @@ export class StateStore {
   readonly transfersDir: string;
   readonly incidentsDir: string;
   private readonly dir: string;
-  private readonly lockFd: number;
+  private readonly syscalls: SystemCalls;
+  private lockFd: number | null = null;
   /**
    * The content of each device record by name. The cache stays current because no other process
    * writes the records. A "tombstone", the record of a removed mirror, is cached like any other
@@ -76,17 +79,18 @@ export class StateStore {
   /** The names of the records whose last read failed. */
   private readonly unreadable = new Set<string>();
 
-  private constructor(dir: string, stateFiles: StateFileDir, lockFd: number) {
-    this.stateFiles = stateFiles;
-    this.dir = dir;
-    this.owners = new OwnerFiles(join(dirname(dir), 'owners'));
-    this.outdated = new OutdatedMarks(join(dirname(dir), 'outdated'));
-    this.clients = new ClientFile(join(dirname(dir), 'clients.json'));
-    this.verifiersPath = join(dirname(dir), 'verifiers.json');
-    this.eventsPath = join(dirname(dir), 'events');
-    this.transfersDir = join(dirname(dir), 'transfers');
-    this.incidentsDir = join(dirname(dir), 'incidents');
-    this.lockFd = lockFd;
+  private constructor(path: string, syscalls: SystemCalls, copies: StateCopies) {
+    this.copies = copies;
+    this.stateFiles = new StateFileDir(join(path, 'sets'), copies);
+    this.dir = join(path, 'devices');
+    this.owners = new OwnerFiles(join(path, 'owners'));
+    this.outdated = new OutdatedMarks(join(path, 'outdated'));
+    this.clients = new ClientFile(join(path, 'clients.json'), copies);
+    this.verifiersPath = join(path, 'verifiers.json');
+    this.eventsPath = join(path, 'events');
+    this.transfersDir = join(path, 'transfers');
+    this.incidentsDir = join(path, 'incidents');
+    this.syscalls = syscalls;
   }
 
   /**
@@ -101,23 +105,58 @@ export class StateStore {
   }
 
   /**
-   * Creates the directory if necessary, locks it, and removes files that a crash left behind.
+   * Creates the directory if necessary, locks it, and removes files that a crash left behind. A full,
+   * read-only or broken filesystem is not an error, because the mirrors must start anyway.
+   * @param runtimeDir the directory for copies (copies.ts), or undefined to keep none
    * @param syscalls can be replaced in tests
    * @throws ControlError with code `address-in-use` if another daemon holds the lock, or with code
    *   `io` for any other failure
    */
-  static open(path: string, syscalls: SystemCalls = systemCalls()): StateStore {
+  static open(path: string, syscalls = systemCalls(), runtimeDir?: string): StateStore {
+    const store = new StateStore(path, syscalls, new StateCopies(path, runtimeDir));
     try {
-      const dir = join(path, 'devices');
-      makeDirectory(dir, 0o700);
-      const lockFd = lockStateDir(path, syscalls);
-      removeTempFiles(dir);
-      const store = new StateStore(dir, new StateFileDir(join(path, 'sets')), lockFd);
-      store.removeOrphanStateFiles();
-      return store;
+      store.prepare();
     } catch (error) {
       if (error instanceof ControlError) throw error;
-      throw new ControlError('io', `state directory ${path}: ${describeError(error)}`);
+      if (!isStorageFault(error))
+        throw new ControlError('io', `state directory ${path}: ${describeError(error)}`);
+    }
+    try {
+      removeTempFiles(store.dir);
+      store.removeOrphanStateFiles();
+    } catch {
+      // The leftovers are harmless, and the next start tries again.
+    }
+    return store;
+  }
+
+  /**
+   * Creates and locks the directory, unless that has been done. While it is impossible, the control
+   * socket and the locks of the legs keep a second daemon away.
+   */
+  private prepare(): void {
+    makeDirectory(this.dir, 0o700);
+    this.lockFd ??= lockStateDir(dirname(this.dir), this.syscalls);
+  }
+
+  /**
+   * Refuses a command before its first step if the command could not record its result. Free space is
+   * not checked, because a removal needs none.
+   * @param action completes "cannot ..."
+   * @throws ControlError with code `io`
+   */
+  async checkWritable(action: string): Promise<void> {
+    try {
+      this.prepare();
+      await access(this.dir, constants.W_OK);
+      // A filesystem that has stopped writing after an error can pass the test above.
+      const now = new Date();
+      await utimes(this.dir, now, now);
+    } catch (error) {
+      throw new ControlError(
+        'io',
+        `cannot ${action}: the state directory ${dirname(this.dir)} cannot be written (${describeError(error)})`,
+      );
     }
   }
 
@@ -138,8 +177,9 @@ export class StateStore {
    * written, because they are replaced atomically.
    */
   loadAll(): readonly LoadedRecord[] {
-    return readdirSync(this.dir)
-      .sort()
+    return this.copies
+      .list(this.dir)
+      .toSorted()
       .filter((file) => file.endsWith(SUFFIX))
       .flatMap((file) => this.find(file.slice(0, -SUFFIX.length)) ?? []);
   }
@@ -167,7 +207,7 @@ export class StateStore {
     const remedy = 'Restore the file, or delete it to forget the device';
     try {
       const file = readState({ path: this.getPath(name), kind: 'device record', remedy }, (path) =>
-        parseDeviceFile(readFileSync(path, 'utf8'), name),
+        parseDeviceFile(this.copies.read(path).toString(), name),
       );
       this.updateCache(name, file);
       if (file === null) return undefined;
@@ -202,7 +242,7 @@ export class StateStore {
     const onFileChange = (file: DeviceFile | null): void => this.updateCache(name, file);
     return new DeviceRecordWriter(
       this.getPath(name),
-      this.stateFiles,
+      this,
       onFileChange,
       definition,
       legs,
@@ -226,6 +266,7 @@ export class StateStore {
   async removeRecord(name: string): Promise<void> {
     const mirrorUuid = this.find(name)?.record?.mirrorUuid ?? null;
     await removeDeviceFile(this.getPath(name));
+    this.copies.keep(this.getPath(name), null);
     this.updateCache(name, null);
     // The device is gone with its record. The next start of the daemon deletes a leftover state file.
     await this.stateFiles.remove(mirrorUuid).catch(() => undefined);
@@ -233,7 +274,8 @@ export class StateStore {
 
   /** Releases the lock, so that another daemon can use the directory. */
   close(): void {
-    closeSync(this.lockFd);
+    this.copies.close();
+    if (this.lockFd !== null) closeSync(this.lockFd);
   }
 
   private updateCache(name: string, file: DeviceFile | null): void {
@@ -257,8 +299,25 @@ function removeTempFiles(dir: string): void {
   }
 }
 
+function isStorageFault(error: unknown): boolean {
+  return (
+    [ERRNO.EROFS, ERRNO.ENOSPC, ERRNO.EDQUOT].some((n) => n === toErrno(error)) ||
+    isDiskError(error)
+  );
+}
+
+/** NFS locks only a file that is open for writing, and a read-only filesystem refuses to open one. */
+function openLockFile(path: string): number {
+  try {
+    return openSync(path, constants.O_RDWR | constants.O_CREAT, 0o600);
+  } catch (error) {
+    if (!existsSync(path)) throw error;
+    return openSync(path, 'r');
+  }
+}
+
 function lockStateDir(path: string, syscalls: SystemCalls): number {
-  const fd = openSync(join(path, 'lock'), 'w', 0o600);
+  const fd = openLockFile(join(path, 'lock'));
   const errno = syscalls.flock(fd, LOCK.EX | LOCK.NB);
   if (errno === ERRNO.OK) return fd;
   closeSync(fd);
@@ -279,11 +338,13 @@ const fileSchema = z.strictObject({
 /** Reads and replaces the file. The caller must not start a write before the previous one has ended. */
 class ClientFile implements WriterStore {
   private readonly path: string;
+  private readonly copies: StateCopies;
   /** True if the disk may list a client that outlives a power cut. The removal of such a client is synced too. */
   private hasLastingClient = false;
 
-  constructor(path: string) {
+  constructor(path: string, copies: StateCopies) {
     this.path = path;
+    this.copies = copies;
   }
 
   read(): readonly StoredWriter[] {
@@ -291,27 +352,28 @@ class ClientFile implements WriterStore {
       'Delete the file, and do not roll back a device until its clients have reconnected';
     const file = readState({ path: this.path, kind: 'list of clients', remedy }, (path) => {
       // A power cut can leave a file that was not synced empty or zeroed.
-      const text = readFileSync(path, 'utf8').replaceAll('\0', '');
+      const text = this.copies.load(path).toString().replaceAll('\0', '');
       return text === '' ? null : parseStateJson(text, fileSchema);
     });
     this.hasLastingClient = file?.writers.some(isLasting) === true;
     return file?.writers ?? [];
   }
 
-  async write(writers: readonly StoredWriter[]): Promise<void> {
+  write(writers: readonly StoredWriter[]): Promise<void> {
     const { path } = this;
+    const text = `${JSON.stringify({ format: 1, writers })}\n`;
+    const content = writers.length === 0 ? null : Buffer.from(text);
     const flush = writers.some(isLasting);
     this.hasLastingClient ||= flush;
-    if (writers.length === 0) await rm(path, { force: true });
-    else {
-      await writeFile(`${path}.new`, `${JSON.stringify({ format: 1, writers })}\n`, {
-        mode: 0o600,
-        flush,
-      });
-      await rename(`${path}.new`, path);
-    }
-    if (this.hasLastingClient) await syncDir(dirname(path));
-    this.hasLastingClient = flush;
+    return this.copies.save(path, content, async () => {
+      if (content === null) await rm(path, { force: true });
+      else {
+        await writeFile(`${path}.new`, content, { mode: 0o600, flush });
+        await rename(`${path}.new`, path);
+      }
+      if (this.hasLastingClient) await syncDir(dirname(path));
+      this.hasLastingClient = flush;
+    });
   }
 }
 

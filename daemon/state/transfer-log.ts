@@ -21,6 +21,7 @@ import {
   type TransferStatus,
 } from '../../core/control/transfers.ts';
 import { describeError } from '../os/system-error.ts';
+import type { StateCopies } from './copies.ts';
 import { DeviceFiles } from './device-files.ts';
 
 /** Beyond this many transfers of one device, the one that ran least recently is forgotten. */
@@ -49,8 +50,8 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
   private readonly liveRuns = new Set<string>();
 
   /** @param dir null for a daemon without a state directory */
-  constructor(dir: string | null, onFailure: TransferLog['onFailure']) {
-    super(dir, 'transfer log', entriesSchema);
+  constructor(dir: string | null, onFailure: TransferLog['onFailure'], copies?: StateCopies) {
+    super(dir, 'transfer log', entriesSchema, copies);
     this.onFailure = onFailure;
   }
 
@@ -98,7 +99,7 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
     if (outcome.code === 'forgotten') {
       const isListed = (listed: TransferStatus): boolean =>
         listed.kind === kind && (listed.peer ?? peer) === peer;
-      if (this.getStatus(status).some(isListed)) return this.save(name, others);
+      if (this.getStatus(status).some(isListed)) return this.commit(name, others);
       const list = `To list the transfers, run: dmio status ${shellQuote(name)}`;
       throw new ControlError('bad-argument', `${name} has no ${describeTransfer(report)}. ${list}`);
     }
@@ -118,7 +119,8 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
       }),
       ...(outcome.code === 'failed' && { error: escapeControlChars(outcome.error) }),
     };
-    return this.save(name, [...others, entry].slice(-MAX_ENTRIES));
+    // A failing system disk must not prevent a backup. The write is repeated in the background.
+    await this.save(name, [...others, entry].slice(-MAX_ENTRIES)).catch(() => undefined);
   }
 
   /** Returns the ID for a new run, which is live until it has a result or its connection ends. */

@@ -198,12 +198,12 @@ export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOpti
  */
 export function withRollbackGuard(
   superblockStore: LegSuperblockStore,
-  file: BlockDevice,
+  file: BlockDevice | null,
   last: CommonSuperblock,
 ): RollbackGuardStore {
   return new RollbackGuardStore(
     superblockStore,
-    new MirrorStateFile(file, 'no-rollback-check'),
+    file && new MirrorStateFile(file, 'no-rollback-check'),
     last,
   );
 }

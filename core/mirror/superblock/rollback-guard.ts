@@ -12,6 +12,7 @@
  * neither the commit nor a leg.
  */
 
+import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { SuperblockContext } from '../state.ts';
@@ -33,26 +34,43 @@ type GuardedStore = Pick<
  */
 export class RollbackGuardStore implements SuperblockStore {
   private readonly legStore: GuardedStore;
-  private readonly file: MirrorStateFile;
+  private file: MirrorStateFile | null;
+  private mirror: SuperblockContext | null = null;
   /**
    * The last superblock that an in-sync leg stored. `commit` may since have set the `lost` flag in
    * this object.
    */
-  private latest: CommonSuperblock;
+  latest: CommonSuperblock;
 
-  /** `latest` is the authoritative superblock that assembly found on the legs. */
-  constructor(legStore: GuardedStore, file: MirrorStateFile, latest: CommonSuperblock) {
+  /**
+   * `file` is null if the file could not be opened. `latest` is the authoritative superblock that
+   * assembly found on the legs.
+   */
+  constructor(legStore: GuardedStore, file: MirrorStateFile | null, latest: CommonSuperblock) {
     this.legStore = legStore;
     this.file = file;
     this.latest = latest;
   }
 
   get errorMessage(): StateFileUnwritable | null {
-    return this.file.errorMessage;
+    return this.file?.errorMessage ?? null;
+  }
+
+  /** False if the file is not open, or its last write has failed. */
+  get isFileCurrent(): boolean {
+    return this.file?.errorMessage === null;
+  }
+
+  /** Gives a mirror that has started without its file one, which the next commit writes. */
+  setFile(file: MirrorStateFile): void {
+    assert(this.file === null, 'the mirror already has a state file');
+    this.file = file;
+    if (this.mirror !== null) file.attach(this.mirror);
   }
 
   attach(mirror: SuperblockContext): void {
-    this.file.attach(mirror);
+    this.mirror = mirror;
+    this.file?.attach(mirror);
     this.legStore.attach(mirror);
   }
 
@@ -61,7 +79,7 @@ export class RollbackGuardStore implements SuperblockStore {
   }
 
   drain(done: () => void): void {
-    this.legStore.drain(() => this.file.drain(done));
+    this.legStore.drain(() => (this.file === null ? done() : this.file.drain(done)));
   }
 
   /**
@@ -84,7 +102,8 @@ export class RollbackGuardStore implements SuperblockStore {
         done(errno);
         return;
       }
-      this.file.write(this.latest, () => done(errno));
+      if (this.file === null) done(errno);
+      else this.file.write(this.latest, () => done(errno));
     });
   }
 }

@@ -57,7 +57,7 @@ export const FACT_VALUES = {
   state: ['in-sync', 'resyncing', 'inactive', 'contested'],
   /** Whether the superblock of a contested leg has an update that the open legs lack. */
   holder: ['idle', 'running', 'unknown'],
-  /** Whether the superblocks suggest that another daemon has run the mirror since its clean stop. */
+  /** Whether the superblocks suggest that a daemon has run the mirror since the state file was written. */
   hasRunElsewhere: ['no', 'yes'],
   /** Whether a leg that only its path identifies is blank, although another leg holds data. */
   isWiped: ['no', 'yes'],

@@ -269,7 +269,7 @@ function createWriteProbes(
     body: async () => ((await hasModifiedDataWithStore(device, end)) ? 'modified' : 'intact'),
     async hasRunElsewhere() {
       const isNewer =
-        record?.mirror?.clean === true && authoritative.generation > record.mirror.generation;
+        record?.mirror?.seen !== undefined && authoritative.generation > record.mirror.generation;
       // A daemon that runs the mirror always rewrites the superblocks, which are in the tail.
       return hasSuperblocks && isNewer && !(await getHead()).isTailAsLeft ? 'yes' : 'no';
     },

@@ -115,9 +115,9 @@ export const path = (name: string): string => join(testDir, name);
 /**
  * Starts a daemon like `dmiod --config dmiod.toml`, with control.sock, nbd.sock and state/ in the
  * test's directory. If given, `config` replaces the file's content. Otherwise an existing file is
- * kept, or an empty one is created.
+ * kept, or an empty one is created. `runtimeDir` stands for systemd's /run/dmiod.
  */
-export async function start(config?: string): Promise<void> {
+export async function start(config?: string, runtimeDir?: string): Promise<void> {
   if (config !== undefined || !existsSync('dmiod.toml')) writeFileSync('dmiod.toml', config ?? '');
   const loaded = loadConfig(path('dmiod.toml'), false);
   const options = {
@@ -128,7 +128,7 @@ export async function start(config?: string): Promise<void> {
     // test that needs io_uring selects it in the configuration.
     engine: loaded.engine ?? ('node' as const),
   };
-  daemon = await Daemon.start(resolveSettings(options, loaded), log);
+  daemon = await Daemon.start({ ...resolveSettings(options, loaded), runtimeDir }, log);
   await daemon.started;
 }
 

@@ -1,0 +1,92 @@
+/**
+ * Keeps the record and the mirror state file of a running device current across a time in which the
+ * state directory cannot be written.
+ *
+ * During that time, the latest superblock goes to the runtime directory (state/copies.ts), so that a
+ * restarted daemon still refuses a stale leg. Both files are written again as soon as that is possible,
+ * even if the device is idle.
+ */
+import type { CommonSuperblock } from '../../core/mirror/format/superblock.ts';
+import type { OpenLegs } from '../legs/open-legs.ts';
+import type { Runner } from '../runtime/runner.ts';
+import { CATCH_UP_MS } from '../state/copies.ts';
+import type { DeviceRecordWriter } from '../state/device-record.ts';
+import type { StateFileDir } from '../state/mirror-state-files.ts';
+
+interface RecordedDevice {
+  readonly runner: Runner;
+  readonly currentLegs: OpenLegs;
+  readonly recordWriter: DeviceRecordWriter | null;
+  readonly isSuspended: boolean;
+  readonly legManager: { runExclusive(change: () => Promise<void>): Promise<void> };
+}
+
+export class StateCatchUp {
+  private readonly device: RecordedDevice;
+  private readonly stateFiles: StateFileDir | null;
+  private timer: NodeJS.Timeout | undefined;
+  private isStopped = false;
+
+  /** @param stateFiles null unless the device is a mirror whose state file is only an extra copy */
+  constructor(device: RecordedDevice, stateFiles: StateFileDir | null) {
+    this.device = device;
+    this.stateFiles = stateFiles;
+  }
+
+  /** Call this when the leg states may have changed, or a write to the state directory has failed. */
+  check(): void {
+    if (this.isStopped) return;
+    if (this.device.recordWriter?.writeError) this.schedule();
+    if (this.stateFiles === null) return;
+    // The calls fail if the device has stopped.
+    const committed = this.device.runner.call('wait-for-commit', null).catch(() => undefined);
+    committed.then(() => (this.isStopped ? null : this.updateCopy())).catch(() => undefined);
+  }
+
+  stop(): void {
+    this.isStopped = true;
+    clearTimeout(this.timer);
+  }
+
+  /** Updates the copy of the state file. Returns the superblock that the file lacks, or null. */
+  async updateCopy(): Promise<CommonSuperblock | null> {
+    const { stateFiles } = this;
+    const state = stateFiles && (await this.device.runner.call('get-state-file', null));
+    if (stateFiles === null || state === null) return null;
+    if (state.isCurrent) {
+      stateFiles.refreshCopy(state.latest.mirrorUuid);
+      return null;
+    }
+    stateFiles.keepPending(state.latest);
+    this.schedule();
+    return state.latest;
+  }
+
+  private schedule(): void {
+    if (this.isStopped) return;
+    this.timer ??= setTimeout(() => {
+      // The status reports a failure, and `check` then schedules the next attempt.
+      const attempt = this.device.legManager.runExclusive(() => this.catchUp());
+      void Promise.allSettled([attempt]).then(() => {
+        this.timer = undefined;
+        this.check();
+      });
+    }, CATCH_UP_MS).unref();
+  }
+
+  private async catchUp(): Promise<void> {
+    const { runner, currentLegs, recordWriter, isSuspended } = this.device;
+    // This also tests the directory, so that the legs are not written for a hopeless attempt.
+    await recordWriter?.save();
+    const latest = await this.updateCopy();
+    if (latest === null || this.stateFiles === null || isSuspended) return;
+    if (currentLegs.stateFile === null) {
+      await this.stateFiles.create(latest);
+      currentLegs.stateFile = await this.stateFiles.open(latest.mirrorUuid, currentLegs.loop);
+      currentLegs.stateFile.timeouts = currentLegs.timeouts;
+      await runner.call('set-state-file', currentLegs.stateFileHandle);
+      currentLegs.stateFileError = null;
+    }
+    await runner.call('force-superblock-update', null);
+  }
+}

@@ -1,0 +1,242 @@
+/**
+ * Keeps copies of the state directory's files in the runtime directory, so that a restart of the daemon
+ * loses nothing while the system disk is full, read-only or dead.
+ *
+ * The state directory stays authoritative, because an operator may restore or delete its files. A copy
+ * is read in place of its file in only two cases:
+ *
+ * 1. The disk returns an I/O error for the file.
+ * 2. The copy is *pending*: it has content that could not be written, and the file has not changed since.
+ */
+import { createHash } from 'node:crypto';
+import { readdirSync, readFileSync, rmSync } from 'node:fs';
+import { rm } from 'node:fs/promises';
+import { basename, dirname, join, relative } from 'node:path';
+import * as z from 'zod';
+import { parseJson } from '../../core/control/reply.ts';
+import { makeDirectory } from '../os/filesystem.ts';
+import { writeVolatileJson } from '../os/state-reader.ts';
+import { getErrorCode, toErrno } from '../os/system-error.ts';
+import { SerialQueue } from '../os/timing.ts';
+import { tryReadDir, tryReadFile } from '../os/try-read.ts';
+import { writeFileAtomic } from './atomic-file.ts';
+
+/** The interval at which a failed write to the state directory is repeated. */
+export const CATCH_UP_MS = 2000;
+
+/** EIO, and the errors of a corrupt filesystem (EBADMSG, EUCLEAN) or a dead FUSE server (ENOTCONN). */
+const DISK_ERRNOS = [5, 74, 117, 107];
+
+/** Stands for the version of a file that could not be read. */
+const ANY_VERSION = 'any';
+
+const copySchema = z.object({
+  path: z.string(),
+  /** In Base64. Null means that there is no such file. */
+  content: z.string().nullable(),
+  /** For a pending copy, the version of the file that the copy supersedes. */
+  supersedes: z.string().nullable(),
+});
+type Copy = z.infer<typeof copySchema>;
+
+/** The content of a file, or null if there is no such file. */
+type Content = Buffer | null;
+
+/** Returns true if a system error means that the filesystem or its disk is broken. */
+export function isDiskError(error: unknown): boolean {
+  return DISK_ERRNOS.includes(toErrno(error));
+}
+
+export class StateCopies {
+  private readonly dirs: { readonly state: string; readonly copies: string } | null;
+  /** The content that `save` still has to write, by path. */
+  private readonly unsaved = new Map<string, Content>();
+  private readonly writes = new SerialQueue();
+  private timer: NodeJS.Timeout | undefined;
+  private isClosed = false;
+
+  /** Without a runtime directory, no copies are kept, but `save` still repeats failed writes. */
+  constructor(stateDir = '', runtimeDir?: string) {
+    this.dirs =
+      runtimeDir === undefined ? null : { state: stateDir, copies: join(runtimeDir, 'state') };
+  }
+
+  /**
+   * Returns the content of a file or of its copy, and refreshes an outdated copy.
+   * @throws the error from the filesystem, including ENOENT
+   */
+  read(path: string): Buffer {
+    const copy = this.findCopy(path);
+    let stored: Content;
+    try {
+      stored = readIfPresent(path);
+    } catch (error) {
+      if (copy === undefined || !isDiskError(error)) throw error;
+      return requirePresent(decode(copy));
+    }
+    if (copy?.supersedes === ANY_VERSION || copy?.supersedes === getVersion(stored))
+      return requirePresent(decode(copy));
+    if (copy?.supersedes !== null || copy.content !== encode(stored)) this.keep(path, stored);
+    return requirePresent(stored);
+  }
+
+  /** Like `read`, for a file that is written with `save`. Resumes the previous daemon's failed write. */
+  load(path: string): Buffer {
+    try {
+      return this.read(path);
+    } finally {
+      const copy = this.findCopy(path);
+      if (copy !== undefined && copy.supersedes !== null) this.retryLater(path, decode(copy));
+    }
+  }
+
+  /** Returns the names in a directory. @throws the error from the filesystem */
+  list(dir: string): readonly string[] {
+    try {
+      return readdirSync(dir);
+    } catch (error) {
+      if (getErrorCode(error) === 'ENOENT') return [];
+      if (this.dirs === null || !isDiskError(error)) throw error;
+      const { state, copies } = this.dirs;
+      const paths = tryReadDir(copies).map((name) => join(state, decodeURIComponent(name)));
+      const names = paths.filter((path) => dirname(path) === dir).map((path) => basename(path));
+      if (names.length === 0) throw error;
+      return names;
+    }
+  }
+
+  /**
+   * Runs `write`, which gives the file this `content`. After a failure, the content is kept as pending,
+   * and is written in the background until that succeeds.
+   * @throws the error of `write`
+   */
+  save(path: string, content: Content, write = () => replaceFile(path, content)): Promise<void> {
+    return this.writes.run(() => this.attempt(path, content, write));
+  }
+
+  /** Updates the copy of a file that has been written. */
+  keep(path: string, content: Content): void {
+    this.writeCopy({ path, content: encode(content), supersedes: null });
+  }
+
+  /** Updates the copy of a file that another thread has written. An unreadable file keeps its copy. */
+  refresh(path: string): void {
+    try {
+      if (this.dirs !== null) this.keep(path, readIfPresent(path));
+    } catch {
+      // The copy is now the only version.
+    }
+  }
+
+  /** Keeps content that could not be written to the file. The caller repeats the write. */
+  keepPending(path: string, content: Content): void {
+    if (this.dirs === null) return;
+    let supersedes = ANY_VERSION;
+    try {
+      supersedes = getVersion(readIfPresent(path));
+    } catch {
+      // The copy is newer than whatever the file holds.
+    }
+    this.writeCopy({ path, content: encode(content), supersedes });
+  }
+
+  /** Stops repeating failed writes, because another daemon may now own the files. */
+  close(): void {
+    this.isClosed = true;
+    clearTimeout(this.timer);
+  }
+
+  private async attempt(path: string, content: Content, write: () => Promise<void>): Promise<void> {
+    try {
+      await write();
+    } catch (error) {
+      this.keepPending(path, content);
+      this.retryLater(path, content);
+      throw error;
+    }
+    this.unsaved.delete(path);
+    this.keep(path, content);
+  }
+
+  private retryLater(path: string, content: Content): void {
+    this.unsaved.set(path, content);
+    if (this.isClosed) return;
+    this.timer ??= setTimeout(() => void this.writes.run(() => this.retry()), CATCH_UP_MS).unref();
+  }
+
+  private async retry(): Promise<void> {
+    this.timer = undefined;
+    for (const [path, content] of [...this.unsaved]) {
+      if (this.isClosed) return;
+      await this.attempt(path, content, () => replaceFile(path, content)).catch(() => undefined);
+    }
+  }
+
+  private findCopy(path: string): Copy | undefined {
+    const copyPath = this.getCopyPath(path);
+    if (copyPath === null) return undefined;
+    const { data } = copySchema.safeParse(parseJson(tryReadFile(copyPath) ?? ''));
+    // An earlier daemon may have used another state directory.
+    return data?.path === path ? data : undefined;
+  }
+
+  private writeCopy(copy: Copy): void {
+    const copyPath = this.getCopyPath(copy.path);
+    if (copyPath === null) return;
+    // The absence of a device's file is not remembered, because such copies would accumulate.
+    const isNeeded =
+      copy.content !== null || copy.supersedes !== null || dirname(copy.path) === this.dirs?.state;
+    try {
+      makeDirectory(dirname(copyPath), 0o700);
+      writeVolatileJson(copyPath, isNeeded ? copy : null);
+    } catch {
+      // Having no copy is safer than having an outdated one.
+      removeQuietly(copyPath);
+    }
+  }
+
+  private getCopyPath(path: string): string | null {
+    const { dirs } = this;
+    return dirs && join(dirs.copies, encodeURIComponent(relative(dirs.state, path)));
+  }
+}
+
+async function replaceFile(path: string, content: Content): Promise<void> {
+  if (content === null) return rm(path, { force: true });
+  makeDirectory(dirname(path), 0o700);
+  return writeFileAtomic(path, content);
+}
+
+function removeQuietly(path: string): void {
+  try {
+    rmSync(path, { force: true });
+  } catch {
+    // The runtime directory is unusable too.
+  }
+}
+
+function readIfPresent(path: string): Content {
+  try {
+    return readFileSync(path);
+  } catch (error) {
+    if (getErrorCode(error) === 'ENOENT') return null;
+    throw error;
+  }
+}
+
+function requirePresent(content: Content): Buffer {
+  if (content === null) throw Object.assign(new Error('no such file'), { code: 'ENOENT' });
+  return content;
+}
+
+function getVersion(content: Content): string {
+  return content === null ? 'absent' : createHash('sha256').update(content).digest('hex');
+}
+
+function encode(content: Content): string | null {
+  return content?.toString('base64') ?? null;
+}
+
+function decode({ content }: Copy): Content {
+  return content === null ? null : Buffer.from(content, 'base64');
+}
