@@ -12,15 +12,17 @@ import { join } from 'node:path';
 import type { Loop } from '../../core/block/loop.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
-import { hasMedium } from '../fsio/block-device-info.ts';
+import { formatDeviceNumber, hasMedium } from '../fsio/block-device-info.ts';
 import { readPathIdentity } from './identity.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import { describeError } from '../os/system-error.ts';
+import { tryReadFile } from '../os/try-read.ts';
 import { readLegsMetadata } from './metadata.ts';
 import { LegTimeouts } from './timeouts.ts';
 
 const LINK_DIR = '/dev/disk/by-id';
 const LINK_PREFIX = 'dmiod-leg-';
+const REMOVED_PREFIX = `${LINK_PREFIX}removed-`;
 
 /** `deviceSectors` is 0 or absent for a leg that has no superblock. */
 export type SoughtLeg = Pick<LegRecord, 'uuid' | 'path' | 'deviceSectors'>;
@@ -86,6 +88,24 @@ export async function sightDisk(
 export async function isConnected(leg: SoughtLeg, hasUdev: boolean): Promise<boolean> {
   const disk = await sightDisk(leg);
   return disk !== null && (disk.isLinked || !hasUdev || !isFoundByUuid(leg));
+}
+
+/** Returns the nodes of the disks that udev has recognized as legs of a mirror, except removed legs. */
+export async function listLinkedDisks(mirrorUuid: string): Promise<readonly string[]> {
+  const names = await readdir(LINK_DIR).catch(() => []);
+  const links = names.filter((n) => n.startsWith(LINK_PREFIX) && !n.startsWith(REMOVED_PREFIX));
+  const nodes = links.map(async (name) => {
+    const node = await resolveLink(join(LINK_DIR, name));
+    const stats = node === null ? null : await stat(node, { bigint: true }).catch(() => null);
+    const entry = stats && tryReadFile(`/run/udev/data/b${formatDeviceNumber(stats.rdev)}`);
+    return node !== null && entry?.includes(`E:DMIOD_MIRROR_UUID=${mirrorUuid}\n`) ? [node] : [];
+  });
+  return (await Promise.all(nodes)).flat();
+}
+
+/** Resolves only a path in /dev, because a leg file may be on a hung filesystem. */
+export async function resolveDiskNode(path: string): Promise<string | null> {
+  return path.startsWith('/dev/') ? resolveLink(path) : null;
 }
 
 async function isLinkedLeg(node: string): Promise<boolean> {

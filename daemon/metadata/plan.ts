@@ -91,8 +91,8 @@ export async function planRecordedMirror(
   const unknown = findUnrecordedLegs(inputs, known);
   if (unknown.length === 0) return buildNativePlan(inputs, devices, known);
   // Refuse to start if the superblocks list an in-sync leg that the device record does not. The
-  // operator must specify that leg's path, because superblocks are untrusted input and a path from
-  // them is never opened automatically.
+  // local legs have been sought by now (startup/newer-legs.ts), but the operator must specify an export,
+  // because superblocks are untrusted input and a server that they name is never contacted automatically.
   const ownLegs = inputs.filter((input) => isLegOfMirror(known, input)).map(({ name }) => name);
   throw new ControlError(
     'would-lose-data',

@@ -20,6 +20,7 @@ import { ControlServer, DEFAULT_CONTROL_CONNECTIONS } from '../control/server.ts
 import { CrashRecovery } from '../startup/crash-recovery.ts';
 import { LateDiskWatcher } from '../startup/late-disks.ts';
 import { LateLegWatcher } from '../startup/late-legs.ts';
+import { adoptNewerLegs } from '../startup/newer-legs.ts';
 import { IncomingTransfers } from '../snapshots/incoming.ts';
 import { DeviceManager } from '../devices/manager.ts';
 import type { ReAddPolicy } from '../membership/auto-re-add.ts';
@@ -199,6 +200,7 @@ export class Daemon {
       ...retrying,
       firstWaitMs: settings.legWaitMs ?? 0,
       degradedDelayMs: settings.autoReAdd.delayMs,
+      adoptNewerLegs: (record) => adoptNewerLegs(record, this.manager.context.environment.loop),
       findRecord: (name) => this.store?.find(name)?.record ?? null,
     });
     this.lateLegs = new LateLegWatcher({ ...retrying, manager: this.manager });

@@ -42,6 +42,7 @@ import { loadRecordedMirror } from '../metadata/load.ts';
 import { applyPlanToLegs } from '../metadata/plan.ts';
 import { getStateFileDir, openStateFile } from '../metadata/state-file.ts';
 import { startLocalRuntime, startWorkerRuntime } from './start-runtime.ts';
+import { adoptNewerLegs } from './newer-legs.ts';
 import { checkNotOutdated } from './outdated-legs.ts';
 
 /**
@@ -66,15 +67,24 @@ type PersistMode = 'new' | 'required' | 'optional';
  *   StartError, which also lists the missing legs.
  */
 export async function startRecordedDevice(
-  record: DeviceRecord,
+  stored: DeviceRecord,
   context: DeviceContext,
 ): Promise<Device> {
-  const { mirror, takenOver, readOnly } = record;
+  const { takenOver, readOnly } = stored;
   if (takenOver !== undefined) {
     const reason = takenOver.detail ?? 'that host has written its superblock to the leg';
     throw new ControlError('taken-over', `leg ${takenOverError(takenOver.leg, reason).message}`);
   }
-  checkLegStatesKnown(record);
+  checkLegStatesKnown(stored);
+  const timeouts = new LegTimeouts(stored.options.legTimeout);
+  const record = await adoptNewerLegs(stored, context.environment.loop, timeouts);
+  const { mirror } = record;
+  if (record !== stored) {
+    context.environment.log.warn(
+      { device: record.name, legs: record.spec.legs.join(' ') },
+      'the device record is older than the superblocks; using the legs that they list',
+    );
+  }
   const usesSuperblocks = getCapabilities(record.spec.metadata).isOnLegs && !readOnly;
   const { spec, paths, inactiveLegs, displaced } = await locateLegs(
     record,
@@ -82,7 +92,6 @@ export async function startRecordedDevice(
     context.environment.loop,
   );
   const isMirror = spec.kind === 'mirror' && mirror !== null;
-  const timeouts = new LegTimeouts(record.options.legTimeout);
   if (isMirror) await checkNoDuplicateLegs(await timeouts.filterResponsive(paths));
   const legs = await OpenLegs.open(paths, {
     ...context.environment,
@@ -293,7 +302,12 @@ async function prepareMirrorLegs(
   restoreMissingLegKeys(legs, plan.legs, record);
   for (const path of confirmedLegs) legs.setKey(path, undefined);
   if (!isNew)
-    restoreInactiveStamps(legs, plan.legs, context.store?.get(name)?.left, plan.suspectLegs);
+    restoreInactiveStamps(
+      legs,
+      plan.legs,
+      (record ?? context.store?.get(name))?.left,
+      plan.suspectLegs,
+    );
   for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);
   if (legs.stateFile !== null) return;
   await openStateFile(legs, spec, plan, isNew, context);

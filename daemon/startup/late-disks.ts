@@ -14,7 +14,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Log } from '../../core/base/ports.ts';
 import { isActiveState } from '../../core/mirror/legs/leg.ts';
 import { isUdevRunning } from '../attach/udev.ts';
-import { isConnected, sightDisk, type SoughtLeg } from '../legs/find-disk.ts';
+import { isConnected, listLinkedDisks, sightDisk, type SoughtLeg } from '../legs/find-disk.ts';
 import { pathMayExist } from '../legs/open-leg.ts';
 import { parseMounts } from '../os/mounts.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
@@ -27,6 +27,7 @@ import { tryReadFile } from '../os/try-read.ts';
 const POLL_INTERVAL_MS = 500;
 /** Leaves time to start degraded before systemd gives up on a device in /etc/fstab after 90 s. */
 const BOOT_WAIT_MS = 30_000;
+const SEARCH_TIMEOUT_MS = 10_000;
 
 /** A file or disk of a device. The device is not complete without its active legs. */
 type LocalLeg = SoughtLeg & { readonly isActive: boolean };
@@ -40,6 +41,8 @@ interface LateDiskOptions {
   readonly isWaitingForLegs: (name: string) => boolean;
   /** Returns the record of a device, or null if the record is unreadable. */
   readonly findRecord: (name: string) => DeviceRecord | null;
+  /** Returns the record with the legs that the superblocks list (newer-legs.ts). */
+  readonly adoptNewerLegs: (record: DeviceRecord) => Promise<DeviceRecord>;
   readonly retryStart: (name: string) => Promise<void>;
 }
 
@@ -82,17 +85,29 @@ export class LateDiskWatcher {
     record: DeviceRecord | null,
     attempt: () => Promise<void>,
   ): Promise<void> {
-    const legs = listLocalLegs(record);
+    let awaited = record;
+    let canSearch = true;
     for (let polls = 0; performance.now() < this.firstDeadlineMs && !this.isStopped; polls += 1) {
+      if (record !== null && canSearch) {
+        const newer = await withTimeout(
+          this.options.adoptNewerLegs(record),
+          SEARCH_TIMEOUT_MS,
+          null,
+        );
+        // A disk hangs, and must not occupy a further thread with each poll.
+        canSearch = newer !== null;
+        // The legs that are known only from superblocks are worth waiting for too.
+        if (newer !== null) awaited = { ...newer, keys: record.keys };
+      }
       // A filesystem that hangs must not extend the wait.
       const remainingMs = Math.max(0, this.firstDeadlineMs - performance.now());
-      const absent = await withTimeout(listAbsent(legs), remainingMs, []);
+      const absent = await withTimeout(listAbsent(listLocalLegs(awaited)), remainingMs, []);
       if (absent.length === 0) break;
       if (polls === 0) this.options.log.info({ device: name }, `waiting for ${absent.join(', ')}`);
       await sleep(POLL_INTERVAL_MS);
     }
     if (this.isStopped) return;
-    const tried = await describeConnections(legs);
+    const tried = await describeConnections(record);
     await attempt();
     this.watch(name, tried);
   }
@@ -119,10 +134,11 @@ export class LateDiskWatcher {
   ): Promise<void> {
     const { isWaitingForLegs, findRecord, retryStart, degradedDelayMs } = this.options;
     const isWanted = (): boolean => !this.isStopped && isCurrent() && isWaitingForLegs(name);
-    const legs = listLocalLegs(findRecord(name));
+    const record = findRecord(name);
+    const legs = listLocalLegs(record);
     let [tried, seen, changedMs] = [first, first, 0];
     while (legs.length > 0 && isWanted()) {
-      const now = await describeConnections(legs);
+      const now = await describeConnections(record);
       if (now !== seen) [seen, changedMs] = [now, performance.now()];
       // Forget the last attempt while nothing is connected, in case the same disks return.
       if (now === '') tried = '';
@@ -172,14 +188,17 @@ async function listAbsent(legs: readonly LocalLeg[]): Promise<readonly string[]>
  * Returns a text that changes when a disk of the device is connected, or when a filesystem is mounted
  * above one of its files. The files themselves are not examined, because their filesystem may hang.
  */
-async function describeConnections(legs: readonly LocalLeg[]): Promise<string> {
+async function describeConnections(record: DeviceRecord | null): Promise<string> {
+  const legs = listLocalLegs(record);
   const disks = await Promise.all(legs.filter(isDiskPath).map(sightDisk));
   const files = legs.filter((leg) => !isDiskPath(leg));
   const mounts = files.length === 0 ? [] : parseMounts(tryReadFile('/proc/self/mountinfo') ?? '');
   const above = mounts.filter(({ mountPoint }) =>
     files.some(({ path }) => path.startsWith(`${mountPoint}/`)),
   );
-  return [...disks, ...above].flatMap((found) => found?.id ?? []).join('\n');
+  // The record may be too old to list the disk that arrives.
+  const linked = await listLinkedDisks(record?.mirrorUuid ?? '');
+  return [...[...disks, ...above].flatMap((found) => found?.id ?? []), ...linked].join('\n');
 }
 
 function isDiskPath({ path }: LocalLeg): boolean {

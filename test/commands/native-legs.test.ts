@@ -75,7 +75,7 @@ describe('a leg that was moved', () => {
 });
 
 describe('a device record that is older than the superblocks', () => {
-  it('fails the device, and suggests assembling it with the leg that has all acknowledged writes', async () => {
+  it('starts the mirror from the unrecorded leg that has all acknowledged writes', async () => {
     await startMirror();
     await write(1, 0, 1);
     copyFileSync('state/devices/data.json', 'backup');
@@ -91,15 +91,10 @@ describe('a device record that is older than the superblocks', () => {
     renameSync('b.old', 'b.img');
     renameSync('backup', 'state/devices/data.json');
     await start();
-    // The old device record does not list c.img. The daemon does not open a path that only a
-    // superblock lists until an operator confirms that path.
-    const { state, cause, reason } = await status('data');
-    expect(state).toBe('failed');
-    const refusal = { code: 'unrecorded-legs', legs: [path('c.img')] };
-    expect(cause).toMatchObject({ code: 'start-failed', error: { refusal } });
-    expect(reason).toContain(`dmio assemble ${path('b.img')} ${path('c.img')}`);
-    await ok('assemble b.img c.img');
-    expect(await legStates()).toEqual(['b.img stale', 'c.img in-sync']);
+    expect(await legStates()).toEqual([
+      expect.stringMatching(/^b.img (stale|resyncing|in-sync)/),
+      'c.img in-sync',
+    ]);
     await expectPattern(2, 0, 1);
   });
 });
