@@ -7,6 +7,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { listContentCopies } from '../client/content-copies.ts';
+import { findStoppedMirrors } from '../client/stopped-mirrors.ts';
 import { colorize } from '../terminal/color.ts';
 import { CommandContext, parseIntervalOption, withExample } from '../client/context.ts';
 import { getCheckExitCode, formatCheck, formatStatus } from '../format/status.ts';
@@ -32,7 +33,8 @@ export function addStatus(program: Command): void {
     .description(
       reflow(`
         Show the health of each device, the state of its legs, and the progress of any resync or scrub.
-        If a device needs attention, the output includes the command to run next.
+        If a device needs attention, the output includes the command to run next. If there are no devices, it
+        names the mirrors on the disks of this host, and the commands that start them.
 
         A leg is in-sync (has all data), resyncing (is being brought up to date), failed (had an I/O
         error or was failed manually), missing (cannot be opened or identified) or stale (is present but
@@ -94,6 +96,14 @@ async function printStatus(
   isVerbose: boolean,
 ): Promise<void> {
   const report = await context.call('status', { name, cells: getMapWidth(context, isVerbose) });
+  if (report.devices.length === 0) {
+    const { mirrors, lines } = await findStoppedMirrors();
+    context.print({ ...report, ...(mirrors.length > 0 && { stoppedMirrors: mirrors }) }, [
+      ...colorize(formatStatus([], isVerbose, getColumns())),
+      ...lines,
+    ]);
+    return;
+  }
   const copies = await listContentCopies(context, report);
   const warnings = copies.map(({ finding, remedy }) => `Warning: ${finding}. ${remedy}`);
   context.print(

@@ -98,6 +98,33 @@ export function runProgramSync(
   };
 }
 
+/**
+ * Returns the output of a program, which is empty if it cannot be run, or null after `timeoutMs`. Unlike
+ * `runProgram`, this does not wait for a program that SIGKILL cannot end because a disk hangs.
+ */
+export function readProgramOutput(
+  program: string,
+  args: readonly string[],
+  timeoutMs: number,
+): Promise<Buffer | null> {
+  return new Promise((resolve) => {
+    const child: ChildProcess = spawn(program, args, { stdio: ['ignore', 'pipe', 'ignore'] });
+    const chunks: Buffer[] = [];
+    const timer = setTimeout(() => {
+      child.kill('SIGKILL');
+      child.stdout?.destroy();
+      child.unref();
+      resolve(null);
+    }, timeoutMs);
+    const finish = (): void => {
+      clearTimeout(timer);
+      resolve(Buffer.concat(chunks));
+    };
+    child.stdout?.on('data', (chunk: Buffer) => chunks.push(chunk));
+    child.on('error', finish).on('close', finish);
+  });
+}
+
 /** Starts a program that outlives this process, with its output in `logFd`. */
 export function startDetachedProgram(
   program: string,

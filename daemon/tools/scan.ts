@@ -1,14 +1,26 @@
 /**
- * Finds the legs of mirrors by their superblocks, for `dmio assemble --scan`. The search takes no
+ * Finds the legs of mirrors by their superblocks, for `dmio assemble --scan` and `dmio status`. The search takes no
  * locks and writes nothing. A path that is stored in a superblock is untrusted and is never opened.
  */
 import { readdirSync, readFileSync, realpathSync, statSync } from 'node:fs';
 import { join } from 'node:path';
-import type { Superblock } from '../../core/mirror/format/superblock.ts';
+import { SECTOR_SIZE } from '../../core/base/units.ts';
+import {
+  locateSuperblocks,
+  SUPERBLOCK_BYTES,
+  SUPERBLOCK_SECTORS,
+} from '../../core/mirror/format/layout.ts';
+import {
+  decodeSuperblock,
+  pickNewerCopy,
+  type Superblock,
+} from '../../core/mirror/format/superblock.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { toOpenError } from '../fsio/open-error.ts';
 import { searchMetadataEnd } from '../legs/former-end.ts';
 import { readLegsMetadata } from '../legs/metadata.ts';
+import { readProgramOutput } from '../os/programs.ts';
+import { tryReadFile } from '../os/try-read.ts';
 import { createNodeLoop } from '../os/timing.ts';
 import { OpenError } from '../fsio/open-error.ts';
 import { describeError } from '../os/system-error.ts';
@@ -17,9 +29,18 @@ import { isUnsupported } from '../../core/control/formats.ts';
 
 const SYSFS_BLOCK_DIR = '/sys/class/block';
 
-interface FoundMirror {
+const GLANCE_TIMEOUT_MS = 5000;
+
+interface FoundLeg {
+  readonly path: string;
+  readonly superblock: Superblock;
+}
+
+export interface FoundMirror {
   readonly name: string;
   readonly legs: string[];
+  /** `legs` without the disks that have left the mirror, and without older clones. */
+  readonly currentLegs: readonly string[];
   /**
    * The recorded names of the in-sync legs that were not found although they may exist, because the
    * search did not cover their kind. A disk that a search of all disks misses is absent.
@@ -41,30 +62,71 @@ export async function scanForMirrors(
 ): Promise<{ readonly mirrors: readonly FoundMirror[]; readonly unreadable: readonly string[] }> {
   const isAllDisks = places.length === 0;
   const candidates = isAllDisks ? listBlockDevices(attached) : places.flatMap(expandDirectory);
-  const byUuid = new Map<string, { path: string; superblock: Superblock }[]>();
+  const found: FoundLeg[] = [];
   const unreadable: string[] = [];
   for (const path of new Set(candidates)) {
     const superblock = await readSuperblock(path).catch((error: unknown) => {
       if (isUnsupported(error)) throw error;
       unreadable.push(error instanceof OpenError ? error.message : describeError(error));
     });
-    if (!superblock) continue;
-    const { mirrorUuid } = superblock;
-    byUuid.set(mirrorUuid, [...(byUuid.get(mirrorUuid) ?? []), { path, superblock }]);
+    if (superblock) found.push({ path, superblock });
   }
-  const mirrors = [...byUuid.values()].map((found) => {
-    const superblocks = found.map(({ superblock }) => superblock);
-    const newest = superblocks.reduce((a, b) => (b.sequence > a.sequence ? b : a));
+  return { mirrors: groupByMirror(found, isAllDisks), unreadable };
+}
+
+/**
+ * Returns the mirrors that have a superblock at the end of a disk, and the disks that did not respond.
+ * Other processes read the disks, because a process cannot exit while one of its threads waits for a
+ * hung disk.
+ */
+export async function glanceAtDisks(
+  disks = listBlockDevices([]).map((path) => ({ path, sectors: readSectors(path) })),
+  timeoutMs = GLANCE_TIMEOUT_MS,
+): Promise<{ readonly mirrors: readonly FoundMirror[]; readonly silent: readonly string[] }> {
+  const silent: string[] = [];
+  const reads = disks.map(async ({ path, sectors }): Promise<readonly FoundLeg[]> => {
+    const { b } = locateSuperblocks(sectors);
+    if (b < 0) return [];
+    const range = [`bs=${SECTOR_SIZE}`, `skip=${b}`, `count=${2 * SUPERBLOCK_SECTORS}`];
+    const bytes = await readProgramOutput('dd', [`if=${path}`, ...range], timeoutMs);
+    if (bytes === null) silent.push(path);
+    if (bytes?.length !== 2 * SUPERBLOCK_BYTES) return [];
+    const decode = (at: number) => decodeSuperblock(new Uint8Array(bytes), at, sectors);
+    const newer = pickNewerCopy(decode(SUPERBLOCK_BYTES), decode(0));
+    // A disk also ends with the superblock of a leg in its last partition.
+    const isLeg = newer.kind === 'valid' && newer.superblock.deviceSectors === sectors;
+    return isLeg ? [{ path, superblock: newer.superblock }] : [];
+  });
+  return { mirrors: groupByMirror((await Promise.all(reads)).flat(), true), silent };
+}
+
+function groupByMirror(legs: readonly FoundLeg[], isAllDisks: boolean): readonly FoundMirror[] {
+  const uuids = new Set(legs.map(({ superblock }) => superblock.mirrorUuid));
+  return [...uuids].map((mirrorUuid) => {
+    const found = legs.filter(({ superblock }) => superblock.mirrorUuid === mirrorUuid);
+    const latest = (a: FoundLeg, b: FoundLeg): FoundLeg =>
+      b.superblock.sequence > a.superblock.sequence ? b : a;
+    const newest = found.reduce(latest).superblock;
+    const listCopies = (uuid: string) => found.filter((leg) => leg.superblock.legUuid === uuid);
     const unsearched = newest.legs
-      .filter(
-        ({ uuid, state }) =>
-          state === 'in-sync' && !superblocks.some(({ legUuid }) => legUuid === uuid),
-      )
+      .filter(({ uuid, state }) => state === 'in-sync' && listCopies(uuid).length === 0)
       .map(({ name }) => name)
       .filter((name) => !(isAllDisks && name.startsWith('/dev/')));
-    return { name: newest.mirrorName, legs: found.map(({ path }) => path), unsearched };
+    const currentLegs = newest.legs
+      .map(({ uuid }) => listCopies(uuid))
+      .flatMap((copies) => (copies.length === 0 ? [] : [copies.reduce(latest).path]));
+    return {
+      name: newest.mirrorName,
+      legs: found.map(({ path }) => path),
+      currentLegs,
+      unsearched,
+    };
   });
-  return { mirrors, unreadable };
+}
+
+function readSectors(disk: string): number {
+  const name = disk.slice('/dev/'.length).replaceAll('/', '!');
+  return Number(tryReadFile(join(SYSFS_BLOCK_DIR, name, 'size')) ?? 0);
 }
 
 async function readSuperblock(path: string): Promise<Superblock | undefined> {
