@@ -27,12 +27,17 @@ const RETRY_MS = 30_000;
 /** The maximum number of deliveries that wait in one channel. Beyond that, the oldest is dropped. */
 const MAX_QUEUED = 1000;
 
+interface Retries {
+  readonly maxAttempts: number;
+  readonly intervalMs: number;
+}
+
 /** One destination for alerts, with the queue of the messages that it has not accepted yet. */
 export class Channel {
   private readonly name: string;
   private readonly prepare: (batch: readonly Alert[]) => readonly Delivery[];
   private readonly queue: Delivery[] = [];
-  private readonly maxAttempts: number;
+  private readonly retries: Retries;
   private isSending = false;
 
   /**
@@ -42,10 +47,10 @@ export class Channel {
   constructor(
     name: string,
     prepare: (batch: readonly Alert[]) => readonly Delivery[],
-    maxAttempts = MAX_ATTEMPTS,
+    retries: Retries = { maxAttempts: MAX_ATTEMPTS, intervalMs: RETRY_MS },
   ) {
     this.name = name;
-    this.maxAttempts = maxAttempts;
+    this.retries = retries;
     this.prepare = prepare;
   }
 
@@ -68,11 +73,11 @@ export class Channel {
     this.isSending = true;
     for (let send = this.queue.shift(); send !== undefined; send = this.queue.shift()) {
       for (let attempts = 1; !(await this.attempt(send)); attempts += 1) {
-        if (attempts === this.maxAttempts) {
+        if (attempts === this.retries.maxAttempts) {
           this.report(`${attempts} attempts have failed, so this alert was dropped`);
           break;
         }
-        await sleep(RETRY_MS);
+        await sleep(this.retries.intervalMs);
       }
     }
     this.isSending = false;
@@ -93,13 +98,17 @@ export class Channel {
  * Returns a channel that never gives up on a mail. sendmail only queues the mail, so its failure says
  * nothing about the mail itself, and lasts as long as the system disk is full.
  */
-export function createMailChannel(address: string): Channel {
+export function createMailChannel(
+  address: string,
+  sendmail = SENDMAIL,
+  intervalMs = RETRY_MS,
+): Channel {
   return new Channel(
-    SENDMAIL,
+    sendmail,
     (batch) => [
-      () => deliverToProgram(SENDMAIL, ['-t'], formatMail(batch, address, formatPrefix())),
+      () => deliverToProgram(sendmail, ['-t'], formatMail(batch, address, formatPrefix())),
     ],
-    Infinity,
+    { maxAttempts: Infinity, intervalMs },
   );
 }
 
