@@ -18,6 +18,8 @@ try {
 // Set the name that `ps`, `top` and `systemctl status` show, because Node.js 24 names its process
 // MainThread.
 writeFileSync('/proc/self/comm', 'dmiod');
+// Node.js would otherwise open its debugger, through which any local user could run code as the daemon.
+process.on('SIGUSR1', () => undefined);
 const { main } = await import('./service/command-line.ts');
 // Exit explicitly, so that timers and sockets of interrupted operations do not keep the process
 // alive.

@@ -36,14 +36,18 @@ export function loadConfig(
   tlsFiles: TlsFileCheck = 'none',
 ): Config {
   const file = explicitPath ?? DEFAULT_CONFIG_FILE;
-  let text: string;
+  return parseConfig(file, readConfigText(explicitPath), allowPlainTcp, tlsFiles);
+}
+
+/** Returns the text that `loadConfig` parses. @throws ControlError with code `bad-config` */
+export function readConfigText(explicitPath: string | undefined): string {
+  const file = explicitPath ?? DEFAULT_CONFIG_FILE;
   try {
-    text = readFileSync(file, 'utf8');
+    return readFileSync(file, 'utf8');
   } catch (error) {
-    if (explicitPath === undefined && getErrorCode(error) === 'ENOENT') return NO_CONFIG;
+    if (explicitPath === undefined && getErrorCode(error) === 'ENOENT') return '';
     throw new ControlError('bad-config', `${file}: ${describeError(error)}`);
   }
-  return parseConfig(file, text, allowPlainTcp, tlsFiles);
 }
 
 /**

@@ -12,11 +12,12 @@ import {
 } from '../../core/control/error.ts';
 import { VERSION } from '../../core/control/version.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { DEFAULT_CONFIG_FILE, loadConfig } from '../config/load.ts';
+import { DEFAULT_CONFIG_FILE, loadConfig, parseConfig, readConfigText } from '../config/load.ts';
 import { validateMetricsHost } from '../config/network.ts';
 import { toPeers } from '../config/peers.ts';
 import { LOG_LEVELS, type LogLevel } from '../log/levels.ts';
 import type { Config } from '../config/schema.ts';
+import { AcceptedConfig } from './accepted-config.ts';
 import { Daemon, toNetworkSettings } from './daemon.ts';
 import type { DaemonSettings } from './daemon.ts';
 import { chooseLegWaitMs } from '../startup/late-disks.ts';
@@ -211,15 +212,36 @@ function resolveSocketAddress(address: ListenAddress, mode: number | undefined):
  * @throws ControlError if the config file is invalid or the daemon cannot start
  */
 async function run(options: Options): Promise<number> {
-  // Only `--check-config` checks the validity period of certificates, so that a wrong clock at boot
-  // cannot prevent a start.
-  const tlsFiles = options.checkConfig === true ? 'valid' : 'usable';
-  const config = loadConfig(options.config, options.allowPlainTcp, tlsFiles);
   if (options.checkConfig === true) {
+    // Only this checks the validity period of certificates, so that a wrong clock at boot cannot
+    // prevent a start.
+    const config = loadConfig(options.config, options.allowPlainTcp, 'valid');
     if (config.peers !== undefined) toPeers(config.peers, options.hostName);
     process.stdout.write('OK\n');
     return EXIT.DONE;
   }
+  const [runtimeDir] = process.env['RUNTIME_DIRECTORY']?.split(':') ?? [];
+  const accepted = new AcceptedConfig(runtimeDir);
+  const fallback = accepted.takeFallback();
+  try {
+    return await serve(options, { runtimeDir, accepted, fallback });
+  } catch (error) {
+    if (fallback === undefined) accepted.onStartFailed();
+    throw error;
+  }
+}
+
+interface Start {
+  readonly runtimeDir: string | undefined;
+  readonly accepted: AcceptedConfig;
+  /** The text to use in place of the config file. */
+  readonly fallback: string | undefined;
+}
+
+async function serve(options: Options, { runtimeDir, accepted, fallback }: Start): Promise<number> {
+  const file = options.config ?? DEFAULT_CONFIG_FILE;
+  const text = fallback ?? readConfigText(options.config);
+  const config = parseConfig(file, text, options.allowPlainTcp, 'usable');
   const log = openLog(resolveLogLevel(options, config));
   const isFlusher = consumeIoFlusherEnv(process.env);
   const lockError = lockCode();
@@ -227,11 +249,17 @@ async function run(options: Options): Promise<number> {
   const signals = new SignalHandlers();
   exitOnUncaughtException(log);
   const settings = resolveSettings(options, config);
-  const [runtimeDir] = process.env['RUNTIME_DIRECTORY']?.split(':') ?? [];
   const daemon = await Daemon.start(
     { ...settings, runtimeDir, legWaitMs: await chooseLegWaitMs(runtimeDir) },
     log,
   );
+  accepted.save(text);
+  if (fallback !== undefined) {
+    log.error(
+      { file },
+      'the last start has failed while devices were attached, so the daemon uses its previous configuration. Correct the file, and run: systemctl restart dmiod',
+    );
+  }
   log.info({ isFlusher }, isFlusher ? IO_FLUSHER_MESSAGE : NO_IO_FLUSHER_MESSAGE);
   if (lockError !== null) log.info({ errno: lockError }, NO_LOCK_MESSAGE);
   const running = new AbortController();
@@ -245,9 +273,11 @@ async function run(options: Options): Promise<number> {
     try {
       // The TLS files are not checked here, so that a bad certificate does not block the rest of
       // the reload.
-      const newConfig = loadConfig(options.config, options.allowPlainTcp);
+      const newText = readConfigText(options.config);
+      const newConfig = parseConfig(file, newText, options.allowPlainTcp);
       log.setLevel(resolveLogLevel(options, newConfig));
       await daemon.reload(newConfig);
+      accepted.save(newText);
     } catch (error) {
       const reason = getErrorMessage(error);
       log.error({ reason }, 'cannot reload the config file');
