@@ -1,6 +1,5 @@
 /** Tells the operator of a host without devices, such as a reinstalled one, what is on its disks. */
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import type { FoundMirror } from '../../daemon/tools/scan.ts';
 
 interface StoppedMirror {
   readonly name: string;
@@ -16,9 +15,10 @@ export async function findStoppedMirrors(): Promise<{
 }> {
   const { glanceAtDisks } = await import('../../daemon/tools/scan.ts');
   const { mirrors: found, silent } = await glanceAtDisks();
-  const mirrors = found.map((mirror, i) => {
-    const isNameTaken = found.slice(0, i).some(({ name }) => name === mirror.name);
-    return describeMirror(mirror, isNameTaken ? ['--name', `${mirror.name}-${i + 1}`] : []);
+  const mirrors = found.map(({ name, currentLegs: legs, unsearched }, i) => {
+    const isNameTaken = found.slice(0, i).some((other) => other.name === name);
+    const args = [...legs, ...unsearched, ...(isNameTaken ? ['--name', `${name}-${i + 1}`] : [])];
+    return { name, legs, command: `dmio assemble ${args.map(shellQuote).join(' ')}` };
   });
   const lines = [
     ...mirrors.flatMap(({ name, legs, command }) => [
@@ -29,12 +29,4 @@ export async function findStoppedMirrors(): Promise<{
     ...silent.map((disk) => `${disk} does not respond, so it was not searched for a mirror.`),
   ];
   return { mirrors, lines };
-}
-
-function describeMirror(
-  { name, currentLegs: legs, unsearched }: FoundMirror,
-  options: readonly string[],
-): StoppedMirror {
-  const args = [...legs, ...unsearched, ...options].map(shellQuote);
-  return { name, legs, command: `dmio assemble ${args.join(' ')}` };
 }

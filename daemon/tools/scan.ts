@@ -36,7 +36,7 @@ interface FoundLeg {
   readonly superblock: Superblock;
 }
 
-export interface FoundMirror {
+interface FoundMirror {
   readonly name: string;
   readonly legs: string[];
   /** `legs` without the disks that have left the mirror, and without older clones. */

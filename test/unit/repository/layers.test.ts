@@ -71,6 +71,7 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/examine.ts', to: 'daemon/tools/examine.ts' },
   { from: 'cli/commands/verify.ts', to: 'daemon/tools/verify.ts' },
   { from: 'cli/commands/assemble.ts', to: 'daemon/tools/scan.ts' },
+  { from: 'cli/client/stopped-mirrors.ts', to: 'daemon/tools/scan.ts' },
   { from: 'cli/commands/create.ts', to: 'daemon/tools/shrink.ts' },
   { from: 'cli/commands/zero-superblock.ts', to: 'daemon/tools/zero-superblock.ts' },
   { from: 'cli/commands/verify.ts', to: 'daemon/transfer/image.ts' },
