@@ -21,6 +21,7 @@ interface RecordedDevice {
   readonly legManager: { runExclusive(change: () => Promise<void>): Promise<void> };
 }
 
+/** Repeats the failed writes of one device. */
 export class StateCatchUp {
   private readonly device: RecordedDevice;
   private readonly stateFiles: StateFileDir | null;

@@ -12,6 +12,7 @@ import { writeVolatileJson } from '../os/state-reader.ts';
 import { tryReadFile } from '../os/try-read.ts';
 import { parseJson } from '../../core/control/reply.ts';
 
+/** The fallback configuration in the runtime directory. */
 export class AcceptedConfig {
   private readonly runtimeDir: string | undefined;
 

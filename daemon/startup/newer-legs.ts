@@ -92,7 +92,7 @@ export async function adoptNewerLegs(
     const isUsable = isLocalPath(leg.path) || isLegUri(leg.path);
     // A new disk often has the name of the disk that it has replaced.
     const isTaken = legs.some(({ path }) => path === leg.path);
-    const path = isUsable && !isTaken ? leg.path : UNKNOWN_PATH_PREFIX + leg.uuid;
+    const path = isUsable && !isTaken ? leg.path : UNKNOWN_PATH_PREFIX + (leg.uuid ?? '');
     const oldKey = kept.includes(leg) ? record.keys[leg.path] : undefined;
     keys[path] = absent.includes(leg) ? UNCONFIRMED_KEY : (oldKey ?? '');
     legs.push({ ...leg, path });

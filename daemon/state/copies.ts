@@ -47,6 +47,7 @@ export function isDiskError(error: unknown): boolean {
   return DISK_ERRNOS.includes(toErrno(error));
 }
 
+/** The copies of one state directory. All paths are those of the original files. */
 export class StateCopies {
   private readonly dirs: { readonly state: string; readonly copies: string } | null;
   /** The content that `save` still has to write, by path. */
