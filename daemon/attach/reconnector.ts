@@ -75,8 +75,8 @@ export class Reconnector {
   private backoffMs = MIN_BACKOFF_MS;
   /** The time (`performance.now()`) at which the kernel was last offered connections. */
   private offeredAtMs = 0;
-  /** The number of consecutive attempts that failed although the export was running. */
-  private failedAttempts = 0;
+  /** The attempts to reconnect to the running export since the last one that succeeded. */
+  private attempts = 0;
   private isReconnecting = false;
   private isStopped = false;
 
@@ -97,12 +97,13 @@ export class Reconnector {
   }
 
   get hasConnection(): boolean {
-    return this.missingConnections < this.attached.connections;
+    // The server also counts the connections of an attempt that the kernel has not accepted.
+    return this.attempts === 0 && this.missingConnections < this.attached.connections;
   }
 
   /** True while a missing connection is no cause for alarm, because it is about to be replaced. */
   get isReconnectExpected(): boolean {
-    return !this.isStopped && !this.isDisconnected && this.failedAttempts < MAX_QUIET_ATTEMPTS;
+    return !this.isStopped && !this.isDisconnected && this.attempts <= MAX_QUIET_ATTEMPTS;
   }
 
   /** Looks for I/O that has timed out in the kernel, and renews the sample for the next check. */
@@ -213,8 +214,8 @@ export class Reconnector {
     const getExportSize = (): number | undefined =>
       exports.find(attached.exportName ?? name)?.sizeBytes;
     if (getExportSize() === undefined) return 'retry';
+    this.attempts += 1;
     const opened = await this.openConnections(missingConnections);
-    this.failedAttempts += 1;
     try {
       // Read the size again, because the export may have grown while the connections were being
       // opened.
@@ -243,7 +244,7 @@ export class Reconnector {
         );
         return errno === ERRNO.EPERM ? 'stop' : 'retry';
       }
-      this.failedAttempts = 0;
+      this.attempts = 0;
       options.ioErrors.recordConnected(this.attached);
       log.info(
         { device: name, nbd, connections: missingConnections },

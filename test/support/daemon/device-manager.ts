@@ -72,6 +72,7 @@ function createHandover(manager: DeviceManager): Handover {
 const NO_ATTACHMENTS: Partial<Attachments> = {
   listUsers: () => [],
   forceDetach: () => Promise.resolve(),
+  forgetIoErrors: () => undefined,
 };
 
 /** Runs a command through the daemon's dispatcher. By default, nothing is attached. */

@@ -21,6 +21,7 @@ const attachments: Partial<Attachments> = {
   listUsers: (name) =>
     name === 'low' ? [{ ...({ name } as AttachedDevice), path: '/dev/nbd0' }] : [],
   forceDetach: (name) => Promise.resolve(void dropped.push(name)),
+  forgetIoErrors: () => undefined,
   propagateSize: (...args) => {
     sizeUpdates.push(args);
     return { attached: [], warnings: [] };
