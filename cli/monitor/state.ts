@@ -6,7 +6,8 @@
  * - The last event that the monitor has handled. The daemon starts its mirrors before the monitor
  *   runs, so the events of a boot would otherwise raise no alert.
  */
-import { readFileSync, renameSync, writeFileSync } from 'node:fs';
+import { readFileSync } from 'node:fs';
+import { rename, writeFile } from 'node:fs/promises';
 import type { EventStatus } from '../../core/control/status.ts';
 
 interface State {
@@ -33,6 +34,8 @@ const NO_EVENT = { seq: 0, time: '' };
 
 /** The state of the monitor, optionally stored in a JSON file. */
 export class MonitorState {
+  /** Resolves when the file has the latest state, or writing it has failed. */
+  saved = Promise.resolve();
   private readonly file: string | null;
   /** Null until a monitor with this state has polled the daemon for the first time. */
   private current: State | null = null;
@@ -71,14 +74,19 @@ export class MonitorState {
     return index >= 0 ? log.slice(index + 1) : log.filter(({ time }) => time > last.time);
   }
 
+  /** Changes the state at once, and the file in the background, because its filesystem may be frozen. */
   update(names: readonly string[], lastEvent?: EventStatus): void {
     const { seq, time } = lastEvent ?? this.current?.lastEvent ?? NO_EVENT;
     this.current = { names: names.toSorted(), lastEvent: { seq, time } };
+    this.saved = this.saved.then(() => this.save());
+  }
+
+  private async save(): Promise<void> {
     const text = `${JSON.stringify(this.current)}\n`;
     if (this.file === null || text === this.storedText) return;
     try {
-      writeFileSync(`${this.file}.tmp`, text, { flush: true });
-      renameSync(`${this.file}.tmp`, this.file);
+      await writeFile(`${this.file}.tmp`, text, { flush: true });
+      await rename(`${this.file}.tmp`, this.file);
       this.storedText = text;
     } catch (error) {
       this.report('write', error);

@@ -26,6 +26,7 @@ import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NbdServer } from '../net/server.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
+import { SerialQueue } from '../os/timing.ts';
 import { inheritQueueSettings } from './queue.ts';
 import { Reconnector } from './reconnector.ts';
 import { parseNbdIndex, nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
@@ -41,6 +42,7 @@ import type { NbdReconfigure } from './netlink.ts';
 import { IoErrors } from './io-errors.ts';
 import { formatReattachCommand } from './reattach.ts';
 import {
+  copyAttachState,
   DEFAULT_DEAD_CONN_SECONDS,
   DEFAULT_TIMEOUT_SECONDS,
   readAttachState,
@@ -104,6 +106,7 @@ export class Attachments {
   private readonly reserved = new Set<number>();
   private readonly attaching = new Map<string, Promise<unknown>>();
   private readonly ioErrors: IoErrors;
+  private readonly copyWrites = new SerialQueue();
   private isStopped = false;
 
   constructor(options: AttachmentsOptions) {
@@ -494,22 +497,22 @@ export class Attachments {
     return reconnector;
   }
 
-  /** Writes the state file and its copy. Logs and returns a failure of the former, or returns null. */
+  /** Writes the state file, and later its copy. Logs and returns a failure of the former, or returns null. */
   private saveState(): string | null {
     const { statePath, copyPath, sysfs, log } = this.options;
+    if (statePath === null) return null;
     const attached = [...this.reconnectors.values()].map((reconnector) => reconnector.attached);
-    const tryWrite = (path: string | null): string | null => {
-      try {
-        if (path !== null) writeAttachState(path, sysfs.bootId, attached);
-        return null;
-      } catch (error) {
-        return `cannot write ${path}: ${describeError(error)}`;
-      }
-    };
-    const reason = tryWrite(statePath);
-    if (reason !== null) log.error({ reason }, 'cannot save the list of attachments');
-    tryWrite(copyPath);
-    return reason;
+    try {
+      writeAttachState(statePath, sysfs.bootId, attached);
+    } catch (error) {
+      const reason = `cannot write ${statePath}: ${describeError(error)}`;
+      log.error({ reason }, 'cannot save the list of attachments');
+      return reason;
+    }
+    // The system disk may be frozen, so nothing waits for the copy.
+    if (copyPath !== null)
+      this.copyWrites.run(() => copyAttachState(statePath, copyPath)).catch(() => undefined);
+    return null;
   }
 
   private async checkHostSupport(): Promise<void> {

@@ -1,6 +1,6 @@
 // Identifies the filesystem or disk on which an open file is stored, and creates directories.
 
-import { type BigIntStats, type StatsFs, mkdirSync, statSync } from 'node:fs';
+import { type BigIntStats, type StatsFs, existsSync, mkdirSync, statSync } from 'node:fs';
 import { statfs } from 'node:fs/promises';
 import { dirname } from 'node:path';
 import { getErrorCode } from './system-error.ts';
@@ -50,6 +50,8 @@ export async function readStorage(fd: number, stats: BigIntStats): Promise<Stora
  *   directory.
  */
 export function makeDirectory(path: string, mode = 0o755): void {
+  // On a frozen filesystem, mkdir(2) blocks even if the directory exists.
+  if (existsSync(path) && statSync(path).isDirectory()) return;
   try {
     mkdirSync(path, mode);
   } catch (error) {

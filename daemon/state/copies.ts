@@ -10,7 +10,7 @@
  */
 import { createHash } from 'node:crypto';
 import { readdirSync, readFileSync, rmSync } from 'node:fs';
-import { rm } from 'node:fs/promises';
+import { mkdir, rm } from 'node:fs/promises';
 import { basename, dirname, join, relative } from 'node:path';
 import * as z from 'zod';
 import { parseJson } from '../../core/control/reply.ts';
@@ -204,7 +204,8 @@ export class StateCopies {
 
 async function replaceFile(path: string, content: Content): Promise<void> {
   if (content === null) return rm(path, { force: true });
-  makeDirectory(dirname(path), 0o700);
+  // This thread must not wait for a frozen filesystem.
+  await mkdir(dirname(path), { recursive: true, mode: 0o700 });
   return writeFileAtomic(path, content);
 }
 

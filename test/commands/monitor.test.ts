@@ -156,7 +156,9 @@ it('reports a mirror that vanishes with the state directory, and its return', as
 it('reports a device that vanished while the monitor was stopped, but no removed device', async () => {
   await start();
   for (const name of ['lost', 'removed']) await createLinear(name);
-  new MonitorState(path('known')).update(['lost', 'removed']);
+  const known = new MonitorState(path('known'));
+  known.update(['lost', 'removed']);
+  await known.saved;
   await ok('remove removed');
   await stop();
   rmSync('state/devices/lost.json');
@@ -172,17 +174,19 @@ it.each([
   /** Starts a monitor, and returns the kinds of the alerts from its first poll. */
   const runMonitor = async (): Promise<readonly string[]> => {
     const stopped = new Error('the first poll is complete');
+    const known = new MonitorState(path('known'));
     const alerts = followAlerts(
       {
         call: (command, args) =>
           'waitMs' in args ? Promise.reject(stopped) : call(path('control.sock'), command, args),
       },
-      { known: new MonitorState(path('known')) },
+      { known },
     );
     const kinds: string[] = [];
     await expect(async () => {
       for await (const batch of alerts) kinds.push(...batch.map(({ kind }) => kind));
     }).rejects.toBe(stopped);
+    await known.saved;
     return kinds;
   };
   await startMirror();

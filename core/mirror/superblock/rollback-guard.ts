@@ -9,7 +9,7 @@
  * The file is written after the legs, because in the opposite order a crash between the two writes
  * would cause a healthy mirror to be refused. It is written before the commit completes, and thus
  * before any acknowledgment that depends on the update. An error on the file is reported, but fails
- * neither the commit nor a leg.
+ * neither the commit nor a leg. A write that hangs counts as an error after a few seconds.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -22,6 +22,9 @@ import type { LegSuperblockStore } from './leg-store.ts';
 import type { SuperblockUpdate } from './update.ts';
 import type { SuperblockStore } from './store.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
+
+/** How long a commit waits for the file, whose filesystem may be frozen or on a hung disk. */
+const FILE_TIMEOUT_MS = 5000;
 
 type GuardedStore = Pick<
   LegSuperblockStore,
@@ -36,6 +39,8 @@ export class RollbackGuardStore implements SuperblockStore {
   private readonly legStore: GuardedStore;
   private file: MirrorStateFile | null;
   private mirror: SuperblockContext | null = null;
+  /** True from the timeout of a write to the file until the file has caught up. Commits do not wait then. */
+  private isFileStalled = false;
   /**
    * The last superblock that an in-sync leg stored. `commit` may since have set the `lost` flag in
    * this object.
@@ -56,9 +61,9 @@ export class RollbackGuardStore implements SuperblockStore {
     return this.file?.errorMessage ?? null;
   }
 
-  /** False if the file is not open, or its last write has failed. */
+  /** False if the file is not open, or its last write has failed or is late. */
   get isFileCurrent(): boolean {
-    return this.file?.errorMessage === null;
+    return this.file?.errorMessage === null && !this.isFileStalled;
   }
 
   /** Gives a mirror that has started without its file one, which the next commit writes. */
@@ -102,8 +107,33 @@ export class RollbackGuardStore implements SuperblockStore {
         done(errno);
         return;
       }
-      if (this.file === null) done(errno);
-      else this.file.write(this.latest, () => done(errno));
+      if (this.file === null || this.isFileStalled) done(errno);
+      else this.writeFile(this.file, () => done(errno));
     });
+  }
+
+  /**
+   * Writes `latest` to the file, and calls `done` when that has ended or has taken FILE_TIMEOUT_MS. A late
+   * write is followed by another one if updates have been committed in the meantime.
+   */
+  private writeFile(file: MirrorStateFile, done: () => void): void {
+    assert(this.mirror !== null, 'the store is not attached to a mirror');
+    const written = this.latest;
+    const timer = this.mirror.clock.after(FILE_TIMEOUT_MS, () => {
+      this.isFileStalled = true;
+      file.reportWriteResult(ERRNO.ETIMEDOUT);
+      done();
+    });
+    file.write(written, () => {
+      timer.cancel();
+      if (this.isFileStalled) this.catchUp(file, written);
+      else done();
+    });
+  }
+
+  private catchUp(file: MirrorStateFile, written: CommonSuperblock): void {
+    const { latest } = this;
+    if (latest === written) this.isFileStalled = false;
+    else file.write(latest, () => this.catchUp(file, latest));
   }
 }

@@ -7,6 +7,7 @@
 // update records that a flush failed on all in-sync legs, and the `clean` flag that the mirror was
 // stopped cleanly.
 import { ERRNO } from '../../../core/base/errno.ts';
+import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { STATE_FILE_BYTES, SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
 import {
@@ -14,9 +15,11 @@ import {
   type CommonSuperblock,
   type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
+import type { SuperblockContext } from '../../../core/mirror/state.ts';
 import { MirrorStateFile } from '../../../core/mirror/superblock/state-file.ts';
 import { RollbackGuardStore } from '../../../core/mirror/superblock/rollback-guard.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { makeSuperblock } from './superblock-builders.ts';
@@ -109,13 +112,15 @@ describe('RollbackGuardStore', () => {
       new MirrorStateFile(fixture.device, 'writes-fail'),
       makeSuperblock(0),
     );
+    const clock = new ManualClock();
+    guard.attach({ name: 'data', log: SILENT_LOG, clock } as unknown as SuperblockContext);
     const record = (state = UPDATE): number => {
       let reported = -1;
       guard.commit(state, (errno) => (reported = errno));
       runUntilIdle(fixture.loop);
       return reported;
     };
-    return { ...fixture, legStore, guard, record, observedSequences };
+    return { ...fixture, legStore, guard, clock, record, observedSequences };
   }
 
   it('writes every update to the file, after the legs', () => {
@@ -133,6 +138,24 @@ describe('RollbackGuardStore', () => {
     device.fault = () => ERRNO.OK;
     expect(record()).toBe(0);
     expect(guard.errorMessage).toBeNull();
+  });
+
+  it('commits although the file hangs, and writes the latest update when the file responds', () => {
+    const { loop, device, guard, clock, record, readSequences } = createGuardedFixture();
+    record();
+    device.stall();
+    const results: number[] = [];
+    guard.commit(UPDATE, (errno) => results.push(errno));
+    runUntilIdle(loop);
+    expect(results).toEqual([]);
+    clock.advance(5000);
+    expect(guard.errorMessage).toMatchObject({ errno: 'ETIMEDOUT' });
+    expect(record()).toBe(0);
+    device.release();
+    runUntilIdle(loop);
+    expect(results).toEqual([0]);
+    expect(readSequences()).toEqual([3, 3]);
+    expect(guard.isFileCurrent).toBe(true);
   });
 
   it('records lost writes in the file even if no leg can store the update', () => {
