@@ -92,7 +92,9 @@ export const MISTAKES = {
       ['zero-superblock', () => host.dmio('zero-superblock', leg.name)],
     ] as const);
     const codes = ['busy', 'exists', 'bad-leg', 'would-lose-data'] as const;
-    return { text: `${command} ${leg.label}`, codes, otherDevices: [owner], run };
+    // This command runs outside the daemon, and rightly succeeds once a kill has released the leg.
+    const isFragile = command === 'zero-superblock';
+    return { text: `${command} ${leg.label}`, codes, otherDevices: [owner], isFragile, run };
   }, 3),
   'drop the last leg': declareMistake(({ device, prng }) => {
     const { host, name, anchor } = device;
