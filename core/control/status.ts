@@ -324,6 +324,8 @@ export interface MemoryProtection {
   readonly lockedBytes: number;
   readonly isIoFlusher: boolean;
   readonly canBeSwapped: boolean;
+  /** True if the cgroup has a memory.min, with which a new daemon can start. */
+  readonly hasReserve: boolean;
   readonly canBeOomKilled: boolean;
 }
 

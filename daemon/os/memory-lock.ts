@@ -7,7 +7,7 @@
  *
  * mlockall(2) cannot be used, because V8 aborts when madvise(2) fails on a locked part of its heap. Only
  * the mapped files are therefore locked. The heap can leave memory only for swap, which dmiod.service
- * forbids with MemorySwapMax=0.
+ * forbids with MemorySwapMax=0. Until the code is locked, only the service's MemoryMin= protects it.
  */
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -42,10 +42,12 @@ export function lockCode(): string | null {
 /** Asks the kernel which protections against a shortage of memory this process has now. */
 export function readMemoryProtection(): MemoryProtection {
   const [, lockedKib] = /^VmLck:\s*(\d+)/m.exec(tryReadFile('/proc/self/status') ?? '') ?? [];
+  const reserves = readCgroupSettings('memory.min');
   return {
     lockedBytes: 1024 * Number(lockedKib ?? 0),
     isIoFlusher: systemCalls().prctl(PR_GET_IO_FLUSHER, 0) === 1,
-    canBeSwapped: hasSwap() && !isSwapForbidden(),
+    canBeSwapped: hasSwap() && !readCgroupSettings('memory.swap.max').includes('0'),
+    hasReserve: reserves.length > 0 && !reserves.includes('0'),
     canBeOomKilled: tryReadFile('/proc/self/oom_score_adj') !== OOM_SCORE_ADJ_MIN,
   };
 }
@@ -54,9 +56,11 @@ function hasSwap(): boolean {
   return !/^SwapTotal:\s*0 /m.test(tryReadFile('/proc/meminfo') ?? '');
 }
 
-/** MemorySwapMax= has no effect without the memory controller of cgroup v2, so this reads the cgroup. */
-function isSwapForbidden(): boolean {
-  const [, cgroup] = /^0::(.*)$/m.exec(tryReadFile('/proc/self/cgroup') ?? '') ?? [];
-  if (cgroup === undefined) return false;
-  return tryReadFile(join('/sys/fs/cgroup', cgroup, 'memory.swap.max')) === '0';
+/** Reads a setting of this process's cgroup and of each one above it, as far as cgroup v2 has the setting. */
+function readCgroupSettings(name: string): readonly string[] {
+  const [, cgroup = ''] = /^0::(.*)$/m.exec(tryReadFile('/proc/self/cgroup') ?? '') ?? [];
+  const parts = cgroup.split('/');
+  return parts.flatMap(
+    (_, i) => tryReadFile(join('/sys/fs/cgroup', ...parts.slice(0, i + 1), name)) ?? [],
+  );
 }

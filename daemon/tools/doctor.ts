@@ -208,7 +208,7 @@ export function checkMemoryProtection(protection: MemoryProtection | undefined):
     const finding = 'unknown, because no daemon has reported it';
     return { name, verdict: 'warn', finding, remedy: 'systemctl restart dmiod' };
   }
-  const { lockedBytes, isIoFlusher, canBeSwapped, canBeOomKilled } = protection;
+  const { lockedBytes, isIoFlusher, canBeSwapped, hasReserve, canBeOomKilled } = protection;
   const gaps = [
     lockedBytes === 0 && ['its code is not locked in memory', 'LimitMEMLOCK=infinity'],
     !isIoFlusher && ['it does not have PR_SET_IO_FLUSHER', 'CAP_SYS_RESOURCE'],
@@ -216,6 +216,7 @@ export function checkMemoryProtection(protection: MemoryProtection | undefined):
       'it can be swapped out',
       'MemorySwapMax=0 and the memory controller of cgroup v2',
     ],
+    !hasReserve && ['it has no memory reserved for a restart', 'MemoryMin= there and in its slice'],
     canBeOomKilled && ['the OOM killer can end it', 'OOMScoreAdjust=-1000'],
   ].filter((gap) => gap !== false);
   if (gaps.length === 0) {

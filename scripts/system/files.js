@@ -132,7 +132,7 @@ function listSystemFiles(prefix) {
   const initramfs = `${isPackage ? 'usr/share' : 'etc'}/initramfs-tools`;
   return [
     ...listDir('systemd')
-      .filter((name) => /\.(service|socket|timer)$/.test(name))
+      .filter((name) => /\.(service|slice|socket|timer)$/.test(name))
       .map((unit) => relocate(unit, `${config}/systemd/system/${unit}`)),
     relocate('dmiod-generator', `${prefix}/lib/systemd/system-generators/dmiod-generator`, 0o755),
     ...[

@@ -35,6 +35,7 @@ const PROTECTED = {
   lockedBytes: 2 ** 20,
   isIoFlusher: true,
   canBeSwapped: false,
+  hasReserve: true,
   canBeOomKilled: false,
 };
 
@@ -45,6 +46,7 @@ it('passes the check of dmio doctor only with every protection', () => {
     { lockedBytes: 0 },
     { isIoFlusher: false },
     { canBeSwapped: true },
+    { hasReserve: false },
     { canBeOomKilled: true },
   ];
   for (const gap of gaps)
