@@ -20,4 +20,7 @@ process.stdout.on('error', (error: NodeJS.ErrnoException) => {
   process.exit(EXIT.FAILED);
 });
 
+// Node.js would otherwise open its debugger, through which any local user could run code as this process.
+process.on('SIGUSR1', () => undefined);
+
 await runCommandLine(process.argv.slice(2));

@@ -2,11 +2,12 @@
  * Reads the state of the kernel's /dev/nbdN devices from /sys and /proc: whether a device is
  * connected, its size, and what is using it. `index` is always the N of /dev/nbdN.
  */
-import { existsSync } from 'node:fs';
+import { existsSync, readFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
 
 import { listDiskMounts, listDiskUsers } from '../os/disk-users.ts';
 import { unescapeOctal } from '../os/mounts.ts';
+import { getErrorCode } from '../os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../os/try-read.ts';
 
 /**
@@ -27,6 +28,7 @@ export function nbdPath(index: number): string {
  */
 export class NbdSysfs {
   private readonly root: string;
+  private readonly pids = new Map<number, number>();
 
   constructor(root = '/') {
     this.root = root;
@@ -45,11 +47,17 @@ export class NbdSysfs {
 
   /**
    * Returns the PID of the process that connected the device, or null if the device is not
-   * connected. That process has usually exited long ago.
+   * connected. That process has usually exited long ago. If the kernel cannot be asked, for example for
+   * lack of file descriptors, returns the previous answer, so that an attachment is not given up.
    */
   readPid(index: number): number | null {
-    const text = tryReadFile(this.path(`sys/block/nbd${index}/pid`));
-    return text === undefined ? null : Number(text);
+    try {
+      this.pids.set(index, Number(readFileSync(this.path(`sys/block/nbd${index}/pid`), 'utf8')));
+    } catch (error) {
+      // A read fails with ENODEV if the file has been removed since it was opened.
+      if (['ENOENT', 'ENODEV'].includes(getErrorCode(error) ?? '')) this.pids.delete(index);
+    }
+    return this.pids.get(index) ?? null;
   }
 
   /** Returns the size of the device in bytes, or 0 if the size cannot be read. */

@@ -1,6 +1,7 @@
 // Tests Attachments, which connects the daemon's devices to /dev/nbdN. The NBD server is real, /sys
 // and /proc are fake, and netlink reconfigure requests are recorded instead of being sent to the
 // kernel.
+import { mkdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -160,6 +161,21 @@ it('reports an error reply to the kernel across restarts, until it is acknowledg
   expect(second.findProblem('data')).toMatchObject({ kind: 'io-errors' });
   second.forgetIoErrors('data');
   expect(second.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
+});
+
+it('keeps an attachment while sysfs cannot be read', () => {
+  writeRecordWithSize(SIZE_BYTES);
+  const errors: string[] = [];
+  const attachments = createAttachments([], errors);
+  attachments.loadState();
+  expect(attachments.listNbdPaths('data')).toEqual(['/dev/nbd0']);
+  const pidFile = join(root, 'sys/block/nbd0/pid');
+  rmSync(pidFile);
+  mkdirSync(pidFile);
+  const paths = attachments.listNbdPaths('data');
+  rmSync(pidFile, { recursive: true });
+  writeFakeFile('sys/block/nbd0/pid', `${PID}\n`);
+  expect({ paths, errors }).toEqual({ paths: ['/dev/nbd0'], errors: [] });
 });
 
 it('accepts a repeated attach, unless it asks for another nbd device or access mode', async () => {
