@@ -203,6 +203,7 @@ const SUITE_REQUIREMENTS: Readonly<Record<string, readonly Requirement[]>> = {
   vm: VM_REQUIREMENTS,
   upgrade: VM_REQUIREMENTS,
   'vm-extra': VM_REQUIREMENTS,
+  host: VM_REQUIREMENTS,
 };
 
 /** Returns the programs that a suite needs. Every suite needs those of `npm test`. */

@@ -59,6 +59,8 @@ interface BootOptions {
   readonly orderly?: boolean;
   /** Replaces BOOT_TIMEOUT_MS. */
   readonly timeoutMs?: number;
+  /** Further kernel parameters, which override the defaults. */
+  readonly kernelArgs?: readonly string[];
 }
 
 interface BootResult {
@@ -70,10 +72,10 @@ interface BootResult {
 /** One boot of a guest. Collects the console output in `console` and appends it to a log file. */
 export class RunningBoot {
   console = '';
+  hasExited = false;
   private readonly child: ChildProcess;
   private readonly exited: Promise<void>;
   private readonly deadlineMs: number;
-  private hasExited = false;
 
   constructor(child: ChildProcess, logPath: string, timeoutMs: number) {
     this.child = child;
@@ -162,8 +164,9 @@ export class Guest {
   readonly shareDir: string;
   /** Path of the root disk's copy-on-write file, which holds the changes to the shared image. */
   readonly root: string;
+  /** Path of the console log. */
+  readonly logPath: string;
   private readonly dir: string;
-  private readonly logPath: string;
   private readonly running = new Set<RunningBoot>();
   private readonly kernel: Kernel;
   /** The names of the backing files of /dev/ubdb and the following disks. */
@@ -256,7 +259,12 @@ export class Guest {
    */
   start(
     script: string,
-    { memory = '768M', orderly = false, timeoutMs = BOOT_TIMEOUT_MS }: BootOptions = {},
+    {
+      memory = '768M',
+      orderly = false,
+      timeoutMs = BOOT_TIMEOUT_MS,
+      kernelArgs = [],
+    }: BootOptions = {},
   ): RunningBoot {
     for (const name of ['rc', 'orderly']) rmSync(join(this.shareDir, name), { force: true });
     if (orderly) writeFileSync(join(this.shareDir, 'orderly'), '');
@@ -269,6 +277,7 @@ export class Guest {
       `mem=${memory}`,
       `uml_dir=${mkdtempSync(join(this.dir, 'uml-'))}`,
       `guest.share=${this.shareDir}`,
+      ...kernelArgs,
     ]);
     const boot = new RunningBoot(child, this.logPath, timeoutMs);
     this.running.add(boot);

@@ -38,9 +38,9 @@ export function startKernel(kernel: Kernel, args: readonly string[]): ChildProce
   return spawn(
     join(image, isNewer ? 'newer/linux.uml' : 'uml/usr/bin/linux.uml'),
     [
-      ...args,
       ...KERNEL_ARGS,
       ...SYSTEMD_ARGS,
+      ...args,
       'umid=u',
       'panic=-1',
       ...(isNewer ? ['seccomp=on'] : []),
