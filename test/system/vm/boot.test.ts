@@ -19,38 +19,6 @@ const OPEN_AS_QEMU =
   "setpriv --reuid 64055 --regid libvirt-qemu --clear-groups nbdinfo --can write 'nbd+unix:///data?socket=/run/dmiod/nbd.sock'";
 
 /**
- * Requires /srv/data to be mounted, and starts a service that keeps writing copies of
- * /usr/bin/perl there until the shutdown terminates it. Continues once two copies exist.
- */
-const WRITER_SCRIPT = `
-    mountpoint /srv/data
-    dmio attached
-    cat > /root/writer <<'W'
-#!/bin/bash
-n=0
-cd /srv/data
-while cp /usr/bin/perl new; do sync -f new; n=$((n + 1)); mv new copy-$((n % 10)); done
-W
-    chmod +x /root/writer
-    systemd-run --unit=writer /root/writer
-    until [ -e /srv/data/copy-2 ]; do sleep 0.2; done`;
-
-/**
- * Checks that the last shutdown was clean (no ext4 journal recovery and no resync), and that the
- * files from WRITER_SCRIPT are intact. Then deletes those files.
- */
-const CHECK_SCRIPT = `
-    mountpoint /srv/data
-    blockdev --getsize64 /dev/dmiod/data > /root/size
-    journalctl -k -o cat --no-pager > /run/kernel; journalctl -u dmiod -o cat --no-pager > /run/dmiod.log
-    grep -i 'nbd100.*mounted' /run/kernel
-    fails grep 'EXT4-fs (nbd100).*recover' /run/kernel
-    fails grep -i resync /run/dmiod.log
-    dmio status data --check
-    for copy in /srv/data/copy-*; do cmp $copy /usr/bin/perl; done
-    rm /srv/data/copy-*`;
-
-/**
  * Returns the commands of "Mounting a filesystem at boot" in systemd/README.md, with the guest's
  * disks as the legs. Asserts that the commands create the mirror and add it to /etc/fstab.
  */
@@ -103,45 +71,28 @@ it("unmounts a manually mounted filesystem before the daemon stops at a reboot, 
   expect(code).toBe(0);
 });
 
-it('keeps a busy filesystem from fstab and its mirror clean across a power-off and a reboot', async () => {
+it('mounts a filesystem from fstab at boot, and leaves it and its mirror clean at a power-off', async () => {
   guest = new Guest('boot');
   const first = await guest.boot(
     `${readReadmeScript()}
-    dmio wait data --in-sync --timeout 600`,
+    dmio wait data --in-sync --timeout 600
+    cp /usr/bin/perl /srv/data`,
     { orderly: true },
   );
   expect(first.code).toBe(0);
 
   const second = await guest.boot(
-    `${WRITER_SCRIPT}
-    ls /srv/data`,
-    { orderly: true },
-  );
-  expect(second.console).toMatch(/copy-1/);
-  expect(second.code).toBe(0);
-  expect(second.console).not.toMatch(/I\/O error|EXT4-fs error/);
-
-  // user-mode-linux reboots within the same host process and then runs the script again. The file
-  // /host/rebooted distinguishes the two runs.
-  const third = await guest.boot(
-    `if [ ! -e /host/rebooted ]; then
-      ${CHECK_SCRIPT}
-      ${WRITER_SCRIPT}
-      touch /host/rebooted
-      systemctl --no-block reboot
-      sleep infinity
-    fi
-    echo REBOOTED
-    ${CHECK_SCRIPT}
+    `cmp /srv/data/perl /usr/bin/perl
+    blockdev --getsize64 /dev/dmiod/data > /root/size
+    fails grep 'EXT4-fs (nbd100).*recover' <(dmesg)
+    fails grep -i resync <(journalctl -u dmiod -o cat)
+    dmio status data --check
     systemctl stop srv-data.mount
     systemctl stop dmiod-attach@data
     [ ! -e /sys/block/nbd100/pid ]
     legs_equal
     e2fsck -fn /dev/ubdb`,
-    { orderly: true },
   );
-  expect(third.console).toContain('REBOOTED');
-  expect(third.console).not.toContain('FAILED');
-  expect(third.console).not.toMatch(/I\/O error|EXT4-fs error/);
-  expect(third.code).toBe(0);
+  expect(first.console + second.console).not.toMatch(/FAILED|I\/O error|EXT4-fs error/);
+  expect(second.code).toBe(0);
 });

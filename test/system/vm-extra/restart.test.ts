@@ -3,15 +3,14 @@
 //
 // The guest's script stops at the first failed command. `attach` runs `dmio attach data`, `fails
 // COMMAND` requires a failure, and `legs_equal` compares the legs' data.
-import { IS_LONG_RUN } from '../../support/long-run.ts';
-import { Guest } from './support/guest.ts';
-import { LOAD_SCRIPT } from './support/load.ts';
+import { Guest } from '../vm/support/guest.ts';
+import { LOAD_SCRIPT } from '../vm/support/load.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
 
 /** How often the daemon is killed. */
-const KILLS = IS_LONG_RUN ? 20 : 2;
+const KILLS = 20;
 
 /** Freezes the daemon with SIGSTOP, and checks that the systemd watchdog kills and restarts it. */
 const FREEZE_SCRIPT = `
