@@ -69,6 +69,7 @@ const MAX_BLOCK_BYTES = 4096;
  * table before nbd-client exits.
  */
 const CLIENT_TIMEOUT_MS = 30_000;
+const CONNECT_ATTEMPTS = 3;
 
 export interface AttachmentsOptions {
   readonly server: NbdServer;
@@ -569,7 +570,7 @@ export class Attachments {
         this.reconnectors.get(index)?.onConnectionClosed(byRequest);
       });
       try {
-        await runNbdClient(
+        await connectWithRetries(
           buildConnectArgs({
             index,
             exportName: exported.name,
@@ -579,7 +580,7 @@ export class Attachments {
             blockBytes: Math.min(exported.logicalBlockBytes, MAX_BLOCK_BYTES),
             readOnly: request.readOnly === true,
           }),
-          CLIENT_TIMEOUT_MS,
+          () => sysfs.readPid(index) === null,
         );
       } finally {
         listener.close();
@@ -678,6 +679,26 @@ export class Attachments {
     this.saveState();
     if (this.ioErrors.findRecovery(name) === null) this.ioErrors.forget(name);
     this.options.log.info({ device: name, nbd: nbdPath(index) }, 'detached');
+  }
+}
+
+/**
+ * Runs nbd-client with `args`, and repeats it after a failure while `isUnconnected` holds. The kernel refuses
+ * to connect an nbd device that is open, and udev opens each one that the kernel has just created or released.
+ * @throws as `runNbdClient`
+ */
+async function connectWithRetries(
+  args: readonly string[],
+  isUnconnected: () => boolean,
+): Promise<void> {
+  for (let attempt = 1; ; attempt += 1) {
+    try {
+      await runNbdClient(args, CLIENT_TIMEOUT_MS);
+      return;
+    } catch (error) {
+      if (attempt === CONNECT_ATTEMPTS || !isUnconnected()) throw error;
+    }
+    await settleUdev();
   }
 }
 

@@ -1,6 +1,6 @@
 // Tests a daemon that starts or stops while one of its devices is attached as /dev/nbdN. The daemon
 // runs in this process, with a fake /sys.
-import { mkdirSync, writeFileSync } from 'node:fs';
+import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { dirname, join, basename } from 'node:path';
 
 import { call } from '../../../cli/client/connection.ts';
@@ -90,6 +90,27 @@ describe('a stop in the middle of an attach', () => {
       { index: INDEX },
     ]);
     client.remove();
+  });
+});
+
+describe('an attach of an nbd device that udev has open', () => {
+  needs('CAP_SYS_ADMIN');
+
+  it('succeeds although the kernel refuses the first attempt', async () => {
+    const root = join(dir, 'probed');
+    const control = join(root, 'control');
+    writeFakeFile(join(root, `sys/block/nbd${INDEX}/size`), '0\n');
+    const client = installSlowNbdClient(root, INDEX, PID);
+    client.resume();
+    const program = join(root, 'bin/nbd-client');
+    const failOnce = `\n! mkdir ${root}/refused || exit 1\n`;
+    writeFileSync(program, readFileSync(program, 'utf8').replace('\n', failOnce));
+    const daemon = await startDaemon(root, control);
+    const request = { name: 'data', device: `/dev/nbd${INDEX}`, connections: 1 };
+    const [outcome] = await Promise.allSettled([call(control, 'attach', request)]);
+    await daemon.stop(0);
+    client.remove();
+    expect(outcome).toMatchObject({ status: 'fulfilled' });
   });
 });
 
