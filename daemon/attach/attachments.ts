@@ -39,6 +39,7 @@ import {
   NO_CAP_SYS_ADMIN,
 } from './nbd-client.ts';
 import type { NbdReconfigure } from './netlink.ts';
+import { takeEarlierError } from './earlier-error.ts';
 import { IoErrors } from './io-errors.ts';
 import { formatReattachCommand } from './reattach.ts';
 import {
@@ -383,9 +384,12 @@ export class Attachments {
           `cannot attach ${name}, because it would not survive a restart of the daemon: ${saveError}`,
         );
       }
-      this.forgetIoErrors(name);
       const { log } = this.options;
       log.info({ device: name, nbd: nbdPath(index), connections: request.connections }, 'attached');
+      const isReadOnly = this.options.sysfs.isReadOnly(index);
+      const lossWarning = isReadOnly ? null : await takeEarlierError(nbdPath(index));
+      if (lossWarning !== null) log.warn({ device: name }, lossWarning);
+      this.forgetIoErrors(name);
       const queueWarning = await inheritQueueSettings(index, request.disks ?? []).then(
         () => null,
         (error: unknown) => `cannot tune the queue of ${nbdPath(index)}: ${describeError(error)}`,
@@ -400,7 +404,7 @@ export class Attachments {
       return {
         device: nbdPath(index),
         name,
-        warning: timeoutWarning ?? linkWarning ?? queueWarning,
+        warning: lossWarning ?? timeoutWarning ?? linkWarning ?? queueWarning,
       };
     } finally {
       this.reserved.delete(index);
