@@ -131,9 +131,6 @@ const buildExhaustionScript = (prepare: string): string => `
   }
   for round in 1 2 3; do exhaust_memory md0; done
   for round in $(seq ${ROUNDS}); do exhaust_memory nbd0; done
-  dmesg > /run/dmesg
-  echo "OOM KILLS $(grep -c 'Killed process' /run/dmesg)"
-  fails grep -E 'I/O error|EXT4-fs error' /run/dmesg
   [ "$(systemctl show -P NRestarts dmiod)" = 0 ]
   dmio status --check
   legs_equal`;
@@ -156,6 +153,8 @@ it.each([
   expect(Math.max(...listSeconds('nbd0'))).toBeLessThanOrEqual(
     2 * Math.max(...listSeconds('md0')) + 30,
   );
-  expect(Number(/OOM KILLS (\d+)/.exec(console)?.[1])).toBeGreaterThanOrEqual(ROUNDS);
+  // The reports of the OOM killer overflow the kernel's log, but the console has all errors.
+  expect(console.match(/Killed process/g)?.length).toBeGreaterThanOrEqual(ROUNDS + 3);
+  expect(console).not.toMatch(/I\/O error|EXT4-fs error/);
   expect(console).toMatch(/ok +memory protection/);
 });
