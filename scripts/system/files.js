@@ -138,6 +138,7 @@ function listSystemFiles(prefix) {
     ...[
       'order-leg-mounts',
       'attach-when-started',
+      'serve-during-shutdown',
       'libvirt-hook',
       'udev/dmiod-probe',
       'udev/forget-physical-volume',

@@ -10,6 +10,7 @@ const ROUNDS = [
   'outage',
   'read-only-root+restart+power-cut',
   'reboot',
+  'signal=KILL+reboot',
 ];
 
 it('keeps every record, reports the truth and recovers on a bad day', async () => {
