@@ -44,14 +44,16 @@ const EXHAUST_MEMORY = `
     touch /run/killed
   } &`;
 
-/** Takes every free block, including those reserved for root. */
+/** Takes every free block, including those reserved for root, and keeps taking the blocks that become free. */
 const FILL_ROOT = `
   for pass in 1 2; do
     fallocate -l 4G /var/log/filler$pass || true
     cat /dev/zero >> /var/log/filler$pass || true
     sync -f /
   done 2> /dev/null
-  fails dd if=/dev/zero of=/var/log/filler3 count=1 status=none`;
+  fails dd if=/dev/zero of=/var/log/filler3 count=1 status=none
+  systemd-run --quiet --unit=filler bash -c \\
+    'while :; do printf %4096s >> /var/log/filler3 || read -t 0.1 <> /run/never; done 2> /dev/null'`;
 
 async function reattach(host: Host, options = ''): Promise<void> {
   await host.stopDatabase();
@@ -73,7 +75,7 @@ function waitForDatabaseError(host: Host): Promise<void> {
 export const EVENTS: Readonly<Record<string, HostEvent>> = {
   'full-root': {
     begin: (host) => host.run(FILL_ROOT),
-    end: (host) => host.run('rm -f /var/log/filler?; sync -f /'),
+    end: (host) => host.run('systemctl stop filler || true; rm -f /var/log/filler?; sync -f /'),
     excludes: ['upgrade', 'read-only-root'],
   },
   // ext4 stays read-only after an error, until it is mounted again.
