@@ -76,7 +76,8 @@ it('mounts a filesystem from fstab at boot, and leaves it and its mirror clean a
   const first = await guest.boot(
     `${readReadmeScript()}
     dmio wait data --in-sync --timeout 600
-    cp /usr/bin/perl /srv/data`,
+    mount /dev/dmiod/data /mnt
+    cp /usr/bin/perl /mnt`,
     { orderly: true },
   );
   expect(first.code).toBe(0);
