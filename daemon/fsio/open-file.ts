@@ -60,6 +60,11 @@ export interface OpenFileOptions {
    * not cause.
    */
   readonly defersWrites?: boolean;
+  /**
+   * If true, the first request finds out whether the filesystem can punch holes. Otherwise opening
+   * finds that out, and so blocks while the filesystem is frozen.
+   */
+  readonly defersProbe?: boolean;
   /** Replaces the system calls in tests. */
   readonly syscalls?: SystemCalls;
 }
@@ -187,7 +192,7 @@ class FileOpener {
     // Disable fallocate when emulating smaller blocks, because the disk can zero only its own,
     // larger blocks.
     if (emulatesSmallBlocks) unsupportedModes.addAll();
-    else if (!options.readOnly && !isBlockDevice) {
+    else if (!options.readOnly && !isBlockDevice && options.defersProbe !== true) {
       await probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
     }
     const storage = await readStorage(fd, opened);

@@ -191,10 +191,12 @@ export async function activateDevice(
   const pendingStamps = keepEvidenceOfExternalWrites(activation, context);
   const recordWriter = store?.createWriter(definition, plan?.legs ?? [], legs) ?? null;
   try {
-    await recordWriter?.save().catch((error: unknown) => {
-      if (persistMode !== 'optional') throw error;
-      log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
-    });
+    if (persistMode !== 'optional') await recordWriter?.save();
+    else {
+      await recordWriter?.saveUnlessHung().catch((error: unknown) => {
+        log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
+      });
+    }
     // Only a new writable mirror takes legs away from older records. A linear or read-only device
     // may merely be inspecting a leg, which still belongs to its mirror.
     const takesOwnership = persistMode === 'new' && plan !== null && !legs.isReadOnly;

@@ -15,10 +15,11 @@ import { NO_LEG_ERRORS } from '../../core/control/status.ts';
 import type { DeviceReason } from '../../core/control/status.ts';
 import { type DeviceSpec, withLegs } from '../spec/spec.ts';
 import { removeFileDurably, AtomicFile } from './atomic-file.ts';
-import type { StateCopies } from './copies.ts';
+import { HANG_MS, type StateCopies } from './copies.ts';
 import type { StateFileDir } from './mirror-state-files.ts';
 import { parseStateJson } from '../os/state-reader.ts';
 import { getErrorCode, toErrno, describeError } from '../os/system-error.ts';
+import { withTimeout } from '../os/timing.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
@@ -370,6 +371,15 @@ export class DeviceRecordWriter {
     if (errno === ERRNO.OK) return;
     const { name } = this.definition;
     throw new ControlError('io', `cannot write the device record of ${name}: ${errnoName(errno)}`);
+  }
+
+  /**
+   * Like `save`, for a device that can start from its existing record. If the write hangs, as on a frozen
+   * filesystem, this method sets `writeError` and returns, and the write continues in the background.
+   */
+  async saveUnlessHung(): Promise<void> {
+    if ((await withTimeout(this.save(), HANG_MS, 'hung')) === 'hung')
+      this.setHealth({ code: 'record-unwritable', path: this.path, detail: 'the write hangs' });
   }
 
   /**

@@ -116,7 +116,7 @@ export class StateFileDir {
   async open(mirrorUuid: string, loop: Loop): Promise<FileDevice> {
     const options = { loop, readOnly: false, exclusive: true, cache: 'writeback' } as const;
     try {
-      return await openFileDevice(this.getPath(mirrorUuid), options);
+      return await openFileDevice(this.getPath(mirrorUuid), { ...options, defersProbe: true });
     } catch (error) {
       throw openErrorToControlError(error, 'mirror state file');
     }

@@ -306,12 +306,13 @@ function isStorageFault(error: unknown): boolean {
   );
 }
 
-/** NFS locks only a file that is open for writing, and a read-only filesystem refuses to open one. */
 function openLockFile(path: string): number {
+  // On older kernels, O_CREAT blocks on a frozen filesystem even if the file exists.
+  if (!existsSync(path)) return openSync(path, constants.O_RDWR | constants.O_CREAT, 0o600);
+  // NFS locks only a file that is open for writing, and a read-only filesystem refuses to open one.
   try {
-    return openSync(path, constants.O_RDWR | constants.O_CREAT, 0o600);
-  } catch (error) {
-    if (!existsSync(path)) throw error;
+    return openSync(path, 'r+');
+  } catch {
     return openSync(path, 'r');
   }
 }

@@ -8,7 +8,9 @@ import type { Log } from '../../core/base/ports.ts';
 import type { WriteVerifiers } from '../../core/remote/write-verifiers.ts';
 import { readStateJson } from '../os/state-reader.ts';
 import { describeError } from '../os/system-error.ts';
+import { withTimeout } from '../os/timing.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
+import { HANG_MS } from './copies.ts';
 
 const schema = z.array(z.tuple([z.string(), z.string().regex(/^[0-9a-f]{16}$/)]));
 
@@ -21,7 +23,8 @@ export async function takeVerifiers(
   try {
     const stored = readStateJson({ path, kind: 'verifier file', remedy: 'Delete it' }, schema);
     if (stored === null) return;
-    await removeFileDurably(path, '+verifiers');
+    if ((await withTimeout(removeFileDurably(path, '+verifiers'), HANG_MS, 'hung')) === 'hung')
+      throw new Error(`the removal of ${path} hangs`);
     for (const [name, verifier] of stored) inherited.set(name, verifier);
   } catch (error) {
     log.warn({ why: describeError(error) }, 'the exports get new write verifiers');

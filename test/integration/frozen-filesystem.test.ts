@@ -1,5 +1,5 @@
-// Tests legs on a filesystem that is frozen with fsfreeze(8), where every write blocks in the kernel
-// until the thaw. No other device, timer or command may wait for such a write.
+// Tests legs and a state directory on a filesystem that is frozen with fsfreeze(8), where every write
+// blocks in the kernel until the thaw. No other device, timer or command may wait for such a write.
 import { mkdirSync, readFileSync } from 'node:fs';
 
 import { call } from '../../cli/client/connection.ts';
@@ -64,7 +64,7 @@ async function getStatus(name: string): Promise<DeviceStatus | undefined> {
   return (await call(control(), 'status', {})).devices.find((device) => device.name === name);
 }
 
-describe('a leg on a frozen filesystem', () => {
+function useFreezableFilesystem(): void {
   needs('mounts', 'loop devices');
 
   beforeEach(() => {
@@ -78,6 +78,30 @@ describe('a leg on a frozen filesystem', () => {
     thaw();
     runSync(sandbox.dir, 'umount', '-l', 'mnt');
   });
+}
+
+describe('a state directory on a frozen filesystem', () => {
+  useFreezableFilesystem();
+
+  it('lets the daemon start and serve a mirror, which needs attention until the thaw', async () => {
+    const start = () => startDaemon(sandbox.dir, '--state-dir', 'mnt/state');
+    const first = await start();
+    await expectServed(await createMirror('data', sandbox.path('data.b')), 1);
+    await first.stop();
+
+    freeze();
+    await start();
+    const client = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');
+    clients.push(client);
+    await expectServed(client, 2);
+    expect((await getStatus('data'))?.conditions).toMatchObject([{ health: 'ATTENTION' }]);
+    thaw();
+    await pollUntil(async () => (await getStatus('data'))?.conditions.length === 0);
+  });
+});
+
+describe('a leg on a frozen filesystem', () => {
+  useFreezableFilesystem();
 
   it('times out and recovers, while 19 other mirrors and the commands keep working', async () => {
     await startDaemon(sandbox.dir);
