@@ -5,7 +5,7 @@
  */
 
 import type { Command } from 'commander';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, EXIT } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { followAlerts } from '../monitor/alerts.ts';
 import { ANSWER_TIMEOUT_MS } from '../monitor/status-cache.ts';
@@ -18,6 +18,7 @@ import {
   type Channel,
   collectWebhookUrls,
 } from '../monitor/channels.ts';
+import { waitForStaleMount } from '../monitor/stale-mount.ts';
 import { MonitorState } from '../monitor/state.ts';
 import { CommandContext, withExample } from '../client/context.ts';
 
@@ -106,10 +107,23 @@ async function runMonitor(context: CommandContext, options: MonitorOptions): Pro
     process.stderr.write(`${error.message}\nWaiting for the daemon to start.\n`);
   });
   const known = new MonitorState(options.stateFile ?? null);
+  if (options.stateFile !== undefined) void exitIfSandboxIsStale(options.stateFile);
   for await (const alerts of followAlerts(context, { known })) {
     for (const alert of alerts) context.print(alert, [alert.message]);
     for (const channel of channels) channel.enqueue(alerts);
   }
+}
+
+/**
+ * Exits so that systemd starts a monitor that can queue mail. No alert is lost, because the state file was
+ * not updated either, so the next monitor reports the same events.
+ */
+async function exitIfSandboxIsStale(stateFile: string): Promise<void> {
+  if (!(await waitForStaleMount(stateFile))) return;
+  process.stderr.write(
+    `Exiting, because the filesystem of ${stateFile} has become writable, but only for new services.\n`,
+  );
+  process.exit(EXIT.FAILED);
 }
 
 function createChannels({ mail, webhook, webhookFile, run }: MonitorOptions): readonly Channel[] {

@@ -20,6 +20,10 @@ export interface Mount {
   readonly type: string;
   /** The mount source, such as `/dev/sda2`. */
   readonly source: string;
+  /** The flag of this mount. A mount namespace has its own copy of it. */
+  readonly isMountReadOnly: boolean;
+  /** The flag of the filesystem, which all of its mounts share. */
+  readonly isFilesystemReadOnly: boolean;
 }
 
 /**
@@ -28,9 +32,9 @@ export interface Mount {
 export function parseMounts(text: string): readonly Mount[] {
   return text.split('\n').flatMap((line) => {
     const fields = line.split(' ').map(unescapeOctal);
-    const [id, parentId = '', device, root = '/', mountPoint] = fields;
-    // A `-` ends the optional fields, and is followed by the filesystem type and then the source.
-    const [type = '', source = ''] = fields.slice(fields.indexOf('-') + 1);
+    const [id, parentId = '', device, root = '/', mountPoint, mountOptions = ''] = fields;
+    // A `-` ends the optional fields, and is followed by the filesystem's type, source and options.
+    const [type = '', source = '', options = ''] = fields.slice(fields.indexOf('-') + 1);
     if (id === undefined || device === undefined || mountPoint === undefined) return [];
     const findTag = (tag: string): string | null =>
       fields
@@ -38,7 +42,11 @@ export function parseMounts(text: string): readonly Mount[] {
         .find((field) => field.startsWith(tag))
         ?.slice(tag.length) ?? null;
     const [peerGroup, master] = [findTag('shared:'), findTag('master:')];
-    return [{ id, parentId, peerGroup, master, device, root, mountPoint, type, source }];
+    const flags = {
+      isMountReadOnly: mountOptions.split(',').includes('ro'),
+      isFilesystemReadOnly: options.split(',').includes('ro'),
+    };
+    return [{ id, parentId, peerGroup, master, device, root, mountPoint, type, source, ...flags }];
   });
 }
 

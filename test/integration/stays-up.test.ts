@@ -1,9 +1,19 @@
-// Tests what keeps the daemon available to its attached devices.
+// Tests what keeps the daemon available to its attached devices, and the monitor able to send alerts.
 import { mkdirSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { DAEMON_ARGS, isReady, startWithWrapper } from '../support/process/programs.ts';
+import { needs } from '../support/capabilities.ts';
+import { mountSmallTmpfs } from '../support/process/faulty-leg.ts';
+import {
+  DAEMON_ARGS,
+  isReady,
+  startDaemon,
+  startProgram,
+  startWithWrapper,
+} from '../support/process/programs.ts';
+import { runProgram } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
+import { DMIO } from '../support/process/test-process.ts';
 
 const sandbox = new Sandbox();
 const UNIT_DIR = join(import.meta.dirname, '../../../systemd');
@@ -13,6 +23,10 @@ it('has units that start without writing to the system disk, and that always res
   const needsDisk = /^((State|Configuration|Cache|Logs)Directory|PrivateDevices)=/m;
   const units = readdirSync(UNIT_DIR).filter((file) => file.endsWith('.service'));
   expect(units.filter((unit) => needsDisk.test(read(unit)))).toEqual([]);
+  // With these settings, systemd calls mkdir(2) on the root filesystem, which may be frozen.
+  expect(read('dmiod.service')).not.toMatch(
+    /^(Protect(KernelTunables|ControlGroups)|PrivateTmp)=/m,
+  );
   expect(read('dmiod.service')).toMatch(/^Restart=always$/m);
 });
 
@@ -38,4 +52,36 @@ it('returns with its previous configuration after a failed start, if a device is
   writeFileSync(sandbox.path('run/attached.json'), JSON.stringify(attached));
   expect(await launch().exited).not.toBe(0);
   expect(await runOnce()).toContain('uses its previous configuration');
+});
+
+describe('the monitor', () => {
+  const MONITOR_ARGS = [DMIO, '--control', 'control.sock', 'monitor'];
+
+  it('does not open the debugger of Node.js after SIGUSR1', async () => {
+    const monitor = startProgram(sandbox.dir, ...MONITOR_ARGS);
+    await monitor.waitUntil(() => monitor.stderr.includes('Waiting for the daemon'));
+    monitor.signal('SIGUSR1');
+    // The alert shows that the monitor has handled the signal.
+    await startDaemon(sandbox.dir);
+    sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
+    sandbox.ok('leg', 'fail', 'data', 'b.img');
+    await monitor.waitUntil(() => monitor.stdout.includes('DEGRADED'));
+    expect(monitor.stderr).not.toMatch(/inspector|debugger/i);
+  });
+
+  describe('in a mount namespace of its own', () => {
+    needs('mounts');
+
+    it('exits when a filesystem that was read-only at its start becomes writable outside', async () => {
+      const dir = mountSmallTmpfs(sandbox.dir, 1);
+      runProgram('mount', '-o', 'remount,ro', dir);
+      await startDaemon(sandbox.dir);
+      const args = [...MONITOR_ARGS, '--state-file', join(dir, 'devices')];
+      const monitor = startWithWrapper(['unshare', '--mount'], sandbox.dir, ...args);
+      await monitor.waitUntil(() => monitor.stderr.includes('cannot write the state file'));
+      runProgram('mount', '-o', 'remount,rw', dir);
+      expect(await monitor.exited).toBe(1);
+      expect(monitor.stderr).toContain('has become writable');
+    });
+  });
 });
