@@ -2,6 +2,9 @@
  * Keeps the status from suggesting a command that the daemon would refuse. Each check in conditions.ts
  * chooses its command for one problem alone, but a second problem can stand in the way: a scrub cannot
  * repair a mirror that is suspended, for example.
+ *
+ * The rules match the command line itself instead of a tag beside it, so that they also cover any advice
+ * that is added later.
  */
 import { shellQuote } from './shell-quote.ts';
 import type { Condition, DeviceStatus } from './status.ts';
