@@ -92,6 +92,16 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
     },
     excludes: ['upgrade'],
   },
+  // As for a snapshot of a virtual machine. A timer would block systemd itself, which writes a stamp file.
+  'frozen-root': {
+    begin: (host) => host.run("systemctl stop '*.timer'; fsfreeze --freeze /"),
+    end: (host) => host.run('fsfreeze --unfreeze /; systemctl start timers.target'),
+    excludes: [
+      ...['full-root', 'read-only-root', 'upgrade', 'reboot', 'power-cut'],
+      // A daemon cannot exit while one of its writes waits for the thaw (docs/reference/limits.md).
+      ...['signal', 'restart', 'outage'],
+    ],
+  },
   'pull-disk': {
     variants: ['1', '2'],
     begin: (host, n) => {
