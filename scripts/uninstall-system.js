@@ -29,7 +29,9 @@ const services = ['dmiod.socket', 'dmiod.service'];
 const attachments = isLive && isInstalled ? listEnabledUnits() : [];
 if (isLive && isInstalled) {
   detachAll();
-  execFileSync('systemctl', ['stop', 'dmiod-*.service', ...services], { stdio: 'inherit' });
+  execFileSync('systemctl', ['stop', 'dmiod-*.service', ...services, 'dmiod.slice'], {
+    stdio: 'inherit',
+  });
   execFileSync('systemctl', ['disable', ...services, ...attachments], { stdio: 'ignore' });
 }
 // The Debian package installs the Pacemaker resource agent at the same path.
