@@ -67,7 +67,8 @@ const HOT_REMOVAL = `
   shows both 'Every in-sync disk has been disconnected'
   shows idle 'Every in-sync disk has been disconnected'
   replug
-  for name in byid plain both idle; do shows $name HEALTHY; done
+  for name in byid plain idle; do shows $name HEALTHY; done
+  shows both 'I/O on the attached device has failed'; in_sync both
   verify byid during; verify plain during
   fsfreeze --unfreeze /srv/idle; verify idle; store idle after; verify idle after
   dmio scrub plain
@@ -75,7 +76,7 @@ const HOT_REMOVAL = `
     .replace(/--unmount/, '$& || true')
     .replace(/^fsck.*/m, '$& -p || [ $? = 1 ]')
     .replace(/^mount /m, 'mount /dev/dmiod/both ')}
-  verify both; store both after
+  verify both; store both after; shows both HEALTHY
 
   step A FAILED DEVICE IS DETACHED AT ONCE
   unplug \${disk[@]:6:2}; systemctl restart dmiod
@@ -87,7 +88,7 @@ const HOT_REMOVAL = `
 /** Leaves a writeback error that only the flush at shutdown receives. */
 const ERROR_FOR_SHUTDOWN = `
   unplug \${disk[@]:4:2}; fails store both lost
-  shows both FAILED; replug; shows both HEALTHY`;
+  shows both FAILED; replug; shows both 'I/O on the attached device has failed'; in_sync both`;
 
 const REUSE = `
   step REUSE
