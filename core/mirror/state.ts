@@ -163,6 +163,7 @@ export type LegErrorContext = MirrorBase &
 /** For the modules in legs/ that watch the I/O of the legs for timeouts, outages and slowness. */
 export interface LegMonitorContext extends MirrorBase, Geometry, RegionAccess, LegChanges {
   readonly heartbeat: {
+    readonly beats: number;
     onTimeout(leg: Leg, reason: LegReason): void;
     markUnreachable(leg: Leg, reason: LegReason): void;
     pause(): void;

@@ -26,6 +26,8 @@ const NOOP = (): void => undefined;
 
 /** Probes the legs of one mirror, and reports outages that affect all of them. */
 export class LegHeartbeat {
+  /** The number of successful probes that have only checked whether a leg responds. */
+  beats = 0;
   private readonly mirror: LegMonitorContext;
   private timer: Timer | null = null;
   /** True while the mirror is suspended or stopped. No probes are sent then. */
@@ -128,7 +130,8 @@ export class LegHeartbeat {
       if (leg.state !== 'in-sync' || leg.device === null || leg.inFlight > 0) continue;
       if (!isAnyUnreachable && !isRemote(leg)) continue;
       this.probeRead(leg, 0, (errno) => {
-        if (errno !== ERRNO.OK) legErrors.handleReadError(leg, 0, blockSectors, errno);
+        if (errno === ERRNO.OK) this.beats += 1;
+        else legErrors.handleReadError(leg, 0, blockSectors, errno);
         anySucceeded ||= errno === ERRNO.OK;
         anyDisconnected ||= errno === ERRNO.ENOTCONN;
         if (anySucceeded && anyDisconnected) legErrors.handleUnreachableLegs(0, blockSectors);

@@ -66,6 +66,11 @@ export class LatencyHistory {
     this.isSync = operation !== 'read' && operation !== 'write';
   }
 
+  /** The number of bios in the current interval. */
+  get count(): number {
+    return this.sums[SUM.COUNT] ?? 0;
+  }
+
   /** Adds a completed bio to the current interval. Does not allocate. */
   record(bio: MeasuredBio, latencyMs: number, leg: LegLoad): void {
     const { sums } = this;
@@ -86,7 +91,7 @@ export class LatencyHistory {
 
   /** Returns true if the leg may have completed such an operation since `sinceMs`. */
   isMeasuredSince(sinceMs: number): boolean {
-    return (this.sums[SUM.COUNT] ?? 0) > 0 || this.latestEndMs >= sinceMs;
+    return this.count > 0 || this.latestEndMs >= sinceMs;
   }
 
   /**
@@ -94,8 +99,7 @@ export class LatencyHistory {
    * interval does not become part of the past, so a leg that stays slow never counts as normal.
    */
   endInterval(nowMs: number): Pace | null {
-    const { sums, isStalled } = this;
-    const count = sums[SUM.COUNT] ?? 0;
+    const { sums, isStalled, count } = this;
     if (count === 0) return null;
     const latencyMs = (sums[SUM.LATENCY_MS] ?? 0) / count;
     const serviceMs = (sums[SUM.SERVICE_MS] ?? 0) / count;

@@ -9,7 +9,7 @@
  * - much slower than another leg, which has not slowed down alike, as it would on a busy host.
  *
  * The warning needs minutes of slow intervals. It ends soon after the last one, whether the leg is
- * fast again or the mirror is idle.
+ * fast again or the mirror is idle. A mirror whose only I/O is the heartbeat of its remote legs is idle.
  */
 
 import type { Timer } from '../../base/ports.ts';
@@ -44,6 +44,8 @@ export class SlowLegWarnings {
   /** Runs while the legs have I/O or a leg has an episode. */
   private timer: Timer | null = null;
   private isStopped = false;
+  /** The value of `heartbeat.beats` when the interval began. */
+  private earlierBeats = 0;
 
   constructor(mirror: LegMonitorContext) {
     this.mirror = mirror;
@@ -70,9 +72,12 @@ export class SlowLegWarnings {
 
   private readonly endInterval = (): void => {
     this.timer = null;
-    const { clock, ioClient, legs } = this.mirror;
+    const { clock, ioClient, legs, heartbeat } = this.mirror;
     const nowMs = clock.nowMs();
     ioClient.forEachInFlight((bio) => this.recordIfStalled(bio, nowMs));
+    const counts = legs.flatMap(({ latency }) => OPERATIONS.map((op) => latency.history[op].count));
+    const isIdle = counts.reduce((a, b) => a + b, 0) <= heartbeat.beats - this.earlierBeats;
+    this.earlierBeats = heartbeat.beats;
     const unusual = legs.map((leg) => ({
       leg,
       operations: OPERATIONS.filter((op) => leg.latency.history[op].endInterval(nowMs)?.isUnusual),
@@ -84,7 +89,7 @@ export class SlowLegWarnings {
       if (!isReadable(leg)) continue;
       const slowdowns = operations.flatMap((operation) => this.compareWithOthers(leg, operation));
       const [worst] = slowdowns.sort((a, b) => b.factor - a.factor);
-      if (worst === undefined) this.onNormalInterval(leg, nowMs);
+      if (worst === undefined || isIdle) this.onNormalInterval(leg, nowMs);
       else this.onSlowInterval(leg, worst, nowMs);
     }
     if (this.episodes.size > 0) this.arm();

@@ -147,6 +147,18 @@ describe('a leg that has slowed down', () => {
     expect(fixture.kinds).toEqual(['leg-slow', 'leg-latency-recovered', 'leg-slow']);
   });
 
+  it('is no longer reported on an idle mirror whose remote legs get heartbeats', () => {
+    const fixture = createWarnedFixture();
+    for (const { device } of fixture.mirror.legs) Object.assign(device ?? {}, { remote: {} });
+    fixture.speeds.b = SSD;
+    fixture.mirror.heartbeat.arm();
+    fixture.run(10_000, { op: REQ_OP.READ });
+    fixture.speeds.b = FAILING;
+    fixture.run(10_000);
+    fixture.clock.advance(5 * MINUTE_MS);
+    expect(fixture.kinds).toEqual(['leg-slow', 'leg-latency-recovered']);
+  });
+
   it('is not reported as recovered when it becomes unreachable', () => {
     const { mirror, clock, events, speeds } = createWarnedFixture();
     speeds.b = STALLED;
