@@ -26,14 +26,21 @@ import { findLegHost } from '../legs/extendable.ts';
 import { extendPeerLegs, MIN_SPARE_BYTES } from './peer-legs.ts';
 
 /**
- * Grows a mirror whose legs have the space for `spec`.
+ * Refuses a growth that the record could not follow. The record has to store where the metadata of the
+ * legs will be, so call this before any leg is extended.
+ * @throws ControlError with code `io`
+ */
+export async function checkRecordWritable({ recordWriter }: Device): Promise<void> {
+  await recordWriter?.save();
+}
+
+/**
+ * Grows a mirror whose legs have the space for `spec`. The caller has used `checkRecordWritable`.
  * @throws ControlError with code `busy` if a leg does not stay in sync; with code `io`, in which
  *   case the mirror may have either size
  */
 export async function growMirrorTo(device: Device, spec: MirrorSpec): Promise<void> {
   const { currentLegs, runner } = device;
-  // The record has to store where the metadata of the legs will be, so try it first.
-  await device.recordWriter?.save();
   const { stateFile } = currentLegs;
   if (stateFile !== null && !device.capabilities.isOnLegs) await extendBitmapFile(stateFile, spec);
   const deviceSectors = new Map([...currentLegs.devices].map(([path, leg]) => [path, leg.sectors]));

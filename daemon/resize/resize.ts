@@ -11,6 +11,7 @@ import { removeStore, resizeWithStore, type ResizeRequest } from './store.ts';
 import { canExtend } from '../legs/extendable.ts';
 import {
   growPeerLegs,
+  checkRecordWritable,
   checkRegionLimit,
   chooseSectors,
   growMirrorTo,
@@ -77,6 +78,7 @@ async function growDevice(device: Device, sizeBytes: number | null): Promise<voi
   const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(MAX_SECTORS, ...limits));
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') checkRegionLimit(device, spec, sectors);
+  await checkRecordWritable(device);
   await growPeerLegs(device, measured, sectors);
   await extendFiles(
     planFileGrowth(device, measured, sectors),

@@ -37,6 +37,7 @@ import type { Device } from '../devices/device.ts';
 import { canExtend } from '../legs/extendable.ts';
 import {
   growPeerLegs,
+  checkRecordWritable,
   checkRegionLimit,
   chooseSectors,
   growMirrorTo,
@@ -256,6 +257,7 @@ export class StoreGrowth {
         if (!canExtend(device, path) && missing > 0) throw this.noSpareSpaceError(path, missing);
       }
       const range = { startSector: Math.max(storeSector, spec.sectors), endSector: sectors };
+      await checkRecordWritable(device);
       await growPeerLegs(device, measured, sectors, sectors - range.startSector);
       const files = planFileGrowth(device, measured, sectors);
       if (device.definition.options.preallocate === true) await extendFiles(files, true);

@@ -6,6 +6,7 @@ import {
   readFileSync,
   renameSync,
   rmSync,
+  statSync,
   symlinkSync,
   writeFileSync,
 } from 'node:fs';
@@ -75,6 +76,16 @@ it('leaves a new leg alone if the record cannot list it', async () => {
   await expectRefused(1, 'cannot write the device record', 'leg add data c.img --force');
   expect(readFileSync('c.img').equals(before)).toBe(true);
 });
+
+it.each(['--size 32M', '--snapshot-space 8M'])(
+  'leaves the leg files alone if the record cannot follow resize %s',
+  async (option) => {
+    const { size } = statSync('a.img');
+    await blockRecordWrites('data');
+    await expectRefused(1, 'cannot write the device record', `resize data ${option}`);
+    expect(statSync('a.img').size).toBe(size);
+  },
+);
 
 describe('a mirror that has started without its state file', () => {
   let blocker = '';
