@@ -1,9 +1,10 @@
+import { readFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import { isDeepStrictEqual } from 'node:util';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
 import { parseStateJson, readState } from '../os/state-reader.ts';
-import { describeError } from '../os/system-error.ts';
+import { describeError, getErrorCode } from '../os/system-error.ts';
 import { SerialQueue } from '../os/timing.ts';
 import { StateCopies } from './copies.ts';
 
@@ -53,10 +54,20 @@ export class DeviceFiles<T> {
     });
   }
 
-  /** Like `save`, for a command. A failure restores the previous content. */
-  async commit(name: string, content: T): Promise<void> {
+  /**
+   * Like `save`, for a command. A failure restores the previous content.
+   * @param isSufficient says whether the file may stay as it is. A failure is then ignored, because the
+   *   command only undoes what could not be written either. The argument is null if there is no file.
+   */
+  async commit(
+    name: string,
+    content: T,
+    isSufficient: (stored: T | null) => boolean = () => false,
+  ): Promise<void> {
     const previous = this.tryLoad(name);
     await this.save(name, content).catch(async (error: unknown) => {
+      const stored = await this.readStored(name);
+      if (stored !== undefined && isSufficient(stored)) return;
       if (previous !== null) await this.save(name, previous).catch(() => undefined);
       throw error;
     });
@@ -85,6 +96,13 @@ export class DeviceFiles<T> {
 
   flush(): Promise<void> {
     return this.writes.drain();
+  }
+
+  /** Bypasses the cache and the copy. Returns null if there is no file, and undefined if it is unusable. */
+  private readStored(name: string): Promise<T | null | undefined> {
+    return readFile(join(this.dir ?? '', `${name}.json`), 'utf8')
+      .then((text) => parseStateJson(text, this.schema))
+      .catch((error: unknown) => (getErrorCode(error) === 'ENOENT' ? null : undefined));
   }
 
   private write(name: string, content: Buffer | null): Promise<void> {

@@ -77,11 +77,16 @@ export class IncidentLog extends DeviceFiles<DeviceHistory> {
   }
 
   /** Forgets all incidents except a split brain, which lasts until its leg is overwritten or removed. */
-  acknowledge(name: string): Promise<void> {
-    const { sinceMs, incidents } = this.getHistory(name);
-    return this.commit(name, {
-      sinceMs,
-      incidents: incidents.filter(({ kind }) => kind === 'split-brain'),
-    });
+  async acknowledge(name: string): Promise<void> {
+    const history = this.getHistory(name);
+    // The command may be for a warning that is kept elsewhere, such as the I/O errors of an attachment.
+    if (isAcknowledged(history)) return;
+    const incidents = history.incidents.filter(({ kind }) => kind === 'split-brain');
+    await this.commit(name, { sinceMs: history.sinceMs, incidents }, isAcknowledged);
   }
+}
+
+function isAcknowledged(history: DeviceHistory | null): boolean {
+  const { incidents = [], failedSnapshots = [] } = history ?? {};
+  return failedSnapshots.length === 0 && incidents.every(({ kind }) => kind === 'split-brain');
 }

@@ -1,6 +1,7 @@
 // Tests a daemon whose state directory fails. test/integration/unwritable-state.test.ts uses a real
 // filesystem that is full or read-only.
 import {
+  existsSync,
   mkdirSync,
   readdirSync,
   readFileSync,
@@ -86,6 +87,31 @@ it.each(['--size 32M', '--snapshot-space 8M'])(
     expect(statSync('a.img').size).toBe(size);
   },
 );
+
+describe('acknowledge, while the incident log cannot be written', () => {
+  const failSnapshot = () => ok('snapshot report-failure data hourly killed');
+  const blockLog = () =>
+    waitUntil(() => mkdirSync('state/incidents/data.json.tmp', { recursive: true }) !== undefined);
+
+  beforeEach(() => waitUntil(() => existsSync('state/incidents/data.json')));
+
+  it('clears a warning that the file does not have', async () => {
+    await blockLog();
+    await ok('acknowledge data');
+    await failSnapshot();
+    await ok('acknowledge data');
+    await stop();
+    await startAsService();
+    expect(await listCodes()).toEqual([]);
+  });
+
+  it('is refused for a warning that would return after a reboot', async () => {
+    await failSnapshot();
+    await blockLog();
+    await expectRefused(1, 'cannot write the incident log', 'acknowledge data');
+    expect(await listCodes()).toEqual(['snapshot-failed']);
+  });
+});
 
 describe('a mirror that has started without its state file', () => {
   let blocker = '';
