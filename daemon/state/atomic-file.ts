@@ -44,7 +44,7 @@ export class AtomicFile {
   }
 
   /**
-   * Durably replaces the content of the file.
+   * Durably replaces the content of the file. Creates its directory again if that has been deleted.
    * @param onReplaced called right after the rename, when the old content is gone but the new may
    *   not be durable yet
    * @throws the error from the filesystem
@@ -53,7 +53,11 @@ export class AtomicFile {
     const temporary = `${this.path}${TEMPORARY_SUFFIX}`;
     const bytes = Buffer.from(text);
     try {
-      await writeAndSync(temporary, bytes);
+      await writeAndSync(temporary, bytes).catch(async (error: unknown) => {
+        if ((error as NodeJS.ErrnoException).code !== 'ENOENT') throw error;
+        await mkdir(dirname(this.path), { recursive: true, mode: 0o700 });
+        await writeAndSync(temporary, bytes);
+      });
     } catch (error) {
       const { code } = error as NodeJS.ErrnoException;
       if (code !== 'ENOSPC' && code !== 'EDQUOT') throw error;

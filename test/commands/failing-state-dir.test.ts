@@ -68,6 +68,14 @@ it('writes the record of an idle mirror once that is possible, and becomes healt
   expect(readFileSync('state/devices/data.json', 'utf8')).not.toContain('b.img');
 });
 
+it('writes the record again after its directory has been deleted', async () => {
+  rmSync('state/devices', { recursive: true });
+  await ok('set data --leg-timeout 20');
+  await stop();
+  await startAsService();
+  expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
+});
+
 it('leaves a new leg alone if the record cannot list it', async () => {
   await ok('create other --mirror c.img d.img --size 16M --region-size 64K');
   await ok('wait other --in-sync');
