@@ -87,11 +87,12 @@ const CASES = [
   ['memory-direct', 'O_DIRECT disk legs', buildScript('', DISKS)],
 ] as const;
 
+// The daemon's locked code takes 110 MiB of the memory, and about 50 MiB remain for the page cache.
 it.each(CASES)(
-  '%s: writes 448 MB through ext4 on %s with 288 MB of memory, and leaves the legs identical',
+  '%s: writes 448 MB through ext4 on %s with 336 MB of memory, and leaves the legs identical',
   async (name, _, script) => {
     guest = new Guest(name, { legBytes: DISK_BYTES });
-    const { code, console } = await guest.boot(script, { memory: '288M' });
+    const { code, console } = await guest.boot(script, { memory: '336M' });
     expect(console).toContain('WRITTEN');
     expect(code).toBe(0);
   },
