@@ -34,7 +34,7 @@ const dropsUnwritable: Blocker = (device) =>
 const BLOCKERS: readonly (readonly [command: RegExp, ...Blocker[]])[] = [
   [/^dmio scrub /, suspended, scrubbing, nothingToCompare],
   [/^dmio scrub \S+ --repair/, readOnly],
-  [/^dmio resize /, suspended, readOnly, notInSync],
+  [/^dmio resize /, suspended, readOnly, notInSync, noRecord],
   [/^dmio leg /, readOnly],
   [/^dmio leg (add|replace) /, noRecord],
   [/^dmio snapshot /, suspended, readOnly],

@@ -17,6 +17,11 @@ it.each<[string, Partial<DeviceStatus>, Partial<DeviceStatus>]>([
   ['legs-differ', { scrub }, { scrub: { ...scrub, state: 'running' } }],
   ['legs-grown', { grownLegs }, { legs }],
   ['legs-grown', { grownLegs }, { state: 'suspended' }],
+  [
+    'legs-grown',
+    { grownLegs },
+    { cause: { code: 'record-unwritable', path: 'x', detail: 'EROFS' } },
+  ],
   ['single-leg', { legs: [makeLegStatus(0)] }, { readOnly: true }],
 ])('suggests no command for %s while it would be refused (case %#)', (code, problem, blocker) => {
   const findCommand = (fields: Partial<DeviceStatus>) =>
