@@ -177,7 +177,7 @@ export class DeviceManager {
     const { name, recordWriter } = device;
     if (recordWriter === null) return;
     await this.withNameLock(name, async () => {
-      await this.stop(device);
+      await this.stop(device, 'all its legs were lost');
       this.addFailed(name, 'all legs of the device were lost', recordWriter.current);
     });
   }
@@ -245,7 +245,7 @@ export class DeviceManager {
    */
   async stopAll(drainMs: number): Promise<readonly string[]> {
     const stop = async (device: Device): Promise<void> => {
-      if ((await this.unexportAndClose(device, drainMs, true)) !== null)
+      if ((await this.unexportAndClose(device, drainMs, { isExiting: true })) !== null)
         this.unflushed.push(device.name);
     };
     await Promise.all(this.devices.listRunning().map((device) => device.stopLegChanges()));
@@ -463,20 +463,26 @@ export class DeviceManager {
   /**
    * Resumes the device if it is suspended, and then unexports and
    * closes it. The record is kept. Returns the result of `ClosingDevices.close`.
+   * @param failure the reason for the stop, unless the device is being removed. The device then stays
+   *   listed as failed, because closing can take long, and a host without devices counts as healthy.
    */
-  async stop(device: Device): Promise<string | null> {
+  async stop(device: Device, failure?: string): Promise<string | null> {
     await resumeForShutdown(device, this.log);
-    return this.unexportAndClose(device, REMOVE_DRAIN_MS);
+    return this.unexportAndClose(device, REMOVE_DRAIN_MS, { failure });
   }
 
   private async unexportAndClose(
     device: Device,
     drainMs: number,
-    isExiting = false,
+    { isExiting = false, failure }: { isExiting?: boolean; failure?: string | undefined } = {},
   ): Promise<string | null> {
     const { name } = device;
     await this.server.removeExport(name, drainMs);
-    this.devices.delete(name);
+    if (failure === undefined) this.devices.delete(name);
+    else {
+      const reason = `the device is stopping, because ${failure}`;
+      this.devices.set(name, new FailedDevice(name, reason, device.recordWriter?.current ?? null));
+    }
     this.notifier.notify(name);
     const flushError = await this.closing.close(device, isExiting);
     if (isExiting) this.verifiers.onStopped(device, flushError === null);

@@ -62,10 +62,9 @@ async function tryDemotion(manager: DeviceManager, name: string): Promise<void> 
     if (manager.server.clients.describeWriters(name).length > 0) return;
     const [entry, record] = [manager.devices.get(name), findFailedRecord(manager, name)];
     if (entry instanceof Device) {
-      const stopped = manager.stop(entry);
-      await stopped.finally(() =>
-        manager.addFailed(name, `${server.host} has taken over`, record ?? null),
-      );
+      const failure = `${server.host} has taken over`;
+      const stopped = manager.stop(entry, failure);
+      await stopped.finally(() => manager.addFailed(name, failure, record ?? null));
     }
     await manager.addRunning(await startForwarder(name, server, 'required', manager.context));
     manager.publish(name, { kind: 'device-moved', leg: null, role: 'forward', host: server.host });
