@@ -78,7 +78,7 @@ export class StateCatchUp {
   private async catchUp(): Promise<void> {
     const { runner, currentLegs, recordWriter, isSuspended } = this.device;
     // This also tests the directory, so that the legs are not written for a hopeless attempt.
-    await recordWriter?.save();
+    if ((await recordWriter?.waitUnlessHung(recordWriter.save())) === false) return;
     const latest = await this.updateCopy();
     if (latest === null || this.stateFiles === null || isSuspended) return;
     if (currentLegs.stateFile === null) {

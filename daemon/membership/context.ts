@@ -86,7 +86,10 @@ export class PersistedLegList {
    * includes the change.
    */
   async refresh(): Promise<void> {
-    const saved = this.currentLegs().then((legs) => this.recordWriter.saveLegs(legs));
+    const { recordWriter } = this;
+    const saved = this.currentLegs().then((legs) =>
+      recordWriter.waitUnlessHung(recordWriter.saveLegs(legs)),
+    );
     // Ignore a failure to write the record, and also a failure to fetch the legs, which occurs if
     // the device is stopping.
     await saved.catch(() => undefined);

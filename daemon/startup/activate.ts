@@ -193,7 +193,7 @@ export async function activateDevice(
   try {
     if (persistMode !== 'optional') await recordWriter?.save();
     else {
-      await recordWriter?.saveUnlessHung().catch((error: unknown) => {
+      await recordWriter?.waitUnlessHung(recordWriter.save()).catch((error: unknown) => {
         log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
       });
     }

@@ -23,7 +23,7 @@ import { writeFileAtomic } from './atomic-file.ts';
 
 /** The interval at which a failed write to the state directory is repeated. */
 export const CATCH_UP_MS = 2000;
-/** How long the start of the daemon or of a device waits for a write that it can do without. */
+/** How long a start or a change of legs waits for a write that it can do without. */
 export const HANG_MS = 5000;
 
 /** EIO, and the errors of a corrupt filesystem (EBADMSG, EUCLEAN) or a dead FUSE server (ENOTCONN). */

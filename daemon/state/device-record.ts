@@ -31,6 +31,7 @@ import { deviceSpecSchema } from '../spec/schema.ts';
 import { accessRulesSchema } from '../net/access.ts';
 
 const FORMAT = 3;
+const HUNG = 'the write hangs';
 const count = z.int().nonnegative();
 
 /**
@@ -374,12 +375,16 @@ export class DeviceRecordWriter {
   }
 
   /**
-   * Like `save`, for a device that can start from its existing record. If the write hangs, as on a frozen
-   * filesystem, this method sets `writeError` and returns, and the write continues in the background.
+   * Waits for a write of this record that the caller can do without. If the write hangs, as on a frozen
+   * filesystem, it counts as failed until it ends in the background.
+   * @returns false if the write hangs
+   * @throws the error of `write`
    */
-  async saveUnlessHung(): Promise<void> {
-    if ((await withTimeout(this.save(), HANG_MS, 'hung')) === 'hung')
-      this.setHealth({ code: 'record-unwritable', path: this.path, detail: 'the write hangs' });
+  async waitUnlessHung(write: Promise<void>): Promise<boolean> {
+    const timeoutMs = this.writeError?.detail === HUNG ? 0 : HANG_MS;
+    if ((await withTimeout(write, timeoutMs, HUNG)) !== HUNG) return true;
+    this.onWriteFailed(serialize(this.fileContent), HUNG);
+    return false;
   }
 
   /**
@@ -480,10 +485,14 @@ export class DeviceRecordWriter {
       this.setHealth(null);
       return ERRNO.OK;
     } catch (error) {
-      if (this.isRunning) this.copies.keepPending(this.path, bytes);
-      this.setHealth({ code: 'record-unwritable', path: this.path, detail: describeError(error) });
+      this.onWriteFailed(bytes, describeError(error));
       return toErrno(error);
     }
+  }
+
+  private onWriteFailed(content: Buffer, detail: string): void {
+    if (this.isRunning) this.copies.keepPending(this.path, content);
+    this.setHealth({ code: 'record-unwritable', path: this.path, detail });
   }
 
   private setHealth(writeError: RecordProblem | null): void {

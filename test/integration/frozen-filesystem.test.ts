@@ -83,7 +83,7 @@ function useFreezableFilesystem(): void {
 describe('a state directory on a frozen filesystem', () => {
   useFreezableFilesystem();
 
-  it('lets the daemon start and serve a mirror, which needs attention until the thaw', async () => {
+  it('lets the daemon start, serve a mirror and re-add a leg, and needs attention until the thaw', async () => {
     const start = () => startDaemon(sandbox.dir, '--state-dir', 'mnt/state');
     const first = await start();
     await expectServed(await createMirror('data', sandbox.path('data.b')), 1);
@@ -93,7 +93,10 @@ describe('a state directory on a frozen filesystem', () => {
     await start();
     const client = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');
     clients.push(client);
+    sandbox.ok('leg', 'fail', 'data', sandbox.path('data.b'));
     await expectServed(client, 2);
+    sandbox.reAddLeg('data', sandbox.path('data.b'));
+    await pollUntil(async () => (await getStatus('data'))?.state === 'in-sync');
     expect((await getStatus('data'))?.conditions).toMatchObject([{ health: 'ATTENTION' }]);
     thaw();
     await pollUntil(async () => (await getStatus('data'))?.conditions.length === 0);
