@@ -100,6 +100,8 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
       ...['full-root', 'read-only-root', 'upgrade', 'reboot', 'power-cut'],
       // A daemon cannot exit while one of its writes waits for the thaw (docs/reference/limits.md).
       ...['signal', 'restart', 'outage'],
+      // udev calls mkdir("/dev") when it creates a directory for links, and then waits for the thaw.
+      'attach',
     ],
   },
   'pull-disk': {
