@@ -27,7 +27,7 @@ import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NbdServer } from '../net/server.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 import { SerialQueue } from '../os/timing.ts';
-import { inheritQueueSettings } from './queue.ts';
+import { inheritQueueSettings, limitDirtyPages } from './queue.ts';
 import { Reconnector } from './reconnector.ts';
 import { parseNbdIndex, nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
 import {
@@ -146,6 +146,15 @@ export class Attachments {
         'restoring an existing attachment',
       );
       this.track(attached);
+      // An older version may have made the attachment.
+      if (sysfs.readPid(attached.index) === attached.pid) {
+        limitDirtyPages(attached.index).catch((error: unknown) => {
+          log.warn(
+            { device: attached.name, why: describeError(error) },
+            'cannot limit dirty pages',
+          );
+        });
+      }
     }
   }
 
@@ -390,7 +399,11 @@ export class Attachments {
       const lossWarning = isReadOnly ? null : await takeEarlierError(nbdPath(index));
       if (lossWarning !== null) log.warn({ device: name }, lossWarning);
       this.forgetIoErrors(name);
-      const queueWarning = await inheritQueueSettings(index, request.disks ?? []).then(
+      const tuned = Promise.all([
+        inheritQueueSettings(index, request.disks ?? []),
+        limitDirtyPages(index),
+      ]);
+      const queueWarning = await tuned.then(
         () => null,
         (error: unknown) => `cannot tune the queue of ${nbdPath(index)}: ${describeError(error)}`,
       );

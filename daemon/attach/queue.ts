@@ -1,9 +1,11 @@
 /**
  * Gives an nbd device the queue settings of the disks below it, as md does for an array. Filesystems
  * and LVM tune themselves by these settings, and the nbd driver has the same ones for every server.
+ * Also limits the dirty pages of the nbd device.
  */
 import { writeFile } from 'node:fs/promises';
 import { readQueueSettings } from '../fsio/block-device-info.ts';
+import { getErrorCode } from '../os/system-error.ts';
 
 /** The driver's values in Linux 7.2. */
 const DEFAULT_REQUEST_KIB = 4096;
@@ -27,4 +29,30 @@ export async function inheritQueueSettings(index: number, disks: readonly string
   // The writes must not block this thread, because the kernel first drains the device's requests.
   for (const [name, value] of Object.entries(settings))
     await writeFile(`/sys/block/nbd${index}/queue/${name}`, String(value));
+}
+
+/**
+ * The share of the host's limit on dirty pages, which by default is 20% of the available memory. A smaller
+ * share slows buffered writes further on a small host.
+ */
+const MAX_DIRTY_PERCENT = 20;
+
+/**
+ * Limits the dirty pages of /dev/nbd`index` (Documentation/ABI/testing/sysfs-class-bdi), as the kernel
+ * does for FUSE. Does nothing before Linux 6.2, which cannot enforce such a limit.
+ *
+ * The kernel waits for dirty pages to be written before it starts the OOM killer. The daemon needs some
+ * new memory to write them, for example to compile code or to start a thread, and has no priority for
+ * that. With many dirty pages, the two can wait for each other for more than a minute.
+ * @throws Node's system error if sysfs cannot be written
+ */
+export async function limitDirtyPages(index: number): Promise<void> {
+  const write = (name: string, value: number): Promise<void> =>
+    writeFile(`/sys/block/nbd${index}/bdi/${name}`, String(value), { flag: 'r+' });
+  try {
+    await write('strict_limit', 1);
+    await write('max_ratio', MAX_DIRTY_PERCENT);
+  } catch (error) {
+    if (getErrorCode(error) !== 'ENOENT') throw error;
+  }
 }

@@ -112,7 +112,10 @@ const SECTIONS = [
   'Get alerts',
 ];
 
-/** Returns the script, whose last line of output is the size of the mirror in bytes. */
+/**
+ * Returns the script, whose last line of output is the size of the mirror in bytes. The script checks the
+ * limit on dirty pages directly, because only some rounds of exhausted memory stall without it.
+ */
 export function buildInstallScript({ filesystem, journalMode, hasSwap }: Installation): string {
   const page = readFileSync(join(ROOT, 'docs/setup/one-host.md'), 'utf8');
   const commands = SECTIONS.map((title) => sectionToScript(page, title)).join('');
@@ -122,6 +125,7 @@ ${DATABASE}
 ${DISKS}
 ${ALLOW_SMALL_XFS}
 ${commands.replaceAll('ext4', filesystem)}
+grep -x 1 /sys/block/nbd100/bdi/strict_limit
 mkdir /srv/data/db
 sqlite3 /srv/data/db/main 'PRAGMA journal_mode = ${journalMode}; CREATE TABLE records (record TEXT UNIQUE)'
 sync

@@ -53,6 +53,8 @@ const buildScript = (prepare: string, { a, b } = FILES): string => `
   mkdir -p /var/legs
   dmio create data --mirror ${a} ${b} --size ${LEG_BYTES} --assume-clean >/dev/null
   attach
+  # Older kernels have no limit for one device, and that limit would keep the host below its own.
+  echo 0 > /sys/block/nbd0/bdi/strict_limit; echo 100 > /sys/block/nbd0/bdi/max_ratio
   mkfs.ext4 -q /dev/nbd0
   mount /dev/nbd0 /mnt
   echo 2097152 > /proc/sys/vm/dirty_background_bytes
