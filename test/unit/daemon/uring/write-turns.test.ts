@@ -1,10 +1,9 @@
-import { closeSync, openSync } from 'node:fs';
+import { closeSync, mkdtempSync, openSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { createBucketProbe } from '../../../../daemon/uring/bucket-probe.ts';
 import { IoUring } from '../../../../daemon/uring/ring.ts';
 import { needs } from '../../../support/capabilities.ts';
-import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { SerializedFile, WriteTurns } from '../../../../daemon/uring/write-turns.ts';
 import { ManualClock } from '../../../support/fakes/manual-clock.ts';
 
@@ -77,21 +76,40 @@ describe('files in different buckets', () => {
   });
 });
 
+/**
+ * A ring whose writes to a tmpfs are hashed on every kernel. Newer kernels do not hash a write with
+ * IOSQE_ASYNC. Without that flag, a write still goes to a worker, because tmpfs has no nonblocking writes.
+ */
+class HashingRing extends IoUring {
+  asyncRequests = 0;
+
+  override setAsync(): void {
+    this.asyncRequests += 1;
+  }
+}
+
 describe('the bucket probe', () => {
   needs('io_uring');
-  const dir = createTempDir();
+  let dir: string;
+  beforeAll(() => {
+    dir = mkdtempSync('/dev/shm/dmiod-test-');
+  });
+  afterAll(() => rmSync(dir, { recursive: true }));
 
   it('tells files apart, but never two descriptors of one file', () => {
-    const ring = new IoUring();
+    const ring = new HashingRing();
     const probe = (nameA: string, nameB: string): boolean => {
       const fds = [openSync(join(dir, nameA), 'w'), openSync(join(dir, nameB), 'w')] as const;
       let result = false;
       createBucketProbe(ring)(...fds, (differ) => (result = differ));
+      // The probe must take the same way through the kernel as the writes to a leg (disk-op.ts).
+      expect(ring.asyncRequests).toBe(ring.inFlight);
+      ring.asyncRequests = 0;
       for (; ring.inFlight > 0; ring.reap()) ring.enter(1);
       for (const fd of fds) closeSync(fd);
       return result;
     };
-    const names = Array.from({ length: 50 }, (_, i) => String(i));
+    const names = Array.from({ length: 500 }, (_, i) => String(i));
     expect(names.some((name) => probe(name, name))).toBe(false);
     expect(names.some((name) => probe(name, 'other'))).toBe(true);
     ring.close();
