@@ -32,8 +32,8 @@ export async function inheritQueueSettings(index: number, disks: readonly string
 }
 
 /**
- * The share of the host's limit on dirty pages, which by default is 20% of the available memory. A smaller
- * share slows buffered writes further on a small host.
+ * The percentage of the host's dirty limit (vm.dirty_ratio) that one nbd device may use. A lower value
+ * would slow down buffered writes even more on a host with little memory.
  */
 const MAX_DIRTY_PERCENT = 20;
 

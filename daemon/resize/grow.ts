@@ -26,8 +26,8 @@ import { findLegHost } from '../legs/extendable.ts';
 import { extendPeerLegs, MIN_SPARE_BYTES } from './peer-legs.ts';
 
 /**
- * Refuses a growth that the record could not follow. The record has to store where the metadata of the
- * legs will be, so call this before any leg is extended.
+ * Checks that the device record can be written, by saving it. A resize has to store the new position of
+ * the legs' metadata there, so call this before any leg is extended.
  * @throws ControlError with code `io`
  */
 export async function checkRecordWritable({ recordWriter }: Device): Promise<void> {

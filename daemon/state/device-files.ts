@@ -56,8 +56,9 @@ export class DeviceFiles<T> {
 
   /**
    * Like `save`, for a command. A failure restores the previous content.
-   * @param isSufficient says whether the file may stay as it is. A failure is then ignored, because the
-   *   command only undoes what could not be written either. The argument is null if there is no file.
+   * @param isSufficient is called after a failed write with the content on disk, or with null if there is
+   *   no file. If it returns true, the failure is ignored. For example, `acknowledge` needs no write to
+   *   clear a warning that never reached the disk.
    */
   async commit(
     name: string,

@@ -7,9 +7,9 @@
  * bucket runs in order of submission, which keeps the files level. With two buckets, a worker takes
  * all queued writes of one file at once, and that file usually gets far ahead.
  *
- * Newer kernels, such as 6.18, do not hash a write with IOSQE_ASYNC, because they look its file up only
- * in the worker. The writes to legs have that flag too, so either result is safe there. The probe is
- * usually inconclusive on those kernels, and the files then keep taking turns.
+ * Newer kernels, such as 6.18, do not hash a write with IOSQE_ASYNC, because only the worker resolves the
+ * file descriptor. The writes to legs have that flag too, so they cannot block each other in a bucket,
+ * whatever the probe reports. The probe is usually inconclusive there, and the files keep taking turns.
  */
 
 import { IORING_OP } from '../ffi/abi.ts';

@@ -53,7 +53,7 @@ const buildScript = (prepare: string, { a, b } = FILES): string => `
   mkdir -p /var/legs
   dmio create data --mirror ${a} ${b} --size ${LEG_BYTES} --assume-clean >/dev/null
   attach
-  # Older kernels have no limit for one device, and that limit would keep the host below its own.
+  # Remove the device's dirty limit, as on a kernel before 6.2, so that the writers reach the global limit.
   echo 0 > /sys/block/nbd0/bdi/strict_limit; echo 100 > /sys/block/nbd0/bdi/max_ratio
   mkfs.ext4 -q /dev/nbd0
   mount /dev/nbd0 /mnt
