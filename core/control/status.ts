@@ -327,6 +327,8 @@ export interface MemoryProtection {
   /** True if the cgroup has a memory.min, with which a new daemon can start. */
   readonly hasReserve: boolean;
   readonly canBeOomKilled: boolean;
+  /** False if an attached device lacks a kernel setting that the daemon has made (daemon/attach/queue.ts). */
+  readonly isWritebackProtected: boolean;
 }
 
 export interface VersionReport {

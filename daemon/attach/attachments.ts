@@ -27,7 +27,7 @@ import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NbdServer } from '../net/server.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 import { SerialQueue } from '../os/timing.ts';
-import { inheritQueueSettings, limitDirtyPages } from './queue.ts';
+import { inheritQueueSettings, isWritebackProtected, protectWriteback } from './queue.ts';
 import { Reconnector } from './reconnector.ts';
 import { parseNbdIndex, nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
 import {
@@ -148,10 +148,10 @@ export class Attachments {
       this.track(attached);
       // An older version may have made the attachment.
       if (sysfs.readPid(attached.index) === attached.pid) {
-        limitDirtyPages(attached.index).catch((error: unknown) => {
+        protectWriteback(attached.index).catch((error: unknown) => {
           log.warn(
             { device: attached.name, why: describeError(error) },
-            'cannot limit dirty pages',
+            'cannot protect writeback against a shortage of memory',
           );
         });
       }
@@ -241,6 +241,20 @@ export class Attachments {
     return this.pruneAndListManaged()
       .filter((attached) => splitSnapshotName(attached.name).device === name)
       .map((attached) => ({ ...attached, path: nbdPath(attached.index) }));
+  }
+
+  /** Returns the names of the devices that are attached for writing. */
+  listWritableDevices(): readonly string[] {
+    const { sysfs } = this.options;
+    return [...this.reconnectors.values()]
+      .map(({ attached }) => attached)
+      .filter(({ index, pid }) => sysfs.readPid(index) === pid && !sysfs.isReadOnly(index))
+      .map(({ name }) => name);
+  }
+
+  /** Returns false if an attachment lacks a kernel setting that it needs when memory runs out (queue.ts). */
+  isWritebackProtected(): boolean {
+    return this.pruneAndListManaged().every(({ index }) => isWritebackProtected(index));
   }
 
   findWritableNbdPath(name: string): string | undefined {
@@ -401,7 +415,7 @@ export class Attachments {
       this.forgetIoErrors(name);
       const tuned = Promise.all([
         inheritQueueSettings(index, request.disks ?? []),
-        limitDirtyPages(index),
+        protectWriteback(index),
       ]);
       const queueWarning = await tuned.then(
         () => null,

@@ -1,11 +1,12 @@
 /**
  * Gives an nbd device the queue settings of the disks below it, as md does for an array. Filesystems
  * and LVM tune themselves by these settings, and the nbd driver has the same ones for every server.
- * Also limits the dirty pages of the nbd device.
+ * Also keeps the dirty pages of the nbd device from stalling a host that runs out of memory.
  */
+import { existsSync } from 'node:fs';
 import { writeFile } from 'node:fs/promises';
 import { readQueueSettings } from '../fsio/block-device-info.ts';
-import { getErrorCode } from '../os/system-error.ts';
+import { tryReadFile } from '../os/try-read.ts';
 
 /** The driver's values in Linux 7.2. */
 const DEFAULT_REQUEST_KIB = 4096;
@@ -37,22 +38,38 @@ export async function inheritQueueSettings(index: number, disks: readonly string
  */
 const MAX_DIRTY_PERCENT = 20;
 
+const WATERMARK_BOOST_PATH = '/proc/sys/vm/watermark_boost_factor';
+
 /**
- * Limits the dirty pages of /dev/nbd`index` (Documentation/ABI/testing/sysfs-class-bdi), as the kernel
- * does for FUSE. Does nothing before Linux 6.2, which cannot enforce such a limit.
+ * Keeps memory reclaim and the daemon from waiting for each other over the dirty pages of /dev/nbd`index`.
+ * The kernel waits for dirty pages to be written before it starts the OOM killer. The daemon needs some new
+ * memory to write them, for example to compile code or to start a thread, and has no priority for that.
  *
- * The kernel waits for dirty pages to be written before it starts the OOM killer. The daemon needs some
- * new memory to write them, for example to compile code or to start a thread, and has no priority for
- * that. With many dirty pages, the two can wait for each other for more than a minute.
- * @throws Node's system error if sysfs cannot be written
+ * - Since Linux 6.2, the device gets a dirty limit of its own (Documentation/ABI/testing/sysfs-class-bdi),
+ *   as FUSE filesystems do.
+ * - Older kernels cannot enforce that limit, and their kswapd writes pages of ext4 itself, so it can block
+ *   on the daemon. If free memory is then below half of the minimum watermark, all other programs wait for
+ *   kswapd (`throttle_direct_reclaim`), and none starts the OOM killer. Watermark boosting causes this
+ *   deadlock by raising the watermark suddenly, so it is turned off for the whole host.
+ * @throws Node's system error if a setting cannot be written
  */
-export async function limitDirtyPages(index: number): Promise<void> {
-  const write = (name: string, value: number): Promise<void> =>
-    writeFile(`/sys/block/nbd${index}/bdi/${name}`, String(value), { flag: 'r+' });
-  try {
-    await write('strict_limit', 1);
-    await write('max_ratio', MAX_DIRTY_PERCENT);
-  } catch (error) {
-    if (getErrorCode(error) !== 'ENOENT') throw error;
-  }
+export async function protectWriteback(index: number): Promise<void> {
+  for (const [path, value] of listMissingSettings(index)) await writeFile(path, value);
+}
+
+/** Returns true if the settings of `protectWriteback` are in effect. */
+export function isWritebackProtected(index: number): boolean {
+  return listMissingSettings(index).length === 0;
+}
+
+function listMissingSettings(index: number): readonly (readonly [path: string, value: string])[] {
+  const bdi = `/sys/block/nbd${index}/bdi`;
+  if (!existsSync(bdi)) return [];
+  const wanted = existsSync(`${bdi}/strict_limit`)
+    ? { [`${bdi}/strict_limit`]: '1', [`${bdi}/max_ratio`]: String(MAX_DIRTY_PERCENT) }
+    : { [WATERMARK_BOOST_PATH]: '0' };
+  // Kernels before 5.0 have no watermark boosting.
+  return Object.entries(wanted).filter(
+    ([path, value]) => existsSync(path) && tryReadFile(path) !== value,
+  );
 }

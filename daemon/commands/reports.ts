@@ -26,13 +26,13 @@ export const REPORT_HANDLERS = {
     });
     return { safe: withoutLegDevices(devices).every(({ safe }) => safe), devices };
   },
-  version: (_, { manager }) => ({
+  version: (_, { manager, attachments }) => ({
     version: VERSION,
     protocol: PROTOCOL_VERSION,
     pid: process.pid,
     node: process.version,
     engine: manager.context.engine,
-    memory: readMemoryProtection(),
+    memory: { ...readMemoryProtection(), isWritebackProtected: attachments.isWritebackProtected() },
   }),
   wait: ({ name, ...condition }, { manager, signal }) => {
     if (condition.isStarted !== true && condition.eventNr === undefined)

@@ -40,7 +40,7 @@ export function lockCode(): string | null {
 }
 
 /** Asks the kernel which protections against a shortage of memory this process has now. */
-export function readMemoryProtection(): MemoryProtection {
+export function readMemoryProtection(): Omit<MemoryProtection, 'isWritebackProtected'> {
   const [, lockedKib] = /^VmLck:\s*(\d+)/m.exec(tryReadFile('/proc/self/status') ?? '') ?? [];
   const reserves = readCgroupSettings('memory.min');
   return {

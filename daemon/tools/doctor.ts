@@ -219,6 +219,12 @@ export function checkMemoryProtection(protection: MemoryProtection | undefined):
     !hasReserve && ['it has no memory reserved for a restart', 'MemoryMin= there and in its slice'],
     canBeOomKilled && ['the OOM killer can end it', 'OOMScoreAdjust=-1000'],
   ].filter((gap) => gap !== false);
+  if (gaps.length === 0 && !protection.isWritebackProtected) {
+    const finding =
+      'the host may stall when memory runs out: the dirty limit of an attached device has been changed, ' +
+      'or vm.watermark_boost_factor is not 0 on a kernel before 6.2';
+    return { name, verdict: 'warn', finding, remedy: 'systemctl restart dmiod' };
+  }
   if (gaps.length === 0) {
     const finding = `the daemon has locked ${formatBytes(lockedBytes)} of code, and is exempt from swap and the OOM killer`;
     return { name, verdict: 'ok', finding, remedy: null };

@@ -26,6 +26,7 @@ export const STALL_LIMIT_MS = 60_000;
 /** Catches a command, a boot or a shutdown that hangs. It is below the attachment's dead timeout. */
 const HANG_LIMIT_MS = 240_000;
 const DISK_BYTES = 192 * 2 ** 20;
+const KERNEL = process.env['DMIOD_TEST_OLD_KERNEL'] === '1' ? 'debian 12' : 'newer';
 /** The length of a line in /host/committed. */
 const RECORD_BYTES = 33;
 
@@ -70,7 +71,7 @@ export class Host {
   private readonly startMs = performance.now();
 
   constructor(name: string) {
-    this.guest = new Guest(name, { disks: 4, legBytes: DISK_BYTES });
+    this.guest = new Guest(name, { disks: 4, legBytes: DISK_BYTES, kernel: KERNEL });
     this.guest.sharePackage();
     for (const file of ['committed', 'errors']) writeFileSync(this.locate(file), '');
   }

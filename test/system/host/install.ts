@@ -114,7 +114,7 @@ const SECTIONS = [
 
 /**
  * Returns the script, whose last line of output is the size of the mirror in bytes. The script checks the
- * limit on dirty pages directly, because only some rounds of exhausted memory stall without it.
+ * settings of `protectWriteback` directly, because only some rounds of exhausted memory stall without them.
  */
 export function buildInstallScript({ filesystem, journalMode, hasSwap }: Installation): string {
   const page = readFileSync(join(ROOT, 'docs/setup/one-host.md'), 'utf8');
@@ -125,7 +125,7 @@ ${DATABASE}
 ${DISKS}
 ${ALLOW_SMALL_XFS}
 ${commands.replaceAll('ext4', filesystem)}
-grep -x 1 /sys/block/nbd100/bdi/strict_limit
+grep -x 1 /sys/block/nbd100/bdi/strict_limit || grep -x 0 /proc/sys/vm/watermark_boost_factor
 mkdir /srv/data/db
 sqlite3 /srv/data/db/main 'PRAGMA journal_mode = ${journalMode}; CREATE TABLE records (record TEXT UNIQUE)'
 sync

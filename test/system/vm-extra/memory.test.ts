@@ -161,3 +161,35 @@ it.each([
   expect(console).not.toMatch(/I\/O error|EXT4-fs error/);
   expect(console).toMatch(/ok +memory protection/);
 });
+
+/** Takes 150 MiB with mmap(MAP_POPULATE). In this guest, page faults would use up the memory far more slowly. */
+const FAST_HOG = `for (1..150) { syscall 9, 0, 2**20, 3, 0x8022, -1, 0; select undef, undef, undef, 0.005 } sleep 1`;
+
+it("does not deadlock Debian 12's kernel when memory runs out suddenly", async () => {
+  guest = new Guest('memory-debian-12', { kernel: 'debian 12', legBytes: 2 ** 28 });
+  const script = `
+    dmio create data --mirror /dev/ubd[bc] --assume-clean
+    attach
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
+    echo '${FAST_HOG}' > /run/hog
+    perl -MIO::Handle -e 'open F, ">/mnt/log"; while (syswrite F, "x") { F->sync; select undef, undef, undef, 0.05 }' &
+    for round in $(seq ${2 * ROUNDS}); do
+      start=$SECONDS
+      touch /run/copying
+      while [ -e /run/copying ]; do dd if=/dev/zero of=/mnt/file bs=1M count=110 conv=notrunc status=none; done & copy=$!
+      until [ -s /mnt/file ]; do sleep 0.1; done
+      systemd-run --quiet --wait -p OOMPolicy=continue -p OOMScoreAdjust=500 \\
+        sh -c 'for i in 1 2 3 4; do perl /run/hog & done; wait' || true
+      rm /run/copying; wait $copy; sync /mnt/file; rm /mnt/file
+      echo "ROUND $((SECONDS - start))"
+      [ $((SECONDS - start)) -le 60 ]
+    done
+    sysctl vm.watermark_boost_factor=15000
+    dmio doctor | grep -E 'warn +memory protection'
+    systemctl restart dmiod
+    dmio doctor | grep -E 'ok +memory protection'`;
+  const { code, console } = await guest.boot(script, { memory: '512M', timeoutMs: 600_000 });
+  expect(code).toBe(0);
+  expect(console.match(/Killed process/g)?.length).toBeGreaterThanOrEqual(ROUNDS);
+  expect(console).not.toMatch(/I\/O error|EXT4-fs error/);
+});

@@ -82,7 +82,8 @@ const ATTACH_SCRIPT = `
 // it.
 it('attaches, mounts and detaches a mirror on the Debian 12 kernel', async () => {
   guest = new Guest('attach-debian-12', { kernel: 'debian 12' });
-  const { code, console } = await guest.boot(ATTACH_SCRIPT);
+  const { code, console } = await guest.boot(`${ATTACH_SCRIPT}
+    grep -x 0 /proc/sys/vm/watermark_boost_factor`);
   expect(console).toMatch(/attached as \/dev\/nbd100 on \/mnt/);
   expect(code).toBe(0);
 });

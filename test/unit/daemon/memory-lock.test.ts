@@ -37,6 +37,7 @@ const PROTECTED = {
   canBeSwapped: false,
   hasReserve: true,
   canBeOomKilled: false,
+  isWritebackProtected: true,
 };
 
 it('passes the check of dmio doctor only with every protection', () => {
@@ -48,6 +49,7 @@ it('passes the check of dmio doctor only with every protection', () => {
     { canBeSwapped: true },
     { hasReserve: false },
     { canBeOomKilled: true },
+    { isWritebackProtected: false },
   ];
   for (const gap of gaps)
     expect(checkMemoryProtection({ ...PROTECTED, ...gap }).verdict).toBe('warn');
