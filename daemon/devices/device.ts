@@ -75,11 +75,11 @@ export class Device {
   /** The connection to the serving host, or null unless the device forwards its clients. */
   readonly forwarding: Forwarding | null;
   readonly standings: StandingReporter = new StandingReporter(this);
+  readonly stateCatchUp: StateCatchUp;
   private currentState: ManagementState = { kind: 'active' };
   private readonly autoReAdd: AutoReAdd;
   private readonly removedDisks: RemovedDiskWatcher;
   private readonly truncationWatcher: TruncationWatcher;
-  private readonly stateCatchUp: StateCatchUp;
 
   /**
    * Also starts the automatic re-adding of inactive legs and the polling of leg files for
@@ -98,7 +98,8 @@ export class Device {
     this.runner = runner;
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
-    const stateFiles = this.kind === 'native-log' ? context.store?.stateFiles : undefined;
+    const hasSuperblocks = this.capabilities.isOnLegs && !currentLegs.isReadOnly;
+    const stateFiles = hasSuperblocks ? context.store?.stateFiles : undefined;
     this.stateCatchUp = new StateCatchUp(this, stateFiles ?? null);
     if (recordWriter !== null) {
       recordWriter.onDeviceStarted();
@@ -113,7 +114,6 @@ export class Device {
     // The call fails if the device has already stopped.
     currentLegs.onTakenOver = (leg, why) =>
       void runner.call('report-leg-taken-over', { leg, why }).catch(() => undefined);
-    const hasSuperblocks = this.capabilities.isOnLegs && !currentLegs.isReadOnly;
     this.legManager = new LegManager({
       name,
       runner,

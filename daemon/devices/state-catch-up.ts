@@ -4,16 +4,20 @@
  *
  * During that time, the latest superblock goes to the runtime directory (state/copies.ts), so that a
  * restarted daemon still refuses a stale leg. Both files are written again as soon as that is possible,
- * even if the device is idle.
+ * even if the device is idle. The same happens if another program deletes them (state-watch.ts).
  */
+import type { Log } from '../../core/base/ports.ts';
 import type { CommonSuperblock } from '../../core/mirror/format/superblock.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import type { Runner } from '../runtime/runner.ts';
+import { hasLeftPath } from '../state/atomic-file.ts';
 import { CATCH_UP_MS } from '../state/copies.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateFileDir } from '../state/mirror-state-files.ts';
 
 interface RecordedDevice {
+  readonly name: string;
+  readonly log: Log;
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
   readonly recordWriter: DeviceRecordWriter | null;
@@ -44,6 +48,19 @@ export class StateCatchUp {
     committed.then(() => (this.isStopped ? null : this.updateCopy())).catch(() => undefined);
   }
 
+  /** Begins to write both files again if one of them has been deleted or replaced. */
+  async verifyFiles(): Promise<void> {
+    const { name, log, recordWriter } = this.device;
+    if (this.timer !== undefined) return;
+    const isLost = (await recordWriter?.isFileLost()) === true || (await this.isStateFileLost());
+    if (!isLost || this.isStopped) return;
+    log.warn(
+      { device: name },
+      'the device record or the mirror state file is missing or has been changed; writing it again',
+    );
+    this.schedule(0);
+  }
+
   stop(): void {
     this.isStopped = true;
     clearTimeout(this.timer);
@@ -63,7 +80,7 @@ export class StateCatchUp {
     return state.latest;
   }
 
-  private schedule(): void {
+  private schedule(delayMs = CATCH_UP_MS): void {
     if (this.isStopped) return;
     this.timer ??= setTimeout(() => {
       // The status reports a failure, and `check` then schedules the next attempt.
@@ -72,22 +89,44 @@ export class StateCatchUp {
         this.timer = undefined;
         this.check();
       });
-    }, CATCH_UP_MS).unref();
+    }, delayMs).unref();
   }
 
   private async catchUp(): Promise<void> {
     const { runner, currentLegs, recordWriter, isSuspended } = this.device;
     // This also tests the directory, so that the legs are not written for a hopeless attempt.
     if ((await recordWriter?.waitUnlessHung(recordWriter.save())) === false) return;
+    if (await this.isStateFileLost()) await this.closeStateFile();
     const latest = await this.updateCopy();
-    if (latest === null || this.stateFiles === null || isSuspended) return;
-    if (currentLegs.stateFile === null) {
-      await this.stateFiles.create(latest);
-      currentLegs.stateFile = await this.stateFiles.open(latest.mirrorUuid, currentLegs.loop);
-      currentLegs.stateFile.timeouts = currentLegs.timeouts;
-      await runner.call('set-state-file', currentLegs.stateFileHandle);
-      currentLegs.stateFileError = null;
+    if (latest === null || this.stateFiles === null) return;
+    if (currentLegs.stateFile === null) await this.createStateFile(this.stateFiles, latest);
+    if (!isSuspended) await runner.call('force-superblock-update', null);
+  }
+
+  private async isStateFileLost(): Promise<boolean> {
+    const { stateFile } = this.device.currentLegs;
+    return (
+      this.stateFiles !== null && stateFile !== null && hasLeftPath(stateFile.fd, stateFile.name)
+    );
+  }
+
+  private async closeStateFile(): Promise<void> {
+    await this.device.runner.call('release-state-file', null);
+    await this.device.currentLegs.closeStateFile();
+  }
+
+  /** Gives a mirror that has no open state file a new one. A failure appears in the status. */
+  private async createStateFile(stateFiles: StateFileDir, latest: CommonSuperblock): Promise<void> {
+    const { runner, currentLegs } = this.device;
+    try {
+      await stateFiles.create(latest);
+      currentLegs.stateFile = await stateFiles.open(latest.mirrorUuid, currentLegs.loop);
+    } catch (error) {
+      currentLegs.stateFileError = await stateFiles.diagnoseOpenFailure(latest.mirrorUuid);
+      throw error;
     }
-    await runner.call('force-superblock-update', null);
+    currentLegs.stateFile.timeouts = currentLegs.timeouts;
+    await runner.call('set-state-file', currentLegs.stateFileHandle);
+    currentLegs.stateFileError = null;
   }
 }

@@ -58,11 +58,6 @@ export async function openStateFile(
       { set: authoritative.mirrorName, why: describeError(error) },
       'cannot open the mirror state file; starting without it',
     );
-    legs.stateFileError = {
-      code: 'state-file-unwritable',
-      path: stateFiles.getPath(mirrorUuid),
-      errno: await stateFiles.findOpenErrno(mirrorUuid),
-      effect: 'no-rollback-check',
-    };
+    legs.stateFileError = await stateFiles.diagnoseOpenFailure(mirrorUuid);
   }
 }

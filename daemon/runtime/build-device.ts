@@ -101,7 +101,7 @@ export interface BuiltDevice extends BuiltTarget {
   readonly exported: Export;
   attach(leg: LegHandle): BlockDevice;
   /** The mirror state file, or null. */
-  readonly stateFile: BlockDevice | null;
+  stateFile: BlockDevice | null;
   readonly onExportChange: () => void;
   readonly clientStats: IoStats;
 }

@@ -8,6 +8,7 @@
  * a leg's name or slot number, except in the `report-leg-*` notifications, which take only a name.
  */
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
+import { assert } from '../../core/base/assert.ts';
 import { errnoName } from '../../core/base/errno.ts';
 import type { CommonSuperblock } from '../../core/mirror/format/superblock.ts';
 import { MirrorStateFile } from '../../core/mirror/superblock/state-file.ts';
@@ -229,7 +230,13 @@ export const LEG_CALLS = {
     ({ rollbackGuard: guard }, _, reply) =>
       reply.done(guard && { latest: guard.latest, isCurrent: guard.isFileCurrent }),
   ),
-  /** Passes a state file to a mirror that has started without one. */
+  /** Makes a mirror with superblocks continue without its state file, which the caller may then close. */
+  'release-state-file': defineCall<null, null>((parts, _, reply) => {
+    assert(parts.rollbackGuard !== null, 'the mirror cannot run without its state file');
+    parts.stateFile = null;
+    parts.rollbackGuard.releaseFile(() => reply.done(null));
+  }),
+  /** Passes a state file to a mirror that has none. */
   'set-state-file': defineCall<LegHandle | null, null>((parts, file, reply) => {
     if (file !== null)
       parts.rollbackGuard?.setFile(new MirrorStateFile(parts.attach(file), 'no-rollback-check'));

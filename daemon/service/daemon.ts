@@ -23,6 +23,7 @@ import { LateLegWatcher } from '../startup/late-legs.ts';
 import { adoptNewerLegs } from '../startup/newer-legs.ts';
 import { IncomingTransfers } from '../snapshots/incoming.ts';
 import { DeviceManager } from '../devices/manager.ts';
+import { watchStateDir } from '../devices/state-watch.ts';
 import type { ReAddPolicy } from '../membership/auto-re-add.ts';
 import { isTombstoneName } from '../state/tombstones.ts';
 import { StatsHistory } from '../monitoring/stats-history.ts';
@@ -189,6 +190,7 @@ export class Daemon {
         void this.attachments.propagateSize(name, exports.find(name)?.sizeBytes ?? 0),
     });
     demoteFormerServers(this.manager, this.running.signal);
+    if (store !== null) void watchStateDir(this.manager, store, this.running.signal);
     const retrying = {
       log,
       retryStart: (name: string) => retryStart(this.manager, name),
@@ -435,6 +437,13 @@ export class Daemon {
 
   private async listKnownDevices(): Promise<KnownDevices> {
     const all = (this.store?.loadAll() ?? []).filter(({ name }) => !isTombstoneName(name));
+    // A filesystem is waiting for each attached device, so a deleted record must not keep it from starting.
+    for (const name of this.attachments.listWritableDevices()) {
+      const found = all.some((entry) => entry.name === name)
+        ? undefined
+        : this.store?.undelete(name);
+      if (found !== undefined) all.push(found);
+    }
     const restartable = all.filter(({ record }) => record?.restart !== false);
     for (const { name } of all.filter((entry) => !restartable.includes(entry))) {
       this.log.info(

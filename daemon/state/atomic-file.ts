@@ -1,8 +1,10 @@
 // Crash-safe replacement and removal of small files, such as those in the state directory.
 
-import { constants } from 'node:fs';
-import { mkdir, open, rename, unlink } from 'node:fs/promises';
+import { constants, fstat } from 'node:fs';
+import { mkdir, open, rename, stat, unlink } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
+import { promisify } from 'node:util';
+import { getErrorCode } from '../os/system-error.ts';
 
 export const TEMPORARY_SUFFIX = '.tmp';
 /**
@@ -44,7 +46,7 @@ export class AtomicFile {
   }
 
   /**
-   * Durably replaces the content of the file. Creates its directory again if that has been deleted.
+   * Durably replaces the content of the file. Creates its directory if necessary.
    * @param onReplaced called right after the rename, when the old content is gone but the new may
    *   not be durable yet
    * @throws the error from the filesystem
@@ -55,7 +57,7 @@ export class AtomicFile {
     try {
       await writeAndSync(temporary, bytes).catch(async (error: unknown) => {
         if ((error as NodeJS.ErrnoException).code !== 'ENOENT') throw error;
-        await mkdir(dirname(this.path), { recursive: true, mode: 0o700 });
+        await makeDirDurably(dirname(this.path));
         await writeAndSync(temporary, bytes);
       });
     } catch (error) {
@@ -123,6 +125,38 @@ async function writeAndSync(path: string, bytes: Buffer): Promise<void> {
     await file.sync();
   } finally {
     await file.close();
+  }
+}
+
+/**
+ * Creates a directory and its missing parents with mode 0700, and makes their entries durable.
+ * @throws the error from the filesystem
+ */
+export async function makeDirDurably(path: string): Promise<void> {
+  if (!(await isAbsent(path))) return;
+  await makeDirDurably(dirname(path));
+  await mkdir(path, 0o700).catch((error: unknown) => {
+    if (getErrorCode(error) !== 'EEXIST') throw error;
+  });
+  await syncDir(dirname(path));
+}
+
+/** Returns true if there is no such file. A file that causes another error counts as present. */
+export function isAbsent(path: string): Promise<boolean> {
+  return stat(path).then(
+    () => false,
+    (error: unknown) => getErrorCode(error) === 'ENOENT',
+  );
+}
+
+/** Returns true if the open file `fd` is known to have been deleted or moved away from `path`. */
+export async function hasLeftPath(fd: number, path: string): Promise<boolean> {
+  try {
+    const opened = await promisify(fstat)(fd, { bigint: true });
+    const found = await stat(path, { bigint: true });
+    return found.dev !== opened.dev || found.ino !== opened.ino;
+  } catch (error) {
+    return getErrorCode(error) === 'ENOENT';
   }
 }
 

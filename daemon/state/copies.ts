@@ -7,10 +7,11 @@
  *
  * 1. The disk returns an I/O error for the file.
  * 2. The copy is *pending*: it has content that could not be written, and the file has not changed since.
+ *    The deleted files of an attached device count as such (`undelete`).
  */
 import { createHash } from 'node:crypto';
-import { readdirSync, readFileSync, rmSync } from 'node:fs';
-import { mkdir, rm } from 'node:fs/promises';
+import { existsSync, readdirSync, readFileSync, rmSync } from 'node:fs';
+import { rm } from 'node:fs/promises';
 import { basename, dirname, join, relative } from 'node:path';
 import * as z from 'zod';
 import { parseJson } from '../../core/control/reply.ts';
@@ -19,7 +20,7 @@ import { writeVolatileJson } from '../os/state-reader.ts';
 import { getErrorCode, toErrno } from '../os/system-error.ts';
 import { SerialQueue } from '../os/timing.ts';
 import { tryReadDir, tryReadFile } from '../os/try-read.ts';
-import { writeFileAtomic } from './atomic-file.ts';
+import { makeDirDurably, writeFileAtomic } from './atomic-file.ts';
 
 /** The interval at which a failed write to the state directory is repeated. */
 export const CATCH_UP_MS = 2000;
@@ -143,6 +144,12 @@ export class StateCopies {
     this.writeCopy({ path, content: encode(content), supersedes });
   }
 
+  /** Lets the copy of a deleted file stand in for the file, until the caller has written it again. */
+  undelete(path: string): void {
+    const copy = this.findCopy(path);
+    if (copy !== undefined && !existsSync(path)) this.keepPending(path, decode(copy));
+  }
+
   /** Stops repeating failed writes, because another daemon may now own the files. */
   close(): void {
     this.isClosed = true;
@@ -206,8 +213,7 @@ export class StateCopies {
 
 async function replaceFile(path: string, content: Content): Promise<void> {
   if (content === null) return rm(path, { force: true });
-  // This thread must not wait for a frozen filesystem.
-  await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+  await makeDirDurably(dirname(path));
   return writeFileAtomic(path, content);
 }
 

@@ -6,6 +6,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { parseStateJson, readState } from '../os/state-reader.ts';
 import { describeError, getErrorCode } from '../os/system-error.ts';
 import { SerialQueue } from '../os/timing.ts';
+import { isAbsent } from './atomic-file.ts';
 import { StateCopies } from './copies.ts';
 
 /** A cached directory with one file NAME.json for each device. */
@@ -93,6 +94,15 @@ export class DeviceFiles<T> {
     this.cache.set(name, null);
     // A file that stays behind at worst gives a later device of this name a false warning.
     await this.write(name, null).catch(() => undefined);
+  }
+
+  /** Writes a cached file again that another program has deleted. @throws as `save` */
+  async restoreIfDeleted(name: string): Promise<void> {
+    if (this.dir === null || !this.cache.get(name)) return;
+    if (!(await isAbsent(join(this.dir, `${name}.json`)))) return;
+    // The content may have changed in the meantime.
+    const content = this.cache.get(name);
+    if (content) await this.save(name, content);
   }
 
   flush(): Promise<void> {

@@ -7,6 +7,7 @@
  * (mirror-state-files.ts), which is named after the record's `mirrorUuid` field. The "native log"
  * is the metadata format that stores a superblock and bitmaps on every leg.
  */
+import { readFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import type { TakenOver } from '../../core/base/reasons.ts';
@@ -304,11 +305,8 @@ export class DeviceRecordWriter {
   private writing = false;
   private removed = false;
   private isRunning = false;
-  /**
-   * True once this writer has replaced the file, so that any earlier record with the same name is
-   * gone.
-   */
-  private hasWritten = false;
+  /** The content that this writer has last stored, or null if the file may still be an earlier record. */
+  private written: Buffer | null = null;
 
   /**
    * Creates a writer without writing anything.
@@ -407,6 +405,15 @@ export class DeviceRecordWriter {
     return loadDeviceRecord(this.fileContent, this.stateFiles);
   }
 
+  /** Returns true if the file cannot be read, or if another program has deleted or changed it. */
+  async isFileLost(): Promise<boolean> {
+    const { written } = this;
+    const stored = await readFile(this.path).catch(() => null);
+    // A concurrent write or removal by this writer explains any difference.
+    if (this.removed || this.writing || this.written !== written) return false;
+    return stored === null || written?.equals(stored) === false;
+  }
+
   get legPaths(): readonly string[] {
     return this.legs.map(({ path }) => path);
   }
@@ -433,7 +440,7 @@ export class DeviceRecordWriter {
    * cases, later saves do nothing.
    */
   async rollBack(): Promise<void> {
-    if (this.hasWritten) await this.remove();
+    if (this.written !== null) await this.remove();
     else this.removed = true;
   }
 
@@ -475,7 +482,7 @@ export class DeviceRecordWriter {
     const bytes = serialize(file);
     try {
       await this.file.replace(bytes.toString(), () => {
-        this.hasWritten = true;
+        this.written = bytes;
         this.copies.keep(this.path, bytes);
         this.onFileChange(file);
       });

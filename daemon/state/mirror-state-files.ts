@@ -12,6 +12,7 @@ import { closeSync, constants, openSync, readdirSync, readSync, rmSync } from 'n
 import { access } from 'node:fs/promises';
 import { join } from 'node:path';
 import { errnoName } from '../../core/base/errno.ts';
+import type { StateFileUnwritable } from '../../core/base/reasons.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -29,12 +30,11 @@ import {
 import { openFileDevice } from '../fsio/open-file.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
-import { makeDirectory } from '../os/filesystem.ts';
 import { readState } from '../os/state-reader.ts';
 import { getErrorCode, describeError, toErrno } from '../os/system-error.ts';
 import { getCapabilities } from '../spec/metadata.ts';
 import type { DeviceSpec } from '../spec/spec.ts';
-import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
+import { makeDirDurably, removeFileDurably, writeFileAtomic } from './atomic-file.ts';
 import type { StateCopies } from './copies.ts';
 
 /** An external metadata directory can also contain other files. */
@@ -97,7 +97,7 @@ export class StateFileDir {
     const bytes = encodeStateFile(common, bitmapBytes);
     const path = this.getPath(common.mirrorUuid);
     try {
-      makeDirectory(this.dir, 0o700);
+      await makeDirDurably(this.dir);
       await writeFileAtomic(path, bytes);
       this.copies?.keep(path, null);
     } catch (error) {
@@ -122,12 +122,14 @@ export class StateFileDir {
     }
   }
 
-  /** Returns the name of the errno with which the file cannot be opened for writing. */
-  findOpenErrno(mirrorUuid: string): Promise<string> {
-    return access(this.getPath(mirrorUuid), constants.W_OK).then(
+  /** Returns the reason for the status of a mirror that runs without its state file. */
+  async diagnoseOpenFailure(mirrorUuid: string): Promise<StateFileUnwritable> {
+    const path = this.getPath(mirrorUuid);
+    const errno = await access(path, constants.W_OK).then(
       () => 'EIO',
       (error: unknown) => errnoName(toErrno(error)),
     );
+    return { code: 'state-file-unwritable', path, errno, effect: 'no-rollback-check' };
   }
 
   /** Keeps a superblock that could not be written to the state file for the next daemon of this boot. */

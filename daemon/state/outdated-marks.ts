@@ -1,13 +1,9 @@
 /** Stores the mark of each outdated leg (core/handover/outdating.ts) in outdated/NAME.json. */
-import { existsSync } from 'node:fs';
-import { mkdir } from 'node:fs/promises';
-import { dirname, join } from 'node:path';
 import * as z from 'zod';
 
 import type { OutdatedMark } from '../../core/handover/outdating.ts';
-import { readStateJson } from '../os/state-reader.ts';
 import { SerialQueue } from '../os/timing.ts';
-import { AtomicFile, removeFileDurably, syncDir } from './atomic-file.ts';
+import { FencingFiles } from './fencing-files.ts';
 
 const id = z.string().max(64);
 export const VERSION_FIELDS = { mirrorUuid: id, run: id, generation: z.int().min(0) };
@@ -18,16 +14,21 @@ export const markSchema = z.object({ ...VERSION_FIELDS, ownerActivation: id }).n
  * mark sees every mark that was granted to the previous owner.
  */
 export class OutdatedMarks {
-  private readonly dir: string;
+  private readonly files: FencingFiles<OutdatedMark | null>;
   private readonly queue = new SerialQueue();
 
   constructor(dir: string) {
-    this.dir = dir;
+    this.files = new FencingFiles<OutdatedMark | null>(dir, {
+      kind: 'outdated mark',
+      remedy: 'Restore the file, or delete it if the leg is in sync',
+      spareSuffix: 'outdated',
+      schema: markSchema,
+    });
   }
 
   /** @throws ControlError with code `io` */
   read(name: string): Promise<OutdatedMark | null> {
-    return this.queue.run(() => Promise.resolve(this.load(name)));
+    return this.queue.run(() => Promise.resolve(this.files.read(name)));
   }
 
   /**
@@ -36,29 +37,18 @@ export class OutdatedMarks {
    */
   update(name: string, decide: (mark: OutdatedMark | null) => OutdatedMark | null): Promise<void> {
     return this.queue.run(async () => {
-      const [path, previous] = [this.getPath(name), this.load(name)];
+      const previous = this.files.read(name);
       const mark = decide(previous);
-      if (mark === null && previous === null && existsSync(path)) return;
-      const createdDir = await mkdir(this.dir, { recursive: true, mode: 0o700 });
-      if (createdDir !== undefined) await syncDir(dirname(this.dir));
-      const file = new AtomicFile(path, `${name}+outdated.json`);
-      await file.replace(`${JSON.stringify(mark)}\n`, () => undefined);
+      if (mark === null && previous === null && (await this.files.exists(name))) return;
+      await this.files.write(name, mark);
     });
   }
 
   remove(name: string): Promise<void> {
-    const path = this.getPath(name);
-    return this.queue.run(async () => {
-      if (existsSync(path)) await removeFileDurably(path, `${name}+outdated.json`);
-    });
+    return this.queue.run(() => this.files.remove(name));
   }
 
-  private load(name: string): OutdatedMark | null {
-    const remedy = 'Restore the file, or delete it if the leg is in sync';
-    return readStateJson({ path: this.getPath(name), kind: 'outdated mark', remedy }, markSchema);
-  }
-
-  private getPath(name: string): string {
-    return join(this.dir, `${name}.json`);
+  restoreIfDeleted(name: string): Promise<void> {
+    return this.files.restoreIfDeleted(name);
   }
 }

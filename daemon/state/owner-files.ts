@@ -6,14 +6,11 @@
  * The owner is the writer with the highest epoch. Storing the owner lets the daemon keep rejecting
  * the mirror's previous host after a restart.
  */
-import { mkdir } from 'node:fs/promises';
-import { dirname, join } from 'node:path';
 import * as z from 'zod';
 
 import { UNREACHABLE_WRITER_NUMBER, type StoredOwner } from '../../core/nbd/writer.ts';
 import type { OwnerStore } from '../net/owners.ts';
-import { readStateJson } from '../os/state-reader.ts';
-import { AtomicFile, removeFileDurably, syncDir } from './atomic-file.ts';
+import { FencingFiles } from './fencing-files.ts';
 
 const ownerSchema = z.strictObject({
   id: z.string(),
@@ -27,39 +24,13 @@ const ownerSchema = z.strictObject({
 });
 
 /** Reads and writes the owner files in one directory, by export name. */
-export class OwnerFiles implements OwnerStore {
-  private readonly dir: string;
-
+export class OwnerFiles extends FencingFiles<StoredOwner> implements OwnerStore {
   constructor(dir: string) {
-    this.dir = dir;
+    super(dir, {
+      kind: 'owner file',
+      remedy: 'Restore the file, or delete it if no mirror uses this export as a leg',
+      spareSuffix: 'owner',
+      schema: ownerSchema,
+    });
   }
-
-  read(name: string): StoredOwner | null {
-    const remedy = 'Restore the file, or delete it if no mirror uses this export as a leg';
-    return readStateJson({ path: this.getPath(name), kind: 'owner file', remedy }, ownerSchema);
-  }
-
-  /**
-   * Durably stores the owner of an export, and reserves space for the next owner, so that a
-   * takeover also works when the filesystem is full.
-   * @throws the error from the filesystem
-   */
-  async write(name: string, owner: StoredOwner): Promise<void> {
-    const createdDir = await mkdir(this.dir, { recursive: true, mode: 0o700 });
-    if (createdDir !== undefined) await syncDir(dirname(this.dir));
-    const file = new AtomicFile(this.getPath(name), getSpareName(name));
-    await file.replace(`${JSON.stringify(owner)}\n`, () => undefined);
-  }
-
-  remove(name: string): Promise<void> {
-    return removeFileDurably(this.getPath(name), getSpareName(name));
-  }
-
-  private getPath(name: string): string {
-    return join(this.dir, `${name}.json`);
-  }
-}
-
-function getSpareName(name: string): string {
-  return `${name}+owner.json`;
 }

@@ -14,7 +14,15 @@
  *     STATE/incidents/NAME.json   events that still need attention (incident-log.ts)
  *     STATE/events                recent events (daemon/monitoring/event-log.ts)
  */
-import { closeSync, constants, existsSync, openSync, readdirSync, unlinkSync } from 'node:fs';
+import {
+  close,
+  closeSync,
+  constants,
+  existsSync,
+  openSync,
+  readdirSync,
+  unlinkSync,
+} from 'node:fs';
 import { dirname, join } from 'node:path';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -32,7 +40,7 @@ import {
   type LegIdentities,
 } from './device-record.ts';
 import { OwnerFiles } from './owner-files.ts';
-import { TEMPORARY_SUFFIX, syncDir } from './atomic-file.ts';
+import { TEMPORARY_SUFFIX, hasLeftPath, makeDirDurably, syncDir } from './atomic-file.ts';
 import { isDiskError, StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
 import { makeDirectory } from '../os/filesystem.ts';
@@ -70,6 +78,7 @@ export class StateStore {
   private readonly dir: string;
   private readonly syscalls: SystemCalls;
   private lockFd: number | null = null;
+  private isClosed = false;
   /**
    * The content of each device record by name. The cache stays current because no other process
    * writes the records. A "tombstone", the record of a removed mirror, is cached like any other
@@ -137,6 +146,44 @@ export class StateStore {
   private prepare(): void {
     makeDirectory(this.dir, 0o700);
     this.lockFd ??= lockStateDir(dirname(this.dir), this.syscalls);
+  }
+
+  /**
+   * Locks the directory again if another program has deleted or replaced the lock file. Does nothing while
+   * that file cannot be created.
+   * @throws ControlError with code `address-in-use` if another daemon has locked the directory since
+   */
+  async renewLock(): Promise<void> {
+    const stateDir = dirname(this.dir);
+    const path = join(stateDir, 'lock');
+    const oldFd = this.lockFd;
+    if (oldFd === null || !(await hasLeftPath(oldFd, path)) || this.isClosed) return;
+    try {
+      await makeDirDurably(stateDir);
+      await writeFile(path, '', { flag: 'a', mode: 0o600 });
+    } catch {
+      return;
+    }
+    if (this.isClosed) return;
+    this.lockFd = lockStateDir(stateDir, this.syscalls);
+    // Closing a deleted file frees its inode, which waits for a frozen filesystem.
+    close(oldFd, () => undefined);
+  }
+
+  /**
+   * Returns the record of a device that has run during this boot, from the copies in the runtime directory
+   * if another program has deleted its files. Returns undefined if there is no copy either.
+   */
+  undelete(name: string): LoadedRecord | undefined {
+    const path = this.getPath(name);
+    this.copies.undelete(path);
+    try {
+      const { mirrorUuid } = parseDeviceFile(this.copies.read(path).toString(), name);
+      if (mirrorUuid !== null) this.copies.undelete(this.stateFiles.getPath(mirrorUuid));
+    } catch {
+      // `find` reports the error.
+    }
+    return this.find(name);
   }
 
   /**
@@ -274,6 +321,7 @@ export class StateStore {
 
   /** Releases the lock, so that another daemon can use the directory. */
   close(): void {
+    this.isClosed = true;
     this.copies.close();
     if (this.lockFd !== null) closeSync(this.lockFd);
   }

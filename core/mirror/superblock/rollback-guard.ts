@@ -66,11 +66,19 @@ export class RollbackGuardStore implements SuperblockStore {
     return this.file?.errorMessage === null && !this.isFileStalled;
   }
 
-  /** Gives a mirror that has started without its file one, which the next commit writes. */
+  /** Gives a file to a mirror that has none. The next commit writes it. */
   setFile(file: MirrorStateFile): void {
     assert(this.file === null, 'the mirror already has a state file');
     this.file = file;
     if (this.mirror !== null) file.attach(this.mirror);
+  }
+
+  /** Stops using the file, and calls `done` when its writes have ended, so that it can be closed. */
+  releaseFile(done: () => void): void {
+    const { file } = this;
+    this.file = null;
+    if (file === null) done();
+    else file.drain(done);
   }
 
   attach(mirror: SuperblockContext): void {

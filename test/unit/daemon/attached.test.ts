@@ -1,11 +1,12 @@
 // Tests a daemon that starts or stops while one of its devices is attached as /dev/nbdN. The daemon
 // runs in this process, with a fake /sys.
-import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { dirname, join, basename } from 'node:path';
 
 import { call } from '../../../cli/client/connection.ts';
 import { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
-import { readAttachState } from '../../../daemon/attach/attach-state.ts';
+import { readAttachState, writeAttachState } from '../../../daemon/attach/attach-state.ts';
+import { createAndList } from '../../../daemon/commands/create.ts';
 import { Daemon, type DaemonSettings } from '../../../daemon/service/daemon.ts';
 import { DEFAULT_RE_ADD_POLICY } from '../../../daemon/membership/auto-re-add.ts';
 import { openLog } from '../../../daemon/log/log.ts';
@@ -68,6 +69,30 @@ it('refuses to attach if the nbd driver cannot be loaded', async () => {
   });
   await daemon.stop(0);
   client.remove();
+});
+
+it('starts an attached mirror whose state directory was deleted while no daemon was running', async () => {
+  const root = join(dir, 'deleted');
+  const control = join(root, 'control');
+  const runtimeDir = join(root, 'run');
+  const first = await startDaemon(root, control, runtimeDir);
+  const mirror = [join(root, 'a.img'), join(root, 'b.img')];
+  const sizeBytes = 2 ** 20;
+  await createAndList(
+    first.manager,
+    toDeviceRequest('mounted', { mirror, sizeBytes, mayCreate: true }),
+  );
+  await first.stop(0);
+  writeFakeFile(join(root, `sys/block/nbd${INDEX}/pid`), `${PID}\n`);
+  const settings = { connections: 1, timeoutSeconds: 10, deadSeconds: 300, sizeBytes };
+  writeAttachState(join(runtimeDir, 'attached.json'), '', [
+    { index: INDEX, name: 'mounted', pid: PID, ...settings },
+  ]);
+  rmSync(join(root, 'state'), { recursive: true });
+  const second = await startDaemon(root, control, runtimeDir);
+  const { devices } = await call(control, 'status', {});
+  await second.stop(0);
+  expect(devices.find(({ name }) => name === 'mounted')?.state).toBe('in-sync');
 });
 
 describe('a stop in the middle of an attach', () => {

@@ -158,6 +158,22 @@ describe('RollbackGuardStore', () => {
     expect(guard.isFileCurrent).toBe(true);
   });
 
+  it('releases the file only when its writes have ended, and then commits without it', () => {
+    const { loop, device, guard, record, readSequences } = createGuardedFixture();
+    record();
+    device.stall();
+    record();
+    let isReleased = false;
+    guard.releaseFile(() => (isReleased = true));
+    runUntilIdle(loop);
+    expect(isReleased).toBe(false);
+    device.release();
+    runUntilIdle(loop);
+    expect(isReleased).toBe(true);
+    expect(record()).toBe(0);
+    expect(readSequences()).toEqual([2, 2]);
+  });
+
   it('records lost writes in the file even if no leg can store the update', () => {
     const { device, legStore, record } = createGuardedFixture();
     record();
