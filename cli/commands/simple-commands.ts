@@ -97,8 +97,8 @@ export const addAcknowledge = defineSimpleCommand('acknowledge', {
   summary: 'clear the warnings about repaired sectors, lost snapshots and I/O errors',
   description: reflow(`
     Clear the warnings of "dmio status" about sectors that dmiod has repaired, snapshots that it has
-    lost, and I/O that has failed on the attached device. The error counters of the legs and the
-    bookmarks of dropped snapshots remain.
+    lost, I/O that has failed on the attached device, and a failed ext4 or XFS filesystem on it. This
+    repairs nothing. The error counters of the legs and the bookmarks of dropped snapshots remain.
   `),
   examples: ['dmio acknowledge data'],
   name: '<NAME>',

@@ -122,11 +122,26 @@ function* checkDevice(device: DeviceStatus): Generator<Condition> {
   );
 }
 
+const FILESYSTEM_FAULTS = {
+  'shut-down': 'has shut down',
+  'read-only': 'has become read-only after an error',
+  errors: 'has reported errors, and may refuse writes',
+} as const;
+export type FilesystemFault = keyof typeof FILESYSTEM_FAULTS;
+
 /** Why applications may be unable to use the /dev/nbdN of a device. */
 export type AttachmentProblem =
   | { readonly kind: 'reconnecting'; readonly command: null }
   /** `command` attaches the device again, and mounts its filesystems. */
-  | { readonly kind: 'io-errors' | 'disconnected'; readonly command: string };
+  | { readonly kind: 'io-errors' | 'disconnected'; readonly command: string }
+  | { readonly kind: 'filesystem-unchecked'; readonly path: string }
+  /** `path` is the mount point, and `command` mounts the filesystem again. */
+  | {
+      readonly kind: 'filesystem-failed';
+      readonly path: string;
+      readonly fault: FilesystemFault;
+      readonly command: string;
+    };
 
 /** Returns the condition for a problem of an attachment, once the device itself can serve I/O. */
 export function checkAttachment(
@@ -137,6 +152,18 @@ export function checkAttachment(
   if (problem.kind === 'reconnecting') {
     const advice = advise('dmiod is reconnecting the attached device, and its I/O waits');
     return [createCondition('attachment-disconnected', 'STARTING', advice, { severity: 'info' })];
+  }
+  if (problem.kind === 'filesystem-unchecked') {
+    const advice = advise(`dmiod cannot check whether the filesystem on ${problem.path} works`);
+    return [createCondition(problem.kind, 'ATTENTION', advice, { severity: 'info' })];
+  }
+  if (problem.kind === 'filesystem-failed') {
+    const advice = advise(
+      `the filesystem on ${problem.path} ${FILESYSTEM_FAULTS[problem.fault]}. The kernel log has the reason`,
+      'To recover, stop the programs and containers that use the filesystem. Then',
+      problem.command,
+    );
+    return [createCondition(problem.kind, 'ATTENTION', advice, { severity: 'critical' })];
   }
   const message =
     problem.kind === 'disconnected'

@@ -192,6 +192,7 @@ export interface Condition extends Advice {
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
     | ('health-unknown' | 'access-rules-differ')
     | ('attachment-io-errors' | 'attachment-disconnected')
+    | ('filesystem-failed' | 'filesystem-unchecked')
     | ('snapshot-dropped' | 'snapshot-failed')
     | ('snapshot-store-nearly-full' | 'snapshot-store-blocked');
   /** The word in the headline if this is the worst condition. docs/reference/glossary.md defines the words. */

@@ -41,7 +41,8 @@ import {
 import type { NbdReconfigure } from './netlink.ts';
 import { takeEarlierError } from './earlier-error.ts';
 import { IoErrors } from './io-errors.ts';
-import { formatReattachCommand } from './reattach.ts';
+import { FilesystemChecker } from './filesystems.ts';
+import { formatReattachCommand } from './recovery.ts';
 import {
   copyAttachState,
   DEFAULT_DEAD_CONN_SECONDS,
@@ -108,12 +109,14 @@ export class Attachments {
   private readonly reserved = new Set<number>();
   private readonly attaching = new Map<string, Promise<unknown>>();
   private readonly ioErrors: IoErrors;
+  private readonly filesystems: FilesystemChecker;
   private readonly copyWrites = new SerialQueue();
   private isStopped = false;
 
   constructor(options: AttachmentsOptions) {
     this.options = options;
     const { statePath, sysfs, log } = options;
+    this.filesystems = new FilesystemChecker(sysfs);
     this.ioErrors = new IoErrors({
       path: statePath === null ? null : join(dirname(statePath), 'attached-io.json'),
       sysfs,
@@ -201,7 +204,7 @@ export class Attachments {
   }
 
   /** Returns why applications may be unable to use the device `name` on this host, or null. */
-  findProblem(name: string): AttachmentProblem | null {
+  async findProblem(name: string): Promise<AttachmentProblem | null> {
     const [attached] = this.pruneAndListManaged(name);
     const reconnector = attached && this.reconnectors.get(attached.index);
     const recovery = this.ioErrors.findRecovery(name);
@@ -210,7 +213,11 @@ export class Attachments {
     // The attach follows unconditionally, because a detach that reports lost writes exits with 1.
     const detach = `dmio detach ${shellQuote(name)} --unmount; `;
     if (recovery !== null) return { kind: 'io-errors', command: detach + recovery };
-    if (reconnector.hasConnection && !reconnector.isDisconnected) return null;
+    if (reconnector.hasConnection && !reconnector.isDisconnected)
+      return this.filesystems.findProblem(
+        reconnector.attached.index,
+        this.ioErrors.getWatchedSinceMs(name),
+      );
     if (reconnector.isReconnectExpected) return { kind: 'reconnecting', command: null };
     return { kind: 'disconnected', command: detach + this.formatRecovery(reconnector.attached) };
   }
@@ -221,9 +228,16 @@ export class Attachments {
     return formatReattachCommand(
       attached,
       sysfs.isReadOnly(index),
-      sysfs.listMounts(index),
+      sysfs.readMountTable(index) ?? [],
       sysfs.listFstabPaths(),
     );
+  }
+
+  /** Clears the warnings about the I/O errors of a device and about its failed filesystems. */
+  async acknowledge(name: string): Promise<void> {
+    for (const { index } of this.pruneAndListManaged(name))
+      await this.filesystems.acknowledge(index);
+    this.forgetIoErrors(name);
   }
 
   /** Forgets the I/O errors of a device, because the operator has dealt with them or removed the device. */

@@ -31,6 +31,8 @@ const entrySchema = z.object({
   pid: z.int(),
   /** The time of the sample on CLOCK_MONOTONIC, which all processes and the kernel's timeout share. */
   connectedAtMs: z.number(),
+  /** The time of the first sample since the attach or the last acknowledgment, on the same clock. */
+  firstAtMs: z.number().default(0),
   /** The result of `NbdSysfs.readRequestTimeMs` at that time. */
   requestTimeMs: z.number().nullable(),
   /** Set after a failure: the command that restores the attachment and the mounts of that time. */
@@ -89,6 +91,14 @@ export class IoErrors {
     return this.entries.get(name)?.recovery ?? null;
   }
 
+  /**
+   * Returns when a device was attached or last acknowledged, in milliseconds since the Unix epoch according to
+   * the present setting of the clock. Returns the time of the boot if that is unknown.
+   */
+  getWatchedSinceMs(name: string): number {
+    return Date.now() - (this.nowMs() - (this.entries.get(name)?.firstAtMs ?? 0));
+  }
+
   /** Takes a new sample. Call this only while the nbd device has a connection, and after `checkOutage`. */
   recordConnected(attached: AttachedDevice): void {
     this.store(attached, this.findRecovery(attached.name));
@@ -119,7 +129,9 @@ export class IoErrors {
 
   private store({ name, pid, index }: AttachedDevice, recovery: string | null): void {
     const requestTimeMs = this.options.sysfs.readRequestTimeMs(index);
-    this.entries.set(name, { name, pid, connectedAtMs: this.nowMs(), requestTimeMs, recovery });
+    const connectedAtMs = this.nowMs();
+    const firstAtMs = this.entries.get(name)?.firstAtMs ?? connectedAtMs;
+    this.entries.set(name, { name, pid, connectedAtMs, firstAtMs, requestTimeMs, recovery });
     this.save();
   }
 

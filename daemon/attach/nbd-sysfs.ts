@@ -5,8 +5,8 @@
 import { existsSync, readFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
 
-import { listDiskMounts, listDiskUsers } from '../os/disk-users.ts';
-import { unescapeOctal } from '../os/mounts.ts';
+import { createMountFilter, listDiskMounts, listDiskUsers } from '../os/disk-users.ts';
+import { parseMounts, unescapeOctal, type Mount } from '../os/mounts.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../os/try-read.ts';
 
@@ -27,7 +27,7 @@ export function nbdPath(index: number): string {
  * directory tree. A file or directory that cannot be read counts as absent and causes no error.
  */
 export class NbdSysfs {
-  private readonly root: string;
+  readonly root: string;
   private readonly pids = new Map<number, number>();
 
   constructor(root = '/') {
@@ -93,6 +93,18 @@ export class NbdSysfs {
 
   listMounts(index: number): ReturnType<typeof listDiskMounts> {
     return listDiskMounts(this.path(`sys/block/nbd${index}`), this.root);
+  }
+
+  /**
+   * Returns the entries of the mount table for the device, its partitions and the devices that are stacked on
+   * them, in the order in which they were mounted. Returns null if the table cannot be read.
+   */
+  readMountTable(index: number): readonly Mount[] | null {
+    const text = tryReadFile(this.path('proc/self/mountinfo'));
+    if (text === undefined) return null;
+    const mounts = parseMounts(text).filter(createMountFilter(this.path(`sys/block/nbd${index}`)));
+    // The daemon's sandbox can have further copies of a mount on the same mount point.
+    return [...new Map(mounts.map((mount) => [mount.mountPoint, mount])).values()];
   }
 
   /**

@@ -81,7 +81,7 @@ export interface ManagerOptions extends Pick<
    * disconnected.
    */
   getAttachedPath(name: string): string | undefined;
-  findAttachmentProblem(name: string): AttachmentProblem | null;
+  findAttachmentProblem(name: string): Promise<AttachmentProblem | null>;
   /** Called when the I/O thread of a recorded device has crashed. `closed` awaits its legs. */
   onCrashed(record: DeviceRecord, closed: Promise<void>): void;
 }
@@ -308,28 +308,32 @@ export class DeviceManager {
       name === undefined ? this.starting.list() : [this.starting.get(name) ?? []].flat();
     const unlisted = starting
       .filter((one) => !this.devices.has(one.name))
-      .map((one) => this.addConditions(one.status()));
+      .map((one) => this.addConditions(one.status(), null));
     if (name !== undefined && unlisted.length > 0) return unlisted;
     const listed = await this.devices.query(name, async (entry) => {
       const status = await entry.status(this.options.getUri(entry.name), cells);
+      const problem = await this.options.findAttachmentProblem(entry.name);
       const state = this.starting.get(entry.name) === undefined ? status.state : 'starting';
       const expectedClients = this.server.clients.listExpected(entry.name).length;
       const transfers = status.forward ? [] : this.transfers.getStatus(status);
-      return this.addConditions({
-        ...status,
-        state,
-        transfers,
-        ...(expectedClients > 0 && { expectedClients }),
-      });
+      return this.addConditions(
+        {
+          ...status,
+          state,
+          transfers,
+          ...(expectedClients > 0 && { expectedClients }),
+        },
+        problem,
+      );
     });
     return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
   }
 
-  private addConditions(status: DeviceStatus): DeviceStatus {
+  private addConditions(status: DeviceStatus, problem: AttachmentProblem | null): DeviceStatus {
     const history = this.incidents.getHistory(status.name);
     const conditions = sortWorstFirst([
       ...listConditions(status, history, Date.now()),
-      ...checkAttachment(status, this.options.findAttachmentProblem(status.name)),
+      ...checkAttachment(status, problem),
     ]);
     if (this.options.getAttachedPath(status.name) === undefined) return { ...status, conditions };
     return { ...status, conditions: conditions.map((one) => withDetachStep(status.name, one)) };

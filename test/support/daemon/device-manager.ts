@@ -50,7 +50,7 @@ export function createDeviceManager(
     getForwardingHost: () => createHandover(manager),
     onSpaceRequest: (name) => void provideSpace(manager, name),
     onCrashed: () => undefined,
-    findAttachmentProblem: () => null,
+    findAttachmentProblem: () => Promise.resolve(null),
     environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
     exports,
     store,

@@ -104,6 +104,18 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
       'attach',
     ],
   },
+  // The rename keeps the daemon from adding a file while rm is running.
+  'delete-state': {
+    begin: (host) => host.run('mv /var/lib/dmiod /var/lib/gone; rm -r /var/lib/gone'),
+    wait: (host) =>
+      host.run(`until compgen -G '/var/lib/dmiod/sets/*' && ls /var/lib/dmiod/devices/data.json
+        do sleep 1; done`),
+    excludes: [
+      ...['full-root', 'read-only-root', 'frozen-root'],
+      // These can stop the mirror before the daemon has noticed the loss.
+      ...['pull-both-disks', 'outage', 'power-cut'],
+    ],
+  },
   'pull-disk': {
     variants: ['1', '2'],
     begin: (host, n) => {
@@ -147,6 +159,17 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
     },
     cleanUp: (host) => reattach(host),
     excludes: ['memory', 'signal', 'attach', 'reboot', 'power-cut', 'read-only-root'],
+  },
+  // As after corrupt metadata. No I/O fails.
+  'filesystem-error': {
+    isFatal: true,
+    begin: async (host) => {
+      await host.run(`if [ -e /sys/fs/ext4/nbd100 ]; then
+          mount -o remount,errors=remount-ro /srv/data; echo event > /sys/fs/ext4/nbd100/trigger_fs_error
+        else xfs_io -x -c shutdown /srv/data; fi`);
+      await waitForDatabaseError(host);
+    },
+    excludes: ['memory', 'pull-both-disks', 'outage', 'attach', 'reboot', 'read-only-root'],
   },
   signal: {
     variants: 'TERM KILL INT HUP QUIT ABRT SEGV BUS USR1 USR2 PIPE ALRM XFSZ RTMIN STOP'.split(' '),

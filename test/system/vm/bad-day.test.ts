@@ -4,7 +4,8 @@ import { SEED } from '../../support/long-run.ts';
 import { runHost } from '../host/run.ts';
 
 const ROUNDS = [
-  'signal=TERM',
+  'delete-state+signal=TERM',
+  'filesystem-error',
   'full-root+attach+signal=KILL',
   'memory+pull-disk',
   'outage',

@@ -30,6 +30,7 @@ const started: { attachments: Attachments; server: NbdServer }[] = [];
 beforeAll(() => {
   writeFakeFile('proc/sys/kernel/random/boot_id', `${BOOT_ID}\n`);
   writeFakeFile('sys/block/nbd0/pid', `${PID}\n`);
+  writeFakeFile('proc/self/mountinfo', '');
   writeFakeFile('sys/block/nbd1/size', '0\n');
   writeFakeFile('sys/block/nbd2/size', '0\n');
 });
@@ -112,7 +113,7 @@ describe('after a restart', () => {
     await pollUntil(() => errors.length !== 0);
     expect(errors).toEqual(['cannot reconnect the nbd device, because the export has shrunk']);
     expect(reconfigures).toEqual([]);
-    expect(attachments.findProblem('data')).toMatchObject({ kind: 'disconnected' });
+    expect(await attachments.findProblem('data')).toMatchObject({ kind: 'disconnected' });
     expect(readRecordedSize()).toBe(2 * SIZE_BYTES);
   });
 });
@@ -142,12 +143,12 @@ it('reports an attachment without a connection, until it has been reconnected', 
   writeRecordWithSize(SIZE_BYTES);
   const attachments = createAttachments([]);
   attachments.loadState();
-  expect(attachments.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
+  expect(await attachments.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
   attachments.reconnectAll();
-  await pollUntil(() => attachments.findProblem('data') === null);
+  await pollUntil(async () => (await attachments.findProblem('data')) === null);
 });
 
-it('reports an error reply to the kernel across restarts, until it is acknowledged', () => {
+it('reports an error reply to the kernel across restarts, until it is acknowledged', async () => {
   writeRecordWithSize(SIZE_BYTES);
   const events: string[] = [];
   const first = createAttachments([], events);
@@ -158,9 +159,9 @@ it('reports an error reply to the kernel across restarts, until it is acknowledg
   expect(events).toEqual(['data failed I/O on /dev/nbd0']);
   const second = createAttachments([]);
   second.loadState();
-  expect(second.findProblem('data')).toMatchObject({ kind: 'io-errors' });
+  expect(await second.findProblem('data')).toMatchObject({ kind: 'io-errors' });
   second.forgetIoErrors('data');
-  expect(second.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
+  expect(await second.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
 });
 
 it('keeps an attachment while sysfs cannot be read', () => {

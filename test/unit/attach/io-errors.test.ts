@@ -6,7 +6,7 @@ import { join } from 'node:path';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { IoErrors } from '../../../daemon/attach/io-errors.ts';
 import { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
-import { formatReattachCommand } from '../../../daemon/attach/reattach.ts';
+import { formatReattachCommand } from '../../../daemon/attach/recovery.ts';
 import { root, writeFakeFile } from './fake-sysfs.ts';
 
 const ATTACHED = {
@@ -95,13 +95,28 @@ it('advises the same settings, and the options in /etc/fstab, for the new attach
     '#x /mnt\n/dev/dmiod/data-part1  /srv/my\\040data/ ext4 noatime 0 2\n',
   );
   const mounts = [
-    { source: '/dev/nbd0p1', path: '/srv/my data' },
-    { source: '/dev/nbd0p2', path: '/mnt' },
-    { source: '/dev/nbd0p2', path: '/bind' },
+    { source: '/dev/nbd0p1', mountPoint: '/srv/my data', type: 'ext4', root: '/' },
+    { source: '/dev/nbd0p2', mountPoint: '/mnt', type: 'xfs', root: '/' },
+    { source: '/dev/nbd0p2', mountPoint: '/bind', type: 'xfs', root: '/dir' },
+    { source: '/dev/nbd0p3', mountPoint: '/home', type: 'btrfs', root: '/home' },
   ];
   const fstabPaths = new NbdSysfs(root).listFstabPaths();
   expect(formatReattachCommand({ ...ATTACHED, deadSeconds: 5 }, true, mounts, fstabPaths)).toBe(
     'dmio attach data /dev/nbd0 --read-only --dead-timeout 5 && ' +
-      "mount '/srv/my data' && mount /dev/nbd0p2 /mnt",
+      "mount '/srv/my data' && mount /dev/nbd0p2 /mnt && mount --bind /mnt/dir /bind && " +
+      'mount -o subvol=/home /dev/nbd0p3 /home',
   );
+});
+
+it('advises a check of ext4 before it is mounted for writing again', () => {
+  const mounts = [{ source: '/dev/nbd0', mountPoint: '/mnt', type: 'ext4', root: '/' }];
+  expect(formatReattachCommand(ATTACHED, false, mounts, ['/mnt'])).toBe(
+    'dmio attach data /dev/nbd0 && (e2fsck -p /dev/nbd0 || test $? = 1) && mount /mnt',
+  );
+});
+
+it('remembers the time of the attach across a restart', () => {
+  const restarted = restartAfter(3600, 0);
+  restarted.recordConnected(ATTACHED);
+  expect((Date.now() - restarted.getWatchedSinceMs('data')) / 3_600_000).toBeCloseTo(1, 1);
 });

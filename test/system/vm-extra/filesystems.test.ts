@@ -1,0 +1,55 @@
+// Tests that the status reports a filesystem that has failed without an I/O error, and a mirror that the
+// host expects but the daemon does not know. The signs of a failed filesystem depend on the kernel.
+import { Guest } from '../vm/support/guest.ts';
+
+let guest: Guest;
+afterEach(() => guest.destroy());
+
+const FAILED_FILESYSTEMS = `
+  recover() {
+    refused 15 dmio status --check
+    eval "$(dmio status --json | jq -r '.devices[0].conditions[] | select(.code == "filesystem-failed") | .command')"
+    mountpoint /mnt; touch /mnt/file
+    dmio status --check
+  }
+  dmio create data --mirror /dev/ubd[bc] --assume-clean
+  attach
+
+  mkfs.ext4 -q -e remount-ro /dev/nbd0
+  printf '%s\\n' 'mkdir broken' 'clri broken' | debugfs -w /dev/nbd0
+  mount /dev/nbd0 /mnt
+  mount -o remount,ro /mnt; dmio status --check; mount -o remount,rw /mnt
+  fails ls /mnt/broken; fails touch /mnt/file
+  systemctl restart dmiod; dmio wait data --in-sync
+  while dmio status --check; [ $? = 11 ]; do sleep 0.2; done
+  recover
+  umount /mnt
+
+  mkfs.xfs -qf /dev/nbd0
+  mount /dev/nbd0 /mnt
+  xfs_io -x -c shutdown /mnt
+  dmio acknowledge data | grep 'has shut down'
+  dmio status --check
+  umount /mnt; mount /dev/nbd0 /mnt; xfs_io -x -c shutdown /mnt
+  recover`;
+
+it.each(['newer', 'debian 12'] as const)(
+  'reports failed ext4 and XFS, and prints a command that recovers them (kernel: %s)',
+  async (kernel) => {
+    guest = new Guest(`filesystems-${kernel.replace(' ', '-')}`, { kernel, legBytes: 2 ** 29 });
+    expect((await guest.boot(FAILED_FILESYSTEMS)).code).toBe(0);
+  },
+);
+
+it('fails the check while a device that is attached at boot has no record', async () => {
+  guest = new Guest('missing-device');
+  const { code } = await guest.boot(`
+    dmio create data --mirror /dev/ubd[bc] --assume-clean
+    dmio attach data --persistent; dmio detach data
+    systemctl stop dmiod.socket dmiod; rm -r /var/lib/dmiod; systemctl start dmiod
+    refused 12 dmio status --check
+    dmio status | grep 'data is MISSING'
+    dmio detach data --persistent
+    dmio status --check`);
+  expect(code).toBe(0);
+});
