@@ -4,7 +4,6 @@ import { constants, fstat } from 'node:fs';
 import { mkdir, open, rename, stat, unlink } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
 import { promisify } from 'node:util';
-import { getErrorCode } from '../os/system-error.ts';
 
 export const TEMPORARY_SUFFIX = '.tmp';
 /**
@@ -136,7 +135,7 @@ export async function makeDirDurably(path: string): Promise<void> {
   if (!(await isAbsent(path))) return;
   await makeDirDurably(dirname(path));
   await mkdir(path, 0o700).catch((error: unknown) => {
-    if (getErrorCode(error) !== 'EEXIST') throw error;
+    if ((error as NodeJS.ErrnoException).code !== 'EEXIST') throw error;
   });
   await syncDir(dirname(path));
 }
@@ -145,7 +144,7 @@ export async function makeDirDurably(path: string): Promise<void> {
 export function isAbsent(path: string): Promise<boolean> {
   return stat(path).then(
     () => false,
-    (error: unknown) => getErrorCode(error) === 'ENOENT',
+    (error: unknown) => (error as NodeJS.ErrnoException).code === 'ENOENT',
   );
 }
 
@@ -156,7 +155,7 @@ export async function hasLeftPath(fd: number, path: string): Promise<boolean> {
     const found = await stat(path, { bigint: true });
     return found.dev !== opened.dev || found.ino !== opened.ino;
   } catch (error) {
-    return getErrorCode(error) === 'ENOENT';
+    return (error as NodeJS.ErrnoException).code === 'ENOENT';
   }
 }
 
