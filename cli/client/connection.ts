@@ -84,7 +84,8 @@ export async function call<C extends CommandName>(
 }
 
 const CONNECT_ERROR_MESSAGES: Readonly<Record<string, string>> = {
-  ENOENT: 'the socket does not exist. To start the daemon, run: systemctl start dmiod',
+  ENOENT:
+    'the socket does not exist. If the daemon is running, check the path or restart it. To start the daemon, run: systemctl start dmiod',
   ECONNREFUSED: 'connection refused. To start the daemon, run: systemctl start dmiod',
   EACCES:
     'permission denied. Run dmio with sudo, or join the group dmiod-monitor for read-only commands',

@@ -221,7 +221,7 @@ describe('dmio serve', () => {
 });
 
 it('exits with code 3 if no daemon is running', async () => {
-  const message = `cannot reach dmiod at ${path('control.sock')}: the socket does not exist. To start the daemon, run: systemctl start dmiod`;
+  const message = `cannot reach dmiod at ${path('control.sock')}: the socket does not exist. If the daemon is running, check the path or restart it. To start the daemon, run: systemctl start dmiod`;
   await expectRefused(3, message, 'ls');
 });
 
