@@ -159,6 +159,8 @@ export class Attachments {
         });
       }
     }
+    // The runtime directory may have been deleted, and the next daemon must not depend on the copy.
+    if (all.length > recorded.length) this.saveState();
   }
 
   /** Returns the attachments in the copy of the state file that the kernel still has, if it is readable. */

@@ -1,7 +1,7 @@
 // Tests Attachments, which connects the daemon's devices to /dev/nbdN. The NBD server is real, /sys
 // and /proc are fake, and netlink reconfigure requests are recorded instead of being sent to the
 // kernel.
-import { mkdirSync, rmSync } from 'node:fs';
+import { mkdirSync, renameSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -48,7 +48,11 @@ afterEach(async () => {
  * appended to `reconfigures` and always succeed. Logged errors are appended to `errors`. The object
  * and its NBD server are stopped after the test.
  */
-function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []): Attachments {
+function createAttachments(
+  reconfigures: NbdReconfigure[],
+  errors: string[] = [],
+  copyPath: string | null = null,
+): Attachments {
   const loop = createNodeLoop();
   const exports = new ExportTable();
   const device = new MemoryDevice({ loop, sectors: SIZE_BYTES / 512 });
@@ -63,7 +67,7 @@ function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []
     onForeignDisconnect: (name, nbd) => errors.push(`${name} lost ${nbd}`),
     onFailedIo: (name, nbd) => errors.push(`${name} failed I/O on ${nbd}`),
     statePath,
-    copyPath: null,
+    copyPath,
     reconfigure: (change) => {
       reconfigures.push(change);
       // Keep the connections open, as the kernel does.
@@ -162,6 +166,14 @@ it('reports an error reply to the kernel across restarts, until it is acknowledg
   expect(await second.findProblem('data')).toMatchObject({ kind: 'io-errors' });
   second.forgetIoErrors('data');
   expect(await second.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
+});
+
+it('writes a deleted list of attachments again from its copy', () => {
+  const copyPath = join(root, 'copy.json');
+  writeRecordWithSize(SIZE_BYTES);
+  renameSync(statePath, copyPath);
+  createAttachments([], [], copyPath).loadState();
+  expect(readRecordedSize()).toBe(SIZE_BYTES);
 });
 
 it('keeps an attachment while sysfs cannot be read', () => {
