@@ -124,7 +124,7 @@ function* checkDevice(device: DeviceStatus): Generator<Condition> {
 
 const FILESYSTEM_FAULTS = {
   'shut-down': 'has shut down',
-  'read-only': 'has become read-only after an error',
+  'read-only': 'has become read-only',
   errors: 'has reported errors, and may refuse writes',
 } as const;
 export type FilesystemFault = keyof typeof FILESYSTEM_FAULTS;
@@ -135,11 +135,15 @@ export type AttachmentProblem =
   /** `command` attaches the device again, and mounts its filesystems. */
   | { readonly kind: 'io-errors' | 'disconnected'; readonly command: string }
   | { readonly kind: 'filesystem-unchecked'; readonly path: string }
+  /** The failed filesystem on the block device `path` is mounted, but not in the host's namespace. */
+  | { readonly kind: 'filesystem-failed-elsewhere'; readonly path: string }
   /** `path` is the mount point, and `command` mounts the filesystem again. */
   | {
       readonly kind: 'filesystem-failed';
       readonly path: string;
       readonly fault: FilesystemFault;
+      /** The mount points of other devices that the operator has to unmount first. */
+      readonly otherMounts: readonly string[];
       readonly command: string;
     };
 
@@ -157,10 +161,19 @@ export function checkAttachment(
     const advice = advise(`dmiod cannot check whether the filesystem on ${problem.path} works`);
     return [createCondition(problem.kind, 'ATTENTION', advice, { severity: 'info' })];
   }
-  if (problem.kind === 'filesystem-failed') {
+  if (problem.kind === 'filesystem-failed-elsewhere') {
     const advice = advise(
-      `the filesystem on ${problem.path} ${FILESYSTEM_FAULTS[problem.fault]}. The kernel log has the reason`,
-      'To recover, stop the programs and containers that use the filesystem. Then',
+      `the filesystem on ${problem.path} ${FILESYSTEM_FAULTS.errors}. The host has not mounted it, but a container ` +
+        'or another program still uses it. Stop that program, run e2fsck, and mount the filesystem again',
+    );
+    return [createCondition('filesystem-failed', 'ATTENTION', advice, { severity: 'critical' })];
+  }
+  if (problem.kind === 'filesystem-failed') {
+    const { otherMounts } = problem;
+    const unmount = otherMounts.length > 0 ? `, and unmount ${otherMounts.join(' and ')}` : '';
+    const advice = advise(
+      `the filesystem on ${problem.path} ${FILESYSTEM_FAULTS[problem.fault]}. Check the kernel log`,
+      `To recover, stop the programs and containers that use the filesystem${unmount}. Then`,
       problem.command,
     );
     return [createCondition(problem.kind, 'ATTENTION', advice, { severity: 'critical' })];

@@ -53,10 +53,41 @@ export class FilesystemChecker {
       else if (fault !== null) {
         const affected = listWithSubmounts(ofFilesystem, mounts);
         const command = formatRemountCommand(affected, this.sysfs.listFstabPaths());
-        return { kind: 'filesystem-failed', path, fault, command };
+        return {
+          kind: 'filesystem-failed',
+          path,
+          fault,
+          command,
+          otherMounts: this.listOtherMounts(affected),
+        };
       }
     }
-    return unchecked;
+    return this.findFailedElsewhere(index, mounts, sinceMs) ?? unchecked;
+  }
+
+  /** Finds ext4 with errors that is not among `mounts`, because only a container still has it mounted. */
+  private findFailedElsewhere(
+    index: number,
+    mounts: readonly Mount[],
+    sinceMs: number,
+  ): AttachmentProblem | null {
+    const name = this.sysfs.listStackedNames(index).find((candidate) => {
+      const dir = `sys/fs/ext4/${candidate}`;
+      return (
+        this.checkExt4Errors(dir, sinceMs) === 'errors' &&
+        !mounts.some((mount) => this.findSysfsDir(mount) === dir)
+      );
+    });
+    return name === undefined
+      ? null
+      : { kind: 'filesystem-failed-elsewhere', path: `/dev/${name}` };
+  }
+
+  /** Returns the mount points of other devices below `mounts`, which would make an unmount fail. */
+  private listOtherMounts(mounts: readonly Mount[]): readonly string[] {
+    return listWithSubmounts(mounts, parseMounts(this.read('proc/self/mountinfo') ?? ''))
+      .map(({ mountPoint }) => mountPoint)
+      .filter((path) => !mounts.some(({ mountPoint }) => mountPoint === path));
   }
 
   /** Stops reporting the ext4 and XFS filesystems on /dev/nbd`index` that have stopped, until their next mount. */
@@ -94,7 +125,9 @@ export class FilesystemChecker {
     // ext2 can have a driver of its own, which has no entry in sysfs.
     if (mount.type === 'ext3' || mount.type === 'ext4') return this.checkExt4(mount, sinceMs);
     if (mount.type === 'xfs') return this.checkXfs(mount);
-    return this.checkReadOnly(mount);
+    // After an error, Btrfs and FAT become read-only, but their mounts keep the flag `rw`.
+    const isMeantReadOnly = mount.isMountReadOnly || READ_ONLY_TYPES.includes(mount.type);
+    return mount.isFilesystemReadOnly && !isMeantReadOnly ? 'read-only' : null;
   }
 
   /**
@@ -106,7 +139,11 @@ export class FilesystemChecker {
     if (filesystemOptions.includes('shutdown')) return 'shut-down';
     if (filesystemOptions.includes('emergency_ro')) return 'read-only';
     const dir = this.findSysfsDir(mount);
-    const errorSeconds = dir && this.read(`${dir}/last_error_time`);
+    return dir === undefined ? 'unknown' : this.checkExt4Errors(dir, sinceMs);
+  }
+
+  private checkExt4Errors(dir: string, sinceMs: number): Finding {
+    const errorSeconds = this.read(`${dir}/last_error_time`);
     if (errorSeconds === undefined) return 'unknown';
     return 1000 * Number(errorSeconds) > sinceMs ? 'errors' : null;
   }
@@ -120,18 +157,6 @@ export class FilesystemChecker {
         .finally(() => this.stats.delete(mountPoint));
     this.stats.set(mountPoint, result);
     return withTimeout(result, STAT_TIMEOUT_MS, 'unknown' as const);
-  }
-
-  /**
-   * After an error, Btrfs and FAT become read-only, but their mounts keep the flag `rw`. `mount -o remount,ro`
-   * also changes that flag, although only in the operator's mount namespace, which is usually that of PID 1.
-   */
-  private checkReadOnly(mount: Mount): Finding {
-    if (!mount.isFilesystemReadOnly || READ_ONLY_TYPES.includes(mount.type)) return null;
-    const onHost = parseMounts(this.read('proc/1/mountinfo') ?? '').find(
-      ({ device, mountPoint }) => device === mount.device && mountPoint === mount.mountPoint,
-    );
-    return (onHost ?? mount).isMountReadOnly ? null : 'read-only';
   }
 
   private read(path: string): string | undefined {

@@ -5,7 +5,12 @@
 import { existsSync, readFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
 
-import { createMountFilter, listDiskMounts, listDiskUsers } from '../os/disk-users.ts';
+import {
+  createMountFilter,
+  listDiskMounts,
+  listDiskUsers,
+  listStackedNames,
+} from '../os/disk-users.ts';
 import { parseMounts, unescapeOctal, type Mount } from '../os/mounts.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../os/try-read.ts';
@@ -104,7 +109,16 @@ export class NbdSysfs {
     if (text === undefined) return null;
     const mounts = parseMounts(text).filter(createMountFilter(this.path(`sys/block/nbd${index}`)));
     // The daemon's sandbox can have further copies of a mount on the same mount point.
-    return [...new Map(mounts.map((mount) => [mount.mountPoint, mount])).values()];
+    const distinct = new Map(mounts.map((mount) => [mount.mountPoint, mount]));
+    // `mount -o remount,ro` changes the flag of a mount only in the operator's namespace, usually that of PID 1.
+    for (const onHost of parseMounts(tryReadFile(this.path('proc/1/mountinfo')) ?? ''))
+      if (distinct.get(onHost.mountPoint)?.device === onHost.device)
+        distinct.set(onHost.mountPoint, onHost);
+    return [...distinct.values()];
+  }
+
+  listStackedNames(index: number): readonly string[] {
+    return listStackedNames(this.path(`sys/block/nbd${index}`));
   }
 
   /**

@@ -9,7 +9,7 @@ import {
 } from './attach-state.ts';
 import { nbdPath } from './nbd-sysfs.ts';
 
-type MountEntry = Pick<Mount, 'source' | 'mountPoint' | 'type' | 'root'>;
+type MountEntry = Pick<Mount, 'source' | 'mountPoint' | 'type' | 'root' | 'isMountReadOnly'>;
 
 /**
  * Returns the command that restores an attachment and its mounts after a detach. It keeps the number of the
@@ -61,9 +61,9 @@ function listMountCommands(
   mounts: readonly MountEntry[],
   fstabPaths: readonly string[],
 ): readonly string[] {
-  return mounts.flatMap(({ source, mountPoint, type, root }, position) => {
+  return mounts.flatMap(({ source, mountPoint, type, root, isMountReadOnly }, position) => {
     const format = (...args: string[]): string =>
-      ['mount', ...args, mountPoint].map(shellQuote).join(' ');
+      ['mount', ...(isMountReadOnly ? ['-r'] : []), ...args, mountPoint].map(shellQuote).join(' ');
     if (fstabPaths.includes(mountPoint)) return format();
     const whole = mounts
       .slice(0, position)

@@ -29,6 +29,11 @@ export function createMountFilter(sysfsDir: string): (mount: Mount) => boolean {
   return matchMounts(listWithHolders(sysfsDir));
 }
 
+/** Returns the kernel's names of a disk, its partitions, and the devices that are stacked on them. */
+export function listStackedNames(sysfsDir: string): readonly string[] {
+  return listWithHolders(sysfsDir).map((dir) => basename(dir));
+}
+
 function matchMounts(dirs: readonly string[]): (mount: Mount) => boolean {
   const numbers = dirs.map((dir) => tryReadFile(join(dir, 'dev')));
   const paths = dirs.map(toDevicePath);

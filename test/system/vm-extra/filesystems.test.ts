@@ -22,8 +22,15 @@ const FAILED_FILESYSTEMS = `
   fails ls /mnt/broken; fails touch /mnt/file
   systemctl restart dmiod; dmio wait data --in-sync
   while dmio status --check; [ $? = 11 ]; do sleep 0.2; done
+  mount -o bind,ro /mnt/lost+found /srv
   recover
+  fails touch /srv/file
+  umount /srv
+  systemd-run -q --unit=container -p Type=exec -p BindPaths=/mnt:/srv sleep infinity
+  echo test > /sys/fs/ext4/nbd0/trigger_fs_error
   umount /mnt
+  refused 15 dmio status --check
+  systemctl stop container
 
   mkfs.xfs -qf /dev/nbd0
   mount /dev/nbd0 /mnt

@@ -26,6 +26,7 @@ beforeEach(() => {
   writeFakeFile('sys/dev/block/43:0/uevent', 'MAJOR=43\nDEVNAME=nbd0\n');
   writeFakeFile(ERROR_TIME, '0\n');
   writeFakeFile('mnt/file', '');
+  writeFakeFile('proc/1/mountinfo', '');
 });
 
 it.each([
@@ -77,6 +78,13 @@ it('reports an acknowledged filesystem again if it fails after its next mount', 
   expect(await findProblem()).toMatchObject({ fault: 'shut-down' });
 });
 
+it('reports ext4 with errors that only a container still has mounted', async () => {
+  writeFakeFile('proc/self/mountinfo', '');
+  expect(await findProblem()).toBeNull();
+  writeFakeFile(ERROR_TIME, '1001\n');
+  expect(await findProblem()).toEqual({ kind: 'filesystem-failed-elsewhere', path: '/dev/nbd0' });
+});
+
 it('reports a filesystem that stops after an acknowledgment', async () => {
   mount('ext4', 'rw');
   await checker.acknowledge(0);
@@ -90,9 +98,11 @@ it('advises unmounting only the failed filesystem and those below it', async () 
     'proc/self/mountinfo',
     '30 1 43:0 / /mnt rw - ext4 /dev/nbd0 rw,shutdown\n' +
       '31 1 43:1 / /mnt2 rw - vfat /dev/nbd0p1 rw\n' +
-      '32 30 43:2 / /mnt/sub rw - vfat /dev/nbd0p2 rw\n',
+      '32 30 43:2 / /mnt/sub rw - vfat /dev/nbd0p2 rw\n' +
+      '33 30 0:9 / /mnt/tmp rw - tmpfs none rw\n',
   );
   expect(await findProblem()).toMatchObject({
+    otherMounts: ['/mnt/tmp'],
     command:
       'umount /mnt/sub && umount /mnt && (e2fsck -p /dev/nbd0 || test $? = 1) && ' +
       'mount /dev/nbd0 /mnt && mount /dev/nbd0p2 /mnt/sub',

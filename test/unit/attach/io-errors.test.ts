@@ -95,21 +95,41 @@ it('advises the same settings, and the options in /etc/fstab, for the new attach
     '#x /mnt\n/dev/dmiod/data-part1  /srv/my\\040data/ ext4 noatime 0 2\n',
   );
   const mounts = [
-    { source: '/dev/nbd0p1', mountPoint: '/srv/my data', type: 'ext4', root: '/' },
-    { source: '/dev/nbd0p2', mountPoint: '/mnt', type: 'xfs', root: '/' },
-    { source: '/dev/nbd0p2', mountPoint: '/bind', type: 'xfs', root: '/dir' },
-    { source: '/dev/nbd0p3', mountPoint: '/home', type: 'btrfs', root: '/home' },
+    {
+      source: '/dev/nbd0p1',
+      mountPoint: '/srv/my data',
+      type: 'ext4',
+      root: '/',
+      isMountReadOnly: false,
+    },
+    { source: '/dev/nbd0p2', mountPoint: '/mnt', type: 'xfs', root: '/', isMountReadOnly: false },
+    {
+      source: '/dev/nbd0p2',
+      mountPoint: '/bind',
+      type: 'xfs',
+      root: '/dir',
+      isMountReadOnly: true,
+    },
+    {
+      source: '/dev/nbd0p3',
+      mountPoint: '/home',
+      type: 'btrfs',
+      root: '/home',
+      isMountReadOnly: false,
+    },
   ];
   const fstabPaths = new NbdSysfs(root).listFstabPaths();
   expect(formatReattachCommand({ ...ATTACHED, deadSeconds: 5 }, true, mounts, fstabPaths)).toBe(
     'dmio attach data /dev/nbd0 --read-only --dead-timeout 5 && ' +
-      "mount '/srv/my data' && mount /dev/nbd0p2 /mnt && mount --bind /mnt/dir /bind && " +
+      "mount '/srv/my data' && mount /dev/nbd0p2 /mnt && mount -r --bind /mnt/dir /bind && " +
       'mount -o subvol=/home /dev/nbd0p3 /home',
   );
 });
 
 it('advises a check of ext4 before it is mounted for writing again', () => {
-  const mounts = [{ source: '/dev/nbd0', mountPoint: '/mnt', type: 'ext4', root: '/' }];
+  const mounts = [
+    { source: '/dev/nbd0', mountPoint: '/mnt', type: 'ext4', root: '/', isMountReadOnly: false },
+  ];
   expect(formatReattachCommand(ATTACHED, false, mounts, ['/mnt'])).toBe(
     'dmio attach data /dev/nbd0 && (e2fsck -p /dev/nbd0 || test $? = 1) && mount /mnt',
   );
