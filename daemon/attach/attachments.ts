@@ -11,7 +11,7 @@
  * by running nbd-client directly. The daemon reports manual attachments, but never reconnects,
  * resizes or detaches them.
  */
-import { open } from 'node:fs/promises';
+import { access, open } from 'node:fs/promises';
 import { constants, mkdtempSync, rmSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
@@ -26,6 +26,7 @@ import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NbdServer } from '../net/server.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
+import { makeDirectory } from '../os/filesystem.ts';
 import { SerialQueue } from '../os/timing.ts';
 import { inheritQueueSettings, isWritebackProtected, protectWriteback } from './queue.ts';
 import { Reconnector } from './reconnector.ts';
@@ -159,8 +160,22 @@ export class Attachments {
         });
       }
     }
-    // The runtime directory may have been deleted, and the next daemon must not depend on the copy.
-    if (all.length > recorded.length) this.saveState();
+  }
+
+  /**
+   * Writes the state file and its copy again if another program has deleted one of them. Without either file,
+   * the next daemon would not reconnect the attachments.
+   * @throws the error from the filesystem if the runtime directory cannot be created
+   */
+  async restoreIfDeleted(): Promise<void> {
+    const { statePath, copyPath } = this.options;
+    if (statePath === null || this.reconnectors.size === 0) return;
+    await this.copyWrites.drain();
+    const paths = copyPath === null ? [statePath] : [statePath, copyPath];
+    const errors = await Promise.all(paths.map((path) => access(path).catch(getErrorCode)));
+    if (!errors.includes('ENOENT') || this.isStopped) return;
+    makeDirectory(dirname(statePath));
+    this.saveState();
   }
 
   /** Returns the attachments in the copy of the state file that the kernel still has, if it is readable. */

@@ -190,7 +190,6 @@ export class Daemon {
         void this.attachments.propagateSize(name, exports.find(name)?.sizeBytes ?? 0),
     });
     demoteFormerServers(this.manager, this.running.signal);
-    if (store !== null) void watchStateDir(this.manager, store, this.running.signal);
     const retrying = {
       log,
       retryStart: (name: string) => retryStart(this.manager, name),
@@ -257,6 +256,8 @@ export class Daemon {
       daemon.started = withReservedFds(() => daemon.startDevices(devices)).then(() => {
         if (daemon.stopping === undefined) log.info({}, 'ready');
       });
+      if (store !== null)
+        void watchStateDir(daemon.manager, store, daemon.attachments, daemon.running.signal);
       return daemon;
     } catch (error) {
       await daemon.stop();

@@ -108,7 +108,7 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
   'delete-state': {
     begin: (host) => host.run('mv /var/lib/dmiod /var/lib/gone; rm -r /var/lib/gone'),
     wait: (host) =>
-      host.run(`until compgen -G '/var/lib/dmiod/sets/*' && ls /var/lib/dmiod/devices/data.json
+      host.run(`until compgen -G '/var/lib/dmiod/sets/*' && ls /var/lib/dmiod/{devices/data,attached}.json
         do sleep 1; done`),
     excludes: [
       ...['full-root', 'read-only-root', 'frozen-root'],

@@ -1,7 +1,7 @@
 // Tests Attachments, which connects the daemon's devices to /dev/nbdN. The NBD server is real, /sys
 // and /proc are fake, and netlink reconfigure requests are recorded instead of being sent to the
 // kernel.
-import { mkdirSync, renameSync, rmSync } from 'node:fs';
+import { copyFileSync, mkdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -168,12 +168,17 @@ it('reports an error reply to the kernel across restarts, until it is acknowledg
   expect(await second.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
 });
 
-it('writes a deleted list of attachments again from its copy', () => {
+it.each(['attached.json', 'copy.json'])('writes %s again after its deletion', async (name) => {
   const copyPath = join(root, 'copy.json');
   writeRecordWithSize(SIZE_BYTES);
-  renameSync(statePath, copyPath);
-  createAttachments([], [], copyPath).loadState();
-  expect(readRecordedSize()).toBe(SIZE_BYTES);
+  copyFileSync(statePath, copyPath);
+  const attachments = createAttachments([], [], copyPath);
+  attachments.loadState();
+  rmSync(join(root, name));
+  await attachments.restoreIfDeleted();
+  // The next call waits for the copy.
+  await attachments.restoreIfDeleted();
+  expect(readAttachState(join(root, name), BOOT_ID)).toMatchObject([{ name: 'data' }]);
 });
 
 it('keeps an attachment while sysfs cannot be read', () => {
