@@ -165,6 +165,7 @@ it.each([
 /** Takes 150 MiB with mmap(MAP_POPULATE). In this guest, page faults would use up the memory far more slowly. */
 const FAST_HOG = `for (1..150) { syscall 9, 0, 2**20, 3, 0x8022, -1, 0; select undef, undef, undef, 0.005 } sleep 1`;
 
+// Only some runs deadlock with watermark boosting, so ../vm/attach.test.ts also checks that setting directly.
 it("does not deadlock Debian 12's kernel when memory runs out suddenly", async () => {
   guest = new Guest('memory-debian-12', { kernel: 'debian 12', legBytes: 2 ** 28 });
   const script = `
