@@ -134,9 +134,16 @@ export type AttachmentProblem =
   | { readonly kind: 'reconnecting'; readonly command: null }
   /** `command` attaches the device again, and mounts its filesystems. */
   | { readonly kind: 'io-errors' | 'disconnected'; readonly command: string }
-  | { readonly kind: 'filesystem-unchecked'; readonly path: string }
-  /** The failed filesystem on the block device `path` is mounted, but not in the host's namespace. */
-  | { readonly kind: 'filesystem-failed-elsewhere'; readonly path: string }
+  /** `path` is the block device. `isLasting` means longer than a mount or an unmount usually takes. */
+  | { readonly kind: 'filesystem-unchecked'; readonly path: string; readonly isLasting: boolean }
+  /** The failed filesystem on the block device `path` is in use, but the host has not mounted it. */
+  | {
+      readonly kind: 'filesystem-failed-elsewhere';
+      readonly path: string;
+      readonly fault: FilesystemFault;
+      /** A process that has it mounted, such as "process 412 (nginx)", or null if none has. */
+      readonly holder: string | null;
+    }
   /** `path` is the mount point, and `command` mounts the filesystem again. */
   | {
       readonly kind: 'filesystem-failed';
@@ -158,13 +165,21 @@ export function checkAttachment(
     return [createCondition('attachment-disconnected', 'STARTING', advice, { severity: 'info' })];
   }
   if (problem.kind === 'filesystem-unchecked') {
-    const advice = advise(`dmiod cannot check whether the filesystem on ${problem.path} works`);
-    return [createCondition(problem.kind, 'ATTENTION', advice, { severity: 'info' })];
+    const advice = advise(
+      `dmiod cannot check whether the filesystem on ${problem.path} works. That is normal during a mount ` +
+        'or an unmount. After "umount -l", or if another mount covers the filesystem, mount it on an empty directory',
+    );
+    const severity = problem.isLasting ? 'warning' : 'info';
+    return [createCondition(problem.kind, 'ATTENTION', advice, { severity })];
   }
   if (problem.kind === 'filesystem-failed-elsewhere') {
+    const use =
+      problem.holder === null
+        ? 'It is still in use, for example after "umount -l". Stop the programs that use it'
+        : `It is mounted in the namespace of ${problem.holder}. Stop that container or service`;
     const advice = advise(
-      `the filesystem on ${problem.path} ${FILESYSTEM_FAULTS.errors}. The host has not mounted it, but a container ` +
-        'or another program still uses it. Stop that program, run e2fsck, and mount the filesystem again',
+      `the filesystem on ${problem.path} ${FILESYSTEM_FAULTS[problem.fault]}. ${use}, ` +
+        'check the filesystem, and mount it again',
     );
     return [createCondition('filesystem-failed', 'ATTENTION', advice, { severity: 'critical' })];
   }

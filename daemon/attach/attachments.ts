@@ -738,6 +738,7 @@ export class Attachments {
       throw error;
     }
     this.reconnectors.delete(index);
+    this.filesystems.forget(index);
     this.saveState();
     if (this.ioErrors.findRecovery(name) === null) this.ioErrors.forget(name);
     this.options.log.info({ device: name, nbd: nbdPath(index) }, 'detached');

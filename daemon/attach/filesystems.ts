@@ -5,19 +5,28 @@
  * No check may need I/O on the filesystem, which rules out a test write. The daemon would have to serve that
  * I/O itself. If it crashed at that moment, it could not exit, and no new daemon could lock the legs.
  */
-import { statSync } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { join } from 'node:path';
 import type { AttachmentProblem, FilesystemFault } from '../../core/control/conditions.ts';
-import { parseMounts, type Mount } from '../os/mounts.ts';
+import { formatDeviceNumber } from '../fsio/block-device-info.ts';
+import { describeProcess } from '../os/mount-holders.ts';
+import type { Mount } from '../os/mounts.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { withTimeout } from '../os/timing.ts';
 import { tryReadFile } from '../os/try-read.ts';
+import {
+  findMountView,
+  listFilesystems,
+  type Filesystem,
+  type MountView,
+} from './filesystem-list.ts';
 import { nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
 import { formatRemountCommand } from './recovery.ts';
 
 /** The path to a mount point can lead through another filesystem, which may hang. */
-const STAT_TIMEOUT_MS = 5000;
+const CHECK_TIMEOUT_MS = 5000;
+/** No mount table shows a filesystem while it is being mounted or unmounted, which must not cause an alert. */
+const UNCHECKED_ALERT_MS = 5 * 60_000;
 /** These types are read-only even if they were mounted without the option `ro`. */
 const READ_ONLY_TYPES = ['cramfs', 'erofs', 'iso9660', 'romfs', 'squashfs', 'udf'];
 
@@ -27,145 +36,197 @@ type Finding = FilesystemFault | 'unknown' | null;
 /** Checks the filesystems that are mounted from nbd devices. */
 export class FilesystemChecker {
   private readonly sysfs: NbdSysfs;
-  /** The calls of stat(2) in flight by path, so that a hung path occupies only one thread. */
-  private readonly stats = new Map<string, Promise<Finding>>();
-  /** The IDs (`readInstanceId`) of the stopped filesystems that the operator has acknowledged, by index. */
-  private readonly acknowledged = new Map<number, readonly number[]>();
+  private readonly nowMs: () => number;
+  /** The filesystems that the last check has found, by the index of their nbd device. */
+  private readonly watched = new Map<number, readonly WatchedFilesystem[]>();
+  /** Since when every check of an nbd device has been incomplete, by its index. */
+  private readonly uncheckedSinceMs = new Map<number, number>();
 
-  constructor(sysfs: NbdSysfs) {
+  constructor(sysfs: NbdSysfs, nowMs = () => performance.now()) {
     this.sysfs = sysfs;
+    this.nowMs = nowMs;
   }
 
   /**
    * Returns the first filesystem on /dev/nbd`index` that has failed, or else one that cannot be checked, or null.
-   * @param sinceMs errors that ext4 has recorded up to this time since the Unix epoch are ignored
+   * @param sinceMs errors that ext4 has recorded before this time since the Unix epoch are ignored
    */
   async findProblem(index: number, sinceMs: number): Promise<AttachmentProblem | null> {
-    const mounts = this.sysfs.readMountTable(index);
-    if (mounts === null) return { kind: 'filesystem-unchecked', path: nbdPath(index) };
-    let unchecked: AttachmentProblem | null = null;
-    for (const mount of mounts) {
-      const ofFilesystem = mounts.filter(({ device }) => device === mount.device);
-      if (mount !== ofFilesystem[0] || this.isAcknowledged(index, mount)) continue;
-      const path = mount.mountPoint;
-      const fault = await this.findFault(mount, sinceMs);
-      if (fault === 'unknown') unchecked = { kind: 'filesystem-unchecked', path };
-      else if (fault !== null) {
-        const affected = listWithSubmounts(ofFilesystem, mounts);
-        const command = formatRemountCommand(affected, this.sysfs.listFstabPaths());
-        return {
-          kind: 'filesystem-failed',
-          path,
-          fault,
-          command,
-          otherMounts: this.listOtherMounts(affected),
-        };
-      }
+    const hostMounts = this.sysfs.readHostMounts();
+    if (hostMounts === null) return this.recordUnchecked(index, nbdPath(index));
+    const all = this.updateWatched(index, hostMounts);
+    const findings = await Promise.all(all.map((watched) => watched.check(hostMounts, sinceMs)));
+    const unchecked = all[findings.indexOf('unknown')];
+    if (unchecked === undefined) this.uncheckedSinceMs.delete(index);
+    for (const [position, watched] of all.entries()) {
+      const finding = findings[position];
+      if (finding && finding !== 'unknown')
+        return this.describeFailure(watched, finding, all, hostMounts);
     }
-    return this.findFailedElsewhere(index, mounts, sinceMs) ?? unchecked;
+    return unchecked ? this.recordUnchecked(index, unchecked.filesystem.devicePath) : null;
   }
 
-  /** Finds ext4 with errors that is not among `mounts`, because only a container still has it mounted. */
-  private findFailedElsewhere(
-    index: number,
-    mounts: readonly Mount[],
-    sinceMs: number,
-  ): AttachmentProblem | null {
-    const name = this.sysfs.listStackedNames(index).find((candidate) => {
-      const dir = `sys/fs/ext4/${candidate}`;
-      return (
-        this.checkExt4Errors(dir, sinceMs) === 'errors' &&
-        !mounts.some((mount) => this.findSysfsDir(mount) === dir)
-      );
-    });
-    return name === undefined
-      ? null
-      : { kind: 'filesystem-failed-elsewhere', path: `/dev/${name}` };
+  private recordUnchecked(index: number, path: string): AttachmentProblem {
+    const sinceMs = this.uncheckedSinceMs.get(index) ?? this.nowMs();
+    this.uncheckedSinceMs.set(index, sinceMs);
+    const isLasting = this.nowMs() - sinceMs >= UNCHECKED_ALERT_MS;
+    return { kind: 'filesystem-unchecked', path, isLasting };
   }
 
-  /** Returns the mount points of other devices below `mounts`, which would make an unmount fail. */
-  private listOtherMounts(mounts: readonly Mount[]): readonly string[] {
-    return listWithSubmounts(mounts, parseMounts(this.read('proc/self/mountinfo') ?? ''))
-      .map(({ mountPoint }) => mountPoint)
-      .filter((path) => !mounts.some(({ mountPoint }) => mountPoint === path));
-  }
-
-  /** Stops reporting the ext4 and XFS filesystems on /dev/nbd`index` that have stopped, until their next mount. */
+  /** Stops reporting the failures that the filesystems on /dev/nbd`index` have now. */
   async acknowledge(index: number): Promise<void> {
-    const ids: number[] = [];
-    for (const mount of this.sysfs.readMountTable(index) ?? []) {
-      const id = this.readInstanceId(mount);
-      const fault = await this.findFault(mount, Infinity);
-      if (id !== undefined && fault !== null && fault !== 'unknown') ids.push(id);
+    await this.findProblem(index, Infinity);
+    for (const watched of this.watched.get(index) ?? []) watched.acknowledge();
+  }
+
+  /** Forgets /dev/nbd`index` after its detach. */
+  forget(index: number): void {
+    this.watched.delete(index);
+    this.uncheckedSinceMs.delete(index);
+  }
+
+  /** Nothing is remembered about a filesystem without an instance ID, because a new mount would go unnoticed. */
+  private updateWatched(index: number, hostMounts: readonly Mount[]): readonly WatchedFilesystem[] {
+    const { root } = this.sysfs;
+    const before = this.watched.get(index) ?? [];
+    const all = listFilesystems(root, `nbd${index}`, hostMounts).map((filesystem) => {
+      const { instanceId } = filesystem;
+      const known = before.find((watched) => watched.filesystem.instanceId === instanceId);
+      if (known === undefined || instanceId === undefined)
+        return new WatchedFilesystem(root, filesystem);
+      known.filesystem = filesystem;
+      return known;
+    });
+    this.watched.set(index, all);
+    return all;
+  }
+
+  private describeFailure(
+    { filesystem, view }: WatchedFilesystem,
+    fault: FilesystemFault,
+    onDevice: readonly WatchedFilesystem[],
+    hostMounts: readonly Mount[],
+  ): AttachmentProblem {
+    const mounts = hostMounts.filter(filesystem.hasMount);
+    if (mounts[0] === undefined) {
+      const holder = view && describeProcess(view.pid, this.sysfs.root);
+      return { kind: 'filesystem-failed-elsewhere', path: filesystem.devicePath, fault, holder };
     }
-    this.acknowledged.set(index, ids);
-  }
-
-  private isAcknowledged(index: number, mount: Mount): boolean {
-    return this.acknowledged.get(index)?.some((id) => id === this.readInstanceId(mount)) === true;
-  }
-
-  /**
-   * Returns the inode number of the filesystem's directory in sysfs, if it has one. That number changes when the
-   * filesystem is mounted again, whereas the kernel reuses the ID of a mount at once.
-   */
-  private readInstanceId(mount: Mount): number | undefined {
-    const dir = this.findSysfsDir(mount);
-    if (dir === undefined) return undefined;
-    return statSync(join(this.sysfs.root, dir), { throwIfNoEntry: false })?.ino;
-  }
-
-  private findSysfsDir({ device, type }: Mount): string | undefined {
-    const [, name] =
-      /^DEVNAME=(.*)$/m.exec(this.read(`sys/dev/block/${device}/uevent`) ?? '') ?? [];
-    return name && `sys/fs/${type === 'ext3' ? 'ext4' : type}/${name}`;
-  }
-
-  private async findFault(mount: Mount, sinceMs: number): Promise<Finding> {
-    // ext2 can have a driver of its own, which has no entry in sysfs.
-    if (mount.type === 'ext3' || mount.type === 'ext4') return this.checkExt4(mount, sinceMs);
-    if (mount.type === 'xfs') return this.checkXfs(mount);
-    // After an error, Btrfs and FAT become read-only, but their mounts keep the flag `rw`.
-    const isMeantReadOnly = mount.isMountReadOnly || READ_ONLY_TYPES.includes(mount.type);
-    return mount.isFilesystemReadOnly && !isMeantReadOnly ? 'read-only' : null;
-  }
-
-  /**
-   * Since Linux 6.15, the mount options show that ext4 has stopped. On older kernels, the only reliable sign
-   * is the time of its last error. That time stays until e2fsck has run, even across mounts.
-   */
-  private checkExt4(mount: Mount, sinceMs: number): Finding {
-    const { filesystemOptions } = mount;
-    if (filesystemOptions.includes('shutdown')) return 'shut-down';
-    if (filesystemOptions.includes('emergency_ro')) return 'read-only';
-    const dir = this.findSysfsDir(mount);
-    return dir === undefined ? 'unknown' : this.checkExt4Errors(dir, sinceMs);
-  }
-
-  private checkExt4Errors(dir: string, sinceMs: number): Finding {
-    const errorSeconds = this.read(`${dir}/last_error_time`);
-    if (errorSeconds === undefined) return 'unknown';
-    return 1000 * Number(errorSeconds) > sinceMs ? 'errors' : null;
-  }
-
-  /** After a shutdown, stat(2) fails with EIO (`xfs_vn_getattr`). The inode of a mount is always cached. */
-  private checkXfs({ mountPoint }: Mount): Promise<Finding> {
-    const result =
-      this.stats.get(mountPoint) ??
-      stat(join(this.sysfs.root, mountPoint))
-        .then(() => null, classifyStatError)
-        .finally(() => this.stats.delete(mountPoint));
-    this.stats.set(mountPoint, result);
-    return withTimeout(result, STAT_TIMEOUT_MS, 'unknown' as const);
-  }
-
-  private read(path: string): string | undefined {
-    return tryReadFile(join(this.sysfs.root, path));
+    // An earlier mount on the same path, such as that of an automounter, is covered and can stay.
+    const affected = listWithSubmounts(mounts, hostMounts.slice(hostMounts.indexOf(mounts[0])));
+    const own = affected.filter((mount) => onDevice.some((one) => one.filesystem.hasMount(mount)));
+    return {
+      kind: 'filesystem-failed',
+      path: mounts[0].mountPoint,
+      fault,
+      command: formatRemountCommand(own, this.sysfs.listFstabPaths()),
+      otherMounts: affected
+        .filter((mount) => !own.includes(mount))
+        .map(({ mountPoint }) => mountPoint),
+    };
   }
 }
 
-function classifyStatError(error: unknown): Finding {
-  return getErrorCode(error) === 'EIO' ? 'shut-down' : 'unknown';
+/** Checks one filesystem, and remembers the results for as long as it stays in use. */
+class WatchedFilesystem {
+  filesystem: Filesystem;
+  /** Where the last check has found the filesystem mounted. */
+  view: MountView | null = null;
+  private readonly root: string;
+  /** Callers share the check in flight, so that a hung path occupies only one thread. */
+  private pending: Promise<Finding> | null = null;
+  /** The last result other than `unknown`. */
+  private fault: FilesystemFault | null = null;
+  private acknowledgedFault: FilesystemFault | null = null;
+  /** ext4's count of errors at the last check, and how many of them are old or acknowledged. */
+  private errors: { count: number; ignored: number } | null = null;
+
+  constructor(root: string, filesystem: Filesystem) {
+    this.root = root;
+    this.filesystem = filesystem;
+  }
+
+  /** A filesystem that has failed still counts as failed when it can no longer be checked. */
+  async check(hostMounts: readonly Mount[], sinceMs: number): Promise<Finding> {
+    this.pending ??= this.findFault(hostMounts, sinceMs).finally(() => (this.pending = null));
+    const finding = await withTimeout(this.pending, CHECK_TIMEOUT_MS, 'unknown' as const);
+    if (finding !== 'unknown') this.fault = finding;
+    else if (this.fault === null) return 'unknown';
+    if (this.fault === this.acknowledgedFault) return null;
+    this.acknowledgedFault = null;
+    return this.fault;
+  }
+
+  /** Ignores what the last check has found. Further errors of an ext4 that keeps running count again. */
+  acknowledge(): void {
+    if (this.errors !== null) this.errors.ignored = this.errors.count;
+    if (this.fault === 'errors') this.fault = null;
+    this.acknowledgedFault = this.fault;
+  }
+
+  private async findFault(hostMounts: readonly Mount[], sinceMs: number): Promise<Finding> {
+    const { driver, hasMount } = this.filesystem;
+    const mounts = hostMounts.filter(hasMount);
+    this.view =
+      mounts.length > 0
+        ? { pid: 'self', mounts }
+        : await findMountView(this.root, hasMount, this.view?.pid);
+    if (driver === 'ext4') return this.checkExt4(sinceMs);
+    if (this.view === null) return 'unknown';
+    if (driver === 'xfs') return checkXfs(this.root, this.view);
+    return this.checkReadOnly(this.view);
+  }
+
+  /** After an error, Btrfs and FAT become read-only, but their mounts keep the flag `rw`. */
+  private async checkReadOnly({ pid, mounts }: MountView): Promise<Finding> {
+    const { driver, hasMount } = this.filesystem;
+    if (READ_ONLY_TYPES.includes(driver) || !mounts.some((mount) => mount.isFilesystemReadOnly))
+      return null;
+    if (mounts.some((mount) => !mount.isMountReadOnly)) return 'read-only';
+    // A container may expect to write. The copies of the host's mounts in sandboxed services do not count, because
+    // they keep their flag after `mount -o remount,ro`.
+    const hostPaths = pid === 'self' ? mounts.map(({ mountPoint }) => mountPoint) : [];
+    const isOtherWritable = (mount: Mount): boolean =>
+      hasMount(mount) && !mount.isMountReadOnly && !hostPaths.includes(mount.mountPoint);
+    const writer = await findMountView(this.root, isOtherWritable);
+    if (writer === null) return null;
+    this.view = writer;
+    return 'read-only';
+  }
+
+  /**
+   * Since Linux 6.15, the options show that ext4 has stopped. On older kernels, the only reliable sign is
+   * its count of errors. That count stays until e2fsck has run, even across mounts, so the first check
+   * decides by the time of the last error, which has whole seconds, whether the errors are old.
+   */
+  private checkExt4(sinceMs: number): Finding {
+    const read = (tree: string, file: string): string | undefined =>
+      tryReadFile(join(this.root, tree, 'fs/ext4', this.filesystem.sysfsName ?? '', file));
+    const options = read('proc', 'options')?.split('\n');
+    const count = Number(read('sys', 'errors_count'));
+    const lastSeconds = Number(read('sys', 'last_error_time'));
+    if (options === undefined || Number.isNaN(count) || Number.isNaN(lastSeconds)) return 'unknown';
+    const areOld = lastSeconds < Math.floor(sinceMs / 1000);
+    const ignored = this.errors?.ignored ?? (areOld ? count : 0);
+    this.errors = { count, ignored: Math.min(ignored, count) };
+    if (options.includes('shutdown')) return 'shut-down';
+    if (options.includes('emergency_ro')) return 'read-only';
+    return count > this.errors.ignored ? 'errors' : null;
+  }
+}
+
+/** After a shutdown, stat(2) fails with EIO (`xfs_vn_getattr`). The inode of a mount is always cached. */
+async function checkXfs(root: string, { pid, mounts }: MountView): Promise<Finding> {
+  for (const { mountPoint, device } of mounts) {
+    try {
+      const { dev } = await stat(join(root, 'proc', pid, 'root', mountPoint), { bigint: true });
+      // Another filesystem may have been mounted over this one.
+      if (formatDeviceNumber(dev) === device) return null;
+    } catch (error) {
+      if (getErrorCode(error) === 'EIO') return 'shut-down';
+    }
+  }
+  return 'unknown';
 }
 
 /** Returns `parents` and the mounts of `all` below them, which have to be unmounted first. */

@@ -5,12 +5,7 @@
 import { existsSync, readFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
 
-import {
-  createMountFilter,
-  listDiskMounts,
-  listDiskUsers,
-  listStackedNames,
-} from '../os/disk-users.ts';
+import { createMountFilter, listDiskMounts, listDiskUsers } from '../os/disk-users.ts';
 import { parseMounts, unescapeOctal, type Mount } from '../os/mounts.ts';
 import { getErrorCode } from '../os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../os/try-read.ts';
@@ -34,6 +29,8 @@ export function nbdPath(index: number): string {
 export class NbdSysfs {
   readonly root: string;
   private readonly pids = new Map<number, number>();
+  /** Saves parsing the same tables for each attached device. */
+  private lastMounts: { readonly text: string; readonly mounts: readonly Mount[] } | null = null;
 
   constructor(root = '/') {
     this.root = root;
@@ -105,20 +102,22 @@ export class NbdSysfs {
    * them, in the order in which they were mounted. Returns null if the table cannot be read.
    */
   readMountTable(index: number): readonly Mount[] | null {
-    const text = tryReadFile(this.path('proc/self/mountinfo'));
-    if (text === undefined) return null;
-    const mounts = parseMounts(text).filter(createMountFilter(this.path(`sys/block/nbd${index}`)));
-    // The daemon's sandbox can have further copies of a mount on the same mount point.
-    const distinct = new Map(mounts.map((mount) => [mount.mountPoint, mount]));
-    // `mount -o remount,ro` changes the flag of a mount only in the operator's namespace, usually that of PID 1.
-    for (const onHost of parseMounts(tryReadFile(this.path('proc/1/mountinfo')) ?? ''))
-      if (distinct.get(onHost.mountPoint)?.device === onHost.device)
-        distinct.set(onHost.mountPoint, onHost);
-    return [...distinct.values()];
+    return (
+      this.readHostMounts()?.filter(createMountFilter(this.path(`sys/block/nbd${index}`))) ?? null
+    );
   }
 
-  listStackedNames(index: number): readonly string[] {
-    return listStackedNames(this.path(`sys/block/nbd${index}`));
+  /** Returns all mounts of the host in the order in which they were mounted, or null if they cannot be read. */
+  readHostMounts(): readonly Mount[] | null {
+    const text = tryReadFile(this.path('proc/self/mountinfo'));
+    if (text === undefined) return null;
+    const initText = tryReadFile(this.path('proc/1/mountinfo')) ?? '';
+    if (this.lastMounts?.text !== text + initText)
+      this.lastMounts = {
+        text: text + initText,
+        mounts: mergeMounts(parseMounts(text), parseMounts(initText)),
+      };
+    return this.lastMounts.mounts;
   }
 
   /**
@@ -140,4 +139,13 @@ export class NbdSysfs {
   private path(path: string): string {
     return join(this.root, path);
   }
+}
+
+/** Returns the daemon's mounts without the copies that its sandbox adds, and with the flags that PID 1 sees. */
+function mergeMounts(own: readonly Mount[], ofInit: readonly Mount[]): readonly Mount[] {
+  const toKey = ({ device, mountPoint }: Mount): string => `${device} ${mountPoint}`;
+  const distinct = new Map(own.map((mount) => [toKey(mount), mount]));
+  // `mount -o remount,ro` changes the flag of a mount only in the operator's namespace.
+  for (const mount of ofInit) if (distinct.has(toKey(mount))) distinct.set(toKey(mount), mount);
+  return [...distinct.values()];
 }

@@ -29,12 +29,8 @@ export function createMountFilter(sysfsDir: string): (mount: Mount) => boolean {
   return matchMounts(listWithHolders(sysfsDir));
 }
 
-/** Returns the kernel's names of a disk, its partitions, and the devices that are stacked on them. */
-export function listStackedNames(sysfsDir: string): readonly string[] {
-  return listWithHolders(sysfsDir).map((dir) => basename(dir));
-}
-
-function matchMounts(dirs: readonly string[]): (mount: Mount) => boolean {
+/** Returns a test for the mounts of exactly the devices with these directories in sysfs. */
+export function matchMounts(dirs: readonly string[]): (mount: Mount) => boolean {
   const numbers = dirs.map((dir) => tryReadFile(join(dir, 'dev')));
   const paths = dirs.map(toDevicePath);
   return ({ device, source }) => numbers.includes(device) || paths.includes(source);
@@ -47,7 +43,8 @@ function findMounts(dirs: readonly string[], root: string): readonly DiskMount[]
   return [...sources].map(([path, source]) => ({ path, source }));
 }
 
-function listWithHolders(sysfsDir: string): readonly string[] {
+/** Returns the directories in sysfs of a disk, its partitions, and the devices that are stacked on them. */
+export function listWithHolders(sysfsDir: string): readonly string[] {
   return listWithPartitions(sysfsDir).flatMap((dir) => [
     dir,
     ...tryReadDir(join(dir, 'holders')).flatMap((name) =>
@@ -81,7 +78,8 @@ function listWithPartitions(sysfsDir: string): readonly string[] {
   return [sysfsDir, ...partitions.map((entry) => join(sysfsDir, entry))];
 }
 
-function toDevicePath(sysfsDir: string): string {
+/** Returns the path of a device in /dev or /dev/mapper. */
+export function toDevicePath(sysfsDir: string): string {
   return toMapperPath(sysfsDir) ?? `/dev/${basename(sysfsDir)}`;
 }
 

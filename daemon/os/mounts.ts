@@ -24,8 +24,6 @@ export interface Mount {
   readonly isMountReadOnly: boolean;
   /** The flag of the filesystem, which all of its mounts share. */
   readonly isFilesystemReadOnly: boolean;
-  /** The options of the filesystem, such as `errors=remount-ro`. */
-  readonly filesystemOptions: readonly string[];
 }
 
 /**
@@ -44,11 +42,9 @@ export function parseMounts(text: string): readonly Mount[] {
         .find((field) => field.startsWith(tag))
         ?.slice(tag.length) ?? null;
     const [peerGroup, master] = [findTag('shared:'), findTag('master:')];
-    const filesystemOptions = options.split(',');
     const flags = {
       isMountReadOnly: mountOptions.split(',').includes('ro'),
-      isFilesystemReadOnly: filesystemOptions.includes('ro'),
-      filesystemOptions,
+      isFilesystemReadOnly: options.split(',').includes('ro'),
     };
     return [{ id, parentId, peerGroup, master, device, root, mountPoint, type, source, ...flags }];
   });

@@ -25,12 +25,7 @@ const FAILED_FILESYSTEMS = `
   mount -o bind,ro /mnt/lost+found /srv
   recover
   fails touch /srv/file
-  umount /srv
-  systemd-run -q --unit=container -p Type=exec -p BindPaths=/mnt:/srv sleep infinity
-  echo test > /sys/fs/ext4/nbd0/trigger_fs_error
-  umount /mnt
-  refused 15 dmio status --check
-  systemctl stop container
+  umount /srv /mnt
 
   mkfs.xfs -qf /dev/nbd0
   mount /dev/nbd0 /mnt
@@ -45,6 +40,64 @@ it.each(['newer', 'debian 12'] as const)(
   async (kernel) => {
     guest = new Guest(`filesystems-${kernel.replace(' ', '-')}`, { kernel, legBytes: 2 ** 29 });
     expect((await guest.boot(FAILED_FILESYSTEMS)).code).toBe(0);
+  },
+);
+
+const HIDDEN_FILESYSTEMS = `
+  expect_condition() {
+    refused 15 dmio status --check
+    dmio status --json | jq -r '.devices[0].conditions[] | .code + ": " + .message' | grep "$1"
+  }
+  # Each of these functions makes the filesystem on $1 fail without an I/O error.
+  break_ext4() { echo test > /sys/fs/ext4/nbd0/trigger_fs_error; }
+  break_xfs() { xfs_io -x -c shutdown $1; }
+  break_btrfs() {
+    # Deleting the file has to read its checksums, which have not been read since the mount.
+    dd if=/dev/zero of=/dev/nbd0 bs=1M seek=1 count=120 oflag=direct
+    rm $1/file; sync
+    fails touch $1/file
+  }
+  dmio create data --mirror /dev/ubd[bc] --assume-clean
+  attach
+
+  for type in ext4 xfs btrfs; do
+    wipefs -qa /dev/nbd0; mkfs.$type -q /dev/nbd0
+    mount /dev/nbd0 /mnt; head -c 40M /dev/zero > /mnt/file; umount /mnt
+    mount /dev/nbd0 /mnt
+    systemd-run -q --unit=$type -p Type=exec -p User=nobody -p BindPaths=/mnt:/srv sleep infinity
+    pid=$(systemctl show -P MainPID $type)
+    umount /mnt
+    dmio status --check
+    break_$type /proc/$pid/root/srv
+    expect_condition "^filesystem-failed: .*process $pid (sleep)"
+    dmio acknowledge data; dmio status --check
+    systemctl stop $type
+  done
+
+  mkfs.xfs -qf /dev/nbd0
+  mount /dev/nbd0 /mnt
+  mount -t tmpfs cover /mnt
+  expect_condition ^filesystem-unchecked
+  umount /mnt
+  exec 7< /mnt; umount -l /mnt
+  expect_condition ^filesystem-unchecked
+  mount /dev/nbd0 /mnt
+  dmio status --check
+  break_xfs /mnt
+  expect_condition '^filesystem-failed: .* /mnt'
+  umount /mnt
+  expect_condition '^filesystem-failed: .*umount -l'
+  exec 7<&-
+  dmio status --check`;
+
+it.each(['newer', 'debian 12'] as const)(
+  'checks filesystems in a container, below another mount and after a lazy unmount (kernel: %s)',
+  async (kernel) => {
+    guest = new Guest(`hidden-filesystems-${kernel.replace(' ', '-')}`, {
+      kernel,
+      legBytes: 2 ** 29,
+    });
+    expect((await guest.boot(HIDDEN_FILESYSTEMS)).code).toBe(0);
   },
 );
 
