@@ -164,8 +164,14 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
   'filesystem-error': {
     isFatal: true,
     begin: async (host) => {
+      // The database is stopped between two system calls, because ext4 can report success for an fsync that
+      // is in flight when its journal aborts, and lose the data. That happens on a plain disk and on md too.
       await host.run(`if [ -e /sys/fs/ext4/nbd100 ]; then
-          mount -o remount,errors=remount-ro /srv/data; echo event > /sys/fs/ext4/nbd100/trigger_fs_error
+          mount -o remount,errors=remount-ro /srv/data
+          until pid=$(pidof sqlite3); do sleep 0.05; done; kill -STOP $pid
+          until grep -q '^State:.T' /proc/$pid/status; do sleep 0.05; done
+          echo event > /sys/fs/ext4/nbd100/trigger_fs_error
+          kill -CONT $pid
         else xfs_io -x -c shutdown /srv/data; fi`);
       await waitForDatabaseError(host);
     },
