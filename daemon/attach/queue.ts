@@ -47,10 +47,10 @@ const WATERMARK_BOOST_PATH = '/proc/sys/vm/watermark_boost_factor';
  *
  * - Since Linux 6.2, the device gets a dirty limit of its own (Documentation/ABI/testing/sysfs-class-bdi),
  *   as FUSE filesystems do.
- * - Older kernels cannot enforce that limit, and their kswapd writes pages of ext4 itself, so it can block
- *   on the daemon. If free memory is then below half of the minimum watermark, all other programs wait for
- *   kswapd (`throttle_direct_reclaim`), and none starts the OOM killer. Watermark boosting causes this
- *   deadlock by raising the watermark suddenly, so it is turned off for the whole host.
+ * - While free memory is below half of the minimum watermark, programs wait for kswapd
+ *   (`throttle_direct_reclaim`), and none starts the OOM killer. kswapd can itself be waiting for the
+ *   daemon's I/O. Watermark boosting causes this deadlock by raising the watermark suddenly, so it is
+ *   turned off for the whole host.
  * @throws Node's system error if a setting cannot be written
  */
 export async function protectWriteback(index: number): Promise<void> {
@@ -65,9 +65,14 @@ export function isWritebackProtected(index: number): boolean {
 function listMissingSettings(index: number): readonly (readonly [path: string, value: string])[] {
   const bdi = `/sys/block/nbd${index}/bdi`;
   if (!existsSync(bdi)) return [];
-  const wanted = existsSync(`${bdi}/strict_limit`)
-    ? { [`${bdi}/strict_limit`]: '1', [`${bdi}/max_ratio`]: String(MAX_DIRTY_PERCENT) }
-    : { [WATERMARK_BOOST_PATH]: '0' };
+  const dirtyLimit = {
+    [`${bdi}/strict_limit`]: '1',
+    [`${bdi}/max_ratio`]: String(MAX_DIRTY_PERCENT),
+  };
+  const wanted = {
+    ...(existsSync(`${bdi}/strict_limit`) && dirtyLimit),
+    [WATERMARK_BOOST_PATH]: '0',
+  };
   // Kernels before 5.0 have no watermark boosting.
   return Object.entries(wanted).filter(
     ([path, value]) => existsSync(path) && tryReadFile(path) !== value,

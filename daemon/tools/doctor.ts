@@ -222,7 +222,7 @@ export function checkMemoryProtection(protection: MemoryProtection | undefined):
   if (gaps.length === 0 && !protection.isWritebackProtected) {
     const finding =
       'the host may stall when memory runs out: the dirty limit of an attached device has been changed, ' +
-      'or vm.watermark_boost_factor is not 0 on a kernel before 6.2';
+      'or vm.watermark_boost_factor is not 0';
     return { name, verdict: 'warn', finding, remedy: 'systemctl restart dmiod' };
   }
   if (gaps.length === 0) {

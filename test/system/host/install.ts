@@ -125,7 +125,8 @@ ${DATABASE}
 ${DISKS}
 ${ALLOW_SMALL_XFS}
 ${commands.replaceAll('ext4', filesystem)}
-grep -x 1 /sys/block/nbd100/bdi/strict_limit || grep -x 0 /proc/sys/vm/watermark_boost_factor
+[ ! -e /sys/block/nbd100/bdi/strict_limit ] || grep -x 1 /sys/block/nbd100/bdi/strict_limit
+grep -x 0 /proc/sys/vm/watermark_boost_factor
 mkdir /srv/data/db
 sqlite3 /srv/data/db/main 'PRAGMA journal_mode = ${journalMode}; CREATE TABLE records (record TEXT UNIQUE)'
 sync
