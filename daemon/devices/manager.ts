@@ -310,22 +310,19 @@ export class DeviceManager {
       .filter((one) => !this.devices.has(one.name))
       .map((one) => this.addConditions(one.status(), null));
     if (name !== undefined && unlisted.length > 0) return unlisted;
-    const listed = await this.devices.query(name, async (entry) => {
+    const answers = await this.devices.query(name, async (entry): Promise<DeviceStatus> => {
       const status = await entry.status(this.options.getUri(entry.name), cells);
-      const problem = await this.options.findAttachmentProblem(entry.name);
       const state = this.starting.get(entry.name) === undefined ? status.state : 'starting';
       const expectedClients = this.server.clients.listExpected(entry.name).length;
       const transfers = status.forward ? [] : this.transfers.getStatus(status);
-      return this.addConditions(
-        {
-          ...status,
-          state,
-          transfers,
-          ...(expectedClients > 0 && { expectedClients }),
-        },
-        problem,
-      );
+      return { ...status, state, transfers, ...(expectedClients > 0 && { expectedClients }) };
     });
+    // This is outside the query's time limit, because a slow check of a filesystem is no failure of the device.
+    const listed = await Promise.all(
+      answers.map(async (status) =>
+        this.addConditions(status, await this.options.findAttachmentProblem(status.name)),
+      ),
+    );
     return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
   }
 

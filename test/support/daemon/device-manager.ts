@@ -9,6 +9,7 @@ import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG, type Log } from '../../../core/base/ports.ts';
+import type { AttachmentProblem } from '../../../core/control/conditions.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
@@ -43,6 +44,7 @@ const DELAYED_RE_ADD = { isAutomatic: true, delayMs: 3_600_000 };
 export function createDeviceManager(
   store: StateStore | null,
   log: Log = SILENT_LOG,
+  findAttachmentProblem = (): Promise<AttachmentProblem | null> => Promise.resolve(null),
 ): DeviceManager {
   const exports = new ExportTable();
   const loop = createNodeLoop();
@@ -50,7 +52,7 @@ export function createDeviceManager(
     getForwardingHost: () => createHandover(manager),
     onSpaceRequest: (name) => void provideSpace(manager, name),
     onCrashed: () => undefined,
-    findAttachmentProblem: () => Promise.resolve(null),
+    findAttachmentProblem,
     environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
     exports,
     store,
@@ -127,6 +129,7 @@ export function getBlockDevice({ exported }: Device): Export['device'] {
 export class TestHost {
   store!: StateStore;
   manager!: DeviceManager;
+  findAttachmentProblem = (): Promise<AttachmentProblem | null> => Promise.resolve(null);
   private dir = '';
   private isRunning = false;
 
@@ -152,7 +155,7 @@ export class TestHost {
   async start(log?: Log): Promise<void> {
     await this.stop();
     this.store = StateStore.open(this.path('state'));
-    this.manager = createDeviceManager(this.store, log);
+    this.manager = createDeviceManager(this.store, log, () => this.findAttachmentProblem());
     this.isRunning = true;
   }
 
