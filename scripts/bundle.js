@@ -20,6 +20,7 @@ const ENTRIES = {
   dmio: 'cli/main.js',
   demo: 'daemon/demo.js',
   'seek-main': 'daemon/os/seek-main.js',
+  'xattr-probe-main': 'daemon/attach/xattr-probe-main.js',
 };
 
 const NODE_BUILD_OPTIONS = {

@@ -5,11 +5,11 @@
  * container still has it mounted, or if `umount -l` has left files open. sysfs lists it in all those cases.
  */
 import { statSync } from 'node:fs';
-import { readdir, readFile, readlink } from 'node:fs/promises';
 import { basename, join } from 'node:path';
 import { listWithHolders, matchMounts, toDevicePath } from '../os/disk-users.ts';
-import { parseMounts, type Mount } from '../os/mounts.ts';
+import type { Mount } from '../os/mounts.ts';
 import { tryReadDir, tryRealpath } from '../os/try-read.ts';
+import type { ViewFinder } from './mount-views.ts';
 
 /** These drivers have the directory /sys/fs/DRIVER/DEVICE for each filesystem. */
 const DRIVERS_IN_SYSFS = ['ext4', 'f2fs', 'nilfs2', 'xfs'];
@@ -30,37 +30,45 @@ export interface Filesystem {
   readonly hasMount: (mount: Mount) => boolean;
 }
 
-/** The mounts of one filesystem as a process sees them. `pid` is a name in /proc, such as `412` or `self`. */
-export interface MountView {
-  readonly pid: string;
-  readonly mounts: readonly Mount[];
-}
-
 /**
  * Returns the filesystems on a disk, its partitions and the devices that are stacked on them.
  * @param root the directory that contains /sys and /dev
- * @param hostMounts the host's mount table, which alone shows the types that sysfs does not list, such as FAT
+ * @param findView searches the mount tables, which alone show the types that sysfs does not list, such as FAT
  */
-export function listFilesystems(
+export async function listFilesystems(
   root: string,
   diskName: string,
-  hostMounts: readonly Mount[],
-): readonly Filesystem[] {
-  return listWithHolders(join(root, 'sys/block', diskName)).flatMap((dir): Filesystem[] => {
-    const devicePath = toDevicePath(dir);
-    const hasMount = matchMounts([dir]);
-    const candidates = [
-      ...DRIVERS_IN_SYSFS.map((driver) => ({ driver, sysfsName: basename(dir), hasMount })),
-      ...listBtrfs(root, basename(dir)),
-    ];
-    for (const candidate of candidates) {
-      const path = join(root, 'sys/fs', candidate.driver, candidate.sysfsName);
-      const instanceId = statSync(path, { throwIfNoEntry: false })?.ino;
-      if (instanceId !== undefined) return [{ ...candidate, devicePath, instanceId }];
-    }
-    const mount = hostMounts.find(hasMount);
-    return mount === undefined ? [] : [{ driver: mount.type, devicePath, hasMount }];
-  });
+  findView: ViewFinder,
+): Promise<readonly Filesystem[]> {
+  const dirs = listWithHolders(join(root, 'sys/block', diskName));
+  const found = new Map<string, Filesystem>();
+  // Partitions and stacked devices come first. If one has a filesystem, the device below it cannot have another.
+  for (const dir of dirs.toReversed()) {
+    if ([...found.keys()].some((upper) => upper.startsWith(`${dir}/`))) continue;
+    const filesystem = await findFilesystem(root, dir, findView);
+    if (filesystem !== null) found.set(dir, filesystem);
+  }
+  return [...found.values()].reverse();
+}
+
+async function findFilesystem(
+  root: string,
+  sysfsDir: string,
+  findView: ViewFinder,
+): Promise<Filesystem | null> {
+  const devicePath = toDevicePath(sysfsDir);
+  const hasMount = matchMounts([sysfsDir]);
+  const candidates = [
+    ...DRIVERS_IN_SYSFS.map((driver) => ({ driver, sysfsName: basename(sysfsDir), hasMount })),
+    ...listBtrfs(root, basename(sysfsDir)),
+  ];
+  for (const candidate of candidates) {
+    const path = join(root, 'sys/fs', candidate.driver, candidate.sysfsName);
+    const instanceId = statSync(path, { throwIfNoEntry: false })?.ino;
+    if (instanceId !== undefined) return { ...candidate, devicePath, instanceId };
+  }
+  const mount = (await findView(hasMount))?.mounts[0];
+  return mount === undefined ? null : { driver: mount.type, devicePath, hasMount };
 }
 
 /** The mount table has no device number for Btrfs, and names any one of its devices, by any path. */
@@ -74,29 +82,4 @@ function listBtrfs(root: string, deviceName: string) {
       mount.type === 'btrfs' && (isMember(mount) || linksToMember(mount));
     return members.includes(deviceName) ? [{ driver: 'btrfs', sysfsName: uuid, hasMount }] : [];
   });
-}
-
-/**
- * Returns the view of the process with the lowest PID that has a matching mount, or null.
- * @param likelyPid a process to try first, which usually saves the search
- */
-export async function findMountView(
-  root: string,
-  matches: (mount: Mount) => boolean,
-  likelyPid = '1',
-): Promise<MountView | null> {
-  const proc = join(root, 'proc');
-  const pids = (await readdir(proc).catch(() => []))
-    .filter((name) => /^\d+$/.test(name))
-    .sort((a, b) => Number(a) - Number(b));
-  const searched = new Set<string>();
-  for (const pid of [likelyPid, ...pids]) {
-    const namespace = await readlink(join(proc, pid, 'ns/mnt')).catch(() => pid);
-    if (searched.has(namespace)) continue;
-    const table = await readFile(join(proc, pid, 'mountinfo'), 'utf8').catch(() => '');
-    const mounts = parseMounts(table).filter(matches);
-    if (mounts.length > 0) return { pid, mounts };
-    if (table !== '') searched.add(namespace);
-  }
-  return null;
 }

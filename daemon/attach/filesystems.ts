@@ -2,24 +2,18 @@
  * Finds the filesystems on an attached device that have failed without an I/O error, usually because they
  * have found corrupt metadata. The kernel has no common interface for this, so each type has its own sign.
  *
- * No check may need I/O on the filesystem, which rules out a test write. The daemon would have to serve that
+ * The daemon must not do I/O on the filesystem, such as a test write, because it would have to serve that
  * I/O itself. If it crashed at that moment, it could not exit, and no new daemon could lock the legs.
  */
-import { stat } from 'node:fs/promises';
 import { join } from 'node:path';
 import type { AttachmentProblem, FilesystemFault } from '../../core/control/conditions.ts';
-import { formatDeviceNumber } from '../fsio/block-device-info.ts';
 import { describeProcess } from '../os/mount-holders.ts';
 import type { Mount } from '../os/mounts.ts';
-import { getErrorCode } from '../os/system-error.ts';
 import { withTimeout } from '../os/timing.ts';
 import { tryReadFile } from '../os/try-read.ts';
-import {
-  findMountView,
-  listFilesystems,
-  type Filesystem,
-  type MountView,
-} from './filesystem-list.ts';
+import { Ext4ShutdownProbe } from './ext4-shutdown.ts';
+import { listFilesystems, type Filesystem } from './filesystem-list.ts';
+import { findMountPath, MountNamespaces, type MountView, type ViewFinder } from './mount-views.ts';
 import { nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
 import { formatRemountCommand } from './recovery.ts';
 
@@ -36,6 +30,7 @@ type Finding = FilesystemFault | 'unknown' | null;
 /** Checks the filesystems that are mounted from nbd devices. */
 export class FilesystemChecker {
   private readonly sysfs: NbdSysfs;
+  private readonly namespaces: MountNamespaces;
   private readonly nowMs: () => number;
   /** The filesystems that the last check has found, by the index of their nbd device. */
   private readonly watched = new Map<number, readonly WatchedFilesystem[]>();
@@ -44,6 +39,7 @@ export class FilesystemChecker {
 
   constructor(sysfs: NbdSysfs, nowMs = () => performance.now()) {
     this.sysfs = sysfs;
+    this.namespaces = new MountNamespaces(sysfs.root);
     this.nowMs = nowMs;
   }
 
@@ -54,8 +50,12 @@ export class FilesystemChecker {
   async findProblem(index: number, sinceMs: number): Promise<AttachmentProblem | null> {
     const hostMounts = this.sysfs.readHostMounts();
     if (hostMounts === null) return this.recordUnchecked(index, nbdPath(index));
-    const all = this.updateWatched(index, hostMounts);
-    const findings = await Promise.all(all.map((watched) => watched.check(hostMounts, sinceMs)));
+    const findView = this.namespaces.createFinder(hostMounts);
+    const listing = listFilesystems(this.sysfs.root, `nbd${index}`, findView).catch(() => null);
+    const filesystems = await withTimeout(listing, CHECK_TIMEOUT_MS, null);
+    if (filesystems === null) return this.recordUnchecked(index, nbdPath(index));
+    const all = this.updateWatched(index, filesystems);
+    const findings = await Promise.all(all.map((watched) => watched.check(findView, sinceMs)));
     const unchecked = all[findings.indexOf('unknown')];
     if (unchecked === undefined) this.uncheckedSinceMs.delete(index);
     for (const [position, watched] of all.entries()) {
@@ -86,10 +86,13 @@ export class FilesystemChecker {
   }
 
   /** Nothing is remembered about a filesystem without an instance ID, because a new mount would go unnoticed. */
-  private updateWatched(index: number, hostMounts: readonly Mount[]): readonly WatchedFilesystem[] {
+  private updateWatched(
+    index: number,
+    filesystems: readonly Filesystem[],
+  ): readonly WatchedFilesystem[] {
     const { root } = this.sysfs;
     const before = this.watched.get(index) ?? [];
-    const all = listFilesystems(root, `nbd${index}`, hostMounts).map((filesystem) => {
+    const all = filesystems.map((filesystem) => {
       const { instanceId } = filesystem;
       const known = before.find((watched) => watched.filesystem.instanceId === instanceId);
       if (known === undefined || instanceId === undefined)
@@ -133,6 +136,7 @@ class WatchedFilesystem {
   /** Where the last check has found the filesystem mounted. */
   view: MountView | null = null;
   private readonly root: string;
+  private readonly ext4Shutdown: Ext4ShutdownProbe;
   /** Callers share the check in flight, so that a hung path occupies only one thread. */
   private pending: Promise<Finding> | null = null;
   /** The last result other than `unknown`. */
@@ -143,12 +147,15 @@ class WatchedFilesystem {
 
   constructor(root: string, filesystem: Filesystem) {
     this.root = root;
+    this.ext4Shutdown = new Ext4ShutdownProbe(root);
     this.filesystem = filesystem;
   }
 
   /** A filesystem that has failed still counts as failed when it can no longer be checked. */
-  async check(hostMounts: readonly Mount[], sinceMs: number): Promise<Finding> {
-    this.pending ??= this.findFault(hostMounts, sinceMs).finally(() => (this.pending = null));
+  async check(findView: ViewFinder, sinceMs: number): Promise<Finding> {
+    this.pending ??= this.findFault(findView, sinceMs)
+      .catch(() => 'unknown' as const)
+      .finally(() => (this.pending = null));
     const finding = await withTimeout(this.pending, CHECK_TIMEOUT_MS, 'unknown' as const);
     if (finding !== 'unknown') this.fault = finding;
     else if (this.fault === null) return 'unknown';
@@ -164,31 +171,29 @@ class WatchedFilesystem {
     this.acknowledgedFault = this.fault;
   }
 
-  private async findFault(hostMounts: readonly Mount[], sinceMs: number): Promise<Finding> {
-    const { driver, hasMount } = this.filesystem;
-    const mounts = hostMounts.filter(hasMount);
-    this.view =
-      mounts.length > 0
-        ? { pid: 'self', mounts }
-        : await findMountView(this.root, hasMount, this.view?.pid);
-    if (driver === 'ext4') return this.checkExt4(sinceMs);
+  private async findFault(findView: ViewFinder, sinceMs: number): Promise<Finding> {
+    const { driver, hasMount, sysfsName = '' } = this.filesystem;
+    this.view = await findView(hasMount);
+    if (driver === 'ext4')
+      return this.checkExt4(sinceMs) ?? this.ext4Shutdown.check(sysfsName, this.view);
     if (this.view === null) return 'unknown';
     if (driver === 'xfs') return checkXfs(this.root, this.view);
-    return this.checkReadOnly(this.view);
+    return this.checkReadOnly(this.view, findView);
   }
 
   /** After an error, Btrfs and FAT become read-only, but their mounts keep the flag `rw`. */
-  private async checkReadOnly({ pid, mounts }: MountView): Promise<Finding> {
+  private async checkReadOnly({ pid, mounts }: MountView, findView: ViewFinder): Promise<Finding> {
     const { driver, hasMount } = this.filesystem;
     if (READ_ONLY_TYPES.includes(driver) || !mounts.some((mount) => mount.isFilesystemReadOnly))
       return null;
-    if (mounts.some((mount) => !mount.isMountReadOnly)) return 'read-only';
-    // A container may expect to write. The copies of the host's mounts in sandboxed services do not count, because
-    // they keep their flag after `mount -o remount,ro`.
+    // The copies of the host's mounts in sandboxed services keep their flag after `mount -o remount,ro`, so they do
+    // not count. They are slaves of the host's mounts, whereas a container has mounts of its own.
     const hostPaths = pid === 'self' ? mounts.map(({ mountPoint }) => mountPoint) : [];
-    const isOtherWritable = (mount: Mount): boolean =>
-      hasMount(mount) && !mount.isMountReadOnly && !hostPaths.includes(mount.mountPoint);
-    const writer = await findMountView(this.root, isOtherWritable);
+    const isCopy = (mount: Mount): boolean =>
+      !mounts.includes(mount) && mount.master !== null && hostPaths.includes(mount.mountPoint);
+    const writer = await findView(
+      (mount) => hasMount(mount) && !mount.isMountReadOnly && !isCopy(mount),
+    );
     if (writer === null) return null;
     this.view = writer;
     return 'read-only';
@@ -215,18 +220,13 @@ class WatchedFilesystem {
   }
 }
 
-/** After a shutdown, stat(2) fails with EIO (`xfs_vn_getattr`). The inode of a mount is always cached. */
-async function checkXfs(root: string, { pid, mounts }: MountView): Promise<Finding> {
-  for (const { mountPoint, device } of mounts) {
-    try {
-      const { dev } = await stat(join(root, 'proc', pid, 'root', mountPoint), { bigint: true });
-      // Another filesystem may have been mounted over this one.
-      if (formatDeviceNumber(dev) === device) return null;
-    } catch (error) {
-      if (getErrorCode(error) === 'EIO') return 'shut-down';
-    }
+/** After a shutdown, stat(2) fails with EIO (`xfs_vn_getattr`). */
+async function checkXfs(root: string, view: MountView): Promise<Finding> {
+  try {
+    return (await findMountPath(root, view)) === null ? 'unknown' : null;
+  } catch {
+    return 'shut-down';
   }
-  return 'unknown';
 }
 
 /** Returns `parents` and the mounts of `all` below them, which have to be unmounted first. */

@@ -13,6 +13,7 @@ import { release } from 'node:os';
 
 import { ERRNO } from '../../core/base/errno.ts';
 import { EXT4_SUPER_MAGIC, isRemoteFilesystem } from '../os/filesystem.ts';
+import { isKernelAtLeast } from '../os/kernel-version.ts';
 import { FolioSplitter } from './folio-split.ts';
 import { isCached, preadNowait, setNoatime } from './syscall.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
@@ -55,12 +56,6 @@ export class PageCache {
     if (result !== bytes) this.missEnd[0] = offset + bytes;
     return Math.max(0, result);
   }
-}
-
-export function isKernelAtLeast(kernel: string, major: number, minor: number): boolean {
-  const match = /^(\d+)\.(\d+)/.exec(kernel);
-  const found = Number(match?.[1] ?? 0);
-  return found > major || (found === major && Number(match?.[2] ?? 0) >= minor);
 }
 
 // Lets the `node` engine read cached data without libuv's thread pool. Waking a thread of the pool,

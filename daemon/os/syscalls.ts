@@ -53,6 +53,8 @@ export interface SystemCalls {
   evictFromCache(fd: number): Promise<void>;
   /** Sets the modification time, in nanoseconds since the Unix epoch, on the thread pool. */
   setMtime(fd: number, mtimeNs: bigint): Promise<number>;
+  /** Calls getxattr(2) and returns the size of the attribute's value in bytes. */
+  getXattrSize(path: string, name: string): number;
   /** Calls lseek(2) and returns the new offset. `whence` is a `SEEK` value. */
   lseek(fd: number, offsetBytes: number, whence: number): number;
   /**
@@ -260,6 +262,7 @@ const PROTOTYPES = {
   mlock: 'int mlock(uintptr_t address, size_t length)',
   munlockall: 'int munlockall()',
   lseek: 'int64_t lseek(int fd, int64_t offset, int whence)',
+  getxattr: 'int64_t getxattr(const char *path, const char *name, void *value, size_t size)',
   futimens: 'int futimens(int fd, int32_t *times)',
   getsockopt: 'int getsockopt(int fd, int level, int name, int32_t *value, int32_t *length)',
   setsockopt: 'int setsockopt(int fd, int level, int name, int32_t *value, uint32_t length)',
@@ -321,6 +324,7 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
       await callAsync(c.fadvise, fd, 0, 0, POSIX_FADV_DONTNEED);
     },
     setMtime: (fd, mtimeNs) => callAsync(c.futimens, fd, encodeMtime(mtimeNs)),
+    getXattrSize: (path, name) => result(c.getxattr(path, name, null, 0)),
     lseek: (...args) => result(c.lseek(...args)),
     peerCredentials: (fd) => peerCredentials(c.getsockopt, fd),
     peerPath: (fd) => peerPath(c.getpeername, fd),

@@ -35,7 +35,8 @@ import {
 } from '../os/filesystem.ts';
 import { DiskOp, MAX_SEGMENTS } from './disk-op.ts';
 import { SMALL_WRITE_BYTES, type FolioSplitter } from '../ffi/folio-split.ts';
-import { isKernelAtLeast, PageCache } from '../ffi/page-cache.ts';
+import { PageCache } from '../ffi/page-cache.ts';
+import { isKernelAtLeast } from '../os/kernel-version.ts';
 import type { SendPoolCall } from './pool-call.ts';
 import { createBucketProbe } from './bucket-probe.ts';
 import { SerializedFile, WriteTurns } from './write-turns.ts';

@@ -25,7 +25,10 @@ const FAILED_FILESYSTEMS = `
   mount -o bind,ro /mnt/lost+found /srv
   recover
   fails touch /srv/file
-  umount /srv /mnt
+  umount /srv
+  xfs_io -x -c shutdown /mnt
+  recover
+  umount /mnt
 
   mkfs.xfs -qf /dev/nbd0
   mount /dev/nbd0 /mnt
@@ -64,6 +67,7 @@ const HIDDEN_FILESYSTEMS = `
     wipefs -qa /dev/nbd0; mkfs.$type -q /dev/nbd0
     mount /dev/nbd0 /mnt; head -c 40M /dev/zero > /mnt/file; umount /mnt
     mount /dev/nbd0 /mnt
+    mount -o remount,ro /mnt; dmio status --check; mount -o remount,rw /mnt
     systemd-run -q --unit=$type -p Type=exec -p User=nobody -p BindPaths=/mnt:/srv sleep infinity
     pid=$(systemctl show -P MainPID $type)
     umount /mnt
@@ -73,6 +77,19 @@ const HIDDEN_FILESYSTEMS = `
     dmio acknowledge data; dmio status --check
     systemctl stop $type
   done
+
+  wipefs -qa /dev/nbd0; mkfs.vfat -I -F 16 /dev/nbd0
+  mount /dev/nbd0 /mnt; head -c 1M /dev/zero > /mnt/file; umount /mnt
+  # Erase the start of the allocation table, so that reading the file makes the filesystem read-only.
+  dd if=/dev/zero of=/dev/nbd0 bs=4k seek=1 count=8 oflag=direct
+  mount /dev/nbd0 /mnt
+  systemd-run -q --unit=vfat -p Type=exec -p BindPaths=/mnt:/srv sleep infinity
+  pid=$(systemctl show -P MainPID vfat)
+  umount /mnt
+  dmio status --check
+  cksum /proc/$pid/root/srv/file; fails touch /proc/$pid/root/srv/file
+  expect_condition "^filesystem-failed: .*process $pid (sleep)"
+  systemctl stop vfat
 
   mkfs.xfs -qf /dev/nbd0
   mount /dev/nbd0 /mnt

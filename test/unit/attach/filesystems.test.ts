@@ -1,6 +1,6 @@
 // Tests how the daemon recognizes a failed filesystem, with a fake /sys and /proc.
 // test/system/vm-extra/filesystems.test.ts checks the signs themselves on real kernels.
-import { renameSync, rmSync, statSync, symlinkSync } from 'node:fs';
+import { mkdirSync, renameSync, rmSync, statSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { FilesystemChecker } from '../../../daemon/attach/filesystems.ts';
@@ -20,7 +20,7 @@ function setExt4Errors(count: number, lastSeconds: number): void {
   writeFakeFile('sys/fs/ext4/nbd0/last_error_time', `${lastSeconds}\n`);
 }
 
-/** Mounts /dev/nbd0 on /mnt in the namespace of `pid`. `flag` is that of the mount. */
+/** Mounts /dev/nbd0 on /mnt in the namespace of `pid`. `flag` is that of the mount, and any optional fields. */
 function mount(type: string, options: string, pid = 'self', flag = 'rw'): void {
   writeFakeFile(
     `proc/${pid}/mountinfo`,
@@ -43,6 +43,7 @@ beforeEach(() => {
   writeFakeFile('proc/self/mountinfo', '');
   device = formatDeviceNumber(statSync(root, { bigint: true }).dev);
   writeFakeFile('sys/block/nbd0/dev', device);
+  writeFakeFile('proc/sys/kernel/osrelease', '6.15.0');
 });
 
 describe.each([
@@ -82,7 +83,7 @@ describe.each(['ext4', 'xfs', 'btrfs'])('%s is accepted', (type) => {
   it('if the operator has made it read-only', async () => {
     mount(type, 'ro');
     mount(type, 'ro', '1', 'ro');
-    mount(type, 'ro', '300');
+    mount(type, 'ro', '300', 'rw master:7');
     expect(await findProblem()).toBeNull();
   });
 
@@ -108,6 +109,37 @@ it.each(['self', '300'])(
     expect(await findProblem()).toMatchObject({ fault: 'read-only' });
   },
 );
+
+it('reports read-only Btrfs if a container writes on the path on which the host only reads', async () => {
+  mount('btrfs', 'ro', 'self', 'ro');
+  mount('btrfs', 'ro', '412');
+  expect(await findProblem()).toMatchObject({ fault: 'read-only' });
+});
+
+it('checks a type that sysfs does not list if only a container has mounted it', async () => {
+  mount('vfat', 'rw', '412');
+  expect(await findProblem()).toBeNull();
+  mount('vfat', 'ro', '412');
+  expect(await findProblem()).toMatchObject({ fault: 'read-only', holder: 'process 412 (nginx)' });
+});
+
+it('does not take a device for unused if the mount table of a process cannot be read', async () => {
+  writeFakeFile('proc/411/comm', 'exited');
+  expect(await findProblem()).toBeNull();
+  mkdirSync(join(root, 'proc/411/mountinfo'));
+  expect(await findProblem()).toMatchObject({ kind: 'filesystem-unchecked' });
+});
+
+it('needs to reach ext4 before Linux 6.15 only after a new message', async () => {
+  writeFakeFile('proc/sys/kernel/osrelease', '6.1.0');
+  mount('ext4', 'rw');
+  writeFakeFile('sys/fs/ext4/nbd0/msg_count', '2');
+  expect(await findProblem()).toBeNull();
+  unmountLazily();
+  expect(await findProblem()).toBeNull();
+  writeFakeFile('sys/fs/ext4/nbd0/msg_count', '3');
+  expect(await findProblem()).toMatchObject({ kind: 'filesystem-unchecked' });
+});
 
 it('finds Btrfs that was mounted through a link to another of its devices', async () => {
   mount('btrfs', 'ro');
@@ -173,11 +205,13 @@ it('reports a filesystem that stops after its errors were acknowledged', async (
 
 it('advises unmounting only the failed filesystem and those below it', async () => {
   mount('ext4', 'rw,shutdown');
-  for (const n of [1, 2]) writeFakeFile(`sys/block/nbd0/nbd0p${n}/dev`, `43:${n}\n`);
+  for (const tree of ['sys', 'proc'])
+    renameSync(join(root, tree, 'fs/ext4/nbd0'), join(root, tree, 'fs/ext4/nbd0p3'));
+  for (const n of [1, 2, 3]) writeFakeFile(`sys/block/nbd0/nbd0p${n}/dev`, `43:${n}\n`);
   writeFakeFile(
     'proc/self/mountinfo',
     '29 1 0:8 / /mnt rw - autofs systemd-1 rw\n' +
-      '30 29 43:0 / /mnt rw - ext4 /dev/nbd0 rw,shutdown\n' +
+      '30 29 43:3 / /mnt rw - ext4 /dev/nbd0p3 rw,shutdown\n' +
       '31 1 43:1 / /mnt2 rw - vfat /dev/nbd0p1 rw\n' +
       '32 30 43:2 / /mnt/sub rw - vfat /dev/nbd0p2 rw\n' +
       '33 30 0:9 / /mnt/tmp rw - tmpfs none rw\n',
@@ -185,7 +219,7 @@ it('advises unmounting only the failed filesystem and those below it', async () 
   expect(await findProblem()).toMatchObject({
     otherMounts: ['/mnt/tmp'],
     command:
-      'umount /mnt/sub && umount /mnt && (e2fsck -p /dev/nbd0 || test $? = 1) && ' +
-      'mount /dev/nbd0 /mnt && mount /dev/nbd0p2 /mnt/sub',
+      'umount /mnt/sub && umount /mnt && (e2fsck -p /dev/nbd0p3 || test $? = 1) && ' +
+      'mount /dev/nbd0p3 /mnt && mount /dev/nbd0p2 /mnt/sub',
   });
 });

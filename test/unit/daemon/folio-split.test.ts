@@ -8,7 +8,8 @@ import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
 
 import { FolioSplitter } from '../../../daemon/ffi/folio-split.ts';
-import { isKernelAtLeast, PageCache } from '../../../daemon/ffi/page-cache.ts';
+import { PageCache } from '../../../daemon/ffi/page-cache.ts';
+import { isKernelAtLeast } from '../../../daemon/os/kernel-version.ts';
 import { splitCachedFolio } from '../../../daemon/ffi/syscall.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 

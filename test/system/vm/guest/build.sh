@@ -14,7 +14,7 @@ guest=$(realpath -m "$1")
 work=$guest.new
 rm -rf "$work" && mkdir -p "$work" && cd "$work"
 root=$work/rootfs
-packages=systemd-sysv,udev,dbus,kmod,e2fsprogs,xfsprogs,btrfs-progs,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,libstdc++6,libgcc-s1,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq,lvm2,cryptsetup,mdadm,initramfs-tools-core,iproute2,sqlite3
+packages=systemd-sysv,udev,dbus,kmod,e2fsprogs,xfsprogs,btrfs-progs,dosfstools,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,libstdc++6,libgcc-s1,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq,lvm2,cryptsetup,mdadm,initramfs-tools-core,iproute2,sqlite3
 
 known=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE) $(COMPONENT)' 'Created-By: Packages' | sed -n 's/ bookworm main$//p' | sed q)
 mirror=${known:-http://deb.debian.org/debian}
@@ -52,7 +52,7 @@ copy_modules() {
   local modules=$root/lib/modules/$version
   mkdir -p "$modules/kernel"
   (cd "$1/usr/lib/uml/modules/$version" && cp modules.builtin* modules.order "$modules/" && cd kernel &&
-    for path in block drivers/block drivers/md drivers/scsi drivers/target fs/configfs fs/btrfs fs/xfs fs/ext4 fs/jbd2 fs/overlayfs lib crypto security/keys; do [ ! -e $path ] || cp -r --parents $path "$modules/kernel/"; done)
+    for path in block drivers/block drivers/md drivers/scsi drivers/target fs/configfs fs/btrfs fs/fat fs/nls fs/xfs fs/ext4 fs/jbd2 fs/overlayfs lib crypto security/keys; do [ ! -e $path ] || cp -r --parents $path "$modules/kernel/"; done)
   depmod -b "$root" "$version"
 }
 copy_modules uml
