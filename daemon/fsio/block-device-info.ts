@@ -1,5 +1,6 @@
 // Reads the properties of a block device from sysfs.
 
+import { existsSync } from 'node:fs';
 import { readFile } from 'node:fs/promises';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { ERRNO } from '../../core/base/errno.ts';
@@ -81,10 +82,16 @@ export function hasMedium(rdev: bigint): boolean {
   return (tryReadFile(`/sys/dev/block/${formatDeviceNumber(rdev)}/size`) ?? '0') !== '0';
 }
 
-/** Returns the current size of a disk, which is 0 after its disconnection. */
-export function readDiskSectors({ id }: Storage): number {
-  const number = formatDeviceNumber(BigInt(id.slice('disk '.length)));
-  return Number(tryReadFile(`/sys/dev/block/${number}/size`) ?? 0);
+/**
+ * Returns the current size of a disk, which is 0 after its disconnection. Returns null if sysfs lists the disk
+ * but cannot be read, for example for lack of file descriptors.
+ */
+export function readDiskSectors({ id }: Storage): number | null {
+  const path = `/sys/dev/block/${formatDeviceNumber(BigInt(id.slice('disk '.length)))}/size`;
+  const text = tryReadFile(path);
+  if (text !== undefined) return Number(text);
+  // eslint-disable-next-line no-restricted-syntax -- sysfs does not block
+  return existsSync(path) ? null : 0;
 }
 
 export function isDiskGone(storage: Storage): boolean {

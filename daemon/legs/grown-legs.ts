@@ -118,7 +118,7 @@ export function computeSpareBytes(
 function getKnownSectors({ devices }: OpenLegs, path: string): number {
   const device = devices.get(path);
   const isDisk = device instanceof FileDevice && device.storage.isDisk;
-  return isDisk ? readDiskSectors(device.storage) : (device?.sectors ?? 0);
+  return (isDisk ? readDiskSectors(device.storage) : null) ?? device?.sectors ?? 0;
 }
 
 async function queryLegSectors({ devices }: OpenLegs, path: string): Promise<number> {
