@@ -130,7 +130,8 @@ function findConditionAlerts(
   reported: Map<string, readonly string[]>,
 ): Alert[] {
   const { name, conditions } = device;
-  const toKey = ({ code, leg, peer }: Condition): string => JSON.stringify([code, leg, peer]);
+  const toKey = ({ code, leg, peer, filesystem }: Condition): string =>
+    JSON.stringify([code, leg, peer, filesystem]);
   const before = reported.get(name) ?? [];
   const current = conditions.filter(({ severity }) => severity !== 'info');
   const added = current.filter((condition) => !before.includes(toKey(condition)));

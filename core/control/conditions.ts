@@ -134,64 +134,74 @@ export type AttachmentProblem =
   | { readonly kind: 'reconnecting'; readonly command: null }
   /** `command` attaches the device again, and mounts its filesystems. */
   | { readonly kind: 'io-errors' | 'disconnected'; readonly command: string }
-  /** `path` is the block device. `isLasting` means longer than a mount or an unmount usually takes. */
-  | { readonly kind: 'filesystem-unchecked'; readonly path: string; readonly isLasting: boolean }
-  /** The failed filesystem on the block device `path` is in use, but the host has not mounted it. */
+  /** `filesystem` is the block device. `isLasting` means longer than a mount or an unmount usually takes. */
   | {
-      readonly kind: 'filesystem-failed-elsewhere';
-      readonly path: string;
-      readonly fault: FilesystemFault;
-      /** A process that has it mounted, such as "process 412 (nginx)", or null if none has. */
-      readonly holder: string | null;
+      readonly kind: 'filesystem-unchecked';
+      readonly filesystem: string;
+      readonly isLasting: boolean;
     }
-  /** `path` is the mount point, and `command` mounts the filesystem again. */
-  | {
-      readonly kind: 'filesystem-failed';
-      readonly path: string;
-      readonly fault: FilesystemFault;
-      /** The mount points of other devices that the operator has to unmount first. */
-      readonly otherMounts: readonly string[];
-      readonly command: string;
-    };
+  | FilesystemFailure;
+
+interface FilesystemFailure {
+  readonly kind: 'filesystem-failed';
+  /** The path of the block device. */
+  readonly filesystem: string;
+  readonly fault: FilesystemFault;
+  /** A process whose namespace has a mount of its own, such as "process 412 (nginx)", or null. */
+  readonly holder: string | null;
+  /** Null if the filesystem is in use although the host has not mounted it. */
+  readonly onHost: {
+    readonly mountPoint: string;
+    /** The mount points of other devices that the operator has to unmount first. */
+    readonly otherMounts: readonly string[];
+    /** Mounts the filesystem again. */
+    readonly command: string;
+  } | null;
+}
+
+function adviseOnFilesystem({ filesystem, fault, holder, onHost }: FilesystemFailure): Advice {
+  const failure = `the filesystem on ${onHost?.mountPoint ?? filesystem} ${FILESYSTEM_FAULTS[fault]}`;
+  if (onHost === null) {
+    const use =
+      holder === null
+        ? 'It is still in use, for example after "umount -l". Stop the programs that use it'
+        : `It is mounted in the namespace of ${holder}. Stop that container or service`;
+    return advise(`${failure}. ${use}, check the filesystem, and mount it again`);
+  }
+  const { otherMounts, command } = onHost;
+  const example = holder === null ? '' : `, including ${holder}`;
+  const unmount = otherMounts.length > 0 ? `, and unmount ${otherMounts.join(' and ')}` : '';
+  return advise(
+    `${failure}. Check the kernel log`,
+    `To recover, stop the programs and containers that use the filesystem${example}${unmount}. Then`,
+    command,
+  );
+}
 
 /** Returns the condition for a problem of an attachment, once the device itself can serve I/O. */
 export function checkAttachment(
   { name, state }: DeviceStatus,
-  problem: AttachmentProblem | null,
+  problem: AttachmentProblem,
 ): Condition[] {
-  if (problem === null || state === 'starting' || state === 'failed') return [];
+  if (state === 'starting' || state === 'failed') return [];
   if (problem.kind === 'reconnecting') {
     const advice = advise('dmiod is reconnecting the attached device, and its I/O waits');
     return [createCondition('attachment-disconnected', 'STARTING', advice, { severity: 'info' })];
   }
   if (problem.kind === 'filesystem-unchecked') {
+    const { kind, filesystem, isLasting } = problem;
     const advice = advise(
-      `dmiod cannot check whether the filesystem on ${problem.path} works. That is normal during a mount ` +
-        'or an unmount. After "umount -l", or if another mount covers the filesystem, mount it on an empty directory',
+      `dmiod cannot check whether the filesystem on ${filesystem} works. That is normal during a mount ` +
+        'or an unmount. If it lasts, look for errors in "journalctl -u dmiod". If the filesystem is out of ' +
+        'reach, as after "umount -l", mount it on an empty directory',
     );
-    const severity = problem.isLasting ? 'warning' : 'info';
-    return [createCondition(problem.kind, 'ATTENTION', advice, { severity })];
-  }
-  if (problem.kind === 'filesystem-failed-elsewhere') {
-    const use =
-      problem.holder === null
-        ? 'It is still in use, for example after "umount -l". Stop the programs that use it'
-        : `It is mounted in the namespace of ${problem.holder}. Stop that container or service`;
-    const advice = advise(
-      `the filesystem on ${problem.path} ${FILESYSTEM_FAULTS[problem.fault]}. ${use}, ` +
-        'check the filesystem, and mount it again',
-    );
-    return [createCondition('filesystem-failed', 'ATTENTION', advice, { severity: 'critical' })];
+    const severity = isLasting ? 'warning' : 'info';
+    return [createCondition(kind, 'ATTENTION', advice, { severity, filesystem })];
   }
   if (problem.kind === 'filesystem-failed') {
-    const { otherMounts } = problem;
-    const unmount = otherMounts.length > 0 ? `, and unmount ${otherMounts.join(' and ')}` : '';
-    const advice = advise(
-      `the filesystem on ${problem.path} ${FILESYSTEM_FAULTS[problem.fault]}. Check the kernel log`,
-      `To recover, stop the programs and containers that use the filesystem${unmount}. Then`,
-      problem.command,
-    );
-    return [createCondition(problem.kind, 'ATTENTION', advice, { severity: 'critical' })];
+    const { kind, filesystem } = problem;
+    const advice = adviseOnFilesystem(problem);
+    return [createCondition(kind, 'ATTENTION', advice, { severity: 'critical', filesystem })];
   }
   const message =
     problem.kind === 'disconnected'

@@ -204,6 +204,8 @@ export interface Condition extends Advice {
   readonly leg: string | null;
   /** For a backup or replication, its `TransferStatus.peer`. */
   readonly peer?: string | null;
+  /** For a condition of a filesystem, the path of its block device. */
+  readonly filesystem?: string;
 }
 
 export interface DeviceStatus {

@@ -220,23 +220,23 @@ export class Attachments {
     if (reconnector !== undefined) this.ioErrors.recordFailure(reconnector.attached);
   }
 
-  /** Returns why applications may be unable to use the device `name` on this host, or null. */
-  async findProblem(name: string): Promise<AttachmentProblem | null> {
+  /** Returns why applications may be unable to use the device `name` on this host. */
+  async listProblems(name: string): Promise<readonly AttachmentProblem[]> {
     const [attached] = this.pruneAndListManaged(name);
     const reconnector = attached && this.reconnectors.get(attached.index);
     const recovery = this.ioErrors.findRecovery(name);
     if (reconnector === undefined)
-      return recovery === null ? null : { kind: 'io-errors', command: recovery };
+      return recovery === null ? [] : [{ kind: 'io-errors', command: recovery }];
     // The attach follows unconditionally, because a detach that reports lost writes exits with 1.
     const detach = `dmio detach ${shellQuote(name)} --unmount; `;
-    if (recovery !== null) return { kind: 'io-errors', command: detach + recovery };
+    if (recovery !== null) return [{ kind: 'io-errors', command: detach + recovery }];
     if (reconnector.hasConnection && !reconnector.isDisconnected)
-      return this.filesystems.findProblem(
+      return this.filesystems.listProblems(
         reconnector.attached.index,
         this.ioErrors.getWatchedSinceMs(name),
       );
-    if (reconnector.isReconnectExpected) return { kind: 'reconnecting', command: null };
-    return { kind: 'disconnected', command: detach + this.formatRecovery(reconnector.attached) };
+    if (reconnector.isReconnectExpected) return [{ kind: 'reconnecting', command: null }];
+    return [{ kind: 'disconnected', command: detach + this.formatRecovery(reconnector.attached) }];
   }
 
   private formatRecovery(attached: AttachedDevice): string {

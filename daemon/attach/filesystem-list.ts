@@ -48,7 +48,11 @@ export async function listFilesystems(
     const filesystem = await findFilesystem(root, dir, findView);
     if (filesystem !== null) found.set(dir, filesystem);
   }
-  return [...found.values()].reverse();
+  // A logical volume or Btrfs that spans two partitions has been found twice.
+  const distinct = new Map(
+    [...found.values()].map((one) => [one.instanceId ?? one.devicePath, one]),
+  );
+  return [...distinct.values()].reverse();
 }
 
 async function findFilesystem(

@@ -26,6 +26,7 @@ const READ_ONLY_TYPES = ['cramfs', 'erofs', 'iso9660', 'romfs', 'squashfs', 'udf
 
 /** Null means that the filesystem shows no sign of a failure. */
 type Finding = FilesystemFault | 'unknown' | null;
+const WORST_FIRST = ['shut-down', 'read-only', 'errors', 'unknown'] as const;
 
 /** Checks the filesystems that are mounted from nbd devices. */
 export class FilesystemChecker {
@@ -44,38 +45,46 @@ export class FilesystemChecker {
   }
 
   /**
-   * Returns the first filesystem on /dev/nbd`index` that has failed, or else one that cannot be checked, or null.
+   * Returns a problem for each filesystem on /dev/nbd`index` that has failed or cannot be checked.
    * @param sinceMs errors that ext4 has recorded before this time since the Unix epoch are ignored
    */
-  async findProblem(index: number, sinceMs: number): Promise<AttachmentProblem | null> {
+  async listProblems(index: number, sinceMs: number): Promise<readonly AttachmentProblem[]> {
     const hostMounts = this.sysfs.readHostMounts();
-    if (hostMounts === null) return this.recordUnchecked(index, nbdPath(index));
+    if (hostMounts === null) return [this.recordUnchecked(index, nbdPath(index))];
     const findView = this.namespaces.createFinder(hostMounts);
-    const listing = listFilesystems(this.sysfs.root, `nbd${index}`, findView).catch(() => null);
-    const filesystems = await withTimeout(listing, CHECK_TIMEOUT_MS, null);
-    if (filesystems === null) return this.recordUnchecked(index, nbdPath(index));
-    const all = this.updateWatched(index, filesystems);
-    const findings = await Promise.all(all.map((watched) => watched.check(findView, sinceMs)));
-    const unchecked = all[findings.indexOf('unknown')];
-    if (unchecked === undefined) this.uncheckedSinceMs.delete(index);
-    for (const [position, watched] of all.entries()) {
-      const finding = findings[position];
-      if (finding && finding !== 'unknown')
-        return this.describeFailure(watched, finding, all, hostMounts);
-    }
-    return unchecked ? this.recordUnchecked(index, unchecked.filesystem.devicePath) : null;
+    const filesystems = await tryInTime(listFilesystems(this.sysfs.root, `nbd${index}`, findView));
+    if (filesystems === null) return [this.recordUnchecked(index, nbdPath(index))];
+    const checks = this.updateWatched(index, filesystems).map(
+      async (watched): Promise<AttachmentProblem | null> => {
+        const { filesystem } = watched;
+        const finding = await watched.check(findView, sinceMs);
+        if (finding === null) return null;
+        if (finding === 'unknown') return this.recordUnchecked(index, filesystem.devicePath);
+        return {
+          kind: 'filesystem-failed',
+          filesystem: filesystem.devicePath,
+          fault: finding,
+          holder: await this.findHolder(filesystem, hostMounts, findView),
+          onHost: this.planRemount(filesystem, filesystems, hostMounts),
+        };
+      },
+    );
+    const problems = (await Promise.all(checks)).filter((problem) => problem !== null);
+    if (!problems.some(({ kind }) => kind === 'filesystem-unchecked'))
+      this.uncheckedSinceMs.delete(index);
+    return problems;
   }
 
-  private recordUnchecked(index: number, path: string): AttachmentProblem {
+  private recordUnchecked(index: number, filesystem: string): AttachmentProblem {
     const sinceMs = this.uncheckedSinceMs.get(index) ?? this.nowMs();
     this.uncheckedSinceMs.set(index, sinceMs);
     const isLasting = this.nowMs() - sinceMs >= UNCHECKED_ALERT_MS;
-    return { kind: 'filesystem-unchecked', path, isLasting };
+    return { kind: 'filesystem-unchecked', filesystem, isLasting };
   }
 
   /** Stops reporting the failures that the filesystems on /dev/nbd`index` have now. */
   async acknowledge(index: number): Promise<void> {
-    await this.findProblem(index, Infinity);
+    await this.listProblems(index, Infinity);
     for (const watched of this.watched.get(index) ?? []) watched.acknowledge();
   }
 
@@ -104,24 +113,32 @@ export class FilesystemChecker {
     return all;
   }
 
-  private describeFailure(
-    { filesystem, view }: WatchedFilesystem,
-    fault: FilesystemFault,
-    onDevice: readonly WatchedFilesystem[],
+  /** Describes a process whose namespace would keep the filesystem mounted if the host unmounted it. */
+  private async findHolder(
+    { hasMount }: Filesystem,
     hostMounts: readonly Mount[],
-  ): AttachmentProblem {
+    findView: ViewFinder,
+  ): Promise<string | null> {
+    const onHost = hostMounts.filter(hasMount);
+    const view = await tryInTime(
+      findView((mount) => hasMount(mount) && !followsHost(mount, onHost)),
+    );
+    return view && describeProcess(view.pid, this.sysfs.root);
+  }
+
+  /** Returns null if the host has not mounted the filesystem. */
+  private planRemount(
+    filesystem: Filesystem,
+    onDevice: readonly Filesystem[],
+    hostMounts: readonly Mount[],
+  ) {
     const mounts = hostMounts.filter(filesystem.hasMount);
-    if (mounts[0] === undefined) {
-      const holder = view && describeProcess(view.pid, this.sysfs.root);
-      return { kind: 'filesystem-failed-elsewhere', path: filesystem.devicePath, fault, holder };
-    }
+    if (mounts[0] === undefined) return null;
     // An earlier mount on the same path, such as that of an automounter, is covered and can stay.
     const affected = listWithSubmounts(mounts, hostMounts.slice(hostMounts.indexOf(mounts[0])));
-    const own = affected.filter((mount) => onDevice.some((one) => one.filesystem.hasMount(mount)));
+    const own = affected.filter((mount) => onDevice.some((one) => one.hasMount(mount)));
     return {
-      kind: 'filesystem-failed',
-      path: mounts[0].mountPoint,
-      fault,
+      mountPoint: mounts[0].mountPoint,
       command: formatRemountCommand(own, this.sysfs.listFstabPaths()),
       otherMounts: affected
         .filter((mount) => !own.includes(mount))
@@ -133,8 +150,6 @@ export class FilesystemChecker {
 /** Checks one filesystem, and remembers the results for as long as it stays in use. */
 class WatchedFilesystem {
   filesystem: Filesystem;
-  /** Where the last check has found the filesystem mounted. */
-  view: MountView | null = null;
   private readonly root: string;
   private readonly ext4Shutdown: Ext4ShutdownProbe;
   /** Callers share the check in flight, so that a hung path occupies only one thread. */
@@ -173,30 +188,31 @@ class WatchedFilesystem {
 
   private async findFault(findView: ViewFinder, sinceMs: number): Promise<Finding> {
     const { driver, hasMount, sysfsName = '' } = this.filesystem;
-    this.view = await findView(hasMount);
+    const view = await findView(hasMount);
+    const findings: Finding[] = [];
+    if (view !== null) findings.push(await this.checkReadOnly(view, findView));
     if (driver === 'ext4')
-      return this.checkExt4(sinceMs) ?? this.ext4Shutdown.check(sysfsName, this.view);
-    if (this.view === null) return 'unknown';
-    if (driver === 'xfs') return checkXfs(this.root, this.view);
-    return this.checkReadOnly(this.view, findView);
+      findings.push(this.checkExt4(sinceMs), await this.ext4Shutdown.check(sysfsName, view));
+    else if (view === null) findings.push('unknown');
+    else if (driver === 'xfs') findings.push(await checkXfs(this.root, view));
+    return WORST_FIRST.find((finding) => findings.includes(finding)) ?? null;
   }
 
-  /** After an error, Btrfs and FAT become read-only, but their mounts keep the flag `rw`. */
+  /**
+   * Finds a read-only filesystem whose mount still has the flag `rw`. That is how Btrfs and FAT look after an error,
+   * and any type after `mount -o remount,ro` on another of its mounts.
+   */
   private async checkReadOnly({ pid, mounts }: MountView, findView: ViewFinder): Promise<Finding> {
     const { driver, hasMount } = this.filesystem;
     if (READ_ONLY_TYPES.includes(driver) || !mounts.some((mount) => mount.isFilesystemReadOnly))
       return null;
-    // The copies of the host's mounts in sandboxed services keep their flag after `mount -o remount,ro`, so they do
-    // not count. They are slaves of the host's mounts, whereas a container has mounts of its own.
-    const hostPaths = pid === 'self' ? mounts.map(({ mountPoint }) => mountPoint) : [];
-    const isCopy = (mount: Mount): boolean =>
-      !mounts.includes(mount) && mount.master !== null && hostPaths.includes(mount.mountPoint);
+    if (mounts.some((mount) => !mount.isMountReadOnly)) return 'read-only';
+    // The copies in sandboxed services keep their flag after the host's `mount -o remount,ro`, so they do not count.
+    const onHost = pid === 'self' ? mounts : [];
     const writer = await findView(
-      (mount) => hasMount(mount) && !mount.isMountReadOnly && !isCopy(mount),
+      (mount) => hasMount(mount) && !mount.isMountReadOnly && !followsHost(mount, onHost),
     );
-    if (writer === null) return null;
-    this.view = writer;
-    return 'read-only';
+    return writer === null ? null : 'read-only';
   }
 
   /**
@@ -218,6 +234,26 @@ class WatchedFilesystem {
     if (options.includes('emergency_ro')) return 'read-only';
     return count > this.errors.ignored ? 'errors' : null;
   }
+}
+
+/** Returns null if the search fails or takes too long. */
+function tryInTime<T>(search: Promise<T>): Promise<T | null> {
+  return withTimeout(
+    search.catch(() => null),
+    CHECK_TIMEOUT_MS,
+    null,
+  );
+}
+
+/**
+ * Returns true for one of the host's mounts, and for its copy in a sandboxed service, which is a slave on the same
+ * path (mount_namespaces(7)). The volume of a container is private, or has another path.
+ */
+function followsHost(mount: Mount, onHost: readonly Mount[]): boolean {
+  return onHost.some(
+    ({ id, mountPoint }) =>
+      id === mount.id || (mountPoint === mount.mountPoint && mount.master !== null),
+  );
 }
 
 /** After a shutdown, stat(2) fails with EIO (`xfs_vn_getattr`). */

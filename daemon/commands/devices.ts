@@ -37,8 +37,11 @@ export const DEVICE_HANDLERS = {
     const acknowledgeAttachment = async (): Promise<readonly Condition[]> => {
       if (ofAttachment.length === 0) return [];
       await attachments.acknowledge(name);
-      const remaining = await attachments.findProblem(name);
-      return ofAttachment.filter(({ code }) => code !== remaining?.kind);
+      const remaining = await attachments.listProblems(name);
+      const failed = remaining.filter((problem) => problem.kind === 'filesystem-failed');
+      return ofAttachment.filter(
+        ({ filesystem }) => !failed.some((one) => one.filesystem === filesystem),
+      );
     };
     // A host that forwards the device can acknowledge only the errors of its own attachment.
     if (ofAttachment.length > 0 && manager.devices.findRunning(name)?.forwarding)

@@ -81,7 +81,7 @@ export interface ManagerOptions extends Pick<
    * disconnected.
    */
   getAttachedPath(name: string): string | undefined;
-  findAttachmentProblem(name: string): Promise<AttachmentProblem | null>;
+  listAttachmentProblems(name: string): Promise<readonly AttachmentProblem[]>;
   /** Called when the I/O thread of a recorded device has crashed. `closed` awaits its legs. */
   onCrashed(record: DeviceRecord, closed: Promise<void>): void;
 }
@@ -308,7 +308,7 @@ export class DeviceManager {
       name === undefined ? this.starting.list() : [this.starting.get(name) ?? []].flat();
     const unlisted = starting
       .filter((one) => !this.devices.has(one.name))
-      .map((one) => this.addConditions(one.status(), null));
+      .map((one) => this.addConditions(one.status(), []));
     if (name !== undefined && unlisted.length > 0) return unlisted;
     const answers = await this.devices.query(name, async (entry): Promise<DeviceStatus> => {
       const status = await entry.status(this.options.getUri(entry.name), cells);
@@ -320,17 +320,20 @@ export class DeviceManager {
     // This is outside the query's time limit, because a slow check of a filesystem is no failure of the device.
     const listed = await Promise.all(
       answers.map(async (status) =>
-        this.addConditions(status, await this.options.findAttachmentProblem(status.name)),
+        this.addConditions(status, await this.options.listAttachmentProblems(status.name)),
       ),
     );
     return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
   }
 
-  private addConditions(status: DeviceStatus, problem: AttachmentProblem | null): DeviceStatus {
+  private addConditions(
+    status: DeviceStatus,
+    problems: readonly AttachmentProblem[],
+  ): DeviceStatus {
     const history = this.incidents.getHistory(status.name);
     const conditions = sortWorstFirst([
       ...listConditions(status, history, Date.now()),
-      ...checkAttachment(status, problem),
+      ...problems.flatMap((problem) => checkAttachment(status, problem)),
     ]);
     if (this.options.getAttachedPath(status.name) === undefined) return { ...status, conditions };
     return { ...status, conditions: conditions.map((one) => withDetachStep(status.name, one)) };

@@ -181,7 +181,7 @@ export class Daemon {
       getForwardingHost: () => this.handover,
       onSpaceRequest: (name) => void provideSpace(this.manager, name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
-      findAttachmentProblem: (name) => this.attachments.findProblem(name),
+      listAttachmentProblems: (name) => this.attachments.listProblems(name),
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
     this.handover = new Handover(this.manager, {

@@ -44,7 +44,7 @@ const DELAYED_RE_ADD = { isAutomatic: true, delayMs: 3_600_000 };
 export function createDeviceManager(
   store: StateStore | null,
   log: Log = SILENT_LOG,
-  findAttachmentProblem = (): Promise<AttachmentProblem | null> => Promise.resolve(null),
+  listAttachmentProblems = (): Promise<readonly AttachmentProblem[]> => Promise.resolve([]),
 ): DeviceManager {
   const exports = new ExportTable();
   const loop = createNodeLoop();
@@ -52,7 +52,7 @@ export function createDeviceManager(
     getForwardingHost: () => createHandover(manager),
     onSpaceRequest: (name) => void provideSpace(manager, name),
     onCrashed: () => undefined,
-    findAttachmentProblem,
+    listAttachmentProblems,
     environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
     exports,
     store,
@@ -129,7 +129,7 @@ export function getBlockDevice({ exported }: Device): Export['device'] {
 export class TestHost {
   store!: StateStore;
   manager!: DeviceManager;
-  findAttachmentProblem = (): Promise<AttachmentProblem | null> => Promise.resolve(null);
+  listAttachmentProblems = (): Promise<readonly AttachmentProblem[]> => Promise.resolve([]);
   private dir = '';
   private isRunning = false;
 
@@ -155,7 +155,7 @@ export class TestHost {
   async start(log?: Log): Promise<void> {
     await this.stop();
     this.store = StateStore.open(this.path('state'));
-    this.manager = createDeviceManager(this.store, log, () => this.findAttachmentProblem());
+    this.manager = createDeviceManager(this.store, log, () => this.listAttachmentProblems());
     this.isRunning = true;
   }
 

@@ -26,6 +26,8 @@ const FAILED_FILESYSTEMS = `
   recover
   fails touch /srv/file
   umount /srv
+  mount --bind /mnt /srv; mount -o remount,ro /srv; umount /srv
+  recover
   xfs_io -x -c shutdown /mnt
   recover
   umount /mnt

@@ -117,7 +117,7 @@ describe('after a restart', () => {
     await pollUntil(() => errors.length !== 0);
     expect(errors).toEqual(['cannot reconnect the nbd device, because the export has shrunk']);
     expect(reconfigures).toEqual([]);
-    expect(await attachments.findProblem('data')).toMatchObject({ kind: 'disconnected' });
+    expect(await attachments.listProblems('data')).toMatchObject([{ kind: 'disconnected' }]);
     expect(readRecordedSize()).toBe(2 * SIZE_BYTES);
   });
 });
@@ -147,9 +147,9 @@ it('reports an attachment without a connection, until it has been reconnected', 
   writeRecordWithSize(SIZE_BYTES);
   const attachments = createAttachments([]);
   attachments.loadState();
-  expect(await attachments.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
+  expect(await attachments.listProblems('data')).toMatchObject([{ kind: 'reconnecting' }]);
   attachments.reconnectAll();
-  await pollUntil(async () => (await attachments.findProblem('data')) === null);
+  await pollUntil(async () => (await attachments.listProblems('data')).length === 0);
 });
 
 it('reports an error reply to the kernel across restarts, until it is acknowledged', async () => {
@@ -163,9 +163,9 @@ it('reports an error reply to the kernel across restarts, until it is acknowledg
   expect(events).toEqual(['data failed I/O on /dev/nbd0']);
   const second = createAttachments([]);
   second.loadState();
-  expect(await second.findProblem('data')).toMatchObject({ kind: 'io-errors' });
+  expect(await second.listProblems('data')).toMatchObject([{ kind: 'io-errors' }]);
   second.forgetIoErrors('data');
-  expect(await second.findProblem('data')).toMatchObject({ kind: 'reconnecting' });
+  expect(await second.listProblems('data')).toMatchObject([{ kind: 'reconnecting' }]);
 });
 
 it.each(['attached.json', 'copy.json'])('writes %s again after its deletion', async (name) => {

@@ -13,7 +13,12 @@ const ATTACHED_AT_MS = 1_000_500;
 let checker: FilesystemChecker;
 /** The fake /dev/nbd0 has the number of the temporary directory's device, because stat(2) is real. */
 let device: string;
-const findProblem = (sinceMs = ATTACHED_AT_MS) => checker.findProblem(0, sinceMs);
+
+async function findProblem(sinceMs = ATTACHED_AT_MS) {
+  const [problem = null, ...others] = await checker.listProblems(0, sinceMs);
+  expect(others).toEqual([]);
+  return problem;
+}
 
 function setExt4Errors(count: number, lastSeconds: number): void {
   writeFakeFile('sys/fs/ext4/nbd0/errors_count', `${count}\n`);
@@ -24,7 +29,7 @@ function setExt4Errors(count: number, lastSeconds: number): void {
 function mount(type: string, options: string, pid = 'self', flag = 'rw'): void {
   writeFakeFile(
     `proc/${pid}/mountinfo`,
-    `30 1 ${device} / /mnt ${flag} - ${type} /dev/nbd0 ${options}\n`,
+    `${pid === 'self' ? 30 : pid} 1 ${device} / /mnt ${flag} - ${type} /dev/nbd0 ${options}\n`,
   );
   writeFakeFile(`proc/${pid}/root/mnt/file`, '');
   writeFakeFile(`proc/${pid}/comm`, 'nginx\n');
@@ -50,10 +55,15 @@ describe.each([
   ['ext4', 'rw,shutdown', 'shut-down'],
   ['ext4', 'rw,errors=remount-ro,emergency_ro', 'read-only'],
   ['btrfs', 'ro', 'read-only'],
+  ['xfs', 'ro', 'read-only'],
 ])('%s with the options %s', (type, options, fault) => {
   it('is reported until it is no longer in use', async () => {
     mount(type, options);
-    expect(await findProblem()).toMatchObject({ kind: 'filesystem-failed', path: '/mnt', fault });
+    expect(await findProblem()).toMatchObject({
+      kind: 'filesystem-failed',
+      onHost: { mountPoint: '/mnt' },
+      fault,
+    });
     unmountLazily();
     expect(await findProblem()).toMatchObject({ fault, holder: null });
     rmSync(join(root, 'sys/fs'), { recursive: true });
@@ -63,10 +73,18 @@ describe.each([
   it('is reported with the container that has mounted it', async () => {
     mount(type, options, '412');
     expect(await findProblem()).toMatchObject({
-      path: '/dev/nbd0',
+      filesystem: '/dev/nbd0',
       fault,
       holder: 'process 412 (nginx)',
     });
+  });
+
+  it('names a container that shares it with the host, but no sandboxed service', async () => {
+    mount(type, options);
+    mount(type, options, '300', 'rw master:7');
+    expect(await findProblem()).toMatchObject({ holder: null });
+    mount(type, options, '412');
+    expect(await findProblem()).toMatchObject({ holder: 'process 412 (nginx)' });
   });
 
   it('is reported again after an acknowledgment only if it fails after its next mount', async () => {
@@ -81,7 +99,7 @@ describe.each([
 
 describe.each(['ext4', 'xfs', 'btrfs'])('%s is accepted', (type) => {
   it('if the operator has made it read-only', async () => {
-    mount(type, 'ro');
+    mount(type, 'ro', 'self', 'rw master:7');
     mount(type, 'ro', '1', 'ro');
     mount(type, 'ro', '300', 'rw master:7');
     expect(await findProblem()).toBeNull();
@@ -141,13 +159,29 @@ it('needs to reach ext4 before Linux 6.15 only after a new message', async () =>
   expect(await findProblem()).toMatchObject({ kind: 'filesystem-unchecked' });
 });
 
+it('reports every failed filesystem, and one that spans two partitions only once', async () => {
+  for (const n of [1, 2, 3]) writeFakeFile(`sys/block/nbd0/nbd0p${n}/dev`, `43:${n}\n`);
+  for (const n of [2, 3]) writeFakeFile(`sys/block/nbd0/nbd0p${n}/holders/dm-0/dev`, '254:0\n');
+  writeFakeFile(
+    'proc/self/mountinfo',
+    '30 1 43:1 / /mnt rw - vfat /dev/nbd0p1 ro\n31 1 254:0 / /srv rw - vfat /dev/dm-0 ro\n',
+  );
+  expect(await checker.listProblems(0, ATTACHED_AT_MS)).toMatchObject([
+    { filesystem: '/dev/nbd0p1' },
+    { filesystem: '/dev/dm-0' },
+  ]);
+});
+
 it('finds Btrfs that was mounted through a link to another of its devices', async () => {
   mount('btrfs', 'ro');
   writeFakeFile('sys/fs/btrfs/uuid/devices/sdb', '');
   writeFakeFile('dev/sdb', '');
   symlinkSync('sdb', join(root, 'dev/link'));
   writeFakeFile('proc/self/mountinfo', '30 1 0:9999 / /mnt rw - btrfs /dev/link ro\n');
-  expect(await findProblem()).toMatchObject({ kind: 'filesystem-failed', path: '/mnt' });
+  expect(await findProblem()).toMatchObject({
+    kind: 'filesystem-failed',
+    onHost: { mountPoint: '/mnt' },
+  });
 });
 
 it('reports only the ext4 errors since the attach, even if the clock is set forward', async () => {
@@ -217,9 +251,11 @@ it('advises unmounting only the failed filesystem and those below it', async () 
       '33 30 0:9 / /mnt/tmp rw - tmpfs none rw\n',
   );
   expect(await findProblem()).toMatchObject({
-    otherMounts: ['/mnt/tmp'],
-    command:
-      'umount /mnt/sub && umount /mnt && (e2fsck -p /dev/nbd0p3 || test $? = 1) && ' +
-      'mount /dev/nbd0p3 /mnt && mount /dev/nbd0p2 /mnt/sub',
+    onHost: {
+      otherMounts: ['/mnt/tmp'],
+      command:
+        'umount /mnt/sub && umount /mnt && (e2fsck -p /dev/nbd0p3 || test $? = 1) && ' +
+        'mount /dev/nbd0p3 /mnt && mount /dev/nbd0p2 /mnt/sub',
+    },
   });
 });

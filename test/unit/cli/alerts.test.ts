@@ -1,7 +1,9 @@
 // Tests when `dmio monitor` raises an alert, with a simulated daemon and clock.
 import type { CommandContext } from '../../../cli/client/context.ts';
 import { followAlerts } from '../../../cli/monitor/alerts.ts';
+import { checkAttachment } from '../../../core/control/conditions.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { makeDeviceStatus } from '../../support/daemon/status-builders.ts';
 
 /** The daemon is unreachable from the second `from` until just before the second `to`. */
 interface Outage {
@@ -94,4 +96,29 @@ it('alerts on a checksum mismatch only if no interrupted write can explain it', 
     if (legs.length > 0) break;
   }
   expect(legs).toEqual(['b.img']);
+});
+
+it('alerts again when a second filesystem on a device fails', async () => {
+  const device = makeDeviceStatus();
+  const failure = {
+    kind: 'filesystem-failed',
+    fault: 'shut-down',
+    holder: null,
+    onHost: null,
+  } as const;
+  const polls = [['/dev/nbd0p1'], ['/dev/nbd0p1', '/dev/nbd0p2']];
+  const call = (command: string): Promise<unknown> => {
+    if (command === 'events') return Promise.resolve({ lastSeq: 0, events: [] });
+    const failed = polls.shift();
+    if (failed === undefined) return Promise.reject(END_OF_SIMULATION);
+    const conditions = failed.flatMap((filesystem) =>
+      checkAttachment(device, { ...failure, filesystem }),
+    );
+    return Promise.resolve({ devices: [{ ...device, conditions }] });
+  };
+  const alerts = followAlerts({ call: call as CommandContext['call'] });
+  for (const path of ['/dev/nbd0p1', '/dev/nbd0p2']) {
+    const { value } = await alerts.next();
+    expect(value.map(({ message }) => message)).toEqual([expect.stringContaining(path)]);
+  }
 });
