@@ -61,16 +61,35 @@ function listMountCommands(
   mounts: readonly MountEntry[],
   fstabPaths: readonly string[],
 ): readonly string[] {
-  return mounts.flatMap(({ source, mountPoint, type, root, isMountReadOnly }, position) => {
-    const format = (...args: string[]): string =>
-      ['mount', ...(isMountReadOnly ? ['-r'] : []), ...args, mountPoint].map(shellQuote).join(' ');
-    if (fstabPaths.includes(mountPoint)) return format();
-    const whole = mounts
-      .slice(0, position)
-      .find((one) => one.source === source && one.root === '/');
-    if (whole !== undefined) return format('--bind', join(whole.mountPoint, root));
-    if (type === 'btrfs') return format('-o', `subvol=${root}`, source);
-    // A bind mount of a directory cannot be restored without a mount of its whole filesystem.
-    return root === '/' ? format(source) : [];
+  // `mount -r` would also make the later mounts of the same filesystem read-only, so these get their flag last.
+  const deferred = mounts.filter(
+    ({ source, isMountReadOnly }, position) =>
+      isMountReadOnly &&
+      mounts.slice(position).some((one) => one.source === source && !one.isMountReadOnly),
+  );
+  const remounts: string[] = [];
+  const commands = mounts.flatMap((mount, position) => {
+    const args = getMountArgs(mount, mounts.slice(0, position), fstabPaths);
+    if (args === null) return [];
+    if (deferred.includes(mount)) {
+      args.unshift('-w');
+      remounts.push(`mount -o remount,bind,ro ${shellQuote(mount.mountPoint)}`);
+    } else if (mount.isMountReadOnly) args.unshift('-r');
+    return ['mount', ...args, mount.mountPoint].map(shellQuote).join(' ');
   });
+  return [...commands, ...remounts];
+}
+
+/** Returns the arguments of mount(8) before the mount point, or null if the mount cannot be restored. */
+function getMountArgs(
+  { source, mountPoint, type, root }: MountEntry,
+  earlier: readonly MountEntry[],
+  fstabPaths: readonly string[],
+): string[] | null {
+  if (fstabPaths.includes(mountPoint)) return [];
+  const whole = earlier.find((one) => one.source === source && one.root === '/');
+  if (whole !== undefined) return ['--bind', join(whole.mountPoint, root)];
+  if (type === 'btrfs') return ['-o', `subvol=${root}`, source];
+  // A bind mount of a directory cannot be restored without a mount of its whole filesystem.
+  return root === '/' ? [source] : null;
 }

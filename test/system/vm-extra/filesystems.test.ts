@@ -26,8 +26,10 @@ const FAILED_FILESYSTEMS = `
   recover
   fails touch /srv/file
   umount /srv
-  mount --bind /mnt /srv; mount -o remount,ro /srv; umount /srv
+  umount /mnt; mount /dev/nbd0 /srv; mount --bind /srv /mnt; mount -o remount,ro /srv
   recover
+  fails touch /srv/file
+  umount /srv
   xfs_io -x -c shutdown /mnt
   recover
   umount /mnt
