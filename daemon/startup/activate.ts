@@ -227,14 +227,13 @@ async function replaceForwarder(
   { store }: DeviceContext,
 ): Promise<DeviceRecordWriter | null> {
   const recordWriter = store?.createWriter(next.definition, next.plan?.legs ?? [], next.legs);
-  try {
+  const takeOver = async (): Promise<void> => {
     await recordWriter?.save();
     await predecessor.runner.replace(next);
-    return recordWriter ?? null;
-  } catch (error) {
-    await predecessor.recordWriter?.save().catch(() => undefined);
-    throw error;
-  }
+  };
+  await (predecessor.recordWriter?.handOver(takeOver) ?? takeOver());
+  predecessor.stateCatchUp.stop();
+  return recordWriter ?? null;
 }
 
 /** Starts a built device and the management of its legs, and reports the legs that start inactive. */

@@ -303,7 +303,8 @@ export class DeviceRecordWriter {
   private readonly identities: LegIdentities;
   private waiters: ((errno: number) => void)[] = [];
   private writing = false;
-  private removed = false;
+  /** True if the record has been removed or belongs to another writer. Saves then succeed without writing. */
+  private isRetired = false;
   private isRunning = false;
   /** The content that this writer has last stored, or null if the file may still be an earlier record. */
   private written: Buffer | null = null;
@@ -410,7 +411,7 @@ export class DeviceRecordWriter {
     const { written } = this;
     const stored = await readFile(this.path).catch(() => null);
     // A concurrent write or removal by this writer explains any difference.
-    if (this.removed || this.writing || this.written !== written) return false;
+    if (this.isRetired || this.writing || this.written !== written) return false;
     return stored === null || written?.equals(stored) === false;
   }
 
@@ -435,13 +436,30 @@ export class DeviceRecordWriter {
   }
 
   /**
+   * Waits for any write in flight, and then leaves the record to `takeOver`, which uses another writer. This writer
+   * would otherwise take the new record for a change by another program, and overwrite it.
+   * @throws the error of `takeOver`, after this writer has resumed and has tried to restore its record
+   */
+  async handOver(takeOver: () => Promise<void>): Promise<void> {
+    this.isRetired = true;
+    try {
+      await this.save();
+      await takeOver();
+    } catch (error) {
+      this.isRetired = false;
+      await this.save().catch(() => undefined);
+      throw error;
+    }
+  }
+
+  /**
    * Undoes a failed device creation. If this writer has written the record, calls `remove`.
    * Otherwise deletes nothing, so that an earlier record with the same name is preserved. In both
    * cases, later saves do nothing.
    */
   async rollBack(): Promise<void> {
     if (this.written !== null) await this.remove();
-    else this.removed = true;
+    else this.isRetired = true;
   }
 
   /**
@@ -450,7 +468,7 @@ export class DeviceRecordWriter {
    * @throws ControlError with code `io`
    */
   async remove(): Promise<void> {
-    this.removed = true;
+    this.isRetired = true;
     await this.save();
     await removeDeviceFile(this.path);
     this.copies.keep(this.path, null);
@@ -477,7 +495,7 @@ export class DeviceRecordWriter {
   private async write(): Promise<number> {
     // Yield first, so that no callback runs synchronously inside `save`.
     await Promise.resolve();
-    if (this.removed) return ERRNO.OK;
+    if (this.isRetired) return ERRNO.OK;
     const file = this.fileContent;
     const bytes = serialize(file);
     try {
