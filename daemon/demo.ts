@@ -8,7 +8,7 @@ import { ControlError, EXIT, escapeControlChars, getErrorMessage } from '../core
 import { shellQuote } from '../core/control/shell-quote.ts';
 import { Daemon } from './service/daemon.ts';
 import { DEFAULT_RE_ADD_POLICY } from './membership/auto-re-add.ts';
-import type { DeviceRequest } from './create/spec.ts';
+import { chooseCommand, type ServedDevice } from './service/create-or-assemble.ts';
 import { validateSocketPath } from './net/listen.ts';
 import { makeDirectory } from './os/filesystem.ts';
 import { openLog } from './log/log.ts';
@@ -21,18 +21,13 @@ const CONTROL_SOCKET = 'control.sock';
 
 /**
  * The device that the first run creates: a mirror whose two legs (copies of the data) are the files
- * a.img and b.img. Later runs restore the device from the daemon's state directory, var/state.
+ * a.img and b.img. Later runs restore the device from the daemon's state directory, var/state, or
+ * assemble it from the legs if that directory has been deleted.
  */
-const DEMO_DEVICE: DeviceRequest = {
+const DEMO_DEVICE: ServedDevice = {
   name: DEVICE_NAME,
-  // Like `dmio serve --create`, start the mirror that the legs belong to, so that the data survives even
-  // if the state directory is deleted.
-  source: 'serve',
   mirror: ['a.img', 'b.img'].map((leg) => resolve(DEMO_DIR, leg)),
   sizeBytes: SIZE_BYTES,
-  assumeClean: false,
-  readOnly: false,
-  options: {},
   mayCreate: true,
 };
 
@@ -55,11 +50,12 @@ async function runDemo(): Promise<number> {
       listen: [{ kind: 'unix', path: nbdSocket }],
       engine: 'auto',
       autoReAdd: DEFAULT_RE_ADD_POLICY,
-      initialDevice: DEMO_DEVICE,
     },
     log,
   );
   await daemon.started;
+  if (!daemon.manager.has(DEVICE_NAME))
+    await daemon.runCommand(await chooseCommand(DEMO_DEVICE), new AbortController().signal);
   process.stdout.write(formatBanner(daemon.findClientUri(DEVICE_NAME) ?? nbdSocket));
   return runUntilStopped(daemon, { log, signals });
 }

@@ -5,14 +5,28 @@
  */
 
 import type { Command } from 'commander';
+import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import {
   parseCountOption,
   parseLegOption,
+  parseSizeOption,
   collectLegsOption,
+  resolveLegPath,
   withExample,
 } from '../client/context.ts';
-import { addLayoutFlags, addOptionFlags, readOptionFlags } from './device-options.ts';
+
+interface DeviceFlags {
+  name: string;
+  mirror?: string[];
+  linear?: string;
+  create?: boolean;
+  from?: string;
+  size?: number;
+  assumeClean?: boolean;
+  force?: boolean;
+  readOnly?: boolean;
+}
 
 /**
  * Registers `dmio serve`. The command serves the device until it is interrupted, ignores errors on
@@ -25,13 +39,39 @@ export function addServe(program: Command): void {
     .description(
       reflow(`
         Export a single device over NBD in the foreground until interrupted, like nbdkit or qemu-nbd. No
-        running daemon or state directory is needed. Use this command for tests and one-off tasks, and
-        "dmio create" for permanent devices.
+        running daemon is needed, and the state directory is a temporary one in TMPDIR. Use this command
+        for tests and one-off tasks, and "dmio create" for permanent devices.
 
-        Specify the device with --mirror or --linear, and where to listen with --socket, --port
-        or --stdio. See "dmio create --help" for the syntax of LEG and SIZE.
+        Legs that belong to a mirror are started as by "dmio assemble", even with --create, --from or
+        --force, so repeating a command never overwrites its mirror. Other legs require --create.
+
+        Specify the device with --mirror or --linear, and where to listen with --socket or --port. With
+        --control PATH, other dmio commands can manage the device. See "dmio create --help" for the syntax
+        of LEG and SIZE.
       `),
-    )
+    );
+  addDeviceFlags(command);
+  addServerFlags(command);
+  withExample(
+    command,
+    'dmio serve --mirror a.img b.img --size 1G --create --socket /tmp/nbd.sock',
+    'dmio serve --linear disk.img --read-only --port 10809',
+  );
+  command.action(async (flags: DeviceFlags) => {
+    const device = toServedDevice(flags);
+    // Import the daemon only when needed, because loading it would add about 100 ms to every
+    // command.
+    const { serve } = await import('../../daemon/serve.ts');
+    // Replace the error handler that cli/main.ts installed on standard output, because that handler
+    // exits the process. The server must keep serving clients even if standard output is closed.
+    process.stdout.removeAllListeners('error').on('error', () => undefined);
+    // Exit explicitly, because I/O threads can still be running after a forced shutdown.
+    process.exit(await serve(device, command.optsWithGlobals()));
+  });
+}
+
+function addDeviceFlags(command: Command): void {
+  command
     .option('--mirror <LEG...>', 'serve a mirror of 1 to 64 legs', collectLegsOption)
     .option(
       '--linear <LEG>',
@@ -40,88 +80,56 @@ export function addServe(program: Command): void {
     )
     .option(
       '--create',
-      reflow(`
-        create missing leg files with the size given by --size. With the native log, also write new metadata
-        if the legs have none. The first leg keeps its data and is copied to the other legs. The command
-        fails if another leg contains a filesystem that differs from the one on the first leg
-      `),
-    );
-  command.option(
-    '--log <LOG>',
-    reflow(`
-      where the write-intent bitmap is kept: "native" (in dmiod's metadata) or "core" (in memory only, so that
-      every start copies the first leg to the others) (default: native with --create or if the legs have a
-      superblock, otherwise core)
-    `),
-  );
-  addLayoutFlags(command);
-  addOptionFlags(command);
-  addServerOptions(command);
-  withExample(
-    command,
-    'dmio serve --mirror a.img b.img --size 1G --create --socket /tmp/nbd.sock',
-    'dmio serve --linear disk.img --read-only --port 10809',
-  );
-  command.action(async (flags: object) => {
-    const options = readOptionFlags(flags);
-    const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
-    // Import the daemon only when needed, because loading it would add about 100 ms to every
-    // command.
-    const { serve } = await import('../../daemon/serve.ts');
-    // Replace the error handler that cli/main.ts installed on standard output, because that handler
-    // exits the process. The server must keep serving clients even if standard output is closed.
-    process.stdout.removeAllListeners('error').on('error', () => undefined);
-    // Exit explicitly, because I/O threads can still be running after a forced shutdown.
-    process.exit(await serve({ ...flags, options, control, json }));
-  });
+      'unless the legs belong to a mirror, create the device as "dmio create" does; a new mirror reads as zeros',
+    )
+    .option('--from <LEG>', 'with --create, keep the data of this leg, and copy it to the others')
+    .option(
+      '--size <SIZE>',
+      'size of the device; with --create, missing leg files are created (default: as large as the smallest leg allows)',
+      parseSizeOption,
+    )
+    .option(
+      '--assume-clean',
+      'with --create, neither zero nor copy the legs; use this only if they are already identical',
+    )
+    .option('--force', 'with --create, overwrite legs that contain data but belong to no mirror')
+    .option('--read-only', 'export the device read-only, and never write to the legs')
+    .option('--name <NAME>', 'NBD export name', 'data');
 }
 
-function addServerOptions(command: Command): void {
+function addServerFlags(command: Command): void {
   command
-    .option('--name <NAME>', 'NBD export name', 'data')
     .option('--socket <PATH>', 'listen on this Unix socket')
     .option('--port <PORT>', 'listen on this TCP port; 0 selects a free port', parseCountOption)
     .option('--bind <ADDR>', 'with --port, the address to listen on (default: 127.0.0.1)')
     .option(
-      '--stdio',
-      'serve one client on standard input and output, without TLS or access control',
-    )
-    .option(
-      '--engine <ENGINE>',
+      '--config <FILE>',
       reflow(`
-        I/O engine: "uring" (io_uring), "node" (thread pool) or "auto" (io_uring if available) (default:
-        auto)
+        read TLS, access rules, limits and the I/O engine from this file; see dmiod.toml(5). The keys control,
+        state-dir, listen, metrics and [peers] are ignored
       `),
-    )
-    .option(
-      '--tls <MODE>',
-      reflow(`
-        TLS mode: "off", "selective" (the client chooses) or "required" (default: required if
-        certificates or keys are given, otherwise off)
-      `),
-    )
-    .option(
-      '--tls-certificates <DIR>',
-      reflow(`
-        directory with server-cert.pem and server-key.pem, and with ca-cert.pem and ca-crl.pem for
-        verifying clients
-      `),
-    )
-    .option('--tls-psk <FILE>', 'file of pre-shared keys, one IDENTITY:HEX per line')
-    .option(
-      '--tls-verify-clients',
-      'require a client certificate signed by ca-cert.pem, or a pre-shared key',
-    )
-    .option(
-      '--allow <RULE...>',
-      reflow(`
-        grant read-write access to clients that match uid:N, gid:N, address:IP/BITS, subject:CN=NAME or
-        psk:IDENTITY (default: all clients, unless --allow-read is given)
-      `),
-    )
-    .option(
-      '--allow-read <RULE...>',
-      'grant read-only access to matching clients; same syntax as --allow',
-    )
-    .option('--allow-plain-tcp', 'allow listening on a non-loopback address without requiring TLS');
+    );
+}
+
+/**
+ * Converts the flags to the arguments of `create`, with absolute paths.
+ * @throws ControlError with code `bad-argument`
+ */
+function toServedDevice(flags: DeviceFlags) {
+  const { name, mirror, linear, create = false, from, size, assumeClean, force, readOnly } = flags;
+  if ((mirror === undefined) === (linear === undefined))
+    throw new ControlError('bad-argument', 'specify either --mirror LEG LEG... or --linear LEG');
+  if (!create && (from ?? assumeClean ?? force) !== undefined)
+    throw new ControlError('bad-argument', '--from, --assume-clean and --force require --create');
+  return {
+    name,
+    mirror: mirror?.map(resolveLegPath),
+    linear: linear === undefined ? undefined : resolveLegPath(linear),
+    from: from === undefined ? undefined : resolveLegPath(from),
+    sizeBytes: size,
+    assumeClean,
+    force,
+    readOnly,
+    mayCreate: create,
+  };
 }

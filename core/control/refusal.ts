@@ -66,11 +66,9 @@ export type LegRefusalReason =
   // A new disk has the leg's name. Only an operator can say that it is meant for the mirror.
   | 'blank'
   // The leg cannot be part of a new mirror.
-  | 'removed'
   | 'unreadable-record'
   | 'stale-source'
   | 'too-large'
-  | 'empty-source'
   | 'not-identical'
   // A mirror cannot start from the leg.
   | 'in-use'

@@ -116,7 +116,7 @@ export function checkAbsolutePath(leg: string): void {
 
 /**
  * Converts the arguments of `create` to a request for the device manager, resolving relative paths
- * in options against `cwd`. The request permits creating missing leg files. `force` permits legs
+ * in options against `cwd`. `force` permits legs
  * that contain data. The leg `from` is moved to the front, because the first leg is the sync source.
  * @throws ControlError with code `bad-argument` if a mirror leg is neither a URI nor an absolute
  *   path
@@ -129,10 +129,8 @@ function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
     ...rest,
     metadataSpec: parseMetadataOptions(args, cwd ?? '/'),
     mirror: args.mirror?.toSorted((a, b) => Number(b === args.from) - Number(a === args.from)),
-    source: 'create',
     options: args.options ?? {},
     assumeClean: args.assumeClean === true,
     readOnly: args.readOnly === true,
-    mayCreate: true,
   };
 }

@@ -7,7 +7,6 @@ import { readFileSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri, validateLegAddress } from '../../core/control/leg-name.ts';
 import { OPTION_LIST } from '../../core/control/options.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
@@ -254,14 +253,4 @@ function resolveConfigPaths(dir: string, config: Config): Config {
  */
 function withoutPrototype<T>(devices: Record<string, T>): Record<string, T> {
   return Object.assign(Object.create(null) as Record<string, T>, devices);
-}
-
-/**
- * Resolves the path of a leg against `dir`. NBD URIs are returned unchanged.
- * @throws ControlError with code `bad-argument` if the leg name is invalid.
- */
-export function resolveLegPath(leg: string, dir: string): string {
-  const errorText = validateLegAddress(leg);
-  if (errorText !== undefined) throw new ControlError('bad-argument', errorText);
-  return isLegUri(leg) ? leg : resolve(dir, leg);
 }

@@ -35,7 +35,7 @@ import type { Peers } from '../remote/peers.ts';
 import { describeError } from '../os/system-error.ts';
 
 /** The TLS modes. With `selective`, the client chooses, unless the export itself requires TLS. */
-export const TLS_MODE_NAMES = ['off', 'selective', 'required'] as const;
+const TLS_MODE_NAMES = ['off', 'selective', 'required'] as const;
 export type TlsModeName = (typeof TLS_MODE_NAMES)[number];
 
 const ruleList = z.array(
@@ -141,7 +141,6 @@ export interface NetworkSettings {
 interface TlsRequirement {
   readonly key: 'verify-clients' | 'certificates' | 'psk-file';
   readonly configSyntax: string;
-  readonly option: string;
 }
 
 /**
@@ -152,11 +151,10 @@ const TLS_REQUIREMENTS: Readonly<Record<'subject' | 'psk', readonly TlsRequireme
     {
       key: 'verify-clients',
       configSyntax: 'verify-clients = true',
-      option: '--tls-verify-clients',
     },
-    { key: 'certificates', configSyntax: 'certificates = DIR', option: '--tls-certificates DIR' },
+    { key: 'certificates', configSyntax: 'certificates = DIR' },
   ],
-  psk: [{ key: 'psk-file', configSyntax: 'psk-file = FILE', option: '--tls-psk FILE' }],
+  psk: [{ key: 'psk-file', configSyntax: 'psk-file = FILE' }],
 };
 
 /**
@@ -298,7 +296,7 @@ export function validatePlainTcp(
   if (tls?.mode === 'required' || isAllowed === true) return undefined;
   return (
     `${address.host} is reachable from other hosts, but TLS is not required. Require TLS, or allow ` +
-    'unencrypted connections with --allow-plain-tcp (in the config file: allow-plain-tcp = true)'
+    'unencrypted connections with allow-plain-tcp = true in the config file, or with dmiod --allow-plain-tcp'
   );
 }
 

@@ -1,5 +1,5 @@
 /**
- * Creates a device for `dmio create` or `dmio serve`: opens or creates the legs, adopts the mirror that
+ * Creates a device for `dmio create`: opens or creates the legs, adopts the mirror that
  * they belong to (adopt.ts) or formats a new one (format.ts), and starts the device.
  */
 import { PAGE_SIZE, SECTOR_SIZE } from '../../core/base/units.ts';
@@ -20,18 +20,13 @@ import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import { LegTimeouts } from '../legs/timeouts.ts';
 import { SectorUndoLog } from '../legs/undo-log.ts';
 import { getOptionCodes } from '../runtime/mirror-plan.ts';
-import {
-  type MetadataSpec,
-  CORE_METADATA,
-  NATIVE_METADATA,
-  getCapabilities,
-} from '../spec/metadata.ts';
+import { type MetadataSpec, CORE_METADATA, getCapabilities } from '../spec/metadata.ts';
 import { createLinearSpec } from '../spec/spec.ts';
 import type { DeviceDefinition } from '../state/device-record.ts';
 import { activateDevice } from '../startup/activate.ts';
 import type { DeviceContext } from '../devices/context.ts';
 import type { Device } from '../devices/device.ts';
-import { hasSuperblock, adoptMirror } from './adopt.ts';
+import { adoptMirror } from './adopt.ts';
 import { computeLegFileBytes, formatMirror } from './format.ts';
 import {
   type DeviceRequest,
@@ -65,9 +60,7 @@ export async function createDevice(
   checkDeviceRequest(request);
   const { name, readOnly, options, linear = '' } = request;
   const requested = getRequestedMetadata(request);
-  // Only the legs can show whether a request without a log type is for a mirror with superblocks.
-  const isUnspecified = request.mirror !== undefined && request.metadataSpec === undefined;
-  checkRequestOptions(request, isUnspecified ? NATIVE_METADATA : requested);
+  checkRequestOptions(request, requested);
   const emptyLegs = readOnly ? [] : await examinePaths(request);
   const legs = await openRequestedLegs(request, context);
   const undoLog = new SectorUndoLog();
@@ -144,10 +137,7 @@ async function prepareMirror(
   const findMarked = (): Promise<Creation['marked']> =>
     findLegsWithMetadata(legs, listSpecPaths(request), sizes);
   const marked = await findMarked();
-  // `dmio serve` needs no option to start a mirror that `dmio create` made.
-  const found =
-    request.metadataSpec === undefined && hasSuperblock(marked) ? NATIVE_METADATA : requested;
-  const metadata = legs.isReadOnly ? CORE_METADATA : found;
+  const metadata = legs.isReadOnly ? CORE_METADATA : requested;
   checkRequestOptions(request, metadata);
   const creation = { ...opened, marked, metadata };
   const adopted = await adoptMirror(creation);
@@ -203,17 +193,15 @@ async function openRequestedLegs(
   request: DeviceRequest,
   { environment }: DeviceContext,
 ): Promise<OpenLegs> {
-  const { sizeBytes, mayCreate, readOnly } = request;
+  const { sizeBytes, readOnly } = request;
   const metadata = getRequestedMetadata(request);
   const { isOnLegs } = getCapabilities(metadata);
   const paths = listSpecPaths(request);
   const timeouts = new LegTimeouts(request.options.legTimeout);
   if (metadata !== null) await checkNoDuplicateLegs(await timeouts.filterResponsive(paths));
-  const legBytes =
+  const createBytes =
     isOnLegs && sizeBytes !== undefined ? computeLegFileBytes(request, sizeBytes) : sizeBytes;
-  const options = request.source === 'serve' ? '--create --size SIZE' : '--size SIZE';
-  const hint = readOnly && metadata !== null ? '' : `to create it, use ${options}`;
-  const createBytes = mayCreate ? legBytes : undefined;
+  const hint = readOnly && metadata !== null ? '' : 'to create it, use --size SIZE';
   return OpenLegs.open(paths, {
     ...environment,
     device: request.name,

@@ -130,10 +130,9 @@ async function eraseOldContent(creation: Creation, spec: MirrorSpec): Promise<vo
 }
 
 async function checkLegs(creation: Creation, spec: MirrorSpec): Promise<void> {
-  const { source, force, mayCreate, from, assumeClean, sizeBytes } = creation.request;
+  const { force, from, assumeClean, sizeBytes } = creation.request;
   checkRegionCount(spec);
-  const serve = mayCreate ? 'serve-create' : 'serve';
-  const by = source === 'serve' ? serve : force === true ? 'force' : 'operator';
+  const by = force === true ? 'force' : 'operator';
   const hasExplicitSize = sizeBytes !== undefined;
   const { store } = creation.context;
   const purpose = { by, from, assumeClean, hasExplicitSize } as const;
@@ -384,9 +383,8 @@ async function chooseNewStoreBytes({
   const originBytes = sizeBytes ?? Math.min(smallestBytes, capacityBytes / (1 + percent / 100));
   if (snapshotSpacePercent !== undefined) return chooseStoreBytes(originBytes, percent);
 
-  const { source, readOnly, from, assumeClean } = request;
-  if (source !== 'create' || readOnly || from !== undefined || capacities.length === 0)
-    return undefined;
+  const { readOnly, from, assumeClean } = request;
+  if (readOnly || from !== undefined || capacities.length === 0) return undefined;
   const spareBytes = Math.min(capacityBytes - originBytes, (originBytes * percent) / 100);
   const bytes = spareBytes - (spareBytes % 2 ** 20);
   // A mere remainder might not even hold the tables, which grow with the origin.

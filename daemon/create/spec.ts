@@ -16,7 +16,6 @@ import type { MirrorPlan } from '../runtime/mirror-plan.ts';
 import {
   type MetadataSpec,
   checkReadOnlyAllowed,
-  CORE_METADATA,
   NATIVE_METADATA,
   getCapabilities,
   EXTERNAL_PREFIX,
@@ -28,8 +27,6 @@ import type { Device } from '../devices/device.ts';
 /** Describes a device to create. Exactly one of `mirror` and `linear` must be set. */
 export interface DeviceRequest extends StoreRequest {
   readonly name: string;
-  /** `dmio serve` starts the mirror that the legs belong to, if there is one. */
-  readonly source: 'create' | 'serve';
   readonly mirror?: readonly string[] | undefined;
   /**
    * The leg whose data the user wants to keep (`--from`), which must be the first in `mirror`.
@@ -48,8 +45,6 @@ export interface DeviceRequest extends StoreRequest {
   /** The user declares that the legs are identical, so they are neither zeroed nor copied. */
   readonly assumeClean: boolean;
   readonly readOnly: boolean;
-  /** Allows missing leg files to be created, with space for `sizeBytes` of data. */
-  readonly mayCreate: boolean;
   /** The writer epoch with which to claim the legs. See `OpenLegsOptions.epoch`. */
   readonly epoch?: number | undefined;
   /** Permits `dmio create` to overwrite existing data and metadata. */
@@ -59,8 +54,8 @@ export interface DeviceRequest extends StoreRequest {
 }
 
 /** Returns true if the request is for a mirror that reads as zeros, so that no leg keeps its data. */
-export function erasesLegs({ source, from, assumeClean, readOnly }: DeviceRequest): boolean {
-  return source === 'create' && from === undefined && !assumeClean && !readOnly;
+export function erasesLegs({ from, assumeClean, readOnly }: DeviceRequest): boolean {
+  return from === undefined && !assumeClean && !readOnly;
 }
 
 /** A request for a mirror, and what create.ts has found out about the open legs. */
@@ -129,7 +124,7 @@ export function checkDeviceRequest(request: DeviceRequest): void {
 }
 
 function checkStoreRequest(request: DeviceRequest): void {
-  if (request.source === 'create' && request.mirror !== undefined && !request.readOnly) return;
+  if (request.mirror !== undefined && !request.readOnly) return;
   if ((request.snapshotSpaceBytes ?? request.snapshotSpacePercent) !== undefined)
     throw badArgument('--snapshot-space requires a writable --mirror with the native log');
   checkNoStoreOptions(request);
@@ -231,12 +226,12 @@ function validateWriteMostly({ mirror, writeMostly }: DeviceRequest): string | u
 
 /**
  * Returns the metadata mode of the requested device, or null if the device is not a mirror. The
- * default is `native`, except that `dmio serve` writes no metadata to the legs without `--create`.
+ * default is `native`.
  */
 export function getRequestedMetadata(request: DeviceRequest): MetadataSpec | null {
-  const { mirror, metadataSpec, source, mayCreate } = request;
+  const { mirror, metadataSpec } = request;
   if (mirror === undefined) return null;
-  return metadataSpec ?? (source === 'serve' && !mayCreate ? CORE_METADATA : NATIVE_METADATA);
+  return metadataSpec ?? NATIVE_METADATA;
 }
 
 function badArgument(message: string): ControlError {

@@ -50,11 +50,6 @@ interface KnownMirrorState {
   readonly mirrorUuid: string | null;
   /** The leg states that this host last stored, or null if this host has never run the mirror. */
   readonly record: SuperblockUpdate | null;
-  /**
-   * The size of each leg when the metadata was written, by path. Used to locate the metadata if
-   * `record` is null.
-   */
-  readonly formattedSectors?: ReadonlyMap<string, number>;
   /** True to search legs without a superblock for one at a former end (legs/former-end.ts). */
   readonly searchesFormerEnds?: boolean;
   /** The name of the recorded device, for error messages. */
@@ -108,11 +103,9 @@ export async function planRecordedMirror(
  */
 async function readLegInputs(
   devices: LegDevices,
-  { record, formattedSectors, searchesFormerEnds = false }: Omit<KnownMirrorState, 'mirrorUuid'>,
+  { record, searchesFormerEnds = false }: Omit<KnownMirrorState, 'mirrorUuid'>,
 ): Promise<readonly NativeLegInput[]> {
-  const lengths = new Map(
-    record?.legs.map((leg) => [leg.path, leg.deviceSectors]) ?? formattedSectors,
-  );
+  const lengths = new Map(record?.legs.map((leg) => [leg.path, leg.deviceSectors]));
   const otherSectors = [...new Set(lengths.values())].filter((sectors) => sectors !== undefined);
   const candidates = [...devices].map(([path, device]) => ({
     device,

@@ -5,8 +5,8 @@
  * The handshake consults the policy for every NBD option that names an export, so a decision
  * reflects whether the client has started TLS by then.
  *
- * An internal client (kind `stdio`) is a connection that the daemon arranged itself, for an
- * attached /dev/nbdN or on stdin and stdout. Internal clients never use TLS and may always read and
+ * An internal client is a connection that the daemon arranged itself, for an
+ * attached /dev/nbdN or an incoming transfer. Internal clients never use TLS and may always read and
  * write. So may peers, and their listeners admit nobody else.
  */
 import { BlockList, isIP, isIPv6 } from 'node:net';
@@ -212,7 +212,7 @@ export class AccessPolicy {
       tls: this.selectTlsMode(client),
       getAccess: ({ name, parent }) =>
         // A write by any other client would silently become part of the received snapshot.
-        client.kind !== 'stdio' && name.endsWith(`@${INCOMING_NAME}`)
+        client.kind !== 'internal' && name.endsWith(`@${INCOMING_NAME}`)
           ? ACCESS.NONE
           : this.accessTo(client, parent?.name ?? name),
     };
@@ -226,8 +226,8 @@ export class AccessPolicy {
   private selectTlsMode(client: ClientIdentity): TlsMode {
     if (client.tls !== null) return TLS_MODE.SECURED;
     if (client.usesPeerListener === true) return isPeer(client) ? TLS_MODE.OFF : TLS_MODE.FORCED;
-    // Internal clients need no TLS, and may use pipes, on which an I/O thread does not support it.
-    if (client.kind === 'stdio') return TLS_MODE.OFF;
+    // Internal clients need no TLS, because their sockets are private.
+    if (client.kind === 'internal') return TLS_MODE.OFF;
     if (this.tls === TLS_MODE.FORCED && this.allowsPlainUnix && client.kind === 'unix') {
       return TLS_MODE.SELECTIVE;
     }
@@ -242,15 +242,13 @@ export class AccessPolicy {
   private accessTo(client: ClientIdentity, name: string): Access {
     if (client.usesPeerListener === true) return isPeer(client) ? ACCESS.WRITE : ACCESS.NONE;
     const exportAccess = this.byExport.get(name);
-    if (exportAccess?.needsTls === true && client.tls === null && client.kind !== 'stdio') {
+    if (exportAccess?.needsTls === true && client.tls === null && client.kind !== 'internal') {
       return ACCESS.TLS_FIRST;
     }
     const hasOwnRules = exportAccess?.allow !== undefined || exportAccess?.allowRead !== undefined;
     const { allow, allowRead } = hasOwnRules ? exportAccess : this.defaultAccess;
     if (allow === undefined && allowRead === undefined) return ACCESS.WRITE;
-    // Rules do not apply to internal clients. This exempts only the daemon's own /dev/nbdN devices,
-    // because a server on stdin and stdout (`dmio serve --stdio`) cannot be given rules at all.
-    if (client.kind === 'stdio') return ACCESS.WRITE;
+    if (client.kind === 'internal') return ACCESS.WRITE;
     if (allow?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.WRITE;
     if (allowRead?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.READ;
     const rules = [...(allow ?? []), ...(allowRead ?? [])];

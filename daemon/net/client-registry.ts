@@ -27,7 +27,7 @@ import {
   isProbe,
   type ClientKey,
 } from './client-key.ts';
-import { isInternalClient, STDIO_CLIENT, type ClientIdentity } from './client.ts';
+import { isInternalClient, INTERNAL_CLIENT, type ClientIdentity } from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 import { SerialQueue, withTimeout } from '../os/timing.ts';
 
@@ -112,7 +112,10 @@ export class ClientRegistry {
   expectForwarders(name: string, hosts: readonly Host[]): Promise<void> {
     this.forgetForwarders(name);
     const added = hosts.map((host) => {
-      const client = createClientKey({ ...STDIO_CLIENT, forwarder: { ...host, hasWriters: true } });
+      const client = createClientKey({
+        ...INTERNAL_CLIENT,
+        forwarder: { ...host, hasWriters: true },
+      });
       return { device: name, client, connections: new Set<NodeConnection>() };
     });
     if (added.length > 0) this.replaceWriters([...this.writers, ...added]);

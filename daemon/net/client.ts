@@ -8,12 +8,9 @@ import { PEER_KEY_IDENTITY } from '../tls/credentials.ts';
 import type { TlsPeer } from '../tls/handshake.ts';
 import { getStreamFds } from './socket-handoff.ts';
 
-/**
- * What the server knows about a client. The kind `stdio` marks every internal client (see
- * `isInternalClient`), whatever its transport.
- */
+/** What the server knows about a client. For the kind `internal`, see `isInternalClient`. */
 export interface ClientIdentity {
-  readonly kind: 'unix' | 'tcp' | 'stdio';
+  readonly kind: 'unix' | 'tcp' | 'internal';
   /**
    * The IP address of a TCP client, or null for other clients. An IPv4 address is never in the
    * IPv4-mapped form `::ffff:a.b.c.d`.
@@ -40,8 +37,8 @@ export interface ForwarderIdentity {
 }
 
 /** The identity of all internal clients. */
-export const STDIO_CLIENT: ClientIdentity = {
-  kind: 'stdio',
+export const INTERNAL_CLIENT: ClientIdentity = {
+  kind: 'internal',
   address: null,
   credentials: null,
   tls: null,
@@ -49,11 +46,11 @@ export const STDIO_CLIENT: ClientIdentity = {
 
 /**
  * Returns true for a connection that the daemon arranged itself: the kernel's connection for an
- * attached /dev/nbdN, or the parent process on stdin and stdout. Internal clients are exempt from
+ * attached /dev/nbdN, or the connection of an incoming transfer. Internal clients are exempt from
  * the connection limits and do not count toward them.
  */
 export function isInternalClient({ kind }: ClientIdentity): boolean {
-  return kind === 'stdio';
+  return kind === 'internal';
 }
 
 /**

@@ -37,7 +37,7 @@ import {
 } from '../../core/nbd/writer.ts';
 import { RateLimitedLog } from '../log/rate-limit.ts';
 import { describeError } from '../os/system-error.ts';
-import { isNetworkClient, isPeer, STDIO_CLIENT, type ClientIdentity } from './client.ts';
+import { isNetworkClient, isPeer, INTERNAL_CLIENT, type ClientIdentity } from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 
 /**
@@ -187,7 +187,7 @@ export class ExportOwners {
    */
   async request(name: string, writer: WriterRequest): Promise<WriterDecision> {
     for (;;) {
-      const decision = this.admitWriter(name, writer, true, STDIO_CLIENT);
+      const decision = this.admitWriter(name, writer, true, INTERNAL_CLIENT);
       if (decision.kind !== 'not-yet') return decision;
       await this.load(name).change;
     }

@@ -5,13 +5,12 @@
  *
  * The arena is the memory for request payloads that the connections of this thread share. It also
  * has small spare slots, which are used when the main area is full. Internal clients are the
- * connections that the daemon arranges itself (attached /dev/nbdN devices, and stdin and stdout);
+ * connections that the daemon arranges itself (attached /dev/nbdN devices, and incoming transfers);
  * connection limits and access rules do not apply to them. A `peer` is the name of a client in log
  * messages, such as `IP:PORT` or "/dev/nbd0".
  */
 
 import { randomBytes } from 'node:crypto';
-import { Socket } from 'node:net';
 import { setTimeout as delay } from 'node:timers/promises';
 import type { Readable, Writable } from 'node:stream';
 
@@ -40,7 +39,7 @@ import {
   isPeer,
   getClientLimitKey,
   toClientLogFields,
-  STDIO_CLIENT,
+  INTERNAL_CLIENT,
   type ClientIdentity,
 } from './client.ts';
 import { ClientRegistry, type WriterStore } from './client-registry.ts';
@@ -107,7 +106,6 @@ const STALL_CHECKS = 4;
 
 /** The prefix of the `peer` name that marks a connection from the kernel's nbd driver. */
 const KERNEL_PEER_PREFIX = '/dev/nbd';
-const STDIO_PEER = 'stdio';
 
 type Defaulted = 'loop' | 'log';
 type ServerOptions = NbdServerOptions & Required<Pick<NbdServerOptions, Defaulted>>;
@@ -304,7 +302,7 @@ export class NbdServer {
     // Access rules do not apply here, because the permissions of the daemon's management socket
     // already decide which users may attach a device.
     return listen({ kind: 'unix', path, mode }, (socket) => {
-      void this.accept(socket, socket, peer, STDIO_CLIENT)?.closed.then(onClosed);
+      void this.accept(socket, socket, peer, INTERNAL_CLIENT)?.closed.then(onClosed);
     });
   }
 
@@ -337,7 +335,7 @@ export class NbdServer {
    * true if the client sent NBD_CMD_DISC.
    */
   serve(input: Readable, output: Writable, peer: string): Promise<boolean> {
-    return this.accept(input, output, peer, STDIO_CLIENT)?.closed ?? Promise.resolve(false);
+    return this.accept(input, output, peer, INTERNAL_CLIENT)?.closed ?? Promise.resolve(false);
   }
 
   /**
@@ -356,11 +354,6 @@ export class NbdServer {
     this.limits = limits;
     clearInterval(this.stallTimer);
     if (this.closed === undefined) this.stallTimer = this.watchForStalls();
-  }
-
-  async serveStdio(): Promise<void> {
-    const { input, output } = openStdioStreams();
-    await this.serve(input, output, STDIO_PEER);
   }
 
   private get isClosed(): boolean {
@@ -438,11 +431,7 @@ export class NbdServer {
     await quiesceAll(this.kernelConnections, drainMs);
     await stopOwnClients?.();
     const deadlineMs = performance.now() + drainMs;
-    // A pipe cannot be shut down for reading, and its client cannot reconnect anyway.
-    await disconnectAll(
-      [...this.connections].filter(({ peer }) => peer !== STDIO_PEER),
-      drainMs,
-    );
+    await disconnectAll([...this.connections], drainMs);
     const idle = this.options.exports.beginShutdown();
     await this.drain(
       idle,
@@ -588,17 +577,6 @@ async function disconnectAll(
 ): Promise<void> {
   await quiesceAll(connections, drainMs);
   for (const connection of connections) connection.abort('its requests did not end in time');
-}
-
-/**
- * Returns stdin and stdout as streams that never block the event loop. Both must be pipes or
- * sockets, as provided by inetd.
- */
-function openStdioStreams(): { readonly input: Readable; readonly output: Writable } {
-  return {
-    input: new Socket({ fd: 0, readable: true, writable: false }),
-    output: new Socket({ fd: 1, readable: false, writable: true }),
-  };
 }
 
 // Reports to NBD clients why the server cannot accept them, for example because of a connection

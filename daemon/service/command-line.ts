@@ -161,10 +161,7 @@ function parseEngineOption(text: string): EngineOption {
  * used only if there are neither. Removes the LISTEN_* variables from the environment, so only the
  * first call sees those sockets.
  */
-export function resolveSettings(
-  options: Options,
-  config: Config,
-): DaemonSettings & { readonly stateDir: string } {
+export function resolveSettings(options: Options, config: Config): DaemonSettings {
   const fromSystemd: readonly ListenAddress[] = takeListenFds(process.env, process.pid);
   const defaultListen = fromSystemd.length > 0 ? [] : [DEFAULTS.listen];
   const listen = [...fromSystemd, ...(options.listen ?? config.listen ?? defaultListen)];
@@ -181,7 +178,6 @@ export function resolveSettings(
       isAutomatic: config['auto-re-add'] ?? DEFAULT_RE_ADD_POLICY.isAutomatic,
       delayMs: 1000 * (config['re-add-delay'] ?? DEFAULT_RE_ADD_POLICY.delayMs / 1000),
     },
-    initialDevice: null,
   };
 }
 

@@ -4,10 +4,10 @@
  * The parts are the device manager, the NBD server, the kernel attachments (/dev/nbdN), the control
  * socket for `dmio`, and monitoring. A device is defined by its record in the state directory.
  */
-import { tmpdir } from 'node:os';
 import { dirname } from 'node:path';
 import { createNodeLoop, NODE_CLOCK } from '../os/timing.ts';
 import { NATIVE_MEMORY } from '../os/aligned-memory.ts';
+import type { ControlRequest } from '../../core/control/messages.ts';
 import { ExportTable } from '../../core/export/export-table.ts';
 import type { Config } from '../config/schema.ts';
 import { selectEngine, type EngineName, type EngineOption } from '../uring/select-engine.ts';
@@ -16,7 +16,11 @@ import { Attachments } from '../attach/attachments.ts';
 import { reconfigureNbd } from '../attach/netlink.ts';
 import { NbdSysfs } from '../attach/nbd-sysfs.ts';
 import { getAttachStatePath } from '../attach/attach-state.ts';
-import { ControlServer, DEFAULT_CONTROL_CONNECTIONS } from '../control/server.ts';
+import {
+  ControlServer,
+  DEFAULT_CONTROL_CONNECTIONS,
+  type CommandHandler,
+} from '../control/server.ts';
 import { CrashRecovery } from '../startup/crash-recovery.ts';
 import { LateDiskWatcher } from '../startup/late-disks.ts';
 import { LateLegWatcher } from '../startup/late-legs.ts';
@@ -27,7 +31,6 @@ import { watchStateDir } from '../devices/state-watch.ts';
 import type { ReAddPolicy } from '../membership/auto-re-add.ts';
 import { isTombstoneName } from '../state/tombstones.ts';
 import { StatsHistory } from '../monitoring/stats-history.ts';
-import { type DeviceRequest } from '../create/spec.ts';
 import {
   DEFAULT_NETWORK,
   requiresTls,
@@ -62,7 +65,7 @@ import { listenWhenAvailable } from '../net/listener.ts';
 import { findOwnClients, startConcurrently } from '../startup/start-order.ts';
 import { restoreDevice, retryStart } from '../startup/restart.ts';
 import { Handover } from '../handover/handover.ts';
-import { createAndList, undoCreate } from '../commands/create.ts';
+import { undoCreate } from '../commands/create.ts';
 import { answerPeer } from '../commands/peer-requests.ts';
 import type { Services } from '../commands/handler.ts';
 import { getPeerListenAddress, toPeers } from '../config/peers.ts';
@@ -84,8 +87,7 @@ export interface DaemonSettings {
   readonly control: string | null;
   /** The path of an additional control socket that accepts only read-only commands. */
   readonly statusSocket?: string;
-  /** The state directory, or null if the daemon stores no state. */
-  readonly stateDir: string | null;
+  readonly stateDir: string;
   /**
    * The directory for state that lasts only until a reboot, which is /run/dmiod under systemd. The
    * default is the state directory.
@@ -104,10 +106,14 @@ export interface DaemonSettings {
   /** Access to the nbd devices in sysfs. The default is the real sysfs of this host. */
   readonly nbdBlocks?: NbdSysfs;
   /**
-   * A device to create before clients can connect, unless it already exists. If creation fails,
-   * startup fails.
+   * A device that `command` creates or assembles before any socket opens, so that the first client finds
+   * the device. If a socket then cannot be opened, startup fails and new leg files are deleted.
    */
-  readonly initialDevice: DeviceRequest | null;
+  readonly initialDevice?: {
+    readonly name: string;
+    readonly command: ControlRequest;
+    readonly signal: AbortSignal;
+  };
 }
 
 /** A running daemon. Create one with `Daemon.start`. */
@@ -121,7 +127,8 @@ export class Daemon {
   private readonly log: DaemonLog;
   private readonly attachments: Attachments;
   private readonly handover: Handover;
-  private readonly store: StateStore | null;
+  private readonly services: Services;
+  private readonly store: StateStore;
   private readonly tls: TlsTerminator | undefined;
   private network: NetworkSettings;
   /** The NBD addresses as actually bound. */
@@ -140,7 +147,7 @@ export class Daemon {
 
   private constructor(
     settings: DaemonSettings,
-    store: StateStore | null,
+    store: StateStore,
     engine: EngineName,
     log: DaemonLog,
   ) {
@@ -161,8 +168,8 @@ export class Daemon {
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
       getVerifier: (name) => this.manager.getVerifier(name),
-      ownerStore: store?.owners,
-      writerStore: store?.clients,
+      ownerStore: store.owners,
+      writerStore: store.clients,
       isExclusive: (name) => this.manager.isExclusive(name),
       findExportDelay: (name) => this.manager.starting.findExportDelay(name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
@@ -202,22 +209,29 @@ export class Daemon {
       firstWaitMs: settings.legWaitMs ?? 0,
       degradedDelayMs: settings.autoReAdd.delayMs,
       adoptNewerLegs: (record) => adoptNewerLegs(record, this.manager.context.environment.loop),
-      findRecord: (name) => this.store?.find(name)?.record ?? null,
+      findRecord: (name) => this.store.find(name)?.record ?? null,
     });
     this.lateLegs = new LateLegWatcher({ ...retrying, manager: this.manager });
     this.attachments = this.createAttachments(settings, exports);
+    this.services = this.createServices(settings);
+  }
+
+  private createServices(settings: DaemonSettings): Services {
+    const { manager, history, handover, attachments } = this;
+    const incoming = new IncomingTransfers(manager, getSocketDir(settings));
+    return { manager, history, handover, attachments, incoming };
   }
 
   private createAttachments(settings: DaemonSettings, exports: ExportTable): Attachments {
-    const { control, stateDir, runtimeDir = stateDir } = settings;
+    const { stateDir, runtimeDir = stateDir } = settings;
     return new Attachments({
       server: this.server,
       exports,
       sysfs: settings.nbdBlocks ?? new NbdSysfs(),
       log: this.log,
-      socketDir: control === null ? tmpdir() : dirname(control),
-      statePath: runtimeDir === null ? null : getAttachStatePath(runtimeDir),
-      copyPath: stateDir === null || stateDir === runtimeDir ? null : getAttachStatePath(stateDir),
+      socketDir: getSocketDir(settings),
+      statePath: getAttachStatePath(runtimeDir),
+      copyPath: stateDir === runtimeDir ? null : getAttachStatePath(stateDir),
       reconfigure: reconfigureNbd,
       onForeignDisconnect: (name, nbd) =>
         this.manager.publish(name, { kind: 'device-disconnected', leg: null, nbd }),
@@ -232,22 +246,21 @@ export class Daemon {
    * daemon left attached is reconnected as soon as its device is running.
    *
    * A device that cannot start is listed as failed. Any
-   * other error, including a failure to create `initialDevice`, stops the daemon and is thrown.
+   * other error, including a failure to start `initialDevice`, stops the daemon and is thrown.
    * @throws ControlError
    */
   static async start(settings: DaemonSettings, log: DaemonLog): Promise<Daemon> {
     const { control, stateDir } = settings;
     const engine = await selectEngine(settings.engine);
-    if (stateDir !== null) await StateStore.checkNoKilledDaemon(stateDir);
+    await StateStore.checkNoKilledDaemon(stateDir);
     if (control !== null) await removeStaleSocket(control, 'control socket');
-    const store =
-      stateDir === null ? null : StateStore.open(stateDir, undefined, settings.runtimeDir);
-    if (stateDir !== null) openConnectionLedger(stateDir, log, store?.copies);
+    const store = StateStore.open(stateDir, undefined, settings.runtimeDir);
+    openConnectionLedger(stateDir, log, store.copies);
     const daemon = new Daemon(settings, store, engine.name, log);
     try {
       daemon.attachments.loadState();
       daemon.server.clients.load();
-      if (store !== null) await takeVerifiers(store.verifiersPath, daemon.manager.verifiers, log);
+      await takeVerifiers(store.verifiersPath, daemon.manager.verifiers, log);
       const devices = await daemon.listKnownDevices();
       daemon.markStarting(devices);
       await daemon.startServing(settings);
@@ -256,14 +269,17 @@ export class Daemon {
       daemon.started = withReservedFds(() => daemon.startDevices(devices)).then(() => {
         if (daemon.stopping === undefined) log.info({}, 'ready');
       });
-      if (store !== null)
-        void watchStateDir(daemon.manager, store, daemon.attachments, daemon.running.signal);
+      void watchStateDir(daemon.manager, store, daemon.attachments, daemon.running.signal);
       return daemon;
     } catch (error) {
       await daemon.stop();
       throw error;
     }
   }
+
+  /** Runs a command, as if it had arrived on the control socket. */
+  readonly runCommand: CommandHandler = (request, signal) =>
+    createCommandHandler(this.services)(request, signal);
 
   private buildPolicy(): AccessPolicy {
     // A leg would give a client the data of a volume, regardless of the volume's own rules.
@@ -418,7 +434,7 @@ export class Daemon {
       await waitForOwners();
     });
     const unflushed = await this.manager.stopAll(0);
-    if (this.store !== null && !this.isUnlocked)
+    if (!this.isUnlocked)
       await saveVerifiers(this.store.verifiersPath, this.manager.verifiers, this.log);
     this.unlock();
     return unflushed;
@@ -432,17 +448,17 @@ export class Daemon {
   unlock(): void {
     if (this.isUnlocked) return;
     this.isUnlocked = true;
-    this.store?.close();
+    this.store.close();
     for (const server of this.controlServers) server.close();
   }
 
   private async listKnownDevices(): Promise<KnownDevices> {
-    const all = (this.store?.loadAll() ?? []).filter(({ name }) => !isTombstoneName(name));
+    const all = this.store.loadAll().filter(({ name }) => !isTombstoneName(name));
     // A filesystem is waiting for each attached device, so a deleted record must not keep it from starting.
     for (const name of this.attachments.listWritableDevices()) {
       const found = all.some((entry) => entry.name === name)
         ? undefined
-        : this.store?.undelete(name);
+        : this.store.undelete(name);
       if (found !== undefined) all.push(found);
     }
     const restartable = all.filter(({ record }) => record?.restart !== false);
@@ -451,7 +467,7 @@ export class Daemon {
         { device: name },
         'deleting the device record, because the device was assembled with --no-restart',
       );
-      await this.store?.removeRecord(name).catch((error: unknown) => {
+      await this.store.removeRecord(name).catch((error: unknown) => {
         this.log.warn(
           { device: name, why: describeError(error) },
           'cannot delete the device record',
@@ -496,11 +512,10 @@ export class Daemon {
     statusSocket,
     metrics,
   }: DaemonSettings): Promise<void> {
-    const isNew = initialDevice !== null && !this.manager.has(initialDevice.name);
-    if (isNew) await createAndList(this.manager, initialDevice);
+    if (initialDevice) await this.runCommand(initialDevice.command, initialDevice.signal);
     // `dmio serve` exists only for its listener, so it must not continue without one.
     const open = (action: () => Promise<void>): Promise<void> =>
-      isNew ? action() : listenWhenAvailable(action, this.log, this.running.signal);
+      initialDevice ? action() : listenWhenAvailable(action, this.log, this.running.signal);
     try {
       for (const address of listen) {
         if (!this.isListeningOn(address)) await open(() => this.listen(address));
@@ -508,7 +523,7 @@ export class Daemon {
       if (metrics !== null) await open(() => this.listenMetrics(metrics));
       if (control !== null) await this.listenControl(control, statusSocket);
     } catch (error) {
-      if (isNew) await undoCreate(this.manager, initialDevice.name);
+      if (initialDevice) await undoCreate(this.manager, initialDevice.name);
       throw error;
     }
   }
@@ -541,28 +556,25 @@ export class Daemon {
   }
 
   private async listenControl(path: string, statusSocket: string | undefined): Promise<void> {
-    const services: Services = {
-      manager: this.manager,
-      history: this.history,
-      handover: this.handover,
-      attachments: this.attachments,
-      incoming: new IncomingTransfers(this.manager, dirname(path)),
-    };
-    const handler = createCommandHandler(services);
-    this.server.forwarding.answerPeer = (...args) => answerPeer(services, ...args);
+    this.server.forwarding.answerPeer = (...args) => answerPeer(this.services, ...args);
     await this.applyPeers();
     const getLimit = (): number =>
       this.network.config.limits?.['control-connections'] ?? DEFAULT_CONTROL_CONNECTIONS;
     if (statusSocket !== undefined) {
-      const readOnly = allowOnlyStatusCommands(handler);
+      const readOnly = allowOnlyStatusCommands(this.runCommand);
       this.controlServers.push(
         await ControlServer.listen(statusSocket, this.log, readOnly, getLimit),
       );
     }
-    this.controlServers.push(await ControlServer.listen(path, this.log, handler, getLimit));
+    this.controlServers.push(await ControlServer.listen(path, this.log, this.runCommand, getLimit));
     this.history.start();
     this.log.info({ control: path }, 'accepting commands');
   }
+}
+
+/** Returns the directory for the private sockets of attachments and transfers. */
+function getSocketDir({ control, stateDir }: DaemonSettings): string {
+  return control === null ? stateDir : dirname(control);
 }
 
 function listRecordedLegs(stored: LoadedRecord | undefined): readonly string[] {

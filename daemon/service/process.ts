@@ -111,11 +111,6 @@ export interface RunOptions {
    */
   readonly ready?: () => void;
   /**
-   * Resolves when the only client of `dmio serve --stdio` has disconnected. That starts a clean
-   * shutdown, as SIGTERM does. If omitted, only a signal stops the daemon.
-   */
-  readonly ended?: Promise<void>;
-  /**
    * Called once just before shutdown begins, and again after each periodic check that finds
    * progress during shutdown. `dmiod` uses every call to extend systemd's stop timeout,
    * so that systemd does not kill the daemon during a slow flush.
@@ -126,7 +121,7 @@ export interface RunOptions {
 }
 
 /**
- * Waits for a stop signal or for `options.ended`, stops the daemon, and returns the exit code. The
+ * Waits for a stop signal, stops the daemon, and returns the exit code. The
  * caller must then exit the process.
  *
  * Returns EXIT.DONE after a clean shutdown. Logs an error and returns EXIT.FAILED in these cases:
@@ -141,13 +136,10 @@ export async function runUntilStopped(
   daemon: Pick<Daemon, 'stop' | 'progress'>,
   options: RunOptions,
 ): Promise<number> {
-  const { log, signals, reload, ready, ended, stopTimeoutMs = STOP_TIMEOUT_MS } = options;
+  const { log, signals, reload, ready, stopTimeoutMs = STOP_TIMEOUT_MS } = options;
   signals.setSighupHandler(reload ?? null);
   ready?.();
-  const clientGone = ended?.then(() => 'the client disconnected');
-  const reason = await (clientGone === undefined
-    ? signals.stopRequested
-    : Promise.race([signals.stopRequested, clientGone]));
+  const reason = await signals.stopRequested;
   log.info({ reason }, 'stopping');
   options.onStopping?.();
   return new Promise((resolve) => {

@@ -18,8 +18,6 @@ export const FACT_VALUES = {
   kind: ['local', 'export'],
   /** `own` fits the history of this leg in this mirror. `foreign` includes a split brain. */
   superblock: ['none', 'own', 'foreign', 'damaged', 'unknown'],
-  /** Whether `dmio leg remove` or `dmio leg replace` has marked the leg. */
-  wasRemoved: ['no', 'yes'],
   /** The persistent key (identity.ts), compared with that of the leg that was at this path. */
   key: ['same', 'other', 'unkeyed', 'unknown'],
 
@@ -84,9 +82,8 @@ export type AddInitiator = 'automatic' | 'operator' | 'force';
 
 export interface CreatePurpose {
   readonly kind: 'create';
-  /** `serve` runs existing legs without metadata, and `serve-create` is `dmio serve --create`. */
-  readonly by: 'operator' | 'force' | 'serve' | 'serve-create';
-  /** `from` is the leg that `--from` names. `first` is the source of `serve` and of a read-only mirror. */
+  readonly by: 'operator' | 'force';
+  /** `from` is the leg that `--from` names. `first` is the source of a read-only or `--assume-clean` mirror. */
   readonly role: 'first' | 'from' | 'other';
   readonly assumeClean: boolean;
   readonly hasExplicitSize: boolean;
@@ -190,15 +187,8 @@ function decideCreate(is: Is, purpose: CreatePurpose): LegVerdict {
 }
 
 function refuseContent(is: Is, { by, role, assumeClean }: CreatePurpose): LegVerdict | null {
-  if (by === 'serve-create') {
-    // The same command line may be repeated long after the leg was replaced.
-    if (is('superblock', 'unknown')) return refuse('unreachable');
-    if (is('superblock', 'none') && is('wasRemoved', 'yes')) return refuse('removed');
-  }
-  const superblock = by === 'operator' || by === 'serve' ? refuseSuperblock(is) : null;
+  const superblock = by === 'operator' ? refuseSuperblock(is) : null;
   if (superblock !== null) return superblock;
-  if (by === 'serve' || by === 'serve-create')
-    return role === 'other' ? refuseUnlessCopy(is, () => true, false) : null;
   if (by === 'force' || role === 'from') return null;
   const signature = refuseSignature(is);
   if (signature !== null || assumeClean || is('sample', 'zeros')) return signature;
@@ -246,16 +236,10 @@ function refuseTruncation(is: Is, { role, hasExplicitSize }: CreatePurpose): Leg
   return is('tail', 'zeros') ? null : refuse('too-large');
 }
 
-/**
- * If the first leg file is lost and the user repeats `dmio serve --create`, the command
- * would create an empty file and copy it over the surviving data.
- */
-function refuseEmptyLeg(is: Is, { by, assumeClean }: CreatePurpose): LegVerdict | null {
-  const isAtRisk = assumeClean
-    ? !is('emptyLeg', 'none')
-    : by === 'serve-create' && is('emptyLeg', 'first');
-  if (!isAtRisk || is('sample', 'zeros')) return null;
-  return refuse(assumeClean ? 'not-identical' : 'empty-source');
+/** A missing or empty leg cannot be identical to a leg with data, whatever `--assume-clean` claims. */
+function refuseEmptyLeg(is: Is, { assumeClean }: CreatePurpose): LegVerdict | null {
+  if (!assumeClean || is('emptyLeg', 'none') || is('sample', 'zeros')) return null;
+  return refuse('not-identical');
 }
 
 /**

@@ -3,7 +3,6 @@ import { ControlError } from '../../../core/control/error.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { hasData } from '../erase.ts';
-import { readRemovedSuperblock } from '../metadata.ts';
 import { findStaleRecord } from '../ownership.ts';
 import {
   createContentProbes,
@@ -21,7 +20,6 @@ import { classifySuperblock, isPartiallyCreated } from './superblocks.ts';
  * before the size, so that a wrong leg causes no needless shrink.
  */
 const REPORT_ORDER: readonly LegRefusalReason[] = [
-  'removed',
   'unreadable-record',
   'stale-source',
   'unreachable',
@@ -49,10 +47,6 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
     const leg = inspectLeg(path, {
       ...createContentProbes(legs, path, getFirst, getContent),
       superblock: () => (isRetry ? 'none' : classifySuperblock(path, metadata)),
-      async wasRemoved() {
-        const removed = await readRemovedSuperblock(legs.getBlockDeviceOrAbsent(path));
-        return removed === null ? 'no' : ['yes', removed.mirrorName];
-      },
       record() {
         // Without persistent keys, new files would be mistaken for earlier files at the same paths.
         const areNew = paths.every((other) => legs.created.includes(other));
@@ -99,45 +93,28 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
 
 function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason): ControlError {
   const { path, notes } = leg;
-  const { by, emptyLegs } = mirror;
-  const keep = by === 'serve-create' ? '' : `, and use --from ${shellQuote(path)}`;
+  const { emptyLegs } = mirror;
   const hasEmptyLeg = `leg ${emptyLegs[0]} is missing or empty, but ${path} contains data`;
   if (reason === 'unreadable-record') return new ControlError('io', notes.error ?? '');
   if (reason === 'stale-source')
     return wouldLoseData(`leg ${path} ${notes.record}. To continue anyway, use --force`);
-  if (reason === 'removed') {
-    return wouldLoseData(
-      `leg ${path} was removed from mirror ${notes.wasRemoved}, so its data is outdated. ` +
-        'Specify the current legs of that mirror. To use this leg in a new mirror, run dmio create',
-      { code: 'removed-leg', leg: path },
-    );
-  }
   if (reason === 'not-identical')
     return wouldLoseData(
-      `${hasEmptyLeg}, so the legs are not identical. Omit --assume-clean${keep}`,
+      `${hasEmptyLeg}, so the legs are not identical. Omit --assume-clean, and use --from ${shellQuote(path)}`,
     );
-  if (reason === 'empty-source') {
-    return wouldLoseData(
-      `${hasEmptyLeg}; the initial resync would overwrite that data. To keep the data, specify ${path} first`,
-    );
-  }
   return existingDataError(leg, reason, describeRemedy(mirror, path, reason));
 }
 
-function wouldLoseData(message: string, refusal?: ControlError['refusal']): ControlError {
-  return new ControlError('would-lose-data', message, refusal);
+function wouldLoseData(message: string): ControlError {
+  return new ControlError('would-lose-data', message);
 }
 
 /** Returns the advice for a leg with a superblock or data. */
 function describeRemedy(mirror: NewMirror, path: string, reason: LegRefusalReason): string {
-  const { by, from, marked, spec } = mirror;
+  const { from, marked, spec } = mirror;
   const paths = spec.legs;
   let remedy = 'to overwrite it, use --force';
-  if (by !== 'operator') {
-    remedy =
-      'it differs from the first leg, so the initial resync would overwrite it. ' +
-      'Specify the leg with the data to keep first, and erase the other leg with wipefs -a';
-  } else if (path === from || mirror.assumeClean)
+  if (path === from || mirror.assumeClean)
     remedy = 'to create a new mirror from its data, use --force';
   else if (from === undefined)
     remedy = `to keep that data, use --from ${shellQuote(path)}. To erase all legs, use --force`;

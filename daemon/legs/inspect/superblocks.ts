@@ -84,11 +84,11 @@ export async function readOneLegMetadata(
  * overwritten.
  */
 export function isPartiallyCreated(
-  marked: readonly LegWithMetadata[],
+  marked: readonly { readonly metadata: LegMetadata }[],
   paths: readonly string[],
 ): boolean {
   const uuids = marked.map(({ metadata }) => {
-    if (metadata.kind === 'invalid') return null;
+    if (metadata.kind !== 'superblock') return null;
     const { sequence, legs, mirrorUuid } = metadata.superblock;
     const hasSameLegs =
       legs.length === paths.length &&

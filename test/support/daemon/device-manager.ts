@@ -100,15 +100,13 @@ export function runCommand<C extends CommandName>(
 /** The fields of a request for a new device that a test cares about. */
 export type RequestFields = Partial<Omit<DeviceRequest, 'name'>>;
 
-/** Returns a request like that of `dmio create`, except that it creates no leg files. */
+/** Returns a request like that of `dmio create`. */
 export function toDeviceRequest(name: string, fields: RequestFields): DeviceRequest {
   return {
     name,
-    source: 'create',
     options: {},
     assumeClean: false,
     readOnly: false,
-    mayCreate: false,
     ...fields,
   };
 }

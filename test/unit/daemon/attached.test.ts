@@ -44,15 +44,13 @@ async function startDaemon(
     metrics: null,
     engine: 'node',
     autoReAdd: DEFAULT_RE_ADD_POLICY,
-    initialDevice: toDeviceRequest('data', {
-      linear: join(dir, `${basename(root)}.img`),
-      sizeBytes: 2 ** 20,
-      mayCreate: true,
-    }),
     nbdBlocks: new NbdSysfs(root),
   };
   const daemon = await Daemon.start(settings, openLog('silent'));
   await daemon.started;
+  const linear = join(dir, `${basename(root)}.img`);
+  if (!daemon.manager.has('data'))
+    await createAndList(daemon.manager, toDeviceRequest('data', { linear, sizeBytes: 2 ** 20 }));
   return daemon;
 }
 
@@ -78,10 +76,7 @@ it('starts an attached mirror whose state directory was deleted while no daemon 
   const first = await startDaemon(root, control, runtimeDir);
   const mirror = [join(root, 'a.img'), join(root, 'b.img')];
   const sizeBytes = 2 ** 20;
-  await createAndList(
-    first.manager,
-    toDeviceRequest('mounted', { mirror, sizeBytes, mayCreate: true }),
-  );
+  await createAndList(first.manager, toDeviceRequest('mounted', { mirror, sizeBytes }));
   await first.stop(0);
   writeFakeFile(join(root, `sys/block/nbd${INDEX}/pid`), `${PID}\n`);
   const settings = { connections: 1, timeoutSeconds: 10, deadSeconds: 300, sizeBytes };

@@ -22,7 +22,7 @@ const CREATE: CreatePurpose = {
   isReadOnly: false,
 };
 const PURPOSES: readonly LegPurpose[] = [
-  ...(['operator', 'force', 'serve', 'serve-create'] as const)
+  ...(['operator', 'force'] as const)
     .flatMap((by) => (['first', 'from', 'other'] as const).map((role) => ({ ...CREATE, by, role })))
     .flatMap((purpose) => BOOLEANS.map((assumeClean) => ({ ...purpose, assumeClean })))
     .flatMap((purpose) => BOOLEANS.map((hasExplicitSize) => ({ ...purpose, hasExplicitSize })))
@@ -133,12 +133,10 @@ describe('for all purposes and facts', () => {
     );
   });
 
-  it("only --force and serve --create overwrite another mirror's superblock", () => {
+  it("only --force overwrites another mirror's superblock", () => {
     expectAll(
       ({ purpose, verdict }) =>
-        'by' in purpose &&
-        !['force', 'serve-create'].includes(purpose.by) &&
-        verdict.kind === 'full-resync',
+        'by' in purpose && purpose.by !== 'force' && verdict.kind === 'full-resync',
       ({ facts }) =>
         facts.superblock !== undefined && !['foreign', 'unknown'].includes(facts.superblock),
     );
@@ -195,7 +193,6 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a filesystem on a new leg', CREATE, { ...NEW_LEG, signature: 'found' }, 'refuse has-data'],
   ['a filesystem on a new leg, with --force', FORCE, NEW_LEG, 'full-resync'],
   ['data without a signature', CREATE, { ...NEW_LEG, signature: 'none', sample: 'data' }, 'refuse has-data'],
-  ['a lost first leg', { ...CREATE, by: 'serve-create' }, { ...NEW_LEG, wasRemoved: 'no', signature: 'none', emptyLeg: 'first', sample: 'data' }, 'refuse empty-source'],
   ['a stale first leg', { ...CREATE, role: 'from' }, { record: 'stale' }, 'refuse stale-source'],
   ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { overhang: 'content' }, 'refuse too-large'],
   ['an added leg on which blkid fails', { kind: 'add', by: 'operator' }, { ...BLANK, signature: 'unknown' }, 'refuse unchecked'],

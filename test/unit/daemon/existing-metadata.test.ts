@@ -10,9 +10,9 @@ import { TestHost, runCommand } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 
-/** Creates or starts the mirror `name` on the leg paths in `mirror`, without an initial resync. */
+/** Creates the mirror `name` on the leg paths in `mirror`, without an initial resync. */
 const create = (name: string, mirror: string[]): Promise<unknown> =>
-  host.create(name, { mirror, assumeClean: true, source: 'serve', mayCreate: true });
+  host.create(name, { mirror, assumeClean: true });
 
 it('refuses the legs of a mirror that exists as a failed device', async () => {
   const legs = [host.createZeroFile('p'), host.createZeroFile('q')];
@@ -23,9 +23,8 @@ it('refuses the legs of a mirror that exists as a failed device', async () => {
   expect(host.manager.isFailed('data')).toBe(true);
   for (const leg of legs) renameSync(`${leg}.away`, leg);
   await expect(create('other', legs)).rejects.toMatchObject({
-    code: 'exists',
-    message:
-      'this mirror already exists as the failed device data. To start it from these legs, use dmio assemble',
+    code: 'would-lose-data',
+    message: expect.stringContaining('run: dmio assemble') as string,
   });
 });
 
@@ -65,8 +64,8 @@ describe('a mirror whose creation was interrupted by a crash', () => {
     const [first, second] = await createHalfFormatted();
     const blank = host.createZeroFile('blank');
     const expectedError = {
-      code: 'bad-leg',
-      message: expect.stringMatching(/: no dmiod superblock\. The other/) as string,
+      code: 'would-lose-data',
+      message: expect.stringMatching(/first belongs to mirror other/) as string,
     };
     await expect(create('other', [first, blank])).rejects.toMatchObject(expectedError);
     await runCommand(host.manager, 'assemble', { legs: [first], name: 'other' });

@@ -7,7 +7,6 @@ import { readSectors, submitOneRequest } from '../../../daemon/legs/sector-io.ts
 import type { DeviceManager } from '../../../daemon/devices/manager.ts';
 import {
   getBlockDevice,
-  createDeviceManager,
   toDeviceRequest,
   TestHost,
   runCommand,
@@ -73,12 +72,11 @@ it.each([
 ])(
   'treats legs without metadata as in sync only with assume-clean: %s',
   async (assumeClean, states) => {
-    const manager = createDeviceManager(null);
+    const { manager } = host;
     const request = toDeviceRequest('ro', {
       mirror: [host.createZeroFile('a'), host.createZeroFile('b')],
     });
-    await createAndList(manager, { ...request, readOnly: true, assumeClean, source: 'serve' });
+    await createAndList(manager, { ...request, readOnly: true, assumeClean });
     await expectRead(manager, Buffer.alloc(4096), states);
-    await manager.stopAll(0);
   },
 );

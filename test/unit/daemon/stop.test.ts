@@ -34,7 +34,8 @@ async function runStop(
     extensions += 1;
   };
   const signals = new SignalHandlers();
-  const options = { log, signals, ended: Promise.resolve(), onStopping, stopTimeoutMs: LIMIT_MS };
+  process.emit('SIGTERM');
+  const options = { log, signals, onStopping, stopTimeoutMs: LIMIT_MS };
   return [await runUntilStopped(daemon, options), extensions];
 }
 

@@ -9,7 +9,7 @@ import {
   checkPlainTcpAllowed,
 } from '../../../daemon/config/network.ts';
 import { matchesRule, parseAccessRule } from '../../../daemon/net/access.ts';
-import { STDIO_CLIENT, type ClientIdentity } from '../../../daemon/net/client.ts';
+import { INTERNAL_CLIENT, type ClientIdentity } from '../../../daemon/net/client.ts';
 import type { TlsPeer } from '../../../daemon/tls/handshake.ts';
 
 /** Returns the identity of a TCP client. `tls` is its TLS identity, or null without TLS. */
@@ -139,7 +139,7 @@ describe('a policy', () => {
       tcp('1.1.1.1', bob),
       ACCESS.WRITE,
     ],
-    ['the daemon itself attaches it', { allow: ['uid:1'] }, {}, STDIO_CLIENT, ACCESS.WRITE],
+    ['the daemon itself attaches it', { allow: ['uid:1'] }, {}, INTERNAL_CLIENT, ACCESS.WRITE],
   ] as const)('grants the right access when %s', (_, config, device, client, expected) => {
     expect(checkAccess(config, device, client)).toBe(expected);
   });
@@ -157,7 +157,7 @@ describe('a policy', () => {
     expect(getTlsMode(false, unix(0))).toBe(TLS_MODE.FORCED);
     expect(getTlsMode(true, unix(0))).toBe(TLS_MODE.SELECTIVE);
     expect(getTlsMode(true, tcp('127.0.0.1'))).toBe(TLS_MODE.FORCED);
-    expect(getTlsMode(true, STDIO_CLIENT)).toBe(TLS_MODE.OFF);
+    expect(getTlsMode(true, INTERNAL_CLIENT)).toBe(TLS_MODE.OFF);
     expect(getTlsMode(true, tcp('1.1.1.1', alice))).toBe(TLS_MODE.SECURED);
   });
 });

@@ -22,7 +22,7 @@ import {
   encodeWriter,
   type WriterRequest,
 } from '../../../core/nbd/writer.ts';
-import { STDIO_CLIENT } from '../../../daemon/net/client.ts';
+import { INTERNAL_CLIENT } from '../../../daemon/net/client.ts';
 import { ExportOwners, type OwnerStore } from '../../../daemon/net/owners.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/timing.ts';
@@ -144,7 +144,8 @@ it('keeps the results of two checks whose senders ask in turn', async () => {
   const { owners } = (await serve()).server;
   await owners.request('disk', claim(A));
   const checks = [B, makeWriter('c', 2)].map((writer) => ({ ...writer, intent: 'check' as const }));
-  const ask = (check: WriterRequest) => owners.admitWriter('disk', check, true, STDIO_CLIENT).kind;
+  const ask = (check: WriterRequest) =>
+    owners.admitWriter('disk', check, true, INTERNAL_CLIENT).kind;
   for (const check of checks) {
     expect(ask(check)).toBe('not-yet');
     // Without a store, a check completes before the next turn of the event loop.
@@ -181,7 +182,7 @@ it('keeps no backlog of claims that arrive during a takeover', async () => {
   for (let number = 1; number <= 1000; number += 1) {
     const id = number.toString(16).padStart(16, '0');
     const flooder = claim({ id, activation: id, number, host: 'c' });
-    server.owners.admitWriter('disk', flooder, true, STDIO_CLIENT);
+    server.owners.admitWriter('disk', flooder, true, INTERNAL_CLIENT);
   }
   await connectWriter(makeWriter('b', 2000));
   expect(stored).toEqual([1, 2000]);
@@ -271,7 +272,7 @@ describe('another activation of the owner', () => {
       name: 'disk',
       device: new MemoryDevice({ loop: createNodeLoop(), sectors: 8 }),
     });
-    const client = (address: string) => ({ ...STDIO_CLIENT, kind: 'tcp' as const, address });
+    const client = (address: string) => ({ ...INTERNAL_CLIENT, kind: 'tcp' as const, address });
     const negotiated = { ...DEFAULT_NEGOTIATED, activation: A.activation };
     const state = { identity: client(from), hasClientHungUp: false, abort: () => undefined };
     const owners = new ExportOwners({

@@ -131,7 +131,7 @@ it('accepts verify-clients with only a PSK file', () => {
   });
   const tls = { mode: 'required', 'psk-file': file, 'verify-clients': true } as const;
   expect(findMissingTlsSetting('psk:carol', tls)).toBeUndefined();
-  expect(findMissingTlsSetting('subject:CN=carol', tls)?.option).toBe('--tls-certificates DIR');
+  expect(findMissingTlsSetting('subject:CN=carol', tls)?.key).toBe('certificates');
 });
 
 it('accepts valid files, and does not read the files if TLS is off', () => {
