@@ -81,8 +81,8 @@ export interface AttachmentsOptions {
   readonly log: Log;
   /** An existing directory in which temporary sockets for nbd-client are created. */
   readonly socketDir: string;
-  /** The path of the state file, or null if attachments are not persisted. */
-  readonly statePath: string | null;
+  /** The path of the state file. */
+  readonly statePath: string;
   /**
    * The path of a copy of the state file in the state directory, or null for none. The copy is
    * shared with 1.0.0-rc.1 and with a daemon that is started manually. It may fail to be read or written.
@@ -119,7 +119,7 @@ export class Attachments {
     const { statePath, sysfs, log } = options;
     this.filesystems = new FilesystemChecker(sysfs);
     this.ioErrors = new IoErrors({
-      path: statePath === null ? null : join(dirname(statePath), 'attached-io.json'),
+      path: join(dirname(statePath), 'attached-io.json'),
       sysfs,
       log,
       formatRecovery: (attached) => this.formatRecovery(attached),
@@ -137,7 +137,6 @@ export class Attachments {
    */
   loadState(): void {
     const { statePath, sysfs, log } = this.options;
-    if (statePath === null) return;
     const recorded = readAttachState(statePath, sysfs.bootId);
     const all = [
       ...recorded,
@@ -169,7 +168,7 @@ export class Attachments {
    */
   async restoreIfDeleted(): Promise<void> {
     const { statePath, copyPath } = this.options;
-    if (statePath === null || this.reconnectors.size === 0) return;
+    if (this.reconnectors.size === 0) return;
     await this.copyWrites.drain();
     const paths = copyPath === null ? [statePath] : [statePath, copyPath];
     const errors = await Promise.all(paths.map((path) => access(path).catch(getErrorCode)));
@@ -563,7 +562,6 @@ export class Attachments {
   /** Writes the state file, and later its copy. Logs and returns a failure of the former, or returns null. */
   private saveState(): string | null {
     const { statePath, copyPath, sysfs, log } = this.options;
-    if (statePath === null) return null;
     const attached = [...this.reconnectors.values()].map((reconnector) => reconnector.attached);
     try {
       writeAttachState(statePath, sysfs.bootId, attached);

@@ -46,8 +46,8 @@ const fileSchema = z.object({
 type Entry = z.infer<typeof entrySchema>;
 
 interface IoErrorsOptions {
-  /** The path of attached-io.json, or null if nothing is stored. */
-  readonly path: string | null;
+  /** The path of attached-io.json. */
+  readonly path: string;
   readonly sysfs: Pick<NbdSysfs, 'bootId' | 'readRequestTimeMs'>;
   readonly log: Log;
   formatRecovery(attached: AttachedDevice): string;
@@ -74,7 +74,6 @@ export class IoErrors {
    */
   load(attached: readonly AttachedDevice[]): void {
     const { path, sysfs, log } = this.options;
-    if (path === null) return;
     try {
       const remedy = 'Check the filesystems on the attached devices';
       const file = readVolatileJson({ path, kind: 'list of I/O errors', remedy }, fileSchema);
@@ -137,7 +136,6 @@ export class IoErrors {
 
   private save(): void {
     const { path, sysfs, log } = this.options;
-    if (path === null) return;
     const devices = [...this.entries.values()];
     try {
       writeVolatileJson(

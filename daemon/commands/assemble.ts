@@ -89,7 +89,7 @@ async function assembleAndList(
       mirrorName,
       requestedName,
     );
-    if (record === null) await manager.context.store?.checkWritable(`assemble device ${name}`);
+    if (record === null) await manager.context.store.checkWritable(`assemble device ${name}`);
     return await manager.withNameLock(name, async () => {
       const { device, leftOut } = await assembleDevice(name, opened, record, manager.context);
       await manager.addRunning(device);

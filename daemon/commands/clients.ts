@@ -49,7 +49,7 @@ export const CLIENT_HANDLERS = {
     if (!(isRemoved && resetEpoch && owners.getOwner(name) !== null))
       manager.devices.getOrThrow(name);
     await owners.clear(name, { force, resetEpoch });
-    if (force) await manager.context.store?.outdated.remove(name);
+    if (force) await manager.context.store.outdated.remove(name);
     return { exports: [describeOwner(name, owners)] };
   },
 } satisfies Partial<Handlers>;

@@ -19,7 +19,7 @@ export async function create(
   { manager, handover, signal }: Call<'create'>,
 ): Promise<CommandResults['create']> {
   const { name } = args;
-  await manager.context.store?.checkWritable(`create device ${name}`);
+  await manager.context.store.checkWritable(`create device ${name}`);
   const { device, createdLegs } = await (args.forward === undefined
     ? createAndList(manager, { ...argsToDeviceRequest(args), epoch: args.epoch, signal })
     : createForwarder(manager, handover, name, checkForwardArgs(args)));

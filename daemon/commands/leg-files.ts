@@ -116,7 +116,7 @@ export async function deleteLegFile(volume: string, call: Call<'remove'>): Promi
   if (!devices.has(name) && server.owners.getOwner(name) === null) return false;
   if (devices.has(name)) await remove({ name }, call);
   if (await pathMayExist(path)) await deleteFile(path);
-  await call.manager.context.store?.outdated.remove(name);
+  await call.manager.context.store.outdated.remove(name);
   await server.owners.clear(name, { force: false, resetEpoch: true });
   return true;
 }

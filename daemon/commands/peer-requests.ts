@@ -52,7 +52,7 @@ async function dispatch(
       await recordStanding(services.manager, name, request);
       return {};
     case 'mark':
-      return { mark: (await services.manager.context.store?.outdated.read(name)) ?? null };
+      return { mark: await services.manager.context.store.outdated.read(name) };
     case 'stopping':
       await letLegLeave(services.manager, request.host, name);
       return {};

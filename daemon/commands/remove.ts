@@ -46,7 +46,7 @@ export async function remove(
   if (isFailed ? entry.isTakenOver : entry.state.kind === 'taken-over')
     forwarding.forgetForwarders(name);
   if (!force) clients.checkNoneExpected(name, `remove device ${name} without --force`);
-  if (!force) await manager.context.store?.checkWritable(`remove device ${name}`);
+  if (!force) await manager.context.store.checkWritable(`remove device ${name}`);
   // A command that waits for an unreachable leg would otherwise hold the lock indefinitely.
   if (force && !isFailed && manager.isLocked(name))
     await entry.runner.call('abort-wait-for-last-legs', null);
@@ -102,8 +102,8 @@ async function removeRunning(
   const isTagged = capabilities.isOnLegs && !currentLegs.isReadOnly;
   const disks = currentLegs.openPaths.filter((leg) => isTagged && currentLegs.isOpenDisk(leg));
   const flushError = await manager.stop(device);
-  const record = recordWriter?.current ?? null;
-  const lastState = record?.mirror ?? manager.closing.finalStates.get(name) ?? null;
+  const record = recordWriter.current;
+  const lastState = record.mirror;
   try {
     await removeDeviceRecord(store, name, recordWriter, force);
   } catch (error) {

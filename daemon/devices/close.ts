@@ -53,12 +53,6 @@ export class ClosingDevices {
   private finishedSteps = 0;
   /** The `performance.now()` until which each device that is being flushed may still fail a hung leg. */
   private readonly failoverEndsMs = new Map<Device, number>();
-  /**
-   * The final leg states of stopped devices by name, kept only by a daemon without a state
-   * directory (`dmio serve`). The value is null unless the device was a mirror with the in-memory
-   * `core` log, which stores the states nowhere.
-   */
-  readonly finalStates = new Map<string, SuperblockUpdate | null>();
 
   constructor(log: Log, pollMs = PROGRESS_POLL_MS) {
     this.log = log;
@@ -155,12 +149,6 @@ export class ClosingDevices {
     const errorText = (await device.shutDown().catch(describeError)) ?? null;
     this.finishedSteps += 1;
     if (errorText !== null) this.log.error({ device: device.name }, errorText);
-    const { capabilities, recordWriter, runner } = device;
-    if (recordWriter !== null) return errorText;
-    const finalStates = capabilities.isVolatile
-      ? await runner.call('get-leg-states', null).catch(() => null)
-      : null;
-    this.finalStates.set(device.name, finalStates);
     return errorText;
   }
 

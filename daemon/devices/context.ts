@@ -35,7 +35,7 @@ interface DaemonView {
   listRunning(): readonly {
     readonly name: string;
     readonly currentLegs: Pick<OpenLegs, 'isOpen' | 'setKey' | 'missing'>;
-    readonly recordWriter: DeviceRecordWriter | null;
+    readonly recordWriter: DeviceRecordWriter;
   }[];
   /** Returns the number of connected and expected writers, including an attachment and a remote mirror. */
   countWriters(name: string): number;
@@ -50,8 +50,7 @@ export interface DeviceContext {
   /** The services that targets need, such as the event loop and the logger. */
   readonly environment: TargetEnvironment;
   readonly exports: ExportTable;
-  /** The state directory, or null for a daemon that persists nothing (`dmio serve`). */
-  readonly store: StateStore | null;
+  readonly store: StateStore;
   readonly engine: EngineName;
   readonly reAddPolicy: ReAddPolicy;
   readonly onEvent: (device: string, event: MirrorEvent) => void;

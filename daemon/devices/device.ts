@@ -55,7 +55,7 @@ export interface DeviceOptions {
   readonly exported: ServedExport;
   readonly runner: Runner;
   readonly legs: OpenLegs;
-  readonly recordWriter: DeviceRecordWriter | null;
+  readonly recordWriter: DeviceRecordWriter;
 }
 
 /** A running device. `FailedDevice` represents a device that could not start. */
@@ -64,7 +64,7 @@ export class Device {
   readonly exported: ServedExport;
   readonly legManager: LegManager;
   readonly runner: Runner;
-  readonly recordWriter: DeviceRecordWriter | null;
+  readonly recordWriter: DeviceRecordWriter;
   readonly currentLegs: OpenLegs;
   /** Legs that a mirror has gained or lost since it started are not reflected here. */
   definition: DeviceDefinition;
@@ -99,16 +99,14 @@ export class Device {
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
     const hasSuperblocks = this.capabilities.isOnLegs && !currentLegs.isReadOnly;
-    const stateFiles = hasSuperblocks ? context.store?.stateFiles : undefined;
-    this.stateCatchUp = new StateCatchUp(this, stateFiles ?? null);
-    if (recordWriter !== null) {
-      recordWriter.onDeviceStarted();
-      recordWriter.onHealthChange = (errorText) => {
-        this.stateCatchUp.check();
-        if (errorText !== null) log.error({ device: name }, describeDeviceReason(errorText, name));
-        else log.info({ device: name }, 'the device record is writable again');
-      };
-    }
+    const stateFiles = hasSuperblocks ? context.store.stateFiles : null;
+    this.stateCatchUp = new StateCatchUp(this, stateFiles);
+    recordWriter.onDeviceStarted();
+    recordWriter.onHealthChange = (errorText) => {
+      this.stateCatchUp.check();
+      if (errorText !== null) log.error({ device: name }, describeDeviceReason(errorText, name));
+      else log.info({ device: name }, 'the device record is writable again');
+    };
     currentLegs.timeouts.getOption = () => this.definition.options.legTimeout;
     if (currentLegs.stateFile !== null) currentLegs.stateFile.timeouts = currentLegs.timeouts;
     // The call fails if the device has already stopped.
@@ -121,9 +119,9 @@ export class Device {
       environment,
       hasSuperblocks,
       preallocates: this.definition.options.preallocate === true,
-      legList: recordWriter === null ? null : new PersistedLegList(recordWriter, runner),
+      legList: new PersistedLegList(recordWriter, runner),
       publish: (event) => context.publish(name, event),
-      saveRecord: async () => recordWriter?.save(),
+      saveRecord: () => recordWriter.save(),
       transferOwnership: (taken) => transferLegOwnership(context, name, taken),
     });
     const isAutomatic = reAddPolicy.isAutomatic && this.kind === 'native-log';
@@ -270,7 +268,7 @@ export class Device {
     const cause =
       removal ??
       waiting ??
-      this.recordWriter?.writeError ??
+      this.recordWriter.writeError ??
       (state === 'failed' ? failure : (warning ?? this.currentLegs.stateFileError));
     // A failed write of the state file raises no event.
     if (reason?.code === 'state-file-unwritable') this.stateCatchUp.check();
@@ -387,7 +385,7 @@ export class Device {
     this.autoReAdd.stop();
     this.changeState({ kind: 'taken-over', cause: event.cause });
     // The record writer logs a failed write and reports it in the status.
-    this.recordWriter?.saveTakeover(event.cause).catch(() => undefined);
+    this.recordWriter.saveTakeover(event.cause).catch(() => undefined);
   }
 
   progress(): number {
@@ -454,8 +452,7 @@ export class Device {
     // The call fails if the I/O thread has died, and the legs are then idle.
     const busy = await this.runner.call('list-busy-legs', null).catch(() => []);
     if (busy.length === 0) return;
-    if (this.recordWriter !== null)
-      await saveWriteStamps(this.currentLegs, this.recordWriter, busy);
+    await saveWriteStamps(this.currentLegs, this.recordWriter, busy);
     await this.currentLegs.closeAllExcept(busy);
   }
 
@@ -468,7 +465,7 @@ export class Device {
   async releaseLegs(onIdle?: () => void): Promise<void> {
     await this.runner.waitUntilIdle();
     onIdle?.();
-    if (this.recordWriter !== null) await saveWriteStamps(this.currentLegs, this.recordWriter);
+    await saveWriteStamps(this.currentLegs, this.recordWriter);
     await this.currentLegs.close();
   }
 
@@ -482,6 +479,6 @@ export class Device {
     await this.shutDown();
     await this.runner.waitUntilIdle();
     await this.currentLegs.rollBack();
-    await this.recordWriter?.remove();
+    await this.recordWriter.remove();
   }
 }

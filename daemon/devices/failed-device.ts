@@ -52,7 +52,7 @@ export function stillFailedError(name: string, error: unknown): ControlError {
 
 interface RunningDevice {
   readonly name: string;
-  readonly recordWriter: { readonly current: DeviceRecord } | null;
+  readonly recordWriter: { readonly current: DeviceRecord };
 }
 
 /** A device that cannot serve I/O. This class offers the same reporting methods as `Device`. */
@@ -86,9 +86,8 @@ export class FailedDevice {
     { name, recordWriter }: RunningDevice,
     code: 'data-plane-died' | 'not-responding',
   ): FailedDevice {
-    const record = recordWriter?.current ?? null;
     const reason = describeDeviceReason({ code }, name);
-    return new FailedDevice(name, reason, record, { code });
+    return new FailedDevice(name, reason, recordWriter.current, { code });
   }
 
   status(): DeviceStatus {

@@ -42,7 +42,7 @@ interface ForwardingDevice {
   readonly name: string;
   definition: DeviceDefinition;
   readonly runner: Runner;
-  readonly recordWriter: DeviceRecordWriter | null;
+  readonly recordWriter: DeviceRecordWriter;
   readonly currentLegs: OpenLegs;
   readonly log: Log;
 }
@@ -210,10 +210,9 @@ export class Forwarding {
   /** Changes the definition, and writes the record if it differs. @throws ControlError with code `io` */
   private async save(definition: DeviceDefinition): Promise<void> {
     const { device } = this;
-    if (isDeepStrictEqual(definition, device.definition) && !device.recordWriter?.writeError)
-      return;
+    if (isDeepStrictEqual(definition, device.definition) && !device.recordWriter.writeError) return;
     device.definition = definition;
-    await device.recordWriter?.replace(definition);
+    await device.recordWriter.replace(definition);
   }
 
   private async run(signal: AbortSignal): Promise<void> {

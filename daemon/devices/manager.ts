@@ -109,9 +109,9 @@ export class DeviceManager {
     this.server = options.server;
     this.log = options.log;
     this.closing = new ClosingDevices(options.log);
-    const copies = options.store?.copies;
-    this.events = new EventLog(options.store?.eventsPath ?? null, copies);
-    this.incidents = new IncidentLog(options.store?.incidentsDir ?? null, copies);
+    const { copies } = options.store;
+    this.events = new EventLog(options.store.eventsPath, copies);
+    this.incidents = new IncidentLog(options.store.incidentsDir, copies);
     this.context = {
       ...options,
       daemon: {
@@ -133,7 +133,7 @@ export class DeviceManager {
       onWorkerDeath: (name, reason) => this.onWorkerDeath(name, reason),
     };
     this.transfers = new TransferLog(
-      options.store?.transfersDir ?? null,
+      options.store.transfersDir,
       (name, event) => this.publish(name, event),
       copies,
     );
@@ -171,11 +171,10 @@ export class DeviceManager {
 
   /**
    * Stops a mirror whose open legs no longer work, and lists it as failed. Clients are disconnected,
-   * but an attached /dev/nbdN waits for the next start. Does nothing without a device record.
+   * but an attached /dev/nbdN waits for the next start.
    */
   async stopWithoutLegs(device: Device): Promise<void> {
     const { name, recordWriter } = device;
-    if (recordWriter === null) return;
     await this.withNameLock(name, async () => {
       await this.stop(device, 'all its legs were lost');
       this.addFailed(name, 'all legs of the device were lost', recordWriter.current);
@@ -485,13 +484,11 @@ export class DeviceManager {
     if (failure === undefined) this.devices.delete(name);
     else {
       const reason = `the device is stopping, because ${failure}`;
-      this.devices.set(name, new FailedDevice(name, reason, device.recordWriter?.current ?? null));
+      this.devices.set(name, new FailedDevice(name, reason, device.recordWriter.current));
     }
     this.notifier.notify(name);
     const flushError = await this.closing.close(device, isExiting);
     if (isExiting) this.verifiers.onStopped(device, flushError === null);
-    // A device without a record will not start again, so nothing else would release its legs.
-    if (device.recordWriter === null) await device.currentLegs.releaseClaims();
     return flushError;
   }
 

@@ -55,7 +55,7 @@ export class DeviceRegistry extends Map<string, Entry> {
     const device = this.findRunning(name);
     if (device === undefined) return this.getFailed(name)?.record ?? undefined;
     const { definition, recordWriter } = device;
-    const legs = (recordWriter?.legPaths ?? definition.spec.legs).map((path) => ({ path }));
+    const legs = recordWriter.legPaths.map((path) => ({ path }));
     return { ...definition, spec: withLegs(definition.spec, legs) };
   }
 

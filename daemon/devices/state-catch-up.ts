@@ -20,7 +20,7 @@ interface RecordedDevice {
   readonly log: Log;
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
-  readonly recordWriter: DeviceRecordWriter | null;
+  readonly recordWriter: DeviceRecordWriter;
   readonly isSuspended: boolean;
   readonly legManager: { runExclusive(change: () => Promise<void>): Promise<void> };
 }
@@ -41,7 +41,7 @@ export class StateCatchUp {
   /** Call this when the leg states may have changed, or a write to the state directory has failed. */
   check(): void {
     if (this.isStopped) return;
-    if (this.device.recordWriter?.writeError) this.schedule();
+    if (this.device.recordWriter.writeError) this.schedule();
     if (this.stateFiles === null) return;
     // The calls fail if the device has stopped.
     const committed = this.device.runner.call('wait-for-commit', null).catch(() => undefined);
@@ -52,7 +52,7 @@ export class StateCatchUp {
   async verifyFiles(): Promise<void> {
     const { name, log, recordWriter } = this.device;
     if (this.timer !== undefined) return;
-    const isLost = (await recordWriter?.isFileLost()) === true || (await this.isStateFileLost());
+    const isLost = (await recordWriter.isFileLost()) || (await this.isStateFileLost());
     if (!isLost || this.isStopped) return;
     log.warn(
       { device: name },
@@ -95,7 +95,7 @@ export class StateCatchUp {
   private async catchUp(): Promise<void> {
     const { runner, currentLegs, recordWriter, isSuspended } = this.device;
     // This also tests the directory, so that the legs are not written for a hopeless attempt.
-    if ((await recordWriter?.waitUnlessHung(recordWriter.save())) === false) return;
+    if (!(await recordWriter.waitUnlessHung(recordWriter.save()))) return;
     if (await this.isStateFileLost()) await this.closeStateFile();
     const latest = await this.updateCopy();
     if (latest === null || this.stateFiles === null) return;

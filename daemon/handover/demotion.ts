@@ -38,7 +38,7 @@ export function demoteFormerServers(manager: DeviceManager, signal: AbortSignal)
 function findFailedRecord({ devices }: DeviceManager, name: string): DeviceRecord | undefined {
   const device = devices.findRunning(name);
   const isTakenOver = device?.state.kind === 'taken-over';
-  const record = isTakenOver ? device.recordWriter?.current : devices.getFailed(name)?.record;
+  const record = isTakenOver ? device.recordWriter.current : devices.getFailed(name)?.record;
   if (!record?.mirror || record.restart === false || record.writer?.isEpochFixed) return undefined;
   return record.spec.legs.some((leg) => parsePeerUri(leg) !== null) ? record : undefined;
 }
@@ -68,6 +68,6 @@ async function tryDemotion(manager: DeviceManager, name: string): Promise<void> 
     }
     await manager.addRunning(await startForwarder(name, server, 'required', manager.context));
     manager.publish(name, { kind: 'device-moved', leg: null, role: 'forward', host: server.host });
-    await manager.context.store?.stateFiles.remove(server.mirrorUuid);
+    await manager.context.store.stateFiles.remove(server.mirrorUuid);
   });
 }

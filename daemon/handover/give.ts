@@ -30,7 +30,6 @@ async function checkMovable(device: Device, { daemon }: DeviceContext): Promise<
   const active = legs.filter((leg) => isActiveState(leg.state)).map(({ leg }) => leg);
   const local = active.find((leg) => parsePeerUri(leg) === null);
   const permanent =
-    (device.recordWriter === null && 'dmio serve runs it. Use dmio create or dmio assemble') ||
     ((definition.restart === false || currentLegs.writer.isEpochFixed === true) &&
       'it was assembled with --no-restart or --epoch, so a cluster manager must move it') ||
     (definition.readOnly && 'it is read-only') ||
@@ -58,8 +57,8 @@ async function checkMovable(device: Device, { daemon }: DeviceContext): Promise<
 }
 
 /** Returns the legs that another host needs, without a call to the I/O thread, which may be blocked. */
-export function listPeerLegs({ recordWriter, definition, currentLegs }: Device): string[] {
-  return (recordWriter?.legPaths ?? definition.spec.legs).filter(
+export function listPeerLegs({ recordWriter, currentLegs }: Device): string[] {
+  return recordWriter.legPaths.filter(
     (leg) => parsePeerUri(leg) !== null && !isUnconfirmedKey(currentLegs.keys.get(leg)),
   );
 }
@@ -100,11 +99,11 @@ export function grantMirror(
       ...device.definition,
       ...defineForwarder(device.name, { ...state, ...request }),
     };
-    const previousLegs = recordWriter?.current.mirror?.legs;
+    const previousLegs = recordWriter.current.mirror?.legs;
     try {
       await runner.call('hold-clients', null);
       await runner.call('suspend', { flush: true });
-      await recordWriter?.replace(next, []).catch(async (error: unknown) => {
+      await recordWriter.replace(next, []).catch(async (error: unknown) => {
         // If this fails too, a crash may complete the move, which is safe.
         await recordWriter.replace(device.definition, previousLegs).catch(() => undefined);
         throw error;
@@ -136,7 +135,7 @@ export async function becomeForwarder(
   const legs = await openNoLegs(name, context, currentLegs.writer);
   await runner.replace({ definition, legs, plan: null });
   // The next start of the daemon deletes a leftover state file, and the next move replaces it.
-  await context.store?.stateFiles.remove(device.definition.mirrorUuid).catch((error: unknown) => {
+  await context.store.stateFiles.remove(device.definition.mirrorUuid).catch((error: unknown) => {
     log.warn({ device: name, why: describeError(error) }, 'cannot delete the mirror state file');
   });
   return new Device({ definition, exported, runner, legs, recordWriter }, context);

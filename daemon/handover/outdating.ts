@@ -30,7 +30,6 @@ export async function recordStanding(
   name: string,
   report: StandingReport,
 ): Promise<void> {
-  if (store === null) throw new ControlError('unsupported', 'it has no state directory');
   await store.outdated.update(name, (mark) => {
     const hasServedAlone = store.listDeviceFiles().some((file) => {
       if (file.mirrorUuid !== report.mirrorUuid || file.writer?.id === report.writer.id)

@@ -26,16 +26,16 @@ const SIZE_QUERY_TIMEOUT_MS = 1000;
 interface RecordedDevice {
   readonly name: string;
   readonly currentLegs: OpenLegs;
-  readonly recordWriter: DeviceRecordWriter | null;
+  readonly recordWriter: DeviceRecordWriter;
 }
 
 /** Maps a leg's path to the sizes, in sectors, that the leg had when metadata was written to it. */
 export type FormattedSizes = ReadonlyMap<string, readonly number[]>;
 
 /** Collects the recorded sizes of all legs from all device records. */
-export function getRecordedLegSizes(store: StateStore | null): FormattedSizes {
+export function getRecordedLegSizes(store: StateStore): FormattedSizes {
   const lengths = new Map<string, readonly number[]>();
-  for (const { legs } of store?.listDeviceFiles() ?? []) {
+  for (const { legs } of store.listDeviceFiles()) {
     for (const { path, deviceSectors } of legs) {
       lengths.set(path, [...(lengths.get(path) ?? []), deviceSectors]);
     }
@@ -54,8 +54,8 @@ export async function checkNoGrownLegs({
   currentLegs,
   recordWriter,
 }: RecordedDevice): Promise<void> {
-  const record = recordWriter?.current;
-  if (record?.spec.kind !== 'mirror' || !getCapabilities(record.spec.metadata).isOnLegs) return;
+  const record = recordWriter.current;
+  if (record.spec.kind !== 'mirror' || !getCapabilities(record.spec.metadata).isOnLegs) return;
   const queries = record.mirror?.legs.map(async ({ path, deviceSectors = 0 }) => {
     return {
       path,
@@ -83,8 +83,8 @@ export async function checkNoGrownLegs({
  * so for a file or an export, it sees only the size that was read at the start or by a resize.
  */
 export function listGrownLegs({ currentLegs, recordWriter }: RecordedDevice): readonly string[] {
-  const { spec, mirror } = recordWriter?.current ?? {};
-  if (spec?.kind !== 'mirror' || !getCapabilities(spec.metadata).isOnLegs) return [];
+  const { spec, mirror } = recordWriter.current;
+  if (spec.kind !== 'mirror' || !getCapabilities(spec.metadata).isOnLegs) return [];
   return (mirror?.legs ?? []).flatMap(({ path, deviceSectors: recordedSectors = 0 }) => {
     const sectors = getKnownSectors(currentLegs, path);
     const hasGrown = recordedSectors !== 0 && sectors > recordedSectors;
@@ -102,8 +102,8 @@ export function computeSpareBytes(
   device: RecordedDevice & { readonly name: string },
 ): number | undefined {
   const { currentLegs, recordWriter } = device;
-  const { spec, mirror } = recordWriter?.current ?? {};
-  if (spec?.kind !== 'mirror') return undefined;
+  const { spec, mirror } = recordWriter.current;
+  if (spec.kind !== 'mirror') return undefined;
   const fixed = currentLegs.openPaths.filter((path) => !canExtend(device, path));
   const capacities = fixed.map((path) => {
     const sectors = getKnownSectors(currentLegs, path);

@@ -22,11 +22,8 @@ export interface LegContext {
   readonly hasSuperblocks: boolean;
   /** The device option `preallocate`, which cannot change while the device runs. */
   readonly preallocates: boolean;
-  /**
-   * Saves the mirror's list of legs in the device record. Null if the daemon has no state
-   * directory, and the device therefore has no record.
-   */
-  readonly legList: PersistedLegList | null;
+  /** Saves the mirror's list of legs in the device record. */
+  readonly legList: Pick<PersistedLegList, 'add' | 'refresh'>;
   /**
    * Durably saves the device record, including each open leg's key and write stamp.
    * @throws ControlError with code `io`

@@ -215,14 +215,14 @@ export class LegHotAdder {
     await transferOwnership(new Map([[path, currentLegs.keys.get(path) ?? '']]));
     try {
       const info = await this.attachToMirror(request, validated, block.sectors);
-      await legList?.refresh();
+      await legList.refresh();
       await reprobeLegs([currentLegs.devices.get(path)]);
       return info;
     } catch (error) {
       // After a failed add, remove the leg from the device record again, unless the mirror still
       // holds the leg (LegNotPersistedError). Such a leg stays in the record until the mirror
       // releases it.
-      if (!(error instanceof LegNotPersistedError)) await legList?.refresh();
+      if (!(error instanceof LegNotPersistedError)) await legList.refresh();
       throw error;
     }
   }
@@ -256,7 +256,7 @@ export class LegHotAdder {
     if (typeof mode === 'object') {
       const uuid = randomUUID();
       await this.externalWrites.onLegAdded(path);
-      await legList?.add({ uuid, path, deviceSectors: sectors });
+      await legList.add({ uuid, path, deviceSectors: sectors });
       return this.awaitAttach(path, runner.call('add-leg', { ...mode, uuid, device }));
     }
     assert(leg !== null, 'the leg is neither new nor known');
@@ -264,7 +264,7 @@ export class LegHotAdder {
       const { legUuid: uuid, deviceSectors } = metadata.superblock;
       // The next start finds a disk that udev has linked even under the old name in the record.
       const disk = await sightDisk({ uuid, path: leg, deviceSectors });
-      if (disk?.isLinked !== true) await legList?.add({ uuid, path, deviceSectors });
+      if (disk?.isLinked !== true) await legList.add({ uuid, path, deviceSectors });
     }
     const info = await this.awaitAttach(
       path,

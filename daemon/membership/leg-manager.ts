@@ -220,7 +220,7 @@ export class LegManager {
       if (needsTag) await tagReleasedDisk(leg, environment);
     };
     const closed = close();
-    closed.then(() => this.context.legList?.refresh()).catch(() => undefined);
+    closed.then(() => this.context.legList.refresh()).catch(() => undefined);
     const closing = closed.finally(() => {
       this.closing.delete(closing);
       this.releaseWaiters.get(leg)?.(warnings);

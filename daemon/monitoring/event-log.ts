@@ -42,7 +42,7 @@ export class EventLog {
     string,
     { readonly count: number; readonly lastSeq: number }
   >();
-  private readonly file: string | null;
+  private readonly file: string;
   private readonly copies: FileCopies;
   private linesInFile: number;
   /** The latest event that a replacement of the file has included. */
@@ -51,12 +51,12 @@ export class EventLog {
 
   /**
    * Loads the stored events, if any.
-   * @param file the file that stores the events as JSON lines, or null to keep them only in memory
+   * @param file the file that stores the events as JSON lines
    */
-  constructor(file: string | null = null, copies = NO_COPIES) {
+  constructor(file: string, copies = NO_COPIES) {
     this.file = file;
     this.copies = copies;
-    this.events = file === null ? [] : readEventFile(file, copies);
+    this.events = readEventFile(file, copies);
     this.count = this.events.at(-1)?.seq ?? 0;
     // Make the next event rewrite the file, which discards damaged and surplus lines.
     this.linesInFile = MAX_FILE_LINES;
@@ -67,7 +67,7 @@ export class EventLog {
     const added = { seq: this.count, time: new Date().toISOString(), ...event };
     this.events.push(added);
     if (this.events.length > MAX_EVENTS) this.evictFromBusiestDevice();
-    if (this.file !== null) this.persist(this.file, added);
+    this.persist(added);
   }
 
   /**
@@ -75,12 +75,12 @@ export class EventLog {
    * failed write, and whenever the file has reached `MAX_FILE_LINES`, the write instead replaces the
    * file with all events in memory. Errors are ignored, because `copies` repeats a failed replacement.
    */
-  private persist(file: string, added: EventStatus): void {
+  private persist(added: EventStatus): void {
     const write = async (): Promise<void> => {
       if (added.seq <= this.lastWrittenSeq) return;
       if (this.linesInFile < MAX_FILE_LINES) {
         this.linesInFile += 1;
-        const appended = appendFile(file, formatLines([added]), { mode: 0o600 });
+        const appended = appendFile(this.file, formatLines([added]), { mode: 0o600 });
         if (
           await appended.then(
             () => true,
@@ -92,7 +92,7 @@ export class EventLog {
       const lines = this.events.length;
       this.lastWrittenSeq = this.count;
       this.linesInFile = MAX_FILE_LINES;
-      await this.copies.save(file, formatLines(this.events));
+      await this.copies.save(this.file, formatLines(this.events));
       this.linesInFile = lines;
     };
     this.writes.run(write).catch(() => undefined);

@@ -63,7 +63,7 @@ let ledger: ConnectionLedger | null = null;
 
 /**
  * Opens the ledger in the state directory `dir` and starts waiting for the connections that the
- * previous daemon left behind. If this function is never called, as in `dmio serve`,
+ * previous daemon left behind. If this function is never called, as in tools such as `dmio zero-superblock`,
  * `recordConnection` does nothing.
  * @throws ControlError with code `io` if the ledger cannot be read
  */

@@ -31,7 +31,7 @@ import { extendPeerLegs, MIN_SPARE_BYTES } from './peer-legs.ts';
  * @throws ControlError with code `io`
  */
 export async function checkRecordWritable({ recordWriter }: Device): Promise<void> {
-  await recordWriter?.save();
+  await recordWriter.save();
 }
 
 /**
@@ -54,7 +54,7 @@ export async function growMirrorTo(device: Device, spec: MirrorSpec): Promise<vo
     const states = await runner.call('get-leg-states', null);
     device.definition = { ...device.definition, spec: live.spec };
     // The superblocks are authoritative, and the next write of the record includes this change.
-    await device.recordWriter?.replace(device.definition, states?.legs).catch(() => undefined);
+    await device.recordWriter.replace(device.definition, states?.legs).catch(() => undefined);
   }
   await reprobeLegs(currentLegs.devices.values());
 }
@@ -207,11 +207,11 @@ export async function growLinearTo(device: Device, sectors: number): Promise<voi
   const deviceSectors = new Map([...currentLegs.devices].map(([path, leg]) => [path, leg.sectors]));
   await device.suspend(true);
   try {
-    await recordWriter?.replace(next);
+    await recordWriter.replace(next);
     await runner.call('grow', { sectors, originSectors: undefined, deviceSectors });
     device.definition = next;
   } catch (error) {
-    await recordWriter?.replace(definition).catch(() => undefined);
+    await recordWriter.replace(definition).catch(() => undefined);
     throw error;
   } finally {
     await device.resume();

@@ -189,11 +189,11 @@ export async function activateDevice(
 
   // 3. Make the device record durable before clients can use the device.
   const pendingStamps = keepEvidenceOfExternalWrites(activation, context);
-  const recordWriter = store?.createWriter(definition, plan?.legs ?? [], legs) ?? null;
+  const recordWriter = store.createWriter(definition, plan?.legs ?? [], legs);
   try {
-    if (persistMode !== 'optional') await recordWriter?.save();
+    if (persistMode !== 'optional') await recordWriter.save();
     else {
-      await recordWriter?.waitUnlessHung(recordWriter.save()).catch((error: unknown) => {
+      await recordWriter.waitUnlessHung(recordWriter.save()).catch((error: unknown) => {
         log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
       });
     }
@@ -202,7 +202,7 @@ export async function activateDevice(
     const takesOwnership = persistMode === 'new' && plan !== null && !legs.isReadOnly;
     if (takesOwnership) await transferLegOwnership(context, name, legs.keys);
   } catch (error) {
-    if (persistMode === 'new') await recordWriter?.rollBack().catch(() => undefined);
+    if (persistMode === 'new') await recordWriter.rollBack().catch(() => undefined);
     await runner.drainAndStop();
     await runner.waitUntilIdle();
     throw error;
@@ -225,15 +225,15 @@ async function replaceForwarder(
   predecessor: Device,
   next: BuildPlan & { readonly definition: DeviceDefinition },
   { store }: DeviceContext,
-): Promise<DeviceRecordWriter | null> {
-  const recordWriter = store?.createWriter(next.definition, next.plan?.legs ?? [], next.legs);
+): Promise<DeviceRecordWriter> {
+  const recordWriter = store.createWriter(next.definition, next.plan?.legs ?? [], next.legs);
   const takeOver = async (): Promise<void> => {
-    await recordWriter?.save();
+    await recordWriter.save();
     await predecessor.runner.replace(next);
   };
-  await (predecessor.recordWriter?.handOver(takeOver) ?? takeOver());
+  await predecessor.recordWriter.handOver(takeOver);
   predecessor.stateCatchUp.stop();
-  return recordWriter ?? null;
+  return recordWriter;
 }
 
 /** Starts a built device and the management of its legs, and reports the legs that start inactive. */
@@ -267,7 +267,7 @@ function keepEvidenceOfExternalWrites(
 ): readonly string[] {
   if (plan === null || plan.assembly.authoritative.originSectors === 0) return [];
   if (!keepsExternalWrites(plan)) return [];
-  const stamps = Object.entries(store?.get(definition.name)?.left ?? {});
+  const stamps = Object.entries(store.get(definition.name)?.left ?? {});
   const kept = stamps.filter(([path]) => !legs.writeStamps.has(path));
   for (const [path, stamp] of kept) legs.setWriteStamp(path, stamp);
   return kept.map(([path]) => path);
@@ -278,7 +278,7 @@ async function forgetStampsOnceLoaded(device: Device, paths: readonly string[]):
   try {
     await device.runner.call('snapshot-wait', null);
     for (const path of paths) device.currentLegs.setWriteStamp(path, undefined);
-    await device.recordWriter?.save();
+    await device.recordWriter.save();
   } catch (error) {
     device.log.warn(
       { device: device.name, why: describeError(error) },
@@ -306,7 +306,7 @@ async function prepareMirrorLegs(
     restoreInactiveStamps(
       legs,
       plan.legs,
-      (record ?? context.store?.get(name))?.left,
+      (record ?? context.store.get(name))?.left,
       plan.suspectLegs,
     );
   for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);

@@ -33,7 +33,7 @@ export async function retryStart(manager: DeviceManager, name: string): Promise<
     if (failed === undefined) return;
     let { record } = failed;
     try {
-      record = requireRecord(name, manager.context.store?.find(name));
+      record = requireRecord(name, manager.context.store.find(name));
       await manager.addRunning(await startRecordedDevice(record, manager.context));
       manager.publish(name, { kind: 'device-created', leg: null, how: 'restarted' });
     } catch (error) {

@@ -11,18 +11,15 @@ import { StateCopies } from './copies.ts';
 
 /** A cached directory with one file NAME.json for each device. */
 export class DeviceFiles<T> {
-  private readonly dir: string | null;
+  private readonly dir: string;
   private readonly copies: StateCopies;
   private readonly kind: string;
   private readonly schema: z.ZodType<T>;
   private readonly cache = new Map<string, T | null>();
   private readonly writes = new SerialQueue();
 
-  /**
-   * @param dir null for a daemon without a state directory
-   * @param kind names the files in messages
-   */
-  constructor(dir: string | null, kind: string, schema: z.ZodType<T>, copies = new StateCopies()) {
+  /** @param kind names the files in messages */
+  constructor(dir: string, kind: string, schema: z.ZodType<T>, copies = new StateCopies()) {
     this.copies = copies;
     this.dir = dir;
     this.kind = kind;
@@ -31,7 +28,7 @@ export class DeviceFiles<T> {
 
   /** Returns null if the device has no file. @throws if the file is unreadable or invalid */
   load(name: string): T | null {
-    if (this.dir !== null && !this.cache.has(name)) {
+    if (!this.cache.has(name)) {
       const remedy = 'Restore the file, or delete it to forget its entries';
       const file = { path: join(this.dir, `${name}.json`), kind: this.kind, remedy };
       const read = (path: string): T =>
@@ -98,7 +95,7 @@ export class DeviceFiles<T> {
 
   /** Writes a cached file again that another program has deleted. @throws as `save` */
   async restoreIfDeleted(name: string): Promise<void> {
-    if (this.dir === null || !this.cache.get(name)) return;
+    if (!this.cache.get(name)) return;
     if (!(await isAbsent(join(this.dir, `${name}.json`)))) return;
     // The content may have changed in the meantime.
     const content = this.cache.get(name);
@@ -111,14 +108,12 @@ export class DeviceFiles<T> {
 
   /** Bypasses the cache and the copy. Returns null if there is no file, and undefined if it is unusable. */
   private readStored(name: string): Promise<T | null | undefined> {
-    return readFile(join(this.dir ?? '', `${name}.json`), 'utf8')
+    return readFile(join(this.dir, `${name}.json`), 'utf8')
       .then((text) => parseStateJson(text, this.schema))
       .catch((error: unknown) => (getErrorCode(error) === 'ENOENT' ? null : undefined));
   }
 
   private write(name: string, content: Buffer | null): Promise<void> {
-    const { dir } = this;
-    if (dir === null) return Promise.resolve();
-    return this.writes.run(() => this.copies.save(join(dir, `${name}.json`), content));
+    return this.writes.run(() => this.copies.save(join(this.dir, `${name}.json`), content));
   }
 }

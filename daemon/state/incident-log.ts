@@ -36,7 +36,7 @@ const MAX_FAILED_SNAPSHOTS = 16;
 
 /** The files incidents/NAME.json in the state directory. */
 export class IncidentLog extends DeviceFiles<DeviceHistory> {
-  constructor(dir: string | null, copies?: StateCopies) {
+  constructor(dir: string, copies?: StateCopies) {
     super(dir, 'incident log', historySchema, copies);
   }
 

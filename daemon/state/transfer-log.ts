@@ -49,8 +49,7 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
   /** The runs that have no result yet, and whose control connection is still open. */
   private readonly liveRuns = new Set<string>();
 
-  /** @param dir null for a daemon without a state directory */
-  constructor(dir: string | null, onFailure: TransferLog['onFailure'], copies?: StateCopies) {
+  constructor(dir: string, onFailure: TransferLog['onFailure'], copies?: StateCopies) {
     super(dir, 'transfer log', entriesSchema, copies);
     this.onFailure = onFailure;
   }

@@ -44,7 +44,7 @@ export interface NewMirror extends Omit<CreatePurpose, 'kind' | 'role' | 'isRead
   readonly marked: readonly LegWithMetadata[];
   /** The legs that were missing or empty before they were opened. */
   readonly emptyLegs: readonly string[];
-  readonly store: StateStore | null;
+  readonly store: StateStore;
 }
 
 /** Measures the data that a leg holds beyond the end of a new device, and explains a refusal. */

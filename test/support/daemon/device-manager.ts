@@ -38,11 +38,11 @@ const DELAYED_RE_ADD = { isAutomatic: true, delayMs: 3_600_000 };
 
 /**
  * Creates a DeviceManager on the node engine, which performs I/O in the calling thread without
- * io_uring. If `store` is null, there is no state directory. `log` receives the manager's own
+ * io_uring. The default `store` is a new, empty directory. `log` receives the manager's own
  * messages.
  */
 export function createDeviceManager(
-  store: StateStore | null,
+  store = StateStore.open(createTempDir()),
   log: Log = SILENT_LOG,
   listAttachmentProblems = (): Promise<readonly AttachmentProblem[]> => Promise.resolve([]),
 ): DeviceManager {

@@ -11,7 +11,7 @@ import { createDeviceManager, runCommand } from '../../support/daemon/device-man
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import type { CommandName, CommandArgs } from '../../../core/control/commands.ts';
 
-const manager = createDeviceManager(null);
+const manager = createDeviceManager();
 /** The names of the devices for which a forced detach was requested. */
 const dropped: string[] = [];
 /** The arguments of each request to pass a new size to the kernel: device name and bytes. */

@@ -11,15 +11,15 @@ import { EventLog } from '../../../daemon/monitoring/event-log.ts';
 const dir = createTempDir();
 
 it('records the failure and the removal of a device that never started', async () => {
-  const manager = createDeviceManager(null);
+  const manager = createDeviceManager();
   manager.addFailed('bad', new Error('no legs'), null);
   await runCommand(manager, 'remove', { name: 'bad' });
   const { events } = await manager.eventsSince(0, 'bad', 0, new AbortController().signal);
   expect(events.map(({ kind }) => kind)).toEqual(['device-failed', 'device-removed']);
 });
 
-it('does not let the events of a noisy device evict those of another device', () => {
-  const log = new EventLog();
+it('does not let the events of a noisy device evict those of another device', async () => {
+  const log = new EventLog(join(dir, 'noisy'));
   const add = (device: string): void => {
     log.add({ device, eventNr: 0, kind: 'leg-failed', leg: null, message: '', details: {} });
   };
@@ -32,6 +32,7 @@ it('does not let the events of a noisy device evict those of another device', ()
     expect(events.length).toBeGreaterThanOrEqual(1000);
   }
   expect(log.listSince(4990, 'loud')).toMatchObject({ lost: 0 });
+  await log.flush();
 });
 
 it('skips every stored line that is not an event', () => {

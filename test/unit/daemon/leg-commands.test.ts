@@ -71,7 +71,7 @@ it.each([
     runner: { call } satisfies Partial<Record<keyof Runner, unknown>> as unknown as Runner,
     currentLegs,
     environment,
-    legList: null,
+    legList: { add: () => Promise.resolve(), refresh: () => Promise.resolve() },
     publish: () => undefined,
     saveRecord: () => Promise.resolve(),
     hasSuperblocks: false,
@@ -90,7 +90,7 @@ it.each([
 it('cancels a queued change if its client disconnects first', async () => {
   const mirror = ['a', 'b'].map((name) => join(dir, name));
   for (const leg of mirror) writeFileSync(leg, Buffer.alloc(2 ** 20));
-  const manager = createDeviceManager(null);
+  const manager = createDeviceManager();
   const config = { mirror, assumeClean: true };
   await createAndList(manager, toDeviceRequest('d', config));
   let finish = (): void => undefined;

@@ -50,7 +50,7 @@ it('resolves the source leg of a repairing scrub', async () => {
     writeFileSync(tempPath(name), Buffer.alloc(2 ** 20, i));
   }
   symlinkSync('right', tempPath('link'));
-  const manager = createDeviceManager(null);
+  const manager = createDeviceManager();
   const config = {
     mirror: [tempPath('left'), tempPath('right')],
     assumeClean: true,

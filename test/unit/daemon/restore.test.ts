@@ -94,7 +94,7 @@ describe('a mirror with a leg that was missing at the last stop', () => {
 
   it('starts degraded if that leg was since assembled alone on another host', async () => {
     await writeWithoutLegB('native');
-    const otherHost = createDeviceManager(null);
+    const otherHost = createDeviceManager();
     await runCommand(otherHost, 'assemble', { legs: [b], name: 'rescue' });
     await write(otherHost.devices.getRunning('rescue'));
     await otherHost.stopAll(0);

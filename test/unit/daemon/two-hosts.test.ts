@@ -13,7 +13,7 @@ it('refuses a leg that another host used alone while this host used the other le
 
   // Each assembly increases the generation (event count) in the superblock. Assemble leg `a` often
   // enough that its generation exceeds any that the first host has seen.
-  const otherHost = createDeviceManager(null);
+  const otherHost = createDeviceManager();
   for (let i = 0; i < 3; i += 1) {
     await runCommand(otherHost, 'assemble', { legs: [a], name: 'data' });
     await runCommand(otherHost, 'remove', { name: 'data' });

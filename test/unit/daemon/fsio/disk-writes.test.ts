@@ -48,7 +48,7 @@ it('is reported as the progress of a mirror on the node engine', async () => {
   for (const leg of legs) writeFileSync(leg, Buffer.alloc(2 ** 20));
   const isCounted = hasDiskStatistics(dir);
 
-  const manager = createDeviceManager(null);
+  const manager = createDeviceManager();
   const config = { mirror: legs, assumeClean: true };
   const { device: mirror } = await createAndList(manager, toDeviceRequest('m', config));
   expect(manager.progress() > 0).toBe(isCounted);
