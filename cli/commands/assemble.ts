@@ -87,14 +87,12 @@ export function addAssemble(program: Command): void {
     'dmio assemble /srv/a.img /srv/b.img',
     'dmio assemble --scan',
     'dmio assemble /srv/b.img --name rescue',
-    'dmio assemble /dev/sdb /dev/sdc --metadata external:/srv/meta',
   );
   command.action(async (legArgs: string[] | undefined, options: AssembleOptions) => {
     const context = new CommandContext(command);
     const legs = (legArgs ?? []).map(resolveLegPath);
     if (options.scan === true) {
-      if (options.name !== undefined || options.metadata !== undefined)
-        command.error('error: --scan cannot be used with --name or --metadata');
+      if (options.name !== undefined) command.error('error: --scan cannot be used with --name');
       await assembleAll(context, legs, options);
       return;
     }

@@ -2,13 +2,12 @@
  * The command-line flags that `dmio create`, `assemble`, `serve` and `set` share. The flags of the
  * device options derive from the declarations in core/control/options.ts.
  */
-import { Option, type Command } from 'commander';
+import { InvalidArgumentError, Option, type Command } from 'commander';
 import { OPTION_LIST, parseOptions, type GivenOptions } from '../../core/control/options.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { collectLegsOption, parseSizeOption, resolveLegPath } from '../client/context.ts';
 
 export interface LegFlags {
-  metadata?: string;
   writeMostly?: string[];
   readOnly?: boolean;
 }
@@ -31,7 +30,7 @@ export function addLayoutFlags(command: Command): void {
       '--region-size <SIZE>',
       reflow(`
         amount of data covered by one bit of the write-intent bitmap; a power of two from 1KiB to 1TiB
-        (default: 512KiB; larger for devices above 512GiB with internal metadata, or else above 32TiB);
+        (default: 512KiB; larger for devices above 512GiB);
         with a very small region size on a large mirror, dmio assemble requires --force
       `),
       parseSizeOption,
@@ -46,27 +45,27 @@ export function addLayoutFlags(command: Command): void {
 /** Adds the flags that say how the legs of a new or existing device are used. */
 export function addLegFlags(command: Command): void {
   command
-    .option(
-      '--metadata <LOCATION>',
-      reflow(`
-        where the superblocks and bitmaps are stored: "internal" (at the end of each leg) or "external:DIR" (a file in DIR,
-        for legs without spare space). With internal metadata, leg files are slightly larger than the device, and
-        a mirror of disks is slightly smaller than its smallest disk (default: internal)
-      `),
-    )
+    .addOption(new Option('--metadata <LOCATION>').argParser(checkMetadataFlag).hideHelp())
     .option(
       '--write-mostly <LEG...>',
       'read from these legs only if no other leg can serve the read',
       collectLegsOption,
     )
-    .option(
-      '--read-only',
-      'export the device read-only, and never write to the legs; not possible with external metadata',
-    );
+    .option('--read-only', 'export the device read-only, and never write to the legs');
 }
 
-export function toLegArgs({ metadata, writeMostly, readOnly }: LegFlags) {
-  return { metadata, writeMostly: writeMostly?.map(resolveLegPath), readOnly, cwd: process.cwd() };
+/** Accepts `--metadata internal`, which has no effect, so that scripts for 1.0.0-rc.1 keep working. */
+function checkMetadataFlag(location: string): string {
+  if (location === 'internal') return location;
+  throw new InvalidArgumentError(
+    location.startsWith('external:')
+      ? 'External metadata is no longer supported. Omit --metadata. To migrate data that leaves no space for the metadata, create a mirror on other legs, and copy the data to it.'
+      : 'The only location is "internal". Omit --metadata.',
+  );
+}
+
+export function toLegArgs({ writeMostly, readOnly }: LegFlags) {
+  return { writeMostly: writeMostly?.map(resolveLegPath), readOnly };
 }
 
 export function toLayoutArgs(flags: LayoutFlags) {

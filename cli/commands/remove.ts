@@ -112,9 +112,7 @@ function listRestoreArgs(device: DeviceStatus): readonly string[] | null {
   ];
   if (leg !== undefined) return ['create', name, '--linear', leg, ...size, ...options];
   if (metadata === 'internal') return ['assemble', ...paths, ...options];
-  if (metadata !== null && metadata !== 'none')
-    return ['assemble', ...paths, '--metadata', metadata, ...options];
-  // A writable mirror would add metadata to legs that have none.
+  // This version cannot start a writable mirror without superblocks.
   if (!readOnly) return null;
   // Without superblocks, only the first leg is read unless the legs are declared identical.
   const stale = device.legs.filter(({ state }) => state === 'stale').map((one) => one.leg);
@@ -136,7 +134,7 @@ function listLostOptions(
   const target = {
     isMirror: legs.length > 0,
     // This also omits the safety options, which the superblocks preserve.
-    hasSuperblocks: false,
+    isWritableMirror: false,
     legs: paths,
     slots: legs.map(({ index }) => index),
   };

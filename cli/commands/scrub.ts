@@ -63,7 +63,7 @@ export function addScrub(program: Command): void {
     )
     .argument(
       '[NAME]',
-      'name of the mirror (default: every mirror with the native log that has checksums or two in-sync legs)',
+      'name of the mirror (default: every mirror that has checksums or two in-sync legs)',
     )
     .option('--repair', 'repair the mismatches that are found')
     .option(
@@ -113,7 +113,7 @@ async function scrubAll(options: ScrubOptions, context: CommandContext): Promise
     if (!canScrub(device) || (options.due === true && !isDue(device))) continue;
     await scrubDevice(device.name, options, context).catch((error: unknown) => {
       if (!(error instanceof ControlError) || error.code === 'unreachable') throw error;
-      if (error.code !== 'needs-native-log') errors.push(error);
+      errors.push(error);
     });
   }
   const worst = errors.find(({ code }) => code !== 'legs-differ') ?? errors[0];

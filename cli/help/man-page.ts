@@ -37,10 +37,7 @@ const EXIT_STATUSES = [
   ['2', 'Invalid usage.'],
   ['3', 'The daemon is unreachable.'],
   ['4', 'The device or leg does not exist.'],
-  [
-    '5',
-    'The operation was refused because the device is busy, data would be lost, or the mirror needs the native log.',
-  ],
+  ['5', 'The operation was refused because the device is busy or data would be lost.'],
   [
     '10, 11, 12',
     'From status --check: a device is degraded or suspended (10), resyncing (11) or failed (12).',

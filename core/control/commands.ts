@@ -53,14 +53,13 @@ import { optionsSchema } from './option-schema.ts';
 import { MAX_STORE_PERCENT } from './snapshots.ts';
 
 /**
- * - `native-log`: a mirror with the native log, on the legs or in an external directory.
- * - `core-log`: a mirror that `dmio serve` runs without metadata. It can only fail a leg and resync.
+ * - `mirror`: a writable mirror.
  * - `linear`: a single exported leg.
  * - `forward`: a device that passes its clients' requests to the host that serves the mirror.
  * - `read-only`: any device whose legs are open read-only. The layers below would report a change
  *   as successful without writing it.
  */
-export type DeviceKind = 'native-log' | 'core-log' | 'linear' | 'forward' | 'read-only';
+export type DeviceKind = 'mirror' | 'linear' | 'forward' | 'read-only';
 
 /** What an operation requires of a device. A forwarder or a device that has failed satisfies no rule. */
 export interface Rule {
@@ -81,8 +80,7 @@ const ACTIVE = ['active'] as const;
 const OWNED = ['active', 'suspended'] as const;
 const RUNNING = [...OWNED, 'taken-over'] as const;
 
-const NATIVE = ['native-log'] as const;
-const MIRROR = ['native-log', 'core-log'] as const;
+const MIRROR = ['mirror'] as const;
 const ANY_KIND = [...MIRROR, 'linear', 'read-only'] as const;
 
 function rule(verb: string, states: Rule['states'], kinds: Rule['kinds']): Rule {
@@ -90,16 +88,16 @@ function rule(verb: string, states: Rule['states'], kinds: Rule['kinds']): Rule 
 }
 
 function storeRule(verb: string): Rule {
-  return { ...rule(verb, ACTIVE, NATIVE), needsStore: true };
+  return { ...rule(verb, ACTIVE, MIRROR), needsStore: true };
 }
 
 // The rules that the daemon also applies outside its dispatcher.
 export const MAY_TAKE_SNAPSHOT = storeRule('take a snapshot of');
 export const MAY_ACKNOWLEDGE = rule('acknowledge the warnings of', OWNED, ANY_KIND);
 export const MAY_ACKNOWLEDGE_DROPS = storeRule('acknowledge the dropped snapshots of');
-export const MAY_RE_ADD = rule('re-add a leg to', OWNED, NATIVE);
+export const MAY_RE_ADD = rule('re-add a leg to', OWNED, MIRROR);
 /** For the step of a longer command that changes the size or the content of a device. */
-export const MAY_MODIFY: Rule = { ...rule('modify', ACTIVE, NATIVE), lock: 'name' };
+export const MAY_MODIFY: Rule = { ...rule('modify', ACTIVE, MIRROR), lock: 'name' };
 
 type PerArgs<A, T> = T | ((args: A) => T);
 
@@ -158,11 +156,8 @@ const newLegArgs = {
 };
 
 const deviceArgs = {
-  cwd: z.string().optional(),
   /** The writer epoch with which the mirror claims legs that a dmiod exports. */
   epoch: z.int().positive().optional(),
-  /** Where the superblocks and bitmaps are stored: `internal` (on the legs) or `external:DIR`. */
-  metadata: z.string().optional(),
   /** The legs that are read only if no other leg can serve the read. */
   writeMostly: z.array(z.string()).optional(),
   readOnly: z.boolean().optional(),
@@ -246,7 +241,7 @@ const COMMANDS = {
       ...storeArgs,
     },
     result: returns<ResizeReport>(),
-    requires: { ...rule('resize', ACTIVE, ['native-log', 'linear']), lock: 'name' },
+    requires: { ...rule('resize', ACTIVE, ['mirror', 'linear']), lock: 'name' },
   }),
   set: command({
     args: { name: z.string(), options: optionsSchema },
@@ -254,7 +249,7 @@ const COMMANDS = {
     requires: ({ options }) => ({
       ...(Object.keys(options).every((key) => key === 'resyncMinRate' || key === 'resyncMaxRate')
         ? rule('change the resync rates of', OWNED, MIRROR)
-        : rule('change the options of', ACTIVE, ['native-log', 'linear', 'read-only'])),
+        : rule('change the options of', ACTIVE, ['mirror', 'linear', 'read-only'])),
       lock: 'name-and-legs',
     }),
   }),
@@ -264,7 +259,7 @@ const COMMANDS = {
   'leg-add': command({
     args: { name: z.string(), leg: z.string(), ...newLegArgs },
     result: returns<LegAddReport>(),
-    requires: rule('add a leg to', OWNED, NATIVE),
+    requires: rule('add a leg to', OWNED, MIRROR),
   }),
   /** Starts, stops or queries a scrub, which compares the in-sync legs of a mirror. */
   scrub: command({
@@ -285,8 +280,8 @@ const COMMANDS = {
     },
     result: returns<ScrubReport>(),
     requires: ({ action, repair = 'none' }) => {
-      if (repair !== 'none') return rule('repair', ACTIVE, NATIVE);
-      return rule('scrub', action === 'start' ? ACTIVE : RUNNING, ['native-log', 'read-only']);
+      if (repair !== 'none') return rule('repair', ACTIVE, MIRROR);
+      return rule('scrub', action === 'start' ? ACTIVE : RUNNING, ['mirror', 'read-only']);
     },
   }),
   /**
@@ -311,7 +306,7 @@ const COMMANDS = {
       ifToken: z.string().optional(),
     },
     result: returns<ConfirmFencedReport>(),
-    requires: rule('confirm fencing for', OWNED, NATIVE),
+    requires: rule('confirm fencing for', OWNED, MIRROR),
   }),
   'leg-fail': command({
     args: { name: z.string(), leg: z.string() },
@@ -321,7 +316,7 @@ const COMMANDS = {
   'leg-remove': command({
     args: { name: z.string(), leg: z.string() },
     result: returns<LegRemoveReport>(),
-    requires: rule('remove a leg from', OWNED, NATIVE),
+    requires: rule('remove a leg from', OWNED, MIRROR),
   }),
   'leg-re-add': command({
     args: {
@@ -342,7 +337,7 @@ const COMMANDS = {
       ...newLegArgs,
     },
     result: returns<LegAddReport>(),
-    requires: rule('replace a leg of', OWNED, NATIVE),
+    requires: rule('replace a leg of', OWNED, MIRROR),
   }),
 
   // Clients and other hosts.
@@ -497,7 +492,7 @@ const COMMANDS = {
       offsetBytes: bytes.multipleOf(512).optional(),
     },
     result: returns<SnapshotDiffReport>(),
-    requires: rule('compare snapshots of', RUNNING, ['native-log', 'read-only']),
+    requires: rule('compare snapshots of', RUNNING, ['mirror', 'read-only']),
   }),
   /** Records the outcome of a backup of the device, or of a replication into the device. */
   'transfer-report': command({
@@ -538,19 +533,19 @@ const COMMANDS = {
       preserveAs: z.string().nullable(),
     },
     result: returns<IncomingReport>(),
-    requires: rule('overwrite', ACTIVE, NATIVE),
+    requires: rule('overwrite', ACTIVE, MIRROR),
   }),
   /** Enlarges the store by at least `bytes`, if its limit and the filesystems allow that. */
   'incoming-grow-store': command({
     args: { name: z.string(), bytes: z.int().positive() },
     result: returns<IncomingReport>(),
-    requires: rule('overwrite', ACTIVE, NATIVE),
+    requires: rule('overwrite', ACTIVE, MIRROR),
   }),
   /** Turns all snapshots into bookmarks, including the one that holds the earlier content. */
   'incoming-drop-snapshots': command({
     args: { name: z.string() },
     result: returns<IncomingReport>(),
-    requires: rule('overwrite', OWNED, NATIVE),
+    requires: rule('overwrite', OWNED, MIRROR),
   }),
   /** Flushes the device, and then stores `progress`. Must precede the first write. */
   'incoming-progress': command({
@@ -559,7 +554,7 @@ const COMMANDS = {
       progress: z.array(z.strictObject({ endSector: z.int(), checkpointId: z.string() })).min(1),
     },
     result: returns<{ readonly name: string }>(),
-    requires: rule('overwrite', OWNED, NATIVE),
+    requires: rule('overwrite', OWNED, MIRROR),
   }),
   /** Records the received content as a checkpoint, and opens the device to clients. */
   'incoming-commit': command({
@@ -575,12 +570,12 @@ const COMMANDS = {
       ...retentionArgs,
     },
     result: returns<Pick<SnapshotCreateReport, 'name' | 'snapshot' | 'removed'>>(),
-    requires: rule('overwrite', OWNED, NATIVE),
+    requires: rule('overwrite', OWNED, MIRROR),
   }),
   'incoming-close': command({
     args: { name: z.string() },
     result: returns<{ readonly name: string }>(),
-    requires: rule('overwrite', RUNNING, NATIVE),
+    requires: rule('overwrite', RUNNING, MIRROR),
   }),
 
   // Reports.

@@ -13,7 +13,6 @@ import {
   adviseOnFullStore,
   adviseOnPeerLoss,
   describeCorruptRanges,
-  NATIVE_LOG_HINT,
 } from './device-text.ts';
 import { getHealthyLegs, listUnscrubbedLegs } from './redundancy.ts';
 import { shellQuote } from './shell-quote.ts';
@@ -278,8 +277,6 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     ...advise(message, action, formatReAdd(leg)),
     remedy: 're-add',
   });
-  if (recovery?.code === 'needs-native-log')
-    return advise(`${what}. A mirror with the core log cannot re-add it. ${NATIVE_LOG_HINT}`);
   if (recovery?.code === 'read-only')
     return advise(
       `${what}. To re-add it, first remove the device and start it without the read-only option`,

@@ -8,6 +8,7 @@ import { formatBytes } from '../base/units.ts';
 import { shellQuote } from './shell-quote.ts';
 import { snapshotError } from './snapshots.ts';
 import type { Advice, DeviceReason, DeviceStatus } from './status.ts';
+import { isLegUri } from './leg-name.ts';
 
 /**
  * Returns two fields for the status of the device `name`: the typed `cause`, and its text as
@@ -51,6 +52,7 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
       'To keep the data of one leg',
       `dmio remove ${device} && dmio assemble LEG`,
     );
+  if (error?.refusal?.code === 'needs-migration') return advise(message);
   if (error !== null) return advise(message, 'To retry', `dmio resume ${device}`);
   if (reason.code === 'unrecoverable-corruption') {
     const [leg] = reason.inactiveLegs;
@@ -92,13 +94,8 @@ function explainReason(reason: DeviceReason, name: string): string {
   switch (reason.code) {
     case 'taken-over':
       return `another host has taken over this mirror through leg ${reason.leg}${reason.detail === null ? '' : ` (${reason.detail})`}, so this host no longer serves it`;
-    case 'state-file-unwritable': {
-      const effect =
-        reason.effect === 'writes-fail'
-          ? 'client writes fail whenever a change of leg state must be recorded'
-          : 'after a crash, dmiod might start the mirror from a stale leg without noticing';
-      return `cannot write the mirror state file ${reason.path} (${reason.errno}), so ${effect}`;
-    }
+    case 'state-file-unwritable':
+      return `cannot write the mirror state file ${reason.path} (${reason.errno}), so after a crash, dmiod might start the mirror from a stale leg without noticing`;
     case 'record-unwritable':
       return `cannot write the device record ${reason.path} (${reason.detail}), so legs cannot be added, and options cannot be changed`;
     case 'no-space':
@@ -137,9 +134,31 @@ function explainReason(reason: DeviceReason, name: string): string {
   }
 }
 
-/** Tells how a mirror that `dmio serve` runs with the `core` log gets the native log. */
-export const NATIVE_LOG_HINT =
-  'To convert it, stop dmio serve, and start it with --log native --create and an in-sync leg first';
+interface Migration {
+  readonly name: string;
+  readonly leg: string;
+  readonly legBytes: number;
+  /** The amount of data at the start of the leg. */
+  readonly sizeBytes: number;
+}
+
+/**
+ * Returns the commands that copy the data of `leg` to a new mirror, as a phrase that follows "run".
+ * `--assume-clean` makes the mirror use the logical sector size of its leg instead of the physical one.
+ */
+export function describeMigration({ name, leg, legBytes, sizeBytes }: Migration): string {
+  const device = shellQuote(name);
+  const source = shellQuote(leg);
+  const read = isLegUri(leg)
+    ? `nbdcopy ${source} - | head -c ${sizeBytes}`
+    : `head -c ${sizeBytes} ${source}`;
+  const copy =
+    legBytes === sizeBytes ? `nbdcopy --flush ${source} URI` : `${read} | nbdcopy --flush - URI`;
+  return (
+    `"dmio create ${device} --mirror NEW_LEG --size ${sizeBytes} --assume-clean", ` +
+    `"${copy}" with the URI that dmio create prints, and "dmio leg add ${device} SECOND_LEG"`
+  );
+}
 
 /** How to get rid of a corrupt block, by what it holds. */
 const REMEDIES = {

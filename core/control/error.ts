@@ -60,8 +60,6 @@ export const ERROR_EXIT = {
   busy: EXIT.REFUSED,
   /** The server that exports a remote leg has handed the leg over to another host. */
   'taken-over': EXIT.REFUSED,
-  /** The command needs metadata, but `dmio serve` runs the mirror with the `core` log. */
-  'needs-native-log': EXIT.REFUSED,
   /** The device only forwards its clients, and the command needs the host that serves the mirror. */
   forwarded: EXIT.REFUSED,
   /** The mirror, or the way in which the hosts reach each other, does not allow a move. */

@@ -96,8 +96,6 @@ export function describeLegRecovery(recovery: LegRecovery, device: string, leg: 
       return `not re-added automatically. To re-add it, run: ${reAdd}`;
     case 'read-only':
       return 'cannot be re-added while the device is read-only';
-    case 'needs-native-log':
-      return 'cannot be re-added to a mirror with the core log';
     case 'needs-path':
       return `the path of this leg is unknown. To re-add it, run: dmio leg re-add ${shellQuote(device)} PATH`;
     case 'needs-confirmation':

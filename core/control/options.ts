@@ -46,10 +46,9 @@ interface OptionDeclaration<T> {
   /** Describes the default in the help text, if the value alone would mislead. */
   readonly defaultHelp?: string;
   /**
-   * What the device must be for the option to have any value but the default. `superblocks` is a
-   * mirror with metadata on its legs.
+   * What the device must be for the option to have any value but the default.
    */
-  readonly needs: 'any-device' | 'mirror' | 'superblocks';
+  readonly needs: 'any-device' | 'mirror' | 'writable-mirror';
   /** Whether `dmio set` can apply the option, or the option is read only when the device starts. */
   readonly change: 'live' | 'never';
   /**
@@ -65,7 +64,7 @@ interface OptionDeclaration<T> {
 /** The properties of a device that decide which option values are valid. */
 export interface OptionTarget {
   readonly isMirror: boolean;
-  readonly hasSuperblocks: boolean;
+  readonly isWritableMirror: boolean;
   /** The paths of all backing devices. */
   readonly legs: readonly string[];
   /** The numbers of the legs, if they may differ from the positions in `legs`. */
@@ -171,8 +170,8 @@ const OPTIONS = {
     default: 'off',
     help: `"on" stores data checksums on the legs, which identify the corrupt copy of a block. Also
       turns --verify-reads on or off`,
-    defaultHelp: 'on for a new mirror with the native log and internal metadata',
-    needs: 'superblocks',
+    defaultHelp: 'on for a new mirror',
+    needs: 'writable-mirror',
     change: 'live',
     superblockByte: 0,
     check: (mode, target) => (mode === 'on' ? checkChecksumRegionSize(target) : undefined),
@@ -183,7 +182,7 @@ const OPTIONS = {
     help: `verify every client read against its checksum; corrupt data is repaired from another leg
       and is not returned to the client. Turns on --checksums`,
     defaultHelp: 'on for a mirror with checksums',
-    needs: 'superblocks',
+    needs: 'writable-mirror',
     change: 'live',
     superblockByte: 1,
     check: (_, target, others) =>
@@ -198,7 +197,7 @@ const OPTIONS = {
       host starts the mirror from that leg. "continue" keeps serving I/O from the remaining legs.
       "wait-for-fence" prevents split brain by suspending I/O until the leg returns or "dmio
       confirm-fenced" is run`,
-    needs: 'superblocks',
+    needs: 'writable-mirror',
     change: 'live',
     superblockByte: 2,
   }),
@@ -208,7 +207,7 @@ const OPTIONS = {
     help: `admit one writer at a time. The device is read-only for a new client while another client
       has it open for writing, so that a virtual machine cannot be started twice. See "dmio clients"`,
     defaultHelp: 'off',
-    needs: 'superblocks',
+    needs: 'writable-mirror',
     change: 'live',
     superblockByte: 3,
   }),
@@ -297,8 +296,7 @@ export function validateOption(
   const value = options[key];
   if (isDefault(option, value)) return undefined;
   if (needs === 'mirror' && !target.isMirror) return 'only valid for a mirror';
-  if (needs === 'superblocks' && !target.hasSuperblocks)
-    return 'requires a writable mirror with the native log and internal metadata';
+  if (needs === 'writable-mirror' && !target.isWritableMirror) return 'requires a writable mirror';
   const byLeg = type.legSetting && validateLegSettings(type.legSetting, value as [], target.legs);
   return byLeg ?? option.check?.(value, target, options);
 }

@@ -23,6 +23,8 @@ export type Refusal =
   | { readonly code: 'rollback'; readonly leg: string; readonly inSyncLegs: readonly string[] }
   /** The superblocks list `legs` as in sync, but those legs are missing from the device record. */
   | { readonly code: 'unrecorded-legs'; readonly legs: readonly string[] }
+  /** This version cannot start the mirror. `leg` is in sync, and can be copied to a new mirror. */
+  | { readonly code: 'needs-migration'; readonly leg: string }
   /** The leg contains data, and the command needs `--force`. */
   | { readonly code: 'leg-has-data'; readonly leg: string }
   /** A leg cannot be re-added, as `decideLeg` has determined. */

@@ -59,12 +59,10 @@ export type LegRecovery =
   | { readonly code: 'needs-re-add' }
   /** The leg cannot be re-added, because the legs of the device are open read-only. */
   | { readonly code: 'read-only' }
-  /** The leg cannot be re-added, because the mirror has the `core` log. */
-  | { readonly code: 'needs-native-log' }
   /** The leg's path is unknown. */
   | { readonly code: 'needs-path' }
   /**
-   * The leg's path is known only from metadata, or now holds a leg of another mirror. The daemon
+   * The leg's path is known only from metadata. The daemon
    * does not open the path until an operator names it in a command.
    */
   | { readonly code: 'needs-confirmation' }
@@ -79,7 +77,7 @@ export type DeviceReason =
   /** The daemon cannot write the file that defines the device, so legs cannot be added. */
   | { readonly code: 'record-unwritable'; readonly path: string; readonly detail: string }
   /**
-   * Writes fail on every leg. `canAssemble` is true if the legs carry superblocks, so that `dmio
+   * Writes fail on every leg. `canAssemble` is true if the mirror is writable, so that `dmio
    * assemble` can start the mirror again if their paths have changed.
    */
   | { readonly code: 'all-legs-failed'; readonly canAssemble: boolean }
@@ -216,7 +214,7 @@ export interface DeviceStatus {
   /** The UUID of a mirror, which is the same on any host, including one that forwards to it. */
   readonly uuid: string | null;
   readonly readOnly: boolean;
-  /** Where a mirror stores its metadata: `internal`, `external:DIR` or `none`. Null for other devices. */
+  /** Where a mirror stores its metadata: `internal`, or `none` if it is read-only. Null for other devices. */
   readonly metadata: string | null;
   /** The leg that a linear device exports. `legs` lists only the legs of a mirror. */
   readonly leg?: string;
@@ -398,9 +396,7 @@ export interface RemoveReport {
 }
 
 /**
- * Returns a warning about the legs of a removed mirror that were not in sync. Only legs with
- * dmiod's own superblocks record that they are outdated. For other legs, this warning is all that
- * stops the user from creating a new mirror that copies from an outdated leg.
+ * Returns a warning about the legs of a removed mirror that were not in sync.
  */
 export function formatNotInSyncWarning(notInSync: RemoveReport['notInSync']): string {
   const legs = notInSync.map(({ leg, state }) => `${leg} (${state})`);

@@ -157,7 +157,7 @@ export function describeTransfer({ kind, peer }: Pick<TransferStatus, 'kind' | '
   return `${kind} ${kind === 'backup' ? 'to' : 'from'} ${peer}`;
 }
 
-/** The options of a new mirror with superblocks, which differ from the declared defaults. */
+/** The options of a new mirror, which differ from the declared defaults. */
 const NEW_MIRROR_OPTIONS: GivenOptions = { checksums: 'on', verifyReads: true };
 
 /**

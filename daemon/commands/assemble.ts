@@ -2,7 +2,6 @@
 import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandResults } from '../../core/control/commands.ts';
 import { mergeOptions } from '../../core/control/options.ts';
-import { NATIVE_METADATA, parseMetadataOptions } from '../spec/metadata.ts';
 import { Device } from '../devices/device.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import {
@@ -23,26 +22,16 @@ import { listPortableOptions } from '../devices/forwarding.ts';
  * are reported in `leftOut`.
  */
 export async function assemble(
-  {
-    legs: paths,
-    name: requestedName,
-    force,
-    metadata,
-    cwd,
-    restart,
-    ...overrides
-  }: CommandArgs<'assemble'>,
+  { legs: paths, name: requestedName, force, restart, ...overrides }: CommandArgs<'assemble'>,
   call: Call<'assemble'>,
 ): Promise<CommandResults['assemble']> {
   const { manager } = call;
   if (paths.length === 0) throw new ControlError('bad-argument', 'no legs were specified');
   for (const leg of paths) checkAbsolutePath(leg);
-  const metadataSpec = parseMetadataOptions({ metadata }, cwd ?? '/') ?? NATIVE_METADATA;
   const { device, leftOut } = await assembleAndList(call, paths, requestedName ?? null, {
     force: force === true,
     restart: restart === false ? false : undefined,
     ...overrides,
-    metadata: metadataSpec,
   });
   const { name } = device;
   await manager.incidents.flush();

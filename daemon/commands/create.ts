@@ -5,7 +5,6 @@ import { isLegUri, validateLegAddress } from '../../core/control/leg-name.ts';
 import type { CommandArgs, CommandResults } from '../../core/control/commands.ts';
 import { parseNbdUri } from '../../core/nbd/uri.ts';
 import { validateLegs } from '../create/spec.ts';
-import { parseMetadataOptions } from '../spec/metadata.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import type { DeviceRequest } from '../create/spec.ts';
 import { type CreateResult, createDevice } from '../create/create.ts';
@@ -83,13 +82,7 @@ export async function undoCreate(manager: DeviceManager, name: string): Promise<
 }
 
 /** Returns the host of `create --forward`, which takes everything else from the serving host. */
-function checkForwardArgs({
-  forward = '',
-  name,
-  cwd: _cwd,
-  options,
-  ...rest
-}: CommandArgs<'create'>): string {
+function checkForwardArgs({ forward = '', name, options, ...rest }: CommandArgs<'create'>): string {
   const isGiven = (value: unknown): boolean =>
     value !== undefined && value !== false && JSON.stringify(value) !== '[]';
   if (Object.values({ ...rest, ...options }).some(isGiven)) {
@@ -115,19 +108,18 @@ export function checkAbsolutePath(leg: string): void {
 }
 
 /**
- * Converts the arguments of `create` to a request for the device manager, resolving relative paths
- * in options against `cwd`. `force` permits legs
+ * Converts the arguments of `create` to a request for the device manager.
+ * `force` permits legs
  * that contain data. The leg `from` is moved to the front, because the first leg is the sync source.
  * @throws ControlError with code `bad-argument` if a mirror leg is neither a URI nor an absolute
  *   path
  */
 function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
-  const { cwd, forward: _forward, ...rest } = args;
+  const { forward: _forward, ...rest } = args;
   for (const leg of args.mirror ?? []) if (leg !== '') checkAbsolutePath(leg);
   if (args.linear !== undefined) checkAbsolutePath(args.linear);
   return {
     ...rest,
-    metadataSpec: parseMetadataOptions(args, cwd ?? '/'),
     mirror: args.mirror?.toSorted((a, b) => Number(b === args.from) - Number(a === args.from)),
     options: args.options ?? {},
     assumeClean: args.assumeClean === true,

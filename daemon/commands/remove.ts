@@ -13,7 +13,6 @@ import type { DeviceRecord } from '../state/device-record.ts';
 import { isUnconfirmedKey } from '../state/leg-keys.ts';
 import type { Call } from './handler.ts';
 import { checkNoGrownLegs } from '../legs/grown-legs.ts';
-import { removeDeviceRecord } from '../legs/ownership.ts';
 
 interface Removed {
   /** The final leg states of a mirror. */
@@ -25,8 +24,8 @@ interface Removed {
 
 /**
  * Disconnects a device from the kernel and all clients, stops the device, and deletes its record. The
- * data on the legs is not changed, and the recorded leg states are preserved if they are the only
- * evidence of a stale leg. A failed flush is reported but does not prevent the removal, because a
+ * data on the legs is not changed.
+ * A failed flush is reported but does not prevent the removal, because a
  * device with dead legs could otherwise never be removed.
  * @throws ControlError with code `no-device`; without `force`, with code `busy` if the device is
  *   attached or has clients, and with code `would-lose-data` if only the record says where the
@@ -60,9 +59,7 @@ export async function remove(
       await checkNoGrownLegs(entry);
     }
     await attachments.forceDetach(name);
-    const removed = await (isFailed
-      ? removeFailed(manager, entry, force)
-      : removeRunning(manager, entry, force));
+    const removed = await (isFailed ? removeFailed(manager, entry) : removeRunning(manager, entry));
     if (!isFailed) await handover.onRemoved(entry);
     await owners.onExportRemoved(name);
     await clients.forget(name);
@@ -92,20 +89,16 @@ function checkNotAttached(name: string, attachments: Attachments): void {
   );
 }
 
-async function removeRunning(
-  manager: DeviceManager,
-  device: Device,
-  force: boolean,
-): Promise<Removed> {
-  const { name, currentLegs, capabilities, recordWriter } = device;
-  const { store, environment } = manager.context;
-  const isTagged = capabilities.isOnLegs && !currentLegs.isReadOnly;
+async function removeRunning(manager: DeviceManager, device: Device): Promise<Removed> {
+  const { name, currentLegs, recordWriter } = device;
+  const { environment } = manager.context;
+  const isTagged = device.kind === 'mirror';
   const disks = currentLegs.openPaths.filter((leg) => isTagged && currentLegs.isOpenDisk(leg));
   const flushError = await manager.stop(device);
   const record = recordWriter.current;
   const lastState = record.mirror;
   try {
-    await removeDeviceRecord(store, name, recordWriter, force);
+    await recordWriter.remove();
   } catch (error) {
     manager.devices.set(name, new FailedDevice(name, error, record));
     throw error;
@@ -121,9 +114,8 @@ async function removeRunning(
 async function removeFailed(
   { context }: DeviceManager,
   { name, record }: FailedDevice,
-  force: boolean,
 ): Promise<Removed> {
-  await removeDeviceRecord(context.store, name, null, force);
+  await context.store.removeRecord(name);
   const lastState = record?.mirror ?? null;
   if (record?.writer === undefined) return { lastState, warnings: [], flushError: null };
   const paths = lastState?.legs.map(({ path }) => path) ?? [];

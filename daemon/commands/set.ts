@@ -38,7 +38,7 @@ export async function set(
  */
 async function setOptions(device: Device, changes: GivenOptions): Promise<void> {
   const { name, runner, recordWriter, definition: before } = device;
-  const { isOnLegs } = device.capabilities;
+  const isWritableMirror = device.kind === 'mirror';
   const given = listGivenOptions(changes);
   const fixed = given.find(({ change }) => change === 'never');
   if (fixed !== undefined) {
@@ -50,13 +50,14 @@ async function setOptions(device: Device, changes: GivenOptions): Promise<void> 
   const { legs, regions, keepsChecksums } = await runner.call('status', null);
   const target = {
     isMirror: regions !== null,
-    hasSuperblocks: isOnLegs,
+    isWritableMirror,
     legs: legs.map(({ leg }) => leg),
     slots: legs.map(({ index }) => index),
     regionBytes: regions?.sizeBytes,
   };
   checkOptions(changes, target, before.options, 'unsupported');
-  const needsCommit = isOnLegs && given.some(({ superblockByte }) => superblockByte !== undefined);
+  const needsCommit =
+    isWritableMirror && given.some(({ superblockByte }) => superblockByte !== undefined);
   if (needsCommit) {
     await runner.call('check-not-awaiting-peer', null);
   }

@@ -98,7 +98,6 @@ function parsePlaces(on: readonly string[], args: CommandArgs<'create'>) {
     [args.name, ...places.map(({ device }) => device)].map(validateDeviceName).find(Boolean) ??
     ((new Set(hosts).size < hosts.length && '--on names a host twice') ||
       ((args.mirror ?? args.linear ?? args.forward) !== undefined && '--on chooses the legs') ||
-      ((args.metadata ?? 'internal') !== 'internal' && '--on needs the metadata on the legs') ||
       (!args.sizeBytes && places.some(({ device }) => device === legName) && '--on needs --size'));
   if (problem !== false) throw new ControlError('bad-argument', problem);
   return { hosts, mirror: places.map(({ host, device }) => formatPeerUri(host, device)) };

@@ -1,7 +1,8 @@
 /**
  * Creates a device for `dmio create`: opens or creates the legs, adopts the mirror that
- * they belong to (adopt.ts) or formats a new one (format.ts), and starts the device.
+ * they belong to (if read-only) or formats a new one (format.ts), and starts the device.
  */
+import { randomUUID } from 'node:crypto';
 import { PAGE_SIZE, SECTOR_SIZE } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { checkOptions, resolveOptions } from '../../core/control/options.ts';
@@ -20,15 +21,14 @@ import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import { LegTimeouts } from '../legs/timeouts.ts';
 import { SectorUndoLog } from '../legs/undo-log.ts';
 import { getOptionCodes } from '../runtime/mirror-plan.ts';
-import { type MetadataSpec, CORE_METADATA, getCapabilities } from '../spec/metadata.ts';
 import { createLinearSpec } from '../spec/spec.ts';
 import type { DeviceDefinition } from '../state/device-record.ts';
 import { activateDevice } from '../startup/activate.ts';
 import type { DeviceContext } from '../devices/context.ts';
 import type { Device } from '../devices/device.ts';
-import { adoptMirror } from './adopt.ts';
 import { computeLegFileBytes, formatMirror } from './format.ts';
 import {
+  buildMirrorSpec,
   type DeviceRequest,
   type Creation,
   type PreparedMirror,
@@ -36,8 +36,8 @@ import {
   erasesLegs,
   listSpecPaths,
   chooseDeviceSectors,
-  getRequestedMetadata,
 } from './spec.ts';
+import { planReadOnlyMirror } from '../metadata/read-only.ts';
 
 export interface CreateResult {
   readonly device: Device;
@@ -59,14 +59,13 @@ export async function createDevice(
 ): Promise<CreateResult> {
   checkDeviceRequest(request);
   const { name, readOnly, options, linear = '' } = request;
-  const requested = getRequestedMetadata(request);
-  checkRequestOptions(request, requested);
+  checkRequestOptions(request);
   const emptyLegs = readOnly ? [] : await examinePaths(request);
   const legs = await openRequestedLegs(request, context);
   const undoLog = new SectorUndoLog();
   try {
     const mirror =
-      requested && (await prepareMirror({ request, legs, emptyLegs, undoLog, context }, requested));
+      request.mirror && (await prepareMirror({ request, legs, emptyLegs, undoLog, context }));
     const spec = mirror?.spec ?? createLinearSpec(linear, chooseDeviceSectors(request, legs));
     const newStoreBytes = mirror?.newStoreBytes;
     const plan = mirror ? { ...mirror.plan, isStoreNew: newStoreBytes !== undefined } : null;
@@ -79,7 +78,6 @@ export async function createDevice(
     };
     if (options.preallocate === true) await preallocateLegs(legs, listSpecPaths(request));
     const device = await activateDevice({ definition, legs, plan, persistMode: 'new' }, context);
-    await mirror?.onStarted?.(device);
     return { device, createdLegs: [...legs.created], newStoreBytes };
   } catch (error) {
     await undoLog.restore();
@@ -90,14 +88,13 @@ export async function createDevice(
 
 /**
  * Checks that the options of a request suit the requested device.
- * @param metadata the metadata mode, or null if the device is not a mirror
  * @throws ControlError with code `bad-argument`
  */
-function checkRequestOptions(request: DeviceRequest, metadata: MetadataSpec | null): void {
-  const { isOnLegs } = getCapabilities(metadata);
+function checkRequestOptions(request: DeviceRequest): void {
+  const isMirror = request.mirror !== undefined;
   checkOptions(request.options, {
-    isMirror: metadata !== null,
-    hasSuperblocks: isOnLegs && !request.readOnly,
+    isMirror,
+    isWritableMirror: isMirror && !request.readOnly,
     legs: listSpecPaths(request),
     slots: [...(request.mirror ?? []).keys()],
     regionBytes: request.regionSizeBytes,
@@ -127,22 +124,19 @@ async function examinePaths(request: DeviceRequest): Promise<readonly string[]> 
   return emptyLegs;
 }
 
-/** Determines where the metadata is, and adopts the existing mirror or formats a new one. */
-async function prepareMirror(
-  opened: Omit<Creation, 'metadata' | 'marked'>,
-  requested: MetadataSpec,
-): Promise<PreparedMirror> {
+/** Adopts the existing mirror or formats a new one. */
+async function prepareMirror(opened: Omit<Creation, 'marked'>): Promise<PreparedMirror> {
   const { request, legs, context } = opened;
   const sizes = getRecordedLegSizes(context.store);
   const findMarked = (): Promise<Creation['marked']> =>
     findLegsWithMetadata(legs, listSpecPaths(request), sizes);
   const marked = await findMarked();
-  const metadata = legs.isReadOnly ? CORE_METADATA : requested;
-  checkRequestOptions(request, metadata);
-  const creation = { ...opened, marked, metadata };
-  const adopted = await adoptMirror(creation);
-  if (adopted) return adopted;
-  if (!legs.isReadOnly) legs.checkNotInUse();
+  const creation = { ...opened, marked };
+  if (legs.isReadOnly) {
+    const plan = await planReadOnlyMirror(listSpecPaths(request), legs, randomUUID());
+    if (plan !== null)
+      return { spec: buildMirrorSpec(request, plan.assembly.authoritative.dataSectors), plan };
+  } else legs.checkNotInUse();
   const source = marked.find(({ path }) => path === listSpecPaths(request)[0]);
   const wasReopened = await keepSourceBlockSize(request, legs, source?.metadata);
   // `marked` refers to the open devices, so it is outdated if legs have been reopened.
@@ -194,14 +188,13 @@ async function openRequestedLegs(
   { environment }: DeviceContext,
 ): Promise<OpenLegs> {
   const { sizeBytes, readOnly } = request;
-  const metadata = getRequestedMetadata(request);
-  const { isOnLegs } = getCapabilities(metadata);
+  const isMirror = request.mirror !== undefined;
   const paths = listSpecPaths(request);
   const timeouts = new LegTimeouts(request.options.legTimeout);
-  if (metadata !== null) await checkNoDuplicateLegs(await timeouts.filterResponsive(paths));
+  if (isMirror) await checkNoDuplicateLegs(await timeouts.filterResponsive(paths));
   const createBytes =
-    isOnLegs && sizeBytes !== undefined ? computeLegFileBytes(request, sizeBytes) : sizeBytes;
-  const hint = readOnly && metadata !== null ? '' : 'to create it, use --size SIZE';
+    isMirror && sizeBytes !== undefined ? computeLegFileBytes(request, sizeBytes) : sizeBytes;
+  const hint = readOnly && isMirror ? '' : 'to create it, use --size SIZE';
   return OpenLegs.open(paths, {
     ...environment,
     device: request.name,

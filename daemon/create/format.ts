@@ -24,10 +24,8 @@ import {
 } from '../legs/reserve-metadata.ts';
 import type { MirrorPlan } from '../runtime/mirror-plan.ts';
 import { checkRegionCount, countSpecRegions } from '../spec/geometry.ts';
-import { CORE_METADATA, getCapabilities, NATIVE_METADATA } from '../spec/metadata.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 import { dryRunBuild } from '../startup/start-runtime.ts';
-import { removeReplacedStateFiles, withInitialBitmap } from '../metadata/external.ts';
 import { newIncarnationId, planNativeMirror, planToSpec, planNewMirror } from '../metadata/plan.ts';
 import { toReadOnlyPlan } from '../metadata/read-only.ts';
 import {
@@ -57,35 +55,20 @@ const PROGRESS_INTERVAL_MS = 60_000;
  * @throws ControlError with code `would-lose-data`, `bad-leg`, `bad-argument` or `io`
  */
 export async function formatMirror(creation: Creation): Promise<PreparedMirror> {
+  if (creation.legs.isReadOnly) return prepareReadOnlyMirror(creation);
   const newStoreBytes = await chooseNewStoreBytes(creation);
   const request = { ...creation.request, snapshotSpaceBytes: newStoreBytes };
   if (newStoreBytes === undefined) checkNoStoreOptions(request);
-  const format = getCapabilities(creation.metadata).isOnLegs ? formatNativeMirror : formatPlainLegs;
-  return { ...(await format({ ...creation, request })), newStoreBytes };
+  return { ...(await formatNativeMirror({ ...creation, request })), newStoreBytes };
 }
 
-/** Prepares a mirror that keeps no metadata on its legs. */
-async function formatPlainLegs(creation: Creation): Promise<PreparedMirror> {
-  const { request, metadata, legs, marked, context } = creation;
-  const { stateDir } = getCapabilities(metadata);
-  const origin = chooseSpec(creation);
-  await checkLegs(creation, origin);
-  const spec = await reserveStore(creation, origin);
-  const areEqual = request.assumeClean || erasesLegs(request) || areAllCreated(creation);
-  const plan = planNewMirror(request.name, spec, areEqual, request.writeMostly);
-  if (legs.isReadOnly) return { spec, plan: toReadOnlyPlan(plan) };
-  await legs.takeOver();
-  // Erase nothing until a dry run has shown that the legs suit the mirror.
-  if (marked.length > 0 || erasesLegs(request))
-    dryRunBuild({ definition: { ...request, spec }, legs, plan }, context);
-  const removeOldStateFiles = async (): Promise<void> => {
-    const { mirrorUuid } = plan.assembly.authoritative;
-    if (stateDir !== null) await removeReplacedStateFiles(stateDir, spec.legs, mirrorUuid);
-  };
-  if (erasesLegs(request)) await removeOldStateFiles();
-  await eraseOldContent(creation, spec);
-  if (stateDir === null) return { spec, plan };
-  return { spec, plan: withInitialBitmap(plan), onStarted: removeOldStateFiles };
+/** Prepares a read-only mirror of plain images. */
+async function prepareReadOnlyMirror(creation: Creation): Promise<PreparedMirror> {
+  const { request, legs } = creation;
+  const spec = buildMirrorSpec(request, chooseDeviceSectors(request, legs));
+  await checkLegs(creation, spec);
+  const plan = planNewMirror(request.name, spec, request.assumeClean, request.writeMostly);
+  return { spec, plan: toReadOnlyPlan(plan) };
 }
 
 /**
@@ -94,7 +77,7 @@ async function formatPlainLegs(creation: Creation): Promise<PreparedMirror> {
  * a crash leaves half-erased legs that can be assembled.
  */
 async function eraseOldContent(creation: Creation, spec: MirrorSpec): Promise<void> {
-  const { request, metadata, legs, marked, emptyLegs, undoLog, context } = creation;
+  const { request, legs, marked, emptyLegs, undoLog, context } = creation;
   if (!erasesLegs(request)) await undoLog.saveSuperblocks(marked);
   await eraseLegMetadata(marked);
   if (!erasesLegs(request)) return;
@@ -117,7 +100,6 @@ async function eraseOldContent(creation: Creation, spec: MirrorSpec): Promise<vo
     const keepsAllocation = request.force !== true && getExtendableFile(legs, leg) !== undefined;
     const options = { keepsAllocation, onProgress };
     await eraseRange(device, 0, spec.sectors, options);
-    if (!getCapabilities(metadata).isOnLegs) return;
     const metadataSector = computeDataSectors(device.sectors, spec.regionSectors);
     const end = device.sectors - (device.sectors % sectorsFloor(device.limits.logicalBlockSize));
     await eraseRange(device, metadataSector, end, options);
@@ -134,31 +116,14 @@ async function checkLegs(creation: Creation, spec: MirrorSpec): Promise<void> {
   checkRegionCount(spec);
   const by = force === true ? 'force' : 'operator';
   const hasExplicitSize = sizeBytes !== undefined;
-  const { store } = creation.context;
   const purpose = { by, from, assumeClean, hasExplicitSize } as const;
   await checkNewMirror({
     ...creation,
     ...purpose,
     spec,
-    store,
+    name: creation.request.name,
     isErased: erasesLegs(creation.request),
   });
-}
-
-/**
- * Returns the spec of a mirror that is as large as the request says or the legs allow.
- * @throws ControlError with code `bad-leg` or `bad-argument` if the size does not fit
- */
-function chooseSpec({ request, metadata, legs }: Creation): MirrorSpec {
-  const fixed = [...legs.getBlockDevices(listSpecPaths(request))].filter(
-    ([path]) => request.sizeBytes === undefined && getExtendableFile(legs, path) === undefined,
-  );
-  const limits = fixed.map(([, { sectors }]) => subtractStore(request, sectors));
-  return buildMirrorSpec(
-    request,
-    metadata,
-    Math.min(chooseDeviceSectors(request, legs), ...limits),
-  );
 }
 
 /** Returns true if this command created all legs, so that they contain only zeros. */
@@ -196,10 +161,9 @@ async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
   checkLegsFitMetadata(spec, blocks);
   if (erasesLegs(request)) {
     // The zeroing cannot be undone, so check first that the legs suit a mirror of this geometry.
-    const trial = { ...origin, metadata: CORE_METADATA };
-    const definition = { ...request, options: {}, spec: trial };
+    const definition = { ...request, options: {}, spec: origin };
     dryRunBuild(
-      { definition, legs, plan: planNewMirror(request.name, trial, true) },
+      { definition, legs, plan: planNewMirror(request.name, origin, true) },
       creation.context,
     );
   }
@@ -233,7 +197,7 @@ async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
   });
   const plan = await planNativeMirror(blocks, { mirrorUuid: null, record: null });
   return {
-    spec: planToSpec(plan, NATIVE_METADATA),
+    spec: planToSpec(plan),
     plan: { ...plan, inheritedStore: inherited?.start },
   };
 }
@@ -264,7 +228,7 @@ function findInheritedStore({
     );
   }
   const region = chooseRegionSectors(request.regionSizeBytes, sectors, superblock.regionSectors);
-  const origin = buildMirrorSpec(request, NATIVE_METADATA, originSectors, region);
+  const origin = buildMirrorSpec(request, originSectors, region);
   const isComplete = findLegEntry(superblock, superblock.legUuid)?.state !== 'resyncing';
   return {
     origin,
@@ -312,11 +276,10 @@ function buildNativeSpec(
     );
     throw new ControlError(
       'bad-leg',
-      `leg ${name} (${sectorsToBytes(legSectors)} bytes) is too small for the ` +
-        `metadata of the native log; ${NO_METADATA_HINT}`,
+      `leg ${name} (${sectorsToBytes(legSectors)} bytes) is too small for the metadata. Use a larger leg`,
     );
   }
-  return buildMirrorSpec(request, NATIVE_METADATA, sectors, region);
+  return buildMirrorSpec(request, sectors, region);
 }
 
 function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): number {
@@ -334,13 +297,13 @@ function checkLegsFitMetadata(spec: MirrorSpec, legs: LegDevices): void {
       throw new ControlError(
         'bad-leg',
         `leg ${name} has a logical block size of ${limits.logicalBlockSize} bytes, but ` +
-          `the native log supports at most ${MAX_LOGICAL_BLOCK_BYTES}. For larger blocks, use --metadata external:DIR`,
+          `a mirror supports at most ${MAX_LOGICAL_BLOCK_BYTES}. Use a leg with smaller blocks`,
       );
     }
     if (legSectors < sectors) throw legTooSmallError(name, legSectors, sectors);
     if (locateBitmap(legSectors, countSpecRegions(spec)) >= sectors) continue;
     const requiredBytes = sectorsToBytes(computeMinLegSectors(sectors, region));
-    const suffix = ` plus the metadata of the native log (${requiredBytes} bytes in total); ${NO_METADATA_HINT}`;
+    const suffix = ` plus the metadata (${requiredBytes} bytes in total). Use a smaller --size or a larger leg`;
     throw legTooSmallError(name, legSectors, sectors, suffix);
   }
 }
@@ -357,34 +320,27 @@ async function areAllEmptyExports(
   return (await Promise.all([...legs.values()].map(isEmptyExport))).every(Boolean);
 }
 
-const NO_METADATA_HINT = 'to keep metadata off the legs, use --metadata external:DIR';
-
 /**
  * Returns the size of the new snapshot store, or undefined for none. A store is hard to add later to legs
  * that cannot be extended, so an empty mirror on such legs gets one by default, as far as it fits.
  */
-async function chooseNewStoreBytes({
-  request,
-  metadata,
-  legs,
-}: Creation): Promise<number | undefined> {
+async function chooseNewStoreBytes({ request, legs }: Creation): Promise<number | undefined> {
   const { snapshotSpaceBytes, snapshotSpacePercent, sizeBytes } = request;
   if (snapshotSpaceBytes !== undefined)
     return snapshotSpaceBytes === 0 ? undefined : snapshotSpaceBytes;
   const devices = [...legs.getBlockDevices(listSpecPaths(request))];
   const smallestBytes = sectorsToBytes(Math.min(...devices.map(([, { sectors }]) => sectors)));
   const region = regionSectors(request, sectorsFloor(sizeBytes ?? smallestBytes));
-  const { isOnLegs } = getCapabilities(metadata);
   const capacities = devices
     .filter(([path]) => getExtendableFile(legs, path) === undefined)
-    .map(([, { sectors }]) => (isOnLegs ? computeDataSectors(sectors, region) : sectors));
+    .map(([, { sectors }]) => computeDataSectors(sectors, region));
   const capacityBytes = Math.min(...capacities.map(sectorsToBytes));
   const percent = snapshotSpacePercent ?? DEFAULT_STORE_PERCENT;
   const originBytes = sizeBytes ?? Math.min(smallestBytes, capacityBytes / (1 + percent / 100));
   if (snapshotSpacePercent !== undefined) return chooseStoreBytes(originBytes, percent);
 
-  const { readOnly, from, assumeClean } = request;
-  if (readOnly || from !== undefined || capacities.length === 0) return undefined;
+  const { from, assumeClean } = request;
+  if (from !== undefined || capacities.length === 0) return undefined;
   const spareBytes = Math.min(capacityBytes - originBytes, (originBytes * percent) / 100);
   const bytes = spareBytes - (spareBytes % 2 ** 20);
   // A mere remainder might not even hold the tables, which grow with the origin.

@@ -1,5 +1,4 @@
 // Defines the request for a new device, validates it without opening any leg, and converts it to a spec.
-import { statSync } from 'node:fs';
 import { SECTOR_SIZE, sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { validateLegCount } from '../../core/control/leg-name.ts';
@@ -13,16 +12,8 @@ import { validateLegName } from '../legs/open-leg.ts';
 import { checkLegSize } from '../legs/reserve-metadata.ts';
 import type { SectorUndoLog } from '../legs/undo-log.ts';
 import type { MirrorPlan } from '../runtime/mirror-plan.ts';
-import {
-  type MetadataSpec,
-  checkReadOnlyAllowed,
-  NATIVE_METADATA,
-  getCapabilities,
-  EXTERNAL_PREFIX,
-} from '../spec/metadata.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 import type { DeviceContext } from '../devices/context.ts';
-import type { Device } from '../devices/device.ts';
 
 /** Describes a device to create. Exactly one of `mirror` and `linear` must be set. */
 export interface DeviceRequest extends StoreRequest {
@@ -34,8 +25,6 @@ export interface DeviceRequest extends StoreRequest {
   readonly from?: string | undefined;
   readonly linear?: string | undefined;
   readonly sizeBytes?: number | undefined;
-  /** The mode that `--log` and `--metadata` select. See `getRequestedMetadata` for the default. */
-  readonly metadataSpec?: MetadataSpec | undefined;
   readonly regionSizeBytes?: number | undefined;
   /** The logical block size of a new mirror, which otherwise depends on the legs. */
   readonly blockBytes?: number | undefined;
@@ -61,7 +50,6 @@ export function erasesLegs({ from, assumeClean, readOnly }: DeviceRequest): bool
 /** A request for a mirror, and what create.ts has found out about the open legs. */
 export interface Creation {
   readonly request: DeviceRequest;
-  readonly metadata: MetadataSpec;
   readonly legs: OpenLegs;
   /** The legs on which a valid or damaged superblock was found. */
   readonly marked: readonly LegWithMetadata[];
@@ -78,15 +66,12 @@ export interface PreparedMirror {
   readonly plan: MirrorPlan;
   /** The size of the snapshot store that the caller must format, if any. */
   readonly newStoreBytes?: number | undefined;
-  /** The work that must wait until the device is running and its record is durable. */
-  readonly onStarted?: (device: Device) => Promise<void>;
 }
 
 const DEFAULT_REGION_BYTES = 512 * 1024;
 
 /**
- * Checks that the layout settings of a request are valid and compatible, and that an
- * external metadata directory exists.
+ * Checks that the layout settings of a request are valid and compatible.
  * @throws ControlError with code `bad-argument`
  */
 export function checkDeviceRequest(request: DeviceRequest): void {
@@ -109,24 +94,17 @@ export function checkDeviceRequest(request: DeviceRequest): void {
       `the region size must be a power of two from 1 KiB to 1 TiB, got ${regionSizeBytes}`,
     );
   }
-  if (request.metadataSpec !== undefined && mirror === undefined)
-    throw badArgument('--log or --metadata requires --mirror');
   if (regionSizeBytes !== undefined && mirror === undefined)
     throw badArgument('--region-size requires --mirror');
   if (request.assumeClean && mirror === undefined)
     throw badArgument('--assume-clean requires --mirror');
   checkStoreRequest(request);
-  checkReadOnlyAllowed(request.readOnly, getRequestedMetadata(request));
-  const { stateDir } = getCapabilities(getRequestedMetadata(request));
-  // eslint-disable-next-line no-restricted-syntax -- the state directory is not a leg
-  if (stateDir !== null && statSync(stateDir, { throwIfNoEntry: false })?.isDirectory() !== true)
-    throw badArgument(`metadata ${EXTERNAL_PREFIX}${stateDir}: not an existing directory`);
 }
 
 function checkStoreRequest(request: DeviceRequest): void {
   if (request.mirror !== undefined && !request.readOnly) return;
   if ((request.snapshotSpaceBytes ?? request.snapshotSpacePercent) !== undefined)
-    throw badArgument('--snapshot-space requires a writable --mirror with the native log');
+    throw badArgument('--snapshot-space requires a writable --mirror');
   checkNoStoreOptions(request);
 }
 
@@ -136,7 +114,6 @@ function checkStoreRequest(request: DeviceRequest): void {
  */
 export function buildMirrorSpec(
   request: DeviceRequest,
-  metadata: MetadataSpec,
   sectors: number,
   preferredRegionSectors?: number,
 ): MirrorSpec {
@@ -152,7 +129,7 @@ export function buildMirrorSpec(
     }
     throw badArgument(`region size ${region} exceeds the size of the device (${device} bytes)`);
   }
-  return { kind: 'mirror', sectors, regionSectors, metadata, legs: listSpecPaths(request) };
+  return { kind: 'mirror', sectors, regionSectors, legs: listSpecPaths(request) };
 }
 
 /**
@@ -222,16 +199,6 @@ function validateWriteMostly({ mirror, writeMostly }: DeviceRequest): string | u
   return unknownLeg === undefined
     ? undefined
     : `write-mostly ${unknownLeg}: not a leg of the mirror`;
-}
-
-/**
- * Returns the metadata mode of the requested device, or null if the device is not a mirror. The
- * default is `native`.
- */
-export function getRequestedMetadata(request: DeviceRequest): MetadataSpec | null {
-  const { mirror, metadataSpec } = request;
-  if (mirror === undefined) return null;
-  return metadataSpec ?? NATIVE_METADATA;
 }
 
 function badArgument(message: string): ControlError {

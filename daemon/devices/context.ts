@@ -11,8 +11,6 @@ import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { EngineName } from '../uring/select-engine.ts';
 import type { StateStore } from '../state/store.ts';
 import type { ReAddPolicy } from '../membership/auto-re-add.ts';
-import type { OpenLegs } from '../legs/open-legs.ts';
-import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { AccessRules } from '../net/access.ts';
 import type { ServingState } from './peer-messages.ts';
 
@@ -32,11 +30,6 @@ export interface ForwardingHost {
 
 /** What a device needs to know about the daemon's other devices and about its own clients. */
 interface DaemonView {
-  listRunning(): readonly {
-    readonly name: string;
-    readonly currentLegs: Pick<OpenLegs, 'isOpen' | 'setKey' | 'missing'>;
-    readonly recordWriter: DeviceRecordWriter;
-  }[];
   /** Returns the number of connected and expected writers, including an attachment and a remote mirror. */
   countWriters(name: string): number;
   checkMirrorUnclaimed(mirrorUuid: string, name: string): void;

@@ -16,9 +16,7 @@ import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { DeviceDefinition, DeviceRecordWriter } from '../state/device-record.ts';
 import { RemoteLeg } from '../remote/leg.ts';
-import { type MetadataCapabilities, getCapabilities } from '../spec/metadata.ts';
 import { computeSpareBytes, listGrownLegs } from '../legs/grown-legs.ts';
-import { transferLegOwnership } from '../legs/ownership.ts';
 import { PersistedLegList } from '../membership/context.ts';
 import { TruncationWatcher } from '../membership/truncation-watch.ts';
 import { RemovedDiskWatcher } from '../membership/removed-disks.ts';
@@ -98,8 +96,7 @@ export class Device {
     this.runner = runner;
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
-    const hasSuperblocks = this.capabilities.isOnLegs && !currentLegs.isReadOnly;
-    const stateFiles = hasSuperblocks ? context.store.stateFiles : null;
+    const stateFiles = this.kind === 'mirror' ? context.store.stateFiles : null;
     this.stateCatchUp = new StateCatchUp(this, stateFiles);
     recordWriter.onDeviceStarted();
     recordWriter.onHealthChange = (errorText) => {
@@ -117,14 +114,12 @@ export class Device {
       runner,
       currentLegs,
       environment,
-      hasSuperblocks,
       preallocates: this.definition.options.preallocate === true,
       legList: new PersistedLegList(recordWriter, runner),
       publish: (event) => context.publish(name, event),
       saveRecord: () => recordWriter.save(),
-      transferOwnership: (taken) => transferLegOwnership(context, name, taken),
     });
-    const isAutomatic = reAddPolicy.isAutomatic && this.kind === 'native-log';
+    const isAutomatic = reAddPolicy.isAutomatic && this.kind === 'mirror';
     this.autoReAdd = new AutoReAdd(
       name,
       runner,
@@ -142,7 +137,6 @@ export class Device {
       runner,
       currentLegs,
       log,
-      hasSuperblocks,
       onAllGone: (legs) =>
         context.publish(name, {
           kind: 'device-failed',
@@ -162,7 +156,7 @@ export class Device {
     this.exported.describeSettings = () =>
       formatSettings(
         this.exported.logicalBlockBytes,
-        this.capabilities.isOnLegs ? this.definition.options : {},
+        this.kind === 'mirror' ? this.definition.options : {},
       ) + formatWriters(daemon.countWriters(this.name));
     this.exported.describeServer = () =>
       formatServer(this.forwarding ? listPeerAliases(this.forwarding.record.host) : []);
@@ -171,8 +165,7 @@ export class Device {
   get kind(): DeviceKind {
     if (this.definition.forward !== undefined) return 'forward';
     if (this.currentLegs.isReadOnly) return 'read-only';
-    if (this.definition.spec.kind !== 'mirror') return 'linear';
-    return this.capabilities.isVolatile ? 'core-log' : 'native-log';
+    return this.definition.spec.kind;
   }
 
   get state(): ManagementState {
@@ -229,10 +222,6 @@ export class Device {
     await this.runner.call('snapshot-remove', args).catch(() => undefined);
   }
 
-  get capabilities(): MetadataCapabilities {
-    return getCapabilities(this.definition.spec.metadata);
-  }
-
   /** The number of NBD connections to the device, including those to `DEVICE@...`. */
   get connections(): number {
     const { connections, snapshots, incoming } = this.exported;
@@ -252,7 +241,7 @@ export class Device {
       runtimeStatus;
     const noLegsMessage = {
       code: 'all-legs-failed',
-      canAssemble: this.capabilities.isOnLegs,
+      canAssemble: this.kind === 'mirror',
     } as const;
     const failure = reason === null ? noLegsMessage : this.withConnectError(reason);
     const isExpected = reason?.code === 'transfer-unfinished' && this.isReceiving;
@@ -284,7 +273,7 @@ export class Device {
       sizeBytes,
       ...describeDefinition(this.definition),
       state: removal === null ? (waiting === null ? state : 'suspended') : 'failed',
-      ...(this.kind === 'native-log' && state !== 'failed' && { role: 'serve' }),
+      ...(this.kind === 'mirror' && state !== 'failed' && { role: 'serve' }),
       onPeerLoss: options.onPeerLoss,
       options,
       waitsFor: runtimeStatus.waitsFor,
@@ -321,7 +310,7 @@ export class Device {
   }
 
   /**
-   * Tests whether a native-log mirror still has a writable leg, by making the mirror rewrite its
+   * Tests whether a mirror still has a writable leg, by making the mirror rewrite its
    * superblocks. Legs on which that write fails are marked as failed. A suspended device is assumed
    * to be writable.
    */
@@ -356,8 +345,8 @@ export class Device {
    * here.
    */
   private findRecovery(leg: LegStatus): LegRecovery | null {
-    if (this.kind !== 'native-log' && !isActiveState(leg.state) && this.state.kind !== 'taken-over')
-      return { code: this.kind === 'read-only' ? 'read-only' : 'needs-native-log' };
+    if (this.kind === 'read-only' && !isActiveState(leg.state) && this.state.kind !== 'taken-over')
+      return { code: 'read-only' };
     const device = this.currentLegs.devices.get(leg.leg);
     const recovery = this.autoReAdd.recoveryOf(leg);
     if (recovery !== null || !(device instanceof RemoteLeg) || device.isConnected) return recovery;

@@ -15,7 +15,6 @@ import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { withDefaults } from '../../core/control/options.ts';
 import type { DeviceDefinition } from '../state/device-record.ts';
-import { formatMetadataLocation } from '../spec/metadata.ts';
 
 /** Maps the path of each leg that could not be opened to the reason. */
 type MissingLegs = ReadonlyMap<string, string>;
@@ -137,15 +136,16 @@ export function getRecordedStatus(
 
 /** Returns the status fields that follow from the definition of a device, if that is known. */
 export function describeDefinition(
-  definition: DeviceDefinition | null,
+  definition: (DeviceDefinition & Pick<DeviceRecord, 'unsupported'>) | null,
 ): Pick<DeviceStatus, 'target' | 'uuid' | 'readOnly' | 'metadata' | 'leg' | 'role' | 'forward'> {
   if (definition === null) return { target: null, uuid: null, readOnly: false, metadata: null };
-  const { spec, forward, mirrorUuid, readOnly } = definition;
+  const { spec, forward, mirrorUuid, readOnly, unsupported } = definition;
+  const location = readOnly || unsupported !== undefined ? 'none' : 'internal';
   return {
     target: spec.kind,
     uuid: forward?.mirrorUuid ?? mirrorUuid,
     readOnly,
-    metadata: spec.metadata && formatMetadataLocation(spec.metadata),
+    metadata: spec.kind === 'mirror' ? location : null,
     ...(spec.kind === 'linear' && { leg: spec.legs[0] }),
     ...(forward && {
       role: 'forward',

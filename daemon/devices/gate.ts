@@ -1,6 +1,6 @@
 // Checks a running device against the rule of a command (core/control/commands.ts).
 import type { Rule, DeviceKind } from '../../core/control/commands.ts';
-import { describeDeviceReason, NATIVE_LOG_HINT } from '../../core/control/device-text.ts';
+import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { Device } from './device.ts';
@@ -41,10 +41,6 @@ export function checkNotForwarded(
 }
 
 function wrongKindError(action: string, kind: DeviceKind): ControlError {
-  if (kind === 'core-log') {
-    const reason = 'a mirror with the core log has no metadata';
-    return new ControlError('needs-native-log', `${action}: ${reason}. ${NATIVE_LOG_HINT}`);
-  }
   const reason =
     kind === 'read-only'
       ? 'it is read-only. To make it writable, remove the device and start it again without the read-only option'

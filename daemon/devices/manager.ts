@@ -115,7 +115,6 @@ export class DeviceManager {
     this.context = {
       ...options,
       daemon: {
-        listRunning: () => this.devices.listRunning(),
         checkMirrorUnclaimed: (mirrorUuid, name) =>
           this.devices.checkMirrorUnclaimed(mirrorUuid, name),
         isReserved: (name) => options.server.owners.isReserved(name),

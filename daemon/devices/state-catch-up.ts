@@ -32,7 +32,7 @@ export class StateCatchUp {
   private timer: NodeJS.Timeout | undefined;
   private isStopped = false;
 
-  /** @param stateFiles null unless the device is a mirror whose state file is only an extra copy */
+  /** @param stateFiles null unless the device is a writable mirror */
   constructor(device: RecordedDevice, stateFiles: StateFileDir | null) {
     this.device = device;
     this.stateFiles = stateFiles;

@@ -60,7 +60,7 @@ export function takenOverError(leg: string, reason: string): OpenError {
   const remedy =
     'After a failover, leave the mirror on that host, which has the newest data. ' +
     'To take it back, use dmio leg re-add --force if the mirror is running, or dmio assemble ' +
-    'if it is not. If the mirror has no metadata on its legs, use dmio remove and then dmio create --force --from LEG';
+    'if it is not';
   return new OpenError('taken-over', `${leg} is owned by another host (${reason}). ${remedy}`);
 }
 

@@ -33,7 +33,6 @@ async function checkMovable(device: Device, { daemon }: DeviceContext): Promise<
     ((definition.restart === false || currentLegs.writer.isEpochFixed === true) &&
       'it was assembled with --no-restart or --epoch, so a cluster manager must move it') ||
     (definition.readOnly && 'it is read-only') ||
-    (!device.capabilities.isOnLegs && 'its metadata is not on the legs') ||
     (local !== undefined &&
       `leg ${local} is not on a peer. Replace it with a leg of the form peer://HOST/NAME`) ||
     (withDefaults(definition.options).onPeerLoss === 'continue' &&

@@ -311,7 +311,7 @@ export class Handover implements HandoverService, ForwardingHost {
     return manager.withNameLock(name, () => this.switchRole(name, becomeSource));
   }
 
-  /** @throws ControlError if the device is neither a forwarder nor a working mirror with the native log */
+  /** @throws ControlError if the device is neither a forwarder nor a working mirror */
   private describeState(device: Device): HostState {
     const { name, forwarding, definition, exported, kind, state } = device;
     const { id, number: epoch } = device.currentLegs.writer;
@@ -330,11 +330,8 @@ export class Handover implements HandoverService, ForwardingHost {
         epoch: holderEpoch,
       };
     }
-    if (kind !== 'native-log' || definition.mirrorUuid === null)
-      throw new ControlError(
-        'not-movable',
-        `device ${name} is not a writable mirror with the native log`,
-      );
+    if (kind !== 'mirror' || definition.mirrorUuid === null)
+      throw new ControlError('not-movable', `device ${name} is not a writable mirror`);
     if (state.kind === 'taken-over')
       throw new ControlError('taken-over', `another host has taken over ${name}`);
     return {

@@ -4,7 +4,6 @@ import type { GivenOptions } from '../../core/control/options.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import { createWriter } from '../legs/writer.ts';
 import { listExcludedInputs } from '../metadata/plan.ts';
-import { NATIVE_METADATA } from '../spec/metadata.ts';
 import { openMirror, type OpenedMirror } from '../startup/assemble.ts';
 import type { DeviceContext } from '../devices/context.ts';
 import type { Device } from '../devices/device.ts';
@@ -40,11 +39,7 @@ export async function inspectLegs(
   const paths = record.legs;
   const writer = createWriter({ id: sender.id, number: record.epoch });
   // `force` leaves out the failed legs that are unusable. The active legs are checked below.
-  const opened = await openMirror(
-    paths,
-    { force: true, metadata: NATIVE_METADATA, options, writer, isMove: true },
-    context,
-  );
+  const opened = await openMirror(paths, { force: true, options, writer, isMove: true }, context);
   const { legs, plan } = opened;
   try {
     const { authoritative } = plan.assembly;

@@ -13,7 +13,6 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import { chooseMetadataEnd, computeGrownCapacity } from '../../core/mirror/format/layout.ts';
 import { readDiskSectors } from '../fsio/block-device-info.ts';
 import { FileDevice } from '../fsio/file-device.ts';
-import { getCapabilities } from '../spec/metadata.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateStore } from '../state/store.ts';
 import { canExtend } from './extendable.ts';
@@ -45,7 +44,7 @@ export function getRecordedLegSizes(store: StateStore): FormattedSizes {
 
 /**
  * Checks that a device's record can be deleted without losing the position of any leg's metadata.
- * Does nothing unless the device is a recorded mirror with metadata on the legs. A leg whose size
+ * Does nothing unless the device is a writable mirror. A leg whose size
  * cannot be determined passes the check.
  * @throws ControlError with code `would-lose-data` if a leg is larger than its recorded size
  */
@@ -55,7 +54,7 @@ export async function checkNoGrownLegs({
   recordWriter,
 }: RecordedDevice): Promise<void> {
   const record = recordWriter.current;
-  if (record.spec.kind !== 'mirror' || !getCapabilities(record.spec.metadata).isOnLegs) return;
+  if (record.spec.kind !== 'mirror' || currentLegs.isReadOnly) return;
   const queries = record.mirror?.legs.map(async ({ path, deviceSectors = 0 }) => {
     return {
       path,
@@ -84,7 +83,7 @@ export async function checkNoGrownLegs({
  */
 export function listGrownLegs({ currentLegs, recordWriter }: RecordedDevice): readonly string[] {
   const { spec, mirror } = recordWriter.current;
-  if (spec.kind !== 'mirror' || !getCapabilities(spec.metadata).isOnLegs) return [];
+  if (spec.kind !== 'mirror' || currentLegs.isReadOnly) return [];
   return (mirror?.legs ?? []).flatMap(({ path, deviceSectors: recordedSectors = 0 }) => {
     const sectors = getKnownSectors(currentLegs, path);
     const hasGrown = recordedSectors !== 0 && sectors > recordedSectors;
@@ -107,7 +106,7 @@ export function computeSpareBytes(
   const fixed = currentLegs.openPaths.filter((path) => !canExtend(device, path));
   const capacities = fixed.map((path) => {
     const sectors = getKnownSectors(currentLegs, path);
-    if (!getCapabilities(spec.metadata).isOnLegs) return sectors;
+    if (currentLegs.isReadOnly) return sectors;
     const recordedSectors = mirror?.legs.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
     return computeGrownCapacity({ recordedSectors, sectors }, spec);
   });

@@ -21,34 +21,20 @@ import {
   type LegMetadata,
   type Superblock,
 } from '../../core/mirror/format/superblock.ts';
-import {
-  dumpExternalMetadata,
-  dumpLegMetadata,
-  countRegions,
-  type LegMetadataDump,
-} from '../../core/mirror/format/describe.ts';
+import { dumpLegMetadata, type LegMetadataDump } from '../../core/mirror/format/describe.ts';
 import {
   eraseSuperblocks,
   formatNativeLegs,
   type FormatSpec,
 } from '../../core/mirror/format/write.ts';
-import {
-  locateExternalBitmap,
-  locateSuperblocks,
-  type MetadataLocation,
-} from '../../core/mirror/format/layout.ts';
+import { locateSuperblocks, type MetadataLocation } from '../../core/mirror/format/layout.ts';
 import {
   toLegMetadata,
   probeSuperblocks,
-  readBitmap,
   readSuperblocks,
   type LegCandidate,
 } from '../../core/mirror/format/read.ts';
-import {
-  planAssemblyWithBitmaps,
-  loadMirrorBitmap,
-  listOutOfSyncSlots,
-} from '../../core/mirror/assemble/load.ts';
+import { planAssemblyWithBitmaps, loadMirrorBitmap } from '../../core/mirror/assemble/load.ts';
 import type { MergedBitmap } from '../../core/mirror/format/bitmap-format.ts';
 import { listLegSizes } from '../state/leg-sizes.ts';
 import { readRange } from './sector-io.ts';
@@ -114,13 +100,6 @@ function checkKnownFormat({ name }: BlockDevice, found: LegMetadata | undefined)
   if (found !== undefined && isNewerFormat(found)) throw unknownFormatError(name, found.reason);
 }
 
-/** Like `readLegDump`, for an external metadata file. */
-export async function readExternalDump(device: BlockDevice): Promise<LegMetadataDump> {
-  const dump = await toPromise(dumpExternalMetadata(createIoClient([device]), device));
-  checkKnownFormat(device, toLegMetadata(dump.copies));
-  return dump;
-}
-
 /** Returns the last superblock of a leg that was removed from its mirror, or otherwise null. */
 export async function readRemovedSuperblock(device: BlockDevice): Promise<Superblock | null> {
   const client = createIoClient([device]);
@@ -136,15 +115,6 @@ export async function readRemovedSuperblock(device: BlockDevice): Promise<Superb
 export async function readLegsMetadata(
   legs: readonly LegCandidate[],
 ): Promise<readonly LegMetadata[]> {
-  const found = await probeLegsMetadata(legs);
-  for (const [i, { device }] of legs.entries()) checkKnownFormat(device, found[i]);
-  return found;
-}
-
-/** Like `readLegsMetadata`, but returns a newer format as `invalid`. */
-export async function probeLegsMetadata(
-  legs: readonly LegCandidate[],
-): Promise<readonly LegMetadata[]> {
   if (legs.length === 0) return [];
   const client = createIoClient(legs.map(({ device }) => device));
   const candidates = await Promise.all(
@@ -153,7 +123,9 @@ export async function probeLegsMetadata(
       otherSectors: [...otherSectors, await findMetadataEnd(leg.device)],
     })),
   );
-  return (await toPromise(probeSuperblocks(client, candidates))).map(toLegMetadata);
+  const found = (await toPromise(probeSuperblocks(client, candidates))).map(toLegMetadata);
+  for (const [i, { device }] of legs.entries()) checkKnownFormat(device, found[i]);
+  return found;
 }
 
 /**
@@ -174,18 +146,6 @@ export function readMirrorBitmap(
   devices: readonly BlockDevice[],
 ): Promise<MergedBitmap> {
   return toPromise(loadMirrorBitmap(createIoClient(devices), assembly, devices));
-}
-
-/** Reads the write-intent and out-of-sync bitmaps from a mirror state file that contains them. */
-export function readStateFileBitmap(
-  file: BlockDevice,
-  assembly: MirrorAssembly,
-): Promise<MergedBitmap> {
-  const { authoritative } = assembly;
-  const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
-  const slots = listOutOfSyncSlots(assembly);
-  const location = locateExternalBitmap(file, geometry.regions);
-  return toPromise(readBitmap(createIoClient([file]), [location], geometry, slots));
 }
 
 /**

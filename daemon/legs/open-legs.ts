@@ -261,7 +261,6 @@ export class OpenLegs {
         Object.assign(this.getLeg(path), { open: undefined, missing: { reason: error.message } });
         void device.close();
       }
-      await this.closeStateFile();
     }
   }
 

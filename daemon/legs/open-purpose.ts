@@ -26,7 +26,6 @@ export type OpenPurpose =
       readonly inactiveLegs: readonly string[];
       /** True if the mirror continues without a leg that another host has taken over. */
       readonly survivesTakeover: boolean;
-      readonly usesSuperblocks: boolean;
     };
 
 /**
@@ -48,7 +47,7 @@ export function classifyOpenFailure(
     case 'restart': {
       const { code } = error;
       if (isDispensable(path, code, purpose) || isLegUnavailable(error)) return 'missing';
-      return purpose.usesSuperblocks && code === 'contested' ? 'suspect' : 'fatal';
+      return !readOnly && code === 'contested' ? 'suspect' : 'fatal';
     }
   }
 }

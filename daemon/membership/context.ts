@@ -8,7 +8,6 @@ import type { TargetEnvironment } from '../../core/target/target.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import type { Runner } from '../runtime/runner.ts';
 import type { RuntimeStatus } from '../runtime/status.ts';
-import type { LegKey } from '../state/leg-keys.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import type { EventData } from '../../core/control/events.ts';
 import type { DeviceRecordWriter, ListedLeg } from '../state/device-record.ts';
@@ -19,7 +18,6 @@ export interface LegContext {
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
   readonly environment: TargetEnvironment;
-  readonly hasSuperblocks: boolean;
   /** The device option `preallocate`, which cannot change while the device runs. */
   readonly preallocates: boolean;
   /** Saves the mirror's list of legs in the device record. */
@@ -30,11 +28,6 @@ export interface LegContext {
    */
   readonly saveRecord: () => Promise<void>;
   readonly publish: (event: EventData) => void;
-  /**
-   * Durably marks the given legs (path and key) as no longer owned in the records of other mirrors,
-   * so that those mirrors do not use them again.
-   */
-  readonly transferOwnership: (taken: ReadonlyMap<string, LegKey>) => Promise<void>;
 }
 
 /**

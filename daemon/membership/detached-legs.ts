@@ -37,14 +37,7 @@ export class LegDetacher {
     const key = currentLegs.keys.get(leg) ?? '';
     const remoteState = await this.detach(leg);
     const baseline = await this.externalWrites.close(leg);
-    return {
-      leg,
-      key,
-      history,
-      remoteState,
-      baseline,
-      hasFingerprints: remoteState.remembered.length > 0,
-    };
+    return { leg, key, history, remoteState, baseline };
   }
 
   /**

@@ -5,8 +5,8 @@
  * 1. Open and lock the leg.
  * 2. Let `decideLeg` choose a bitmap resync, a full resync or a refusal (legs/inspect/added-leg.ts).
  * 3. Extend a leg file if the metadata needs space.
- * 4. Take the leg from any previous user: make a remote leg's NBD server reject other hosts, erase
- *    other mirrors' metadata, and mark the leg as no longer owned in their device records.
+ * 4. Take the leg from any previous user: make a remote leg's NBD server reject other hosts, and erase
+ *    other mirrors' metadata.
  * 5. List the leg in this device's record, and pass the leg to the mirror.
  *
  * Steps 1 and 2 do not change the content of an existing leg. `LegManager` runs only
@@ -16,7 +16,6 @@ import { randomUUID } from 'node:crypto';
 import { assert } from '../../core/base/assert.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri } from '../../core/control/leg-name.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import { isActiveState } from '../../core/mirror/legs/leg.ts';
 import { reprobeLegs } from '../attach/udev.ts';
@@ -38,7 +37,6 @@ import { preallocateLegs } from '../legs/preallocate.ts';
 import { extendForMetadata } from '../legs/reserve-metadata.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { DetachedRemoteState, LegInfo } from '../runtime/rpc-legs.ts';
-import { getCapabilities } from '../spec/metadata.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
 import { type DetachedLeg, LegDetacher } from './detached-legs.ts';
 import type { ExternalWriteDetector } from './write-detector.ts';
@@ -185,14 +183,13 @@ export class LegHotAdder {
    * overwritten.
    */
   private async commit(request: AddLegRequest, validated: ValidatedLeg): Promise<LegInfo> {
-    const { runner, currentLegs, transferOwnership, legList } = this.context;
+    const { runner, currentLegs, legList } = this.context;
     const { path, initiator, mode } = request;
     const { leg, metadata, foreignMetadata } = validated;
     // Extend a new or replaced file to hold the metadata, because the file may be exactly as large
     // as the data.
     const { spec } = await requireMirrorStatus(this.context);
-    if (getCapabilities(spec.metadata).isOnLegs && (leg === null || metadata?.kind === 'none'))
-      await extendForMetadata(currentLegs, path, spec, false);
+    if (metadata.kind === 'none') await extendForMetadata(currentLegs, path, spec, false);
     const block = currentLegs.getBlockDevice(path);
     assert(block !== undefined, 'the new leg is not open');
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };
@@ -212,7 +209,6 @@ export class LegHotAdder {
       this.context.publish({ kind: 'leg-modified', leg: path, hasIntactLeg: true });
     }
     await eraseLegMetadata(foreignMetadata);
-    await transferOwnership(new Map([[path, currentLegs.keys.get(path) ?? '']]));
     try {
       const info = await this.attachToMirror(request, validated, block.sectors);
       await legList.refresh();
@@ -260,7 +256,7 @@ export class LegHotAdder {
       return this.awaitAttach(path, runner.call('add-leg', { ...mode, uuid, device }));
     }
     assert(leg !== null, 'the leg is neither new nor known');
-    if (mode === 'moved' && metadata?.kind === 'superblock') {
+    if (mode === 'moved' && metadata.kind === 'superblock') {
       const { legUuid: uuid, deviceSectors } = metadata.superblock;
       // The next start finds a disk that udev has linked even under the old name in the record.
       const disk = await sightDisk({ uuid, path: leg, deviceSectors });
@@ -316,8 +312,6 @@ function describeMirror(context: LegContext): RunningMirror {
         runner.call('submit-leg-bio', { leg, order }),
       );
     },
-    findLocalReference: async () =>
-      legs.getBlockDevice((await listInSyncLegs()).find((leg) => !isLegUri(leg)) ?? ''),
     async listLegSizes() {
       const states = await runner.call('get-leg-states', null);
       return states?.legs.flatMap(({ deviceSectors }) => deviceSectors ?? []) ?? [];

@@ -208,8 +208,8 @@ export class LegManager {
    */
   private onLegRemoved(leg: string): void {
     this.externalWrites.onLegRemoved(leg);
-    const { currentLegs, hasSuperblocks, environment } = this.context;
-    const needsTag = hasSuperblocks && currentLegs.isOpenDisk(leg);
+    const { currentLegs, environment } = this.context;
+    const needsTag = currentLegs.isOpenDisk(leg);
     let warnings: readonly string[] = [];
     const isUnpersisted = this.unpersistedLegs.delete(leg);
     const close = async (): Promise<void> => {
@@ -381,8 +381,7 @@ export class LegManager {
   }
 
   private async listSoughtLegs(): Promise<readonly SoughtLeg[]> {
-    const { runner, hasSuperblocks } = this.context;
-    return (hasSuperblocks ? (await runner.call('get-leg-states', null))?.legs : undefined) ?? [];
+    return (await this.context.runner.call('get-leg-states', null))?.legs ?? [];
   }
 
   /**
@@ -454,9 +453,7 @@ export class LegManager {
     const copy = `${leg} keeps a copy of the data, with the same UUIDs`;
     const wipe = `wipefs -a ${shellQuote(leg)}`;
     return [
-      this.context.hasSuperblocks
-        ? `${copy}, so udev goes on hiding it. To erase and release it once it has left the mirror, run: ${wipe} && dmio zero-superblock ${shellQuote(leg)}`
-        : `${copy}, so the host can mistake it for the mirror. Once it has left the mirror, disconnect it, or run: ${wipe}`,
+      `${copy}, so udev goes on hiding it. To erase and release it once it has left the mirror, run: ${wipe} && dmio zero-superblock ${shellQuote(leg)}`,
     ];
   }
 

@@ -24,7 +24,6 @@ interface RemovedDiskOptions {
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
   readonly log: Log;
-  readonly hasSuperblocks: boolean;
   /** Called once when the last in-sync disk has been disconnected. */
   readonly onAllGone: (legs: readonly string[]) => void;
   /** Stops this device, and starts it again from its record. */
@@ -81,7 +80,7 @@ export class RemovedDiskWatcher {
   }
 
   private async checkDisks(): Promise<void> {
-    const { runner, hasSuperblocks, onAllGone, restart } = this.options;
+    const { runner, currentLegs, onAllGone, restart } = this.options;
     const disks = this.listDisks();
     for (const [leg, device] of disks) {
       if (isDiskGone(device.storage)) this.removed.add(leg);
@@ -100,7 +99,7 @@ export class RemovedDiskWatcher {
     const isNew = this.awaitedLegs.length === 0;
     this.awaitedLegs = inSync.map(({ path }) => path);
     if (isNew) onAllGone(this.awaitedLegs);
-    const sought = hasSuperblocks ? inSync : inSync.map(({ path }) => ({ path }));
+    const sought = currentLegs.isReadOnly ? inSync.map(({ path }) => ({ path })) : inSync;
     const hasReturned = await Promise.all(sought.map((leg) => isConnected(leg, isUdevRunning())));
     if (hasReturned.includes(true) && !this.isStopped) await restart();
   }

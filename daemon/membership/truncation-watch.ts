@@ -13,7 +13,6 @@ import { describeError } from '../os/system-error.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import type { LegDevice } from '../legs/open-leg.ts';
 import type { Runner } from '../runtime/runner.ts';
-import { getCapabilities } from '../spec/metadata.ts';
 import { SerialQueue } from '../os/timing.ts';
 
 /** If a write extends a truncated file again between two polls, only a scrub finds the damage. */
@@ -96,11 +95,11 @@ export class TruncationWatcher {
 
   /**
    * Returns true if a file of `sectors` still contains the leg's whole data area. Always false for
-   * a mirror with metadata on the legs, because that metadata is at the end of the file.
+   * a writable mirror, because its metadata is at the end of the file.
    */
   private async isDataIntact(path: string, sectors: number): Promise<boolean> {
     const { spec } = await this.runner.call('status', null);
-    if (spec.kind === 'mirror' && getCapabilities(spec.metadata).isOnLegs) return false;
+    if (spec.kind === 'mirror' && !this.legs.isReadOnly) return false;
     return spec.legs.some((leg) => leg === path) && spec.sectors <= sectors;
   }
 

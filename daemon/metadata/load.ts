@@ -1,5 +1,5 @@
 /**
- * Plans the start of an existing mirror: reads its metadata, wherever that is stored, and then applies
+ * Plans the start of an existing mirror: reads its metadata, and then applies
  * the verdicts of `decideLeg` to the legs.
  */
 import type { BlockDevice } from '../../core/block/device.ts';
@@ -12,19 +12,10 @@ import type { StartPurpose } from '../legs/inspect/decide.ts';
 import { decideStartingLegs, type StartVerdict } from '../legs/inspect/starting-legs.ts';
 import { readRemovedSuperblock } from '../legs/metadata.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import { relocateLegs } from '../legs/relocate.ts';
 import type { MirrorPlan } from '../runtime/mirror-plan.ts';
-import type { MetadataSpec } from '../spec/metadata.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import type { DeviceContext } from '../devices/context.ts';
-import {
-  findMirrorInDir,
-  filterMirrorLegs,
-  noMirrorError,
-  planExternalMirror,
-  withStoredBitmap,
-} from './external.ts';
 import {
   listExcludedInputs,
   planNativeMirror,
@@ -32,7 +23,6 @@ import {
   planFromStateFile,
 } from './plan.ts';
 import { planReadOnlyMirror, toReadOnlyPlan } from './read-only.ts';
-import { getStateFileDir } from './state-file.ts';
 
 /** The device record of a mirror. `mirror` holds the leg states that this host last stored. */
 interface MirrorRecord extends DeviceRecord {
@@ -58,14 +48,9 @@ export async function loadRecordedMirror(
       fromSuperblocks ?? toReadOnlyPlan(await planTrustedLegs('read-only', legs, record, read))
     );
   }
-  const { metadata } = spec;
-  const read = async (): Promise<MirrorPlan> =>
-    metadata.mode === 'external'
-      ? withStoredBitmap(await planFromRecord(record, legs, context), metadata.dir, legs)
-      : planFromRecordedLegs(record, legs, context);
   // If the mirror cannot start without a contested leg, the holder of that leg is the cause.
   return planTrustedLegs('restart', legs, record, () =>
-    read().catch((error: unknown) => {
+    planFromRecordedLegs(record, legs, context).catch((error: unknown) => {
       const [inUse] = legs.suspects.values();
       throw openErrorToControlError(inUse ?? error);
     }),
@@ -90,7 +75,6 @@ export async function planTrustedLegs(
       legs,
       record,
       authoritative: plan.assembly.authoritative,
-      hasSuperblocks: plan.hasMetadataOnLegs,
       planned: plan.legs,
     });
     const leftOut = [...verdicts].filter(([, verdict]) => verdict.kind === 'leave-out');
@@ -164,7 +148,8 @@ async function planFromRecordedLegs(
 }
 
 /**
- * Plans the start of a recorded mirror from the mirror state file. The plan has no bitmap.
+ * Plans the start of a read-only mirror of plain images from the mirror state file. Only its key
+ * identifies such a leg, so another file or disk at the same path counts as missing.
  * @throws ControlError with code `no-leg` if no in-sync leg is available; with code `io` if the
  *   state file cannot be read
  */
@@ -173,16 +158,22 @@ async function planFromRecord(
   legs: OpenLegs,
   context: DeviceContext,
 ): Promise<MirrorPlan> {
-  const superblock = getStateFileDir(record.spec, context)?.read(record.mirrorUuid ?? '') ?? null;
+  const superblock = context.store.stateFiles.read(record.mirrorUuid ?? '') ?? null;
   if (superblock === null) {
     throw new ControlError(
       'io',
       `the mirror state file ${record.mirrorUuid}, which records which legs are in sync, is missing. To recreate the ` +
-        `mirror, run dmio remove ${shellQuote(record.name)} and then dmio create --force --from with the most up-to-date leg`,
+        `mirror, run dmio remove ${shellQuote(record.name)} and then dmio create --read-only with the most up-to-date leg first`,
     );
   }
-  const found = await relocateLegs(record, record.mirror, legs, context.environment.log);
-  return planFromStateFile(superblock, found, (path) => legs.isOpen(path));
+  for (const [path, key] of legs.keys) {
+    if (key !== '' && key !== (record.keys[path] ?? key))
+      await legs.markMissing(
+        path,
+        `${path} is not the file or disk that was previously at this path`,
+      );
+  }
+  return planFromStateFile(superblock, record.mirror, (path) => legs.isOpen(path));
 }
 
 /**
@@ -195,24 +186,9 @@ async function planFromRecord(
 export async function planNamedLegs(
   paths: readonly string[],
   legs: OpenLegs,
-  { metadata, force }: { readonly metadata: MetadataSpec; readonly force: boolean },
+  { force }: { readonly force: boolean },
   record: DeviceRecord | null,
 ): Promise<MirrorPlan> {
-  const refuse = (message: string): ControlError =>
-    new ControlError('would-lose-data', `${message}. To assemble without it, use --force`);
-  if (metadata.mode === 'external') {
-    const superblock = findMirrorInDir(metadata.dir, paths);
-    if (superblock === null) {
-      const hint = 'With external metadata, specify each leg by its original path';
-      throw noMirrorError(metadata.dir, paths, hint);
-    }
-    const reason = `does not belong to mirror ${superblock.mirrorName}`;
-    for (const path of paths.filter((leg) => filterMirrorLegs(superblock, [leg]).length === 0)) {
-      if (!force) throw refuse(`leg ${path} ${reason}`);
-      await legs.markMissing(path, reason);
-    }
-    return planExternalMirror(superblock, metadata.dir, legs);
-  }
   const blocks = legs.getBlockDevices(paths);
   if (blocks.size === 0) {
     const reasons = [...legs.missing.values()].join('; ');
@@ -227,8 +203,9 @@ export async function planNamedLegs(
   });
   const [foreign] = listExcludedInputs(plan);
   if (foreign === undefined || force) return plan;
-  throw refuse(
-    `cannot use leg ${foreign.path}: ${foreign.reason}${await describeRemovedLegs(blocks)}`,
+  throw new ControlError(
+    'would-lose-data',
+    `cannot use leg ${foreign.path}: ${foreign.reason}${await describeRemovedLegs(blocks)}. To assemble without it, use --force`,
   );
 }
 

@@ -16,7 +16,7 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { NO_LEG_ERRORS } from '../../core/control/status.ts';
-import { planAssemblyFromStateFile, listOutOfSyncSlots } from '../../core/mirror/assemble/load.ts';
+import { listOutOfSyncSlots } from '../../core/mirror/assemble/load.ts';
 import type { NativeLegInput } from '../../core/mirror/assemble/no-divergent-writes.ts';
 import type { MergedBitmap } from '../../core/mirror/format/bitmap-format.ts';
 import {
@@ -30,14 +30,16 @@ import {
   type CommonSuperblock,
 } from '../../core/mirror/format/superblock.ts';
 import { isActiveState, type LegState } from '../../core/mirror/legs/leg.ts';
-import { buildStateFileSuperblock } from '../../core/mirror/superblock/file-store.ts';
+import {
+  planAssemblyFromStateFile,
+  buildStateFileSuperblock,
+} from '../../core/mirror/assemble/read-only.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import { findAtFormerEnds } from '../legs/former-end.ts';
 import { assembleLegs, readLegsMetadata, readMirrorBitmap } from '../legs/metadata.ts';
 import { UNKNOWN_PATH_PREFIX } from '../legs/names.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import type { MirrorPlan, MirrorAssembly } from '../runtime/mirror-plan.ts';
-import type { MetadataSpec } from '../spec/metadata.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 
 type LegDevices = ReadonlyMap<string, BlockDevice>;
@@ -251,7 +253,6 @@ async function buildNativePlan(
   const lost = found.authoritative.lost || known.record?.lost === true;
   return {
     assembly: { ...found, authoritative: { ...found.authoritative, lost } },
-    hasMetadataOnLegs: true,
     bitmap: serializeBitmap(map, found),
     legs: buildLegRecords(found, known.record, paths),
     paths,
@@ -260,7 +261,7 @@ async function buildNativePlan(
 }
 
 /** Converts the bitmaps to plain arrays that can be sent to another thread. */
-export function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): MirrorPlan['bitmap'] {
+function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): MirrorPlan['bitmap'] {
   const outOfSync = listOutOfSyncSlots(assembly).map(
     (slot) => [slot, map.getOutOfSync(slot).toWords()] as const,
   );
@@ -268,7 +269,7 @@ export function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): Mi
 }
 
 /**
- * Returns the plan for a mirror without metadata on the legs, using the leg states in the state
+ * Returns the plan for a read-only mirror of plain images, using the leg states in the state
  * file's `superblock`. `record` supplies the paths of the legs. The plan has no bitmap.
  * @throws ControlError with code `no-leg` if no in-sync leg is present
  */
@@ -298,7 +299,6 @@ export function planFromStateFile(
   });
   return {
     assembly: found,
-    hasMetadataOnLegs: false,
     bitmap: null,
     legs,
     paths,
@@ -307,9 +307,8 @@ export function planFromStateFile(
 }
 
 /**
- * Returns the plan for a new mirror without metadata on the legs. Only the first leg starts in
- * sync, unless the legs are identical (`clean`), so that a leg is never trusted
- * before the resync has finished.
+ * Returns the plan for a new read-only mirror of plain images, or for a dry run. Only the first leg is
+ * in sync, unless the legs are identical (`clean`).
  */
 export function planNewMirror(
   name: string,
@@ -439,9 +438,9 @@ export function listExcludedInputs(
   });
 }
 
-export function planToSpec({ assembly, legs }: MirrorPlan, metadata: MetadataSpec): MirrorSpec {
+export function planToSpec({ assembly, legs }: MirrorPlan): MirrorSpec {
   const { dataSectors: sectors, regionSectors } = assembly.authoritative;
-  return { kind: 'mirror', sectors, regionSectors, metadata, legs: legs.map(({ path }) => path) };
+  return { kind: 'mirror', sectors, regionSectors, legs: legs.map(({ path }) => path) };
 }
 
 /**

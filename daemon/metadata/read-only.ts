@@ -1,6 +1,6 @@
 /**
  * Plans the start of a mirror whose legs are open read-only. Such a mirror has no superblock updates,
- * stored dirty bits or resyncs, so it runs with the `core` log. If the legs have superblocks, those decide
+ * stored dirty bits or resyncs, so its bitmap exists only in memory. If the legs have superblocks, those decide
  * which legs are in sync. A leg that cannot be trusted gets the state `stale`, and is never read.
  */
 import { ControlError } from '../../core/control/error.ts';

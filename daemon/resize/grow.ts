@@ -5,11 +5,9 @@
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import {
-  computeBitmapLayout,
   computeGrownCapacity,
   computeMinLegSectors,
   locateTrailer,
-  STATE_FILE_SECTORS,
 } from '../../core/mirror/format/layout.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import { reprobeLegs } from '../attach/udev.ts';
@@ -17,8 +15,6 @@ import { RemoteLeg } from '../remote/leg.ts';
 import { countSpecRegions, minRegionSectors } from '../spec/geometry.ts';
 import type { DeviceSpec, MirrorSpec } from '../spec/spec.ts';
 import type { Device } from '../devices/device.ts';
-import { openErrorToControlError } from '../fsio/classify-open-error.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
 import type { FileGrowth } from '../legs/allocate-store.ts';
 import { getExtendableFile } from '../legs/reserve-metadata.ts';
 import { BLOCK_SECTORS, roundUp } from '../../core/snapshot/layout.ts';
@@ -41,10 +37,7 @@ export async function checkRecordWritable({ recordWriter }: Device): Promise<voi
  */
 export async function growMirrorTo(device: Device, spec: MirrorSpec): Promise<void> {
   const { currentLegs, runner } = device;
-  const { stateFile } = currentLegs;
-  if (stateFile !== null && !device.capabilities.isOnLegs) await extendBitmapFile(stateFile, spec);
   const deviceSectors = new Map([...currentLegs.devices].map(([path, leg]) => [path, leg.sectors]));
-  if (stateFile !== null) deviceSectors.set(stateFile.name, stateFile.sectors);
   const { sectors, originSectors } = spec;
   try {
     await runner.call('grow', { sectors, originSectors, deviceSectors });
@@ -57,16 +50,6 @@ export async function growMirrorTo(device: Device, spec: MirrorSpec): Promise<vo
     await device.recordWriter.replace(device.definition, states?.legs).catch(() => undefined);
   }
   await reprobeLegs(currentLegs.devices.values());
-}
-
-async function extendBitmapFile(file: FileDevice, spec: MirrorSpec): Promise<void> {
-  const sectors = STATE_FILE_SECTORS + computeBitmapLayout(countSpecRegions(spec)).totalSectors;
-  if (sectors <= file.sectors) return;
-  // If the allocation fails, the write of the new bitmap reports a full filesystem.
-  await file.allocate(file.sectors, sectors);
-  await file.extend(sectors).catch((error: unknown) => {
-    throw openErrorToControlError(error, 'mirror state file');
-  });
 }
 
 /**
@@ -89,9 +72,7 @@ export async function measureLegs(
     return { recordedSectors, sectors };
   });
   const capacities = legs.map((leg) =>
-    spec.kind === 'mirror' && device.capabilities.isOnLegs
-      ? computeGrownCapacity(leg, spec)
-      : leg.sectors,
+    spec.kind === 'mirror' ? computeGrownCapacity(leg, spec) : leg.sectors,
   );
   return { spec, capacities, recordedSectors: legs.map((leg) => leg.recordedSectors) };
 }
@@ -99,15 +80,10 @@ export async function measureLegs(
 type Measured = Awaited<ReturnType<typeof measureLegs>>;
 
 /** Returns the size that leg `i` needs to hold `sectors` of data, or null if it is large enough. */
-function planLegSectors(
-  device: Device,
-  measured: Measured,
-  i: number,
-  sectors: number,
-): number | null {
+function planLegSectors(measured: Measured, i: number, sectors: number): number | null {
   const { spec, capacities, recordedSectors } = measured;
   if (sectors <= (capacities[i] ?? 0)) return null;
-  if (spec.kind !== 'mirror' || !device.capabilities.isOnLegs) return sectors;
+  if (spec.kind !== 'mirror') return sectors;
   const needed = computeMinLegSectors(sectors, spec.regionSectors);
   // The new metadata must not overlap the present metadata.
   const trailer = locateTrailer(needed, countSpecRegions({ ...spec, sectors }));
@@ -119,7 +95,7 @@ export function planFileGrowth(device: Device, measured: Measured, sectors: numb
   return measured.spec.legs.flatMap((path, i) => {
     const file = getExtendableFile(device.currentLegs, path);
     if (file === undefined) return [];
-    return { file, sectors: planLegSectors(device, measured, i, sectors) ?? file.sectors };
+    return { file, sectors: planLegSectors(measured, i, sectors) ?? file.sectors };
   });
 }
 
@@ -136,7 +112,7 @@ export async function growPeerLegs(
 ): Promise<void> {
   const { name } = device;
   const legs = measured.spec.legs.flatMap((leg, i) => {
-    const [host, needed] = [findLegHost(name, leg), planLegSectors(device, measured, i, sectors)];
+    const [host, needed] = [findLegHost(name, leg), planLegSectors(measured, i, sectors)];
     return host === undefined || needed === null ? [] : { i, host, sectors: needed };
   });
   if (legs.length === 0) return;

@@ -83,7 +83,7 @@ export async function resizeWithStore(
   request: ResizeRequest,
   action = `resize ${device.name}`,
 ): Promise<void> {
-  if (device.kind !== 'native-log')
+  if (device.kind !== 'mirror')
     throw new ControlError('unsupported', `cannot ${action}: snapshots require a mirror`);
   const growth = new StoreGrowth(device, action);
   await withStoreLock(device, async () => {

@@ -100,8 +100,6 @@ export interface BuiltDevice extends BuiltTarget {
   /** Serves `top` to NBD clients. */
   readonly exported: Export;
   attach(leg: LegHandle): BlockDevice;
-  /** The mirror state file, or null. */
-  stateFile: BlockDevice | null;
   readonly onExportChange: () => void;
   readonly clientStats: IoStats;
 }
@@ -155,8 +153,7 @@ export function buildDevice(
       getHistory: () => top.layer,
     });
   const attach: LegSource['attach'] = (leg) => legs.attach(leg);
-  const { stateFile } = legs;
-  const fixed = { suspendable, top, exported, clientStats, attach, stateFile, onExportChange };
+  const fixed = { suspendable, top, exported, clientStats, attach, onExportChange };
   const parts: BuiltDevice = { ...built, ...fixed, spec };
   exported.onWritersGone = () => findRemoteDevice(parts)?.onWritersGone();
   exported.onShutdown = () => {

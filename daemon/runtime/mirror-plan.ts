@@ -4,8 +4,7 @@
  * The control (main) thread reads the metadata and decides the state of each leg (one copy of the
  * data). That decision is the "assembly", and the devices that were examined for it are its
  * "inputs". The plan carries the assembly to the thread that performs the mirror's I/O, where this
- * module combines the plan with the open devices. The metadata is either on the legs or in a mirror
- * state file on this host.
+ * module combines the plan with the open devices.
  */
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
@@ -13,7 +12,7 @@ import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.
 import type { RollbackGuardStore } from '../../core/mirror/superblock/rollback-guard.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import {
-  buildStateFileOptions,
+  buildReadOnlyOptions,
   withRollbackGuard,
   buildNativeOptions,
   type LoadedBitmap,
@@ -29,9 +28,7 @@ export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
  */
 export interface MirrorPlan {
   readonly assembly: MirrorAssembly;
-  /** True if the superblocks are on the legs, and false if only the mirror state file has them. */
-  readonly hasMetadataOnLegs: boolean;
-  /** The state of each region, or null if no bitmap was stored. */
+  /** The state of each region, or null for a read-only mirror. */
   readonly bitmap: {
     readonly states: Uint8Array;
     /** For each leg, by its slot number, the out-of-sync bitmap (`RegionBitset.toWords`). */
@@ -61,9 +58,9 @@ export function keepsExternalWrites({ legs }: MirrorPlan): boolean {
   return legs.some(({ reason }) => reason?.code === 'possibly-modified-externally');
 }
 
-/** Returns the bytes of the safety options on the legs, or no bytes if the legs have no metadata. */
+/** Returns the bytes of the safety options on the legs, or no bytes if the device is not a mirror. */
 export function getOptionCodes(plan: MirrorPlan | null): readonly number[] {
-  return plan?.hasMetadataOnLegs === true ? plan.assembly.authoritative.optionCodes : [];
+  return plan?.assembly.authoritative.optionCodes ?? [];
 }
 
 export interface MirrorDevices {
@@ -77,8 +74,7 @@ export interface MirrorDevices {
 }
 
 /**
- * The options for constructing a mirror. The two stores are null unless the superblocks are on the
- * legs.
+ * The options for constructing a mirror. The two stores are null for a read-only mirror.
  */
 export type LoadedMirror = LoadedMirrorOptions & {
   readonly legSuperblocks: LegSuperblockStore | null;
@@ -89,12 +85,11 @@ export type LoadedMirror = LoadedMirrorOptions & {
  * Returns the options for a mirror, including its superblock store and dirty log (write-intent
  * bitmap). Performs no I/O.
  *
- * If the superblocks are on the legs, the state file, if any, receives an extra copy, which is used
- * to detect legs that were rolled back to older content. Otherwise the superblocks go to the state
- * file. Without that file, they are not stored.
+ * The state file, if any, receives a copy of each superblock, which is used to detect legs that were
+ * rolled back to older content. A read-only mirror stores nothing.
  */
 export function loadMirrorFromPlan(plan: MirrorPlan, open: MirrorDevices): LoadedMirror {
-  const { assembly, hasMetadataOnLegs, paths, incarnation } = plan;
+  const { assembly, paths, incarnation } = plan;
   const { stateFile } = open;
   const devices = paths.map((path) => open.getDeviceOrAbsent(path));
   const options = {
@@ -105,8 +100,8 @@ export function loadMirrorFromPlan(plan: MirrorPlan, open: MirrorDevices): Loade
     wallClockMs: () => Date.now(),
   };
   const bitmap = plan.bitmap && deserializeBitmap(plan.bitmap);
-  if (!hasMetadataOnLegs || bitmap === null) {
-    const loaded = buildStateFileOptions(options, stateFile, bitmap);
+  if (bitmap === null) {
+    const loaded = buildReadOnlyOptions(options);
     const legs = applyLegRecords(plan, loaded, open.missing);
     return { ...loaded, legs, legSuperblocks: null, rollbackGuard: null };
   }

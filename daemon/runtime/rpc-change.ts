@@ -36,13 +36,13 @@ export const CHANGE_CALLS = {
     {
       sectors: number;
       originSectors: number | undefined;
-      /** The current size of each leg and of the mirror state file, by path. */
+      /** The current size of each leg, by path. */
       deviceSectors: ReadonlyMap<string, number>;
     },
     null
   >((parts, { sectors, originSectors, deviceSectors }, reply) => {
-    const { mirror, linear, stateFile } = parts;
-    for (const device of [stateFile, linear?.leg, ...(mirror?.legs ?? []).map((leg) => leg.device)])
+    const { mirror, linear } = parts;
+    for (const device of [linear?.leg, ...(mirror?.legs ?? []).map((leg) => leg.device)])
       device?.extendTo?.(deviceSectors.get(device.name) ?? 0);
     const onGrown = (): void => {
       parts.spec = { ...parts.spec, sectors };

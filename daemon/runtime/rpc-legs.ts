@@ -224,16 +224,15 @@ export const LEG_CALLS = {
   }),
   /**
    * Returns the superblock that belongs in the mirror state file, and whether the file has it. Returns
-   * null if the legs have no superblocks.
+   * null for a read-only mirror.
    */
   'get-state-file': defineCall<null, { latest: CommonSuperblock; isCurrent: boolean } | null>(
     ({ rollbackGuard: guard }, _, reply) =>
       reply.done(guard && { latest: guard.latest, isCurrent: guard.isFileCurrent }),
   ),
-  /** Makes a mirror with superblocks continue without its state file, which the caller may then close. */
+  /** Makes a writable mirror continue without its state file, which the caller may then close. */
   'release-state-file': defineCall<null, null>((parts, _, reply) => {
     assert(parts.rollbackGuard !== null, 'the mirror cannot run without its state file');
-    parts.stateFile = null;
     parts.rollbackGuard.releaseFile(() => reply.done(null));
   }),
   /** Passes a state file to a mirror that has none. */
@@ -244,12 +243,13 @@ export const LEG_CALLS = {
   }),
   /**
    * Returns what the mirror knows about an inactive leg's past superblock updates. The caller
-   * compares this with the leg's superblock before a re-add. Returns null if the legs have no
-   * superblocks.
+   * compares this with the leg's superblock before a re-add.
    */
-  'leg-history': defineCall<{ leg: string }, LegLineage | null>((parts, { leg }, reply) => {
+  'leg-history': defineCall<{ leg: string }, LegLineage>((parts, { leg }, reply) => {
     const { uuid } = requireLeg(requireMirror(parts), leg);
-    reply.done(uuid === null ? null : (parts.legSuperblocks?.getLineage(uuid) ?? null));
+    const lineage = uuid === null ? null : (parts.legSuperblocks?.getLineage(uuid) ?? null);
+    assert(lineage !== null, 'the superblock store does not know the leg');
+    reply.done(lineage);
   }),
   /**
    * Returns the leg with the given mirror UUID and leg UUID, regardless of its path, or null if
@@ -391,10 +391,10 @@ export const LEG_CALLS = {
       /** True if the device is another file or disk, which must not inherit the leg's errors. */
       isReplacement: boolean;
       /**
-       * The metadata found on the device, or null if the legs have none. Depending on this
+       * The metadata found on the device. Depending on this
        * metadata, the leg may get a full resync even if `isSame` is true.
        */
-      found: LegMetadata | null;
+      found: LegMetadata;
     },
     LegInfo
   >((parts, { leg: name, device, isSame, isReplacement, found }, reply) => {
@@ -402,7 +402,7 @@ export const LEG_CALLS = {
     const leg = requireLeg(mirror, name);
     checkLegIdle(leg);
     const attached = attach(parts, mirror, device);
-    const fullResyncReason = found === null ? null : mirror.checkReturningLeg(leg, found);
+    const fullResyncReason = mirror.checkReturningLeg(leg, found);
     if (fullResyncReason !== null) {
       mirror.log.info(
         { device: mirror.name, leg: leg.name, why: fullResyncReason },

@@ -29,7 +29,6 @@ import { IncomingTransfers } from '../snapshots/incoming.ts';
 import { DeviceManager } from '../devices/manager.ts';
 import { watchStateDir } from '../devices/state-watch.ts';
 import type { ReAddPolicy } from '../membership/auto-re-add.ts';
-import { isTombstoneName } from '../state/tombstones.ts';
 import { StatsHistory } from '../monitoring/stats-history.ts';
 import {
   DEFAULT_NETWORK,
@@ -453,7 +452,7 @@ export class Daemon {
   }
 
   private async listKnownDevices(): Promise<KnownDevices> {
-    const all = this.store.loadAll().filter(({ name }) => !isTombstoneName(name));
+    const all = [...this.store.loadAll()];
     // A filesystem is waiting for each attached device, so a deleted record must not keep it from starting.
     for (const name of this.attachments.listWritableDevices()) {
       const found = all.some((entry) => entry.name === name)

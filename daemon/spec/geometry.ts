@@ -22,8 +22,7 @@ export function countSpecRegions({ sectors, regionSectors }: Geometry): number {
 
 /**
  * Returns the smallest region size in sectors that keeps a mirror of this size within
- * MAX_BITMAP_REGIONS regions. The result is a power of two and at least 2. The limit applies
- * wherever the bitmap is stored, including in memory only.
+ * MAX_BITMAP_REGIONS regions. The result is a power of two and at least 2.
  */
 export function minRegionSectors(sectors: number): number {
   let region = MIN_REGION_SECTORS;

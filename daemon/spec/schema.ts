@@ -7,7 +7,7 @@ import { isValidRegionSize } from './geometry.ts';
 const specSectors = z.int().positive().max(MAX_SECTORS);
 const legName = z.string().min(1);
 
-/** Drops `originSectors`. */
+/** Drops `originSectors`. For the key `metadata`, see `serialize` in state/device-record.ts. */
 export const deviceSpecSchema = z.discriminatedUnion('kind', [
   z.object({
     kind: z.literal('mirror'),

@@ -2,7 +2,6 @@
  * Defines `DeviceSpec`, which says what a device consists of. A spec is plain data, so that the device
  * record can store it and an I/O thread can receive it.
  */
-import type { MetadataSpec } from './metadata.ts';
 
 export type DeviceSpec = MirrorSpec | LinearSpec | ForwardSpec;
 
@@ -11,10 +10,9 @@ export interface MirrorSpec {
   /** The size of the mirror, including a snapshot store. */
   readonly sectors: number;
   readonly regionSectors: number;
-  readonly metadata: MetadataSpec;
   readonly legs: readonly string[];
   /**
-   * Tells a metadata mode that creates or grows the mirror where the snapshot store begins. No
+   * Tells the code that creates or grows the mirror where the snapshot store begins. No
    * other code reads this field, because afterward the superblock is authoritative.
    */
   readonly originSectors?: number;
@@ -24,7 +22,6 @@ export interface MirrorSpec {
 export interface LinearSpec {
   readonly kind: 'linear';
   readonly sectors: number;
-  readonly metadata: null;
   readonly legs: readonly [string];
 }
 
@@ -32,16 +29,15 @@ export interface LinearSpec {
 interface ForwardSpec {
   readonly kind: 'forward';
   readonly sectors: number;
-  readonly metadata: null;
   readonly legs: readonly [];
 }
 
 export function createLinearSpec(path: string, sectors: number): LinearSpec {
-  return { kind: 'linear', sectors, metadata: null, legs: [path] };
+  return { kind: 'linear', sectors, legs: [path] };
 }
 
 export function createForwardSpec(sectors: number): ForwardSpec {
-  return { kind: 'forward', sectors, metadata: null, legs: [] };
+  return { kind: 'forward', sectors, legs: [] };
 }
 
 /** Returns the spec with the legs of a mirror replaced. Returns any other spec unchanged. */

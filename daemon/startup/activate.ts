@@ -18,14 +18,12 @@ import { findDisk } from '../legs/find-disk.ts';
 import { restoreInactiveStamps } from '../legs/inspect/write-stamps.ts';
 import { checkNoDuplicateLegs } from '../legs/names.ts';
 import { OpenLegs } from '../legs/open-legs.ts';
-import { restoreMissingLegKeys, transferLegOwnership } from '../legs/ownership.ts';
 import { LegTimeouts } from '../legs/timeouts.ts';
 import { createWriter } from '../legs/writer.ts';
 import { describeError } from '../os/system-error.ts';
 import { getOptionCodes, keepsExternalWrites, type MirrorPlan } from '../runtime/mirror-plan.ts';
 import { survivesTakeover } from '../runtime/peer-loss.ts';
 import type { BuildPlan } from '../runtime/runner.ts';
-import { getCapabilities } from '../spec/metadata.ts';
 import { withLegs, type DeviceSpec } from '../spec/spec.ts';
 import {
   type DeviceRecord,
@@ -34,24 +32,24 @@ import {
   type DeviceDefinition,
   type DeviceRecordWriter,
 } from '../state/device-record.ts';
-import { isUnconfirmedKey } from '../state/leg-keys.ts';
+import { UNCONFIRMED_KEY, isUnconfirmedKey } from '../state/leg-keys.ts';
 import type { DeviceContext } from '../devices/context.ts';
 import { Device, type DeviceOptions } from '../devices/device.ts';
 import { StartError } from '../devices/failed-device.ts';
 import { loadRecordedMirror } from '../metadata/load.ts';
 import { applyPlanToLegs } from '../metadata/plan.ts';
-import { getStateFileDir, openStateFile } from '../metadata/state-file.ts';
+import { openStateFile } from '../metadata/state-file.ts';
 import { startLocalRuntime, startWorkerRuntime } from './start-runtime.ts';
 import { adoptNewerLegs } from './newer-legs.ts';
 import { checkNotOutdated } from './outdated-legs.ts';
+import { checkRecordSupported } from './unsupported-record.ts';
 
 /**
  * Says whether the starting device already has a record, and what happens if the record cannot be
  * written, for example on a full filesystem.
  *
  * - `new`: The device has no record yet. If the write fails, the start fails and any partial record
- *   is removed. In this mode, a mirror also gets a new state file, and a writable mirror takes its
- *   legs away from older device records that list them.
+ *   is removed. In this mode, a mirror also gets a new state file.
  * - `required`: `dmio assemble` has changed something in the existing record, such as the path of a
  *   leg. If the write fails, the start fails.
  * - `optional`: The existing record is good enough to restart the device. If the write fails, the
@@ -70,6 +68,7 @@ export async function startRecordedDevice(
   stored: DeviceRecord,
   context: DeviceContext,
 ): Promise<Device> {
+  await checkRecordSupported(stored, context);
   const { takenOver, readOnly } = stored;
   if (takenOver !== undefined) {
     const reason = takenOver.detail ?? 'that host has written its superblock to the leg';
@@ -85,10 +84,8 @@ export async function startRecordedDevice(
       'the device record is older than the superblocks; using the legs that they list',
     );
   }
-  const usesSuperblocks = getCapabilities(record.spec.metadata).isOnLegs && !readOnly;
   const { spec, paths, inactiveLegs, displaced } = await locateLegs(
     record,
-    usesSuperblocks,
     context.environment.loop,
   );
   const isMirror = spec.kind === 'mirror' && mirror !== null;
@@ -101,7 +98,6 @@ export async function startRecordedDevice(
       ? {
           kind: 'restart',
           inactiveLegs,
-          usesSuperblocks,
           survivesTakeover: survivesTakeover(record.options.onPeerLoss ?? 'continue', mirror.legs),
         }
       : { kind: 'require-all' },
@@ -146,8 +142,7 @@ interface Activation extends BuildPlan {
  * On failure, the caller must close the legs.
  *
  * For a mirror, also opens or creates the mirror state file, reports the legs that start inactive,
- * and schedules their automatic re-add. A new writable mirror takes its legs away from any older
- * device records that list them.
+ * and schedules their automatic re-add.
  * @throws ControlError with code `exists` if another device has the same mirror UUID; with code
  *   `io` if the record cannot be written and `persistMode` is not `optional`
  */
@@ -197,10 +192,6 @@ export async function activateDevice(
         log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
       });
     }
-    // Only a new writable mirror takes legs away from older records. A linear or read-only device
-    // may merely be inspecting a leg, which still belongs to its mirror.
-    const takesOwnership = persistMode === 'new' && plan !== null && !legs.isReadOnly;
-    if (takesOwnership) await transferLegOwnership(context, name, legs.keys);
   } catch (error) {
     if (persistMode === 'new') await recordWriter.rollBack().catch(() => undefined);
     await runner.drainAndStop();
@@ -296,7 +287,7 @@ async function prepareMirrorLegs(
   plan: MirrorPlan,
   context: DeviceContext,
 ): Promise<void> {
-  const { name, spec, mirrorUuid } = definition;
+  const { name, mirrorUuid } = definition;
   const isNew = persistMode === 'new';
   if (!legs.isReadOnly) await checkNotOutdated(plan);
   await applyPlanToLegs(legs, plan);
@@ -310,10 +301,25 @@ async function prepareMirrorLegs(
       plan.suspectLegs,
     );
   for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);
-  if (legs.stateFile !== null) return;
-  await openStateFile(legs, spec, plan, isNew, context);
-  if (isNew)
-    legs.removeNewStateFile = async () => getStateFileDir(spec, context)?.remove(mirrorUuid);
+  await openStateFile(legs, plan, isNew, context);
+  if (isNew) legs.removeNewStateFile = async () => context.store.stateFiles.remove(mirrorUuid);
+}
+
+/**
+ * Resets the key of each leg that the mirror's startup plan lists as missing, because a different
+ * file or disk may have been opened at that path. The leg gets the key from the record, or becomes
+ * unconfirmed if the record does not know the leg.
+ */
+function restoreMissingLegKeys(
+  legs: OpenLegs,
+  planned: readonly LegRecord[],
+  record: Pick<DeviceRecord, 'mirror' | 'keys'> | null,
+): void {
+  for (const { path, uuid, state } of planned) {
+    if (state !== 'missing') continue;
+    const known = record?.mirror?.legs.find((leg) => leg.uuid === uuid);
+    legs.setKey(path, known === undefined ? UNCONFIRMED_KEY : (record?.keys[known.path] ?? ''));
+  }
 }
 
 function listModifiedLegEvents(legs: readonly LegRecord[]): readonly EventData[] {
@@ -352,7 +358,7 @@ function completeDefinition({ definition, legs, plan }: Activation): DeviceDefin
 interface LocatedLegs {
   /** The recorded spec, with the current paths of the legs. */
   readonly spec: DeviceSpec;
-  /** The paths to open. Legs that the record does not own are omitted. */
+  /** The paths to open. Unconfirmed legs are omitted. */
   readonly paths: readonly string[];
   /** The current paths of the legs that are recorded as failed, missing or stale. */
   readonly inactiveLegs: readonly string[];
@@ -360,22 +366,18 @@ interface LocatedLegs {
   readonly displaced: readonly string[];
 }
 
-async function locateLegs(
-  record: DeviceRecord,
-  usesSuperblocks: boolean,
-  loop: Loop,
-): Promise<LocatedLegs> {
+async function locateLegs(record: DeviceRecord, loop: Loop): Promise<LocatedLegs> {
   const legs = record.mirror?.legs ?? [];
-  const isOwned = (path: string): boolean => !isUnconfirmedKey(record.keys[path]);
+  const isConfirmed = (path: string): boolean => !isUnconfirmedKey(record.keys[path]);
   const renamed = new Map<string, string | null>();
-  for (const leg of legs.filter(({ path }) => usesSuperblocks && isOwned(path)))
+  for (const leg of legs.filter(({ path }) => !record.readOnly && isConfirmed(path)))
     renamed.set(leg.path, await findDisk(leg, loop, record.mirror?.seen?.run));
   const locate = (path: string): readonly string[] => {
     const current = renamed.get(path);
     return current === null ? [] : [current ?? path];
   };
   const located = record.spec.legs.flatMap(locate).map((path) => ({ path }));
-  const paths = [...new Set(record.spec.legs.filter(isOwned).flatMap(locate))];
+  const paths = [...new Set(record.spec.legs.filter(isConfirmed).flatMap(locate))];
   return {
     spec: withLegs(record.spec, located),
     paths,

@@ -28,7 +28,6 @@ import { checkNoDuplicateLegs } from '../legs/names.ts';
 import { OpenLegs } from '../legs/open-legs.ts';
 import { LegTimeouts } from '../legs/timeouts.ts';
 import { type MirrorPlan, getOptionCodes } from '../runtime/mirror-plan.ts';
-import { type MetadataSpec, checkReadOnlyAllowed, CORE_METADATA } from '../spec/metadata.ts';
 import {
   checkLegStatesKnown,
   type DeviceDefinition,
@@ -64,8 +63,6 @@ export interface AssembleOptions extends AssembleOverrides {
    * Exclude legs that are damaged or do not belong to the mirror, instead of refusing to assemble.
    */
   readonly force: boolean;
-  /** Where the metadata is stored. The mode is `native` or `external`. */
-  readonly metadata: MetadataSpec;
   /** False if the daemon must not start the device again when the daemon itself restarts. */
   readonly restart?: false | undefined;
   /** The writer epoch with which to claim the legs. See `OpenLegsOptions.epoch`. */
@@ -90,7 +87,6 @@ export async function openMirror(
   context: DeviceContext,
 ): Promise<OpenedMirror> {
   const readOnly = options.readOnly === true;
-  checkReadOnlyAllowed(readOnly, options.metadata);
   const timeouts = new LegTimeouts(options.options?.legTimeout);
   await checkNoDuplicateLegs(await timeouts.filterResponsive(paths));
   const legs = await OpenLegs.open(paths, {
@@ -213,7 +209,7 @@ export async function assembleDevice(
   predecessor?: Device,
 ): Promise<AssembleResult> {
   const { legs, paths, options } = opened;
-  const { metadata, restart, writeMostly } = options;
+  const { restart, writeMostly } = options;
   try {
     checkLegStatesKnown(record);
     if (legs.isReadOnly && record !== null) {
@@ -229,7 +225,7 @@ export async function assembleDevice(
     const absent = [...new Set([...unreachable, ...lost])];
     const plan = withWriteMostly(matchUnreachableLegs(found, absent), writeMostly);
     const leftOut = listExcludedLegs(legs, plan);
-    const spec = planToSpec(plan, legs.isReadOnly ? CORE_METADATA : metadata);
+    const spec = planToSpec(plan);
     // The record must be rewritten if legs have moved, an option is overridden, the record is marked
     // as taken over, or a takeover has raised the writer epoch (the number by which the legs'
     // servers recognize the current host).
@@ -278,7 +274,7 @@ function checkOverrides(overrides: AssembleOverrides, plan: MirrorPlan): void {
     throw new ControlError('bad-argument', `write-mostly ${unknownLeg}: not a leg of the mirror`);
   checkOptions(options, {
     isMirror: true,
-    hasSuperblocks: plan.hasMetadataOnLegs && readOnly !== true,
+    isWritableMirror: readOnly !== true,
     legs,
     slots: plan.legs.map(({ slot }) => slot),
     regionBytes: sectorsToBytes(plan.assembly.authoritative.regionSectors),

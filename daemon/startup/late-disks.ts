@@ -19,7 +19,6 @@ import { pathMayExist } from '../legs/open-leg.ts';
 import { parseMounts } from '../os/mounts.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import { isUnconfirmedKey } from '../state/leg-keys.ts';
-import { getCapabilities } from '../spec/metadata.ts';
 import { NameLockedError } from '../devices/name-lock.ts';
 import { withTimeout } from '../os/timing.ts';
 import { tryReadFile } from '../os/try-read.ts';
@@ -167,9 +166,7 @@ function listLocalLegs(record: DeviceRecord | null): readonly LocalLeg[] {
     const recorded = mirror?.legs.find(({ path }) => path === leg.path);
     if (recorded === undefined) return leg;
     const isActive = isActiveState(recorded.state);
-    return getCapabilities(spec.metadata).isOnLegs
-      ? { ...recorded, isActive }
-      : { ...leg, isActive };
+    return { ...(record.readOnly ? leg : recorded), isActive };
   });
 }
 

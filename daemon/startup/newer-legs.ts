@@ -25,7 +25,6 @@ import { listLinkedDisks, resolveDiskNode } from '../legs/find-disk.ts';
 import { readLegsMetadata, readRemovedSuperblock } from '../legs/metadata.ts';
 import { UNKNOWN_PATH_PREFIX } from '../legs/names.ts';
 import { LegTimeouts } from '../legs/timeouts.ts';
-import { getCapabilities } from '../spec/metadata.ts';
 import { withLegs } from '../spec/spec.ts';
 import { buildMirrorState, type DeviceRecord } from '../state/device-record.ts';
 import { isUnconfirmedKey, UNCONFIRMED_KEY, type LegKey } from '../state/leg-keys.ts';
@@ -51,7 +50,7 @@ export async function adoptNewerLegs(
   timeouts = new LegTimeouts(record.options.legTimeout),
 ): Promise<DeviceRecord> {
   const { mirror, spec, readOnly } = record;
-  if (mirror === null || readOnly || !getCapabilities(spec.metadata).isOnLegs) return record;
+  if (mirror === null || readOnly) return record;
   const sightings = (await searchLegs(record, loop, timeouts)).filter((one) => !one.isRemoved);
   const newest = selectNewest(sightings, record);
   if (newest.length === 0) return record;

@@ -4,8 +4,7 @@
  *
  * The record contains the spec, the options and, for a mirror, the location of each
  * leg. Which legs are in sync is stored separately in the mirror state file
- * (mirror-state-files.ts), which is named after the record's `mirrorUuid` field. The "native log"
- * is the metadata format that stores a superblock and bitmaps on every leg.
+ * (mirror-state-files.ts), which is named after the record's `mirrorUuid` field.
  */
 import { readFile } from 'node:fs/promises';
 import * as z from 'zod';
@@ -17,7 +16,7 @@ import type { DeviceReason } from '../../core/control/status.ts';
 import { type DeviceSpec, withLegs } from '../spec/spec.ts';
 import { removeFileDurably, AtomicFile } from './atomic-file.ts';
 import { HANG_MS, type StateCopies } from './copies.ts';
-import type { StateFileDir } from './mirror-state-files.ts';
+import { StateFileDir } from './mirror-state-files.ts';
 import { parseStateJson } from '../os/state-reader.ts';
 import { getErrorCode, toErrno, describeError } from '../os/system-error.ts';
 import { withTimeout } from '../os/timing.ts';
@@ -30,6 +29,7 @@ import { optionsSchema } from '../../core/control/option-schema.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
 import { deviceSpecSchema } from '../spec/schema.ts';
 import { accessRulesSchema } from '../net/access.ts';
+import { assert } from '../../core/base/assert.ts';
 
 const FORMAT = 3;
 const HUNG = 'the write hangs';
@@ -156,8 +156,8 @@ export interface DeviceFile extends DeviceDefinition {
   readonly legs: readonly ListedLeg[];
   /**
    * The persistent keys (legs/identity.ts) of a mirror's legs, by path. A key
-   * detects a different file or disk at the same path. Paths without a key are omitted. With the
-   * native log, the superblock identifies a leg, and the key matters only if the leg has no
+   * detects a different file or disk at the same path. Paths without a key are omitted. The
+   * superblock identifies a leg, and the key matters only if the leg has no
    * superblock.
    */
   readonly keys: Readonly<Record<string, LegKey>>;
@@ -166,6 +166,8 @@ export interface DeviceFile extends DeviceDefinition {
    * programs when a leg returns.
    */
   readonly left?: Readonly<Record<string, WriteStamp>> | undefined;
+  /** Set if 1.0.0-rc.1 has recorded a writable mirror without superblocks, which never starts. */
+  readonly unsupported?: { readonly name: string; readonly stateFileDir?: string };
 }
 
 /** A device record combined with the leg states from the mirror state file. */
@@ -173,7 +175,7 @@ export interface DeviceRecord extends Omit<DeviceFile, 'legs'> {
   /**
    * The leg states according to the mirror state file, or null if the device is not a mirror.
    *
-   * With the native log, the superblocks on the legs are authoritative. The `seen` field of this
+   * The superblocks on the legs are authoritative. The `seen` field of this
    * copy then identifies the latest superblock write that this host knows of, which reveals legs
    * that were rolled back to an older state.
    */
@@ -204,7 +206,17 @@ export function parseDeviceFile(text: string, name: string): DeviceFile {
   if (file.name !== name) throw new Error(`it belongs to another device, "${file.name}"`);
   if ((file.spec.kind === 'forward') !== (file.forward !== undefined))
     throw new Error('"spec" and "forward" contradict each other');
-  return file;
+  const { metadata, ...spec } = file.spec;
+  if (metadata?.mode === 'external') {
+    const unsupported = {
+      name: `external metadata in ${metadata.dir}`,
+      stateFileDir: metadata.dir,
+    };
+    return { ...file, spec, unsupported };
+  }
+  if (metadata?.mode === 'core' && !file.readOnly)
+    return { ...file, spec, unsupported: { name: 'the core log' } };
+  return { ...file, spec };
 }
 
 /** Combines a parsed device file with the current content of its mirror state file. */
@@ -212,10 +224,12 @@ export function loadDeviceRecord(
   { legs, ...file }: DeviceFile,
   stateFiles: StateFileDir,
 ): DeviceRecord {
-  const { mirrorUuid, spec } = file;
+  const { mirrorUuid, unsupported } = file;
   if (mirrorUuid === null) return { ...file, mirror: null };
+  const otherDir = unsupported?.stateFileDir;
+  const dir = otherDir === undefined ? stateFiles : new StateFileDir(otherDir);
   try {
-    return { ...file, mirror: buildMirrorState(legs, stateFiles.forSpec(spec).read(mirrorUuid)) };
+    return { ...file, mirror: buildMirrorState(legs, dir.read(mirrorUuid)) };
   } catch (error) {
     return { ...file, mirror: buildMirrorState(legs, null), stateError: describeError(error) };
   }
@@ -527,8 +541,12 @@ export class DeviceRecordWriter {
   }
 }
 
+/** Adds `spec.metadata`, which follows from the other fields, but which 1.0.0-rc.1 requires. */
 function serialize(file: DeviceFile): Buffer {
-  return Buffer.from(`${JSON.stringify(file, null, 2)}\n`);
+  assert(file.unsupported === undefined, 'the record of an unsupported mirror must stay unchanged');
+  const metadata = file.spec.kind === 'mirror' ? { mode: file.readOnly ? 'core' : 'native' } : null;
+  const stored = { ...file, spec: { ...file.spec, metadata } };
+  return Buffer.from(`${JSON.stringify(stored, null, 2)}\n`);
 }
 
 function toListedLeg({ uuid = '', path, deviceSectors = 0 }: KnownLeg): ListedLeg {

@@ -6,9 +6,8 @@ import * as z from 'zod';
 
 /**
  * Stored in place of a key when no operator has confirmed that the leg's path belongs to this
- * mirror. Either the path is known only from the superblock of another leg, which may be untrusted,
- * or the file has since become a leg of another mirror. The daemon does not connect to, open or
- * write such a leg until an operator re-adds it.
+ * mirror. The path is known only from the superblock of another leg, which may be untrusted. The
+ * daemon does not connect to, open or write such a leg until an operator re-adds it.
  */
 export const UNCONFIRMED_KEY = Object.freeze({ unconfirmed: true } as const);
 

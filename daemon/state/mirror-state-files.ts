@@ -2,13 +2,11 @@
  * Creates, reads and removes mirror state files.
  *
  * A mirror state file holds two copies of a superblock that records which legs of a mirror
- * are in sync, optionally followed by the bitmaps. The file is named after the mirror's
- * UUID and is stored in sets/ in the state directory, or in DIR if the mirror uses `external:DIR`
- * metadata. While the mirror runs, its I/O thread updates the file in place
- * (core/mirror/superblock/state-file.ts). `read` and `readAll` take no lock, so the file may change
- * right after they have read it.
+ * are in sync. The file is named after the mirror's UUID and is stored in sets/ in the state
+ * directory. While the mirror runs, its I/O thread updates the file in place
+ * (core/mirror/superblock/state-file.ts). `read` takes no lock, so the file may change right afterward.
  */
-import { closeSync, constants, openSync, readdirSync, readSync, rmSync } from 'node:fs';
+import { readFileSync, constants, readdirSync, rmSync } from 'node:fs';
 import { access } from 'node:fs/promises';
 import { join } from 'node:path';
 import { errnoName } from '../../core/base/errno.ts';
@@ -32,13 +30,8 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { readState } from '../os/state-reader.ts';
 import { getErrorCode, describeError, toErrno } from '../os/system-error.ts';
-import { getCapabilities } from '../spec/metadata.ts';
-import type { DeviceSpec } from '../spec/spec.ts';
 import { makeDirDurably, removeFileDurably, writeFileAtomic } from './atomic-file.ts';
 import type { StateCopies } from './copies.ts';
-
-/** An external metadata directory can also contain other files. */
-const STATE_FILE_NAME = /^[0-9a-f-]{36}$/;
 
 /** A directory that contains mirror state files. */
 export class StateFileDir {
@@ -51,15 +44,6 @@ export class StateFileDir {
   }
 
   /**
-   * Returns the external metadata directory of a device, or this directory if there is none. A copy
-   * can be outdated, so it never stands in for a file that alone says which legs are in sync.
-   */
-  forSpec({ metadata }: DeviceSpec): StateFileDir {
-    const { stateDir, isOnLegs } = getCapabilities(metadata);
-    return isOnLegs ? this : new StateFileDir(stateDir ?? this.dir);
-  }
-
-  /**
    * Returns the newer valid copy of the mirror's superblock, or null if there is no such file.
    * @throws ControlError with code `io` if the file cannot be read or has no valid copy
    */
@@ -67,7 +51,9 @@ export class StateFileDir {
     const remedy = 'Restore the file, or delete it to give up its record of which legs are in sync';
     const file = { path: this.getPath(mirrorUuid), kind: 'mirror state file', remedy };
     return readState(file, (path) => {
-      const bytes = readFileHead(path, this.copies);
+      // A plain Uint8Array is needed, because `Buffer.slice` would share memory instead of copying.
+      const bytes = new Uint8Array(STATE_FILE_BYTES);
+      bytes.set((this.copies?.read(path) ?? readFileSync(path)).subarray(0, STATE_FILE_BYTES));
       const decode = (at: number) => decodeSuperblock(bytes, at, STATE_FILE_BYTES / SECTOR_SIZE);
       const found = pickNewerCopy(decode(SUPERBLOCK_BYTES), decode(0));
       if (found.kind === 'valid') return found.superblock;
@@ -77,24 +63,13 @@ export class StateFileDir {
   }
 
   /**
-   * Returns the superblocks of all state files in the directory.
-   * @throws ControlError with code `io` if the directory or a state file cannot be read
-   */
-  readAll(): readonly Superblock[] {
-    const names = this.list().filter((name) => STATE_FILE_NAME.test(name));
-    return names.flatMap((name) => this.read(name) ?? []);
-  }
-
-  /**
    * Durably creates a state file that holds the superblock `common`, replacing any existing file
    * and creating the directory if necessary. The whole file is written, so that later updates need
    * no new blocks.
-   * @param bitmapBytes the space for bitmaps after the superblocks. It is filled with zeros, which
-   *   are not a valid bitmap.
    * @throws ControlError with code `io`
    */
-  async create(common: CommonSuperblock, bitmapBytes = 0): Promise<void> {
-    const bytes = encodeStateFile(common, bitmapBytes);
+  async create(common: CommonSuperblock): Promise<void> {
+    const bytes = encodeStateFile(common);
     const path = this.getPath(common.mirrorUuid);
     try {
       await makeDirDurably(this.dir);
@@ -166,7 +141,7 @@ export class StateFileDir {
   }
 
   private list(): readonly string[] {
-    const dir = { path: this.dir, kind: 'metadata directory', remedy: 'Check its permissions' };
+    const dir = { path: this.dir, kind: 'directory', remedy: 'Check its permissions' };
     return readState(dir, (path) => readdirSync(path)) ?? [];
   }
 
@@ -175,28 +150,9 @@ export class StateFileDir {
   }
 }
 
-function encodeStateFile(common: CommonSuperblock, bitmapBytes = 0): Buffer {
-  const bytes = Buffer.alloc(bitmapBytes + STATE_FILE_BYTES);
+function encodeStateFile(common: CommonSuperblock): Buffer {
+  const bytes = Buffer.alloc(STATE_FILE_BYTES);
   const superblock = toStateFileSuperblock(common);
   for (const at of [0, SUPERBLOCK_BYTES]) encodeSuperblock(superblock, bytes, at);
   return bytes;
-}
-
-/**
- * Reads the start of the file, which holds both superblock copies. The result is a plain Uint8Array,
- * because `Buffer.slice` would share memory instead of copying.
- */
-function readFileHead(path: string, copies: StateCopies | null): Uint8Array {
-  const bytes = new Uint8Array(STATE_FILE_BYTES);
-  if (copies !== null) {
-    bytes.set(copies.read(path).subarray(0, STATE_FILE_BYTES));
-    return bytes;
-  }
-  const fd = openSync(path, 'r');
-  try {
-    readSync(fd, bytes, 0, STATE_FILE_BYTES, 0);
-    return bytes;
-  } finally {
-    closeSync(fd);
-  }
 }

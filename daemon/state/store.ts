@@ -4,7 +4,6 @@
  *
  *     STATE/lock                  locked with flock by the one daemon that uses the directory
  *     STATE/devices/NAME.json     device record: spec, options, leg paths (device-record.ts)
- *     STATE/devices/-N NAME.json  record of a removed device (tombstones.ts)
  *     STATE/sets/UUID             mirror state file: which legs are in sync (mirror-state-files.ts)
  *     STATE/owners/NAME.json      the mirror that uses this export as a leg (owner-files.ts)
  *     STATE/outdated/NAME.json    whether that leg is outdated (outdated-marks.ts)
@@ -30,7 +29,6 @@ import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import {
   DeviceRecordWriter,
   checkLegStatesKnown,
-  recordToDefinition,
   parseDeviceFile,
   loadDeviceRecord,
   removeDeviceFile,
@@ -81,12 +79,9 @@ export class StateStore {
   private isClosed = false;
   /**
    * The content of each device record by name. The cache stays current because no other process
-   * writes the records. A "tombstone", the record of a removed mirror, is cached like any other
-   * record.
+   * writes the records.
    */
   private readonly files = new Map<string, DeviceFile>();
-  /** The names of the records whose last read failed. */
-  private readonly unreadable = new Set<string>();
 
   private constructor(path: string, syscalls: SystemCalls, copies: StateCopies) {
     this.copies = copies;
@@ -219,31 +214,24 @@ export class StateStore {
   }
 
   /**
-   * Reads all device records in name order, including those of removed mirrors (tombstones). An
+   * Reads all device records in name order. An
    * unreadable record is returned with `loadError` set. This is safe while records are being
    * written, because they are replaced atomically.
    */
   loadAll(): readonly LoadedRecord[] {
+    // No device name begins with a hyphen. 1.0.0-rc.1 has used such files for removed devices.
     return this.copies
       .list(this.dir)
       .toSorted()
-      .filter((file) => file.endsWith(SUFFIX))
+      .filter((file) => file.endsWith(SUFFIX) && !file.startsWith('-'))
       .flatMap((file) => this.find(file.slice(0, -SUFFIX.length)) ?? []);
   }
 
   /**
-   * Returns the cached content of all valid device records, including tombstones, without any I/O.
+   * Returns the cached content of all valid device records, without any I/O.
    */
   listDeviceFiles(): readonly DeviceFile[] {
     return [...this.files.values()];
-  }
-
-  /**
-   * Refuses while any record is unreadable, because `listDeviceFiles` is then incomplete.
-   * @throws ControlError with code `io` that names the file
-   */
-  checkAllReadable(): void {
-    for (const name of [...this.unreadable]) this.get(name);
   }
 
   /**
@@ -260,7 +248,6 @@ export class StateStore {
       if (file === null) return undefined;
       return { name, record: loadDeviceRecord(file, this.stateFiles), loadError: null };
     } catch (error) {
-      this.unreadable.add(name);
       return { name, record: null, loadError: describeError(error) };
     }
   }
@@ -297,14 +284,6 @@ export class StateStore {
     );
   }
 
-  createWriterForRecord(record: DeviceRecord): DeviceRecordWriter {
-    const { mirror, keys, left = {} } = record;
-    return this.createWriter(recordToDefinition(record), mirror?.legs ?? [], {
-      keys: new Map(Object.entries(keys)),
-      writeStamps: new Map(Object.entries(left)),
-    });
-  }
-
   /**
    * Deletes the record and the mirror state file of a device that has no `DeviceRecordWriter`, such
    * as a failed device.
@@ -327,7 +306,6 @@ export class StateStore {
   }
 
   private updateCache(name: string, file: DeviceFile | null): void {
-    this.unreadable.delete(name);
     if (file === null) this.files.delete(name);
     else this.files.set(name, file);
   }

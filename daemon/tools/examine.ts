@@ -3,10 +3,8 @@
  * data), like `mdadm --examine`. The metadata consists of two copies of the superblock, A and B,
  * and the bitmaps. The command needs no daemon, takes no lock and writes nothing.
  */
-import { basename } from 'node:path';
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
-import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import {
@@ -18,7 +16,7 @@ import { NODE_CLOCK, createNodeLoop } from '../os/timing.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
 import { searchMetadataEnd } from '../legs/former-end.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';
-import { readExternalDump, readLegDump } from '../legs/metadata.ts';
+import { readLegDump } from '../legs/metadata.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import type { LegDevice } from '../legs/open-leg.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
@@ -53,7 +51,7 @@ export async function examineLeg(path: string): Promise<ExamineResult> {
     throw openErrorToControlError(error);
   });
   try {
-    const metadata = await readMetadata(device, path);
+    const metadata = await readLegDump(device, await searchMetadataEnd(device));
     const description = describeLeg(metadata);
     const checksumCount = await LegChecksums.open(device, metadata)?.count();
     return {
@@ -71,17 +69,6 @@ export async function examineLeg(path: string): Promise<ExamineResult> {
   } finally {
     await device.close();
   }
-}
-
-/**
- * Reads the metadata of a leg, or of an external metadata file. Such a file is recognized by being named
- * after its mirror's UUID, because the start of a leg is client data, which may imitate a superblock.
- */
-async function readMetadata(device: BlockDevice, path: string): Promise<LegMetadataDump> {
-  const dump = await readLegDump(device, await searchMetadataEnd(device));
-  if (dump.superblock !== null) return dump;
-  const external = await readExternalDump(device);
-  return external.superblock?.mirrorUuid === basename(path) ? external : dump;
 }
 
 export function openLegReadOnly(path: string, loop: Loop): Promise<LegDevice> {

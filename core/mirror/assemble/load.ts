@@ -22,7 +22,7 @@ import { countRegions } from '../format/describe.ts';
 import { STATE_FILE_SECTORS } from '../format/layout.ts';
 import { readBitmap } from '../format/read.ts';
 import { FileSuperblockStore } from '../superblock/file-store.ts';
-import { MirrorStateFile, toStateFileSuperblock } from '../superblock/state-file.ts';
+import { MirrorStateFile } from '../superblock/state-file.ts';
 import { RollbackGuardStore } from '../superblock/rollback-guard.ts';
 import { LegSuperblockStore, type InitialLegInfo } from '../superblock/leg-store.ts';
 import type { MirrorIdentity } from '../superblock/update.ts';
@@ -86,24 +86,6 @@ export type LoadedMirrorOptions = Pick<
 export type NativeMirrorOptions = LoadedMirrorOptions & {
   readonly superblockStore: LegSuperblockStore;
 };
-
-/**
- * Plans the assembly of a mirror whose legs have no metadata. `common` is the superblock from the
- * mirror state file, a file on this host apart from the legs. The function plans as if every
- * present leg held that superblock in both of its copies.
- */
-export function planAssemblyFromStateFile(
-  common: CommonSuperblock,
-  presentLegs: readonly { readonly uuid: string; readonly name: string }[],
-): NativeAssembly {
-  const fileSuperblock = toStateFileSuperblock(common);
-  return planAssembly(
-    presentLegs.map(({ uuid, name }) => {
-      const superblock = { ...fileSuperblock, legUuid: uuid };
-      return { name, metadata: { kind: 'superblock', copy: 'a', isConfirmed: true, superblock } };
-    }),
-  );
-}
 
 /**
  * Plans an assembly like `planAssembly`, but tries to resolve a split brain. In that case only, the
@@ -236,6 +218,12 @@ export function buildStateFileOptions(
     file: stateFile,
   });
   return { ...baseOptions, superblockStore, dirtyLog: { store, states: bitmap.states } };
+}
+
+/** Returns the options for a read-only mirror, which stores neither leg states nor bitmaps. */
+export function buildReadOnlyOptions(options: MirrorLoadOptions): LoadedMirrorOptions {
+  const legs = options.assembly.legs.map((plan) => buildLegOptions(plan, options));
+  return { ...buildBaseOptions(options, legs), superblockStore: new NullSuperblockStore() };
 }
 
 function buildIdentity({ assembly, run, wallClockMs }: MirrorLoadOptions): MirrorIdentity {

@@ -6,50 +6,12 @@
 
 import { assert } from '../../base/assert.ts';
 import type { SuperblockContext } from '../state.ts';
-import type { CommonSuperblock } from '../format/superblock.ts';
 import type { MirrorStateFile } from './state-file.ts';
 import { BitmapBarrier } from './bitmap-barrier.ts';
-import {
-  toLegEntryFields,
-  buildCommonSuperblock,
-  type SuperblockUpdate,
-  type MirrorIdentity,
-  type MirrorSize,
-} from './update.ts';
+import type { SuperblockUpdate, MirrorIdentity } from './update.ts';
 import type { SuperblockStore } from './store.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
-
-/**
- * Returns the superblock that records `update` in the mirror state file under the given sequence
- * number. Every leg must have a UUID.
- *
- * The format has fields with which assembly detects an old image of a leg, by comparing them with
- * the leg's own superblock. Here the legs have no superblocks, so assembly treats each leg as if it
- * held this one (`planAssemblyFromStateFile`). The fields therefore get values for which the
- * comparisons always pass:
- *
- * - `last`, the last update that a leg has stored, is the ID of this very update, even for a failed
- *   leg. `changedGeneration`, the generation of the leg's last state change, is the current one.
- * - `clearedGeneration` and each leg's `clearedWhenLeft` are the lowest generations that still
- *   allow a resync from the bitmap. `clearedGeneration` is set to the current generation, and
- *   `clearedWhenLeft` to 0.
- */
-export function buildStateFileSuperblock(
-  identity: MirrorIdentity,
-  size: MirrorSize,
-  update: SuperblockUpdate,
-  sequence: number,
-): CommonSuperblock {
-  const { generation } = update;
-  const last = { run: identity.run, sequence };
-  const entryFields = { changedGeneration: generation, clearedWhenLeft: 0, last };
-  const legs = update.legs.map((leg) => {
-    assert(leg.uuid !== undefined, 'a leg in a mirror state file has no UUID');
-    return { ...toLegEntryFields(leg), ...entryFields, uuid: leg.uuid };
-  });
-  const updateFields = { sequence, clearedGeneration: generation, legs };
-  return buildCommonSuperblock(identity, size, update, updateFields);
-}
+import { buildStateFileSuperblock } from '../assemble/read-only.ts';
 
 /**
  * A superblock store that writes only the mirror state file. That file alone decides which legs are

@@ -1,22 +1,18 @@
 // Applies `decideLeg` to a leg that is added or re-added to a running mirror, and explains a refusal.
-import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { LegLineage } from '../../../core/mirror/assemble/lineage.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
-import { isZero } from '../../../core/mirror/resync/compare-bytes.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 import { hasData } from '../erase.ts';
 import { readLegIdentity } from '../identity.ts';
 import { HEAD_SECTORS } from '../leg-checksums.ts';
-import { probeLegsMetadata } from '../metadata.ts';
 import type { OpenLegs } from '../open-legs.ts';
-import { readRange, readSectors } from '../sector-io.ts';
-import type { AddInitiator, FactValue, Suspicion } from './decide.ts';
+import type { AddInitiator, Suspicion } from './decide.ts';
 import {
   createContentProbes,
   existingDataError,
@@ -25,12 +21,7 @@ import {
   type Probes,
 } from './inspect.ts';
 import { examineHead } from './modified.ts';
-import {
-  classifySuperblock,
-  findLegsWithMetadata,
-  readOneLegMetadata,
-  type LegWithMetadata,
-} from './superblocks.ts';
+import { classifySuperblock, readOneLegMetadata, type LegWithMetadata } from './superblocks.ts';
 import { hasUntrackedData, readTrackedRegions } from './untracked-data.ts';
 import { classifyStamp, compareWithBaseline, isAsLeft, type LegBaseline } from './write-stamps.ts';
 
@@ -43,8 +34,6 @@ export interface RunningMirror {
   onSplitBrain(leg: string): void;
   /** Returns a view of an in-sync leg. Rejects if no leg is in sync. */
   openReference(): Promise<BlockDevice>;
-  /** Returns an in-sync file or disk, if there is one. */
-  findLocalReference(): Promise<BlockDevice | undefined>;
   /** Returns the sizes that the legs had when their superblocks were placed. */
   listLegSizes(): Promise<readonly number[]>;
 }
@@ -54,11 +43,9 @@ export interface FormerLeg {
   /** The mirror's name for the leg. */
   readonly leg: string;
   readonly key: LegKey;
-  /** What the leg's superblock must match, or null if the mirror has no superblocks on the legs. */
-  readonly history: LegLineage | null;
+  /** What the leg's superblock must match. */
+  readonly history: LegLineage;
   readonly baseline: LegBaseline;
-  /** True if the leg is an export, and the mirror remembers data that the export must contain. */
-  readonly hasFingerprints: boolean;
 }
 
 /** A leg that may be added. */
@@ -67,8 +54,8 @@ export interface AcceptedLeg {
   readonly suspicion?: Suspicion | undefined;
   /** True if another file or disk takes the place of an inactive leg. */
   readonly isReplacement?: boolean;
-  /** The metadata that describes a returning leg, or null if this mirror has none on the legs. */
-  readonly metadata: LegMetadata | null;
+  /** The metadata that describes a returning leg. A new leg has none. */
+  readonly metadata: LegMetadata;
   /** The metadata of another mirror, which must be erased. */
   readonly foreignMetadata: readonly LegWithMetadata[];
 }
@@ -89,7 +76,7 @@ export async function decideNewLeg(
   });
   const verdict = await leg.decide({ kind: 'add', by });
   if ('reason' in verdict) throw existingDataError(leg, verdict.reason, OVERWRITE_HINT);
-  return { ...verdict, metadata: null, foreignMetadata: marked };
+  return { ...verdict, metadata: { kind: 'none' }, foreignMetadata: marked };
 }
 
 /**
@@ -105,45 +92,39 @@ export async function decideReturningLeg(
   const { legs } = mirror;
   const { history } = former;
   const device = legs.getBlockDeviceOrAbsent(path);
-  const onDisk = history === null ? null : await readOneLegMetadata(device, history.deviceSectors);
-  let foreignMetadata: readonly LegWithMetadata[] = [];
+  const onDisk = await readOneLegMetadata(device, history.deviceSectors);
   const leg = inspectLeg(path, {
     ...createContentProbes(legs, path, () => mirror.openReference()),
     ...createReturnProbes(mirror, path, former, onDisk),
-    async superblock() {
-      if (onDisk !== null) return classifySuperblock(path, onDisk, history);
-      foreignMetadata = await findForeignMetadata(mirror, path);
-      return classifySuperblock(path, foreignMetadata[0]?.metadata);
-    },
+    superblock: () => classifySuperblock(path, onDisk, history),
   });
-  const verdict = await leg.decide({ kind: 're-add', by, hasSuperblocks: history !== null });
+  const verdict = await leg.decide({ kind: 're-add', by, hasSuperblocks: true });
   if ('reason' in verdict) {
-    const isSameLeg =
-      onDisk?.kind === 'superblock' && onDisk.superblock.legUuid === history?.legUuid;
+    const isSameLeg = onDisk.kind === 'superblock' && onDisk.superblock.legUuid === history.legUuid;
     if (isSameLeg && verdict.reason === 'foreign-superblock') mirror.onSplitBrain(former.leg);
     throw toError(mirror.name, leg, verdict.reason);
   }
-  const hasLostData = onDisk !== null && device instanceof RemoteLeg && !device.isContentUnchanged;
+  const hasLostData = device instanceof RemoteLeg && !device.isContentUnchanged;
   const hasOtherKey = leg.facts.superblock !== 'own' && (legs.keys.get(path) ?? '') !== former.key;
-  const isReplacement = verdict.kind === 'full-resync' && (onDisk?.kind === 'none' || hasOtherKey);
+  const isReplacement = verdict.kind === 'full-resync' && (onDisk.kind === 'none' || hasOtherKey);
   return {
     ...verdict,
     isReplacement,
     metadata: hasLostData ? { kind: 'none' } : onDisk,
-    foreignMetadata,
+    foreignMetadata: [],
   };
 }
 
 function createReturnProbes(
   mirror: RunningMirror,
   path: string,
-  { leg, key, history, baseline, hasFingerprints }: FormerLeg,
-  onDisk: LegMetadata | null,
+  { leg, key, history, baseline }: FormerLeg,
+  onDisk: LegMetadata,
 ): Probes {
   const { legs } = mirror;
   const [open, device] = [legs.devices.get(path), legs.getBlockDeviceOrAbsent(path)];
   const stamp = legs.writeStamps.get(path);
-  const superblock = onDisk?.kind === 'superblock' ? onDisk.superblock : undefined;
+  const superblock = onDisk.kind === 'superblock' ? onDisk.superblock : undefined;
   const findUntracked = async (endSector?: number): Promise<'yes' | 'no'> => {
     const [reference, sizes] = [await mirror.openReference(), await mirror.listLegSizes()];
     return (await hasUntrackedData(device, reference, sizes, endSector)) ? 'yes' : 'no';
@@ -160,7 +141,7 @@ function createReturnProbes(
       const end = superblock?.deviceSectors ?? device.sectors;
       const digests = [stamp?.content ?? []].flat();
       const { state } = await examineHead(device, end, digests);
-      if (state !== 'modified' || history?.hasUnrecordedReAdd !== true) return state;
+      if (state !== 'modified' || !history.hasUnrecordedReAdd) return state;
       // The interrupted re-add may have written to the regions that the leg has missed. As in a dirty
       // region, the checksums prove nothing there, and the bitmap resync overwrites the data.
       const [reference, sizes] = [await mirror.openReference(), await mirror.listLegSizes()];
@@ -173,14 +154,7 @@ function createReturnProbes(
         ? 'as-left'
         : 'none';
     },
-    async exportData() {
-      if (!(open instanceof RemoteLeg)) return 'kept';
-      if (!open.isContentUnchanged) return 'lost';
-      if (history !== null) return 'kept';
-      // An export can keep its address and size while its content is replaced.
-      const reference = hasFingerprints ? await mirror.findLocalReference() : undefined;
-      return reference === undefined ? 'unknown' : sampleExport(open, reference);
-    },
+    exportData: () => (open instanceof RemoteLeg && !open.isContentUnchanged ? 'lost' : 'kept'),
     // If the mirror was started from a clone of another leg, this leg may have received writes after the
     // clone was made but before the next superblock update. The superblocks are then equal, and only the
     // leg's bitmap shows the writes. A crash cannot cause this, because a region is marked dirty on all
@@ -188,51 +162,12 @@ function createReturnProbes(
     newerWrites() {
       if (!(open instanceof FileDevice) || superblock === undefined || superblock.clean)
         return 'no';
-      const fork = history?.forkPoints.find(({ run }) => run === superblock.run);
+      const fork = history.forkPoints.find(({ run }) => run === superblock.run);
       return fork === undefined || superblock.sequence < fork.sequence ? 'no' : findUntracked();
     },
     sample: async () => ((await hasData(device)) ? 'data' : 'zeros'),
     untrackedHead: () => findUntracked(HEAD_SECTORS),
   };
-}
-
-/**
- * Returns the metadata on a leg of a mirror that keeps none there. A superblock that an in-sync leg also
- * has is part of the data, written by another mirror that uses this whole mirror as a leg.
- */
-async function findForeignMetadata(
-  mirror: RunningMirror,
-  path: string,
-): Promise<readonly LegWithMetadata[]> {
-  const identify = async (device: BlockDevice): Promise<string | undefined> => {
-    const [found] = await probeLegsMetadata([{ device }]);
-    if (found?.kind === 'superblock') return found.superblock.legUuid;
-    return found?.kind === 'invalid' && found.isUnreachable !== true ? found.kind : undefined;
-  };
-  const own = await identify(mirror.legs.getBlockDeviceOrAbsent(path));
-  const isData = own !== undefined && own === (await identify(await mirror.openReference()));
-  return isData ? [] : findLegsWithMetadata(mirror.legs, [path]);
-}
-
-/** The approximate number of blocks that `sampleExport` reads. */
-const SAMPLE_COUNT = 64;
-
-/** Returns `lost` if the export has only zeros in the sampled blocks in which `inSyncLeg` has data. */
-async function sampleExport(
-  leg: RemoteLeg,
-  inSyncLeg: BlockDevice,
-): Promise<FactValue<'exportData'>> {
-  const block = Math.max(leg.limits.logicalBlockSize, 4096);
-  const blocks = Math.floor(sectorsToBytes(leg.sectors) / block);
-  const step = Math.max(1, Math.floor(blocks / SAMPLE_COUNT));
-  const sectors = block / 512;
-  let hasContent = false;
-  for (let at = 0; at < blocks && (at + 1) * sectors <= inSyncLeg.sectors; at += step) {
-    if (isZero(await readRange(inSyncLeg, at * sectors, (at + 1) * sectors), block)) continue;
-    hasContent = true;
-    if (!isZero(await readSectors(leg, at * sectors, sectors), block)) return 'kept';
-  }
-  return hasContent ? 'lost' : 'kept';
 }
 
 function toError(name: string, leg: LegInspection, reason: LegRefusalReason): ControlError {

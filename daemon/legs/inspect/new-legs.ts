@@ -3,7 +3,6 @@ import { ControlError } from '../../../core/control/error.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { hasData } from '../erase.ts';
-import { findStaleRecord } from '../ownership.ts';
 import {
   createContentProbes,
   existingDataError,
@@ -20,8 +19,6 @@ import { classifySuperblock, isPartiallyCreated } from './superblocks.ts';
  * before the size, so that a wrong leg causes no needless shrink.
  */
 const REPORT_ORDER: readonly LegRefusalReason[] = [
-  'unreadable-record',
-  'stale-source',
   'unreachable',
   'foreign-superblock',
   'has-data',
@@ -30,11 +27,11 @@ const REPORT_ORDER: readonly LegRefusalReason[] = [
 ];
 
 /**
- * Checks that a new mirror neither trusts a stale leg, nor overwrites or truncates data. Writes nothing.
+ * Checks that a new mirror neither overwrites nor truncates data. Writes nothing.
  * @throws ControlError with code `would-lose-data`, `no-leg` or `io`
  */
 export async function checkNewMirror(mirror: NewMirror): Promise<void> {
-  const { spec, legs, from, marked, emptyLegs, store } = mirror;
+  const { spec, legs, from, marked, emptyLegs } = mirror;
   const paths = spec.legs;
   const [first = ''] = paths;
   const isRetry = isPartiallyCreated(marked, paths);
@@ -47,19 +44,7 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
     const leg = inspectLeg(path, {
       ...createContentProbes(legs, path, getFirst, getContent),
       superblock: () => (isRetry ? 'none' : classifySuperblock(path, metadata)),
-      record() {
-        // Without persistent keys, new files would be mistaken for earlier files at the same paths.
-        const areNew = paths.every((other) => legs.created.includes(other));
-        const stale = store === null || areNew ? null : findStaleRecord(store, path, legs.keys);
-        if (stale === null) return 'none';
-        const { name, state, inSyncLeg } = stale;
-        const current = inSyncLeg ?? 'an in-sync leg';
-        const keep = from === undefined ? `Specify ${current} first` : `Use --from with ${current}`;
-        const was = state === undefined ? 'was not a leg of' : `was ${state} in`;
-        const where = inSyncLeg === undefined ? '' : ` that are on ${inSyncLeg}`;
-        const hint = path === first ? keep : 'Do not use --assume-clean with this leg';
-        return ['stale', `${was} device ${name} and is missing writes${where}. ${hint}`];
-      },
+      record: () => 'none',
       emptyLeg: () =>
         emptyLegs.length === 0 ? 'none' : emptyLegs[0] === first ? 'first' : 'other',
       async sample() {
@@ -92,12 +77,9 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
 }
 
 function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason): ControlError {
-  const { path, notes } = leg;
+  const { path } = leg;
   const { emptyLegs } = mirror;
   const hasEmptyLeg = `leg ${emptyLegs[0]} is missing or empty, but ${path} contains data`;
-  if (reason === 'unreadable-record') return new ControlError('io', notes.error ?? '');
-  if (reason === 'stale-source')
-    return wouldLoseData(`leg ${path} ${notes.record}. To continue anyway, use --force`);
   if (reason === 'not-identical')
     return wouldLoseData(
       `${hasEmptyLeg}, so the legs are not identical. Omit --assume-clean, and use --from ${shellQuote(path)}`,

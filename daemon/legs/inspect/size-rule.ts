@@ -12,11 +12,9 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import { canHoldMirror, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
+import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
-import { getCapabilities } from '../../spec/metadata.ts';
 import type { MirrorSpec } from '../../spec/spec.ts';
-import type { StateStore } from '../../state/store.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { readNonZeroChunks } from '../sector-io.ts';
 import { findFile } from '../timeouts.ts';
@@ -25,6 +23,7 @@ import type { Extent } from './extent.ts';
 import type { LegInspection } from './inspect.ts';
 import type { Content } from './probe.ts';
 import type { LegWithMetadata } from './superblocks.ts';
+import { describeMigration } from '../../../core/control/device-text.ts';
 
 /**
  * The part of a leg beyond the end of the device can have terabytes, so only this much at each end
@@ -44,7 +43,7 @@ export interface NewMirror extends Omit<CreatePurpose, 'kind' | 'role' | 'isRead
   readonly marked: readonly LegWithMetadata[];
   /** The legs that were missing or empty before they were opened. */
   readonly emptyLegs: readonly string[];
-  readonly store: StateStore;
+  readonly name: string;
 }
 
 /** Measures the data that a leg holds beyond the end of a new device, and explains a refusal. */
@@ -90,6 +89,16 @@ export class SizeRule {
     return (await isTailZero(this.device, this.mirror.spec, this.wholeSectors)) ? 'zeros' : 'data';
   }
 
+  private describeCopying(): string {
+    const steps = describeMigration({
+      name: this.mirror.name,
+      leg: this.path,
+      legBytes: sectorsToBytes(this.device.sectors),
+      sizeBytes: sectorsToBytes(this.wholeSectors),
+    });
+    return `copy it to a mirror on larger legs (run ${steps})`;
+  }
+
   /** Returns the error for the refusal `too-large`. */
   toError({ facts, notes }: LegInspection): ControlError {
     const { mirror, path, content } = this;
@@ -111,7 +120,7 @@ export class SizeRule {
     return new ControlError(
       'would-lose-data',
       `leg ${path} ${finding}, but the device would have only ${sizeBytes} ` +
-        `bytes. To keep the data, ${describeEnlarging(mirror, this.neededSectors)}${alternatives}`,
+        `bytes. To keep the data, ${describeEnlarging(mirror, path, this.neededSectors) ?? this.describeCopying()}${alternatives}`,
       canShrink
         ? { code: 'filesystem-too-large', leg: path, sizeBytes }
         : { code: 'data-too-large', leg: path },
@@ -122,9 +131,7 @@ export class SizeRule {
 /** Returns true if the leg appears to contain only zeros from the end of the mirror to `end`. */
 async function isTailZero(device: BlockDevice, spec: MirrorSpec, end: number): Promise<boolean> {
   const step = ZERO_CHECK_SECTORS;
-  const metadataSectors = getCapabilities(spec.metadata).isOnLegs
-    ? computeMinLegSectors(spec.sectors, spec.regionSectors) - spec.sectors
-    : 0;
+  const metadataSectors = computeMinLegSectors(spec.sectors, spec.regionSectors) - spec.sectors;
   const starts = [spec.sectors];
   for (let at = Math.max(spec.sectors, end - metadataSectors - step); at < end; at += step)
     starts.push(at);
@@ -138,30 +145,29 @@ async function isTailZero(device: BlockDevice, spec: MirrorSpec, end: number): P
 
 /**
  * Returns advice that lists every change needed for a device of `sectors`, so that the next command
- * succeeds at the first try.
+ * succeeds at the first try. Returns undefined if the data leaves no space on the leg `source` itself.
  */
-function describeEnlarging({ hasExplicitSize, spec, legs }: NewMirror, sectors: number): string {
+function describeEnlarging(
+  { hasExplicitSize, spec, legs }: NewMirror,
+  source: string,
+  sectors: number,
+): string | undefined {
   // A file that the command creates can have any size.
   const devices = legs.getBlockDevices(spec.legs.filter((path) => !legs.created.includes(path)));
-  const bytes = sectorsToBytes(sectors);
-  const steps: string[] = [];
-  if (hasExplicitSize) {
-    steps.push(`specify a size of at least ${bytes} bytes`);
+  const steps = hasExplicitSize
+    ? [`specify a size of at least ${sectorsToBytes(sectors)} bytes`]
+    : [];
+  for (const [path, leg] of devices) {
+    // A file needs no space for the metadata, because the command extends it.
+    const needed =
+      findFile(leg)?.canExtend === true
+        ? sectors
+        : computeMinLegSectors(sectors, spec.regionSectors);
+    if (leg.sectors >= needed) continue;
+    if (path === source) return undefined;
+    steps.push(`enlarge ${path} to at least ${sectorsToBytes(needed)} bytes`);
   }
-  const small = [...devices].filter(([, leg]) => leg.sectors < sectors).map(([path]) => path);
-  if (small.length > 0) steps.push(`enlarge ${small.join(', ')} to at least ${bytes} bytes`);
-  // Suggest external metadata if no other step applies, or if a leg has no space for the metadata.
-  // A file always has space, because it can grow.
-  const geometry = { dataSectors: sectors, regionSectors: spec.regionSectors };
-  const hasNoSpace = (leg: BlockDevice): boolean =>
-    findFile(leg)?.canExtend !== true && !canHoldMirror(leg.sectors, geometry);
-  if (
-    steps.length === 0 ||
-    (getCapabilities(spec.metadata).isOnLegs && [...devices.values()].some(hasNoSpace))
-  ) {
-    steps.push('use external metadata (--metadata external:DIR) in a directory on another disk');
-  }
-  return steps.join(' and ');
+  return steps.length === 0 ? undefined : steps.join(' and ');
 }
 
 /**

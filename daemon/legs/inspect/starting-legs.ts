@@ -33,7 +33,6 @@ import {
   type Probes,
 } from './inspect.ts';
 import { examineHead, hasModifiedDataWithStore } from './modified.ts';
-import { sampleLeg } from './sample.ts';
 import {
   findForeignSignature,
   hasPartitions,
@@ -51,7 +50,6 @@ export interface StartingMirror {
   /** Null if this host has not run the mirror. */
   readonly record: Pick<DeviceRecord, 'left' | 'mirror'> | null;
   readonly authoritative: Superblock;
-  readonly hasSuperblocks: boolean;
   /** The state that the metadata gives each leg. */
   readonly planned: readonly LegRecord[];
 }
@@ -68,7 +66,7 @@ interface StartingLeg {
 /**
  * Returns the verdict on each open leg, by path. Writes nothing.
  * @throws ControlError with code `would-lose-data` if it is unclear which leg has the mirror's data; with
- *   code `no-leg` if the in-sync legs are blank; with code `busy` if another daemon may run the mirror
+ *   code `busy` if another daemon may run the mirror
  */
 export function decideStartingLegs(mirror: StartingMirror): Promise<Map<string, StartVerdict>> {
   return new StartInspector(mirror).decide();
@@ -147,7 +145,7 @@ class StartInspector {
     const inspection = inspectLeg(path, {
       ...createWriteProbes(this.mirror, planned, device),
       state: () => (state === 'in-sync' || state === 'resyncing' ? state : 'inactive'),
-      isWiped: async () => ((await this.findWipedLegs()).includes(path) ? 'yes' : 'no'),
+      isWiped: () => 'no',
       signature: async () => ((await getSignatures()).length === 0 ? 'none' : 'found'),
       signatures: async () =>
         compareSignatures(
@@ -205,27 +203,10 @@ class StartInspector {
     return (await Promise.all(results)).every(Boolean);
   });
 
-  /** With external metadata, `dmio assemble` knows a leg only by its path, where a new file may be. */
-  private readonly findWipedLegs = once(async (): Promise<readonly string[]> => {
-    const { purpose, hasSuperblocks, planned } = this.mirror;
-    if (hasSuperblocks || purpose.kind !== 'assemble') return [];
-    const paths = planned.map(({ path }) => path);
-    const samples = await Promise.all(paths.map(sampleLeg));
-    const hasData = samples.includes('data') || samples.includes('unknown');
-    return paths.filter((_, i) => hasData && samples[i] === 'zeros');
-  });
-
   private async toError(reason: string, refused: readonly StartingLeg[]): Promise<ControlError> {
     const reference = reason === 'ambiguous' ? await this.findReference() : undefined;
     const all = reference === undefined ? refused : [reference, ...refused];
     const paths = all.map(({ inspection }) => inspection.path);
-    if (reason === 'wiped') {
-      const states = this.mirror.planned.map(
-        ({ path, state }) =>
-          `${path} was ${state}${paths.includes(path) ? ' and is now empty' : ''}`,
-      );
-      return new ControlError('no-leg', `no in-sync leg is available: ${states.join(', ')}`);
-    }
     if (reason === 'modified-source') {
       return new ControlError(
         'would-lose-data',
@@ -248,7 +229,7 @@ class StartInspector {
 
 /** Returns the probes that compare a leg with what the mirror left there. */
 function createWriteProbes(
-  { legs, record, authoritative, hasSuperblocks }: StartingMirror,
+  { legs, record, authoritative }: StartingMirror,
   { path, deviceSectors = 0 }: LegRecord,
   device: BlockDevice,
 ): Probes {
@@ -271,7 +252,7 @@ function createWriteProbes(
       const isNewer =
         record?.mirror?.seen !== undefined && authoritative.generation > record.mirror.generation;
       // A daemon that runs the mirror always rewrites the superblocks, which are in the tail.
-      return hasSuperblocks && isNewer && !(await getHead()).isTailAsLeft ? 'yes' : 'no';
+      return isNewer && !(await getHead()).isTailAsLeft ? 'yes' : 'no';
     },
     async tag() {
       // An export has no stamps, so only its head can show a change.

@@ -228,8 +228,7 @@ export const DEVICE_ACTIONS = {
         mayChange: (fact, _, to) =>
           /^(option (readPolicy|max)|replaced )/.test(fact) ||
           (fact.startsWith('leg ') && to === 'member'),
-        run: () =>
-          device.host.call('assemble', { legs, options, force, metadata: device.metadata }),
+        run: () => device.host.call('assemble', { legs, options, force }),
       };
     },
   },

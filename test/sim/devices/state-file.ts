@@ -12,12 +12,14 @@ import { Prng } from '../../support/util/prng.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import {
-  planAssemblyFromStateFile,
   buildStateFileOptions,
   listOutOfSyncSlots,
   type LoadedMirrorOptions,
 } from '../../../core/mirror/assemble/load.ts';
-import { buildStateFileSuperblock } from '../../../core/mirror/superblock/file-store.ts';
+import {
+  planAssemblyFromStateFile,
+  buildStateFileSuperblock,
+} from '../../../core/mirror/assemble/read-only.ts';
 import { toStateFileSuperblock } from '../../../core/mirror/superblock/state-file.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import type { SuperblockStore } from '../../../core/mirror/superblock/store.ts';

@@ -5,7 +5,7 @@
  * from which the device can be started again after a restart.
  */
 
-import { mkdirSync, writeFileSync } from 'node:fs';
+import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG, type Log } from '../../../core/base/ports.ts';
@@ -181,13 +181,6 @@ export class TestHost {
 
   async create(name: string, fields: RequestFields): Promise<Device> {
     return (await createAndList(this.manager, toDeviceRequest(name, fields))).device;
-  }
-
-  /** Returns the request field that selects `native` or `external` metadata. */
-  metadata(mode: string, dir = 'meta'): RequestFields {
-    if (mode === 'native') return {};
-    mkdirSync(this.path(dir), { recursive: true });
-    return { metadataSpec: { mode: 'external', dir: this.path(dir) } };
   }
 
   /** Stops the device and deletes its record, like `dmio remove` without `--force`. */

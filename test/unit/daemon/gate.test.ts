@@ -23,7 +23,7 @@ function findRefusal<C extends CommandName>(
   isLocked = false,
 ): string | null {
   const { requires } = parseCommand(command, args);
-  const device = { name, state, kind: 'native-log', forwarding: null } as const;
+  const device = { name, state, kind: 'mirror', forwarding: null } as const;
   try {
     if (requires !== undefined) checkRule(device, requires, isLocked);
     return null;

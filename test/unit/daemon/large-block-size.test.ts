@@ -1,6 +1,5 @@
 // Tests a leg whose logical block size is larger than the block size that the mirror advertises to
-// clients. The leg is a loop device, so the test needs root. With the native log the legs have
-// superblocks, and with external metadata they have no metadata.
+// clients. The leg is a loop device, so the test needs root.
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -41,12 +40,11 @@ describe('a disk with 4096-byte blocks in a mirror with 512-byte blocks', () => 
     return exported.logicalBlockBytes;
   }
 
-  it.each(['native', 'external'])('can replace a leg, with %s metadata', async (log) => {
+  it('can replace a leg', async () => {
     const [a, b] = [host.createZeroFile('a', 2 ** 21), host.createZeroFile('b', 2 ** 21)];
     await host.create('m', {
       mirror: [a, b],
       sizeBytes: 2 ** 20,
-      ...host.metadata(log),
       assumeClean: true,
     });
     await host.manager.devices

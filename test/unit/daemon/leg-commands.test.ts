@@ -17,7 +17,6 @@ import {
   runCommand,
 } from '../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { CORE_METADATA } from '../../../daemon/spec/metadata.ts';
 import { createAndList } from '../../../daemon/commands/create.ts';
 
 const dir = createTempDir();
@@ -30,7 +29,6 @@ const RUNTIME_STATUS = {
     kind: 'mirror',
     sectors: 2048,
     regionSectors: 128,
-    metadata: CORE_METADATA,
     legs: ['/srv/a'],
   },
 };
@@ -74,9 +72,7 @@ it.each([
     legList: { add: () => Promise.resolve(), refresh: () => Promise.resolve() },
     publish: () => undefined,
     saveRecord: () => Promise.resolve(),
-    hasSuperblocks: false,
     preallocates: false,
-    transferOwnership: () => Promise.resolve(),
   });
   const options = { writeMostly: false, force: false, create: true, replaces: null };
   await expect(changes.add(path, options)).rejects.toMatchObject({

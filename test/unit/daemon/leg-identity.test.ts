@@ -1,9 +1,6 @@
 // Tests two safety rules with a real device manager (TestHost). The daemon writes to a leg only if
 // the leg's identity is verified or an operator confirms it. After a clean stop, the daemon trusts
 // a leg's data only if no other program has written to the leg since.
-//
-// A mirror's log type says where its metadata is: in superblocks and bitmaps on the legs
-// (`native`), in a bitmap in memory (`core`), or in a bitmap on a separate device (`disk`).
 import { readFileSync, renameSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs';
 
 import { TestHost, runCommand } from '../../support/daemon/device-manager.ts';
@@ -21,12 +18,11 @@ beforeEach(() => {
 });
 
 /**
- * Creates the 1 MiB mirror `data` on `legs` with the metadata mode `log`, without an initial resync.
+ * Creates the 1 MiB mirror `data` on `legs`, without an initial resync.
  */
-async function create(log: string): Promise<void> {
+async function create(): Promise<void> {
   await host.create('data', {
     mirror: legs,
-    ...host.metadata(log),
     sizeBytes: MIB,
     assumeClean: true,
   });
@@ -36,32 +32,27 @@ async function create(log: string): Promise<void> {
 const autoReadd = (): Promise<unknown> =>
   host.manager.devices.getRunning('data').legManager.reAdd(legs[1], 'automatic');
 
-it.each(['native', 'external'])(
-  'does not overwrite another file that is symlinked in place of a leg (%s metadata)',
-  async (log) => {
-    await create(log);
-    await host.stop();
-    const victim = host.path('victim');
-    writeFileSync(victim, FOREIGN_BYTES);
-    renameSync(legs[1], `${legs[1]}.away`);
-    symlinkSync(victim, legs[1]);
-    await host.restart('data');
+it('does not overwrite another file that is symlinked in place of a leg', async () => {
+  await create();
+  await host.stop();
+  const victim = host.path('victim');
+  writeFileSync(victim, FOREIGN_BYTES);
+  renameSync(legs[1], `${legs[1]}.away`);
+  symlinkSync(victim, legs[1]);
+  await host.restart('data');
 
-    // Neither a refused re-add nor a restart may make the daemon accept the file as its leg.
-    for (let i = 0; i < 2; i += 1) {
-      await expect(autoReadd()).rejects.toThrow(
-        log === 'external' ? /failed manually/ : /To overwrite it, run: dmio leg re-add .* --force/,
-      );
-      await host.restart('data');
-    }
-    expect(readFileSync(victim).equals(FOREIGN_BYTES)).toBe(true);
-    await host.manager.devices.getRunning('data').legManager.reAdd(legs[1], 'force');
-    await host.waitForSync('data');
-  },
-);
+  // Neither a refused re-add nor a restart may make the daemon accept the file as its leg.
+  for (let i = 0; i < 2; i += 1) {
+    await expect(autoReadd()).rejects.toThrow(/To overwrite it, run: dmio leg re-add .* --force/);
+    await host.restart('data');
+  }
+  expect(readFileSync(victim).equals(FOREIGN_BYTES)).toBe(true);
+  await host.manager.devices.getRunning('data').legManager.reAdd(legs[1], 'force');
+  await host.waitForSync('data');
+});
 
 it('does not open a path that only a superblock names until the operator confirms it', async () => {
-  await create('native');
+  await create();
   await host.remove('data');
   writeFileSync(legs[1], FOREIGN_BYTES);
   await runCommand(host.manager, 'assemble', { legs: [legs[0]] });
@@ -83,64 +74,61 @@ it('does not open a path that only a superblock names until the operator confirm
   expect((await host.getStatus('data')).state).toBe('in-sync');
 });
 
-describe.each(['native', 'external'])(
-  'legs written to while the daemon was down (%s metadata)',
-  (log) => {
-    /** Returns the first MiB of a leg file, which holds the mirror's data but no metadata. */
-    const readData = (leg: string): Buffer => readFileSync(leg).subarray(0, MIB);
+describe('legs written to while the daemon was down', () => {
+  /** Returns the first MiB of a leg file, which holds the mirror's data but no metadata. */
+  const readData = (leg: string): Buffer => readFileSync(leg).subarray(0, MIB);
 
-    /**
-     * Fills the second 4 KiB block of a leg with `byte`, and sets an old modification time, as a
-     * restore from a backup would.
-     */
-    function writeExternally(leg: string, byte: number): void {
-      const contents = readFileSync(leg);
-      writeFileSync(leg, contents.fill(byte, 4096, 8192));
-      utimesSync(leg, byte, byte);
-    }
+  /**
+   * Fills the second 4 KiB block of a leg with `byte`, and sets an old modification time, as a
+   * restore from a backup would.
+   */
+  function writeExternally(leg: string, byte: number): void {
+    const contents = readFileSync(leg);
+    writeFileSync(leg, contents.fill(byte, 4096, 8192));
+    utimesSync(leg, byte, byte);
+  }
 
-    /**
-     * Creates the mirror, and asserts that a plain restart leaves it in sync. Then stops the
-     * daemon, modifies the legs with the given indexes, and starts the daemon again. Leg i is
-     * written with the byte i + 1.
-     */
-    async function restartAfterWrites(...writtenLegs: readonly number[]): Promise<void> {
-      await create(log);
-      await host.restart('data');
-      expect((await host.getStatus('data')).state).toBe('in-sync');
-      await host.stop();
-      for (const i of writtenLegs) writeExternally(legs[i] ?? '', i + 1);
-      await host.restart('data');
-    }
+  /**
+   * Creates the mirror, and asserts that a plain restart leaves it in sync. Then stops the
+   * daemon, modifies the legs with the given indexes, and starts the daemon again. Leg i is
+   * written with the byte i + 1.
+   */
+  async function restartAfterWrites(...writtenLegs: readonly number[]): Promise<void> {
+    await create();
+    await host.restart('data');
+    expect((await host.getStatus('data')).state).toBe('in-sync');
+    await host.stop();
+    for (const i of writtenLegs) writeExternally(legs[i] ?? '', i + 1);
+    await host.restart('data');
+  }
 
-    it.each([0, 1])('are resynced from the other leg if only leg %d was modified', async (i) => {
-      await restartAfterWrites(i);
-      await host.waitForSync('data');
-      for (const leg of legs) expect(readData(leg).equals(Buffer.alloc(MIB))).toBe(true);
-      // The state after the resync is recorded too, so the next start needs no resync.
-      await host.restart('data');
-      expect((await host.getStatus('data')).state).toBe('in-sync');
-    });
+  it.each([0, 1])('are resynced from the other leg if only leg %d was modified', async (i) => {
+    await restartAfterWrites(i);
+    await host.waitForSync('data');
+    for (const leg of legs) expect(readData(leg).equals(Buffer.alloc(MIB))).toBe(true);
+    // The state after the resync is recorded too, so the next start needs no resync.
+    await host.restart('data');
+    expect((await host.getStatus('data')).state).toBe('in-sync');
+  });
 
-    it('are resynced from the first leg if all were modified', async () => {
-      await restartAfterWrites(0, 1);
-      await host.waitForSync('data');
-      const expected = Buffer.alloc(MIB).fill(1, 4096, 8192);
-      for (const leg of legs) expect(readData(leg).equals(expected)).toBe(true);
-    });
+  it('are resynced from the first leg if all were modified', async () => {
+    await restartAfterWrites(0, 1);
+    await host.waitForSync('data');
+    const expected = Buffer.alloc(MIB).fill(1, 4096, 8192);
+    for (const leg of legs) expect(readData(leg).equals(expected)).toBe(true);
+  });
 
-    it('are not detected after a crash, because the daemon itself may have changed the mtime of one leg', async () => {
-      await create(log);
-      await host.stop();
-      utimesSync(legs[1], 1, 1);
-      await host.start();
-      const record = host.store.find('data')?.record;
-      await restoreDevice(host.manager, 'data', { record: { ...record, left: {} } } as never);
-      const status = await host.getStatus('data');
-      expect(status).toMatchObject({ regions: { outOfSync: 0 }, legs: [IN_SYNC, IN_SYNC] });
-    });
-  },
-);
+  it('are not detected after a crash, because the daemon itself may have changed the mtime of one leg', async () => {
+    await create();
+    await host.stop();
+    utimesSync(legs[1], 1, 1);
+    await host.start();
+    const record = host.store.find('data')?.record;
+    await restoreDevice(host.manager, 'data', { record: { ...record, left: {} } } as never);
+    const status = await host.getStatus('data');
+    expect(status).toMatchObject({ regions: { outOfSync: 0 }, legs: [IN_SYNC, IN_SYNC] });
+  });
+});
 
 it('marks an externally modified leg of a read-only mirror as stale', async () => {
   const config = { mirror: legs, sizeBytes: MIB, assumeClean: true, readOnly: true };

@@ -29,7 +29,7 @@ it('connects to all servers before the first connection times out', async () => 
   const legs = await OpenLegs.open(LEGS, {
     ...{ device: 'data', loop: createNodeLoop(), clock: NODE_CLOCK, log: SILENT_LOG },
     ...{ readOnly: false, cache: [] },
-    purpose: { kind: 'restart', inactiveLegs: [], survivesTakeover: false, usesSuperblocks: true },
+    purpose: { kind: 'restart', inactiveLegs: [], survivesTakeover: false },
   });
   expect(timedOutAtConnect).toEqual([0, 0, 0]);
   expect([...legs.missing.keys()]).toEqual(LEGS);

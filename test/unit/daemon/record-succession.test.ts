@@ -3,7 +3,6 @@ import { readFileSync } from 'node:fs';
 
 import type { Device } from '../../../daemon/devices/device.ts';
 import { openNoLegs } from '../../../daemon/devices/forwarding.ts';
-import { NATIVE_METADATA } from '../../../daemon/spec/metadata.ts';
 import { createForwardSpec } from '../../../daemon/spec/spec.ts';
 import { activateDevice } from '../../../daemon/startup/activate.ts';
 import { assembleDevice, openMirror } from '../../../daemon/startup/assemble.ts';
@@ -39,11 +38,7 @@ async function takeMirror(interlude: () => Promise<void>): Promise<void> {
   const { context } = host.manager;
   const replace = forwarder.runner.replace.bind(forwarder.runner);
   forwarder.runner.replace = (next) => interlude().then(() => replace(next));
-  const opened = await openMirror(
-    paths,
-    { force: false, metadata: NATIVE_METADATA, options: {} },
-    context,
-  );
+  const opened = await openMirror(paths, { force: false, options: {} }, context);
   const { device } = await assembleDevice('data', opened, null, context, forwarder);
   await host.manager.addRunning(device);
 }

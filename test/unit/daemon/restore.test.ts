@@ -27,33 +27,32 @@ import {
 
 const host = new TestHost();
 
-it.each([
-  ['a mirror with superblocks', 'native'],
-  ['a linear device', null],
-  ['a mirror with only a state file', 'external'],
-])('starts %s even if the device record cannot be written', async (_, log) => {
-  const name = 'data';
-  const [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
-  await host.create(
-    name,
-    log === null ? { linear: a } : { mirror: [a, b], ...host.metadata(log), assumeClean: true },
-  );
+it.each(['mirror', 'linear device'])(
+  'starts a %s even if the device record cannot be written',
+  async (kind) => {
+    const name = 'data';
+    const [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
+    await host.create(
+      name,
+      kind !== 'mirror' ? { linear: a } : { mirror: [a, b], assumeClean: true },
+    );
 
-  await host.start();
-  const record = host.store.find(name)?.record;
-  // Make writes of the record fail by putting a directory where its temporary file goes. File
-  // permissions would not stop root.
-  const blockingDir = host.path(`state/devices/${name}.json.tmp`);
-  mkdirSync(blockingDir);
-  await host.restore(name);
-  const status = await host.getStatus(name);
-  const recordAfter = host.store.find(name)?.record;
-  rmdirSync(blockingDir);
-  expect(status.state).toBe('in-sync');
-  // Ignore the record's `mirror` field, because it comes from the mirror state file, which is still
-  // writable.
-  expect({ ...recordAfter, mirror: null }).toEqual({ ...record, mirror: null });
-});
+    await host.start();
+    const record = host.store.find(name)?.record;
+    // Make writes of the record fail by putting a directory where its temporary file goes. File
+    // permissions would not stop root.
+    const blockingDir = host.path(`state/devices/${name}.json.tmp`);
+    mkdirSync(blockingDir);
+    await host.restore(name);
+    const status = await host.getStatus(name);
+    const recordAfter = host.store.find(name)?.record;
+    rmdirSync(blockingDir);
+    expect(status.state).toBe('in-sync');
+    // Ignore the record's `mirror` field, because it comes from the mirror state file, which is still
+    // writable.
+    expect({ ...recordAfter, mirror: null }).toEqual({ ...record, mirror: null });
+  },
+);
 
 describe('a mirror with a leg that was missing at the last stop', () => {
   let [a, b] = ['', ''];
@@ -65,12 +64,11 @@ describe('a mirror with a leg that was missing at the last stop', () => {
   };
 
   /** Creates the mirror `m`, writes to it while leg `b` is missing, stops it, and puts `b` back. */
-  async function writeWithoutLegB(log: string): Promise<void> {
+  async function writeWithoutLegB(): Promise<void> {
     [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
     await host.create('m', {
       mirror: [a, b],
       sizeBytes: 2 ** 19,
-      ...host.metadata(log),
       assumeClean: true,
     });
     await host.stop();
@@ -93,7 +91,7 @@ describe('a mirror with a leg that was missing at the last stop', () => {
   }
 
   it('starts degraded if that leg was since assembled alone on another host', async () => {
-    await writeWithoutLegB('native');
+    await writeWithoutLegB();
     const otherHost = createDeviceManager();
     await runCommand(otherHost, 'assemble', { legs: [b], name: 'rescue' });
     await write(otherHost.devices.getRunning('rescue'));
@@ -107,50 +105,44 @@ describe('a mirror with a leg that was missing at the last stop', () => {
   });
 
   it('starts degraded if that leg was overwritten with a copy of the other leg', async () => {
-    await writeWithoutLegB('native');
+    await writeWithoutLegB();
     copyFileSync(a, b);
     await expectDegradedStart(/modified while it was out/);
     await host.manager.devices.getRunning('m').legManager.reAdd(b, 'force');
   });
 
-  it.each(['native', 'external'])(
-    'starts degraded if that leg is in use elsewhere (%s metadata)',
-    async (log) => {
-      await writeWithoutLegB(log);
-      const options = { loop: createNodeLoop(), readOnly: false, exclusive: true };
-      const otherUser = await openFileDevice(b, options);
-      await expectDegradedStart(/in use/).finally(() => otherUser.close());
-    },
-  );
+  it('starts degraded if that leg is in use elsewhere', async () => {
+    await writeWithoutLegB();
+    const options = { loop: createNodeLoop(), readOnly: false, exclusive: true };
+    const otherUser = await openFileDevice(b, options);
+    await expectDegradedStart(/in use/).finally(() => otherUser.close());
+  });
 });
 
-it.each(['native', 'external'])(
-  'remembers the mismatches that a scrub found across a restart, with %s metadata',
-  async (log) => {
-    const name = 'data';
-    const legs = ['a', 'b', 'c'].map((leg) => host.createZeroFile(leg));
-    await host.create(name, { mirror: legs, ...host.metadata(log), assumeClean: true });
-    const file = openSync(at(legs, 1), 'r+');
-    writeSync(file, 'rot', 4096);
-    closeSync(file);
-    const command = { repair: 'none', anew: false } as const;
-    let { scrub } = await runCommand(host.manager, 'scrub', { name, ...command, action: 'start' });
-    while (scrub?.state === 'running') {
-      await turn();
-      ({ scrub } = await runCommand(host.manager, 'scrub', { name, ...command, action: 'show' }));
-    }
-    expect(scrub).toMatchObject({ state: 'done', mismatchedBytes: 512, voters: [0, 1, 2] });
+it('remembers the mismatches that a scrub found across a restart', async () => {
+  const name = 'data';
+  const legs = ['a', 'b', 'c'].map((leg) => host.createZeroFile(leg));
+  await host.create(name, { mirror: legs, assumeClean: true });
+  const file = openSync(at(legs, 1), 'r+');
+  writeSync(file, 'rot', 4096);
+  closeSync(file);
+  const command = { repair: 'none', anew: false } as const;
+  let { scrub } = await runCommand(host.manager, 'scrub', { name, ...command, action: 'start' });
+  while (scrub?.state === 'running') {
+    await turn();
+    ({ scrub } = await runCommand(host.manager, 'scrub', { name, ...command, action: 'show' }));
+  }
+  expect(scrub).toMatchObject({ state: 'done', mismatchedBytes: 512, voters: [0, 1, 2] });
 
-    await host.restart(name);
-    const status = await host.getStatus(name);
-    expect(status.scrub).toMatchObject({ state: 'done', mismatchedBytes: 512, voters: [0, 1, 2] });
-    expect(Math.abs((status.scrub?.atMs ?? 0) - (scrub?.atMs ?? 0))).toBeLessThan(1000);
-  },
-);
+  await host.restart(name);
+  const status = await host.getStatus(name);
+  expect(status.scrub).toMatchObject({ state: 'done', mismatchedBytes: 512, voters: [0, 1, 2] });
+  expect(Math.abs((status.scrub?.atMs ?? 0) - (scrub?.atMs ?? 0))).toBeLessThan(1000);
+});
 
 it('reports a leg that is missing at startup with exactly one leg-failed event', async () => {
   const legs = [host.createZeroFile('here'), host.createZeroFile('gone')];
-  await host.create('less', { mirror: legs, ...host.metadata('external'), assumeClean: true });
+  await host.create('less', { mirror: legs, assumeClean: true });
 
   const lines: LogFields[] = [];
   const write = (fields: LogFields): void => void lines.push(fields);

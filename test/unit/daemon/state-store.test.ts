@@ -17,7 +17,6 @@ import { StateStore, type LoadedRecord } from '../../../daemon/state/store.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
 import { makeUuid } from '../mirror/superblock-builders.ts';
-import { CORE_METADATA } from '../../../daemon/spec/metadata.ts';
 
 const DEFINITION: DeviceDefinition = {
   name: 'data',
@@ -25,7 +24,6 @@ const DEFINITION: DeviceDefinition = {
     kind: 'mirror',
     sectors: 8,
     regionSectors: 2,
-    metadata: CORE_METADATA,
     legs: ['/a', '/b'],
   },
   readOnly: false,
