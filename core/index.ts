@@ -9,7 +9,7 @@
  *     const loop = new Loop({ wake: () => setImmediate(() => loop.run()), block: () => false });
  *
  * The second is the devices: `MemoryDevice`, or any other implementation of `BlockDevice`.
- * examples/file-device.js implements a file-backed device that also supports synchronous calls.
+ * On Node.js, the entry point `dmiod/node` supplies both, for files and disks.
  */
 
 // The classic interface of the kernel's dm-io.txt, with a synchronous and an asynchronous function
@@ -30,7 +30,9 @@ export type { DmIoRoutine, Rw } from './dm-io/services.ts';
 export type { DmIoSyncResult } from './dm-io/wait.ts';
 
 // The interface of current kernels: `dm_io()`, with explicit requests and clients.
-export { dmIo, DmIoCall as DmIoRequest } from './dm-io/io.ts';
+export { dmIo, DmIoCall } from './dm-io/io.ts';
+// The earlier name of `DmIoCall`, which programs for 1.0.0-rc.1 import.
+export { DmIoCall as DmIoRequest } from './dm-io/io.ts';
 export type { DmIoReturn } from './dm-io/io.ts';
 export { DmIoClient } from './dm-io/client.ts';
 export type { DmIoOwner } from './dm-io/request.ts';

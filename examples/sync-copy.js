@@ -8,22 +8,20 @@
 //
 // The exit status is 0 if every copy is complete and durable, 1 if a destination failed, and 2 for
 // a usage error or an unreadable SRC.
-import { BioVec, dmIo, DmIoClient, dmIoGet, dmIoPut, DmIoRequest, dmIoSyncBvec } from 'dmiod/core';
-import { errnoName, inParts, PAGE_SIZE, READ, REQ_OP, WRITE } from 'dmiod/core';
-import { makeLoop, openFile } from './file-device.js';
+import { statSync } from 'node:fs';
+import { BioVec, dmIo, DmIoCall, DmIoClient, dmIoGet, dmIoPut, dmIoSyncBvec } from 'dmiod/node';
+import { errnoName, inParts, loop, openDevice, PAGE_SIZE, READ, REQ_OP, WRITE } from 'dmiod/node';
 
 const PAGES = 16;
 const PAGE_SECTORS = PAGE_SIZE / 512;
 const [src, ...names] = process.argv.slice(2);
 if (names.length < 1 || names.length > 64) stop('usage: sync-copy.js SRC DST1 [DST2...]');
 
-const loop = makeLoop();
-const source = openFile(loop, src, 'r');
-if (source.errno) stop(`${src}: ${errnoName(source.errno)}`);
-let targets = names.map((name) => openFile(loop, name, 'r+', source.bytes));
+const source = openSource();
+let targets = names.flatMap(openTarget);
 const sent = makePages();
 const found = makePages();
-dmIoGet(1, loop);
+dmIoGet(1);
 for (let sector = 0; sector < source.sectors; sector += PAGES * PAGE_SECTORS) {
   const count = Math.min(PAGES * PAGE_SECTORS, source.sectors - sector);
   const { ret, errnos } = dmIoSyncBvec([{ device: source, sector, count }], READ, sent);
@@ -32,7 +30,7 @@ for (let sector = 0; sector < source.sectors; sector += PAGES * PAGE_SECTORS) {
   dropFailed(dmIoSyncBvec(regions, WRITE, sent).errnos, sector);
   compare(sector, count);
 }
-const flush = Object.assign(new DmIoRequest(), { op: REQ_OP.FLUSH, client: new DmIoClient(loop) });
+const flush = Object.assign(new DmIoCall(), { op: REQ_OP.FLUSH, client: new DmIoClient(loop) });
 const everything = targets.map((device) => ({ device, sector: 0, count: 0 }));
 if (dmIo(flush, everything) !== 0) {
   const errnos = flush.regions.map(({ error }) => error);
@@ -60,7 +58,7 @@ function dropFailed(errnos, sector) {
  * device is not compared. `inParts` gives each page a separate position in the `found` buffer.
  */
 function compare(start, count) {
-  const alive = targets;
+  const alive = targets.filter(({ name }) => !statSync(name).isCharacterDevice());
   const parts = [];
   for (let done = 0; done < count && alive.length > 0; done += PAGE_SECTORS) {
     const device = alive[parts.length % alive.length];
@@ -70,8 +68,7 @@ function compare(start, count) {
     const { ret } = dmIoSyncBvec([part], READ, found); // A READ allows only one region.
     const bytes = part.count * 512;
     const differs = Buffer.compare(sent[n].page.slice(0, bytes), found[n].page.slice(0, bytes));
-    const isEndless = part.device.stat.isCharacterDevice();
-    if (ret === 0 && (differs === 0 || isEndless)) continue;
+    if (ret === 0 && differs === 0) continue;
     console.error(`${part.device.name}: reads back differently at byte ${part.sector * 512}`);
     targets = targets.filter((device) => device !== part.device);
   }
@@ -80,6 +77,24 @@ function compare(start, count) {
 /** Allocates the buffer for one chunk, as bio vectors of one page each. */
 function makePages() {
   return Array.from({ length: PAGES }, () => new BioVec(new Uint8Array(PAGE_SIZE), 0, PAGE_SIZE));
+}
+
+function openSource() {
+  try {
+    return openDevice(src, { readOnly: true });
+  } catch (error) {
+    return stop(`${src}: ${error.code}`);
+  }
+}
+
+/** Returns a list with the open destination, or reports the error and returns an empty list. */
+function openTarget(name) {
+  try {
+    return [openDevice(name, { createBytes: source.sizeBytes })];
+  } catch (error) {
+    console.error(`${name}: failed at byte 0: ${error.code}`);
+    return [];
+  }
 }
 
 /** Prints an error message and exits with status 2. */

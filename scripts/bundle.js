@@ -1,7 +1,7 @@
 // Bundles the compiled code into the executables in dist/bin and the Cockpit page in dist/cockpit.
 // Loading a few bundles instead of about three hundred modules halves the startup time. The
 // unbundled code in dist/core, dist/daemon and dist/cli remains in use for tests and for the
-// `dmiod/core` library. The script also creates the links ./dmio and ./dmiod. It does nothing if
+// dm-io library. The script also creates the links ./dmio and ./dmiod. It does nothing if
 // dist/bin is up to date.
 import { chmodSync, copyFileSync, readdirSync, rmSync } from 'node:fs';
 import { statSync, symlinkSync } from 'node:fs';

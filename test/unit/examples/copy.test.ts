@@ -1,7 +1,7 @@
 // Tests the two copy programs in examples/, which use only the dm-io library to copy one source to
 // several destinations. The programs run as real processes on files in a temporary directory.
 import { randomBytes } from 'node:crypto';
-import { readFileSync, writeFileSync } from 'node:fs';
+import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { Sandbox } from '../../support/process/sandbox.ts';
@@ -77,8 +77,8 @@ describe.each(['mirrored-copy.js', 'sync-copy.js'])('%s', (tool) => {
     expect(stderr).toMatch(/^usage: /);
   });
 
-  it('exits with 2 for a source that opens but cannot be read, and writes nothing', () => {
+  it('exits with 2 for a source that is a directory, and creates nothing', () => {
     expect(runCopy(tool, '.', 'a', 'b')).toMatchObject({ code: 2 });
-    expect(readFileSync(path('a')).length).toBe(0);
+    expect(existsSync(path('a'))).toBe(false);
   });
 });

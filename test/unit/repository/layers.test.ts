@@ -91,6 +91,7 @@ const DYNAMIC_IMPORT_EXCEPTIONS = [
  * cycles between directories. Files directly in daemon/ are exempt.
  */
 const DAEMON_LAYERS = [
+  'library',
   'os',
   'ffi',
   'spec',
