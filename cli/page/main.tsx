@@ -2,10 +2,9 @@
  * The entry point of dmiod's page in Cockpit, the web console for Linux servers. The page lists all
  * devices of the RAID 1 daemon, and one device can be open, which shows its details above the list.
  *
- * A `SharedPoll` fetches the data once per second on behalf of all browser tabs. Each tab
- * subscribes to the device that it has open, so that the poll includes the details of that device.
+ * A visible tab polls the daemon once per second.
  */
-import { useEffect, useState } from 'react';
+import { useEffect, useRef, useState } from 'react';
 import { createRoot } from 'react-dom/client';
 import { formatAdvice } from '../../core/control/device-text.ts';
 import { formatHeadline, needsAttention } from '../../core/control/redundancy.ts';
@@ -25,7 +24,6 @@ import { Device } from './device.tsx';
 import { Actions, DialogHost } from './dialog.tsx';
 import { Alert, Breadcrumb, BreadcrumbItem, Card, Flex, Grid, Title } from './patternfly.ts';
 import { getDeviceSeverity, type Severity } from './severity.ts';
-import { SharedPoll } from './shared-poll.ts';
 import { followTheme } from './theme.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
@@ -62,7 +60,7 @@ function HealthAlert({ device }: { readonly device: DeviceStatus }) {
 interface Overview {
   /** The status of all devices, or null if the daemon has not answered. */
   readonly devices: readonly DeviceStatus[] | null;
-  /** The region map, I/O history, snapshots and events of each device that a tab has open. */
+  /** The region map, I/O history, snapshots and events of the open device. */
   readonly details: readonly DeviceDetails[];
   /** The reason why the last poll failed, or null if the poll succeeded. */
   readonly connectionError: ConnectionError | null;
@@ -72,6 +70,7 @@ interface Overview {
 const MAX_ALERTS = 4;
 const WORST_FIRST: readonly Severity[] = ['danger', 'warning', 'info', 'success'];
 
+const POLL_INTERVAL_MS = 1000;
 /** How long the page shows the previous state while it waits for the daemon's reply. */
 const REPLY_TIMEOUT_SECONDS = 10;
 const NOT_RESPONDING: Overview = {
@@ -84,8 +83,30 @@ const NOT_RESPONDING: Overview = {
 };
 
 const daemon = new CockpitClient();
-const poll = new SharedPoll('dmiod', pollDaemon);
 let pendingOverview: Promise<Overview> | null = null;
+
+/**
+ * Polls the daemon whenever the tab is visible, and calls `onChange` if the result differs from the last.
+ * A failed poll has no devices, because an outdated "healthy" would mislead.
+ */
+async function pollWhileVisible(
+  getOpen: () => string[],
+  onChange: (overview: Overview) => void,
+): Promise<never> {
+  let lastJson = '';
+  for (;;) {
+    while (document.hidden)
+      await new Promise((done) =>
+        document.addEventListener('visibilitychange', done, { once: true }),
+      );
+    const overview = await pollDaemon(getOpen());
+    const json = JSON.stringify(overview);
+    if (json !== lastJson)
+      onChange({ ...overview, devices: overview.devices?.map(reuseIfUnchanged) ?? null });
+    lastJson = json;
+    await new Promise((done) => setTimeout(done, POLL_INTERVAL_MS));
+  }
+}
 
 /**
  * Returns the result of `fetchOverview`, or NOT_RESPONDING if the reply is overdue. The next poll then
@@ -126,25 +147,6 @@ function getDeviceFromUrl(): string | null {
   }
 }
 
-/**
- * Merges a poll result into the displayed data. The previous details of this tab's open device are
- * kept if the result has none for that device. After a failed poll, no devices are shown, because
- * an outdated "healthy" would mislead.
- */
-function mergeOverview(
-  before: Overview,
-  { devices, details, connectionError }: Overview,
-): Overview {
-  const notUpdated = before.details.filter(
-    ({ name }) => !details.some((updated) => updated.name === name),
-  );
-  return {
-    devices: devices?.map(reuseIfUnchanged) ?? null,
-    details: [...details, ...notUpdated.filter(({ name }) => name === poll.subscription)],
-    connectionError,
-  };
-}
-
 function Page() {
   const [overview, setOverview] = useState<Overview>({
     devices: null,
@@ -155,9 +157,12 @@ function Page() {
   const { devices, details, connectionError } = overview;
   const open = devices?.find(({ name }) => name === urlDevice || devices.length === 1);
   const others = devices?.filter((device) => device !== open) ?? [];
-  useEffect(() => poll.subscribe(open?.name ?? null), [open?.name]);
+  const openNames = useRef<string[]>([]);
   useEffect(() => {
-    poll.start((fresh) => setOverview((before) => mergeOverview(before, fresh)));
+    openNames.current = open === undefined ? [] : [open.name];
+  }, [open]);
+  useEffect(() => {
+    void pollWhileVisible(() => openNames.current, setOverview);
     addEventListener('hashchange', () => {
       setUrlDevice(getDeviceFromUrl());
       scrollTo(0, 0);

@@ -7,7 +7,6 @@
 import { execFileSync } from 'node:child_process';
 import { chmodSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
-import { setTimeout as sleep } from 'node:timers/promises';
 import type { Page } from 'puppeteer-core';
 
 import { OPTION_LIST } from '../../../core/control/options.ts';
@@ -94,20 +93,11 @@ function getRequestTimes(page: Page): Promise<number[]> {
   return page.evaluate(() => (globalThis as unknown as PageGlobals).requestTimes);
 }
 
-/**
- * Observes at least four requests, and returns the page that sent them. Asserts that only one page
- * polls, and at most once a second.
- */
-async function findPollingPage(pages: readonly Page[]): Promise<Page | undefined> {
-  await Promise.all(pages.map(recordRequests));
-  let requestTimes: number[][] = [];
-  while (requestTimes.flat().length < 4) {
-    await sleep(1000);
-    requestTimes = await Promise.all(pages.map(getRequestTimes));
-  }
-  expect(requestTimes.filter((times) => times.length > 0)).toHaveLength(1);
-  expect(minInterval(requestTimes.flat())).toBeGreaterThan(0.99);
-  return pages[requestTimes.findIndex((times) => times.length > 0)];
+/** Observes at least four requests, and asserts that the page polls at most once a second. */
+async function observePolling(page: Page): Promise<void> {
+  await recordRequests(page);
+  await pollUntil(async () => (await getRequestTimes(page)).length >= 4, { intervalMs: 1000 });
+  expect(minInterval(await getRequestTimes(page))).toBeGreaterThan(0.99);
 }
 
 /** Returns the smallest gap between consecutive times, or Infinity for fewer than two times. */
@@ -528,7 +518,7 @@ it('is accessible in narrow and wide windows, in both themes, with dialogs, and 
   await page.waitForSelector('[role=dialog]', { hidden: true });
 });
 
-it('renders 200 devices with little CPU, and polls from only one of ten open pages', async () => {
+it('renders 200 devices with little CPU', async () => {
   await startDaemon(sandbox.dir);
   for (let i = 0; i < 200; i += 1) {
     const mirror = [sandbox.path(`a${i}.img`), sandbox.path(`b${i}.img`)];
@@ -550,26 +540,7 @@ it('renders 200 devices with little CPU, and polls from only one of ten open pag
   await expectLessThan(0.05, async () => {
     const idleCpu = await startCpuTimer(page);
     const startMs = performance.now();
-    await findPollingPage([page]);
+    await observePolling(page);
     return (await idleCpu()) / ((performance.now() - startMs) / 1000);
   });
-
-  const pages = [page, ...(await Promise.all(Array.from({ length: 9 }, () => open())))];
-  // Hidden pages never poll, so the next check is meaningful only if all pages are visible.
-  for (const tab of pages) expect(await tab.evaluate(() => document.hidden)).toBe(false);
-  expect(await findPollingPage(pages)).toBe(page);
-
-  // One page still polls for all when each page shows a different device.
-  for (const [i, tab] of pages.entries()) {
-    await tab.evaluate((name) => (location.hash = `#/${name}`), `d${i}`);
-  }
-  for (const [i, tab] of pages.entries()) await tab.waitForSelector(`[data-device=d${i}] .uplot`);
-  expect(await findPollingPage(pages)).toBe(page);
-
-  // When the polling page closes, another page takes over.
-  await page.close();
-  sandbox.ok('leg', 'fail', 'd5', 'b5.img');
-  for (const tab of pages.slice(1)) {
-    await tab.waitForSelector('[data-device=d5][data-state=degraded]');
-  }
 }, 600_000);
