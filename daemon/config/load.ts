@@ -7,8 +7,6 @@ import { readFileSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
-import { OPTION_LIST } from '../../core/control/options.ts';
-import { shellQuote } from '../../core/control/shell-quote.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 import { loadPeerKey } from '../tls/credentials.ts';
 import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
@@ -140,49 +138,19 @@ function formatFirstIssue(file: string, document: TomlDocument, error: z.ZodErro
   return errorAt(file, first.line, `key "${first.path.map(String).join('.')}": ${first.message}`);
 }
 
+const DEVICE_HINT = '. The config file does not define devices: use dmio create and dmio set';
+
 function toConfigIssues(issue: z.core.$ZodIssue): readonly ConfigIssue[] {
   if (issue.code === 'unrecognized_keys') {
-    const message = `unknown key (allowed: ${formatAllowedKeys(issue.path)})`;
-    return issue.keys.map((key) => ({
-      path: [...issue.path, key],
-      message: describeDefinitionKey(issue.path, key) ?? message,
-      isUnknownKey: true,
-    }));
+    const hint = issue.path[0] === 'device' ? DEVICE_HINT : '';
+    const message = `unknown key (allowed: ${formatAllowedKeys(issue.path)})${hint}`;
+    return issue.keys.map((key) => ({ path: [...issue.path, key], message, isUnknownKey: true }));
   }
   // For an invalid device name, report the nested issues, because they contain the explanation.
   if (issue.code === 'invalid_key') {
     return issue.issues.map(({ message }) => ({ path: issue.path, message }));
   }
   return [{ path: issue.path, message: issue.message }];
-}
-
-/** The keys of a `[device.NAME]` section that would define the device, as flags of `dmio create`. */
-const CREATE_FLAGS = new Map([
-  ['mirror', '--mirror LEG...'],
-  ['linear', '--linear LEG'],
-  ['table', '--linear LEG'],
-  ['size', '--mirror LEG... --size SIZE'],
-  ['region-size', '--mirror LEG... --region-size SIZE'],
-  ['write-mostly', '--mirror LEG... --write-mostly LEG'],
-  ['assume-clean', '--mirror LEG... --assume-clean'],
-  ['read-only', '--mirror LEG... --read-only'],
-]);
-
-function describeDefinitionKey(
-  [table, name]: readonly PropertyKey[],
-  key: string,
-): string | undefined {
-  if (table !== 'device') return undefined;
-  const option = OPTION_LIST.find((item) => item.name === key);
-  const flags = option
-    ? `--${key} ${option.type.placeholder ?? ''}`.trimEnd()
-    : CREATE_FLAGS.get(key);
-  if (flags === undefined) return undefined;
-  const command = option === undefined || option.change === 'never' ? 'create' : 'set';
-  return (
-    `the config file does not define devices (allowed: ${formatAllowedKeys([table])}). ` +
-    `Remove the key, and run: dmio ${command} ${shellQuote(String(name))} ${flags}`
-  );
 }
 
 function formatAllowedKeys(path: readonly PropertyKey[]): string {

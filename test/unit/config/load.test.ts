@@ -10,7 +10,6 @@ import { loadConfig, NO_CONFIG, parseConfig } from '../../../daemon/config/load.
 import { validateMetricsHost } from '../../../daemon/config/network.ts';
 import { ACCESS_RULE_FORMAT } from '../../../daemon/net/access.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { OPTION_LIST } from '../../../core/control/options.ts';
 
 const FILE = '/etc/dmiod/dmiod.toml';
 
@@ -76,19 +75,14 @@ const BAD_VALUES: readonly BadValue[] = [
   ['mirror = 1', `unknown key (allowed: ${KEYS})`],
 ];
 
-const runInstead = (command: string): string =>
-  `the config file does not define devices (allowed: ${DEVICE_KEYS}). Remove the key, and run: dmio ${command}`;
+const UNKNOWN_DEVICE_KEY = `unknown key (allowed: ${DEVICE_KEYS}). The config file does not define devices: use dmio create and dmio set`;
 
 /** Invalid lines in the section of the device x. */
 const BAD_DEVICE_VALUES: readonly BadValue[] = [
-  ['mirror = ["/a", "/b"]', runInstead('create x --mirror LEG...')],
-  ['linear = "/a"', runInstead('create x --linear LEG')],
-  ['size = "1G"', runInstead('create x --mirror LEG... --size SIZE')],
-  ['verify-reads = true', runInstead('set x --verify-reads')],
-  ['read-policy = "round-robin"', runInstead('set x --read-policy POLICY')],
-  ['preallocate = true', runInstead('create x --preallocate')],
+  ['mirror = ["/a", "/b"]', UNKNOWN_DEVICE_KEY],
+  ['verify-reads = true', UNKNOWN_DEVICE_KEY],
   ['tls = "required"', 'TLS is disabled. Set mode = "selective" or "required" in [tls]'],
-  ['mirorr = 1', `unknown key (allowed: ${DEVICE_KEYS})`],
+  ['mirorr = 1', UNKNOWN_DEVICE_KEY],
 ];
 
 /** Invalid files as [text, line number of the error, message after the line number]. */
@@ -174,14 +168,6 @@ describe('a bad config file', () => {
     const text = `[device.x]\n${line}`;
     expectRefused(text, `2: key "device.x.${key}": ${message}`);
   });
-
-  const definitionKeys = 'table log region-size metadata write-mostly assume-clean read-only';
-  it.each([...definitionKeys.split(' '), ...OPTION_LIST.map(({ name }) => name)])(
-    'names a command for the device key %s',
-    (key) => {
-      expect(() => parseConfig('x.toml', `[device.x]\n${key} = 1`)).toThrow(/run: dmio \w+ x --/);
-    },
-  );
 
   it.each(BAD_CONFIGS)('is rejected for the text %j', (text, line, message) => {
     expectRefused(text, `${line}: ${message}`);
