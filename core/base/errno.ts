@@ -33,6 +33,7 @@ export const ERRNO = {
   ENOSYS: 38,
   EBADE: 52,
   ENODATA: 61,
+  ETIME: 62,
   ENOLINK: 67,
   EBADMSG: 74,
   EOVERFLOW: 75,
@@ -40,6 +41,7 @@ export const ERRNO = {
   /** The bio must be submitted again when its device has resumed, like dm's DM_ENDIO_REQUEUE. */
   ERESTART: 85,
   EOPNOTSUPP: 95,
+  ECONNRESET: 104,
   ENOTCONN: 107,
   ESHUTDOWN: 108,
   ETIMEDOUT: 110,
@@ -48,6 +50,7 @@ export const ERRNO = {
   EREMOTEIO: 121,
   EDQUOT: 122,
   ENOMEDIUM: 123,
+  ECANCELED: 125,
 } as const;
 
 /** A bit above the range of Linux errno values, which ends at 4095 (MAX_ERRNO). */

@@ -295,7 +295,6 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
    *
    * - A request for an empty range.
    * - A READ that is entirely a hole.
-   * - A FLUSH while another dmiod device uses the export's device as its backing storage.
    *
    * A FAST_ZERO request that cannot be fast is rejected.
    */

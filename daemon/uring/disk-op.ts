@@ -27,7 +27,6 @@ export const MAX_SEGMENTS = 64;
 const FALLOC_FL_KEEP_SIZE = 1;
 const FALLOC_FL_PUNCH_HOLE = 2;
 const FALLOC_FL_ZERO_RANGE = 16;
-const EINTR = 4;
 
 interface Engine {
   readonly ring: IoUring;
@@ -257,7 +256,7 @@ export class DiskOp extends RingOp implements LimitedCall, SerializedOp {
    */
   onComplete(result: number): void {
     const bio = this.bio!;
-    if (result === -EINTR || result === -ERRNO.EAGAIN) {
+    if (result === -ERRNO.EINTR || result === -ERRNO.EAGAIN) {
       this.issue();
       return;
     }

@@ -56,7 +56,7 @@ export interface DataPlaneOptions {
 }
 
 interface Flushable {
-  flushReplies(): void;
+  sendQueued(): void;
   /** True if sending should wait for the next iteration. The loop then does not sleep. */
   readonly awaitsMoreReplies?: boolean;
 }
@@ -195,7 +195,7 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 
   /**
-   * Queues a stream or link, so that its `flushReplies` is called before the loop next enters the
+   * Queues a stream or link, so that its `sendQueued` is called before the loop next enters the
    * ring.
    */
   scheduleFlush(stream: Flushable): void {
@@ -403,7 +403,7 @@ export class DataPlane implements StreamHost<UringStream> {
       const sender = this.flushQueue.shift();
       assert(sender !== undefined, 'the flush queue is unexpectedly empty');
       if (sender.awaitsMoreReplies === true) this.flushQueue.push(sender);
-      else sender.flushReplies();
+      else sender.sendQueued();
       count -= 1;
     }
   }

@@ -43,11 +43,6 @@ const MSG_ALL_OR_FAIL = MSG_NOSIGNAL | MSG_WAITALL | MSG_DONTWAIT;
 const IOVEC_BYTES = 16;
 const MSGHDR_BYTES = 64;
 const TWO32 = 4294967296;
-const EINTR = 4;
-const EAGAIN = 11;
-const EPIPE = 32;
-const ECONNRESET = 104;
-const ECANCELED = 125;
 
 interface LinkHost {
   readonly ring: IoUring;
@@ -58,8 +53,8 @@ interface LinkHost {
    */
   linkCount: number;
   readonly freeLinkBuffers: LinkBuffers[];
-  /** Arranges for `flushReplies` to be called before the loop next enters the ring. */
-  scheduleFlush(link: { flushReplies(): void }): void;
+  /** Arranges for `sendQueued` to be called before the loop next enters the ring. */
+  scheduleFlush(link: { sendQueued(): void }): void;
   /** True if the loop busy-polls before sleeping, because recent polls have succeeded. */
   readonly isBusyPolling: boolean;
   /**
@@ -129,8 +124,11 @@ export class UringLink implements LinkTransport, SegmentSink {
     this.link.disconnect(errnoName(-result), false),
   );
   private readonly ops = [
-    ...[this.recvOp, this.sendOp, this.consumeOp],
-    ...[this.cancelRecv, this.cancelSend],
+    this.recvOp,
+    this.sendOp,
+    this.consumeOp,
+    this.cancelRecv,
+    this.cancelSend,
   ];
   private readonly isPlainUnix: boolean;
   /** The size of the message that is being sent without a CQE, or 0. */
@@ -193,7 +191,7 @@ export class UringLink implements LinkTransport, SegmentSink {
    * Despite its name, the method sends requests: the name comes from an interface that links share
    * with client connections.
    */
-  flushReplies(): void {
+  sendQueued(): void {
     this.needsFlush = false;
     if (this.sendOp.inFlight || this.isReleased || !this.link.hasUnsent) return;
     this.iovecCount = 0;
@@ -292,7 +290,7 @@ export class UringLink implements LinkTransport, SegmentSink {
       this.tryRelease();
       return;
     }
-    if (result < 0 && result !== -EINTR && result !== -EAGAIN) {
+    if (result < 0 && result !== -ERRNO.EINTR && result !== -ERRNO.EAGAIN) {
       this.failLink();
       return;
     }
@@ -397,7 +395,7 @@ export class UringLink implements LinkTransport, SegmentSink {
       if (wasPeek) this.peekedBytes = result;
       if (this.isDirect) this.link.onDataReceived(result);
       else this.link.consume(this.buffers.recvBuffer, 0, result);
-    } else if (result !== -EINTR && result !== -EAGAIN) this.failLink();
+    } else if (result !== -ERRNO.EINTR && result !== -ERRNO.EAGAIN) this.failLink();
     if (this.peekedBytes === 0) this.receive();
     else if (this.link.inFlight === 0) this.host.deferConsume(this);
     else this.consumePeeked();
@@ -413,8 +411,8 @@ export class UringLink implements LinkTransport, SegmentSink {
   private recordNetworkError(result: number): void {
     if (result >= 0 || this.networkErrno !== 0) return;
     const errno = -result;
-    if (errno === EAGAIN || errno === EINTR || errno === ECANCELED) return;
-    if (errno === ECONNRESET || errno === EPIPE) return;
+    if (errno === ERRNO.EAGAIN || errno === ERRNO.EINTR || errno === ERRNO.ECANCELED) return;
+    if (errno === ERRNO.ECONNRESET || errno === ERRNO.EPIPE) return;
     this.networkErrno = errno;
     // After a TLS error, the socket can still show that the server closes the connection.
     this.link.hasNetworkError = errno !== ERRNO.EBADMSG;

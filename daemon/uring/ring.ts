@@ -4,6 +4,7 @@
  * with `enter`, and dispatch completion queue entries (CQEs) with `reap`.
  */
 
+import { ERRNO } from '../../core/base/errno.ts';
 import { assert } from '../../core/base/assert.ts';
 import {
   CQE,
@@ -60,10 +61,6 @@ export abstract class RingOp {
   abstract onComplete(result: number, flags: number): void;
 }
 
-const EINTR = 4;
-const EAGAIN = 11;
-const EBUSY = 16;
-const ETIME = 62;
 const TWO32 = 4294967296;
 
 function ignoreCompletion(): void {
@@ -361,7 +358,10 @@ export class IoUring {
     // Nothing is lost in these cases, because the caller reaps completions and enters again.
     const errno = -result;
     assert(
-      errno === EINTR || errno === ETIME || errno === EAGAIN || errno === EBUSY,
+      errno === ERRNO.EINTR ||
+        errno === ERRNO.ETIME ||
+        errno === ERRNO.EAGAIN ||
+        errno === ERRNO.EBUSY,
       'io_uring_enter failed',
     );
     this.submitted = this.words[this.sqHeadIndex]!;

@@ -3,6 +3,7 @@
  * supports. ring.ts maps and uses the ring.
  */
 
+import { ERRNO } from '../../core/base/errno.ts';
 import { IORING_FEAT, PARAMS, IORING_REGISTER_IOWQ_MAX_WORKERS, IORING_SETUP } from '../ffi/abi.ts';
 import { close, ioUringRegister, ioUringSetup } from '../ffi/syscall.ts';
 
@@ -32,8 +33,6 @@ const SETUP_CHOICES: Readonly<Record<RingProfile, readonly number[]>> = {
     0,
   ],
 };
-
-const EINVAL = 22;
 
 /**
  * The submission queue size of an I/O thread. The completion queue is eight times as large, and
@@ -96,7 +95,7 @@ export function setupRing(
       close(result);
       throw new MissingFeatureError(missing[0]);
     }
-    if (result !== -EINVAL) break;
+    if (result !== -ERRNO.EINVAL) break;
   }
   throw new RingSetupError(-result);
 }

@@ -11,7 +11,7 @@ import { SIZE } from '../../core/nbd/proto.ts';
 export interface StreamHost<Stream> {
   readonly ring: IoUring;
   readonly memory: RingMemory;
-  /** Arranges for `stream.flushReplies` to be called before the loop next enters the ring. */
+  /** Arranges for `stream.sendQueued` to be called before the loop next enters the ring. */
   scheduleFlush(stream: Stream): void;
   /**
    * True if this iteration has used up its byte budget for synchronous page cache I/O. A request

@@ -17,7 +17,7 @@
  */
 
 import { assert } from '../../core/base/assert.ts';
-import { ERRNO } from '../../core/base/errno.ts';
+import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import type { Session, SessionStream } from '../../core/export/session.ts';
 import { SIZE } from '../../core/nbd/proto.ts';
 import {
@@ -67,7 +67,7 @@ import { recvmsg, sendmsg, setBlocking, setSendBuffer, shutdown } from '../ffi/s
  */
 export class UringStream implements SessionStream, StreamOpOwner {
   session: Session | null = null;
-  /** True while the stream is in the host's queue of pending `flushReplies` calls. */
+  /** True while the stream is in the host's queue of pending `sendQueued` calls. */
   needsFlush = false;
   /** True while the stream has yielded and is waiting in the host's run queue. */
   isQueued = false;
@@ -474,7 +474,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
       return;
     }
     if (result < 0) {
-      this.drop(this.tls?.session.failure ?? `receive failed with errno ${-result}`);
+      this.drop(this.tls?.session.failure ?? `receive failed with ${errnoName(-result)}`);
       return;
     }
     if (mayBeStale && this.hasClientHungUp) {
@@ -518,7 +518,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
    * the ring. If a receive is being held back, first tries `replyAndReceive`. Sends nothing while
    * the stream is corked or closing.
    */
-  flushReplies(): void {
+  sendQueued(): void {
     this.needsFlush = false;
     if (this.isReceiveDeferred && this.replyAndReceive()) return;
     const { replies } = this.session!;
@@ -568,7 +568,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
    */
   onLinkedSendFailed(result: number): void {
     this.host.ring.prepareCancel(this.cancelRecv, this.recvOp);
-    if (!this.isClosing) this.drop(`send failed with errno ${-result}`);
+    if (!this.isClosing) this.drop(`send failed with ${errnoName(-result)}`);
   }
 
   /**
@@ -615,7 +615,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     }
     const result = this.tls === null ? wireResult : this.tls.finishSend(wireResult);
     if (result < 0 && result !== -ERRNO.EINTR && result !== -ERRNO.EAGAIN) {
-      this.drop(`send failed with errno ${-result}`);
+      this.drop(`send failed with ${errnoName(-result)}`);
       return;
     }
     if (result > 0) this.accountSent(result);

@@ -14,7 +14,6 @@ import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { IORING_FSYNC_DATASYNC, IORING_OP } from '../ffi/abi.ts';
 import { RingOp, type IoUring } from './ring.ts';
 
-const EINTR = 4;
 /** The length of one ranged sync is limited, because the SQE has only 32 bits for it. */
 const MAX_RANGE_BYTES = 2 ** 30;
 /** Each range costs a cache flush of the disk, so more than this many are replaced by a full sync. */
@@ -208,7 +207,7 @@ class FsyncOp extends RingOp {
    * next sync. A failure also latches the error.
    */
   onComplete(result: number): void {
-    if (result === -EINTR || result === -ERRNO.EAGAIN) {
+    if (result === -ERRNO.EINTR || result === -ERRNO.EAGAIN) {
       this.issue();
       return;
     }

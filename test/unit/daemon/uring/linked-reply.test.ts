@@ -144,9 +144,9 @@ it('resumes when a client that was not reading its replies starts to read them',
 });
 
 it.each([
-  [0, 'send failed with errno 32'],
-  [1, 'send failed with errno 32'],
-  [2, 'receive failed with errno 104'],
+  [0, 'send failed with EPIPE'],
+  [1, 'send failed with EPIPE'],
+  [2, 'receive failed with ECONNRESET'],
 ])('releases a client that disconnects %d turns after its request: %s', (turns, failure) => {
   const harness = new Harness();
   for (let i = 0; i < 4; i += 1) {

@@ -155,7 +155,7 @@ describe('a request', () => {
         freeLinkBuffers: [linkBuffers],
       },
       ...{ isBusyPolling: false, deferConsume: fail, trackSkipCqeSend: () => undefined },
-      scheduleFlush: (target: { flushReplies(): void }) => target.flushReplies(),
+      scheduleFlush: (target: { sendQueued(): void }) => target.sendQueued(),
     };
     const transport = new UringLink(host, clientFd, link);
     startRequest();
