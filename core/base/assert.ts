@@ -15,3 +15,10 @@ export class AssertionError extends Error {
 export function assert(condition: boolean, message: string): asserts condition {
   if (!condition) throw new AssertionError(message);
 }
+
+/** Returns `items[index]`, and asserts that the item exists. */
+export function getItem<T>(items: ArrayLike<T>, index: number): T {
+  const item = items[index];
+  assert(item !== undefined, 'an index is out of range');
+  return item;
+}

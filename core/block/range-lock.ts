@@ -52,6 +52,10 @@ export class RangeLockRequest {
   next: RangeLockRequest | null = null;
   /** Links the requests that one `release` call is about to grant. */
   grantNext: RangeLockRequest | null = null;
+
+  get isGranted(): boolean {
+    return this.isEnqueued && this.blockerCount === 0;
+  }
 }
 
 const BUCKET_SECTORS = 256; // 128 KiB
@@ -94,10 +98,7 @@ export class RangeLock {
   }
 
   release(lock: RangeLockRequest): void {
-    assert(
-      lock.isEnqueued && lock.blockerCount === 0,
-      'released a range lock that was not granted',
-    );
+    assert(lock.isGranted, 'released a range lock that was not granted');
     const after = lock.next;
     if (lock.previous === null) this.first = lock.next;
     else lock.previous.next = lock.next;

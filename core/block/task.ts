@@ -70,6 +70,21 @@ export function* awaitCallback<T = void>(
   return result as T;
 }
 
+/**
+ * Like `awaitCallback`, but continues from within the callback, so that nothing can change between
+ * the result and its use.
+ */
+export function* awaitCallbackNow<T = void>(start: (done: (value: T) => void) => void): Task<T> {
+  let result: T | undefined;
+  yield (resume) => {
+    start((value) => {
+      result = value;
+      resume.complete();
+    });
+  };
+  return result as T;
+}
+
 /** Runs one task at a time, in order of arrival. */
 export class Mutex {
   private readonly loop: Loop;

@@ -104,7 +104,7 @@ function handleTotalFailure(mirror: WriteContext, write: CompletedWrite): void {
  * Returns true if every error of the request is an ENOSPC that cannot have affected earlier writes.
  * `legs` holds the leg for each entry of `request.regions`.
  */
-export function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[]): boolean {
+function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[]): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
     const errno = request.regions[i]?.error ?? ERRNO.EIO;
     if (request.errorBits.test(i) && !isEnospcWithoutLoss(legs[i]?.device?.limits, errno))
@@ -119,15 +119,6 @@ export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
     if (request.errorBits.test(i) && request.regions[i]?.error === ERRNO.EOPNOTSUPP) return true;
   }
   return false;
-}
-
-/**
- * Returns true if a WRITE_ZEROES that failed with `errno` lost no data on the leg, so that a plain
- * write of zeros is worth trying. That holds for EOPNOTSUPP, and for an ENOSPC that cannot have
- * affected earlier writes.
- */
-export function canRetryAsPlainWrite(leg: Leg, errno: number): boolean {
-  return errno === ERRNO.EOPNOTSUPP || isEnospcWithoutLoss(leg.device?.limits, errno);
 }
 
 function getInSyncLegErrno(write: CompletedWrite): number {

@@ -248,6 +248,12 @@ class MutableLeg extends TrackedLeg {
     if (device.remote !== undefined) device.remote.isTimeoutDeferred = true;
   }
 
+  /** The device of a leg that must have one, because the leg is active or has a request in flight. */
+  get attachedDevice(): BlockDevice {
+    assert(this.device !== null, 'a leg that is in use has no device');
+    return this.device;
+  }
+
   /** Drops the device of an inactive, idle leg, so that the caller can close the device. */
   detachDevice(): void {
     assert(!this.isActive && this.inFlight === 0, 'detached the device of a leg that is in use');

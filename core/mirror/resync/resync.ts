@@ -21,6 +21,7 @@ import { listLegsIfAllUnreachable, UnreadableRangeReport } from './copy-source.t
 import { commitPromotions } from '../legs/membership.ts';
 import type { Leg } from '../legs/leg.ts';
 import { RegionBitset, type ReadonlyRegionBitset } from '../bitmap/bitset.ts';
+import type { CopyMethod } from './copy-plan.ts';
 import { RegionCopy, type CopyOutcome } from './region-copy.ts';
 import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from './throttle.ts';
 import { ThroughputMeter } from './throughput.ts';
@@ -209,12 +210,12 @@ export class Resync {
   invalidateCopies(first: number, last: number): void {
     this.needsRewrite.setRange(first, last);
     for (const copy of this.copies) {
-      if (copy.isBusy && first <= copy.lastRegion && copy.region <= last) copy.isInvalidated = true;
+      if (first <= copy.lastRegion && copy.region <= last) copy.invalidate();
     }
   }
 
   invalidateAllCopies(): void {
-    for (const copy of this.copies) copy.isInvalidated = true;
+    for (const copy of this.copies) copy.invalidate();
   }
 
   /**
@@ -271,10 +272,10 @@ export class Resync {
    * is skipped until the next retry, and its waiters receive EIO if the region is still
    * inconsistent. If all in-sync legs are unreachable, all remaining regions are skipped too.
    */
-  onCopyDone(copy: RegionCopy, outcome: CopyOutcome): void {
+  onCopyDone(copy: RegionCopy, outcome: CopyOutcome, method: CopyMethod): void {
     this.inFlight -= 1;
     if (copy.skippedSectors > 0) this.refundHoles(copy.skippedSectors);
-    if (copy.isNeverWritten) this.adaptZeroing(copy);
+    if (method === 'zero') this.adaptZeroing(copy);
     for (let { region } = copy; outcome !== 'again' && region <= copy.lastRegion; region += 1) {
       this.mirror.regionStates.onCopyEnded(region);
       if (outcome === 'failed') continue;

@@ -26,18 +26,18 @@ import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { Resync } from '../../../core/mirror/resync/resync.ts';
 import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
 import { CopySourceSelector } from '../../../core/mirror/resync/copy-source.ts';
-import { RegionCopy } from '../../../core/mirror/resync/region-copy.ts';
+import { CopyIo } from '../../../core/mirror/resync/copy-io.ts';
+import { CopyTargets } from '../../../core/mirror/resync/copy-targets.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { MirrorWrite } from '../../../core/mirror/io/write.ts';
 import { patchMethod, defineMutant, type Mutant } from './inject.ts';
 import { editable } from '../../support/editable.ts';
 
-/** The members of `RegionCopy`, mostly private, that the mutants use. */
-interface RegionCopyInternals {
+/** The members of `CopyTargets`, mostly private, that the mutants use. */
+interface CopyTargetsInternals {
   readonly mirror: MirrorDevice;
-  readonly targets: readonly Leg[];
-  readonly region: number;
-  finishChunk(): void;
+  readonly legs: readonly Leg[];
+  readonly copy: { readonly region: number };
 }
 
 /**
@@ -63,18 +63,16 @@ export const CORE_MUTANTS: readonly Mutant[] = [
     patchMethod(SuperblockUpdateQueue.prototype, 'blocksReads', () => false),
   ),
   defineMutant('clear the out-of-sync bit before the copy completes', 11, () => {
-    patchMethod<RegionCopyInternals>(
-      RegionCopy.prototype,
-      'writeChunk',
-      ({ mirror, targets, region }, call) => {
-        for (const leg of targets) editable(leg.outOfSync).clear(region);
+    patchMethod<CopyTargetsInternals>(
+      CopyTargets.prototype,
+      'write',
+      ({ mirror, legs, copy: { region } }, call) => {
+        for (const leg of legs) editable(leg.outOfSync).clear(region);
         mirror.regionStates.onLegsEqual(region);
         return call();
       },
     );
-    patchMethod<RegionCopyInternals>(RegionCopy.prototype, 'onChunkWritten', (copy) =>
-      copy.finishChunk(),
-    );
+    patchMethod(CopyTargets.prototype, 'tryDropTargets', () => true);
   }),
   defineMutant('resync from a leg on which the region is out of sync', 2, () =>
     patchMethod<{ mirror: MirrorDevice; tried: Uint8Array }>(
@@ -106,7 +104,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
     patchMethod<RangeLock, [RangeLockRequest]>(
       RangeLock.prototype,
       'countBlockers',
-      (_, call, [request]) => (request.owner instanceof RegionCopy ? 0 : call()),
+      (_, call, [request]) => (request.owner instanceof CopyIo ? 0 : call()),
     ),
   ),
   defineMutant('do not mark a region inconsistent after a failed or unsupported write', 9, () =>

@@ -22,7 +22,7 @@ import { LegErrorHandler } from '../../../core/mirror/legs/errors.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { WritebackErrors } from '../../../core/mirror/io/writeback-errors.ts';
 import { MirrorRead } from '../../../core/mirror/io/read.ts';
-import { RegionCopy } from '../../../core/mirror/resync/region-copy.ts';
+import { CopyTargets } from '../../../core/mirror/resync/copy-targets.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { RegionStates } from '../../../core/mirror/region-states.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
@@ -175,10 +175,14 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
     }),
   ),
   writeLossMutant('rewrite lost data on all legs except the source', 16, () =>
-    patchMethod<{ source: Leg | null }, [readonly Leg[]]>(
-      RegionCopy.prototype,
-      'writeTo',
-      ({ source }, call, [legs]) => call(legs.filter((leg) => leg !== source)),
+    patchMethod<unknown, [readonly Leg[], { source: Leg | null }]>(
+      CopyTargets.prototype,
+      'write',
+      (_, call, [legs, chunk]) =>
+        call(
+          legs.filter((leg) => leg !== chunk.source),
+          chunk,
+        ),
     ),
   ),
 ];

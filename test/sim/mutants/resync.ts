@@ -102,10 +102,10 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
     patchMethod(LegComparison.prototype, 'areEqual', () => true),
   ),
   defineMutant('allow writes during a copy, so that the copy overwrites newer data', 4, () =>
-    patchMethod<{ mirror: MirrorDevice; lockRequest: RangeLockRequest }>(
+    patchMethod<{ mirror: MirrorDevice; io: { lockRequest: RangeLockRequest } }>(
       RegionCopy.prototype,
-      'readChunk',
-      ({ mirror, lockRequest }, call) => {
+      'copyChunk',
+      ({ mirror, io: { lockRequest } }, call) => {
         if (lockRequest.isEnqueued && lockRequest.end - lockRequest.start > 1) {
           mirror.rangeLock.release(lockRequest);
           lockRequest.end = lockRequest.start + 1;
@@ -121,10 +121,10 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
     'zero a run of regions that a client wrote while the copy waited for its lock',
     10,
     () =>
-      patchMethod<{ lockRequest: RangeLockRequest; lastRegion: number }, [number]>(
+      patchMethod<{ isBusy: boolean; lastRegion: number }, [number]>(
         RegionCopy.prototype,
         'findLastUnwritten',
-        (copy, call, [max]) => (copy.lockRequest.isEnqueued ? copy.lastRegion : call(max)),
+        (copy, call, [max]) => (copy.isBusy ? copy.lastRegion : call(max)),
       ),
   ),
   defineMutant('throttle the resync forever', 4, () =>
