@@ -7,7 +7,7 @@ import type { SuperblockContext } from '../state.ts';
  * A leg whose out-of-sync bitmap must be written. `stateKey` combines the leg's state and re-add
  * count, so that the bitmap is written again when either changes.
  */
-interface PendingLeg {
+export interface PendingLeg {
   readonly leg: Leg;
   readonly stateKey: string;
 }
@@ -21,23 +21,17 @@ export class BitmapBarrier {
   /** The `stateKey` of each leg when its bitmap was last written. */
   private readonly writtenStateKeys = new Map<Leg, string>();
 
-  /**
-   * Returns the legs whose out-of-sync bitmaps must be written before the next superblock. These
-   * are the legs that are resyncing, or are not in sync and need a full resync, unless the bitmap
-   * was already written under the same `stateKey`. Forgets the `stateKey` of all legs that need no
-   * bitmap.
-   */
+  /** Forgets the writes for legs that need no bitmap now, so that a later need causes a new write. */
+  forgetFinishedLegs(legs: readonly Leg[]): void {
+    for (const leg of legs) if (!needsBitmap(leg)) this.writtenStateKeys.delete(leg);
+  }
+
+  /** Returns the legs whose out-of-sync bitmaps must be written before the next superblock. */
   findPendingLegs(legs: readonly Leg[]): readonly PendingLeg[] {
-    return legs.flatMap((leg) => {
-      // The bitmap must be written for a resyncing leg. It must also be written for an inactive leg
-      // that needs a full resync, because the write-intent bitmap does not cover everything that
-      // such a leg is missing.
-      const needsBitmap =
-        leg.state === 'resyncing' || (leg.metadata.needsFullResync && leg.state !== 'in-sync');
-      const stateKey = `${leg.state} ${leg.reAddCount}`;
-      if (!needsBitmap) this.writtenStateKeys.delete(leg);
-      return needsBitmap && this.writtenStateKeys.get(leg) !== stateKey ? [{ leg, stateKey }] : [];
-    });
+    return legs
+      .filter(needsBitmap)
+      .map((leg) => ({ leg, stateKey: `${leg.state} ${leg.reAddCount}` }))
+      .filter(({ leg, stateKey }) => this.writtenStateKeys.get(leg) !== stateKey);
   }
 
   /**
@@ -61,4 +55,12 @@ export class BitmapBarrier {
       done(errno);
     });
   }
+}
+
+/**
+ * Returns true for a resyncing leg, and for an inactive leg that needs a full resync, because the
+ * write-intent bitmap does not cover everything that such a leg is missing.
+ */
+function needsBitmap({ state, metadata }: Leg): boolean {
+  return state === 'resyncing' || (metadata.needsFullResync && state !== 'in-sync');
 }

@@ -9,9 +9,14 @@
  *   a torn write leaves the previous update intact.
  * - A foreign leg is a leg with unknown contents whose old superblocks have not been erased yet
  *   (`needsFullResync`).
+ * - An evacuating leg failed a metadata write, but has the only readable copy of some region. It is
+ *   recorded as failed and gets no superblocks, but receives data until that region has been copied.
+ * - `run` is the ID of an incarnation.
  * - A takeover means that another host has assembled the same mirror.
  *
  * STEPS OF A COMMIT
+ *
+ * `runCommit` performs these steps, and the methods below it follow in the same order.
  *
  * 1. Read the legs' superblocks, and stop if there was a takeover (`checkTakeover`).
  * 2. In the first commit only, make the superblocks found at assembly durable
@@ -34,12 +39,11 @@
  * until another update has recorded that failure (invariant D2 in ../invariants.md).
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
-import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
-import { runTaskNow, type Task } from '../../block/task.ts';
-import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
+import { awaitCallbackNow, runParallel, runTaskNow, type Task } from '../../block/task.ts';
+import { DmIoRequest } from '../../dm-io/request.ts';
 import { isActiveState, type Leg, type LegState } from '../legs/leg.ts';
 import {
   SUPERBLOCK_BYTES,
@@ -48,10 +52,10 @@ import {
   locateSuperblocks,
   locateTrailer,
 } from '../format/layout.ts';
-import { getRegionErrnos, toLegMetadata, readSuperblocks } from '../format/read.ts';
+import { submitRequest, toLegMetadata, readSuperblocks } from '../format/read.ts';
 import { FailureNotices } from './mark-faulty.ts';
 import { eraseSuperblocks, NO_UPDATE, wipeRange, writeSuperblocks } from '../format/write.ts';
-import { BitmapBarrier } from './bitmap-barrier.ts';
+import { BitmapBarrier, type PendingLeg } from './bitmap-barrier.ts';
 import { buildLineage, hasNotDiverged, type LegLineage } from '../assemble/lineage.ts';
 import { handleMetadataWriteFailure } from '../legs/errors.ts';
 import {
@@ -102,8 +106,10 @@ export interface InitialLegInfo {
 interface TrackedLeg {
   state: LegState;
   /** True if the leg still received data at the last update, although `state` is `failed`. */
-  isEvacuating?: boolean;
+  isEvacuating: boolean;
+  /** The generation at which `state` last changed. */
   changedGeneration: number;
+  /** The cleared generation at the time when the leg became inactive. */
   clearedWhenLeft: number;
   lastUpdate: UpdateId;
   copy: SuperblockCopy;
@@ -119,8 +125,38 @@ interface LegAttachment {
   readonly reAddCount: number;
 }
 
-function toAttachment(leg: Leg): LegAttachment {
-  return { leg, reAddCount: leg.reAddCount };
+/** What a commit writes, and to which legs. The legs can change state while the commit runs. */
+interface CommitPlan {
+  /** The part of the superblock that is the same on all legs. */
+  readonly common: CommonSuperblock;
+  /** The legs that the update lists as active. */
+  readonly recipients: readonly LegAttachment[];
+  /** The recipients for step 3. */
+  readonly foreignLegs: readonly Leg[];
+  /** The legs for step 4. */
+  readonly pendingBitmaps: readonly PendingLeg[];
+  /** The recipients for step 5. */
+  readonly returning: readonly LegAttachment[];
+}
+
+/** An update that has been encoded once, so that both copies on a leg get identical bytes. */
+interface EncodedUpdate {
+  /** One superblock for each of `targets`. */
+  readonly bytes: Uint8Array;
+  /** `deviceSectors` is the size in that superblock. A leg's own value can change meanwhile. */
+  readonly targets: readonly { readonly leg: Leg; readonly deviceSectors: number }[];
+}
+
+/** The result of a write to one leg: 0 or an errno. */
+interface LegResult {
+  readonly leg: Leg;
+  readonly errno: number;
+}
+
+/** The calls that wait until the second copies of the previous update have been written. */
+interface SecondCopyWaiters {
+  startCommit: (() => void) | null;
+  onDrained: (() => void) | null;
 }
 
 /**
@@ -133,7 +169,7 @@ function toAttachment(leg: Leg): LegAttachment {
  */
 function filterStillAttached(recipients: readonly LegAttachment[]): Leg[] {
   return recipients.flatMap(({ leg, reAddCount }) =>
-    leg.storesMetadata && leg.device !== null && leg.reAddCount === reAddCount ? [leg] : [],
+    leg.storesMetadata && leg.reAddCount === reAddCount ? [leg] : [],
   );
 }
 
@@ -141,9 +177,8 @@ function filterStillAttached(recipients: readonly LegAttachment[]): Leg[] {
  * The superblock store for a mirror with native metadata. The header comment describes the steps of
  * a commit.
  */
-export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
+export class LegSuperblockStore implements SuperblockStore {
   readonly identity: MirrorIdentity;
-  private readonly request = new DmIoRequest();
   /**
    * The superblocks read at assembly. The list is emptied once `rewriteLoadedCopies` has succeeded.
    */
@@ -156,33 +191,23 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   private mirror: SuperblockContext | null = null;
   /** The highest sequence number in use. The next update uses the following number. */
   private sequence: number;
-  private bytes = new Uint8Array(0);
-  /** The legs that `request` writes to, in the order of its destinations. */
-  private targets: Leg[] = [];
-  /** The device size in each superblock in `bytes`. A leg's own value can change meanwhile. */
-  private targetEnds: readonly number[] = [];
-  /** The legs that the current update lists as active. */
-  private recipients: readonly LegAttachment[] = [];
-  private done: (errno: number) => void = () => undefined;
-  /**
-   * True while the second copies are being written. A new commit waits in `queuedCommit` until they
-   * are done.
-   */
-  private isWritingSecondCopy = false;
-  private queuedCommit: (() => void) | null = null;
-  private onDrained: (() => void) | null = null;
+  /** Set while step 7 runs in the background. */
+  private secondCopyWaiters: SecondCopyWaiters | null = null;
 
   constructor(identity: MirrorIdentity, initialLegs: readonly InitialLegInfo[]) {
     this.identity = identity;
     this.sequence = identity.sequence;
-    this.request.owner = this;
-    this.request.op = REQ_OP.WRITE;
-    this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META;
     this.loadedCopies = initialLegs.flatMap(({ onDisk }) => onDisk ?? []);
     for (const { entry, lastUpdate, copy, onDisk } of initialLegs) {
       const { state, changedGeneration, clearedWhenLeft } = entry;
       const location = { lastUpdate, copy, hasChecksums: onDisk?.superblock.hasChecksums === true };
-      this.trackedLegs.set(entry.uuid, { state, changedGeneration, clearedWhenLeft, ...location });
+      this.trackedLegs.set(entry.uuid, {
+        state,
+        changedGeneration,
+        clearedWhenLeft,
+        isEvacuating: false,
+        ...location,
+      });
     }
   }
 
@@ -230,71 +255,175 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
    * `UPDATE_SUPERSEDED` if the leg states changed so that a new update is needed, or an errno.
    */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void {
-    this.done = done;
+    assert(
+      update.legs.length === this.attachedMirror.legs.length,
+      'an update omits or invents a leg',
+    );
+    assert(
+      update.legs.some(({ state }) => state === 'in-sync'),
+      'I10: an update lists no in-sync leg',
+    );
     this.failureNotices.pause();
-    const begin = this.prepareCommit(update);
-    if (this.isWritingSecondCopy) this.queuedCommit = begin;
-    else begin();
+    for (const [i, leg] of this.attachedMirror.legs.entries())
+      this.trackState(leg, getItem(update.legs, i).state, update.generation);
+    this.bitmapBarrier.forgetFinishedLegs(this.attachedMirror.legs);
+    const plan = this.planCommit(update);
+    const start = (): void => runTaskNow(this.runCommit(plan), done);
+    if (this.secondCopyWaiters === null) {
+      start();
+    } else {
+      assert(this.secondCopyWaiters.startCommit === null, 'two superblock updates are in flight');
+      this.secondCopyWaiters.startCommit = start;
+    }
+  }
+
+  /** Notes the state that the update with this generation records for the leg. */
+  private trackState(leg: Leg, state: LegState, generation: number): void {
+    const { clearedGeneration } = this.attachedMirror.updateQueue;
+    if (!this.trackedLegs.has(getUuid(leg))) {
+      this.trackedLegs.set(getUuid(leg), {
+        state,
+        isEvacuating: false,
+        changedGeneration: generation,
+        clearedWhenLeft: clearedGeneration,
+        lastUpdate: NO_UPDATE,
+        copy: 'b',
+        hasChecksums: false,
+      });
+    }
+    const tracked = this.getTracked(leg);
+    const wasActive = isActiveState(tracked.state) || tracked.isEvacuating;
+    if (state !== tracked.state) tracked.changedGeneration = generation;
+    // A re-added leg that fails again before any write has succeeded still has the contents from
+    // its earlier failure, so the leg keeps the earlier `clearedWhenLeft`.
+    const becameInactive = wasActive && !isActiveState(state) && !leg.isUnwrittenSinceReAdd;
+    if (becameInactive) tracked.clearedWhenLeft = leg.metadata.clearedWhenLeft;
+    // An evacuating leg has not left yet. It receives data but no superblock, so once bits have been
+    // cleared, the leg cannot be told apart from an older image of itself (invariant D1).
+    if (leg.isEvacuating) tracked.clearedWhenLeft = clearedGeneration;
+    tracked.isEvacuating = leg.isEvacuating;
+    tracked.state = state;
+  }
+
+  private planCommit(update: SuperblockUpdate): CommitPlan {
+    const { legs, sectors, regionSectors, updateQueue } = this.attachedMirror;
+    const common = buildCommonSuperblock(this.identity, { sectors, regionSectors }, update, {
+      sequence: this.sequence + 1,
+      clearedGeneration: updateQueue.clearedGeneration,
+      legs: legs.map((leg, i) => this.buildLegEntry(leg, getItem(update.legs, i))),
+    });
+    const activeLegs = legs.filter((_, i) => isActiveState(getItem(update.legs, i).state));
+    const recipients = activeLegs.map((leg) => ({ leg, reAddCount: leg.reAddCount }));
+    return {
+      common,
+      recipients,
+      foreignLegs: activeLegs.filter((leg) => leg.metadata.needsFullResync),
+      pendingBitmaps: this.bitmapBarrier.findPendingLegs(legs),
+      returning: recipients.filter(
+        ({ leg }) => leg.metadata.mayStartAlone && leg.state === 'resyncing',
+      ),
+    };
+  }
+
+  /** Returns the leg's entry for the leg table. */
+  private buildLegEntry(leg: Leg, record: LegRecord): LegEntry {
+    assert(record.slot === leg.slot, 'an update lists the legs in another order than the mirror');
+    const { changedGeneration, clearedWhenLeft, lastUpdate } = this.getTracked(leg);
+    return {
+      ...toLegEntryFields(record),
+      uuid: getUuid(leg),
+      changedGeneration,
+      clearedWhenLeft,
+      last: lastUpdate,
+    };
+  }
+
+  /** Performs the steps in the header comment, and returns the result for `commit`. */
+  private *runCommit(plan: CommitPlan): Task<number> {
+    const mirror = this.attachedMirror;
+    const { common, recipients, returning } = plan;
+
+    const legs = recipients.map(({ leg }) => leg).filter((leg) => this.hasCurrentSuperblock(leg));
+    const takeoverErrno = yield* this.checkTakeover(legs);
+    if (takeoverErrno !== ERRNO.OK) return takeoverErrno;
+
+    const rewriteErrno = yield* this.rewriteLoadedCopies();
+    if (rewriteErrno !== ERRNO.OK) return rewriteErrno;
+
+    yield* this.wipeForeignLegs(plan.foreignLegs);
+
+    const bitmapErrno = yield* awaitCallbackNow<number>((done) =>
+      this.bitmapBarrier.write(mirror, plan.pendingBitmaps, done),
+    );
+    if (bitmapErrno !== ERRNO.OK) return bitmapErrno;
+
+    if (returning.length > 0) yield* this.writeReturningLegsFirst(returning, common);
+    if (filterStillAttached(returning).length < returning.length) return UPDATE_SUPERSEDED;
+
+    const encoded = encodeUpdate(common, filterStillAttached(recipients));
+    const results = yield* this.writeFirstCopy(common, encoded);
+    if (!isStoredByListedInSyncLeg(common, results)) return this.handleUnstoredUpdate(results);
+    this.recordStoredUpdate(common, results);
+
+    if (results.filter(isSuccess).length === recipients.length) {
+      this.startSecondCopy(plan, encoded);
+    } else {
+      assert(mirror.updateQueue.blocksWrites, 'D2: a leg missed an update, but writes do not wait');
+      this.failureNotices.publish(common);
+    }
+    return ERRNO.OK;
+  }
+
+  // Step 1.
+
+  /**
+   * Returns true if the leg is active and has stored an update of this incarnation. Only such a leg
+   * is checked for a takeover, because any other leg may still hold an update that an earlier
+   * incarnation left unfinished.
+   */
+  private hasCurrentSuperblock(leg: Leg): boolean {
+    if (!leg.isActive || leg.metadata.needsFullResync) return false;
+    return this.getTracked(leg).lastUpdate.run === this.identity.run;
   }
 
   /**
-   * Captures the leg states for `update` now, and returns a function that performs the commit. Call
-   * that function only when no superblock write of this store is in flight.
+   * Reads the superblocks of `legs` and stops the mirror if another host wrote one of them. The
+   * check is needed because two hosts can share a leg's server, while locks work on one host only.
+   * A leg without a readable superblock passes the check.
+   *
+   * Returns 0, or EIO if the mirror has been taken over.
    */
-  private prepareCommit(update: SuperblockUpdate): () => void {
+  private *checkTakeover(legs: readonly Leg[]): Task<number> {
     const mirror = this.attachedMirror;
-    assert(
-      update.legs.length === mirror.legs.length,
-      'the recorded leg count differs from that of the mirror',
-    );
-    const legs = mirror.legs.map((leg, i) => ({ leg, record: update.legs[i] }));
-    const entries = legs.map(({ leg, record }) =>
-      this.buildLegEntry(leg, record, update.generation),
-    );
-    const pendingBitmaps = this.bitmapBarrier.findPendingLegs(mirror.legs);
-    const recipients = legs.flatMap(({ leg, record }) =>
-      isActiveState(record?.state) ? [toAttachment(leg)] : [],
-    );
-    const returning = recipients.filter(
-      ({ leg }) => leg.metadata.mayStartAlone && leg.state === 'resyncing',
-    );
-    const { sectors, regionSectors } = mirror;
-    const { clearedGeneration } = mirror.updateQueue;
-    const writeUpdate = (): void => {
-      const updateFields = { sequence: this.sequence + 1, clearedGeneration, legs: entries };
-      const common = buildCommonSuperblock(
-        this.identity,
-        { sectors, regionSectors },
-        update,
-        updateFields,
-      );
-      this.writeReturningLegsFirst(returning, common, () =>
-        this.writeFirstCopy(recipients, common),
-      );
-    };
-    const foreignLegs = recipients.flatMap(({ leg }) =>
-      leg.metadata.needsFullResync ? [leg] : [],
-    );
-    const begin = (): void =>
-      runTaskNow(this.prepareLegs(foreignLegs), (errno) => {
-        if (errno !== 0) this.done(errno);
-        else
-          this.bitmapBarrier.write(mirror, pendingBitmaps, (bitmapErrno) =>
-            bitmapErrno === 0 ? writeUpdate() : this.done(bitmapErrno),
-          );
-      });
-    return () => {
-      const legs = recipients.flatMap(({ leg }) => (this.hasCurrentSuperblock(leg) ? [leg] : []));
-      this.checkTakeover(legs, (errno) => (errno === ERRNO.OK ? begin() : this.done(errno)));
-    };
+    // Wait even without legs, because `commit` must not call back synchronously.
+    if (legs.length === 0) yield (resume) => mirror.loop.defer(resume);
+    yield* runParallel(legs.map((leg) => this.stopIfTakenOver(leg)));
+    return mirror.takeoverMessage === null ? ERRNO.OK : ERRNO.EIO;
   }
 
-  /** Performs steps 2 and 3 of a commit, and returns 0 or an errno. */
-  private *prepareLegs(foreignLegs: readonly Leg[]): Task<number> {
-    const errno = yield* this.rewriteLoadedCopies();
-    if (errno === 0) yield* this.wipeForeignLegs(foreignLegs);
-    return errno;
+  private *stopIfTakenOver(leg: Leg): Task {
+    const mirror = this.attachedMirror;
+    const { attachedDevice: device, deviceSectors } = leg;
+    leg.beginIo();
+    const copies = yield* readSuperblocks(mirror.ioClient, { device, deviceSectors });
+    leg.finishIo();
+    const metadata = toLegMetadata(copies);
+    const isTakenOver = metadata.kind === 'superblock' && this.isFromOtherHost(metadata.superblock);
+    if (isTakenOver || isNewerFormat(metadata)) mirror.stopAfterTakeover(leg);
   }
+
+  /**
+   * Returns true if the superblock belongs to another mirror, or if an unrelated incarnation wrote
+   * it with a higher sequence number than any that was in use when this incarnation started.
+   */
+  private isFromOtherHost({ mirrorUuid, run, sequence }: Superblock): boolean {
+    const { identity } = this;
+    if (mirrorUuid !== identity.mirrorUuid) return true;
+    const isKnown = run === identity.run || identity.history.some((update) => update.run === run);
+    return !isKnown && sequence > identity.sequence;
+  }
+
+  // Step 2.
 
   /**
    * Rewrites, in place and with FUA, the superblock copy that assembly read from each active leg.
@@ -311,7 +440,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     if (this.loadedCopies.length === 0) return ERRNO.OK;
     const mirror = this.attachedMirror;
     const rewrites = mirror.legs.flatMap((leg) => {
-      const { device, uuid, deviceSectors, reAddCount } = leg;
+      const { uuid, deviceSectors, reAddCount } = leg;
       // Superblocks are stored at the end of the device. Skip a leg whose metadata moves because
       // the device has grown: the next update then overwrites neither of the old copies.
       const found = this.loadedCopies.find(
@@ -320,23 +449,225 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       );
       // Skip a leg that has been re-added since assembly, because the superblock copy loaded at
       // assembly no longer applies to that leg.
-      const needsRewrite =
-        leg.storesMetadata && reAddCount === 0 && device !== null && found !== undefined;
-      return needsRewrite ? [{ leg, write: { device, ...found } }] : [];
+      const needsRewrite = leg.storesMetadata && reAddCount === 0 && found !== undefined;
+      return needsRewrite ? [{ leg, write: { device: leg.attachedDevice, ...found } }] : [];
     });
     const legs = rewrites.map(({ leg }) => leg);
-    for (const leg of legs) leg.beginIo();
     const writes = rewrites.map(({ write }) => write);
-    const errnos = yield* writeSuperblocks(mirror.ioClient, writes);
-    for (const leg of legs) leg.finishIo();
-    if (!legs.some(({ state }, i) => state === 'in-sync' && errnos[i] === ERRNO.OK))
-      return handleMetadataWriteFailure(mirror, legs, errnos);
+    const results = yield* runWrite(legs, writeSuperblocks(mirror.ioClient, writes));
+    if (!results.some(isInSyncSuccess)) return this.handleTotalFailure(results);
     this.loadedCopies = [];
-    for (const [i, leg] of legs.entries()) {
-      const errno = errnos[i] ?? ERRNO.EIO;
-      if (errno !== ERRNO.OK) this.failLeg(leg, errno);
-    }
+    this.failLegsWithErrors(results);
     return ERRNO.OK;
+  }
+
+  // Step 3.
+
+  /**
+   * Erases both superblock copies of each foreign leg that is still active, one leg at a time, and
+   * fails a leg on error. An old copy must not survive next to the new one, because it might have a
+   * higher sequence number and win at assembly. If a leg's device has grown, the metadata at its
+   * former end is zeroed too.
+   */
+  private *wipeForeignLegs(foreignLegs: readonly Leg[]): Task {
+    const { ioClient } = this.attachedMirror;
+    for (const leg of foreignLegs) {
+      if (!leg.storesMetadata) continue;
+      const { attachedDevice: device, deviceSectors, metadata } = leg;
+      leg.beginIo();
+      let errno = getItem(yield* eraseSuperblocks(ioClient, [{ device, deviceSectors }]), 0);
+      if (errno === ERRNO.OK && metadata.oldDeviceSectors > 0)
+        errno = yield* this.wipeOldTrailer(leg);
+      leg.finishIo();
+      if (errno === ERRNO.OK) metadata.onWiped();
+      else this.failLeg(leg, errno);
+    }
+  }
+
+  /**
+   * Zeroes the old checksums, bitmap and superblocks of a leg whose device grew while the leg was
+   * inactive, because that range can become data when the mirror grows. The range may overlap the
+   * leg's new checksums, which is harmless because a zero checksum means "unknown".
+   */
+  private *wipeOldTrailer(leg: Leg): Task<number> {
+    const {
+      ioClient,
+      checksums,
+      regions,
+      regionSectors,
+      sectors: dataSectors,
+    } = this.attachedMirror;
+    const trailer = locateTrailer(leg.metadata.oldDeviceSectors, regions);
+    const checksumArea = locateChecksums(leg.metadata.oldDeviceSectors, {
+      dataSectors,
+      regionSectors,
+    });
+    // The old device may have been too small for the checksums of the current size.
+    const metadataSector =
+      checksums === null ? trailer.firstSector : (checksumArea?.firstSector ?? dataSectors);
+    // Skip the part that already lies in the data area, because the resync overwrites that part.
+    const firstSector = Math.max(metadataSector, dataSectors);
+    const sectors = Math.max(0, trailer.firstSector + trailer.sectors - firstSector);
+    const errno = yield* wipeRange(ioClient, leg.attachedDevice, { firstSector, sectors });
+    if (errno === 0) leg.metadata.onOldTrailerWiped();
+    return errno;
+  }
+
+  // Step 5.
+
+  /**
+   * Writes the update to the `returning` legs before any other leg. These are legs for which the
+   * mirror suspended I/O (../legs/fencing.ts), because they still list themselves as in-sync and
+   * another host could assemble the mirror from them.
+   *
+   * In the opposite order, another host could start from a returning leg after the in-sync legs had
+   * stored the update, and the two superblocks would look like a split brain.
+   */
+  private *writeReturningLegsFirst(
+    returning: readonly LegAttachment[],
+    common: CommonSuperblock,
+  ): Task {
+    const legs = filterStillAttached(returning);
+    const writes = legs.map((leg) => ({
+      device: leg.attachedDevice,
+      copy: this.getOlderCopy(leg),
+      superblock: buildLegSuperblock(common, leg),
+    }));
+    const results = yield* runWrite(legs, writeSuperblocks(this.attachedMirror.ioClient, writes));
+    this.failLegsWithErrors(results);
+  }
+
+  // Step 6.
+
+  private *writeFirstCopy(common: CommonSuperblock, encoded: EncodedUpdate): Task<LegResult[]> {
+    assert(this.secondCopyWaiters === null, 'D1: both superblock copies are being written at once');
+    assert(this.loadedCopies.length === 0, 'D1: the newer superblock copy may not be durable');
+    assert(
+      this.common === null || this.common.generation <= common.generation,
+      'D1: the generation decreased',
+    );
+    this.common = common;
+    const legs = encoded.targets.map(({ leg }) => leg);
+    for (const leg of legs) this.getTracked(leg).hasChecksums = leg.declaresChecksums;
+    return yield* this.overwriteOlderCopies(legs, encoded);
+  }
+
+  /**
+   * Returns the result of a commit that no leg has stored that is in-sync both now and in the update.
+   * The result is `UPDATE_SUPERSEDED` if the cause is a change of leg states, and otherwise an errno.
+   *
+   * There are two such changes. Either all writes succeeded but the listed in-sync legs have failed
+   * since, or the update was stored by a leg that has just been promoted from resyncing to in-sync.
+   * In the second case the method fails the legs that returned an error. No data is lost, because
+   * the promoted leg flushed all resynced data.
+   */
+  private handleUnstoredUpdate(results: readonly LegResult[]): number {
+    if (results.length > 0 && results.every(isSuccess)) return UPDATE_SUPERSEDED;
+    if (!results.some(isInSyncSuccess)) return this.handleTotalFailure(results);
+    this.failLegsWithErrors(results);
+    return UPDATE_SUPERSEDED;
+  }
+
+  /** Notes which legs now hold the update, and fails the others. */
+  private recordStoredUpdate({ sequence }: CommonSuperblock, results: readonly LegResult[]): void {
+    // Consume the sequence number only now, so that a failed attempt is retried with the same
+    // number and overwrites the same copy.
+    assert(sequence === this.sequence + 1, 'another update was stored during a commit');
+    this.sequence = sequence;
+    for (const { leg, errno } of results) {
+      if (errno !== ERRNO.OK) {
+        this.failLeg(leg, errno);
+        continue;
+      }
+      const tracked = this.getTracked(leg);
+      tracked.lastUpdate = this.lastUpdate;
+      tracked.copy = otherCopy(tracked.copy);
+      leg.onSuperblockStored();
+      const isRecordedResyncing = leg.state === 'resyncing' && tracked.state === 'resyncing';
+      if (isRecordedResyncing) leg.metadata.setMayStartAlone(false);
+    }
+  }
+
+  // Steps 7 and 8.
+
+  /** Writes the second copies in the background. The next commit follows, or else the failure notices. */
+  private startSecondCopy({ common, recipients }: CommitPlan, encoded: EncodedUpdate): void {
+    const waiters: SecondCopyWaiters = { startCommit: null, onDrained: null };
+    this.secondCopyWaiters = waiters;
+    runTaskNow(this.writeSecondCopy(filterStillAttached(recipients), encoded), () => {
+      this.secondCopyWaiters = null;
+      if (waiters.startCommit !== null) waiters.startCommit();
+      else this.failureNotices.publish(common);
+      if (waiters.onDrained !== null) this.failureNotices.drain(waiters.onDrained);
+    });
+  }
+
+  private *writeSecondCopy(legs: readonly Leg[], encoded: EncodedUpdate): Task {
+    for (const leg of legs) {
+      const { sequence } = this.getTracked(leg).lastUpdate;
+      assert(sequence === this.sequence, 'D1: the second superblock copy precedes the first');
+    }
+    this.failLegsWithErrors(yield* this.overwriteOlderCopies(legs, encoded));
+  }
+
+  // Shared by the steps.
+
+  /** Writes the update, with FUA, to `legs`, which must be among its targets. */
+  private overwriteOlderCopies(
+    legs: readonly Leg[],
+    { bytes, targets }: EncodedUpdate,
+  ): Task<LegResult[]> {
+    const request = new DmIoRequest();
+    request.op = REQ_OP.WRITE;
+    request.flags = REQ_FLAG.FUA | REQ_FLAG.META;
+    request.memory.setBytes(bytes, 0);
+    for (const leg of legs) {
+      const index = targets.findIndex((target) => target.leg === leg);
+      const sector = locateSuperblocks(getItem(targets, index).deviceSectors)[
+        this.getOlderCopy(leg)
+      ];
+      request.addRegion(leg.attachedDevice, sector, SUPERBLOCK_SECTORS, index * SUPERBLOCK_SECTORS);
+    }
+    return runWrite(legs, submitRequest(this.attachedMirror.ioClient, request));
+  }
+
+  private getOlderCopy(leg: Leg): SuperblockCopy {
+    return otherCopy(this.getTracked(leg).copy);
+  }
+
+  /** Handles a write that no in-sync leg accepted, which fails no leg, and returns its errno. */
+  private handleTotalFailure(results: readonly LegResult[]): number {
+    const legs = results.map(({ leg }) => leg);
+    const errnos = results.map(({ errno }) => errno);
+    return handleMetadataWriteFailure(this.attachedMirror, legs, errnos);
+  }
+
+  private failLegsWithErrors(results: readonly LegResult[]): void {
+    for (const { leg, errno } of results) if (errno !== ERRNO.OK) this.failLeg(leg, errno);
+  }
+
+  /** Ejects or evacuates the leg, so that the next update records it as failed. */
+  private failLeg(leg: Leg, errno: number): void {
+    this.attachedMirror.legErrors.handleMetadataError(leg, errno);
+  }
+
+  // Operations outside a commit.
+
+  /**
+   * Calls `done` when the background writes (second copies and writes to failed legs) have
+   * finished.
+   */
+  drain(done: () => void): void {
+    if (this.secondCopyWaiters !== null) this.secondCopyWaiters.onDrained = done;
+    else this.failureNotices.drain(done);
+  }
+
+  /**
+   * Calls `done` when an inactive leg has received a superblock that lists it as inactive, or when
+   * no such write will succeed or be attempted.
+   */
+  waitForFailureNotice(leg: Leg, done: () => void): void {
+    this.failureNotices.waitForNotice(leg, done);
   }
 
   /**
@@ -352,106 +683,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       (leg) => leg.device?.remote !== undefined && this.hasCurrentSuperblock(leg),
     );
     if (legs.length === 0) proceed(ERRNO.OK);
-    else this.checkTakeover(legs, proceed);
-  }
-
-  /**
-   * Returns true if the leg is active and has stored an update of this incarnation. Only such a leg
-   * is checked for a takeover, because any other leg may still hold an update that an earlier
-   * incarnation left unfinished.
-   */
-  private hasCurrentSuperblock({ isActive, metadata, device, uuid }: Leg): boolean {
-    const isCurrentIncarnation =
-      this.trackedLegs.get(uuid ?? '')?.lastUpdate.run === this.identity.run;
-    return isActive && device !== null && !metadata.needsFullResync && isCurrentIncarnation;
-  }
-
-  /**
-   * Reads the superblocks of `legs` and stops the mirror if another host wrote one of them. The
-   * check is needed because two hosts can share a leg's server, while locks work on one host only.
-   * A leg without a readable superblock passes the check.
-   *
-   * `proceed` is called asynchronously with 0, or with EIO if the mirror has been taken over.
-   */
-  private checkTakeover(legs: readonly Leg[], proceed: (errno: number) => void): void {
-    const mirror = this.attachedMirror;
-    let remaining = legs.length;
-    const onChecked = (): void => proceed(mirror.takeoverMessage === null ? ERRNO.OK : ERRNO.EIO);
-    if (remaining === 0) mirror.loop.defer({ complete: onChecked });
-    for (const leg of legs) {
-      const { device, deviceSectors } = leg;
-      if (device === null) continue;
-      leg.beginIo();
-      runTaskNow(readSuperblocks(mirror.ioClient, { device, deviceSectors }), (copies) => {
-        leg.finishIo();
-        const metadata = toLegMetadata(copies);
-        const isForeign =
-          metadata.kind === 'superblock' && this.isFromOtherHost(metadata.superblock);
-        if (isForeign || isNewerFormat(metadata)) mirror.stopAfterTakeover(leg);
-        remaining -= 1;
-        if (remaining === 0) onChecked();
-      });
-    }
-  }
-
-  /**
-   * Returns true if the superblock belongs to another mirror, or if an unrelated incarnation wrote
-   * it with a higher sequence number than any that was in use when this incarnation started.
-   */
-  private isFromOtherHost({ mirrorUuid, run, sequence }: Superblock): boolean {
-    const { identity } = this;
-    if (mirrorUuid !== identity.mirrorUuid) return true;
-    const isKnown = run === identity.run || identity.history.some((update) => update.run === run);
-    return !isKnown && sequence > identity.sequence;
-  }
-
-  /**
-   * Erases both superblock copies of each foreign leg that is still active, one leg at a time, and
-   * fails a leg on error. An old copy must not survive next to the new one, because it might have a
-   * higher sequence number and win at assembly. If a leg's device has grown, the metadata at its
-   * former end is zeroed too.
-   */
-  private *wipeForeignLegs(foreignLegs: readonly Leg[]): Task {
-    for (const leg of foreignLegs) {
-      const { device, deviceSectors, metadata } = leg;
-      if (!leg.storesMetadata || device === null) continue;
-      leg.beginIo();
-      const { ioClient } = this.attachedMirror;
-      let [errno = ERRNO.EIO] = yield* eraseSuperblocks(ioClient, [{ device, deviceSectors }]);
-      if (errno === 0 && metadata.oldDeviceSectors > 0)
-        errno = yield* this.wipeOldTrailer(leg, device);
-      leg.finishIo();
-      if (errno === 0) metadata.onWiped();
-      else this.failLeg(leg, errno);
-    }
-  }
-
-  /**
-   * Zeroes the old checksums, bitmap and superblocks of a leg whose device grew while the leg was
-   * inactive, because that range can become data when the mirror grows. The range may overlap the
-   * leg's new checksums, which is harmless because a zero checksum means "unknown".
-   */
-  private *wipeOldTrailer(leg: Leg, device: BlockDevice): Task<number> {
-    const {
-      ioClient,
-      checksums,
-      regions,
-      regionSectors,
-      sectors: dataSectors,
-    } = this.attachedMirror;
-    const trailer = locateTrailer(leg.metadata.oldDeviceSectors, regions);
-    const checksumArea = locateChecksums(leg.metadata.oldDeviceSectors, {
-      dataSectors,
-      regionSectors,
-    });
-    const metadataSector =
-      checksums === null ? trailer.firstSector : (checksumArea?.firstSector ?? 0);
-    // Skip the part that already lies in the data area, because the resync overwrites that part.
-    const firstSector = Math.max(metadataSector, dataSectors);
-    const sectors = Math.max(0, trailer.firstSector + trailer.sectors - firstSector);
-    const errno = yield* wipeRange(ioClient, device, { firstSector, sectors });
-    if (errno === 0) leg.metadata.onOldTrailerWiped();
-    return errno;
+    else runTaskNow(this.checkTakeover(legs), proceed);
   }
 
   /**
@@ -522,252 +754,61 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     );
   }
 
-  /**
-   * Returns the leg's entry for the next leg table, and notes any state change in `trackedLegs`.
-   * The entry's `changedGeneration` is the generation of that change. Its `clearedWhenLeft` is the
-   * generation of the last clearing of write-intent bits before the leg became inactive.
-   */
-  private buildLegEntry(leg: Leg, record: LegRecord | undefined, generation: number): LegEntry {
-    assert(
-      record !== undefined && leg.uuid !== null,
-      'a leg of a native mirror has no state or no UUID',
-    );
-    const tracked = this.getOrTrackLeg(leg.uuid, record.state, generation);
-    const wasActive = isActiveState(tracked.state) || tracked.isEvacuating === true;
-    if (record.state !== tracked.state) {
-      tracked.changedGeneration = generation;
-    }
-    // A re-added leg that fails again before any write has succeeded still has the contents from
-    // its earlier failure, so the leg keeps the earlier `clearedWhenLeft`.
-    const becameInactive = wasActive && !isActiveState(record.state) && !leg.isUnwrittenSinceReAdd;
-    if (becameInactive) tracked.clearedWhenLeft = leg.metadata.clearedWhenLeft;
-    // An evacuating leg has not left yet. It receives data but no superblock, so once bits have been
-    // cleared, the leg cannot be told apart from an older image of itself (invariant D1).
-    if (leg.isEvacuating)
-      tracked.clearedWhenLeft = this.attachedMirror.updateQueue.clearedGeneration;
-    tracked.isEvacuating = leg.isEvacuating;
-    tracked.state = record.state;
-    const { changedGeneration, clearedWhenLeft, lastUpdate } = tracked;
-    return {
-      ...toLegEntryFields(record),
-      uuid: leg.uuid,
-      changedGeneration,
-      clearedWhenLeft,
-      last: lastUpdate,
-    };
-  }
-
-  private getOrTrackLeg(uuid: string, state: LegState, generation: number): TrackedLeg {
-    let tracked = this.trackedLegs.get(uuid);
-    if (tracked === undefined) {
-      tracked = {
-        state,
-        changedGeneration: generation,
-        clearedWhenLeft: this.attachedMirror.updateQueue.clearedGeneration,
-        lastUpdate: NO_UPDATE,
-        copy: 'b',
-        hasChecksums: false,
-      };
-      this.trackedLegs.set(uuid, tracked);
-    }
+  private getTracked(leg: Leg): TrackedLeg {
+    const tracked = this.trackedLegs.get(getUuid(leg));
+    assert(tracked !== undefined, 'a superblock for a leg that no update has listed');
     return tracked;
-  }
-
-  /**
-   * Writes the update to the `returning` legs before any other leg. These are legs for which the
-   * mirror suspended I/O (../legs/fencing.ts), because they still list themselves as in-sync and
-   * another host could assemble the mirror from them.
-   *
-   * In the opposite order, another host could start from a returning leg after the in-sync legs had
-   * stored the update, and the two superblocks would look like a split brain.
-   *
-   * If a returning leg fails, the commit ends with `UPDATE_SUPERSEDED` and `proceed` is not called.
-   */
-  private writeReturningLegsFirst(
-    returning: readonly LegAttachment[],
-    common: CommonSuperblock,
-    proceed: () => void,
-  ): void {
-    if (returning.length === 0) {
-      proceed();
-      return;
-    }
-    const legs = filterStillAttached(returning);
-    const writes = legs.flatMap((leg) => {
-      const { device, uuid } = leg;
-      if (device === null || uuid === null) return [];
-      const copy = otherCopy(this.trackedLegs.get(uuid)?.copy ?? 'b');
-      return [{ device, copy, superblock: buildLegSuperblock(common, leg) }];
-    });
-    for (const leg of legs) leg.beginIo();
-    runTaskNow(writeSuperblocks(this.attachedMirror.ioClient, writes), (errnos) => {
-      for (const [i, leg] of legs.entries()) {
-        leg.finishIo();
-        if (errnos[i] !== ERRNO.OK) this.failLeg(leg, errnos[i] ?? ERRNO.EIO);
-      }
-      if (filterStillAttached(returning).length === returning.length) proceed();
-      else this.done(UPDATE_SUPERSEDED);
-    });
-  }
-
-  private writeFirstCopy(recipients: readonly LegAttachment[], common: CommonSuperblock): void {
-    const { request } = this;
-    this.common = common;
-    this.recipients = recipients;
-    this.targets = filterStillAttached(this.recipients);
-    this.targetEnds = this.targets.map(({ deviceSectors }) => deviceSectors);
-    const length = this.targets.length * SUPERBLOCK_BYTES;
-    if (this.bytes.length < length || request.hasAbandonedIo) this.bytes = new Uint8Array(length);
-    request.hasAbandonedIo = false;
-    request.clearRegions();
-    request.memory.setBytes(this.bytes, 0);
-    for (const [i, leg] of this.targets.entries()) {
-      const { device, uuid, declaresChecksums } = leg;
-      if (device === null || uuid === null) continue;
-      const tracked = this.trackedLegs.get(uuid);
-      if (tracked !== undefined) tracked.hasChecksums = declaresChecksums;
-      encodeSuperblock(buildLegSuperblock(common, leg), this.bytes, i * SUPERBLOCK_BYTES);
-      this.addTarget(leg, i);
-      leg.beginIo();
-    }
-    this.attachedMirror.ioClient.submit(request);
-  }
-
-  private addTarget({ device, uuid }: Leg, i: number): void {
-    if (device === null || uuid === null) return;
-    const { a, b } = locateSuperblocks(this.targetEnds[i] ?? 0);
-    const sector = this.trackedLegs.get(uuid)?.copy === 'a' ? b : a;
-    this.request.addRegion(device, sector, SUPERBLOCK_SECTORS, i * SUPERBLOCK_SECTORS);
-  }
-
-  dmIoDone(request: DmIoRequest): void {
-    for (const leg of this.targets) leg.finishIo();
-    if (this.isWritingSecondCopy) this.onSecondCopyDone(request);
-    else this.onFirstCopyDone(request);
-  }
-
-  private onFirstCopyDone(request: DmIoRequest): void {
-    // The update itself must list the leg as in-sync. A leg that was promoted after the update was
-    // prepared does not count, because an assembly that finds this update treats the leg as
-    // resyncing.
-    const inSyncLegSucceeded = this.targets.some(
-      (leg, i) => this.isListedInSync(leg) && !request.errorBits.test(i),
-    );
-    if (!inSyncLegSucceeded) {
-      this.done(
-        this.checkSuperseded(request)
-          ? UPDATE_SUPERSEDED
-          : handleMetadataWriteFailure(this.attachedMirror, this.targets, getRegionErrnos(request)),
-      );
-      return;
-    }
-    // Consume the sequence number only now, so that a failed attempt is retried with the same
-    // number and overwrites the same copy.
-    this.sequence += 1;
-    const { lastUpdate } = this;
-    for (const [i, leg] of this.targets.entries()) {
-      const tracked = this.trackedLegs.get(leg.uuid ?? '');
-      assert(tracked !== undefined, 'superblock for an unknown leg');
-      if (request.errorBits.test(i)) {
-        this.failLeg(leg, request.regions[i]?.error ?? ERRNO.EIO);
-        continue;
-      }
-      tracked.lastUpdate = lastUpdate;
-      leg.onSuperblockStored();
-      const isRecordedResyncing = leg.state === 'resyncing' && tracked.state === 'resyncing';
-      if (isRecordedResyncing) leg.metadata.setMayStartAlone(false);
-      tracked.copy = otherCopy(tracked.copy);
-    }
-    // Write the second copy only if all recipients stored the update, because two equal copies
-    // serve as proof of that. If a recipient did not, the update that records that leg's failure
-    // follows immediately.
-    if (request.errorBits.isEmpty && this.targets.length === this.recipients.length)
-      this.writeSecondCopy();
-    else if (this.common !== null) this.failureNotices.publish(this.common);
-    this.done(ERRNO.OK);
-  }
-
-  /**
-   * Handles an update that was stored by no leg that is in-sync both now and in the update. Returns
-   * true if the cause is a change of leg states, so that a new update is needed, and false if the
-   * write really failed.
-   *
-   * There are two such changes. Either all writes succeeded but the listed in-sync legs have failed
-   * since, or the update was stored by a leg that has just been promoted from resyncing to in-sync.
-   * In the second case the method fails the legs that returned an error. No data is lost, because
-   * the promoted leg flushed all resynced data.
-   */
-  private checkSuperseded({ errorBits, regions }: DmIoRequest): boolean {
-    const { targets } = this;
-    const hasStored = (leg: Leg, i: number): boolean =>
-      leg.state === 'in-sync' && !errorBits.test(i);
-    if (errorBits.isEmpty) return targets.length > 0;
-    if (!targets.some(hasStored)) return false;
-    for (const [i, leg] of targets.entries()) {
-      if (errorBits.test(i)) this.failLeg(leg, regions[i]?.error ?? ERRNO.EIO);
-    }
-    return true;
-  }
-
-  private isListedInSync({ state, uuid }: Leg): boolean {
-    if (state !== 'in-sync' || this.common === null) return false;
-    return findLegEntry(this.common, uuid)?.state === 'in-sync';
-  }
-
-  private writeSecondCopy(): void {
-    this.isWritingSecondCopy = true;
-    this.request.clearRegions();
-    const attached = filterStillAttached(this.recipients);
-    const targets: Leg[] = [];
-    for (const [i, leg] of this.targets.entries()) {
-      if (!attached.includes(leg)) continue;
-      targets.push(leg);
-      this.addTarget(leg, i);
-      leg.beginIo();
-    }
-    this.targets = targets;
-    this.attachedMirror.ioClient.submit(this.request);
-  }
-
-  private onSecondCopyDone(request: DmIoRequest): void {
-    // Failing a leg starts another commit, which reuses `request`. `isWritingSecondCopy` therefore
-    // stays true until all results have been examined, so that the new commit is queued.
-    for (const [i, leg] of this.targets.entries()) {
-      if (request.errorBits.test(i)) this.failLeg(leg, request.regions[i]?.error ?? ERRNO.EIO);
-    }
-    this.isWritingSecondCopy = false;
-    const { queuedCommit, onDrained } = this;
-    this.queuedCommit = null;
-    this.onDrained = null;
-    if (queuedCommit !== null) queuedCommit();
-    else if (this.common !== null) this.failureNotices.publish(this.common);
-    if (onDrained !== null) this.failureNotices.drain(onDrained);
-  }
-
-  /**
-   * Calls `done` when the background writes (second copies and writes to failed legs) have
-   * finished.
-   */
-  drain(done: () => void): void {
-    if (this.isWritingSecondCopy) this.onDrained = done;
-    else this.failureNotices.drain(done);
-  }
-
-  /**
-   * Calls `done` when an inactive leg has received a superblock that lists it as inactive, or when
-   * no such write will succeed or be attempted.
-   */
-  waitForFailureNotice(leg: Leg, done: () => void): void {
-    this.failureNotices.waitForNotice(leg, done);
-  }
-
-  /** Ejects or evacuates the leg, so that the next update records it as failed. */
-  private failLeg(leg: Leg, errno: number): void {
-    this.attachedMirror.legErrors.handleMetadataError(leg, errno);
   }
 
   private get attachedMirror(): SuperblockContext {
     assert(this.mirror !== null, 'the superblock store is not attached to a mirror');
     return this.mirror;
   }
+}
+
+function getUuid({ uuid }: Leg): string {
+  assert(uuid !== null, 'a leg with superblocks has no UUID');
+  return uuid;
+}
+
+/** Uses a new buffer, because a write that timed out may still read the last one (invariant D5). */
+function encodeUpdate(common: CommonSuperblock, legs: readonly Leg[]): EncodedUpdate {
+  const bytes = new Uint8Array(legs.length * SUPERBLOCK_BYTES);
+  for (const [i, leg] of legs.entries())
+    encodeSuperblock(buildLegSuperblock(common, leg), bytes, i * SUPERBLOCK_BYTES);
+  return { bytes, targets: legs.map((leg) => ({ leg, deviceSectors: leg.deviceSectors })) };
+}
+
+/** Runs a write that returns one errno for each of `legs`, and keeps their devices open meanwhile. */
+function* runWrite(legs: readonly Leg[], write: Task<readonly number[]>): Task<LegResult[]> {
+  for (const leg of legs) {
+    assert(leg.storesMetadata, 'I7: a failed leg receives a superblock that lists it as active');
+    leg.beginIo();
+  }
+  const errnos = yield* write;
+  for (const leg of legs) leg.finishIo();
+  return legs.map((leg, i) => ({ leg, errno: getItem(errnos, i) }));
+}
+
+function isSuccess({ errno }: LegResult): boolean {
+  return errno === ERRNO.OK;
+}
+
+function isInSyncSuccess(result: LegResult): boolean {
+  return isSuccess(result) && result.leg.state === 'in-sync';
+}
+
+/**
+ * Returns true if the update is on a leg that is in-sync both now and in the update. A leg that was
+ * promoted since does not count, because an assembly that finds this update treats it as resyncing.
+ */
+function isStoredByListedInSyncLeg(
+  common: CommonSuperblock,
+  results: readonly LegResult[],
+): boolean {
+  return results.filter(isInSyncSuccess).some(({ leg }) => {
+    const entry = findLegEntry(common, leg.uuid);
+    assert(entry !== undefined, 'a leg stored an update that does not list it');
+    return entry.state === 'in-sync';
+  });
 }

@@ -210,27 +210,19 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     patchMethod(DirtyLog.prototype, 'addInitialDirtyTo', () => undefined),
   ),
   defineMutant('write the superblock to only one leg', 2, () =>
-    patchMethod<LegSuperblockStore, [readonly Leg[], object]>(
-      LegSuperblockStore.prototype,
-      'writeFirstCopy',
-      (_, call, [legs, common]) =>
-        call(legs.filter(({ isActive }) => isActive).slice(0, 1), common),
-    ),
+    patchMethod(LegSuperblockStore.prototype, 'planCommit', (_, call) => {
+      const plan = call() as { recipients: readonly { leg: Leg }[] };
+      const inSync = plan.recipients.filter(({ leg }) => leg.state === 'in-sync');
+      return { ...plan, recipients: inSync.slice(0, 1) };
+    }),
   ),
   defineMutant('overwrite the newest copy of the superblock', 92, () =>
-    patchMethod<{ trackedLegs: Map<string, { copy: string }> }, [Leg]>(
-      LegSuperblockStore.prototype,
-      'addTarget',
-      ({ trackedLegs }, call, [leg]) => {
-        const tracked = trackedLegs.get(leg.uuid ?? '');
-        if (tracked !== undefined) tracked.copy = tracked.copy === 'a' ? 'b' : 'a';
-        call();
-        if (tracked !== undefined) tracked.copy = tracked.copy === 'a' ? 'b' : 'a';
-      },
+    patchMethod(LegSuperblockStore.prototype, 'getOlderCopy', (_, call) =>
+      call() === 'a' ? 'b' : 'a',
     ),
   ),
   defineMutant('write only one copy of the superblock', 9, () =>
-    patchMethod(LegSuperblockStore.prototype, 'writeSecondCopy', () => undefined),
+    patchMethod(LegSuperblockStore.prototype, 'writeSecondCopy', () => [].values()),
   ),
   growMutant('assume that the legs are identical in the space added by a grow', 181, () =>
     patchMethod<MirrorDevice>(MirrorDevice.prototype, 'switchSize', (mirror, call) => {

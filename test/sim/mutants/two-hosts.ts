@@ -72,11 +72,7 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
     ),
   ),
   twoHostMutant('record a returning leg on the in-sync legs first', 45, () =>
-    patchMethod<unknown, [unknown, unknown, () => void]>(
-      LegSuperblockStore.prototype,
-      'writeReturningLegsFirst',
-      (_, __, [, , proceed]) => proceed(),
-    ),
+    patchMethod(LegSuperblockStore.prototype, 'writeReturningLegsFirst', () => []),
   ),
   twoHostMutant('keep the connections of the previous writer open', 2, () =>
     patchMethod(LegServer.prototype, 'closeConnections', () => undefined),
