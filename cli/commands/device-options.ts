@@ -81,7 +81,7 @@ export function addOptionFlags(command: Command, isRunning = false): void {
   for (const { name, type, help, change, ...option } of OPTION_LIST) {
     const value = type.placeholder === null ? '' : ` <${type.placeholder}>`;
     const text = `${help.replace(/\s+/g, ' ')} (default: ${option.defaultHelp ?? String(option.default)})`;
-    const isHidden = isRunning && change === 'never';
+    const isHidden = option.isHidden === true || (isRunning && change === 'never');
     const flag = new Option(`--${name}${value}`, text).hideHelp(isHidden);
     if (type.legSetting !== undefined)
       flag.argParser((entry, previous?: string[]) => [...(previous ?? []), entry]);

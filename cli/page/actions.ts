@@ -9,7 +9,7 @@
 import { formatBytes, parseSize } from '../../core/base/units.ts';
 import type { CommandResults } from '../../core/control/commands.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
-import { OPTION_LIST, withDefaults } from '../../core/control/options.ts';
+import { VISIBLE_OPTIONS, withDefaults } from '../../core/control/options.ts';
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import { chooseStoreBytes } from '../../core/control/snapshots.ts';
 import type { Condition, DeviceStatus, LegStatus } from '../../core/control/status.ts';
@@ -79,7 +79,7 @@ const NEW_LEG: Field = {
 const describeLegOverwrite = (leg: string) => `Overwrite the existing data on ${leg}`;
 
 /** The checksums have a field of their own, because their default for a new mirror is "on". */
-const ADVANCED_OPTIONS = OPTION_LIST.filter(({ key }) => key !== 'checksums');
+const ADVANCED_OPTIONS = VISIBLE_OPTIONS.filter(({ key }) => key !== 'checksums');
 const DEFAULT_OPTIONS = withDefaults({});
 
 export const CREATE_MIRROR: Action = {

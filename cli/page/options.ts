@@ -5,14 +5,14 @@
 import { formatBytes } from '../../core/base/units.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { parseLegSetting } from '../../core/control/leg-settings.ts';
-import { OPTION_LIST, type DeviceOptions, type Option } from '../../core/control/options.ts';
+import { VISIBLE_OPTIONS, type DeviceOptions, type Option } from '../../core/control/options.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { splitList, type Field, type ReadField } from './fields.tsx';
 import { capitalize } from './parts.tsx';
 
 export function listDeviceOptions({ legs }: DeviceStatus): readonly Option[] {
-  return OPTION_LIST.filter(({ needs }) => needs === 'any-device' || legs.length > 0);
+  return VISIBLE_OPTIONS.filter(({ needs }) => needs === 'any-device' || legs.length > 0);
 }
 
 /** Returns "Verify reads" for the option `verify-reads`. */

@@ -31,8 +31,6 @@ export type LegReason =
       readonly durationMs: number;
       readonly readsAvoided: boolean;
     } & Slowdown)
-  /** The `--slow-leg` policy failed the leg. */
-  | ({ readonly code: 'ejected-as-slow' } & Slowdown)
   | { readonly code: 'failed-manually' }
   /**
    * The leg had already left the mirror for the reason `previous`. An operator then also marked the

@@ -51,8 +51,6 @@ export function describeLegReason(reason: LegReason): string {
       const reads = reason.readsAvoided ? '; reads are sent to other legs' : '';
       return `${describeSlowdown(reason)} for ${duration}${reads}`;
     }
-    case 'ejected-as-slow':
-      return `ejected for being ${describeSlowdown(reason)}`;
     case 'failed-manually':
       return 'failed manually';
     case 'kept-out-manually':

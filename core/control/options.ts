@@ -33,8 +33,6 @@ import {
   textType,
   parseReadPolicy,
   READ_POLICY_FORMAT,
-  parseSlowLeg,
-  SLOW_LEG_FORMAT,
 } from './option-types.ts';
 import type { OptionType } from './option-types.ts';
 
@@ -45,6 +43,8 @@ interface OptionDeclaration<T> {
   readonly help: string;
   /** Describes the default in the help text, if the value alone would mislead. */
   readonly defaultHelp?: string;
+  /** Set for an option with only one value, which exists for scripts and is not offered to people. */
+  readonly isHidden?: true;
   /**
    * What the device must be for the option to have any value but the default.
    */
@@ -112,13 +112,12 @@ const OPTIONS = {
   slowLeg: declare({
     type: textType(
       'RULE',
-      `report or ${SLOW_LEG_FORMAT}`,
-      (text) => text === 'report' || parseSlowLeg(text) !== undefined,
+      'report, because a slow leg always stays in the mirror. To limit how long a write waits for a leg, use --leg-timeout',
+      (text) => text === 'report',
     ),
     default: 'report',
-    help: `with "eject=FACTOR/SECONDS", fail a leg that is FACTOR (4 to 10000) times slower than the
-      fastest leg for SECONDS, and re-add it when its latency recovers. With "report", a slow leg
-      stays in the mirror`,
+    help: 'a slow leg is reported, and stays in the mirror',
+    isHidden: true,
     needs: 'mirror',
     change: 'live',
   }),
@@ -230,6 +229,9 @@ export const OPTION_LIST: readonly Option[] = Object.entries(OPTIONS).map(([key,
   key: key as OptionKey,
   name: key.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`),
 }));
+
+/** The options that the Cockpit page offers. */
+export const VISIBLE_OPTIONS = OPTION_LIST.filter(({ isHidden }) => isHidden !== true);
 
 /** Returns the options for which `getValue` returns a value. That value must be in canonical form. */
 export function buildOptions(getValue: (option: Option) => unknown): GivenOptions {

@@ -312,15 +312,6 @@ export class RegionStates {
     if (!this.hasMultipleInSyncLegs()) edit(this.inconsistent).clearAll();
   }
 
-  /**
-   * Returns a region that a probe may write on an inactive leg. The region is out of sync, so that
-   * the next resync replaces the block even if the probe damages it.
-   */
-  reserveProbeRegion(leg: TrackedLeg): number {
-    if (leg.outOfSync.count === 0) edit(leg.outOfSync).setRange(0, 0);
-    return leg.outOfSync.next(0);
-  }
-
   private hasMultipleInSyncLegs(): boolean {
     let inSyncCount = 0;
     for (const leg of this.legs) if (leg.state === 'in-sync') inSyncCount += 1;

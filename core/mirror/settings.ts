@@ -10,8 +10,6 @@ export interface MirrorSettings {
    * seconds.
    */
   readonly legTimeoutMs?: ((legName: string) => number | undefined) | undefined;
-  /** The rule for ejecting slow legs. By default, a leg is never ejected for being slow. */
-  readonly slowLeg?: SlowLegRule | undefined;
   /** A leg with more new read errors than this within an hour is ejected. */
   readonly maxReadErrors?: number;
   readonly resyncRate?: RateLimits;
@@ -42,8 +40,3 @@ export type ReadPolicy =
   | { readonly kind: 'least-pending' }
   | { readonly kind: 'round-robin' }
   | { readonly kind: 'prefer'; readonly leg: number };
-
-export interface SlowLegRule {
-  readonly times: number;
-  readonly ms: number;
-}

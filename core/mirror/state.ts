@@ -26,7 +26,7 @@ import type { RegionStates } from './region-states.ts';
 import type { RegionDirtyState } from './bitmap/dirty-state.ts';
 import type { PooledRequest } from './io/request-pool.ts';
 import type { ResyncThrottle } from './resync/throttle.ts';
-import type { SlowOperation, LegReason, TakenOver } from '../base/reasons.ts';
+import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 import type { MirrorSettings } from './settings.ts';
 
@@ -168,11 +168,6 @@ export interface LegMonitorContext extends MirrorBase, Geometry, RegionAccess, L
     markUnreachable(leg: Leg, reason: LegReason): void;
     pause(): void;
     probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean;
-    probeInactive(
-      leg: Leg,
-      operation: SlowOperation,
-      done: (errno: number, latencyMs: number) => void,
-    ): boolean;
   };
   /** Detects slow legs (legs/slow-legs.ts). `onSubmit` starts its timer when a bio is submitted. */
   readonly slowLegs: { onSubmit(isRead: boolean): void; stop(): void };

@@ -55,7 +55,11 @@ export function defineForwarder(name: string, state: ServingState): DeviceDefini
     spec: createForwardSpec(sectorsFloor(sizeBytes)),
     blockBytes,
     readOnly: false,
-    options: { ...listPortableOptions(parseOptions(state.options)), exclusive: state.exclusive },
+    // A peer with version 1.0.0-rc.1 can send a value of `slowLeg` that no longer applies.
+    options: {
+      ...listPortableOptions(parseOptions({ ...state.options, slowLeg: undefined })),
+      exclusive: state.exclusive,
+    },
     mirrorUuid: null,
     forward: { mirrorUuid, host, holderId, epoch, legs, ...(access && { access }) },
   };

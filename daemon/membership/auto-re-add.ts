@@ -134,13 +134,11 @@ export class AutoReAdd {
   }
 
   /**
-   * Re-adds a leg if an attempt is due. The attempt is postponed if the leg is absent, or is
-   * still marked as responding too slowly.
-   * `isWaitedFor` means that client I/O is suspended until the leg returns, in which case even a
-   * slow leg is re-added.
+   * Re-adds a leg if an attempt is due. The attempt is postponed if the leg is absent.
+   * `isWaitedFor` means that client I/O is suspended until the leg returns.
    */
   private async pollLeg(status: LegStatus, isWaitedFor: boolean): Promise<void> {
-    const { leg, state, slow } = status;
+    const { leg, state } = status;
     const previousDisk = this.disks.get(leg);
     const disk = isActiveState(state) ? undefined : await this.identifyDisk(status);
     if (disk === undefined) this.disks.delete(leg);
@@ -149,11 +147,6 @@ export class AutoReAdd {
     const needsOperator = !isActiveState(state) && this.findOperatorAction(status) !== null;
     if (needsOperator) this.backoff.reset(leg);
     if (needsOperator || !this.backoff.isDue(status, performance.now(), isWaitedFor)) return;
-    if (slow && !isWaitedFor) {
-      const message = 'the leg is still too slow';
-      this.backoff.postpone(leg, performance.now(), { code: 'busy', message });
-      return;
-    }
     // Try a leg that is still open even if its path is gone, because the attempt closes the leg. An
     // open file keeps a failed filesystem busy, and a deleted file keeps its space.
     const attempt = async (): Promise<void> => {

@@ -19,7 +19,7 @@ interface RetryState {
   nextAttemptMs: number;
   /** The time since which the leg has been in sync, or null while the leg is not in sync. */
   inSyncSinceMs: number | null;
-  /** Why the last attempt failed or was postponed, or null. */
+  /** Why the last attempt failed, or null. */
   lastError: ErrorInfo | null;
   /**
    * True if client I/O is suspended until the leg returns. Such a leg is never given up, and is
@@ -85,12 +85,11 @@ export class ReAddBackoff {
 
   /**
    * Schedules the next attempt one base delay from now, or at once if client I/O is waiting for the
-   * leg. No attempt is counted. `reason` is the obstacle to show in the leg's status.
+   * leg. No attempt is counted.
    */
-  postpone(leg: string, nowMs: number, reason?: ErrorInfo): void {
+  postpone(leg: string, nowMs: number): void {
     const retry = this.retries.get(leg);
     if (retry === undefined) return;
-    retry.lastError = reason ?? retry.lastError;
     retry.nextAttemptMs = nowMs + (retry.isBlockingIo ? 0 : this.delayMs);
   }
 

@@ -45,7 +45,7 @@ import {
   withDefaults,
   type GivenOptions,
 } from '../../core/control/options.ts';
-import { parseReadPolicy, parseSlowLeg } from '../../core/control/option-types.ts';
+import { parseReadPolicy } from '../../core/control/option-types.ts';
 import type { RollbackGuardStore } from '../../core/mirror/superblock/rollback-guard.ts';
 import { LinearTarget } from '../../core/target/linear.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
@@ -271,7 +271,6 @@ export function toMirrorSettings(
     optionCodes: encodeSafetyOptions(given, storedCodes),
     readPolicy,
     legTimeoutMs: (leg) => resolveLegTimeoutMs(legTimeout, leg),
-    slowLeg: parseSlowLeg(options.slowLeg),
     resyncRate: max === 0 ? { min, max: Infinity } : { min: Math.min(min, max), max },
   };
 }

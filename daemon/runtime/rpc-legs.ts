@@ -336,10 +336,8 @@ export const LEG_CALLS = {
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, args.leg);
     const onNotified = (): void => {
-      mirror.slowLegs.whenProbesEnd(leg, (hasEnded) => {
-        if (!hasEnded || leg.isActive) reply.done(false);
-        else leg.whenIdle(() => reply.done(true));
-      });
+      if (leg.isActive) reply.done(false);
+      else leg.whenIdle(() => reply.done(true));
     };
     waitForCommit(mirror, () => {
       if (parts.legSuperblocks === null) onNotified();

@@ -25,7 +25,7 @@ import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { addLegSizes } from './leg-sizes.ts';
 import { legKeySchema, type LegKey } from './leg-keys.ts';
-import { optionsSchema } from '../../core/control/option-schema.ts';
+import { storedOptionsSchema } from '../../core/control/option-schema.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
 import { deviceSpecSchema } from '../spec/schema.ts';
 import { accessRulesSchema } from '../net/access.ts';
@@ -95,7 +95,7 @@ const deviceRecordSchema = z.strictObject({
   name: z.string(),
   spec: deviceSpecSchema,
   readOnly: z.boolean(),
-  options: optionsSchema,
+  options: storedOptionsSchema,
   blockBytes: count.optional(),
   writer: z
     .strictObject({ id: z.string(), number: count, isEpochFixed: z.literal(true).optional() })

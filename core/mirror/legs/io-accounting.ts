@@ -76,9 +76,7 @@ export class LegIoAccounting implements BioObserver, Completion {
     else if (op === REQ_OP.WRITE) latency.history.write.record(bio, latencyMs, latency);
     latency.onResponse(bio, latencyMs);
     if (operation !== null) {
-      latency.sync.record(operation, bio.sectors, latencyMs, latency.lastResponseMs);
-      if (operation === 'metadata-write')
-        latency.onMetadataWrite(request!.regions[bio.tag]!.sector);
+      latency.sync.record(operation, bio.sectors, latencyMs);
     } else if (op === REQ_OP.READ || op === REQ_OP.WRITE) {
       latency.record(op, latencyMs);
       if (op === REQ_OP.WRITE) latency.sync.addCachedWrite(bio.sectors);

@@ -578,8 +578,6 @@ class LegLatency {
   /** The latency of flushes and of writes with FUA, which the averages leave out. */
   sync = new SyncLatency();
   history = createLatencyHistories();
-  /** The device sector of the latest metadata write with FUA. */
-  lastMetadataSector = 0;
   /** True if reads should avoid this leg because other legs are much faster (slow-legs.ts). */
   isSlow = false;
   pendingReads = 0;
@@ -630,15 +628,10 @@ class LegLatency {
     this.lastClientReadMs = this.lastResponseMs;
   }
 
-  onMetadataWrite(sector: number): void {
-    this.lastMetadataSector = sector;
-  }
-
   /** Records a bio that has been in flight for `ageMs`, which is a lower bound of its latency. */
-  onStall(operation: SlowOperation, ageMs: number): void {
+  onStall(operation: Exclude<SlowOperation, 'read'>, ageMs: number): void {
     this.hasStalledBio = true;
-    if (operation === 'read') this.avgLatencyMs[REQ_OP.READ] = Math.max(this.readMs, ageMs);
-    else if (operation === 'write') this.avgLatencyMs[REQ_OP.WRITE] = Math.max(this.writeMs, ageMs);
+    if (operation === 'write') this.avgLatencyMs[REQ_OP.WRITE] = Math.max(this.writeMs, ageMs);
     else {
       const samples = this.sync.samples[operation];
       samples.stalledMs = Math.max(samples.stalledMs, ageMs);

@@ -3,7 +3,7 @@
  *
  * A timer compares the legs while I/O is in flight, separately for each kind of operation that
  * clients wait for. Reads and plain writes are compared by their average latency. Flushes, FUA
- * writes and metadata writes have their own rule (sync-latency.ts). The monitor reacts in three ways:
+ * writes and metadata writes have their own rule (sync-latency.ts). The monitor reacts in two ways:
  *
  * - Avoidance: a leg whose reads are much slower than those of the fastest leg gets `isSlow`,
  *   and the read policy then prefers other legs. Probe reads detect when the leg has recovered. If
@@ -11,12 +11,10 @@
  * - Hedging: a client read that has waited much longer than another leg would need is abandoned,
  *   and the submitter retries it with a new buffer. The old buffer stays reserved until the slow
  *   leg responds (core/block/buffer-ref.ts), and the late result is ignored.
- * - Ejection: writes have to wait for every leg, so the `--slow-leg` option lets the monitor mark a
- *   persistently slow leg as failed. This happens only while all other legs are healthy, so at most
- *   one leg is ejected for being slow. The leg counts as recovered once probes of the operations
- *   that were slow are fast again (heartbeat.ts).
  *
- * None of this warns the operator. Warnings have a much stricter rule (slow-warnings.ts).
+ * Writes have to wait for every leg, up to the leg timeout (timeout.ts).
+ *
+ * Neither reaction warns the operator. Warnings have a much stricter rule (slow-warnings.ts).
  */
 
 import { ERRNO } from '../../base/errno.ts';
@@ -30,12 +28,9 @@ import { EXPIRY_MS, isReadable, SlowLegWarnings } from './slow-warnings.ts';
 import {
   classifySyncOperation,
   OPERATIONS,
-  SYNC_ALLOWANCE_MS,
   SYNC_OPERATIONS,
   type SyncOperation,
 } from './sync-latency.ts';
-import { holdsLastCopy } from './last-copy.ts';
-import { abandonLegBios } from './timeout.ts';
 import type { LegMonitorContext } from '../state.ts';
 import { isOnThisHost } from '../io/read-policy.ts';
 
@@ -48,7 +43,7 @@ const WRITE_CHECK_INTERVAL_MS = 100;
 /** A leg is slow if its latency exceeds that of the fastest leg by SLOW_FACTOR and by a minimum gap. */
 const MIN_READ_GAP_MS = 0.25;
 /**
- * The minimum gap for write latencies, which caches make uneven. The status and ejection require
+ * The minimum gap for write latencies, which caches make uneven. The status requires
  * this gap for reads too, because a few slow reads on a lightly loaded mirror mean little.
  */
 const MIN_REPORTED_GAP_MS = 5;
@@ -62,7 +57,7 @@ const LOCAL_READ_MS = 100;
  */
 const READS_PER_HEDGE = 32;
 const MAX_HEDGE_BUDGET = 256;
-/** How often a leg is probed if it receives no client reads or has been ejected for being slow. */
+/** How often a leg is probed if it receives no client reads. */
 const PROBE_INTERVAL_MS = 1000;
 /** The number of consecutive fast probes after which a leg no longer counts as slow. */
 const FAST_PROBES_TO_RECOVER = 3;
@@ -70,27 +65,7 @@ const FAST_PROBES_TO_RECOVER = 3;
 /** An operation in flight has stalled after this time, plus any allowance for cached writes. */
 const STALL_MS = 1000;
 
-interface SlowLegState {
-  fastProbes: number;
-  /** How long the leg has continuously exceeded the factor of the `--slow-leg` rule. */
-  tooSlowMs: number;
-  /** The operations that were slow when the leg was ejected, or null if it has not been ejected. */
-  readonly ejectedFor: readonly SlowOperation[] | null;
-  /** True from the ejection until the earlier bios are abandoned, or have ended and probing begins. */
-  hasEarlierBios: boolean;
-}
-
-/** A leg's latency as a rounded multiple of the latency of the fastest leg. */
-interface Slowdown {
-  readonly operation: SlowOperation;
-  readonly factor: number;
-  readonly fastestLeg: Leg;
-}
-
-/**
- * Monitors the leg latencies of one mirror. Without `settings.slowLeg`, slow legs are never ejected. If
- * `isEnabled` is false, the monitor does nothing at all.
- */
+/** Monitors the leg latencies of one mirror. If `isEnabled` is false, the monitor does nothing. */
 export class SlowLegMonitor {
   readonly warnings: SlowLegWarnings;
   private readonly mirror: LegMonitorContext;
@@ -99,14 +74,10 @@ export class SlowLegMonitor {
   /** True if the pending check is too far away to hedge a new read in time. */
   private isOnLongInterval = false;
   private nowMs = 0;
-  private elapsedMs = 0;
-  private readonly slowStates = new WeakMap<Leg, SlowLegState>();
+  /** The slow legs, each with its number of consecutive fast probes. */
+  private readonly slowStates = new WeakMap<Leg, { fastProbes: number }>();
   private readonly lastProbeMs = new WeakMap<Leg, number>();
   private readonly probing = new WeakSet<Leg>();
-  private readonly probeWaiters: {
-    readonly leg: Leg;
-    readonly done: (hasEnded: boolean) => void;
-  }[] = [];
   /** The sector of a recent client read, which probes read as well. */
   private probeSector = 0;
   private hasReads = false;
@@ -130,69 +101,31 @@ export class SlowLegMonitor {
     this.warnings.stop();
     this.timer?.cancel();
     this.timer = null;
-    for (const { done } of this.probeWaiters.splice(0)) done(false);
-  }
-
-  /**
-   * Calls `done`, possibly synchronously, once no further probe will write to the leg as an ejected
-   * leg. `done` receives false if the mirror stops first.
-   */
-  whenProbesEnd(leg: Leg, done: (hasEnded: boolean) => void): void {
-    if (this.isEjected(leg)) this.probeWaiters.push({ leg, done });
-    else done(true);
   }
 
   /** Returns true if recent measurements show another leg to be much faster, which may be normal. */
   isSlow(leg: Leg): boolean {
-    if (this.slowStates.get(leg)?.ejectedFor !== null) return this.isEjected(leg);
+    if (!this.slowStates.has(leg)) return false;
     const { history, hasStalledBio } = leg.latency;
     const sinceMs = this.mirror.clock.nowMs() - EXPIRY_MS;
-    return this.listSlowdowns(leg).some(
-      ({ operation }) => hasStalledBio || history[operation].isMeasuredSince(sinceMs),
+    return OPERATIONS.some(
+      (operation) =>
+        this.isClearlySlower(leg, operation) &&
+        (hasStalledBio || history[operation].isMeasuredSince(sinceMs)),
     );
   }
 
-  private get hasEjectionPolicy(): boolean {
-    return this.mirror.settings.slowLeg !== undefined;
-  }
-
-  private isEjected(leg: Leg): boolean {
-    const ejectedFor = this.slowStates.get(leg)?.ejectedFor ?? null;
-    return (
-      ejectedFor !== null && !leg.isActive && !leg.membership.failedByHand && leg.device !== null
-    );
-  }
-
-  private listSlowdowns(leg: Leg): Slowdown[] {
-    const slowdowns: Slowdown[] = [];
-    for (const operation of OPERATIONS) {
-      if (isSync(operation) && !this.isSyncSlow(leg, operation)) continue;
-      const fastestLeg = this.findFastestLeg(operation);
-      if (fastestLeg === null) continue;
-      const legMs = getLatencyMs(leg, operation);
-      const fastestMs = getLatencyMs(fastestLeg, operation);
-      const factor = Math.round(legMs / fastestMs);
-      // Report no slowdown if the factor is below 2, because the leg may be fast again although the
-      // probes have not confirmed that yet.
-      if (legMs - fastestMs >= MIN_REPORTED_GAP_MS && factor >= 2)
-        slowdowns.push({ operation, factor, fastestLeg });
-    }
-    return slowdowns.sort((a, b) => b.factor - a.factor);
+  private isClearlySlower(leg: Leg, operation: SlowOperation): boolean {
+    if (isSync(operation) && !this.isSyncSlow(leg, operation)) return false;
+    const legMs = getLatencyMs(leg, operation);
+    const fastestMs = this.getFastestMs(operation);
+    // With a smaller factor, the leg may be fast again although the probes have not confirmed that yet.
+    return fastestMs > 0 && legMs - fastestMs >= MIN_REPORTED_GAP_MS && legMs >= 1.5 * fastestMs;
   }
 
   private isSyncSlow(leg: Leg, operation: SyncOperation): boolean {
     if (!leg.latency.sync.samples[operation].isLong) return false;
     return isSlower(getLatencyMs(leg, operation), this.getFastestMs(operation), 0);
-  }
-
-  /**
-   * Returns true unless the slowdown rests only on flushes or FUA writes that ended some time ago.
-   * A short series of slow flushes must not count as lasting merely because no flush has followed.
-   */
-  private isOngoing(leg: Leg, { operation }: Slowdown): boolean {
-    if (!isSync(operation)) return true;
-    const { stalledMs, lastSampleMs, typicalMs } = leg.latency.sync.samples[operation];
-    return stalledMs > 0 || this.nowMs - lastSampleMs < STALL_MS + typicalMs;
   }
 
   private scheduleCheck(durationMs: number): void {
@@ -204,9 +137,7 @@ export class SlowLegMonitor {
   private readonly check = (): void => {
     this.timer = null;
     const { ioClient, clock, legs } = this.mirror;
-    const nowMs = clock.nowMs();
-    this.elapsedMs = nowMs - this.nowMs;
-    this.nowMs = nowMs;
+    this.nowMs = clock.nowMs();
     this.hasReads = false;
     this.hasOverdueRead = false;
     for (const { latency } of legs) latency.clearStalls();
@@ -217,18 +148,9 @@ export class SlowLegMonitor {
     const hasRecentRead = legs.some(
       ({ latency }) => this.nowMs - latency.lastClientReadMs < PROBE_INTERVAL_MS,
     );
-    for (const leg of legs) {
-      this.abandonIfStalled(leg);
-      // Without probes, one slow read would get the leg ejected while clients only write.
-      const { isSlow, readMs } = leg.latency;
-      const hasSlowReads = this.hasEjectionPolicy && isSlow && readMs >= MIN_REPORTED_GAP_MS;
-      if ((this.hasReads || hasRecentRead || hasSlowReads) && isReadable(leg)) this.probeIfDue(leg);
-      else if (this.isEjected(leg)) this.probeEjectedIfDue(leg);
-    }
-    if (this.probeWaiters.length > 0)
-      for (const { leg, done } of this.probeWaiters.splice(0)) this.whenProbesEnd(leg, done);
-    if (ioClient.biosInFlight > 0) this.onSubmit(this.hasReads || hasRecentRead);
-    else if (legs.some((leg) => this.isEjected(leg))) this.scheduleCheck(PROBE_INTERVAL_MS);
+    const isReading = this.hasReads || hasRecentRead;
+    for (const leg of legs) if (isReading && isReadable(leg)) this.probeIfDue(leg);
+    if (ioClient.biosInFlight > 0) this.onSubmit(isReading);
   };
 
   private readonly inspectBio = (bio: InFlightBio): void => {
@@ -244,8 +166,7 @@ export class SlowLegMonitor {
 
   /**
    * Records the age of a stalled bio. A stalled leg completes nothing and so produces no latency
-   * samples, which is why that age counts as its latency. Reads count only if the leg can be
-   * ejected, because that releases a client write that waits for a read of checksums.
+   * samples, which is why that age counts as its latency. Stalled reads are hedged instead.
    */
   private recordIfStalled(bio: InFlightBio): void {
     const ageMs = this.nowMs - bio.submittedMs;
@@ -258,10 +179,6 @@ export class SlowLegMonitor {
       if (ageMs >= STALL_MS + latency.sync.allowanceMs) latency.onStall(operation, ageMs);
     } else if (bio.request?.op === REQ_OP.WRITE) {
       latency.onStall('write', ageMs);
-    } else if (bio.request?.op === REQ_OP.READ && this.hasEjectionPolicy) {
-      latency.onStall('read', ageMs);
-      // Probe the other legs, which may have no read latency to compare with yet.
-      this.hasReads ||= leg.isActive;
     }
   }
 
@@ -336,96 +253,16 @@ export class SlowLegMonitor {
     const fastestReader = this.findFastestLeg('read');
     const fastestWriteMs = this.getFastestMs('write');
     for (const leg of this.mirror.legs) {
-      if (this.isEjected(leg)) continue;
       if (isReadable(leg) && fastestReader !== null && readsSlower(leg, fastestReader))
         leg.latency.markSlow();
       const isSlow =
         leg.latency.isSlow ||
         isSlower(leg.latency.writeMs, fastestWriteMs, MIN_REPORTED_GAP_MS) ||
         SYNC_OPERATIONS.some((operation) => this.isSyncSlow(leg, operation));
-      if (isSlow && isReadable(leg)) this.handleSlowLeg(leg);
-      else if (this.slowStates.has(leg)) this.clearSlow(leg);
+      if (isSlow && isReadable(leg)) {
+        if (!this.slowStates.has(leg)) this.slowStates.set(leg, { fastProbes: 0 });
+      } else if (this.slowStates.has(leg)) this.clearSlow(leg);
     }
-  }
-
-  private handleSlowLeg(leg: Leg): void {
-    const slowState = this.slowStates.get(leg);
-    if (slowState === undefined) {
-      this.slowStates.set(leg, {
-        fastProbes: 0,
-        tooSlowMs: 0,
-        ejectedFor: null,
-        hasEarlierBios: false,
-      });
-      return;
-    }
-    const slowdowns = slowState.ejectedFor === null ? this.listSlowdowns(leg) : [];
-    if (slowdowns.length === 0) slowState.tooSlowMs = 0;
-    const measured = slowdowns.find((slowdown) => this.isOngoing(leg, slowdown));
-    if (measured === undefined) return;
-    const { operation, factor, fastestLeg } = measured;
-    // Cap the interval, because idle time between checks says nothing about the leg.
-    const elapsedMs = Math.min(this.elapsedMs, PROBE_INTERVAL_MS);
-    slowState.tooSlowMs =
-      factor >= (this.mirror.settings.slowLeg?.times ?? Infinity)
-        ? slowState.tooSlowMs + elapsedMs
-        : 0;
-    const slowdown = { operation, factor, fasterLeg: fastestLeg.name };
-    if (
-      this.canEject(leg, slowState.tooSlowMs) &&
-      this.mirror.ejectLeg(leg, { code: 'ejected-as-slow', ...slowdown })
-    ) {
-      // A smaller slowdown may be normal for the leg, such as the read latency of a remote leg.
-      const ejectedFor = slowdowns
-        .filter((other) => other.factor * SLOW_FACTOR > factor)
-        .map((other) => other.operation);
-      this.slowStates.set(leg, {
-        ...slowState,
-        fastProbes: 0,
-        ejectedFor,
-        hasEarlierBios: true,
-      });
-    }
-  }
-
-  /**
-   * Stops waiting for the bios of an ejected leg once one of them has stalled. That can happen after
-   * the ejection, if the leg was already slow before it stopped responding. Probes are not
-   * abandoned, because their duration shows whether the leg has recovered.
-   */
-  private abandonIfStalled(leg: Leg): void {
-    const slowState = this.slowStates.get(leg);
-    if (slowState?.hasEarlierBios !== true || !leg.latency.hasStalledBio || leg.isActive) return;
-    slowState.hasEarlierBios = false;
-    abandonLegBios(this.mirror, leg, 'the leg is too slow');
-  }
-
-  private canEject(leg: Leg, tooSlowMs: number): boolean {
-    if (tooSlowMs < (this.mirror.settings.slowLeg?.ms ?? Infinity)) return false;
-    // Never eject a leg that is shared with another host, because that would suspend client I/O
-    // altogether (fencing.ts).
-    if (leg.metadata.mayStartAlone) return false;
-    const areOthersHealthy = this.mirror.legs.every(
-      (other) =>
-        other === leg || (other.reportedState === 'in-sync' && !other.health.isUnreachable),
-    );
-    return areOthersHealthy && !holdsLastCopy(this.mirror, leg) && this.areOthersResponding(leg);
-  }
-
-  /**
-   * Returns true if the other legs have no old bio in flight, or if `leg` has a clearly older one.
-   * The latencies describe the past. If the faster leg has just stopped responding, its latency is
-   * still low, and ejecting `leg` would leave clients waiting for a stalled last leg.
-   */
-  private areOthersResponding(leg: Leg): boolean {
-    let legAgeMs = 0;
-    let otherAgeMs = 0;
-    this.mirror.ioClient.forEachInFlight(({ request, tag, submittedMs }) => {
-      const ageMs = this.nowMs - submittedMs;
-      if (request?.regions[tag]?.device === leg.device) legAgeMs = Math.max(legAgeMs, ageMs);
-      else otherAgeMs = Math.max(otherAgeMs, ageMs);
-    });
-    return otherAgeMs < Math.max(MIN_REPORTED_GAP_MS, legAgeMs - MIN_REPORTED_GAP_MS);
   }
 
   private clearSlow(leg: Leg): void {
@@ -435,7 +272,7 @@ export class SlowLegMonitor {
 
   /**
    * Measures the leg with a probe read if it is slow or has had no recent client read. No client
-   * waits for a probe. After a fast probe, an active slow leg is probed again at the next check, so
+   * waits for a probe. After a fast probe, a slow leg is probed again at the next check, so
    * that it recovers quickly.
    */
   private probeIfDue(leg: Leg): void {
@@ -458,29 +295,6 @@ export class SlowLegMonitor {
     if (isSent) this.probing.add(leg);
   }
 
-  /**
-   * Probes an ejected leg with each of the operations that were slow, in turn. The leg has recovered
-   * after FAST_PROBES_TO_RECOVER fast rounds in a row. The interval starts when a probe completes,
-   * so that even a very slow leg is idle at times and can be re-added manually.
-   */
-  private probeEjectedIfDue(leg: Leg): void {
-    const slowState = this.slowStates.get(leg);
-    const operations = slowState?.ejectedFor ?? [];
-    const operation = operations[(slowState?.fastProbes ?? 0) % operations.length];
-    if (slowState === undefined || operation === undefined) return;
-    if (this.nowMs - (this.lastProbeMs.get(leg) ?? -Infinity) < PROBE_INTERVAL_MS / 2) return;
-    const isSent = this.mirror.heartbeat.probeInactive(leg, operation, (errno, latencyMs) => {
-      this.lastProbeMs.set(leg, this.mirror.clock.nowMs());
-      const gapMs = isSync(operation) ? SYNC_ALLOWANCE_MS : MIN_REPORTED_GAP_MS;
-      const isSlow = isSlower(latencyMs, this.getFastestMs(operation), gapMs);
-      slowState.fastProbes = isSlow ? 0 : slowState.fastProbes + 1;
-      const hasRecovered = slowState.fastProbes >= FAST_PROBES_TO_RECOVER * operations.length;
-      // A leg that fails the probe is no longer merely slow, so drop its history too.
-      if (hasRecovered || errno !== ERRNO.OK) this.slowStates.delete(leg);
-    });
-    if (isSent) slowState.hasEarlierBios = false;
-  }
-
   private evaluateProbe(leg: Leg, latencyMs: number): void {
     const slowState = this.slowStates.get(leg);
     if (slowState === undefined || !leg.latency.isSlow || !leg.isActive) return;
@@ -500,8 +314,8 @@ function isSync(operation: SlowOperation): operation is SyncOperation {
 
 function getLatencyMs({ latency }: Leg, operation: SlowOperation): number {
   if (!isSync(operation)) return operation === 'read' ? latency.readMs : latency.writeMs;
-  const { typicalMs, lastSampleMs } = latency.sync.samples[operation];
-  return lastSampleMs === -Infinity ? typicalMs : Math.max(MIN_LATENCY_MS, typicalMs);
+  const { typicalMs, isEmpty } = latency.sync.samples[operation];
+  return isEmpty ? typicalMs : Math.max(MIN_LATENCY_MS, typicalMs);
 }
 
 function isSlower(durationMs: number, fastestMs: number, minGapMs: number): boolean {

@@ -39,7 +39,6 @@ export function classifySyncOperation(
 
 /** The latest operations of one kind on one leg. */
 class SyncSamples {
-  lastSampleMs = -Infinity;
   /** The age of the oldest operation in flight if that operation has stalled, and otherwise 0. */
   stalledMs = 0;
   private readonly latenciesMs = new Float64Array(WINDOW);
@@ -47,13 +46,16 @@ class SyncSamples {
   private longCount = 0;
   private count = 0;
 
-  add(latencyMs: number, isLong: boolean, nowMs: number): void {
+  add(latencyMs: number, isLong: boolean): void {
     const index = this.count % WINDOW;
     this.count += 1;
     this.latenciesMs[index] = latencyMs;
     this.longCount += Number(isLong) - (this.wasLong[index] ?? 0);
     this.wasLong[index] = Number(isLong);
-    this.lastSampleMs = nowMs;
+  }
+
+  get isEmpty(): boolean {
+    return this.count === 0;
   }
 
   /** True if most of the latest operations were long, or if one has stalled. */
@@ -96,9 +98,9 @@ export class SyncLatency {
       (this.backlogMs[0] ?? 0) + ALLOWANCE_PER_WRITE_MS + sectors * ALLOWANCE_PER_SECTOR_MS;
   }
 
-  record(operation: SyncOperation, sectors: number, latencyMs: number, nowMs: number): void {
+  record(operation: SyncOperation, sectors: number, latencyMs: number): void {
     const isLong = latencyMs > this.allowanceMs + sectors * ALLOWANCE_PER_SECTOR_MS;
-    this.samples[operation].add(latencyMs, isLong, nowMs);
+    this.samples[operation].add(latencyMs, isLong);
     const { backlogMs } = this;
     if (operation === 'flush') {
       backlogMs[1] = backlogMs[0] ?? 0;

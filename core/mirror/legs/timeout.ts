@@ -222,7 +222,7 @@ export class LegTimeoutMonitor {
  * the message `reason`. The bios of a local leg cannot be canceled, so their requests continue with
  * ETIMEDOUT for this leg.
  */
-export function abandonLegBios({ ioClient }: LegMonitorContext, leg: Leg, reason: string): void {
+function abandonLegBios({ ioClient }: LegMonitorContext, leg: Leg, reason: string): void {
   const { device } = leg;
   if (device === null) return;
   if (device.remote !== undefined) {

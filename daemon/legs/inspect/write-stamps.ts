@@ -6,8 +6,6 @@
  * the writes do change the timestamp of a file, or the kernel's write counter of a disk. That value
  * and the leg's key are saved in the device record as a "write stamp". A stamp is taken after the
  * mirror's last write to a leg: when the leg fails, and for all active legs when the device stops.
- * A leg that was ejected for being slow is stamped only when it has recovered or the device stops,
- * because the mirror probes that leg with writes.
  *
  * After the daemon is killed, the active legs have no stamps, and only the write-intent bitmap says
  * where they may differ. Comparing the timestamps of the legs would not help, because a resync or

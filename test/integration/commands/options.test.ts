@@ -13,11 +13,17 @@ import {
   readdirSync,
   readFileSync,
   readlinkSync,
+  writeFileSync,
   rmSync,
   statSync,
 } from 'node:fs';
 
-import { OPTION_LIST, type DeviceOptions, type OptionKey } from '../../../core/control/options.ts';
+import {
+  OPTION_LIST,
+  VISIBLE_OPTIONS,
+  type DeviceOptions,
+  type OptionKey,
+} from '../../../core/control/options.ts';
 import type { ResyncReport, StatsReport } from '../../../core/control/status.ts';
 import {
   serve,
@@ -144,11 +150,10 @@ const CASES: { readonly [K in OptionKey]: OptionCase<K> } = {
     },
   },
   slowLeg: {
-    args: '--slow-leg eject=4/1',
-    value: 'eject=4/1',
-    remote: '&timeout=60',
+    args: '--slow-leg report',
+    value: 'report',
     expectEffect: async () => {
-      expect(await writeToStalledLeg()).toMatchObject({ code: 'ejected-as-slow' });
+      await expectRefused(2, 'use --leg-timeout', 'set data --slow-leg eject=4/1');
     },
   },
   maxReadErrors: {
@@ -401,12 +406,24 @@ describe('dmio assemble', () => {
   });
 });
 
+it('starts a mirror whose record has the slow-leg rule of 1.0.0-rc.1', async () => {
+  await startMirror();
+  await stop();
+  const file = path('state/devices/data.json');
+  const record = JSON.parse(readFileSync(file, 'utf8')) as { options: Record<string, unknown> };
+  record.options['slowLeg'] = 'eject=10/30';
+  writeFileSync(file, JSON.stringify(record));
+  await start();
+  await waitForSync();
+  expect((await getOptions()).slowLeg).toBe('report');
+});
+
 it('lists in the help of dmio set exactly the options that can change at run time', async () => {
   const { stdout } = await dmio('set --help');
   const listed = OPTION_LIST.filter(({ name }) =>
     new RegExp(`^  --(no-)?${name} `, 'm').test(stdout),
   );
-  expect(listed).toEqual(OPTION_LIST.filter(({ change }) => change !== 'never'));
+  expect(listed).toEqual(VISIBLE_OPTIONS.filter(({ change }) => change !== 'never'));
 });
 
 it.each(['', '--checksums off', '--assume-clean'])(

@@ -562,29 +562,6 @@ describe('a slow leg', () => {
     server.signal('SIGCONT');
     expect(legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
   });
-
-  it('is ejected under --slow-leg if it delays writes, and is re-added when it recovers', async () => {
-    const server = await startServer('far', SIZE + MIB);
-    await start('re-add-delay = 0.1\n');
-    await expectRefused(
-      2,
-      'slow-leg "eject=2/1": expected report or eject=',
-      'create x --mirror a b --slow-leg eject=2/1',
-    );
-    const remoteUri = `nbd+unix:///?socket=${path('far.sock')}&timeout=600`;
-    await ok('create data --size 8M --slow-leg eject=10/1 --mirror a.img', remoteUri);
-    await waitForSync();
-    await expectIo('data', 'write -P 1 0 64k');
-    server.signal('SIGSTOP');
-    await expectIo('data', 'write -P 2 0 64k');
-    const [, ejected] = (await status()).legs;
-    expect(ejected).toMatchObject({
-      state: 'failed',
-      cause: { code: 'ejected-as-slow' },
-    });
-    server.signal('SIGCONT');
-    await expectLegsEqual();
-  });
 });
 
 it.each([

@@ -9,7 +9,7 @@ import { chmodSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 
 import { createRequire } from 'node:module';
 import type { Page } from 'puppeteer-core';
 
-import { OPTION_LIST } from '../../../core/control/options.ts';
+import { VISIBLE_OPTIONS } from '../../../core/control/options.ts';
 import { call } from '../../../cli/client/connection.ts';
 import { needs } from '../../support/capabilities.ts';
 import { createFaultyLeg } from '../../support/process/faulty-leg.ts';
@@ -341,7 +341,7 @@ it('mirrors existing data, changes options, shows the last backup, and is not re
   const ids = await page.$$eval('[role=dialog] :is(input, select)', (inputs) =>
     inputs.map(({ id }) => id),
   );
-  const changeable = OPTION_LIST.filter(({ change }) => change !== 'never');
+  const changeable = VISIBLE_OPTIONS.filter(({ change }) => change !== 'never');
   expect(ids).toEqual(changeable.map(({ key }) => `field-${key}`));
   await fill(page, 'legTimeout', '1=7');
   await click(page, SUBMIT);

@@ -23,14 +23,8 @@ export function checkLegRead(sim: Simulation, index: number, bio: Bio): void {
   const { mirror } = sim.daemon;
   const leg = mirror.legs.find(({ name }) => getDiskIndex(name) === index);
   const first = mirror.sectorToRegion(bio.sector);
-  const last = mirror.sectorToRegion(bio.sector - bio.sectors - 1);
-  // The mirror measures the latency of a leg that was ejected as slow by reading the first block of
-  // a region. That read is allowed because its data goes nowhere but back to the same block.
-  const isLatencyProbe =
-    sim.options.slowLeg !== undefined &&
-    bio.sector === first * mirror.regionSectors &&
-    bio.sectors <= mirror.blockSectors;
-  const isInactive = leg?.isActive !== true && !isLatencyProbe;
+  const last = mirror.sectorToRegion(bio.sector + bio.sectors - 1);
+  const isInactive = leg?.isActive !== true;
   const isOutOfSync = leg?.state === 'resyncing' && leg.outOfSync.anyInRange(first, last);
   if (isInactive || isOutOfSync)
     fail(noStaleReadChecker, `leg ${index} was read while stale in regions ${first}..${last}`);

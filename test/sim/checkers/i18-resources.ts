@@ -9,7 +9,6 @@
  * repairs have finished, only the timers of leg probes may remain.
  */
 
-import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
 
@@ -69,13 +68,10 @@ export const resourcesChecker: Checker = {
 
 /**
  * Returns 1 if the mirror needs its probe timer, and 0 otherwise. The mirror periodically probes
- * remote legs and legs that were ejected as slow.
+ * remote legs.
  */
 function countProbeTimers({ daemon: { mirror } }: Simulation): number {
-  const isProbed = (leg: Leg): boolean => {
-    return leg.device?.remote !== undefined || (!leg.isActive && mirror.slowLegs.isSlow(leg));
-  };
-  return mirror.legs.some(isProbed) ? 1 : 0;
+  return mirror.legs.some((leg) => leg.device?.remote !== undefined) ? 1 : 0;
 }
 
 /** Returns the number of timers that periodically replace the connections of remote legs. */

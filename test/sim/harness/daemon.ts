@@ -117,7 +117,6 @@ export class SimDaemon {
       },
       verifyReads: options.verifiesReads,
       avoidsSlowLegs: options.avoidsSlowLegs,
-      slowLeg: options.slowLeg,
       ...(options.remote?.waitsForLastLeg === true && { onPeerLoss: 'wait-for-fence' }),
       onEvent,
       clientLoad: this.clientStats.load,

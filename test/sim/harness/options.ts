@@ -13,7 +13,7 @@
  */
 
 import { Prng } from '../../support/util/prng.ts';
-import type { ReadPolicy, SlowLegRule } from '../../../core/mirror/settings.ts';
+import type { ReadPolicy } from '../../../core/mirror/settings.ts';
 import { DEFAULT_RESYNC_RATE, type RateLimits } from '../../../core/mirror/resync/throttle.ts';
 import type { FrontendConfig } from '../clients/frontend.ts';
 import type { ZeroReporting } from '../devices/disk.ts';
@@ -154,11 +154,6 @@ export interface SimOptions {
    * checks would change the runs of the recorded seeds.
    */
   readonly avoidsSlowLegs: boolean;
-  /**
-   * If present, the mirror ejects a leg that has been `times` times slower than the fastest leg for
-   * `ms` milliseconds.
-   */
-  readonly slowLeg?: SlowLegRule | undefined;
   /** How often a leg starts or stops hanging. */
   readonly stallEvery: number;
   /** How often a leg's device is truncated or restored to its size. If absent, never. */
@@ -354,7 +349,7 @@ function genStallOptions(
 
 /**
  * Returns options in which one leg is permanently slow and legs hang repeatedly. The mirror avoids
- * slow legs for reads, and for two thirds of the seeds it also ejects them.
+ * slow legs for reads.
  */
 export function genSlowLegOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 43);
@@ -365,10 +360,7 @@ export function genSlowLegOptions(seed: number): SimOptions {
     i === slowIndex ? prng.pick([2000, 5000, 20_000]) : us,
   );
   const stalls = { legTimeoutMs: prng.pick([2000, 10_000]), stallEvery: prng.pick([20, 60]) };
-  const slowLeg = prng.pick([undefined, { times: 4, ms: 100 }, { times: 10, ms: 1000 }]);
-  // Make the anchor fast, so that the mirror does not eject it for being slow.
-  if (slowLeg !== undefined) latencyUs[base.anchor] = 20;
-  return { ...base, atlas: 'anchor', latencyUs, ...stalls, avoidsSlowLegs: true, slowLeg };
+  return { ...base, atlas: 'anchor', latencyUs, ...stalls, avoidsSlowLegs: true };
 }
 
 /** Draws the resync and scrub options. */

@@ -35,8 +35,6 @@ import { runLiveCopy } from '../scenarios/live-copy.ts';
 import { forgottenLossMutant } from './faults.ts';
 import { genLegChangeOptions, genOptions, withMetadataFaults } from '../harness/options.ts';
 import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
-import { runStallAfterSlow } from '../scenarios/stall-after-slow.ts';
-import { SlowLegMonitor } from '../../../core/mirror/legs/slow-legs.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { editable } from '../../support/editable.ts';
 
@@ -139,9 +137,6 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     230,
     commitOutdatedUpdates,
   ),
-  mutantFactory(runStallAfterSlow)('eject a slow leg while the other leg is stalled', 337, () =>
-    patchMethod(SlowLegMonitor.prototype, 'areOthersResponding', () => true),
-  ),
   metadataFaultMutant(
     'acknowledge a write after a superblock update that failed on a second leg',
     975,
@@ -209,7 +204,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   defineMutant('do not resync dirty regions after a crash', 3, () =>
     patchMethod(DirtyLog.prototype, 'addInitialDirtyTo', () => undefined),
   ),
-  defineMutant('write the superblock to only one leg', 2, () =>
+  defineMutant('write the superblock to only one leg', 1, () =>
     patchMethod(LegSuperblockStore.prototype, 'planCommit', (_, call) => {
       const plan = call() as { recipients: readonly { leg: Leg }[] };
       const inSync = plan.recipients.filter(({ leg }) => leg.state === 'in-sync');

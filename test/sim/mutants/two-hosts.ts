@@ -71,7 +71,7 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
       ({ mirror }, call) => mirror.peerLossGate ?? call(),
     ),
   ),
-  twoHostMutant('record a returning leg on the in-sync legs first', 45, () =>
+  twoHostMutant('record a returning leg on the in-sync legs first', 266, () =>
     patchMethod(LegSuperblockStore.prototype, 'writeReturningLegsFirst', () => []),
   ),
   twoHostMutant('keep the connections of the previous writer open', 2, () =>

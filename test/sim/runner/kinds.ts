@@ -17,7 +17,6 @@ import { genClientOptions, genStalledClientOptions } from '../clients/options.ts
 import { DOUBLE_EJECTION_CASES, runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { runDegradedCrash } from '../scenarios/degraded-crash.ts';
 import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
-import { runFlapping } from '../scenarios/flapping.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
@@ -39,7 +38,6 @@ import {
   withMetadataFaults,
   type SimOptions,
 } from '../harness/options.ts';
-import { runStallAfterSlow } from '../scenarios/stall-after-slow.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runChecksumCoverage } from '../scenarios/checksum-coverage.ts';
 import { runBadBlocks } from '../scenarios/bad-blocks.ts';
@@ -126,7 +124,6 @@ export const SCENARIO_KINDS = {
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
   'dirty-areas': scriptedKind(0, 50, runDirtyAreas),
-  flapping: scriptedKind(0, 1, runFlapping),
   'double-crash': scriptedKind(0, 500, runDoubleCrash),
   'late-leg': scriptedKind(0, 50, runLateLeg),
   'last-copy': scriptedKind(0, 100, runLastCopy),
@@ -135,7 +132,6 @@ export const SCENARIO_KINDS = {
   'server-restart': scriptedKind(0, 50, runServerRestart),
   'live-copies': scriptedKind(0, 300, runLiveCopy),
   'slow-copies': scriptedKind(0, 4, runSlowResync),
-  'stall-after-slow': scriptedKind(0, 50, runStallAfterSlow),
   'sync-outage': scriptedKind(0, 100, runSyncOutage),
 } as const satisfies Readonly<Record<string, ScenarioKind>>;
 export type KindName = keyof typeof SCENARIO_KINDS;

@@ -1,20 +1,13 @@
-// Tests a mirror with one slow or stalled leg. Reads move to the other leg within milliseconds,
-// and the optional `slowLeg` policy ejects the leg. While the mirror
-// avoids a leg, it sends its own probe reads to find out when the leg has recovered.
+// Tests a mirror with one slow or stalled leg. Reads move to the other leg within milliseconds.
+// While the mirror avoids a leg, it sends its own probe reads to find out when the leg has recovered.
 // slow-warnings.test.ts tests the warnings.
 //
-// A stalled device holds back its bios until `release`. The policy `{ times, ms }` ejects a leg
-// whose latency has been at least `times` times that of the fastest leg for `ms` milliseconds.
+// A stalled device holds back its bios until `release`.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { IoOrigin } from '../../../core/block/buffer-ref.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { runTaskNow } from '../../../core/block/task.ts';
-import { readSectors } from '../../../core/mirror/format/read.ts';
-import { writeRange } from '../../../core/mirror/format/write.ts';
-import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
-import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
@@ -119,122 +112,14 @@ it('keeps a read waiting if both legs are stalled', () => {
   expect(at(requests, 1).errno).toBe(0);
 });
 
-describe('with a policy that ejects slow legs', () => {
-  const write = (mirror: MirrorDevice): RequestResult => submitToMirror(mirror, REQ_OP.WRITE);
-
-  it('ejects a stalled leg after the configured time, and shows it as slow until it responds', () => {
-    const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 3000 } });
-    write(mirror);
-    a.stall();
-    const pending = write(mirror);
-    advanceTime(3000);
-    expect(mirror.legs[0]?.state).toBe('in-sync');
-    expect(pending.errno).toBe(-1);
-    advanceTime(2000);
-    expect(pending.errno).toBe(0);
-    const [ejected] = getMirrorStatus(mirror).legs;
-    expect(ejected).toMatchObject({ state: 'failed', slow: true, outOfSyncBytes: 32_768 });
-    expect(ejected?.reason).toMatchObject({ code: 'ejected-as-slow', fasterLeg: 'b' });
-    a.release();
-    advanceTime(5000);
-    expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'failed', slow: false });
-  });
-
-  it('stops waiting for a write that stalls on a leg just before the leg is ejected', () => {
-    const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 1000 } });
-    // The slow writes cause the ejection, at a time when the last write has not stalled yet.
-    for (let i = 0; i < 4; i += 1) {
-      a.stall();
-      write(mirror);
-      advanceTime(250);
-      a.release();
-      runUntilIdle(mirror.loop);
-    }
-    a.stall();
-    const pending = write(mirror);
-    advanceTime(600);
-    expect([mirror.legs[0]?.state, pending.errno]).toEqual(['failed', -1]);
-    advanceTime(1000);
-    expect(pending.errno).toBe(0);
-  });
-
-  it('ejects the leg that has stopped responding, not a leg that was slower before', () => {
-    const { mirror, a, b, advanceTime } = createFixture({ slowLeg: { times: 4, ms: 1000 } });
-    a.stall();
-    write(mirror);
-    advanceTime(300);
-    a.release();
-    advanceTime(10);
-    write(mirror);
-    advanceTime(200);
-    b.stall();
-    const pending = write(mirror);
-    advanceTime(4000);
-    expect(mirror.legs.map(({ state }) => state)).toEqual(['in-sync', 'failed']);
-    expect(pending.errno).toBe(0);
-  });
-
-  /** Reads one sector of the device as the mirror itself does, for example to load checksums. */
-  function readMetadata(mirror: MirrorDevice, device: MemoryDevice): { isDone: boolean } {
-    const result = { isDone: false };
-    runTaskNow(readSectors(mirror.ioClient, device, 0, 1), () => {
-      result.isDone = true;
-    });
-    runUntilIdle(mirror.loop);
-    return result;
-  }
-
-  it("ejects a leg that stalls on one of the mirror's own reads", () => {
-    const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 1000 } });
-    a.stall();
-    const read = readMetadata(mirror, a);
-    advanceTime(3000);
-    expect([mirror.legs[0]?.state, read.isDone]).toEqual(['failed', true]);
-  });
-
-  it('keeps a leg that had one slow read while clients only write', () => {
-    const { mirror, a, b, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 3000 } });
-    readMetadata(mirror, b);
-    a.stall();
-    readMetadata(mirror, a);
-    advanceTime(500);
-    a.release();
-    for (let i = 0; i < 1000; i += 1) {
-      advanceTime(10);
-      write(mirror);
-    }
-    expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'in-sync', slow: false });
-  });
-
-  it('clears the slow flag when the device of an ejected leg is detached, so that it can be re-added', () => {
-    const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 3000 } });
-    write(mirror);
-    a.stall();
-    write(mirror);
-    advanceTime(5000);
-    expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'failed', slow: true });
-    a.release();
-    advanceTime(10);
-    expect(getMirrorStatus(mirror).legs[0]?.slow).toBe(true);
-    at(mirror.legs, 0).detachDevice();
-    expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'failed', slow: false });
-  });
-
-  it('keeps a stalled leg while another leg has failed', () => {
-    const { mirror, a, b, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 1000 } }, [
-      'a',
-      'b',
-      'c',
-    ]);
-    write(mirror);
-    failLeg(mirror, at(mirror.legs, 1), () => undefined);
-    expect(b.name).toBe('b');
-    a.stall();
-    const pending = write(mirror);
-    advanceTime(9000);
-    expect(mirror.legs[0]?.state).toBe('in-sync');
-    expect(pending.errno).toBe(-1);
-  });
+it('shows a leg with a stalled write as slow, and keeps waiting for that leg', () => {
+  const { mirror, a, advanceTime } = createFixture();
+  submitToMirror(mirror, REQ_OP.WRITE);
+  a.stall();
+  const pending = submitToMirror(mirror, REQ_OP.WRITE);
+  advanceTime(9000);
+  expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'in-sync', slow: true });
+  expect(pending.errno).toBe(-1);
 });
 
 describe('a leg that is slow to make data durable', () => {
@@ -244,10 +129,9 @@ describe('a leg that is slow to make data durable', () => {
   const isFua = ({ flags }: Bio): boolean => (flags & REQ_FLAG.FUA) !== 0;
 
   /** Returns a fixture whose leg b takes `delay.ms` for the bios that `isDelayed` selects. */
-  function createDelayedFixture(isDelayed: (bio: Bio) => boolean, ms: number, ejects = false) {
+  function createDelayedFixture(isDelayed: (bio: Bio) => boolean, ms: number) {
     const fixture = createFixture({
       sectors: DATA_SECTORS,
-      ...(ejects && { slowLeg: { times: 10, ms: 3000 } }),
     });
     const { mirror, b, clock, advanceTime } = fixture;
     const delay = { ms };
@@ -275,69 +159,29 @@ describe('a leg that is slow to make data durable', () => {
     ['fua-write', isFua, REQ_FLAG.FUA],
   ] as const;
 
-  it.each(CASES)('stays ejected until a %s is fast again', (operation, isDelayed, flags) => {
-    const { commitFor, delay, mirror, b, advanceTime } = createDelayedFixture(isDelayed, 200, true);
+  it.each(CASES)('is shown as slow until a %s is fast again', (_, isDelayed, flags) => {
+    const { commitFor, delay, mirror } = createDelayedFixture(isDelayed, 200);
     commitFor(6000, flags);
-    b.bytes.forEach((_, i) => (b.bytes[i] = i % 251));
-    const before = Buffer.from(b.bytes);
-    advanceTime(20_000);
-    expect(getMirrorStatus(mirror).legs[1]).toMatchObject({
-      slow: true,
-      reason: { code: 'ejected-as-slow', operation },
-    });
+    expect(getMirrorStatus(mirror).legs[1]).toMatchObject({ state: 'in-sync', slow: true });
     delay.ms = 0;
-    advanceTime(5000);
-    expect(getMirrorStatus(mirror).legs[1]).toMatchObject({ state: 'failed', slow: false });
-    expect(before.equals(b.bytes)).toBe(true);
-  });
-
-  it('stays ejected while its metadata writes are slow', () => {
-    const isMetadata = (bio: Bio): boolean => isFua(bio) && bio.sector >= DATA_SECTORS;
-    const { mirror, a, b, advanceTime } = createDelayedFixture(isMetadata, 200, true);
-    for (let i = 0; i < 100 && at(mirror.legs, 1).isActive; i += 1) {
-      for (const device of [a, b])
-        runTaskNow(
-          writeRange(mirror.ioClient, device, DATA_SECTORS, new Uint8Array(512)),
-          () => undefined,
-        );
-      runUntilIdle(mirror.loop);
-      advanceTime(200);
-    }
-    advanceTime(10_000);
-    expect(getMirrorStatus(mirror).legs[1]).toMatchObject({
-      slow: true,
-      reason: { code: 'ejected-as-slow', operation: 'metadata-write' },
-    });
+    commitFor(1000, flags);
+    expect(getMirrorStatus(mirror).legs[1]?.slow).toBe(false);
   });
 
   it('tolerates the flushes and FUA writes of a hard disk next to a tmpfs', () => {
-    const { commitFor, events } = createDelayedFixture(
-      (bio) => isFlush(bio) || isFua(bio),
-      60,
-      true,
-    );
+    const { commitFor, mirror } = createDelayedFixture((bio) => isFlush(bio) || isFua(bio), 60);
     commitFor(20_000, REQ_FLAG.FUA);
-    expect(events).toEqual([]);
+    expect(getMirrorStatus(mirror).legs[1]?.slow).toBe(false);
   });
 
   it('tolerates long flushes that follow bursts of writes', () => {
-    const { mirror, advanceTime, events } = createDelayedFixture(isFlush, 8000, true);
+    const { mirror, advanceTime } = createDelayedFixture(isFlush, 8000);
     for (let burst = 0; burst < 7; burst += 1) {
       for (let i = 0; i < 2000; i += 1) submitToMirror(mirror, REQ_OP.WRITE, { sector: i * 2 });
       advanceTime(10);
       const flush = submitToMirror(mirror, REQ_OP.FLUSH);
       while (flush.errno === -1) advanceTime(10);
     }
-    expect(events).toEqual([]);
-  });
-
-  it('tolerates a short series of slow flushes that only reads follow', () => {
-    const { commitFor, read, advanceTime, events } = createDelayedFixture(isFlush, 200, true);
-    commitFor(1800);
-    for (let i = 0; i < 2000; i += 1) {
-      read();
-      advanceTime(10);
-    }
-    expect(events).toEqual([]);
+    expect(getMirrorStatus(mirror).legs[1]?.slow).toBe(false);
   });
 });

@@ -355,10 +355,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'unit/net/server',
       'with a deep queue does not delay a client with a single request',
     ],
-    'a slow leg does not delay reads, and delays writes only up to the configured limit': [
-      'integration/commands/remote-legs',
-      'a slow leg',
-    ],
+    'a slow leg does not delay reads': ['integration/commands/remote-legs', 'a slow leg'],
     'shutdown waits for a slow disk': [
       'unit/daemon/stop',
       'waits beyond the stop timeout while a leg makes progress',
