@@ -3,7 +3,7 @@
  * directory. A run inherits nothing from the previous one but the metadata on the legs, so a start after
  * a crash is like `dmio assemble` on another host.
  */
-import { existsSync, lstatSync, mkdtempSync, readdirSync, rmSync } from 'node:fs';
+import { lstatSync, mkdtempSync, readdirSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { dirname, join, resolve } from 'node:path';
 import { ControlError } from '../core/control/error.ts';
@@ -115,12 +115,12 @@ function removeAbandonedStateDirs(parent: string): void {
     try {
       const stats = lstatSync(dir);
       if (!stats.isDirectory() || stats.uid !== process.geteuid?.()) continue;
-      // A server that has not logged an event yet may be about to lock its directory.
-      if (!existsSync(join(dir, 'events'))) continue;
+      // A server that has not recorded its device yet may be about to lock its directory.
+      if (readdirSync(join(dir, 'devices')).length === 0) continue;
       StateStore.open(dir).close();
       rmSync(dir, { recursive: true });
     } catch {
-      // A running server has locked the directory, or has just removed it.
+      // A running server has locked the directory, or is creating or removing it.
     }
   }
 }

@@ -1,5 +1,5 @@
 /*
- * The command-line flags that `dmio create`, `assemble`, `serve` and `set` share. The flags of the
+ * The command-line flags that `dmio create`, `assemble` and `set` share. The flags of the
  * device options derive from the declarations in core/control/options.ts.
  */
 import { InvalidArgumentError, Option, type Command } from 'commander';

@@ -1,6 +1,6 @@
 /*
  * Declares the options of a device, each exactly once. Everything else derives from `OPTIONS`: the
- * flags of `dmio create`, `assemble`, `serve` and `set`, the control protocol, the device record,
+ * flags of `dmio create`, `assemble` and `set`, the control protocol, the device record,
  * the superblock bytes and `options` in the status. The key `verifyReads` becomes `--verify-reads`.
  * CONTRIBUTING.md describes how to add an option.
  *

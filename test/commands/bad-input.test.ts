@@ -7,7 +7,6 @@
 // expected exit code: 1 (failed), 2 (invalid usage), 3 (daemon unreachable), 4 (no such device or
 // leg), 5 (busy or data would be lost).
 import {
-  copyFileSync,
   existsSync,
   mkdirSync,
   readFileSync,
@@ -27,7 +26,6 @@ import {
   MIB,
   path,
   start,
-  serve,
   dmio,
   ok,
   expectRefused,
@@ -110,8 +108,6 @@ $ create x --mirror a.img b.img --region-size 3K
 2 the region size must be a power of two from 1 KiB to 1 TiB, got 3072
 $ create x --mirror a.img b.img --region-size 2M
 2 region size 2097152 exceeds the size of the device (1048576 bytes)
-$ serve --mirror a.img b.img --socket s.sock --log paper
-2 log "paper": expected native or core
 $ create x --mirror a.img b.img --read-policy prefer=2
 2 read-policy: the leg number must be one of 0, 1
 $ create x/y --mirror a.img b.img
@@ -132,12 +128,16 @@ $ serve --socket s.sock --mirror a.img new.img --create --size 2M
 1 leg F/a.img (1048576 bytes) is too small for a device of 2097152 bytes
 $ serve --socket s.sock --linear a.img --mirror a.img b.img
 2 specify either --mirror LEG LEG... or --linear LEG
-$ serve --socket s.sock --linear a.img --assume-clean
+$ serve --socket s.sock --mirror a.img b.img
+1 there is no mirror on F/a.img, F/b.img: no dmiod superblock was found. To create an empty mirror, add --create. To mirror the data of one leg, add --create --from LEG
+$ serve --socket s.sock --mirror a.img b.img --force
+2 --from, --assume-clean and --force require --create
+$ serve --socket s.sock --linear no.img --size 1M
+4 leg F/no.img does not exist; to create it, use --create --size SIZE
+$ serve --socket s.sock --linear a.img --create --assume-clean
 2 --assume-clean requires --mirror
-$ serve --socket s.sock --linear a.img --allow psk:x
-2 rule psk:x requires TLS and --tls-psk FILE
 $ serve --socket s.sock --linear a.img --port 1
-2 specify exactly one of --socket PATH, --port PORT and --stdio
+2 specify either --socket PATH or --port PORT
 $ serve --socket s.sock --linear a.img --bind ::1
 2 --bind requires --port
 `,
@@ -188,17 +188,6 @@ it('refuses a device name or a leg that is already in use', async () => {
 });
 
 describe('dmio serve', () => {
-  it.each(['--allow uid:0', '--tls required', '--tls-certificates keys', '--tls-verify-clients'])(
-    'refuses access control and TLS options together with --stdio: %s',
-    async (option) => {
-      const message =
-        'standard input and output have no authentication or encryption. Use --socket or --port';
-      const line = `dmio: ${option.replace(/ .*/, '')} cannot be used with --stdio: ${message}\n`;
-      await expectRefused(2, line, `serve --linear new.img --size 1M --create --stdio ${option}`);
-      expect(existsSync('new.img')).toBe(false);
-    },
-  );
-
   it('refuses a port that is in use, and deletes the leg files that it created', async () => {
     const server = createServer().listen(0, '127.0.0.1');
     await once(server, 'listening');
@@ -208,15 +197,6 @@ describe('dmio serve', () => {
     await expectRefused(1, new RegExp(`${port}.* in use`), `serve --port ${port} ${legs}`);
     expect(hashFiles()).toEqual(before);
     server.close();
-  });
-
-  it('refuses to overwrite a filesystem on the second leg, but accepts a copy of the first leg', async () => {
-    makeBadLegs();
-    copyFileSync('fs.img', 'copy.img');
-    createSparseFile('zero.img', 4 * MIB);
-    const message = `${FILESYSTEM_MESSAGE.replace('F/', path('/'))}; it differs from the first leg, so the initial resync would overwrite it. Specify the leg with the data to keep first, and erase the other leg with wipefs -a`;
-    await expectRefused(5, message, 'serve --socket nbd.sock --mirror zero.img fs.img');
-    await serve('--mirror fs.img copy.img');
   });
 });
 

@@ -52,7 +52,8 @@ it.each([
 ])('refuses %s with a one-line error', async (args, message) => {
   createSparseFile('a.img', MIB);
   const expected = message.replaceAll('F/', path('/'));
-  await expectRefused(2, expected, `serve --linear a.img --socket s.sock ${args}`);
+  await start();
+  await expectRefused(2, expected, `create data --linear a.img ${args}`);
 });
 
 it('keeps the cache mode across a restart', async () => {

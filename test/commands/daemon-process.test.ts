@@ -6,8 +6,6 @@
 //
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
-import { writeFileSync } from 'node:fs';
-
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 import {
@@ -95,16 +93,10 @@ describe('dmio serve', () => {
     expect(await serve.stop()).toBe(0);
   });
 
-  it.each([
-    // Each row has a label, the libnbd method that starts the server, and a prefix for its command.
-    ['a socket that the client passes in', 'connect_systemd_socket_activation', []],
-    ['stdin and stdout', 'connect_command', []],
-    ['a socket and a pipe', 'connect_command', ['sh', '-c', '"$@" | cat', 'sh']],
-  ])('serves one client on %s', (_, connect, wrapper) => {
+  it('serves a socket that the client passes in', () => {
     createSparseFile(sandbox.path('a.img'), 2 ** 20);
-    const stdio = connect === 'connect_command' ? ['--stdio'] : [];
-    const command = [...wrapper, process.execPath, DMIO, 'serve', '--linear', 'a.img', ...stdio];
-    const code = `h.set_export_name("data"); h.${connect}(${JSON.stringify(command)}); print(len(h.pread(h.get_size(), 0)))`;
+    const command = [process.execPath, DMIO, 'serve', '--linear', 'a.img'];
+    const code = `h.set_export_name("data"); h.connect_systemd_socket_activation(${JSON.stringify(command)}); print(len(h.pread(h.get_size(), 0)))`;
     const result = runSync(sandbox.dir, 'nbdsh', '-c', code);
     expect(result).toMatchObject({ code: 0, stdout: '1048576\n', stderr: '' });
   });
@@ -120,31 +112,4 @@ describe('dmio serve', () => {
     for (let attempt = 0; attempt < 3; attempt += 1) expect(dmio(sandbox.dir, 'ls').code).toBe(0);
     expect(await serve.stop()).toBe(0);
   });
-
-  it.each([
-    ['SIGTERM', false],
-    ['SIGTERM', true],
-    ['the client of --stdio', true],
-  ])(
-    'warns at exit only if a leg without metadata is out of sync: ended by %s, degraded: %s',
-    async (stopMethod, isDegraded) => {
-      for (const leg of ['a.img', 'b.img']) writeFileSync(sandbox.path(leg), Buffer.alloc(2 ** 20));
-      const isStdio = stopMethod !== 'SIGTERM';
-      const listenArgs = isStdio ? ['--stdio'] : ['--socket', 'nbd.sock'];
-      const command = ['--control', 'control.sock', 'serve', '--mirror', 'a.img', 'b.img'];
-      // Stdin reaches end of file once the file "gone" exists, which disconnects the --stdio
-      // client.
-      const client = 'exec "$@" < <(until [ -e gone ]; do sleep 0.1; done)';
-      const wrapper = isStdio ? ['bash', '-c', client, 'bash'] : [];
-      const serve = startWithWrapper(wrapper, sandbox.dir, DMIO, ...command, ...listenArgs);
-      await serve.waitUntil(() => dmio(sandbox.dir, 'ls').code === 0);
-      ok('wait', 'data', '--in-sync', '--timeout', '60');
-      if (isDegraded) ok('leg', 'fail', 'data', 'a.img');
-      if (isStdio) writeFileSync(sandbox.path('gone'), '');
-      expect(await (isStdio ? serve.exited : serve.stop())).toBe(0);
-      const warning = `these legs are not in sync, so do not use them as the source (--from) of a new mirror: ${sandbox.path('a.img')} (failed)`;
-      // Check only the last line of stderr, because log lines may precede the warning.
-      expect(serve.stderr.trimEnd().split('\n').at(-1)).toBe(isDegraded ? warning : '');
-    },
-  );
 });

@@ -3,7 +3,7 @@
 //
 // The demo runs a daemon that exports a 1 GiB device named "demo", and keeps its files in var/
 // below the working directory.
-import { existsSync, mkdirSync, readdirSync, symlinkSync } from 'node:fs';
+import { existsSync, mkdirSync, readdirSync, symlinkSync, rmSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
 import { startProgram } from '../support/process/programs.ts';
@@ -74,6 +74,11 @@ it('the demo serves unmodified clients, and keeps its data across a restart', as
     'Images are identical.',
   );
   expect(await second.stop()).toBe(0);
+
+  rmSync(join(dir, 'var/state'), { recursive: true });
+  const withoutState = await startDemo();
+  expectSuccess('qemu-io', '-f', 'raw', '-c', 'read -P 7 1234567 99999', uri);
+  expect(await withoutState.stop()).toBe(0);
 }, 600_000);
 
 it.each([

@@ -31,7 +31,7 @@ import { serveWithBadSector } from '../support/process/bad-sector.ts';
 
 const LEG_BYTES = 16 * MIB;
 /** The start of a `dmio serve` command line, for tests that expect the command to fail. */
-const SERVE = 'serve --socket nbd.sock --engine node';
+const SERVE = 'serve --socket nbd.sock';
 
 /**
  * Runs a shell command in the test's directory and returns its trimmed stdout. Throws if the
@@ -123,14 +123,13 @@ describe('an md member whose superblock is at its end', () => {
     await ok(command, '--force');
   });
 
-  it.each([
-    '--mirror a.img md.img',
-    '--mirror a.img md.img --create',
-    '--mirror a.img md.img --create --log core',
-  ])('is not overwritten by serve %s', async (options) => {
-    await expectError(MEMBER_ERROR, `${SERVE} ${options}`);
-    expect(hashFile('md.img')).toBe(before);
-  });
+  it.each(['--mirror a.img md.img --create', '--mirror a.img md.img --create --from a.img'])(
+    'is not overwritten by serve %s',
+    async (options) => {
+      await expectError(MEMBER_ERROR, `${SERVE} ${options}`);
+      expect(hashFile('md.img')).toBe(before);
+    },
+  );
 
   it('is not overwritten by leg add, leg replace or leg re-add', async () => {
     await start();
@@ -213,20 +212,21 @@ describe('probing a leg', () => {
 });
 
 describe('two legs with diverged copies of one filesystem', () => {
-  it.each(['', '--create', '--create --log native', '--create --metadata external:.'])(
-    'serve %s overwrites the second leg only after wipefs',
-    async (options) => {
-      makeImage('old.img', 'mkfs.ext4 -q @; cp @ new.img; e2label new.img newer');
-      const before = [hashFile('old.img'), hashFile('new.img')];
-      const refusal = /new\.img contains a filesystem .*data to keep first, .*wipefs -a/;
-      await expectRefused(5, refusal, `${SERVE} --mirror old.img new.img ${options}`);
-      expect([hashFile('old.img'), hashFile('new.img')]).toEqual(before);
-      shell('wipefs -a old.img');
-      await serve(`--mirror new.img old.img ${options}`);
-      await waitForSync();
-      expect(shell('e2label old.img')).toBe('newer');
-    },
-  );
+  it('are served only after --from and --force have chosen the copy to keep', async () => {
+    makeImage('old.img', 'mkfs.ext4 -q @; cp @ new.img; e2label new.img newer');
+    const before = [hashFile('old.img'), hashFile('new.img')];
+    const args = '--mirror old.img new.img --create';
+    for (const from of ['', '--from new.img'])
+      await expectRefused(
+        5,
+        /old\.img contains a filesystem .*--force/,
+        `${SERVE} ${args} ${from}`,
+      );
+    expect([hashFile('old.img'), hashFile('new.img')]).toEqual(before);
+    await serve(`${args} --from new.img --force`);
+    await waitForSync();
+    expect(shell('e2label old.img')).toBe('newer');
+  });
 });
 
 describe('the size of a mirror that keeps the data of a leg', () => {
@@ -239,7 +239,11 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     createSparseFile('b.img', LEG_BYTES);
     createSparseFile('small.img', 12 * MIB);
     const before = hashFile('a.img');
-    await expectRefused(5, TOO_SMALL, `${SERVE} --create ${mode} --mirror a.img b.img --size 12M`);
+    await expectRefused(
+      5,
+      TOO_SMALL,
+      `${SERVE} --create --from a.img --mirror a.img b.img --size 12M`,
+    );
     await start();
     await expectRefused(
       5,

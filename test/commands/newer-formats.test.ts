@@ -108,7 +108,7 @@ describe('a leg of a later version', () => {
     editSuperblocks('b.img', toVersion2);
     const before = hashFiles('a.img', 'b.img');
     rmSync('state', { recursive: true });
-    for (const flags of ['', '--create --size 16M', '--log core', '--read-only'])
+    for (const flags of ['', '--create --size 16M', '--create --force', '--read-only'])
       await expectRefused(
         1,
         'superblock version 2',

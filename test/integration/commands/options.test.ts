@@ -426,7 +426,7 @@ it('lists in the help of dmio set exactly the options that can change at run tim
   expect(listed).toEqual(VISIBLE_OPTIONS.filter(({ change }) => change !== 'never'));
 });
 
-it.each(['', '--checksums off', '--assume-clean'])(
+it.each(['', '--force', '--assume-clean'])(
   'does not revive replaced legs with dmio serve --create %s',
   async (options) => {
     const command = `--mirror a.img b.img --create --size 4M ${options}`.trim();

@@ -14,7 +14,7 @@ const dir = createTempDir();
 it(`dmiod passes every NBD conformance check on the ${effectiveEngine()} engine`, async () => {
   const legs = ['a.img', 'b.img'].map((name) => join(dir, name));
   for (const leg of legs) createSparseFile(leg, 2 ** 27);
-  const mirror = ['--mirror', ...legs, '--assume-clean', '--name', 'disk'];
+  const mirror = ['--mirror', ...legs, '--create', '--name', 'disk'];
   const server = await startServe(dir, ...mirror, '--socket', 'nbd.sock');
   const results = await runChecks(/at (\S+)/.exec(server.stdout)?.[1] ?? '');
   expect(results.length).toBeGreaterThan(50);

@@ -139,12 +139,13 @@ export function getDaemon(): Daemon {
 }
 
 /**
- * Starts `dmio serve`, a daemon without a state directory, and resolves once it is ready. Fails the
+ * Starts `dmio serve`, and resolves once it is ready. Fails the
  * test if the command exits instead. The server runs until `stop` is called. For example:
  * `serve('--mirror a b --create --size 4M')`.
  */
 export async function serve(...[line = '', ...extraArgs]: readonly string[]): Promise<void> {
-  const command = `serve --socket nbd.sock --engine node ${line}`;
+  writeFileSync('serve.toml', 'engine = "node"');
+  const command = `serve --socket nbd.sock --config serve.toml ${line}`;
   let failure: RunResult | undefined;
   serving = dmio(command, ...extraArgs).then((result) => (failure = result));
   // Wait for the control socket or a startup failure. The socket is created last, so its existence

@@ -1,5 +1,8 @@
 // Runs `dmio`, `dmiod` and `dmio serve` as real processes. Importing this module registers a hook
 // that kills any remaining process after each test.
+import { writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
 import { probeRing } from '../../../daemon/uring/probe.ts';
 import { runSync } from './run.ts';
 import type { RunResult } from './run.ts';
@@ -96,6 +99,7 @@ export async function startDaemon(
 
 /** Starts `dmio serve` on TEST_ENGINE and waits until it prints its address. */
 export async function startServe(dir: string, ...args: readonly string[]): Promise<TestProcess> {
-  const serve = startProgram(dir, DMIO, 'serve', ...args, ...ENGINE_ARGS);
+  writeFileSync(join(dir, 'serve.toml'), `engine = "${TEST_ENGINE}"`);
+  const serve = startProgram(dir, DMIO, 'serve', ...args, '--config', 'serve.toml');
   return serve.waitUntil(() => /^serving .* at .*\n/.test(serve.stdout));
 }

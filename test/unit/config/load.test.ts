@@ -102,7 +102,7 @@ const BAD_CONFIGS: readonly (readonly [string, number, string])[] = [
     2,
     'key "listen.1": 0.0.0.0 is reachable from other hosts, but TLS is not ' +
       'required. Require TLS, or allow unencrypted connections with ' +
-      '--allow-plain-tcp (in the config file: allow-plain-tcp = true)',
+      'allow-plain-tcp = true in the config file, or with dmiod --allow-plain-tcp',
   ],
   ['[tls]\nmode = "on"', 2, 'key "tls.mode": expected one of off, selective, required'],
   ['[tls]\nmode = "required"', 1, 'key "tls": expected certificates = DIR or psk-file = FILE'],

@@ -45,7 +45,7 @@ export const FEATURES = [
   'TLS with a pre-shared key',
   'TLS is enforced',
   'resized device',
-  'stdin and stdout, socket activation',
+  'socket activation',
 ] as const;
 type Feature = (typeof FEATURES)[number];
 

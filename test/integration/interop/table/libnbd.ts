@@ -267,11 +267,11 @@ print(h.get_size())`;
       String(2 * MIB),
     );
   },
-  'stdin and stdout, socket activation': async (server) => {
+  'socket activation': async (server) => {
     server.createFile('own', MIB);
     const serve = [process.execPath, DMIO, 'serve', '--linear', join(server.dir, 'own')];
-    const command = JSON.stringify([...serve, '--stdio']);
-    const code = `h.connect_command(${command})
+    const command = JSON.stringify(serve);
+    const code = `h.connect_systemd_socket_activation(${command})
 h.pwrite(b"xyz" * ${MIB / 4}, 5); h.flush()
 print(h.get_size(), h.pread(${MIB / 2}, 5) == (b"xyz" * ${MIB / 4})[:${MIB / 2}])`;
     expect((await server.sh('nbdsh', '-c', code)).trim()).toBe(`${MIB} True`);

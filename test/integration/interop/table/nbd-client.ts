@@ -117,5 +117,5 @@ export const NBD_CLIENT: Column = {
     server.growExport();
     expect(await connectUnix(server, 'grow')).toContain('size = 2MB');
   },
-  'stdin and stdout, socket activation': 'nbd-client cannot start a server',
+  'socket activation': 'nbd-client cannot start a server',
 };

@@ -241,5 +241,5 @@ export const QEMU: Column = {
   'resized device': async (server) => {
     expect(await readSize(server, server.growExport())).toBe(2 * MIB);
   },
-  'stdin and stdout, socket activation': 'qemu cannot start a server',
+  'socket activation': 'qemu cannot start a server',
 };
