@@ -107,15 +107,8 @@ export interface StateFileUnwritable {
   readonly code: 'state-file-unwritable';
   readonly path: string;
   readonly errno: string;
-  /**
-   * The consequence for the mirror:
-   *
-   * - `writes-fail`: the file is the only place that stores the leg states, so a client write fails
-   *   if it requires a change of those states.
-   * - `no-rollback-check`: the legs store the states too, so I/O continues. But the next start may
-   *   not notice that all available legs are outdated, because that check relies on the file.
-   */
-  readonly effect: 'writes-fail' | 'no-rollback-check';
+  /** I/O continues, but the next start may not notice that all available legs are outdated. */
+  readonly effect: 'no-rollback-check';
 }
 
 /**

@@ -84,7 +84,7 @@ export class Growth {
     this.checkLegs();
     const small = mirror.legs.find((leg) => this.getCapacity(leg) < this.request.sectors);
     if (small !== undefined) throw new ChangeError({ code: 'leg-too-small', leg: small.name });
-    for (const leg of mirror.dirtyLog.isOnLegs ? this.reAddCounts.keys() : []) {
+    for (const leg of this.reAddCounts.keys()) {
       // A crash may have interrupted an earlier move.
       yield* this.wipeOldMetadata(leg);
       const deviceSectors = chooseMetadataEnd(measureLeg(leg), mirror);
@@ -100,8 +100,7 @@ export class Growth {
   }
 
   private getCapacity(leg: Leg): number {
-    const sizes = measureLeg(leg);
-    return this.mirror.dirtyLog.isOnLegs ? computeGrownCapacity(sizes, this.mirror) : sizes.sectors;
+    return computeGrownCapacity(measureLeg(leg), this.mirror);
   }
 
   /**
@@ -236,9 +235,8 @@ export class Growth {
     yield* this.commitIdle();
     if (mirror.checksums?.hasPending === true) throwIfFailed(ERRNO.EIO, null);
     try {
-      const legs = mirror.dirtyLog.isOnLegs ? mirror.legs : [];
       yield* this.writeBitmap(
-        new Map(legs.map((leg) => [leg, leg.deviceSectors])),
+        new Map(mirror.legs.map((leg) => [leg, leg.deviceSectors])),
         request.sectors,
       );
       this.checkLegs();
@@ -261,8 +259,8 @@ export class Growth {
   }
 
   /**
-   * Writes the bitmap for a mirror of `sectors` to the given device sizes of the legs, or to the
-   * external metadata file. Added space is dirty, so that a leg that has missed the growth gets it.
+   * Writes the bitmap for a mirror of `sectors` to the given device sizes of the legs.
+   * Added space is dirty, so that a leg that has missed the growth gets it.
    */
   private *writeBitmap(ends: ReadonlyMap<Leg, number>, sectors: number): Task {
     const { mirror } = this;

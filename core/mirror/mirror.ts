@@ -218,7 +218,7 @@ export class MirrorDevice {
 
   /** Checksums require metadata on the legs, and regions at least as large as a checksum block. */
   get canKeepChecksums(): boolean {
-    return this.dirtyLog.isOnLegs && this.regionSectors >= CHECKSUM_BLOCK_SECTORS;
+    return this.dirtyLog.isPersistent && this.regionSectors >= CHECKSUM_BLOCK_SECTORS;
   }
 
   private createChecksums(isEnabled: boolean, trust: ChecksumTrust): Checksums | null {
@@ -596,7 +596,7 @@ export class MirrorDevice {
   /**
    * Checks the metadata found on an inactive leg that is about to be re-added. Returns the reason
    * why the leg's content cannot be trusted, or null if the leg is unchanged since it became
-   * inactive. Always returns null if the legs have no superblocks.
+   * inactive.
    */
   checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
     return this.options.superblockStore.checkReturningLeg?.(leg, metadata) ?? null;

@@ -22,7 +22,7 @@ export interface MirrorOptions extends MirrorSettings {
   readonly allocate?: AllocateBytes;
   /** Compares whole chunks of legs. Native code takes a third of the time of the default. */
   readonly compareBytes?: CompareBytes;
-  /** Persists the leg states, in superblocks on the legs or in a file apart from the legs. */
+  /** Persists the leg states. */
   readonly superblockStore: SuperblockStore;
   readonly sectors: number;
   /** The region size in sectors: a power of two, at least 2. */
@@ -55,7 +55,7 @@ export interface MirrorOptions extends MirrorSettings {
    */
   readonly isShared?: (legName: string) => boolean;
   /**
-   * Whether to store data checksums. They are stored only if the metadata is on the legs, and only
+   * Whether to store data checksums. They are stored only
    * on legs with space for them. The default is false.
    */
   readonly keepsChecksums?: boolean | undefined;
@@ -70,7 +70,7 @@ export interface MirrorOptions extends MirrorSettings {
   };
   /** The logical block size, if it must not follow the legs. No leg may have larger blocks. */
   readonly blockBytes?: number | undefined;
-  /** The persistent write-intent bitmap. Without one, all regions need a resync after a crash. */
+  /** The persistent write-intent bitmap. A read-only mirror has none. */
   readonly dirtyLog?: DirtyLogOptions;
   /**
    * The generation at which bits of the write-intent bitmap were last cleared. Defaults to

@@ -278,12 +278,7 @@ export interface ResyncWaiter {
 
 interface DirtyLogOps {
   readonly dirtyState: RegionDirtyState;
-  /**
-   * True if the bitmap is stored on the legs, together with the out-of-sync bitmaps and the
-   * superblocks.
-   */
-  readonly isOnLegs: boolean;
-  /** True if the bitmap and the out-of-sync bitmap of each leg are stored. */
+  /** False for a read-only mirror, which stores no metadata. */
   readonly isPersistent: boolean;
   markDirty(waiter: DirtyBitWaiter): void;
   /**
@@ -291,7 +286,6 @@ interface DirtyLogOps {
    * needs no source.
    */
   readsZeros(region: number): boolean;
-  onUnflushedWrite(): void;
   /**
    * Durably stores the out-of-sync bitmaps of the legs with these slot numbers. This must precede a
    * superblock update that lists such a leg as resyncing, because a resync after a crash would

@@ -255,7 +255,7 @@ export class LegChecksums {
         differing.push(block);
     }
     if (differing.length === 0) return { mismatches: [], suspects: [] };
-    const dump = await readLegDump(this.device, this.metadata.ends.superblocks);
+    const dump = await readLegDump(this.device, this.metadata.deviceSectors);
     const isStillClean = createCleanPredicate(dump);
     const isCorrupt: BlockPredicate = (block) => this.isClean(block) && isStillClean(block);
     return {

@@ -197,10 +197,6 @@ export class LegHotAdder {
     await runner.call('check-leg', { leg, replaces, device });
     // The record has to list a new leg, so try it before anything on the leg is erased.
     if (leg === null) await this.context.saveRecord();
-    // The following steps replace the leg's key and write stamp in the device record, which may be the
-    // only evidence that the leg needs a full resync.
-    if (leg !== null && validated.kind !== 'bitmap-resync')
-      await runner.call('record-full-resync', { leg });
     if (this.context.preallocates && validated.kind !== 'bitmap-resync')
       await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');

@@ -24,7 +24,6 @@ import {
   ejectStoppingLeg,
   validateLegDevice,
   reAddLeg,
-  recordFullResync,
   removeLeg,
   waitForCommit,
 } from '../../core/mirror/legs/membership.ts';
@@ -237,8 +236,7 @@ export const LEG_CALLS = {
   }),
   /** Passes a state file to a mirror that has none. */
   'set-state-file': defineCall<LegHandle | null, null>((parts, file, reply) => {
-    if (file !== null)
-      parts.rollbackGuard?.setFile(new MirrorStateFile(parts.attach(file), 'no-rollback-check'));
+    if (file !== null) parts.rollbackGuard?.setFile(new MirrorStateFile(parts.attach(file)));
     reply.done(null);
   }),
   /**
@@ -364,16 +362,6 @@ export const LEG_CALLS = {
         leg.detachDevice();
         reply.done(detached);
       });
-    });
-  }),
-  /** Stores that an inactive leg needs a full resync (see `recordFullResync`). */
-  'record-full-resync': defineCall<{ leg: string }, null>((parts, args, reply) => {
-    const mirror = requireMirror(parts);
-    const leg = requireLeg(mirror, args.leg);
-    checkLegIdle(leg);
-    recordFullResync(mirror, leg, (errno) => {
-      if (errno === 0) reply.done(null);
-      else reply.reject(commitFailedError(mirror, errno));
     });
   }),
   /**

@@ -3,8 +3,7 @@
  * overview and `USAGE` for the options.
  *
  * A seed selects one reproducible run from a family of scenarios, called a kind. A mutant is a
- * deliberately injected bug that the simulator must detect. With `--small`, `--kind` instead
- * selects the log type, which is the place where the mirror keeps its write-intent bitmap.
+ * deliberately injected bug that the simulator must detect.
  */
 
 import { availableParallelism } from 'node:os';
@@ -12,7 +11,6 @@ import { parseArgs } from 'node:util';
 import { runExhaustive } from './runner/exhaustive.ts';
 import { MUTANT_SUITES, runMutants, type MutantSuite } from './mutants/runner.ts';
 import { KIND_NAMES, resolveKind, type KindName } from './runner/kinds.ts';
-import { LOG_TYPES } from './harness/options.ts';
 import { runKeptSteps, runMinimize, runSingleSeed, runSeedBatch } from './runner/commands.ts';
 
 const USAGE = `usage: main.js [--kind K] [--seed N] [--count C] [--trace]   run seeds N .. N+C-1
@@ -20,10 +18,9 @@ const USAGE = `usage: main.js [--kind K] [--seed N] [--count C] [--trace]   run 
        with either: [--jobs J]                       use J processes (default: one per CPU)
        main.js [--kind K] --seed N --minimize        reduce a failing seed to a few steps
        main.js [--kind K] --seed N --keep STEPS      replay the steps that --minimize printed
-       main.js [--kind L] --small N [--faults 2]     run every scenario of up to N requests
+       main.js --small N [--faults 2]                run every scenario of up to N requests
        main.js [--kind S] --mutants                  check that every injected bug is detected
 K: mix, or one of ${KIND_NAMES.join(', ')}
-L: a log type: ${LOG_TYPES.join(', ')}
 S: a mutant suite: ${Object.keys(MUTANT_SUITES).join(', ')}
 The exit code is 1 if something failed.`;
 
@@ -63,7 +60,7 @@ async function main(): Promise<number> {
   const seed = parseNumber('seed', values.seed);
   const count = parseNumber('count', values.count);
   const { hours } = values;
-  const kindArg = values.kind ?? (hours === undefined ? 'core' : 'mix');
+  const kindArg = values.kind ?? (hours === undefined ? 'native' : 'mix');
   if (values.help) {
     console.log(USAGE);
     return 0;
@@ -73,11 +70,7 @@ async function main(): Promise<number> {
   if (values.small !== undefined) {
     const maxFaults = parseNumber('faults', values.faults);
     if (maxFaults > 2) throw new Error('--faults: expected 0, 1 or 2');
-    return runExhaustive(
-      parseNumber('small', values.small),
-      maxFaults,
-      parseChoice(LOG_TYPES, kindArg),
-    );
+    return runExhaustive(parseNumber('small', values.small), maxFaults);
   }
   const kind = parseChoice<KindName | 'mix'>(['mix', ...KIND_NAMES], kindArg);
   const seedKind = resolveKind(kind, seed);

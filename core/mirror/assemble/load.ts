@@ -1,15 +1,14 @@
 /*
  * Turns an assembly plan into the options from which a running mirror is constructed.
  *
- * Starting a mirror whose legs have superblocks (native metadata) takes three steps:
+ * Starting a writable mirror takes three steps:
  *
  * 1. `planAssemblyWithBitmaps` selects the authoritative superblock and plans each leg's state.
  * 2. `loadMirrorBitmap` reads the write-intent bitmap from the in-sync legs.
  * 3. `buildNativeOptions` creates the superblock store, the bitmap store and the options of each
  *    leg.
  *
- * If the legs have no metadata, the only superblock is in the mirror state file, and the steps are
- * `planAssemblyFromStateFile` and `buildStateFileOptions`.
+ * A read-only mirror stores nothing, and uses `buildReadOnlyOptions` instead.
  */
 
 import { assert } from '../../base/assert.ts';
@@ -19,9 +18,7 @@ import type { DmIoClient } from '../../dm-io/client.ts';
 import { planAssembly, type NativeAssembly, type NativeLegPlan } from './select-superblock.ts';
 import type { NativeLegInput } from './no-divergent-writes.ts';
 import { countRegions } from '../format/describe.ts';
-import { STATE_FILE_SECTORS } from '../format/layout.ts';
 import { readBitmap } from '../format/read.ts';
-import { FileSuperblockStore } from '../superblock/file-store.ts';
 import { MirrorStateFile } from '../superblock/state-file.ts';
 import { RollbackGuardStore } from '../superblock/rollback-guard.ts';
 import { LegSuperblockStore, type InitialLegInfo } from '../superblock/leg-store.ts';
@@ -58,8 +55,8 @@ export interface MirrorLoadOptions {
 }
 
 /**
- * The region states and out-of-sync bitmaps, either merged from the in-sync legs
- * (`loadMirrorBitmap`) or read from the mirror state file.
+ * The region states and out-of-sync bitmaps, merged from the in-sync legs
+ * (`loadMirrorBitmap`).
  */
 export type LoadedBitmap = Pick<MergedBitmap, 'states' | 'getOutOfSync'>;
 
@@ -139,8 +136,7 @@ export function loadMirrorBitmap(
 }
 
 /**
- * Returns the options for a mirror whose superblocks and bitmaps are stored on the legs. Performs
- * no I/O.
+ * Returns the options for a writable mirror. Performs no I/O.
  */
 export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOptions {
   const { assembly, bitmap } = options;
@@ -183,41 +179,7 @@ export function withRollbackGuard(
   file: BlockDevice | null,
   last: CommonSuperblock,
 ): RollbackGuardStore {
-  return new RollbackGuardStore(
-    superblockStore,
-    file && new MirrorStateFile(file, 'no-rollback-check'),
-    last,
-  );
-}
-
-/**
- * Returns the options for a mirror whose legs have no metadata.
- *
- * `file` is the mirror state file, or null if the leg states are not persisted at all. While that
- * file cannot be written, client writes that need a superblock update fail. `bitmap` is the bitmap
- * read from that file (external metadata), or null if the file stores no bitmap.
- */
-export function buildStateFileOptions(
-  options: MirrorLoadOptions,
-  file: BlockDevice | null,
-  bitmap: LoadedBitmap | null = null,
-): LoadedMirrorOptions {
-  const { authoritative, legs: plans } = options.assembly;
-  const legs = plans.map((plan) => ({
-    ...buildLegOptions(plan, options),
-    ...(bitmap !== null && computeOutOfSync(plan, bitmap, authoritative)),
-  }));
-  const baseOptions = buildBaseOptions(options, legs);
-  if (file === null) return { ...baseOptions, superblockStore: new NullSuperblockStore() };
-  // An external metadata file starts with the superblocks, so that its bitmap can grow.
-  const endSector = bitmap === null ? file.sectors : STATE_FILE_SECTORS;
-  const stateFile = new MirrorStateFile(file, 'writes-fail', endSector);
-  const superblockStore = new FileSuperblockStore(buildIdentity(options), stateFile);
-  if (bitmap === null) return { ...baseOptions, superblockStore };
-  const store = new NativeBitmapStore(countRegions(authoritative), authoritative.mirrorUuid, {
-    file: stateFile,
-  });
-  return { ...baseOptions, superblockStore, dirtyLog: { store, states: bitmap.states } };
+  return new RollbackGuardStore(superblockStore, file && new MirrorStateFile(file), last);
 }
 
 /** Returns the options for a read-only mirror, which stores neither leg states nor bitmaps. */

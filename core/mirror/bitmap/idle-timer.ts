@@ -1,7 +1,6 @@
 /*
- * Schedules the background task that a RAID 1 mirror runs after writes have stopped: either
- * clearing the write-intent bitmap (lazy-clear.ts) or, without a bitmap, a plain flush
- * (`IdleFlush`).
+ * Schedules the background task that a RAID 1 mirror runs after writes have stopped:
+ * clearing the write-intent bitmap (lazy-clear.ts).
  *
  * The timer ticks only while there is work. On each tick, the task decides whether a pass is due. A
  * pass is one execution of the task's I/O. After a write or flush has failed on all legs, the same
@@ -13,7 +12,7 @@ import type { Timer } from '../../base/ports.ts';
 import type { BitmapContext } from '../state.ts';
 
 const DEFAULT_IDLE_MS = 5000;
-/** The number of ticks without a write after which a region or a mirror counts as idle. */
+/** The number of ticks without a write after which a region counts as idle. */
 export const IDLE_TICKS = 3;
 /**
  * The upper limit of the backoff. The delay between ticks doubles after each failed pass or probe,
@@ -152,41 +151,9 @@ export class IdleTimer {
   }
 }
 
-/**
- * Flushes all legs once when writes have stopped and some are still unflushed. `IdleTimer`
- * drives this task.
- *
- * A leg can lose unflushed writes, for example when its NBD server is killed and restarted, and
- * only a FLUSH reveals the loss. Clients may not send a FLUSH for days, during which the leg would
- * wrongly count as in sync.
- */
-export class IdleFlush implements IdleTask {
-  private readonly mirror: BitmapContext;
-  private idleTicks = 0;
-
-  constructor(mirror: BitmapContext) {
-    this.mirror = mirror;
-  }
-
-  onWrite(): void {
-    this.idleTicks = 0;
-  }
-
-  get hasWork(): boolean {
-    return this.mirror.regionStates.hasUnflushed;
-  }
-
-  tick(): boolean {
-    this.idleTicks += 1;
-    return this.idleTicks >= IDLE_TICKS && this.hasWork;
-  }
-
-  /**
-   * Flushes the legs, and calls `done` with 0 or an errno. If `isFinal` is true, the mirror is
-   * stopping and will be flushed anyway, so the method only calls `done` with 0.
-   */
-  runPass(isFinal: boolean, done: (errno: number) => void): void {
-    if (isFinal) done(ERRNO.OK);
-    else this.mirror.flush(done);
-  }
-}
+/** The task of a read-only mirror, whose timer only probes the legs. */
+export const NO_IDLE_TASK: IdleTask = {
+  hasWork: false,
+  tick: () => false,
+  runPass: (_isFinal, done) => done(ERRNO.OK),
+};

@@ -16,7 +16,7 @@
  * 2. Flush all legs.
  * 3. Select the dirty regions that are idle, flushed and consistent, and have durable checksums.
  * 4. Store a new generation in the superblocks, and then store that number as the cleared
- *    generation. This step is skipped if the legs have no superblocks.
+ *    generation.
  * 5. Write the changed out-of-sync bitmaps, so that the regions that an absent leg has missed stay
  *    recorded after their dirty bits are gone.
  * 6. Write the selected regions as clean.
@@ -41,7 +41,6 @@ interface CleanableLog {
   readonly store: BitmapStore | null;
   readonly dirtyState: RegionDirtyState;
   readonly areaPolicy: AreaPolicy;
-  readonly isOnLegs: boolean;
   /** The number of regions that would need a resync if the daemon crashed now. */
   readonly dirtyCount: number;
   /** Makes the next write of the region's block store the region as clean. */
@@ -114,7 +113,7 @@ export class BitmapCleaner implements IdleTask {
   refreshSuperblock(): void {
     this.ticksSinceRefresh = 0;
     this.hasRecentWrites = false;
-    if (!this.dirtyLog.isOnLegs || this.mirror.regionStates.hasLostWrites()) return;
+    if (this.mirror.regionStates.hasLostWrites()) return;
     this.mirror.updateQueue.requestBackgroundUpdate({
       requiredVersion: 0,
       onCommitted: () => undefined,
@@ -160,7 +159,7 @@ export class BitmapCleaner implements IdleTask {
         done(ERRNO.OK);
         return;
       }
-      this.advanceClearedGeneration((commitErrno) => {
+      this.mirror.updateQueue.advanceClearedGeneration((commitErrno) => {
         if (commitErrno !== ERRNO.OK) done(commitErrno);
         else this.writeOutOfSyncChanges(selected, isFinal, done);
       });
@@ -223,12 +222,6 @@ export class BitmapCleaner implements IdleTask {
     if (!this.isCleanableAfterFlush(region) || mirror.checksums?.hasUnsaved(region) === true)
       return false;
     return !mirror.regionStates.isUnflushed(region);
-  }
-
-  /** Succeeds without writing if the legs have no superblocks, and so no generation to advance. */
-  private advanceClearedGeneration(done: (errno: number) => void): void {
-    if (this.dirtyLog.isOnLegs) this.mirror.updateQueue.advanceClearedGeneration(done);
-    else this.mirror.loop.defer({ complete: () => done(ERRNO.OK) });
   }
 
   private isCleanableAfterFlush(region: number): boolean {

@@ -1,6 +1,6 @@
 /*
- * Writes the bitmaps of a RAID 1 mirror in dmiod's own (native) format (../format.md), either to
- * every active leg or to the mirror state file, which the daemon keeps apart from the legs. The
+ * Writes the bitmaps of a RAID 1 mirror in dmiod's own (native) format (../format.md), to
+ * every active leg. The
  * `BitmapStore` interface in store.ts documents the public methods.
  *
  * Terms:
@@ -23,11 +23,9 @@ import { sectorsToBytes, SECTOR_SIZE } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { Task } from '../../block/task.ts';
-import { DmIoClient } from '../../dm-io/client.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 import {
-  locateExternalBitmap,
   locateOutOfSyncBitmap,
   OUT_OF_SYNC_BITS_PER_SECTOR,
   locateBitmap,
@@ -41,7 +39,6 @@ import {
 import { writeBitmaps } from '../format/write.ts';
 import { RegionBitset } from './bitset.ts';
 import type { BitmapStore, RegionStateSource } from './store.ts';
-import type { MirrorStateFile } from '../superblock/state-file.ts';
 import { handleMetadataWriteFailure } from '../legs/errors.ts';
 import { getPayloadOffset, sealBitmapSector, computeMirrorTag } from '../format/bitmap-format.ts';
 import type { BitmapStoreContext } from '../state.ts';
@@ -49,9 +46,7 @@ import type { BitmapStoreContext } from '../state.ts';
 const UNIT_BYTES = sectorsToBytes(UNIT_SECTORS);
 const STATES_PER_UNIT = UNIT_SECTORS * STATES_PER_SECTOR;
 
-/** The bitmaps are stored in `file` if that is given, and otherwise on the legs. */
 interface NativeStoreOptions {
-  readonly file?: MirrorStateFile;
   /**
    * Called before each write. The write starts on `proceed(0)` and fails on `proceed(errno)`. Only
    * `proceed(0)` may be called synchronously.
@@ -61,10 +56,7 @@ interface NativeStoreOptions {
 
 /** Encodes blocks of the bitmap area from the mirror's current state and writes them. */
 export class NativeBitmapStore implements BitmapStore, DmIoOwner {
-  readonly isOnLegs: boolean;
-  private readonly file: MirrorStateFile | null;
   private readonly beforeWrite: Required<NativeStoreOptions>['beforeWrite'];
-  private client: DmIoClient | null = null;
   private layout: BitmapLayout;
   private readonly mirrorUuid: string;
   private readonly mirrorTag: number;
@@ -99,10 +91,8 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   private sequence = 0;
   private done: (errno: number) => void = () => undefined;
 
-  constructor(regions: number, mirrorUuid: string, { file, beforeWrite }: NativeStoreOptions) {
-    this.file = file ?? null;
+  constructor(regions: number, mirrorUuid: string, { beforeWrite }: NativeStoreOptions) {
     this.beforeWrite = beforeWrite ?? ((proceed) => proceed(ERRNO.OK));
-    this.isOnLegs = file === undefined;
     this.layout = computeBitmapLayout(regions);
     this.mirrorUuid = mirrorUuid;
     this.mirrorTag = computeMirrorTag(mirrorUuid);
@@ -120,13 +110,11 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     source: RegionStateSource,
     ends: ReadonlyMap<Leg, number>,
   ): Task<{ readonly errno: number; readonly leg: Leg | null }> {
-    const { client, file, mirrorUuid } = this;
-    assert(client !== null, 'the bitmap store is not attached to a mirror');
+    const { mirrorUuid } = this;
     const legs = [...ends.keys()];
     const locations = [...ends].flatMap(([{ device }, deviceSectors]) =>
       device === null ? [] : [{ device, deviceSectors }],
     );
-    if (file !== null) locations.push(locateExternalBitmap(file.device, regions));
     // Leave out the unused slots, whose bitmaps are written when a leg is added.
     const layout = computeBitmapLayout(regions);
     const lastSlot = Math.max(...this.listRecordedLegs().map(({ slot }) => slot));
@@ -140,7 +128,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     };
     const image = { layout: { ...layout, totalSectors }, mirrorUuid, fill };
     for (const leg of legs) leg.beginIo();
-    const errnos = yield* writeBitmaps(client, locations, image);
+    const errnos = yield* writeBitmaps(this.attachedMirror.ioClient, locations, image);
     for (const leg of legs) leg.finishIo();
     const failed = errnos.findIndex((errno) => errno !== ERRNO.OK);
     return { errno: errnos[failed] ?? ERRNO.OK, leg: legs[failed] ?? null };
@@ -154,15 +142,12 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
 
   attach(mirror: BitmapStoreContext): void {
     this.mirror = mirror;
-    // The state file gets a separate client, so that its errors are never attributed to a leg.
-    this.client = this.file === null ? mirror.ioClient : new DmIoClient(this.file.device.loop);
   }
 
   validateLegDevice(
     device: Pick<BlockDevice, 'sectors' | 'limits'>,
     dataSectors: number,
   ): string | null {
-    if (!this.isOnLegs) return null;
     const { sectors, limits } = device;
     const { regions } = this.layout;
     if (locateBitmap(sectors, regions) < dataSectors) {
@@ -243,12 +228,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   }
 
   private submitBatch(): void {
-    const { request, file } = this;
+    const { request } = this;
     const isTarget = (leg: Leg): boolean => leg.storesMetadata && leg.device !== null;
-    this.targets = file === null ? this.attachedMirror.legs.filter(isTarget) : [];
-    const locations =
-      file === null ? this.targets : [locateExternalBitmap(file.device, this.layout.regions)];
-    const maxExtents = Math.max(1, Math.floor(MAX_REGIONS / Math.max(1, locations.length)));
+    this.targets = this.attachedMirror.legs.filter(isTarget);
+    const maxExtents = Math.max(1, Math.floor(MAX_REGIONS / Math.max(1, this.targets.length)));
     const extents = coalesceBlocks(this.remainingBlocks, maxExtents);
     const blockCount = extents.reduce((sum, extent) => sum + extent.count, 0);
     const blocks = this.remainingBlocks.slice(0, blockCount);
@@ -258,7 +241,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     request.clearRegions();
     request.memory.setBytes(this.bytes, 0);
     for (const leg of this.targets) leg.beginIo();
-    for (const { device, deviceSectors } of locations) {
+    for (const { device, deviceSectors } of this.targets) {
       if (device === null) continue;
       const start = locateBitmap(deviceSectors, this.layout.regions);
       let memoryOffset = 0;
@@ -268,7 +251,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
         memoryOffset += sectors;
       }
     }
-    this.client?.submit(request);
+    this.attachedMirror.ioClient.submit(request);
   }
 
   dmIoDone(request: DmIoRequest): void {
@@ -308,11 +291,6 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   }
 
   private handleErrors(request: DmIoRequest): number {
-    if (this.file !== null) {
-      const errno = this.getTargetErrno(request, 0);
-      this.file.reportWriteResult(errno);
-      return errno;
-    }
     const errnos = this.targets.map((_, i) => this.getTargetErrno(request, i));
     const inSyncLegSucceeded = this.targets.some(
       (leg, i) => leg.state === 'in-sync' && errnos[i] === 0,

@@ -19,11 +19,6 @@ export interface RegionStateSource {
 /** Persistent storage for the region states and the out-of-sync bits. */
 export interface BitmapStore {
   readonly blockCount: number;
-  /**
-   * True if every leg holds a copy of the bitmaps. The next assembly may then rely on any one of
-   * these copies.
-   */
-  readonly isOnLegs: boolean;
   regionToBlock(region: number): number;
   /**
    * Returns the inclusive range of regions whose states the block holds, or null if the block holds
@@ -38,7 +33,7 @@ export interface BitmapStore {
    * are set on disk are cleared only if `mayClear` is true.
    *
    * `done` is called once, asynchronously. `done` receives 0 if the blocks are stored, or an errno
-   * if their content on disk is unknown. A store on the legs also succeeds if only some in-sync
+   * if their content on disk is unknown. The write also succeeds if only some in-sync
    * legs stored the blocks, and then marks the legs with errors as failed.
    */
   write(

@@ -35,7 +35,7 @@ import { REGION_STATE } from '../format/bitmap-format.ts';
 import { DIRTY_STATE, RegionDirtyState } from './dirty-state.ts';
 import { BitmapCleaner } from './lazy-clear.ts';
 import type { BitmapContext, DirtyBitWaiter } from '../state.ts';
-import { IdleTimer, IdleFlush } from './idle-timer.ts';
+import { IdleTimer, NO_IDLE_TASK } from './idle-timer.ts';
 
 interface Barrier {
   readonly remainingBlocks: RegionBitset;
@@ -50,8 +50,8 @@ interface Barrier {
 const MAX_BATCH_BLOCKS = 32;
 
 /**
- * Tracks the state of each region and schedules the bitmap writes. A mirror without a persistent
- * bitmap also has a DirtyLog, which has no store and only flushes the mirror when it is idle.
+ * Tracks the state of each region and schedules the bitmap writes. A read-only mirror also has
+ * a DirtyLog, which has no store.
  */
 export class DirtyLog {
   readonly dirtyState: RegionDirtyState;
@@ -61,10 +61,6 @@ export class DirtyLog {
   private readonly mirror: BitmapContext;
   private readonly zeroed: boolean;
   private readonly idleTimer: IdleTimer;
-  /**
-   * The task that replaces the cleaner in a mirror without a persistent bitmap, and otherwise null.
-   */
-  private readonly idleFlush: IdleFlush | null;
   private readonly waiters = new Ring<DirtyBitWaiter>(64);
   private readonly pendingBlocks: RegionBitset;
   /**
@@ -94,16 +90,11 @@ export class DirtyLog {
     this.areaPolicy = new AreaPolicy(mirror, this.dirtyState, initial?.frequentMisses);
     this.awaitingCommit = new RegionBitset(Math.max(1, regions));
     this.pendingBlocks = new RegionBitset(this.store?.blockCount ?? 1);
-    this.idleFlush = initial === null ? new IdleFlush(mirror) : null;
-    const task = this.idleFlush ?? new BitmapCleaner(mirror, this);
+    const task = initial === null ? NO_IDLE_TASK : new BitmapCleaner(mirror, this);
     this.idleTimer = new IdleTimer(mirror, task, initial?.cleanAfterMs);
   }
 
-  get isOnLegs(): boolean {
-    return this.store?.isOnLegs === true;
-  }
-
-  /** True if the bitmap survives a restart, so that a crash needs only a bitmap resync. */
+  /** False for a read-only mirror, which stores no metadata. */
   get isPersistent(): boolean {
     return this.store !== null;
   }
@@ -204,12 +195,6 @@ export class DirtyLog {
     this.dirtyState.grow(regions, firstAdded);
     this.awaitingCommit.grow(regions);
     this.pendingBlocks.grow(store.blockCount);
-  }
-
-  onUnflushedWrite(): void {
-    if (this.idleFlush === null) return;
-    this.idleFlush.onWrite();
-    this.idleTimer.arm();
   }
 
   /**
@@ -391,7 +376,9 @@ export class DirtyLog {
     if (state === DIRTY_STATE.SETTING) {
       this.awaitingCommit.clear(region);
       if (errno !== ERRNO.OK) states[region] = DIRTY_STATE.SET_PENDING;
-      else if (this.mustAwaitCommit()) this.awaitingCommit.setRange(region, region);
+      // The pending update may record the ejection of a leg that has missed the bitmap write, and
+      // that a restart would still trust.
+      else if (this.mirror.updateQueue.blocksReads) this.awaitingCommit.setRange(region, region);
       else states[region] = DIRTY_STATE.DIRTY;
     } else if (state === DIRTY_STATE.CLEARING) {
       // If the write that clears the bit failed, the state on disk is unknown, so the region must
@@ -399,15 +386,6 @@ export class DirtyLog {
       if (errno === ERRNO.OK) this.dirtyState.finishClearing(region);
       else states[region] = DIRTY_STATE.SET_PENDING;
     }
-  }
-
-  /**
-   * Returns true if the bitmap is on the legs, and a superblock update that even client reads must
-   * wait for is not durable yet. Such an update may record the ejection of a leg that has missed
-   * the bitmap write, and that a restart would still trust.
-   */
-  private mustAwaitCommit(): boolean {
-    return this.isOnLegs && this.mirror.updateQueue.blocksReads;
   }
 
   private awaitEjectionCommit(): void {

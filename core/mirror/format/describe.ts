@@ -7,16 +7,13 @@
  */
 
 import { sectorsToBytes } from '../../base/units.ts';
-import type { BlockDevice } from '../../block/device.ts';
 import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import { formatIsoTime } from './bytes.ts';
 import {
   locateBitmap,
   computeBitmapLayout,
-  locateExternalBitmap,
   locateSuperblocks,
-  STATE_FILE_SECTORS,
   type MetadataLocation,
   DATA_PER_CHECKSUM_SECTOR,
 } from './layout.ts';
@@ -102,8 +99,8 @@ export interface LegMetadataDump {
   readonly superblock: Superblock | null;
   readonly isRemoved: boolean;
   readonly bitmap: MergedBitmap | null;
-  /** The `deviceSectors` from which the superblocks and the bitmap were located. */
-  readonly ends: { readonly superblocks: number; readonly bitmap: number };
+  /** The size from which the superblocks and the bitmap were located. */
+  readonly deviceSectors: number;
 }
 
 /**
@@ -112,37 +109,20 @@ export interface LegMetadataDump {
  * removed leg, which has a different magic number. Read errors appear as invalid copies or bad
  * bitmap sectors.
  */
-export function dumpLegMetadata(client: DmIoClient, leg: MetadataLocation): Task<LegMetadataDump> {
-  return dumpMetadata(client, leg, () => leg);
-}
-
-/** Like `dumpLegMetadata`, for an external metadata file, which begins with its superblocks. */
-export function dumpExternalMetadata(
-  client: DmIoClient,
-  device: BlockDevice,
-): Task<LegMetadataDump> {
-  const head = { device, deviceSectors: STATE_FILE_SECTORS };
-  return dumpMetadata(client, head, (regions) => locateExternalBitmap(device, regions));
-}
-
-function* dumpMetadata(
-  client: DmIoClient,
-  leg: MetadataLocation,
-  findBitmap: (regions: number) => MetadataLocation,
-): Task<LegMetadataDump> {
+export function* dumpLegMetadata(client: DmIoClient, leg: MetadataLocation): Task<LegMetadataDump> {
   let copies = yield* readSuperblocks(client, leg);
   const isRemoved = copies.a.kind === 'none' && copies.b.kind === 'none';
   if (isRemoved) copies = yield* readSuperblocks(client, leg, decodeRemovedSuperblock);
   const newer = pickNewerCopy(copies.a, copies.b);
-  const ends = { superblocks: leg.deviceSectors, bitmap: leg.deviceSectors };
-  if (newer.kind !== 'valid') return { copies, isRemoved, superblock: null, bitmap: null, ends };
+  const { deviceSectors } = leg;
+  if (newer.kind !== 'valid')
+    return { copies, isRemoved, superblock: null, bitmap: null, deviceSectors };
   const { superblock } = newer;
   const geometry = { mirrorUuid: superblock.mirrorUuid, regions: countRegions(superblock) };
   const fitsInMemory = geometry.regions * superblock.legs.length <= MAX_OUT_OF_SYNC_BITS;
   const slots = fitsInMemory ? superblock.legs.map(({ slot }) => slot) : [];
-  const area = findBitmap(geometry.regions);
-  const bitmap = yield* readBitmap(client, [area], geometry, slots);
-  return { copies, isRemoved, superblock, bitmap, ends: { ...ends, bitmap: area.deviceSectors } };
+  const bitmap = yield* readBitmap(client, [leg], geometry, slots);
+  return { copies, isRemoved, superblock, bitmap, deviceSectors };
 }
 
 /** Returns the number of regions in the mirror, including a partial last region. */
@@ -152,14 +132,14 @@ export function countRegions({ dataSectors, regionSectors }: Superblock): number
 
 /** Converts the result of `dumpLegMetadata` to its printable form. Performs no I/O. */
 export function describeLeg(dump: LegMetadataDump): LegDescription {
-  const { copies, superblock, isRemoved, bitmap, ends } = dump;
-  const { a, b } = locateSuperblocks(ends.superblocks);
+  const { copies, superblock, isRemoved, bitmap, deviceSectors } = dump;
+  const { a, b } = locateSuperblocks(deviceSectors);
   return {
     superblockA: describeCopy(copies.a, a),
     superblockB: describeCopy(copies.b, b),
     superblock: superblock === null ? null : describeSuperblock(superblock),
     removed: isRemoved && superblock !== null,
-    map: bitmap === null ? null : describeBitmap(ends.bitmap, bitmap),
+    map: bitmap === null ? null : describeBitmap(deviceSectors, bitmap),
   };
 }
 

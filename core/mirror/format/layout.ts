@@ -11,7 +11,7 @@
  * The bitmap area holds one state byte per region (the write-intent bitmap), followed by one
  * out-of-sync bitmap per slot.
  *
- * A mirror can also keep its metadata in a mirror state file, apart from the legs. That file has
+ * The daemon keeps a copy of the superblock in a mirror state file, apart from the legs. That file has
  * the same two superblock copies but no data.
  */
 
@@ -23,10 +23,9 @@ export const UNIT_SECTORS = 8;
 /** The data sectors that one sector of checksums covers: 128 blocks of 4 KiB, with 4 bytes each. */
 export const DATA_PER_CHECKSUM_SECTOR = 1024;
 export const SUPERBLOCK_BYTES = 8192;
-/** The size of a mirror state file that holds only the two superblock copies. */
+/** The size of a mirror state file, which holds the two superblock copies. */
 export const STATE_FILE_BYTES = 2 * SUPERBLOCK_BYTES;
 export const SUPERBLOCK_SECTORS = 16;
-export const STATE_FILE_SECTORS = 2 * SUPERBLOCK_SECTORS;
 /** The maximum number of legs, and thus the number of out-of-sync bitmaps. */
 export const MAX_SLOTS = 64;
 export const BITMAP_HEADER_BYTES = 16;
@@ -122,15 +121,6 @@ export function locateBitmap(deviceSectors: number, regions: number): number {
 export function locateTrailer(deviceSectors: number, regions: number): SectorRange {
   const firstSector = locateBitmap(deviceSectors, regions);
   return { firstSector, sectors: getTrailerEnd(deviceSectors) - firstSector };
-}
-
-/**
- * Returns a location for which `locateBitmap` finds the bitmap area of an external metadata file.
- * That area follows the superblocks, so that it can grow together with the file.
- */
-export function locateExternalBitmap(device: BlockDevice, regions: number): MetadataLocation {
-  const { totalSectors } = computeBitmapLayout(regions);
-  return { device, deviceSectors: 2 * STATE_FILE_SECTORS + totalSectors };
 }
 
 /**

@@ -212,7 +212,6 @@ export class MirrorWrite
     const isDurable = isFua && request.errorBits.isEmpty;
     if (!isDurable) {
       this.mirror.regionStates.onClientWrite(this.firstRegion, this.lastRegion);
-      this.mirror.dirtyLog.onUnflushedWrite();
     }
     if (
       isFua &&

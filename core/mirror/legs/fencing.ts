@@ -38,7 +38,7 @@ export class PeerLossGate {
     // Apply the peer-loss policy only if the metadata is on the legs, because another host can
     // assemble the mirror only from a leg that carries the metadata.
     this.isShared = (leg) =>
-      this.policy !== 'continue' && mirror.dirtyLog.isOnLegs && isShared?.(leg) === true;
+      this.policy !== 'continue' && mirror.dirtyLog.isPersistent && isShared?.(leg) === true;
     for (const [i, leg] of mirror.legs.entries()) {
       if (leg.state === 'in-sync' || legs[i]?.wasActive === true) this.onLegInSync(leg);
     }

@@ -226,28 +226,6 @@ export function failLeg(mirror: MembershipContext, leg: Leg, done: LegChangeCall
 }
 
 /**
- * Durably marks all regions of an inactive leg as out of sync, if the mirror has external metadata.
- * `done` receives 0 or the errno of the bitmap write.
- *
- * Such a leg has no superblock, so only the caller knows that the device was replaced or modified.
- * The caller must keep its evidence until this function has succeeded. Otherwise a crash would leave
- * a bitmap that describes the old content, and the next re-add would copy too little.
- */
-export function recordFullResync(
-  mirror: MembershipContext,
-  leg: Leg,
-  done: LegChangeCallback,
-): void {
-  const { dirtyLog } = mirror;
-  if (dirtyLog.isOnLegs || !dirtyLog.isPersistent) {
-    mirror.loop.defer({ complete: () => done(0) });
-    return;
-  }
-  mirror.regionStates.onContentUnknown(leg);
-  dirtyLog.writeOutOfSyncBitmaps([leg.slot], done);
-}
-
-/**
  * Reactivates an inactive leg on the open `device`, clears its failure status and starts its
  * resync. If `isUnchanged` is true, the device has not been modified since the leg became inactive,
  * and only the out-of-sync regions are copied. Otherwise the whole leg is copied.
@@ -265,9 +243,9 @@ export function reAddLeg(
   assert(leg.inFlight === 0, 're-added a leg that still has requests in flight');
   assert(validateLegDevice(mirror, device) === null, 'the device is not usable');
   leg.attachDevice(device);
-  // Adopt the device's current size, unless the leg is unchanged and carries metadata. Such a leg
+  // Adopt the device's current size, unless the leg is unchanged. Such a leg
   // keeps its metadata at the old position, even if the device has grown since.
-  if (!isUnchanged || !mirror.dirtyLog.isOnLegs) {
+  if (!isUnchanged) {
     if (leg.deviceSectors < device.sectors) leg.metadata.onTrailerAbandoned(leg.deviceSectors);
     leg.placeMetadata(device.sectors);
   }
@@ -321,7 +299,7 @@ function releaseLeg(mirror: MembershipContext, leg: Leg): void {
  */
 function* retireMetadata(mirror: MembershipContext, leg: Leg): Task {
   const { device, deviceSectors } = leg;
-  if (!mirror.dirtyLog.isOnLegs || device === null) return;
+  if (device === null) return;
   leg.beginIo();
   let errno = yield* retireSuperblocks(mirror.ioClient, { device, deviceSectors });
   const outdated = leg.metadata.outdatedChecksums;

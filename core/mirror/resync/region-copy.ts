@@ -432,7 +432,6 @@ export class RegionCopy {
     const { targets } = copying;
     if (targets.needsFlush) {
       mirror.regionStates.onCopyUnflushed(this.region, this.lastRegion);
-      mirror.dirtyLog.onUnflushedWrite();
       this.resync.onRegionWritten(targets.writtenBytes);
     }
     if (targets.isInvalidated) return failIfUnwritable(targets, 'again');

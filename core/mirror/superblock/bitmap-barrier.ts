@@ -36,15 +36,15 @@ export class BitmapBarrier {
 
   /**
    * Writes the out-of-sync bitmaps of `pendingLegs`, and after a success records their `stateKey`.
-   * `done` receives 0 once the bitmaps are durable, or an errno. If there is nothing to write, or
-   * the mirror keeps these bitmaps only in memory, `done` is called synchronously with 0.
+   * `done` receives 0 once the bitmaps are durable, or an errno. If there is nothing to write,
+   * `done` is called synchronously with 0.
    */
   write(
     { dirtyLog }: SuperblockContext,
     pendingLegs: readonly PendingLeg[],
     done: (errno: number) => void,
   ): void {
-    if (pendingLegs.length === 0 || !dirtyLog.isPersistent) {
+    if (pendingLegs.length === 0) {
       done(0);
       return;
     }

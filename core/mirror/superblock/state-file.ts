@@ -2,8 +2,7 @@
  * Writes the mirror state file, which stores a superblock for the mirror as a whole on a file or
  * device that is not a leg (../format.md).
  *
- * If the legs have no metadata, this file is the only record of which legs are in sync
- * (file-store.ts). Otherwise the file is an extra copy that detects rolled-back legs
+ * The file is an extra copy that detects rolled-back legs
  * (rollback-guard.ts). Like a leg, the file has two copies of the superblock, A and B.
  */
 
@@ -51,11 +50,9 @@ export function toStateFileSuperblock(common: CommonSuperblock): Superblock {
  * the background, so that one corrupt copy loses nothing.
  */
 export class MirrorStateFile implements DmIoOwner {
-  /** The error of the last write and its effect on the mirror, or null if that write succeeded. */
+  /** The error of the last write, or null if that write succeeded. */
   errorMessage: StateFileUnwritable | null = null;
-  readonly device: BlockDevice;
-  private readonly endSector: number;
-  private readonly effect: StateFileUnwritable['effect'];
+  private readonly device: BlockDevice;
   private mirror: Pick<MirrorBase, 'name' | 'log'> | null = null;
   private client: DmIoClient | null = null;
   private readonly request = new DmIoRequest();
@@ -67,18 +64,8 @@ export class MirrorStateFile implements DmIoOwner {
   private queuedWrite: (() => void) | null = null;
   private onDrained: (() => void) | null = null;
 
-  /**
-   * `effect` is the consequence for the mirror while the file cannot be written. The superblocks
-   * end at `endSector`.
-   */
-  constructor(
-    device: BlockDevice,
-    effect: StateFileUnwritable['effect'],
-    endSector = device.sectors,
-  ) {
-    this.endSector = endSector;
+  constructor(device: BlockDevice) {
     this.device = device;
-    this.effect = effect;
     this.request.owner = this;
     this.request.op = REQ_OP.WRITE;
     this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
@@ -115,8 +102,7 @@ export class MirrorStateFile implements DmIoOwner {
   }
 
   /**
-   * Updates `errorMessage` and logs a message if the result differs from the previous one. Code
-   * that writes a bitmap to the same file also reports its results here.
+   * Updates `errorMessage` and logs a message if the result differs from the previous one.
    */
   reportWriteResult(errno: number): void {
     const path = this.device.name;
@@ -128,7 +114,12 @@ export class MirrorStateFile implements DmIoOwner {
       this.mirror?.log.info(fields, 'the mirror state file is writable again');
       return;
     }
-    this.errorMessage = { code: 'state-file-unwritable', path, errno: name, effect: this.effect };
+    this.errorMessage = {
+      code: 'state-file-unwritable',
+      path,
+      errno: name,
+      effect: 'no-rollback-check',
+    };
     this.mirror?.log.error({ ...fields, errno: name }, 'cannot write the mirror state file');
   }
 
@@ -161,7 +152,7 @@ export class MirrorStateFile implements DmIoOwner {
       return;
     }
     this.client ??= new DmIoClient(this.device.loop);
-    const location = { device: this.device, deviceSectors: this.endSector };
+    const location = { device: this.device, deviceSectors: this.device.sectors };
     runTaskNow(readSuperblocks(this.client, location), (copies) => {
       const metadata = toLegMetadata(copies);
       this.olderCopy = metadata.kind === 'superblock' ? metadata.copy : 'a';
@@ -184,7 +175,7 @@ export class MirrorStateFile implements DmIoOwner {
   }
 
   private writeOlderCopy(onCopyWritten: (errno: number) => void): void {
-    const { a, b } = locateSuperblocks(this.endSector);
+    const { a, b } = locateSuperblocks(this.device.sectors);
     this.onCopyWritten = onCopyWritten;
     this.request.clearRegions();
     this.request.memory.setBytes(this.bytes, 0);

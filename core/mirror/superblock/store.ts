@@ -1,7 +1,7 @@
 /*
  * Defines how a running RAID 1 mirror persists its superblock, which records the state of every
- * leg. The implementations are in leg-store.ts (on the legs), file-store.ts (in the mirror state
- * file, a file on this host apart from the legs) and rollback-guard.ts (both).
+ * leg. The implementations are in leg-store.ts (on the legs) and rollback-guard.ts (also in the
+ * mirror state file, a file on this host apart from the legs).
  */
 
 import type { Loop } from '../../block/loop.ts';
@@ -35,8 +35,7 @@ export interface SuperblockStore {
    */
   checkReturningLeg?(leg: Leg, metadata: LegMetadata): string | null;
   /**
-   * Set while the mirror state file cannot be written. Describes the error and its effect on the
-   * mirror.
+   * Set while the mirror state file cannot be written.
    */
   readonly errorMessage?: StateFileUnwritable | null;
   /** Called once, before the first commit, with the mirror that the store belongs to. */
@@ -44,8 +43,7 @@ export interface SuperblockStore {
 }
 
 /**
- * A store that persists nothing and reports success for every commit. It serves mirrors that have
- * neither metadata on the legs nor a mirror state file.
+ * A store that persists nothing and reports success for every commit. It serves read-only mirrors.
  */
 export class NullSuperblockStore implements SuperblockStore {
   private loop: Loop | null = null;

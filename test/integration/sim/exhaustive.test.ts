@@ -29,9 +29,7 @@ function expectScenariosPass(
   const failures: string[] = [];
   for (const base of generateBaseScenarios(requests)) {
     if (!isSelected(base.seed)) continue;
-    new ExhaustiveRunner(base, 'core', stats, (line) => failures.push(line), verifiesPruning).run(
-      faults,
-    );
+    new ExhaustiveRunner(base, stats, (line) => failures.push(line), verifiesPruning).run(faults);
   }
   expect(failures).toEqual([]);
   return stats;

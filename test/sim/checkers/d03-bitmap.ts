@@ -1,7 +1,7 @@
 /*
  * Simulator checker for invariant D3: wherever the trusted legs may differ, the write-intent bitmap
  * on each of those legs marks the region as dirty. A trusted leg is one that a restart could treat
- * as in-sync. The check applies only to native metadata, where every leg stores a bitmap.
+ * as in-sync.
  *
  * The check runs before each daemon start, after each client write, and whenever no I/O is in
  * flight. A leg "shows" the value that a read from its disk would return now, including cached
@@ -45,7 +45,6 @@ export const bitmapCoverageChecker: Checker = {
  * and in the bitmap. Otherwise the check covers only the values that reads would return now.
  */
 function check(sim: Simulation, start: number, end: number, afterPowerCut: boolean): void {
-  if (sim.native === null) return;
   const legs = getTrustedLegs(sim);
   if (legs.length < 2) return;
   const { regionSectors } = sim.options;
@@ -111,7 +110,6 @@ function isMarkedDirty(
 ): boolean {
   const { medium } = at(sim.disks, leg);
   const { native, options } = sim;
-  if (native === null) return false;
   const regions = Math.ceil(options.sectors / options.regionSectors);
   const index = Math.floor(region / STATES_PER_SECTOR);
   const sector = locateBitmap(native.getFormattedSectors(leg), regions) + index;

@@ -1,7 +1,6 @@
 /*
  * Simulator checker for invariant D2: a write that missed a leg is acknowledged only after all
- * remaining legs have recorded that leg's failure. The check applies only to native metadata, where
- * each leg stores its own superblock.
+ * remaining legs have recorded that leg's failure.
  *
  * Assembly is the decision at startup, based on the superblocks, which legs are in sync. An update
  * is one write of the leg states to the superblocks, and it has committed once all in-sync legs
@@ -63,13 +62,12 @@ export const failureCommittedChecker: Checker = {
  * are the disks that a lagging leg lists as in-sync. A lagging leg is in-sync according to the
  * newest superblock, but still stores an older one. `listedBy` is the disk of the lagging leg.
  *
- * Returns an empty list without native metadata, or if assembly would be refused.
+ * Returns an empty list if assembly would be refused.
  */
 function findDisksListedByLaggingLegs({
   native,
   disks,
 }: Simulation): { disk: number; listedBy: number }[] {
-  if (native === null) return [];
   const assembly = native.planAssembly(disks.map((_, disk) => disk));
   if (assembly.kind === 'refused') return [];
   return assembly.legs.flatMap(({ entry, onDisk, state, input: listedBy }) => {

@@ -3,8 +3,8 @@
  * in that leg's own superblock. That write is the failure notice. It prevents a later start from
  * the stale leg alone, which would serve old data (invariant I7).
  *
- * The check runs whenever no I/O is in flight, and only with native metadata, where each leg stores
- * its own superblock. Legs that are closed, are being removed or need a full resync are exempt.
+ * The check runs whenever no I/O is in flight.
+ * Legs that are closed, are being removed or need a full resync are exempt.
  */
 
 import { getDiskIndex } from '../util/disk-index.ts';
@@ -15,18 +15,18 @@ export const failureNoticeChecker: Checker = {
   description: 'a failed leg that is still writable does not list itself as in-sync (I7)',
   onIdle(sim) {
     const { native, daemon, options } = sim;
-    // Skip the check if the run has no on-leg metadata, or injects metadata faults or stalls,
+    // Skip the check if the run injects metadata faults or stalls,
     // because the failure notice cannot be written to a leg that fails metadata writes or does not
     // respond.
-    if (native === null || options.metaFaultEvery > 0 || options.stallEvery > 0) return;
+    if (options.metaFaultEvery > 0 || options.stallEvery > 0) return;
     // Skip the check after a failed superblock update, because the failure notice may be pending
     // until the mirror's next retry.
     if (daemon.mirror.updateQueue.blocksWrites || daemon.mirror.resync.isRetryScheduled) return;
     for (const leg of daemon.mirror.legs) {
       if (leg.state !== 'failed' || leg.device === null) continue;
       if (leg.isRemoving || leg.metadata.needsFullResync) continue;
-      // A remote leg that was ejected during an outage of its server could not receive the notice.
-      if (options.remote?.waitsForLastLeg === true) continue;
+      // A remote leg cannot receive the notice during an outage of its server.
+      if (sim.remoteSites[getDiskIndex(leg.name)]?.hasFailedMetadataIo === true) continue;
       const metadata = native.readMetadata(getDiskIndex(leg.name));
       if (metadata.kind !== 'superblock') continue;
       const { superblock } = metadata;

@@ -51,12 +51,8 @@ export function checkEjection({ daemon: { mirror } }: Simulation, name: string):
  * leg is the anchor. With the `latent` atlas, it is any leg that held a copy of a sector when the
  * simulator made another copy unreadable. Even a leg without disk faults can drop out of sync, for
  * example if a crash interrupts a write of its superblock.
- *
- * Always returns false if the legs store no metadata of their own.
  */
 export function isAnchorOutOfSync(sim: Simulation): boolean {
-  // This function runs after every event, so return early where possible.
-  if (sim.native === null) return false;
   const { atlas, anchor } = sim.options;
   const inSync = getInSyncLegs(sim);
   if (atlas !== 'latent') return !inSync.includes(anchor);
@@ -76,14 +72,12 @@ export function isAnchorStalled(sim: Simulation): boolean {
 /**
  * Returns true if the injected faults justify the error with which `op` completed. EOPNOTSUPP is
  * accepted only for WRITE_ZEROES and DISCARD. Other errors depend on the atlas, but are always
- * accepted while `isAnchorOutOfSync` is true, or if the file that stores the mirror's leg states
- * had a failure during the request.
+ * accepted while `isAnchorOutOfSync` is true.
  */
 function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
   if (op.error === ERRNO.EOPNOTSUPP) {
     return op.op === REQ_OP.WRITE_ZEROES || op.op === REQ_OP.DISCARD;
   }
-  if (sim.stateFile.failures > op.storeFailuresAtSubmit) return true;
   if (isAnchorOutOfSync(sim)) return true;
   // In `latent` mode, accept the error if the mirror has ejected a leg for too many read errors, as
   // md does. That leg may have had the only readable copy of sectors that the mirror did not yet

@@ -31,7 +31,6 @@ export interface Partition {
  */
 export function checkSplitBrain(sim: Simulation, first: Partition, second: Partition): void {
   const { native } = sim;
-  if (native === null) return;
   const all = sim.disks.map((_, i) => i);
   const assembly = native.planAssembly(all);
   const hasDiverged = first.ackedWrites > 0 && second.ackedWrites > 0;

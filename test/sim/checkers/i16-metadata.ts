@@ -25,8 +25,8 @@ export const metadataChecker: Checker = {
  */
 function checkLeg(sim: Simulation, leg: number): void {
   const { native } = sim;
-  const decoded = native?.readMetadata(leg);
-  if (native === null || decoded?.kind !== 'superblock') return;
+  const decoded = native.readMetadata(leg);
+  if (decoded?.kind !== 'superblock') return;
   if (VERIFIED.has(decoded.superblock)) return;
   const { medium, raw } = at(sim.disks, leg);
   const locations = locateSuperblocks(decoded.superblock.deviceSectors);

@@ -44,7 +44,7 @@ export const checksumsChecker: Checker = {
  */
 function check(sim: Simulation): void {
   const { native, options } = sim;
-  if (native === null || options.keepsChecksums === undefined) return;
+  if (options.keepsChecksums === undefined) return;
   const { sectors: dataSectors, regionSectors } = options;
   const regions = Math.ceil(dataSectors / regionSectors);
   for (const leg of getTrustedLegs(sim)) {

@@ -16,7 +16,7 @@ export const checksumCoverageChecker: Checker = {
   name: 'S3',
   description: 'every block that was not written recently has a checksum on every in-sync leg',
   onConverged(sim) {
-    if (sim.native !== null && sim.options.keepsChecksums === true) checkChecksumCoverage(sim);
+    if (sim.options.keepsChecksums === true) checkChecksumCoverage(sim);
   },
 };
 
@@ -30,7 +30,7 @@ export function checkChecksumCoverage(sim: Simulation, recentBlock = -1): void {
     if (leg.state !== 'in-sync') continue;
     if (!leg.hasChecksums && mirror.checksums?.isReadyForPromotion(leg) === true) continue;
     const disk = getDiskIndex(leg.name);
-    const metadata = sim.native?.readMetadata(disk);
+    const metadata = sim.native.readMetadata(disk);
     if (metadata?.kind !== 'superblock' || !metadata.superblock.hasChecksums)
       fail(checksumCoverageChecker, `leg ${disk} is in sync, but has no valid checksums`);
     for (const [block, stored] of readStoredChecksums(sim, disk, leg.deviceSectors).entries()) {

@@ -162,10 +162,10 @@ class ProbeRequest {
     return [offset, bytes];
   }
 
-  /** Sends NBD_CMD_CACHE, which may fail only in runs with leg faults or state file faults. */
+  /** Sends NBD_CMD_CACHE, which may fail only in runs with leg faults. */
   private sendCache(): string {
-    const { atlas, storeFailureEvery } = this.frontend.sim.options;
-    const isCalm = atlas === 'calm' && storeFailureEvery === 0;
+    const { atlas } = this.frontend.sim.options;
+    const isCalm = atlas === 'calm';
     this.send(COMMAND.CACHE, 0, this.pickRange(), isCalm ? [0] : [0, EIO]);
     return 'CACHE';
   }

@@ -26,12 +26,13 @@ const STALL_ARENA_BYTES = 2 ** 18;
 
 /**
  * Returns the general simulator options for the seed, with NBD clients added and with the device
- * size and request mix adjusted for them. A third of the seeds store the write-intent bitmap on the
- * legs (`native`), and the rest keep it only in memory (`core`).
+ * size and request mix adjusted for them.
  */
 export function genClientOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 21);
-  const base = genOptions(seed, prng.ratio(1, 3) ? 'native' : 'core');
+  // This value is drawn only so that the recorded seeds keep their scenarios.
+  prng.ratio(1, 3);
+  const base = genOptions(seed);
   // Some seeds use a larger device, so that READs are long enough to contain holes.
   const isLarge = prng.ratio(1, 4);
   const scale = isLarge ? prng.pick([2, 4]) : 1;
@@ -72,7 +73,6 @@ export function genStalledClientOptions(seed: number): SimOptions {
   return {
     ...base,
     atlas: 'anchor',
-    storeFailureEvery: 0,
     legTimeoutMs: 500,
     stallEvery: 20,
     suspendEvery: 0,

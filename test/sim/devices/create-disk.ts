@@ -1,7 +1,6 @@
 /*
  * Builds the simulated disks of a run from its options. Data sectors hold a numeric tag instead of
- * real bytes. In the `native` metadata mode (`options.log`), which keeps superblocks and bitmaps on
- * the legs, each disk also has a metadata area after the data.
+ * real bytes. Each disk also has a metadata area after the data.
  */
 
 import { Prng } from '../../support/util/prng.ts';
@@ -13,11 +12,6 @@ import { FIRST_TAG, ZEROS, type SectorValue } from '../model/content.ts';
 import { SimDisk } from './disk.ts';
 import { computeGrownSectors } from '../harness/grow.ts';
 import type { SimOptions } from '../harness/options.ts';
-
-/** Returns the first sector of the metadata area, or Infinity if the legs store no metadata. */
-export function getMetadataStart({ log, sectors }: SimOptions): number {
-  return log === 'native' ? sectors : Infinity;
-}
 
 /** Creates disk number `index`, which is either a leg or a spare. */
 export function createDisk(options: SimOptions, index: number, clock: SimClock): SimDisk {
@@ -35,7 +29,7 @@ export function createDisk(options: SimOptions, index: number, clock: SimClock):
       sectors: computeDiskSectors(options, index),
       grownSectors: computeGrownSectors(options, index),
       limits,
-      metadataStart: getMetadataStart(options),
+      metadataStart: options.sectors,
       fill: getInitialFill(options, index),
       latencyUs: at(options.latencyUs, index),
       zeroReporting: options.zeroReporting ?? 'never',
@@ -46,12 +40,10 @@ export function createDisk(options: SimOptions, index: number, clock: SimClock):
 }
 
 /**
- * Returns the initial size of a disk. Without native metadata, the disk extends one block beyond
- * the mirror's data. With native metadata, it also has space for that metadata, and in runs in
+ * Returns the initial size of a disk, including the metadata. In runs in
  * which the mirror grows, some disks have their final size from the start.
  */
 function computeDiskSectors(options: SimOptions, index: number): number {
-  if (options.log !== 'native') return options.sectors + Math.max(...options.blockSizes) / 512;
   // The legs differ in size, so that each has its metadata at a different offset.
   if (options.grow?.startsLarge[index] === true) return computeGrownSectors(options, index);
   return computeMinLegSectors(options.sectors, options.regionSectors) + 8 * index;

@@ -121,7 +121,6 @@ export class SimDisk implements BlockDevice {
   private stallEndMs = 0;
   /** The bytes awaiting writeback. Used only if `faults.bytesPerMs` limits the writeback rate. */
   private cachedBytes = 0;
-  private changeCount = 0;
 
   constructor(options: DiskOptions, clock: SimClock, prng: Prng) {
     this.name = options.name;
@@ -160,19 +159,6 @@ export class SimDisk implements BlockDevice {
    */
   get stalledUntilMs(): number {
     return this.transfers.size + this.queries.size > 0 ? this.stallEndMs : 0;
-  }
-
-  /**
-   * A counter that increases whenever the outcome of a crash would change: the medium changes, a
-   * write starts or completes, or an injected fault hits a request.
-   */
-  get stateVersion(): number {
-    return this.changeCount + this.medium.stateVersion;
-  }
-
-  /** Restarts the disk's random generator from `seed`. */
-  reseed(seed: number): void {
-    Object.assign(this.prng, new Prng(seed));
   }
 
   /** Returns a function that reports whether all bios that are in flight now have completed. */
@@ -241,7 +227,6 @@ export class SimDisk implements BlockDevice {
     }
     const transfer: Transfer = { bio, submitSeq: this.medium.currentSeq, cachedBlocks: 0 };
     this.transfers.add(transfer);
-    if (isWriteOp(bio.op)) this.changeCount += 1;
     const delayUs = this.faults.consumeDelayUs(bio);
     const latencyUs = this.pickLatencyUs() + delayUs + this.computeWritebackUs(bio);
     if (this.faults.stallUs > 0 || this.faults.latencyFactor > 1 || delayUs > 0)
@@ -431,7 +416,6 @@ export class SimDisk implements BlockDevice {
     const validationErrno = bioError(this, bio);
     bio.error = validationErrno === 0 ? this.execute(transfer) : validationErrno;
     this.transfers.delete(transfer);
-    if (isWriteOp(bio.op)) this.changeCount += 1;
     if (bio.error === ERRNO.EIO && needsSync(bio)) this.syncError?.set(bio.error);
     if (this.syncError === null) this.loop.defer(bio);
     else this.syncError.end(bio, bio.error);
@@ -446,7 +430,6 @@ export class SimDisk implements BlockDevice {
     const errno = this.faults.trigger(bio);
     if (errno !== 0) {
       this.lastFaultStep = this.getStep();
-      this.changeCount += 1;
     }
     if (bio.op === REQ_OP.READ) this.read(bio, errno);
     else if (bio.op === REQ_OP.FLUSH) this.flush(transfer, errno);

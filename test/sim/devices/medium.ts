@@ -48,11 +48,6 @@ export class Medium {
   /** Only changes at or after this sector increase `metadataVersion`. */
   watchFrom = Infinity;
   private watchedChanges = 0;
-  /**
-   * A counter that increases whenever the visible content or the possible outcome of a power cut
-   * changes.
-   */
-  stateVersion = 0;
 
   constructor(sectors: number, blockSectors: number, fill: SectorValue) {
     this.sectors = sectors;
@@ -82,7 +77,6 @@ export class Medium {
    * alone, unlike `discardFrom`.
    */
   clearFrom(sector: number): void {
-    this.stateVersion += 1;
     this.countChange(Infinity);
     this.durable.fill(0, sector);
     this.visible.fill(0, sector);
@@ -106,7 +100,6 @@ export class Medium {
    * block.
    */
   corruptSector(sector: number, value: SectorValue): void {
-    this.stateVersion += 1;
     this.countChange(sector + 1);
     this.durable[sector] = value;
     this.visible[sector] = value;
@@ -122,7 +115,6 @@ export class Medium {
 
   /** Replaces the whole content with `image` and empties the cache. */
   restoreImage(image: Uint32Array): void {
-    this.stateVersion += 1;
     this.countChange(Infinity);
     this.versions.clear();
     this.lostBlocks.clear();
@@ -166,14 +158,12 @@ export class Medium {
   }
 
   private setVisible(block: number, values: readonly SectorValue[]): void {
-    this.stateVersion += 1;
     const first = block * this.blockSectors;
     this.countChange(first + this.blockSectors);
     for (let i = 0; i < values.length; i += 1) this.visible[first + i] = at(values, i);
   }
 
   private persist(block: number, values: readonly SectorValue[]): void {
-    this.stateVersion += 1;
     const first = block * this.blockSectors;
     this.countChange(first + this.blockSectors);
     for (let i = 0; i < values.length; i += 1) this.durable[first + i] = at(values, i);
@@ -227,7 +217,6 @@ export class Medium {
       this.versions.delete(block);
       this.lostBlocks.add(block);
       this.recordedLostBlocks.delete(block);
-      this.stateVersion += 1;
     }
   }
 
@@ -244,13 +233,11 @@ export class Medium {
     for (const block of this.lostBlocks) {
       if (this.recordedLostBlocks.has(block)) continue;
       this.recordedLostBlocks.add(block);
-      this.stateVersion += 1;
     }
   }
 
   /** Evicts the lost blocks, so that reads return the older durable content. */
   evictLostBlocks(): void {
-    this.stateVersion += this.lostBlocks.size;
     for (const block of this.lostBlocks) {
       const first = block * this.blockSectors;
       this.countChange(first + this.blockSectors);
@@ -264,7 +251,6 @@ export class Medium {
    * used the disk.
    */
   overwrite(value: SectorValue, end = this.sectors): void {
-    this.stateVersion += 1;
     this.versions.clear();
     this.lostBlocks.clear();
     this.countChange(end);
@@ -280,7 +266,6 @@ export class Medium {
   restoreUnrecordedLoss(): void {
     for (const block of this.lostBlocks) {
       if (this.recordedLostBlocks.has(block)) continue;
-      this.stateVersion += 1;
       this.lostBlocks.delete(block);
       const first = block * this.blockSectors;
       const values = [...this.visible.subarray(first, first + this.blockSectors)];
@@ -291,7 +276,6 @@ export class Medium {
 
   /** Drops the cache. For each block, one cached version or none becomes durable. */
   powerCut(prng: Prng): void {
-    this.stateVersion += 1;
     for (const [block, versions] of this.versions) {
       const survivor = prng.below(versions.length + 1);
       if (survivor > 0) this.persist(block, at(versions, survivor - 1).values);

@@ -113,7 +113,7 @@ export class LegOperator {
       device: spare,
       writeMostly,
       replaces,
-      uuid: (sim.native ?? sim.stateFile).genUuid(),
+      uuid: sim.native.genUuid(),
     };
     addLeg(mirror, options, (errno) => {
       sim.log(() => `add ${name}: errno ${errno}`);
@@ -178,25 +178,20 @@ export class LegOperator {
     leg.detachDevice();
     if (disk.isOpen) disk.close();
     const index = getDiskIndex(leg.name);
-    const { modifiedDisks } = sim.stateFile;
     let isUnchanged = !prng.ratio(1, 8);
     if (!isUnchanged) {
       disk.overwrite(FOREIGN_TAG, false);
       sim.hasLostLineage = true;
-      if (sim.options.log === 'external') modifiedDisks.add(index);
     }
-    if (modifiedDisks.has(index)) isUnchanged = false;
     disk.open(sim.daemon.loop, false);
-    if (sim.native !== null) {
-      // With on-leg metadata, let the mirror work out from the superblock whether the disk is
-      // unchanged. Sometimes roll an unchanged disk back first.
-      if (isUnchanged && prng.ratio(1, 8)) sim.native.rollBack(index, prng);
-      const reason = sim.daemon.mirror.checkReturningLeg(leg, sim.native.readMetadata(index));
-      if (reason === null && !isUnchanged)
-        this.failCheck(`${leg.name} was overwritten, but is accepted as unchanged`);
-      if (reason !== null) sim.log(() => `${leg.name} needs a full resync: ${reason}`);
-      isUnchanged = reason === null;
-    }
+    // Let the mirror work out from the superblock whether the disk is
+    // unchanged. Sometimes roll an unchanged disk back first.
+    if (isUnchanged && prng.ratio(1, 8)) sim.native.rollBack(index, prng);
+    const reason = sim.daemon.mirror.checkReturningLeg(leg, sim.native.readMetadata(index));
+    if (reason === null && !isUnchanged)
+      this.failCheck(`${leg.name} was overwritten, but is accepted as unchanged`);
+    if (reason !== null) sim.log(() => `${leg.name} needs a full resync: ${reason}`);
+    isUnchanged = reason === null;
     sim.present = sim.present.map((isPresent, i) => isPresent || i === index);
     sim.log(
       () =>
@@ -207,7 +202,6 @@ export class LegOperator {
     const reAddSerial = this.reAddCount;
     reAddLeg(sim.daemon.mirror, leg, disk, isUnchanged, (errno) => {
       if (errno !== 0 || !leg.storesMetadata || reAddSerial !== this.reAddCount) return;
-      modifiedDisks.delete(index);
       const state = this.findRecordedLeg(leg.name)?.state;
       if (state === 'failed') this.failCheck(`${leg.name} was re-added, but is recorded as failed`);
     });
@@ -238,12 +232,13 @@ export class LegOperator {
     disk.overwrite(FOREIGN_TAG + getDiskIndex(name), true);
     // Check that the mirror wiped the released leg's superblock, unless the leg was missing or may
     // have failed metadata writes.
-    const isFaulty = this.sim.options.metaFaultEvery > 0 && disk.lastFaultStep >= 0;
+    const isFaulty =
+      disk.isTruncated || (this.sim.options.metaFaultEvery > 0 && disk.lastFaultStep >= 0);
     const wasAttached = this.sim.attached.has(name);
     if (
       wasAttached &&
       !isFaulty &&
-      this.sim.native?.readMetadata(getDiskIndex(name)).kind === 'superblock'
+      this.sim.native.readMetadata(getDiskIndex(name)).kind === 'superblock'
     ) {
       this.failCheck(`${name} was released, but still has a superblock`);
     }

@@ -21,7 +21,7 @@ import { createSimLoop, type SimClock } from './clock.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import type { SimOptions } from './options.ts';
 
-/** The mirror options that assembly produces, whichever type of dirty log the mirror uses. */
+/** The mirror options that assembly produces. */
 export type DaemonStart = Pick<
   MirrorOptions,
   | 'superblockStore'

@@ -30,14 +30,11 @@ export interface GrowConfig {
 
 /**
  * Returns a copy of the options `base` in which the legs and the mirror grow during the run. By
- * default, `base` is generated from the seed, with metadata on the legs (`native`). The mirror
+ * default, `base` is generated from the seed. The mirror
  * grows beyond the initial size of the legs, so that the new data area covers the old trailers.
  * Also overrides the rates of changes, crashes and restores of a leg from an old image.
  */
-export function genGrowOptions(
-  seed: number,
-  base: SimOptions = genOptions(seed, 'native'),
-): SimOptions {
+export function genGrowOptions(seed: number, base: SimOptions = genOptions(seed)): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 26);
   const maxLegSectors =
     computeMinLegSectors(base.sectors, base.regionSectors) + 8 * base.latencyUs.length;
@@ -67,8 +64,8 @@ export function computeGrownSectors(
 }
 
 /** True if the added space becomes a snapshot store, which the mirror resyncs without zeroing it. */
-function addsStore({ seed, log }: SimOptions): boolean {
-  return log === 'native' && seed % 2 === 1;
+function addsStore({ seed }: SimOptions): boolean {
+  return seed % 2 === 1;
 }
 
 /** Returns the values that a new sector may hold until a client writes it. */
@@ -176,7 +173,6 @@ export function adoptMirrorSize(
   const { disks, options } = sim;
   if (options.grow === undefined) return;
   options.sectors = sectors;
-  if (options.log !== 'native') return;
   sim.metadataStart = sectors;
   for (const disk of disks) disk.metadataStart = sectors;
   for (const { device, deviceSectors } of legs) {

@@ -7,9 +7,7 @@
  *
  * A run consists of "actions": rounds in which the scenario may submit a request or inject a fault.
  * An option named `xEvery` makes x happen in one of that many actions on average, and 0 disables x.
- * The "anchor" is the leg that is kept free of faults in the `anchor` fault mode. "Log" means the
- * metadata mode (`LOG_TYPES`), and with the "native log" each leg stores its own superblocks and
- * write-intent bitmap. In the other modes, a separate state file stores the leg states.
+ * The "anchor" is the leg that is kept free of faults in the `anchor` fault mode.
  */
 
 import { Prng } from '../../support/util/prng.ts';
@@ -81,10 +79,6 @@ export interface SimOptions {
    * including spares.
    */
   readonly latencyUs: readonly number[];
-  /** The upper bound of the state file's usual latency. */
-  readonly storeLatencyUs: number;
-  /** One in this many updates of the mirror state file fails. 0 means none. */
-  readonly storeFailureEvery: number;
   readonly readPolicy: ReadPolicy;
   readonly queueDepth: number;
   readonly actions: number;
@@ -117,8 +111,6 @@ export interface SimOptions {
   readonly absentPercent: number;
   /** The chance that an operator re-adds a stale leg at a restart. */
   readonly reAddPercent: number;
-  /** Where the mirror stores its leg states and write-intent bitmap. */
-  readonly log: LogType;
   /** How long a region stays dirty in an on-disk bitmap after its last write. */
   readonly cleanAfterMs: number;
   /** The number of bitmap misses per tick at which the mirror marks larger areas as dirty. */
@@ -126,16 +118,16 @@ export interface SimOptions {
   /** The limit on the number of dirty regions, or 0 for none. */
   readonly maxDirtyRegions: number;
   /**
-   * Native log: the chance that metadata is corrupted while the daemon is down. `rollbackPercent`
+   * The chance that metadata is corrupted while the daemon is down. `rollbackPercent`
    * is the chance that a leg is restored from an old image at that time.
    */
   readonly corruptionPercent: number;
   readonly rollbackPercent: number;
-  /** Native log: how often a fault is injected into a leg's metadata area. */
+  /** How often a fault is injected into a leg's metadata area. */
   readonly metaFaultEvery: number;
-  /** Native log: the number of metadata writes per thousand that trigger a crash. */
+  /** The number of metadata writes per thousand that trigger a crash. */
   readonly metaCrashPermille: number;
-  /** Native log: whether the legs initially contain zeros and the superblock says so. */
+  /** Whether the legs initially contain zeros and the superblock says so. */
   readonly zeroed: boolean;
   /** How often an operator adds, fails, removes or replaces a leg of the running mirror. */
   readonly legChangeEvery: number;
@@ -143,7 +135,7 @@ export interface SimOptions {
   readonly spares: number;
   /** If present, the mirror and its legs grow during the run. */
   readonly grow?: GrowConfig;
-  /** Native log: whether the mirror keeps data checksums. */
+  /** Whether the mirror keeps data checksums. */
   keepsChecksums?: boolean;
   /** Whether client reads are verified against the checksums. */
   verifiesReads?: boolean;
@@ -178,14 +170,6 @@ export interface SimOptions {
 }
 
 /**
- * The metadata modes. `native` keeps superblocks and bitmaps on the legs. The others keep leg
- * states in the mirror state file, and the bitmap in memory (`core`), on a separate device (`disk`)
- * or in the state file (`external`).
- */
-export const LOG_TYPES = ['core', 'native', 'external'] as const;
-export type LogType = (typeof LOG_TYPES)[number];
-
-/**
  * The fault modes from which a seed picks one. `anchor` is repeated, so that half of the seeds use
  * it.
  */
@@ -210,8 +194,8 @@ const DISABLED_FEATURES = {
 } as const;
 
 /** Returns the basic options for a seed. The other `gen...Options` functions build on these. */
-export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
-  // The log options use a separate generator, so that they do not change the draws of older seeds.
+export function genOptions(seed: number): SimOptions {
+  // The bitmap options use a separate generator, so that they do not change the draws of older seeds.
   const logPrng = new Prng(seed + 2 ** 45);
   const prng = new Prng(seed);
   const atlas = prng.pick(ATLAS_MODES);
@@ -246,9 +230,7 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     // The second value is drawn only so that the recorded seeds keep their scenarios.
     noDiscard: [prng.ratio(1, 4), prng.ratio(1, 4)][0] === true,
     latencyUs: perLeg(() => prng.pick([20, 100, 100, 1000])),
-    storeLatencyUs: prng.pick([1, 50, 500, 5000]),
-    storeFailureEvery: prng.ratio(1, 6) ? prng.pick([2, 5, 10]) : 0,
-    readPolicy: genReadPolicy(prng, legs),
+    readPolicy: genReadPolicy(skipUnusedDraws(prng), legs),
     queueDepth: prng.pick([1, 2, 4, 8, 16]),
     actions: prng.pick([100, 250, 600]),
     maxOpSectors: prng.pick([regionSectors, regionSectors * 2, regionSectors * 3]),
@@ -274,7 +256,6 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     ...DISABLED_FEATURES,
     ...stalls,
     ...genBackgroundOptions(seed),
-    log,
     // Run the periodic task that clears dirty bits at most once per leg timeout. Otherwise a leg
     // that hangs for half an hour could cause a million passes of that task.
     cleanAfterMs: Math.max(logPrng.pick([1, 10, 100, 5000]), stalls.legTimeoutMs),
@@ -283,23 +264,18 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     // These mirrors have too few regions for the default of 16 misses to enlarge the areas.
     frequentMisses: logPrng.pick([1, 2, 16]),
     maxDirtyRegions: logPrng.pick([0, 0, 0, 5]),
-    // With the native log, disable state file faults, because that log has no state file.
-    ...(log === 'native' && { storeFailureEvery: 0 }),
   };
 }
 
 /**
  * Returns options for a mirror of four two-sector regions, with identical in-sync legs and the
- * fault mode `calm`. Options that are not overridden here, such as the state file's failure rate,
+ * fault mode `calm`. Options that are not overridden here
  * still depend on the seed.
  */
-export function smallMirrorOptions(
-  { seed, legs }: Pick<SimOptions, 'seed' | 'legs'>,
-  log: LogType = 'native',
-): SimOptions {
+export function smallMirrorOptions({ seed, legs }: Pick<SimOptions, 'seed' | 'legs'>): SimOptions {
   const perLeg = <T>(value: T): T[] => Array.from({ length: legs }, () => value);
   return {
-    ...genOptions(seed, log),
+    ...genOptions(seed),
     atlas: 'calm',
     legs,
     anchor: 0,
@@ -353,7 +329,7 @@ function genStallOptions(
  */
 export function genSlowLegOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 43);
-  const base = genOptions(seed, prng.pick([...LOG_TYPES, 'external'] as const));
+  const base = genOptions(seed);
   // The slow leg is never the anchor, because the anchor must stay in sync.
   const slowIndex = (base.anchor + prng.between(1, base.legs - 1)) % base.legs;
   const latencyUs = base.latencyUs.map((us, i) =>
@@ -380,8 +356,8 @@ function genBackgroundOptions(
  * Returns the seed's options with spare disks and an operator that changes the legs. The `latent`
  * fault mode is replaced by `anchor`.
  */
-export function genLegChangeOptions(seed: number, log: LogType = 'core'): SimOptions {
-  const base = genOptions(seed, log);
+export function genLegChangeOptions(seed: number): SimOptions {
+  const base = genOptions(seed);
   const prng = new Prng(seed + 2 ** 46);
   const spares = prng.between(1, 3);
   const perSpare = <T>(generate: () => T): T[] => Array.from({ length: spares }, generate);
@@ -409,7 +385,7 @@ export function genLegChangeOptions(seed: number, log: LogType = 'core'): SimOpt
  */
 export function genChecksumOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 25);
-  const base = prng.ratio(1, 2) ? genOptions(seed, 'native') : genLegChangeOptions(seed, 'native');
+  const base = prng.ratio(1, 2) ? genOptions(seed) : genLegChangeOptions(seed);
   return withChecksums(prng.ratio(1, 2) ? base : withMetadataFaults(base), prng);
 }
 
@@ -481,6 +457,13 @@ export function genTruncationOptions(seed: number): SimOptions {
   return { ...base, atlas: 'anchor', truncateEvery: prng.pick([10, 30, 100]) };
 }
 
+/** Draws values that no option uses, so that the recorded seeds keep their scenarios. */
+function skipUnusedDraws(prng: Prng): Prng {
+  prng.below(4);
+  if (prng.ratio(1, 6)) prng.below(3);
+  return prng;
+}
+
 function genReadPolicy(prng: Prng, legs: number): ReadPolicy {
   const kind = prng.pick(['least-pending', 'round-robin', 'prefer'] as const);
   return kind === 'prefer' ? { kind, leg: prng.below(legs) } : { kind };
@@ -493,7 +476,7 @@ export function genLiveChangeOptions(seed: number): SimOptions {
 
 /** Returns options for leg changes and scrubs on a mirror whose regions mostly stay unwritten. */
 export function genThinOptions(seed: number): SimOptions {
-  const options = genLegChangeOptions(seed, 'native');
+  const options = genLegChangeOptions(seed);
   return {
     ...options,
     zeroed: true,

@@ -19,9 +19,7 @@
  * - loss: a flush failed on every in-sync leg. Each client must then receive one writeback error.
  * - step: the model's logical time, which increases with each submission, completion and event.
  * - idle: no event is scheduled, although timers may be armed.
- * - native log: the metadata mode with superblocks and a write-intent bitmap on each leg. In the
- *   other modes, a separate state file stores the leg states.
- * - update: one write of the leg states to the superblocks or to the state file.
+ * - update: one write of the leg states to the superblocks.
  * - assembly: reading that metadata at startup to decide which legs are in sync.
  */
 
@@ -35,12 +33,7 @@ import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts
 import type { Loop } from '../../../core/block/loop.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';
-import {
-  assembleFromStateFile,
-  assembleNativeLog,
-  createRemoteSite,
-  withRemoteDevices,
-} from './startup.ts';
+import { assembleMirror, createRemoteSite, withRemoteDevices } from './startup.ts';
 import { CHECKERS } from '../checkers/all.ts';
 import { isFlushOrFua } from '../checkers/d8-writeback-error.ts';
 import { checkEjection, isAnchorOutOfSync, isAnchorStalled } from '../checkers/i10-last-copy.ts';
@@ -51,7 +44,7 @@ import { FIRST_TAG, ZEROS } from '../model/content.ts';
 import { SimDaemon, type DaemonStart } from './daemon.ts';
 import { DurableState } from '../model/durable-state.ts';
 import { listTailValues } from './grow.ts';
-import { createDisk, getMetadataStart } from '../devices/create-disk.ts';
+import { createDisk } from '../devices/create-disk.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimFailure } from './failure.ts';
 import { ReferenceModel } from '../model/model.ts';
@@ -59,7 +52,6 @@ import { NativeLegs } from '../devices/native-legs.ts';
 import type { RemoteSite } from '../net/remote-leg.ts';
 import { ClientOp, PagePool } from '../model/client-op.ts';
 import type { SimOptions } from './options.ts';
-import { SimStateFile } from '../devices/state-file.ts';
 import { updateModel } from '../model/update-model.ts';
 import type { OpSpec } from './workload.ts';
 import type { SectorRange } from '../../../core/mirror/format/layout.ts';
@@ -92,7 +84,7 @@ const MAX_STALL_MS = 3_600_000;
 export type Trace = ((line: string) => void) | null;
 
 /**
- * The environment of the code under test: clock, disks, state file, clients, and one daemon at a
+ * The environment of the code under test: clock, disks, clients, and one daemon at a
  * time. Updates the reference model and runs the checkers whenever a request completes.
  */
 export class Simulation {
@@ -100,10 +92,8 @@ export class Simulation {
   readonly clock = new SimClock();
   readonly model: ReferenceModel;
   readonly disks: readonly SimDisk[];
-  /** Stores the leg states if the legs have no superblocks. */
-  readonly stateFile: SimStateFile;
-  /** The on-leg metadata, or null if the mirror uses the state file. */
-  readonly native: NativeLegs | null;
+  /** The on-leg metadata. */
+  readonly native: NativeLegs;
   /** The leg states that a restart would find. */
   readonly durable = new DurableState(this);
   /** The server of each disk, or null for a local disk. */
@@ -188,7 +178,6 @@ export class Simulation {
    */
   private unrecordedLossStep = -1;
   private isSubmitting = false;
-  private changeCount = 0;
 
   constructor(options: SimOptions, trace: Trace) {
     this.options = options;
@@ -199,14 +188,12 @@ export class Simulation {
     this.model = new ReferenceModel(options.sectors, options.zeroed ? ZEROS : FIRST_TAG);
     this.model.extend(maxSectors, listTailValues(options));
     this.writesInFlight = new Uint16Array(maxSectors);
-    const isNative = options.log === 'native';
-    this.metadataStart = getMetadataStart(options);
+    this.metadataStart = options.sectors;
     this.disks = options.latencyUs.map((_, i) => createDisk(options, i, this.clock));
-    this.stateFile = new SimStateFile(options, this.clock);
     this.present = options.latencyUs.map(() => true);
     const metaPrng = new Prng(options.seed + 2 ** 46);
     this.remoteSites = this.disks.map((disk, i) => createRemoteSite(this, disk, i));
-    this.native = isNative ? new NativeLegs(options, this.disks, this.clock, metaPrng) : null;
+    this.native = new NativeLegs(options, this.disks, this.clock, metaPrng);
     const { clients } = options;
     this.frontend = clients === undefined ? null : new NbdFrontend(this, clients);
     this.daemon = this.createDaemon();
@@ -216,27 +203,6 @@ export class Simulation {
   start(): void {
     this.daemon.mirror.start();
     this.frontend?.startServing(this.daemon);
-  }
-
-  /**
-   * Returns a counter that increases whenever the outcome of a crash would change: the disks, the
-   * state file, or the replies that clients have received. Two crashes at the same counter value
-   * differ only in random choices, such as which cached blocks survive.
-   */
-  get stateVersion(): number {
-    let sum = this.changeCount + this.stateFile.stateVersion;
-    for (const disk of this.disks) sum += disk.stateVersion;
-    return sum;
-  }
-
-  /**
-   * Resets the simulation's and the disks' generators, so that their later draws depend only on the
-   * seed and `salt`. The state file is not reseeded.
-   */
-  reseed(salt: number): void {
-    const { seed } = this.options;
-    Object.assign(this.prng, new Prng(seed + 2 ** 40 + salt * 2 ** 20));
-    for (const [i, disk] of this.disks.entries()) disk.reseed(seed + 2 ** 41 + i + salt * 2 ** 20);
   }
 
   /** Writes a trace line. `line` is evaluated only if tracing is enabled. */
@@ -278,11 +244,9 @@ export class Simulation {
    */
   private createOp(spec: OpSpec): ClientOp {
     this.opCount += 1;
-    this.changeCount += 1;
     const value = FIRST_WRITE_TAG + this.opCount;
-    const failures = this.stateFile.failures;
     const origin = this.origins[this.opCount % this.origins.length] ?? UNASSIGNED_ORIGIN;
-    const op = new ClientOp(spec, this.opCount, value, this.step, failures, origin, (completed) => {
+    const op = new ClientOp(spec, this.opCount, value, this.step, origin, (completed) => {
       this.completeOp(completed);
     });
     if (op.isWrite) {
@@ -399,7 +363,6 @@ export class Simulation {
     if (serial <= this.lastErrorSerial) return;
     this.lastErrorSerial = serial;
     this.unrecordedLossStep = this.step;
-    this.changeCount += 1;
     if (isAnchorOutOfSync(this) || this.lastBlockedStep >= this.step - 1)
       this.hasLossWithoutAnchor = true;
     this.log(() => 'LOSS: a flush failed on every in-sync leg');
@@ -423,11 +386,7 @@ export class Simulation {
     this.unrecordedLossStep = -1;
     // Do not mark the loss as recorded if a metadata update has failed, because the mirror answers
     // the client even if it could not persist the loss.
-    if (
-      this.stateFile.failures > op.storeFailuresAtSubmit ||
-      this.daemon.mirror.updateQueue.blocksFlushes
-    )
-      return;
+    if (this.daemon.mirror.updateQueue.blocksFlushes) return;
     for (const { medium } of this.disks) medium.markLossRecorded();
   }
 
@@ -510,7 +469,6 @@ export class Simulation {
     this.inFlightOps.clear();
     this.writesInFlight.fill(0);
     this.model.onDaemonCrash();
-    this.stateFile.onDaemonCrash(isPowerCut);
     for (const [i, disk] of this.disks.entries()) {
       if (isPowerCut) disk.powerCut();
       // Let writes in flight outlive the killed daemon only on local disks. A remote server handles
@@ -536,7 +494,7 @@ export class Simulation {
    * Stops the daemon as SIGTERM does, after shutting down the NBD export and waiting for all
    * requests.
    * @throws SimFailure if the stop hangs, leaves a timer armed, or fails although the anchor was in
-   *   sync. The stop may fail in the `broken` fault mode and in runs with state file faults.
+   *   sync. The stop may fail in the `broken` fault mode.
    */
   stopCleanly(): void {
     this.frontend?.shutDown();
@@ -555,7 +513,7 @@ export class Simulation {
     if (result < 0) throw new SimFailure('liveness', 'the stop never completes');
     if (this.clock.timers > 0) throw new SimFailure('I18', 'a timer is still armed after the stop');
     this.log(() => `stopped, errno ${result}, clean ${String(this.durable.isClean())}`);
-    const isErrorAllowed = this.options.atlas === 'broken' || this.options.storeFailureEvery > 0;
+    const isErrorAllowed = this.options.atlas === 'broken';
     if (result !== 0 && !isErrorAllowed && !wasAnchorOutOfSync && !isAnchorOutOfSync(this))
       throw new SimFailure('I10', `a clean stop failed with errno ${result}`);
     this.clock.cancelAll();
@@ -583,13 +541,12 @@ export class Simulation {
   }
 
   /**
-   * Like `restart`, but returns false and starts nothing if assembly would refuse these disks. This
-   * requires the native log, and always returns false in the other metadata modes.
+   * Like `restart`, but returns false and starts nothing if assembly would refuse these disks.
    */
   tryRestart(present: readonly boolean[]): boolean {
     const { native } = this;
     const presentDisks = this.disks.flatMap((_, i) => (present[i] === true ? [i] : []));
-    if (native === null || native.planAssembly(presentDisks).kind === 'refused') return false;
+    if (native.planAssembly(presentDisks).kind === 'refused') return false;
     this.restart(present);
     return true;
   }
@@ -605,8 +562,7 @@ export class Simulation {
     this.origins = Array.from({ length: CLIENT_COUNT }, () => new IoOrigin());
     this.unreportedErrors.clear();
     this.unrecordedLossStep = -1;
-    const { trustedLegs, start, summary } =
-      this.native === null ? assembleFromStateFile(this) : assembleNativeLog(this, this.native);
+    const { trustedLegs, start, summary } = assembleMirror(this);
     this.log(() => `START ${summary}`);
     this.trackInitialLegs(start);
     for (const [i, disk] of this.disks.entries()) {
@@ -626,11 +582,9 @@ export class Simulation {
         if (site === null) disk.open(loop, trustedLegs.includes(i));
         else site.start(loop, trustedLegs.includes(i));
       }
-      this.stateFile.open(loop);
       return withRemoteDevices(this, start);
     };
     return new SimDaemon(options, open, clock, prng, (event) => {
-      this.changeCount += 1;
       if (event.kind === 'device-failed') throw new SimFailure('exception', event.cause.code);
       if (event.kind === 'leg-failed' && event.cause.code === 'too-many-read-errors')
         this.hasReadErrorEjection = true;
@@ -646,13 +600,11 @@ export class Simulation {
    */
   private completeOp(op: ClientOp): void {
     this.trackWritebackError();
-    this.stateFile.countBitmapFaults();
     if (this.isSubmitting)
       throw new SimFailure('endings', `${String(op)} completed synchronously inside submit`);
     if (!this.inFlightOps.delete(op))
       throw new SimFailure('endings', `${String(op)} completed after a crash`);
     this.step += 1;
-    this.changeCount += 1;
     this.countWritesInFlight(op, -1);
     if (this.trace !== null) this.log(() => `end  ${String(op)} errno ${op.error}`);
     this.trackLossRecorded(op);

@@ -1,5 +1,5 @@
-// Assembles the mirror when a simulated daemon starts, either from the superblocks on the legs (the
-// native log) or from the mirror state file. This module also simulates an operator resolving a
+// Assembles the mirror when a simulated daemon starts, from the superblocks on the legs.
+// This module also simulates an operator resolving a
 // refused assembly.
 //
 // To assemble is to read the stored leg states and decide which legs are in sync. An "update" is
@@ -17,7 +17,7 @@ import { getDiskIndex } from '../util/disk-index.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimFailure } from './failure.ts';
 import { adoptMirrorSize, recordLegSize } from './grow.ts';
-import { listInSyncDisks, type NativeLegs } from '../devices/native-legs.ts';
+import { listInSyncDisks } from '../devices/native-legs.ts';
 import { RemoteSite } from '../net/remote-leg.ts';
 import type { Simulation } from './simulation.ts';
 
@@ -44,7 +44,8 @@ export interface StartupResult {
  *   legs that were never in sync under the previous daemon and assembles the others.
  * @throws SimFailure if the mirror cannot be assembled at all.
  */
-export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupResult {
+export function assembleMirror(sim: Simulation): StartupResult {
+  const { native } = sim;
   for (const disk of sim.disks) disk.onSubmit = null;
   const all = sim.disks.map((_, i) => i);
   let present = all.filter((i) => at(sim.present, i));
@@ -140,26 +141,6 @@ function observeCommits(sim: Simulation, store: SuperblockStore): void {
       done(errno);
     });
   };
-}
-
-/**
- * Assembles the mirror from the state file. If no in-sync leg is present, makes all disks present
- * and tries again.
- * @throws SimFailure if that assembly is refused too.
- */
-export function assembleFromStateFile(sim: Simulation): StartupResult {
-  const { stateFile, disks } = sim;
-  const trustedLegs = sim.durable.getTrustedLegs();
-  let parts = stateFile.assemble(disks, sim.present);
-  if (parts === null) {
-    sim.present = sim.present.map(() => true);
-    parts = stateFile.assemble(disks, sim.present);
-  }
-  if (parts === null) throw new SimFailure('I10', 'no in-sync leg is available');
-  const summary = parts.legs.map(({ state }) => state).join(' ') + (parts.isClean ? ' clean' : '');
-  adoptMirrorSize(sim, parts);
-  observeCommits(sim, parts.superblockStore);
-  return { start: parts, trustedLegs, summary };
 }
 
 /**

@@ -57,11 +57,6 @@ export class ClientOp implements BioOwner {
   readonly value: SectorValue;
   /** The simulation step at which the request was submitted. */
   readonly submitStep: number;
-  /**
-   * The number of writes to the mirror state file that had failed when the request was submitted.
-   * If another one fails later, the request is allowed to fail.
-   */
-  readonly storeFailuresAtSubmit: number;
   /** The client that submitted the request or, over NBD, the connection on which it was sent. */
   origin: IoOrigin;
   /** For a write, the reference model's entry for each sector. */
@@ -91,7 +86,6 @@ export class ClientOp implements BioOwner {
     id: number,
     value: SectorValue,
     submitStep: number,
-    storeFailuresAtSubmit: number,
     origin: IoOrigin,
     onDone: (op: ClientOp) => void,
   ) {
@@ -102,7 +96,6 @@ export class ClientOp implements BioOwner {
     this.id = id;
     this.value = value;
     this.submitStep = submitStep;
-    this.storeFailuresAtSubmit = storeFailuresAtSubmit;
     this.origin = origin;
     this.bufferRef = new BufferRef(origin);
     this.onDone = onDone;

@@ -4,7 +4,6 @@
  */
 
 import { at } from '../util/at.ts';
-import { getDiskIndex } from '../util/disk-index.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
 import { listInSyncDisks } from '../devices/native-legs.ts';
 import type { Simulation } from '../harness/simulation.ts';
@@ -16,9 +15,8 @@ export interface RecordedLeg {
 }
 
 /**
- * A view of the mirror's persistent state. If the legs have their own superblocks (native metadata,
- * `sim.native`), the view predicts what a startup with all disks would conclude from them (an
- * "assembly"). Otherwise it reads the mirror state file, which then stores the leg states. A leg is
+ * A view of the mirror's persistent state. The view predicts what a startup with all disks would conclude from them (an
+ * "assembly"). A leg is
  * "trusted" if a restart could treat it as in sync.
  */
 export class DurableState {
@@ -30,9 +28,6 @@ export class DurableState {
 
   /** Returns the legs that a restart would find, or an empty list if assembly would be refused. */
   getRecordedLegs(): readonly RecordedLeg[] {
-    if (this.sim.native === null) {
-      return this.sim.stateFile.superblock.legs.map(({ name, state }) => ({ path: name, state }));
-    }
     const assembly = this.sim.native.planAssembly(this.sim.disks.map((_, i) => i));
     if (assembly.kind === 'refused') return [];
     return assembly.legs.map(({ entry, input, state }) => ({
@@ -43,7 +38,6 @@ export class DurableState {
 
   /** Returns true if the metadata records a clean shutdown, with all in-sync legs identical. */
   isClean(): boolean {
-    if (this.sim.native === null) return this.sim.stateFile.superblock.clean;
     const assembly = this.sim.native.planAssembly(this.sim.disks.map((_, i) => i));
     return assembly.kind === 'assembled' && assembly.isClean;
   }
@@ -53,25 +47,16 @@ export class DurableState {
    * or is being written.
    */
   getTrustedLegs(): readonly number[] {
-    if (this.sim.native !== null) return this.sim.native.getTrustedLegs();
-    const { superblock, pendingUpdate } = this.sim.stateFile;
-    const inSyncEntries = [...superblock.legs, ...(pendingUpdate?.legs ?? [])].filter(
-      ({ state }) => state === 'in-sync',
-    );
-    const names = inSyncEntries.map((leg) => getDiskIndex('name' in leg ? leg.name : leg.path));
-    return this.sim.disks.flatMap((_, i) => (names.includes(i) ? [i] : []));
+    return this.sim.native.getTrustedLegs();
   }
 
   /**
    * Returns the legs that a restart would treat as in-sync both with and without a power cut. This
-   * excludes a leg that has just become in-sync, if a power cut could undo that change. Without
-   * native metadata, returns all legs, whatever their state, so the caller must also check that a
-   * leg is in sync now.
+   * excludes a leg that has just become in-sync, if a power cut could undo that change.
    */
   getSafelyInSyncLegs(): readonly number[] {
     const all = this.sim.disks.map((_, i) => i);
     const { native } = this.sim;
-    if (native === null) return all;
     const afterPowerCut = listInSyncDisks(native.planAssembly(all, true), all);
     return listInSyncDisks(native.planAssembly(all), all).filter((i) => afterPowerCut.includes(i));
   }
@@ -81,7 +66,7 @@ export class DurableState {
    * resync.
    */
   requestReAdd(leg: number): void {
-    (this.sim.native ?? this.sim.stateFile).reAddRequests.add(leg);
+    this.sim.native.reAddRequests.add(leg);
   }
 
   /**

@@ -64,11 +64,10 @@ const singleLegMutant = mutantFactory((seed) =>
   runSwarm({ ...genSingleLegOptions(seed), ...SINGLE_LEG_CHECKSUMS, cleanAfterMs: 10 }),
 );
 /**
- * Enables checksums, which requires the `native` log type (metadata stored on the legs). Regions
+ * Enables checksums. Regions
  * are 4 KiB.
  */
 const SINGLE_LEG_CHECKSUMS = {
-  log: 'native',
   keepsChecksums: true,
   regionSectors: 8,
 } as const;
@@ -76,7 +75,7 @@ const SINGLE_LEG_CHECKSUMS = {
 /** Defines a mutant whose scenario often fails and re-adds legs, without crashes or faults. */
 const legChangeMutant = mutantFactory((seed) =>
   runSwarm({
-    ...withChecksums(genLegChangeOptions(seed, 'native'), new Prng(seed)),
+    ...withChecksums(genLegChangeOptions(seed), new Prng(seed)),
     atlas: 'anchor',
     actions: 100,
     faultEvery: 0,

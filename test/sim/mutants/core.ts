@@ -20,7 +20,7 @@ import {
   SuperblockUpdateQueue,
   type CommitWaiter,
 } from '../../../core/mirror/superblock/update-queue.ts';
-import { FileSuperblockStore } from '../../../core/mirror/superblock/file-store.ts';
+import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { Resync } from '../../../core/mirror/resync/resync.ts';
@@ -40,10 +40,6 @@ interface CopyTargetsInternals {
   readonly copy: { readonly region: number };
 }
 
-/**
- * Bugs in code that does not depend on where the write-intent bitmap is stored. They run with the
- * core log, which keeps that bitmap only in memory.
- */
 export const CORE_MUTANTS: readonly Mutant[] = [
   defineMutant('acknowledge a write before the leg failure is durable', 26, () =>
     patchMethod<SuperblockUpdateQueue, [CommitWaiter]>(
@@ -93,7 +89,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
   ),
   defineMutant('drop the FUA flag in dm-io', 1, () =>
     patchMethod<DmIoClient, [DmIoRequest]>(DmIoClient.prototype, 'submit', (_, call, [request]) => {
-      request.flags &= ~REQ_FLAG.FUA;
+      if ((request.flags & REQ_FLAG.META) === 0) request.flags &= ~REQ_FLAG.FUA;
       return call();
     }),
   ),
@@ -152,8 +148,8 @@ export const CORE_MUTANTS: readonly Mutant[] = [
   ),
   defineMutant('record the mirror as clean while its legs differ', 3, () =>
     // Falsify only the stored flag. If the mirror saw it, it would repeat the update forever.
-    patchMethod<FileSuperblockStore, [SuperblockUpdate, unknown]>(
-      FileSuperblockStore.prototype,
+    patchMethod<LegSuperblockStore, [SuperblockUpdate, unknown]>(
+      LegSuperblockStore.prototype,
       'commit',
       (_, call, [update, done]) => call({ ...update, clean: true }, done),
     ),

@@ -6,8 +6,7 @@
  * If a flush fails on every in-sync leg, the unflushed writes count as lost. The mirror must
  * rewrite those regions, persist a "lost" flag, and report a writeback error to each client.
  *
- * A log type (`LogType`) says where the mirror keeps its write-intent bitmap: in memory, on a log
- * device, on the legs or in a state file. A superblock update is one write of the leg states and
+ * A superblock update is one write of the leg states and
  * flags to the mirror's metadata.
  */
 
@@ -26,15 +25,9 @@ import { CopyTargets } from '../../../core/mirror/resync/copy-targets.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { RegionStates } from '../../../core/mirror/region-states.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
-import {
-  genTruncationOptions,
-  genOptions,
-  type LogType,
-  type SimOptions,
-} from '../harness/options.ts';
+import { genTruncationOptions, genOptions, type SimOptions } from '../harness/options.ts';
 import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
-import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { Simulation } from '../harness/simulation.ts';
 
@@ -42,20 +35,19 @@ import { Simulation } from '../harness/simulation.ts';
  * Returns options under which writes are often lost: every leg can fail, and clients send many
  * FLUSH and FUA requests.
  */
-function genWriteLossOptions(seed: number, log?: LogType): SimOptions {
-  const options = genOptions(seed, log);
+function genWriteLossOptions(seed: number): SimOptions {
+  const options = genOptions(seed);
   const weights = { ...options.weights, flush: 4 };
   return { ...options, atlas: 'broken', faultEvery: 20, fuaPercent: 30, weights };
 }
 
 /**
- * Returns a function that runs a seed with `genWriteLossOptions` and repeated crashes. Only one
+ * Defines a mutant whose scenario runs with `genWriteLossOptions` and repeated crashes. Only one
  * crash in five is also a power cut.
  */
-const createCrashRunner =
-  (log?: LogType) =>
-  (seed: number): SimResult =>
-    runSwarm({ ...genWriteLossOptions(seed, log), crashEvery: 100, powerCutPercent: 20 });
+const crashMutant = mutantFactory((seed) =>
+  runSwarm({ ...genWriteLossOptions(seed), crashEvery: 100, powerCutPercent: 20 }),
+);
 
 const writeLossMutant = mutantFactory((seed) => runSwarm(genWriteLossOptions(seed)));
 /** Defines a mutant whose scenario truncates legs. */
@@ -77,17 +69,6 @@ function patchSuperblockUpdate(overrides: Partial<SuperblockUpdate>): void {
     ...(call() as object),
     ...overrides,
   }));
-}
-
-/**
- * Returns a mutant that never persists the "lost" flag. Each log type is tested separately, because
- * each stores the flag in a different place.
- */
-export function forgottenLossMutant(killingSeed: number, log?: LogType): Mutant {
-  const bug = 'do not persist that writes were lost on every in-sync leg';
-  return mutantFactory(createCrashRunner(log))(bug, killingSeed, () =>
-    patchSuperblockUpdate({ lost: false }),
-  );
 }
 
 /** Bugs in handling errors when no other leg can take over, and in handling unresponsive legs. */
@@ -126,8 +107,10 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
   writeLossMutant('acknowledge a flush before lost writes have been rewritten', 79, () =>
     patchMethod(RegionStates.prototype, 'hasLostWrites', () => false),
   ),
-  forgottenLossMutant(137),
-  mutantFactory(createCrashRunner())('report a writeback error before it is persisted', 88, () =>
+  crashMutant('do not persist that writes were lost on every in-sync leg', 79, () =>
+    patchSuperblockUpdate({ lost: false }),
+  ),
+  crashMutant('report a writeback error before it is persisted', 88, () =>
     patchMethod(WritebackErrors.prototype, 'persistLostFlag', () => undefined),
   ),
   writeLossMutant('report a writeback error to only one client', 5, () =>

@@ -32,7 +32,6 @@ import { AREA_MUTANTS } from './dirty-areas.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
-import { forgottenLossMutant } from './faults.ts';
 import { genLegChangeOptions, genOptions, withMetadataFaults } from '../harness/options.ts';
 import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
@@ -51,11 +50,9 @@ const lastCopyMutant = mutantFactory(runLastCopy);
 
 /** Defines a mutant whose scenario adds and removes legs while metadata I/O fails. */
 const metadataLegMutant = mutantFactory((seed) =>
-  runSwarm(withMetadataFaults(genLegChangeOptions(seed, 'native'))),
+  runSwarm(withMetadataFaults(genLegChangeOptions(seed))),
 );
-const metadataFaultMutant = mutantFactory((seed) =>
-  runSwarm(withMetadataFaults(genOptions(seed, 'native'))),
-);
+const metadataFaultMutant = mutantFactory((seed) => runSwarm(withMetadataFaults(genOptions(seed))));
 /** Defines a mutant whose scenario runs two groups of legs separately and then reunites them. */
 const splitBrainMutant = mutantFactory(runSplitBrain);
 /** Defines a mutant whose scenario enlarges the legs and grows the mirror. */
@@ -63,7 +60,7 @@ const growMutant = mutantFactory((seed) => runSwarm(genGrowOptions(seed)));
 /** Defines a mutant whose scenario crashes often and rolls a leg back to an earlier image. */
 const rollbackMutant = mutantFactory((seed) =>
   runSwarm({
-    ...withMetadataFaults(genOptions(seed, 'native')),
+    ...withMetadataFaults(genOptions(seed)),
     atlas: 'calm',
     faultEvery: 0,
     actions: 400,
@@ -87,7 +84,6 @@ function commitOutdatedUpdates(): void {
 
 export const NATIVE_MUTANTS: readonly Mutant[] = [
   ...AREA_MUTANTS,
-  forgottenLossMutant(79, 'native'),
   splitBrainMutant('trust a torn or corrupt superblock', 73, () =>
     patchMethod(SUPERBLOCK_CHECKSUM, 'matches', () => true),
   ),
@@ -266,8 +262,8 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
 ];
 
 /**
- * Returns the native mutant called `bug` with another seed, for use in another suite. This works
- * for bugs in the code that all persistent bitmaps share. Throws if there is no such mutant.
+ * Returns the native mutant called `bug` with another seed, for use in another suite.
+ * Throws if there is no such mutant.
  */
 export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
   const mutant = NATIVE_MUTANTS.find((candidate) => candidate.bug === bug);

@@ -4,7 +4,7 @@
 import { genClientOptions } from '../clients/options.ts';
 import { LEG_MUTANTS } from './membership.ts';
 import { CORE_MUTANTS } from './core.ts';
-import { EXTERNAL_BITMAP_MUTANTS } from './external-bitmap.ts';
+import { BITMAP_WRITE_MUTANTS } from './bitmap-writes.ts';
 import { CLIENT_MUTANTS } from './clients.ts';
 import { NATIVE_MUTANTS } from './native.ts';
 import { FAULT_MUTANTS } from './faults.ts';
@@ -17,7 +17,6 @@ import {
   genOptions,
   genChecksumOptions,
   withMetadataFaults,
-  type LogType,
   type SimOptions,
 } from '../harness/options.ts';
 import { isInconclusive, restorePatches, type Mutant } from './inject.ts';
@@ -28,19 +27,17 @@ import type { SimResult } from '../harness/scenario.ts';
 const MAX_SEEDS_PER_MUTANT = 2500;
 
 /**
- * A group of mutants with a common default scenario. There is one suite for each log type, which
- * says where the mirror keeps its write-intent bitmap: in memory (`core`), on
- * the legs (`native`) or in a state file (`external`). The other suites cover the NBD
+ * A group of mutants with a common default scenario. The suites cover the data path (`core`), the
+ * superblocks and bitmaps (`native`), the NBD
  * server (`clients`), checksums (`sums`), the snapshot layer and two-host operation.
  */
-export type MutantSuite = LogType | 'clients' | 'sums' | 'snapshots' | 'two-hosts';
+export type MutantSuite = 'core' | 'native' | 'clients' | 'sums' | 'snapshots' | 'two-hosts';
 
 /** The mutants of each suite. */
 export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
   clients: CLIENT_MUTANTS,
   core: [...CORE_MUTANTS, ...LEG_MUTANTS, ...RESYNC_MUTANTS, ...REMOTE_MUTANTS, ...FAULT_MUTANTS],
-  external: EXTERNAL_BITMAP_MUTANTS,
-  native: NATIVE_MUTANTS,
+  native: [...NATIVE_MUTANTS, ...BITMAP_WRITE_MUTANTS],
   snapshots: SNAPSHOT_MUTANTS,
   sums: CHECKSUM_MUTANTS,
   'two-hosts': TWO_HOST_MUTANTS,
@@ -91,15 +88,12 @@ export function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): strin
 }
 
 /**
- * Returns the options of the suite's default scenario. In the `native` suite, where the metadata is
- * stored on the legs, even-numbered seeds also inject metadata faults.
+ * Returns the options of the suite's default scenario. In the `native` suite,
+ * even-numbered seeds also inject metadata faults.
  */
 function genSuiteOptions(seed: number, suite: MutantSuite): SimOptions {
   if (suite === 'clients') return genClientOptions(seed);
   if (suite === 'sums') return genChecksumOptions(seed);
-  const options = genOptions(
-    seed,
-    suite === 'two-hosts' || suite === 'snapshots' ? 'native' : suite,
-  );
+  const options = genOptions(seed);
   return suite === 'native' && seed % 2 === 0 ? withMetadataFaults(options) : options;
 }

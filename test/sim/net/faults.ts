@@ -73,7 +73,9 @@ export class NetworkFaults {
     // startup may have a larger block size than the mirror now uses.
     if (validateLegDevice(mirror, at(sim.disks, disk)) !== null) return false;
     sim.log(() => `net: ${leg.name} is re-added, ${leg.outOfSync.count} regions out of sync`);
-    const isUnchanged = site.inheritedFingerprints.length > 0;
+    const isUnchanged =
+      site.inheritedFingerprints.length > 0 &&
+      mirror.checkReturningLeg(leg, sim.native.readMetadata(disk)) === null;
     if (leg.device !== null) leg.detachDevice();
     sim.present = sim.present.map((isPresent, i) => isPresent || i === disk);
     sim.attached.add(leg.name);

@@ -6,22 +6,16 @@
  * case adds the crash point `crashAt`, which is the number of events before the crash.
  * scenarios/small-case.ts runs a single case and applies the checkers.
  *
- * An event is one callback of the simulated clock, such as an I/O completion. The `log` parameters
- * select where the mirror keeps its write-intent bitmap, which is in memory for the `core` log. I/O
+ * An event is one callback of the simulated clock, such as an I/O completion. I/O
  * counts say how many requests of each type each leg has executed.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';
-import type { FaultKind } from '../faults/disk-faults.ts';
-import type { LogType } from '../harness/options.ts';
 import {
-  collectCheckpoints,
   runSmallCase,
   SECTORS,
-  type IoCounts,
-  type Checkpoint,
   type LegFault,
   type SmallScenario,
   type CaseOutcome,
@@ -80,10 +74,10 @@ function listLegFaults({ ops, legs }: BaseScenario): LegFault[] {
  * Runs every scenario with up to `length` requests and `maxFaults` faults, and prints the failures
  * and a summary. Returns the number of failed cases.
  */
-export function runExhaustive(length: number, maxFaults: number, log: LogType): number {
+export function runExhaustive(length: number, maxFaults: number): number {
   const stats: ExhaustiveStats = { scenarios: 0, cases: 0, executed: 0, failed: 0 };
   for (const base of generateBaseScenarios(length)) {
-    new ExhaustiveRunner(base, log, stats, (line) => console.log(line)).run(maxFaults);
+    new ExhaustiveRunner(base, stats, (line) => console.log(line)).run(maxFaults);
   }
   const { scenarios, cases, executed, failed } = stats;
   console.log(
@@ -107,16 +101,12 @@ export interface ExhaustiveStats {
  * Runs one base scenario with every choice of faults and a crash after every event, and passes a
  * line for each failure to `report`.
  *
- * A case is pruned (counted but not executed) if it is equivalent to an earlier case:
- *
- * - One of its faults would never trigger. Adding a fault does not change the simulator's random
- *   choices, such as latencies, so the case is identical to the one without that fault.
- * - The last event before the crash changed nothing that survives a crash. The case is then
- *   equivalent to the one that crashes one event earlier.
+ * A case is pruned (counted but not executed) if one of its faults would never trigger. Adding a
+ * fault does not change the simulator's random choices, such as latencies, so the case is identical
+ * to the one without that fault.
  */
 export class ExhaustiveRunner {
   private readonly base: BaseScenario;
-  private readonly log: LogType;
   private readonly stats: ExhaustiveStats;
   private readonly report: (line: string) => void;
   /** If true, pruned cases are executed anyway and compared with their predicted outcomes. */
@@ -124,13 +114,11 @@ export class ExhaustiveRunner {
 
   constructor(
     base: BaseScenario,
-    log: LogType,
     stats: ExhaustiveStats,
     report: (line: string) => void,
     verifiesPruning = false,
   ) {
     this.base = base;
-    this.log = log;
     this.stats = stats;
     this.report = report;
     this.verifiesPruning = verifiesPruning;
@@ -178,15 +166,10 @@ export class ExhaustiveRunner {
   ): CaseOutcome[] {
     const { stats } = this;
     const outcomes: CaseOutcome[] = [];
-    let checkpoints: readonly Checkpoint[] | null | undefined;
     stats.scenarios += 1;
     for (let crashAt = 0; ; crashAt += 1) {
       stats.cases += 1;
-      let predicted = findEquivalent(crashAt);
-      if (predicted === undefined && crashAt > 0) {
-        checkpoints ??= collectCheckpoints({ ...this.base, faults }, this.log);
-        predicted = this.reusePreviousOutcome(checkpoints, at(outcomes, crashAt - 1), crashAt);
-      }
+      const predicted = findEquivalent(crashAt);
       const outcome = predicted ?? this.runCase(faults, crashAt);
       if (outcome === null) return outcomes;
       if (predicted !== undefined && this.verifiesPruning)
@@ -196,35 +179,11 @@ export class ExhaustiveRunner {
     }
   }
 
-  /**
-   * Returns an outcome derived from the `previous` crash point if the event in between changed
-   * nothing that survives a crash. Returns undefined if the case must be executed. Cases are reused
-   * in this way only with the `core` log, and only if `checkpoints`, the states after each event of
-   * a run without a crash, are available.
-   */
-  private reusePreviousOutcome(
-    checkpoints: readonly Checkpoint[] | null,
-    previous: CaseOutcome,
-    crashAt: number,
-  ): CaseOutcome | undefined {
-    // Reuse an outcome only with the core log. With a bitmap on disk, two crash points with the
-    // same surviving state can still lead to different I/O.
-    if (checkpoints === null || this.log !== 'core') return undefined;
-    const isFinished = crashAt === checkpoints.length;
-    const atPrevious = at(checkpoints, crashAt - 1);
-    const atCurrent = isFinished ? atPrevious : at(checkpoints, crashAt);
-    if (atCurrent.stateVersion !== atPrevious.stateVersion) return undefined;
-    return {
-      isFinished,
-      ioCounts: addIoCounts(previous.ioCounts, atPrevious.ioCounts, atCurrent.ioCounts),
-    };
-  }
-
   /** Executes one case. Returns its outcome, or reports the failure and returns null. */
   private runCase(faults: readonly LegFault[], crashAt: number): CaseOutcome | null {
     this.stats.executed += 1;
     const testCase = { ...this.base, faults, crashAt };
-    const { failure, isFinished, ioCounts } = runSmallCase(testCase, this.log);
+    const { failure, isFinished, ioCounts } = runSmallCase(testCase);
     if (failure === null) return { isFinished, ioCounts };
     this.stats.failed += 1;
     this.report(`${JSON.stringify(testCase)} failed: ${failure.message}`);
@@ -244,24 +203,6 @@ export class ExhaustiveRunner {
       `wrong prediction: ${JSON.stringify({ faults, crashAt, predicted })}, actual: ${actual}`,
     );
   }
-}
-
-/**
- * Returns the I/O counts of a pruned case. `previous` holds the counts of the case that crashes one
- * event earlier. Both cases perform the same I/O after the crash, so only the I/O between the two
- * crash points (`atCurrent` minus `atPrevious`) is added.
- */
-function addIoCounts(previous: IoCounts, atPrevious: IoCounts, atCurrent: IoCounts): IoCounts {
-  return previous.map((all, leg) => {
-    const [a, b] = [at(atPrevious, leg), at(atCurrent, leg)];
-    const sum = (kind: FaultKind): number => all[kind] + b[kind] - a[kind];
-    return {
-      read: sum('read'),
-      write: sum('write'),
-      flush: sum('flush'),
-      zeroes: sum('zeroes'),
-    };
-  });
 }
 
 /**

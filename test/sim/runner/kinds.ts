@@ -83,23 +83,16 @@ function scriptedKind(weight: number, seeds: number, run: ScenarioKind['run']): 
 }
 
 export const SCENARIO_KINDS = {
-  core: swarmKind(9, 1000, (seed) => genOptions(seed)),
-  legs: swarmKind(2, 250, (seed) => genLegChangeOptions(seed)),
-  external: swarmKind(2, 50, (seed) => genOptions(seed, 'external')),
-  'external-legs': swarmKind(1, 25, (seed) => genLegChangeOptions(seed, 'external')),
-  native: swarmKind(3, 200, (seed) => genOptions(seed, 'native')),
-  'native-legs': swarmKind(1, 150, (seed) => genLegChangeOptions(seed, 'native')),
-  'native-meta': swarmKind(2, 50, (seed) => withMetadataFaults(genOptions(seed, 'native'))),
-  'native-meta-legs': swarmKind(1, 15, (seed) =>
-    withMetadataFaults(genLegChangeOptions(seed, 'native')),
-  ),
+  native: swarmKind(14, 1000, genOptions),
+  'native-legs': swarmKind(4, 250, genLegChangeOptions),
+  'native-meta': swarmKind(2, 50, (seed) => withMetadataFaults(genOptions(seed))),
+  'native-meta-legs': swarmKind(1, 15, (seed) => withMetadataFaults(genLegChangeOptions(seed))),
   thin: swarmKind(1, 30, genThinOptions),
   'native-grow': swarmKind(1, 40, (seed) => genGrowOptions(seed)),
   'native-sums': swarmKind(2, 25, genChecksumOptions),
   'grow-sums': swarmKind(1, 10, (seed) =>
-    genGrowOptions(seed, withChecksums(genOptions(seed, 'native'), new Prng(seed + 2 ** 46))),
+    genGrowOptions(seed, withChecksums(genOptions(seed), new Prng(seed + 2 ** 46))),
   ),
-  'external-grow': swarmKind(0, 20, (seed) => genGrowOptions(seed, genOptions(seed, 'external'))),
   'live-options': swarmKind(0, 20, genLiveChangeOptions),
   remote: swarmKind(3, 250, (seed) => genRemoteOptions(seed)),
   'remote-swaps': swarmKind(1, 150, (seed) => genRemoteOptions(seed, 'swaps')),
@@ -164,5 +157,5 @@ export function resolveKind(kind: KindName | 'mix', seed: number): KindName {
   if (kind !== 'mix') return kind;
   // The stride of 7 spreads consecutive seeds over different kinds. The stride must be coprime to
   // the sum of the weights (43), or some entries would never be selected.
-  return WEIGHTED_KINDS[(seed * 7) % WEIGHTED_KINDS.length] ?? 'core';
+  return WEIGHTED_KINDS[(seed * 7) % WEIGHTED_KINDS.length] ?? 'native';
 }

@@ -21,7 +21,7 @@ import type { KindName } from './kinds.ts';
  * After changing those, find new seeds on the commit before each fix.
  */
 export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, string>>>> = {
-  core: {
+  native: {
     '11': 'I5: after a crash, a read from leg A differs from what leg B alone would return',
     '13': 'I4: a flush fails on every in-sync leg and loses data, but the next flush succeeds',
     '21': 'I8: two legs with bad sectors in the same region are never repaired',
@@ -48,8 +48,6 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'I5: the daemon is killed during a resync, and a power cut restores the overwritten data',
     '70064256':
       'liveness: two regions that the last in-sync leg cannot store invalidate each other and are rewritten forever',
-  },
-  native: {
     '264': 'I4: a flush fails on every in-sync leg and loses data, but the next flush succeeds',
     '498':
       'I9: data that a failed FUA write lost on the last in-sync leg does not trigger a resync',
@@ -68,11 +66,6 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'although another leg is now in sync',
     '70414146':
       'I5: an out-of-sync bitmap that was written before a leg was re-added still counts afterward',
-  },
-  'external-legs': {
-    '18':
-      'I5: after a kill during its re-add, the simulator itself forgets that a leg was ' +
-      'overwritten, and re-adds the leg as unchanged',
   },
   'native-meta': {
     '5': 'I10: assembly is refused after only the first of two attempts at an update reached an in-sync leg',

@@ -32,7 +32,7 @@ export function runBadBlocks(seed: number, trace: Trace = null): SimResult {
 }
 
 function genScenarioOptions(seed: number): SimOptions {
-  const base = withChecksums(genLegChangeOptions(seed, 'native'), new Prng(seed + 2 ** 46));
+  const base = withChecksums(genLegChangeOptions(seed), new Prng(seed + 2 ** 46));
   return {
     ...base,
     sectors: BLOCKS * CHECKSUM_BLOCK_SECTORS,
@@ -119,7 +119,7 @@ class BadBlockScenario {
     for (const [i, device] of spares.entries()) {
       device.open(loop, false);
       sim.attached.add(device.name);
-      const identity = { name: device.name, uuid: (sim.native ?? sim.stateFile).genUuid() };
+      const identity = { name: device.name, uuid: sim.native.genUuid() };
       const role = { writeMostly: false, replaces: oldLegs[i] ?? null };
       addLeg(mirror, { ...identity, ...role, device }, () => undefined);
     }

@@ -40,7 +40,7 @@ export function runChecksumCoverage(seed: number, trace: Trace = null): SimResul
 }
 
 function genScenarioOptions(seed: number): SimOptions {
-  const base = withChecksums(genLegChangeOptions(seed, 'native'), new Prng(seed + 2 ** 46));
+  const base = withChecksums(genLegChangeOptions(seed), new Prng(seed + 2 ** 46));
   return {
     ...base,
     sectors: Math.max(32, base.sectors),
@@ -285,7 +285,7 @@ class CoverageScenario {
       if (validateLegDevice(mirror, device) !== null) continue;
       device.open(loop, false);
       sim.attached.add(device.name);
-      const identity = { name: device.name, uuid: (sim.native ?? sim.stateFile).genUuid() };
+      const identity = { name: device.name, uuid: sim.native.genUuid() };
       const role = { writeMostly: false, replaces: oldLegs[i] ?? null };
       addLeg(mirror, { ...identity, ...role, device }, () => undefined);
     }

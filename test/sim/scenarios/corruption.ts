@@ -48,7 +48,7 @@ export function runCorruption(seed: number, trace: Trace = null): SimResult {
  * legs start in sync and no I/O errors are injected.
  */
 function genScenarioOptions(seed: number): SimOptions {
-  const base = withChecksums(genOptions(seed, 'native'), new Prng(seed + 2 ** 46));
+  const base = withChecksums(genOptions(seed), new Prng(seed + 2 ** 46));
   return {
     ...base,
     sectors: Math.max(32, base.sectors),
@@ -178,7 +178,7 @@ class CorruptionScenario {
     const { sim, prng } = this;
     sim.crash(prng.ratio(1, 2));
     sim.fence();
-    if (prng.ratio(1, 2)) sim.native?.corruptBitmap(leg, prng);
+    if (prng.ratio(1, 2)) sim.native.corruptBitmap(leg, prng);
     sim.restart(this.options.latencyUs.map(() => true));
     sim.runUntilIdle();
   }

@@ -22,7 +22,7 @@ const CORRUPT_TAG = 900_000_000;
 export function runDegradedCrash(seed: number, trace: Trace = null): SimResult {
   const prng = new Prng(seed + 2 ** 49);
   const options = {
-    ...smallMirrorOptions({ seed, legs: 2 }, 'native'),
+    ...smallMirrorOptions({ seed, legs: 2 }),
     sectors: REGIONS * CHECKSUM_BLOCK_SECTORS,
     regionSectors: CHECKSUM_BLOCK_SECTORS,
     zeroed: true,
@@ -46,7 +46,7 @@ export function runDegradedCrash(seed: number, trace: Trace = null): SimResult {
     at(sim.disks, 0).medium.corruptSector(sector, CORRUPT_TAG);
     sim.crash(prng.ratio(1, 2));
     sim.fence();
-    sim.native?.reAddRequests.add(1);
+    sim.native.reAddRequests.add(1);
     sim.restart(sim.present);
     sim.advanceTime(5000);
     if (readChecksum() !== checksum)

@@ -7,7 +7,7 @@ import type { Trace } from '../harness/simulation.ts';
 
 /** Runs the scenario. The seed selects how far the first resync gets. */
 export function runDoubleCrash(seed: number, trace: Trace = null): SimResult {
-  const options = smallMirrorOptions({ seed, legs: 2 }, seed % 2 === 0 ? 'core' : 'native');
+  const options = smallMirrorOptions({ seed, legs: 2 });
   return runScenario(options, trace, (sim) => {
     const crashAndRestart = (isPowerCut: boolean, present = [true, true]): void => {
       sim.crash(isPowerCut);

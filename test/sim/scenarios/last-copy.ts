@@ -23,7 +23,6 @@ export function runLastCopy(seed: number, trace: Trace = null): SimResult {
   const options = {
     ...smallMirrorOptions({ seed, legs: prng.between(2, 3) }),
     metaFaultEvery: 1,
-    storeFailureEvery: 0,
   };
   return runScenario(options, trace, (sim) => {
     sim.onOpDone = (op) => {
@@ -90,7 +89,7 @@ function crashAndReAdd(sim: Simulation, prng: Prng, image: Uint32Array): void {
     faults.clearBadBlocks();
   }
   if (isPowerCut) at(sim.disks, HOLDER).medium.restoreImage(image);
-  sim.native?.reAddRequests.add(HOLDER);
+  sim.native.reAddRequests.add(HOLDER);
   sim.restart(sim.present);
   sim.runUntil(() => getInSyncLegs(sim).includes(HOLDER), 'the re-added leg never becomes in-sync');
   sim.readAll();

@@ -47,7 +47,7 @@ export function runLateLeg(seed: number, trace: Trace = null): SimResult {
     }
     const device = at(sim.disks, 2);
     device.open(sim.daemon.loop, false);
-    const uuid = (sim.native ?? sim.stateFile).genUuid();
+    const uuid = sim.native.genUuid();
     const leg = {
       name: device.name,
       device,

@@ -53,7 +53,6 @@ function genScenarioOptions(seed: number): SimOptions {
     ...base,
     atlas: 'calm',
     initialInSyncLegs: base.latencyUs.map((_, i) => i),
-    storeFailureEvery: 0,
     hotPercent: prng.pick([0, 50]),
     queueDepth: prng.pick([1, 4, 8]),
   };

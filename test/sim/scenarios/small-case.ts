@@ -5,12 +5,11 @@
 // plus the number of events after which the daemon crashes. The simulation's checkers verify each
 // reply and the disks' content throughout.
 //
-// The checkpoints and I/O counts let the exhaustive test skip equivalent cases. The `log`
-// parameters select where the mirror keeps its write-intent bitmap and leg states.
+// The I/O counts let the exhaustive test skip equivalent cases.
 import { at } from '../util/at.ts';
 import type { Fault, FaultKind } from '../faults/disk-faults.ts';
 import type { SimFailure } from '../harness/failure.ts';
-import { smallMirrorOptions, type LogType, type SimOptions } from '../harness/options.ts';
+import { smallMirrorOptions, type SimOptions } from '../harness/options.ts';
 import { toSimFailure } from '../harness/scenario.ts';
 import type { OpSpec } from '../harness/workload.ts';
 import { Simulation } from '../harness/simulation.ts';
@@ -52,16 +51,6 @@ export interface CaseOutcome {
   readonly ioCounts: IoCounts;
 }
 
-/** The state of a scenario after some number of events, without a crash. */
-export interface Checkpoint {
-  /**
-   * A counter that increases whenever the disks, the metadata or the replies to clients change.
-   * Crashes at checkpoints with the same version are therefore equivalent.
-   */
-  readonly stateVersion: number;
-  readonly ioCounts: IoCounts;
-}
-
 /**
  * Runs a case: submits the requests, crashes the daemon after `crashAt` events, restarts it with
  * all legs, reads the whole mirror twice, and stops cleanly. A failed check is returned as
@@ -70,21 +59,14 @@ export interface Checkpoint {
  * An interrupted write may leave the old or the new data, so the first read may return either. The
  * second read, which another leg may serve, checks that the data then stays the same (invariant
  * I6).
- *
- * At the crash, the random generators are reseeded from `Checkpoint.stateVersion`, so that
- * equivalent crash points behave identically.
  */
-export function runSmallCase(
-  testCase: SmallCase,
-  log: LogType,
-): { failure: SimFailure | null } & CaseOutcome {
+export function runSmallCase(testCase: SmallCase): { failure: SimFailure | null } & CaseOutcome {
   let isFinished = false;
-  const sim = new Simulation(buildOptions(testCase, log), null);
+  const sim = new Simulation(buildOptions(testCase), null);
   const ioCounts = sim.disks.map(({ faults }) => faults.ioCounts);
   try {
     startScenario(sim, testCase);
     for (let i = 0; i < testCase.crashAt && !isFinished; i += 1) isFinished = !stepUnlessIdle(sim);
-    sim.reseed(sim.stateVersion);
     sim.crash(testCase.isPowerCut);
     sim.restart(sim.disks.map(() => true));
     sim.readAll();
@@ -94,28 +76,6 @@ export function runSmallCase(
     return { failure: toSimFailure(error), isFinished, ioCounts };
   }
   return { failure: null, isFinished, ioCounts };
-}
-
-/**
- * Returns a checkpoint before each event of the scenario and after the last, or null if the
- * scenario fails without a crash.
- */
-export function collectCheckpoints(
-  scenario: SmallScenario,
-  log: LogType,
-): readonly Checkpoint[] | null {
-  const sim = new Simulation(buildOptions(scenario, log), null);
-  const checkpoints: Checkpoint[] = [];
-  try {
-    startScenario(sim, scenario);
-    do {
-      const ioCounts = sim.disks.map(({ faults }) => ({ ...faults.ioCounts }));
-      checkpoints.push({ stateVersion: sim.stateVersion, ioCounts });
-    } while (stepUnlessIdle(sim));
-  } catch {
-    return null;
-  }
-  return checkpoints;
 }
 
 /** Injects the faults, starts the mirror, and submits all requests at once. */
@@ -144,16 +104,14 @@ function stepUnlessIdle(sim: Simulation): boolean {
  * longer request is therefore split on leg 0 only, and a crash or a fault can hit between its
  * parts.
  */
-function buildOptions({ seed, legs, faults }: SmallScenario, log: LogType): SimOptions {
+function buildOptions({ seed, legs, faults }: SmallScenario): SimOptions {
   const all = Array.from({ length: legs }, (_, leg) => leg);
   const faultFreeLeg = all.find((leg) => faults.every((legFault) => legFault.leg !== leg));
   return {
-    ...smallMirrorOptions({ seed, legs }, log),
+    ...smallMirrorOptions({ seed, legs }),
     atlas: faultFreeLeg === undefined ? 'broken' : 'anchor',
     anchor: faultFreeLeg ?? 0,
     maxSectors: all.map((leg) => (leg === 0 ? 2 : 65536)),
     noDiscard: false,
-    storeLatencyUs: 50,
-    storeFailureEvery: 0,
   };
 }

@@ -74,7 +74,7 @@ function runRejoined(sim: Simulation, first: Partition, second: Partition): void
   const sidesWithWrites = [first, second].filter(({ ackedWrites }) => ackedWrites > 0);
   const [side] = sidesWithWrites;
   const { native } = sim;
-  if (side === undefined || sidesWithWrites.length > 1 || native === null) return;
+  if (side === undefined || sidesWithWrites.length > 1) return;
   const readFirstSector = (leg: number): number => at(sim.disks, leg).medium.visible[0] ?? 0;
   const value = readFirstSector(at(side.legs, 0));
   const all = sim.disks.map((_, i) => i);

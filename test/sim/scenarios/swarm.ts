@@ -163,7 +163,6 @@ class SwarmScenario {
     this.metadataFaults = new MetadataFaults(options, sim.disks);
     this.handlers = this.createHandlers();
     sim.onBio = (bio) => this.metadataFaults.onBioSubmitted(bio, sim.metadataStart);
-    sim.stateFile.failureEvery = options.storeFailureEvery;
   }
 
   /**
@@ -412,12 +411,11 @@ class SwarmScenario {
 
   /**
    * While the daemon is down, sometimes corrupts on-leg metadata or restores a leg from an old
-   * image. Also saves images for later rollbacks. Does nothing without native metadata.
+   * image. Also saves images for later rollbacks.
    */
   private corruptWhileStopped(): void {
     const { sim, options, prng } = this;
     const { native } = sim;
-    if (native === null) return;
     if (prng.below(100) < options.corruptionPercent) {
       const leg = prng.below(options.legs);
       const description = prng.ratio(1, 2)
@@ -502,9 +500,7 @@ class SwarmScenario {
    * stale.
    */
   private requestRandomReAdds(): void {
-    const { native, stateFile, disks } = this.sim;
-    const legs = native === null ? stateFile.superblock.legs.length : disks.length;
-    for (let i = 0; i < legs; i += 1) {
+    for (let i = 0; i < this.sim.disks.length; i += 1) {
       if (this.prng.below(100) < this.options.reAddPercent) this.sim.durable.requestReAdd(i);
     }
   }
@@ -535,9 +531,8 @@ class SwarmScenario {
       // Also clear the bad blocks. The mirror ejects a leg that fails a superblock write even if
       // that leg has the only readable copy of a block, so the remaining legs could otherwise never
       // converge.
-      if (this.options.atlas === 'broken' || sim.native !== null) disk.faults.clearBadBlocks();
+      disk.faults.clearBadBlocks();
     }
-    sim.stateFile.failureEvery = 0;
     sim.log(() => 'faults have stopped');
     sim.waitForStalledIo();
     this.truncations.finish();

@@ -9,16 +9,10 @@ import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { FaultKind } from '../faults/disk-faults.ts';
-import { smallMirrorOptions, type LogType } from '../harness/options.ts';
+import { smallMirrorOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
-/**
- * The metadata modes from which a seed picks one. `native` keeps superblocks, bitmaps and checksums
- * on the legs. The others keep the bitmap in memory (`core`) or in
- * the state file (`external`).
- */
-const LOGS: readonly LogType[] = ['native', 'native', 'core', 'external', 'external'];
 const REGIONS = 4;
 /**
  * One sector of checksums covers this much data, so each region's checksums are in a separate
@@ -31,18 +25,17 @@ const RECOVERY_MS = 120_000;
 const FLUSH = { op: REQ_OP.FLUSH, flags: REQ_FLAG.NONE, sector: 0, sectors: 0 };
 
 /**
- * Runs one outage. The seed selects the metadata mode, the number of legs, what fails and the
+ * Runs one outage. The seed selects the number of legs, what fails and the
  * client requests.
  */
 export function runSyncOutage(seed: number, trace: Trace = null): SimResult {
   const prng = new Prng(seed + 2 ** 45);
-  const log = prng.pick(LOGS);
   const options = {
-    ...smallMirrorOptions({ seed, legs: prng.pick([1, 2, 3]) }, log),
+    ...smallMirrorOptions({ seed, legs: prng.pick([1, 2, 3]) }),
     atlas: 'broken' as const,
     regionSectors: REGION_SECTORS,
     sectors: REGIONS * REGION_SECTORS,
-    keepsChecksums: log === 'native',
+    keepsChecksums: prng.ratio(1, 2),
     cleanAfterMs: CLEAN_AFTER_MS,
   };
   return runScenario(options, trace, (sim) => {

@@ -99,7 +99,7 @@ export class SimStack {
     const prng = new Prng(seed + 2 ** 40);
     this.prng = prng;
     this.options = {
-      ...smallMirrorOptions({ seed, legs: Math.max(1, legs) }, 'native'),
+      ...smallMirrorOptions({ seed, legs: Math.max(1, legs) }),
       sectors: MAX_LOWER_SECTORS,
       regionSectors: REGION_SECTORS,
       zeroed: true,

@@ -51,7 +51,7 @@ function createFixture() {
 describe('MirrorStateFile', () => {
   it('completes a write after the first copy, and then updates the second copy', () => {
     const { loop, device, readSequences, write } = createFixture();
-    const file = new MirrorStateFile(device, 'writes-fail');
+    const file = new MirrorStateFile(device);
     const reported: number[][] = [];
     file.write(makeSuperblock(0, { sequence: 7 }), () => reported.push(readSequences()));
     runUntilIdle(loop);
@@ -65,10 +65,10 @@ describe('MirrorStateFile', () => {
 
   it('keeps the superblock from an earlier daemon intact if a write fails', () => {
     const { loop, device, readSequences, write } = createFixture();
-    write(new MirrorStateFile(device, 'writes-fail'), 7);
+    write(new MirrorStateFile(device), 7);
     runUntilIdle(loop);
     for (const errno of [ERRNO.EIO, ERRNO.OK]) {
-      const file = new MirrorStateFile(device, 'writes-fail');
+      const file = new MirrorStateFile(device);
       device.fault = ({ op }) => (op === REQ_OP.READ ? ERRNO.OK : errno);
       const result = write(file, 8);
       runUntilIdle(loop);
@@ -109,7 +109,7 @@ describe('RollbackGuardStore', () => {
     };
     const guard = new RollbackGuardStore(
       legStore,
-      new MirrorStateFile(fixture.device, 'writes-fail'),
+      new MirrorStateFile(fixture.device),
       makeSuperblock(0),
     );
     const clock = new ManualClock();

@@ -1,15 +1,8 @@
-// Mutants (injected bugs, see inject.ts) for the `external:DIR` metadata mode. That mode keeps the
-// bitmaps in the mirror state file, a metadata file in the directory DIR, instead of on the legs.
-//
-// Each entry gives the bug, a seed with which the simulator detects the bug, and the patch that
-// injects it. `reuseNativeMutant` takes a bug from native.ts, which tests bitmaps stored on the
-// legs, and gives it a seed for this mode.
+// Mutants (injected bugs, see inject.ts) for the order and the errors of bitmap writes.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
 import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
-import { forgottenLossMutant } from './faults.ts';
-import { reuseNativeMutant } from './native.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { convergenceChecker } from '../checkers/i09-convergence.ts';
 import { SimFailure } from '../harness/failure.ts';
@@ -21,19 +14,21 @@ import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
 /**
  * Fails the bitmap write that marks a region as dirty, and cuts the power when the client's write
  * to that region has completed. If the data was written without its dirty bit, the power cut can
- * leave the legs different, and no resync repairs them. Random runs almost never get there, because
- * they inject state file faults only at superblock updates.
+ * leave the legs different, and no resync repairs them. Random runs almost never get there.
  */
 function runCrashAfterFailedBitmapWrite(seed: number): SimResult {
-  const options = smallMirrorOptions({ seed, legs: 2 }, 'external');
-  return runScenario({ ...options, cleanAfterMs: 5000 }, null, (sim) => {
+  const options = smallMirrorOptions({ seed, legs: 2 });
+  return runScenario({ ...options, atlas: 'broken', cleanAfterMs: 5000 }, null, (sim) => {
     sim.start();
     // Wait for the cleaner, because a write to a dirty region needs no bitmap write.
     sim.advanceTime(10_000);
     // Write another region first, so that the superblock already records the mirror as dirty.
     sim.writeRegion(0);
     sim.runUntilIdle();
-    sim.stateFile.failNextBitmapWrite();
+    for (const { faults, sectors } of sim.disks) {
+      const metadata = { first: sim.metadataStart, last: sectors - 1 };
+      faults.add({ kind: 'write', ...metadata, errno: ERRNO.EIO, remaining: 1 });
+    }
     sim.writeRegion(2);
     sim.runUntilIdle();
     sim.crash(true);
@@ -48,8 +43,8 @@ function runCrashAfterFailedBitmapWrite(seed: number): SimResult {
  * must still need all regions afterward. Random runs rarely crash within this short window.
  */
 function runCrashAfterReAdd(seed: number): SimResult {
-  const options = smallMirrorOptions({ seed, legs: 2 }, 'external');
-  return runScenario({ ...options, cleanAfterMs: 5000, storeFailureEvery: 0 }, null, (sim) => {
+  const options = smallMirrorOptions({ seed, legs: 2 });
+  return runScenario({ ...options, cleanAfterMs: 5000 }, null, (sim) => {
     sim.start();
     const { mirror } = sim.daemon;
     const leg = at(mirror.legs, 1);
@@ -68,12 +63,7 @@ function runCrashAfterReAdd(seed: number): SimResult {
   });
 }
 
-export const EXTERNAL_BITMAP_MUTANTS: readonly Mutant[] = [
-  reuseNativeMutant('write data before the dirty bit', 4),
-  reuseNativeMutant('clear dirty bits before the flush', 11),
-  reuseNativeMutant('treat a dirty bit as durable on submission', 24),
-  reuseNativeMutant('clear the dirty bit of a region that is being written', 361),
-  forgottenLossMutant(14, 'external'),
+export const BITMAP_WRITE_MUTANTS: readonly Mutant[] = [
   mutantFactory(runCrashAfterFailedBitmapWrite)(
     'write data although setting the dirty bit failed',
     4,
@@ -89,9 +79,7 @@ export const EXTERNAL_BITMAP_MUTANTS: readonly Mutant[] = [
         (_, __, [, , done]) => done(0),
       ),
   ),
-  mutantFactory(runCrashAfterFailedBitmapWrite)(
-    'ignore a failed bitmap write to the state file',
-    4,
-    () => patchMethod(NativeBitmapStore.prototype, 'getTargetErrno', () => 0),
+  mutantFactory(runCrashAfterFailedBitmapWrite)('ignore a failed bitmap write', 4, () =>
+    patchMethod(NativeBitmapStore.prototype, 'getTargetErrno', () => 0),
   ),
 ];
