@@ -1,4 +1,4 @@
-// Tests creating and assembling mirrors with the native log, which keeps a superblock and a
+// Tests creating and assembling mirrors, which keep a superblock and a
 // write-intent bitmap at the end of each leg. To assemble a mirror is to start it from that
 // metadata. `dmio create` and `dmio assemble` must refuse to proceed if data would be lost.
 //
@@ -29,7 +29,6 @@ import {
   MIB,
   DEVICE_BYTES,
   createSparseFile,
-  readLegData,
   dmio,
   examine,
   expectPattern,
@@ -265,10 +264,9 @@ describe('dmio create', () => {
     const overwriteError = /b\.img belongs to mirror data .*To erase all legs, use --force/;
     const tooSmallError = new RegExp(
       '/small\\?\\S+ \\(1048576 bytes\\) is too small .* of 1048576 bytes plus .* ' +
-        '\\(\\d+ bytes in total\\); .*use --metadata external:DIR',
+        '\\(\\d+ bytes in total\\). Use a smaller --size',
     );
     await expectRefused(5, ownMetadataError, `${native} a.img b.img`);
-    await expectRefused(5, ownMetadataError, 'create x --metadata external:. --mirror a.img b.img');
     await expectRefused(5, overwriteError, `${native} free.img b.img`);
     await expectRefused(1, tooSmallError, `${native} free.img ${small} --size 1M`);
     await expectRefused(
@@ -282,16 +280,16 @@ describe('dmio create', () => {
       `${native} free.img ${tiny}`,
     );
     await expectRefused(2, /33554432 exceeds/, `${native} free.img ${small} --region-size 32M`);
-    await expectRefused(2, /requires --mirror/, 'create x --metadata internal --linear small');
     expect(contents().every((bytes, i) => before[i]?.equals(bytes))).toBe(true);
     expect(existsSync('new.img')).toBe(false);
     await expectError({ code: 'no-device' }, 'status x');
 
-    await ok('create core --metadata external:. --mirror free.img c.img --size 1M');
-    await expectRefused(5, /a\.img belongs to mirror .*use --force/, 'leg add core a.img');
-    await ok('leg add core a.img --force');
+    await ok('create other --mirror free.img c.img --size 1M');
+    await expectRefused(5, /a\.img belongs to mirror .*use --force/, 'leg add other a.img');
+    await ok('leg add other a.img --force');
     await expectRefused(5, /c\.img is already in use by this daemon/, 'assemble c.img');
-    await ok('remove core');
+    await ok('remove other');
+    await ok('zero-superblock c.img');
     await expectRefused(1, /no leg has a valid superblock/, 'assemble c.img');
     await ok(`${native} b.img n.img --size 8M --force`);
     expect((await status('x')).sizeBytes).toBe(8 * MIB);
@@ -299,23 +297,18 @@ describe('dmio create', () => {
 });
 
 describe('a first leg whose data is to be kept, but which is full and cannot be enlarged for metadata', () => {
-  it('is refused unless the metadata is external or --size permits the truncation', async () => {
+  it('is refused unless --size permits the truncation', async () => {
     await start();
     writeFileSync('full', Buffer.alloc(4 * MIB, 'full'));
     writeFileSync('b.img', Buffer.alloc(4 * MIB));
     const createCommand = `create data --mirror ${await createLinear('full', 4 * MIB)} b.img`;
     const from = ['--from', exportUri('full')];
     const message =
-      /\/full\?\S+ contains unidentified data, .* 4194304 bytes .* only (\d+) bytes\. .*external metadata/;
+      /\/full\?\S+ contains unidentified data, .* 4194304 bytes .* only (\d+) bytes\. .*copy it to a mirror/;
     for (const extraArgs of [from, [...from, '--force'], ['--force', '--assume-clean']]) {
       await expectRefused(5, message, createCommand, ...extraArgs);
     }
     expect(statSync('b.img').size).toBe(4 * MIB);
-    await ok(createCommand, ...from, '--metadata', 'external:.');
-    await waitForSync();
-    expect((await status()).sizeBytes).toBe(4 * MIB);
-    await ok('remove data');
-    expect(readLegData('b.img', 4 * MIB).equals(Buffer.alloc(4 * MIB, 'full'))).toBe(true);
     const [, size = ''] = message.exec((await dmio(createCommand, '--assume-clean')).stderr) ?? [];
     expect(Number(size)).toBeLessThan(4 * MIB);
     await ok(createCommand, '--assume-clean', '--size', size);

@@ -2,9 +2,7 @@
 // the correct leg (copy), client reads are checked against them, and `dmio verify`
 // checks a single leg. Exit code 13 means that corruption was found.
 //
-// A scrub reads and compares all legs. The native log, which is the default, is the metadata at the
-// end of each leg. The core log tracks dirty regions in memory only, and stores no metadata on the
-// legs.
+// A scrub reads and compares all legs.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an
@@ -408,13 +406,9 @@ it('stores checksums from the first write on, even on large new files', async ()
 
 it('refuses checksum operations where checksums are unavailable', async () => {
   await start();
-  await ok('create data --mirror a.img b.img --size 16M --metadata external:.');
-  await expectRefused(
-    1,
-    'mirror with the native log and internal metadata',
-    'set data --checksums on',
-  );
+  await createLinear('plain');
+  await expectRefused(1, 'requires a writable mirror', 'set plain --checksums on');
   const conflicting = 'create x --mirror c.img d.img --size 16M --checksums off --verify-reads';
   await expectRefused(2, 'verify-reads: requires checksums', conflicting);
-  await expectRefused(1, 'no dmiod superblock found', 'verify a.img');
+  await expectRefused(1, 'no dmiod superblock found', 'verify plain');
 });

@@ -140,7 +140,6 @@ describe('disks that are enlarged while the host is off', () => {
     ['a stop', '', stop],
     ['a crash', '', kill],
     ['a stop, without checksums', '--checksums off', stop],
-    ['a stop, with external metadata', '--metadata external:meta', stop],
   ])('are resynced if written after %s', async (_, options, end) => {
     await createAndEnlarge(options, end);
     writeOutside(4096);
@@ -149,13 +148,13 @@ describe('disks that are enlarged while the host is off', () => {
     await expectEqualLegs();
   });
 
-  it('are resynced if written before an assembly with external metadata', async () => {
-    await createAndEnlarge('--metadata external:meta');
+  it('are resynced if written before an assembly', async () => {
+    await createAndEnlarge('');
     for (const image of IMAGES) runProgram('mv', path(`${image}.disk`), path(`${image}.hidden`));
     await start();
     writeOutside(4096);
     for (const image of IMAGES) runProgram('mv', path(`${image}.hidden`), path(`${image}.disk`));
-    await ok('assemble a.img.disk b.img.disk --metadata external:meta');
+    await ok('assemble a.img.disk b.img.disk');
     await expectEqualLegs();
   });
 

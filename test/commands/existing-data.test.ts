@@ -12,6 +12,7 @@ import { copyFileSync, mkdirSync, readFileSync, truncateSync, writeFileSync } fr
 
 import { needs } from '../support/capabilities.ts';
 import {
+  readLegData,
   MIB,
   createSparseFile,
   dmio,
@@ -28,6 +29,7 @@ import { expectError } from '../support/daemon/command-error.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import { CHILD_ENV } from '../support/process/run.ts';
 import { serveWithBadSector } from '../support/process/bad-sector.ts';
+import { runMigration } from '../support/daemon/migration.ts';
 
 const LEG_BYTES = 16 * MIB;
 /** The start of a `dmio serve` command line, for tests that expect the command to fail. */
@@ -113,10 +115,8 @@ describe('an md member whose superblock is at its end', () => {
     before = hashFile('md.img');
   });
 
-  it.each([
-    'create m --mirror a.img md.img',
-    'create m --mirror a.img md.img --metadata external:.',
-  ])('is not overwritten by %s', async (command) => {
+  it('is not overwritten by create', async () => {
+    const command = 'create m --mirror a.img md.img';
     await start();
     await expectError(MEMBER_ERROR, command);
     expect(hashFile('md.img')).toBe(before);
@@ -133,7 +133,7 @@ describe('an md member whose superblock is at its end', () => {
 
   it('is not overwritten by leg add, leg replace or leg re-add', async () => {
     await start();
-    await ok('create m --mirror a.img b.img --metadata external:. --assume-clean');
+    await ok('create m --mirror a.img b.img --assume-clean');
     await expectError(MEMBER_ERROR, 'leg add m md.img');
     await expectError(MEMBER_ERROR, 'leg replace m b.img md.img');
     expect(hashFile('md.img')).toBe(before);
@@ -199,7 +199,7 @@ describe('probing a leg', () => {
     createSparseFile('b.img', LEG_BYTES);
     const leg = await serveWithBadSector(path('b.img'), 30720);
     leg.damage();
-    const command = `create m --mirror a.img ${leg.uri} --metadata external:.`;
+    const command = `create m --mirror a.img ${leg.uri}`;
     await expectRefused(1, /b\.img\.sock cannot be checked .*EIO/, command);
   });
 
@@ -232,9 +232,8 @@ describe('two legs with diverged copies of one filesystem', () => {
 describe('the size of a mirror that keeps the data of a leg', () => {
   const TOO_SMALL =
     /contains a filesystem \(ext4\) of 16777216 bytes, but the device would have only/;
-  const MODES = ['--metadata internal', '--metadata external:.'];
 
-  it.each(MODES)('is not reduced by --size or by a smaller leg with %s', async (mode) => {
+  it('is not reduced by --size or by a smaller leg', async () => {
     makeImage('a.img', 'mkfs.ext4 -q @');
     createSparseFile('b.img', LEG_BYTES);
     createSparseFile('small.img', 12 * MIB);
@@ -248,12 +247,12 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     await expectRefused(
       5,
       TOO_SMALL,
-      `create m --force --from a.img ${mode} --mirror a.img b.img --size 12M`,
+      `create m --force --from a.img --mirror a.img b.img --size 12M`,
     );
     await expectRefused(
       5,
       /enlarge \S+small\.img/,
-      `create m --force --from a.img ${mode} --mirror a.img small.img`,
+      `create m --force --from a.img --mirror a.img small.img`,
     );
     expect(hashFile('a.img')).toBe(before);
   });
@@ -261,10 +260,11 @@ describe('the size of a mirror that keeps the data of a leg', () => {
   it('is not reduced by --size', async () => {
     makeImage('a.img', 'mkfs.ext4 -q @; cp @ b.img');
     await start();
-    for (const metadata of ['internal', 'external:.']) {
-      const command = `create m --force --from a.img --mirror a.img b.img --size 12M --metadata ${metadata}`;
-      await expectRefused(5, TOO_SMALL, command);
-    }
+    await expectRefused(
+      5,
+      TOO_SMALL,
+      'create m --force --from a.img --mirror a.img b.img --size 12M',
+    );
   });
 
   it('depends on the second leg only if the legs are declared to be in sync', async () => {
@@ -304,8 +304,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     makeImage('a.img', command, bytes);
     truncateSync('a.img', bytes + 8 * MIB);
     await start();
-    const create =
-      'create m --mirror a.img b.img --metadata external:. --force --from a.img --size';
+    const create = 'create m --mirror a.img b.img --force --from a.img --size';
     await expectRefused(5, `(${format}) of ${bytes} bytes`, create, String(bytes - 512));
     await ok(create, String(bytes));
   });
@@ -353,23 +352,21 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     writeFileSync('a.img', Buffer.alloc(LEG_BYTES, 'noise'));
     createSparseFile('b.img', 12 * MIB);
     await start();
-    const create = 'create m --mirror a.img b.img --metadata external:. --force --assume-clean';
+    const create = 'create m --mirror a.img b.img --force --assume-clean';
     await expectRefused(5, /a\.img contains unidentified data/, create);
     await ok(create, '--size', '12M');
   });
 
-  it('keeps a filesystem that fills an export if the metadata is external', async () => {
+  it('is kept by the printed steps for copying a filesystem that fills its leg', async () => {
     makeImage('a.img', 'mkfs.ext4 -q @');
-    createSparseFile('b.img', LEG_BYTES);
-    const before = hashFile('a.img');
+    const before = readFileSync('a.img');
     await start();
     const uri = await exportFile('a.img');
-    const create = `create data --mirror ${uri} b.img --from ${uri}`;
-    await expectRefused(5, /use external metadata \(--metadata external:DIR\).*shrink/, create);
-    await ok(create, '--metadata', 'external:.');
-    await waitForSync();
-    expect(hashFile('a.img')).toBe(before);
-    expect(hashFile('b.img')).toBe(before);
+    const { code, stderr } = await dmio(`create data --mirror ${uri} b.img --from ${uri}`);
+    expect(code).toBe(5);
+    await runMigration(stderr, LEG_BYTES);
+    for (const leg of ['a.img', 'NEW_LEG', 'SECOND_LEG'])
+      expect(readLegData(leg, LEG_BYTES).equals(before)).toBe(true);
   });
 });
 

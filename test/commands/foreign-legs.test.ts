@@ -7,9 +7,7 @@
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. The first argument of `expectRefused` is the
-// expected exit code: 5 (busy or data would be lost). The log type selects where a mirror tracks
-// dirty regions: "native" in metadata at the end of each leg, "core" in memory, and "disk" in a
-// separate file.
+// expected exit code: 5 (busy or data would be lost).
 import { renameSync, truncateSync, writeFileSync } from 'node:fs';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
@@ -28,39 +26,36 @@ import {
   readLegData,
 } from '../support/daemon/in-process.ts';
 
-it.each(['external:.', 'internal'])(
-  'overwrites a file that appears at the path of a missing leg only on a manual re-add (metadata %s)',
-  async (metadata) => {
-    await start('re-add-delay = 0.1\n');
-    await ok('create data --size 8M --metadata', metadata, '--mirror', 'a.img', 'b.img');
-    await stop();
-    renameSync('b.img', 'away.img');
+it('overwrites a file that appears at the path of a missing leg only on a manual re-add', async () => {
+  await start('re-add-delay = 0.1\n');
+  await ok('create data --size 8M', '--mirror', 'a.img', 'b.img');
+  await stop();
+  renameSync('b.img', 'away.img');
 
-    await start();
-    // The foreign file contains no filesystem or other signature that blkid could recognize.
-    const foreignBytes = Buffer.alloc(16 * MIB, 'theirs');
-    writeFileSync('new.img', foreignBytes);
-    renameSync('new.img', 'b.img');
-    const getNote = async (): Promise<string> => (await status('data')).legs[1]?.note ?? '';
-    await waitUntil(async () => (await getNote()).includes('failed: '));
-    expect(await getNote()).toContain(
-      `leg ${path('b.img')} is not the file or disk that was previously at this path`,
-    );
-    expect(readLegData('b.img', 16 * MIB).equals(foreignBytes)).toBe(true);
+  await start();
+  // The foreign file contains no filesystem or other signature that blkid could recognize.
+  const foreignBytes = Buffer.alloc(16 * MIB, 'theirs');
+  writeFileSync('new.img', foreignBytes);
+  renameSync('new.img', 'b.img');
+  const getNote = async (): Promise<string> => (await status('data')).legs[1]?.note ?? '';
+  await waitUntil(async () => (await getNote()).includes('failed: '));
+  expect(await getNote()).toContain(
+    `leg ${path('b.img')} is not the file or disk that was previously at this path`,
+  );
+  expect(readLegData('b.img', 16 * MIB).equals(foreignBytes)).toBe(true);
 
-    // The refused attempt must not change which file the daemon remembers as the leg, so the
-    // original file is still re-added automatically.
-    renameSync('b.img', 'theirs.img');
-    renameSync('away.img', 'b.img');
-    await waitForSync();
+  // The refused attempt must not change which file the daemon remembers as the leg, so the
+  // original file is still re-added automatically.
+  renameSync('b.img', 'theirs.img');
+  renameSync('away.img', 'b.img');
+  await waitForSync();
 
-    await ok('leg fail data b.img');
-    renameSync('theirs.img', 'b.img');
-    truncateSync('b.img', 16 * MIB);
-    await ok('leg re-add data b.img');
-    await waitForSync();
-  },
-);
+  await ok('leg fail data b.img');
+  renameSync('theirs.img', 'b.img');
+  truncateSync('b.img', 16 * MIB);
+  await ok('leg re-add data b.img');
+  await waitForSync();
+});
 
 describe('a leg whose filesystem has no UUID and has changed since the leg left the mirror', () => {
   const SUPERBLOCK_OFFSET = 1024;
@@ -94,37 +89,34 @@ describe('a leg whose filesystem has no UUID and has changed since the leg left 
     await client.closed;
   }
 
-  it.each(['external:.', 'internal'])(
-    'is re-added, while another file with the same filesystem type is refused (metadata %s)',
-    async (metadata) => {
-      await start('re-add-delay = 0.1\n');
-      await ok('create data --size 8M --metadata', metadata, '--mirror', 'a.img', 'b.img');
-      await simulateDeviceMount(1);
-      await stop();
-      renameSync('b.img', 'away.img');
-      await start();
-      await simulateDeviceMount(2);
-      renameSync('away.img', 'b.img');
-      await waitForSync();
+  it('is re-added, while another file with the same filesystem type is refused', async () => {
+    await start('re-add-delay = 0.1\n');
+    await ok('create data --size 8M', '--mirror', 'a.img', 'b.img');
+    await simulateDeviceMount(1);
+    await stop();
+    renameSync('b.img', 'away.img');
+    await start();
+    await simulateDeviceMount(2);
+    renameSync('away.img', 'b.img');
+    await waitForSync();
 
-      await ok('leg fail data b.img');
-      simulateFileMount('b.img', 3);
-      await ok('leg re-add data b.img');
-      await waitForSync();
+    await ok('leg fail data b.img');
+    simulateFileMount('b.img', 3);
+    await ok('leg re-add data b.img');
+    await waitForSync();
 
-      await ok('leg fail data b.img');
-      writeFileSync('new.img', Buffer.alloc(16 * MIB));
-      simulateFileMount('new.img', 4);
-      renameSync('new.img', 'b.img');
-      // Try twice, because the first refusal must not record the file as the leg.
-      for (let i = 0; i < 2; i += 1) {
-        await expectRefused(
-          5,
-          'contains a filesystem (minix) that does not match',
-          'leg re-add data b.img',
-        );
-      }
-      await stop();
-    },
-  );
+    await ok('leg fail data b.img');
+    writeFileSync('new.img', Buffer.alloc(16 * MIB));
+    simulateFileMount('new.img', 4);
+    renameSync('new.img', 'b.img');
+    // Try twice, because the first refusal must not record the file as the leg.
+    for (let i = 0; i < 2; i += 1) {
+      await expectRefused(
+        5,
+        'contains a filesystem (minix) that does not match',
+        'leg re-add data b.img',
+      );
+    }
+    await stop();
+  });
 });

@@ -49,11 +49,6 @@ async function createAndRemoveMirror(): Promise<void> {
   await ok('remove data');
 }
 
-/** Checks that `dmio examine` finds no superblock at the end of the leg. */
-async function expectNoMetadata(leg: string): Promise<void> {
-  await expectRefused(1, /no dmiod superblock/, 'examine', path(leg));
-}
-
 /** Checks that the mirror from `createAndRemoveMirror` can still be assembled with its data. */
 async function expectMirrorIntact(): Promise<void> {
   await ok('assemble a.img b.img');
@@ -158,10 +153,7 @@ describe('legs that have grown since their metadata was written', () => {
 });
 
 describe('create --force when the device record cannot be written', () => {
-  it.each([
-    ['internal', '--region-size', '4K'],
-    ['external:.', '--size', '8M'],
-  ])('leaves the legs unchanged with the metadata %s', async (metadata, ...extraArgs) => {
+  it('leaves the legs unchanged', async () => {
     await createAndRemoveMirror();
     const files = ['a.img', 'b.img'];
     const before = files.map((file) => readFileSync(file));
@@ -172,9 +164,8 @@ describe('create --force when the device record cannot be written', () => {
       '--mirror',
       'a.img',
       'b.img',
-      '--metadata',
-      metadata,
-      ...extraArgs,
+      '--region-size',
+      '4K',
       '--assume-clean',
       '--force',
     ];
@@ -186,12 +177,12 @@ describe('create --force when the device record cannot be written', () => {
 });
 
 describe('a running mirror', () => {
-  const CREATE_EXTERNAL = 'create c --metadata external:. --mirror x';
+  const CREATE = 'create c --mirror x';
 
   it('re-adds a leg of another mirror at the path of a failed leg only with --force', async () => {
     await createAndRemoveMirror();
     for (const leg of ['x', 'y']) createSparseFile(leg, DEVICE_BYTES);
-    await ok(CREATE_EXTERNAL, 'y');
+    await ok(CREATE, 'y');
     await ok('leg fail c y');
     renameSync('y', 'old');
     renameSync('a.img', 'y');
@@ -199,13 +190,13 @@ describe('a running mirror', () => {
     expect((await examine('y')).superblock).toMatchObject({ set: { name: 'data' } });
     await ok('leg re-add c y --force');
     await waitForSync('c');
-    await expectNoMetadata('y');
+    expect((await examine('y')).superblock).toMatchObject({ set: { name: 'c' } });
   });
 
   it('treats the metadata of a mirror stacked on top of it as its own data', async () => {
     await start();
     for (const leg of ['x', 'y', 'z']) createSparseFile(leg, DEVICE_BYTES + MIB);
-    await ok(CREATE_EXTERNAL, 'y');
+    await ok(CREATE, 'y');
     const sizes = ['--size', '16M', '--region-size', '64K'];
     await ok(`create data --mirror ${exportUri('c')} z`, ...sizes, '--assume-clean');
     await write(1, 0, 1);
@@ -225,51 +216,19 @@ describe('a running mirror', () => {
 describe('a command that fails despite --force keeps the metadata of another mirror', () => {
   it('if the leg is too small for the mirror that it should join', async () => {
     await createAndRemoveMirror();
-    for (const log of ['external', 'internal']) {
-      const legs = ['--mirror', `${log}-1`, `${log}-2`];
-      await ok(
-        'create',
-        log,
-        ...legs,
-        '--size',
-        '64M',
-        '--metadata',
-        log.replace('external', 'external:.'),
-      );
-      const tooSmall = /cannot add leg .*too small/;
-      await expectRefused(1, tooSmall, 'leg add', log, 'a.img', '--force');
-      await ok('leg fail', log, `${log}-2`);
-      renameSync(`${log}-2`, 'away');
-      renameSync('a.img', `${log}-2`);
-      await expectRefused(1, tooSmall, 'leg re-add', log, `${log}-2`, '--force');
-      renameSync(`${log}-2`, 'a.img');
-    }
+    await ok('create large --mirror x y --size 64M');
+    const tooSmall = /cannot add leg .*too small/;
+    await expectRefused(1, tooSmall, 'leg add large a.img --force');
+    await ok('leg fail large y');
+    renameSync('a.img', 'y');
+    await expectRefused(1, tooSmall, 'leg re-add large y --force');
+    renameSync('y', 'a.img');
     await expectMirrorIntact();
   });
 
   it('if the new mirror cannot be created', async () => {
     await createAndRemoveMirror();
-    const createArgs = ['create', 'x', '--force'];
-    const mirror = ['--mirror', 'a.img', 'b.img'];
-    await expectRefused(
-      2,
-      /not an existing directory/,
-      ...createArgs,
-      ...mirror,
-      '--metadata',
-      'external:no/where',
-    );
-    for (const metadata of ['internal', 'external:.'])
-      await expectRefused(
-        1,
-        /./,
-        ...createArgs,
-        ...mirror,
-        '--size',
-        '512M',
-        '--metadata',
-        metadata,
-      );
+    await expectRefused(1, /too small/, 'create x --force --mirror a.img b.img --size 512M');
     await expectMirrorIntact();
   });
 });

@@ -10,8 +10,7 @@
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
 // the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such device or leg), 5 (busy or data
-// would be lost). The log type selects where a mirror tracks dirty regions: "native" in metadata at
-// the end of each leg, "core" in memory, and "disk" in a separate file.
+// would be lost).
 import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from 'node:fs';
 
 import { Prng } from '../support/util/prng.ts';
@@ -109,24 +108,21 @@ describe('a re-added leg', () => {
     expect(data.toString('latin1', 12 * MIB, 12 * MIB + 4)).toBe('MARK');
   });
 
-  it.each(['external:.', 'internal'])(
-    'gets a full resync if another program has written to it: metadata %s',
-    async (metadata) => {
-      await startMirror('--metadata', metadata);
-      await write(1, 0, 1);
-      await ok('leg fail data b.img');
-      writeExternally();
-      expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(DEVICE_BYTES);
-      expect(log.lines).toContain('modified while it was out of the mirror');
-      await waitForSync();
-      // The mirror's own writes to the leg must not count as an external modification.
-      await ok('leg fail data b.img');
-      await expectIo('data', 'write -P 2 0 4k');
-      expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(REGION);
-      await waitForSync();
-      expectEqualData('a.img', 'b.img');
-    },
-  );
+  it('gets a full resync if another program has written to it', async () => {
+    await startMirror();
+    await write(1, 0, 1);
+    await ok('leg fail data b.img');
+    writeExternally();
+    expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(DEVICE_BYTES);
+    expect(log.lines).toContain('modified while it was out of the mirror');
+    await waitForSync();
+    // The mirror's own writes to the leg must not count as an external modification.
+    await ok('leg fail data b.img');
+    await expectIo('data', 'write -P 2 0 4k');
+    expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(REGION);
+    await waitForSync();
+    expectEqualData('a.img', 'b.img');
+  });
 
   it.each<[string, (() => unknown)[], number]>([
     // Each row has a label, the steps after the leg has failed, and the number of bytes to resync.
@@ -148,7 +144,7 @@ describe('a re-added leg', () => {
   );
 
   it('gets a full resync if its file was replaced', async () => {
-    await startMirror('--metadata', 'external:.');
+    await startMirror();
     await ok('leg fail data b.img');
     rmSync('b.img');
     createSparseFile('b.img', DEVICE_BYTES);
@@ -167,27 +163,24 @@ it('completes a leg replacement that a crash interrupted', async () => {
 });
 
 describe('a leg command is refused with a one-line error and changes nothing', () => {
-  it.each(['external:.', 'internal'])(
-    'while the device record cannot be written, and succeeds afterwards: %s metadata',
-    async (metadata) => {
-      await startMirror('--metadata', metadata);
-      await write(5, 0, 1);
-      const blockingDir = await blockRecordWrites('data');
-      const message = 'dmio: cannot write the device record of data: EISDIR\n';
-      const before = await legStates();
-      await expectRefused(1, message, 'leg add data c.img --create');
-      await expectRefused(1, message, 'leg replace data b.img d.img --create');
-      expect(await legStates()).toEqual(before);
-      await write(5, 0, 1);
-      const writeWarning = 'data.json (is a directory), so legs cannot be added';
-      expect(await ok('status data')).toContain(writeWarning);
-      expect(log.lines).toContain(writeWarning);
-      rmdirSync(blockingDir);
-      await ok('leg add data c.img --create');
-      expect(await ok('status data')).not.toContain(writeWarning);
-      expect(existsSync('d.img')).toBe(false);
-    },
-  );
+  it('while the device record cannot be written, and succeeds afterwards', async () => {
+    await startMirror();
+    await write(5, 0, 1);
+    const blockingDir = await blockRecordWrites('data');
+    const message = 'dmio: cannot write the device record of data: EISDIR\n';
+    const before = await legStates();
+    await expectRefused(1, message, 'leg add data c.img --create');
+    await expectRefused(1, message, 'leg replace data b.img d.img --create');
+    expect(await legStates()).toEqual(before);
+    await write(5, 0, 1);
+    const writeWarning = 'data.json (is a directory), so legs cannot be added';
+    expect(await ok('status data')).toContain(writeWarning);
+    expect(log.lines).toContain(writeWarning);
+    rmdirSync(blockingDir);
+    await ok('leg add data c.img --create');
+    expect(await ok('status data')).not.toContain(writeWarning);
+    expect(existsSync('d.img')).toBe(false);
+  });
 
   it('if the device or the leg is invalid', async () => {
     await startMirror();

@@ -195,14 +195,14 @@ describe('resync', () => {
 
 describe('counters and events', () => {
   it('report the I/O of clients and legs, and the history of the device', async () => {
-    // Use external metadata, because writes to metadata on the legs would show up in their counters.
-    await startMirror('a b --metadata external:.');
+    await startMirror('a b');
     await ok('leg fail data b');
     const { devices } = JSON.parse(await ok('--json stats data')) as StatsReport;
     const [device] = devices;
     expect(device?.io.write).toMatchObject({ errors: 0, bytes: 8 * 2 ** 20 });
     expect(device?.io.write.p99Us).toBeGreaterThan(0);
-    expect(device?.legs.map(({ io }) => io.write.bytes)).toEqual([2 ** 23, 2 ** 23]);
+    // The counters of the legs include the metadata.
+    expect(device?.legs.map(({ io }) => Math.floor(io.write.bytes / 2 ** 20))).toEqual([8, 8]);
     expect(device?.io.flush.requests).toBeGreaterThan(0);
     expect(await ok('stats')).toMatch(/^data\n +op +requests/);
 

@@ -75,7 +75,7 @@ async function exportFile(name: string, ...more: readonly string[]): Promise<str
 }
 
 describe('create --from', () => {
-  it.each(['', '--force', '--size 8M', '--metadata external:.'])(
+  it.each(['', '--force', '--size 8M'])(
     'keeps the data of an image that is listed last, with %j',
     async (options) => {
       const data = makeFilesystem();

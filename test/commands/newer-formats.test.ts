@@ -123,7 +123,6 @@ describe('a leg of a later version', () => {
       'assemble --scan .',
       'create new --mirror b.img --force',
       'create new --mirror b.img e.img --from b.img --force',
-      'create new --mirror b.img --metadata external:backup --force',
       'leg add other b.img --force',
       'leg replace other d.img b.img --force',
     ]) {

@@ -154,8 +154,8 @@ it('can be stopped, started, removed and assembled while waiting for the peer', 
   await expectRefused(2, 'continue or wait-for-fence', 'assemble a.img --on-peer-loss never');
   await expectRefused(
     2,
-    'mirror with the native log and internal metadata',
-    'create x --mirror a b --metadata external:. --on-peer-loss wait-for-fence',
+    'requires a writable mirror',
+    'create x --mirror a b --read-only --on-peer-loss wait-for-fence',
   );
 });
 

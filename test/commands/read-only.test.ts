@@ -1,8 +1,7 @@
 // Tests commands on devices that were created with `--read-only`, and the restart command that
 // `dmio remove` suggests for them.
 //
-// A scrub reads and compares all legs. With `--metadata external:DIR`, the metadata is in a file in
-// DIR instead of on the legs. A stale leg is present but has missed writes.
+// A scrub reads and compares all legs. A stale leg is present but has missed writes.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `create` makes "data", a 16 MiB RAID 1 mirror
@@ -113,18 +112,6 @@ describe('a read-only mirror', () => {
     const text = await ok('status data');
     expect(text).toContain('start it without the read-only option');
     expect(text).not.toContain('dmio leg');
-  });
-
-  it('cannot have external metadata', async () => {
-    await start();
-    await create('--metadata', 'external:.');
-    await ok('remove data');
-    for (const command of ['assemble', 'create data --mirror'])
-      await expectRefused(
-        2,
-        'use allow-read',
-        `${command} a.img b.img --read-only --metadata external:.`,
-      );
   });
 });
 

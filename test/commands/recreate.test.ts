@@ -6,7 +6,7 @@
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
 // the expected exit code: 1 (failed), 4 (no such device or leg), 5 (busy or data would be lost).
-import { mkdirSync, renameSync, symlinkSync } from 'node:fs';
+import { renameSync, symlinkSync } from 'node:fs';
 
 import {
   examine,
@@ -27,23 +27,19 @@ import {
 } from '../support/daemon/in-process.ts';
 
 describe('a device whose legs were moved away', () => {
-  it.each(['internal', 'external:meta'])(
-    'starts if symbolic links replace the legs: --metadata %s',
-    async (metadata) => {
-      await start();
-      mkdirSync('meta');
-      await ok('create data --mirror a.img b.img --size 16M --metadata', metadata);
-      await write(7, 1, 2);
-      await stop();
-      for (const leg of ['a', 'b']) {
-        renameSync(`${leg}.img`, `${leg}.moved`);
-        symlinkSync(`${leg}.moved`, `${leg}.img`);
-      }
-      await start();
-      expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
-      await expectPattern(7, 1, 2);
-    },
-  );
+  it('starts if symbolic links replace the legs', async () => {
+    await start();
+    await ok('create data --mirror a.img b.img --size 16M');
+    await write(7, 1, 2);
+    await stop();
+    for (const leg of ['a', 'b']) {
+      renameSync(`${leg}.img`, `${leg}.moved`);
+      symlinkSync(`${leg}.moved`, `${leg}.img`);
+    }
+    await start();
+    expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
+    await expectPattern(7, 1, 2);
+  });
 
   it.each(['resume', 'assemble', 'assemble elsewhere'])(
     'starts with `%s` once the legs are available, and keeps its identity',
@@ -143,7 +139,6 @@ async function runSuggestedCommand(output: string): Promise<void> {
 
 it.each([
   ['a mirror', '--mirror a.img b.img --size 1M'],
-  ['a mirror with external metadata', '--mirror a.img b.img --size 1M --metadata external:.'],
   ['a mirror with a failed leg', '--mirror a.img b.img --size 1M'],
 ])('restores %s with the command that dmio remove prints', async (label, createArgs) => {
   await start();

@@ -4,9 +4,7 @@
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. I/O commands use the syntax of qemu-io. The first
 // argument of `expectRefused` is the expected exit code: 1 (failed), 2 (invalid usage), 4 (no such
-// device or leg), 5 (busy or data would be lost). The log type selects where a mirror tracks dirty
-// regions: "native" in metadata at the end of each leg, "core" in memory, and "disk" in a separate
-// file. With `--metadata external:DIR`, the native metadata is in a file in DIR instead.
+// device or leg), 5 (busy or data would be lost).
 import { readFileSync, rmdirSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
@@ -49,71 +47,59 @@ async function resize(...args: readonly string[]): Promise<ResizeReport> {
 }
 
 /**
- * Returns the size in bytes of a mirror whose legs have `mib` MiB each. Space for metadata is
- * subtracted only if `metadata` is "internal", because external metadata stores nothing on the
- * legs.
+ * Returns the size in bytes of a mirror whose legs have `mib` MiB each.
  */
-function computeDataBytes(mib: number, metadata: string): number {
+function computeDataBytes(mib: number): number {
   const sectors = sectorsFloor(mib * MIB);
-  return metadata === 'internal' ? sectorsToBytes(computeDataSectors(sectors, 1024)) : mib * MIB;
+  return sectorsToBytes(computeDataSectors(sectors, 1024));
 }
 
-it.each(['internal', 'external:.'])(
-  'grows a mirror with %s metadata under traffic, and keeps the size after a crash',
-  async (metadata) => {
-    setFileSizes(4, 'a', 'b');
-    await start();
-    await ok(
-      `create d --mirror a b --size ${computeDataBytes(4, metadata)} --metadata ${metadata}`,
-    );
+it('grows a mirror under traffic, and keeps the size after a crash', async () => {
+  setFileSizes(4, 'a', 'b');
+  await start();
+  await ok(`create d --mirror a b --size ${computeDataBytes(4)}`);
+  await waitForSync('d');
+  const oracle = new WriteOracle(3 * MIB);
+  const client = await TaggedWriter.start(path('nbd.sock'), 'd', oracle, new Prng(3));
+  for (const mib of [8, 12, 24]) {
+    setFileSizes(mib, 'a', 'b');
+    const sizeBytes = computeDataBytes(mib);
+    expect(await resize()).toMatchObject({ sizeBytes, attached: [], warnings: [] });
     await waitForSync('d');
-    const oracle = new WriteOracle(3 * MIB);
-    const client = await TaggedWriter.start(path('nbd.sock'), 'd', oracle, new Prng(3));
-    for (const mib of [8, 12, 24]) {
-      setFileSizes(mib, 'a', 'b');
-      const sizeBytes = computeDataBytes(mib, metadata);
-      expect(await resize()).toMatchObject({ sizeBytes, attached: [], warnings: [] });
-      await waitForSync('d');
-      expect((await status('d')).sizeBytes).toBe(sizeBytes);
-    }
-    const sizeBytes = computeDataBytes(24, metadata);
-    expect(await resize()).toMatchObject({ beforeBytes: sizeBytes, sizeBytes });
-    await expectIo('d', 'write -P 5 18M 4M', 'flush');
-    await client.stop();
-    expect(client.errors).toEqual(new Map());
-    expect(client.acknowledged).toBeGreaterThan(0);
-    await kill();
-    await start();
-    // The old metadata was at the former end of each leg, which is now part of the data area. That
-    // range must also read as zeros.
-    await expectIo('d', 'read -P 5 18M 4M', 'read -P 0 5M 12M');
-    await waitForSync('d');
-    const [a, b] = ['a', 'b'].map((name) => readFileSync(name).subarray(0, sizeBytes));
-    expect(oracle.findViolations(a ?? Buffer.alloc(0))).toEqual([]);
-    expect(a?.equals(b ?? Buffer.alloc(0))).toBe(true);
-  },
-);
+    expect((await status('d')).sizeBytes).toBe(sizeBytes);
+  }
+  const sizeBytes = computeDataBytes(24);
+  expect(await resize()).toMatchObject({ beforeBytes: sizeBytes, sizeBytes });
+  await expectIo('d', 'write -P 5 18M 4M', 'flush');
+  await client.stop();
+  expect(client.errors).toEqual(new Map());
+  expect(client.acknowledged).toBeGreaterThan(0);
+  await kill();
+  await start();
+  // The old metadata was at the former end of each leg, which is now part of the data area. That
+  // range must also read as zeros.
+  await expectIo('d', 'read -P 5 18M 4M', 'read -P 0 5M 12M');
+  await waitForSync('d');
+  const [a, b] = ['a', 'b'].map((name) => readFileSync(name).subarray(0, sizeBytes));
+  expect(oracle.findViolations(a ?? Buffer.alloc(0))).toEqual([]);
+  expect(a?.equals(b ?? Buffer.alloc(0))).toBe(true);
+});
 
-it.each(['internal', 'external:.'])(
-  'grows a mirror with %s metadata that has only one leg left',
-  async (metadata) => {
-    setFileSizes(8, 'a', 'b');
-    await start();
-    await ok(
-      `create d --mirror a b --size ${computeDataBytes(8, metadata)} --metadata ${metadata}`,
-    );
-    await waitForSync('d');
-    await ok('leg remove d a');
-    setFileSizes(16, 'b');
-    expect(await resize()).toMatchObject({ sizeBytes: computeDataBytes(16, metadata) });
-    await expectIo('d', 'write -P 5 9M 1M', 'read -P 5 9M 1M');
-  },
-);
+it('grows a mirror that has only one leg left', async () => {
+  setFileSizes(8, 'a', 'b');
+  await start();
+  await ok(`create d --mirror a b --size ${computeDataBytes(8)}`);
+  await waitForSync('d');
+  await ok('leg remove d a');
+  setFileSizes(16, 'b');
+  expect(await resize()).toMatchObject({ sizeBytes: computeDataBytes(16) });
+  await expectIo('d', 'write -P 5 9M 1M', 'read -P 5 9M 1M');
+});
 
 it('zeroes new space that is not a hole, and refuses invalid resizes', async () => {
   setFileSizes(8, 'a', 'b');
   await start();
-  await ok('create d --mirror a b --metadata external:. --assume-clean');
+  await ok('create d --mirror a b --assume-clean');
   setFileSizes(16, 'a');
   writeFileSync('b', Buffer.alloc(8 * MIB, 0x77), { flag: 'a' });
   expect(await resize('--size', '12M')).toMatchObject({ sizeBytes: 12 * MIB });
@@ -145,13 +131,10 @@ it('grows a linear device for new and existing clients, and refuses an unknown d
   await expectRefused(4, /./, 'resize nope');
 });
 
-it('grows an external metadata file together with its bitmap', async () => {
+it('grows the bitmap together with the mirror', async () => {
   await start();
-  await ok(
-    'create d --mirror a b --size 4M --region-size 64K --metadata external:. --assume-clean',
-  );
-  setFileSizes(300, 'a', 'b');
-  expect(await resize()).toMatchObject({ sizeBytes: 300 * MIB });
+  await ok('create d --mirror a b --size 4M --region-size 64K --assume-clean');
+  expect(await resize('300M')).toMatchObject({ sizeBytes: 300 * MIB });
   await waitForSync('d');
   await restart();
   await ok('leg fail d b');
@@ -164,9 +147,7 @@ it('grows an external metadata file together with its bitmap', async () => {
 
 it('refuses a size that would need too many regions', async () => {
   await start();
-  await ok(
-    'create d --mirror a b --size 3T --region-size 64K --metadata external:. --assume-clean',
-  );
+  await ok('create d --mirror a b --size 3T --region-size 64K --assume-clean');
   setFileSizes(5 * 2 ** 20, 'a', 'b');
   await expectRefused(1, /its region size is too small .* create it again/, 'resize d');
   expect((await status('d')).sizeBytes).toBe(3 * 2 ** 40);
@@ -175,7 +156,7 @@ it('refuses a size that would need too many regions', async () => {
 it('keeps the old mirror, even across a crash, if the device record cannot be written', async () => {
   setFileSizes(4, 'a', 'b');
   await start();
-  await ok('create d --mirror a b --metadata external:. --assume-clean');
+  await ok('create d --mirror a b --assume-clean');
   setFileSizes(8, 'a', 'b');
   const blockingDir = await blockRecordWrites('d');
   await expectRefused(1, 'cannot write the device record of d: EISDIR', 'resize d');
@@ -194,21 +175,19 @@ it('does not resync the other legs from a first leg that cannot read a block', a
   setFileSizes(8, 'a', 'b');
   await start();
   const bad = await serveWithBadSector(path('a'), 9);
-  await ok(
-    `create d --mirror ${bad.uri} b --write-mostly b --size 4M --metadata external:. --assume-clean`,
-  );
+  await ok(`create d --mirror ${bad.uri} b --write-mostly b --size 4M --assume-clean`);
   await expectIo('d', 'write -P 1 0 4M');
   await ok('resync d --pause');
   bad.damage();
   await expectIo('d', 'read -P 1 0 64k');
-  expect(await resize()).toMatchObject({ sizeBytes: 8 * MIB });
+  expect(await resize()).toMatchObject({ sizeBytes: computeDataBytes(8) });
   expect((await status('d')).legs[0]?.outOfSyncBytes).toBeGreaterThan(0);
   await ok('resync d');
   await waitForSync('d');
   await expectIo('d', 'read -P 1 0 4M');
 });
 
-it.each(['--mirror a b', '--mirror a b --metadata external:.', '--linear a'])(
+it.each(['--mirror a b', '--linear a'])(
   'extends the leg files of a device that was created with %s',
   async (legs) => {
     await start('engine = "auto"');

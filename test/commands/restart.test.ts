@@ -1,18 +1,16 @@
-// Tests that devices, leg states and written data survive a restart of the daemon. The mirrors
-// have external metadata. assemble.test.ts covers starting from metadata on the legs.
+// Tests that devices, leg states and written data survive a restart of the daemon.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
 // the expected exit code: 1 (failed).
-import { copyFileSync, existsSync, mkdirSync, renameSync, rmSync, truncateSync } from 'node:fs';
+import { existsSync, mkdirSync, renameSync, rmSync, truncateSync } from 'node:fs';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 
 import {
   DEVICE_BYTES,
-  log,
   path,
   start,
   stop,
@@ -23,7 +21,6 @@ import {
   waitForSync,
   status,
   legStates,
-  reAddLeg,
   write,
   expectPattern,
   expectEqualData,
@@ -34,7 +31,7 @@ import { expectError } from '../support/daemon/command-error.ts';
 
 describe('after a clean stop', () => {
   it('restores devices unchanged and without a resync', async () => {
-    await startMirror('--metadata', 'external:.');
+    await startMirror();
     await createLinear('part');
     await write(5, 1, 1);
     const describeDevices = async () =>
@@ -55,7 +52,7 @@ describe('after a clean stop', () => {
   });
 
   it('keeps a failed leg out of the mirror, and does not start from that leg alone', async () => {
-    await startMirror('--metadata', 'external:.');
+    await startMirror();
     await ok('leg fail data 0');
     await write(2, 0, 1);
     await restart();
@@ -69,7 +66,7 @@ describe('after a clean stop', () => {
     await start();
     expect(await status()).toMatchObject({
       state: 'failed',
-      reason: `no in-sync leg is available: ${path('a.img')} was stale, ${path('b.img')} was in-sync and is missing. To retry, run: dmio resume data`,
+      cause: { error: { code: 'would-lose-data' } },
       uri: null,
       sizeBytes: DEVICE_BYTES,
       legs: [{ state: 'stale' }, { state: 'missing', reason: expect.any(String) as string }],
@@ -79,7 +76,7 @@ describe('after a clean stop', () => {
   });
 
   it('starts degraded if a leg is missing, and marks the leg stale when it returns', async () => {
-    await startMirror('--metadata', 'external:.');
+    await startMirror();
     await stop();
     renameSync('a.img', 'away.img');
     await start();
@@ -96,7 +93,7 @@ describe('after a clean stop', () => {
 
 describe('when leg files are renamed while the daemon is stopped', () => {
   it('recognizes swapped legs, and never reads from the stale one', async () => {
-    await startMirror('--metadata', 'external:.');
+    await startMirror();
     await ok('leg fail data 1');
     await write(2, 0, 1);
     await stop();
@@ -105,37 +102,7 @@ describe('when leg files are renamed while the daemon is stopped', () => {
     renameSync('away', 'b.img');
     await start();
     await expectPattern(2, 0, 1);
-    expect(log.lines).toContain('the path of the leg has changed');
     expect(await legStates()).toEqual(['b.img in-sync', 'a.img stale']);
-  });
-
-  it('does not use a different file at the path of a leg until it is re-added manually', async () => {
-    /** Replaces a leg file with an identical copy that has a different inode. */
-    const replaceWithCopy = (leg: string): void => {
-      copyFileSync(leg, 'copy');
-      renameSync('copy', leg);
-    };
-    await startMirror('--metadata', 'external:.');
-    await write(1, 0, 1);
-    await stop();
-    replaceWithCopy('b.img');
-    await start();
-    const reason = `${path('b.img')} is not the file or disk that was previously at this path`;
-    const recovery = { code: 'needs-re-add' };
-    expect((await status()).legs[1]).toMatchObject({ state: 'missing', reason, recovery });
-    await reAddLeg('b.img');
-    await waitForSync();
-    await stop();
-    replaceWithCopy('a.img');
-    replaceWithCopy('b.img');
-    await start();
-    const message = expect.stringContaining(
-      `${reason}. To start from the remaining legs anyway, run dmio remove data`,
-    ) as string;
-    expect(await status()).toMatchObject({ state: 'failed', reason: message });
-    await ok('remove data');
-    await ok('create data --force --metadata external:. --mirror a.img b.img --from a.img');
-    await expectPattern(1, 0, 1);
   });
 });
 
@@ -143,7 +110,7 @@ describe('a device that cannot start', () => {
   it('is listed as failed and can be removed, while other devices start', async () => {
     await start();
     for (const name of ['one', 'two', 'three']) {
-      const legs = [`${name}-a`, `${name}-b`, '--size', '1M', '--metadata', 'external:.'];
+      const legs = [`${name}-a`, `${name}-b`, '--size', '1M'];
       await ok('create', name, '--mirror', ...legs);
     }
     await stop();
@@ -184,7 +151,7 @@ describe('a device that cannot start', () => {
 
   /** Stops the daemon, and starts it again while `program` holds the lock of a.img. */
   async function restartWhileLocked(...program: readonly string[]) {
-    await startMirror('--metadata', 'external:.');
+    await startMirror();
     await stop();
     const holder = spawn('flock', ['--no-fork', 'a.img', ...program]);
     await once(holder.stdout, 'data');

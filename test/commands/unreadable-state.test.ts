@@ -7,7 +7,6 @@ import { openConnectionLedger } from '../../daemon/remote/ledger.ts';
 import { readOptionalPem } from '../../daemon/tls/credentials.ts';
 import {
   MIB,
-  create,
   createSparseFile,
   expectIo,
   expectRefused,
@@ -19,7 +18,6 @@ import {
   startMirror,
   status,
   stop,
-  write,
 } from '../support/daemon/in-process.ts';
 
 /** Returns the path of the only entry of a directory. */
@@ -52,21 +50,17 @@ describe.each<[string, (file: string) => void]>([
     await expectIo('disk', 'write -P 1 0 4k');
   });
 
-  it.each(['internal', 'external:meta'])(
-    'stops a mirror with %s metadata if it is the state file',
-    async (metadata) => {
-      mkdirSync('meta');
-      await startMirror('--metadata', metadata);
-      await stop();
-      const file = findFile(metadata === 'internal' ? 'state/sets' : 'meta');
-      const restore = damage(file);
-      await start();
-      expect((await status()).reason).toContain(file);
-      if (metadata === 'internal') await expectRefused(1, file, 'assemble a.img b.img');
-      restore();
-      await ok('resume data');
-    },
-  );
+  it('stops a mirror if it is the state file', async () => {
+    await startMirror();
+    await stop();
+    const file = findFile('state/sets');
+    const restore = damage(file);
+    await start();
+    expect((await status()).reason).toContain(file);
+    await expectRefused(1, file, 'assemble a.img b.img');
+    restore();
+    await ok('resume data');
+  });
 
   it('does not cost a mirror its state file if it is one of two device records', async () => {
     await startMirror();
@@ -75,29 +69,6 @@ describe.each<[string, (file: string) => void]>([
     damage(path('state/devices/data.json'));
     await start();
     expect(readdirSync('state/sets')).toHaveLength(2);
-  });
-
-  it('does not hide a mirror in an external metadata directory', async () => {
-    await start();
-    mkdirSync('meta');
-    await create('--metadata', 'external:meta');
-    await ok('remove data');
-    const file = findFile('meta');
-    damage(file);
-    await expectRefused(1, file, 'create new --mirror b.img a.img --metadata external:meta');
-  });
-
-  it('does not let a stale leg become a source if it is a tombstone', async () => {
-    await startMirror('--metadata', 'external:.');
-    await ok('leg fail data a.img');
-    await write(7, 0, 1);
-    await ok('remove data');
-    await stop();
-    const file = findFile('state/devices');
-    damage(file);
-    await start();
-    await expectRefused(1, file, 'create new --mirror a.img b.img --from a.img');
-    await ok('create new --mirror b.img a.img --from b.img --force');
   });
 
   it('is reported in the status if it is the transfer log', async () => {

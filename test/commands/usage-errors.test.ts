@@ -100,7 +100,7 @@ beforeEach(async () => {
   createSparseFile('c.img', 4 * MIB);
   mkdirSync('disks');
   await start();
-  await ok('create data --mirror a.img b.img --size 4M --metadata external:. --assume-clean');
+  await ok('create data --mirror a.img b.img --size 4M --assume-clean');
 });
 
 it.each(USAGE_ERRORS)('dmio %s', async (commandLine, hint, setup = '') => {

@@ -56,8 +56,8 @@ async function expectErased(args: string): Promise<void> {
 }
 
 describe('used legs', () => {
-  it.each(['internal', 'external:.'])('are zeroed with the metadata %s', async (metadata) => {
-    await expectErased(`${createUsedFile('a')} ${createUsedFile('b')} --metadata ${metadata}`);
+  it('are zeroed', async () => {
+    await expectErased(`${createUsedFile('a')} ${createUsedFile('b')}`);
   });
 
   it.each(['', ' --snapshot-space 2M'])('expose no old data after "resize 5M%s"', async (more) => {
@@ -109,8 +109,7 @@ describe('used legs', () => {
 
 describe('the snapshot space of a mirror on an export of 61 MiB', () => {
   it.each([
-    ['--metadata internal', 50, 10],
-    ['--metadata external:.', 51, 10],
+    ['', 50, 10],
     ['--assume-clean', 50, 10],
     ['--size 30M', 30, 6],
     ['--size 55M', 55, 5],

@@ -2,9 +2,6 @@
 // provides a file on which the test can make one operation fail. Clients must see no error as long
 // as one leg works. The simulator in test/sim covers combinations and orderings of faults.
 //
-// The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
-// the end of each leg, and "core" in memory.
-//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { rmSync } from 'node:fs';
@@ -17,7 +14,6 @@ import { Sandbox } from '../support/process/sandbox.ts';
 import { describeOnEachEngine, dmio, startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
 import { startFioTraffic } from '../support/process/fio-traffic.ts';
-import { pollUntil } from '../support/util/poll.ts';
 
 needs('FUSE');
 
@@ -112,37 +108,33 @@ describeOnEachEngine((engine) => {
   );
 });
 
-it.each(['external:.', 'internal'])(
-  'still reports a flush that failed on all legs after the daemon is killed and restarted: %s metadata',
-  async (metadata) => {
-    const legs = [
-      await createFaultyLeg(sandbox.dir, 'a', 'flush', 8),
-      await createFaultyLeg(sandbox.dir, 'b', 'flush', 8),
-    ] as const;
-    const daemon = await startDaemon(sandbox.dir);
-    const mirror = ['--mirror', legs[0].path, legs[1].path, '--metadata', metadata, '--size', '4M'];
-    ok('create', 'data', ...mirror, '--assume-clean');
-    const writeAndFlush = (): number | null => {
-      const commands = ['-c', 'write -P 1 0 64k', '-c', 'flush'];
-      const args = ['-t', 'writeback', '-f', 'raw', ...commands];
-      return runSync(sandbox.dir, 'qemu-io', ...args, sandbox.exportUri('data')).code;
-    };
-    expect(writeAndFlush()).toBe(0);
-    for (const leg of legs) leg.injectFault();
-    expect(writeAndFlush()).toBe(1);
-    expect(await daemon.stop('SIGKILL')).toBe('SIGKILL');
-    for (const leg of legs) leg.clearFault();
-    // The new daemon reopens the leg files, so the kernel no longer reports the earlier writeback
-    // error. The next flush must still fail, which is possible only if the first daemon stored that
-    // error on disk.
-    await startDaemon(sandbox.dir);
-    expect(writeAndFlush()).toBe(1);
-    // The repair may have failed one leg before the kill.
-    if (metadata === 'internal') ok('wait', 'data', '--in-sync');
-    else await pollUntil(() => status().resync === null);
-    expect(writeAndFlush()).toBe(0);
-  },
-);
+it('still reports a flush that failed on all legs after the daemon is killed and restarted', async () => {
+  const legs = [
+    await createFaultyLeg(sandbox.dir, 'a', 'flush', 8),
+    await createFaultyLeg(sandbox.dir, 'b', 'flush', 8),
+  ] as const;
+  const daemon = await startDaemon(sandbox.dir);
+  const mirror = ['--mirror', legs[0].path, legs[1].path, '--size', '4M'];
+  ok('create', 'data', ...mirror, '--assume-clean');
+  const writeAndFlush = (): number | null => {
+    const commands = ['-c', 'write -P 1 0 64k', '-c', 'flush'];
+    const args = ['-t', 'writeback', '-f', 'raw', ...commands];
+    return runSync(sandbox.dir, 'qemu-io', ...args, sandbox.exportUri('data')).code;
+  };
+  expect(writeAndFlush()).toBe(0);
+  for (const leg of legs) leg.injectFault();
+  expect(writeAndFlush()).toBe(1);
+  expect(await daemon.stop('SIGKILL')).toBe('SIGKILL');
+  for (const leg of legs) leg.clearFault();
+  // The new daemon reopens the leg files, so the kernel no longer reports the earlier writeback
+  // error. The next flush must still fail, which is possible only if the first daemon stored that
+  // error on disk.
+  await startDaemon(sandbox.dir);
+  expect(writeAndFlush()).toBe(1);
+  // The repair may have failed one leg before the kill.
+  ok('wait', 'data', '--in-sync');
+  expect(writeAndFlush()).toBe(0);
+});
 
 it('keeps the snapshots if the last leg fails writes at startup, and loads them when it works', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', 32);

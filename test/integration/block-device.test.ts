@@ -5,7 +5,6 @@
 // A re-add returns a failed leg to the mirror. A bitmap resync then copies only the 64 KiB regions
 // that the leg missed. After a write by another program, only a full resync makes the legs
 // identical again.
-import { mkdtempSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { LegReport } from '../../core/control/status.ts';
@@ -58,8 +57,7 @@ describe('a re-added disk', () => {
    */
   async function createMirrorWith(disk: string): Promise<void> {
     await startDaemon(dir);
-    const metadataDir = mkdtempSync(join(dir, 'metadata-'));
-    const args = ['--size', '16M', '--metadata', `external:${metadataDir}`, '--region-size', '64K'];
+    const args = ['--size', '16M', '--region-size', '64K'];
     expectDmio(0, 'create', 'data', '--mirror', file, disk, '--force', ...args);
     write('write -P 7 0 16M');
     expectDmio(0, 'wait', 'data', '--in-sync', '--timeout', '50');

@@ -113,7 +113,7 @@ describe('a state directory on a full disk', () => {
     const state = ['--state-dir', join(tmpfsDir, 'state')];
     const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', SIZE_MIB);
     const daemon = await startDaemon(sandbox.dir, ...state);
-    create([leg.path, 'good.img'], '--assume-clean', '--metadata', `external:${tmpfsDir}`);
+    create([leg.path, 'good.img'], '--assume-clean');
     fillFilesystem(tmpfsDir, true);
     leg.injectFault();
     const faultWriter = await startWriter();

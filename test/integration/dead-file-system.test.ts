@@ -1,9 +1,6 @@
 // Tests a mirror leg (one copy of the data) on a filesystem that has shut down, as XFS does when
 // its disk dies. After the shutdown, even stat(2) on the leg file fails.
 //
-// The log type selects where a mirror tracks dirty regions: "native" (the default) in metadata at
-// the end of each leg, and "core" in memory.
-//
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
 import { mkdirSync } from 'node:fs';
@@ -38,39 +35,26 @@ describe('a leg whose filesystem has shut down', () => {
     runSync(sandbox.dir, 'umount', '-l', mount);
   });
 
-  it.each(['internal', 'external:.'])(
-    'does not crash the daemon or prevent a restart, and can be replaced: metadata %s',
-    async (metadata) => {
-      const deadLeg = join(mount, 'a');
-      const daemon = await startDaemon(sandbox.dir);
-      sandbox.ok(
-        'create',
-        'data',
-        '--mirror',
-        deadLeg,
-        'b',
-        '--size',
-        '16M',
-        '--metadata',
-        metadata,
-      );
-      sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
+  it('does not crash the daemon or prevent a restart, and can be replaced', async () => {
+    const deadLeg = join(mount, 'a');
+    const daemon = await startDaemon(sandbox.dir);
+    sandbox.ok('create', 'data', '--mirror', deadLeg, 'b', '--size', '16M');
+    sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
 
-      expectSuccess('xfs_io', '-x', '-c', 'shutdown', mount);
-      // The daemon queries the dead file in its periodic check for truncated legs and in every leg
-      // command. Neither may crash it.
-      sandbox.ok('leg', 'fail', 'data', deadLeg);
-      expect(await daemon.stop('SIGTERM')).toBe(0);
-      await startDaemon(sandbox.dir);
-      expect(sandbox.getStatus('data')).toMatchObject({
-        state: 'degraded',
-        legs: [{ state: 'missing' }, {}],
-      });
-      sandbox.ok('leg', 'replace', 'data', deadLeg, 'c', '--create');
-      sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
-      expectSuccess('umount', mount);
-    },
-  );
+    expectSuccess('xfs_io', '-x', '-c', 'shutdown', mount);
+    // The daemon queries the dead file in its periodic check for truncated legs and in every leg
+    // command. Neither may crash it.
+    sandbox.ok('leg', 'fail', 'data', deadLeg);
+    expect(await daemon.stop('SIGTERM')).toBe(0);
+    await startDaemon(sandbox.dir);
+    expect(sandbox.getStatus('data')).toMatchObject({
+      state: 'degraded',
+      legs: [{ state: 'missing' }, {}],
+    });
+    sandbox.ok('leg', 'replace', 'data', deadLeg, 'c', '--create');
+    sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
+    expectSuccess('umount', mount);
+  });
 
   it('fails only that leg when it is the target of a metadata write', async () => {
     const daemon = await startDaemon(sandbox.dir);

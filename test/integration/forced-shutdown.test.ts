@@ -135,7 +135,7 @@ it('exits with 1 if a request never completes, which prevents the final flush', 
 
 it('stops cleanly on a signal during startup, so that the next start needs no resync', async () => {
   const first = await startDaemon(sandbox.dir);
-  sandbox.ok('create', 'data', '--mirror', 'leg', 'b', '--metadata', 'external:.', '--size', '1M');
+  sandbox.ok('create', 'data', '--mirror', 'leg', 'b', '--size', '1M');
   sandbox.ok('wait', 'data', '--in-sync');
   expect(await first.stop()).toBe(0);
   const early = startProgram(sandbox.dir, ...DAEMON_ARGS);

@@ -74,12 +74,7 @@ it('fails a stuck leg after its timeout, and resyncs it when its requests have c
 });
 
 it('serves many concurrent reads and accepts leg commands while the filesystem of a leg is frozen', async () => {
-  const leg = await startMirrorWithFaultyLeg(
-    '--read-policy',
-    'prefer=1',
-    '--metadata',
-    'external:.',
-  );
+  const leg = await startMirrorWithFaultyLeg('--read-policy', 'prefer=1');
   leg.freeze();
   // For large reads the daemon also looks for holes in the leg file, and that lookup must not hang
   // either.
@@ -111,7 +106,7 @@ it('changes the safety options and serves clients while a failed leg does not re
 });
 
 it('removes a stuck leg, and reserves its path until its requests have completed', async () => {
-  const leg = await startMirrorWithFaultyLeg('--metadata', 'external:.');
+  const leg = await startMirrorWithFaultyLeg();
   leg.pauseServer();
   const write = ['-f', 'raw', '-c', 'write -P 7 0 1M', sandbox.exportUri('data')];
   expect(runSync(sandbox.dir, 'qemu-io', ...write).code).toBe(0);

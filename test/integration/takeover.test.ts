@@ -6,9 +6,8 @@
 // checked. test/unit/net/owners.test.ts covers the ownership rule itself, and test/system/cluster covers
 // takeovers that Pacemaker decides.
 //
-// To assemble a mirror is to start it from its metadata. That metadata is at the end of each leg
-// or, with `--metadata external:DIR`, in a state file in DIR. To
-// fence a host is to make sure that it can no longer write.
+// To assemble a mirror is to start it from its metadata. That metadata is at the end of each leg.
+// To fence a host is to make sure that it can no longer write.
 import { cpSync, mkdirSync, readdirSync, writeFileSync, existsSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
@@ -182,51 +181,6 @@ it('does not rewind a leg while the host of its mirror is down', async () => {
   expect([code, stderr]).toEqual([5, expect.stringContaining('another mirror uses it as a leg')]);
 });
 
-describe('a mirror of remote legs with external metadata', () => {
-  /**
-   * Starts two hosts, creates the mirror on host a with its metadata in a new directory, and writes
-   * to it. In the result, `assemble` builds the command line that assembles the mirror from a given
-   * metadata directory.
-   */
-  async function createWithExternalMetadata() {
-    const [a, b] = await startTwoHosts();
-    const metadataDir = createTempDir();
-    await create(a, a.leg, b.leg, `--metadata external:${metadataDir}`);
-    const oracle = new WriteOracle(MIB);
-    await a.write(oracle);
-    const assemble = (dir: string): string =>
-      `assemble ${a.leg} ${b.leg} --metadata external:${dir}`;
-    return { a, b, metadataDir, oracle, assemble };
-  }
-
-  it('is refused while its state file is in use, and is assembled after it has stopped', async () => {
-    const { a, b, metadataDir, oracle, assemble } = await createWithExternalMetadata();
-    const refused = await b.dmio(assemble(metadataDir));
-    expect(refused.stderr).toMatch(/^dmio: mirror state file \S+ is in use/);
-    expect(refused.code).toBe(5);
-    // The refused command has not locked out host a, which can still write.
-    await a.write(oracle);
-    await a.ok('remove data');
-    await b.ok(assemble(metadataDir));
-    await b.write(oracle);
-    expect(oracle.findViolations(a.data)).toEqual([]);
-    expect(oracle.findViolations(b.data)).toEqual([]);
-  });
-
-  it('is taken over by a host that has a copy of the metadata', async () => {
-    const { a, b, metadataDir, oracle, assemble } = await createWithExternalMetadata();
-    // A suspended mirror does not change its metadata, so the copy is current.
-    await a.ok('suspend data');
-    const copy = createTempDir();
-    cpSync(metadataDir, copy, { recursive: true });
-    await b.ok(assemble(copy));
-    await b.write(oracle);
-    await b.ok('wait data --in-sync');
-    expect(oracle.findViolations(a.data)).toEqual([]);
-    expect(oracle.findViolations(b.data)).toEqual([]);
-  });
-});
-
 it('takes over from a dead host with only the leg of the new host', async () => {
   const [a, b] = await startTwoHosts();
   await create(a, a.leg, b.leg);
@@ -299,7 +253,6 @@ it('refuses to overwrite a leg of a running mirror, even by force', async () => 
     `create two --mirror ${a.leg} ${b.leg}`,
     `create two --mirror ${a.leg} ${b.leg} --force`,
     `create two --mirror ${b.dir}/new.img ${b.leg} --size 8M --force`,
-    `create two --mirror ${a.leg} --metadata external:${b.dir} --force`,
     `leg add other ${a.leg}`,
     `leg add other ${a.leg} --force`,
     `leg replace other 0 ${a.leg} --force`,

@@ -50,8 +50,6 @@ export class Device {
   mayBeStopped = false;
   /** True if leg files may be larger than the mirror needs, which makes `remove` ask for `--force`. */
   hasEnlargedLegs = false;
-  /** The value of `--metadata`. */
-  metadata = 'internal';
   /** The IDs of the snapshots that replication has delivered. */
   readonly receivedIds = new Set<string>();
   /** True if the legs are opened with O_DIRECT. */
@@ -156,7 +154,7 @@ export class Device {
 
   /** Starts over with an empty device. The first observation supplies the facts that are not set. */
   reset(sectors: number, legs: readonly Leg[]): void {
-    Object.assign(this, { legs, anchor: legs[0], isDirect: false, metadata: 'internal' });
+    Object.assign(this, { legs, anchor: legs[0], isDirect: false });
     this.content = new LiveContent(sectors);
     this.setAtRisk(false);
     this.recording = this.content.startRecording();

@@ -4,8 +4,6 @@ export interface Setup {
   readonly engine: 'auto' | 'node';
   /** True if the daemons reach each other over TCP with a pre-shared key, as in docs/tasks/pair.md. */
   readonly hasTls: boolean;
-  /** True if the mirror `m2` has external metadata. */
-  readonly hasExternalMetadata: boolean;
 }
 
 /** Returns the setup of a seed. The seeds 1 to 3 together have every value of every setting. */
@@ -13,6 +11,5 @@ export function chooseSetup(seed: number): Setup {
   return {
     engine: seed % 3 === 0 ? 'node' : 'auto',
     hasTls: seed % 2 === 1,
-    hasExternalMetadata: seed % 5 === 2,
   };
 }

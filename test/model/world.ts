@@ -175,7 +175,6 @@ export class World {
     this.victims.add(victim);
     for (const device of victim === 'state' ? this.devices : []) {
       device.mayBeStopped = true;
-      if (device.metadata !== 'internal') device.setAtRisk(true);
     }
     // An export does not start without its record.
     for (const leg of victim === 'state' ? this.storage.legs.values() : [])

@@ -50,12 +50,11 @@ describe.each(['node', 'auto'])('on the engine %s', (engine) => {
   );
 
   it.each([
-    // Each row has the command's name, the metadata placement, and a function that runs the command.
-    ['checksums', 'internal', () => ok('set data --checksums off')],
-    ['resize', 'internal', growLegsAndResize],
-    ['resize', 'external:.', growLegsAndResize],
-  ])('%s keeps the resync rates and the pause with %s metadata', async (_, metadata, change) => {
-    await create('--metadata', metadata);
+    // Each row has the command's name and a function that runs the command.
+    ['checksums', () => ok('set data --checksums off')],
+    ['resize', growLegsAndResize],
+  ])('%s keeps the resync rates and the pause', async (_, change) => {
+    await create();
     await write(7, 0, 1);
     await ok('resync data --pause --min-rate 8MiB --max-rate 64MiB');
     await change();

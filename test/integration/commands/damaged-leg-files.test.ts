@@ -8,9 +8,7 @@
 // test process, in a new directory for each test. `startMirror` creates "data", a 16 MiB RAID 1
 // mirror with 64 KiB regions whose legs (copies) are a.img and b.img. `write` and `expectPattern`
 // take a fill byte, an offset and a length, both in MiB. The first argument of `expectRefused` is
-// the expected exit code: 4 (no such device or leg), 5 (busy or data would be lost). The log type
-// selects where a mirror tracks dirty regions: "native" in metadata at the end of each leg, "core"
-// in memory, and "disk" in a separate file.
+// the expected exit code: 4 (no such device or leg), 5 (busy or data would be lost).
 import {
   copyFileSync,
   existsSync,
@@ -45,32 +43,29 @@ import {
 } from '../../support/daemon/in-process.ts';
 
 describe('a leg file that is deleted while its mirror runs', () => {
-  it.each(['internal', 'external:.'])(
-    'makes the daemon refuse to remove the other leg, and can be recreated (%s metadata)',
-    async (metadata) => {
-      await startMirror('--metadata', metadata);
-      await write(1, 0, 3);
-      rmSync('b.img');
-      // The command must detect the deletion itself, because the daemon's periodic check of the leg
-      // files has not run yet.
-      await expectRefused(5, 'only up-to-date copy', 'leg remove data a.img');
-      const cause = { code: 'file-deleted' };
-      expect(await status()).toMatchObject({
-        state: 'degraded',
-        legs: [
-          { state: 'in-sync', reason: null },
-          { state: 'failed', cause },
-        ],
-      });
-      await write(2, 1, 1);
-      await ok('leg re-add data 1 --create');
-      await waitForSync();
-      await ok('leg remove data a.img');
-      await restart();
-      await expectPattern(1, 0, 1);
-      await expectPattern(2, 1, 1);
-    },
-  );
+  it('makes the daemon refuse to remove the other leg, and can be recreated', async () => {
+    await startMirror();
+    await write(1, 0, 3);
+    rmSync('b.img');
+    // The command must detect the deletion itself, because the daemon's periodic check of the leg
+    // files has not run yet.
+    await expectRefused(5, 'only up-to-date copy', 'leg remove data a.img');
+    const cause = { code: 'file-deleted' };
+    expect(await status()).toMatchObject({
+      state: 'degraded',
+      legs: [
+        { state: 'in-sync', reason: null },
+        { state: 'failed', cause },
+      ],
+    });
+    await write(2, 1, 1);
+    await ok('leg re-add data 1 --create');
+    await waitForSync();
+    await ok('leg remove data a.img');
+    await restart();
+    await expectPattern(1, 0, 1);
+    await expectPattern(2, 1, 1);
+  });
 
   it('stays in use if it is the last copy, and is the resync source for recreated legs', async () => {
     await startMirror();
@@ -103,23 +98,20 @@ describe('a leg file that is deleted while its mirror runs', () => {
 });
 
 describe('a leg file that is truncated while its mirror runs', () => {
-  it.each(['internal', 'external:.'])(
-    'is failed before a write extends it again, and is never read as zeros (%s metadata)',
-    async (metadata) => {
-      await startMirror('--metadata', metadata);
-      await write(7, 0, 16);
-      truncateSync('a.img', 0);
-      await log.waitFor('the leg file was truncated');
-      await waitUntil(async () => (await status()).legs[0]?.state !== 'in-sync');
-      await write(7, 15, 1);
-      for (let i = 0; i < 4; i += 1) await expectPattern(7, 0, 16);
-    },
-  );
+  it('is failed before a write extends it again, and is never read as zeros', async () => {
+    await startMirror();
+    await write(7, 0, 16);
+    truncateSync('a.img', 0);
+    await log.waitFor('the leg file was truncated');
+    await waitUntil(async () => (await status()).legs[0]?.state !== 'in-sync');
+    await write(7, 15, 1);
+    for (let i = 0; i < 4; i += 1) await expectPattern(7, 0, 16);
+  });
 
-  it('stays in sync if only space beyond the data of the mirror was removed', async () => {
+  it('stays in sync if only space beyond the data of a read-only mirror was removed', async () => {
     await start();
     for (const leg of ['a.img', 'b.img']) createSparseFile(leg, 2 * DEVICE_BYTES);
-    await create('--metadata', 'external:.');
+    await create('--read-only', '--assume-clean');
     truncateSync('a.img', DEVICE_BYTES);
     truncateSync('b.img', DEVICE_BYTES - 1);
     await log.waitFor('the leg file was truncated');
@@ -146,47 +138,40 @@ describe('at startup', () => {
     make();
   };
 
-  it.each(['internal', 'external:.'])(
-    'reports an unusable leg as missing, and serves from the other leg: metadata %s',
-    async (metadata) => {
-      await startMirror('--metadata', metadata);
-      await write(7, 0, 1);
-      for (const [label, damage, reason] of DAMAGE_CASES) {
-        await stop();
-        copyFileSync('b.img', 'copy');
-        renameSync('b.img', 'keep');
-        renameSync('copy', 'b.img');
-        damage();
-        await start();
-        expect({ label, legs: await legStates() }).toEqual({
-          label,
-          legs: ['a.img in-sync', 'b.img missing'],
-        });
-        expect((await status()).legs[1]?.reason).toMatch(reason);
-        await expectPattern(7, 0, 1);
-        rmSync('b.img', { recursive: true });
-        renameSync('keep', 'b.img');
-        await ok('leg re-add data b.img');
-        await waitForSync();
-      }
-    },
-  );
-
-  it.each(['--metadata internal', '--metadata external:meta'])(
-    'recreates a deleted leg with re-add --create: %s',
-    async (options) => {
-      await start();
-      mkdirSync('meta');
-      await create(...options.split(' '));
+  it('reports an unusable leg as missing, and serves from the other leg', async () => {
+    await startMirror();
+    await write(7, 0, 1);
+    for (const [label, damage, reason] of DAMAGE_CASES) {
       await stop();
-      rmSync('a.img');
+      copyFileSync('b.img', 'copy');
+      renameSync('b.img', 'keep');
+      renameSync('copy', 'b.img');
+      damage();
       await start();
-      const readdCommand = `leg re-add data ${path('a.img')} --create`;
-      await expectRefused(4, /does not exist; .*use --create\n$/, 'leg re-add data 0');
-      expect(existsSync('a.img')).toBe(false);
-      await ok(readdCommand);
+      expect({ label, legs: await legStates() }).toEqual({
+        label,
+        legs: ['a.img in-sync', 'b.img missing'],
+      });
+      expect((await status()).legs[1]?.reason).toMatch(reason);
+      await expectPattern(7, 0, 1);
+      rmSync('b.img', { recursive: true });
+      renameSync('keep', 'b.img');
+      await ok('leg re-add data b.img');
       await waitForSync();
-      expect(statSync('a.img').size).toBe(statSync('b.img').size);
-    },
-  );
+    }
+  });
+
+  it('recreates a deleted leg with re-add --create', async () => {
+    await start();
+    await create();
+    await stop();
+    rmSync('a.img');
+    await start();
+    const readdCommand = `leg re-add data ${path('a.img')} --create`;
+    await expectRefused(4, /does not exist; .*use --create\n$/, 'leg re-add data 0');
+    expect(existsSync('a.img')).toBe(false);
+    await ok(readdCommand);
+    await waitForSync();
+    expect(statSync('a.img').size).toBe(statSync('b.img').size);
+  });
 });

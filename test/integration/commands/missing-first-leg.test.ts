@@ -101,27 +101,23 @@ it('dmio serve --create writes metadata, and later runs start that mirror with o
 });
 
 describe('dmio create, when the first leg does not exist and another leg holds data', () => {
-  it.each(['internal', 'external:.'])(
-    'is refused without --force with %s metadata',
-    async (metadata) => {
-      await start();
-      writeFileSync('b', Buffer.alloc(4 * 2 ** 20, 17));
-      copyFileSync('b', 'before');
-      const make = (legs: string): string =>
-        `create data --size 4M --metadata ${metadata} --mirror ${legs}`;
-      await expectRefused(5, /use --from .*\/b\. To erase all legs, use --force$/m, make('a b'));
-      await expectRefused(5, /the legs are not identical/, make('b a'), '--assume-clean');
-      expect(existsSync('a')).toBe(false);
-      expect(readFileSync('b').equals(readFileSync('before'))).toBe(true);
-      await ok(make('a b'), '--from', 'b');
-      await waitForSync();
-      await expectPattern(17, 0, 4);
-      await ok('remove data');
-      rmSync('a');
-      await ok(make('a b'), '--force');
-      await expectPattern(0, 0, 4);
-    },
-  );
+  it('is refused without --force', async () => {
+    await start();
+    writeFileSync('b', Buffer.alloc(4 * 2 ** 20, 17));
+    copyFileSync('b', 'before');
+    const make = (legs: string): string => `create data --size 4M --mirror ${legs}`;
+    await expectRefused(5, /use --from .*\/b\. To erase all legs, use --force$/m, make('a b'));
+    await expectRefused(5, /the legs are not identical/, make('b a'), '--assume-clean');
+    expect(existsSync('a')).toBe(false);
+    expect(readFileSync('b').equals(readFileSync('before'))).toBe(true);
+    await ok(make('a b'), '--from', 'b');
+    await waitForSync();
+    await expectPattern(17, 0, 4);
+    await ok('remove data');
+    rmSync('a');
+    await ok(make('a b'), '--force');
+    await expectPattern(0, 0, 4);
+  });
 
   it('refuses a FIFO as the other leg, and does not block on opening it', async () => {
     await start();

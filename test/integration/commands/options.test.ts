@@ -352,14 +352,9 @@ describe('dmio set', () => {
     expect(await getOptions()).toEqual(before);
   });
 
-  it('changes a mirror without superblocks, and refuses what the device cannot do', async () => {
-    await startMirror('--metadata', 'external:.');
+  it('changes a mirror, and refuses what the device cannot do', async () => {
+    await startMirror();
     await ok('set data --read-policy prefer=1 --checksums off');
-    await expectRefused(
-      1,
-      'requires a writable mirror with the native log',
-      'set data --checksums on',
-    );
     await createLinear('plain');
     await expectRefused(1, 'only valid for a mirror', 'set plain --leg-timeout 5');
     await restart();

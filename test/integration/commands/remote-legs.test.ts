@@ -4,8 +4,7 @@
 //
 // A mirror is a RAID 1 device, and its legs are the copies of its data. A re-add returns a failed
 // leg to the mirror. It starts a bitmap resync, which copies only the regions that the leg missed,
-// or else a full resync. The native log (the default) stores a superblock and bitmaps at the end of
-// each leg, unless the metadata is external. A `TaggedWriter` is a client
+// or else a full resync. A `TaggedWriter` is a client
 // that keeps writing, and its `WriteOracle` knows which contents each block may have.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
@@ -187,22 +186,16 @@ describe('a mirror of a file and an export', () => {
     await expectLegsEqual();
   });
 
-  it.each<[string, string, string, () => void]>([
-    // Each row has a label, the metadata placement, URI parameters, and a function that replaces the image.
-    ['an empty image', 'internal', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
-    [
-      'an empty image',
-      'external:.',
-      '&connections=1',
-      () => createSparseFile('far.img', SIZE + MIB),
-    ],
-    ['an older image', 'internal', '&connections=4', () => copyFileSync('old.img', 'far.img')],
+  it.each<[string, string, () => void]>([
+    // Each row has a label, URI parameters, and a function that replaces the image.
+    ['an empty image', '&connections=1', () => createSparseFile('far.img', SIZE + MIB)],
+    ['an older image', '&connections=4', () => copyFileSync('old.img', 'far.img')],
   ])(
-    'never reads from a server that returns with %s, and fully resyncs the leg: --metadata %s',
-    async (_, type, connections, change) => {
+    'never reads from a server that returns with %s, and fully resyncs the leg',
+    async (_, connections, change) => {
       await start(MANUAL_READD_CONFIG);
       const server = await startServer();
-      await ok('create data --size 8M --mirror a.img', uri('far', connections), '--metadata', type);
+      await ok('create data --size 8M --mirror a.img', uri('far', connections));
       await waitForSync();
       copyFileSync('far.img', 'old.img');
       await write(1, 0, 8);
@@ -340,20 +333,19 @@ describe('a mirror of a file and an export', () => {
   it('fully resyncs an export that was temporarily smaller, and grows with a larger export', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
-    await create('--metadata', 'external:.');
+    await create();
     await write(1, 0, 8);
     await server.kill();
     truncateSync('far.img', 4 * MIB);
     await server.start();
     await waitForLegFailure();
     await server.kill();
-    truncateSync('far.img', 2 * SIZE);
+    truncateSync('far.img', 2 * SIZE + MIB);
     await server.start();
     expect((await readd()).outOfSyncBytes).toBe(8 * MIB);
     await expectLegsEqual();
-    truncateSync('a.img', 2 * SIZE);
     // Retry, because the daemon learns the new size only from new connections.
-    while ((await dmio('resize data')).code !== 0);
+    while ((await dmio(`resize data ${2 * SIZE}`)).code !== 0);
     await waitUntil(async () => (await status()).sizeBytes === 2 * SIZE);
     await write(2, 15, 1);
     await expectLegsEqual();
@@ -387,26 +379,6 @@ describe('an export', () => {
     expect(await examine(uri('new'))).toMatchObject({ superblock: { set: { name: 'data' } } });
   });
 
-  it('that missed writes is not trusted by a new mirror that uses a different URI for it', async () => {
-    await start(MANUAL_READD_CONFIG);
-    await startServer();
-    await create('--metadata', 'external:.');
-    await ok('leg fail data 1');
-    await write(1, 0, 1);
-    await ok('remove data');
-    const message = /was failed in device data.* and is missing writes that are on .*a\.img\./;
-    const stale = uri('far', '&connections=2');
-    await expectRefused(
-      5,
-      message,
-      'create next --size 8M --from',
-      stale,
-      '--mirror',
-      stale,
-      'new',
-    );
-  });
-
   it('that is sparse is resynced without reading its holes', async () => {
     await start(MANUAL_READD_CONFIG);
     createSparseFile('far.img', 8 * SIZE);
@@ -414,11 +386,11 @@ describe('an export', () => {
     await ok('create low --linear', uri());
     await expectIo('low', 'write -P 1 20M 1M', 'flush');
     await ok('remove low');
-    await ok('create data --metadata external:. --mirror', uri(), 'b.img', '--from', uri());
+    await ok('create data --mirror', uri(), 'b.img', '--from', uri());
     await waitForSync();
     const { devices } = JSON.parse(await ok('stats data --json')) as StatsReport;
     expect(devices[0]?.legs[0]?.io.read.bytes).toBeLessThanOrEqual(4 * MIB);
-    expect(readFileSync('b.img').equals(readFileSync('far.img'))).toBe(true);
+    expect(readLegData('b.img', 7 * SIZE).equals(readLegData('far.img', 7 * SIZE))).toBe(true);
   });
 });
 
@@ -531,7 +503,7 @@ describe('a slow leg', () => {
   it.each(['first', 'last'])(
     'is avoided for client reads when it is specified %s',
     async (position) => {
-      createSparseFile('slow.img', SIZE);
+      createSparseFile('slow.img', SIZE + MIB);
       const file = ['--filter=delay', 'file', path('slow.img'), 'rdelay=20ms'];
       const server = createNbdkit(path('.'), 'slow', ...file);
       servers.push(server);
@@ -539,7 +511,7 @@ describe('a slow leg', () => {
       await start(MANUAL_READD_CONFIG);
       const legs = position === 'first' ? [uri('slow'), 'a.img'] : ['a.img', uri('slow')];
       createSparseFile('a.img', SIZE);
-      await ok('create data --metadata external:. --assume-clean --mirror', ...legs);
+      await ok('create data --assume-clean --mirror', ...legs);
       const slow = legs.indexOf(uri('slow'));
       let share = await measureReadShare(slow);
       // Retry, because a stall of the machine can make the local file look like the slow leg for a
@@ -551,11 +523,11 @@ describe('a slow leg', () => {
   );
 
   it('does not delay client reads if its server stalls', async () => {
-    const server = await startServer('far', SIZE);
+    const server = await startServer('far', SIZE + MIB);
     createSparseFile('a.img', SIZE);
     await start(MANUAL_READD_CONFIG);
     const remoteUri = `nbd+unix:///?socket=${path('far.sock')}&timeout=600`;
-    await ok('create data --metadata external:. --assume-clean --mirror', remoteUri, 'a.img');
+    await ok('create data --assume-clean --mirror', remoteUri, 'a.img');
     server.signal('SIGSTOP');
     await expectIo('data', ...reads.slice(0, 100));
     const { legs } = await status();

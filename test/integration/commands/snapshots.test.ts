@@ -8,7 +8,6 @@
 // qemu-io commands that failed, each followed by its NBD error (5 is EIO, 1 is EPERM).
 import {
   closeSync,
-  mkdirSync,
   openSync,
   readFileSync,
   statSync,
@@ -140,33 +139,22 @@ describeOnEachEngine((engine) => {
     await expectIo('', 'read -P 3 4M 2M');
   });
 
-  it.each([
-    ['internal', ''],
-    ['external', '--metadata external:meta'],
-  ])(
-    'keeps snapshots across a crash, assemble and leg replacement with %s metadata',
-    async (_, option) => {
-      mkdirSync('meta');
-      await createWithSnapshot(...option.split(' ').filter(Boolean));
-      await waitForSync();
-      await kill();
-      await start();
-      await waitForSync();
-      await ok('leg replace data a.img c.img --create');
-      await waitUntil(async () => (await status()).legs.length === 2);
-      await ok('remove data');
-      await ok(`assemble c.img ${option}`);
-      expect((await status()).sizeBytes).toBe(DEVICE_BYTES);
-      await expectSnapshotIntact();
-    },
-  );
+  it('keeps snapshots across a crash, assemble and leg replacement', async () => {
+    await createWithSnapshot();
+    await waitForSync();
+    await kill();
+    await start();
+    await waitForSync();
+    await ok('leg replace data a.img c.img --create');
+    await waitUntil(async () => (await status()).legs.length === 2);
+    await ok('remove data');
+    await ok('assemble c.img');
+    expect((await status()).sizeBytes).toBe(DEVICE_BYTES);
+    await expectSnapshotIntact();
+  });
 
-  it.each([
-    ['internal', []],
-    ['external', ['--metadata', 'external:meta']],
-  ])('grows the device and the store with %s metadata, and keeps snapshots', async (_, args) => {
-    mkdirSync('meta');
-    await createWithSnapshot('--snapshot-space', '4M', ...args);
+  it('grows the device and the store, and keeps snapshots', async () => {
+    await createWithSnapshot('--snapshot-space', '4M');
     await ok('resize data 24M');
     await waitForSync();
     await ok('resize data --snapshot-space 9M');
@@ -789,7 +777,7 @@ describe('with the default engine', () => {
       [
         'create e --mirror e.img f.img --size 1M --read-only --snapshot-space 4M',
         'bad-argument',
-        /native log/,
+        /requires a writable/,
       ],
     ] as const)
       await expectError({ code, message }, line);

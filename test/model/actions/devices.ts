@@ -64,21 +64,16 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
   for (let count = prng.pick([2, 3, isShared ? 3 : 2]); count > 0; count -= 1)
     legs.push(await world.createLeg(prng, { isShared, isDirect }, legs));
   const sizeBytes = 2 * MIB + prng.pick([256 * KIB, 516 * KIB, MIB]);
-  const isExternal = name === 'm2' && world.setup.hasExternalMetadata;
-  const metadata = isExternal ? `external:${world.storage.metadataDir}` : 'internal';
   const [source] = prng.ratio(1, 2) ? legs : [];
-  // External metadata lists legs by name, and the kernel reuses the names of loop devices.
-  const mayBeListed = isExternal && legs.some((leg) => leg.name.startsWith('/dev/'));
   const usedLegs = legs.filter((leg) => leg !== source && prng.ratio(1, 3));
   const args = {
     sizeBytes,
-    metadata,
     regionSizeBytes: prng.pick([64 * KIB, 512 * KIB]),
     ...(prng.ratio(1, 3) && { snapshotSpaceBytes: 2 * MIB, chunkSizeBytes: 4 * KIB }),
     ...(source !== undefined && { from: source.name, force: prng.ratio(1, 2) }),
-    ...((mayBeListed || usedLegs.length > 0) && { force: true }),
+    ...(usedLegs.length > 0 && { force: true }),
   };
-  const options = { ...getHostOptions(isDirect), verifyReads: prng.ratio(3, 4) && !isExternal };
+  const options = { ...getHostOptions(isDirect), verifyReads: prng.ratio(3, 4) };
   const tag = createTag();
   const data = encodeSectors(tag, 0, sizeBytes / SECTOR_BYTES);
   const mirror = legs.map((leg) => leg.name);
@@ -88,7 +83,7 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
     isAlone: true,
     prepare: async () => {
       device.reset(sizeBytes / SECTOR_BYTES, legs);
-      Object.assign(device, { isDirect, metadata });
+      device.isDirect = isDirect;
       for (const leg of usedLegs) await writeLeg(leg, 0, Buffer.alloc(sizeBytes, 'old'));
       if (source === undefined) {
         device.restartRecording();
@@ -267,9 +262,6 @@ export const DEVICE_ACTIONS = {
     needs: 'mirror',
     plan: ({ device, prng }) => {
       const options = prng.pick(OPTION_CHANGES);
-      const needsSuperblocks =
-        options.verifyReads ?? options.checksums ?? options.onPeerLoss ?? options.exclusive;
-      if (needsSuperblocks !== undefined && device.metadata !== 'internal') return null;
       return {
         ...planSet(device, options),
         ...('exclusive' in options && { claims: ['options'] }),

@@ -50,11 +50,6 @@ export class Storage {
     this.interceptor = new Interceptor(dir);
   }
 
-  /** The directory for external metadata. It fails together with the state directories. */
-  get metadataDir(): string {
-    return join(this.stateFilesystem.path, 'external');
-  }
-
   private get filesystems(): readonly Filesystem[] {
     return [...this.legFilesystems, this.stateFilesystem, this.backupFilesystem];
   }
@@ -62,8 +57,6 @@ export class Storage {
   async open(): Promise<void> {
     this.stopServer = await serveDisks(join(this.dir, 'legs.sock'), this.disks);
     await Promise.all([this.interceptor.open(), ...this.filesystems.map((one) => one.create())]);
-    await mkdir(this.metadataDir);
-    await runOrThrow('sync', ['-f', this.metadataDir]);
   }
 
   async close(): Promise<void> {

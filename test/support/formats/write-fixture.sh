@@ -47,14 +47,6 @@ dmio leg fail data b.img
 write data 3 2M 64K
 stop $!
 
-start external
-mkdir metadata
-dmio create data --mirror a.img b.img --size 4M --region-size 64K --metadata external:metadata
-write data 2 0 1M
-dmio leg fail data b.img
-write data 3 2M 64K
-stop $!
-
 start crashed
 create --mirror a.img b.img
 write data 3 2M 32K

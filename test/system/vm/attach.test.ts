@@ -194,15 +194,13 @@ it('grows a mounted device, and keeps the new size across a daemon restart', asy
   const { code } = await guest.boot(`
     systemctl start dmiod
     truncate -s 32M /srv/a.img /srv/b.img
-    mkdir /srv/metadata
-    dmio create data --mirror /srv/a.img /srv/b.img --metadata external:/srv/metadata --assume-clean >/dev/null
+    dmio create data --mirror /srv/a.img /srv/b.img --assume-clean >/dev/null
     [ "$(dmio attach data)" = /dev/nbd100 ]
     mkfs.ext4 -q /dev/nbd100
     mount /dev/nbd100 /mnt
     cp /usr/bin/bash /mnt/
-    truncate -s 64M /srv/a.img /srv/b.img
     [ "$(blockdev --getsize64 /dev/nbd100)" = ${32 * MIB} ]
-    dmio resize data
+      dmio resize data 64M
     [ "$(blockdev --getsize64 /dev/nbd100)" = ${64 * MIB} ]
     dmio attached --json | grep '"sizeBytes":${64 * MIB}'
     resize2fs /dev/nbd100
@@ -218,7 +216,7 @@ it('grows a mounted device, and keeps the new size across a daemon restart', asy
     sha256sum -c /run/sum
     umount /mnt
     dmio detach data
-    cmp /srv/a.img /srv/b.img
+      cmp -n 64M /srv/a.img /srv/b.img
     dmio remove data
   `);
   expect(code).toBe(0);

@@ -6,7 +6,6 @@ import { itSurvivesPowerCuts } from './support/power-cut.ts';
 // the guest's page cache, so the power cut discards them.
 itSurvivesPowerCuts({
   cuts: 3,
-  log: 'native',
   legKind: 'buffered files',
   a: '/var/legs/a',
   b: '/var/legs/b',

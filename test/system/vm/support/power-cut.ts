@@ -9,12 +9,11 @@ import { Prng } from '../../../support/util/prng.ts';
 import { Guest } from './guest.ts';
 import { parseLastAcked, parseFoundCount, INSTALL_WRITER } from './record-writer.ts';
 import { IS_LONG_RUN, SEED } from '../../../support/long-run.ts';
+import { basename } from 'node:path';
 
 interface PowerCutOptions {
   /** The number of power cuts in CI. The soak makes 20. */
   readonly cuts: number;
-  /** Where the mirror keeps its metadata: in a directory or on the legs. */
-  readonly log: 'external' | 'native';
   /** Describes the legs `a` and `b` in the test title. */
   readonly legKind: string;
   readonly a: string;
@@ -37,21 +36,21 @@ const STABLE_READS_SCRIPT = `
 
 /**
  * Registers the scenario as a test in the calling file, with the guest paths `a` and `b` as the
- * legs. After the last cut, the test also runs e2fsck and compares the legs. With the `native` log,
- * it verifies the checksums on both legs too.
+ * legs. After the last cut, the test also runs e2fsck and compares the legs.
+ * It verifies the checksums on both legs too.
  */
-export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOptions): void {
+export function itSurvivesPowerCuts({ cuts, legKind, a, b }: PowerCutOptions): void {
   const cutCount = IS_LONG_RUN ? 20 : cuts;
   let guest: Guest;
   afterEach(() => guest.destroy());
 
-  const title = `${cutCount} power cuts (${log} log, legs on ${legKind})`;
+  const title = `${cutCount} power cuts (legs on ${legKind})`;
   it(`keeps all fsynced data and returns stable reads after ${title}`, async () => {
     const prng = new Prng(SEED);
-    guest = new Guest(`power-cut-${log}`);
+    guest = new Guest(`power-cut-${basename(a)}`);
     const first = await guest.boot(
       `mkdir -p /var/legs
-      dmio create data --mirror ${a} ${b} --size 64M --metadata ${log === 'native' ? 'internal' : 'external:/var/legs'} --read-policy round-robin >/dev/null
+      dmio create data --mirror ${a} ${b} --size 64M --read-policy round-robin >/dev/null
       attach --persistent
       mkfs.ext4 -q /dev/nbd0
       dmio detach data
@@ -74,7 +73,7 @@ export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOption
       await boot.cutPower();
       acked = Math.max(acked, parseLastAcked(boot.console));
     }
-    process.stdout.write(`${log}: ${cutCount} power cuts, ${acked} acknowledged records\n`);
+    process.stdout.write(`${legKind}: ${cutCount} power cuts, ${acked} acknowledged records\n`);
     const last = await guest.boot(`${STABLE_READS_SCRIPT}
       mount /dev/nbd0 /srv
       perl /root/writer.pl check
@@ -83,11 +82,10 @@ export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOption
       dmio detach data
       systemctl stop dmiod.socket dmiod
       legs_equal ${a} ${b}
-      ${log === 'native' ? `dmio verify ${a} && dmio verify ${b} || echo FAILED` : ''}`);
+      dmio verify ${a} && dmio verify ${b} || echo FAILED`);
     expect(last.console).not.toContain('FAILED');
     expect(last.code).toBe(0);
-    if (log === 'native')
-      expect(last.console).toMatch(/: [1-9]\S* .* covered by checksums, no corruption/);
+    expect(last.console).toMatch(/: [1-9]\S* .* covered by checksums, no corruption/);
     expect(parseFoundCount(last.console)).toBeGreaterThanOrEqual(acked);
     expect(acked).toBeGreaterThan(cutCount);
   });
