@@ -8,7 +8,12 @@ import { ControlError } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { CommandContext, parseSocketOption, withExample } from '../client/context.ts';
+import {
+  CommandContext,
+  parseSocketOption,
+  createForceAlias,
+  withExample,
+} from '../client/context.ts';
 import { formatBackup, formatBackupList } from '../format/transfers.ts';
 import { addRetentionOptions } from './snapshot-options.ts';
 import {
@@ -25,7 +30,7 @@ import { isServedHere, syncFilesystems } from './snapshot.ts';
 interface BackupOptions extends TransferCliOptions {
   /** In seconds. */
   compareEvery?: number;
-  force?: boolean;
+  acceptDataLoss?: boolean;
   ifActive?: boolean;
   list?: string;
   hold?: string;
@@ -62,9 +67,10 @@ export function addBackup(program: Command): void {
   addRetentionOptions(command, 'backups');
   addTransferOptions(command)
     .option(
-      '--force',
+      '--accept-data-loss',
       'skip and list corrupt or unreadable ranges, and mark the image as incomplete',
     )
+    .addOption(createForceAlias())
     .option(
       '--compare-every <TIME>',
       'act like --compare if the last comparison is at least this old, such as 30d',
@@ -144,7 +150,7 @@ async function runBackup(
         snapshot,
         directory,
         ...pickRetention(options),
-        force: options.force,
+        acceptDataLoss: options.acceptDataLoss,
         compare: options.compare,
         compareEverySeconds: options.compareEvery,
         bytesPerSecond: options.bandwidthLimit,

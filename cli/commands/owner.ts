@@ -13,6 +13,7 @@ import { CommandContext, withExample } from '../client/context.ts';
 interface OwnerOptions {
   readonly clear?: boolean;
   readonly force?: boolean;
+  readonly acceptDataLoss?: boolean;
   readonly resetEpoch?: boolean;
 }
 
@@ -35,9 +36,10 @@ export function addOwner(program: Command): void {
     )
     .argument('[NAME]', 'name of an exported device (default: all that have had an owner)')
     .option('--clear', 'take the export away from its owner, and make it writable for all clients')
+    .option('--force', 'with --clear, disconnect an owner that is still connected')
     .option(
-      '--force',
-      'with --clear, disconnect an owner that is still connected, and forget that the leg is outdated',
+      '--accept-data-loss',
+      'with --clear, forget that the leg is outdated, so that its mirror can start without the newer writes',
     )
     .option(
       '--reset-epoch',
@@ -45,15 +47,17 @@ export function addOwner(program: Command): void {
     );
   withExample(command, 'dmio owner', 'dmio owner disk --clear');
   command.action(async (name: string | undefined, options: OwnerOptions) => {
-    const { clear = false, force, resetEpoch } = options;
+    const { clear = false, force, acceptDataLoss, resetEpoch } = options;
     if (clear && name === undefined) command.error('error: --clear needs the name of a device');
-    if (!clear && (force ?? resetEpoch) === true) {
-      command.error('error: --force and --reset-epoch can be used only with --clear');
+    if (!clear && (force ?? acceptDataLoss ?? resetEpoch) === true) {
+      command.error(
+        'error: --force, --accept-data-loss and --reset-epoch can be used only with --clear',
+      );
     }
     const context = new CommandContext(command);
     const report =
       clear && name !== undefined
-        ? await context.call('clear-owner', { name, force, resetEpoch })
+        ? await context.call('clear-owner', { name, force, acceptDataLoss, resetEpoch })
         : await context.call('owner', { name });
     // Escape control characters, because the host name comes from a client.
     const lines = report.exports.map(formatOwner).map(escapeControlChars);

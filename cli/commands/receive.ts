@@ -44,6 +44,7 @@ import { isServedHere } from './snapshot.ts';
 interface ReceiveOptions extends StoreFlags, TransferCliOptions {
   mirror?: string[];
   force?: boolean;
+  acceptDataLoss?: boolean;
   ifActive?: boolean;
 }
 
@@ -67,8 +68,8 @@ export function addRestore(program: Command): void {
         Clients never see a partial restore. After an interruption, the device stays closed until you
         repeat the command or roll back.
 
-        Exit status: 0 on success. 13 means that the image is damaged or incomplete. With --force, the
-        rest of the image has then been restored.
+        Exit status: 0 on success. 13 means that the image is damaged or incomplete. With
+        --accept-data-loss, the rest of the image has then been restored.
       `),
     )
     .argument('<IMAGE>', 'an image that "dmio backup" has written', parseSocketOption)
@@ -76,8 +77,11 @@ export function addRestore(program: Command): void {
   addCreationFlags(command)
     .option(
       '--force',
-      'accept a damaged or incomplete image; drop snapshots if the store is too small; ' +
-        'with --mirror, overwrite used legs',
+      'overwrite the device even if snapshots must be dropped to make space; with --mirror, overwrite used legs',
+    )
+    .option(
+      '--accept-data-loss',
+      'skip and list the damaged or missing parts of the image, where the device keeps its content',
     )
     .option('--bandwidth-limit <SIZE>', 'read at most SIZE per second', parseBandwidthOption);
   withExample(
@@ -116,8 +120,9 @@ export function addReplicate(program: Command): void {
     .option(
       '--force',
       'overwrite data that did not come from the source, after taking a snapshot of it; ' +
-        'skip and list what the source cannot read; with --mirror, overwrite used legs',
-    );
+        'with --mirror, overwrite used legs',
+    )
+    .option('--accept-data-loss', 'skip and list what the source cannot read');
   addRetentionOptions(command, 'received snapshots');
   addTransferOptions(addCreationFlags(command)).option(
     '--if-active',
@@ -168,6 +173,7 @@ async function runRestore(
     const request: Parameters<typeof restore>[2] = {
       name,
       force: options.force === true,
+      acceptDataLoss: options.acceptDataLoss === true,
       isNew: created,
       bytesPerSecond: options.bandwidthLimit,
       runPass: (pass, action) => withTransferProgress(context, `${name}: ${pass}`, action),
@@ -181,7 +187,6 @@ async function runRestore(
     const report = { ...result, readBytes, created, durationMs: Date.now() - startMs };
     context.print(report, formatRestore(report));
     printWarnings(report.warnings);
-    // The user may have given --force for one of its other meanings.
     if (report.unreadable.totalBytes > 0) {
       const message = `${name} was restored only in part, because ${path} is damaged or incomplete`;
       throw new ControlError(
@@ -223,6 +228,7 @@ async function runReplicate(
           replicate(daemon, source, {
             name,
             force: options.force === true,
+            acceptDataLoss: options.acceptDataLoss === true,
             isNew: created,
             ...pickRetention(options),
             compare: options.compare,

@@ -10,7 +10,12 @@ import { ControlError } from '../../core/control/error.ts';
 import { getHealthyLegs } from '../../core/control/redundancy.ts';
 import type { DeviceStatus, ScrubReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { resolveLegPath, CommandContext, withExample } from '../client/context.ts';
+import {
+  resolveLegPath,
+  CommandContext,
+  createForceAlias,
+  withExample,
+} from '../client/context.ts';
 import { formatAdvice } from '../../core/control/device-text.ts';
 import { formatScrubReport, formatScrubProgress } from '../format/scrub-resync.ts';
 import { shouldShowProgress } from '../terminal/progress.ts';
@@ -21,7 +26,7 @@ interface ScrubOptions {
   /** The path, URI or index of the leg to copy from in a repair. */
   from?: string;
   /** Copies from the leg `from` also where no leg matches the checksum. */
-  force?: boolean;
+  acceptDataLoss?: boolean;
   stop?: boolean;
   restart?: boolean;
   background?: boolean;
@@ -54,7 +59,7 @@ export function addScrub(program: Command): void {
         left unchanged. No repair overwrites data that matches its checksum.
 
         A block for which no leg matches the checksum cannot be repaired. Overwrite the block, or
-        accept its damaged contents with --repair --from LEG --force. LEG must be able to read the
+        accept its damaged contents with --repair --from LEG --accept-data-loss. LEG must be able to read the
         block, and must not have been rebuilt since the damage.
 
         Exit status: 0 if the legs match or were repaired, 13 if mismatches, corruption or unreadable
@@ -70,7 +75,11 @@ export function addScrub(program: Command): void {
       '--from <LEG>',
       'with --repair, copy from this leg, except where the checksums show that another leg is correct',
     )
-    .option('--force', 'with --from, accept the blocks that match their checksums on no leg')
+    .option(
+      '--accept-data-loss',
+      'with --from, accept the blocks that match their checksums on no leg',
+    )
+    .addOption(createForceAlias())
     .option('--due', 'without NAME, skip the mirrors that completed a scrub in the last 30 days')
     .option('--stop', 'stop the running scrub; the next scrub continues from the same position')
     .option('--restart', 'start from the beginning instead of continuing a stopped scrub')
@@ -85,9 +94,10 @@ export function addScrub(program: Command): void {
     'dmio --json scrub data',
   );
   command.action(async (name: string | undefined, options: ScrubOptions) => {
-    const { repair, from, force, stop, restart } = options;
+    const { repair, from, acceptDataLoss, stop, restart } = options;
     if (from !== undefined && repair !== true) command.error('error: --from requires --repair');
-    if (force === true && from === undefined) command.error('error: --force requires --from');
+    if (acceptDataLoss === true && from === undefined)
+      command.error('error: --accept-data-loss requires --from');
     if (stop === true && (repair === true || restart === true)) {
       command.error('error: --stop cannot be combined with --repair or --restart');
     }
@@ -133,7 +143,7 @@ function isDue({ scrub }: DeviceStatus): boolean {
 
 async function scrubDevice(
   name: string,
-  { repair, from, force, stop, restart, background }: ScrubOptions,
+  { repair, from, acceptDataLoss, stop, restart, background }: ScrubOptions,
   context: CommandContext,
 ): Promise<void> {
   const sourceLeg = from === undefined || /^\d+$/.test(from) ? from : resolveLegPath(from);
@@ -142,7 +152,7 @@ async function scrubDevice(
     action: stop === true ? 'stop' : 'start',
     repair: repair !== true ? 'none' : sourceLeg === undefined ? 'majority' : 'from-leg',
     from: sourceLeg,
-    force,
+    acceptDataLoss,
     anew: restart === true,
   });
   const waits = stop !== true && background !== true;

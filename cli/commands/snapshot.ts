@@ -18,7 +18,7 @@ import {
   type SnapshotRemoveReport,
 } from '../../core/control/snapshots.ts';
 import { findCheckpoint, type Target } from '../client/checkpoints.ts';
-import { CommandContext, withExample } from '../client/context.ts';
+import { CommandContext, createForceAlias, withExample } from '../client/context.ts';
 import {
   formatBorgMap,
   formatDiff,
@@ -326,6 +326,11 @@ function addSnapshotHold(parent: Command, verb: keyof typeof HOLD_COMMANDS): voi
   });
 }
 
+interface RollbackOptions {
+  abandon?: boolean;
+  acceptDataLoss?: boolean;
+}
+
 function addSnapshotRollback(parent: Command): void {
   const command = parent
     .command('rollback')
@@ -344,9 +349,13 @@ function addSnapshotRollback(parent: Command): void {
       '--abandon',
       'give up a rollback or transfer that cannot finish, and keep the partial result; takes only NAME',
     )
-    .option('--force', 'skip the parts of the snapshot that cannot be read, and list them');
+    .option(
+      '--accept-data-loss',
+      'skip the parts of the snapshot that cannot be read, and list them',
+    )
+    .addOption(createForceAlias());
   withExample(command, 'dmio snapshot rollback data@before-upgrade');
-  command.action(async (target: string, options: { abandon?: boolean; force?: boolean }) => {
+  command.action(async (target: string, options: RollbackOptions) => {
     const context = new CommandContext(command);
     if (options.abandon === true) {
       const { device: name } = splitSnapshotName(target);
@@ -359,7 +368,7 @@ function addSnapshotRollback(parent: Command): void {
     }
     const report = await context.call('snapshot-rollback', {
       ...parseTarget(target),
-      force: options.force,
+      acceptDataLoss: options.acceptDataLoss,
     });
     const { name, snapshot, unreadable } = report;
     const warning = `${describeUnreadable(unreadable)}. The device keeps its newer content there`;

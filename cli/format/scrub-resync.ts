@@ -102,7 +102,7 @@ function formatMismatch(found: ScrubMismatch, getLegName: (leg: number) => strin
   if (found.groups.length === 0)
     return `${formatSectorRange(found.sector, found.sectors)}: no in-sync leg can read the data`;
   if (found.noCorrectCopy === true) {
-    const end = found.repaired ? ', accepted because of --force' : '';
+    const end = found.repaired ? ', accepted because of --accept-data-loss' : '';
     return `${formatSectorRange(found.sector, found.sectors)}: no in-sync leg matches the checksums${end}`;
   }
   const sides = found.groups.map((legs) => legs.map(getLegName).join(' = '));

@@ -274,7 +274,7 @@ const COMMANDS = {
       repair: z.enum(['none', 'majority', 'from-leg']).optional(),
       from: z.string().optional(),
       /** Copy from the leg `from` also where no leg matches the checksum. */
-      force: z.boolean().optional(),
+      acceptDataLoss: z.boolean().optional(),
       /** Starts from the beginning instead of continuing a stopped scrub. */
       anew: z.boolean().optional(),
     },
@@ -350,6 +350,8 @@ const COMMANDS = {
       name: z.string(),
       /** Disconnects the mirror if it is still connected. */
       force: z.boolean().optional(),
+      /** Forgets that the leg is outdated. */
+      acceptDataLoss: z.boolean().optional(),
       /** Also deletes the stored writer epoch. The device may already have been removed. */
       resetEpoch: z.boolean().optional(),
     },
@@ -472,7 +474,7 @@ const COMMANDS = {
     args: {
       name: z.string(),
       snapshot: z.string(),
-      force: z.boolean().optional(),
+      acceptDataLoss: z.boolean().optional(),
     },
     result: returns<SnapshotRollbackReport>(),
     requires: { ...storeRule('roll back'), lock: 'name' },

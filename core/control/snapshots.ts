@@ -77,7 +77,7 @@ export interface SnapshotReport {
 }
 
 export interface SnapshotRollbackReport extends SnapshotReport {
-  /** What `force` has skipped. The device keeps its earlier content there. */
+  /** What `acceptDataLoss` has skipped. The device keeps its earlier content there. */
   readonly unreadable: UnreadableRanges;
 }
 
@@ -236,7 +236,7 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
       return [
         'io',
         `${describeUnreadable(failure, RANGES_IN_ERROR)}. A failed leg may have a good copy, so re-add it first. ` +
-          `To restore everything else, run: dmio snapshot rollback ${device}@${failure.checkpoint} --force`,
+          `To restore everything else, run: dmio snapshot rollback ${device}@${failure.checkpoint} --accept-data-loss`,
       ];
     case 'too-many-snapshots':
       return ['no-space', `a device can have ${failure.limit} snapshots. Remove some first`];

@@ -14,7 +14,7 @@ import { buildOptions, listGivenOptions, pickSafetyOptions, type GivenOptions } 
 export const BACKUP_LABEL = 'dmio-backup';
 /** The label of the snapshots that `dmio replicate` has received, to which retention applies. */
 export const REPLICA_LABEL = 'replica';
-/** The label of a received snapshot in which `--force` has skipped unreadable ranges. */
+/** The label of a received snapshot in which `--accept-data-loss` has skipped unreadable ranges. */
 export const INCOMPLETE_LABEL = 'incomplete';
 /** The labels of the snapshots that preserve what a restore or a forced replication has discarded. */
 export const DISCARDED_LABELS = {
@@ -92,7 +92,7 @@ export interface BackupReport {
   readonly comparedBytes: number;
   /** Found to differ although no change was tracked, and repaired in the new image. */
   readonly mismatchedBytes: number;
-  /** What `--force` has skipped. The copy may have wrong content there. */
+  /** What `--accept-data-loss` has skipped. The copy may have wrong content there. */
   readonly unreadable: UnreadableRanges;
   /** The size of the snapshot store if the command had to add one, and otherwise null. */
   readonly addedStoreBytes: number | null;
@@ -112,7 +112,7 @@ export interface BackupInfo extends Pick<
   readonly isHeld: boolean;
   /** True if the size or the modification time has changed since the backup. */
   readonly isModified: boolean;
-  /** The ranges that `--force` has skipped. The image is incomplete if there are any. */
+  /** The ranges that `--accept-data-loss` has skipped. The image is incomplete if there are any. */
   readonly missing: UnreadableRanges['ranges'];
 }
 

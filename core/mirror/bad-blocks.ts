@@ -12,7 +12,7 @@
  * - A client overwrites the whole block. That write gets FUA, and is acknowledged only after the
  *   superblock update. A crash can thus neither expose the old content nor hide the new content.
  * - Some leg returns data that matches the checksum after all, which then repairs the other legs.
- * - The operator accepts the content of one leg with a forced scrub.
+ * - The operator accepts the content of one leg with `dmio scrub --accept-data-loss`.
  */
 
 import { CHECKSUM_BLOCK_SECTORS } from './checksums/block-checksum.ts';

@@ -42,14 +42,15 @@ export const CLIENT_HANDLERS = {
     const all = [...devices.keys()].map((one) => describeOwner(one, server.owners));
     return { exports: all.filter(({ epoch }) => epoch !== null) };
   },
-  'clear-owner': async ({ name, force = false, resetEpoch = false }, { manager }) => {
+  'clear-owner': async (args, { manager }) => {
+    const { name, force = false, acceptDataLoss = false, resetEpoch = false } = args;
     const { owners } = manager.server;
     // The stored owner outlives its device, so `resetEpoch` also accepts the name of a removed device.
     const isRemoved = validateDeviceName(name) === undefined && !manager.has(name);
     if (!(isRemoved && resetEpoch && owners.getOwner(name) !== null))
       manager.devices.getOrThrow(name);
     await owners.clear(name, { force, resetEpoch });
-    if (force) await manager.context.store.outdated.remove(name);
+    if (acceptDataLoss) await manager.context.store.outdated.remove(name);
     return { exports: [describeOwner(name, owners)] };
   },
 } satisfies Partial<Handlers>;

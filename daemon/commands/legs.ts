@@ -22,7 +22,7 @@ export const LEG_HANDLERS = {
   'confirm-fenced': ({ legs = [], ifToken }, { device }) =>
     device.legManager.confirmFenced(legs, ifToken).finally(() => device.standings.report()),
   scrub: async (
-    { name, action, repair = 'none', from, force = false, anew = false },
+    { name, action, repair = 'none', from, acceptDataLoss = false, anew = false },
     { device },
   ) => {
     const source = from === undefined ? null : await device.legManager.resolveLegName(from);
@@ -30,7 +30,7 @@ export const LEG_HANDLERS = {
       action,
       repair,
       from: source,
-      force,
+      acceptDataLoss,
       anew,
     });
     return { name, scrub };

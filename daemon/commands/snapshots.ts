@@ -43,9 +43,12 @@ export const SNAPSHOT_HANDLERS = {
     const { id, kind, name: snapshot } = await device.runner.call('snapshot-remove', request);
     return { name, snapshot, id, kind, isBookmarkKept: keepBookmark && kind === 'snapshot' };
   },
-  'snapshot-rollback': async ({ name, snapshot: ref, force = false }, { manager, device }) => {
+  'snapshot-rollback': async (
+    { name, snapshot: ref, acceptDataLoss = false },
+    { manager, device },
+  ) => {
     checkContentReplaceable(manager, device, 'roll back');
-    const rollBack = () => device.runner.call('snapshot-rollback', { ref, force });
+    const rollBack = () => device.runner.call('snapshot-rollback', { ref, acceptDataLoss });
     // The later snapshots may need a larger store to preserve what the rollback overwrites.
     const { checkpoint, unreadable } = await rollBack().catch(async (error: unknown) => {
       const refusal = error instanceof ControlError ? error.refusal : undefined;

@@ -178,11 +178,11 @@ export const SNAPSHOT_CALLS = {
   ),
   /** Refuses a device that has clients. Clients that connect during the rollback wait for it. */
   'snapshot-rollback': operation<
-    { ref: string; force: boolean },
+    { ref: string; acceptDataLoss: boolean },
     { checkpoint: Checkpoint; unreadable: UnreadableRanges }
   >(
     (name, { ref }) => `roll back to ${name}@${ref}`,
-    (layer, { ref, force }, done, parts) => {
+    (layer, { ref, acceptDataLoss }, done, parts) => {
       const { top, exported } = parts;
       const checkpoint = requireCheckpoint(parts, ref, 'roll back to');
       if (exported.connections > 0) {
@@ -197,7 +197,7 @@ export const SNAPSHOT_CALLS = {
           if (result.ok) report(parts, 'snapshot-rolled-back', checkpoint);
           done(result.ok ? { ok: true, value: { checkpoint, unreadable: result.value } } : result);
         },
-        { force, suspects: listSuspectRanges(parts) },
+        { force: acceptDataLoss, suspects: listSuspectRanges(parts) },
       );
     },
   ),

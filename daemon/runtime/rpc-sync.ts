@@ -28,7 +28,7 @@ export interface ScrubCommand {
   /** The name or slot number of the source leg if `repair` is `from-leg`. */
   readonly from: string | null;
   /** If true, a `from-leg` repair also overwrites copies that match their checksums. */
-  readonly force?: boolean;
+  readonly acceptDataLoss?: boolean;
   readonly anew: boolean;
 }
 
@@ -113,9 +113,15 @@ function toSyncResult(mirror: MirrorDevice): SyncCommandResult {
   };
 }
 
-function toScrubRepair(mirror: MirrorDevice, { repair, from, force }: ScrubCommand): ScrubRepair {
+function toScrubRepair(
+  mirror: MirrorDevice,
+  { repair, from, acceptDataLoss }: ScrubCommand,
+): ScrubRepair {
   if (repair !== 'from-leg') return repair;
-  return { fromLeg: requireLeg(mirror, from ?? '').slot, acceptsBadBlocks: force === true };
+  return {
+    fromLeg: requireLeg(mirror, from ?? '').slot,
+    acceptsBadBlocks: acceptDataLoss === true,
+  };
 }
 
 function scrubRefusedError(

@@ -24,7 +24,7 @@ export async function checkNotOutdated({ assembly, legs }: MirrorPlan): Promise<
     if (target === null || superblock === undefined) return;
     if (!isOutdated((await ask(target, { action: 'mark' })).mark, superblock)) return;
     outdated.push(path);
-    override = `run on ${target.host}: dmio owner ${target.name} --clear --force`;
+    override = `run on ${target.host}: dmio owner ${target.name} --clear --accept-data-loss`;
   }
   throw new ControlError(
     'would-lose-data',

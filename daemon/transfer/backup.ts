@@ -41,7 +41,7 @@ export interface BackupRequest
   /** An existing snapshot to back up, or null to take one. */
   readonly snapshot: string | null;
   /** Skips what the device cannot read, which makes the image incomplete. */
-  readonly force?: boolean | undefined;
+  readonly acceptDataLoss?: boolean | undefined;
   /** An absolute path. */
   readonly directory: string;
   /** Implies `compare` if the whole device was last read at least this long ago. */
@@ -287,7 +287,7 @@ class Backup {
         );
       }
       await work.resize(source.sizeBytes);
-      const { bytesPerSecond, onProgress, force: skipsUnreadable } = request;
+      const { bytesPerSecond, onProgress, acceptDataLoss: skipsUnreadable } = request;
       const options = { compare, skipsUnreadable, bytesPerSecond, onProgress };
       const result = await transfer(source, work, options);
       return {
@@ -418,7 +418,7 @@ class Backup {
       return new ControlError(
         'io',
         `${error.message}. The existing backups are intact. A failed leg may have a good copy, so re-add it first. ` +
-          'To make an incomplete backup of everything else, use --force',
+          'To make an incomplete backup of everything else, use --accept-data-loss',
       );
     }
     if (!(error instanceof ControlError) || error.code !== 'io') return error;

@@ -44,7 +44,7 @@ const manifestSchema = z
     mtimeMs: z.number(),
     /** Reveals a range that was zeroed in both files, because zeros are the checksums of zeros. */
     checksumsDigest: z.string().regex(/^[0-9a-f]{64}$/),
-    /** The ranges that `--force` has skipped, in ascending order. They make the image incomplete. */
+    /** The ranges that `--accept-data-loss` has skipped, in ascending order. They make the image incomplete. */
     missing: z
       .array(z.object({ offsetBytes: count, lengthBytes: z.int().positive() }))
       .max(MAX_UNREADABLE_RANGES)

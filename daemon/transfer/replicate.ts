@@ -9,7 +9,7 @@
  * The source is not trusted, because a replica is what people restore from after an attack. It can
  * add a snapshot, but can never supply the content of a snapshot that the device already has.
  *
- * If `force` has skipped unreadable ranges, the result is not the source's snapshot, and gets an ID
+ * If `acceptDataLoss` has skipped unreadable ranges, the result is not the source's snapshot, and gets an ID
  * and a label of its own. It is therefore never a base, so the next run reads those ranges again,
  * and its retention never removes a complete snapshot.
  */
@@ -61,11 +61,10 @@ const SHARED_ID_LENGTH = 18;
 interface ReplicateOptions
   extends Pick<TransferOptions, 'compare' | 'bytesPerSecond' | 'onProgress'>, RetentionPolicy {
   readonly name: string;
-  /**
-   * Overwrites content that did not come from the source, after taking a snapshot of it. Also skips
-   * what the source cannot read.
-   */
+  /** Overwrites content that did not come from the source, after taking a snapshot of it. */
   readonly force: boolean;
+  /** Skips what the source cannot read. */
+  readonly acceptDataLoss: boolean;
   /** True if the device has just been created, so that its content is of no value. */
   readonly isNew: boolean;
   /** Called once the device is known to be a replica of this source, or is about to become one. */
@@ -106,7 +105,7 @@ export async function replicate(
       throw new ControlError(
         'io',
         `cannot replicate ${snapshot.exportName} to ${options.name}: ${error.message}. A failed leg of the source ` +
-          'may have a good copy, so re-add it first. To receive everything else, use --force',
+          'may have a good copy, so re-add it first. To receive everything else, use --accept-data-loss',
       );
     }),
   );
@@ -229,7 +228,7 @@ async function copy(
   const label = start.content === 'replicated' ? REPLICA_LABEL : DISCARDED_LABELS.REPLICATE;
   const source = await receiver.begin(snapshot, start.content === 'worthless' ? null : label);
   const target = await receiver.openTarget(start, toSaved);
-  const skipping = { ...options, skipsUnreadable: options.force };
+  const skipping = { ...options, skipsUnreadable: options.acceptDataLoss };
   const neededBytes = await measureOverwritten(source, target, receiver, skipping);
   await makeSpace(receiver, neededBytes, options.force && !hadSnapshots);
   return transfer(source, target, { ...skipping, skipsEqual: receiver.pinned !== undefined });
@@ -244,7 +243,10 @@ function compareWith(
   return receiver.readSnapshot(own.id, async (client) => {
     const source = extendWithZeros(snapshot, own.sizeBytes);
     const dryRun = toDryRun(source, toReadable(client), () => undefined);
-    const result = await transfer(source, dryRun, { ...options, skipsUnreadable: options.force });
+    const result = await transfer(source, dryRun, {
+      ...options,
+      skipsUnreadable: options.acceptDataLoss,
+    });
     const { readBytes, comparedBytes, mismatchedBytes, unreadable } = result;
     return { readBytes, comparedBytes, mismatchedBytes, unreadable };
   });

@@ -29,8 +29,10 @@ import { toUnreadable, transfer } from './transfer.ts';
 
 interface RestoreOptions {
   readonly name: string;
-  /** Accepts a damaged or incomplete image, and drops snapshots if the store is too small. */
+  /** Drops snapshots if the store is too small. */
   readonly force: boolean;
+  /** Skips the damaged or missing parts of the image, where the device keeps its content. */
+  readonly acceptDataLoss: boolean;
   /** True if the device has just been created, after a successful `checkImage`. */
   readonly isNew: boolean;
   readonly bytesPerSecond?: number | undefined;
@@ -40,19 +42,20 @@ interface RestoreOptions {
   ): Promise<T>;
 }
 
-const REMEDY = 'Choose another image, or use --force to restore everything else';
+const REMEDY = 'Choose another image, or use --accept-data-loss to restore everything else';
 
 type Report = Omit<RestoreReport, 'created' | 'durationMs'>;
 
 /**
  * Reads the whole image without using a device, and returns the number of bytes read.
- * @throws ControlError with code `bad-image` if the image is damaged or incomplete, unless forced
+ * @throws ControlError with code `bad-image` if the image is damaged or incomplete, without
+ *   `acceptDataLoss`
  */
 export async function checkImage(
   image: BackupImage,
-  options: Pick<RestoreOptions, 'force' | 'bytesPerSecond' | 'runPass'>,
+  options: Pick<RestoreOptions, 'acceptDataLoss' | 'bytesPerSecond' | 'runPass'>,
 ): Promise<number> {
-  checkComplete(image, options.force);
+  checkComplete(image, options.acceptDataLoss);
   const discard: TransferTarget = {
     state: UNKNOWN_STATE,
     listData: () => Promise.resolve([]),
@@ -61,7 +64,7 @@ export async function checkImage(
     zero: () => Promise.resolve(),
     saveState: () => Promise.resolve(),
   };
-  const { bytesPerSecond, force: skipsUnreadable } = options;
+  const { bytesPerSecond, acceptDataLoss: skipsUnreadable } = options;
   const { readBytes } = await options
     .runPass('checking', (onProgress) =>
       transfer(image, discard, { skipsUnreadable, bytesPerSecond, onProgress }),
@@ -72,8 +75,8 @@ export async function checkImage(
   return readBytes;
 }
 
-function checkComplete({ path, missing }: BackupImage, force: boolean): void {
-  if (force || missing.length === 0) return;
+function checkComplete({ path, missing }: BackupImage, acceptDataLoss: boolean): void {
+  if (acceptDataLoss || missing.length === 0) return;
   const ranges = formatRanges(toUnreadable(missing), RANGES_IN_ERROR);
   const reason = `the backup could not read ${ranges}`;
   throw new ControlError('bad-image', `backup image ${path} is incomplete: ${reason}. ${REMEDY}`);
@@ -100,9 +103,9 @@ async function receiveImage(
   image: BackupImage,
   options: RestoreOptions,
 ): Promise<Report> {
-  const { bytesPerSecond, isNew, force } = options;
-  const reading = { bytesPerSecond, skipsUnreadable: force };
-  checkComplete(image, force);
+  const { bytesPerSecond, isNew, force, acceptDataLoss } = options;
+  const reading = { bytesPerSecond, skipsUnreadable: acceptDataLoss };
+  checkComplete(image, acceptDataLoss);
   receiver.checkBlockSize(image.settings);
   const resumed = receiver.savedProgress !== null;
   const isWorthless = isNew || (await receiver.isBlank());

@@ -100,10 +100,10 @@ describe('a block that is corrupt on the last leg', () => {
     await expectIo('data', READ);
   });
 
-  it('can be salvaged with a forced scrub, but not from the rebuilt leg', async () => {
+  it('can be salvaged with scrub --accept-data-loss, but not from the rebuilt leg', async () => {
     expect((await status()).conditions).toMatchObject([{ command: 'dmio scrub data --repair' }]);
-    expect((await dmio('scrub data --repair --from c.img --force')).code).toBe(13);
-    await ok(`scrub data --repair --from ${path('a.img')} --force`);
+    expect((await dmio('scrub data --repair --from c.img --accept-data-loss')).code).toBe(13);
+    await ok(`scrub data --repair --from ${path('a.img')} --accept-data-loss`);
     await ok('leg remove data a.img');
     expect((await status()).badBlocks).toEqual([]);
     await expectIo('data', 'read -P 120 1M 512', `read -P 7 ${MIB + 512} 3584`);
@@ -143,7 +143,7 @@ it.each([
     expect(await runIo('data', READ)).toEqual([`${READ}: 5`]);
     await restart();
     await expectBad();
-    await ok(`scrub data --repair --from ${path('a.img')} --force`);
+    await ok(`scrub data --repair --from ${path('a.img')} --accept-data-loss`);
     await expectIo('data', 'read -P 120 1M 512');
     await waitUntil(async () => (await dmio('status --check')).code === 0);
   },

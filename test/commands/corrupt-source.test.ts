@@ -50,13 +50,13 @@ beforeEach(async () => {
 describe('a backup', () => {
   it('fails, and names the range and the remedy', async () => {
     await writeAndCorrupt();
-    await expectRefused(1, new RegExp(`${RANGE}.*re-add.*--force`), 'backup data bk');
+    await expectRefused(1, new RegExp(`${RANGE}.*re-add.*--accept-data-loss`), 'backup data bk');
     expect(listImages(path('bk'))).toEqual([]);
   });
 
-  it('is recorded as incomplete if forced', async () => {
+  it.each(['--accept-data-loss', '--force'])('is recorded as incomplete with %s', async (flag) => {
     await writeAndCorrupt();
-    expect(await ok('backup data bk --force')).toContain(RANGE);
+    expect(await ok('backup data bk', flag)).toContain(RANGE);
     const [image = ''] = listImages(path('bk'));
     expect(await ok('backup --list bk')).toContain(' incomplete ');
     expect((await status()).transfers).toMatchObject([
@@ -65,11 +65,15 @@ describe('a backup', () => {
     const mirror = 'new --mirror c.img d.img';
     await expectRefused(
       13,
-      new RegExp(`incomplete.*${RANGE}.*--force`),
+      new RegExp(`incomplete.*${RANGE}.*--accept-data-loss`),
       `restore ${image} ${mirror}`,
     );
-    await expectRefused(13, 'incomplete', 'restore', image, 'data');
-    for (const line of [`verify ${image}`, 'verify bk', `restore ${image} ${mirror} --force`]) {
+    await expectRefused(13, 'incomplete', 'restore', image, 'data', '--force');
+    for (const line of [
+      `verify ${image}`,
+      'verify bk',
+      `restore ${image} ${mirror} --accept-data-loss`,
+    ]) {
       const { code, stdout } = await dmio(line);
       expect([code, stdout]).toEqual([13, expect.stringContaining(RANGE)]);
     }
@@ -79,8 +83,8 @@ describe('a backup', () => {
   it('keeps the last complete image, and reads the skipped range again', async () => {
     const complete = await backUp();
     await writeAndCorrupt();
-    await backUp('--force --keep 1');
-    const { image, unreadable } = await backUp('--force --keep 1');
+    await backUp('--accept-data-loss --keep 1');
+    const { image, unreadable } = await backUp('--accept-data-loss --keep 1');
     expect(unreadable).toEqual({ ranges: [BAD], totalBytes: 4096 });
     expect(listImages(path('bk'))).toEqual([complete.image, image]);
     await expectRefused(1, RANGE, 'backup data bk');
@@ -95,13 +99,19 @@ describe('a backup', () => {
 });
 
 describe('a replication', () => {
-  it('fails unless forced, keeps the complete snapshot, and reads the range again', async () => {
+  it('fails unless the loss is accepted, keeps the complete snapshot, and reads the range again', async () => {
     await ok('snapshot create data@mon');
     await replicate('copy --mirror c.img d.img');
     await writeAndCorrupt();
     await ok('snapshot create data@tue');
-    await expectRefused(1, new RegExp(`${RANGE}.*--force`), 'replicate', uri('data'), 'copy');
-    expect((await replicate('copy --force --keep 1')).unreadable.ranges).toEqual([BAD]);
+    await expectRefused(
+      1,
+      new RegExp(`${RANGE}.*--accept-data-loss`),
+      'replicate --force',
+      uri('data'),
+      'copy',
+    );
+    expect((await replicate('copy --accept-data-loss --keep 1')).unreadable.ranges).toEqual([BAD]);
     expect(await listSnapshotNames('copy')).toEqual(['mon', 'tue.incomplete']);
     await expectIo('copy', 'read -P 2 2M 4k', 'read -P 1 2052k 4k', 'read -P 2 2056k 1016k');
     expect((await status('copy')).transfers[0]?.error).toContain(RANGE);
@@ -116,22 +126,30 @@ describe('a replication', () => {
     await expectIo('copy', 'write -P 7 0 64k');
     await restart();
     for (const leg of ['c.img', 'd.img']) overwrite(leg, 0, 'x');
-    await expectRefused(5, /not empty.*--force/, 'replicate', uri('data'), 'copy');
+    await expectRefused(
+      5,
+      /not empty.*--force/,
+      'replicate --accept-data-loss',
+      uri('data'),
+      'copy',
+    );
   });
 
-  it('completes a first run that was forced', async () => {
+  it('completes a first run that has skipped a range', async () => {
     await writeAndCorrupt();
     await ok('snapshot create data@mon');
-    expect(await ok(`replicate ${uri('data')} copy --mirror c.img --force`)).toContain(RANGE);
+    expect(await ok(`replicate ${uri('data')} copy --mirror c.img --accept-data-loss`)).toContain(
+      RANGE,
+    );
     repair();
     await replicate('copy');
     expect(await hashExport('copy@mon')).toBe(await hashExport('data@mon'));
   });
 
-  it('does not take a removed snapshot for corruption, even if forced', async () => {
+  it('does not take a removed snapshot for corruption, even with --accept-data-loss', async () => {
     await ok('snapshot create data@mon');
     await ok('create copy --mirror c.img d.img --size 16M --snapshot-space 4M');
-    const running = dmio(`replicate ${uri('data')} copy --force --bandwidth-limit 256K`);
+    const running = dmio(`replicate ${uri('data')} copy --accept-data-loss --bandwidth-limit 256K`);
     await waitForProgress('copy', 1);
     await ok('snapshot remove --force data@mon');
     expect((await running).code).toBe(1);

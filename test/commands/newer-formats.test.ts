@@ -233,7 +233,7 @@ describe.each([
     for (const command of [
       'verify backup',
       'backup --list backup',
-      `restore ${image} data --force`,
+      `restore ${image} data --force --accept-data-loss`,
       'backup data backup --keep 1',
     ])
       await expectRefused(1, format, command);

@@ -79,17 +79,20 @@ describe('--from', () => {
     await expectPattern(7, 0, 1);
   });
 
-  it('accepts only the blocks without a correct copy with --force', async () => {
-    await startCorruptMirror();
-    overwrite('a.img', 8192 + 512, 'x');
-    expect((await dmio('scrub data --repair --from a.img --force')).code).toBe(13);
-    expect(readBytes(0)).toEqual([CHANGED, 7]);
-    expect(readBytes(8192 + 512)).toEqual([CHANGED, CHANGED]);
-    await ok('scrub data --repair');
-    expect(readBytes(0)).toEqual([7, 7]);
-  });
+  it.each(['--accept-data-loss', '--force'])(
+    'accepts only the blocks without a correct copy with %s',
+    async (flag) => {
+      await startCorruptMirror();
+      overwrite('a.img', 8192 + 512, 'x');
+      expect((await dmio(`scrub data --repair --from a.img ${flag}`)).code).toBe(13);
+      expect(readBytes(0)).toEqual([CHANGED, 7]);
+      expect(readBytes(8192 + 512)).toEqual([CHANGED, CHANGED]);
+      await ok('scrub data --repair');
+      expect(readBytes(0)).toEqual([7, 7]);
+    },
+  );
 
-  it('needs no --force for any leg that has the correct copy', async () => {
+  it('needs no --accept-data-loss for any leg that has the correct copy', async () => {
     await start();
     await ok('create data --mirror a.img b.img c.img --size 16M --checksums on');
     await write(7, 0, 1);
@@ -99,9 +102,13 @@ describe('--from', () => {
     expect((await status()).legs.map(({ healedBlocks }) => healedBlocks)).toEqual([0, 1, 0]);
   });
 
-  it('is required for --force', async () => {
+  it('is required for --accept-data-loss', async () => {
     await start();
-    await expectRefused(2, '--force requires --from', 'scrub data --repair --force');
+    await expectRefused(
+      2,
+      '--accept-data-loss requires --from',
+      'scrub data --repair --accept-data-loss',
+    );
   });
 });
 
@@ -116,14 +123,14 @@ it('restores the checksums of a leg that was zeroed completely', async () => {
   expect(JSON.parse(await ok('verify a.img --json'))).toMatchObject({ checkedBytes: 16 * MIB });
 });
 
-it('does not pass if no leg can read a sector, even with --force', async () => {
+it('does not pass if no leg can read a sector, even with --accept-data-loss', async () => {
   await start('engine = "auto"');
   createSparseFile('a', 2 * MIB);
   const leg = await serveWithBadSector(path('a'), 9);
   await ok(`create data --mirror ${leg.uri} --size 1M --checksums on`);
   await write(7, 0, 1);
   leg.damage();
-  expect((await dmio('scrub data --repair --from 0 --force')).code).toBe(13);
+  expect((await dmio('scrub data --repair --from 0 --accept-data-loss')).code).toBe(13);
   expect((await status()).badBlocks).toEqual([{ firstSector: 8, sectors: 8 }]);
   await stop();
 });

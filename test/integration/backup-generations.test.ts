@@ -95,6 +95,7 @@ function followWithReplica(name: string): Follower {
         keep: KEEP,
         compare: number % 12 === 0,
         force: false,
+        acceptDataLoss: false,
         isNew: false,
         onAccepted: () => Promise.resolve(),
       }).finally(() => {

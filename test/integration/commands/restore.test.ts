@@ -11,6 +11,7 @@ import {
 
 import { call } from '../../../cli/client/connection.ts';
 import type { BackupReport, RestoreReport } from '../../../core/control/transfers.ts';
+import { ImageFiles } from '../../../daemon/transfer/image.ts';
 import type { Manifest } from '../../../daemon/transfer/manifest.ts';
 import {
   dmio,
@@ -180,21 +181,67 @@ it('does not create a device or overwrite its legs for a damaged image', async (
   await ok('remove data');
   const before = hashFile('a.img');
   overwrite(image, 3 * MIB, 'corrupt');
-  await expectRefused(13, 'dmio verify', `restore ${image} new --mirror a.img c.img`);
+  await expectRefused(13, 'dmio verify', `restore ${image} new --mirror a.img c.img --force`);
   expect(hashFile('a.img')).toBe(before);
   expect(existsSync('c.img')).toBe(false);
   await expectRefused(4, 'new', 'status new');
 });
 
-it('restores the rest of a damaged image if forced, without claiming to hold its checkpoint', async () => {
+it('restores the rest of a damaged image with --accept-data-loss, without claiming to hold its checkpoint', async () => {
   await write(2, 2, 2);
   overwrite(image, 3 * MIB, 'corrupt');
-  await expectRefused(13, /bytes 3145728-3149823 .*--force/, 'restore', image, 'data');
-  const { code, stdout } = await dmio('restore', image, 'data', '--force');
+  await expectRefused(13, /bytes 3145728-3149823 .*--accept-data-loss/, 'restore', image, 'data');
+  const { code, stdout } = await dmio('restore', image, 'data', '--accept-data-loss');
   expect([code, stdout]).toEqual([13, expect.stringContaining('bytes 3145728-3149823')]);
   await expectIo('data', 'read -P 1 0 3M', 'read -P 2 3M 4k', 'read -P 1 3076k 1020k');
   const { id } = (JSON.parse(readFileSync(`${image}.json`, 'utf8')) as Manifest).checkpoint;
   expect((await listCheckpoints('data')).at(-1)?.id).not.toBe(id);
+});
+
+// Seed 21209 of the model test found that --force skipped the range, and opened the device with a mixture
+// of old and new content.
+describe('with --force, a single read error in an intact image', () => {
+  const read = Reflect.get(ImageFiles.prototype, 'read');
+
+  /** Fails the read at 3 MiB in the checking pass (1) or in the writing pass (2). */
+  function failReadInPass(pass: number): void {
+    let reads = 0;
+    function readOrFail(this: ImageFiles, buffer: Uint8Array, offsetBytes: number) {
+      if (offsetBytes === 3 * MIB) {
+        reads += 1;
+        if (reads === pass) return Promise.reject(new Error('EIO: i/o error, read'));
+      }
+      return read.call(this, buffer, offsetBytes);
+    }
+    ImageFiles.prototype.read = readOrFail;
+  }
+
+  afterEach(() => {
+    ImageFiles.prototype.read = read;
+  });
+
+  it('leaves the old content if it occurs during the check', async () => {
+    await write(2, 0, 4);
+    failReadInPass(1);
+    await expectRefused(13, 'corrupt or unreadable', `restore ${image} data --force`);
+    await expectPattern(2, 0, 4);
+  });
+
+  it.each([
+    ['a device', 'data', 4, ''],
+    ['a device whose snapshots were dropped', 'data', 8, ''],
+    ['a new device', 'new', 4, '--mirror c.img d.img'],
+  ])('keeps %s closed if it occurs during the copy', async (_, name, changedMib, flags) => {
+    await write(2, 0, changedMib);
+    failReadInPass(2);
+    const command = `restore ${image} ${name} ${flags} --force`;
+    await expectRefused(13, `Clients cannot use ${name} until the transfer is complete`, command);
+    expect(await runIo(name, 'read -P 1 0 4k')).toEqual(['read -P 1 0 4k: 5']);
+    await restart();
+    expect(await runIo(name, 'read -P 1 0 4k')).toEqual(['read -P 1 0 4k: 5']);
+    expect((await dmio(command)).code).toBe(0);
+    await expectRestored(name);
+  });
 });
 
 it('follows a symbolic link to an image, and explains other paths', async () => {
@@ -225,7 +272,7 @@ it('refuses a device that has clients', async () => {
 it('needs --force if the store cannot hold the overwritten data', async () => {
   await write(2, 0, 8);
   await ok('snapshot create data@mon');
-  await expectRefused(1, /--force.*dmio resize/, 'restore', image, 'data');
+  await expectRefused(1, /--force.*dmio resize/, 'restore', image, 'data', '--accept-data-loss');
   await expectPattern(2, 0, 8);
   const { code, stderr } = await dmio('restore', image, 'data', '--force');
   expect([code, stderr]).toEqual([0, expect.stringContaining('all snapshots')]);

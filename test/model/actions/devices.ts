@@ -369,8 +369,9 @@ export const DEVICE_ACTIONS = {
       const { name, host } = device;
       const repair = prng.pick(['none', 'majority', 'from-leg'] as const);
       // Even a corrupt source must not overwrite a copy that matches its checksum.
-      const force = prng.ratio(1, 2) && device.content.damage.size === 0 && !device.isScrubbing;
-      const source = repair === 'from-leg' && { from: device.anchor?.name, force };
+      const acceptDataLoss =
+        prng.ratio(1, 2) && device.content.damage.size === 0 && !device.isScrubbing;
+      const source = repair === 'from-leg' && { from: device.anchor?.name, acceptDataLoss };
       const args = { repair, anew: prng.ratio(1, 2), ...source };
       const rates = planSet(device, prng.ratio(2, 3) ? SLOW_RATES : FAST_RATES);
       const action = device.isScrubbing && prng.ratio(1, 2) ? 'stop' : 'start';

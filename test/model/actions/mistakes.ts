@@ -138,7 +138,7 @@ export const MISTAKES = {
     const image = join(copy, basename(backup.image));
     const args = prng.pick([
       ['restore', image, device.name],
-      ['restore', image, device.name],
+      ['restore', image, device.name, '--force'],
       ['restore', image, uniqueName, '--mirror', `${copy}/leg`],
       ['verify', image],
     ]);

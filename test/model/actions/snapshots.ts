@@ -31,7 +31,7 @@ export function getContent(world: World, id: string): Content {
   return content;
 }
 
-/** Returns true if the whole snapshot must be readable, so that `--force` has nothing to skip. */
+/** Returns true if the whole snapshot must be readable, so that `--accept-data-loss` has nothing to skip. */
 export function isReadable(world: World, device: Device, { id }: CheckpointInfo): boolean {
   const mayFail = device.mayHaveLostData || device.isUnanchored || device.isAtRisk;
   return !mayFail && !getContent(world, id).mayFailRead(0, Infinity);
@@ -279,14 +279,18 @@ export const SNAPSHOT_ACTIONS = {
       const snapshot = pickAny(prng, device.snapshots);
       if (snapshot === undefined) return null;
       const sectors = countSectors(snapshot);
-      const force = prng.ratio(1, 2) && isReadable(world, device, snapshot);
+      const acceptDataLoss = prng.ratio(1, 2) && isReadable(world, device, snapshot);
       const target = padContent(getContent(world, snapshot.id), sectors, sectors);
       const plan = planOverwrite(device, target, () =>
-        device.host.call('snapshot-rollback', { name: device.name, snapshot: snapshot.id, force }),
+        device.host.call('snapshot-rollback', {
+          name: device.name,
+          snapshot: snapshot.id,
+          acceptDataLoss,
+        }),
       );
       return {
         ...plan,
-        text: `${snapshot.name}${force ? ' --force' : ''}`,
+        text: `${snapshot.name}${acceptDataLoss ? ' --accept-data-loss' : ''}`,
         refusals: ['no-space'],
       };
     },

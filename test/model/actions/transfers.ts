@@ -82,7 +82,11 @@ function planBackup({ world, device, prng }: Context): Plan {
   const directory = world.getBackupDirectory(device);
   const earlier = world.backups.get(directory) ?? [];
   const keep = prng.pick([1, 2, 2, 3]);
-  const flags = ['--keep', String(keep), ...prng.pick([[], [], ['--compare'], ['--force']])];
+  const flags = [
+    '--keep',
+    String(keep),
+    ...prng.pick([[], [], ['--compare'], ['--accept-data-loss']]),
+  ];
   // Even a run that fails at its end may have applied the retention.
   const required = earlier
     .filter(({ isHeld }, i) => isHeld || i > earlier.length - keep)
@@ -101,7 +105,8 @@ function planBackup({ world, device, prng }: Context): Plan {
         .finally(() => device.content.stopRecording(content))) as BackupReport;
       world.contents.set(snapshot.id, content);
       required.push(image);
-      const maySkip = flags.includes('--force') && (device.mayHaveLostData || device.isAtRisk);
+      const maySkip =
+        flags.includes('--accept-data-loss') && (device.mayHaveLostData || device.isAtRisk);
       check(unreadable.totalBytes === 0 || maySkip, `${image} is incomplete`);
     },
     verify: async () => {
@@ -283,11 +288,11 @@ export const TRANSFER_ACTIONS = {
       const flags = prng.pick([
         [],
         ['--force'],
-        ['--force'],
+        ['--force', '--accept-data-loss'],
         ['--force', '--compare'],
         ['--keep', '1'],
       ]);
-      if (flags.includes('--force') && !isReadable(world, source, snapshot)) return null;
+      if (flags.includes('--accept-data-loss') && !isReadable(world, source, snapshot)) return null;
       const args = ['replicate', uri, device.name, ...flags];
       const plan = planReceive(context, snapshot.id, countSectors(snapshot), args);
       const text = `from ${source.name}@${snapshot.name} ${flags.join(' ')}`;
