@@ -48,7 +48,7 @@ interface OptionDeclaration<T> {
   /**
    * What the device must be for the option to have any value but the default.
    */
-  readonly needs: 'any-device' | 'mirror' | 'writable-mirror';
+  readonly needs: 'any-device' | 'mirror' | 'writable-mirror' | 'checksums';
   /** Whether `dmio set` can apply the option, or the option is read only when the device starts. */
   readonly change: 'live' | 'never';
   /**
@@ -65,6 +65,8 @@ interface OptionDeclaration<T> {
 export interface OptionTarget {
   readonly isMirror: boolean;
   readonly isWritableMirror: boolean;
+  /** True if the legs are known to have checksums, which even a read-only mirror can verify. */
+  readonly hasChecksums?: boolean;
   /** The paths of all backing devices. */
   readonly legs: readonly string[];
   /** The numbers of the legs, if they may differ from the positions in `legs`. */
@@ -181,7 +183,7 @@ const OPTIONS = {
     help: `verify every client read against its checksum; corrupt data is repaired from another leg
       and is not returned to the client. Turns on --checksums`,
     defaultHelp: 'on for a mirror with checksums',
-    needs: 'writable-mirror',
+    needs: 'checksums',
     change: 'live',
     superblockByte: 1,
     check: (_, target, others) =>
@@ -299,6 +301,8 @@ export function validateOption(
   if (isDefault(option, value)) return undefined;
   if (needs === 'mirror' && !target.isMirror) return 'only valid for a mirror';
   if (needs === 'writable-mirror' && !target.isWritableMirror) return 'requires a writable mirror';
+  if (needs === 'checksums' && !target.isWritableMirror && target.hasChecksums !== true)
+    return 'requires a writable mirror, or a read-only one with checksums';
   const byLeg = type.legSetting && validateLegSettings(type.legSetting, value as [], target.legs);
   return byLeg ?? option.check?.(value, target, options);
 }
@@ -361,6 +365,14 @@ export function encodeSafetyOptions(
       ? code
       : (option.type.choices ?? []).indexOf(options[option.key]) + 1;
   });
+}
+
+/** Returns the option bytes of a superblock without those that concern only a mirror that writes. */
+export function pickReadOnlyOptionCodes(codes: readonly number[]): readonly number[] {
+  const kept = OPTION_LIST.filter(({ key }) => key === 'checksums' || key === 'verifyReads');
+  return codes.map((code, byte) =>
+    kept.some((option) => option.superblockByte === byte) ? code : 0,
+  );
 }
 
 /**

@@ -68,13 +68,10 @@ export type LegRefusalReason =
   // A new disk has the leg's name. Only an operator can say that it is meant for the mirror.
   | 'blank'
   // The leg cannot be part of a new mirror.
-  | 'unreadable-record'
-  | 'stale-source'
   | 'too-large'
   | 'not-identical'
   // A mirror cannot start from the leg.
   | 'in-use'
   | 'no-source'
   | 'ambiguous'
-  | 'wiped'
   | 'modified-source';

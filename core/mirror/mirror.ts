@@ -53,7 +53,6 @@ import { SlowLegMonitor } from './legs/slow-legs.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './checksums/block-checksum.ts';
 import { Checksums, type ChecksumTrust } from './checksums/checksums.ts';
 import { isBlockAligned, AlignedReader } from './checksums/aligned-read.ts';
-import type { LegMetadata } from './format/superblock.ts';
 import { MirrorWrite } from './io/write.ts';
 import type { LegReason, StateFileUnwritable, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
@@ -207,7 +206,7 @@ export class MirrorDevice {
     this.writes = new RequestPool(MAX_IN_FLIGHT, () => new MirrorWrite(this));
     this.markInitialRegions();
     options.superblockStore.attach?.(this);
-    options.dirtyLog?.store.attach(this);
+    options.dirtyLog?.store?.attach(this);
   }
 
   private onCommitted(update: SuperblockUpdate): void {
@@ -218,7 +217,7 @@ export class MirrorDevice {
 
   /** Checksums require metadata on the legs, and regions at least as large as a checksum block. */
   get canKeepChecksums(): boolean {
-    return this.dirtyLog.isPersistent && this.regionSectors >= CHECKSUM_BLOCK_SECTORS;
+    return this.options.dirtyLog !== undefined && this.regionSectors >= CHECKSUM_BLOCK_SECTORS;
   }
 
   private createChecksums(isEnabled: boolean, trust: ChecksumTrust): Checksums | null {
@@ -591,15 +590,6 @@ export class MirrorDevice {
    */
   get storeError(): StateFileUnwritable | null {
     return this.options.superblockStore.errorMessage ?? null;
-  }
-
-  /**
-   * Checks the metadata found on an inactive leg that is about to be re-added. Returns the reason
-   * why the leg's content cannot be trusted, or null if the leg is unchanged since it became
-   * inactive.
-   */
-  checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
-    return this.options.superblockStore.checkReturningLeg?.(leg, metadata) ?? null;
   }
 
   isNoopDiscard(bio: Bio): boolean {

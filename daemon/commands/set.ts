@@ -51,6 +51,7 @@ async function setOptions(device: Device, changes: GivenOptions): Promise<void> 
   const target = {
     isMirror: regions !== null,
     isWritableMirror,
+    hasChecksums: keepsChecksums,
     legs: legs.map(({ leg }) => leg),
     slots: legs.map(({ index }) => index),
     regionBytes: regions?.sizeBytes,

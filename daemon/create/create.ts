@@ -2,7 +2,6 @@
  * Creates a device for `dmio create`: opens or creates the legs, adopts the mirror that
  * they belong to (if read-only) or formats a new one (format.ts), and starts the device.
  */
-import { randomUUID } from 'node:crypto';
 import { PAGE_SIZE, SECTOR_SIZE } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { checkOptions, resolveOptions } from '../../core/control/options.ts';
@@ -28,7 +27,6 @@ import type { DeviceContext } from '../devices/context.ts';
 import type { Device } from '../devices/device.ts';
 import { computeLegFileBytes, formatMirror } from './format.ts';
 import {
-  buildMirrorSpec,
   type DeviceRequest,
   type Creation,
   type PreparedMirror,
@@ -37,7 +35,8 @@ import {
   listSpecPaths,
   chooseDeviceSectors,
 } from './spec.ts';
-import { planReadOnlyMirror } from '../metadata/read-only.ts';
+import { planTrustedLegs } from '../metadata/load.ts';
+import { planNativeMirror, planToSpec } from '../metadata/plan.ts';
 
 export interface CreateResult {
   readonly device: Device;
@@ -132,15 +131,31 @@ async function prepareMirror(opened: Omit<Creation, 'marked'>): Promise<Prepared
     findLegsWithMetadata(legs, listSpecPaths(request), sizes);
   const marked = await findMarked();
   const creation = { ...opened, marked };
-  if (legs.isReadOnly) {
-    const plan = await planReadOnlyMirror(listSpecPaths(request), legs, randomUUID());
-    if (plan !== null)
-      return { spec: buildMirrorSpec(request, plan.assembly.authoritative.dataSectors), plan };
-  } else legs.checkNotInUse();
+  if (legs.isReadOnly && marked.length > 0) return adoptReadOnlyMirror(creation);
+  if (!legs.isReadOnly) legs.checkNotInUse();
   const source = marked.find(({ path }) => path === listSpecPaths(request)[0]);
   const wasReopened = await keepSourceBlockSize(request, legs, source?.metadata);
   // `marked` refers to the open devices, so it is outdated if legs have been reopened.
   return formatMirror(wasReopened ? { ...creation, marked: await findMarked() } : creation);
+}
+
+/**
+ * Prepares the mirror that the legs belong to, as `dmio assemble --read-only` does.
+ * @throws ControlError with code `bad-leg` if a superblock is damaged, or as `planTrustedLegs`
+ */
+async function adoptReadOnlyMirror({ request, legs, marked }: Creation): Promise<PreparedMirror> {
+  for (const { path, metadata } of marked) {
+    if (metadata.kind === 'invalid')
+      throw new ControlError(
+        'bad-leg',
+        `cannot use leg ${path}: ${metadata.reason}. Omit this leg`,
+      );
+  }
+  const known = { mirrorUuid: null, record: null, searchesFormerEnds: true };
+  const plan = await planTrustedLegs('assemble', legs, null, () =>
+    planNativeMirror(legs.getBlockDevices(listSpecPaths(request)), known),
+  );
+  return { spec: planToSpec(plan), plan };
 }
 
 /**

@@ -15,7 +15,8 @@ import {
 import { findLegEntry, NO_OPTION_CODES } from '../../core/mirror/format/superblock.ts';
 import { computeMirrorSectors } from '../../core/mirror/format/write.ts';
 import { isEmptyExport } from '../legs/holes.ts';
-import { checkNewMirror } from '../legs/inspect/new-legs.ts';
+import type { LegVerdict } from '../legs/inspect/decide.ts';
+import { decideNewLegs } from '../legs/inspect/new-legs.ts';
 import { eraseLegMetadata, formatLegs } from '../legs/metadata.ts';
 import {
   getExtendableFile,
@@ -27,7 +28,7 @@ import { checkRegionCount, countSpecRegions } from '../spec/geometry.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 import { dryRunBuild } from '../startup/start-runtime.ts';
 import { newIncarnationId, planNativeMirror, planToSpec, planNewMirror } from '../metadata/plan.ts';
-import { toReadOnlyPlan } from '../metadata/read-only.ts';
+import { approvePlan } from '../metadata/approve.ts';
 import {
   type Creation,
   type DeviceRequest,
@@ -50,6 +51,9 @@ import { BLOCK_BYTES } from '../../core/snapshot/layout.ts';
 
 const PROGRESS_INTERVAL_MS = 60_000;
 
+/** The verdict on each leg, by path. */
+type Verdicts = ReadonlyMap<string, LegVerdict>;
+
 /**
  * Prepares a new mirror on the open legs.
  * @throws ControlError with code `would-lose-data`, `bad-leg`, `bad-argument` or `io`
@@ -66,9 +70,24 @@ export async function formatMirror(creation: Creation): Promise<PreparedMirror> 
 async function prepareReadOnlyMirror(creation: Creation): Promise<PreparedMirror> {
   const { request, legs } = creation;
   const spec = buildMirrorSpec(request, chooseDeviceSectors(request, legs));
-  await checkLegs(creation, spec);
-  const plan = planNewMirror(request.name, spec, request.assumeClean, request.writeMostly);
-  return { spec, plan: toReadOnlyPlan(plan) };
+  return { spec, plan: planPlainImages(request, spec, await decideLegs(creation, spec)) };
+}
+
+/** Returns the plan of a read-only mirror whose legs have no metadata. */
+function planPlainImages(
+  { name, writeMostly }: DeviceRequest,
+  spec: MirrorSpec,
+  verdicts: Verdicts,
+): MirrorPlan {
+  const isInSync = (path: string): boolean => verdicts.get(path)?.kind === 'in-sync';
+  return approvePlan(planNewMirror(name, spec, isInSync, writeMostly), verdicts, {
+    isReadOnly: true,
+  });
+}
+
+/** Returns the verdicts as they stand once all legs read as zeros, which completes their full resync. */
+function afterZeroing(verdicts: Verdicts): Verdicts {
+  return new Map([...verdicts.keys()].map((path) => [path, { kind: 'in-sync' }]));
 }
 
 /**
@@ -111,13 +130,13 @@ async function eraseOldContent(creation: Creation, spec: MirrorSpec): Promise<vo
   failure.signal.throwIfAborted();
 }
 
-async function checkLegs(creation: Creation, spec: MirrorSpec): Promise<void> {
+async function decideLegs(creation: Creation, spec: MirrorSpec): Promise<Verdicts> {
   const { force, from, assumeClean, sizeBytes } = creation.request;
   checkRegionCount(spec);
   const by = force === true ? 'force' : 'operator';
   const hasExplicitSize = sizeBytes !== undefined;
   const purpose = { by, from, assumeClean, hasExplicitSize } as const;
-  await checkNewMirror({
+  return decideNewLegs({
     ...creation,
     ...purpose,
     spec,
@@ -155,17 +174,15 @@ async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
       : [],
   );
   const origin = inherited?.origin ?? buildNativeSpec(request, blocks, fullDataLegs);
-  await checkLegs(creation, origin);
+  const decided = await decideLegs(creation, origin);
   const spec = inherited?.spec ?? (await reserveStore(creation, origin));
   for (const path of mirror) await extendForMetadata(legs, path, spec, fullDataLegs.has(path));
   checkLegsFitMetadata(spec, blocks);
   if (erasesLegs(request)) {
     // The zeroing cannot be undone, so check first that the legs suit a mirror of this geometry.
     const definition = { ...request, options: {}, spec: origin };
-    dryRunBuild(
-      { definition, legs, plan: planNewMirror(request.name, origin, true) },
-      creation.context,
-    );
+    const plan = planPlainImages(request, origin, afterZeroing(decided));
+    dryRunBuild({ definition, legs, plan }, creation.context);
   }
   await legs.takeOver();
   await eraseOldContent(creation, spec);
@@ -177,6 +194,7 @@ async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
     );
   const zeroed =
     erasesLegs(request) || areAllCreated(creation) || (await areAllEmptyExports(request, blocks));
+  const verdicts = zeroed ? afterZeroing(decided) : decided;
   await formatLegs({
     uuid: randomUUID(),
     name: request.name,
@@ -189,17 +207,15 @@ async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
     optionCodes: encodeSafetyOptions(options, NO_OPTION_CODES),
     blockBytes: legs.blockBytes,
     nowMs: Date.now(),
-    legs: [...blocks].map(([name, device], i) => {
-      const inSync = zeroed || request.assumeClean || i === 0;
+    legs: [...blocks].map(([name, device]) => {
+      const inSync = verdicts.get(name)?.kind === 'in-sync';
       const writeMostly = request.writeMostly?.includes(name) === true;
       return { name, uuid: randomUUID(), device, inSync, writeMostly };
     }),
   });
-  const plan = await planNativeMirror(blocks, { mirrorUuid: null, record: null });
-  return {
-    spec: planToSpec(plan),
-    plan: { ...plan, inheritedStore: inherited?.start },
-  };
+  const proposed = await planNativeMirror(blocks, { mirrorUuid: null, record: null });
+  const plan = approvePlan(proposed, verdicts, { isReadOnly: false });
+  return { spec: planToSpec(plan), plan: { ...plan, inheritedStore: inherited?.start } };
 }
 
 /**

@@ -308,6 +308,12 @@ function describeMirror(context: LegContext): RunningMirror {
         runner.call('submit-leg-bio', { leg, order }),
       );
     },
+    async isBitmapComplete(leg, found) {
+      const why = await runner.call('find-full-resync-reason', { leg, found });
+      if (why !== null)
+        context.environment.log.info({ device: name, leg, why }, 'leg needs a full resync');
+      return why === null;
+    },
     async listLegSizes() {
       const states = await runner.call('get-leg-states', null);
       return states?.legs.flatMap(({ deviceSectors }) => deviceSectors ?? []) ?? [];

@@ -5,14 +5,13 @@
 import type { BlockDevice } from '../../core/block/device.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { REGION_STATE } from '../../core/mirror/format/bitmap-format.ts';
 import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import type { StartPurpose } from '../legs/inspect/decide.ts';
-import { decideStartingLegs, type StartVerdict } from '../legs/inspect/starting-legs.ts';
+import { decideStartingLegs } from '../legs/inspect/starting-legs.ts';
 import { readRemovedSuperblock } from '../legs/metadata.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import type { MirrorPlan } from '../runtime/mirror-plan.ts';
+import type { MirrorPlan, PlannedLeg, ProposedPlan } from '../runtime/mirror-plan.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import type { DeviceContext } from '../devices/context.ts';
@@ -22,7 +21,7 @@ import {
   planRecordedMirror,
   planFromStateFile,
 } from './plan.ts';
-import { planReadOnlyMirror, toReadOnlyPlan } from './read-only.ts';
+import { approvePlan } from './approve.ts';
 
 /** The device record of a mirror. `mirror` holds the leg states that this host last stored. */
 interface MirrorRecord extends DeviceRecord {
@@ -40,17 +39,10 @@ export async function loadRecordedMirror(
   legs: OpenLegs,
   context: DeviceContext,
 ): Promise<MirrorPlan> {
-  const { spec, mirrorUuid } = record;
-  if (legs.isReadOnly) {
-    const fromSuperblocks = await planReadOnlyMirror(spec.legs, legs, mirrorUuid ?? '');
-    const read = (): Promise<MirrorPlan> => planFromRecord(record, legs, context);
-    return (
-      fromSuperblocks ?? toReadOnlyPlan(await planTrustedLegs('read-only', legs, record, read))
-    );
-  }
+  const read = legs.isReadOnly ? planReadOnlyRestart : planFromRecordedLegs;
   // If the mirror cannot start without a contested leg, the holder of that leg is the cause.
   return planTrustedLegs('restart', legs, record, () =>
-    planFromRecordedLegs(record, legs, context).catch((error: unknown) => {
+    read(record, legs, context).catch((error: unknown) => {
       const [inUse] = legs.suspects.values();
       throw openErrorToControlError(inUse ?? error);
     }),
@@ -66,7 +58,7 @@ export async function planTrustedLegs(
   kind: StartPurpose['kind'],
   legs: OpenLegs,
   record: DeviceRecord | null,
-  read: () => Promise<MirrorPlan>,
+  read: () => Promise<ProposedPlan>,
 ): Promise<MirrorPlan> {
   for (;;) {
     const plan = await read();
@@ -78,61 +70,45 @@ export async function planTrustedLegs(
       planned: plan.legs,
     });
     const leftOut = [...verdicts].filter(([, verdict]) => verdict.kind === 'leave-out');
-    if (leftOut.length === 0) return applyVerdicts(plan, verdicts);
+    if (leftOut.length === 0)
+      return approvePlan(plan, verdicts, {
+        isReadOnly: legs.isReadOnly,
+        recordedUuid: record?.mirrorUuid,
+      });
     for (const [path, { note }] of leftOut) await legs.markMissing(path, note);
   }
 }
 
 /**
- * Schedules a full resync of the legs that are not trusted. If a leg stays in sync under suspicion, no
- * leg is a better source than another, and a write cannot be told from corruption. The checksums then
- * stay as they are, and a scrub finds the blocks that contradict them, on which the operator decides.
- * Where no checksums exist, the regions become dirty and the first leg wins.
+ * Plans the restart of a read-only mirror. Such a device has a UUID of its own and no rollback check, so
+ * the UUIDs of the legs must show that these are still the same mirror's in-sync legs.
+ * @throws ControlError as `planNativeMirror` or `planFromRecord`, or with code `would-lose-data`
  */
-function applyVerdicts(plan: MirrorPlan, verdicts: ReadonlyMap<string, StartVerdict>): MirrorPlan {
-  const suspects = new Map(
-    [...verdicts].flatMap(([path, verdict]) =>
-      'suspicion' in verdict && verdict.suspicion !== undefined ? [[path, verdict] as const] : [],
-    ),
+async function planReadOnlyRestart(
+  record: MirrorRecord,
+  legs: OpenLegs,
+  context: DeviceContext,
+): Promise<ProposedPlan> {
+  const recorded = record.mirror.legs;
+  const hasSuperblocks = recorded.some(({ deviceSectors = 0 }) => deviceSectors > 0);
+  if (!hasSuperblocks) return planFromRecord(record, legs, context);
+  const plan = await planNativeMirror(requireOpenLegs(record, legs), {
+    mirrorUuid: null,
+    record: null,
+  });
+  const sources = recorded.filter(({ state }) => state === 'in-sync');
+  const isKnownSource = ({ state, uuid }: PlannedLeg): boolean =>
+    state === 'in-sync' && sources.some((source) => source.uuid === uuid);
+  if (plan.legs.some(isKnownSource)) return plan;
+  throw new ControlError(
+    'would-lose-data',
+    `no leg that was in sync is available. Connect ${sources.map(({ path }) => path).join(' or ')}. To ` +
+      'read the present legs anyway, use dmio remove and then dmio assemble --read-only',
   );
-  const getKind = (i: number) => suspects.get(plan.legs[i]?.path ?? '')?.kind;
-  const kept = [...suspects.values()].filter(({ kind }) => kind === 'in-sync');
-  const hasChecksums = plan.assembly.legs.some(
-    ({ onDisk }, i) => getKind(i) === 'in-sync' && onDisk?.superblock.hasChecksums === true,
-  );
-  const assembled = plan.assembly.legs.map((leg, i) => {
-    if (getKind(i) === 'in-sync' && hasChecksums)
-      return { ...leg, entry: { ...leg.entry, needsScrub: true } } as const;
-    if (getKind(i) !== 'full-resync') return leg;
-    const state = leg.state === 'in-sync' ? 'resyncing' : leg.state;
-    return { ...leg, state, canResyncFromBitmap: false, hasKnownHistory: false } as const;
-  });
-  const legs = plan.legs.map((leg, i) => {
-    const state = assembled[i]?.state ?? leg.state;
-    if (!suspects.has(leg.path) || leg.reason !== null) return { ...leg, state };
-    const code = state === 'in-sync' ? 'possibly-modified-externally' : 'modified-externally';
-    return { ...leg, state, reason: { code } } as const;
-  });
-  const states = kept.length > 0 ? plan.bitmap?.states : undefined;
-  states?.forEach((state, region) => {
-    if (!hasChecksums || state === REGION_STATE.NEVER_WRITTEN) states[region] = REGION_STATE.DIRTY;
-  });
-  const isClean = plan.assembly.isClean && kept.length === 0;
-  return {
-    ...plan,
-    assembly: { ...plan.assembly, legs: assembled, isClean },
-    legs,
-    suspectLegs: [...suspects.keys()],
-    keepsChangedContent: kept.some(({ suspicion }) => suspicion === 'modified'),
-  };
 }
 
-/** Plans from the superblocks. A file or disk without a valid one of this mirror is logged and left out. */
-async function planFromRecordedLegs(
-  { name: device, mirrorUuid, spec, mirror }: MirrorRecord,
-  legs: OpenLegs,
-  { environment: { log } }: DeviceContext,
-): Promise<MirrorPlan> {
+/** @throws ControlError with code `no-leg` if none of the recorded legs is open */
+function requireOpenLegs({ spec }: MirrorRecord, legs: OpenLegs): ReadonlyMap<string, BlockDevice> {
   const blocks = legs.getBlockDevices(spec.legs);
   if (blocks.size === 0) {
     const reasons = [...legs.missing.values()].join('; ');
@@ -141,6 +117,17 @@ async function planFromRecordedLegs(
       'If the legs have moved, run dmio assemble with their new paths';
     throw new ControlError('no-leg', `no leg is available: ${reasons}. ${hint}`);
   }
+  return blocks;
+}
+
+/** Plans from the superblocks. A file or disk without a valid one of this mirror is logged and left out. */
+async function planFromRecordedLegs(
+  record: MirrorRecord,
+  legs: OpenLegs,
+  { environment: { log } }: DeviceContext,
+): Promise<ProposedPlan> {
+  const { name: device, mirrorUuid, mirror } = record;
+  const blocks = requireOpenLegs(record, legs);
   const plan = await planRecordedMirror(blocks, { mirrorUuid, record: mirror, device });
   for (const { path, reason } of listExcludedInputs(plan))
     log.warn({ device, leg: path, reason }, 'ignoring a leg that does not belong to the mirror');
@@ -157,7 +144,7 @@ async function planFromRecord(
   record: MirrorRecord,
   legs: OpenLegs,
   context: DeviceContext,
-): Promise<MirrorPlan> {
+): Promise<ProposedPlan> {
   const superblock = context.store.stateFiles.read(record.mirrorUuid ?? '') ?? null;
   if (superblock === null) {
     throw new ControlError(
@@ -188,7 +175,7 @@ export async function planNamedLegs(
   legs: OpenLegs,
   { force }: { readonly force: boolean },
   record: DeviceRecord | null,
-): Promise<MirrorPlan> {
+): Promise<ProposedPlan> {
   const blocks = legs.getBlockDevices(paths);
   if (blocks.size === 0) {
     const reasons = [...legs.missing.values()].join('; ');

@@ -1,7 +1,7 @@
 /**
- * Builds the plan from which a mirror starts, from the superblocks on the legs, from the mirror state
- * file, or for a new mirror. core/mirror/assemble/select-superblock.ts gives each leg its state, and
- * load.ts then lets `decideLeg` correct those states.
+ * Proposes the plan of a start, from the superblocks on the legs or, for plain images, from the mirror
+ * state file. core/mirror/assemble/select-superblock.ts gives each leg a state, which load.ts passes to
+ * `decideLeg` as one of its facts.
  *
  * Legs are matched by UUID, and paths only say where to look. An outdated leg can claim to be in
  * sync, so the superblocks are also compared with the state file. A mirror is refused if its legs
@@ -39,7 +39,7 @@ import { findAtFormerEnds } from '../legs/former-end.ts';
 import { assembleLegs, readLegsMetadata, readMirrorBitmap } from '../legs/metadata.ts';
 import { UNKNOWN_PATH_PREFIX } from '../legs/names.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import type { MirrorPlan, MirrorAssembly } from '../runtime/mirror-plan.ts';
+import type { MirrorAssembly, PlannedLeg, ProposedPlan } from '../runtime/mirror-plan.ts';
 import type { MirrorSpec } from '../spec/spec.ts';
 
 type LegDevices = ReadonlyMap<string, BlockDevice>;
@@ -69,7 +69,7 @@ interface KnownMirrorState {
 export async function planNativeMirror(
   devices: LegDevices,
   known: KnownMirrorState,
-): Promise<MirrorPlan> {
+): Promise<ProposedPlan> {
   return buildNativePlan(await readLegInputs(devices, known), devices, known);
 }
 
@@ -83,7 +83,7 @@ export async function planNativeMirror(
 export async function planRecordedMirror(
   devices: LegDevices,
   known: KnownMirrorState,
-): Promise<MirrorPlan> {
+): Promise<ProposedPlan> {
   const inputs = await readLegInputs(devices, known);
   const unknown = findUnrecordedLegs(inputs, known);
   if (unknown.length === 0) return buildNativePlan(inputs, devices, known);
@@ -228,7 +228,7 @@ async function buildNativePlan(
   inputs: readonly NativeLegInput[],
   devices: LegDevices,
   known: KnownMirrorState,
-): Promise<MirrorPlan> {
+): Promise<ProposedPlan> {
   const paths = [...devices.keys()];
   const blocks = [...devices.values()];
   const ownLegs = invalidateForeignLegs(inputs, known);
@@ -251,17 +251,18 @@ async function buildNativePlan(
   // been unable to store it. `lost` means that a failed flush may have lost unflushed writes (rule
   // D8 in core/mirror/invariants.md).
   const lost = found.authoritative.lost || known.record?.lost === true;
+  const { legs: _, ...assembly } = found;
   return {
-    assembly: { ...found, authoritative: { ...found.authoritative, lost } },
+    assembly: { ...assembly, authoritative: { ...found.authoritative, lost } },
     bitmap: serializeBitmap(map, found),
-    legs: buildLegRecords(found, known.record, paths),
+    legs: describeLegs(found, known.record, paths),
     paths,
     incarnation: newIncarnationId(),
   };
 }
 
 /** Converts the bitmaps to plain arrays that can be sent to another thread. */
-function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): MirrorPlan['bitmap'] {
+function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): ProposedPlan['bitmap'] {
   const outOfSync = listOutOfSyncSlots(assembly).map(
     (slot) => [slot, map.getOutOfSync(slot).toWords()] as const,
   );
@@ -277,7 +278,7 @@ export function planFromStateFile(
   superblock: CommonSuperblock,
   record: SuperblockUpdate,
   isPresent: (path: string) => boolean = () => true,
-): MirrorPlan {
+): ProposedPlan {
   const present = record.legs.filter(({ path }) => isPresent(path));
   const paths = present.map(({ path }) => path);
   const found = planAssemblyFromStateFile(
@@ -293,12 +294,13 @@ export function planFromStateFile(
       legs: paths,
     });
   }
-  const legs = buildLegRecords(found, record, paths).map((leg) => {
+  const legs = describeLegs(found, record, paths).map((leg) => {
     const known = record.legs.find(({ uuid }) => uuid === leg.uuid);
     return { ...leg, failedByHand: known?.failedByHand === true, deviceSectors: 0 };
   });
+  const { legs: _, ...assembly } = found;
   return {
-    assembly: found,
+    assembly,
     bitmap: null,
     legs,
     paths,
@@ -307,17 +309,16 @@ export function planFromStateFile(
 }
 
 /**
- * Returns the plan for a new read-only mirror of plain images, or for a dry run. Only the first leg is
- * in sync, unless the legs are identical (`clean`).
+ * Returns the plan for a new read-only mirror of plain images, or for a dry run.
  */
 export function planNewMirror(
   name: string,
   spec: MirrorSpec,
-  clean: boolean,
+  isInSync: (path: string) => boolean,
   writeMostly: readonly string[] = [],
-): MirrorPlan {
+): ProposedPlan {
   const legs = spec.legs.map((path, slot): LegRecord => {
-    const hasVote = clean || slot === 0;
+    const hasVote = isInSync(path);
     const state = hasVote ? 'in-sync' : 'resyncing';
     const flags = { writeMostly: writeMostly.includes(path), failedByHand: false, hasVote };
     const rest = { replaces: null, reason: null, errors: NO_LEG_ERRORS };
@@ -333,7 +334,13 @@ export function planNewMirror(
     sequence: 0,
     wallClockMs: () => Date.now(),
   };
-  const record = { generation: 0, clean, lost: false, legs, originSectors: spec.originSectors };
+  const record = {
+    generation: 0,
+    clean: true,
+    lost: false,
+    legs,
+    originSectors: spec.originSectors,
+  };
   return planFromStateFile(buildStateFileSuperblock(identity, spec, record, 1), record);
 }
 
@@ -383,14 +390,15 @@ function checkNotRolledBack(
  * recorded path, or else the name in the superblock. An absent leg without a usable path gets the
  * placeholder `/missing/UUID`.
  */
-function buildLegRecords(
+function describeLegs(
   assembly: MirrorAssembly,
   record: SuperblockUpdate | null,
   paths: readonly string[],
-): readonly LegRecord[] {
+): readonly PlannedLeg[] {
   const recordedLegs = new Map(record?.legs.map((leg) => [leg.uuid, leg]));
   const taken = new Set(assembly.legs.flatMap(({ input }) => getInputPath(paths, input) ?? []));
-  return assembly.legs.map(({ entry, input, state, isRolledBack, deviceSectors }) => {
+  return assembly.legs.map((leg) => {
+    const { entry, input, state, isRolledBack, deviceSectors } = leg;
     const before = recordedLegs.get(entry.uuid);
     let path = getInputPath(paths, input);
     if (path === undefined) {
@@ -402,16 +410,16 @@ function buildLegRecords(
       taken.add(path);
     }
     return {
+      ...leg,
       uuid: entry.uuid,
       path,
       slot: entry.slot,
       writeMostly: entry.writeMostly,
       failedByHand: entry.failedByHand,
       replaces: entry.replaces,
-      state,
       reason: isRolledBack ? { code: 'rolled-back' } : describeLegState(state, entry.failedByHand),
       errors: entry.errors,
-      deviceSectors: input === null ? before?.deviceSectors : deviceSectors,
+      deviceSectors: input === null ? (before?.deviceSectors ?? 0) : deviceSectors,
     };
   });
 }
@@ -431,14 +439,14 @@ function getInputPath(paths: readonly string[], input: number | null): string | 
  * caller should close these.
  */
 export function listExcludedInputs(
-  plan: MirrorPlan,
+  plan: ProposedPlan,
 ): readonly { readonly path: string; readonly reason: string }[] {
   return plan.assembly.excluded.map(({ input, reason }) => {
     return { path: plan.paths[input] ?? '', reason };
   });
 }
 
-export function planToSpec({ assembly, legs }: MirrorPlan): MirrorSpec {
+export function planToSpec({ assembly, legs }: ProposedPlan): MirrorSpec {
   const { dataSectors: sectors, regionSectors } = assembly.authoritative;
   return { kind: 'mirror', sectors, regionSectors, legs: legs.map(({ path }) => path) };
 }
@@ -447,7 +455,7 @@ export function planToSpec({ assembly, legs }: MirrorPlan): MirrorSpec {
  * Closes the inputs that the plan excludes, and stores a reason in `legs.missing` for each missing
  * leg.
  */
-export async function applyPlanToLegs(legs: OpenLegs, plan: MirrorPlan): Promise<void> {
+export async function applyPlanToLegs(legs: OpenLegs, plan: ProposedPlan): Promise<void> {
   const excluded = new Map(listExcludedInputs(plan).map(({ path, reason }) => [path, reason]));
   for (const path of excluded.keys()) await legs.closeOne(path);
   for (const { path, state } of plan.legs) {

@@ -170,7 +170,7 @@ function chooseStoreStart(plan: MirrorPlan | null): StoreStart {
   if (plan.assembly.authoritative.originSectors === 0) return 'none';
   if (plan.inheritedStore !== undefined) return plan.inheritedStore;
   // A write that bypassed the snapshot layer has changed the snapshots, and was not tracked.
-  if (plan.keepsChangedContent === true) return 'discard';
+  if (plan.approval.keepsChangedContent) return 'discard';
   // A touched, enlarged or corrupt leg looks like a written one, which is no reason to destroy the snapshots.
   return keepsExternalWrites(plan) ? 'distrust' : 'open';
 }

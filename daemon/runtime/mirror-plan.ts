@@ -6,8 +6,12 @@
  * "inputs". The plan carries the assembly to the thread that performs the mirror's I/O, where this
  * module combines the plan with the open devices.
  */
+import { assert } from '../../core/base/assert.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
+import type {
+  NativeAssembly,
+  NativeLegPlan,
+} from '../../core/mirror/assemble/select-superblock.ts';
 import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.ts';
 import type { RollbackGuardStore } from '../../core/mirror/superblock/rollback-guard.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
@@ -22,20 +26,19 @@ import { RegionBitset } from '../../core/mirror/bitmap/bitset.ts';
 
 export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
-/**
- * Everything that was read and decided for starting a mirror, as plain data that can be sent to a
- * worker thread.
- */
-export interface MirrorPlan {
-  readonly assembly: MirrorAssembly;
-  /** The state of each region, or null for a read-only mirror. */
+/** What the superblocks say about a leg, together with the path and the details that the daemon knows. */
+export type PlannedLeg = NativeLegPlan & LegRecord;
+
+/** The start that the metadata proposes. The legs' content has not been inspected, so it must not run. */
+export interface ProposedPlan {
+  readonly assembly: Omit<MirrorAssembly, 'legs'>;
+  /** The state of each region, or null for a read-only mirror of plain images. */
   readonly bitmap: {
     readonly states: Uint8Array;
     /** For each leg, by its slot number, the out-of-sync bitmap (`RegionBitset.toWords`). */
     readonly outOfSync: readonly (readonly [slot: number, words: Uint32Array])[];
   } | null;
-  /** The path and other stored details of each leg, in the order of the assembly's legs. */
-  readonly legs: readonly LegRecord[];
+  readonly legs: readonly PlannedLeg[];
   /** The path of each device that was examined, in the order of the assembly's inputs. */
   readonly paths: readonly string[];
   /**
@@ -43,12 +46,20 @@ export interface MirrorPlan {
    * digits.
    */
   readonly incarnation: string;
+}
+
+/** A plan from which a mirror may start, as plain data that can be sent to a worker thread. */
+export interface MirrorPlan extends ProposedPlan {
+  /** Only `approvePlan` creates this object. */
+  readonly approval: {
+    readonly isReadOnly: boolean;
+    /** The paths of the legs that another program may have modified. */
+    readonly suspectLegs: readonly string[];
+    /** True if both the stamp and the content show such a write on a leg that stays in sync. */
+    readonly keepsChangedContent: boolean;
+  };
   /** True if the mirror was just created with space for a snapshot store, which is unformatted. */
   readonly isStoreNew?: boolean;
-  /** The paths of the legs that another program may have modified. */
-  readonly suspectLegs?: readonly string[];
-  /** True if both the stamp and the content show such a write on a leg that stays in sync. */
-  readonly keepsChangedContent?: boolean;
   /** Set if a new mirror takes over the store of its source leg. Says what becomes of the checkpoints. */
   readonly inheritedStore?: 'distrust' | 'discard' | undefined;
 }
@@ -59,7 +70,7 @@ export function keepsExternalWrites({ legs }: MirrorPlan): boolean {
 }
 
 /** Returns the bytes of the safety options on the legs, or no bytes if the device is not a mirror. */
-export function getOptionCodes(plan: MirrorPlan | null): readonly number[] {
+export function getOptionCodes(plan: ProposedPlan | null): readonly number[] {
   return plan?.assembly.authoritative.optionCodes ?? [];
 }
 
@@ -89,7 +100,8 @@ export type LoadedMirror = LoadedMirrorOptions & {
  * rolled back to older content. A read-only mirror stores nothing.
  */
 export function loadMirrorFromPlan(plan: MirrorPlan, open: MirrorDevices): LoadedMirror {
-  const { assembly, paths, incarnation } = plan;
+  const { paths, incarnation } = plan;
+  const assembly = { ...plan.assembly, legs: plan.legs };
   const { stateFile } = open;
   const devices = paths.map((path) => open.getDeviceOrAbsent(path));
   const options = {
@@ -100,11 +112,12 @@ export function loadMirrorFromPlan(plan: MirrorPlan, open: MirrorDevices): Loade
     wallClockMs: () => Date.now(),
   };
   const bitmap = plan.bitmap && deserializeBitmap(plan.bitmap);
-  if (bitmap === null) {
-    const loaded = buildReadOnlyOptions(options);
+  if (plan.approval.isReadOnly) {
+    const loaded = buildReadOnlyOptions(options, bitmap);
     const legs = applyLegRecords(plan, loaded, open.missing);
     return { ...loaded, legs, legSuperblocks: null, rollbackGuard: null };
   }
+  assert(bitmap !== null, 'a writable mirror has no bitmap');
   const parts = buildNativeOptions({ ...options, bitmap });
   const legSuperblocks = parts.superblockStore;
   const rollbackGuard = withRollbackGuard(legSuperblocks, stateFile, assembly.authoritative);
@@ -113,7 +126,7 @@ export function loadMirrorFromPlan(plan: MirrorPlan, open: MirrorDevices): Loade
 }
 
 /**
- * Returns the legs with the path, size and failure details that the daemon knows for
+ * Returns the legs with the path, flags and failure details that the daemon knows for
  * each. If a leg has a stored failure reason and is also missing now, the reason why it is missing
  * replaces the stored one.
  */
@@ -124,13 +137,12 @@ function applyLegRecords(
 ): LoadedMirrorOptions['legs'] {
   return legs.map((leg, i) => {
     const known = plan.legs[i];
-    if (known === undefined) return leg;
-    const { path, reason, failedByHand, deviceSectors = 0 } = known;
+    assert(known !== undefined, 'the mirror has a leg that the plan lacks');
+    const { path, reason, writeMostly, failedByHand } = known;
     const detail = missing.get(path);
     const unavailable = detail === undefined ? null : ({ code: 'unavailable', detail } as const);
     const reasonField = reason === null ? {} : { reason: unavailable ?? reason };
-    const sizeField = deviceSectors === 0 ? {} : { deviceSectors };
-    return { ...leg, ...reasonField, ...sizeField, name: path, failedByHand };
+    return { ...leg, ...reasonField, name: path, writeMostly, failedByHand };
   });
 }
 

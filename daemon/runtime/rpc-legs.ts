@@ -46,6 +46,7 @@ import {
 import { submitBlockCommand, type BlockResult, type BlockCommand } from '../legs/proxy-device.ts';
 import type { LegHandle } from '../legs/open-leg.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
+import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.ts';
 import { defineCall, type RpcReply } from './call.ts';
 import type { LegStanding, MirrorVersion } from '../../core/handover/outdating.ts';
 
@@ -245,7 +246,7 @@ export const LEG_CALLS = {
    */
   'leg-history': defineCall<{ leg: string }, LegLineage>((parts, { leg }, reply) => {
     const { uuid } = requireLeg(requireMirror(parts), leg);
-    const lineage = uuid === null ? null : (parts.legSuperblocks?.getLineage(uuid) ?? null);
+    const lineage = uuid === null ? null : requireLegSuperblocks(parts).getLineage(uuid);
     assert(lineage !== null, 'the superblock store does not know the leg');
     reply.done(lineage);
   }),
@@ -364,6 +365,13 @@ export const LEG_CALLS = {
       });
     });
   }),
+  /** Returns why the bitmaps cannot resync an inactive leg that has the metadata `found`, or null if they can. */
+  'find-full-resync-reason': defineCall<{ leg: string; found: LegMetadata }, string | null>(
+    (parts, { leg: name, found }, reply) => {
+      const leg = requireLeg(requireMirror(parts), name);
+      reply.done(requireLegSuperblocks(parts).findFullResyncReason(leg, found));
+    },
+  ),
   /**
    * Reactivates an inactive, idle leg with a reopened device, whose path becomes the name of the
    * leg. If `isSame` is true, the device still has the leg's content, and only the regions that it
@@ -376,10 +384,7 @@ export const LEG_CALLS = {
       isSame: boolean;
       /** True if the device is another file or disk, which must not inherit the leg's errors. */
       isReplacement: boolean;
-      /**
-       * The metadata found on the device. Depending on this
-       * metadata, the leg may get a full resync even if `isSame` is true.
-       */
+      /** The metadata found on the device. */
       found: LegMetadata;
     },
     LegInfo
@@ -387,21 +392,25 @@ export const LEG_CALLS = {
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, name);
     checkLegIdle(leg);
-    const attached = attach(parts, mirror, device);
-    const fullResyncReason = mirror.checkReturningLeg(leg, found);
-    if (fullResyncReason !== null) {
-      mirror.log.info(
-        { device: mirror.name, leg: leg.name, why: fullResyncReason },
-        'leg needs a full resync',
-      );
+    const store = requireLegSuperblocks(parts);
+    const reason = store.findFullResyncReason(leg, found);
+    if (isSame && reason !== null) {
+      const message = `the mirror has changed while leg ${name} was inspected: ${reason}`;
+      throw new ControlError('busy', `${message}. Run the command again`);
     }
-    const canBitmapResync = isSame && fullResyncReason === null;
+    const attached = attach(parts, mirror, device);
+    if (reason === null) store.adoptSuperblock(leg, found);
     leg.rename(device.path);
     if (isReplacement) leg.health.clearErrorCounts();
-    reAddLeg(mirror, leg, attached, canBitmapResync, (errno) => respond(errno));
+    reAddLeg(mirror, leg, attached, isSame, (errno) => respond(errno));
     const respond = createLegReplier(mirror, leg, reply);
   }),
 };
+
+function requireLegSuperblocks({ legSuperblocks }: BuiltDevice): LegSuperblockStore {
+  assert(legSuperblocks !== null, 'a read-only mirror cannot re-add a leg');
+  return legSuperblocks;
+}
 
 type Rejecter = Pick<RpcReply<never>, 'reject'>;
 

@@ -114,7 +114,12 @@ export async function startRecordedDevice(
           loadRecordedMirror({ ...record, spec, mirror }, legs, context),
         )
       : null;
-    const options = resolveOptions(record.options, getOptionCodes(plan));
+    // A read-only mirror cannot store a changed option in its superblocks, so the record overrides them.
+    const options = resolveOptions(
+      record.options,
+      getOptionCodes(plan),
+      readOnly ? record.options : {},
+    );
     const definition = { ...recordToDefinition(record), options };
     return await activateDevice(
       { definition, legs, plan, record, persistMode: 'optional' },
@@ -298,7 +303,7 @@ async function prepareMirrorLegs(
       legs,
       plan.legs,
       (record ?? context.store.get(name))?.left,
-      plan.suspectLegs,
+      plan.approval.suspectLegs,
     );
   for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);
   await openStateFile(legs, plan, isNew, context);

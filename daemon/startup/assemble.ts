@@ -7,7 +7,6 @@
  * that a refusal does not disturb the other host. `assembleDevice` then takes over the legs and
  * reads the metadata again, because that host may have changed the metadata in between.
  */
-import { randomUUID } from 'node:crypto';
 import { isDeepStrictEqual } from 'node:util';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -27,7 +26,7 @@ import type { OpenError } from '../fsio/open-error.ts';
 import { checkNoDuplicateLegs } from '../legs/names.ts';
 import { OpenLegs } from '../legs/open-legs.ts';
 import { LegTimeouts } from '../legs/timeouts.ts';
-import { type MirrorPlan, getOptionCodes } from '../runtime/mirror-plan.ts';
+import { type MirrorPlan, type ProposedPlan, getOptionCodes } from '../runtime/mirror-plan.ts';
 import {
   checkLegStatesKnown,
   type DeviceDefinition,
@@ -37,7 +36,6 @@ import type { DeviceContext } from '../devices/context.ts';
 import type { Device } from '../devices/device.ts';
 import { planNamedLegs, planTrustedLegs } from '../metadata/load.ts';
 import { listExcludedInputs, planToSpec } from '../metadata/plan.ts';
-import { detachFromMetadata } from '../metadata/read-only.ts';
 import { activateDevice } from './activate.ts';
 import { checkNotOutdated } from './outdated-legs.ts';
 
@@ -52,7 +50,7 @@ export interface AssembleResult {
 /** The open legs of a mirror and the plan derived from the stored metadata, before any takeover. */
 export interface OpenedMirror {
   readonly legs: OpenLegs;
-  readonly plan: MirrorPlan;
+  readonly plan: ProposedPlan;
   /** The legs as the user specified them. */
   readonly paths: readonly string[];
   readonly options: AssembleOptions;
@@ -146,7 +144,7 @@ function listUnusableLegs(
 }
 
 /**
- * Takes over the mirror's remote legs, and
+ * Takes over the mirror's remote legs unless the mirror is read-only, and
  * returns a plan from their current metadata, checked against `record` if there is one. Legs that
  * the first plan excludes are closed so that they are not taken over.
  * @throws ControlError with code `taken-over` if another host took over the legs first, or any
@@ -154,12 +152,12 @@ function listUnusableLegs(
  */
 async function takeOver(opened: OpenedMirror, record: DeviceRecord | null): Promise<MirrorPlan> {
   const { legs, plan, paths, options } = opened;
-  if (paths.some(isLegUri)) {
+  if (paths.some(isLegUri) && !legs.isReadOnly) {
     for (const { path, reason } of listExcludedInputs(plan)) await legs.markMissing(path, reason);
     await legs.takeOverAndReopen();
   }
   const unused = record === null && !paths.some(isLegUri) ? [plan] : [];
-  const read = async (): Promise<MirrorPlan> =>
+  const read = async (): Promise<ProposedPlan> =>
     unused.pop() ?? planNamedLegs(paths, legs, options, record);
   return planTrustedLegs('assemble', legs, record, read);
 }
@@ -171,7 +169,10 @@ async function takeOver(opened: OpenedMirror, record: DeviceRecord | null): Prom
  * different names for the same export. The export's superblock is verified when the leg is
  * re-added.
  */
-function matchUnreachableLegs(plan: MirrorPlan, unreachable: readonly string[]): MirrorPlan {
+function matchUnreachableLegs<Plan extends ProposedPlan>(
+  plan: Plan,
+  unreachable: readonly string[],
+): Plan {
   const missing = plan.legs.filter(({ state }) => state === 'missing');
   const uriByLeg = new Map(
     missing.map((leg) => [leg, unreachable.find((uri) => matchesLegName(leg.path, uri))]),
@@ -217,10 +218,7 @@ export async function assembleDevice(
       throw new ControlError('exists', `the mirror is the failed device ${name}. ${hint}`);
     }
     const unreachable = listUnreachableLegs(paths, legs);
-    // Like `dmio create --read-only`, a read-only assembly neither takes over nor writes the legs.
-    const found = legs.isReadOnly
-      ? detachFromMetadata(opened.plan, randomUUID())
-      : await takeOver(opened, record);
+    const found = await takeOver(opened, record);
     const lost = options.isMove === true ? listUnusableLegs(paths, legs, found) : [];
     const absent = [...new Set([...unreachable, ...lost])];
     const plan = withWriteMostly(matchUnreachableLegs(found, absent), writeMostly);
@@ -266,7 +264,7 @@ interface AssembleOverrides {
   readonly readOnly?: boolean | undefined;
 }
 
-function checkOverrides(overrides: AssembleOverrides, plan: MirrorPlan): void {
+function checkOverrides(overrides: AssembleOverrides, plan: ProposedPlan): void {
   const { options = {}, writeMostly, readOnly } = overrides;
   const legs = plan.legs.map(({ path }) => path);
   const unknownLeg = writeMostly?.find((leg) => !legs.includes(leg));
@@ -275,6 +273,7 @@ function checkOverrides(overrides: AssembleOverrides, plan: MirrorPlan): void {
   checkOptions(options, {
     isMirror: true,
     isWritableMirror: readOnly !== true,
+    hasChecksums: plan.assembly.authoritative.hasChecksums,
     legs,
     slots: plan.legs.map(({ slot }) => slot),
     regionBytes: sectorsToBytes(plan.assembly.authoritative.regionSectors),
@@ -284,9 +283,5 @@ function checkOverrides(overrides: AssembleOverrides, plan: MirrorPlan): void {
 function withWriteMostly(plan: MirrorPlan, paths?: readonly string[]): MirrorPlan {
   if (paths === undefined) return plan;
   const legs = plan.legs.map((leg) => ({ ...leg, writeMostly: paths.includes(leg.path) }));
-  const planned = plan.assembly.legs.map((leg, i) => ({
-    ...leg,
-    entry: { ...leg.entry, writeMostly: legs[i]?.writeMostly === true },
-  }));
-  return { ...plan, legs, assembly: { ...plan.assembly, legs: planned } };
+  return { ...plan, legs };
 }

@@ -4,25 +4,22 @@ import { isOutdated } from '../../core/handover/outdating.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import { parsePeerUri } from '../../core/nbd/uri.ts';
 import { ask } from '../devices/peer-messages.ts';
-import type { MirrorPlan } from '../runtime/mirror-plan.ts';
+import type { ProposedPlan } from '../runtime/mirror-plan.ts';
 
 /**
  * Checks that some in-sync leg is not outdated. If no active leg is missing, the superblocks suffice.
  * The result is final only once the legs are claimed, because their owner can mark them until then.
  * @throws ControlError with code `would-lose-data`; with code `io` if a mark cannot be read
  */
-export async function checkNotOutdated({ assembly, legs }: MirrorPlan): Promise<void> {
-  if (
-    !assembly.legs.some(({ entry, state }) => isActiveState(entry.state) && !isActiveState(state))
-  )
-    return;
+export async function checkNotOutdated({ legs }: ProposedPlan): Promise<void> {
+  if (!legs.some(({ entry, state }) => isActiveState(entry.state) && !isActiveState(state))) return;
   const outdated: string[] = [];
   let override = '';
-  for (const [i, { path, state }] of legs.entries()) {
+  for (const { path, state, onDisk } of legs) {
     if (state !== 'in-sync') continue;
-    const [target, superblock] = [parsePeerUri(path), assembly.legs[i]?.onDisk?.superblock];
-    if (target === null || superblock === undefined) return;
-    if (!isOutdated((await ask(target, { action: 'mark' })).mark, superblock)) return;
+    const target = parsePeerUri(path);
+    if (target === null || onDisk === null) return;
+    if (!isOutdated((await ask(target, { action: 'mark' })).mark, onDisk.superblock)) return;
     outdated.push(path);
     override = `run on ${target.host}: dmio owner ${target.name} --clear --accept-data-loss`;
   }

@@ -33,15 +33,14 @@ const readLegs = (): Buffer => Buffer.concat([readFileSync('a.img'), readFileSyn
 
 /**
  * Starts a daemon, and leaves a.img and b.img as the legs of a removed mirror, with their metadata
- * at the end of each file. The first MiB is filled with the byte 7, except that the first bytes of
- * b.img are then corrupted.
+ * at the end of each file. The fifth MiB is filled with the byte 7, and then corrupted on b.img.
  */
 async function createStoppedMirror(): Promise<void> {
   await start();
   await create();
-  await write(7, 0, 1);
+  await write(7, 4, 1);
   await ok('remove data');
-  overwrite('b.img', 0, 'corrupt');
+  overwrite('b.img', 4 * 2 ** 20, 'corrupt');
 }
 
 /**

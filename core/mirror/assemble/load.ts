@@ -182,10 +182,26 @@ export function withRollbackGuard(
   return new RollbackGuardStore(superblockStore, file && new MirrorStateFile(file), last);
 }
 
-/** Returns the options for a read-only mirror, which stores neither leg states nor bitmaps. */
-export function buildReadOnlyOptions(options: MirrorLoadOptions): LoadedMirrorOptions {
-  const legs = options.assembly.legs.map((plan) => buildLegOptions(plan, options));
-  return { ...buildBaseOptions(options, legs), superblockStore: new NullSuperblockStore() };
+/**
+ * Returns the options for a read-only mirror, which stores neither leg states nor bitmaps, but can verify
+ * reads with the checksums on its legs. `bitmap` is null if the legs are plain images without metadata.
+ */
+export function buildReadOnlyOptions(
+  options: MirrorLoadOptions,
+  bitmap: LoadedBitmap | null,
+): LoadedMirrorOptions {
+  const { zeroed, checksumCoveredSectors = 0 } = options.assembly.authoritative;
+  const legs = options.assembly.legs.map((plan) => ({
+    ...buildLegOptions(plan, options),
+    deviceSectors: plan.deviceSectors,
+    hasChecksums: hasValidChecksums(plan),
+  }));
+  return {
+    ...buildBaseOptions(options, legs),
+    superblockStore: new NullSuperblockStore(),
+    checksumCoveredSectors,
+    ...(bitmap !== null && { dirtyLog: { store: null, states: bitmap.states, zeroed } }),
+  };
 }
 
 function buildIdentity({ assembly, run, wallClockMs }: MirrorLoadOptions): MirrorIdentity {

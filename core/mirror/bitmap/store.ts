@@ -67,7 +67,8 @@ export interface BitmapStore {
 }
 
 export interface DirtyLogOptions {
-  readonly store: BitmapStore;
+  /** Null for a read-only mirror, which needs the states only to know where its checksums are current. */
+  readonly store: BitmapStore | null;
   readonly states: Uint8Array;
   /**
    * True if regions that are marked as never written read as zeros on every leg, except on a

@@ -90,7 +90,7 @@ export class DirtyLog {
     this.areaPolicy = new AreaPolicy(mirror, this.dirtyState, initial?.frequentMisses);
     this.awaitingCommit = new RegionBitset(Math.max(1, regions));
     this.pendingBlocks = new RegionBitset(this.store?.blockCount ?? 1);
-    const task = initial === null ? NO_IDLE_TASK : new BitmapCleaner(mirror, this);
+    const task = this.store === null ? NO_IDLE_TASK : new BitmapCleaner(mirror, this);
     this.idleTimer = new IdleTimer(mirror, task, initial?.cleanAfterMs);
   }
 

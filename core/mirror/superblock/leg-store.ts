@@ -690,35 +690,20 @@ export class LegSuperblockStore implements SuperblockStore {
    * Checks the superblock found on an inactive leg that is being re-added. Returns null if the leg
    * is unchanged since it became inactive, so that the bitmaps cover all that the leg has missed.
    * Otherwise returns the reason why the leg's contents cannot be trusted.
-   *
-   * On success, the method also records where the leg's metadata is and which copy the next update
-   * must overwrite. Even then, the method may set `leg.needsFullResync`, so that both superblock
-   * copies are erased first.
    */
-  checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
+  findFullResyncReason(leg: Leg, metadata: LegMetadata): string | null {
     const tracked = leg.uuid === null ? undefined : this.trackedLegs.get(leg.uuid);
     if (tracked === undefined) return 'the mirror has no record of this leg';
     if (metadata.kind === 'invalid') return metadata.reason;
     if (metadata.kind === 'none') return 'it has no dmiod superblock';
-    const { mirrorUuid, legUuid, run, sequence, generation } = metadata.superblock;
+    const { mirrorUuid, legUuid, generation } = metadata.superblock;
     if (mirrorUuid !== this.identity.mirrorUuid)
       return `it belongs to another mirror (UUID ${mirrorUuid})`;
     if (legUuid !== leg.uuid) return `it is a different leg (UUID ${legUuid})`;
     if (!this.hasSameGeometry(metadata.superblock))
       return 'its superblock predates a resize of the mirror';
     const { lastUpdate } = tracked;
-    // The leg may hold a newer update than `lastUpdate`, for two reasons. A write that was reported
-    // as failed may have reached the leg anyway. Also, `lastUpdate` may come from the leg table of
-    // the update from which this incarnation started. That table was built before the update was
-    // written, so the leg may hold that update too.
-    const [parent] = this.identity.history;
-    const mayBeNewer =
-      run === this.identity.run || (run === parent?.run && sequence <= parent.sequence);
-    const isAtOrAfterLast = run === lastUpdate.run && sequence >= lastUpdate.sequence;
-    const isFromThisIncarnation = run === this.identity.run && lastUpdate.run !== run;
-    const isExpected =
-      isFromThisIncarnation ||
-      (isAtOrAfterLast && (sequence === lastUpdate.sequence || mayBeNewer));
+    const isExpected = this.isExpectedUpdate(metadata.superblock, lastUpdate);
     const lineage = this.getLineage(legUuid);
     if (!isExpected && (lineage === null || !hasNotDiverged(metadata.superblock, lineage))) {
       return (
@@ -733,14 +718,42 @@ export class LegSuperblockStore implements SuperblockStore {
     }
     if (generation < tracked.clearedWhenLeft)
       return 'the write-intent bitmap no longer covers all writes since the leg left the mirror';
+    return null;
+  }
+
+  /**
+   * Records where the metadata of a returning leg is, and which superblock copy the next update must
+   * overwrite. `findFullResyncReason` must have returned null for this metadata.
+   */
+  adoptSuperblock(leg: Leg, metadata: LegMetadata): void {
+    assert(metadata.kind === 'superblock', 'a returning leg has no superblock to adopt');
+    const tracked = this.getTracked(leg);
+    const isExpected = this.isExpectedUpdate(metadata.superblock, tracked.lastUpdate);
     // If the leg holds an unexpected update with a sequence number above this mirror's, assembly
     // could prefer that update to the next one, so the next update must overwrite that copy. If the
     // leg is more than one update ahead, the other copy may be ahead too, so both are erased.
-    const updatesAhead = isExpected ? 0 : sequence - this.sequence;
+    const updatesAhead = isExpected ? 0 : metadata.superblock.sequence - this.sequence;
     tracked.copy = updatesAhead > 0 ? otherCopy(metadata.copy) : metadata.copy;
     if (updatesAhead > 1) leg.metadata.requireWipe();
     leg.placeMetadata(metadata.superblock.deviceSectors);
-    return null;
+  }
+
+  /**
+   * Returns true if a leg whose last known update is `lastUpdate` can hold `found` without having been
+   * rolled back or assembled separately.
+   *
+   * `found` may be newer than `lastUpdate`, for two reasons. A write that was reported as failed may have
+   * reached the leg anyway. Also, `lastUpdate` may come from the leg table of the update from which this
+   * incarnation started. That table was built before the update was written, so the leg may hold that update too.
+   */
+  private isExpectedUpdate(found: UpdateId, lastUpdate: UpdateId): boolean {
+    const isFromThisIncarnation = found.run === this.identity.run;
+    if (found.run !== lastUpdate.run) return isFromThisIncarnation;
+    if (found.sequence <= lastUpdate.sequence) return found.sequence === lastUpdate.sequence;
+    const [parent] = this.identity.history;
+    return (
+      isFromThisIncarnation || (found.run === parent?.run && found.sequence <= parent.sequence)
+    );
   }
 
   /**

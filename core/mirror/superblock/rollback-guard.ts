@@ -14,9 +14,8 @@
 
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
-import type { Leg } from '../legs/leg.ts';
 import type { SuperblockContext } from '../state.ts';
-import type { CommonSuperblock, LegMetadata } from '../format/superblock.ts';
+import type { CommonSuperblock } from '../format/superblock.ts';
 import type { MirrorStateFile } from './state-file.ts';
 import type { LegSuperblockStore } from './leg-store.ts';
 import type { SuperblockUpdate } from './update.ts';
@@ -26,10 +25,7 @@ import type { StateFileUnwritable } from '../../base/reasons.ts';
 /** How long a commit waits for the file, whose filesystem may be frozen or on a hung disk. */
 const FILE_TIMEOUT_MS = 5000;
 
-type GuardedStore = Pick<
-  LegSuperblockStore,
-  'attach' | 'commit' | 'lastWritten' | 'drain' | 'checkReturningLeg'
->;
+type GuardedStore = Pick<LegSuperblockStore, 'attach' | 'commit' | 'lastWritten' | 'drain'>;
 
 /**
  * A superblock store that commits to the legs through `legStore`, and then copies the update to the
@@ -85,10 +81,6 @@ export class RollbackGuardStore implements SuperblockStore {
     this.mirror = mirror;
     this.file?.attach(mirror);
     this.legStore.attach(mirror);
-  }
-
-  checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
-    return this.legStore.checkReturningLeg(leg, metadata);
   }
 
   drain(done: () => void): void {

@@ -5,10 +5,8 @@
  */
 
 import type { Loop } from '../../block/loop.ts';
-import type { Leg } from '../legs/leg.ts';
 import type { SuperblockUpdate } from './update.ts';
 import type { SuperblockContext } from '../state.ts';
-import type { LegMetadata } from '../format/superblock.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /**
@@ -27,13 +25,6 @@ export interface SuperblockStore {
    * `commit` has completed omits this method.
    */
   drain?(done: () => void): void;
-  /**
-   * Checks the superblock of a leg that is being re-added. Returns null if the leg is unchanged
-   * since it left the mirror, and otherwise the reason why its contents cannot be trusted. On
-   * success, the store also records where the leg's superblock is. Only stores that keep
-   * superblocks on the legs have this method.
-   */
-  checkReturningLeg?(leg: Leg, metadata: LegMetadata): string | null;
   /**
    * Set while the mirror state file cannot be written.
    */

@@ -34,6 +34,8 @@ export interface RunningMirror {
   onSplitBrain(leg: string): void;
   /** Returns a view of an in-sync leg. Rejects if no leg is in sync. */
   openReference(): Promise<BlockDevice>;
+  /** Returns true if the bitmaps list every write that the inactive `leg` has missed since it stored `found`. */
+  isBitmapComplete(leg: string, found: LegMetadata): Promise<boolean>;
   /** Returns the sizes that the legs had when their superblocks were placed. */
   listLegSizes(): Promise<readonly number[]>;
 }
@@ -98,7 +100,7 @@ export async function decideReturningLeg(
     ...createReturnProbes(mirror, path, former, onDisk),
     superblock: () => classifySuperblock(path, onDisk, history),
   });
-  const verdict = await leg.decide({ kind: 're-add', by, hasSuperblocks: true });
+  const verdict = await leg.decide({ kind: 're-add', by });
   if ('reason' in verdict) {
     const isSameLeg = onDisk.kind === 'superblock' && onDisk.superblock.legUuid === history.legUuid;
     if (isSameLeg && verdict.reason === 'foreign-superblock') mirror.onSplitBrain(former.leg);
@@ -135,6 +137,7 @@ function createReturnProbes(
       if (key === current) return key === '' ? 'unkeyed' : 'same';
       return key === '' || current === '' ? 'unknown' : 'other';
     },
+    bitmap: async () => ((await mirror.isBitmapComplete(leg, onDisk)) ? 'complete' : 'incomplete'),
     stamp: async () =>
       (open && compareWithBaseline(baseline, await readLegIdentity(open))) ?? classifyStamp(stamp),
     async head() {
@@ -175,7 +178,7 @@ function toError(name: string, leg: LegInspection, reason: LegRefusalReason): Co
   const refusal = { code: 're-add-refused', leg: path, reason } as const;
   const names = `${shellQuote(name)} ${shellQuote(path)}`;
   const messages: Partial<Record<LegRefusalReason, string>> = {
-    'has-data': `contains ${notes.partitions ?? notes.signature} that does not match the mirror's data; ${OVERWRITE_HINT}`,
+    'has-data': `contains ${notes.partitionMatch ?? notes.signature} that does not match the mirror's data; ${OVERWRITE_HINT}`,
     'newer-writes': `holds writes that the mirror does not have, so the mirror may be running on an older clone; ${OVERWRITE_HINT}`,
     blank: `is blank. To use it, run: dmio leg replace ${names} ${shellQuote(path)}`,
     'not-the-leg':

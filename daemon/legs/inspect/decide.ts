@@ -1,108 +1,45 @@
 /**
  * Decides whether a leg may be trusted or overwritten. Every command that gives a mirror a leg asks
- * `decideLeg`, which performs no I/O. The other files of this directory gather the facts.
+ * `decideLeg`, which performs no I/O, and no later step changes the verdict.
  *
- * Most facts cost a read or a process, so the decision asks for them one at a time. A fact that could
- * not be determined is `unknown`. Without `--force`, an unknown fact permits no more than its worst
- * known value would, with two exceptions:
+ * Each purpose has an ordered list of rules over the facts in facts.ts. The first rule that applies gives
+ * the verdict, so a rule can assume that none above it has applied. The last rule always applies.
  *
- * 1. If no in-sync leg is better, a leg that cannot be probed stays in sync, because a bad sector must
- *    not keep a mirror from starting.
- * 2. An operator may re-add an unreadable leg that its own superblock identifies, because only a resync
- *    rewrites a bad sector.
+ * Without `--force`, an `unknown` fact permits no more than its worst known value would. The rules
+ * `best-remaining-source`, `repair-by-operator` and `chosen-by-operator` explain the exceptions.
  */
+import { assert } from '../../../core/base/assert.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
-
-/** The values of each fact. The "reference" is the leg whose content counts as the mirror's. */
-export const FACT_VALUES = {
-  kind: ['local', 'export'],
-  /** `own` fits the history of this leg in this mirror. `foreign` includes a split brain. */
-  superblock: ['none', 'own', 'foreign', 'damaged', 'unknown'],
-  /** The persistent key (identity.ts), compared with that of the leg that was at this path. */
-  key: ['same', 'other', 'unkeyed', 'unknown'],
-
-  /** Whether the leg has a known signature, such as a filesystem. */
-  signature: ['none', 'found', 'unknown'],
-  /** That signature, compared with the reference's. */
-  match: ['same-uuid', 'same-format', 'other', 'unknown'],
-  /** The first 68 KiB, compared with the reference's. */
-  heads: ['equal', 'different', 'unknown'],
-  /** Whether the leg has a partition, or a signature in one, that the reference lacks. */
-  partitions: ['known', 'foreign', 'unknown'],
-  /** All signatures of the leg and of its partitions, compared with the reference's. */
-  signatures: ['same', 'fewer', 'foreign', 'unknown'],
-
-  /** The write stamp. `held`: another program has had the leg open. `unusable`: as after a reboot. */
-  stamp: ['same', 'changed', 'held', 'unusable', 'none'],
-  /** The first 2 MiB, compared with the digest or the checksums that the mirror left. */
-  head: ['intact', 'no-baseline', 'modified', 'unknown'],
-  /** The data beyond the head, which is examined only if the fate of snapshots depends on it. */
-  body: ['intact', 'modified', 'unknown'],
-  /** What the content tag, the stamp or the digest proves about the leg's signatures. */
-  tag: ['as-left', 'none', 'reused'],
-
-  /** For a new mirror: the leg in the device records of mirrors without superblocks (ownership.ts). */
-  record: ['none', 'stale', 'unknown'],
-  /** Which leg of a new mirror was missing or empty before the command. */
-  emptyLeg: ['none', 'first', 'other'],
-  /** Samples of the raw content. */
-  sample: ['zeros', 'data', 'skipped', 'unknown'],
-  /** What the leg holds beyond the end of a new device (size-rule.ts), and whether that is zeros. */
-  overhang: ['none', 'unidentified', 'content', 'unknown'],
-  tail: ['zeros', 'data', 'unknown'],
-
-  /** At a start: the state that the metadata gives the leg. An unidentified process holds a `contested` leg. */
-  state: ['in-sync', 'resyncing', 'inactive', 'contested'],
-  /** Whether the superblock of a contested leg has an update that the open legs lack. */
-  holder: ['idle', 'running', 'unknown'],
-  /** Whether the superblocks suggest that a daemon has run the mirror since the state file was written. */
-  hasRunElsewhere: ['no', 'yes'],
-  /** Whether a leg that only its path identifies is blank, although another leg holds data. */
-  isWiped: ['no', 'yes'],
-  /** The best other in-sync leg. A `better` one has less `doubt` (`rankLeg`). */
-  peer: ['better', 'absent', 'none'],
-  /** The reference at a start. An `equal` one is another leg with the same `evidence`. */
-  reference: ['better', 'equal', 'none'],
-
-  /** For a re-add: whether an export still has what it held. A local leg counts as `kept`. */
-  exportData: ['kept', 'lost', 'unknown'],
-  /** Whether the leg has writes that the mirror lacks, because the mirror was started from a clone. */
-  newerWrites: ['no', 'yes', 'unknown'],
-  /** Whether the head has data that the mirror's bitmaps do not explain. */
-  untrackedHead: ['no', 'yes', 'unknown'],
-} as const;
-
-export type FactName = keyof typeof FACT_VALUES;
-export type FactValue<F extends FactName> = (typeof FACT_VALUES)[F][number];
-/** The facts that have been gathered so far. */
-export type LegFacts = { [F in FactName]?: FactValue<F> };
-
-/** Who asks for an add or re-add: the daemon's retry, an operator, or an operator with `--force`. */
-export type AddInitiator = 'automatic' | 'operator' | 'force';
+import { evaluate, type Is, type LegFacts, type Question } from './facts.ts';
 
 export interface CreatePurpose {
   readonly kind: 'create';
   readonly by: 'operator' | 'force';
-  /** `from` is the leg that `--from` names. `first` is the source of a read-only or `--assume-clean` mirror. */
+  /** `from` is the leg that `--from` names, and `first` the source if the legs are kept without `--from`. */
   readonly role: 'first' | 'from' | 'other';
   readonly assumeClean: boolean;
   readonly hasExplicitSize: boolean;
   readonly isReadOnly: boolean;
 }
 
-/** An operator has named the legs for `assemble`. A `restart` takes them from the device record. */
+/**
+ * An operator has named the legs for `assemble`, whereas a `restart` takes them from the device record.
+ * A read-only mirror gets the same verdicts as a writable one.
+ */
 export interface StartPurpose {
-  readonly kind: 'assemble' | 'restart' | 'read-only';
+  readonly kind: 'assemble' | 'restart';
 }
 
-interface ReAddPurpose {
-  readonly kind: 're-add';
+/** Who asks for an add or re-add: the daemon's retry, an operator, or an operator with `--force`. */
+export type AddInitiator = 'automatic' | 'operator' | 'force';
+
+/** An `add` gives a running mirror a new leg, and a `re-add` reactivates an inactive one. */
+interface AddPurpose {
+  readonly kind: 'add' | 're-add';
   readonly by: AddInitiator;
-  readonly hasSuperblocks: boolean;
 }
 
-export type LegPurpose =
-  CreatePurpose | StartPurpose | ReAddPurpose | { readonly kind: 'add'; readonly by: AddInitiator };
+export type LegPurpose = CreatePurpose | StartPurpose | AddPurpose;
 
 /**
  * Why another program may have written to a leg. `touched`: only the stamp says so. `maybe-corrupt`:
@@ -111,9 +48,13 @@ export type LegPurpose =
 export type Suspicion = 'touched' | 'maybe-corrupt' | 'modified';
 
 /**
- * An `in-sync` leg with a suspicion is the best that the mirror has, and all regions must be compared.
- * The mirror can still turn `bitmap-resync` into a full resync, if the bitmap does not reach back far
- * enough. A leg that is inactive at a start is resynced only after a re-add, which decides again.
+ * - `in-sync`: the leg's data is the mirror's. With a suspicion, all regions must be checked.
+ * - `bitmap-resync`: the leg's data is trusted, except in the regions that the bitmaps list.
+ * - `full-resync`: the leg is overwritten.
+ * - `leave-out`: the mirror starts without the leg, and does not write to it.
+ * - `refuse`: the whole command fails.
+ *
+ * A leg that is inactive at a start is resynced only after a re-add, which decides again.
  */
 export type LegVerdict =
   | {
@@ -122,244 +63,518 @@ export type LegVerdict =
     }
   | { readonly kind: 'leave-out' | 'refuse'; readonly reason: LegRefusalReason };
 
-/** The decision needs a fact that has not been gathered yet. */
-export interface Question {
-  readonly kind: 'ask';
-  readonly fact: FactName;
+/** A verdict, with the name of the rule that gave it. */
+export type LegDecision = LegVerdict & { readonly rule: string };
+
+interface Rule<Purpose> {
+  readonly name: string;
+  readonly when: (is: Is, purpose: Purpose) => boolean;
+  readonly verdict: LegVerdict | ((is: Is) => LegVerdict);
 }
 
 /** Returns the verdict on a leg, or the next fact that the verdict depends on. */
-export function decideLeg(facts: LegFacts, purpose: LegPurpose): LegVerdict | Question {
+export function decideLeg(facts: LegFacts, purpose: LegPurpose): LegDecision | Question {
   return evaluate(facts, (is) => {
-    if (purpose.kind === 'create') return decideCreate(is, purpose);
-    if (purpose.kind === 're-add') return decideReAdd(is, purpose);
-    if (purpose.kind !== 'add') return decideStart(is, purpose);
-    if (purpose.by === 'force') return FULL_RESYNC;
-    return refuseSuperblock(is) ?? refuseSignature(is) ?? FULL_RESYNC;
+    switch (purpose.kind) {
+      case 'create':
+        return applyFirstRule(CREATE_RULES, is, purpose);
+      case 'add':
+        return applyFirstRule(ADD_RULES, is, purpose);
+      case 'assemble':
+      case 'restart':
+        return applyFirstRule(START_RULES, is, purpose);
+      case 're-add':
+        return applyFirstRule(RE_ADD_RULES, is, purpose);
+    }
   });
 }
 
-/** What a leg's own facts say at a start. The facts `peer` and `reference` compare these ranks. */
-export interface LegRank {
-  readonly kind: 'rank';
-  /** 0 if nothing speaks against the leg, 1 if it cannot be probed, and 2 if it has been modified. */
-  readonly doubt: 0 | 1 | 2;
-  readonly evidence: (typeof EVIDENCE_ORDER)[number];
+function applyFirstRule<P>(rules: readonly Rule<P>[], is: Is, purpose: P): LegDecision {
+  const rule = rules.find(({ when }) => when(is, purpose));
+  assert(rule !== undefined, 'the last rule of a list must always apply');
+  const verdict = typeof rule.verdict === 'function' ? rule.verdict(is) : rule.verdict;
+  return { ...verdict, rule: rule.name };
 }
 
-/** The evidence that a leg still has the mirror's signatures, from the best to the worst. */
-export const EVIDENCE_ORDER = ['unchanged', 'none', 'written', 'reused'] as const;
-
-/** Returns the rank of a leg, or the next fact that the rank depends on. */
-export function rankLeg(facts: LegFacts, purpose: StartPurpose): LegRank | Question {
-  return evaluate(facts, (is) => computeRank(is, purpose));
-}
-
-/** Tests whether a fact has one of the values. */
-type Is = <F extends FactName>(fact: F, ...values: readonly FactValue<F>[]) => boolean;
-
-/** Returns the result of `rule`, unless the rule has tested a fact that has not been gathered. */
-function evaluate<T>(facts: LegFacts, rule: (is: Is) => T): T | Question {
-  const missing: FactName[] = [];
-  const result = rule((fact, ...values) => {
-    if (facts[fact] === undefined) missing.push(fact);
-    return values.some((value) => value === facts[fact]);
-  });
-  const [fact] = missing;
-  return fact === undefined ? result : { kind: 'ask', fact };
-}
-
+const IN_SYNC = { kind: 'in-sync' } as const;
+const BITMAP_RESYNC = { kind: 'bitmap-resync' } as const;
 const FULL_RESYNC = { kind: 'full-resync' } as const;
 const refuse = (reason: LegRefusalReason): LegVerdict => ({ kind: 'refuse', reason });
 const leaveOut = (reason: LegRefusalReason): LegVerdict => ({ kind: 'leave-out', reason });
+const always = (): boolean => true;
 
-function decideCreate(is: Is, purpose: CreatePurpose): LegVerdict {
-  const { by, role, assumeClean, isReadOnly } = purpose;
-  const isKept = role !== 'other' || assumeClean;
-  if (isKept && by !== 'force' && !is('record', 'none'))
-    return refuse(is('record', 'unknown') ? 'unreadable-record' : 'stale-source');
-  if (isReadOnly) return isKept ? { kind: 'in-sync' } : leaveOut('has-data');
-  const refusal =
-    refuseContent(is, purpose) ??
-    (isKept ? refuseTruncation(is, purpose) : null) ??
-    refuseEmptyLeg(is, purpose);
-  return refusal ?? (isKept ? { kind: 'in-sync' } : FULL_RESYNC);
+// A new mirror.
+
+export const CREATE_RULES: readonly Rule<CreatePurpose>[] = [
+  {
+    // Two plain images are exported with --read-only. Nothing is written, so nothing can be lost.
+    name: 'read-only-source',
+    when: (_, purpose) => purpose.isReadOnly && keepsData(purpose),
+    verdict: IN_SYNC,
+  },
+  {
+    // The second of those images may differ from the first, and cannot be resynced.
+    name: 'read-only-copy',
+    when: (_, { isReadOnly }) => isReadOnly,
+    verdict: leaveOut('has-data'),
+  },
+  {
+    // The operator names a leg of a stopped mirror. With --force, the caller erases the superblock,
+    // because `dmio assemble` would otherwise trust the leg after this mirror had overwritten it.
+    name: 'leg-of-a-mirror',
+    when: (is, { by }) => by !== 'force' && !is('superblock', 'none'),
+    verdict: refuseSuperblock,
+  },
+  {
+    // The operator types /dev/sdc instead of /dev/sdd, and sdc has a filesystem.
+    name: 'recognized-data',
+    when: (is, purpose) => mustBeUnused(purpose) && !is('signature', 'none'),
+    verdict: refuseSignature,
+  },
+  {
+    // The disk holds data without a signature, such as plain dm-crypt. --assume-clean erases nothing.
+    name: 'unrecognized-data',
+    when: (is, purpose) => mustBeUnused(purpose) && !purpose.assumeClean && !is('sample', 'zeros'),
+    verdict: (is) => refuse(is('sample', 'unknown') ? 'unchecked' : 'has-data'),
+  },
+  {
+    // A filesystem fills the --from disk, so the metadata would overwrite its end. Neither --force nor
+    // --size permits that.
+    name: 'cuts-off-recognized-data',
+    when: (is, purpose) => keepsData(purpose) && is('overhang', 'content', 'unknown'),
+    verdict: refuse('too-large'),
+  },
+  {
+    // The same for data without a signature. The damaged metadata of an earlier mirror is not data.
+    name: 'cuts-off-unrecognized-data',
+    when: (is, purpose) =>
+      keepsData(purpose) &&
+      is('overhang', 'unidentified') &&
+      !mayCutOffLeftovers(purpose) &&
+      !is('superblock', 'damaged') &&
+      !is('tail', 'zeros'),
+    verdict: refuse('too-large'),
+  },
+  {
+    // --assume-clean names one file with data, and another that does not exist yet.
+    name: 'false-assume-clean',
+    when: (is, { assumeClean }) =>
+      assumeClean && is('hasEmptyLeg', 'yes') && !is('sample', 'zeros'),
+    verdict: refuse('not-identical'),
+  },
+  {
+    // The operator mirrors an existing disk with --from.
+    name: 'source',
+    when: (_, purpose) => keepsData(purpose),
+    verdict: IN_SYNC,
+  },
+  {
+    // The leg is blank, or --force gives up its data. It is zeroed or becomes a copy of the source.
+    name: 'expendable',
+    when: always,
+    verdict: FULL_RESYNC,
+  },
+];
+
+/** Returns true if the leg's present data becomes the data of the new mirror. */
+function keepsData({ role, assumeClean }: CreatePurpose): boolean {
+  return role !== 'other' || assumeClean;
 }
 
-function refuseContent(is: Is, { by, role, assumeClean }: CreatePurpose): LegVerdict | null {
-  const superblock = by === 'operator' ? refuseSuperblock(is) : null;
-  if (superblock !== null) return superblock;
-  if (by === 'force' || role === 'from') return null;
-  const signature = refuseSignature(is);
-  if (signature !== null || assumeClean || is('sample', 'zeros')) return signature;
-  return refuse(is('sample', 'unknown') ? 'unchecked' : 'has-data');
+/** Returns true unless the operator has said what becomes of the leg's data, with --force or --from. */
+function mustBeUnused({ by, role }: CreatePurpose): boolean {
+  return by !== 'force' && role !== 'from';
 }
 
-/**
- * A superblock that stayed on the leg would still claim that the leg is in sync, and `dmio assemble`
- * would trust the leg after another mirror had overwritten the data. With `--force`, the caller erases it.
- */
-function refuseSuperblock(is: Is): LegVerdict | null {
-  if (is('superblock', 'none')) return null;
+/** Returns true if data without a signature beyond --size counts as left over from an earlier use. */
+function mayCutOffLeftovers({ hasExplicitSize, role }: CreatePurpose): boolean {
+  return hasExplicitSize && role !== 'from';
+}
+
+function refuseSuperblock(is: Is): LegVerdict {
   return refuse(is('superblock', 'unknown') ? 'unreachable' : 'foreign-superblock');
 }
 
-function refuseSignature(is: Is): LegVerdict | null {
-  if (is('signature', 'none')) return null;
+function refuseSignature(is: Is): LegVerdict {
   return refuse(is('signature', 'unknown') ? 'unchecked' : 'has-data');
 }
 
-/** Accepts a leg that is blank or a copy of the reference. */
-function refuseUnlessCopy(
-  is: Is,
-  needsEqualHeads: () => boolean,
-  comparesPartitions: boolean,
-): LegVerdict | null {
-  const refuseFor = (fact: 'signature' | 'match' | 'heads' | 'partitions'): LegVerdict =>
-    refuse(is(fact, 'unknown') ? 'unchecked' : 'has-data');
-  if (is('signature', 'none')) return null;
-  if (!is('signature', 'found')) return refuseFor('signature');
-  if (!is('match', 'same-uuid', 'same-format')) return refuseFor('match');
-  if (needsEqualHeads() && !is('heads', 'equal')) return refuseFor('heads');
-  return comparesPartitions && !is('partitions', 'known') ? refuseFor('partitions') : null;
+// A new leg for a running mirror.
+
+export const ADD_RULES: readonly Rule<AddPurpose>[] = [
+  {
+    // The operator reuses an old disk, and says so.
+    name: 'forced',
+    when: (_, { by }) => by === 'force',
+    verdict: FULL_RESYNC,
+  },
+  {
+    // The disk belongs to a mirror that is stopped at the moment.
+    name: 'leg-of-a-mirror',
+    when: (is) => !is('superblock', 'none'),
+    verdict: refuseSuperblock,
+  },
+  {
+    // The operator names the wrong disk, which has a filesystem.
+    name: 'recognized-data',
+    when: (is) => !is('signature', 'none'),
+    verdict: refuseSignature,
+  },
+  {
+    // The disk is new, or was erased with wipefs.
+    name: 'unused',
+    when: always,
+    verdict: FULL_RESYNC,
+  },
+];
+
+// A mirror that starts.
+//
+// A superblock survives wipefs, and usually mkfs and pvcreate too, so it does not prove that a disk still
+// belongs to the mirror. The signatures decide instead: a leg stays in sync only with those of the
+// reference, and no resync destroys a signature that the reference lacks.
+
+export const START_RULES: readonly Rule<StartPurpose>[] = [
+  {
+    // Someone has mounted the leg. The holder is not a dmiod that has served requests from the leg,
+    // because such a daemon first records in the superblock that it lacks the other legs.
+    name: 'held-by-a-program',
+    when: (is) => is('state', 'contested') && is('holder', 'idle'),
+    verdict: leaveOut('in-use'),
+  },
+  {
+    // A second dmiod may be running the mirror from this leg. Starting here too would be a split brain.
+    name: 'held-by-a-daemon',
+    when: (is) => is('state', 'contested'),
+    verdict: refuse('in-use'),
+  },
+  {
+    // After `dmio remove`, every in-sync disk was given a new filesystem.
+    name: 'all-sources-reused',
+    when: (is) => is('tag', 'reused') && isSource(is) && is('reference', 'none'),
+    verdict: refuse('no-source'),
+  },
+  {
+    // After `dmio remove`, this disk was given a new filesystem, which a resync would destroy.
+    name: 'reused',
+    when: (is) => is('tag', 'reused'),
+    verdict: leaveOut('has-data'),
+  },
+  {
+    // blkid fails on a leg that is about to be resynced, so nobody knows what the resync would destroy.
+    name: 'unprobed-target',
+    when: (is) => isUnprobed(is) && !isSource(is) && !is('state', 'inactive'),
+    verdict: leaveOut('unchecked'),
+  },
+  {
+    // After a crash, one leg has ext4 and the other XFS, and nothing shows which was reformatted.
+    name: 'ambiguous-sources',
+    when: (is) => differsFromReference(is) && isSource(is) && is('reference', 'equal'),
+    verdict: refuse('ambiguous'),
+  },
+  {
+    // The leg has a filesystem or a partition that the reference lacks.
+    name: 'foreign-signature',
+    when: (is) => differsFromReference(is) && is('contentMatch', 'foreign', 'unknown'),
+    verdict: leaveOut('has-data'),
+  },
+  {
+    // wipefs was run on an in-sync leg, and only the missing signature shows that. A leg that is not a
+    // source may lack signatures, because its resync restores them.
+    name: 'wiped-source',
+    when: (is) => differsFromReference(is) && isSource(is),
+    verdict: leaveOut('has-data'),
+  },
+  {
+    // The usual case, after a clean stop or a crash.
+    name: 'intact-source',
+    when: (is) => assessDoubt(is) === 'none' && isSource(is),
+    verdict: IN_SYNC,
+  },
+  {
+    // The leg had failed or was resyncing, and only the mirror has written to it.
+    name: 'intact-target',
+    when: (is) => assessDoubt(is) === 'none' && is('bitmap', 'complete'),
+    verdict: BITMAP_RESYNC,
+  },
+  {
+    // The leg was restored from an old image of itself.
+    name: 'older-than-the-bitmap',
+    when: (is) => assessDoubt(is) === 'none',
+    verdict: FULL_RESYNC,
+  },
+  {
+    // The leg was mounted or repaired by fsck while the mirror was stopped, and another leg was not.
+    name: 'doubtful-target',
+    when: (is) => !isSource(is),
+    verdict: (is) => ({ kind: 'full-resync', suspicion: classifySuspicion(is) }),
+  },
+  {
+    // A modified disk appears at boot before the intact one, which it would later overwrite. Only an
+    // operator may choose the modified disk, with `dmio assemble`.
+    name: 'better-source-may-be-absent',
+    when: (is, { kind }) =>
+      kind === 'restart' &&
+      classifySuspicion(is) !== 'touched' &&
+      is('kind', 'local') &&
+      is('peer', 'absent'),
+    verdict: refuse('modified-source'),
+  },
+  {
+    // Every in-sync leg was modified or cannot be probed. The best of them stay in sync despite unknown
+    // facts, because a bad sector must not keep a mirror from starting.
+    name: 'best-remaining-source',
+    when: always,
+    verdict: (is) => ({ kind: 'in-sync', suspicion: classifySuspicion(is) }),
+  },
+];
+
+/** What speaks against a leg's data, from the least to the most. */
+export const DOUBT_ORDER = ['none', 'unprobed', 'modified'] as const;
+/** The evidence that a leg still has the mirror's signatures, from the best to the worst. */
+export const EVIDENCE_ORDER = ['unchanged', 'none', 'written', 'reused'] as const;
+
+/**
+ * What a leg's own facts say at a start. The in-sync legs with the least doubt are the sources, and the
+ * source with the best evidence is the reference.
+ */
+export interface LegRank {
+  readonly kind: 'rank';
+  readonly doubt: (typeof DOUBT_ORDER)[number];
+  readonly evidence: (typeof EVIDENCE_ORDER)[number];
+}
+
+/** Returns the rank of a leg, or the next fact that the rank depends on. */
+export function rankLeg(facts: LegFacts): LegRank | Question {
+  return evaluate<LegRank>(facts, (is) => ({
+    kind: 'rank',
+    doubt: assessDoubt(is),
+    evidence: assessEvidence(is),
+  }));
+}
+
+function assessDoubt(is: Is): LegRank['doubt'] {
+  if (wasWrittenWhileStopped(is) && !wasWrittenByAnotherDaemon(is)) return 'modified';
+  return isUnprobed(is) ? 'unprobed' : 'none';
+}
+
+function assessEvidence(is: Is): LegRank['evidence'] {
+  if (is('tag', 'reused')) return 'reused';
+  if (wasWrittenWhileStopped(is)) return 'written';
+  return is('tag', 'as-left') ? 'unchanged' : 'none';
+}
+
+/** Returns true if the superblocks list the leg as in sync, and no such leg has less doubt. */
+function isSource(is: Is): boolean {
+  return is('state', 'in-sync') && (assessDoubt(is) === 'none' || !is('peer', 'better'));
+}
+
+/** Returns true if nothing proves that the leg's signatures are unchanged, or that they have changed. */
+function needsProbe(is: Is): boolean {
+  const evidence = assessEvidence(is);
+  return evidence === 'none' || evidence === 'written';
+}
+
+/** Returns true if the leg's signatures matter but cannot be read. */
+function isUnprobed(is: Is): boolean {
+  return needsProbe(is) && is('signature', 'unknown');
+}
+
+/** Returns true if the leg's signatures have been read, and are not known to equal the reference's. */
+function differsFromReference(is: Is): boolean {
+  return needsProbe(is) && !is('signature', 'unknown') && !is('contentMatch', 'same');
 }
 
 /**
- * Neither `--force` nor `--size` cuts off recognized content. Data without a signature may be left over
- * from an earlier use, so an explicit size may cut it off, unless `--from` names the leg.
+ * Returns true if anything may have written to the leg since this daemon left it. A usable stamp decides
+ * alone: a change without a write is corruption, which a scrub repairs without discarding the whole leg.
  */
-function refuseTruncation(is: Is, { role, hasExplicitSize }: CreatePurpose): LegVerdict | null {
-  if (is('overhang', 'none')) return null;
-  if (!is('overhang', 'unidentified')) return refuse('too-large');
-  // Damaged metadata of an earlier mirror would be mistaken for data.
-  if ((hasExplicitSize && role !== 'from') || is('superblock', 'damaged')) return null;
-  return is('tail', 'zeros') ? null : refuse('too-large');
-}
-
-/** A missing or empty leg cannot be identical to a leg with data, whatever `--assume-clean` claims. */
-function refuseEmptyLeg(is: Is, { assumeClean }: CreatePurpose): LegVerdict | null {
-  if (!assumeClean || is('emptyLeg', 'none') || is('sample', 'zeros')) return null;
-  return refuse('not-identical');
+function wasWrittenWhileStopped(is: Is): boolean {
+  if (is('stamp', 'same')) return false;
+  return is('stamp', 'changed') || cannotRuleOutWrite(is);
 }
 
 /**
- * A superblock survives wipefs, and usually mkfs and pvcreate too, so it does not prove that a disk still
- * belongs to the mirror. The signatures decide instead: a leg stays in sync only with those of the
- * reference, and no resync destroys a signature that the reference lacks.
+ * Returns true if the writes stem from a dmiod, which has tracked them in the bitmaps. The head is checked
+ * too, because the superblocks can also look newer after a failed write to the state file.
  */
-function decideStart(is: Is, purpose: StartPurpose): LegVerdict {
-  // The holder could be another dmiod that runs the mirror from this leg. Such a daemon records that it
-  // lacks the other legs before it completes a request, so without a newer update, nothing is lost.
-  if (is('state', 'contested')) return is('holder', 'idle') ? leaveOut('in-use') : refuse('in-use');
-  const { doubt, evidence } = computeRank(is, purpose);
-  const isSource = is('state', 'in-sync') && (doubt === 0 || !is('peer', 'better'));
-  if (evidence === 'reused')
-    return isSource && is('reference', 'none') ? refuse('no-source') : leaveOut('has-data');
-  if (purpose.kind !== 'read-only' && evidence !== 'unchanged') {
-    if (is('signature', 'unknown')) {
-      if (!isSource && !is('state', 'inactive')) return leaveOut('unchecked');
-    } else if (!is('signatures', 'same') && (isSource || !is('signatures', 'fewer')))
-      return isSource && is('reference', 'equal') ? refuse('ambiguous') : leaveOut('has-data');
-  }
-  if (doubt === 0) return { kind: isSource ? 'in-sync' : 'bitmap-resync' };
-  const suspicion = doubt === 1 ? 'maybe-corrupt' : classifyWrite(is);
-  if (!isSource) return { kind: 'full-resync', suspicion };
-  if (is('isWiped', 'yes')) return refuse('wiped');
-  const isCertain = suspicion !== 'touched' && is('kind', 'local');
-  if (purpose.kind === 'restart' && isCertain && is('peer', 'absent'))
-    return refuse('modified-source');
-  return { kind: 'in-sync', suspicion };
+function wasWrittenByAnotherDaemon(is: Is): boolean {
+  return (
+    !is('state', 'inactive') && is('hasRunElsewhere', 'yes') && is('head', 'intact', 'no-baseline')
+  );
 }
 
-function computeRank(is: Is, { kind }: StartPurpose): LegRank {
-  // With a usable stamp, a change without a write is corruption, which a scrub repairs without
-  // discarding the rest of the leg.
-  const isWritten = is('stamp', 'changed') || (!is('stamp', 'same') && isHeadSuspect(is));
-  // Another daemon tracks its own writes. The head is checked anyway, because the superblocks can also
-  // look newer after a failed write to the state file.
-  const isTracked = (): boolean =>
-    !is('state', 'inactive') && is('hasRunElsewhere', 'yes') && is('head', 'intact', 'no-baseline');
-  const isModified = (isWritten && !isTracked()) || is('isWiped', 'yes');
-  const doubt = isModified ? 2 : 0;
-  if (kind !== 'read-only' && is('tag', 'reused'))
-    return { kind: 'rank', doubt, evidence: 'reused' };
-  const isAsLeft = !isWritten && (kind === 'read-only' || is('tag', 'as-left'));
-  if (isAsLeft) return { kind: 'rank', doubt, evidence: 'unchanged' };
-  const isUnprobed = !isModified && kind !== 'read-only' && is('signature', 'unknown');
-  return { kind: 'rank', doubt: isUnprobed ? 1 : doubt, evidence: isWritten ? 'written' : 'none' };
-}
-
-/**
- * A program that has held the leg may have written beyond the head. Only if the mirror has left nothing
- * to compare with, as after a crash without checksums, does the write-intent bitmap alone decide.
- */
-function isHeadSuspect(is: Is): boolean {
+/** Returns true if the leg counts as written by another program, although no changed stamp proves that. */
+function cannotRuleOutWrite(is: Is): boolean {
+  // A program that has held the leg may have written beyond the head.
   if (is('stamp', 'held')) return true;
+  // A crash of a mirror without checksums leaves neither a baseline nor a stamp. The write-intent bitmap
+  // then decides alone, because every such crash would otherwise cost a full resync.
   if (is('head', 'no-baseline')) return is('stamp', 'unusable');
-  return !is('head', 'intact');
+  return is('head', 'modified', 'unknown');
 }
 
-function classifyWrite(is: Is): Suspicion {
-  if (is('isWiped', 'yes')) return 'modified';
+/** Returns the suspicion against a leg whose doubt is not `none`. */
+function classifySuspicion(is: Is): Suspicion {
+  if (assessDoubt(is) === 'unprobed') return 'maybe-corrupt';
   if (!is('stamp', 'changed') || is('head', 'unknown')) return 'maybe-corrupt';
   return is('head', 'intact') && is('body', 'intact') ? 'touched' : 'modified';
 }
 
-function decideReAdd(is: Is, purpose: ReAddPurpose): LegVerdict {
-  const { by, hasSuperblocks } = purpose;
-  if (hasSuperblocks && is('superblock', 'unknown')) return refuse('unreachable');
-  if (hasSuperblocks && by !== 'force' && is('superblock', 'foreign'))
-    return refuse('foreign-superblock');
-  const hasOwnSuperblock = hasSuperblocks && is('superblock', 'own');
-  // The superblock of an export that has lost data identifies the leg, but not the content.
-  const isIdentified = hasOwnSuperblock && is('exportData', 'kept');
-  const isBehind = !hasOwnSuperblock || is('newerWrites', 'no');
-  if (!isBehind && by !== 'force' && is('newerWrites', 'yes')) return refuse('newer-writes');
-  if (!isBehind && by === 'automatic') return refuse('unchecked');
-  // A disk that is still broken may answer the other probes from the page cache. Starting a full resync
-  // would discard the out-of-sync bitmap, which is enough once the disk works again.
-  if (by === 'automatic' && hasOwnSuperblock && is('head', 'unknown')) return refuse('unchecked');
-  const isWritten = is('stamp', 'changed') || (hasOwnSuperblock && isHeadSuspect(is));
-  const seemsUnchanged = hasSuperblocks
-    ? isIdentified && isBehind && !isWritten
-    : is('stamp', 'same') && is('exportData', 'kept');
-  const content = seemsUnchanged ? compareReturningLeg(is, purpose) : 'changed';
-  if (content === 'same') return { kind: 'bitmap-resync' };
-  if (content === 'unknown') return refuse('unchecked');
+// An inactive leg that returns to a running mirror. The device at its path may be another one by now.
 
-  const suspicion = is('stamp', 'changed') ? 'modified' : 'maybe-corrupt';
-  const verdict = { ...FULL_RESYNC, suspicion: isWritten ? suspicion : undefined } as const;
-  if (by === 'force') return is('superblock', 'unknown') ? refuse('unreachable') : verdict;
-  // The first sectors of the same device are not compared, because they change during use. An
-  // administrator chooses the name of an export, whereas the kernel renumbers disks.
-  const needsEqualHeads = (): boolean =>
-    !is('match', 'same-uuid') && !is('kind', 'export') && !is('key', 'same');
-  const refusal =
-    (hasSuperblocks ? null : refuseSuperblock(is)) ?? refuseUnlessCopy(is, needsEqualHeads, true);
-  if (refusal?.kind === 'refuse') {
-    const isRepair = by === 'operator' && hasOwnSuperblock && refusal.reason === 'unchecked';
-    return isRepair && is('head', 'unknown') ? verdict : refusal;
-  }
-  // Another device may hold data without a signature. In a mirror without superblocks, the path alone
-  // identifies a leg that has no key.
-  if (by === 'operator' || isIdentified || is('key', 'same')) return verdict;
-  if (!hasSuperblocks && is('key', 'unkeyed')) return verdict;
-  return refuse(is('signature', 'none') && is('sample', 'zeros') ? 'blank' : 'not-the-leg');
-}
+export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
+  {
+    // The server of an export does not answer. Not even --force helps.
+    name: 'unreachable',
+    when: (is) => is('superblock', 'unknown'),
+    verdict: refuse('unreachable'),
+  },
+  {
+    // The path now leads to a leg of another mirror, or the leg has run alone (a split brain).
+    name: 'foreign-superblock',
+    when: (is, { by }) => by !== 'force' && is('superblock', 'foreign'),
+    verdict: refuse('foreign-superblock'),
+  },
+  {
+    // The mirror was started from an old clone of its other leg, so this leg has the newer data.
+    name: 'newer-than-the-mirror',
+    when: (is, { by }) => by !== 'force' && is('superblock', 'own') && is('newerWrites', 'yes'),
+    verdict: refuse('newer-writes'),
+  },
+  {
+    // A disk that is still broken answers some probes from the page cache. A full resync would discard
+    // the out-of-sync bitmap, which is enough once the disk works again, so the daemon tries later.
+    name: 'still-unreadable',
+    when: (is, { by }) =>
+      by === 'automatic' &&
+      is('superblock', 'own') &&
+      (is('newerWrites', 'unknown') || is('head', 'unknown')),
+    verdict: refuse('unchecked'),
+  },
+  {
+    // blkid fails, so the daemon cannot tell whether the resync would destroy a filesystem.
+    name: 'unprobed',
+    when: (is, { by }) => assessReturn(is, by) === 'unknown',
+    verdict: refuse('unchecked'),
+  },
+  {
+    // The usual case: a cable was loose, or a server has restarted.
+    name: 'unchanged',
+    when: (is, { by }) => assessReturn(is, by) === 'unchanged' && is('bitmap', 'complete'),
+    verdict: BITMAP_RESYNC,
+  },
+  {
+    // The leg was restored from an old image of itself, or the mirror has grown without it.
+    name: 'older-than-the-bitmap',
+    when: (is, { by }) => assessReturn(is, by) === 'unchanged',
+    verdict: FULL_RESYNC,
+  },
 
-/** Checks that a file or disk has not been wiped or reused under a superblock that has survived. */
-function compareReturningLeg(
-  is: Is,
-  { by, hasSuperblocks }: ReAddPurpose,
-): 'same' | 'changed' | 'unknown' {
-  if (is('kind', 'export')) return 'same';
-  if (!is('stamp', 'same') && !is('tag', 'as-left')) {
-    const isSame = is('signatures', 'same') && (!hasSuperblocks || is('untrackedHead', 'no'));
-    return isSame ? 'same' : 'changed';
-  }
+  // The leg's data cannot be trusted. The remaining rules decide whether it may be overwritten.
+  {
+    // The operator resolves a split brain, or gives up whatever else is on the leg.
+    name: 'forced',
+    when: (_, { by }) => by === 'force',
+    verdict: overwriteReturningLeg,
+  },
+  {
+    // The failed disk has been given a new filesystem.
+    name: 'other-data',
+    when: (is) => identifyContent(is) === 'other',
+    verdict: refuse('has-data'),
+  },
+  {
+    // A bad sector in the head makes the probes fail, and only a resync rewrites that sector. The leg's
+    // own superblock and the operator's request are then enough.
+    name: 'repair-by-operator',
+    when: (is, { by }) =>
+      by === 'operator' &&
+      is('superblock', 'own') &&
+      identifyContent(is) === 'unknown' &&
+      is('head', 'unknown'),
+    verdict: overwriteReturningLeg,
+  },
+  {
+    // blkid fails for any other reason, so the leg may hold anything.
+    name: 'unidentified-content',
+    when: (is) => identifyContent(is) === 'unknown',
+    verdict: refuse('unchecked'),
+  },
+
+  // The leg has no signature, or only those of the mirror.
+  {
+    // The operator has put a new disk in place of the failed one. This rule also accepts a leg whose
+    // `newerWrites` a bad sector has left unknown, for the reason given in `repair-by-operator`.
+    name: 'chosen-by-operator',
+    when: (_, { by }) => by === 'operator',
+    verdict: overwriteReturningLeg,
+  },
+  {
+    // The same disk returns after someone has mounted it, or the same file after a truncation.
+    name: 'same-device',
+    when: (is) => isIdentifiedBySuperblock(is) || is('key', 'same'),
+    verdict: overwriteReturningLeg,
+  },
+  {
+    // A new disk has received the name of the failed one, but may be meant for something else.
+    name: 'other-blank-device',
+    when: (is) => is('signature', 'none') && is('sample', 'zeros'),
+    verdict: refuse('blank'),
+  },
+  {
+    // Another disk has received that name, and holds a backup or data without a signature.
+    name: 'other-device',
+    when: always,
+    verdict: refuse('not-the-leg'),
+  },
+];
+
+/** Returns `unchanged` if the leg's data is what its superblock describes, and may be resynced. */
+function assessReturn(is: Is, by: AddInitiator): 'unchanged' | 'changed' | 'unknown' {
+  if (!isIdentifiedBySuperblock(is) || !is('newerWrites', 'no')) return 'changed';
+  if (wasWrittenWhileInactive(is)) return 'changed';
+  if (is('kind', 'export')) return 'unchanged';
+
+  // Unless the stamp or the tag rules it out, the leg may have been reused under its superblock.
+  if (!is('stamp', 'same') && !is('tag', 'as-left'))
+    return is('contentMatch', 'same') && is('untrackedHead', 'no') ? 'unchanged' : 'changed';
+
   // Even a leg that is as the mirror left it loses a signature only at an operator's request, because
   // the mirror may be the one that runs on a reused disk.
-  if (by !== 'automatic' || is('signature', 'none')) return 'same';
-  if (is('signature', 'unknown') || is('signatures', 'unknown')) return 'unknown';
-  return is('signatures', 'foreign') ? 'changed' : 'same';
+  if (by !== 'automatic' || is('signature', 'none')) return 'unchanged';
+  if (is('signature', 'unknown') || is('contentMatch', 'unknown')) return 'unknown';
+  return is('contentMatch', 'foreign') ? 'changed' : 'unchanged';
+}
+
+/** Returns true if the leg has its own superblock, and is not an export that has lost data under it. */
+function isIdentifiedBySuperblock(is: Is): boolean {
+  return is('superblock', 'own') && is('exportData', 'kept');
+}
+
+/** Returns true if the leg may have changed since it failed. Its head counts even if the stamp is the same. */
+function wasWrittenWhileInactive(is: Is): boolean {
+  return is('stamp', 'changed') || (is('superblock', 'own') && cannotRuleOutWrite(is));
+}
+
+/** Returns what a full resync would destroy: no signature, a `copy` of the mirror, or `other` data. */
+function identifyContent(is: Is): 'no-signature' | 'copy' | 'other' | 'unknown' {
+  if (is('signature', 'none')) return 'no-signature';
+  if (is('signature', 'unknown') || is('formatMatch', 'unknown')) return 'unknown';
+  if (is('formatMatch', 'other')) return 'other';
+  // A format without a UUID does not identify the data, so the first sectors must be equal. They change
+  // during use, so they are not compared if the device is known to be the leg. An export counts as known,
+  // because an administrator chooses its name, whereas the kernel renumbers disks.
+  if (is('formatMatch', 'same-format') && is('kind', 'local') && !is('key', 'same')) {
+    if (is('startMatch', 'unknown')) return 'unknown';
+    if (is('startMatch', 'different')) return 'other';
+  }
+  if (is('partitionMatch', 'unknown')) return 'unknown';
+  return is('partitionMatch', 'foreign') ? 'other' : 'copy';
+}
+
+/** Returns a full resync, with a suspicion if another program may have written to the leg. */
+function overwriteReturningLeg(is: Is): LegVerdict {
+  if (!wasWrittenWhileInactive(is)) return FULL_RESYNC;
+  return { kind: 'full-resync', suspicion: is('stamp', 'changed') ? 'modified' : 'maybe-corrupt' };
 }

@@ -11,16 +11,14 @@ import type { LegRefusalReason, Refusal } from '../../../core/control/refusal.ts
 import { describeError } from '../../os/system-error.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { readRange } from '../sector-io.ts';
+import { decideLeg, type LegDecision, type LegPurpose } from './decide.ts';
 import {
-  decideLeg,
   FACT_VALUES,
   type FactName,
   type FactValue,
   type LegFacts,
-  type LegPurpose,
-  type LegVerdict,
   type Question,
-} from './decide.ts';
+} from './facts.ts';
 import { probeContent, type Content } from './probe.ts';
 import {
   findForeignSignature,
@@ -42,7 +40,7 @@ export interface LegInspection {
   readonly notes: Partial<Record<FactName | 'error', string>>;
   /** Gathers facts until `rule` asks no more questions, and returns its result. */
   resolve<T extends { kind: string }>(rule: (facts: LegFacts) => T | Question): Promise<T>;
-  decide(purpose: LegPurpose): Promise<LegVerdict>;
+  decide(purpose: LegPurpose): Promise<LegDecision>;
 }
 
 /** Returns the inspection of a leg, which runs a probe only when its fact is needed. */
@@ -69,7 +67,8 @@ export function inspectLeg(path: string, probes: Probes): LegInspection {
       await gather(result.fact);
     }
   };
-  const decide = (purpose: LegPurpose) => resolve<LegVerdict>((known) => decideLeg(known, purpose));
+  const decide = (purpose: LegPurpose) =>
+    resolve<LegDecision>((known) => decideLeg(known, purpose));
   return { path, facts, notes, resolve, decide };
 }
 
@@ -105,23 +104,23 @@ export function createContentProbes(
       const content = await getContent();
       return content === undefined ? 'none' : ['found', content.description];
     },
-    async match() {
+    async formatMatch() {
       const [own, other] = [await getContent(), await probeContent(await getReference())];
       if (own?.id !== other?.id) return 'other';
       if (own?.id !== undefined) return 'same-uuid';
       return own?.description === other?.description ? 'same-format' : 'other';
     },
-    heads: async () =>
+    startMatch: async () =>
       (await haveEqualHeads(device, await getReference())) ? 'equal' : 'different',
-    async partitions() {
+    async partitionMatch() {
       const finding = await compare(listPartitionSignatures);
       return typeof finding === 'string' ? 'known' : finding;
     },
-    signatures: () => compare(listSignatures),
+    contentMatch: () => compare(listSignatures),
   };
 }
 
-/** Returns the fact `signatures` for a leg with the signatures `own`. */
+/** Returns the fact `contentMatch` for a leg with the signatures `own`. */
 export function compareSignatures(
   own: readonly Signature[],
   wanted: readonly Signature[],

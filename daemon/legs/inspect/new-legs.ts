@@ -3,6 +3,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { hasData } from '../erase.ts';
+import type { LegVerdict } from './decide.ts';
 import {
   createContentProbes,
   existingDataError,
@@ -27,15 +28,16 @@ const REPORT_ORDER: readonly LegRefusalReason[] = [
 ];
 
 /**
- * Checks that a new mirror neither overwrites nor truncates data. Writes nothing.
+ * Returns the verdict on each leg of a new mirror, by path. Writes nothing.
  * @throws ControlError with code `would-lose-data`, `no-leg` or `io`
  */
-export async function checkNewMirror(mirror: NewMirror): Promise<void> {
+export async function decideNewLegs(mirror: NewMirror): Promise<ReadonlyMap<string, LegVerdict>> {
   const { spec, legs, from, marked, emptyLegs } = mirror;
   const paths = spec.legs;
   const [first = ''] = paths;
   const isRetry = isPartiallyCreated(marked, paths);
   const getFirst = () => Promise.resolve(legs.getBlockDeviceOrAbsent(first));
+  const verdicts = new Map<string, LegVerdict>();
   const refusals: { readonly order: number; readonly error: ControlError }[] = [];
   for (const path of paths) {
     const getContent = once(() => probeLeg(legs, path));
@@ -44,9 +46,7 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
     const leg = inspectLeg(path, {
       ...createContentProbes(legs, path, getFirst, getContent),
       superblock: () => (isRetry ? 'none' : classifySuperblock(path, metadata)),
-      record: () => 'none',
-      emptyLeg: () =>
-        emptyLegs.length === 0 ? 'none' : emptyLegs[0] === first ? 'first' : 'other',
+      hasEmptyLeg: () => (emptyLegs.length > 0 ? 'yes' : 'no'),
       async sample() {
         if (emptyLegs.includes(path)) return 'zeros';
         const device = legs.getBlockDeviceOrAbsent(path);
@@ -64,6 +64,7 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
       role,
       isReadOnly: legs.isReadOnly,
     });
+    verdicts.set(path, verdict);
     if (verdict.kind !== 'refuse') continue;
     const { reason } = verdict;
     const error = reason === 'too-large' ? sizeRule.toError(leg) : toError(mirror, leg, reason);
@@ -74,6 +75,7 @@ export async function checkNewMirror(mirror: NewMirror): Promise<void> {
   }
   const [refusal] = refusals.toSorted((a, b) => a.order - b.order);
   if (refusal !== undefined) throw refusal.error;
+  return verdicts;
 }
 
 function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason): ControlError {

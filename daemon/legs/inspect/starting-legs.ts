@@ -17,13 +17,14 @@ import { checkContentTag } from '../content-tag.ts';
 import { readLegIdentity } from '../identity.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import {
+  DOUBT_ORDER,
   EVIDENCE_ORDER,
   rankLeg,
-  type FactValue,
   type LegRank,
   type LegVerdict,
   type StartPurpose,
 } from './decide.ts';
+import type { FactValue } from './facts.ts';
 import {
   compareSignatures,
   haveEqualHeads,
@@ -51,8 +52,10 @@ export interface StartingMirror {
   readonly record: Pick<DeviceRecord, 'left' | 'mirror'> | null;
   readonly authoritative: Superblock;
   /** The state that the metadata gives each leg. */
-  readonly planned: readonly LegRecord[];
+  readonly planned: readonly ProposedLeg[];
 }
+
+type ProposedLeg = LegRecord & { readonly canResyncFromBitmap: boolean };
 
 /** The verdict on one leg. `note` explains why a leg is left out. */
 export type StartVerdict = LegVerdict & { readonly note: string };
@@ -134,7 +137,7 @@ class StartInspector {
     }
   }
 
-  private inspect(planned: LegRecord): StartingLeg {
+  private inspect(planned: ProposedLeg): StartingLeg {
     const { legs, authoritative } = this.mirror;
     const { path, state } = planned;
     const device = legs.getBlockDeviceOrAbsent(path);
@@ -145,15 +148,15 @@ class StartInspector {
     const inspection = inspectLeg(path, {
       ...createWriteProbes(this.mirror, planned, device),
       state: () => (state === 'in-sync' || state === 'resyncing' ? state : 'inactive'),
-      isWiped: () => 'no',
+      bitmap: () => (planned.canResyncFromBitmap ? 'complete' : 'incomplete'),
       signature: async () => ((await getSignatures()).length === 0 ? 'none' : 'found'),
-      signatures: async () =>
+      contentMatch: async () =>
         compareSignatures(
           await getSignatures(),
           (await (await this.findReference())?.getSignatures()) ?? [],
         ),
       peer: async () => {
-        if ((await this.rank(leg)).doubt > (await this.findLeastDoubt())) return 'better';
+        if ((await this.rank(leg)).doubt !== (await this.findLeastDoubt())) return 'better';
         return this.absent.length > 0 ? 'absent' : 'none';
       },
       reference: async () => {
@@ -168,7 +171,7 @@ class StartInspector {
   }
 
   private rank({ inspection }: StartingLeg): Promise<LegRank> {
-    return inspection.resolve<LegRank>((facts) => rankLeg(facts, this.mirror.purpose));
+    return inspection.resolve<LegRank>(rankLeg);
   }
 
   private async rankInSyncLegs(): Promise<readonly (LegRank & { readonly leg: StartingLeg })[]> {
@@ -178,8 +181,9 @@ class StartInspector {
     return ranks;
   }
 
-  private async findLeastDoubt(): Promise<number> {
-    return Math.min(...(await this.rankInSyncLegs()).map(({ doubt }) => doubt));
+  private async findLeastDoubt(): Promise<LegRank['doubt'] | undefined> {
+    const ranks = await this.rankInSyncLegs();
+    return DOUBT_ORDER.find((least) => ranks.some(({ doubt }) => doubt === least));
   }
 
   /** Returns the leg with the best evidence among those that stay in sync and can be probed. */
@@ -187,7 +191,7 @@ class StartInspector {
     const [ranks, leastDoubt] = [await this.rankInSyncLegs(), await this.findLeastDoubt()];
     for (const wanted of EVIDENCE_ORDER.filter((evidence) => evidence !== 'reused')) {
       for (const { leg, doubt, evidence } of ranks) {
-        if (doubt > leastDoubt || evidence !== wanted) continue;
+        if (doubt !== leastDoubt || evidence !== wanted) continue;
         if ((await leg.getSignatures().catch(() => null)) !== null) return leg;
       }
     }
@@ -234,7 +238,10 @@ function createWriteProbes(
   device: BlockDevice,
 ): Probes {
   const stamps = Object.values(record?.left ?? {});
-  const digests = stamps.flatMap(({ content }) => content ?? []);
+  // A read-only mirror also stamps the legs that it has found modified, because it cannot resync them.
+  // Its stamps can therefore reveal a later write, but cannot prove that a leg is intact.
+  const proofs = legs.isReadOnly ? [] : stamps;
+  const digests = proofs.flatMap(({ content }) => content ?? []);
   const open = legs.devices.get(path);
   const end = deviceSectors || device.sectors;
   const getHead = once(() => examineHead(device, end, digests));
@@ -243,8 +250,9 @@ function createWriteProbes(
       const current = open && (await readLegIdentity(open).catch(() => undefined));
       // Look up the stamp by key instead of by path, because the legs may have swapped paths.
       const stamp = stamps.find(({ key }) => key === current?.key);
-      if (stamp === undefined) return classifyStamp(record?.left?.[path]);
-      return stamp.written === current?.written ? 'same' : 'changed';
+      if (stamp !== undefined && stamp.written !== current?.written) return 'changed';
+      if (legs.isReadOnly) return 'none';
+      return stamp === undefined ? classifyStamp(record?.left?.[path]) : 'same';
     },
     head: async () => (await getHead()).state,
     body: async () => ((await hasModifiedDataWithStore(device, end)) ? 'modified' : 'intact'),
@@ -261,7 +269,7 @@ function createWriteProbes(
       if (tag === 'other') return 'reused';
       // The tag does not cover partitions.
       if (tag === 'same' && !(await hasPartitions(device).catch(() => true))) return 'as-left';
-      return (await isAsLeft(open, stamps, device)) ? 'as-left' : 'none';
+      return (await isAsLeft(open, proofs, device)) ? 'as-left' : 'none';
     },
   };
 }

@@ -22,7 +22,7 @@ import { RemoteLeg } from '../../remote/leg.ts';
 import type { DeviceRecordWriter, WriteStamp } from '../../state/device-record.ts';
 import { readLegIdentity, type LegIdentity } from '../identity.ts';
 import type { OpenLegs } from '../open-legs.ts';
-import type { FactValue } from './decide.ts';
+import type { FactValue } from './facts.ts';
 import { readContentDigests } from './modified.ts';
 import { hasPartitions } from './signatures.ts';
 
@@ -78,7 +78,8 @@ export async function isAsLeft(
 
 /**
  * Carries the recorded stamps of inactive legs over to a device that is starting, if the leg is missing
- * or among the `suspects`. The other inactive legs are stamped again later.
+ * or among the `suspects`. The other inactive legs are stamped again later. All legs of a read-only
+ * mirror count as inactive here.
  */
 export function restoreInactiveStamps(
   legs: OpenLegs,
@@ -88,7 +89,7 @@ export function restoreInactiveStamps(
 ): void {
   for (const { path, state } of recorded) {
     const stamp = left[path];
-    if (stamp === undefined || isActiveState(state)) continue;
+    if (stamp === undefined || (isActiveState(state) && !legs.isReadOnly)) continue;
     if (!legs.isOpen(path) || suspects.includes(path))
       legs.setWriteStamp(path, { ...legs.writeStamps.get(path), ...stamp });
   }
@@ -108,7 +109,8 @@ export async function saveWriteStamps(
   for (const { path, state, deviceSectors = 0 } of recordWriter.current.mirror?.legs ?? []) {
     if (busy.includes(path)) continue;
     const device = legs.devices.get(path);
-    const isStamped = !isActiveState(state) && legs.writeStamps.has(path);
+    // A read-only mirror cannot resync a modified leg, so a new stamp must not erase the evidence.
+    const isStamped = (!isActiveState(state) || legs.isReadOnly) && legs.writeStamps.has(path);
     if (isStamped || device === undefined || device instanceof RemoteLeg) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
     const reader = legs.getBlockDevice(path) ?? device;

@@ -187,7 +187,9 @@ export class LegOperator {
     // Let the mirror work out from the superblock whether the disk is
     // unchanged. Sometimes roll an unchanged disk back first.
     if (isUnchanged && prng.ratio(1, 8)) sim.native.rollBack(index, prng);
-    const reason = sim.daemon.mirror.checkReturningLeg(leg, sim.native.readMetadata(index));
+    const metadata = sim.native.readMetadata(index);
+    const reason = sim.daemon.superblockStore.findFullResyncReason(leg, metadata);
+    if (reason === null) sim.daemon.superblockStore.adoptSuperblock(leg, metadata);
     if (reason === null && !isUnchanged)
       this.failCheck(`${leg.name} was overwritten, but is accepted as unchanged`);
     if (reason !== null) sim.log(() => `${leg.name} needs a full resync: ${reason}`);

@@ -17,6 +17,7 @@ import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import type { Prng } from '../../support/util/prng.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
+import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import { createSimLoop, type SimClock } from './clock.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import type { SimOptions } from './options.ts';
@@ -24,14 +25,8 @@ import type { SimOptions } from './options.ts';
 /** The mirror options that assembly produces. */
 export type DaemonStart = Pick<
   MirrorOptions,
-  | 'superblockStore'
-  | 'legs'
-  | 'generation'
-  | 'isClean'
-  | 'hasLostWrites'
-  | 'dirtyLog'
-  | 'clearedGeneration'
->;
+  'legs' | 'generation' | 'isClean' | 'hasLostWrites' | 'dirtyLog' | 'clearedGeneration'
+> & { readonly superblockStore: LegSuperblockStore };
 
 /**
  * One run of the daemon, from startup to stop or crash: a mirror, its completion loop, and the
@@ -40,6 +35,7 @@ export type DaemonStart = Pick<
 export class SimDaemon {
   readonly loop: Loop;
   readonly mirror: MirrorDevice;
+  readonly superblockStore: LegSuperblockStore;
   /** True while an option change or a growth is running. */
   isChanging = false;
   /** Client I/O statistics. The simulation records them in place of an NBD export. */
@@ -66,7 +62,9 @@ export class SimDaemon {
     this.options = options;
     this.clock = clock;
     this.onEvent = onEvent;
-    this.mirror = this.createMirror(open(loop));
+    const start = open(loop);
+    this.superblockStore = start.superblockStore;
+    this.mirror = this.createMirror(start);
     this.device = new SuspendableDevice(
       'sim',
       new MirrorTarget(this.mirror),

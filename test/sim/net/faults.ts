@@ -73,9 +73,12 @@ export class NetworkFaults {
     // startup may have a larger block size than the mirror now uses.
     if (validateLegDevice(mirror, at(sim.disks, disk)) !== null) return false;
     sim.log(() => `net: ${leg.name} is re-added, ${leg.outOfSync.count} regions out of sync`);
+    const { superblockStore } = sim.daemon;
+    const metadata = sim.native.readMetadata(disk);
     const isUnchanged =
       site.inheritedFingerprints.length > 0 &&
-      mirror.checkReturningLeg(leg, sim.native.readMetadata(disk)) === null;
+      superblockStore.findFullResyncReason(leg, metadata) === null;
+    if (isUnchanged) superblockStore.adoptSuperblock(leg, metadata);
     if (leg.device !== null) leg.detachDevice();
     sim.present = sim.present.map((isPresent, i) => isPresent || i === disk);
     sim.attached.add(leg.name);

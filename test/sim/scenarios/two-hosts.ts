@@ -665,7 +665,9 @@ class MirrorInstance {
    */
   private reAdd(mirror: MirrorDevice, leg: Leg, metadata: LegMetadata): void {
     const { resyncingLegs } = this.cluster;
-    const lineage = this.store?.getLineage(leg.uuid ?? '') ?? null;
+    const { store } = this;
+    if (store === null) throw new Error('the mirror has not been started');
+    const lineage = store.getLineage(leg.uuid ?? '');
     const onLeg = metadata.kind === 'superblock' ? metadata.superblock : null;
     const divergence =
       metadata.kind === 'superblock' && lineage !== null
@@ -686,7 +688,8 @@ class MirrorInstance {
         throw new SimFailure('split brain', `leg ${leg.name} ${divergence}`);
       resyncingLegs.add(leg.name);
     }
-    const fullResyncReason = mirror.checkReturningLeg(leg, metadata);
+    const fullResyncReason = store.findFullResyncReason(leg, metadata);
+    if (fullResyncReason === null) store.adoptSuperblock(leg, metadata);
     // Fail if the leg needs a full resync, unless it was disconnected again during a resync. Such a
     // leg may look as if it had been restored from an old image.
     if (fullResyncReason !== null && !resyncingLegs.has(leg.name))

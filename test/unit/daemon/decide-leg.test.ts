@@ -1,14 +1,22 @@
 // Tests `decideLeg` for every purpose and every combination of facts. A "case" holds only the facts that
 // the decision has asked for, so it stands for all values of the other facts.
-import { decideLeg, FACT_VALUES } from '../../../daemon/legs/inspect/decide.ts';
-import type { CreatePurpose, FactName, LegFacts } from '../../../daemon/legs/inspect/decide.ts';
-import type { LegPurpose, LegVerdict } from '../../../daemon/legs/inspect/decide.ts';
+import {
+  ADD_RULES,
+  CREATE_RULES,
+  decideLeg,
+  RE_ADD_RULES,
+  START_RULES,
+  type CreatePurpose,
+  type LegDecision,
+  type LegPurpose,
+} from '../../../daemon/legs/inspect/decide.ts';
+import { FACT_VALUES, type FactName, type LegFacts } from '../../../daemon/legs/inspect/facts.ts';
 import { inspectLeg } from '../../../daemon/legs/inspect/inspect.ts';
 
 interface Case {
   readonly purpose: LegPurpose;
   readonly facts: LegFacts;
-  readonly verdict: LegVerdict;
+  readonly verdict: LegDecision;
 }
 
 const BOOLEANS = [false, true];
@@ -27,11 +35,9 @@ const PURPOSES: readonly LegPurpose[] = [
     .flatMap((purpose) => BOOLEANS.map((assumeClean) => ({ ...purpose, assumeClean })))
     .flatMap((purpose) => BOOLEANS.map((hasExplicitSize) => ({ ...purpose, hasExplicitSize })))
     .flatMap((purpose) => BOOLEANS.map((isReadOnly) => ({ ...purpose, isReadOnly }))),
-  ...(['assemble', 'restart', 'read-only'] as const).map((kind) => ({ kind })),
+  ...(['assemble', 'restart'] as const).map((kind) => ({ kind })),
   ...INITIATORS.map((by) => ({ kind: 'add', by }) as const),
-  ...INITIATORS.flatMap((by) =>
-    BOOLEANS.map((hasSuperblocks) => ({ kind: 're-add', by, hasSuperblocks }) as const),
-  ),
+  ...INITIATORS.map((by) => ({ kind: 're-add', by }) as const),
 ];
 
 /** Returns every case that agrees with `facts`, by giving each answer to each question. */
@@ -50,15 +56,15 @@ const isForced = ({ purpose }: Case): boolean => 'by' in purpose && purpose.by =
 const isStart = ({ purpose }: Case): boolean => !('by' in purpose);
 const isTrusted = ({ verdict }: Case): boolean =>
   verdict.kind === 'bitmap-resync' || verdict.kind === 'in-sync';
-/** Nothing is written to a read-only leg, or to an inactive leg before its re-add. */
-const isOverwritten = ({ verdict, facts, purpose }: Case): boolean =>
-  verdict.kind === 'full-resync' && facts.state !== 'inactive' && purpose.kind !== 'read-only';
+/** Nothing is written to an inactive leg before its re-add. */
+const isOverwritten = ({ verdict, facts }: Case): boolean =>
+  verdict.kind === 'full-resync' && facts.state !== 'inactive';
 const getPermission = (one: Case): number => (isTrusted(one) ? 2 : Number(isOverwritten(one)));
 
 const countUnknown = ({ facts }: Case): number =>
   Object.values(facts).filter((value) => value === 'unknown').length;
 
-/** The two exceptions that decide.ts describes. */
+/** The exceptions that decide.ts describes. */
 const isBestSource = ({ facts, verdict }: Case): boolean =>
   verdict.kind === 'in-sync' && verdict.suspicion !== undefined && facts.peer !== 'better';
 const isRepair = ({ purpose, facts, verdict }: Case): boolean =>
@@ -76,6 +82,18 @@ function expectAll(isSelected: (one: Case) => boolean, holds: (one: Case) => boo
 }
 
 describe('for all purposes and facts', () => {
+  it.each([
+    ['create', CREATE_RULES],
+    ['add', ADD_RULES],
+    ['restart', START_RULES],
+    ['re-add', RE_ADD_RULES],
+  ] as const)('each rule for a %s has its own name and decides some case', (kind, rules) => {
+    const used = CASES.filter(({ purpose }) => purpose.kind === kind).map(
+      ({ verdict }) => verdict.rule,
+    );
+    expect([...new Set(used)].sort()).toEqual(rules.map(({ name }) => name).sort());
+  });
+
   it('an unknown fact permits no more than any known value, unless --force is given', () => {
     expectAll(
       (one) => getPermission(one) > 0 && !isForced(one) && !isBestSource(one) && !isRepair(one),
@@ -86,7 +104,7 @@ describe('for all purposes and facts', () => {
           .flatMap((facts) => listCases(one.purpose, facts))
           .filter((other) => countUnknown(other) < countUnknown(one))
           // A leg with fewer signatures cannot be a source, but a resync destroys nothing on it.
-          .filter((other) => !(isOverwritten(one) && other.facts.signatures === 'fewer'))
+          .filter((other) => !(isOverwritten(one) && other.facts.contentMatch === 'fewer'))
           .every((other) => getPermission(other) >= getPermission(one)),
     );
   });
@@ -98,14 +116,16 @@ describe('for all purposes and facts', () => {
     );
   });
 
-  it('a returning leg keeps its data only if its superblock or its stamp identifies it', () => {
+  it('a returning leg keeps its data only if its superblock identifies it', () => {
     expectAll(
       (one) => one.purpose.kind === 're-add' && isTrusted(one),
       ({ facts }) =>
         facts.exportData === 'kept' &&
         facts.stamp !== 'changed' &&
         facts.stamp !== 'held' &&
-        (facts.superblock === 'own' ? facts.newerWrites === 'no' : facts.stamp === 'same'),
+        facts.superblock === 'own' &&
+        facts.newerWrites === 'no' &&
+        facts.bitmap === 'complete',
     );
   });
 
@@ -115,7 +135,6 @@ describe('for all purposes and facts', () => {
       ({ facts }) =>
         facts.head !== 'modified' &&
         facts.tag !== 'reused' &&
-        facts.isWiped === 'no' &&
         (facts.hasRunElsewhere === 'yes' || (facts.stamp !== 'changed' && facts.stamp !== 'held')),
     );
   });
@@ -124,11 +143,16 @@ describe('for all purposes and facts', () => {
     expectAll(
       (one) => isOverwritten(one) && !isForced(one) && !isRepair(one),
       (one) => {
-        const { signature, signatures, match, partitions, heads, tag } = one.facts;
+        const { signature, contentMatch, formatMatch, partitionMatch, startMatch, tag } = one.facts;
+        // A leg that only the bitmap keeps from being trusted is a copy of the mirror.
+        if (one.facts.bitmap === 'incomplete')
+          return (
+            decideLeg({ ...one.facts, bitmap: 'complete' }, one.purpose).kind === 'bitmap-resync'
+          );
         if (isStart(one))
-          return signatures === 'same' || signatures === 'fewer' || tag === 'as-left';
-        const isCopy = match?.startsWith('same') === true && heads !== 'different';
-        return signature === 'none' || (isCopy && partitions !== 'foreign');
+          return contentMatch === 'same' || contentMatch === 'fewer' || tag === 'as-left';
+        const isCopy = formatMatch?.startsWith('same') === true && startMatch !== 'different';
+        return signature === 'none' || (isCopy && partitionMatch !== 'foreign');
       },
     );
   });
@@ -146,7 +170,7 @@ describe('for all purposes and facts', () => {
     expectAll(
       (one) =>
         one.purpose.kind === 're-add' && one.purpose.by === 'automatic' && isOverwritten(one),
-      ({ facts }) => facts.superblock === 'own' || facts.key === 'same' || facts.key === 'unkeyed',
+      ({ facts }) => facts.superblock === 'own' || facts.key === 'same',
     );
   });
 
@@ -168,24 +192,16 @@ describe('for all purposes and facts', () => {
   });
 });
 
-const START = { state: 'in-sync', hasRunElsewhere: 'no', isWiped: 'no', kind: 'local' } as const;
+const START = { state: 'in-sync', hasRunElsewhere: 'no', kind: 'local' } as const;
 const AFTER_CRASH = { ...START, stamp: 'none', head: 'intact', tag: 'none' } as const;
 const WRITTEN = { ...AFTER_CRASH, stamp: 'changed', head: 'modified', signature: 'found' } as const;
 const OWN = { kind: 'local', superblock: 'own', exportData: 'kept', newerWrites: 'no' } as const;
-const UNTOUCHED = { ...OWN, stamp: 'same', head: 'intact' } as const;
+const UNTOUCHED = { ...OWN, stamp: 'same', head: 'intact', bitmap: 'complete' } as const;
 const BLANK = { superblock: 'none', stamp: 'none', signature: 'none' } as const;
-const NEW_LEG = {
-  superblock: 'none',
-  record: 'none',
-  emptyLeg: 'none',
-} as const;
+const NEW_LEG = { superblock: 'none' } as const;
 const FORCE = { ...CREATE, by: 'force' } as const;
 const RESTART = { kind: 'restart' } as const;
-const reAdd = (by: (typeof INITIATORS)[number], hasSuperblocks = true): LegPurpose => ({
-  kind: 're-add',
-  by,
-  hasSuperblocks,
-});
+const reAdd = (by: (typeof INITIATORS)[number]): LegPurpose => ({ kind: 're-add', by });
 
 // prettier-ignore
 const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
@@ -193,20 +209,20 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a filesystem on a new leg', CREATE, { ...NEW_LEG, signature: 'found' }, 'refuse has-data'],
   ['a filesystem on a new leg, with --force', FORCE, NEW_LEG, 'full-resync'],
   ['data without a signature', CREATE, { ...NEW_LEG, signature: 'none', sample: 'data' }, 'refuse has-data'],
-  ['a stale first leg', { ...CREATE, role: 'from' }, { record: 'stale' }, 'refuse stale-source'],
   ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { overhang: 'content' }, 'refuse too-large'],
   ['an added leg on which blkid fails', { kind: 'add', by: 'operator' }, { ...BLANK, signature: 'unknown' }, 'refuse unchecked'],
   ['a leg after a clean stop', RESTART, { ...START, stamp: 'same', tag: 'as-left' }, 'in-sync'],
-  ['a leg after a crash', RESTART, { ...AFTER_CRASH, signature: 'found', signatures: 'same' }, 'in-sync'],
-  ['two filesystems after a crash', RESTART, { ...AFTER_CRASH, signature: 'found', signatures: 'foreign', reference: 'equal' }, 'refuse ambiguous'],
+  ['a leg after a crash', RESTART, { ...AFTER_CRASH, signature: 'found', contentMatch: 'same' }, 'in-sync'],
+  ['two filesystems after a crash', RESTART, { ...AFTER_CRASH, signature: 'found', contentMatch: 'foreign', reference: 'equal' }, 'refuse ambiguous'],
   ['an unreadable leg after a crash', RESTART, { ...AFTER_CRASH, signature: 'unknown', peer: 'better' }, 'leave-out unchecked'],
-  ['a leg that was mounted', RESTART, { ...WRITTEN, signatures: 'same', peer: 'better' }, 'full-resync'],
-  ['a leg with a new filesystem', RESTART, { ...WRITTEN, signatures: 'foreign', peer: 'better' }, 'leave-out has-data'],
-  ['a modified leg whose peer is absent', RESTART, { ...WRITTEN, signatures: 'same', peer: 'absent' }, 'refuse modified-source'],
-  ['the same leg, named by an operator', { kind: 'assemble' }, { ...WRITTEN, signatures: 'same', peer: 'absent' }, 'in-sync'],
+  ['a leg that was mounted', RESTART, { ...WRITTEN, contentMatch: 'same', peer: 'better' }, 'full-resync'],
+  ['a leg with a new filesystem', RESTART, { ...WRITTEN, contentMatch: 'foreign', peer: 'better' }, 'leave-out has-data'],
+  ['a modified leg whose peer is absent', RESTART, { ...WRITTEN, contentMatch: 'same', peer: 'absent' }, 'refuse modified-source'],
+  ['the same leg, named by an operator', { kind: 'assemble' }, { ...WRITTEN, contentMatch: 'same', peer: 'absent' }, 'in-sync'],
   ['a held leg with a newer superblock', RESTART, { state: 'contested', holder: 'running' }, 'refuse in-use'],
   ['an untouched leg', reAdd('operator'), UNTOUCHED, 'bitmap-resync'],
-  ['an untouched leg with another filesystem', reAdd('automatic'), { ...UNTOUCHED, signature: 'found', signatures: 'foreign', match: 'other' }, 'refuse has-data'],
+  ['an untouched leg with another filesystem', reAdd('automatic'), { ...UNTOUCHED, signature: 'found', contentMatch: 'foreign', formatMatch: 'other' }, 'refuse has-data'],
+  ['an old image of the leg', reAdd('operator'), { ...UNTOUCHED, bitmap: 'incomplete' }, 'full-resync'],
   ['a split brain', reAdd('operator'), { superblock: 'foreign' }, 'refuse foreign-superblock'],
   ['an unreadable leg', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'refuse unchecked'],
   ['an unreadable leg whose first blocks are cached', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'none' }, 'refuse unchecked'],
@@ -215,8 +231,6 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a new disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'zeros' }, 'refuse blank'],
   ['a replaced disk, for an operator', reAdd('operator'), BLANK, 'full-resync'],
   ['a leg without superblock and key', reAdd('automatic'), { ...BLANK, key: 'unkeyed', sample: 'data' }, 'refuse not-the-leg'],
-  ['the same with external metadata', reAdd('automatic', false), { ...BLANK, key: 'unkeyed' }, 'full-resync'],
-  ['an unchanged export with external metadata', reAdd('automatic', false), { kind: 'export', stamp: 'same', exportData: 'kept' }, 'bitmap-resync'],
 ];
 
 it.each(EXAMPLES)('decides on %s', (_, purpose, facts, expected) => {
@@ -231,10 +245,10 @@ it('runs each probe once and only if it is needed, and takes a failure for unkno
     superblock: () => (calls.push('superblock'), 'none'),
     signature: () => (calls.push('signature'), Promise.reject(new Error('blkid crashed'))),
   });
-  expect(await leg.decide({ kind: 'add', by: 'force' })).toEqual({ kind: 'full-resync' });
+  expect(await leg.decide({ kind: 'add', by: 'force' })).toMatchObject({ kind: 'full-resync' });
   expect(calls).toEqual([]);
   for (const _ of [1, 2])
-    expect(await leg.decide({ kind: 'add', by: 'operator' })).toEqual({
+    expect(await leg.decide({ kind: 'add', by: 'operator' })).toMatchObject({
       kind: 'refuse',
       reason: 'unchecked',
     });

@@ -113,9 +113,9 @@ it('requires a full resync of a leg whose superblock predates a resize', () => {
   const fixture = new NativeFixture(10);
   const metadata = readSuperblock(fixture, 1);
   const leg = at(fixture.mirror.legs, 1);
-  expect(fixture.mirror.checkReturningLeg(leg, metadata)).toBeNull();
+  expect(fixture.store?.findFullResyncReason(leg, metadata)).toBeNull();
   const superblock = { ...metadata.superblock, dataSectors: metadata.superblock.dataSectors - 8 };
-  expect(fixture.mirror.checkReturningLeg(leg, { ...metadata, superblock })).toContain(
+  expect(fixture.store?.findFullResyncReason(leg, { ...metadata, superblock })).toContain(
     'predates a resize',
   );
 });

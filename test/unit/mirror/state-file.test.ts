@@ -98,7 +98,6 @@ describe('RollbackGuardStore', () => {
       next: {} as Partial<Superblock>,
       attach: () => undefined,
       drain: (done: () => void) => done(),
-      checkReturningLeg: () => null,
       commit(_: SuperblockUpdate, done: (errno: number) => void): void {
         const sequence = (legStore.lastWritten?.sequence ?? 0) + 1;
         if (legStore.errno === 0)

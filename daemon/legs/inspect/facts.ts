@@ -1,0 +1,113 @@
+/**
+ * The facts about a leg on which decide.ts bases its verdicts. Most facts cost a read or a process, so a
+ * decision asks for them one at a time, and inspect.ts runs the probes. A failed probe yields `unknown`.
+ */
+
+/**
+ * The values of each fact. The "reference" is the leg whose content counts as the mirror's, and a
+ * "signature" is what blkid recognizes, such as a filesystem or a partition table.
+ */
+export const FACT_VALUES = {
+  // What the leg is.
+
+  kind: ['local', 'export'],
+  /** `own` fits the history of this leg in this mirror. `foreign` includes a split brain. */
+  superblock: ['none', 'own', 'foreign', 'damaged', 'unknown'],
+  /** Whether the mirror's bitmaps list every write since the superblock that is now on the leg. */
+  bitmap: ['complete', 'incomplete'],
+  /** The persistent key (identity.ts), compared with that of the leg that was at this path. */
+  key: ['same', 'other', 'unkeyed', 'unknown'],
+
+  // What the leg holds.
+
+  signature: ['none', 'found', 'unknown'],
+  /** Samples of the raw content. */
+  sample: ['zeros', 'data', 'skipped', 'unknown'],
+
+  // How the leg compares with the reference.
+
+  /** The signature of the leg as a whole. `same-format` applies to a format that has no UUID. */
+  formatMatch: ['same-uuid', 'same-format', 'other', 'unknown'],
+  /** The first 68 KiB, byte by byte. */
+  startMatch: ['equal', 'different', 'unknown'],
+  /** `foreign` if the leg has a partition, or a signature in one, that the reference lacks. */
+  partitionMatch: ['known', 'foreign', 'unknown'],
+  /** All signatures of the leg and of its partitions. `foreign` if the reference lacks one of them. */
+  contentMatch: ['same', 'fewer', 'foreign', 'unknown'],
+
+  // Whether another program has written to the leg since the mirror left it.
+
+  /**
+   * The write stamp: a file's timestamp or a disk's write counter. `held`: another program has had the
+   * leg open. `unusable`: a reboot has reset the counter. `none`: a crash has left no stamp.
+   */
+  stamp: ['same', 'changed', 'held', 'unusable', 'none'],
+  /** The first 2 MiB, compared with the digest or the checksums that the mirror left. */
+  head: ['intact', 'no-baseline', 'modified', 'unknown'],
+  /** The data beyond the head, which is examined only if the fate of snapshots depends on it. */
+  body: ['intact', 'modified', 'unknown'],
+  /** What the content tag (content-tag.ts), the stamp or the digest proves about the leg's signatures. */
+  tag: ['as-left', 'none', 'reused'],
+
+  // For a new mirror.
+
+  /** Whether any leg of the mirror was missing or empty before the command. */
+  hasEmptyLeg: ['no', 'yes'],
+  /** What the leg holds beyond the end of the new device (size-rule.ts). `content` has a signature. */
+  overhang: ['none', 'unidentified', 'content', 'unknown'],
+  /** The raw content of an unidentified overhang. */
+  tail: ['zeros', 'data', 'unknown'],
+
+  // For a mirror that starts.
+
+  /**
+   * The state that the authoritative superblock gives the leg (select-superblock.ts). A `contested` leg
+   * could not be opened, because an unidentified process holds it.
+   */
+  state: ['in-sync', 'resyncing', 'inactive', 'contested'],
+  /** `running` if the superblock of a contested leg has an update that the open legs lack. */
+  holder: ['idle', 'running', 'unknown'],
+  /** Whether the superblocks suggest that a daemon has run the mirror since the state file was written. */
+  hasRunElsewhere: ['no', 'yes'],
+  /** `better`: another in-sync leg has less doubt (`rankLeg`). `absent`: none has, but one is missing. */
+  peer: ['better', 'absent', 'none'],
+  /** Whether the reference has better evidence (`rankLeg`) than this leg. `none`: no leg qualifies. */
+  reference: ['better', 'equal', 'none'],
+
+  // For a re-add.
+
+  /** Whether an export still has what it held. A local leg counts as `kept`. */
+  exportData: ['kept', 'lost', 'unknown'],
+  /** Whether the leg has writes that the mirror lacks, because the mirror was started from a clone. */
+  newerWrites: ['no', 'yes', 'unknown'],
+  /** Whether the head has data that the mirror's bitmaps do not explain. */
+  untrackedHead: ['no', 'yes', 'unknown'],
+} as const;
+
+export type FactName = keyof typeof FACT_VALUES;
+export type FactValue<F extends FactName> = (typeof FACT_VALUES)[F][number];
+/** The facts that have been gathered so far. */
+export type LegFacts = { [F in FactName]?: FactValue<F> };
+
+/** Tests whether a fact has one of the values. */
+export type Is = <F extends FactName>(fact: F, ...values: readonly FactValue<F>[]) => boolean;
+
+/** The decision needs a fact that has not been gathered yet. */
+export interface Question {
+  readonly kind: 'ask';
+  readonly fact: FactName;
+}
+
+/**
+ * Returns the result of `decide`, unless that function has tested a fact that has not been gathered. The
+ * result is then discarded, and the first such fact is returned as a question.
+ */
+export function evaluate<T>(facts: LegFacts, decide: (is: Is) => T): T | Question {
+  const missing: FactName[] = [];
+  const result = decide((fact, ...values) => {
+    if (facts[fact] === undefined) missing.push(fact);
+    return values.some((value) => value === facts[fact]);
+  });
+  const [fact] = missing;
+  return fact === undefined ? result : { kind: 'ask', fact };
+}
