@@ -102,7 +102,10 @@ function formatRestoreHint(device: DeviceStatus): readonly string[] {
 function listRestoreArgs(device: DeviceStatus): readonly string[] | null {
   const { name, forward, leg, metadata, readOnly } = device;
   if (forward !== undefined) return ['create', name, '--forward', forward.host];
-  const legs = device.legs.filter(({ state }) => state === 'in-sync');
+  // In a read-only mirror, a leg is reported as resyncing only because of bad blocks.
+  const legs = device.legs.filter(
+    ({ state }) => state === 'in-sync' || (readOnly && state === 'resyncing'),
+  );
   const paths = leg === undefined ? legs.map((one) => one.leg) : [leg];
   if (paths.length === 0) return null;
   const size = ['--size', String(device.sizeBytes)];

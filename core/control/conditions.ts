@@ -224,7 +224,7 @@ function* checkRedundancy(
   const { legs, resync, state } = device;
   const name = shellQuote(device.name);
   const healthy = getHealthyLegs(device);
-  const targets = legs.filter((leg) => leg.state === 'resyncing');
+  const targets = legs.filter((leg) => leg.state === 'resyncing' && !device.readOnly);
   const severity = healthy.length < 2 ? 'critical' : 'warning';
   for (const status of legs) {
     const { leg } = status;
@@ -270,6 +270,11 @@ function* checkRedundancy(
 function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegStatus): Advice {
   if (state === 'in-sync')
     return advise(`leg ${leg} is unreachable. Check its server and the network`);
+  // Only in a read-only mirror does a leg that needs a resync count as out of service.
+  if (state === 'resyncing')
+    return advise(
+      `leg ${leg} has corrupt or unreadable blocks, which are read from another leg. To repair them, remove the device, start it without the read-only option, and scrub it`,
+    );
   const event = `${state === 'failed' ? 'has' : 'is'} ${state}${reason === null ? '' : ` (${reason.replaceAll(leg, 'it')})`}`;
   const what = `leg ${leg} ${cause?.code === 'failed-manually' ? 'was failed manually' : event}`;
   const formatReAdd = (path: string): string => `dmio leg re-add ${name} ${shellQuote(path)}`;

@@ -288,7 +288,9 @@ function describeLegFailure(event: Extract<EventData, { kind: 'leg-failed' }>): 
 }
 
 function describeCorruption(event: Extract<EventData, { kind: 'leg-corruption' }>): string {
-  const repair = event.isRepairable ? 'repairing from another leg' : 'no other leg has a good copy';
+  const repair = event.isRepairable
+    ? 'another leg has a good copy'
+    : 'no other leg has a good copy';
   const cause =
     event.mayBeInterruptedWrite === true ? ', from corruption or an interrupted write' : '';
   return `leg ${event.leg} has a checksum mismatch at sector ${event.sector}${cause}; ${repair}`;

@@ -124,9 +124,10 @@ function getReportedErrors(leg: Leg): LegErrors {
 
 function computeMirrorState(mirror: MirrorDevice): MirrorState {
   if (mirror.isBroken) return 'failed';
-  if (mirror.regionStates.inconsistent.count > 0) return 'resyncing';
-  if (mirror.legs.some((leg) => leg.reportedState === 'resyncing')) return 'resyncing';
-  if (!mirror.limits.readOnly && mirror.legs.some((leg) => leg.awaitsCheck)) return 'resyncing';
+  const needsResync =
+    mirror.regionStates.inconsistent.count > 0 ||
+    mirror.legs.some((leg) => leg.reportedState === 'resyncing' || leg.awaitsCheck);
+  if (needsResync) return mirror.limits.readOnly ? 'degraded' : 'resyncing';
   const isFullyRedundant =
     mirror.legs.length > 1 && mirror.legs.every((leg) => leg.reportedState === 'in-sync');
   return isFullyRedundant ? 'in-sync' : 'degraded';

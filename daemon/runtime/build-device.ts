@@ -168,6 +168,8 @@ export function buildDevice(
 function chooseStoreStart(plan: MirrorPlan | null): StoreStart {
   if (plan === null || plan.isStoreNew === true) return 'none';
   if (plan.assembly.authoritative.originSectors === 0) return 'none';
+  // A read-only mirror cannot change its store. Its status reports a suspect leg instead.
+  if (plan.approval.isReadOnly) return 'open';
   if (plan.inheritedStore !== undefined) return plan.inheritedStore;
   // A write that bypassed the snapshot layer has changed the snapshots, and was not tracked.
   if (plan.approval.keepsChangedContent) return 'discard';

@@ -33,8 +33,9 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
     beforeEach(async () => {
       await start();
       // Reads go to a.img for as long as the mirror trusts that leg.
-      await create('--write-mostly', 'b.img');
+      await create('--write-mostly', 'b.img', '--snapshot-space', '32M');
       await write(7, 0, 8);
+      await ok('snapshot create data@before');
       await ok('remove data');
     });
 
@@ -86,11 +87,14 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       expect(readLegs().equals(before)).toBe(true);
     });
 
-    it('is not healthy after it has found a single corrupt block', async () => {
+    it('is degraded after a single corrupt block, because no resync will follow', async () => {
       overwrite('a.img', 4 * MIB, 'corrupt');
       await startReadOnly();
       await expectPattern(7, 4, 1);
-      await expectUnhealthy();
+      expect(await status()).toMatchObject({
+        state: 'degraded',
+        conditions: [{ code: 'leg-down', command: null }],
+      });
     });
 
     it('uses both legs if the head of each is damaged', async () => {
