@@ -16,7 +16,7 @@ import type { AttachedDevice } from './attach-state.ts';
 import type { IoErrors } from './io-errors.ts';
 import { Socket } from 'node:net';
 import { CLIENT_FLAG, OPTION, OPTION_MAGIC } from '../../core/nbd/proto.ts';
-import { getStreamFds } from '../net/socket-handoff.ts';
+import { getSocketFd } from '../net/socket-handoff.ts';
 import { systemCalls } from '../os/syscalls.ts';
 
 /**
@@ -266,7 +266,7 @@ export class Reconnector {
     while (opened.length < count) {
       const connection = await openLoopbackConnection(exportName, (socket) => {
         void server
-          .serve(socket, socket, nbdPath(index))
+          .serve(socket, nbdPath(index))
           .then((byRequest) => this.onConnectionClosed(byRequest));
       });
       if (connection === null) break;
@@ -321,7 +321,7 @@ async function openLoopbackConnection(
   const negotiation = handshake(socket, exportName);
   serve(new Socket({ fd: serverFd, readable: true, writable: true, allowHalfOpen: true }));
   const isNegotiated = await negotiation;
-  const fd = getStreamFds(socket, socket)?.input;
+  const fd = getSocketFd(socket);
   if (!isNegotiated || fd === undefined) {
     socket.destroy();
     return null;

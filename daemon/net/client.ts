@@ -6,7 +6,7 @@ import type { Socket } from 'node:net';
 import { systemCalls, type PeerCredentials } from '../os/syscalls.ts';
 import { PEER_KEY_IDENTITY } from '../tls/credentials.ts';
 import type { TlsPeer } from '../tls/handshake.ts';
-import { getStreamFds } from './socket-handoff.ts';
+import { getSocketFd } from './socket-handoff.ts';
 
 /** What the server knows about a client. For the kind `internal`, see `isInternalClient`. */
 export interface ClientIdentity {
@@ -78,7 +78,7 @@ export function identifyClient(socket: Socket): ClientIdentity {
     const address = remoteAddress.replace(/^::ffff:(?=\d+\.)/i, '').replace(/%.*$/, '');
     return { kind: 'tcp', address, credentials: null, tls: null };
   }
-  const fd = getStreamFds(socket, socket)?.input;
+  const fd = getSocketFd(socket);
   const credentials = fd === undefined ? null : systemCalls().peerCredentials(fd);
   return { kind: 'unix', address: null, credentials: credentials ?? null, tls: null };
 }

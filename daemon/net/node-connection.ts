@@ -14,7 +14,7 @@
  * A request holds a slot of the arena until its reply has been written.
  */
 
-import type { Readable, Writable } from 'node:stream';
+import type { Socket } from 'node:net';
 
 import { assert } from '../../core/base/assert.ts';
 import type { Log } from '../../core/base/ports.ts';
@@ -37,7 +37,7 @@ import type { ClientIdentity } from './client.ts';
 import type { ServerLimits } from './limits.ts';
 import {
   countFlushedBytes,
-  getStreamFds,
+  getSocketFd,
   QUIESCE,
   THREAD_FAILED_REASON,
   isHandoffTarget,
@@ -116,8 +116,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   readonly closed: Promise<boolean>;
 
   private resolveClosed: (byRequest: boolean) => void = () => undefined;
-  private readonly input: Readable;
-  private readonly output: Writable;
+  private readonly socket: Socket;
   identity: ClientIdentity;
   /** The result of the handshake, or undefined until the client has selected an export. */
   negotiated: NegotiatedOptions | undefined;
@@ -156,15 +155,8 @@ export class NodeConnection implements SessionStream, ByteSink {
   /** The number of replies in the write that is in flight, or 0 if there is no such write. */
   private repliesInFlight = 0;
 
-  constructor(
-    input: Readable,
-    output: Writable,
-    peer: string,
-    identity: ClientIdentity,
-    context: ConnectionContext,
-  ) {
-    this.input = input;
-    this.output = output;
+  constructor(socket: Socket, peer: string, identity: ClientIdentity, context: ConnectionContext) {
+    this.socket = socket;
     this.peer = peer;
     this.identity = identity;
     this.context = context;
@@ -173,7 +165,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     });
     this.handshakeTimer = this.startHandshakeTimer();
     this.handshake = new ServerHandshake(context.exports, this, context.rulesFor(this));
-    this.attachStreams();
+    this.attachSocket();
   }
 
   private startHandshakeTimer(): NodeJS.Timeout {
@@ -185,27 +177,18 @@ export class NodeConnection implements SessionStream, ByteSink {
     }, handshakeTimeoutMs);
   }
 
-  /**
-   * Installs the event handlers on `input` and `output`. An error or an unexpected close of either
-   * stream drops the connection.
-   */
-  private attachStreams(): void {
-    const { input, output } = this;
-    output.on('error', (error) => this.onHangUp(error.message));
-    output.on('close', () => {
+  /** Installs the event handlers. An error or an unexpected close of the socket drops the connection. */
+  private attachSocket(): void {
+    const { socket } = this;
+    socket.on('error', (error) => this.onHangUp(error.message));
+    socket.on('close', () => {
       if (this.handoff === undefined) this.drop('closed by the client');
     });
-    output.on('drain', () => {
-      if (this.unconsumed === undefined) this.input.resume();
+    socket.on('drain', () => {
+      if (this.unconsumed === undefined) this.socket.resume();
     });
-    if (!Object.is(input, output)) {
-      input.on('error', (error) => this.drop(error.message));
-      input.on('close', () => {
-        if (!this.inputEnded && this.handoff === undefined) this.drop('closed by the client');
-      });
-    }
-    input.on('data', (chunk: Buffer) => this.onData(chunk));
-    input.on('end', () => this.onInputEnd());
+    socket.on('data', (chunk: Buffer) => this.onData(chunk));
+    socket.on('end', () => this.onInputEnd());
   }
 
   get target(): ServedExport | undefined {
@@ -243,7 +226,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   get progress(): number {
     return (
       this.completedTransfers +
-      Math.floor((this.payloadBytes + countFlushedBytes(this.output)) / PROGRESS_UNIT_BYTES)
+      Math.floor((this.payloadBytes + countFlushedBytes(this.socket)) / PROGRESS_UNIT_BYTES)
     );
   }
 
@@ -270,7 +253,7 @@ export class NodeConnection implements SessionStream, ByteSink {
       this.handoff.quiesce();
       return;
     }
-    const fd = getStreamFds(this.input, this.output)?.input;
+    const fd = getSocketFd(this.socket);
     if (this.session === undefined || fd === undefined) {
       this.close();
       return;
@@ -312,9 +295,9 @@ export class NodeConnection implements SessionStream, ByteSink {
       this.handoff.hangUp();
       return;
     }
-    this.input.resume();
-    if (this.tls !== undefined) closeTls(this.tls.session, this.output);
-    this.output.end(() => this.drop(''));
+    this.socket.resume();
+    if (this.tls !== undefined) closeTls(this.tls.session, this.socket);
+    this.socket.end(() => this.drop(''));
   }
 
   /**
@@ -333,10 +316,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.isCloseRequested = true;
     clearTimeout(this.handshakeTimer);
     if (reason !== '') this.log.info({ peer: this.peer, why: reason }, 'client dropped');
-    this.input.destroy();
-    // An output pipe to which everything has been written is left open, so that the client can read
-    // the rest. A socket is already closed, because it is also the input.
-    if (!this.output.writableFinished) this.output.destroy();
+    this.socket.destroy();
     this.unconsumed = undefined;
     this.session?.abandon();
     const byRequest = this.session?.hasReceivedDisc === true;
@@ -346,12 +326,9 @@ export class NodeConnection implements SessionStream, ByteSink {
 
   /**
    * True if the client has hung up. This asks the kernel, so it works even while input is paused.
-   * For a pair of pipes in this thread the result is false, because the state of one pipe says
-   * nothing about the other.
    */
   get hasClientHungUp(): boolean {
-    const fds = getStreamFds(this.input, this.output);
-    const fd = this.handoff?.fd ?? (fds?.input === fds?.output ? fds?.input : undefined);
+    const fd = this.handoff?.fd ?? getSocketFd(this.socket);
     return fd !== undefined && systemCalls().isHungUp(fd);
   }
 
@@ -377,7 +354,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   private send(bytes: Uint8Array, done?: (error?: Error | null) => void): void {
-    if (this.tls === undefined) this.output.write(bytes, done);
+    if (this.tls === undefined) this.socket.write(bytes, done);
     else this.tls.write(bytes, done);
   }
 
@@ -387,7 +364,7 @@ export class NodeConnection implements SessionStream, ByteSink {
    */
   get isFull(): boolean {
     return (
-      this.output.writableNeedDrain || this.handshakeReplyBytes >= this.output.writableHighWaterMark
+      this.socket.writableNeedDrain || this.handshakeReplyBytes >= this.socket.writableHighWaterMark
     );
   }
 
@@ -427,11 +404,11 @@ export class NodeConnection implements SessionStream, ByteSink {
       if (consumed === 0) {
         this.unconsumed = chunk;
         this.unconsumedOffset = offset;
-        this.input.pause();
+        this.socket.pause();
         // Resume the handshake after its replies have reached the kernel and other connections have
         // had a turn.
         if (session === undefined && !this.isAwaitingExport)
-          this.output.write('', () => setImmediate(this.resumeIntake));
+          this.socket.write('', () => setImmediate(this.resumeIntake));
         return;
       }
       offset += consumed;
@@ -487,14 +464,14 @@ export class NodeConnection implements SessionStream, ByteSink {
     const handshake = this.handshake;
     assert(handshake !== undefined, 'a connection with neither handshake nor session');
     if (this.isAwaitingExport) return 0;
-    const { output } = this;
-    output.cork();
+    const { socket } = this;
+    socket.cork();
     const consumed = handshake.consume(chunk, offset, chunk.length);
     const selected = handshake.selectedExport;
     if (selected !== undefined) this.negotiated = handshake.negotiated;
     const registered = selected && this.context.onExportSelected(this, selected.name);
-    if (registered === undefined) output.uncork();
-    else void registered.then(() => output.uncork());
+    if (registered === undefined) socket.uncork();
+    else void registered.then(() => socket.uncork());
     if (handshake.awaitedExport !== undefined) {
       void this.awaitExport(handshake.awaitedExport);
     } else if (handshake.state === 'TRANSMISSION') {
@@ -545,7 +522,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.handshakeTimer = this.startHandshakeTimer();
     const rest = this.unconsumed?.subarray(this.unconsumedOffset) ?? Buffer.alloc(0);
     this.unconsumed = undefined;
-    this.input.resume();
+    this.socket.resume();
     this.consumeChunk(rest, this.negotiate(rest, 0));
   }
 
@@ -561,9 +538,9 @@ export class NodeConnection implements SessionStream, ByteSink {
    * the 'drain' handler because it would resume the input.
    */
   private detachInput(): void {
-    this.input.pause();
-    this.input.removeAllListeners('data');
-    this.output.removeAllListeners('drain');
+    this.socket.pause();
+    this.socket.removeAllListeners('data');
+    this.socket.removeAllListeners('drain');
   }
 
   /**
@@ -579,19 +556,19 @@ export class NodeConnection implements SessionStream, ByteSink {
   ): void {
     this.handoffTarget = handoffTarget;
     this.detachInput();
-    this.output.write('', () => {
-      const fds = getStreamFds(this.input, this.output);
-      if (this.isClosed || fds === undefined) {
+    this.socket.write('', () => {
+      const fd = getSocketFd(this.socket);
+      if (this.isClosed || fd === undefined) {
         this.drop('closed during the handshake');
         return;
       }
-      const rest = this.decrypt((this.input.read() as Buffer | null) ?? Buffer.alloc(0));
+      const rest = this.decrypt((this.socket.read() as Buffer | null) ?? Buffer.alloc(0));
       if (rest === null) return;
       const bytes = new Uint8Array(Buffer.concat([earlyData, rest]));
       const tls = this.tls && new TlsSession(this.tls.session.handle);
       void this.closed.then(() => tls?.release());
       this.handoff = handoffTarget.take(
-        { ...fds, tls: tls?.handle },
+        { fd, tls: tls?.handle },
         bytes,
         options,
         (reason, byRequest) => this.onHandoffClosed(reason, byRequest),
@@ -601,8 +578,7 @@ export class NodeConnection implements SessionStream, ByteSink {
         this.reject('no file descriptors left');
         return;
       }
-      this.input.destroy();
-      this.output.destroy();
+      this.socket.destroy();
       if (this.isCloseRequested) this.handoff.hangUp();
     });
   }
@@ -616,12 +592,12 @@ export class NodeConnection implements SessionStream, ByteSink {
    */
   private startTls(handshake: ServerHandshake<ServedExport>, excessBytes: number): void {
     assert(this.context.tls !== undefined, 'TLS was offered without credentials');
-    if (excessBytes > 0 || this.input.readableLength > 0) {
+    if (excessBytes > 0 || this.socket.readableLength > 0) {
       this.reject('unencrypted data after STARTTLS');
       return;
     }
     this.tls = new TlsChannel(
-      this.output,
+      this.socket,
       new TlsHandshake(this.context.tls.credentials),
       (peer) => {
         this.identity = { ...this.identity, tls: peer };
@@ -672,7 +648,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     const unconsumed = this.unconsumed;
     this.unconsumed = undefined;
     if (unconsumed !== undefined) {
-      this.input.resume();
+      this.socket.resume();
       this.consumeChunk(unconsumed, this.unconsumedOffset);
     } else if (this.inputEnded) {
       this.onInputEnd();
@@ -706,10 +682,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     if (session.replies.length === 0) return;
     this.repliesInFlight = this.batch.gather(session.replies, this.context.arenaBuffer);
     const { buffers } = this.batch;
-    this.output.cork();
+    this.socket.cork();
     const last = buffers.length - 1;
     buffers.forEach((bytes, i) => this.send(bytes, i === last ? this.onSent : undefined));
-    this.output.uncork();
+    this.socket.uncork();
     buffers.length = 0;
   }
 

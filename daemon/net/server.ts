@@ -12,7 +12,7 @@
 
 import { randomBytes } from 'node:crypto';
 import { setTimeout as delay } from 'node:timers/promises';
-import type { Readable, Writable } from 'node:stream';
+import type { Socket } from 'node:net';
 
 import { assert } from '../../core/base/assert.ts';
 import { allocateHashableMemory } from '../../core/base/nh.ts';
@@ -273,7 +273,6 @@ export class NbdServer {
       const identity = identifyClient(socket);
       this.accept(
         socket,
-        socket,
         peer,
         clients === 'peers' ? { ...identity, usesPeerListener: true } : identity,
       );
@@ -302,7 +301,7 @@ export class NbdServer {
     // Access rules do not apply here, because the permissions of the daemon's management socket
     // already decide which users may attach a device.
     return listen({ kind: 'unix', path, mode }, (socket) => {
-      void this.accept(socket, socket, peer, INTERNAL_CLIENT)?.closed.then(onClosed);
+      void this.accept(socket, peer, INTERNAL_CLIENT)?.closed.then(onClosed);
     });
   }
 
@@ -331,11 +330,11 @@ export class NbdServer {
   }
 
   /**
-   * Serves one internal client on a pair of streams. Resolves when the connection has closed, with
+   * Serves one internal client on a connected socket. Resolves when the connection has closed, with
    * true if the client sent NBD_CMD_DISC.
    */
-  serve(input: Readable, output: Writable, peer: string): Promise<boolean> {
-    return this.accept(input, output, peer, INTERNAL_CLIENT)?.closed ?? Promise.resolve(false);
+  serve(socket: Socket, peer: string): Promise<boolean> {
+    return this.accept(socket, peer, INTERNAL_CLIENT)?.closed ?? Promise.resolve(false);
   }
 
   /**
@@ -469,18 +468,17 @@ export class NbdServer {
    * client, and returns undefined.
    */
   private accept(
-    input: Readable,
-    output: Writable,
+    socket: Socket,
     peer: string,
     identity: ClientIdentity,
   ): NodeConnection | undefined {
     const reason = this.checkConnectionLimits(identity);
     if (reason !== undefined) {
       this.context.handshakeLog.warn({ peer, why: reason }, 'connection rejected');
-      this.rejectedClients.add(input, output, `cannot accept the connection: ${reason}`);
+      this.rejectedClients.add(socket, `cannot accept the connection: ${reason}`);
       return undefined;
     }
-    const connection = new NodeConnection(input, output, peer, identity, this.context);
+    const connection = new NodeConnection(socket, peer, identity, this.context);
     this.connections.add(connection);
     this.adjustClientCount(identity, 1);
     return connection;
@@ -608,31 +606,30 @@ class RejectedClients {
   }
 
   /**
-   * Takes over the streams of a rejected client and answers its options with `reason`. The client
+   * Takes over the socket of a rejected client and answers its options with `reason`. The client
    * is disconnected when its handshake ends or after `TIMEOUT_MS`, or at once and without an answer
    * if `MAX_CLIENTS` are already being answered.
    */
-  add(input: Readable, output: Writable, reason: string): void {
+  add(socket: Socket, reason: string): void {
     const hangUp = (): void => {
       clearTimeout(timer);
       this.clients.delete(hangUp);
-      input.destroy();
-      output.destroy();
+      socket.destroy();
     };
     const timer = setTimeout(hangUp, TIMEOUT_MS);
-    for (const stream of [input, output]) stream.on('error', hangUp).on('close', hangUp);
+    socket.on('error', hangUp).on('close', hangUp);
     if (this.clients.size >= MAX_CLIENTS) {
       hangUp();
       return;
     }
     this.clients.add(hangUp);
     const rules = { tls: TLS_MODE.OFF, getAccess: () => ACCESS.NONE, rejectionReason: reason };
-    const sink = { write: (bytes: Uint8Array) => void output.write(bytes) };
+    const sink = { write: (bytes: Uint8Array) => void socket.write(bytes) };
     const handshake = new ServerHandshake(this.exports, sink, rules);
-    input.on('end', hangUp);
-    input.on('data', (chunk: Buffer) => {
+    socket.on('end', hangUp);
+    socket.on('data', (chunk: Buffer) => {
       handshake.consume(chunk, 0, chunk.length);
-      if (handshake.state === 'CLOSED') output.end(hangUp);
+      if (handshake.state === 'CLOSED') socket.end(hangUp);
     });
   }
 

@@ -1,11 +1,10 @@
 /*
  * The interface through which the main thread hands a client's socket to the I/O thread of an
  * export after the NBD handshake, and helpers that get at the file descriptors behind Node's
- * streams.
+ * sockets.
  */
 
-import { Socket } from 'node:net';
-import type { Readable, Writable } from 'node:stream';
+import type { Socket } from 'node:net';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { TlsHandle } from '../tls/session.ts';
@@ -38,7 +37,7 @@ export const THREAD_FAILED_REASON = 'the I/O thread of the device has failed';
  */
 export interface HandoffTarget extends ServedExport {
   /**
-   * Takes over a client with the options that it negotiated (`options`). The descriptors are
+   * Takes over a client with the options that it negotiated (`options`). The descriptor is
    * duplicated before this method returns, so the caller must still close its own. `earlyData`
    * holds the bytes that were already received after the handshake. `onClosed` is called once, when
    * the connection has closed, with `byRequest` set if the client sent NBD_CMD_DISC.
@@ -47,7 +46,7 @@ export interface HandoffTarget extends ServedExport {
    * Returns undefined, without taking over the client, if the process is out of file descriptors.
    */
   take(
-    fds: ClientFds,
+    socket: ClientSocket,
     earlyData: Uint8Array,
     options: NegotiatedOptions,
     onClosed: (reason: string, byRequest: boolean) => void,
@@ -55,12 +54,9 @@ export interface HandoffTarget extends ServedExport {
   ): HandedOffClient | undefined;
 }
 
-/**
- * The descriptors for reading from and writing to a client: the same socket twice, or two pipes.
- */
-export interface ClientFds {
-  readonly input: number;
-  readonly output: number;
+/** A client's socket, in a form that can be sent to another thread. */
+export interface ClientSocket {
+  readonly fd: number;
   /** The TLS session of the socket, which stays valid until the client is reported as closed. */
   readonly tls?: TlsHandle | undefined;
 }
@@ -69,30 +65,18 @@ export function isHandoffTarget(exported: ServedExport): exported is HandoffTarg
   return 'take' in exported;
 }
 
-/**
- * Returns the descriptors of a pair of streams, or undefined if either stream is closed or has no
- * descriptor.
- */
-export function getStreamFds(input: Readable, output: Writable): ClientFds | undefined {
-  if (!(input instanceof Socket) || !(output instanceof Socket)) return undefined;
-  const fds = { input: getSocketFd(input), output: getSocketFd(output) };
-  return fds.input === undefined || fds.output === undefined
-    ? undefined
-    : { input: fds.input, output: fds.output };
-}
-
+/** Returns the descriptor of a socket, or undefined if the socket is closed. */
 export function getSocketFd(socket: Socket): number | undefined {
   const fd = getHandle(socket)?.fd;
   return fd !== undefined && fd >= 0 ? fd : undefined;
 }
 
 /**
- * Returns the number of bytes that the kernel has accepted from `output`, including part of a write
- * that is still in flight. Returns 0 if the stream is not a `Socket`.
+ * Returns the number of bytes that the kernel has accepted from `socket`, including part of a write
+ * that is still in flight.
  */
-export function countFlushedBytes(output: Writable): number {
-  if (!(output instanceof Socket)) return 0;
-  return output.bytesWritten - (getHandle(output)?.writeQueueSize ?? 0);
+export function countFlushedBytes(socket: Socket): number {
+  return socket.bytesWritten - (getHandle(socket)?.writeQueueSize ?? 0);
 }
 
 /**

@@ -20,6 +20,7 @@ import type { Export } from '../../core/export/export.ts';
 import { Session } from '../../core/export/session.ts';
 import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import { IORING_OP } from '../ffi/abi.ts';
+import type { ClientSocket } from '../net/socket-handoff.ts';
 import { UringEngine } from './engine.ts';
 import { WorkerWaker } from './kernel-workers.ts';
 import { RingMemory, type ScratchBuffer } from '../ffi/memory.ts';
@@ -29,12 +30,7 @@ import { IoUring, RingOp } from './ring.ts';
 import { SQ_ENTRIES, type RingProfile } from './setup.ts';
 import { StallWatch } from './stall-watch.ts';
 import { elapsedUs, stopwatchUs } from './stopwatch.ts';
-import {
-  type StreamFds,
-  type StreamHost,
-  RECV_BUFFER_BYTES,
-  STREAMS_PER_ITERATION,
-} from './stream-host.ts';
+import { type StreamHost, RECV_BUFFER_BYTES, STREAMS_PER_ITERATION } from './stream-host.ts';
 import { UringStream } from './stream.ts';
 import { yieldCpu } from '../ffi/syscall.ts';
 import { DataPlaneClock } from './timers.ts';
@@ -168,12 +164,12 @@ export class DataPlane implements StreamHost<UringStream> {
 
   /**
    * Starts serving a client that has finished the NBD handshake. `earlyData` holds the bytes that
-   * were received after the handshake. The stream takes ownership of `fds`, and calls `onClosed`
-   * once after closing them. Returns null, and leaves `fds` open, if the connection limit has been
+   * were received after the handshake. The stream takes ownership of `socket`, and calls `onClosed`
+   * once after closing it. Returns null, and leaves `socket` open, if the connection limit has been
    * reached.
    */
   connect(
-    fds: StreamFds,
+    socket: ClientSocket,
     target: Export,
     earlyData: Uint8Array,
     onClosed: (failure: string, byRequest: boolean) => void,
@@ -184,7 +180,7 @@ export class DataPlane implements StreamHost<UringStream> {
     if (slot === undefined) return null;
     const scratch = this.freeScratch.pop() ?? this.memory.allocateScratch(MESSAGE_BUFFERS_BYTES);
     const recvBufferOffset = this.recvBuffersOffset + slot * RECV_BUFFER_BYTES;
-    const stream = new UringStream(this, fds, { recvBufferOffset, scratch }, onClosed);
+    const stream = new UringStream(this, socket, { recvBufferOffset, scratch }, onClosed);
     this.streams.add(stream);
     stream.begin(new Session(target, this.arena, stream, agreement, onErrorReply), earlyData);
     return stream;

@@ -33,15 +33,12 @@ export const MESSAGE_BUFFERS_BYTES = INPUT_IOVECS_OFFSET + INPUT_IOVECS * IOVEC_
  */
 export class MessageBuffers {
   readonly outputAddress: number;
-  readonly iovecsAddress: number;
   /**
    * The argument for sendmsg(2), starting with its struct msghdr. `input` is the same for
    * recvmsg(2).
    */
   readonly output: Uint32Array;
   readonly input: Uint32Array;
-  /** The number of iovecs in the message that `gather` built last. */
-  iovecCount = 0;
   private readonly words: Uint32Array;
   private readonly memory: RingMemory;
   /** The number of bytes of the oldest reply that have already been sent. */
@@ -51,7 +48,6 @@ export class MessageBuffers {
     this.words = scratch.words;
     this.memory = memory;
     this.outputAddress = scratch.address + OUTPUT_OFFSET;
-    this.iovecsAddress = scratch.address + OUTPUT_IOVECS_OFFSET;
     this.output = scratch.words.subarray(OUTPUT_OFFSET / 4, INPUT_OFFSET / 4);
     this.input = scratch.words.subarray(INPUT_OFFSET / 4);
     this.initMsghdr(OUTPUT_OFFSET, scratch.address + OUTPUT_IOVECS_OFFSET, 0);
@@ -102,7 +98,6 @@ export class MessageBuffers {
         lastEnd = -1;
       }
     }
-    this.iovecCount = iovecCount;
     this.words[OUTPUT_OFFSET / 4 + 6] = iovecCount;
     return bytes;
   }

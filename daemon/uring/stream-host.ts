@@ -4,7 +4,6 @@
  */
 
 import type { RingMemory } from '../ffi/memory.ts';
-import type { TlsHandle } from '../tls/session.ts';
 import type { IoUring } from './ring.ts';
 import { SIZE } from '../../core/nbd/proto.ts';
 
@@ -37,16 +36,8 @@ export interface StreamHost<Stream> {
    * IOSQE_IO_LINK.
    */
   deferReceive(stream: Stream): void;
-  /** Reports that the stream has closed its descriptors and has no operation in flight. */
+  /** Reports that the stream has closed its socket and has no operation in flight. */
   onStreamClosed(stream: Stream): void;
-}
-
-/** A client's descriptors: one socket, or two pipes. The stream owns and closes them. */
-export interface StreamFds {
-  readonly input: number;
-  readonly output: number;
-  readonly isSocket: boolean;
-  readonly tls?: TlsHandle | undefined;
 }
 
 /**

@@ -56,7 +56,7 @@ export class LinkedSendOp extends StreamOp {
   }
 }
 
-/** Cancels an operation that shutdown(2) cannot end, such as a read from a pipe. */
+/** Cancels the receive that was linked to a failed send. */
 export class CancelOp extends StreamOp {
   onComplete(result: number): void {
     this.owner.onCancelled(result);

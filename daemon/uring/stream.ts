@@ -28,15 +28,14 @@ import {
   OPCODE_WITH_FLAGS,
   SHUT,
 } from '../ffi/abi.ts';
-import { THREAD_FAILED_REASON } from '../net/socket-handoff.ts';
-import { closeClient, isPeerClosed } from './client-fds.ts';
+import { THREAD_FAILED_REASON, type ClientSocket } from '../net/socket-handoff.ts';
+import { closeClient, isPeerClosed } from './client-socket.ts';
 import { ReplyCoalescer } from './reply-coalescing.ts';
 import type { ScratchBuffer } from '../ffi/memory.ts';
 import { MessageBuffers } from './message-buffers.ts';
 import type { RingOp } from './ring.ts';
 import { stopwatchUs } from './stopwatch.ts';
 import {
-  type StreamFds,
   type StreamHost,
   RECV_BUFFER_BYTES,
   MIN_DIRECT_RECV_BYTES,
@@ -87,14 +86,13 @@ export class UringStream implements SessionStream, StreamOpOwner {
    */
   readonly recvBufferOffset: number;
   readonly scratch: ScratchBuffer;
-  private readonly fds: StreamFds;
+  private readonly fd: number;
   private readonly tls: TlsRecords | null;
   private readonly host: StreamHost<UringStream>;
   private readonly recvOp = new RecvOp(this);
   private readonly sendOp = new SendOp(this);
   private readonly linkedSendOp = new LinkedSendOp(this);
   private readonly cancelRecv = new CancelOp(this);
-  private readonly cancelSend = new CancelOp(this);
   private readonly messages: MessageBuffers;
   private readonly coalescer = new ReplyCoalescer(stopwatchUs);
   private start = 0;
@@ -129,21 +127,19 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   constructor(
     host: StreamHost<UringStream>,
-    fds: StreamFds,
+    { fd, tls }: ClientSocket,
     buffers: { readonly recvBufferOffset: number; readonly scratch: ScratchBuffer },
     onClosed: (failure: string, byRequest: boolean) => void,
   ) {
     this.host = host;
-    this.fds = fds;
-    assert(fds.isSocket || fds.tls === undefined, 'TLS requires a socket');
-    this.tls = fds.tls === undefined ? null : new TlsRecords(fds.tls);
+    this.fd = fd;
+    this.tls = tls === undefined ? null : new TlsRecords(tls);
     this.onClosed = onClosed;
     this.recvBufferOffset = buffers.recvBufferOffset;
     this.scratch = buffers.scratch;
     this.messages = new MessageBuffers(buffers.scratch, host.memory);
-    setBlocking(fds.input);
-    setBlocking(fds.output);
-    if (fds.isSocket) setSendBuffer(fds.output, SEND_BUFFER_BYTES);
+    setBlocking(fd);
+    setSendBuffer(fd, SEND_BUFFER_BYTES);
     this.linkedSendOp.setAddress(host.memory.getAddress(host.memory.bytes) + this.recvBufferOffset);
     for (const op of this.ops()) host.ring.register(op);
   }
@@ -175,8 +171,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     // A payload receive is in flight, so interrupt it and leave it to `onReceived` to end the
     // input. Until then, the kernel may still write to the request's slot.
     this.isHungUp = true;
-    if (this.fds.isSocket) shutdown(this.fds.input, SHUT.RD);
-    else this.cancelOp(this.recvOp, this.cancelRecv);
+    shutdown(this.fd, SHUT.RD);
   }
 
   /** Holds back all replies until `shutdownAndUncork`. The stream still accepts requests. */
@@ -196,7 +191,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
    */
   shutdownAndUncork(): void {
     this.isCorked = false;
-    shutdown(this.fds.input, SHUT.RD);
+    shutdown(this.fd, SHUT.RD);
     this.requestFlush();
   }
 
@@ -211,10 +206,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   /**
    * True if the client can no longer receive, which the getter tests by sending an empty message. A
-   * client that has only shut down its sending side has not hung up. Always false for pipes.
+   * client that has only shut down its sending side has not hung up.
    */
   get hasClientHungUp(): boolean {
-    return isPeerClosed(this.fds);
+    return isPeerClosed(this.fd);
   }
 
   /**
@@ -229,7 +224,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   private ops(): readonly RingOp[] {
     // eslint-disable-next-line no-restricted-syntax -- allocates only when a stream opens or closes
-    return [this.recvOp, this.sendOp, this.linkedSendOp, this.cancelRecv, this.cancelSend];
+    return [this.recvOp, this.sendOp, this.linkedSendOp, this.cancelRecv];
   }
 
   // --- receiving
@@ -300,7 +295,6 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   private canReceiveInline(): boolean {
     return (
-      this.fds.isSocket &&
       this.tls === null &&
       !this.isClosing &&
       !this.recvOp.inFlight &&
@@ -327,7 +321,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
       base + this.recvBufferOffset,
       SIZE.REQUEST,
     );
-    const result = recvmsg(this.fds.input, messages.input, MSG_DONTWAIT);
+    const result = recvmsg(this.fd, messages.input, MSG_DONTWAIT);
     // Give up if the call returned no data, end of input or an error. The next receive through the
     // ring will show which of these it was.
     if (result <= 0) return false;
@@ -400,7 +394,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
   private get shouldDeferReceive(): boolean {
     const { ring, isBusyPolling } = this.host;
     if (!this.coalescer.isClientSynchronous || isBusyPolling || this.tls !== null) return false;
-    return this.session!.requestsInUse === 1 && this.fds.isSocket && ring.supportsPollFirst;
+    return this.session!.requestsInUse === 1 && ring.supportsPollFirst;
   }
 
   armDeferredReceive(): void {
@@ -422,7 +416,6 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   private prepareReceive(address: number, length: number, flags: number): void {
     this.recvOp.capacity = length;
-    const { isSocket, input } = this.fds;
     const { ring } = this.host;
     // A client that waits for each reply has not sent its next request yet, so tell the kernel to
     // poll the socket before trying to receive.
@@ -430,9 +423,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
       ring.supportsPollFirst && this.coalescer.isClientSynchronous
         ? OPCODE_WITH_FLAGS.RECV_POLL_FIRST
         : IORING_OP.RECV;
-    if (this.tls !== null) this.tls.prepareReceive(ring, this.recvOp, input, address, length);
-    else if (isSocket) ring.prepare(this.recvOp, opcode, input, address, length, 0, flags);
-    else ring.prepare(this.recvOp, IORING_OP.READ, input, address, length, 0, 0);
+    if (this.tls !== null) this.tls.prepareReceive(ring, this.recvOp, this.fd, address, length);
+    else ring.prepare(this.recvOp, opcode, this.fd, address, length, 0, flags);
   }
 
   /**
@@ -524,7 +516,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     const { replies } = this.session!;
     while (!this.sendOp.inFlight && !this.isClosing && !this.isCorked && replies.length > 0) {
       const bytes = this.gather();
-      if (!this.fds.isSocket || !this.sendInline(bytes)) this.prepareSend();
+      if (!this.sendInline(bytes)) this.prepareSend();
     }
   }
 
@@ -549,13 +541,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     // after the send.
     const bytes = replies.copyOldest(memory.bytes, this.recvBufferOffset);
     const flags = MSG_NOSIGNAL | MSG_WAITALL;
-    ring.prepareLinked(
-      this.linkedSendOp,
-      OPCODE_WITH_FLAGS.SEND_IO_LINK,
-      this.fds.output,
-      bytes,
-      flags,
-    );
+    ring.prepareLinked(this.linkedSendOp, OPCODE_WITH_FLAGS.SEND_IO_LINK, this.fd, bytes, flags);
     this.armDeferredReceive();
     this.accountSent(bytes);
     return true;
@@ -578,7 +564,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
    */
   private sendInline(bytes: number): boolean {
     const flags = MSG_NOSIGNAL | MSG_DONTWAIT;
-    const result = sendmsg(this.fds.output, this.messages.output, flags);
+    const result = sendmsg(this.fd, this.messages.output, flags);
     // If the send fails, leave the message to the ring, which repeats the send and reports any real
     // error.
     if (result < 0) return false;
@@ -596,12 +582,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
   }
 
   private prepareSend(): void {
-    const { isSocket, output } = this.fds;
     const { ring } = this.host;
-    const { outputAddress, iovecsAddress, iovecCount } = this.messages;
+    const { outputAddress } = this.messages;
     const flags = MSG_NOSIGNAL | MSG_WAITALL;
-    if (isSocket) ring.prepare(this.sendOp, IORING_OP.SENDMSG, output, outputAddress, 1, 0, flags);
-    else ring.prepare(this.sendOp, IORING_OP.WRITEV, output, iovecsAddress, iovecCount, 0, 0);
+    ring.prepare(this.sendOp, IORING_OP.SENDMSG, this.fd, outputAddress, 1, 0, flags);
   }
 
   /**
@@ -639,38 +623,29 @@ export class UringStream implements SessionStream, StreamOpOwner {
 
   /**
    * Marks the stream as closing, and forces the operations in flight to complete by shutting down
-   * the socket or canceling pipe I/O. The close finishes at once if nothing is in flight.
+   * the socket. The close finishes at once if nothing is in flight.
    */
   private beginClose(): void {
     if (this.isClosing || this.isClosed) return;
     this.isClosing = true;
-    this.tls?.sendClose(this.fds.output);
-    if (this.fds.isSocket) shutdown(this.fds.input, SHUT.RDWR);
-    else {
-      this.cancelOp(this.recvOp, this.cancelRecv);
-      this.cancelOp(this.sendOp, this.cancelSend);
-    }
+    this.tls?.sendClose(this.fd);
+    shutdown(this.fd, SHUT.RDWR);
     this.tryFinishClose();
   }
 
-  /** Cancels `op` if it is in flight. Pipes need this because they do not support shutdown(2). */
-  private cancelOp(op: RingOp, cancel: CancelOp): void {
-    if (op.inFlight && !cancel.inFlight) this.host.ring.prepareCancel(cancel, op);
-  }
-
   /**
-   * Handles a completed cancellation. On a socket, ENOENT means that the linked receive never
+   * Handles a completed cancellation. ENOENT means that the linked receive never
    * started. That receive will produce no completion, so it is marked as finished here.
    */
   onCancelled(result: number): void {
-    const wasNeverStarted = this.fds.isSocket && result === -ERRNO.ENOENT;
+    const wasNeverStarted = result === -ERRNO.ENOENT;
     if (wasNeverStarted && this.recvOp.inFlight) this.host.ring.retire(this.recvOp);
     this.tryFinishClose();
   }
 
   /**
    * Finishes a close once no operation is in flight and `intake` is not running. Abandons the
-   * session, closes the descriptors, unregisters the operations and notifies the host, which calls
+   * session, closes the socket, unregisters the operations and notifies the host, which calls
    * `onClosed`.
    */
   private tryFinishClose(): void {
@@ -682,22 +657,22 @@ export class UringStream implements SessionStream, StreamOpOwner {
       this.sendOp.inFlight
     )
       return;
-    if (this.cancelRecv.inFlight || this.cancelSend.inFlight) return;
+    if (this.cancelRecv.inFlight) return;
     this.isClosed = true;
     this.session!.abandon();
     this.tls?.session.release();
-    closeClient(this.fds);
+    closeClient(this.fd);
     const ops = this.ops();
     for (let i = 0; i < ops.length; i += 1) this.host.ring.unregister(ops[i]!);
     this.host.onStreamClosed(this);
   }
 
   /**
-   * Closes the descriptors and calls `onClosed` with a failure, without waiting for operations in
+   * Closes the socket and calls `onClosed` with a failure, without waiting for operations in
    * flight. The host calls this after its event loop has failed and will reap no more completions.
    */
   abort(): void {
-    closeClient(this.fds);
+    closeClient(this.fd);
     this.onClosed(THREAD_FAILED_REASON, false);
   }
 }

@@ -6,7 +6,6 @@
  * The data plane (`plane`) is the thread's io_uring event loop, and a stream is the connection of
  * one client.
  */
-import { fstatSync } from 'node:fs';
 
 import { assert } from '../../core/base/assert.ts';
 import type { Log, LogFields } from '../../core/base/ports.ts';
@@ -26,7 +25,7 @@ import { UringDevice } from '../uring/engine.ts';
 import type { DataPlane } from '../uring/event-loop.ts';
 import { UringLink } from '../uring/remote-link.ts';
 import type { UringStream } from '../uring/stream.ts';
-import { closeClient } from '../uring/client-fds.ts';
+import { closeClient } from '../uring/client-socket.ts';
 import { QUIESCE } from '../net/socket-handoff.ts';
 import { WorkerRemoteLeg } from './remote-leg.ts';
 import type { FromWorker, LogLevel, ToWorker, WorkerCall } from './messages.ts';
@@ -234,18 +233,9 @@ export class WorkerDevice {
     }
   }
 
-  private connect({
-    id,
-    fds: { input, output, tls },
-    earlyData,
-    agreement,
-    snapshotId,
-  }: ConnectMessage): void {
+  private connect({ id, socket, earlyData, agreement, snapshotId }: ConnectMessage): void {
     const { exported } = this.assembled;
     const target = snapshotId === null ? exported : findChildExport(exported, snapshotId);
-    // eslint-disable-next-line no-restricted-syntax -- the descriptors of a client
-    const isSocket = [input, output].every((fd) => fstatSync(fd).isSocket());
-    const fds = { input, output, isSocket, tls };
     // The stream can close before `plane.connect` returns, and must not be added to `streams` then.
     let isClosed = false;
     const onClosed = (reason: string, byRequest: boolean): void => {
@@ -261,10 +251,10 @@ export class WorkerDevice {
       this.post({ kind: 'error-reply', id });
     };
     const stream = target
-      ? this.plane.connect(fds, target, earlyData, onClosed, agreement, onErrorReply)
+      ? this.plane.connect(socket, target, earlyData, onClosed, agreement, onErrorReply)
       : null;
     if (stream === null) {
-      closeClient({ input, output });
+      closeClient(socket.fd);
       const reason = target
         ? 'the I/O thread has reached its connection limit. To allow more, raise connections in [limits] of dmiod.toml and restart dmiod'
         : 'the snapshot was removed during the handshake';

@@ -1,6 +1,6 @@
 /**
  * Represents, in the control thread, the NBD export of a device that runs in an I/O thread. The
- * control thread performs the NBD handshake, and then hands the client's descriptors to the I/O
+ * control thread performs the NBD handshake, and then hands the client's socket to the I/O
  * thread through this module.
  */
 import {
@@ -15,18 +15,18 @@ import { CONTEXT, TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import {
   THREAD_FAILED_REASON,
-  type ClientFds,
+  type ClientSocket,
   type HandoffTarget,
   type HandedOffClient,
 } from '../net/socket-handoff.ts';
-import { closeClient } from '../uring/client-fds.ts';
-import { close, dup } from '../ffi/syscall.ts';
+import { closeClient } from '../uring/client-socket.ts';
+import { dup } from '../ffi/syscall.ts';
 import type { WorkerRunner } from './runner.ts';
 import type { ExportInfo } from '../runtime/rpc.ts';
 
 interface WorkerClient {
-  /** The duplicated descriptors. The I/O thread closes them, unless that thread dies first. */
-  readonly fds: ClientFds;
+  /** The duplicated descriptor. The I/O thread closes it, unless that thread dies first. */
+  readonly fd: number;
   readonly onClosed: (reason: string, byRequest: boolean) => void;
   readonly onErrorReply: () => void;
   readonly view: View;
@@ -148,34 +148,34 @@ export class WorkerExport implements HandoffTarget {
 
   /**
    * Hands a client to the I/O thread after the handshake, and returns a handle for disconnecting
-   * the client. The thread gets duplicates of `fds`, so the caller still closes the originals.
+   * the client. The thread gets a duplicate of `socket`, so the caller still closes the original.
    * `earlyData` holds request bytes that were already received, and `agreement` holds the
-   * negotiated options. Returns undefined if the descriptors cannot be duplicated. If the thread
+   * negotiated options. Returns undefined if the socket cannot be duplicated. If the thread
    * has died, a handle is still returned, and `onClosed` is called soon afterward.
    */
   take(
-    fds: ClientFds,
+    socket: ClientSocket,
     earlyData: Uint8Array,
     agreement: NegotiatedOptions,
     onClosed: (reason: string, byRequest: boolean) => void,
     onErrorReply: () => void,
     view: View = null,
   ): HandedOffClient | undefined {
-    const copies = duplicateFds(fds);
-    if (copies === undefined) return undefined;
+    const fd = dup(socket.fd);
+    if (fd < 0) return undefined;
     this.lastClientId += 1;
     const id = this.lastClientId;
-    this.clients.set(id, { fds: copies, onClosed, onErrorReply, view });
+    this.clients.set(id, { fd, onClosed, onErrorReply, view });
     const ref = view === INCOMING_NAME ? view : (view?.id ?? null);
-    this.runner.connect(id, copies, earlyData, agreement, ref);
+    this.runner.connect(id, { ...socket, fd }, earlyData, agreement, ref);
     // If the I/O thread is dead, report the client as closed from here, because the thread cannot
-    // do so. The runner has already closed the descriptors.
+    // do so. The runner has already closed the socket.
     if (this.isDead) setImmediate(() => this.onClientClosed(id, THREAD_FAILED_REASON));
     return {
       hangUp: () => this.runner.hangUp(id),
       quiesce: () => this.runner.quiesce(id),
       drop: (reason) => this.runner.drop(id, reason),
-      fd: copies.input,
+      fd,
     };
   }
 
@@ -198,8 +198,8 @@ export class WorkerExport implements HandoffTarget {
   onWorkerDied(): void {
     this.isIdle = true;
     this.isDead = true;
-    for (const [id, { fds }] of [...this.clients]) {
-      closeClient(fds);
+    for (const [id, { fd }] of [...this.clients]) {
+      closeClient(fd);
       this.onClientClosed(id, THREAD_FAILED_REASON);
     }
   }
@@ -272,13 +272,4 @@ class WorkerChildExport implements HandoffTarget {
   take(...args: Parameters<HandoffTarget['take']>): HandedOffClient | undefined {
     return this.parent.take(...args, this.snapshot ?? INCOMING_NAME);
   }
-}
-
-function duplicateFds(fds: ClientFds): ClientFds | undefined {
-  const input = dup(fds.input);
-  if (input < 0) return undefined;
-  const output = fds.output === fds.input ? input : dup(fds.output);
-  if (output >= 0) return { ...fds, input, output };
-  close(input);
-  return undefined;
 }

@@ -9,7 +9,7 @@
 import type { LogFields } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
-import type { ClientFds } from '../net/socket-handoff.ts';
+import type { ClientSocket } from '../net/socket-handoff.ts';
 import type { ObservedClose } from '../remote/fence.ts';
 import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
 import type { TlsHandle } from '../tls/session.ts';
@@ -71,8 +71,8 @@ export type ToWorker =
   | {
       readonly kind: 'connect';
       readonly id: number;
-      /** The I/O thread takes ownership of these descriptors. */
-      readonly fds: ClientFds;
+      /** The I/O thread takes ownership of this socket. */
+      readonly socket: ClientSocket;
       readonly earlyData: Uint8Array;
       readonly agreement: NegotiatedOptions;
       /** The ID of the snapshot that the client has opened, `incoming`, or null for the device itself. */

@@ -11,7 +11,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { DataPlane } from '../uring/event-loop.ts';
 import { describeRingSetupError } from '../uring/setup-error.ts';
 import { RingSetupError } from '../uring/setup.ts';
-import { closeClient } from '../uring/client-fds.ts';
+import { closeClient } from '../uring/client-socket.ts';
 import { WorkerDevice } from './device.ts';
 import type {
   FromThread,
@@ -89,8 +89,8 @@ class DataPlaneWorker {
 
   /**
    * Adds a device, forwards a message to a device, changes the timeout for stalled clients, or
-   * stops the event loop. A message for an unknown device is ignored, except that the descriptors
-   * of a new client are closed.
+   * stops the event loop. A message for an unknown device is ignored, except that the socket
+   * of a new client is closed.
    */
   private handle(message: ToThread): void {
     switch (message.kind) {
@@ -101,8 +101,8 @@ class DataPlaneWorker {
         const device = this.devices.get(message.device);
         if (device !== undefined) device.handle(message.message);
         // If a client connects to a device that has just been removed, close the client's
-        // descriptors.
-        else if (message.message.kind === 'connect') closeClient(message.message.fds);
+        // socket.
+        else if (message.message.kind === 'connect') closeClient(message.message.socket.fd);
         return;
       }
       case 'stall-timeout':

@@ -12,7 +12,7 @@ import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
 import type { Runner, BuildPlan } from '../runtime/runner.ts';
-import { getSocketFd, type ClientFds } from '../net/socket-handoff.ts';
+import { getSocketFd, type ClientSocket } from '../net/socket-handoff.ts';
 import type { RemoteSocket } from '../remote/socket.ts';
 import { close, dup } from '../ffi/syscall.ts';
 import type {
@@ -24,7 +24,7 @@ import type {
   ToWorkerLeg,
   WorkerDeviceSpec,
 } from './messages.ts';
-import { closeClient } from '../uring/client-fds.ts';
+import { closeClient } from '../uring/client-socket.ts';
 import { pickThread, type DataPlaneThread } from './threads.ts';
 import type { LinkHandoffTarget } from '../remote/leg.ts';
 
@@ -130,17 +130,17 @@ export class WorkerRunner implements Runner {
   /**
    * Hands the client `id` to the device. `earlyData` holds request bytes that were already
    * received, and `agreement` holds the negotiated options. The I/O thread takes ownership of
-   * `fds`. If the thread is dead, this method closes `fds` instead.
+   * `socket`. If the thread is dead, this method closes `socket` instead.
    */
   connect(
     id: number,
-    fds: ClientFds,
+    socket: ClientSocket,
     earlyData: Uint8Array,
     agreement: NegotiatedOptions,
     snapshotId: string | null = null,
   ): void {
-    if (this.isDead) closeClient(fds);
-    else this.post({ kind: 'connect', id, fds, earlyData, agreement, snapshotId });
+    if (this.isDead) closeClient(socket.fd);
+    else this.post({ kind: 'connect', id, socket, earlyData, agreement, snapshotId });
   }
 
   postToLeg(message: ToWorkerLeg): void {

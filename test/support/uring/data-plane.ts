@@ -77,8 +77,7 @@ export function connectClient(
   onClose: (failure: string) => void = () => undefined,
 ): number {
   const [clientFd, serverFd] = socketPair();
-  const fds = { input: serverFd, output: serverFd, isSocket: true };
-  expect(plane.connect(fds, target, new Uint8Array(0), onClose)).not.toBeNull();
+  expect(plane.connect({ fd: serverFd }, target, new Uint8Array(0), onClose)).not.toBeNull();
   return clientFd;
 }
 

@@ -110,7 +110,7 @@ class Harness {
     let taken: HandedOffClient | undefined;
     const closeReason = new Promise<string>((resolve) => {
       taken = this.workerExport.take(
-        { input: serverFd, output: serverFd },
+        { fd: serverFd },
         new Uint8Array(0),
         DEFAULT_NEGOTIATED,
         resolve,

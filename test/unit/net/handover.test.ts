@@ -66,7 +66,7 @@ function createRecordingExport(earlyData: Buffer[], hasCapacity = true): Handoff
     beginShutdown: () => Promise.resolve(),
     hasSession: () => Promise.resolve(false),
     handOver: () => Promise.resolve(true),
-    take: (_fds, bytes, _agreed, onClosed) => {
+    take: (_socket, bytes, _agreed, onClosed) => {
       earlyData.push(Buffer.from(bytes));
       if (!hasCapacity) return undefined;
       setImmediate(onClosed, '', false);
@@ -165,23 +165,13 @@ describe('when no file descriptors are left', () => {
     expect(log).toEqual(Array(2).fill(expect.stringContaining('no file descriptors left')));
   });
 
-  it('leaks no descriptor from a handover that failed halfway', () => {
+  it('refuses a socket that cannot be duplicated, and leaks no descriptor', () => {
     const before = listOpenFds();
     const noHost: unknown = undefined;
     const workerExport = new WorkerExport('disk', noHost as WorkerRunner);
     const ignore = (): void => undefined;
-    const badFds = { input: -1, output: -1 };
     expect(
-      workerExport.take(badFds, new Uint8Array(), DEFAULT_NEGOTIATED, ignore, ignore),
-    ).toBeUndefined();
-    expect(
-      workerExport.take(
-        { ...badFds, input: 0 },
-        new Uint8Array(),
-        DEFAULT_NEGOTIATED,
-        ignore,
-        ignore,
-      ),
+      workerExport.take({ fd: -1 }, new Uint8Array(), DEFAULT_NEGOTIATED, ignore, ignore),
     ).toBeUndefined();
     // Look only for new descriptors, because those of earlier clients may still be closing.
     expect(listOpenFds().filter((fd) => !before.includes(fd))).toEqual([]);

@@ -7,9 +7,8 @@
 // successful GO 52, and a simple reply header 16. Option 3 is LIST, and option 7 is GO.
 import { once } from 'node:events';
 import { readFileSync, statSync, writeFileSync } from 'node:fs';
-import { createServer } from 'node:net';
+import { createServer, Socket } from 'node:net';
 import { join } from 'node:path';
-import { PassThrough } from 'node:stream';
 
 import type { LogFields } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
@@ -22,6 +21,7 @@ import { DEFAULT_SERVER_LIMITS } from '../../../daemon/net/limits.ts';
 import { NbdServer, type NbdServerOptions } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/timing.ts';
 import { OTHER_UID } from '../../support/capabilities.ts';
+import { socketPair } from '../../support/uring/socket-pair.ts';
 import { collectGarbage } from '../../support/util/allocations.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import {
@@ -156,16 +156,20 @@ describe('a client', () => {
     const address = await server.listen(unixAddress());
     // Queue the whole handshake before the timer starts, so that the handshake finishes in time
     // even on a busy machine.
-    const [input, output] = [new PassThrough(), new PassThrough()];
-    input.write(Buffer.concat([encodeClientFlags(3), encodeOption(7, encodeInfoData('disk'))]));
-    const served = server.serve(input, output, 'pipe');
+    const [clientFd, serverFd] = socketPair();
+    const client = new Socket({ fd: clientFd, allowHalfOpen: true });
+    const accepted = new Socket({ fd: serverFd, allowHalfOpen: true });
+    accepted.unshift(
+      Buffer.concat([encodeClientFlags(3), encodeOption(7, encodeInfoData('disk'))]),
+    );
+    const served = server.serve(accepted, 'early');
     await pollUntil(() => target.connections === 1);
     // This client connects later, so when it times out, the first client's timeout has passed too.
     const silent = await RawClient.connect(address);
     await silent.closed;
-    input.end(encodeRequest({ type: READ, length: 1 }));
+    client.end(encodeRequest({ type: READ, length: 1 }));
     const chunks: Buffer[] = [];
-    for await (const chunk of output) chunks.push(chunk as Buffer);
+    for await (const chunk of client) chunks.push(chunk as Buffer);
     expect(Buffer.concat(chunks).length).toBe(18 + 52 + 17);
     await served;
   });
