@@ -58,8 +58,7 @@ export interface ClientRegistryOptions {
   /** A live view of the server's connections. */
   readonly connections: Iterable<NodeConnection>;
   readonly log: Log;
-  /** Without a store, writers are kept only in memory. */
-  readonly store: WriterStore | undefined;
+  readonly store: WriterStore;
   isExclusive(name: string): boolean;
   /** Returns the /dev/nbdN at which a device is attached for writing, if any. */
   getAttachedPath(name: string): string | undefined;
@@ -85,7 +84,7 @@ export class ClientRegistry {
 
   /** Reads the writers that the previous daemon left. @throws ControlError as `WriterStore.read` */
   load(): void {
-    const stored = this.options.store?.read() ?? [];
+    const stored = this.options.store.read();
     this.writers = stored.map((writer) => ({ ...writer, connections: new Set() }));
   }
 
@@ -322,7 +321,7 @@ export class ClientRegistry {
     void this.saves.run(async () => {
       this.isSaveQueued = false;
       const stored = this.writers.map(({ device, client }) => ({ device, client }));
-      await this.options.store?.write(stored).catch((error: unknown) => {
+      await this.options.store.write(stored).catch((error: unknown) => {
         const why = describeError(error);
         this.log.warn(
           { why },

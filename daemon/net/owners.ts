@@ -87,8 +87,7 @@ export interface ExportOwnersOptions {
   /** A live view of the server's connections. */
   readonly connections: Iterable<Connection>;
   readonly log: Log;
-  /** Without a store, owners are kept only in memory. */
-  readonly store: OwnerStore | undefined;
+  readonly store: OwnerStore;
   /** Names the writer of an exclusive device, which a mirror must not displace. */
   findExclusiveWriter(name: string): string | undefined;
   /** Returns the /dev/nbdN at which an export is attached for writing, if any. */
@@ -220,7 +219,7 @@ export class ExportOwners {
     const cleared = { id, activation: id, number, host: owner.host, isReleased: true };
     await this.runExclusive(name, async () => {
       const { store } = this.options;
-      await (resetEpoch ? store?.remove(name) : store?.write(name, cleared))?.catch(
+      await (resetEpoch ? store.remove(name) : store.write(name, cleared)).catch(
         (error: unknown) => {
           throw new ControlError('io', `${failure}: ${describeError(error)}`);
         },
@@ -276,7 +275,7 @@ export class ExportOwners {
   private load(name: string): Ownership {
     let ownership = this.byExport.get(name);
     if (ownership === undefined) {
-      ownership = { owner: this.options.store?.read(name) ?? null, change: null, outcomes: [] };
+      ownership = { owner: this.options.store.read(name), change: null, outcomes: [] };
       this.byExport.set(name, ownership);
     }
     return ownership;
@@ -369,7 +368,7 @@ export class ExportOwners {
           };
     try {
       const stored = intent === 'check' ? previous : owner;
-      if (stored !== null) await this.options.store?.write(name, stored);
+      if (stored !== null) await this.options.store.write(name, stored);
     } catch (error) {
       const [failure, why] = ['cannot record the new owner of the export', describeError(error)];
       keepOutcome(`${failure}: ${why}`);

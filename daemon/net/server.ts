@@ -69,11 +69,11 @@ export interface NbdServerOptions {
   readonly tls?: TlsTerminator;
   /**
    * Persists the owner of each export, which is the one dmiod mirror that may store a copy of its
-   * data there (owners.ts). By default, owners are kept only in memory.
+   * data there (owners.ts).
    */
-  readonly ownerStore?: OwnerStore | undefined;
+  readonly ownerStore: OwnerStore;
   /** Passes the clients that can write on to the next daemon (client-registry.ts). */
-  readonly writerStore?: WriterStore | undefined;
+  readonly writerStore: WriterStore;
   readonly getVerifier?: (name: string) => string | undefined;
   /** Returns true if the device admits only one writer at a time. */
   readonly isExclusive?: (name: string) => boolean;

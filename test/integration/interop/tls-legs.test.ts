@@ -25,6 +25,7 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { createNbdkit } from '../../support/process/nbd-servers.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const SIZE = 2 ** 20;
 const dir = createTempDir();
@@ -66,7 +67,7 @@ beforeAll(async () => {
     const policy = new AccessPolicy(TLS_MODE.FORCED);
     const secure =
       dir === undefined ? {} : { tls: new TlsTerminator(loadTlsCredentials(files)), policy };
-    const server = new NbdServer({ exports, loop, ...secure });
+    const server = new NbdServer({ ...NO_STORES, exports, loop, ...secure });
     running.push(server);
     const bound = await server.listen({ kind: 'tcp', host: '127.0.0.1', port: 0 });
     ports.set(name, bound.kind === 'tcp' ? bound.port : 0);

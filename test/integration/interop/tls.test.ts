@@ -20,6 +20,7 @@ import { encodeClientFlags, encodeInfoData, encodeOption } from '../../support/n
 import { RawClient } from '../../support/nbd/raw-client.ts';
 import { runAsync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const dir = createTempDir();
 const ca = new TestCa(join(dir, 'pki'));
@@ -32,7 +33,13 @@ exports.add(new Export({ name: 'disk', device: new MemoryDevice({ loop, sectors:
 const tls = new TlsTerminator(
   loadTlsCredentials({ certificates, pskFile: undefined, verifyClients: true }),
 );
-const server = new NbdServer({ exports, loop, tls, policy: new AccessPolicy(TLS_MODE.FORCED) });
+const server = new NbdServer({
+  ...NO_STORES,
+  exports,
+  loop,
+  tls,
+  policy: new AccessPolicy(TLS_MODE.FORCED),
+});
 let address: ListenAddress;
 
 beforeAll(async () => {

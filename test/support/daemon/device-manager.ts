@@ -30,6 +30,7 @@ import { Handover } from '../../../daemon/handover/handover.ts';
 import { StatsHistory } from '../../../daemon/monitoring/stats-history.ts';
 import { provideSpace } from '../../../daemon/resize/auto-grow.ts';
 import { IncomingTransfers } from '../../../daemon/snapshots/incoming.ts';
+import { NO_STORES } from '../nbd/no-stores.ts';
 
 /**
  * Delays the automatic re-add of failed legs by an hour, so that it never interferes with a test.
@@ -58,7 +59,7 @@ export function createDeviceManager(
     store,
     engine: 'node',
     reAddPolicy: DELAYED_RE_ADD,
-    server: new NbdServer({ exports, loop }),
+    server: new NbdServer({ ...NO_STORES, exports, loop }),
     log,
     awaitDisks: () => undefined,
     getUri: () => null,

@@ -5,6 +5,7 @@ import { ExportTable } from '../../../core/export/export-table.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/timing.ts';
 import { MemoryDevice } from '../fakes/memory-device.ts';
+import { NO_STORES } from '../nbd/no-stores.ts';
 
 /**
  * Starts dmiod's NBD server on the Unix socket `path`, with a 128 MiB in-memory export named
@@ -18,7 +19,7 @@ export async function startReferenceServer(path: string): Promise<NbdServer> {
   Object.assign(device, { hasMirrorState: true, getMirrorState: undefined });
   const exports = new ExportTable();
   exports.add(new Export({ name: 'disk', device }));
-  const server = new NbdServer({ exports, loop });
+  const server = new NbdServer({ ...NO_STORES, exports, loop });
   await server.listen({ kind: 'unix', path });
   return server;
 }

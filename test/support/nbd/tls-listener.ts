@@ -14,6 +14,7 @@ import type { TlsTerminator } from '../../../daemon/tls/terminator.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { encodeClientFlags, encodeOption } from './messages.ts';
 import { RawClient } from './raw-client.ts';
+import { NO_STORES } from './no-stores.ts';
 
 interface TlsTestClient {
   /** The client's socket, on which STARTTLS has been acknowledged. */
@@ -53,6 +54,7 @@ export function useTlsListener(): (
     };
     const policy = new AccessPolicy(TLS_MODE.FORCED);
     const server = new NbdServer({
+      ...NO_STORES,
       exports: new ExportTable(),
       loop: createNodeLoop(),
       tls,

@@ -17,6 +17,7 @@ import { createNodeLoop } from '../../../daemon/os/timing.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { writeFakeFile, root } from './fake-sysfs.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const SIZE_BYTES = 2 ** 20;
 const BOOT_ID = 'boot-1';
@@ -57,7 +58,7 @@ function createAttachments(
   const exports = new ExportTable();
   const device = new MemoryDevice({ loop, sectors: SIZE_BYTES / 512 });
   exports.add(new Export({ name: 'data', device }));
-  const server = new NbdServer({ exports, loop });
+  const server = new NbdServer({ ...NO_STORES, exports, loop });
   const attachments = new Attachments({
     server,
     exports,

@@ -19,6 +19,7 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
 import { pollUntil } from '../../support/util/poll.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const ATTACHED = { index: 0, name: 'data', sizeBytes: 4096, pid: 812 };
 
@@ -45,7 +46,7 @@ function serveData() {
     onGone: ignore,
     onForeignDisconnect: ignore,
   };
-  return { device, server: new NbdServer({ exports, loop }), services };
+  return { device, server: new NbdServer({ ...NO_STORES, exports, loop }), services };
 }
 
 it('replaces a connection that is lost while another one is being replaced', async () => {

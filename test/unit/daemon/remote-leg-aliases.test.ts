@@ -12,13 +12,14 @@ import { NbdServer } from '../../../daemon/net/server.ts';
 import { openRemoteLeg, type RemoteLeg } from '../../../daemon/remote/leg.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const dir = createTempDir();
 const path = join(dir, 'nbd.sock');
 const loop = createNodeLoop();
 const exports = new ExportTable();
 exports.add(new Export({ name: 'x', device: new MemoryDevice({ loop, sectors: 64 }) }));
-const server = new NbdServer({ exports, loop });
+const server = new NbdServer({ ...NO_STORES, exports, loop });
 /**
  * The sockets of `proxy`, which forwards TCP connections to the server. The proxy never passes the
  * server's close back to the client, so to the client the server seems to keep an abandoned

@@ -21,6 +21,7 @@ import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const dir = createTempDir();
 const path = join(dir, 'nbd.sock');
@@ -31,7 +32,7 @@ const loop = createNodeLoop();
 const memory = new MemoryDevice({ loop, sectors: 64 });
 const exports = new ExportTable();
 exports.add(new Export({ name: 'x', device: memory }));
-const server = new NbdServer({ exports, loop });
+const server = new NbdServer({ ...NO_STORES, exports, loop });
 /**
  * The proxy's connections in order of arrival. The second one is held until `forward` is called.
  */

@@ -27,6 +27,7 @@ import {
 import { RawClient } from '../../support/nbd/raw-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const dir = createTempDir();
 const servers: NbdServer[] = [];
@@ -43,8 +44,14 @@ afterEach(async () => {
  * Starts an NBD server on a new Unix socket, with a handshake timeout that no test reaches. The
  * server is closed after the test.
  */
-async function listen(options: NbdServerOptions): Promise<readonly [NbdServer, ListenAddress]> {
-  const server = new NbdServer({ ...options, limits: { handshakeTimeoutMs: 200_000 } });
+async function listen(
+  options: Omit<NbdServerOptions, keyof typeof NO_STORES>,
+): Promise<readonly [NbdServer, ListenAddress]> {
+  const server = new NbdServer({
+    ...NO_STORES,
+    ...options,
+    limits: { handshakeTimeoutMs: 200_000 },
+  });
   servers.push(server);
   const path = join(dir, `${String(performance.now())}.sock`);
   return [server, await server.listen({ kind: 'unix', path })];

@@ -32,6 +32,7 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 /** A timeout that even a busy machine does not reach. */
 const NEVER_MS = 200_000;
@@ -63,13 +64,23 @@ afterEach(() => Promise.all(servers.splice(0).map((server) => server.close(0))))
  * The returned `connectWriter` connects as the given writer. Without an argument, it connects as an
  * ordinary client. The server is closed after the test.
  */
-async function serve(ownerStore?: OwnerStore, readOnly = false, attachedAs?: string) {
+async function serve(
+  ownerStore: OwnerStore = NO_STORES.ownerStore,
+  readOnly = false,
+  attachedAs?: string,
+) {
   const path = join(createTempDir(), 'nbd.sock');
   const loop = createNodeLoop();
   const disk = new MemoryDevice({ loop, sectors: 64 });
   const exports = new ExportTable();
   exports.add(new Export({ name: 'disk', device: disk, readOnly }));
-  const server = new NbdServer({ exports, loop, ownerStore, getAttachedPath: () => attachedAs });
+  const server = new NbdServer({
+    ...NO_STORES,
+    exports,
+    loop,
+    ownerStore,
+    getAttachedPath: () => attachedAs,
+  });
   servers.push(server);
   await server.listen({ kind: 'unix', path });
   const uri = parseNbdUri(`nbd+unix:///disk?socket=${path}&timeout=200`) as NbdUri;

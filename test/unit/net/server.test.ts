@@ -33,6 +33,7 @@ import {
 import { RawClient } from '../../support/nbd/raw-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const { READ, WRITE, FLUSH, DISC } = COMMAND;
 const LOOPBACK: ListenAddress = { kind: 'tcp', host: '127.0.0.1', port: 0 };
@@ -72,7 +73,7 @@ function serve(options: Partial<NbdServerOptions> = {}): TestServer {
   const target = new Export({ name: 'disk', device });
   table.add(target);
   const limits = { handshakeTimeoutMs: NEVER_MS, ...options.limits };
-  const server = new NbdServer({ exports: table, loop, ...options, limits });
+  const server = new NbdServer({ ...NO_STORES, exports: table, loop, ...options, limits });
   servers.push(server);
   return { server, table, device, target };
 }

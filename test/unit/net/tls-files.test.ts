@@ -14,6 +14,7 @@ import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
 import { TestCa } from '../../support/nbd/certificates.ts';
 import { runSync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { NO_STORES } from '../../support/nbd/no-stores.ts';
 
 const dir = createTempDir();
 const authority = new TestCa(join(dir, 'pki'));
@@ -167,7 +168,7 @@ describe('a certificate outside its validity period', () => {
     const log = { ...SILENT_LOG, warn: ({ reason }: LogFields) => reported.push(reason) };
     for (const certDir of [good, expired]) {
       const tls = new TlsTerminator(load(certDir));
-      await new NbdServer({ exports: new ExportTable(), log, tls }).close();
+      await new NbdServer({ ...NO_STORES, exports: new ExportTable(), log, tls }).close();
     }
     expect(reported).toEqual([expect.stringMatching(EXPIRED)]);
   });
