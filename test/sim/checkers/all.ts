@@ -11,6 +11,7 @@ import { allocationChecker } from './c5-allocation.ts';
 import { useAfterFreeChecker } from './c6-use-after-free.ts';
 import type { Checker } from './checker.ts';
 import { bitmapCoverageChecker } from './d03-bitmap.ts';
+import { superblockCopiesChecker } from './d1-superblock-copies.ts';
 import { failureCommittedChecker } from './d2-failure-committed.ts';
 import { failureNoticeChecker } from './failure-notice.ts';
 import { writebackErrorChecker } from './d8-writeback-error.ts';
@@ -53,6 +54,7 @@ export const CHECKERS: readonly Checker[] = [
   overlapChecker,
   boundedWaitChecker,
   metadataChecker,
+  superblockCopiesChecker,
   zeroesChecker,
   convergenceChecker,
   checksumCoverageChecker,

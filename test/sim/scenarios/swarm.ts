@@ -15,6 +15,7 @@
  * random draws must not change, because recorded seeds are regression tests.
  */
 
+import { checkSuperblockCopies } from '../checkers/d1-superblock-copies.ts';
 import { Prng } from '../../support/util/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -555,6 +556,7 @@ class SwarmScenario {
     sim.restart(sim.present);
     sim.readAll();
     sim.stopCleanly();
+    checkSuperblockCopies(sim);
   }
 
   /**
