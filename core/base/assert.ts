@@ -22,3 +22,10 @@ export function getItem<T>(items: ArrayLike<T>, index: number): T {
   assert(item !== undefined, 'an index is out of range');
   return item;
 }
+
+/** Like `getItem`, but stays fast in long loops, because V8 sees only one type of array here. */
+export function getByte(bytes: Uint8Array, index: number): number {
+  const byte = bytes[index];
+  assert(byte !== undefined, 'an index is out of range');
+  return byte;
+}

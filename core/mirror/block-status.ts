@@ -6,6 +6,7 @@
  * the requested range, and the caller then asks again for the rest.
  */
 
+import { assert } from '../base/assert.ts';
 import {
   type Extent,
   EXTENT_FLAG,
@@ -127,7 +128,7 @@ export function queryMirrorAllocation(
     sector + sectors,
     (region) => isStable(mirror, region) && leg.canRead(region, region),
   );
-  leg.device?.getAllocation?.(sector, end - sector, extent);
+  leg.attachedDevice.getAllocation?.(sector, end - sector, extent);
   if (mirror.checksums !== null) confirmHole(mirror, leg, sector, extent);
   if (extent.flags === EXTENT_FLAG.DATA) findUnwritten(mirror, sector, extent);
 }
@@ -150,7 +151,7 @@ function confirmHole(mirror: MirrorDevice, source: Leg, sector: number, extent: 
     if (flags === EXTENT_FLAG.DATA) return;
     const last = mirror.sectorToRegion(sector + sectors - 1);
     if (leg === source || !leg.canRead(mirror.sectorToRegion(sector), last)) continue;
-    leg.device?.getAllocation?.(sector, sectors, extent);
+    leg.attachedDevice.getAllocation?.(sector, sectors, extent);
     extent.flags &= flags;
   }
 }
@@ -225,7 +226,8 @@ export function fetchMirrorAllocation(
     };
     const range = { sector, sectors };
     leg.beginIo();
-    leg.device?.queryZeroes?.(Object.assign(new ZeroQuery({ onZeroQueryDone }), range));
+    assert(leg.attachedDevice.queryZeroes !== undefined, 'a leg cannot be asked for its holes');
+    leg.attachedDevice.queryZeroes(Object.assign(new ZeroQuery({ onZeroQueryDone }), range));
   }
   return true;
 }

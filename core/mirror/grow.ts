@@ -9,7 +9,7 @@
  * work that is proportional to the size of the device happens while clients run.
  */
 
-import { assert } from '../base/assert.ts';
+import { assert, getItem } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { sectorsToBytes } from '../base/units.ts';
 import { MAX_QUERY_SECTORS } from '../block/extent.ts';
@@ -347,7 +347,7 @@ export class Growth {
     else request.memory.setBytes(bytes, 0);
     request.addRegion(leg.device, firstSector, sectors);
     leg.beginIo();
-    const [errno = ERRNO.EIO] = yield* submitRequest(ioClient, request);
+    const errno = getItem(yield* submitRequest(ioClient, request), 0);
     leg.finishIo();
     return errno;
   }

@@ -4,7 +4,7 @@
  * invariants.
  */
 
-import { assert } from '../base/assert.ts';
+import { assert, getItem } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import type { AllocateBytes, Clock, CompareBytes, Log } from '../base/ports.ts';
 import { isPowerOfTwo, SECTOR_SIZE } from '../base/units.ts';
@@ -247,6 +247,7 @@ export class MirrorDevice {
    * regions that were dirty during a crash, because the legs can differ there.
    */
   switchSize(sectors: number, originSectors = this.originSectors): void {
+    assert(sectors >= this.sectors, 'a running mirror cannot shrink');
     const trust = this.checksums?.trust;
     const hadPartialBlock = this.sectors % CHECKSUM_BLOCK_SECTORS !== 0;
     const wasCovered = trust?.coveredSectors === this.sectors;
@@ -349,11 +350,11 @@ export class MirrorDevice {
 
   /**
    * True if the mirror cannot serve I/O: the last write or flush failed on all in-sync legs,
-   * another host has taken over, or no in-sync leg is present and reachable.
+   * another host has taken over, or no in-sync leg is reachable.
    */
   get isBroken(): boolean {
     if (this.broken || this.takeoverMessage !== null) return true;
-    return this.findFirstInSyncLeg() === null || listLegsIfAllUnreachable(this).length > 0;
+    return listLegsIfAllUnreachable(this).length > 0;
   }
 
   /**
@@ -427,7 +428,7 @@ export class MirrorDevice {
 
   findFirstInSyncLeg(): Leg | null {
     for (const leg of this.legs) {
-      if (leg.state === 'in-sync' && leg.device !== null) return leg;
+      if (leg.state === 'in-sync') return leg;
     }
     return null;
   }
@@ -667,9 +668,7 @@ export class MirrorDevice {
    */
   ejectLeg(leg: Leg, reason: LegReason): boolean {
     assert(leg.isActive, 'cannot fail a leg that is not active');
-    const hasOtherInSyncLeg = this.legs.some(
-      (other) => other !== leg && other.state === 'in-sync' && other.device !== null,
-    );
+    const hasOtherInSyncLeg = this.legs.some((other) => other !== leg && other.state === 'in-sync');
     if (leg.state === 'in-sync' && !hasOtherInSyncLeg) return false;
     const isRemoval = reason.code === 'being-removed';
     const isManual = isRemoval || reason.code === 'failed-manually';
@@ -706,6 +705,10 @@ export class MirrorDevice {
   private downgradeLeg(leg: Leg, event: 'fail' | 'fail-manually' | 'demote' | 'evacuate'): void {
     const wasInSync = leg.state === 'in-sync';
     leg.transition(event);
+    assert(
+      this.findFirstInSyncLeg() !== null,
+      'I10: the last in-sync leg was taken out of service',
+    );
     leg.invalidateChecksums();
     this.scrub.revokeVote(leg);
     this.regionStates.onLegDowngraded(leg);
@@ -735,7 +738,7 @@ export class MirrorDevice {
     assert(this.findFirstInSyncLeg() !== null, 'the mirror has no in-sync leg');
     const { regionStates, options } = this;
     for (const [i, leg] of this.legs.entries())
-      regionStates.onLegAssembled(leg, options.legs[i]?.outOfSync);
+      regionStates.onLegAssembled(leg, getItem(options.legs, i).outOfSync);
     if (options.isClean) return;
     const dirty = new RegionBitset(this.regions);
     this.dirtyLog.addInitialDirtyTo(dirty);

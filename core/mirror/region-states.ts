@@ -13,6 +13,7 @@
  * The parameters `first` and `last` are region numbers, both inclusive.
  */
 
+import { assert } from '../base/assert.ts';
 import type { LegState } from '../base/status.ts';
 import { RegionBitset, type ReadonlyRegionBitset } from './bitmap/bitset.ts';
 import type { PendingWrites } from './bitmap/pending-writes.ts';
@@ -39,6 +40,7 @@ export abstract class TrackedLeg {
   readonly unreadableRegions: ReadonlyRegionBitset;
   abstract readonly metadata: { requireWipe(): void };
   abstract get state(): LegState;
+  abstract get isActive(): boolean;
 
   constructor(regions: number) {
     this.outOfSync = new RegionBitset(regions);
@@ -205,7 +207,7 @@ export class RegionStates {
       pendingWrites.addRegionsTo(lostWrites);
     }
     const [firstInSync] = inSyncLegs;
-    if (firstInSync === undefined) return;
+    assert(firstInSync !== undefined, 'I10: the mirror has no in-sync leg');
     const { outOfSync, lostWrites } = firstInSync;
     if (inSyncLegs.length === 1) {
       for (const leg of resyncingLegs) edit(outOfSync).addDifference(lostWrites, leg.outOfSync);
@@ -249,6 +251,7 @@ export class RegionStates {
 
   /** Records that an active leg has received the whole region. */
   onCopied(leg: TrackedLeg, region: number): void {
+    assert(leg.isActive, 'I8: a region was recorded as current on an inactive leg');
     edit(leg.outOfSync).clear(region);
     edit(leg.lostWrites).clear(region);
     edit(leg.corruptRegions).clear(region);

@@ -6,6 +6,7 @@
  * in the list of inputs.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { NativeLegInput } from './no-divergent-writes.ts';
 import { formatIsoTime } from '../format/bytes.ts';
@@ -69,7 +70,7 @@ export function describeMissingSuperblock(metadata: LegMetadata): string {
 }
 
 function getInputName(inputs: readonly NativeLegInput[], input: number): string {
-  return inputs[input]?.name ?? '';
+  return getItem(inputs, input).name;
 }
 
 /**

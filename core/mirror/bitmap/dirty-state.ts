@@ -5,6 +5,7 @@
  * crash knows where the legs may differ. write-intent.ts changes the states.
  */
 
+import { assert } from '../../base/assert.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
 
 /**
@@ -93,12 +94,22 @@ export class RegionDirtyState {
     return !this.isEnabled || this.states[region] === DIRTY_STATE.DIRTY;
   }
 
+  isCleanOrClearing(region: number): boolean {
+    const state = this.states[region];
+    return state === DIRTY_STATE.CLEAN || state === DIRTY_STATE.CLEARING;
+  }
+
   isBeingMarked(region: number): boolean {
     const state = this.states[region];
     return state === DIRTY_STATE.SET_PENDING || state === DIRTY_STATE.SETTING;
   }
 
   finishClearing(region: number): void {
+    assert(
+      this.states[region] === DIRTY_STATE.CLEARING,
+      'D3: cleared a region that is needed again',
+    );
+    assert(this.dirtyCount > 0, 'the number of dirty regions would become negative');
     this.dirtyCount -= 1;
     this.states[region] = DIRTY_STATE.CLEAN;
   }

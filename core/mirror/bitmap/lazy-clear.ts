@@ -38,7 +38,7 @@ import type { BitmapContext } from '../state.ts';
 import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 
 interface CleanableLog {
-  readonly store: BitmapStore | null;
+  readonly writableStore: BitmapStore;
   readonly dirtyState: RegionDirtyState;
   readonly areaPolicy: AreaPolicy;
   /** The number of regions that would need a resync if the daemon crashed now. */
@@ -187,12 +187,12 @@ export class BitmapCleaner implements IdleTask {
     isFinal: boolean,
     done: (errno: number) => void,
   ): void {
-    const { store } = this.dirtyLog;
-    const blocks = new RegionBitset(store?.blockCount ?? 1);
+    const store = this.dirtyLog.writableStore;
+    const blocks = new RegionBitset(store.blockCount);
     for (let region = selected.next(0); region >= 0; region = selected.next(region + 1)) {
       if (!this.canClean(region, isFinal)) continue;
       this.dirtyLog.beginClean(region);
-      const block = store?.regionToBlock(region) ?? 0;
+      const block = store.regionToBlock(region);
       blocks.setRange(block, block);
     }
     this.dirtyLog.clear(blocks, done);
@@ -235,8 +235,8 @@ export class BitmapCleaner implements IdleTask {
   }
 
   private findChangedOutOfSyncBlocks(): RegionBitset {
-    const blocks = new RegionBitset(this.dirtyLog.store?.blockCount ?? 1);
-    this.dirtyLog.store?.addChangedOutOfSyncBlocks(blocks);
+    const blocks = new RegionBitset(this.dirtyLog.writableStore.blockCount);
+    this.dirtyLog.writableStore.addChangedOutOfSyncBlocks(blocks);
     return blocks;
   }
 }

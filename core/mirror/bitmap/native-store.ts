@@ -16,7 +16,7 @@
  * shows all missing writes (invariant D1).
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem, getByte } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { MAX_REGIONS } from '../../base/error-bits.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../base/units.ts';
@@ -112,9 +112,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   ): Task<{ readonly errno: number; readonly leg: Leg | null }> {
     const { mirrorUuid } = this;
     const legs = [...ends.keys()];
-    const locations = [...ends].flatMap(([{ device }, deviceSectors]) =>
-      device === null ? [] : [{ device, deviceSectors }],
-    );
+    const locations = [...ends].map(([leg, deviceSectors]) => ({
+      device: leg.attachedDevice,
+      deviceSectors,
+    }));
     // Leave out the unused slots, whose bitmaps are written when a leg is added.
     const layout = computeBitmapLayout(regions);
     const lastSlot = Math.max(...this.listRecordedLegs().map(({ slot }) => slot));
@@ -229,9 +230,12 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
 
   private submitBatch(): void {
     const { request } = this;
-    const isTarget = (leg: Leg): boolean => leg.storesMetadata && leg.device !== null;
-    this.targets = this.attachedMirror.legs.filter(isTarget);
-    const maxExtents = Math.max(1, Math.floor(MAX_REGIONS / Math.max(1, this.targets.length)));
+    this.targets = this.attachedMirror.legs.filter((leg) => leg.storesMetadata);
+    assert(
+      this.targets.some(({ state }) => state === 'in-sync'),
+      'D3: a bitmap write reaches no in-sync leg',
+    );
+    const maxExtents = Math.floor(MAX_REGIONS / this.targets.length);
     const extents = coalesceBlocks(this.remainingBlocks, maxExtents);
     const blockCount = extents.reduce((sum, extent) => sum + extent.count, 0);
     const blocks = this.remainingBlocks.slice(0, blockCount);
@@ -241,11 +245,11 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     request.clearRegions();
     request.memory.setBytes(this.bytes, 0);
     for (const leg of this.targets) leg.beginIo();
-    for (const { device, deviceSectors } of this.targets) {
-      if (device === null) continue;
+    for (const { attachedDevice: device, deviceSectors } of this.targets) {
       const start = locateBitmap(deviceSectors, this.layout.regions);
       let memoryOffset = 0;
       for (const { first, count } of extents) {
+        assert(first + count <= this.blockCount, 'a bitmap write is outside the bitmap area');
         const sectors = count * UNIT_SECTORS;
         request.addRegion(device, start + first * UNIT_SECTORS, sectors, memoryOffset);
         memoryOffset += sectors;
@@ -255,6 +259,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   }
 
   dmIoDone(request: DmIoRequest): void {
+    assert(
+      request.regionCount === this.targets.length * this.extentCount,
+      'D3: a bitmap write has skipped a leg',
+    );
     for (const leg of this.targets) leg.finishIo();
     const errno = this.handleErrors(request);
     if (errno !== 0) {
@@ -300,7 +308,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
       return handleMetadataWriteFailure(this.attachedMirror, this.targets, errnos);
     }
     for (const [i, leg] of this.targets.entries()) {
-      const errno = errnos[i] ?? 0;
+      const errno = getItem(errnos, i);
       if (errno !== 0) this.attachedMirror.legErrors.handleMetadataError(leg, errno);
     }
     return ERRNO.OK;
@@ -311,7 +319,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     for (let extentIndex = 0; extentIndex < this.extentCount; extentIndex += 1) {
       const index = target * this.extentCount + extentIndex;
       if (!request.errorBits.test(index)) continue;
-      errno = request.regions[index]?.error ?? ERRNO.EIO;
+      errno = getItem(request.regions, index).error;
       if (errno !== ERRNO.ENOSPC) return errno;
     }
     return errno;
@@ -382,7 +390,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     ) {
       const bit = region - first;
       this.bytes[payloadOffset + (bit >> 3)] =
-        (this.bytes[payloadOffset + (bit >> 3)] ?? 0) | (1 << (bit & 7));
+        getByte(this.bytes, payloadOffset + (bit >> 3)) | (1 << (bit & 7));
     }
   }
 

@@ -249,7 +249,7 @@ export class DirtyLog {
    */
   writeOutOfSyncBitmaps(slots: readonly number[], done: (errno: number) => void): void {
     const blocks = new RegionBitset(this.pendingBlocks.total);
-    for (const slot of slots) this.store?.addOutOfSyncBlocks(slot, blocks);
+    for (const slot of slots) this.writableStore.addOutOfSyncBlocks(slot, blocks);
     this.pendingBlocks.addAll(blocks);
     this.waitForBlocks(blocks, done);
   }
@@ -272,6 +272,13 @@ export class DirtyLog {
    * no write has ever come. Only the cleaner calls this, followed by `clear`.
    */
   beginClean(region: number): void {
+    const { pendingWrites, regionStates } = this.mirror;
+    assert(!pendingWrites.hasWrites(region), 'D3: clearing a region that is being written');
+    assert(!regionStates.isUnflushed(region), 'I3: clearing a region that is not flushed');
+    assert(
+      !regionStates.inconsistent.test(region),
+      'I6: clearing a region in which the legs differ',
+    );
     this.dirtyState.states[region] = DIRTY_STATE.CLEARING;
   }
 
@@ -288,9 +295,14 @@ export class DirtyLog {
     return this.store?.validateLegDevice(device, this.mirror.sectors) ?? null;
   }
 
+  /** The store, for code that never runs on a read-only mirror. */
+  get writableStore(): BitmapStore {
+    assert(this.store !== null, 'a read-only mirror writes its bitmap');
+    return this.store;
+  }
+
   getRegionState(region: number): number {
-    const state = this.dirtyState.states[region];
-    if (state !== DIRTY_STATE.CLEAN && state !== DIRTY_STATE.CLEARING) return REGION_STATE.DIRTY;
+    if (!this.dirtyState.isCleanOrClearing(region)) return REGION_STATE.DIRTY;
     return this.dirtyState.isNeverWritten(region) ? REGION_STATE.NEVER_WRITTEN : REGION_STATE.CLEAN;
   }
 
@@ -311,7 +323,7 @@ export class DirtyLog {
   }
 
   private queueRegionBlock(region: number): void {
-    const block = this.store?.regionToBlock(region) ?? 0;
+    const block = this.writableStore.regionToBlock(region);
     this.pendingBlocks.setRange(block, block);
   }
 
@@ -331,7 +343,7 @@ export class DirtyLog {
    * order, so that none is starved.
    */
   private writeNext(): void {
-    if (this.isWriting || this.store === null || this.pendingBlocks.count === 0) return;
+    if (this.isWriting || this.pendingBlocks.count === 0) return;
     const blocks: number[] = [];
     while (blocks.length < MAX_BATCH_BLOCKS && this.pendingBlocks.count > 0) {
       let block = this.pendingBlocks.next(this.cursor);
@@ -348,12 +360,13 @@ export class DirtyLog {
     this.inFlightBlocks = blocks;
     this.isWriting = true;
     this.writeCount += 1;
-    this.store.write(blocks, this, this.mayClear, (errno) => {
+    this.writableStore.write(blocks, this, this.mayClear, (errno) => {
       this.onWriteDone(errno);
     });
   }
 
   private onWriteDone(errno: number): void {
+    assert(this.isWriting, 'a bitmap write completed twice');
     const blocks = this.inFlightBlocks;
     this.isWriting = false;
     this.inFlightBlocks = [];
@@ -460,7 +473,7 @@ export class DirtyLog {
     visit: (region: number) => void,
   ): void {
     for (const block of blocks) {
-      const range = this.store?.getBlockRegions(block) ?? null;
+      const range = this.writableStore.getBlockRegions(block);
       if (range === null) continue;
       const states = this.dirtyState.states.subarray(range.first, range.last + 1);
       for (let i = states.indexOf(state); i >= 0; i = states.indexOf(state, i)) {

@@ -174,6 +174,7 @@ export class ChecksumBackfill {
     const onDone = (errno: number): void => {
       if (errno === ERRNO.OK) backfill.nextSector += range.sectors;
       else if (leg.reAddCount === reAddCount) this.disable(leg, errno);
+      assert(backfill.nextSector <= this.sectors, 'a backfill went beyond the checksum area');
       if (backfill.nextSector >= this.sectors) backfill.stage = 'copied';
       done(ERRNO.OK);
     };

@@ -7,6 +7,7 @@
  * and `last` are block numbers, both inclusive.
  */
 
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { REQ_OP } from '../../block/op.ts';
 import type { ChecksumContext } from '../state.ts';
@@ -80,7 +81,7 @@ export class ChecksumCache {
     const checksum = this.table.get(block);
     if (checksum !== null) return checksum;
     for (const checksums of this.units.get(blockToUnit(block)) ?? NO_VERSIONS) {
-      const onLeg = checksums[block % CHECKSUMS_PER_UNIT] ?? CHECKSUM.UNKNOWN;
+      const onLeg = getItem(checksums, block % CHECKSUMS_PER_UNIT);
       if (onLeg !== CHECKSUM.UNKNOWN) return onLeg;
     }
     return CHECKSUM.UNKNOWN;
@@ -224,7 +225,8 @@ export class ChecksumCache {
       if (oldest !== undefined) this.units.delete(oldest);
     }
     this.units.set(unit, versions);
-    const loadWaiters = this.loadWaiters.get(unit) ?? [];
+    const loadWaiters = this.loadWaiters.get(unit);
+    assert(loadWaiters !== undefined, 'checksums were loaded that nothing waits for');
     this.loadWaiters.delete(unit);
     for (const done of loadWaiters) done();
   }

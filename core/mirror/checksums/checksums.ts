@@ -11,6 +11,7 @@
  * checksum can be unknown, in which case its block is not verified.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Bio, BioVec } from '../../block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -247,7 +248,7 @@ export class Checksums {
   }
 
   get firstCorruptSector(): number {
-    return this.corruptSectors[0] ?? 0;
+    return getItem(this.corruptSectors, 0);
   }
 
   recordCorruptBlocks(leg: Leg): void {

@@ -57,11 +57,16 @@ export class ChecksumIo implements DmIoOwner {
   ): void {
     assert(this.leg === null, 'a checksum transfer is already in flight');
     const area = getChecksumArea(this.mirror, leg);
-    if (area === null || leg.device === null || !leg.isActive) {
+    if (area === null || !leg.isActive) {
       this.mirror.loop.defer({ complete: () => done(ERRNO.ENXIO) });
       return;
     }
     assert(sector + sectors <= area.sectors, 'checksum transfer beyond the checksum area');
+    assert(area.firstSector >= this.mirror.sectors, 'the checksum area overlaps the data');
+    assert(
+      op !== REQ_OP.WRITE || sectorsToBytes(sectors) <= this.bytes.length,
+      'a checksum write has no data',
+    );
     const { request } = this;
     request.op = op;
     if (op === REQ_OP.WRITE_ZEROES) request.memory.setNone();
@@ -69,10 +74,10 @@ export class ChecksumIo implements DmIoOwner {
     request.clearRegions();
     const move = leg.metadata.checksumMove ?? NO_MOVE;
     const unmoved = Math.max(0, Math.min(sectors, move.sectors - sector));
-    if (unmoved > 0) request.addRegion(leg.device, move.firstSector + sector, unmoved);
+    if (unmoved > 0) request.addRegion(leg.attachedDevice, move.firstSector + sector, unmoved);
     if (unmoved < sectors)
       request.addRegion(
-        leg.device,
+        leg.attachedDevice,
         area.firstSector + sector + unmoved,
         sectors - unmoved,
         unmoved,

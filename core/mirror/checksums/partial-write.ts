@@ -9,7 +9,7 @@
  * its old checksum, so that the corruption stays detectable.
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { computeBlockChecksum } from '../../base/nh.ts';
 import { sectorsToBytes } from '../../base/units.ts';
@@ -74,7 +74,7 @@ export class PartialWrite implements PartialBlocks, LegComparisonOwner {
   }
 
   private get currentBlock(): number {
-    return this.blocks[this.index] ?? 0;
+    return getItem(this.blocks, this.index);
   }
 
   private readBlock(): void {
@@ -118,7 +118,7 @@ export class PartialWrite implements PartialBlocks, LegComparisonOwner {
     if (mirror.regionStates.inconsistent.test(mirror.sectorToRegion(sector))) return;
     const isVerifiable = cache.isVerifiable(block);
     for (const [i, leg] of legs.entries()) {
-      let errno = errors[i] ?? ERRNO.OK;
+      let errno = getItem(errors, i);
       if (errno === ERRNO.OK) {
         if (!isVerifiable || cache.matches(block, computeCopyChecksum(comparison, i, block)))
           continue;
@@ -144,8 +144,8 @@ export class PartialWrite implements PartialBlocks, LegComparisonOwner {
   commit(): void {
     const { table, coverage, mirror } = this.state;
     for (let i = 0; i < this.count; i += 1) {
-      const checksum = this.checksums[i] ?? UNCHANGED;
-      const block = this.blocks[i] ?? 0;
+      const checksum = getItem(this.checksums, i);
+      const block = getItem(this.blocks, i);
       const sector = block * CHECKSUM_BLOCK_SECTORS;
       // The copy that was merged may not be the one that survives in an inconsistent region.
       const region = mirror.sectorToRegion(sector);

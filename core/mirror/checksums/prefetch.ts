@@ -9,11 +9,11 @@
  * The parameters `first` and `last` are unit numbers (table.ts), both inclusive.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { REQ_OP } from '../../block/op.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
 import type { ChecksumContext, ChecksumWaiter } from '../state.ts';
-import { CHECKSUM } from './block-checksum.ts';
 import { ChecksumIo } from './io.ts';
 import { CHECKSUMS_PER_UNIT, SECTORS_PER_UNIT } from './table.ts';
 
@@ -43,7 +43,7 @@ export class ChecksumPrefetcher {
   /** Returns the block's checksum, which may be CHECKSUM.UNKNOWN, or null if its unit is absent. */
   get(block: number): number | null {
     const unit = this.units.get(Math.floor(block / CHECKSUMS_PER_UNIT));
-    return unit === undefined ? null : (unit[block % CHECKSUMS_PER_UNIT] ?? CHECKSUM.UNKNOWN);
+    return unit === undefined ? null : getItem(unit, block % CHECKSUMS_PER_UNIT);
   }
 
   /** Reads the units that are neither present nor on their way from `leg`, with one request. */

@@ -8,6 +8,7 @@
  * clean there.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { SECTOR_SIZE } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
@@ -38,7 +39,7 @@ export function* cleanRemovedLeg(
   const flush = new DmIoRequest();
   flush.op = REQ_OP.FLUSH;
   flush.addRegion(device, 0, 0);
-  const [flushErrno = ERRNO.EIO] = yield* submitRequest(client, flush);
+  const flushErrno = getItem(yield* submitRequest(client, flush), 0);
   if (flushErrno !== ERRNO.OK) return flushErrno;
   const sector = locateBitmap(deviceSectors, outdated.total);
   const units = Math.ceil(outdated.total / STATES_PER_SECTOR / SECTORS_PER_UNIT);

@@ -8,6 +8,7 @@
  * resync, and waits while a resync is running, because the resync settles what it reads.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsFloor, sectorsToBytes } from '../../base/units.ts';
@@ -207,7 +208,7 @@ export class ChecksumScanner
       const isReadable = legs.some((_, i) => errors[i] === ERRNO.OK);
       if (isReadable) this.settlement.addCopies(comparison);
       for (const [i, leg] of legs.entries()) {
-        const errno = errors[i] ?? ERRNO.OK;
+        const errno = getItem(errors, i);
         if (errno !== ERRNO.OK) mirror.legErrors.handleReadError(leg, sector, sectors, errno);
       }
       this.sector += sectors;

@@ -9,7 +9,7 @@
  * can be validated alone.
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem, getByte } from '../../base/assert.ts';
 import { crc32c } from '../../base/crc32c.ts';
 import { SECTOR_SIZE } from '../../base/units.ts';
 import { putHex } from './bytes.ts';
@@ -194,7 +194,7 @@ export class MergedBitmap {
 
   countStates(): BitmapCounts {
     const counts = [0, 0, 0];
-    for (const state of this.states) counts[state] = (counts[state] ?? 0) + 1;
+    for (const state of this.states) counts[state] = getItem(counts, state) + 1;
     const [neverWritten = 0, clean = 0, dirty = 0] = counts;
     const outOfSyncBySlot = new Map(
       [...this.outOfSyncBySlot].map(([slot, bits]) => [slot, bits.count]),
@@ -206,8 +206,8 @@ export class MergedBitmap {
     const first = index * STATES_PER_SECTOR;
     const end = Math.min(this.layout.regions, first + STATES_PER_SECTOR);
     for (let region = first; region < end; region += 1) {
-      const state = Math.min(bytes[payloadOffset + region - first] ?? 0, REGION_STATE.DIRTY);
-      if (state > (this.states[region] ?? 0)) this.states[region] = state;
+      const state = Math.min(getByte(bytes, payloadOffset + region - first), REGION_STATE.DIRTY);
+      if (state > getByte(this.states, region)) this.states[region] = state;
     }
   }
 
@@ -218,7 +218,7 @@ export class MergedBitmap {
     const first = (sectionOffset % this.layout.outOfSyncSectors) * OUT_OF_SYNC_BITS_PER_SECTOR;
     const count = Math.min(this.layout.regions - first, OUT_OF_SYNC_BITS_PER_SECTOR);
     for (let i = 0; i < count; i += 8) {
-      const byte = bytes[payloadOffset + i / 8] ?? 0;
+      const byte = getByte(bytes, payloadOffset + i / 8);
       for (let bit = 0; bit < 8 && i + bit < count; bit += 1) {
         if (((byte >> bit) & 1) === 1) bits.setRange(first + i + bit, first + i + bit);
       }

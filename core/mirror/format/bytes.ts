@@ -4,7 +4,7 @@
  * offsets and lengths are in bytes.
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem, getByte } from '../../base/assert.ts';
 import { decodeUtf8, encodeUtf8 } from '../../base/utf8.ts';
 import { replaceControlChars } from '../../base/control-chars.ts';
 
@@ -63,8 +63,8 @@ export function putHex(bytes: Uint8Array, offset: number, hex: string): void {
 export function getHex(bytes: Uint8Array, offset: number, length: number): string {
   let text = '';
   for (let i = offset; i < offset + length; i += 1) {
-    const byte = bytes[i] ?? 0;
-    text += (HEX_DIGITS[byte >>> 4] ?? '') + (HEX_DIGITS[byte & 15] ?? '');
+    const byte = getByte(bytes, i);
+    text += getItem(HEX_DIGITS, byte >>> 4) + getItem(HEX_DIGITS, byte & 15);
   }
   return text;
 }

@@ -6,6 +6,7 @@
  * metadata, so that the other copy or another leg can be used.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
@@ -71,7 +72,7 @@ export function* readSectors(
   request.op = REQ_OP.READ;
   request.memory.setBytes(bytes, 0);
   request.addRegion(device, sector, sectors);
-  const [errno = ERRNO.EIO] = yield* submitRequest(client, request);
+  const errno = getItem(yield* submitRequest(client, request), 0);
   return { errno, bytes };
 }
 

@@ -6,6 +6,7 @@
  * A "region" of a `DmIoRequest` is one range of sectors on one device, as in the kernel's dm-io.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, SECTOR_SIZE, sectorsFloor } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
@@ -272,7 +273,7 @@ export function* writeRange(
 ): Task<number> {
   const request = createFuaWrite(bytes);
   request.addRegion(device, sector, sectorsFloor(bytes.length));
-  const [errno = ERRNO.EIO] = yield* submitRequest(client, request);
+  const errno = getItem(yield* submitRequest(client, request), 0);
   return errno;
 }
 

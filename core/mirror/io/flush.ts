@@ -6,7 +6,7 @@
  * update has recorded the change.
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { Ring } from '../../base/ring.ts';
 import type { Bio } from '../../block/bio.ts';
@@ -76,13 +76,13 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     }
     this.request.clearRegions();
     for (const leg of this.mirror.legs) {
-      if (!leg.isActive || leg.device === null) continue;
+      if (!leg.isActive) continue;
       if (!this.flushesAllLegs && !this.mirror.mustFlush(leg)) continue;
       this.targetLegs[this.request.regionCount] = leg;
-      this.request.addRegion(leg.device, 0, 0);
+      this.request.addRegion(leg.attachedDevice, 0, 0);
       leg.beginIo();
     }
-    if (this.request.regionCount === 0) this.error = ERRNO.EIO;
+    assert(this.request.regionCount > 0, 'I10: the mirror has no in-sync leg to flush');
     this.mirror.ioClient.submit(this.request);
   }
 
@@ -110,7 +110,7 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
         this.mirror.checksums?.onFlushed();
       }
     }
-    for (let i = 0; i < this.request.regionCount; i += 1) this.targetLegs[i]?.finishIo();
+    for (let i = 0; i < this.request.regionCount; i += 1) getItem(this.targetLegs, i).finishIo();
     if (this.mirror.updateQueue.blocksFlushes) this.mirror.updateQueue.wait(this);
     else this.completeBatch(this.error);
   }
@@ -119,15 +119,15 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     let inSyncLegSucceeded = false;
     let errno: number = ERRNO.EIO;
     for (let i = 0; i < request.regionCount; i += 1) {
-      const leg = this.targetLegs[i];
-      if (leg?.state !== 'in-sync') continue;
+      const leg = getItem(this.targetLegs, i);
+      if (leg.state !== 'in-sync') continue;
       if (!request.errorBits.test(i)) inSyncLegSucceeded = true;
-      else errno = request.regions[i]?.error ?? ERRNO.EIO;
+      else errno = getItem(request.regions, i).error;
     }
     for (let i = 0; i < request.regionCount; i += 1) {
-      const leg = this.targetLegs[i];
-      if (leg === undefined || !request.errorBits.test(i)) continue;
-      const legErrno = request.regions[i]?.error ?? ERRNO.EIO;
+      const leg = getItem(this.targetLegs, i);
+      if (!request.errorBits.test(i)) continue;
+      const legErrno = getItem(request.regions, i).error;
       if (inSyncLegSucceeded || leg.state !== 'in-sync') {
         const fault = { kind: 'flush', errno: legErrno, mayBeFlushError: true } as const;
         if (leg.isActive) this.mirror.legErrors.handleWriteError(leg, fault);

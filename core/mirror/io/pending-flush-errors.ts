@@ -22,6 +22,7 @@
  * READ therefore fails with EIO instead of being deferred.
  */
 
+import { assert } from '../../base/assert.ts';
 import { ERRNO, toSyncError } from '../../base/errno.ts';
 import type { Bio } from '../../block/bio.ts';
 import type { Completion, Loop } from '../../block/loop.ts';
@@ -115,7 +116,9 @@ export class PendingFlushErrors implements CompletionHook, Completion {
    * failure may be the one that ejects the leg, and so must name the original error.
    */
   private findError(leg: Leg): number {
-    return toSyncError(this.failures.find((failure) => failure.leg === leg)?.errno ?? ERRNO.EIO);
+    const found = this.failures.find((failure) => failure.leg === leg);
+    assert(found !== undefined, 'D8: a pending flush error was not recorded');
+    return toSyncError(found.errno);
   }
 
   /**

@@ -120,10 +120,12 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     const copy = getSelectedCopy(bio.flags);
     const leg =
       copy < 0 ? this.planChunk(sector, bio.sectors - this.doneSectors) : this.planCopy(bio, copy);
-    if (leg === null || leg.device === null) {
+    if (leg === null) {
       if (this.error === 0) this.error = ERRNO.EIO;
       return false;
     }
+    assert(leg.isActive, 'I7: a read from an inactive leg');
+    assert(this.lockRequest.isGranted, 'D7: a read without its range lock');
     this.leg = leg;
     this.trustAtSubmit = this.getChunkTrust(leg, sector);
     leg.latency.addPendingReads(1);
@@ -131,7 +133,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.request.flags = bio.flags & ~REQ_FLAG.COPY;
     this.request.bufferRef = bio.bufferRef;
     this.request.clearRegions();
-    this.request.addRegion(leg.device, sector, this.chunkSectors, this.doneSectors);
+    this.request.addRegion(leg.attachedDevice, sector, this.chunkSectors, this.doneSectors);
     this.request.memory.setVecs(bio.vecs, bio.vecCount);
     this.mirror.ioClient.submit(this.request);
     this.mirror.getReadVerifier(bio)?.prefetch(leg, sector, this.chunkSectors);
@@ -218,7 +220,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
       0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) {
       this.unverifiedLeg = leg;
-      verifier?.load(sector, this.chunkSectors, this);
+      verifier!.load(sector, this.chunkSectors, this);
       return;
     }
     const readErrno = corruptCount > 0 ? ERRNO.EILSEQ : errno;
@@ -269,7 +271,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     const verifier = isNeeded ? this.mirror.getReadVerifier(bio) : null;
     const corruptCount = verifier?.countCorruptBlocks(bio.vecs, 0, bio.sector, bio.sectors) ?? 0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) {
-      verifier?.load(bio.sector, bio.sectors, this);
+      verifier!.load(bio.sector, bio.sectors, this);
       return;
     }
     if (corruptCount > 0) this.error = ERRNO.EILSEQ;

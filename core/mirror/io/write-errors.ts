@@ -6,6 +6,7 @@
  * refer to the mirror's regions, the ranges that its bitmaps track.
  */
 
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -43,10 +44,10 @@ export function handleWriteErrors(mirror: WriteContext, write: CompletedWrite): 
   let unsupportedCount = 0;
   for (let i = 0; i < request.regionCount; i += 1) {
     const failed = request.errorBits.test(i);
-    const isUnsupported = failed && request.regions[i]?.error === ERRNO.EOPNOTSUPP;
+    const isUnsupported = failed && getItem(request.regions, i).error === ERRNO.EOPNOTSUPP;
     if (isUnsupported) unsupportedCount += 1;
     const isIntact = !failed || isUnsupported;
-    if (isIntact && write.targetLegs[i]?.state === 'in-sync') hasIntactInSyncLeg = true;
+    if (isIntact && getItem(write.targetLegs, i).state === 'in-sync') hasIntactInSyncLeg = true;
   }
   if (unsupportedCount === request.regionCount) return ERRNO.EOPNOTSUPP;
   const errno = getInSyncLegErrno(write);
@@ -64,9 +65,9 @@ function handlePartialFailure(mirror: WriteContext, write: CompletedWrite): void
   const { request } = write;
   const regions = { first: write.firstRegion, last: write.lastRegion };
   for (let i = 0; i < request.regionCount; i += 1) {
-    const leg = write.targetLegs[i];
-    const errno = request.regions[i]?.error ?? ERRNO.EIO;
-    if (leg === undefined || !request.errorBits.test(i) || errno === ERRNO.EOPNOTSUPP) continue;
+    const leg = getItem(write.targetLegs, i);
+    const errno = getItem(request.regions, i).error;
+    if (!request.errorBits.test(i) || errno === ERRNO.EOPNOTSUPP) continue;
     mirror.regionStates.onWriteMissed(leg, regions.first, regions.last);
     const isTimeout = errno === ERRNO.ETIMEDOUT;
     if (leg.isActive) {
@@ -74,6 +75,10 @@ function handlePartialFailure(mirror: WriteContext, write: CompletedWrite): void
       const mayBeFlushError = (request.flags & REQ_FLAG.FUA) !== 0;
       mirror.legErrors.handleWriteError(leg, { kind, errno, mayBeFlushError, regions });
     } else if (!isTimeout) leg.health.recordError('write', errno);
+    assert(
+      !leg.canRead(regions.first, regions.last),
+      'I8: a leg that failed a write counts as current',
+    );
   }
 }
 
@@ -83,7 +88,7 @@ function handleTotalFailure(mirror: WriteContext, write: CompletedWrite): void {
   mirror.markBroken(getInSyncLegErrno(write) === ERRNO.ENOSPC);
   for (let i = 0; i < request.regionCount; i += 1) {
     if (!request.errorBits.test(i)) continue;
-    write.targetLegs[i]?.health.recordError('write', request.regions[i]?.error ?? ERRNO.EIO);
+    getItem(write.targetLegs, i).health.recordError('write', getItem(request.regions, i).error);
   }
   mirror.markInconsistent(write.firstRegion, write.lastRegion);
   // If the failed write had FUA, treat all unflushed writes as lost, because the error may come
@@ -91,9 +96,8 @@ function handleTotalFailure(mirror: WriteContext, write: CompletedWrite): void {
   // affects only this write.
   if ((request.flags & REQ_FLAG.FUA) !== 0 && !isOutOfSpace) {
     for (let i = 0; i < request.regionCount; i += 1) {
-      const leg = write.targetLegs[i];
-      if (leg !== undefined && request.errorBits.test(i))
-        mirror.legErrors.markUnflushedOutOfSync(leg);
+      const leg = getItem(write.targetLegs, i);
+      if (request.errorBits.test(i)) mirror.legErrors.markUnflushedOutOfSync(leg);
     }
     handleLostWrites(mirror, getInSyncLegErrno(write));
   }
@@ -106,8 +110,8 @@ function handleTotalFailure(mirror: WriteContext, write: CompletedWrite): void {
  */
 function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[]): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
-    const errno = request.regions[i]?.error ?? ERRNO.EIO;
-    if (request.errorBits.test(i) && !isEnospcWithoutLoss(legs[i]?.device?.limits, errno))
+    const errno = getItem(request.regions, i).error;
+    if (request.errorBits.test(i) && !isEnospcWithoutLoss(getItem(legs, i).device?.limits, errno))
       return false;
   }
   return true;
@@ -116,7 +120,8 @@ function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[]): boole
 /** Returns true if at least one leg failed the request with EOPNOTSUPP. */
 export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
-    if (request.errorBits.test(i) && request.regions[i]?.error === ERRNO.EOPNOTSUPP) return true;
+    if (request.errorBits.test(i) && getItem(request.regions, i).error === ERRNO.EOPNOTSUPP)
+      return true;
   }
   return false;
 }
@@ -124,8 +129,8 @@ export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
 function getInSyncLegErrno(write: CompletedWrite): number {
   for (let i = 0; i < write.request.regionCount; i += 1) {
     if (!write.request.errorBits.test(i)) continue;
-    if (write.targetLegs[i]?.state === 'in-sync') {
-      return write.request.regions[i]?.error ?? ERRNO.EIO;
+    if (getItem(write.targetLegs, i).state === 'in-sync') {
+      return getItem(write.request.regions, i).error;
     }
   }
   return ERRNO.EIO;

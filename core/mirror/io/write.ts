@@ -150,7 +150,7 @@ export class MirrorWrite
 
   /**
    * Performs step 3, and updates the checksums in memory. Completes the bio without I/O if it is a
-   * DISCARD that must be ignored, or with EIO if no leg is active.
+   * DISCARD that must be ignored.
    */
   private submit(): void {
     const bio = this.bio;
@@ -175,25 +175,34 @@ export class MirrorWrite
     const legs = this.mirror.legs;
     for (let i = 0; i < legs.length; i += 1) {
       const leg = legs[i]!;
-      if (!leg.isActive || leg.device === null) {
+      if (!leg.isActive) {
         this.mirror.regionStates.onWriteMissed(leg, this.firstRegion, this.lastRegion);
         continue;
       }
       this.targetLegs[request.regionCount] = leg;
-      request.addRegion(leg.device, bio.sector, bio.sectors);
+      request.addRegion(leg.attachedDevice, bio.sector, bio.sectors);
       leg.beginIo();
     }
-    if (request.regionCount === 0) {
-      this.completeDeferred(ERRNO.EIO);
-      return;
-    }
+    assert(request.regionCount > 0, 'I10: the mirror has no active leg');
+    assert(bio.sector + bio.sectors <= this.mirror.sectors, 'a write is outside the data area');
+    assert(!this.mirror.updateQueue.isClean, 'I6: a write to a mirror that is marked as clean');
+    this.assertProtected();
     this.mirror.ioClient.submit(request);
-    if (this.partialState === 'read') this.partialBlocks?.commit();
+    if (this.partialState === 'read') this.partialBlocks!.commit();
     this.mirror.checksums?.onWrite(bio);
+  }
+
+  /** Asserts what must hold for as long as the legs can differ because of this write. */
+  private assertProtected(): void {
+    assert(this.lockRequest.isGranted, 'D7: a write is in flight without its range lock');
+    const { dirtyState } = this.mirror.dirtyLog;
+    for (let region = this.firstRegion; region <= this.lastRegion; region += 1)
+      assert(!dirtyState.isCleanOrClearing(region), 'D3: a write is in flight in a clean region');
   }
 
   /** Called when the write has completed on all legs. Performs steps 4 and 5. */
   dmIoDone(request: DmIoRequest): void {
+    this.assertProtected();
     if (!request.errorBits.isEmpty) this.error = handleWriteErrors(this.mirror, this);
     if (this.error === 0) this.mirror.clearBroken();
     // A DISCARD that some leg does not support succeeds, but leaves that leg's data in place.

@@ -9,6 +9,7 @@
  * before, so none of its content can be trusted.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import { ioErrorReason, isTruncatedErrno, type Leg, type LegErrorKind } from './leg.ts';
@@ -326,11 +327,11 @@ export function handleMetadataWriteFailure(
   errnos: readonly number[],
 ): number {
   const mayBeFlushError = (errno: number, i: number): boolean =>
-    errno !== ERRNO.OK && !isEnospcWithoutLoss(legs[i]?.device?.limits, errno);
+    errno !== ERRNO.OK && !isEnospcWithoutLoss(getItem(legs, i).device?.limits, errno);
   const errno = errnos.find(mayBeFlushError);
   if (errno === undefined) return errnos.find((legErrno) => legErrno !== ERRNO.OK) ?? ERRNO.EIO;
   for (const [i, leg] of legs.entries()) {
-    if (mayBeFlushError(errnos[i] ?? ERRNO.OK, i)) mirror.legErrors.markUnflushedOutOfSync(leg);
+    if (mayBeFlushError(getItem(errnos, i), i)) mirror.legErrors.markUnflushedOutOfSync(leg);
   }
   mirror.legErrors.handleLostWrites(errno);
   return errno;

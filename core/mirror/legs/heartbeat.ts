@@ -123,7 +123,7 @@ export class LegHeartbeat {
     let anyDisconnected = false;
     for (const leg of legs) {
       // Resyncing and busy legs need no probe, because they already have requests in flight.
-      if (leg.state !== 'in-sync' || leg.device === null || leg.inFlight > 0) continue;
+      if (leg.state !== 'in-sync' || leg.inFlight > 0) continue;
       if (!isAnyUnreachable && !isRemote(leg)) continue;
       this.probeRead(leg, 0, (errno) => {
         if (errno === ERRNO.OK) this.beats += 1;
@@ -137,14 +137,14 @@ export class LegHeartbeat {
 
   /**
    * Reads one logical block at `sector` of the leg's data and discards it. Returns false, without
-   * calling `done`, if probing is paused or the leg has no device.
+   * calling `done`, if probing is paused.
    */
   probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean {
     const { ioClient, blockSectors } = this.mirror;
-    if (this.isPaused || leg.device === null) return false;
+    if (this.isPaused) return false;
     leg.beginIo();
     this.probesInFlight += 1;
-    runTaskNow(readSectors(ioClient, leg.device, sector, blockSectors), ({ errno }) => {
+    runTaskNow(readSectors(ioClient, leg.attachedDevice, sector, blockSectors), ({ errno }) => {
       leg.finishIo();
       this.probesInFlight -= 1;
       done(errno);

@@ -14,7 +14,12 @@
  */
 
 import type { SlowOperation } from '../../base/reasons.ts';
-import { ALLOWANCE_PER_SECTOR_MS, SYNC_ALLOWANCE_MS, type SyncLatency } from './sync-latency.ts';
+import {
+  ALLOWANCE_PER_SECTOR_MS,
+  SYNC_ALLOWANCE_MS,
+  type SyncLatency,
+  createFloats,
+} from './sync-latency.ts';
 
 /** One time is much longer than another if it exceeds the other by this factor. */
 export const SLOW_FACTOR = 4;
@@ -55,7 +60,7 @@ export class LatencyHistory {
   latest: Pace | null = null;
   private readonly isSync: boolean;
   /** A typed array avoids a heap allocation for each stored value. */
-  private readonly sums = new Float64Array(SUM.LENGTH);
+  private readonly sums = createFloats<(typeof SUM)[keyof typeof SUM]>(SUM.LENGTH);
   private isStalled = false;
   private learnedIntervals = 0;
   private usualLatencyMs = 0;
@@ -68,19 +73,17 @@ export class LatencyHistory {
 
   /** The number of bios in the current interval. */
   get count(): number {
-    return this.sums[SUM.COUNT] ?? 0;
+    return this.sums[SUM.COUNT];
   }
 
   /** Adds a completed bio to the current interval. Does not allocate. */
   record(bio: MeasuredBio, latencyMs: number, leg: LegLoad): void {
     const { sums } = this;
     const backlogMs = this.isSync ? leg.sync.allowanceMs - SYNC_ALLOWANCE_MS : 0;
-    sums[SUM.COUNT] = (sums[SUM.COUNT] ?? 0) + 1;
-    sums[SUM.LATENCY_MS] = (sums[SUM.LATENCY_MS] ?? 0) + latencyMs;
-    sums[SUM.SERVICE_MS] =
-      (sums[SUM.SERVICE_MS] ?? 0) + latencyMs - Math.max(0, leg.lastResponseMs - bio.submittedMs);
-    sums[SUM.SIZE_MS] =
-      (sums[SUM.SIZE_MS] ?? 0) + Math.max(1, bio.sectors) * ALLOWANCE_PER_SECTOR_MS + backlogMs;
+    sums[SUM.COUNT] += 1;
+    sums[SUM.LATENCY_MS] += latencyMs;
+    sums[SUM.SERVICE_MS] += latencyMs - Math.max(0, leg.lastResponseMs - bio.submittedMs);
+    sums[SUM.SIZE_MS] += Math.max(1, bio.sectors) * ALLOWANCE_PER_SECTOR_MS + backlogMs;
   }
 
   /** Adds a bio that is still in flight on a leg that has not responded during the whole interval. */
@@ -101,9 +104,9 @@ export class LatencyHistory {
   endInterval(nowMs: number): Pace | null {
     const { sums, isStalled, count } = this;
     if (count === 0) return null;
-    const latencyMs = (sums[SUM.LATENCY_MS] ?? 0) / count;
-    const serviceMs = (sums[SUM.SERVICE_MS] ?? 0) / count;
-    const sizeMs = (sums[SUM.SIZE_MS] ?? 0) / count;
+    const latencyMs = sums[SUM.LATENCY_MS] / count;
+    const serviceMs = sums[SUM.SERVICE_MS] / count;
+    const sizeMs = sums[SUM.SIZE_MS] / count;
     sums.fill(0);
     this.isStalled = false;
     const allowanceMs = (this.isSync ? SYNC_ALLOWANCE_MS : SEEK_ALLOWANCE_MS) + sizeMs;

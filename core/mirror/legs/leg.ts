@@ -8,14 +8,14 @@ import { ERRNO, errnoName } from '../../base/errno.ts';
 import { assert } from '../../base/assert.ts';
 import { MAX_REGIONS } from '../../base/error-bits.ts';
 import type { BlockDevice } from '../../block/device.ts';
-import { REQ_OP, type ReqOp } from '../../block/op.ts';
+import { REQ_OP } from '../../block/op.ts';
 import { IoStats } from '../../stats/io-stats.ts';
 import type { ReadonlyRegionBitset } from '../bitmap/bitset.ts';
 import { TrackedLeg } from '../region-states.ts';
 import type { SectorRange } from '../format/layout.ts';
 import type { LegReason, SlowOperation } from '../../base/reasons.ts';
 import { createLatencyHistories } from './latency-history.ts';
-import { SYNC_OPERATIONS, SyncLatency } from './sync-latency.ts';
+import { SYNC_OPERATIONS, SyncLatency, createFloats } from './sync-latency.ts';
 import { applyLegEvent, isActiveState } from './leg-state.ts';
 import type { LegEvent, LegMembership } from './leg-state.ts';
 import type { LegErrors, LegState } from '../../base/status.ts';
@@ -206,6 +206,7 @@ class MutableLeg extends TrackedLeg {
     super(regions);
     assert(slot >= 0 && slot < MAX_LEGS, 'the leg slot is outside 0..63');
     const { device, state, failedByHand = false } = options;
+    assert(device !== null || !isActiveState(state), 'an active leg has no device');
     this.slot = slot;
     this.uuid = options.uuid ?? null;
     this.name = options.name;
@@ -436,6 +437,7 @@ class MutableLeg extends TrackedLeg {
   }
 
   validateChecksums(): void {
+    assert(this.state === 'in-sync', 'only an in-sync leg can have valid checksums');
     this.hasChecksums = true;
   }
 
@@ -568,13 +570,15 @@ class LegHealth {
   }
 }
 
+type AveragedOp = typeof REQ_OP.READ | typeof REQ_OP.WRITE;
+
 /** How fast a leg responds. The read policy, slow-legs.ts and timeout.ts decide by these values. */
 class LegLatency {
   /**
    * The average read and write latency, indexed by operation. A typed array avoids the heap
    * allocation that V8 may make for each floating-point value stored in a field.
    */
-  private readonly avgLatencyMs = new Float64Array(2);
+  private readonly avgLatencyMs = createFloats<AveragedOp>(2);
   /** The latency of flushes and of writes with FUA, which the averages leave out. */
   sync = new SyncLatency();
   history = createLatencyHistories();
@@ -595,12 +599,12 @@ class LegLatency {
 
   /** The moving average of the read latency, or 0 before the first measurement. */
   get readMs(): number {
-    return this.avgLatencyMs[REQ_OP.READ] ?? 0;
+    return this.avgLatencyMs[REQ_OP.READ];
   }
 
   /** The moving average of the write latency, or 0 before the first measurement. */
   get writeMs(): number {
-    return this.avgLatencyMs[REQ_OP.WRITE] ?? 0;
+    return this.avgLatencyMs[REQ_OP.WRITE];
   }
 
   /**
@@ -608,8 +612,8 @@ class LegLatency {
    * 1/16. The sample is capped at four times the average, so that a single outlier has little
    * effect.
    */
-  record(op: ReqOp, latencyMs: number): void {
-    const averageMs = this.avgLatencyMs[op] ?? 0;
+  record(op: AveragedOp, latencyMs: number): void {
+    const averageMs = this.avgLatencyMs[op];
     const stepMs = (Math.min(latencyMs, 4 * averageMs) - averageMs) / 16;
     const nextMs = averageMs === 0 ? latencyMs : averageMs + stepMs;
     this.avgLatencyMs[op] = Math.max(MIN_LATENCY_MS, nextMs);

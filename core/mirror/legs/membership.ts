@@ -185,8 +185,9 @@ export function ejectDeletedLeg(mirror: MembershipContext, leg: Leg): boolean {
     // Set `isTruncated` before the superblock update starts, so that the update records the need
     // for a full resync.
     leg.health.setTruncated(true);
-    if (mirror.ejectLeg(leg, { code: 'file-deleted' })) return true;
-    leg.health.setTruncated(false);
+    const isEjected = mirror.ejectLeg(leg, { code: 'file-deleted' });
+    assert(isEjected, 'I10: the last in-sync leg holds no last copy');
+    return true;
   }
   if (leg.health.reason?.code === 'last-copy-deleted') return false;
   const cause = { code: 'last-copy-deleted' } as const;

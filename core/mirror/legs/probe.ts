@@ -30,7 +30,7 @@ export function probeOtherLegs(
 ): void {
   const needsProbe = leg.state === 'in-sync' && !holdsLastCopy(mirror, leg);
   const unresponsive = new Set(
-    needsProbe ? mirror.legs.filter((other) => other !== leg && isInSyncWithDevice(other)) : [],
+    needsProbe ? mirror.legs.filter((other) => other !== leg && other.state === 'in-sync') : [],
   );
   let pendingProbes = unresponsive.size;
   let isFinished = false;
@@ -66,15 +66,13 @@ export function probeOtherLegs(
   }
 }
 
-function isInSyncWithDevice({ state, device }: Leg): boolean {
-  return state === 'in-sync' && device !== null;
-}
-
 function readProbeBlock(mirror: LegMonitorContext, leg: Leg, done: (errno: number) => void): void {
-  if (leg.device === null) return;
   leg.beginIo();
-  runTaskNow(readSectors(mirror.ioClient, leg.device, 0, mirror.blockSectors), ({ errno }) => {
-    leg.finishIo();
-    done(errno);
-  });
+  runTaskNow(
+    readSectors(mirror.ioClient, leg.attachedDevice, 0, mirror.blockSectors),
+    ({ errno }) => {
+      leg.finishIo();
+      done(errno);
+    },
+  );
 }

@@ -17,6 +17,7 @@
  * Neither reaction warns the operator. Warnings have a much stricter rule (slow-warnings.ts).
  */
 
+import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import type { SlowOperation } from '../../base/reasons.ts';
@@ -158,9 +159,9 @@ export class SlowLegMonitor {
     this.recordIfStalled(bio);
     if (request === null || request.op !== REQ_OP.READ || request.bufferRef === null) return;
     this.hasReads = true;
-    const [region] = request.regions;
-    const leg = region === undefined ? null : this.mirror.findLegByDevice(region.device);
-    if (region !== undefined && leg !== null) this.probeSector = region.sector;
+    const region = getItem(request.regions, 0);
+    const leg = this.mirror.findLegByDevice(region.device);
+    if (leg !== null) this.probeSector = region.sector;
     if (this.nowMs - bio.submittedMs >= HEDGE_DELAY_MS) this.hasOverdueRead = true;
   };
 
@@ -185,7 +186,7 @@ export class SlowLegMonitor {
   private hedgeOverdueReads(): void {
     const { ioClient, legs } = this.mirror;
     const readCount = legs.reduce(
-      (sum, { stats }) => sum + (stats.ops[REQ_OP.READ]?.latency.total ?? 0),
+      (sum, { stats }) => sum + getItem(stats.ops, REQ_OP.READ).latency.total,
       0,
     );
     this.hedgeBudget = Math.min(
@@ -205,8 +206,8 @@ export class SlowLegMonitor {
   private tryHedge({ request, tag, submittedMs }: InFlightBio): boolean {
     if (request === null || request.op !== REQ_OP.READ || request.bufferRef === null) return false;
     const waitedMs = this.nowMs - submittedMs;
-    const region = request.regions[tag];
-    if (waitedMs < HEDGE_DELAY_MS || this.hedgeBudget < 1 || region === undefined) return false;
+    const region = getItem(request.regions, tag);
+    if (waitedMs < HEDGE_DELAY_MS || this.hedgeBudget < 1) return false;
     const leg = this.mirror.findLegByDevice(region.device);
     if (leg?.state !== 'in-sync') return false;
     const sector = region.sector;

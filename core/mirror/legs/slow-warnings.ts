@@ -153,6 +153,6 @@ export class SlowLegWarnings {
 }
 
 /** Returns true for the legs that normally serve reads, which are the only ones to be compared. */
-export function isReadable({ state, health, writeMostly, device }: Leg): boolean {
-  return state === 'in-sync' && !health.isUnreachable && !writeMostly && device !== null;
+export function isReadable({ state, health, writeMostly }: Leg): boolean {
+  return state === 'in-sync' && !health.isUnreachable && !writeMostly;
 }

@@ -8,6 +8,7 @@
  * latest operations of one kind.
  */
 
+import { getItem, getByte } from '../../base/assert.ts';
 import type { SlowOperation } from '../../base/reasons.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { InFlightBio } from '../../dm-io/client.ts';
@@ -26,6 +27,13 @@ const MAJORITY = 5;
 
 const sortBuffer = new Float64Array(WINDOW);
 
+/** Returns an array whose type says that the elements at `Index`, all below `length`, exist. */
+export function createFloats<Index extends number>(
+  length: number,
+): Float64Array & Record<Index, number> {
+  return new Float64Array(length) as Float64Array & Record<Index, number>;
+}
+
 /** Returns the kind of a flush or of a write with FUA, and null for any other bio. */
 export function classifySyncOperation(
   mirror: { readonly sectors: number },
@@ -33,7 +41,7 @@ export function classifySyncOperation(
 ): SyncOperation | null {
   if (request?.op === REQ_OP.FLUSH) return 'flush';
   if (request?.op !== REQ_OP.WRITE || (request.flags & REQ_FLAG.FUA) === 0) return null;
-  const sector = request.regions[tag]?.sector ?? 0;
+  const sector = getItem(request.regions, tag).sector;
   return sector >= mirror.sectors ? 'metadata-write' : 'fua-write';
 }
 
@@ -50,7 +58,7 @@ class SyncSamples {
     const index = this.count % WINDOW;
     this.count += 1;
     this.latenciesMs[index] = latencyMs;
-    this.longCount += Number(isLong) - (this.wasLong[index] ?? 0);
+    this.longCount += Number(isLong) - getByte(this.wasLong, index);
     this.wasLong[index] = Number(isLong);
   }
 
@@ -69,7 +77,7 @@ class SyncSamples {
     if (count === 0) return this.stalledMs;
     sortBuffer.set(this.latenciesMs);
     sortBuffer.fill(Infinity, count).sort();
-    return Math.max(this.stalledMs, sortBuffer[count >> 1] ?? 0);
+    return Math.max(this.stalledMs, getItem(sortBuffer, count >> 1));
   }
 }
 
@@ -85,17 +93,17 @@ export class SyncLatency {
    * interval before, which that flush may have missed. A typed array avoids a heap allocation for
    * each stored value.
    */
-  private readonly backlogMs = new Float64Array(2);
+  private readonly backlogMs = createFloats<0 | 1>(2);
 
   /** The time that an operation may take now without counting as long. */
   get allowanceMs(): number {
-    return SYNC_ALLOWANCE_MS + (this.backlogMs[0] ?? 0) + (this.backlogMs[1] ?? 0);
+    return SYNC_ALLOWANCE_MS + this.backlogMs[0] + this.backlogMs[1];
   }
 
   /** Records a write without FUA, which a later operation may have to write back. */
   addCachedWrite(sectors: number): void {
     this.backlogMs[0] =
-      (this.backlogMs[0] ?? 0) + ALLOWANCE_PER_WRITE_MS + sectors * ALLOWANCE_PER_SECTOR_MS;
+      this.backlogMs[0] + ALLOWANCE_PER_WRITE_MS + sectors * ALLOWANCE_PER_SECTOR_MS;
   }
 
   record(operation: SyncOperation, sectors: number, latencyMs: number): void {
@@ -103,12 +111,13 @@ export class SyncLatency {
     this.samples[operation].add(latencyMs, isLong);
     const { backlogMs } = this;
     if (operation === 'flush') {
-      backlogMs[1] = backlogMs[0] ?? 0;
+      backlogMs[1] = backlogMs[0];
       backlogMs[0] = 0;
       return;
     }
     // A slow write uses up the allowance, which would otherwise last forever without a flush.
     if (latencyMs <= SYNC_ALLOWANCE_MS) return;
-    for (let i = 0; i < 2; i += 1) backlogMs[i] = Math.max(0, (backlogMs[i] ?? 0) - latencyMs);
+    backlogMs[0] = Math.max(0, backlogMs[0] - latencyMs);
+    backlogMs[1] = Math.max(0, backlogMs[1] - latencyMs);
   }
 }

@@ -26,6 +26,7 @@
  *   completions have not been collected yet. Such pauses are subtracted.
  */
 
+import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { REQ_OP } from '../../block/op.ts';
@@ -244,8 +245,8 @@ function getLegIoStatus(
 ): 'none' | 'done' | 'failed' | 'pending' {
   let status: 'none' | 'done' | 'failed' = 'none';
   for (let i = 0; i < request.regionCount; i += 1) {
-    const region = request.regions[i];
-    if (region?.device !== leg.device) continue;
+    const region = getItem(request.regions, i);
+    if (region.device !== leg.device) continue;
     if (i >= request.dispatchIndex || inFlightRegions.has(region)) return 'pending';
     if (status !== 'failed') status = request.errorBits.test(i) ? 'failed' : 'done';
   }
@@ -255,14 +256,14 @@ function getLegIoStatus(
 function getLegCompletionMs(leg: Leg, { regions, regionCount }: DmIoRequest): number {
   let endMs = 0;
   for (let i = 0; i < regionCount; i += 1) {
-    const region = regions[i];
-    if (region?.device === leg.device) endMs = Math.max(endMs, region?.completedMs ?? 0);
+    const region = getItem(regions, i);
+    if (region.device === leg.device) endMs = Math.max(endMs, region.completedMs);
   }
   return endMs;
 }
 
 function getBioDevice({ request, tag }: InFlightBio): Leg['device'] {
-  return request?.regions[tag]?.device ?? null;
+  return request === null ? null : getItem(request.regions, tag).device;
 }
 
 /**

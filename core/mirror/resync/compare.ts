@@ -4,7 +4,7 @@
  * A `legIndex` in this file is an index into `LegComparison.legs`.
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -94,7 +94,7 @@ export class LegComparison {
   get isOutdated(): boolean {
     const region = this.mirror.sectorToRegion(this.sector);
     return this.legs.some(
-      (leg, i) => leg.getTrustLevel(region, region) < (this.trustAtSubmit[i] ?? 0),
+      (leg, i) => leg.getTrustLevel(region, region) < getItem(this.trustAtSubmit, i),
     );
   }
 
@@ -205,7 +205,7 @@ class LegRead implements DmIoOwner {
     assert(leg !== null, 'a comparison read has no leg');
     leg.finishIo();
     this.leg = null;
-    const errno = request.errorBits.isEmpty ? ERRNO.OK : (request.regions[0]?.error ?? ERRNO.EIO);
+    const errno = request.errorBits.isEmpty ? ERRNO.OK : getItem(request.regions, 0).error;
     this.comparison.onReadDone(this.legIndex, errno);
   }
 }

@@ -452,8 +452,10 @@ export class Resync {
     return (
       this.mirror.dirtyLog.readsZeros(region) &&
       this.mirror.legs.every(
-        ({ isActive, outOfSync, device }) =>
-          !isActive || !outOfSync.test(region) || (device?.limits.maxWriteZeroesSectors ?? 0) > 0,
+        (leg) =>
+          !leg.isActive ||
+          !leg.outOfSync.test(region) ||
+          leg.attachedDevice.limits.maxWriteZeroesSectors > 0,
       )
     );
   }

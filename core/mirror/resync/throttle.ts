@@ -16,6 +16,7 @@
  * throttle has no timer, and does its work in `reserve`.
  */
 
+import { getItem } from '../../base/assert.ts';
 import type { Clock } from '../../base/ports.ts';
 import { LOAD } from '../../stats/io-stats.ts';
 
@@ -144,9 +145,9 @@ export class ResyncThrottle {
     const ended = this.isPausing ? this.paused : this.working;
     ended.ms = ended.ms * DECAY + nowMs - this.phaseStartMs;
     this.load.forEach((value, i) => {
-      const increase = value - (this.loadAtPhaseStart[i] ?? 0);
+      const increase = value - getItem(this.loadAtPhaseStart, i);
       if (increase > 0) this.lastRequestMs = nowMs;
-      ended.load[i] = (ended.load[i] ?? 0) * DECAY + increase;
+      ended.load[i] = getItem(ended.load, i) * DECAY + increase;
       this.loadAtPhaseStart[i] = value;
     });
     this.phaseStartMs = nowMs;
@@ -161,10 +162,13 @@ export class ResyncThrottle {
     const { paused, working } = this;
     let pause = 0;
     for (let row = 0; row < this.load.length; row += LOAD.ROW_LENGTH) {
-      const ownRate = (paused.load[row + LOAD.REQUESTS] ?? 0) / paused.ms;
+      const ownRate = getItem(paused.load, row + LOAD.REQUESTS) / paused.ms;
       if (!(ownRate > 0)) continue;
-      const loss = Math.max(0, 1 - (working.load[row + LOAD.REQUESTS] ?? 0) / working.ms / ownRate);
-      const busy = Math.min(1, (paused.load[row + LOAD.BUSY_MS] ?? 0) / paused.ms);
+      const loss = Math.max(
+        0,
+        1 - getItem(working.load, row + LOAD.REQUESTS) / working.ms / ownRate,
+      );
+      const busy = Math.min(1, getItem(paused.load, row + LOAD.BUSY_MS) / paused.ms);
       pause = Math.max(pause, busy * Math.max(MIN_BUSY_PAUSE, 1 - (1 - clientShare) / loss));
     }
     return pause;

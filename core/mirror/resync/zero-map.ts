@@ -8,7 +8,7 @@
  * the mirror's data.
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import {
   MAX_QUERY_SECTORS,
   Extent,
@@ -144,8 +144,8 @@ export class ZeroMap {
    */
   getExtent(leg: Leg, sector: number, sectors: number, extent: Extent): void {
     for (let i = 0; i < this.queryCount; i += 1) {
-      const legQuery = this.legQueries[i];
-      if (legQuery?.leg === leg) {
+      const legQuery = getItem(this.legQueries, i);
+      if (legQuery.leg === leg) {
         legQuery.merged.getExtent(sector, sectors, extent);
         extent.isUnknown = !legQuery.isComplete;
         return;
@@ -210,7 +210,7 @@ class LegZeroQuery implements ZeroQueryOwner {
     const { leg, merged } = this;
     assert(leg !== null, 'a zero-extent reply has no leg');
     if (examinedSectors < sectors) this.isComplete = false;
-    for (let i = 0; i < count; i += 1) merged.add(starts[i] ?? 0, ends[i] ?? 0);
+    for (let i = 0; i < count; i += 1) merged.add(getItem(starts, i), getItem(ends, i));
     if (leg.isActive && !this.isAbandoned && sector + sectors < this.endSector) {
       this.queryFrom(leg, sector + sectors);
       return;

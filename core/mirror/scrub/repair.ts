@@ -6,8 +6,7 @@
  * then calls `start`.
  */
 
-import { assert } from '../../base/assert.ts';
-import { ERRNO } from '../../base/errno.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { MAX_REGIONS } from '../../base/error-bits.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -74,7 +73,7 @@ export class RepairWriter implements DmIoOwner {
 
   /** Queues a write of one extent of the buffer to a leg. Does nothing if the leg is read-only. */
   add(leg: Leg, offsetSectors: number, sectors: number): void {
-    if (leg.device?.limits.readOnly === true) return;
+    if (leg.attachedDevice.limits.readOnly) return;
     this.queuedExtents.push({ leg, offsetSectors, sectors });
     this.sectors += sectors;
   }
@@ -121,9 +120,12 @@ export class RepairWriter implements DmIoOwner {
     request.memory.setBytes(this.buffer, 0);
     request.clearRegions();
     for (const { leg, offsetSectors, sectors } of this.inFlightExtents) {
-      assert(leg.device !== null, 'cannot repair a leg without a device');
+      const endSectors = offsetSectors + sectors;
+      assert(leg.isActive, 'a repair writes to an inactive leg');
+      assert(sectorsToBytes(endSectors) <= this.buffer.length, 'a repair exceeds its buffer');
+      assert(this.sector + endSectors <= this.mirror.sectors, 'a repair is outside the data area');
       leg.beginIo();
-      request.addRegion(leg.device, this.sector + offsetSectors, sectors, offsetSectors);
+      request.addRegion(leg.attachedDevice, this.sector + offsetSectors, sectors, offsetSectors);
     }
     this.mirror.ioClient.submit(request);
   }
@@ -132,7 +134,7 @@ export class RepairWriter implements DmIoOwner {
     for (const { leg } of this.inFlightExtents) leg.finishIo();
     for (const [i, { leg }] of this.inFlightExtents.entries()) {
       if (!request.errorBits.test(i)) continue;
-      this.owner.onRepairError(leg, request.regions[i]?.error ?? ERRNO.EIO);
+      this.owner.onRepairError(leg, getItem(request.regions, i).error);
     }
     this.queuedExtents = this.queuedExtents.filter(({ leg }) => leg.isActive);
     if (this.queuedExtents.length > 0) this.submitBatch();

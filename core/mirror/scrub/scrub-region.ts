@@ -25,7 +25,7 @@
  */
 
 import type { ScrubMismatch } from '../../base/status.ts';
-import { assert } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import type { Completion } from '../../block/loop.ts';
@@ -358,7 +358,8 @@ export class RegionScrubber
 
   private onArbiterReady(): void {
     const { arbiter, comparison } = this;
-    if (this.restartIfOutdated() || arbiter === null) return;
+    assert(arbiter !== null, 'checksums were loaded for a scrub without checksums');
+    if (this.restartIfOutdated()) return;
     this.mismatches = applyChecksums(this.mismatches, arbiter, comparison);
     // A leg that has lost data may have lost its copy of the checksums too.
     if (comparison.allSucceeded) this.mirror.checksums?.learn(arbiter, comparison);
@@ -401,7 +402,7 @@ export class RegionScrubber
   private handleReadErrors(): void {
     const { legs, errors, sector, sectors } = this.comparison;
     for (const [legIndex, leg] of legs.entries()) {
-      const errno = errors[legIndex] ?? ERRNO.OK;
+      const errno = getItem(errors, legIndex);
       if (errno === ERRNO.OK || !leg.isActive) continue;
       this.findings.addUnreadable({ sector, sectors, leg: leg.slot });
       // The mirror's error handler deals with a truncated or disconnected leg. For other errors,
@@ -521,6 +522,7 @@ export class RegionScrubber
       this.finishChunk();
       return;
     }
+    this.assertProtected();
     const [legIndex, extents] = plan;
     this.repairsBySource.delete(legIndex);
     this.repairWriter.begin(this.comparison.getBuffer(legIndex), this.comparison.sector);
@@ -532,12 +534,21 @@ export class RegionScrubber
     if (!this.repairWriter.start()) this.onRepairDone();
   }
 
+  /** Asserts what must hold for as long as a repair changes the legs. */
+  private assertProtected(): void {
+    const { lockRequest, mirror, region } = this;
+    assert(
+      lockRequest.isGranted && lockRequest.exclusive,
+      'D7: a repair without an exclusive lock',
+    );
+    assert(!mirror.dirtyLog.dirtyState.isCleanOrClearing(region), 'D3: a repair in a clean region');
+  }
+
   private reportRepairs(): void {
     const { legs, errors } = this.comparison;
     for (const { leg, sectors } of this.repairs) {
       const errno = errors[legs.indexOf(leg)];
-      if (!leg.isActive || leg.device?.limits.readOnly === true || errno === ERRNO.ENOTCONN)
-        continue;
+      if (!leg.isActive || leg.attachedDevice.limits.readOnly || errno === ERRNO.ENOTCONN) continue;
       if (errno !== ERRNO.OK) this.findings.rewrittenSectors += sectors;
       this.scrub.onRepaired(leg, errno !== ERRNO.OK);
     }
@@ -568,6 +579,7 @@ export class RegionScrubber
   }
 
   onRepairDone(): void {
+    this.assertProtected();
     this.mirror.regionStates.onScrubRepair(this.region);
     this.mirror.resync.kick();
     if (this.failedWrites > 0)

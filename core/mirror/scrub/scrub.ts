@@ -127,7 +127,7 @@ export class Scrub {
   /** Continues a scrub that a stop or crash has interrupted, and schedules any required scrub. */
   onMirrorStarted(): void {
     const { repair } = this;
-    const isWritable = this.listInSyncLegs().every((leg) => leg.device?.limits.readOnly === false);
+    const isWritable = this.listInSyncLegs().every((leg) => !leg.attachedDevice.limits.readOnly);
     if (this.continuesAtStart && isWritable && typeof repair === 'string')
       this.start(repair, false);
     this.required.kick();

@@ -16,7 +16,7 @@
  *   thus cannot land after a later daemon has started to use the leg (invariant I12).
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import type { Completion } from '../../block/loop.ts';
 import { runTaskNow } from '../../block/task.ts';
@@ -215,14 +215,16 @@ export class FailureNotices implements Completion {
   }
 
   private writeNotice(leg: Leg, common: CommonSuperblock, isSecondCopy: boolean): void {
-    const { device } = leg;
-    assert(device !== null, 'failure notice for a leg without a device');
+    assert(!leg.isActive, 'a failure notice for an active leg');
+    const device = leg.attachedDevice;
     const location = this.getLocation(leg);
     const copy = otherCopy(location.copy);
     const superblock = { ...buildLegSuperblock(common, leg), hasChecksums: location.hasChecksums };
     runTaskNow(
       writeSuperblocks(this.attachedMirror.ioClient, [{ device, copy, superblock }]),
-      ([errno = ERRNO.EIO]) => {
+      (errnos) => {
+        assert(!leg.isActive, 'D5: a leg was re-added during its failure notice');
+        const errno = getItem(errnos, 0);
         if (errno === ERRNO.OK) {
           location.copy = copy;
           // Record the notice as the leg's last update, so that a later re-add expects it on the
@@ -251,7 +253,7 @@ export class FailureNotices implements Completion {
   }
 
   private getLocation({ uuid }: Leg): SuperblockLocation {
-    const location = this.locations.get(uuid ?? '');
+    const location = uuid === null ? undefined : this.locations.get(uuid);
     assert(location !== undefined, 'failure notice for an unknown leg');
     return location;
   }

@@ -6,6 +6,7 @@
  * (rollback-guard.ts). Like a leg, the file has two copies of the superblock, A and B.
  */
 
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -180,12 +181,14 @@ export class MirrorStateFile implements DmIoOwner {
     this.request.clearRegions();
     this.request.memory.setBytes(this.bytes, 0);
     this.request.addRegion(this.device, this.olderCopy === 'a' ? a : b, SUPERBLOCK_SECTORS);
-    this.client?.submit(this.request);
+    assert(this.client !== null, 'the mirror state file is written before it was read');
+    this.client.submit(this.request);
   }
 
   dmIoDone({ errorBits, regions }: DmIoRequest): void {
-    const errno = errorBits.isEmpty ? ERRNO.OK : (regions[0]?.error ?? ERRNO.EIO);
-    if (errno === ERRNO.OK) this.olderCopy = otherCopy(this.olderCopy ?? 'b');
+    const errno = errorBits.isEmpty ? ERRNO.OK : getItem(regions, 0).error;
+    assert(this.olderCopy !== null, 'an unknown copy of the mirror state file was written');
+    if (errno === ERRNO.OK) this.olderCopy = otherCopy(this.olderCopy);
     this.onCopyWritten(errno);
   }
 

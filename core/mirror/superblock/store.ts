@@ -4,6 +4,7 @@
  * mirror state file, a file on this host apart from the legs).
  */
 
+import { assert } from '../../base/assert.ts';
 import type { Loop } from '../../block/loop.ts';
 import type { SuperblockUpdate } from './update.ts';
 import type { SuperblockContext } from '../state.ts';
@@ -47,6 +48,7 @@ export class NullSuperblockStore implements SuperblockStore {
     const onCommitted = (): void => {
       done(0);
     };
-    this.loop?.defer({ complete: onCommitted });
+    assert(this.loop !== null, 'the superblock store is not attached to a mirror');
+    this.loop.defer({ complete: onCommitted });
   }
 }

@@ -328,6 +328,7 @@ export class SuperblockUpdateQueue implements Completion {
     assert(this.isCommitting, 'completed a metadata update that was not in flight');
     this.isCommitting = false;
     if (errno === 0) {
+      assert(version >= this.durableVersion, 'D2: an update committed after a newer one');
       this.durableVersion = version;
       this.isDirtyOnDisk = !update.clean;
       this.committed = update;

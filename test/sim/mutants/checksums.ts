@@ -268,7 +268,7 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'downgradeLeg', (_, call, [leg]) => {
       const { hasChecksums } = leg;
       call();
-      if (hasChecksums) leg.validateChecksums();
+      Object.assign(leg, { hasChecksums });
     }),
   ),
   metadataFaultMutant('keep trusting the checksums of a leg that failed to store them', 25, () =>
