@@ -135,7 +135,7 @@ export class Growth {
 
   private *switchTrailer(leg: Leg, deviceSectors: number): Task {
     const { mirror } = this;
-    const { metadata, deviceSectors: oldSectors } = leg;
+    const oldSectors = leg.deviceSectors;
     yield* this.commitIdle();
     yield* this.writeBitmap(new Map([[leg, deviceSectors]]), mirror.sectors);
     this.checkLegs();
@@ -144,15 +144,12 @@ export class Growth {
     const firstSector = computeDataSectors(oldSectors, mirror.regionSectors);
     const sectors = oldTrailer.firstSector + oldTrailer.sectors - firstSector;
     const checksumMove = area && { firstSector: area.firstSector, sectors: area.sectors };
-    leg.placeMetadata(deviceSectors);
-    metadata.onTrailerMoved({ firstSector, sectors }, checksumMove);
+    leg.moveTrailer(deviceSectors, { firstSector, sectors }, checksumMove);
     mirror.onLayoutChanged();
     const errno = yield* this.steps.waitForCommit();
     if (errno === ERRNO.OK && leg.storesMetadata) return;
     // The new trailer may have no superblock, whereas the old metadata is still complete.
-    leg.placeMetadata(oldSectors);
-    metadata.forgetOldMetadata();
-    metadata.endChecksumMove();
+    leg.undoTrailerMove(oldSectors);
     mirror.onLayoutChanged();
     throwIfFailed(errno === ERRNO.OK ? leg.health.lastErrno || ERRNO.EIO : errno, leg);
   }

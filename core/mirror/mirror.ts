@@ -672,8 +672,8 @@ export class MirrorDevice {
     if (leg.state === 'in-sync' && !hasOtherInSyncLeg) return false;
     const isRemoval = reason.code === 'being-removed';
     const isManual = isRemoval || reason.code === 'failed-manually';
-    if (isManual) leg.metadata.setMayStartAlone(false);
-    leg.health.setReason(reason);
+    if (isManual) leg.metadata.ruleOutStartAlone();
+    leg.health.onFailure(reason);
     this.regionStates.onCacheLost(leg);
     if (leg.health.isTruncated) this.regionStates.onContentUnknown(leg);
     const checksums = isRemoval && leg.hasChecksums ? this.checksums : null;

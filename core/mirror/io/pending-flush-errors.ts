@@ -75,7 +75,7 @@ export class PendingFlushErrors implements CompletionHook, Completion {
   add(request: DmIoRequest, leg: Leg, errno: number): void {
     request.completionHook = this;
     this.failures.push({ request, leg, errno });
-    leg.health.addPendingFlushErrors(1);
+    leg.health.onFlushError();
   }
 
   /**
@@ -90,7 +90,7 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     if (this.isEmpty) return;
     this.failures = this.failures.filter((failure) => {
       if (failure.request !== request) return true;
-      failure.leg.health.addPendingFlushErrors(-1);
+      failure.leg.health.onFlushErrorHandled();
       return false;
     });
     this.loop.defer(this);

@@ -128,7 +128,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     assert(this.lockRequest.isGranted, 'D7: a read without its range lock');
     this.leg = leg;
     this.trustAtSubmit = this.getChunkTrust(leg, sector);
-    leg.latency.addPendingReads(1);
+    leg.latency.beginRead();
     leg.beginIo();
     this.request.flags = bio.flags & ~REQ_FLAG.COPY;
     this.request.bufferRef = bio.bufferRef;
@@ -184,7 +184,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     const leg = this.leg;
     const bio = this.bio;
     assert(leg !== null && bio !== null, 'a mirror read completed twice');
-    leg.latency.addPendingReads(-1);
+    leg.latency.finishRead();
     leg.finishIo();
     this.leg = null;
     if (request.hasAbandonedIo) {

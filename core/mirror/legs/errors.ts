@@ -182,7 +182,7 @@ export class LegErrorHandler {
       return;
     }
     if (errno === ERRNO.EILSEQ) mirror.regionStates.onCorruption(leg, first, last);
-    if (isNew && !isLeftToScrub) leg.health.setDamagedRegion(first);
+    if (isNew && !isLeftToScrub) leg.health.awaitRepair(first);
     const { maxReadErrors = MAX_READ_ERRORS_PER_HOUR } = mirror.settings;
     const exceedsLimit =
       isNew &&
@@ -197,7 +197,7 @@ export class LegErrorHandler {
   reportRepair(leg: Leg): void {
     const { mirror } = this;
     const sector = leg.health.damagedRegion * mirror.regionSectors;
-    leg.health.setDamagedRegion(-1);
+    leg.health.onRepaired();
     if (!mirror.badBlocks.overlaps(sector, mirror.regionSectors))
       mirror.emit({ kind: 'leg-repaired', leg: leg.name });
   }
@@ -271,7 +271,7 @@ export class LegErrorHandler {
    */
   markTruncated(leg: Leg): void {
     if (leg.health.isTruncated) return;
-    leg.health.setTruncated(true);
+    leg.health.onTruncated();
     if (leg.isActive) return;
     this.mirror.regionStates.onContentUnknown(leg);
     if (this.mirror.legs.includes(leg)) this.mirror.onLegsChanged();

@@ -92,7 +92,7 @@ export class PeerLossGate {
    * I/O.
    */
   onLegInSync(leg: Leg): void {
-    leg.metadata.setMayStartAlone(this.isShared(leg.name));
+    leg.metadata.onListedInSync(this.isShared(leg.name));
   }
 
   /**
@@ -121,7 +121,7 @@ export class PeerLossGate {
    */
   abandonLegs(legs: readonly Leg[]): void {
     if (legs.length === 0) return;
-    for (const leg of legs) leg.metadata.setMayStartAlone(false);
+    for (const leg of legs) leg.metadata.ruleOutStartAlone();
     this.update();
     this.mirror.updateQueue.requestUpdate();
   }

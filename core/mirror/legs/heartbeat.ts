@@ -82,13 +82,13 @@ export class LegHeartbeat {
    */
   markUnreachable(leg: Leg, reason: LegReason): void {
     if (leg.health.isUnreachable) return;
-    leg.health.setUnreachable(true);
+    leg.health.onContactLost();
     const { log, name } = this.mirror;
     log.warn({ device: name, leg: leg.name, reason: reason.code }, 'leg is not responding');
     for (const unreachable of listLegsIfAllUnreachable(this.mirror)) {
       if (this.reportedLegs.has(unreachable)) continue;
       this.reportedLegs.add(unreachable);
-      if (unreachable.health.reason === null) unreachable.health.setReason(reason);
+      if (unreachable.health.reason === null) unreachable.health.onFailure(reason);
       this.mirror.emit({ kind: 'leg-failed', leg: unreachable.name, cause: reason, isKept: true });
     }
     this.arm();

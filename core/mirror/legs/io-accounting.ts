@@ -91,7 +91,7 @@ export class LegIoAccounting implements BioObserver, Completion {
   }
 
   private onReachable(leg: Leg): void {
-    leg.health.setUnreachable(false);
+    leg.health.onContactRestored();
     this.mirror.loop.defer(this);
   }
 

@@ -266,6 +266,23 @@ class MutableLeg extends TrackedLeg {
     this.deviceSectors = deviceSectors;
   }
 
+  /** Switches to a trailer at the new end of a device that has grown. */
+  moveTrailer(
+    deviceSectors: number,
+    oldMetadata: SectorRange,
+    checksumMove: ChecksumMove | null,
+  ): void {
+    this.deviceSectors = deviceSectors;
+    this.metadata.onTrailerMoved(oldMetadata, checksumMove);
+  }
+
+  /** Returns to the trailer at `deviceSectors`, because the new one could not be recorded. */
+  undoTrailerMove(deviceSectors: number): void {
+    this.deviceSectors = deviceSectors;
+    this.metadata.forgetOldMetadata();
+    this.metadata.endChecksumMove();
+  }
+
   /**
    * Applies a membership event. This is the only way to change `membership` and `state`.
    * `promotionGeneration` is given only for `promote`.
@@ -453,8 +470,14 @@ class MutableLeg extends TrackedLeg {
     this.hasVote = false;
   }
 
-  setNeedsScrub(needsScrub: boolean): void {
-    this.needsScrub = needsScrub;
+  requireScrub(): void {
+    this.needsScrub = true;
+  }
+
+  /** Records that a scrub has checked the whole leg, which ends any suspicion of a modification. */
+  onScrubbed(): void {
+    if (this.awaitsCheck) this.health.clearErrorStatus();
+    this.needsScrub = false;
   }
 
   private notifyIdle(): void {
@@ -535,24 +558,51 @@ class LegHealth {
     return this.recentReadErrors;
   }
 
-  setReason(reason: LegReason | null): void {
+  /** Records why the leg has failed, whether or not the mirror can eject it. */
+  onFailure(reason: LegReason): void {
     this.reason = reason;
   }
 
-  setDamagedRegion(region: number): void {
+  /** Adds an operator's decision to the reason for which the leg is already inactive. */
+  onKeptOut(): void {
+    this.reason = { code: 'kept-out-manually', previous: this.reason };
+  }
+
+  undoKeptOut(): void {
+    assert(this.reason?.code === 'kept-out-manually', 'the leg was not kept out');
+    this.reason = this.reason.previous;
+  }
+
+  /** Remembers a region with a read error, so that its repair can be reported. */
+  awaitRepair(region: number): void {
     this.damagedRegion = region;
   }
 
-  setUnreachable(isUnreachable: boolean): void {
-    this.isUnreachable = isUnreachable;
+  onRepaired(): void {
+    assert(this.damagedRegion >= 0, 'repaired a leg that has no damaged region');
+    this.damagedRegion = -1;
   }
 
-  setTruncated(isTruncated: boolean): void {
-    this.isTruncated = isTruncated;
+  onContactLost(): void {
+    this.isUnreachable = true;
   }
 
-  addPendingFlushErrors(delta: 1 | -1): void {
-    this.pendingFlushErrors += delta;
+  onContactRestored(): void {
+    this.isUnreachable = false;
+  }
+
+  /** Only a re-add reverses this. */
+  onTruncated(): void {
+    this.isTruncated = true;
+  }
+
+  onFlushError(): void {
+    this.pendingFlushErrors += 1;
+  }
+
+  onFlushErrorHandled(): void {
+    assert(this.pendingFlushErrors > 0, 'D8: a flush error was handled twice');
+    this.pendingFlushErrors -= 1;
   }
 
   /** Records that the leg is in sync again. */
@@ -619,8 +669,13 @@ class LegLatency {
     this.avgLatencyMs[op] = Math.max(MIN_LATENCY_MS, nextMs);
   }
 
-  addPendingReads(delta: 1 | -1): void {
-    this.pendingReads += delta;
+  beginRead(): void {
+    this.pendingReads += 1;
+  }
+
+  finishRead(): void {
+    assert(this.pendingReads > 0, 'a read of a leg finished twice');
+    this.pendingReads -= 1;
   }
 
   /** Takes the bio instead of the sum, because V8 may allocate a computed floating-point argument. */
@@ -749,8 +804,14 @@ class LegMetadataState {
     this.outdatedChecksums = outdatedChecksums;
   }
 
-  setMayStartAlone(mayStartAlone: boolean): void {
-    this.mayStartAlone = mayStartAlone;
+  /** Records that the leg's own superblock may list it as in-sync. `isShared` means that another host can reach the leg. */
+  onListedInSync(isShared: boolean): void {
+    this.mayStartAlone = isShared;
+  }
+
+  /** Records that the leg's superblock or an operator rules out a start from this leg. */
+  ruleOutStartAlone(): void {
+    this.mayStartAlone = false;
   }
 
   /** Records that a growth has switched to a trailer at the new end of the device. */

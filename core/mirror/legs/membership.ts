@@ -184,14 +184,14 @@ export function ejectDeletedLeg(mirror: MembershipContext, leg: Leg): boolean {
   if (!holdsLastCopy(mirror, leg)) {
     // Set `isTruncated` before the superblock update starts, so that the update records the need
     // for a full resync.
-    leg.health.setTruncated(true);
+    leg.health.onTruncated();
     const isEjected = mirror.ejectLeg(leg, { code: 'file-deleted' });
     assert(isEjected, 'I10: the last in-sync leg holds no last copy');
     return true;
   }
   if (leg.health.reason?.code === 'last-copy-deleted') return false;
   const cause = { code: 'last-copy-deleted' } as const;
-  leg.health.setReason(cause);
+  leg.health.onFailure(cause);
   mirror.emit({ kind: 'leg-failed', leg: leg.name, cause, isKept: true });
   return false;
 }
@@ -210,15 +210,14 @@ export function failLeg(mirror: MembershipContext, leg: Leg, done: LegChangeCall
     waitForCommit(mirror, done);
     return true;
   }
-  const { reason } = leg.health;
-  const manualReason = { code: 'kept-out-manually', previous: reason } as const;
   leg.transition('fail-manually');
-  leg.health.setReason(manualReason);
+  leg.health.onKeptOut();
+  const manualReason = leg.health.reason;
   mirror.onLegsChanged();
   waitForCommit(mirror, (errno) => {
     if (errno !== 0 && leg.health.reason === manualReason) {
       leg.transition('undo-manual-failure');
-      leg.health.setReason(reason);
+      leg.health.undoKeptOut();
       mirror.onLegsChanged();
     }
     done(errno);

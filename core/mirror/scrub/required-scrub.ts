@@ -45,7 +45,7 @@ export class RequiredScrub {
     const count = (this.corruptRegionCounts.get(leg) ?? 0) + 1;
     this.corruptRegionCounts.set(leg, count);
     if (count < CORRUPT_REGIONS_FOR_SCRUB || leg.needsScrub) return count;
-    leg.setNeedsScrub(true);
+    leg.requireScrub();
     const waiter = { requiredVersion: 0, onCommitted: () => undefined };
     this.mirror.updateQueue.requestBackgroundUpdate(waiter);
     this.kick();
@@ -86,10 +86,9 @@ export class RequiredScrub {
       const isChecked = this.isChecked(leg);
       // A scrub that continued after a restart does not know which legs it has checked.
       const isAbsent = !isChecked && (this.checkedLegs.size > 0 || leg.state !== 'in-sync');
-      const needsScrub = !isChecked && (leg.needsScrub || (hadMismatches && isAbsent));
-      if (isChecked && leg.awaitsCheck) leg.health.clearErrorStatus();
-      leg.setNeedsScrub(needsScrub);
+      if (hadMismatches && isAbsent) leg.requireScrub();
       if (!isChecked) continue;
+      leg.onScrubbed();
       this.corruptRegionCounts.delete(leg);
       this.attempts.delete(leg);
     }

@@ -584,7 +584,7 @@ export class LegSuperblockStore implements SuperblockStore {
       tracked.copy = otherCopy(tracked.copy);
       leg.onSuperblockStored();
       const isRecordedResyncing = leg.state === 'resyncing' && tracked.state === 'resyncing';
-      if (isRecordedResyncing) leg.metadata.setMayStartAlone(false);
+      if (isRecordedResyncing) leg.metadata.ruleOutStartAlone();
     }
   }
 

@@ -100,7 +100,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
         LegErrorHandler.prototype,
         'markTruncated',
         (_, __, [leg]) => {
-          if (leg.isActive) leg.health.setTruncated(true);
+          if (leg.isActive) leg.health.onTruncated();
         },
       ),
   ),
