@@ -146,7 +146,8 @@ export class AutoReAdd {
     if (disk && previousDisk !== undefined && disk !== previousDisk) this.backoff.restart(leg);
     const needsOperator = !isActiveState(state) && this.findOperatorAction(status) !== null;
     if (needsOperator) this.backoff.reset(leg);
-    if (needsOperator || !this.backoff.isDue(status, performance.now(), isWaitedFor)) return;
+    else this.backoff.observe(status, performance.now(), isWaitedFor);
+    if (!this.backoff.isDue(status, performance.now())) return;
     // Try a leg that is still open even if its path is gone, because the attempt closes the leg. An
     // open file keeps a failed filesystem busy, and a deleted file keeps its space.
     const attempt = async (): Promise<void> => {

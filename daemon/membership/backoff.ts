@@ -46,28 +46,28 @@ export class ReAddBackoff {
   }
 
   /**
-   * Updates the retry state from the leg's current state, and returns true if the leg is inactive
-   * and an attempt is due. The first call for an inactive leg starts the delay. A leg that has been
+   * Updates the retry state from the leg's current state.
+   * The first call for an inactive leg starts the delay. A leg that has been
    * in sync for BACKOFF_RESET_MS loses its retry state.
    * @param isBlockingIo client I/O is suspended until the leg returns, so neither the initial delay
    *   nor the limit on attempts applies
    */
-  isDue(
+  observe(
     { leg, state }: Pick<LegStatus, 'leg' | 'state'>,
     nowMs: number,
     isBlockingIo = false,
-  ): boolean {
+  ): void {
     const retry = this.retries.get(leg);
     if (isActiveState(state)) {
-      if (retry === undefined) return false;
+      if (retry === undefined) return;
       retry.inSyncSinceMs = state === 'in-sync' ? (retry.inSyncSinceMs ?? nowMs) : null;
       const shouldReset =
         retry.inSyncSinceMs !== null && nowMs - retry.inSyncSinceMs > BACKOFF_RESET_MS;
       if (shouldReset) this.retries.delete(leg);
-      return false;
+      return;
     }
     if (retry === undefined) {
-      const nextAttemptMs = nowMs + this.delayMs;
+      const nextAttemptMs = nowMs + (isBlockingIo ? 0 : this.delayMs);
       this.retries.set(leg, {
         attempts: 0,
         nextAttemptMs,
@@ -75,12 +75,20 @@ export class ReAddBackoff {
         lastError: null,
         isBlockingIo,
       });
-      return isBlockingIo;
+      return;
     }
     if (isBlockingIo && !retry.isBlockingIo) retry.nextAttemptMs = nowMs;
     retry.isBlockingIo = isBlockingIo;
     retry.inSyncSinceMs = null;
-    return (isBlockingIo || retry.attempts < MAX_RE_ADD_ATTEMPTS) && nowMs >= retry.nextAttemptMs;
+  }
+
+  /** Returns true if the leg is inactive and an attempt is due. Call `observe` first. */
+  isDue({ leg, state }: Pick<LegStatus, 'leg' | 'state'>, nowMs: number): boolean {
+    const retry = this.retries.get(leg);
+    if (retry === undefined || isActiveState(state)) return false;
+    return (
+      (retry.isBlockingIo || retry.attempts < MAX_RE_ADD_ATTEMPTS) && nowMs >= retry.nextAttemptMs
+    );
   }
 
   /**

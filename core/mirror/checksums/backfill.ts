@@ -28,6 +28,8 @@ const CHUNK_SECTORS = 2048;
 const MAX_READ_ATTEMPTS = 3;
 
 interface Backfill {
+  /** The leg's `reAddCount` at the start. */
+  readonly reAddCount: number;
   /** The leg's `countSetbacks` at the start. If that changes, the backfill starts over. */
   readonly setbacks: number;
   nextSector: number;
@@ -76,7 +78,8 @@ export class ChecksumBackfill {
   /** True if an in-sync leg needs only a flush before its checksums are valid. */
   get needsFlush(): boolean {
     return this.mirror.legs.some(
-      (leg) => leg.state === 'in-sync' && (this.getBackfill(leg)?.stage ?? 'copying') !== 'copying',
+      (leg) =>
+        leg.state === 'in-sync' && (this.findBackfill(leg)?.stage ?? 'copying') !== 'copying',
     );
   }
 
@@ -86,27 +89,32 @@ export class ChecksumBackfill {
   }
 
   isReadyForPromotion(leg: Leg): boolean {
-    return !this.lacksChecksums(leg) || this.getBackfill(leg)?.stage === 'durable';
+    return !this.lacksChecksums(leg) || this.findBackfill(leg)?.stage === 'durable';
   }
 
   /** Returns true if the leg must receive changes to the sector. */
   storesSector(leg: Leg, sector: number): boolean {
-    return leg.hasChecksums || sector < (this.getBackfill(leg)?.nextSector ?? 0);
+    return leg.hasChecksums || sector < (this.findBackfill(leg)?.nextSector ?? 0);
   }
 
   private needsCopy(leg: Leg): boolean {
-    const backfill = this.getBackfill(leg);
+    const backfill = this.findBackfill(leg);
     if (backfill !== undefined) return backfill.stage === 'copying';
     return (leg.state === 'in-sync' || leg.isReadyForPromotion) && this.lacksChecksums(leg);
   }
 
   /** Returns the leg's backfill, unless the leg may have lost what it has received. */
-  private getBackfill(leg: Leg): Backfill | undefined {
+  private findBackfill(leg: Leg): Backfill | undefined {
     const backfill = this.backfills.get(leg);
-    if (backfill === undefined || (leg.isActive && backfill.setbacks === countSetbacks(leg)))
-      return backfill;
-    this.dropBackfill(leg);
-    return undefined;
+    if (backfill === undefined || !leg.isActive) return undefined;
+    const isIntact =
+      backfill.reAddCount === leg.reAddCount && backfill.setbacks === countSetbacks(leg);
+    return isIntact ? backfill : undefined;
+  }
+
+  private dropLostBackfills(): void {
+    for (const leg of this.backfills.keys())
+      if (this.findBackfill(leg) === undefined) this.dropBackfill(leg);
   }
 
   /** Forgets a backfill. The leg may have been the only one to receive some checksums. */
@@ -119,9 +127,10 @@ export class ChecksumBackfill {
    * the event loop with 0, or with an errno if the chunk could not be read and has to be retried.
    */
   copyNext(done: (errno: number) => void): void {
+    this.dropLostBackfills();
     const leg = this.mirror.legs.find((candidate) => this.needsCopy(candidate));
     assert(leg !== undefined, 'no leg needs a checksum backfill');
-    const backfill = this.getBackfill(leg) ?? this.startBackfill(leg);
+    const backfill = this.findBackfill(leg) ?? this.startBackfill(leg);
     const sectors = Math.min(CHUNK_SECTORS, this.sectors - backfill.nextSector);
     const chunk = { firstSector: backfill.nextSector, sectors };
     const sources = this.mirror.legs.filter((candidate) => this.isSource(candidate));
@@ -157,7 +166,13 @@ export class ChecksumBackfill {
 
   private startBackfill(leg: Leg): Backfill {
     const setbacks = countSetbacks(leg);
-    const backfill: Backfill = { setbacks, nextSector: 0, stage: 'copying', failedReads: 0 };
+    const backfill: Backfill = {
+      reAddCount: leg.reAddCount,
+      setbacks,
+      nextSector: 0,
+      stage: 'copying',
+      failedReads: 0,
+    };
     this.backfills.set(leg, backfill);
     return backfill;
   }
@@ -206,9 +221,9 @@ export class ChecksumBackfill {
   onFlushed(): boolean {
     if (this.backfills.size === 0) return false;
     let hasChanged = false;
-    for (const leg of this.backfills.keys()) {
-      const backfill = this.getBackfill(leg);
-      if (backfill?.stage === 'flushing') backfill.stage = 'durable';
+    this.dropLostBackfills();
+    for (const [leg, backfill] of this.backfills) {
+      if (backfill.stage === 'flushing') backfill.stage = 'durable';
       hasChanged = this.enableIfComplete(leg) || hasChanged;
     }
     return hasChanged;
@@ -216,7 +231,7 @@ export class ChecksumBackfill {
 
   /** Starts using the leg's checksums, and returns true, if the leg is in sync and has them all. */
   enableIfComplete(leg: Leg): boolean {
-    if (leg.state !== 'in-sync' || this.getBackfill(leg)?.stage !== 'durable') return false;
+    if (leg.state !== 'in-sync' || this.findBackfill(leg)?.stage !== 'durable') return false;
     this.backfills.delete(leg);
     leg.validateChecksums();
     this.isBlank = false;
@@ -251,7 +266,7 @@ export class ChecksumBackfill {
   }
 }
 
-/** Returns a number that increases whenever the leg may have lost unflushed writes. */
-function countSetbacks({ reAddCount, health: { errors } }: Leg): number {
-  return reAddCount + errors.write + errors.flush + errors.resync;
+/** Returns a number that increases whenever an error may have made the leg lose unflushed writes. */
+function countSetbacks({ health: { errors } }: Leg): number {
+  return errors.write + errors.flush + errors.resync;
 }
