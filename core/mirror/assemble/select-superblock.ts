@@ -344,7 +344,7 @@ function selectSuperblock(
     // active, that leg stored `other`. A candidate that does not know `other`, although its history
     // reaches back far enough, was therefore rolled back and may be missing acknowledged writes.
     const isSupersededByCandidate = (other: ProbedSuperblock): boolean =>
-      (SELECTION_RULES.isSuperseded(other.superblock, superblock, present) &&
+      (isSuperseded(other.superblock, superblock, present) &&
         !(other.isConfirmed && wasRolledBack(superblock, other.superblock))) ||
       isUnwrittenBranch(other.superblock, superblock, inputs);
     if (!candidates.every(isSupersededByCandidate)) continue;
@@ -368,24 +368,25 @@ function isPreferred(candidate: ProbedSuperblock, other: ProbedSuperblock): bool
   return listsSelfInSync(candidate.superblock) && !listsSelfInSync(other.superblock);
 }
 
-/** Holds the split-brain rule in an object, so that tests can replace the rule with a mutant. */
-export const SELECTION_RULES = {
-  /**
-   * Returns true if `candidate` supersedes `other` by case a, b or c of the design comment.
-   * `present` holds the superblocks of all inputs, including `candidate` and `other`.
-   */
-  isSuperseded(other: Superblock, candidate: Superblock, present: readonly Superblock[]): boolean {
-    // The history is limited to 12 incarnations, so a third leg may know a superblock that the
-    // candidate no longer knows. The direct case is included, because `link` can be the candidate.
-    const linksToOther = (link: Superblock): boolean =>
-      knowsUpdate(candidate, link) && knowsUpdate(link, other);
-    return (
-      present.some(linksToOther) ||
-      isHarmlessBranch(other, candidate, present) ||
-      isSupersededByAge(other, candidate, present)
-    );
-  },
-};
+/**
+ * Returns true if `candidate` supersedes `other` by case a, b or c of the design comment.
+ * `present` holds the superblocks of all inputs, including `candidate` and `other`.
+ */
+function isSuperseded(
+  other: Superblock,
+  candidate: Superblock,
+  present: readonly Superblock[],
+): boolean {
+  // The history is limited to 12 incarnations, so a third leg may know a superblock that the
+  // candidate no longer knows. The direct case is included, because `link` can be the candidate.
+  const linksToOther = (link: Superblock): boolean =>
+    knowsUpdate(candidate, link) && knowsUpdate(link, other);
+  return (
+    present.some(linksToOther) ||
+    isHarmlessBranch(other, candidate, present) ||
+    isSupersededByAge(other, candidate, present)
+  );
+}
 
 /**
  * Returns true if `other` is on a side branch that acknowledged no write that is missing from the

@@ -8,7 +8,8 @@
 // incarnation is one activation of the mirror. A failure notice is a superblock written to an
 // ejected leg that records the failure of that leg. A suite is a group of mutants with a common
 // default scenario.
-import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
+import { NativeLegs } from '../devices/native-legs.ts';
+import { planTooLeniently, planTooStrictly } from './assembly.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { LegErrorHandler } from '../../../core/mirror/legs/errors.ts';
 import { FailureNotices } from '../../../core/mirror/superblock/mark-faulty.ts';
@@ -91,17 +92,13 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     patchMethod(BITMAP_CHECKSUM, 'matches', () => true),
   ),
   splitBrainMutant('merge the two sides of a split brain', 370, () =>
-    patchMethod(SELECTION_RULES, 'isSuperseded', () => true),
+    replaceAssembly(planTooLeniently),
   ),
   splitBrainMutant('assume that a diverged leg has no writes, regardless of the bitmaps', 370, () =>
     patchMethod(BITMAP_EVIDENCE, 'showsNoMissedWrites', () => true),
   ),
   defineMutant('report a split brain for any superblocks of different incarnations', 4, () =>
-    patchMethod<unknown, [{ run: string }, { run: string }]>(
-      SELECTION_RULES,
-      'isSuperseded',
-      (_, __, [other, candidate]) => other.run === candidate.run,
-    ),
+    replaceAssembly(planTooStrictly),
   ),
   splitBrainMutant('start a returning leg with an empty out-of-sync bitmap', 8, () =>
     patchMethod<{ layout: { regions: number } }>(
@@ -269,4 +266,13 @@ export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
   const mutant = NATIVE_MUTANTS.find((candidate) => candidate.bug === bug);
   if (mutant === undefined) throw new Error(`the native suite has no mutant called "${bug}"`);
   return { ...mutant, killingSeed };
+}
+
+/** Makes the checkers see the decisions of `plan` as those of the product. */
+function replaceAssembly(plan: typeof planTooStrictly): void {
+  patchMethod<{ buildInputs(...args: readonly unknown[]): Parameters<typeof plan>[0] }>(
+    NativeLegs.prototype,
+    'planAssembly',
+    (legs, _, args) => plan(legs.buildInputs(...args)),
+  );
 }

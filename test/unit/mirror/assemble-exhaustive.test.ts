@@ -10,7 +10,8 @@
 // brain means that two incarnations ran independently, so that each may have writes that the other
 // does not. The generation is a counter in the superblock that increases whenever the leg states
 // change.
-import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
+import { planTooLeniently, planTooStrictly } from '../../sim/mutants/assembly.ts';
+import { planAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
 import {
   assembleModel,
   createInitialState,
@@ -54,9 +55,9 @@ interface Counts {
  *   incarnation that may have acknowledged writes, reports a leg as rolled back, or treats a leg
  *   with an old generation as in sync.
  */
-function checkAssembly(state: ModelState, counts: Counts): void {
+function checkAssembly(state: ModelState, counts: Counts, plan: typeof planAssembly): void {
   const { legs, incarnations } = state;
-  const assembly = assembleModel(legs, [...legs.keys()]);
+  const assembly = assembleModel(legs, [...legs.keys()], plan);
   const acknowledging = incarnations.filter(({ mayAcknowledge }) => mayAcknowledge);
   if (assembly.kind === 'refused') {
     if (assembly.reason.startsWith('split brain')) {
@@ -90,10 +91,10 @@ function checkAssembly(state: ModelState, counts: Counts): void {
 }
 
 /** Checks the assembly after every sequence of one or two incarnations, and counts the outcomes. */
-function exploreTwoIncarnations(initial: ModelState): Counts {
+function exploreTwoIncarnations(initial: ModelState, plan = planAssembly): Counts {
   const counts: Counts = { assembled: 0, splitBrain: 0, noInSyncLeg: 0 };
   exploreIncarnations(initial, listSteps([...initial.legs.keys()]), 2, (state) =>
-    checkAssembly(state, counts),
+    checkAssembly(state, counts, plan),
   );
   return counts;
 }
@@ -110,18 +111,10 @@ describe('assembly after every combination of present legs and crash points', ()
   });
 
   it('makes the check fail if the selection rule is replaced with a too lenient or a too strict one', () => {
-    const { isSuperseded } = SELECTION_RULES;
-    try {
-      SELECTION_RULES.isSuperseded = () => true;
-      expect(() => exploreTwoIncarnations(createInitialState(THREE_LEGS))).toThrow(
-        /discarded incarnation/,
-      );
-      SELECTION_RULES.isSuperseded = (second, first) => second.run === first.run;
-      expect(() => exploreTwoIncarnations(createInitialState(THREE_LEGS))).toThrow(
-        /false split brain/,
-      );
-    } finally {
-      SELECTION_RULES.isSuperseded = isSuperseded;
-    }
+    const initial = createInitialState(THREE_LEGS);
+    expect(() => exploreTwoIncarnations(initial, planTooLeniently)).toThrow(
+      /discarded incarnation/,
+    );
+    expect(() => exploreTwoIncarnations(initial, planTooStrictly)).toThrow(/false split brain/);
   });
 });

@@ -167,8 +167,9 @@ const LARGE_DISK_SECTORS = 4000;
 export const assembleModel = (
   legs: ModelState['legs'],
   present: readonly number[],
+  plan = planAssembly,
 ): NativeAssembly =>
-  planAssembly(
+  plan(
     present.map((i) => {
       const superblock = at(legs, i);
       const metadata =
