@@ -21,6 +21,7 @@ import type { SkippedBlocks } from './legs/last-copy.ts';
 import type { SuperblockUpdateQueue } from './superblock/update-queue.ts';
 import type { Leg, LegErrorKind } from './legs/leg.ts';
 import type { WritebackErrors } from './io/writeback-errors.ts';
+import type { ReadonlyRegionBitset } from './bitmap/bitset.ts';
 import type { PendingWrites } from './bitmap/pending-writes.ts';
 import type { RegionStates } from './region-states.ts';
 import type { RegionDirtyState } from './bitmap/dirty-state.ts';
@@ -110,13 +111,7 @@ interface ReadRouting {
 
 /** Takes legs out of service. Only the modules in legs/ have this role. */
 interface LegChanges {
-  ejectLeg(leg: Leg, reason: LegReason): boolean;
-  /**
-   * Makes a leg that has missed a write resyncing or evacuating. The leg cannot be ejected, because
-   * it holds the only readable copy of some region (invariant I10).
-   */
-  keepFailingLeg(leg: Leg, event: 'demote' | 'evacuate'): void;
-  onLegsChanged(): void;
+  readonly transitions: Omit<LegTransitionOps, 'promoteToInSync'>;
 }
 
 // The contexts, one for each component.
@@ -146,11 +141,6 @@ export interface FlushContext extends MirrorBase, FlushState {
   readonly checksums: ChecksumOps | null;
   readonly updateQueue: SuperblockUpdateQueue;
   readonly pendingFlushErrors: PendingFlushErrors;
-  /**
-   * Returns true if a client FLUSH must include this active leg. Resyncing legs are usually
-   * skipped.
-   */
-  mustFlush(leg: Leg): boolean;
 }
 
 export type LegErrorContext = MirrorBase &
@@ -174,7 +164,6 @@ export interface LegMonitorContext extends MirrorBase, Geometry, RegionAccess, L
   readonly pendingFlushErrors: PendingFlushErrors;
   /** Returns the leg that uses `device`, including a leg that is being removed, or null. */
   findLegByDevice(device: BlockDevice): Leg | null;
-  markRecovered(leg: Leg): void;
 }
 
 export interface MembershipContext
@@ -189,6 +178,16 @@ export interface MembershipContext
   getLegTimeoutMs(legName: string): number;
   /** Returns the leg that will be removed once `leg` is in sync, or null. */
   findReplacedLeg(leg: Leg): Leg | null;
+}
+
+export interface LegTransitionContext extends MembershipContext {
+  readonly peerLossGate: { update(): void; onLegInSync(leg: Leg): void };
+  readonly heartbeat: { arm(): void };
+  readonly scrub: { revokeVote(leg: Leg): void; readonly required: { kick(): void } };
+  readonly lifecycle: { readonly isStopping: boolean };
+  findFirstInSyncLeg(): Leg | null;
+  clearInconsistentIfSingleLeg(): void;
+  updateLimits(): void;
 }
 
 export interface RepairContext extends MirrorBase, Geometry, RegionAccess, FlushState, Metadata {
@@ -210,8 +209,7 @@ export interface ResyncContext extends RepairContext, ReadRouting {
    * promoted.
    */
   preparePromotion(done: (errno: number) => void): void;
-  promoteToInSync(leg: Leg): void;
-  markRecovered(leg: Leg): void;
+  readonly transitions: Pick<LegTransitionOps, 'promoteToInSync' | 'markRecovered'>;
 }
 
 export interface BitmapContext extends MirrorBase, Geometry, RegionAccess, FlushState, Metadata {
@@ -239,6 +237,15 @@ export interface SuperblockContext extends MirrorBase, Geometry, Metadata {
 export type ChecksumContext = RepairContext;
 
 // The operations of the components.
+
+/** legs/transitions.ts documents these methods. */
+interface LegTransitionOps {
+  ejectLeg(leg: Leg, reason: LegReason): boolean;
+  keepFailingLeg(leg: Leg, event: 'demote' | 'evacuate'): void;
+  promoteToInSync(leg: Leg): void;
+  markRecovered(leg: Leg): void;
+  onLegsChanged(): void;
+}
 
 interface ResyncOps {
   readonly isRunning: boolean;
@@ -281,6 +288,7 @@ interface DirtyLogOps {
   /** False for a read-only mirror, which stores no metadata. */
   readonly isPersistent: boolean;
   markDirty(waiter: DirtyBitWaiter): void;
+  scheduleCleaner(): void;
   /**
    * Returns true if the region is known to be all zeros on every in-sync leg, so that a resync
    * needs no source.
@@ -426,6 +434,8 @@ interface ChecksumOps {
   kick(): void;
   /** Returns true if a resyncing leg has durably received all checksums, or cannot store any. */
   isReadyForPromotion(leg: Leg): boolean;
+  onPromoted(leg: Leg): void;
+  listOutdatedRegions(): ReadonlyRegionBitset | null;
   createArbiter(): Arbiter;
   /**
    * Fills in unknown checksums from legs that compared equal. The caller must first have loaded the

@@ -89,7 +89,7 @@ export const LEG_CALLS = {
         if (!survivesTakeover(mirror.peerLossGate.policy, legs))
           mirror.stopAfterTakeover(leg, args.why);
         else if (leg.isActive)
-          mirror.ejectLeg(leg, { code: 'claimed-elsewhere', detail: args.why });
+          mirror.transitions.ejectLeg(leg, { code: 'claimed-elsewhere', detail: args.why });
       }
       reply.done(null);
     },

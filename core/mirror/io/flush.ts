@@ -20,19 +20,83 @@ import type { FlushContext } from '../state.ts';
 /** Receives the result of a flush: 0 or an errno. */
 export type FlushCallback = (errno: number) => void;
 
+type LegFilter = (leg: Leg) => boolean;
+
+/**
+ * Decides which legs a flush includes. During a resync, client flushes have their own queue and
+ * normally skip the resyncing legs, so that clients do not wait for a slow disk to write back the
+ * copied data.
+ */
+export class FlushRouter {
+  private readonly mirror: FlushContext;
+  private readonly allLegsQueue: FlushQueue;
+  private readonly inSyncQueue: FlushQueue;
+  /** True during the last flush before resyncing legs are promoted. */
+  private isPromoting = false;
+
+  constructor(mirror: FlushContext) {
+    this.mirror = mirror;
+    this.allLegsQueue = new FlushQueue(mirror, null);
+    this.inSyncQueue = new FlushQueue(mirror, (leg) => this.mustFlush(leg));
+  }
+
+  /** Queues a client's FLUSH. */
+  submit(bio: Bio): void {
+    (this.hasResyncingLeg() ? this.inSyncQueue : this.allLegsQueue).add(bio);
+  }
+
+  /** Flushes all active legs. */
+  flush(done: FlushCallback): void {
+    this.allLegsQueue.flush(done);
+  }
+
+  /**
+   * Flushes all legs twice. The first flush can take minutes on a slow disk, so client flushes
+   * continue to skip the resyncing legs. The second flush covers what clients wrote in the
+   * meantime, and from its start client flushes include those legs.
+   */
+  flushForPromotion(done: (errno: number) => void): void {
+    this.flush((errno) => {
+      if (errno !== 0) {
+        done(errno);
+        return;
+      }
+      this.isPromoting = true;
+      this.flush((secondErrno) => {
+        done(secondErrno);
+        this.isPromoting = false;
+      });
+    });
+  }
+
+  private hasResyncingLeg(): boolean {
+    for (const leg of this.mirror.legs) if (leg.state === 'resyncing') return true;
+    return false;
+  }
+
+  /**
+   * Returns true if a client flush must include this active leg. A resyncing leg is included in
+   * only two cases: the leg is about to be promoted, or an in-sync leg has out-of-sync regions. In
+   * the second case, the resyncing leg may hold the only good copy of those regions.
+   */
+  private mustFlush(leg: Leg): boolean {
+    if (leg.state === 'in-sync' || this.isPromoting) return true;
+    for (const { state, outOfSync } of this.mirror.legs) {
+      if (state === 'in-sync' && outOfSync.count > 0) return true;
+    }
+    return false;
+  }
+}
+
 /**
  * Runs one flush at a time. Requests that arrive in the meantime share the next flush, which is
  * correct because a flush covers all writes that completed before it was submitted.
- *
- * A mirror has two independent queues. The queue with `flushesAllLegs` flushes every active leg.
- * The other queue serves clients during a resync and normally skips resyncing legs
- * (`FlushContext.mustFlush`), so that clients do not wait for a slow disk to write back the copied data.
- * That second queue leaves the bitmaps of unflushed regions unchanged.
  */
-export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
+class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   requiredVersion = 0;
   private readonly mirror: FlushContext;
-  private readonly flushesAllLegs: boolean;
+  /** Selects among the active legs, or is null for all. Only a flush of all legs makes regions count as flushed. */
+  private readonly legFilter: LegFilter | null;
   private readonly request = new DmIoRequest();
   private readonly queuedBios = new Ring<Bio>(64);
   private readonly inFlightBios = new Ring<Bio>(64);
@@ -42,9 +106,9 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   private busy = false;
   private error = 0;
 
-  constructor(mirror: FlushContext, flushesAllLegs: boolean) {
+  constructor(mirror: FlushContext, legFilter: LegFilter | null) {
     this.mirror = mirror;
-    this.flushesAllLegs = flushesAllLegs;
+    this.legFilter = legFilter;
     this.request.owner = this;
     this.request.op = REQ_OP.FLUSH;
     mirror.pendingFlushErrors.requireExplicitResolve(this.request);
@@ -70,14 +134,14 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     }
     this.inFlightCallbacks = this.queuedCallbacks;
     this.queuedCallbacks = [];
-    if (this.flushesAllLegs) {
+    if (this.legFilter === null) {
       this.mirror.regionStates.onFlushStarted();
       this.mirror.checksums?.onFlushStarted();
     }
     this.request.clearRegions();
     for (const leg of this.mirror.legs) {
       if (!leg.isActive) continue;
-      if (!this.flushesAllLegs && !this.mirror.mustFlush(leg)) continue;
+      if (this.legFilter !== null && !this.legFilter(leg)) continue;
       this.targetLegs[this.request.regionCount] = leg;
       this.request.addRegion(leg.attachedDevice, 0, 0);
       leg.beginIo();
@@ -105,7 +169,7 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   finish(): void {
     if (this.error === 0) {
       this.mirror.clearBroken();
-      if (this.flushesAllLegs) {
+      if (this.legFilter === null) {
         this.mirror.regionStates.onFlushed();
         this.mirror.checksums?.onFlushed();
       }

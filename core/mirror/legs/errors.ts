@@ -33,7 +33,7 @@ export class LegErrorHandler {
 
   private failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
     leg.health.recordError(kind, errno);
-    if (this.mirror.ejectLeg(leg, ioErrorReason(kind, errno))) return true;
+    if (this.mirror.transitions.ejectLeg(leg, ioErrorReason(kind, errno))) return true;
     if (!isEnospcWithoutLoss(leg.device?.limits, errno)) handleLostWrites(this.mirror, errno);
     return false;
   }
@@ -83,8 +83,8 @@ export class LegErrorHandler {
           mirror.regionStates.onWriteMissed(leg, region, region);
       mirror.resync.invalidateAllCopies();
     }
-    if (isMetadata && !leg.isEvacuating) mirror.keepFailingLeg(leg, 'evacuate');
-    else if (leg.state === 'in-sync') mirror.keepFailingLeg(leg, 'demote');
+    if (isMetadata && !leg.isEvacuating) mirror.transitions.keepFailingLeg(leg, 'evacuate');
+    else if (leg.state === 'in-sync') mirror.transitions.keepFailingLeg(leg, 'demote');
     return false;
   }
 
@@ -97,7 +97,10 @@ export class LegErrorHandler {
   finishEvacuations(): void {
     for (const leg of this.mirror.legs) {
       if (!leg.isEvacuating || holdsLastCopy(this.mirror, leg)) continue;
-      this.mirror.ejectLeg(leg, leg.health.reason ?? ioErrorReason('write', leg.health.lastErrno));
+      this.mirror.transitions.ejectLeg(
+        leg,
+        leg.health.reason ?? ioErrorReason('write', leg.health.lastErrno),
+      );
     }
   }
 
@@ -110,7 +113,7 @@ export class LegErrorHandler {
    * mirror keeps waiting.
    */
   handleTimeout(leg: Leg, reason: LegReason): boolean {
-    if (!this.mirror.ejectLeg(leg, reason)) return false;
+    if (!this.mirror.transitions.ejectLeg(leg, reason)) return false;
     leg.health.recordError('timeout', ERRNO.ETIMEDOUT);
     return true;
   }
@@ -174,7 +177,7 @@ export class LegErrorHandler {
     if (isTruncatedErrno(errno)) {
       // Never repair a truncated leg by rewriting. The write would extend the file, and the rest of
       // the lost data would then read as zeros without an error.
-      if (this.isRedundant(leg)) mirror.ejectLeg(leg, ioErrorReason('read', errno));
+      if (this.isRedundant(leg)) mirror.transitions.ejectLeg(leg, ioErrorReason('read', errno));
       return;
     }
     if (!hasOtherCopy) {
@@ -189,7 +192,7 @@ export class LegErrorHandler {
       !isLeftToScrub &&
       leg.health.countRecentReadError(mirror.clock.nowMs()) > maxReadErrors;
     if (exceedsLimit && this.hasOtherCompleteLeg(leg))
-      mirror.ejectLeg(leg, { code: 'too-many-read-errors' });
+      mirror.transitions.ejectLeg(leg, { code: 'too-many-read-errors' });
     else this.scheduleRewrite(leg, first, last);
   }
 
@@ -221,7 +224,7 @@ export class LegErrorHandler {
     for (const leg of mirror.legs) {
       if (!leg.health.isUnreachable || !leg.isActive) continue;
       if (this.hasOtherCompleteLeg(leg))
-        mirror.ejectLeg(leg, ioErrorReason('read', ERRNO.ENOTCONN));
+        mirror.transitions.ejectLeg(leg, ioErrorReason('read', ERRNO.ENOTCONN));
       else if (leg.canRead(first, last)) this.scheduleRewrite(leg, first, last);
     }
   }
@@ -274,7 +277,7 @@ export class LegErrorHandler {
     leg.health.onTruncated();
     if (leg.isActive) return;
     this.mirror.regionStates.onContentUnknown(leg);
-    if (this.mirror.legs.includes(leg)) this.mirror.onLegsChanged();
+    if (this.mirror.legs.includes(leg)) this.mirror.transitions.onLegsChanged();
   }
 
   /**

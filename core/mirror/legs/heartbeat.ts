@@ -105,7 +105,7 @@ export class LegHeartbeat {
       if (leg.isActive && leg.health.isUnreachable) continue;
       this.reportedLegs.delete(leg);
       if (leg.reportedState === 'in-sync' && leg.health.reason !== null)
-        this.mirror.markRecovered(leg);
+        this.mirror.transitions.markRecovered(leg);
     }
   }
 

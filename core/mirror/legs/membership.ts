@@ -80,7 +80,7 @@ export function addLeg(
   leg.setTimeoutMs(mirror.getLegTimeoutMs(name));
   mirror.regionStates.onContentUnknown(leg);
   mirror.legs.push(leg);
-  mirror.onLegsChanged();
+  mirror.transitions.onLegsChanged();
   mirror.emit({ kind: 'leg-added', leg: name });
   mirror.resync.kick();
   waitForCommit(mirror, (errno) => {
@@ -158,12 +158,13 @@ export function hasFreeSlot(mirror: MembershipContext): boolean {
  */
 export function ejectLegManually(mirror: MembershipContext, leg: Leg, isRemoval = false): boolean {
   const code = isRemoval ? 'being-removed' : 'failed-manually';
-  return !holdsLastCopy(mirror, leg) && mirror.ejectLeg(leg, { code });
+  return !holdsLastCopy(mirror, leg) && mirror.transitions.ejectLeg(leg, { code });
 }
 
 /** Ejects an active leg whose host is shutting down. Returns false if the leg holds a last copy. */
 export function ejectStoppingLeg(mirror: MembershipContext, leg: Leg): boolean {
-  if (holdsLastCopy(mirror, leg) || !mirror.ejectLeg(leg, { code: 'host-stopped' })) return false;
+  if (holdsLastCopy(mirror, leg) || !mirror.transitions.ejectLeg(leg, { code: 'host-stopped' }))
+    return false;
   leg.device?.remote?.abort('its host is shutting down');
   return true;
 }
@@ -185,7 +186,7 @@ export function ejectDeletedLeg(mirror: MembershipContext, leg: Leg): boolean {
     // Set `isTruncated` before the superblock update starts, so that the update records the need
     // for a full resync.
     leg.health.onTruncated();
-    const isEjected = mirror.ejectLeg(leg, { code: 'file-deleted' });
+    const isEjected = mirror.transitions.ejectLeg(leg, { code: 'file-deleted' });
     assert(isEjected, 'I10: the last in-sync leg holds no last copy');
     return true;
   }
@@ -213,12 +214,12 @@ export function failLeg(mirror: MembershipContext, leg: Leg, done: LegChangeCall
   leg.transition('fail-manually');
   leg.health.onKeptOut();
   const manualReason = leg.health.reason;
-  mirror.onLegsChanged();
+  mirror.transitions.onLegsChanged();
   waitForCommit(mirror, (errno) => {
     if (errno !== 0 && leg.health.reason === manualReason) {
       leg.transition('undo-manual-failure');
       leg.health.undoKeptOut();
-      mirror.onLegsChanged();
+      mirror.transitions.onLegsChanged();
     }
     done(errno);
   });
@@ -253,7 +254,7 @@ export function reAddLeg(
   if (!isUnchanged) mirror.regionStates.onContentUnknown(leg);
   // A resync copy that started before the re-add must not mark its region as resynced on this leg.
   mirror.resync.invalidateAllCopies();
-  mirror.onLegsChanged();
+  mirror.transitions.onLegsChanged();
   mirror.emit({ kind: 'leg-re-added', leg: leg.name });
   mirror.resync.kick();
   // If superblock updates are suspended, report success without waiting for one. Updates stay
@@ -265,7 +266,7 @@ export function reAddLeg(
   }
   waitForCommit(mirror, (errno) => {
     if (errno !== 0 && leg.state === 'resyncing') {
-      mirror.ejectLeg(leg, { code: 're-add-not-recorded', errno: errnoName(errno) });
+      mirror.transitions.ejectLeg(leg, { code: 're-add-not-recorded', errno: errnoName(errno) });
     }
     done(errno);
   });
@@ -383,7 +384,7 @@ function commitRemoval(mirror: MembershipContext, leg: Leg, done: LegChangeCallb
       leg.transition('cancel-removal');
       mirror.regionStates.onContentUnknown(leg);
       mirror.legs.splice(index, 0, leg);
-      mirror.onLegsChanged();
+      mirror.transitions.onLegsChanged();
     }
     done(errno);
   });
@@ -394,7 +395,7 @@ function unlistLeg(mirror: MembershipContext, leg: Leg): number {
   assert(index >= 0, 'removed a leg of another mirror');
   mirror.legs.splice(index, 1);
   mirror.removingLegs.push(leg);
-  mirror.onLegsChanged();
+  mirror.transitions.onLegsChanged();
   mirror.resync.kick();
   return index;
 }

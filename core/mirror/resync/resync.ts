@@ -567,7 +567,7 @@ export class Resync {
         !leg.awaitsCheck &&
         !leg.health.isUnreachable
       )
-        this.mirror.markRecovered(leg);
+        this.mirror.transitions.markRecovered(leg);
     }
     this.reportEnd(failedCount);
     this.mirror.checksums?.kick();
@@ -600,7 +600,7 @@ export class Resync {
         if (leg.outOfSync.count > 0) {
           this.deferLegResync(leg);
         } else if (errno === 0 && (this.mirror.checksums?.isReadyForPromotion(leg) ?? true))
-          this.mirror.promoteToInSync(leg);
+          this.mirror.transitions.promoteToInSync(leg);
       }
       this.isPromotionDeferred = errno !== 0;
       if (this.isPromotionDeferred) this.retryLater();

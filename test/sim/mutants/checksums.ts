@@ -3,6 +3,7 @@
 //
 // Most of these bugs leave a checksum on a leg that the mirror trusts although it no longer matches
 // the data. The mirror would then mistake a good copy for a corrupt one.
+import { LegTransitions } from '../../../core/mirror/legs/transitions.ts';
 import { Prng } from '../../support/util/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -265,11 +266,15 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
     patchMethod(PartialWrite.prototype, 'commit', () => undefined),
   ),
   legChangeMutant('keep trusting the old checksums of a returning leg', 33, () =>
-    patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'downgradeLeg', (_, call, [leg]) => {
-      const { hasChecksums } = leg;
-      call();
-      Object.assign(leg, { hasChecksums });
-    }),
+    patchMethod<{ mirror: MirrorDevice }, [Leg]>(
+      LegTransitions.prototype,
+      'downgradeLeg',
+      (_, call, [leg]) => {
+        const { hasChecksums } = leg;
+        call();
+        Object.assign(leg, { hasChecksums });
+      },
+    ),
   ),
   metadataFaultMutant('keep trusting the checksums of a leg that failed to store them', 25, () =>
     patchMethod(ChecksumWriteback.prototype, 'handleErrors', () => true),

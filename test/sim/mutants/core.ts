@@ -10,6 +10,8 @@
  * which means that all in-sync legs are identical.
  */
 
+import { FlushRouter } from '../../../core/mirror/io/flush.ts';
+import { LegTransitions } from '../../../core/mirror/legs/transitions.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { RangeLock, type RangeLockRequest } from '../../../core/block/range-lock.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -114,11 +116,15 @@ export const CORE_MUTANTS: readonly Mutant[] = [
     }),
   ),
   defineMutant('eject the last in-sync leg', 17, () =>
-    patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'ejectLeg', (mirror, _, [leg]) => {
-      leg.transition('fail');
-      mirror.updateQueue.requestBarrierUpdate();
-      return true;
-    }),
+    patchMethod<{ mirror: MirrorDevice }, [Leg]>(
+      LegTransitions.prototype,
+      'ejectLeg',
+      ({ mirror }, _, [leg]) => {
+        leg.transition('fail');
+        mirror.updateQueue.requestBarrierUpdate();
+        return true;
+      },
+    ),
   ),
   defineMutant('ignore the write errors of one leg', 74, () =>
     patchMethod<DmIoClient, [Bio]>(DmIoClient.prototype, 'onBioCompleted', (_, call, [bio]) => {
@@ -161,10 +167,10 @@ export const CORE_MUTANTS: readonly Mutant[] = [
     'promote a resynced leg without the writes that clients flushed in the meantime',
     457,
     () =>
-      patchMethod<MirrorDevice, [(errno: number) => void]>(
-        MirrorDevice.prototype,
+      patchMethod<FlushRouter, [(errno: number) => void]>(
+        FlushRouter.prototype,
         'flushForPromotion',
-        (mirror, _, [done]) => mirror.flush(done),
+        (flushes, _, [done]) => flushes.flush(done),
       ),
   ),
   defineMutant('promote a resynced leg without a flush', 82, () =>
@@ -174,7 +180,8 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       (resync) => {
         const { mirror } = resync;
         for (const leg of mirror.legs) {
-          if (leg.state === 'resyncing' && leg.outOfSync.count === 0) mirror.promoteToInSync(leg);
+          if (leg.state === 'resyncing' && leg.outOfSync.count === 0)
+            mirror.transitions.promoteToInSync(leg);
         }
         resync.kick();
       },

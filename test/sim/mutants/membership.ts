@@ -4,13 +4,14 @@
  * it. In the scenario, a simulated operator changes the legs while clients do I/O.
  */
 
+import { LegTransitions } from '../../../core/mirror/legs/transitions.ts';
 import { removeLeg } from '../../../core/mirror/legs/membership.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import {
   SuperblockUpdateQueue,
   type CommitWaiter,
 } from '../../../core/mirror/superblock/update-queue.ts';
-import { MirrorDevice } from '../../../core/mirror/mirror.ts';
+import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { Resync } from '../../../core/mirror/resync/resync.ts';
 import { genLegChangeOptions } from '../harness/options.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
@@ -24,10 +25,14 @@ const legMutant = mutantFactory((seed) => runSwarm(genLegChangeOptions(seed)));
  * moment at which a leg is added or re-added.
  */
 function patchOnResyncStart(corrupt: (leg: Leg) => void): void {
-  patchMethod<MirrorDevice>(MirrorDevice.prototype, 'onLegsChanged', (mirror, call) => {
-    for (const leg of mirror.legs) if (isResyncing(leg)) corrupt(leg);
-    return call();
-  });
+  patchMethod<{ mirror: MirrorDevice }>(
+    LegTransitions.prototype,
+    'onLegsChanged',
+    ({ mirror }, call) => {
+      for (const leg of mirror.legs) if (isResyncing(leg)) corrupt(leg);
+      return call();
+    },
+  );
 }
 
 function isResyncing(leg: Leg): boolean {
@@ -49,14 +54,18 @@ export const LEG_MUTANTS: readonly Mutant[] = [
     patchMethod(Resync.prototype, 'invalidateAllCopies', () => undefined),
   ),
   legMutant('remove the replaced leg before its replacement is in sync', 1, () =>
-    patchMethod<MirrorDevice>(MirrorDevice.prototype, 'finishReplacementsIfRunning', (mirror) => {
-      const replacement = mirror.legs.find((leg) => isResyncing(leg) && leg.replaces >= 0);
-      const replaced = replacement === undefined ? null : mirror.findReplacedLeg(replacement);
-      if (replaced !== null && !replaced.isRemoving) removeLeg(mirror, replaced, () => undefined);
-    }),
+    patchMethod<{ mirror: MirrorDevice }>(
+      LegTransitions.prototype,
+      'finishReplacementsIfRunning',
+      ({ mirror }) => {
+        const replacement = mirror.legs.find((leg) => isResyncing(leg) && leg.replaces >= 0);
+        const replaced = replacement === undefined ? null : mirror.findReplacedLeg(replacement);
+        if (replaced !== null && !replaced.isRemoving) removeLeg(mirror, replaced, () => undefined);
+      },
+    ),
   ),
   legMutant('never remove the replaced leg', 18, () =>
-    patchMethod(MirrorDevice.prototype, 'finishReplacementsIfRunning', () => undefined),
+    patchMethod(LegTransitions.prototype, 'finishReplacementsIfRunning', () => undefined),
   ),
   legMutant('acknowledge a leg change before it is durable', 1, () =>
     patchMethod<SuperblockUpdateQueue, [CommitWaiter]>(
@@ -69,10 +78,14 @@ export const LEG_MUTANTS: readonly Mutant[] = [
     ),
   ),
   legMutant('report a leg as in-sync before that state is durable', 1, () =>
-    patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'markRecovered', (_, call, [leg]) => {
-      if (leg.membership.phase === 'promoting') leg.transition('commit-promotion');
-      return call();
-    }),
+    patchMethod<{ mirror: MirrorDevice }, [Leg]>(
+      LegTransitions.prototype,
+      'markRecovered',
+      (_, call, [leg]) => {
+        if (leg.membership.phase === 'promoting') leg.transition('commit-promotion');
+        return call();
+      },
+    ),
   ),
   legMutant('release a leg while its requests are in flight', 3, () =>
     patchMethod<Leg, [() => void]>(Leg.prototype, 'whenIdle', (leg, _, [idle]) => {

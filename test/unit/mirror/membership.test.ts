@@ -131,7 +131,7 @@ it('does not mark the last in-sync leg as manually failed when the command is re
 it('leaves an already failed leg unchanged if its manual failure cannot be recorded', () => {
   const { mirror, loop, recorded } = createRecordingMirror();
   const leg = at(mirror.legs, 1);
-  mirror.ejectLeg(leg, { code: 'unreachable' });
+  mirror.transitions.ejectLeg(leg, { code: 'unreachable' });
   runUntilIdle(loop);
   recorded.errno = ERRNO.ENOSPC;
   const errnos: number[] = [];

@@ -194,7 +194,7 @@ it('requires a scrub of a leg that was absent when known mismatches seemed to be
   const fixture = createFixture();
   corruptRegion(fixture, 1, 6);
   runScrub(fixture);
-  fixture.mirror.ejectLeg(at(fixture.mirror.legs, 1), { code: 'failed-manually' });
+  fixture.mirror.transitions.ejectLeg(at(fixture.mirror.legs, 1), { code: 'failed-manually' });
   expect(runScrub(fixture)).toEqual([]);
   expect(fixture.mirror.legs.map(({ needsScrub }) => needsScrub)).toEqual([false, true]);
 });
