@@ -231,6 +231,10 @@ export class MirrorDevice {
   /** Marks what the legs have missed and, after an unclean stop, where they may differ. */
   private markInitialRegions(): void {
     assert(this.findFirstInSyncLeg() !== null, 'the mirror has no in-sync leg');
+    assert(
+      this.legs.every((leg) => !leg.isActive || leg.device !== null),
+      'an active leg has no device',
+    );
     const { regionStates, options } = this;
     for (const [i, leg] of this.legs.entries())
       regionStates.onLegAssembled(leg, getItem(options.legs, i).outOfSync);

@@ -206,7 +206,6 @@ class MutableLeg extends TrackedLeg {
     super(regions);
     assert(slot >= 0 && slot < MAX_LEGS, 'the leg slot is outside 0..63');
     const { device, state, failedByHand = false } = options;
-    assert(device !== null || !isActiveState(state), 'an active leg has no device');
     this.slot = slot;
     this.uuid = options.uuid ?? null;
     this.name = options.name;
