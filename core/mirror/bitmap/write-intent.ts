@@ -389,9 +389,7 @@ export class DirtyLog {
     if (state === DIRTY_STATE.SETTING) {
       this.awaitingCommit.clear(region);
       if (errno !== ERRNO.OK) states[region] = DIRTY_STATE.SET_PENDING;
-      // The pending update may record the ejection of a leg that has missed the bitmap write, and
-      // that a restart would still trust.
-      else if (this.mirror.updateQueue.blocksReads) this.awaitingCommit.setRange(region, region);
+      else if (this.mustAwaitCommit()) this.awaitingCommit.setRange(region, region);
       else states[region] = DIRTY_STATE.DIRTY;
     } else if (state === DIRTY_STATE.CLEARING) {
       // If the write that clears the bit failed, the state on disk is unknown, so the region must
@@ -399,6 +397,15 @@ export class DirtyLog {
       if (errno === ERRNO.OK) this.dirtyState.finishClearing(region);
       else states[region] = DIRTY_STATE.SET_PENDING;
     }
+  }
+
+  /**
+   * Returns true if a superblock update that even client reads must wait for is not durable yet. Such
+   * an update may record the ejection of a leg that has missed the bitmap write, and that a restart
+   * would still trust.
+   */
+  private mustAwaitCommit(): boolean {
+    return this.mirror.updateQueue.blocksReads;
   }
 
   private awaitEjectionCommit(): void {
