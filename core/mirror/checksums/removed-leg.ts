@@ -22,10 +22,14 @@ import {
   REGION_STATE,
   sealBitmapSector,
 } from '../format/bitmap-format.ts';
-import { locateBitmap, STATES_PER_SECTOR, type MetadataLocation } from '../format/layout.ts';
+import {
+  locateBitmap,
+  STATES_PER_SECTOR,
+  type MetadataLocation,
+  UNIT_SECTORS,
+} from '../format/layout.ts';
 import { readSectors, submitRequest } from '../format/read.ts';
 import { writeRange } from '../format/write.ts';
-import { SECTORS_PER_UNIT } from './table.ts';
 
 /**
  * Flushes a leg whose superblocks are marked as removed, and then marks its dirty regions as clean,
@@ -42,8 +46,8 @@ export function* cleanRemovedLeg(
   const flushErrno = getItem(yield* submitRequest(client, flush), 0);
   if (flushErrno !== ERRNO.OK) return flushErrno;
   const sector = locateBitmap(deviceSectors, outdated.total);
-  const units = Math.ceil(outdated.total / STATES_PER_SECTOR / SECTORS_PER_UNIT);
-  const { errno, bytes } = yield* readSectors(client, device, sector, units * SECTORS_PER_UNIT);
+  const units = Math.ceil(outdated.total / STATES_PER_SECTOR / UNIT_SECTORS);
+  const { errno, bytes } = yield* readSectors(client, device, sector, units * UNIT_SECTORS);
   if (errno !== ERRNO.OK) return errno;
   for (let index = 0; index * STATES_PER_SECTOR < outdated.total; index += 1)
     cleanBitmapSector(bytes, index, outdated);

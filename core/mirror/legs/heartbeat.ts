@@ -9,10 +9,9 @@
 
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
-import { listLegsIfAllUnreachable } from '../resync/copy-source.ts';
 import type { Leg } from './leg.ts';
 import { readSectors } from '../format/read.ts';
-import type { LegMonitorContext } from '../state.ts';
+import type { LegMonitorContext, MirrorBase } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 import { runTaskNow } from '../../block/task.ts';
 
@@ -156,4 +155,13 @@ export class LegHeartbeat {
 
 function isRemote({ device }: Leg): boolean {
   return device?.remote !== undefined;
+}
+
+/**
+ * Returns the in-sync legs if all of them are unreachable, so that the resync has no source.
+ * Otherwise returns an empty list.
+ */
+export function listLegsIfAllUnreachable({ legs }: MirrorBase): readonly Leg[] {
+  const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
+  return inSyncLegs.every(({ health }) => health.isUnreachable) ? inSyncLegs : [];
 }

@@ -7,7 +7,7 @@
 
 import { ERRNO } from '../../base/errno.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
-import type { MirrorBase, ResyncContext } from '../state.ts';
+import type { ResyncContext } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 import type { SectorRange } from '../format/layout.ts';
 import type { ResyncOutcome } from '../../base/events.ts';
@@ -18,15 +18,6 @@ import type { ResyncOutcome } from '../../base/events.ts';
  * something in the region has been read.
  */
 const MAX_BAD_BLOCKS = 64;
-
-/**
- * Returns the in-sync legs if all of them are unreachable, so that the resync has no source.
- * Otherwise returns an empty list.
- */
-export function listLegsIfAllUnreachable({ legs }: MirrorBase): readonly Leg[] {
-  const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
-  return inSyncLegs.every(({ health }) => health.isUnreachable) ? inSyncLegs : [];
-}
 
 /**
  * Tries each leg once for a chunk. If no leg can read the chunk, its size is halved and all legs

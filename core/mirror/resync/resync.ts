@@ -11,13 +11,14 @@
  *   a later run.
  */
 
+import { listLegsIfAllUnreachable } from '../legs/heartbeat.ts';
 import type { ResyncStatus } from '../../base/status.ts';
 import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { ResyncFlusher } from './flusher.ts';
-import { listLegsIfAllUnreachable, UnreadableRangeReport } from './copy-source.ts';
+import { UnreadableRangeReport } from './copy-source.ts';
 import { commitPromotions } from '../legs/membership.ts';
 import type { Leg } from '../legs/leg.ts';
 import { RegionBitset, type ReadonlyRegionBitset } from '../bitmap/bitset.ts';
