@@ -35,10 +35,10 @@ import {
 } from './format/layout.ts';
 import { submitRequest } from './format/read.ts';
 import type { ChecksumMove, Leg } from './legs/leg.ts';
-import { areChecksumsUnused, ZeroMap } from './resync/zero-map.ts';
+import { areChecksumsUnused, ZeroMap } from './background/zero-map.ts';
 import { ZEROING_SECTORS } from './resync/region-copy.ts';
 import { SECTORS_PER_UNIT } from './checksums/table.ts';
-import { isZero } from './resync/compare-bytes.ts';
+import { isZero } from './background/compare-bytes.ts';
 
 /** The size of one copy or one write of zeros: 1 MiB, which holds the checksums of 1 GiB. */
 const CHUNK_SECTORS = 2048;

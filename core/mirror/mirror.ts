@@ -18,7 +18,7 @@ import type { Loop } from '../block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../block/op.ts';
 import { RangeLock } from '../block/range-lock.ts';
 import { DmIoClient } from '../dm-io/client.ts';
-import { selectReadLeg, RoundRobinCursor } from './io/read-policy.ts';
+import { selectReadLeg, RoundRobinCursor } from './legs/read-policy.ts';
 import { PendingFlushErrors } from './io/pending-flush-errors.ts';
 import { FlushRouter } from './io/flush.ts';
 import { BadBlockList } from './bad-blocks.ts';
@@ -31,19 +31,19 @@ import { LegTransitions } from './legs/transitions.ts';
 import { LegIoAccounting } from './legs/io-accounting.ts';
 import { DEFAULT_LEG_TIMEOUT_MS, MAX_LEGS, Leg } from './legs/leg.ts';
 import { MirrorLifecycle } from './lifecycle.ts';
-import { WritebackErrors, markLostWrites } from './io/writeback-errors.ts';
+import { WritebackErrors, markLostWrites } from './writeback-errors.ts';
 import type { MirrorOptions } from './options.ts';
 import type { MirrorSettings } from './settings.ts';
 import { PendingWrites } from './bitmap/pending-writes.ts';
 import { MirrorRead } from './io/read.ts';
 import { toLegRecord, type SuperblockUpdate } from './superblock/update.ts';
-import { isEqual } from './resync/compare-bytes.ts';
+import { isEqual } from './background/compare-bytes.ts';
 import { Resync } from './resync/resync.ts';
 import { RegionStates } from './region-states.ts';
-import { RegionBitset } from './bitmap/bitset.ts';
+import { RegionBitset } from './bitset.ts';
 import { DirtyLog } from './bitmap/write-intent.ts';
 import { RequestPool } from './io/request-pool.ts';
-import { ResyncThrottle } from './resync/throttle.ts';
+import { ResyncThrottle } from './background/throttle.ts';
 import { Scrub } from './scrub/scrub.ts';
 import { SlowLegMonitor } from './legs/slow-legs.ts';
 
@@ -53,7 +53,7 @@ import { isBlockAligned, AlignedReader } from './checksums/aligned-read.ts';
 import { MirrorWrite } from './io/write.ts';
 import type { StateFileUnwritable, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
-import { countUnwritten } from './resync/zero-map.ts';
+import { countUnwritten } from './background/zero-map.ts';
 
 /**
  * The limit for each of three counts: bios in flight on the legs, client reads in progress, and

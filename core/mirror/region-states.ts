@@ -15,7 +15,7 @@
 
 import { assert } from '../base/assert.ts';
 import type { LegState } from '../base/status.ts';
-import { RegionBitset, type ReadonlyRegionBitset } from './bitmap/bitset.ts';
+import { RegionBitset, type ReadonlyRegionBitset } from './bitset.ts';
 import type { PendingWrites } from './bitmap/pending-writes.ts';
 
 /** The part of a leg (legs/leg.ts) that belongs to `RegionStates`. */
@@ -28,7 +28,7 @@ export abstract class TrackedLeg {
   readonly outOfSync: ReadonlyRegionBitset;
   /**
    * Regions that this in-sync leg may return from a cache although they are not durable, because a
-   * flush failed on all in-sync legs (io/writeback-errors.ts).
+   * flush failed on all in-sync legs (writeback-errors.ts).
    */
   readonly lostWrites: ReadonlyRegionBitset;
   /** Regions in which the leg returned corrupt data, until they are rewritten. */

@@ -1,6 +1,6 @@
 // The options of a RAID 1 mirror that can change while the mirror runs. options.ts has the others.
 
-import type { RateLimits } from './resync/throttle.ts';
+import type { RateLimits } from './background/throttle.ts';
 
 /** The options that `MirrorDevice.reconfigure` can change while the mirror runs. */
 export interface MirrorSettings {

@@ -20,13 +20,13 @@ import type { BadBlockList } from './bad-blocks.ts';
 import type { SkippedBlocks } from './legs/last-copy.ts';
 import type { SuperblockUpdateQueue } from './superblock/update-queue.ts';
 import type { Leg, LegErrorKind } from './legs/leg.ts';
-import type { WritebackErrors } from './io/writeback-errors.ts';
-import type { ReadonlyRegionBitset } from './bitmap/bitset.ts';
+import type { WritebackErrors } from './writeback-errors.ts';
+import type { ReadonlyRegionBitset } from './bitset.ts';
 import type { PendingWrites } from './bitmap/pending-writes.ts';
 import type { RegionStates } from './region-states.ts';
 import type { RegionDirtyState } from './bitmap/dirty-state.ts';
 import type { PooledRequest } from './io/request-pool.ts';
-import type { ResyncThrottle } from './resync/throttle.ts';
+import type { ResyncThrottle } from './background/throttle.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 import type { MirrorSettings } from './settings.ts';
@@ -307,7 +307,7 @@ interface DirtyLogOps {
   validateLegDevice(device: Pick<BlockDevice, 'sectors' | 'limits'>): string | null;
 }
 
-/** The same range as read from several legs, each into its own buffer (resync/compare.ts). */
+/** The same range as read from several legs, each into its own buffer (background/compare.ts). */
 export interface ComparedLegs {
   readonly areEqual: boolean;
   readonly legs: readonly Leg[];

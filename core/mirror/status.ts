@@ -11,7 +11,7 @@ import type {
 } from '../base/status.ts';
 import type { Leg } from './legs/leg.ts';
 import type { SectorRange } from './format/layout.ts';
-import { RegionBitset } from './bitmap/bitset.ts';
+import { RegionBitset } from './bitset.ts';
 import type { MirrorDevice } from './mirror.ts';
 import type { LegReason, MirrorReason } from '../base/reasons.ts';
 import { isNeverWritten } from './block-status.ts';

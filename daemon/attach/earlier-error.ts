@@ -2,7 +2,7 @@
  * Keeps a new attachment from inheriting the writeback error of an earlier client.
  *
  * A mirror reports lost writes to the next FLUSH, even that of a later connection if the earlier clients never
- * received the error (core/mirror/io/writeback-errors.ts). For a new attachment, that FLUSH would come from the
+ * received the error (core/mirror/writeback-errors.ts). For a new attachment, that FLUSH would come from the
  * replay of a journal, and the mount would fail although the mirror works again.
  */
 import { open } from 'node:fs/promises';

@@ -9,7 +9,7 @@ import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
+import { isZero } from '../../core/mirror/background/compare-bytes.ts';
 import { skipHoles } from './holes.ts';
 import { FLUSH_COMMAND, submitBlockCommand, type BlockCommand } from './proxy-device.ts';
 import { readRange } from './sector-io.ts';

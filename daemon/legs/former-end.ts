@@ -12,7 +12,7 @@ import { MAX_QUERY_SECTORS } from '../../core/block/extent.ts';
 import { isHole } from './holes.ts';
 import { SUPERBLOCK_SECTORS, UNIT_SECTORS } from '../../core/mirror/format/layout.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
-import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
+import { isZero } from '../../core/mirror/background/compare-bytes.ts';
 import { findMetadataEnd, readLegsMetadata } from './metadata.ts';
 import { readRange } from './sector-io.ts';
 

@@ -21,7 +21,7 @@ import {
   CHECKSUM,
 } from '../../core/mirror/checksums/block-checksum.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT } from '../../core/mirror/checksums/table.ts';
-import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
+import { isZero } from '../../core/mirror/background/compare-bytes.ts';
 import { readRange } from './sector-io.ts';
 import { readLegDump } from './metadata.ts';
 

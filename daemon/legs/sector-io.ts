@@ -4,7 +4,7 @@ import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../../core/base/units
 import type { BlockDevice } from '../../core/block/device.ts';
 import { REQ_OP, type ReqOp } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
+import { isZero } from '../../core/mirror/background/compare-bytes.ts';
 import { submitBlockCommand } from './proxy-device.ts';
 
 export interface Chunk {

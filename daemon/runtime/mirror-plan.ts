@@ -22,7 +22,7 @@ import {
   type LoadedBitmap,
   type LoadedMirrorOptions,
 } from '../../core/mirror/assemble/load.ts';
-import { RegionBitset } from '../../core/mirror/bitmap/bitset.ts';
+import { RegionBitset } from '../../core/mirror/bitset.ts';
 
 export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 

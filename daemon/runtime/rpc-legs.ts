@@ -27,7 +27,7 @@ import {
   removeLeg,
   waitForCommit,
 } from '../../core/mirror/legs/membership.ts';
-import type { LegLineage } from '../../core/mirror/assemble/lineage.ts';
+import type { LegLineage } from '../../core/mirror/superblock/lineage.ts';
 import { MAX_LEGS, type Leg } from '../../core/mirror/legs/leg.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { countOutOfSyncBytes } from '../../core/mirror/status.ts';

@@ -26,7 +26,7 @@ import {
   type TransferTarget,
 } from './plan.ts';
 import { addRange, getEnd, intersect, splitRange, toRange } from './ranges.ts';
-import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
+import { isZero } from '../../core/mirror/background/compare-bytes.ts';
 
 export interface Control {
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]>;

@@ -1,4 +1,4 @@
-import type { ReadonlyRegionBitset, RegionBitset } from '../../core/mirror/bitmap/bitset.ts';
+import type { ReadonlyRegionBitset, RegionBitset } from '../../core/mirror/bitset.ts';
 
 /** Lets a test or a mutant change a bitmap that only `RegionStates` may change in the product. */
 export function editable(bits: ReadonlyRegionBitset | undefined): RegionBitset {

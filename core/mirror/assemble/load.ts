@@ -28,7 +28,7 @@ import { NativeBitmapStore } from '../bitmap/native-store.ts';
 import { isActiveState } from '../legs/leg.ts';
 import type { MirrorLegOptions } from '../legs/leg.ts';
 import type { MirrorOptions } from '../options.ts';
-import { RegionBitset } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 import { REGION_STATE, type MergedBitmap } from '../format/bitmap-format.ts';
 import {
   listsSelfInSync,

@@ -31,7 +31,7 @@
 
 import { ERRNO } from '../../base/errno.ts';
 import type { AreaPolicy } from './area-policy.ts';
-import { RegionBitset } from './bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 import type { BitmapStore } from './store.ts';
 import { DIRTY_STATE, type RegionDirtyState } from './dirty-state.ts';
 import type { BitmapContext } from '../state.ts';

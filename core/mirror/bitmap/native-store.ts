@@ -37,7 +37,7 @@ import {
   type BitmapLayout,
 } from '../format/layout.ts';
 import { writeBitmaps } from '../format/write.ts';
-import { RegionBitset } from './bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 import type { BitmapStore, RegionStateSource } from './store.ts';
 import { handleMetadataWriteFailure } from '../legs/errors.ts';
 import { getPayloadOffset, sealBitmapSector, computeMirrorTag } from '../format/bitmap-format.ts';

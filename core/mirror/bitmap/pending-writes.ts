@@ -5,7 +5,7 @@
  */
 
 import { assert } from '../../base/assert.ts';
-import type { RegionBitset } from './bitset.ts';
+import type { RegionBitset } from '../bitset.ts';
 
 /** The number of regions that a search for busy regions can skip at once. */
 const REGIONS_PER_GROUP = 4096;

@@ -8,7 +8,7 @@
 import type { BlockDevice } from '../../block/device.ts';
 import type { Task } from '../../block/task.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { RegionBitset } from './bitset.ts';
+import type { RegionBitset } from '../bitset.ts';
 import type { BitmapStoreContext } from '../state.ts';
 
 export interface RegionStateSource {

@@ -29,7 +29,7 @@ import { Ring } from '../../base/ring.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { AreaPolicy } from './area-policy.ts';
-import { RegionBitset } from './bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 import type { DirtyLogOptions, BitmapStore } from './store.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
 import { DIRTY_STATE, RegionDirtyState } from './dirty-state.ts';

@@ -16,11 +16,11 @@ import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
 import type { SectorRange } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
-import { isZero } from '../resync/compare-bytes.ts';
+import { isZero } from '../background/compare-bytes.ts';
 import type { ChecksumContext } from '../state.ts';
 import { ChecksumIo, getChecksumArea } from './io.ts';
 import type { ChecksumState } from './settlement.ts';
-import { areChecksumsUnused } from '../resync/zero-map.ts';
+import { areChecksumsUnused } from '../background/zero-map.ts';
 
 /** The maximum size of one request: 1 MiB, which covers 1 GiB of data. */
 const CHUNK_SECTORS = 2048;

@@ -15,7 +15,7 @@ import { getItem } from '../../base/assert.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Bio, BioVec } from '../../block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
-import { RegionBitset } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 import { DATA_PER_CHECKSUM_SECTOR } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
 import type {

@@ -15,7 +15,7 @@
  * is checked for missing checksums again.
  */
 
-import { RegionBitset } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 import { DIRTY_STATE } from '../bitmap/dirty-state.ts';
 import type { ChecksumContext } from '../state.ts';
 

@@ -15,7 +15,7 @@ import { computeBlockChecksum } from '../../base/nh.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Bio } from '../../block/bio.ts';
 import { REQ_OP } from '../../block/op.ts';
-import { LegComparison, type LegComparisonOwner } from '../resync/compare.ts';
+import { LegComparison, type LegComparisonOwner } from '../background/compare.ts';
 import type { ChecksumWaiter, PartialBlocks } from '../state.ts';
 import { CHECKSUM, CHECKSUM_BLOCK_BYTES, CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 import {

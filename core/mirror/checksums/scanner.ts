@@ -13,14 +13,14 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsFloor, sectorsToBytes } from '../../base/units.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
-import { RegionBitset } from '../bitmap/bitset.ts';
-import { LegComparison, type LegComparisonOwner } from '../resync/compare.ts';
-import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
+import { RegionBitset } from '../bitset.ts';
+import { LegComparison, type LegComparisonOwner } from '../background/compare.ts';
+import { ZeroMap, type ZeroMapOwner } from '../background/zero-map.ts';
 import type { ChecksumContext, ChecksumSpaceWaiter } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 import { listCurrentLegs, RegionSettlement, type ChecksumState } from './settlement.ts';
 import type { ChecksumWriteback } from './writeback.ts';
-import { CLIENT_SHARE } from '../resync/throttle.ts';
+import { CLIENT_SHARE } from '../background/throttle.ts';
 
 const RETRY_MS = 30_000;
 /**

@@ -18,7 +18,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { computeBlockChecksum } from '../../base/nh.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Leg } from '../legs/leg.ts';
-import { isEqual, isZero } from '../resync/compare-bytes.ts';
+import { isEqual, isZero } from '../background/compare-bytes.ts';
 import type { ChecksumContext, ComparedLegs, Settlement } from '../state.ts';
 import { CHECKSUM, CHECKSUM_BLOCK_BYTES, CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 import type { ChecksumCache } from './cache.ts';

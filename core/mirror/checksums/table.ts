@@ -17,7 +17,7 @@
  */
 
 import { assert } from '../../base/assert.ts';
-import { RegionBitset } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 import { CHECKSUM } from './block-checksum.ts';
 
 /** The number of checksums in one sector, which covers 512 KiB of data. */

@@ -23,7 +23,7 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
-import { RegionBitset } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 import { DATA_PER_CHECKSUM_SECTOR } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { ChecksumContext, ChecksumSpaceWaiter } from '../state.ts';

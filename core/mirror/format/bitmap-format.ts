@@ -21,7 +21,7 @@ import {
   STATES_PER_SECTOR,
   type BitmapLayout,
 } from './layout.ts';
-import { RegionBitset } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitset.ts';
 
 /**
  * The values of a region's state byte. The numeric order matters, because merging keeps the

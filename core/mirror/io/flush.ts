@@ -212,7 +212,7 @@ class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   /**
    * Returns the errno for a client's FLUSH, given the result `errno` of this flush. A successful
    * flush still fails if an earlier flush failed on all in-sync legs and either the data has not
-   * been rewritten yet or this connection has not received the error yet (writeback-errors.ts).
+   * been rewritten yet or this connection has not received the error yet (../writeback-errors.ts).
    */
   private applyWritebackError(bio: Bio, errno: number): number {
     const { writebackErrors } = this.mirror;

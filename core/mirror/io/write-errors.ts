@@ -12,7 +12,7 @@ import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { DmIoRequest } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
-import { handleLostWrites } from './writeback-errors.ts';
+import { handleLostWrites } from '../writeback-errors.ts';
 import type { WriteContext } from '../state.ts';
 
 interface CompletedWrite {
@@ -92,7 +92,7 @@ function handleTotalFailure(mirror: WriteContext, write: CompletedWrite): void {
   }
   mirror.markInconsistent(write.firstRegion, write.lastRegion);
   // If the failed write had FUA, treat all unflushed writes as lost, because the error may come
-  // from the write's flush (invariant D8, writeback-errors.ts). The exception is ENOSPC, which
+  // from the write's flush (invariant D8, ../writeback-errors.ts). The exception is ENOSPC, which
   // affects only this write.
   if ((request.flags & REQ_FLAG.FUA) !== 0 && !isOutOfSpace) {
     for (let i = 0; i < request.regionCount; i += 1) {

@@ -14,7 +14,7 @@ import { ERRNO, errnoName } from '../../base/errno.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
 import { ioErrorReason, isTruncatedErrno, type Leg, type LegErrorKind } from './leg.ts';
 import { holdsLastCopy } from './last-copy.ts';
-import { handleLostWrites } from '../io/writeback-errors.ts';
+import { handleLostWrites } from '../writeback-errors.ts';
 import type { LegErrorContext, WriteFault, MirrorBase } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 

@@ -10,7 +10,7 @@ import { MAX_REGIONS } from '../../base/error-bits.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_OP } from '../../block/op.ts';
 import { IoStats } from '../../stats/io-stats.ts';
-import type { ReadonlyRegionBitset } from '../bitmap/bitset.ts';
+import type { ReadonlyRegionBitset } from '../bitset.ts';
 import { TrackedLeg } from '../region-states.ts';
 import type { SectorRange } from '../format/layout.ts';
 import type { LegReason, SlowOperation } from '../../base/reasons.ts';

@@ -19,7 +19,7 @@ import { errnoName } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { runTaskNow, type Task } from '../../block/task.ts';
-import { cleanRemovedLeg } from '../checksums/removed-leg.ts';
+import { cleanRemovedLeg } from './removed-leg.ts';
 import { retireSuperblocks } from '../format/write.ts';
 import { Leg, MAX_LEGS } from './leg.ts';
 import { holdsLastCopy } from './last-copy.ts';

@@ -33,7 +33,7 @@ import {
   type SyncOperation,
 } from './sync-latency.ts';
 import type { LegMonitorContext } from '../state.ts';
-import { isOnThisHost } from '../io/read-policy.ts';
+import { isOnThisHost } from './read-policy.ts';
 
 /**
  * The check interval while clients are reading. Writes cannot be redirected, so a longer interval

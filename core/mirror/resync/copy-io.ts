@@ -10,10 +10,10 @@ import { DmIoRequest } from '../../dm-io/request.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 import { submitRequest } from '../format/read.ts';
 import type { Leg } from '../legs/leg.ts';
-import { RepairWriter } from '../scrub/repair.ts';
+import { RepairWriter } from '../background/repair.ts';
 import type { ResyncContext } from '../state.ts';
-import { chooseBackgroundReadFlags, LegComparison } from './compare.ts';
-import { ZeroMap } from './zero-map.ts';
+import { chooseBackgroundReadFlags, LegComparison } from '../background/compare.ts';
+import { ZeroMap } from '../background/zero-map.ts';
 
 const NO_BYTES = new Uint8Array(0);
 

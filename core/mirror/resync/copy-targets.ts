@@ -7,7 +7,7 @@ import { REQ_FLAG } from '../../block/op.ts';
 import { awaitCallbackNow, type Task } from '../../block/task.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { ResyncContext } from '../state.ts';
-import { isZero } from './compare-bytes.ts';
+import { isZero } from '../background/compare-bytes.ts';
 import type { Chunk, CopyIo, DataChunk, WriteFailure } from './copy-io.ts';
 import type { CopyPlan } from './copy-plan.ts';
 import type { CopySourceSelector } from './copy-source.ts';

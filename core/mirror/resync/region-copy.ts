@@ -30,13 +30,13 @@ import { runTaskNow, type Task } from '../../block/task.ts';
 import { CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import type { ResyncContext, Settlement } from '../state.ts';
-import { isEqual } from './compare-bytes.ts';
-import type { LegComparison } from './compare.ts';
+import { isEqual } from '../background/compare-bytes.ts';
+import type { LegComparison } from '../background/compare.ts';
 import { CopyIo, type DataChunk } from './copy-io.ts';
 import { CopyPlan, type CopyMethod } from './copy-plan.ts';
 import { CopySourceSelector, type UnreadableRangeReport } from './copy-source.ts';
 import { CopyTargets, type ChunkResult } from './copy-targets.ts';
-import { countUnwritten } from './zero-map.ts';
+import { countUnwritten } from '../background/zero-map.ts';
 
 /**
  * The minimum length of a data chunk that ends at a hole. A hole that starts sooner is read like

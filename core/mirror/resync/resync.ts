@@ -21,11 +21,11 @@ import { ResyncFlusher } from './flusher.ts';
 import { UnreadableRangeReport } from './copy-source.ts';
 import { commitPromotions } from '../legs/membership.ts';
 import type { Leg } from '../legs/leg.ts';
-import { RegionBitset, type ReadonlyRegionBitset } from '../bitmap/bitset.ts';
+import { RegionBitset, type ReadonlyRegionBitset } from '../bitset.ts';
 import type { CopyMethod } from './copy-plan.ts';
 import { RegionCopy, type CopyOutcome } from './region-copy.ts';
-import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from './throttle.ts';
-import { ThroughputMeter } from './throughput.ts';
+import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../background/throttle.ts';
+import { ThroughputMeter } from '../background/throughput.ts';
 import type { ResyncContext, ResyncWaiter } from '../state.ts';
 import { MAX_QUERY_SECTORS } from '../../block/extent.ts';
 

@@ -30,19 +30,19 @@ import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import type { Completion } from '../../block/loop.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
-import { isEqual, isZero } from '../resync/compare-bytes.ts';
+import { isEqual, isZero } from '../background/compare-bytes.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import {
   LegComparison,
   type LegComparisonOwner,
   chooseBackgroundReadFlags,
-} from '../resync/compare.ts';
-import { RepairWriter, type RepairWriterOwner } from './repair.ts';
+} from '../background/compare.ts';
+import { RepairWriter, type RepairWriterOwner } from '../background/repair.ts';
 import type { Arbiter, ResyncWaiter, DirtyBitWaiter, RepairContext } from '../state.ts';
 import { canMerge, findMajorityLeg, type ScrubFindings } from './scrub-report.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
-import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
+import { ZeroMap, type ZeroMapOwner } from '../background/zero-map.ts';
 
 /**
  * The result of scrubbing a region:

@@ -22,8 +22,8 @@ import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Leg } from '../legs/leg.ts';
-import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../resync/throttle.ts';
-import { ThroughputMeter } from '../resync/throughput.ts';
+import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../background/throttle.ts';
+import { ThroughputMeter } from '../background/throughput.ts';
 import { RequiredScrub } from './required-scrub.ts';
 import { ScrubFindings } from './scrub-report.ts';
 import type { ScrubCheckpoint, ScrubRepair } from './scrub-report.ts';
@@ -31,7 +31,7 @@ import { RegionScrubber, type ScrubOutcome, type RepairSource } from './scrub-re
 import type { RepairContext } from '../state.ts';
 import type { ScrubFailure } from '../../base/reasons.ts';
 import { EXTENT_FLAG, MAX_QUERY_SECTORS } from '../../block/extent.ts';
-import { countUnwritten, ZeroMap } from '../resync/zero-map.ts';
+import { countUnwritten, ZeroMap } from '../background/zero-map.ts';
 
 /**
  * The number of `scrub-mismatch` events per scrub. Further mismatches appear only in the counts of

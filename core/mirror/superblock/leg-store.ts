@@ -56,7 +56,7 @@ import { submitRequest, toLegMetadata, readSuperblocks } from '../format/read.ts
 import { FailureNotices } from './mark-faulty.ts';
 import { eraseSuperblocks, NO_UPDATE, wipeRange, writeSuperblocks } from '../format/write.ts';
 import { BitmapBarrier, type PendingLeg } from './bitmap-barrier.ts';
-import { buildLineage, hasNotDiverged, type LegLineage } from '../assemble/lineage.ts';
+import { buildLineage, hasNotDiverged, type LegLineage } from './lineage.ts';
 import { handleMetadataWriteFailure } from '../legs/errors.ts';
 import {
   toLegEntryFields,

@@ -3,7 +3,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import type { LegLineage } from '../../../core/mirror/assemble/lineage.ts';
+import type { LegLineage } from '../../../core/mirror/superblock/lineage.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';

@@ -5,7 +5,7 @@
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
-import { hasNotDiverged, type LegLineage } from '../../../core/mirror/assemble/lineage.ts';
+import { hasNotDiverged, type LegLineage } from '../../../core/mirror/superblock/lineage.ts';
 import { formatIsoTime } from '../../../core/mirror/format/bytes.ts';
 import { locateAtDeviceEnd, type MetadataLocation } from '../../../core/mirror/format/layout.ts';
 import {

@@ -109,7 +109,7 @@ function isWritebackErrorPending(
   const { legs, writebackErrors } = daemon.mirror;
   // With NBD clients, always accept the errno of the mirror's writeback error. A client that loses
   // its connection may miss the error, so the next connection receives the error again
-  // (core/mirror/io/writeback-errors.ts).
+  // (core/mirror/writeback-errors.ts).
   if (frontend !== null && error === writebackErrors.errno) return true;
   return (
     sawLostWrites ||

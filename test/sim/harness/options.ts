@@ -12,7 +12,7 @@
 
 import { Prng } from '../../support/util/prng.ts';
 import type { ReadPolicy } from '../../../core/mirror/settings.ts';
-import { DEFAULT_RESYNC_RATE, type RateLimits } from '../../../core/mirror/resync/throttle.ts';
+import { DEFAULT_RESYNC_RATE, type RateLimits } from '../../../core/mirror/background/throttle.ts';
 import type { FrontendConfig } from '../clients/frontend.ts';
 import type { ZeroReporting } from '../devices/disk.ts';
 import type { GrowConfig } from './grow.ts';

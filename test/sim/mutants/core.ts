@@ -26,7 +26,7 @@ import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { Resync } from '../../../core/mirror/resync/resync.ts';
-import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
+import { RegionBitset } from '../../../core/mirror/bitset.ts';
 import { CopySourceSelector } from '../../../core/mirror/resync/copy-source.ts';
 import { CopyIo } from '../../../core/mirror/resync/copy-io.ts';
 import { CopyTargets } from '../../../core/mirror/resync/copy-targets.ts';

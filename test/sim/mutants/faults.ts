@@ -19,7 +19,7 @@ import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { LegTimeoutMonitor } from '../../../core/mirror/legs/timeout.ts';
 import { LegErrorHandler } from '../../../core/mirror/legs/errors.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
-import { WritebackErrors } from '../../../core/mirror/io/writeback-errors.ts';
+import { WritebackErrors } from '../../../core/mirror/writeback-errors.ts';
 import { MirrorRead } from '../../../core/mirror/io/read.ts';
 import { CopyTargets } from '../../../core/mirror/resync/copy-targets.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';

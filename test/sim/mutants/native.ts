@@ -17,7 +17,7 @@ import { Growth } from '../../../core/mirror/grow.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
 import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
-import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
+import { RegionBitset } from '../../../core/mirror/bitset.ts';
 import { BitmapCleaner } from '../../../core/mirror/bitmap/lazy-clear.ts';
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';

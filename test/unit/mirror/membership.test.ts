@@ -4,7 +4,7 @@
 // An update is one version of the superblock, which lists the state of every leg. An event is a
 // notification for the operator.
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
+import type { RegionBitset } from '../../../core/mirror/bitset.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import {
   addLeg,

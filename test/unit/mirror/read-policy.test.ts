@@ -1,7 +1,7 @@
 // Tests `selectReadLeg`, which chooses the leg of a mirror that serves a read. Under every read
 // policy, a write-mostly leg is read only if no other leg can serve the request.
 import type { BlockDevice } from '../../../core/block/device.ts';
-import { selectReadLeg, RoundRobinCursor } from '../../../core/mirror/io/read-policy.ts';
+import { selectReadLeg, RoundRobinCursor } from '../../../core/mirror/legs/read-policy.ts';
 import { Leg, MAX_LEGS } from '../../../core/mirror/legs/leg.ts';
 import type { ReadPolicy } from '../../../core/mirror/settings.ts';
 import { at } from '../../sim/util/at.ts';

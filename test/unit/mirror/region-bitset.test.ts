@@ -6,7 +6,7 @@
 // busy region at or after its argument, or -1 if there is none.
 import { Prng } from '../../support/util/prng.ts';
 import { PendingWrites } from '../../../core/mirror/bitmap/pending-writes.ts';
-import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
+import { RegionBitset } from '../../../core/mirror/bitset.ts';
 
 function listSetBits(bits: RegionBitset): number[] {
   const regions: number[] = [];

@@ -4,8 +4,8 @@ import {
   CLIENT_SHARE,
   type RateLimits,
   ResyncThrottle,
-} from '../../../core/mirror/resync/throttle.ts';
-import { ThroughputMeter } from '../../../core/mirror/resync/throughput.ts';
+} from '../../../core/mirror/background/throttle.ts';
+import { ThroughputMeter } from '../../../core/mirror/background/throughput.ts';
 import { IoStats, LOAD } from '../../../core/stats/io-stats.ts';
 
 const MIB = 2 ** 20;

@@ -13,7 +13,7 @@ import {
   type ZeroQuery,
 } from '../../../core/block/extent.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
-import { ZeroMap } from '../../../core/mirror/resync/zero-map.ts';
+import { ZeroMap } from '../../../core/mirror/background/zero-map.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 

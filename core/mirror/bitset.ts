@@ -3,8 +3,8 @@
  * to `last` includes both ends.
  */
 
-import { assert } from '../../base/assert.ts';
-import { popcount } from '../../base/error-bits.ts';
+import { assert } from '../base/assert.ts';
+import { popcount } from '../base/error-bits.ts';
 
 const ALL_BITS = 0xffffffff;
 

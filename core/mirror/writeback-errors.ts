@@ -14,12 +14,12 @@
  *   before the error arrived.
  */
 
-import { ERRNO } from '../../base/errno.ts';
-import { IoOrigin, nextSerial } from '../../block/buffer-ref.ts';
-import type { SkippedBlocks } from '../legs/last-copy.ts';
-import type { SuperblockUpdateQueue } from '../superblock/update-queue.ts';
-import type { PendingWrites } from '../bitmap/pending-writes.ts';
-import type { RegionStates } from '../region-states.ts';
+import { ERRNO } from '../base/errno.ts';
+import { IoOrigin, nextSerial } from '../block/buffer-ref.ts';
+import type { SkippedBlocks } from './legs/last-copy.ts';
+import type { SuperblockUpdateQueue } from './superblock/update-queue.ts';
+import type { PendingWrites } from './bitmap/pending-writes.ts';
+import type { RegionStates } from './region-states.ts';
 
 /** The parts of a mirror that this module uses. The roles in state.ts document them. */
 interface LostWriteContext {

@@ -1,6 +1,6 @@
 // Selects the leg of a RAID 1 mirror that serves a read.
 
-import type { Leg } from '../legs/leg.ts';
+import type { Leg } from './leg.ts';
 import type { ReadPolicy } from '../settings.ts';
 
 /** The position in the leg list at which the round-robin policy starts its next search. */

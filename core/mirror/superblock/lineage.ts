@@ -3,7 +3,7 @@
  * leg may hold writes that the mirror does not know about. Used when a failed, missing or stale leg
  * is re-added.
  *
- * select-superblock.ts makes the corresponding decision at assembly.
+ * ../assemble/select-superblock.ts makes the corresponding decision at assembly.
  */
 
 import type { Leg } from '../legs/leg.ts';

@@ -11,7 +11,7 @@ import { MAX_REGIONS } from '../../base/error-bits.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
-import { isEqual } from '../resync/compare-bytes.ts';
+import { isEqual } from './compare-bytes.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { RepairContext } from '../state.ts';
 

@@ -15,7 +15,7 @@ import { REQ_OP } from '../../block/op.ts';
 import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import { DmIoRequest } from '../../dm-io/request.ts';
-import type { ReadonlyRegionBitset } from '../bitmap/bitset.ts';
+import type { ReadonlyRegionBitset } from '../bitset.ts';
 import {
   getPayloadOffset,
   isValidBitmapSector,
