@@ -129,6 +129,8 @@ interface Import {
   readonly specifier: string;
   /** True for a call of `import()`. */
   readonly dynamic: boolean;
+  /** True for `import type`, which loads nothing at run time. */
+  readonly isTypeOnly: boolean;
 }
 
 /** Caches the parsed imports, because three rules examine each file. */
@@ -163,9 +165,13 @@ function parseImports({ path, text }: SourceFile): readonly Import[] {
     ts.forEachChild(node, visit);
   };
   const add = (node: ts.Node, dynamic: boolean): void => {
+    const isTypeOnly =
+      ts.isImportDeclaration(node.parent) &&
+      node.parent.importClause?.phaseModifier === ts.SyntaxKind.TypeKeyword;
     const literal = ts.isLiteralTypeNode(node) ? node.literal : node;
-    if (ts.isStringLiteralLike(literal)) imports.push({ specifier: literal.text, dynamic });
-    else imports.push({ specifier: `computed: ${node.getText()}`, dynamic });
+    if (ts.isStringLiteralLike(literal))
+      imports.push({ specifier: literal.text, dynamic, isTypeOnly });
+    else imports.push({ specifier: `computed: ${node.getText()}`, dynamic, isTypeOnly });
   };
   visit(ts.createSourceFile(path, text, ts.ScriptTarget.Latest, true));
   return imports;
@@ -303,6 +309,54 @@ describe('the directory order in daemon/', () => {
     ['daemon/devices/unlisted/a.ts', ''],
   ])('rejects %s: %s', (path, text) => {
     expect(findUpwardImports({ path, text })).toHaveLength(1);
+  });
+});
+
+/** The parts of core/mirror, lowest first. The other files of that directory are above all of them. */
+const MIRROR_LAYERS = [
+  'bitset.ts',
+  'format',
+  'region-states.ts',
+  'writeback-errors.ts',
+  'legs',
+  'bitmap',
+  'superblock',
+  'assemble',
+  'background',
+  'checksums',
+  'io',
+  'resync',
+  'scrub',
+];
+
+/** Returns one message for each import of a value from a part that comes later in MIRROR_LAYERS. */
+function findUpwardMirrorImports(file: SourceFile): readonly string[] {
+  const isInMirror = (path: string): boolean => path.startsWith('core/mirror/');
+  const getRank = (path: string): number => {
+    const rank = MIRROR_LAYERS.findIndex((part) => part === path.split('/')[2]);
+    return rank < 0 ? Infinity : rank;
+  };
+  if (!isInMirror(file.path)) return [];
+  if (getRank(file.path) === Infinity && posix.dirname(file.path) !== 'core/mirror')
+    return [`${file.path}: its directory is not in MIRROR_LAYERS`];
+  return getImports(file)
+    .filter(({ isTypeOnly }) => !isTypeOnly)
+    .map(({ specifier }) => posix.join(posix.dirname(file.path), specifier))
+    .filter((target) => isInMirror(target) && getRank(target) > getRank(file.path))
+    .map((target) => `${file.path}: may import only types from ${target}`);
+}
+
+describe('the directory order in core/mirror', () => {
+  it('holds in every file', () => {
+    expect(SOURCES.flatMap(findUpwardMirrorImports)).toEqual([]);
+  });
+
+  it.each([
+    ['core/mirror/legs/a.ts', "import { a, type A } from '../resync/a.ts';"],
+    ['core/mirror/scrub/a.ts', "import { a } from '../mirror.ts';"],
+    ['core/mirror/unlisted/a.ts', ''],
+  ])('rejects %s: %s', (path, text) => {
+    expect(findUpwardMirrorImports({ path, text })).toHaveLength(1);
   });
 });
 
