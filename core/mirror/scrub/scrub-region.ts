@@ -230,7 +230,11 @@ export class RegionScrubber
    */
   private prepareRepair(): void {
     const { mirror, region } = this;
-    if (!mirror.updateQueue.ensureMarkedDirty()) mirror.updateQueue.wait(this);
+    // A read error leads here even on a read-only mirror, which can neither mark nor repair.
+    if (mirror.limits.readOnly) {
+      this.canWrite = false;
+      this.readChunk();
+    } else if (!mirror.updateQueue.ensureMarkedDirty()) mirror.updateQueue.wait(this);
     else if (!mirror.dirtyLog.dirtyState.tryBeginWrite(region, region))
       mirror.dirtyLog.markDirty(this);
     else {
