@@ -268,11 +268,19 @@ export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
   return { ...mutant, killingSeed };
 }
 
-/** Makes the checkers see the decisions of `plan` as those of the product. */
+/** Makes the checkers see the decisions of `plan`, and the daemon obey its refusals. */
 function replaceAssembly(plan: typeof planTooStrictly): void {
   patchMethod<{ buildInputs(...args: readonly unknown[]): Parameters<typeof plan>[0] }>(
     NativeLegs.prototype,
     'planAssembly',
     (legs, _, args) => plan(legs.buildInputs(...args)),
+  );
+  patchMethod<NativeLegs, [readonly number[]]>(
+    NativeLegs.prototype,
+    'assemble',
+    (legs, call, [disks]) => {
+      const assembly = legs.planAssembly(disks);
+      return assembly.kind === 'refused' ? assembly : call();
+    },
   );
 }

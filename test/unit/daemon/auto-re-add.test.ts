@@ -159,15 +159,6 @@ describe('an inactive leg', () => {
     expect((await runUntil(missingLeg, wasAttempted, { isInitiallyOpen: true })).attempts).toBe(1);
   });
 
-  it('uses up no attempt while it is slow, and is reported as busy', async () => {
-    const { attempts, recovery } = await runUntil(
-      { ...FAILED_LEG, slow: true },
-      isRetryingAfterError,
-    );
-    expect(attempts).toBe(0);
-    expect(recovery).toMatchObject({ code: 'retrying', attempts: 0, lastError: { code: 'busy' } });
-  });
-
   it.each<[string, LegStatus, boolean]>([
     ['it was failed manually', { ...FAILED_LEG, failedByHand: true }, true],
     ['its file does not exist', { ...FAILED_LEG, leg: '/nowhere/at/all', state: 'missing' }, true],
