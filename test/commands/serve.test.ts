@@ -10,7 +10,7 @@ import { DMIO, type TestProcess } from '../support/process/test-process.ts';
 const MIB = 2 ** 20;
 const sandbox = new Sandbox();
 
-beforeEach(() => void mkdirSync(sandbox.path('tmp')));
+beforeEach(() => mkdirSync(sandbox.path('tmp')));
 
 function launch(args: string, tmp = 'tmp'): TestProcess {
   const wrapper = ['env', `TMPDIR=${sandbox.path(tmp)}`];
