@@ -15,7 +15,7 @@ const shape = Object.fromEntries(
 );
 
 /** The options in a control request. */
-export const optionsSchema = z.strictObject(shape) as z.ZodType<GivenOptions>;
+export const optionsSchema = z.strictObject(shape) as z.ZodType<GivenOptions, GivenOptions>;
 
 /** The options in a device record. Version 1.0.0-rc.1 stored values of `slowLeg` that no longer apply. */
 export const storedOptionsSchema = z.strictObject({
@@ -24,4 +24,4 @@ export const storedOptionsSchema = z.strictObject({
     .string()
     .transform(() => 'report')
     .optional(),
-}) as z.ZodType<GivenOptions>;
+}) as z.ZodType<GivenOptions, GivenOptions>;

@@ -15,7 +15,7 @@ const DECLARATIONS: Readonly<Record<string, Readonly<Record<string, string>>>> =
     errorSchema: 'peer refusal',
     ANSWERS: 'peer answer',
   },
-  'daemon/state/device-record.ts': { DeviceFile: 'state device' },
+  'daemon/state/device-record.ts': { deviceRecordSchema: 'state device' },
   'daemon/state/owner-files.ts': { ownerSchema: 'state owner' },
   'daemon/state/store.ts': { fileSchema: 'state clients' },
   'daemon/transfer/manifest.ts': { manifestSchema: 'backup manifest' },
