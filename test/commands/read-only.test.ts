@@ -92,6 +92,17 @@ describe('a read-only mirror', () => {
     expect((await dmio('scrub data')).stdout).toMatch(/no mismatches, 1 unreadable sector: /);
   });
 
+  it('reports an unreadable sector in a clean region without marking that region', async () => {
+    await createStoppedMirror();
+    const before = readLegs();
+    const bad = await serveWithBadSector(path('b.img'), 8192);
+    await ok(`assemble a.img ${bad.uri} --read-only`);
+    bad.damage();
+    expect((await dmio('scrub data')).stdout).toMatch(/no mismatches, 1 unreadable sector: /);
+    await expectPattern(7, 4, 1);
+    expect(readLegs().equals(before)).toBe(true);
+  });
+
   it('never extends over the metadata of its legs', async () => {
     await createStoppedMirror();
     await ok('create data --read-only --mirror a.img b.img --size 16388K');

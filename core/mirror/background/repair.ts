@@ -71,9 +71,9 @@ export class RepairWriter implements DmIoOwner {
     return hasAbandonedIo;
   }
 
-  /** Queues a write of one extent of the buffer to a leg. Does nothing if the leg is read-only. */
+  /** Queues a write of one extent of the buffer to a leg. */
   add(leg: Leg, offsetSectors: number, sectors: number): void {
-    if (leg.attachedDevice.limits.readOnly) return;
+    assert(!leg.attachedDevice.limits.readOnly, 'a repair of a read-only leg');
     this.queuedExtents.push({ leg, offsetSectors, sectors });
     this.sectors += sectors;
   }

@@ -223,6 +223,7 @@ export class RegionScrubber
    * Reads the chunk for a repair once both the superblock and the region are durably marked as
    * dirty. Otherwise requests the missing mark, whose callback calls this method again. As for a
    * client write, the marks ensure that absent legs get the region resynced even after a crash.
+   * A read-only mirror only reads the chunk again, to locate the error.
    *
    * Unlike a client write, the repair never counts as in progress or unflushed, and only keeps the
    * region dirty. If a flush fails on all legs, the mirror rewrites all such regions from the first
@@ -230,7 +231,6 @@ export class RegionScrubber
    */
   private prepareRepair(): void {
     const { mirror, region } = this;
-    // A read error leads here even on a read-only mirror, which can neither mark nor repair.
     if (mirror.limits.readOnly) {
       this.canWrite = false;
       this.readChunk();
@@ -552,7 +552,7 @@ export class RegionScrubber
     const { legs, errors } = this.comparison;
     for (const { leg, sectors } of this.repairs) {
       const errno = errors[legs.indexOf(leg)];
-      if (!leg.isActive || leg.attachedDevice.limits.readOnly || errno === ERRNO.ENOTCONN) continue;
+      if (!leg.isActive || errno === ERRNO.ENOTCONN) continue;
       if (errno !== ERRNO.OK) this.findings.rewrittenSectors += sectors;
       this.scrub.onRepaired(leg, errno !== ERRNO.OK);
     }
