@@ -383,7 +383,7 @@ describe('a disk that an ext4 filesystem fills', () => {
       const create = `create data --mirror ${disk} b.img --from ${disk}`;
       const { code, stderr } = await dmio(create);
       expect(code).toBe(5);
-      expect(stderr).not.toContain('--size');
+      expect(stderr).not.toMatch(/specify .* size/);
       const [, shrink = 'false'] = /with: (e2fsck -f .*K)$/m.exec(stderr) ?? [];
       // Without a terminal, e2fsck needs -p.
       shell(shrink.replace('e2fsck -f', 'e2fsck -fp'));

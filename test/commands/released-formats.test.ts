@@ -30,7 +30,9 @@ import { getPeerAddress } from '../support/process/peers.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
 import { runMigration } from '../support/daemon/migration.ts';
-import { readPathIdentity } from '../../daemon/legs/identity.ts';
+import { readPersistentKey } from '../../daemon/legs/identity.ts';
+import { openLegReadOnly } from '../../daemon/tools/examine.ts';
+import { createNodeLoop } from '../../daemon/os/timing.ts';
 
 const readJson = async (line: string): Promise<unknown> => JSON.parse(await ok(line, '--json'));
 const CONTENT = ['read -P 2 0 1M', 'read -P 0 1M 1M', 'read -P 3 2M 32K'];
@@ -149,8 +151,12 @@ describe('a mirror that 1.0.0-rc.1 has run without superblocks', () => {
   // In the fixture, b.img is stale. The legs are identified by their inodes, which the archive cannot keep.
   beforeEach(async () => {
     unpackFixture('1.0.0-rc.1', 'external', path(''));
-    const keys: Record<string, unknown> = {};
-    for (const leg of ['a.img', 'b.img'].map(path)) keys[leg] = (await readPathIdentity(leg))?.key;
+    const keys: Record<string, string> = {};
+    for (const leg of ['a.img', 'b.img'].map(path)) {
+      const device = await openLegReadOnly(leg, createNodeLoop());
+      keys[leg] = await readPersistentKey(device);
+      await device.close();
+    }
     editRecord({ keys });
   });
 

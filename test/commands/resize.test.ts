@@ -148,8 +148,7 @@ it('grows the bitmap together with the mirror', async () => {
 it('refuses a size that would need too many regions', async () => {
   await start();
   await ok('create d --mirror a b --size 3T --region-size 64K --assume-clean');
-  setFileSizes(5 * 2 ** 20, 'a', 'b');
-  await expectRefused(1, /its region size is too small .* create it again/, 'resize d');
+  await expectRefused(1, /its region size is too small .* create it again/, 'resize d 5T');
   expect((await status('d')).sizeBytes).toBe(3 * 2 ** 40);
 });
 

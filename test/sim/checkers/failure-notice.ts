@@ -26,7 +26,7 @@ export const failureNoticeChecker: Checker = {
       if (leg.state !== 'failed' || leg.device === null) continue;
       if (leg.isRemoving || leg.metadata.needsFullResync) continue;
       // A remote leg cannot receive the notice during an outage of its server.
-      if (sim.remoteSites[getDiskIndex(leg.name)]?.hasFailedMetadataIo === true) continue;
+      if (sim.remoteSites[getDiskIndex(leg.name)]?.mayMissNotice === true) continue;
       const metadata = native.readMetadata(getDiskIndex(leg.name));
       if (metadata.kind !== 'superblock') continue;
       const { superblock } = metadata;

@@ -122,13 +122,13 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       if (request.type === COMMAND.READ) session.releaseSlot(request);
     }),
   ),
-  clientMutant('parse the payload of a rejected WRITE as requests', 3, () =>
+  clientMutant('parse the payload of a rejected WRITE as requests', 6, () =>
     patchSession('acceptRequest', (session, call, [request]) => {
       if (request.error !== 0) session.framer.header.lengthBytes = 0;
       return call();
     }),
   ),
-  clientMutant('skip a FLUSH if only other connections have written', 3, () => {
+  clientMutant('skip a FLUSH if only other connections have written', 4, () => {
     const dirty = new WeakSet<SessionInternals>();
     patchSession('execute', (session, call, [request]) => {
       const isFlush = request.type === COMMAND.FLUSH && request.error === 0;
@@ -148,7 +148,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       call(device, offset, bytes, false),
     ),
   ),
-  clientMutant('send data instead of the error chunk of a failed READ', 14, () =>
+  clientMutant('send data instead of the error chunk of a failed READ', 3, () =>
     patchMethod<{ pushRead(request: ExportRequest): void }, [ExportRequest]>(
       ReplyQueue.prototype,
       'pushError',
@@ -193,7 +193,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       if (target.writeLock.acquire(rangeLock)) request.enterStep(0);
     }),
   ),
-  clientMutant('keep reporting a sector as zero after it is written', 159, () => {
+  clientMutant('keep reporting a sector as zero after it is written', 29, () => {
     const seen = new WeakMap<SuspendableDevice, Set<number>>();
     patchMethod<SuspendableDevice, [number, number, Extent]>(
       SuspendableDevice.prototype,
@@ -210,7 +210,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   }),
   stalledClientMutant(
     'let a request that waits for quarantined memory block the allocation queue',
-    33,
+    5,
     () => patchMethod(Arena.prototype, 'isBlockedByQuarantine', () => false),
   ),
   stalledClientMutant(
@@ -239,7 +239,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       return session.blocked === 0 ? taken : end - start;
     }),
   ),
-  clientMutant('start a blocked request although its client has disconnected', 9, () =>
+  clientMutant('start a blocked request although its client has disconnected', 6, () =>
     patchSession('acceptRequest', (session, call) => {
       session.blocked = 0;
       return call();

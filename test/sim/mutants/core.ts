@@ -32,8 +32,11 @@ import { CopyIo } from '../../../core/mirror/resync/copy-io.ts';
 import { CopyTargets } from '../../../core/mirror/resync/copy-targets.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { MirrorWrite } from '../../../core/mirror/io/write.ts';
-import { patchMethod, defineMutant, type Mutant } from './inject.ts';
+import { mutantFactory, patchMethod, defineMutant, type Mutant } from './inject.ts';
 import { editable } from '../../support/editable.ts';
+import { runFlushDuringPromotion } from '../scenarios/resync-races.ts';
+import { runSwarm } from '../scenarios/swarm.ts';
+import { genChecksumOptions } from '../harness/options.ts';
 
 /** The members of `CopyTargets`, mostly private, that the mutants use. */
 interface CopyTargetsInternals {
@@ -43,7 +46,7 @@ interface CopyTargetsInternals {
 }
 
 export const CORE_MUTANTS: readonly Mutant[] = [
-  defineMutant('acknowledge a write before the leg failure is durable', 26, () =>
+  defineMutant('acknowledge a write before the leg failure is durable', 39, () =>
     patchMethod<SuperblockUpdateQueue, [CommitWaiter]>(
       SuperblockUpdateQueue.prototype,
       'wait',
@@ -57,7 +60,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('complete a read before the leg failure is durable', 337, () =>
+  defineMutant('complete a read before the leg failure is durable', 248, () =>
     patchMethod(SuperblockUpdateQueue.prototype, 'blocksReads', () => false),
   ),
   defineMutant('clear the out-of-sync bit before the copy completes', 11, () => {
@@ -105,7 +108,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       (_, call, [request]) => (request.owner instanceof CopyIo ? 0 : call()),
     ),
   ),
-  defineMutant('do not mark a region inconsistent after a failed or unsupported write', 9, () =>
+  defineMutant('do not mark a region inconsistent after a failed or unsupported write', 18, () =>
     patchMethod(MirrorDevice.prototype, 'markInconsistent', () => undefined),
   ),
   defineMutant('assume that all in-sync legs are identical after a crash', 3, () =>
@@ -126,7 +129,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('ignore the write errors of one leg', 74, () =>
+  defineMutant('ignore the write errors of one leg', 53, () =>
     patchMethod<DmIoClient, [Bio]>(DmIoClient.prototype, 'onBioCompleted', (_, call, [bio]) => {
       if (bio.tag === 1 && bio.op === REQ_OP.WRITE) bio.error = 0;
       return call();
@@ -146,7 +149,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
   ),
   defineMutant(
     'do not mark a write as missed on legs that were ejected while it was in flight',
-    244,
+    87,
     () => patchMethod(MirrorWrite.prototype, 'markEjectedLegsOutOfSync', () => undefined),
   ),
   defineMutant('do not mark unflushed regions as out of sync when a leg fails', 9, () =>
@@ -160,12 +163,12 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       (_, call, [update, done]) => call({ ...update, clean: true }, done),
     ),
   ),
-  defineMutant('submit writes before the mirror is recorded as dirty', 3, () =>
+  defineMutant('submit writes before the mirror is recorded as dirty', 4, () =>
     patchMethod(SuperblockUpdateQueue.prototype, 'ensureMarkedDirty', () => true),
   ),
-  defineMutant(
+  mutantFactory(runFlushDuringPromotion)(
     'promote a resynced leg without the writes that clients flushed in the meantime',
-    457,
+    37,
     () =>
       patchMethod<FlushRouter, [(errno: number) => void]>(
         FlushRouter.prototype,
@@ -200,17 +203,21 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       ({ kind }, call, [startBytes]) => call(kind === MEMORY_KIND.BVEC ? 0 : startBytes),
     ),
   ),
-  defineMutant('treat the shorter last region as a full region', 82, () =>
-    patchMethod<MirrorDevice>(
-      MirrorDevice.prototype,
-      'getRegionSectors',
-      (mirror) => mirror.regionSectors,
-    ),
+  // The checksums follow the last region, and reveal a copy that runs over its end.
+  mutantFactory((seed) => runSwarm(genChecksumOptions(seed)))(
+    'treat the shorter last region as a full region',
+    40,
+    () =>
+      patchMethod<MirrorDevice>(
+        MirrorDevice.prototype,
+        'getRegionSectors',
+        (mirror) => mirror.regionSectors,
+      ),
   ),
   defineMutant('never retry a failed resync', 17, () =>
     patchMethod(Resync.prototype, 'retryLater', () => undefined),
   ),
-  defineMutant('trust the first in-sync leg after a failed write', 263, () =>
+  defineMutant('trust the first in-sync leg after a failed write', 291, () =>
     patchMethod<MirrorDevice, [number, number]>(
       MirrorDevice.prototype,
       'markInconsistent',

@@ -25,11 +25,17 @@ import { CopyTargets } from '../../../core/mirror/resync/copy-targets.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { RegionStates } from '../../../core/mirror/region-states.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
-import { genTruncationOptions, genOptions, type SimOptions } from '../harness/options.ts';
-import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
+import {
+  smallMirrorOptions,
+  genTruncationOptions,
+  genOptions,
+  type SimOptions,
+} from '../harness/options.ts';
+import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { Simulation } from '../harness/simulation.ts';
+import { runScenario, type SimResult } from '../harness/scenario.ts';
 
 /**
  * Returns options under which writes are often lost: every leg can fail, and clients send many
@@ -48,6 +54,21 @@ function genWriteLossOptions(seed: number): SimOptions {
 const crashMutant = mutantFactory((seed) =>
   runSwarm({ ...genWriteLossOptions(seed), crashEvery: 100, powerCutPercent: 20 }),
 );
+
+/** Kills the daemon while the kernel has a write in flight, and lets the next daemon write. */
+function runLingeringWrite(seed: number): SimResult {
+  return runScenario(smallMirrorOptions({ seed, legs: 2 }), null, (sim) => {
+    sim.start();
+    sim.runUntilIdle();
+    sim.writeRegion(0);
+    while (sim.disks.every(({ inFlight }) => inFlight === 0)) sim.advance();
+    sim.crash(false, true);
+    sim.fence();
+    sim.restart(sim.present);
+    sim.writeRegion(0);
+    sim.runUntilIdle();
+  });
+}
 
 const writeLossMutant = mutantFactory((seed) => runSwarm(genWriteLossOptions(seed)));
 /** Defines a mutant whose scenario truncates legs. */
@@ -83,10 +104,10 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  mutantFactory(runSyncOutage)('leave an idle mirror failed after its legs work again', 13, () =>
+  mutantFactory(runSyncOutage)('leave an idle mirror failed after its legs work again', 9, () =>
     patchMethod(MirrorDevice.prototype, 'needsProbe', () => false),
   ),
-  writeLossMutant('do not record a flush that failed on every in-sync leg', 13, () =>
+  writeLossMutant('do not record a flush that failed on every in-sync leg', 17, () =>
     patchMethod(WritebackErrors.prototype, 'recordError', () => undefined),
   ),
   truncationMutant('skip the full resync of a truncated leg', 35, () =>
@@ -94,7 +115,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
   ),
   truncationMutant(
     'skip the full resync of a leg that was inactive when its truncation was detected',
-    446,
+    19,
     () =>
       patchMethod<LegErrorHandler, [Leg]>(
         LegErrorHandler.prototype,
@@ -110,7 +131,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
   crashMutant('do not persist that writes were lost on every in-sync leg', 79, () =>
     patchSuperblockUpdate({ lost: false }),
   ),
-  crashMutant('report a writeback error before it is persisted', 88, () =>
+  crashMutant('report a writeback error before it is persisted', 14, () =>
     patchMethod(WritebackErrors.prototype, 'persistLostFlag', () => undefined),
   ),
   writeLossMutant('report a writeback error to only one client', 5, () =>
@@ -147,11 +168,11 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       for (const request of requests) request.errorBits.clear();
     });
   }),
-  defineMutant('start without waiting for the lock on a leg', 125, () =>
+  mutantFactory(runLingeringWrite)('start without waiting for the lock on a leg', 1, () =>
     patchMethod<Simulation>(Simulation.prototype, 'fence', (sim) => {
       const ackedBefore = sim.acknowledgedWrites;
       for (const disk of sim.disks) {
-        sim.clock.schedule(2000, () =>
+        sim.clock.schedule(20_000, () =>
           disk.resolveOrphanedWrites(sim.acknowledgedWrites > ackedBefore),
         );
       }

@@ -17,6 +17,7 @@ import { genLegChangeOptions } from '../harness/options.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { editable } from '../../support/editable.ts';
+import { runReAddDuringCopy } from '../scenarios/resync-races.ts';
 
 const legMutant = mutantFactory((seed) => runSwarm(genLegChangeOptions(seed)));
 
@@ -50,10 +51,12 @@ export const LEG_MUTANTS: readonly Mutant[] = [
       leg.transition('commit-promotion');
     }),
   ),
-  legMutant('count a copy that began before a re-add as resyncing the leg', 2, () =>
-    patchMethod(Resync.prototype, 'invalidateAllCopies', () => undefined),
+  mutantFactory(runReAddDuringCopy)(
+    'count a copy that began before a re-add as resyncing the leg',
+    1,
+    () => patchMethod(Resync.prototype, 'invalidateAllCopies', () => undefined),
   ),
-  legMutant('remove the replaced leg before its replacement is in sync', 1, () =>
+  legMutant('remove the replaced leg before its replacement is in sync', 33, () =>
     patchMethod<{ mirror: MirrorDevice }>(
       LegTransitions.prototype,
       'finishReplacementsIfRunning',
@@ -64,7 +67,7 @@ export const LEG_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  legMutant('never remove the replaced leg', 18, () =>
+  legMutant('never remove the replaced leg', 33, () =>
     patchMethod(LegTransitions.prototype, 'finishReplacementsIfRunning', () => undefined),
   ),
   legMutant('acknowledge a leg change before it is durable', 1, () =>
@@ -87,7 +90,7 @@ export const LEG_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  legMutant('release a leg while its requests are in flight', 3, () =>
+  legMutant('release a leg while its requests are in flight', 18, () =>
     patchMethod<Leg, [() => void]>(Leg.prototype, 'whenIdle', (leg, _, [idle]) => {
       Object.defineProperty(leg, 'inFlight', { value: 0 });
       idle();

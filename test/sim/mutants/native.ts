@@ -97,7 +97,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   splitBrainMutant('assume that a diverged leg has no writes, regardless of the bitmaps', 370, () =>
     patchMethod(BITMAP_EVIDENCE, 'showsNoMissedWrites', () => true),
   ),
-  defineMutant('report a split brain for any superblocks of different incarnations', 4, () =>
+  defineMutant('report a split brain for any superblocks of different incarnations', 8, () =>
     replaceAssembly(planTooStrictly),
   ),
   splitBrainMutant('start a returning leg with an empty out-of-sync bitmap', 8, () =>
@@ -178,8 +178,8 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     ),
   ),
   rollbackMutant('do not advance the generation before clearing dirty bits', 99, () =>
-    patchMethod<CleanerInternals, [ErrnoCallback]>(
-      BitmapCleaner.prototype,
+    patchMethod<{ mirror: MirrorDevice }, [ErrnoCallback]>(
+      SuperblockUpdateQueue.prototype,
       'advanceClearedGeneration',
       ({ mirror }, _, [done]) => mirror.loop.defer({ complete: () => done(0) }),
     ),

@@ -23,6 +23,15 @@ import { SimServer } from '../net/server.ts';
 
 const remoteMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed)));
 const swapMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'swaps')));
+/** Returns a factory for mutants that only frequent flushes and failures of the servers reveal. */
+const serverFaultMutant = (variant?: 'swaps') =>
+  mutantFactory((seed) => {
+    const options = genRemoteOptions(seed, variant);
+    const remote = options.remote && { ...options.remote, faultEvery: 10 };
+    const weights = { ...options.weights, flush: 4 };
+    const calm = { faultEvery: 0, crashEvery: 0, stallEvery: 0 };
+    return runSwarm({ ...options, ...calm, atlas: 'anchor', weights, remote });
+  });
 const outageMutant = mutantFactory(runLastLegOutage);
 const restartMutant = mutantFactory(runServerRestart);
 const renewalMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'renewals')));
@@ -67,12 +76,12 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  swapMutant('trust a server regardless of its content', 303, () =>
+  serverFaultMutant('swaps')('trust a server regardless of its content', 107, () =>
     patchMethod(ContentFingerprints.prototype, 'matches', () => true),
   ),
   remoteMutant(
     'treat unflushed writes as durable in the fingerprints, and durable writes as unflushed',
-    3,
+    47,
     () =>
       patchMethod<ContentFingerprints, [RemoteRequest, number, boolean]>(
         ContentFingerprints.prototype,
@@ -80,7 +89,7 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
         (_, call, [request, count, isDurable]) => call(request, count, !isDurable),
       ),
   ),
-  remoteMutant('resend requests before the lost connection is fenced', 6, () =>
+  remoteMutant('resend requests before the lost connection is fenced', 12, () =>
     patchMethod<RemoteDeviceInternals, [RemoteLink]>(
       RemoteDevice.prototype,
       'onLinkReleased',
@@ -96,12 +105,12 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  remoteMutant('ignore that a server may have lost unflushed writes', 42, () =>
+  remoteMutant('ignore that a server may have lost unflushed writes', 3, () =>
     patchMethod(RemoteDevice.prototype, 'hasUnflushedWrites', () => false),
   ),
-  remoteMutant(
+  serverFaultMutant()(
     'assume that a flush covers writes that were acknowledged after it was sent',
-    977,
+    172,
     () => {
       // Disable the comparison of content fingerprints too. Otherwise it would notice the lost data
       // after the reconnect, and mask this bug.
@@ -116,7 +125,7 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
       );
     },
   ),
-  swapMutant('use a new connection before an older one has flushed', 189, () => {
+  swapMutant('use a new connection before an older one has flushed', 47, () => {
     // Also disable the comparison of content fingerprints, because it would mask this bug.
     patchMethod(ContentFingerprints.prototype, 'matches', () => true);
     patchMethod(RemoteDevice.prototype, 'hasEstablishedLink', () => false);
@@ -127,10 +136,10 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
       return true;
     }),
   ),
-  remoteMutant('never abort an unanswered request', 7, () =>
+  remoteMutant('never abort an unanswered request', 3, () =>
     patchMethod(RemoteDevice.prototype, 'abort', () => undefined),
   ),
-  remoteMutant('treat an unanswered request as successful', 5, () =>
+  remoteMutant('treat an unanswered request as successful', 13, () =>
     patchMethod<RemoteDeviceInternals, [RemoteRequest]>(
       RemoteDevice.prototype,
       'failUnanswered',

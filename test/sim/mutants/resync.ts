@@ -64,17 +64,17 @@ interface ScrubberInternals {
 
 /** Bugs in copying, comparing and scrubbing regions. */
 export const RESYNC_MUTANTS: readonly Mutant[] = [
-  defineMutant('skip the last block of each chunk in a comparing resync', 11, () =>
+  defineMutant('skip the last block of each chunk in a comparing resync', 39, () =>
     patchMethod<{ mirror: MirrorDevice }, [Leg, Uint8Array, number]>(
       RepairWriter.prototype,
       'addDifferences',
       ({ mirror }, call, [leg, found, sectors]) => call(leg, found, sectors - mirror.blockSectors),
     ),
   ),
-  defineMutant('write nothing in a comparing resync', 11, () =>
+  defineMutant('write nothing in a comparing resync', 3, () =>
     patchMethod(RepairWriter.prototype, 'addDifferences', () => undefined),
   ),
-  defineMutant('repair without FUA in a comparing resync', 414, () =>
+  mutantFactory(runDoubleCrash)('repair without FUA in a comparing resync', 1, () =>
     patchMethod<{ request: DmIoRequest }>(
       RepairWriter.prototype,
       'submitBatch',
@@ -86,7 +86,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   ),
   mutantFactory(runDoubleCrash)(
     'serve data that a previous daemon resynced before flushing it',
-    4,
+    126,
     () =>
       patchMethod<{ mirror: MirrorDevice; isInitialFlushDone: boolean }>(
         Resync.prototype,
@@ -101,7 +101,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   scrubMutant('treat differing legs as identical in a scrub', 1, () =>
     patchMethod(LegComparison.prototype, 'areEqual', () => true),
   ),
-  defineMutant('allow writes during a copy, so that the copy overwrites newer data', 4, () =>
+  defineMutant('allow writes during a copy, so that the copy overwrites newer data', 2, () =>
     patchMethod<{ mirror: MirrorDevice; io: { lockRequest: RangeLockRequest } }>(
       RegionCopy.prototype,
       'copyChunk',
@@ -136,10 +136,10 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   slowResyncMutant('never flush the progress of a resync', 2, () =>
     patchMethod(ResyncFlusher.prototype, 'flushIfDue', () => false),
   ),
-  defineMutant('do not prioritize the inconsistent regions for which reads are waiting', 131, () =>
+  defineMutant('do not prioritize the inconsistent regions for which reads are waiting', 196, () =>
     patchMethod(Resync.prototype, 'findDemandedRegion', () => -1),
   ),
-  scrubMutant('scrub without the range lock', 3, () =>
+  scrubMutant('scrub without the range lock', 1, () =>
     patchMethod<ScrubberInternals, [boolean]>(
       RegionScrubber.prototype,
       'acquire',
@@ -152,7 +152,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  scrubCrashMutant('scrub an inconsistent region without resyncing it first', 11, () => {
+  scrubCrashMutant('scrub an inconsistent region without resyncing it first', 1, () => {
     // Both methods start by testing whether the region is inconsistent. Falsify only that test, and
     // in both methods, because the scrub would otherwise repeat its reads forever.
     for (const method of ['onRangeGranted', 'onLegsRead']) {

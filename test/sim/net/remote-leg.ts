@@ -82,8 +82,8 @@ export class RemoteSite {
   readonly server: SimServer;
   /** Whether the server has lost cached writes since the leg was last opened. */
   hasLostCache = false;
-  /** Whether a request for the metadata has failed since the leg was last opened. */
-  hasFailedMetadataIo = false;
+  /** Whether the server has been unreachable, or has failed metadata I/O, since the leg was last opened. */
+  mayMissNotice = false;
   device: RemoteDevice | null = null;
   /**
    * Whether the blocks that a failed flush did not make durable stay readable after the server
@@ -195,7 +195,7 @@ export class RemoteSite {
     this.hasChanged = this.isContentSwapped;
     this.close();
     this.hasLostCache = false;
-    this.hasFailedMetadataIo = false;
+    this.mayMissNotice = false;
     this.openSerial += 1;
     this.inFlight.clear();
     const { openSerial } = this;
@@ -270,7 +270,8 @@ export class RemoteSite {
       this.clock.schedule(1, () => this.crashServer(true, 50));
     }
     const { disk } = this.server;
-    if (bio.error !== ERRNO.OK && bio.sector >= disk.metadataStart) this.hasFailedMetadataIo = true;
+    if (bio.error === ERRNO.ENOTCONN || bio.error === ERRNO.ETIMEDOUT) this.mayMissNotice = true;
+    if (bio.error !== ERRNO.OK && bio.sector >= disk.metadataStart) this.mayMissNotice = true;
     // Requests to a slow server time out even if this is the mirror's last leg. Record the timeout
     // as an injected fault, so that the checkers accept the resulting I/O error.
     if (bio.error === ERRNO.ETIMEDOUT && disk.hasBeenSlow) disk.lastFaultStep = disk.getStep();

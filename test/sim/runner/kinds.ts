@@ -50,6 +50,7 @@ import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
 import { runSnapshotBursts, runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
+import { runFlushDuringPromotion, runReAddDuringCopy } from '../scenarios/resync-races.ts';
 
 /** A family of scenarios, from which a seed selects one. Only swarm kinds can be minimized. */
 export interface ScenarioKind {
@@ -118,6 +119,8 @@ export const SCENARIO_KINDS = {
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
   'dirty-areas': scriptedKind(0, 50, runDirtyAreas),
   'double-crash': scriptedKind(0, 500, runDoubleCrash),
+  'promotion-flush': scriptedKind(0, 50, runFlushDuringPromotion),
+  're-add-copy': scriptedKind(0, 20, runReAddDuringCopy),
   'late-leg': scriptedKind(0, 50, runLateLeg),
   'last-copy': scriptedKind(0, 100, runLastCopy),
   'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),

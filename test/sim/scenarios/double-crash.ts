@@ -19,7 +19,7 @@ export function runDoubleCrash(seed: number, trace: Trace = null): SimResult {
     sim.writeRegion(0);
     while (sim.inFlightOps.size > 0) sim.advance();
     crashAndRestart(true);
-    sim.advanceBy(3 + (seed % 5));
+    sim.advanceBy(seed % 40);
     crashAndRestart(false);
     sim.submit({ op: REQ_OP.READ, flags: 0, sector: 0, sectors: options.regionSectors });
     while (sim.inFlightOps.size > 0) sim.advance();
