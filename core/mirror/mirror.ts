@@ -61,6 +61,7 @@ import { countUnwritten } from './background/zero-map.ts';
  * the range lock, which compares an overlapping request with all others.
  */
 const MAX_IN_FLIGHT = 4096;
+const PREALLOCATED_BIOS = 64;
 /** How long the status reports `no-space` after a write failed with ENOSPC. */
 const NO_SPACE_REPORT_MS = 600_000;
 
@@ -182,7 +183,8 @@ export class MirrorDevice {
     this.currentLimits = { ...limits, logicalBlockSize };
     this.blockSectors = this.limits.logicalBlockSize / SECTOR_SIZE;
     this.regionStates = new RegionStates(this.legs, this.regions);
-    this.ioClient = new DmIoClient(options.loop, 64, MAX_IN_FLIGHT);
+    this.ioClient = new DmIoClient(options.loop, PREALLOCATED_BIOS, MAX_IN_FLIGHT);
+    // The mirror recovers from a failed flush, so a device need not keep failing later ones.
     this.ioClient.syncFlags = REQ_FLAG.CLEAR_ERROR;
     this.pendingFlushErrors = new PendingFlushErrors(options.loop);
     this.accounting = new LegIoAccounting(this);
@@ -246,19 +248,15 @@ export class MirrorDevice {
 
   /**
    * Requests a superblock update that records the current leg states under a new generation, and
-   * starts the background tasks, including any resync. Writes wait for that update. Reads wait too
-   * if a leg is missing or the bitmap is persistent.
+   * starts the background tasks, including any resync. Reads and writes wait for that update.
    */
   start(): void {
     this.updateQueue.advanceGeneration();
     this.peerLossGate.update();
     this.writebackErrors.persistLostFlag(this);
-    // If a leg is missing, make reads wait for the first superblock update too. The missing leg's
-    // superblock may still list that leg as in-sync, so without the update an assembly after a
-    // crash could trust that leg and return different data.
-    const hasMissingLeg = this.legs.some((leg) => leg.state === 'missing');
-    if (hasMissingLeg || this.dirtyLog.isPersistent) this.updateQueue.requestBarrierUpdate();
-    else this.updateQueue.requestUpdate();
+    // Until this update is stored, an assembly after a crash could trust a leg that is now missing or
+    // resyncing, and return other data than a client has read.
+    this.updateQueue.requestBarrierUpdate();
     this.dirtyLog.start();
     this.checksums?.start();
     this.heartbeat.arm();
@@ -299,7 +297,7 @@ export class MirrorDevice {
     return this.listBusyLegs().length > 0;
   }
 
-  /** Returns the legs for which `hasAbandonedIo` holds. A stopped mirror never uses its other legs again. */
+  /** Returns the legs for which `hasAbandonedIo` holds. The other legs of a stopped mirror can be closed. */
   listBusyLegs(): readonly Leg[] {
     const inFlight = [...this.legs, ...this.removingLegs].filter((leg) => leg.inFlight > 0);
     return [...inFlight, ...this.drainingLegs];
@@ -364,7 +362,7 @@ export class MirrorDevice {
   /**
    * Returns an in-sync leg whose slot is zero in `tried`, ignoring its out-of-sync bits, or null.
    * On an in-sync leg such a bit records a read error, so the readable part of the region is still
-   * correct.
+   * correct. A leg that misses an acknowledged write does not stay in sync.
    */
   chooseFallbackLeg(tried: Uint8Array): Leg | null {
     for (const leg of this.legs) {
@@ -516,7 +514,7 @@ export class MirrorDevice {
 
   /**
    * Replaces the settings of the running mirror. A new leg timeout also applies to the requests in
-   * flight, and a new safety option requests a superblock update. A component that reads `settings`
+   * flight, and a new value of an option in the superblock requests an update. A component that reads `settings`
    * at each use needs no code here.
    */
   reconfigure(settings: MirrorSettings): void {
@@ -553,6 +551,7 @@ export class MirrorDevice {
       trust.dirtyRegions.grow(regions);
       // An incomplete block has no checksum.
       if (hadPartialBlock) trust.dirtyRegions.setRange(firstAdded, firstAdded);
+      // The added space has not been written, so it needs no checksums to count as covered.
       this.replaceChecksums(true, wasCovered ? { ...trust, coveredSectors: sectors } : trust);
     }
     this.updateQueue.markUnclean();

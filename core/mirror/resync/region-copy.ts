@@ -14,6 +14,9 @@
  *        compare               `compareChunk`, and `copyChunk` if a leg cannot be read or is full
  *        compare-and-rewrite   `compareChunk`, and then `copyChunk`
  *
+ *    The methods with "rewrite" follow a failed write or flush. A leg may then return data and holes from
+ *    its cache that are not on its disk, so even a leg with equal data is written.
+ *
  * 4. Record that the targets are current, and unlock the region.
  *
  * If the source cannot read a chunk, another leg takes over and the first leg becomes a target. If
@@ -63,7 +66,9 @@ interface RegionCopyOwner {
    * return equal data need no write.
    */
   canCompare(region: number): boolean;
+  /** Returns the size of a chunk's buffer. A comparison needs one such buffer for each leg. */
   getChunkBytes(isComparing: boolean): number;
+  /** Reports data that is not durable yet, so that the owner can flush at intervals. */
   onRegionWritten(bytes: number): void;
   /** Called from the event loop when a copy has finished and can be reused. */
   onCopyDone(copy: RegionCopy, outcome: CopyOutcome, method: CopyMethod): void;
@@ -100,8 +105,8 @@ export class RegionCopy {
   private readonly io: CopyIo;
   private readonly sources: CopySourceSelector;
   /**
-   * Gives the region current checksums if the copy sees the data of all in-sync legs. Null if the
-   * mirror has no checksums.
+   * Computes checksums from the chunks, and stores them at the end if the copy has seen the data of all
+   * in-sync legs. Null if the mirror has no checksums.
    */
   private readonly settlement: Settlement | null;
 
@@ -186,10 +191,12 @@ export class RegionCopy {
     const { inconsistent } = mirror.regionStates;
     const end = region + countUnwritten(mirror, region, maxRegions);
     let next = region;
-    const isAlike = ({ isActive, state, outOfSync, lostWrites }: Leg): boolean =>
-      !isActive ||
-      (!lostWrites.test(next) &&
-        outOfSync.test(next) === (state === 'resyncing' && outOfSync.test(region)));
+    const isAlike = ({ isActive, state, outOfSync, lostWrites }: Leg): boolean => {
+      if (!isActive) return true;
+      if (lostWrites.test(next)) return false;
+      const isTarget = state === 'resyncing' && outOfSync.test(region);
+      return isTarget ? outOfSync.test(next) : !outOfSync.test(next);
+    };
     while (next < end && !inconsistent.test(next) && mirror.legs.every(isAlike)) next += 1;
     return Math.max(region, next - 1);
   }
@@ -230,6 +237,7 @@ export class RegionCopy {
       assert(sector <= this.endSector, 'D4: a copy went beyond its region');
       if (sector === this.endSector) return this.finishRegion(copying);
 
+      // `retry` means that the chunk has yet to be zeroed or copied.
       let result = plan.comparesLegs ? yield* this.compareChunk(copying, sector) : 'retry';
       while (result === 'retry') {
         targets.dropInactiveLegs();
@@ -249,7 +257,7 @@ export class RegionCopy {
   /** Zeroes a chunk on the targets, because a leg that was never in sync may hold arbitrary data. */
   private *zeroChunk({ targets }: Copying, sector: number): Task<ChunkResult> {
     const { mirror, endSector } = this;
-    // End the chunk where the snapshot store begins, because the store's space may be allocated.
+    // End the chunk where the snapshot store begins, because the store must not get holes.
     const end =
       sector < mirror.originSectors ? Math.min(mirror.originSectors, endSector) : endSector;
     const sectors = Math.min(ZEROING_SECTORS, end - sector);
@@ -305,7 +313,7 @@ export class RegionCopy {
 
   /**
    * Returns the content that all compared legs will get. This is the data of one leg, except for the
-   * blocks in which another leg matches the checksum.
+   * blocks in which another leg matches the checksum. If there are such blocks, the chunk has no `source`.
    */
   private mergeCopies(comparison: LegComparison): DataChunk {
     const { sector, sectors } = comparison;
@@ -332,7 +340,7 @@ export class RegionCopy {
     // Compute checksums from the source's data only if no other version could contradict that data.
     if (plan.mayDifferOnDisk || !this.isOnlyInSyncLeg(source)) this.settlement?.abandon();
     // In an inconsistent region the source is also a target, so a repair may have filled a hole since
-    // the query. Only the legs that report holes without a query remain trustworthy.
+    // the query. Forget the answers of remote legs. A local file is asked again for each chunk.
     if (plan.isInconsistent) this.io.holes.forget();
 
     const { isHole, sectors } = this.findExtent(source, sector, sources.chunkSectors);
@@ -374,6 +382,7 @@ export class RegionCopy {
     const { holes } = this.io;
     const holeSectors = holes.countZeroes(source, sector, maxSectors);
     if (holeSectors > 0) return { isHole: true, sectors: holeSectors };
+    // `countZeroes` has left the length of the data in `holes.extent`.
     const dataSectors = Math.max(holes.extent.sectors, MIN_DATA_CHUNK_SECTORS);
     const alignedSectors = Math.ceil(dataSectors / holes.blockSectors) * holes.blockSectors;
     return { isHole: false, sectors: Math.min(alignedSectors, maxSectors) };
@@ -382,7 +391,8 @@ export class RegionCopy {
   /**
    * Reads the chunk, and returns 0 or an errno. A checksum mismatch is EILSEQ, so that corrupt data
    * never overwrites a good copy. Returns `outdated` if the source has failed or gone out of sync
-   * since the read began (invariant I7).
+   * since the read began (invariant I7). A region that is inconsistent or has lost writes is not verified,
+   * because its checksums may describe another version of the data.
    */
   private *readAndVerify(plan: CopyPlan, source: Leg, chunk: DataChunk): Task<number | 'outdated'> {
     const { mirror, region } = this;
@@ -418,6 +428,7 @@ export class RegionCopy {
    */
   private handleNoSource(targets: CopyTargets, sector: number): ChunkResult {
     const { sources } = this;
+    // Legs that can neither store the chunk nor supply their own are failed, and the others try again.
     if (sources.failNoSpaceLegs()) return 'retry';
     if (sources.sawOnlyDisconnects) return 'failed';
     this.resync.unreadable.add(sector, sources.chunkSectors);
@@ -444,7 +455,8 @@ export class RegionCopy {
   /**
    * Moves the skipped blocks to the bad block list, and returns `resynced` if all are listed. An
    * outage must not pass for bad blocks, so a block is listed only if two consecutive copies have
-   * skipped it, and some leg has returned data from the region.
+   * skipped it, and some leg has returned data from the region. Only a mirror with checksums has that
+   * list, because they tell when a listed block is good again.
    */
   private recordSkippedBlocks(targets: CopyTargets): CopyOutcome {
     const { mirror, region } = this;

@@ -109,7 +109,10 @@ interface TrackedLeg {
   isEvacuating: boolean;
   /** The generation at which `state` last changed. */
   changedGeneration: number;
-  /** The cleared generation at the time when the leg became inactive. */
+  /**
+   * The cleared generation at the time when the leg became inactive. If it is 7, and the leg returns with a
+   * superblock of generation 6, bits that the leg needs may be gone, so the leg gets a full resync.
+   */
   clearedWhenLeft: number;
   lastUpdate: UpdateId;
   copy: SuperblockCopy;
@@ -225,8 +228,8 @@ export class LegSuperblockStore implements SuperblockStore {
   }
 
   /**
-   * The contents of the last update, or null before the first write. Valid only after a successful
-   * commit.
+   * The contents of the last attempted update, or null before the first. rollback-guard.ts copies them to
+   * the mirror state file after a successful commit.
    */
   get lastWritten(): CommonSuperblock | null {
     return this.common;
@@ -409,6 +412,7 @@ export class LegSuperblockStore implements SuperblockStore {
     leg.finishIo();
     const metadata = toLegMetadata(copies);
     const isTakenOver = metadata.kind === 'superblock' && this.isFromOtherHost(metadata.superblock);
+    // Only another daemon can have written a newer format.
     if (isTakenOver || isNewerFormat(metadata)) mirror.stopAfterTakeover(leg);
   }
 
@@ -553,7 +557,7 @@ export class LegSuperblockStore implements SuperblockStore {
   }
 
   /**
-   * Returns the result of a commit that no leg has stored that is in-sync both now and in the update.
+   * Returns the result of a commit that does not count (see `isStoredByListedInSyncLeg`).
    * The result is `UPDATE_SUPERSEDED` if the cause is a change of leg states, and otherwise an errno.
    *
    * There are two such changes. Either all writes succeeded but the listed in-sync legs have failed
@@ -571,7 +575,7 @@ export class LegSuperblockStore implements SuperblockStore {
   /** Notes which legs now hold the update, and fails the others. */
   private recordStoredUpdate({ sequence }: CommonSuperblock, results: readonly LegResult[]): void {
     // Consume the sequence number only now, so that a failed attempt is retried with the same
-    // number and overwrites the same copy.
+    // number and overwrites the same copy. Assembly tells the attempts apart (`isSameAttempt`).
     assert(sequence === this.sequence + 1, 'another update was stored during a commit');
     this.sequence = sequence;
     for (const { leg, errno } of results) {
@@ -722,11 +726,11 @@ export class LegSuperblockStore implements SuperblockStore {
   }
 
   /**
-   * Records where the metadata of a returning leg is, and which superblock copy the next update must
+   * Records where the metadata of a re-added leg is, and which superblock copy the next update must
    * overwrite. `findFullResyncReason` must have returned null for this metadata.
    */
   adoptSuperblock(leg: Leg, metadata: LegMetadata): void {
-    assert(metadata.kind === 'superblock', 'a returning leg has no superblock to adopt');
+    assert(metadata.kind === 'superblock', 'a re-added leg has no superblock to adopt');
     const tracked = this.getTracked(leg);
     const isExpected = this.isExpectedUpdate(metadata.superblock, tracked.lastUpdate);
     // If the leg holds an unexpected update with a sequence number above this mirror's, assembly

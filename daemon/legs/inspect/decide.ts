@@ -15,7 +15,7 @@ import { evaluate, type Is, type LegFacts, type Question } from './facts.ts';
 export interface CreatePurpose {
   readonly kind: 'create';
   readonly by: 'operator' | 'force';
-  /** `from` is the leg that `--from` names, and `first` the source if the legs are kept without `--from`. */
+  /** `from` is the leg that `--from` names, and `first` the first leg with `--read-only` or `--assume-clean`. */
   readonly role: 'first' | 'from' | 'other';
   readonly assumeClean: boolean;
   readonly hasExplicitSize: boolean;
@@ -42,8 +42,11 @@ interface AddPurpose {
 export type LegPurpose = CreatePurpose | StartPurpose | AddPurpose;
 
 /**
- * Why another program may have written to a leg. `touched`: only the stamp says so. `maybe-corrupt`:
- * only the content does, or the leg cannot be checked. `modified`: both do.
+ * Why another program may have written to a leg. Only a `modified` source costs a mirror its snapshots.
+ *
+ * - `touched`: the stamp has changed, but the examined content is intact.
+ * - `modified`: the stamp has changed, and the content is not known to be intact.
+ * - `maybe-corrupt`: no stamp proves a write, or the leg cannot be read.
  */
 export type Suspicion = 'touched' | 'maybe-corrupt' | 'modified';
 
@@ -186,7 +189,10 @@ function mustBeUnused({ by, role }: CreatePurpose): boolean {
   return by !== 'force' && role !== 'from';
 }
 
-/** Returns true if data without a signature beyond --size counts as left over from an earlier use. */
+/**
+ * Returns true if data without a signature beyond --size counts as left over from an earlier use. That is
+ * never so on the --from leg, whose data the operator has asked to keep.
+ */
 function mayCutOffLeftovers({ hasExplicitSize, role }: CreatePurpose): boolean {
   return hasExplicitSize && role !== 'from';
 }
@@ -221,7 +227,7 @@ export const ADD_RULES: readonly Rule<AddPurpose>[] = [
     verdict: refuseSignature,
   },
   {
-    // The disk is new, or was erased with wipefs.
+    // The disk is new, or was erased with wipefs. Its content is not sampled, so wipefs is enough.
     name: 'unused',
     when: always,
     verdict: FULL_RESYNC,
@@ -262,6 +268,7 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
   },
   {
     // blkid fails on a leg that is about to be resynced, so nobody knows what the resync would destroy.
+    // An inactive leg is probed again at its re-add.
     name: 'unprobed-target',
     when: (is) => isUnprobed(is) && !isSource(is) && !is('state', 'inactive'),
     verdict: leaveOut('unchecked'),
@@ -279,8 +286,8 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     verdict: leaveOut('has-data'),
   },
   {
-    // wipefs was run on an in-sync leg, and only the missing signature shows that. A leg that is not a
-    // source may lack signatures, because its resync restores them.
+    // wipefs was run on an in-sync leg, so the disk may be meant for something else now. A leg that is not
+    // a source may lack signatures, because its resync restores them.
     name: 'wiped-source',
     when: (is) => differsFromReference(is) && isSource(is),
     verdict: leaveOut('has-data'),
@@ -311,7 +318,7 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
   },
   {
     // A modified disk appears at boot before the intact one, which it would later overwrite. Only an
-    // operator may choose the modified disk, with `dmio assemble`.
+    // operator may choose the modified disk, with `dmio assemble`. An export has no stamp, and is exempt.
     name: 'better-source-may-be-absent',
     when: (is, { kind }) =>
       kind === 'restart' &&
@@ -332,7 +339,7 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
 /** What speaks against a leg's data, from the least to the most. */
 export const DOUBT_ORDER = ['none', 'unprobed', 'modified'] as const;
 /** The evidence that a leg still has the mirror's signatures, from the best to the worst. */
-export const EVIDENCE_ORDER = ['unchanged', 'none', 'written', 'reused'] as const;
+export const EVIDENCE_ORDER = ['unchanged', 'unproven', 'written', 'reused'] as const;
 
 /**
  * What a leg's own facts say at a start. The in-sync legs with the least doubt are the sources, and the
@@ -361,7 +368,7 @@ function assessDoubt(is: Is): LegRank['doubt'] {
 function assessEvidence(is: Is): LegRank['evidence'] {
   if (is('tag', 'reused')) return 'reused';
   if (wasWrittenWhileStopped(is)) return 'written';
-  return is('tag', 'as-left') ? 'unchanged' : 'none';
+  return is('tag', 'as-left') ? 'unchanged' : 'unproven';
 }
 
 /** Returns true if the superblocks list the leg as in sync, and no such leg has less doubt. */
@@ -369,10 +376,10 @@ function isSource(is: Is): boolean {
   return is('state', 'in-sync') && (assessDoubt(is) === 'none' || !is('peer', 'better'));
 }
 
-/** Returns true if nothing proves that the leg's signatures are unchanged, or that they have changed. */
+/** Returns true if only blkid can tell whether the leg still has the mirror's signatures. */
 function needsProbe(is: Is): boolean {
   const evidence = assessEvidence(is);
-  return evidence === 'none' || evidence === 'written';
+  return evidence === 'unproven' || evidence === 'written';
 }
 
 /** Returns true if the leg's signatures matter but cannot be read. */
@@ -540,8 +547,8 @@ function assessReturn(is: Is, by: AddInitiator): 'unchanged' | 'changed' | 'unkn
   if (!is('stamp', 'same') && !is('tag', 'as-left'))
     return is('contentMatch', 'same') && is('untrackedHead', 'no') ? 'unchanged' : 'changed';
 
-  // Even a leg that is as the mirror left it loses a signature only at an operator's request, because
-  // the mirror may be the one that runs on a reused disk.
+  // Even a leg that is as the mirror left it loses a signature only at an operator's request. After a crash,
+  // the mirror may have started from a reformatted disk, and this leg then has the only real data.
   if (by !== 'automatic' || is('signature', 'none')) return 'unchanged';
   if (is('signature', 'unknown') || is('contentMatch', 'unknown')) return 'unknown';
   return is('contentMatch', 'foreign') ? 'changed' : 'unchanged';
@@ -552,7 +559,7 @@ function isIdentifiedBySuperblock(is: Is): boolean {
   return is('superblock', 'own') && is('exportData', 'kept');
 }
 
-/** Returns true if the leg may have changed since it failed. Its head counts even if the stamp is the same. */
+/** Returns true if the leg may have changed since it failed. A failing disk can change without a write, so the head always counts. */
 function wasWrittenWhileInactive(is: Is): boolean {
   return is('stamp', 'changed') || (is('superblock', 'own') && cannotRuleOutWrite(is));
 }
