@@ -4,7 +4,7 @@
  * the superblock bytes and `options` in the status. The key `verifyReads` becomes `--verify-reads`.
  * CONTRIBUTING.md describes how to add an option.
  *
- * An option says how a device is run. The legs, size, log type and region size say what the device
+ * An option says how a device is run. The legs, size and region size say what the device
  * is, and are part of its spec instead.
  *
  * When a device starts, each option comes from the first of these sources that has a value:

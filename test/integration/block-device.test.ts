@@ -53,13 +53,13 @@ describe('a re-added disk', () => {
 
   /**
    * Starts a daemon, creates the mirror "data" from a regular file and `disk`, fills the mirror
-   * with the byte 7, and waits until it is in sync. The legs have no superblocks.
+   * with the byte 7, and waits until it is in sync.
    */
   async function createMirrorWith(disk: string): Promise<void> {
     await startDaemon(dir);
-    const args = ['--size', '16M', '--region-size', '64K'];
+    const args = ['--size', '15M', '--region-size', '64K'];
     expectDmio(0, 'create', 'data', '--mirror', file, disk, '--force', ...args);
-    write('write -P 7 0 16M');
+    write('write -P 7 0 15M');
     expectDmio(0, 'wait', 'data', '--in-sync', '--timeout', '50');
   }
 
@@ -75,7 +75,7 @@ describe('a re-added disk', () => {
   /** Removes the mirror, and then checks that `disk` and the file leg have identical contents. */
   function expectLegsEqual(disk: string): void {
     expectDmio(0, 'remove', 'data');
-    expect(runSync(dir, 'cmp', file, disk)).toMatchObject({ code: 0 });
+    expect(runSync(dir, 'cmp', '-n', '15M', file, disk)).toMatchObject({ code: 0 });
   }
 
   it.each(['closed in between', 'kept open'])(
@@ -85,7 +85,7 @@ describe('a re-added disk', () => {
       await createMirrorWith(disk);
       for (const [isWritten, outOfSyncBytes] of [
         [false, 65536],
-        [true, 16 * 2 ** 20],
+        [true, 15 * 2 ** 20],
       ] as const) {
         expectDmio(0, 'leg', 'fail', 'data', disk);
         write('write -P 8 1M 4k');

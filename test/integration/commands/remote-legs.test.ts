@@ -523,11 +523,14 @@ describe('a slow leg', () => {
   );
 
   it('does not delay client reads if its server stalls', async () => {
-    const server = await startServer('far', SIZE + MIB);
+    const server = await startServer();
     createSparseFile('a.img', SIZE);
     await start(MANUAL_READD_CONFIG);
     const remoteUri = `nbd+unix:///?socket=${path('far.sock')}&timeout=600`;
-    await ok('create data --assume-clean --mirror', remoteUri, 'a.img');
+    // Only reads of data are retried on another leg, and not those of checksums.
+    await ok('create data --checksums off --assume-clean --mirror', remoteUri, 'a.img');
+    // Reads wait for the first superblock update, which needs both legs.
+    await expectIo('data', 'flush');
     server.signal('SIGSTOP');
     await expectIo('data', ...reads.slice(0, 100));
     const { legs } = await status();

@@ -64,10 +64,7 @@ const metadataFaultMutant = mutantFactory((seed) =>
 const singleLegMutant = mutantFactory((seed) =>
   runSwarm({ ...genSingleLegOptions(seed), ...SINGLE_LEG_CHECKSUMS, cleanAfterMs: 10 }),
 );
-/**
- * Enables checksums. Regions
- * are 4 KiB.
- */
+/** Enables checksums, with regions of 4 KiB. */
 const SINGLE_LEG_CHECKSUMS = {
   keepsChecksums: true,
   regionSectors: 8,
@@ -238,7 +235,7 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   ...COVERAGE_MUTANTS,
   ...LIVE_MUTANTS,
   ...SUSPEND_MUTANTS,
-  mutantFactory(runSyncOutage)('do not rewrite checksums that a failed sync dropped', 21, () =>
+  mutantFactory(runSyncOutage)('do not rewrite checksums that a failed sync dropped', 13, () =>
     patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
   ),
   // With checksums, this bug makes the mirror trust a checksum before the data is durable.
@@ -259,7 +256,7 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   defineMutant('trust the checksums of dirty regions after a crash', 5, () =>
     patchMethod(ChecksumCache.prototype, 'isSuspect', () => false),
   ),
-  singleLegMutant('keep the checksum of a failed write', 2, () =>
+  singleLegMutant('keep the checksum of a failed write', 23, () =>
     patchMethod(Checksums.prototype, 'invalidate', () => undefined),
   ),
   defineMutant('keep the checksum of a partially written block', 1, () =>

@@ -25,17 +25,11 @@ import { CopyTargets } from '../../../core/mirror/resync/copy-targets.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { RegionStates } from '../../../core/mirror/region-states.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
-import {
-  smallMirrorOptions,
-  genTruncationOptions,
-  genOptions,
-  type SimOptions,
-} from '../harness/options.ts';
+import { genTruncationOptions, genOptions, type SimOptions } from '../harness/options.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { Simulation } from '../harness/simulation.ts';
-import { runScenario, type SimResult } from '../harness/scenario.ts';
 
 /**
  * Returns options under which writes are often lost: every leg can fail, and clients send many
@@ -54,21 +48,6 @@ function genWriteLossOptions(seed: number): SimOptions {
 const crashMutant = mutantFactory((seed) =>
   runSwarm({ ...genWriteLossOptions(seed), crashEvery: 100, powerCutPercent: 20 }),
 );
-
-/** Kills the daemon while the kernel has a write in flight, and lets the next daemon write. */
-function runLingeringWrite(seed: number): SimResult {
-  return runScenario(smallMirrorOptions({ seed, legs: 2 }), null, (sim) => {
-    sim.start();
-    sim.runUntilIdle();
-    sim.writeRegion(0);
-    while (sim.disks.every(({ inFlight }) => inFlight === 0)) sim.advance();
-    sim.crash(false, true);
-    sim.fence();
-    sim.restart(sim.present);
-    sim.writeRegion(0);
-    sim.runUntilIdle();
-  });
-}
 
 const writeLossMutant = mutantFactory((seed) => runSwarm(genWriteLossOptions(seed)));
 /** Defines a mutant whose scenario truncates legs. */
@@ -168,16 +147,18 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       for (const request of requests) request.errorBits.clear();
     });
   }),
-  mutantFactory(runLingeringWrite)('start without waiting for the lock on a leg', 1, () =>
-    patchMethod<Simulation>(Simulation.prototype, 'fence', (sim) => {
+  crashMutant('start without waiting for the lock on a leg', 1, () => {
+    patchMethod(Simulation.prototype, 'fence', () => undefined);
+    patchMethod<Simulation>(Simulation.prototype, 'restart', (sim, call) => {
+      call();
       const ackedBefore = sim.acknowledgedWrites;
       for (const disk of sim.disks) {
         sim.clock.schedule(20_000, () =>
           disk.resolveOrphanedWrites(sim.acknowledgedWrites > ackedBefore),
         );
       }
-    }),
-  ),
+    });
+  }),
   writeLossMutant('rewrite lost data on all legs except the source', 16, () =>
     patchMethod<unknown, [readonly Leg[], { source: Leg | null }]>(
       CopyTargets.prototype,

@@ -178,10 +178,10 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     ),
   ),
   rollbackMutant('do not advance the generation before clearing dirty bits', 99, () =>
-    patchMethod<{ mirror: MirrorDevice }, [ErrnoCallback]>(
+    patchMethod<Pick<MirrorDevice, 'loop'>, [ErrnoCallback]>(
       SuperblockUpdateQueue.prototype,
       'advanceClearedGeneration',
-      ({ mirror }, _, [done]) => mirror.loop.defer({ complete: () => done(0) }),
+      ({ loop }, _, [done]) => loop.defer({ complete: () => done(0) }),
     ),
   ),
   defineMutant('clear dirty bits before writing the out-of-sync bitmaps of inactive legs', 10, () =>
