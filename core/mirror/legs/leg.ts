@@ -803,7 +803,10 @@ class LegMetadataState {
     this.outdatedChecksums = outdatedChecksums;
   }
 
-  /** Records that the leg's own superblock may list it as in-sync. `isShared` means that another host can reach the leg. */
+  /**
+   * Records that the leg's own superblock may list it as in-sync. `isShared` means that another host
+   * can reach the leg.
+   */
   onListedInSync(isShared: boolean): void {
     this.mayStartAlone = isShared;
   }

@@ -31,7 +31,7 @@ const sortBuffer = new Float64Array(WINDOW);
 export function createFloats<Index extends number>(
   length: number,
 ): Float64Array & Record<Index, number> {
-  return new Float64Array(length) as Float64Array & Record<Index, number>;
+  return new Float64Array(length);
 }
 
 /** Returns the kind of a flush or of a write with FUA, and null for any other bio. */
