@@ -40,7 +40,8 @@ export function addMove(program: Command): void {
 /** @throws ControlError with all errors, after the last mirror has had its turn */
 async function moveAll(context: CommandContext): Promise<void> {
   const { devices } = await context.call('status', { waitForStart: true });
-  const [moves, errors]: [MoveReport[], ControlError[]] = [[], []];
+  const moves: MoveReport[] = [];
+  const errors: ControlError[] = [];
   for (const { name } of devices.filter(({ role }) => role === 'forward')) {
     try {
       moves.push(await context.call('move', { name }));

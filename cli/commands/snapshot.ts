@@ -163,7 +163,8 @@ async function createSnapshots(
     const { device: name, snapshot } = splitSnapshotName(target);
     return { name, snapshot: snapshot ?? undefined };
   };
-  const [first, members] = [toMember(targets[0]), targets.map(toMember)];
+  const first = toMember(targets[0]);
+  const members = targets.map(toMember);
   const isGroup = members.length > 1;
   const names = members.map(({ name }) => name);
   if (ifActive === true) {

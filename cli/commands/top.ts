@@ -135,10 +135,8 @@ async function drawScreen(
         screen.showUnreachable(error),
       );
       if (now === undefined) continue;
-      const [counts, seconds] = [
-        diffStats(before, now.stats),
-        getElapsedSeconds(before, now.stats),
-      ];
+      const counts = diffStats(before, now.stats);
+      const seconds = getElapsedSeconds(before, now.stats);
       const history = appendHistory(model.history, counts, seconds);
       model = { devices: now.devices, counts, seconds, history };
       before = now.stats;

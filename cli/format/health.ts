@@ -18,7 +18,8 @@ export function formatHealthLines(devices: readonly DeviceStatus[]): Line[] {
 }
 
 function markHeadline(device: DeviceStatus): Line {
-  const [text, health] = [`${formatHeadline(device)}.`, classifyHealth(device)];
+  const text = `${formatHeadline(device)}.`;
+  const health = classifyHealth(device);
   const start = text.indexOf(health, device.name.length);
   const isCritical = device.conditions.some(({ severity }) => severity === 'critical');
   const color = isCritical ? 'red' : needsAttention(device) ? 'yellow' : 'green';

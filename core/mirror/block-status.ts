@@ -200,10 +200,8 @@ export function fetchMirrorAllocation(
     Math.min(maxSectors, MAX_QUERY_SECTORS),
   );
   if (sectors === 0) return false;
-  const [first, last] = [
-    mirror.sectorToRegion(sector),
-    mirror.sectorToRegion(sector + sectors - 1),
-  ];
+  const first = mirror.sectorToRegion(sector);
+  const last = mirror.sectorToRegion(sector + sectors - 1);
   // A hole may be lost data on a leg that is out of sync, or whose failed flush is not handled yet.
   const isTrusted = (leg: Leg): boolean =>
     leg.state === 'in-sync' && leg.canRead(first, last) && leg.health.pendingFlushErrors === 0;

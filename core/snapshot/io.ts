@@ -51,7 +51,8 @@ export class IoBuffer {
 
   /** Returns true if the first `lengthBytes`, a multiple of 4, equal those of `other`. */
   equals(other: IoBuffer, lengthBytes: number): boolean {
-    const [mine, theirs] = [toView(this.bytes), toView(other.bytes)];
+    const mine = toView(this.bytes);
+    const theirs = toView(other.bytes);
     for (let offset = 0; offset < lengthBytes; offset += 4) {
       if (mine.getInt32(offset, true) !== theirs.getInt32(offset, true)) return false;
     }

@@ -155,7 +155,8 @@ export class Rollback {
     end = Infinity,
   ): Task {
     const { store } = this;
-    const [buffers, others] = [this.buffers.list, this.otherBuffers.list];
+    const buffers = this.buffers.list;
+    const others = this.otherBuffers.list;
     const chunks = Math.min(end, Math.ceil(snapshot.sectors / store.chunkSectors));
     for (let chunk = first; chunk < chunks;) {
       if (store.isClosing) throw new SnapshotError({ code: 'closed' });

@@ -32,7 +32,8 @@ export const CLIENT_HANDLERS = {
     }
     const forgotten = action === 'forget' ? await registry.forget(name) : [];
     handover.onClientLeft(name);
-    const [exclusive, admitsOneForMs] = [manager.isExclusive(name), registry.getAdmissionMs(name)];
+    const exclusive = manager.isExclusive(name);
+    const admitsOneForMs = registry.getAdmissionMs(name);
     return { name, exclusive, admitsOneForMs, clients: registry.list(name), forgotten };
   },
   owner: ({ name }, { manager }) => {

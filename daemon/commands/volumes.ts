@@ -192,12 +192,10 @@ async function removeVolume(
   { name, force = false }: CommandArgs<'remove'>,
   ownLegs: readonly string[],
 ): Promise<CommandResults['remove']> {
-  const [reached, members, warnings, deletedLegs]: [string[], string[], string[], string[]] = [
-    [],
-    [],
-    [],
-    [],
-  ];
+  const reached: string[] = [];
+  const members: string[] = [];
+  const warnings: string[] = [];
+  const deletedLegs: string[] = [];
   for (const [host, found] of await survey(name)) {
     if (typeof found !== 'string') {
       reached.push(host);

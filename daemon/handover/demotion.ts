@@ -60,7 +60,8 @@ async function tryDemotion(manager: DeviceManager, name: string): Promise<void> 
     if (!isSuccessor(server)) return;
     manager.server.forwarding.forgetForwarders(name);
     if (manager.server.clients.describeWriters(name).length > 0) return;
-    const [entry, record] = [manager.devices.get(name), findFailedRecord(manager, name)];
+    const entry = manager.devices.get(name);
+    const record = findFailedRecord(manager, name);
     if (entry instanceof Device) {
       const failure = `${server.host} has taken over`;
       const stopped = manager.stop(entry, failure);

@@ -18,7 +18,8 @@ export async function startForwarder(
   persistMode: 'new' | 'required',
   context: DeviceContext,
 ): Promise<Device> {
-  const [definition, legs] = [defineForwarder(name, server), await openNoLegs(name, context)];
+  const definition = defineForwarder(name, server);
+  const legs = await openNoLegs(name, context);
   return activateDevice({ definition, legs, plan: null, persistMode }, context);
 }
 

@@ -88,7 +88,8 @@ export class LegTimeouts implements CallTimeouts {
     const result = call();
     let timer: NodeJS.Timeout | undefined;
     const expired = new Promise<never>((_, reject) => {
-      let [waitedMs, lastProgress] = [0, 0];
+      let waitedMs = 0;
+      let lastProgress = 0;
       timer = setInterval(() => {
         const progress = options.progress?.() ?? 0;
         waitedMs = progress === lastProgress ? waitedMs + CHECK_INTERVAL_MS : 0;

@@ -23,7 +23,8 @@ export type MirrorWriter = Writer & RecordedWriter;
  * epoch, even if it could not ask a server for the current epoch.
  */
 export function createWriter(recorded?: RecordedWriter): MirrorWriter {
-  const [id, activation] = [randomBytes(8).toString('hex'), randomBytes(8).toString('hex')];
+  const id = randomBytes(8).toString('hex');
+  const activation = randomBytes(8).toString('hex');
   return { id, number: Date.now(), ...recorded, activation, host: getHostName() };
 }
 

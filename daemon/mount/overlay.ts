@@ -108,11 +108,9 @@ export class Overlay {
       const needs = 'either dmsetup and the dm-snapshot and nbd modules, or nbdkit and nbdfuse';
       throw new ControlError('unsupported', `the temporary overlay needs ${needs}. Install them`);
     }
-    const [top, log, ready] = ['top', 'log', 'ready'].map((name) => join(this.directory, name)) as [
-      string,
-      string,
-      string,
-    ];
+    const top = join(this.directory, 'top');
+    const log = join(this.directory, 'log');
+    const ready = join(this.directory, 'ready');
     mkdirSync(top);
     const server = ['nbdkit', '--single', '--exit-with-parent', '--filter=cow', ...plugin];
     const logFd = openSync(log, 'w');

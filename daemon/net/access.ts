@@ -37,7 +37,8 @@ export type AccessRule =
 export function parseAccessRule(text: string): AccessRule | undefined {
   const colon = text.indexOf(':');
   if (colon < 0) return undefined;
-  const [kind, value] = [text.slice(0, colon), text.slice(colon + 1)];
+  const kind = text.slice(0, colon);
+  const value = text.slice(colon + 1);
   switch (kind) {
     case 'uid':
     case 'gid':
@@ -107,7 +108,8 @@ const CANONICAL_ATTRIBUTES = new Map(ATTRIBUTES.map((name) => [name.toLowerCase(
 
 function parseAttribute(part: string): readonly [string, string] | undefined {
   const [, given = '', text = ''] = /^([^=]*)=([^]*)$/.exec(part) ?? [];
-  const [name, value] = [given.trim(), text.trim()];
+  const name = given.trim();
+  const value = text.trim();
   if (name === '' || value === '') return undefined;
   return [CANONICAL_ATTRIBUTES.get(name.toLowerCase()) ?? name, value];
 }

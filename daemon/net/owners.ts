@@ -370,7 +370,8 @@ export class ExportOwners {
       const stored = intent === 'check' ? previous : owner;
       if (stored !== null) await this.options.store.write(name, stored);
     } catch (error) {
-      const [failure, why] = ['cannot record the new owner of the export', describeError(error)];
+      const failure = 'cannot record the new owner of the export';
+      const why = describeError(error);
       keepOutcome(`${failure}: ${why}`);
       this.log.error({ export: name, why }, failure);
       return;

@@ -30,7 +30,8 @@ export function lockCode(): string | null {
   // Load the FFI library first, so that it is among the mappings.
   const calls = systemCalls();
   for (const [, from, to] of readFileSync('/proc/self/maps', 'utf8').matchAll(FILE_MAPPING)) {
-    const [start, end] = [BigInt(`0x${from}`), BigInt(`0x${to}`)];
+    const start = BigInt(`0x${from}`);
+    const end = BigInt(`0x${to}`);
     const result = calls.mlock(start, Number(end - start));
     if (result === 0) continue;
     calls.munlockAll();

@@ -41,7 +41,8 @@ export function parseMounts(text: string): readonly Mount[] {
         .slice(6, fields.indexOf('-'))
         .find((field) => field.startsWith(tag))
         ?.slice(tag.length) ?? null;
-    const [peerGroup, master] = [findTag('shared:'), findTag('master:')];
+    const peerGroup = findTag('shared:');
+    const master = findTag('master:');
     const flags = {
       isMountReadOnly: mountOptions.split(',').includes('ro'),
       isFilesystemReadOnly: options.split(',').includes('ro'),

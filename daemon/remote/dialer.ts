@@ -192,7 +192,8 @@ export class Dialer {
    *   the server closes it, or a string that says how the connection ended.
    */
   fence(slot: number, remnant: ConnectionRemnant, onFenced: () => void): void {
-    const [{ writer }, activation] = [this, this.sessionBySlot.get(slot)];
+    const { writer } = this;
+    const activation = this.sessionBySlot.get(slot);
     const askServer =
       writer === undefined || activation === undefined
         ? undefined

@@ -112,7 +112,8 @@ export async function growPeerLegs(
 ): Promise<void> {
   const { name } = device;
   const legs = measured.spec.legs.flatMap((leg, i) => {
-    const [host, needed] = [findLegHost(name, leg), planLegSectors(measured, i, sectors)];
+    const host = findLegHost(name, leg);
+    const needed = planLegSectors(measured, i, sectors);
     return host === undefined || needed === null ? [] : { i, host, sectors: needed };
   });
   if (legs.length === 0) return;

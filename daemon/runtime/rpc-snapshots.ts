@@ -346,7 +346,8 @@ function listChanges(
   for (let sector = sectorsFloor(offsetBytes); sector < end; sector += extent.sectors) {
     layer.getChanges(from, to, sector, end - sector, extent);
     if (extent.flags === 0) continue;
-    const [start, lengthBytes] = [sectorsToBytes(sector), sectorsToBytes(extent.sectors)];
+    const start = sectorsToBytes(sector);
+    const lengthBytes = sectorsToBytes(extent.sectors);
     appendRange(ranges, { offsetBytes: start, lengthBytes });
   }
   return {

@@ -351,7 +351,8 @@ export class Daemon {
     );
     const hasSameSections = (before.peers === undefined) === (config.peers === undefined);
     if (!hasSameSections) this.log.warn({}, 'adding or removing [peers] requires a restart');
-    const [currentMode, configuredMode] = [getTlsModeName(before), getTlsModeName(fromConfigFile)];
+    const currentMode = getTlsModeName(before);
+    const configuredMode = getTlsModeName(fromConfigFile);
     const tls = currentMode === configuredMode ? fromConfigFile.config.tls : before.config.tls;
     const after = {
       config: { ...fromConfigFile.config, tls },

@@ -135,7 +135,9 @@ export class LateDiskWatcher {
     const isWanted = (): boolean => !this.isStopped && isCurrent() && isWaitingForLegs(name);
     const record = findRecord(name);
     const legs = listLocalLegs(record);
-    let [tried, seen, changedMs] = [first, first, 0];
+    let tried = first;
+    let seen = first;
+    let changedMs = 0;
     while (legs.length > 0 && isWanted()) {
       const now = await describeConnections(record);
       if (now !== seen) [seen, changedMs] = [now, performance.now()];

@@ -73,7 +73,8 @@ export async function adoptNewerLegs(
       const path = isThere ? leg.path : (findSighting(leg.uuid)?.path ?? leg.path);
       return path === leg.path || path.startsWith('/dev/') ? leg : { ...leg, path };
     });
-  const [added, absent]: [LegRecord[], LegRecord[]] = [[], []];
+  const added: LegRecord[] = [];
+  const absent: LegRecord[] = [];
   for (const { uuid, name, superblock } of listed) {
     if ([...kept, ...added, ...absent].some((leg) => leg.uuid === uuid)) continue;
     const found = findSighting(uuid);

@@ -35,7 +35,8 @@ export async function listLegSizes(): Promise<readonly number[]> {
  * @throws Node's system error
  */
 export async function addLegSizes(sizes: readonly number[]): Promise<void> {
-  const [dir, listed] = [getLegSizesDir(), sizes.length === 0 ? [] : await listLegSizes()];
+  const dir = getLegSizesDir();
+  const listed = sizes.length === 0 ? [] : await listLegSizes();
   const added = sizes.filter((sectors) => sectors > 0 && !listed.includes(sectors));
   if (added.length === 0) return;
   try {

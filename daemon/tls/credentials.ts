@@ -103,7 +103,8 @@ export function validatePems(pems: Pems, dir: string, role: 'server' | 'client')
     }
   };
   if (cert !== null && key !== null) {
-    const [certName, keyName] = [`${role}-cert.pem`, `${role}-key.pem`];
+    const certName = `${role}-cert.pem`;
+    const keyName = `${role}-key.pem`;
     const certificate = parse(certName, 'certificate', () => new X509Certificate(cert));
     const description = key.includes('ENCRYPTED') ? 'unencrypted private key' : 'private key';
     const privateKey = parse(keyName, description, () => createPrivateKey(key));
@@ -136,7 +137,8 @@ const CLOCK_SKEW_MS = 5 * 60_000;
 export function checkCertificateDates(cert: string | null, now = Date.now()): string | undefined {
   if (cert === null) return undefined;
   const { validFrom, validTo } = new X509Certificate(cert);
-  const [from, to] = [Date.parse(validFrom), Date.parse(validTo)];
+  const from = Date.parse(validFrom);
+  const to = Date.parse(validTo);
   const clock = `the system time is ${formatTime(now)}`;
   if (now > to) return `the certificate expired on ${formatTime(to)} (${clock})`;
   if (now < from - CLOCK_SKEW_MS)

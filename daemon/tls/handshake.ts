@@ -84,7 +84,8 @@ export class TlsHandshake {
     const isDone = this.session.handshake();
     activeKeyring = null;
     if (!isDone) return null;
-    const [c, { ssl }] = [openssl(), this.session.handle];
+    const c = openssl();
+    const { ssl } = this.session.handle;
     // A key lookup alone proves nothing, because TLS 1.3 falls back to certificates if the hash of the
     // cipher suite differs from that of the key. In TLS 1.3, a handshake with a key looks like a
     // resumed session. In TLS 1.2, the name of the cipher suite shows that a key was used.
@@ -171,7 +172,8 @@ function configureClient(ssl: Pointer, { serverName, ca, psk }: ClientTlsConfig)
     check(
       c.SSL_ctrl(ssl, SSL_CTRL.SET_VERIFY_CERT_STORE, 1, (defaultStore ??= loadDefaultStore())),
     );
-  const [parameters, name] = [c.SSL_get0_param(ssl), serverName.replace(/\.$/, '')];
+  const parameters = c.SSL_get0_param(ssl);
+  const name = serverName.replace(/\.$/, '');
   if (isIP(name) !== 0) {
     check(c.X509_VERIFY_PARAM_set1_ip_asc(parameters, name));
     return;

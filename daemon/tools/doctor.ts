@@ -69,7 +69,8 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
 
 /** Warns if udev would not recognize a disk leg after an enlargement. */
 function checkLegSizes(): HostCheck {
-  const [name, dir] = ['leg sizes', getLegSizesDir()];
+  const name = 'leg sizes';
+  const dir = getLegSizesDir();
   try {
     accessSync(dirname(dir), constants.W_OK);
   } catch (error) {

@@ -457,7 +457,8 @@ function isOlder(
   b: CheckpointIdentity,
   order: readonly string[],
 ): boolean {
-  const [indexA, indexB] = [order.indexOf(a.id), order.indexOf(b.id)];
+  const indexA = order.indexOf(a.id);
+  const indexB = order.indexOf(b.id);
   return indexA >= 0 && indexB >= 0 ? indexA < indexB : a.timeMs < b.timeMs;
 }
 

@@ -184,7 +184,8 @@ export class BackupDirectory {
    */
   async checkSpace(bytes: number): Promise<void> {
     const stats = await statfs(this.files.locate());
-    const [freeBytes, reserveBytes] = [stats.bavail * stats.bsize, getReserveBytes(stats)];
+    const freeBytes = stats.bavail * stats.bsize;
+    const reserveBytes = getReserveBytes(stats);
     // Some FUSE filesystems report no size.
     const spareBytes = stats.blocks === 0 ? Infinity : freeBytes - reserveBytes;
     this.allowedBytes = Math.min(SPACE_CHECK_BYTES, spareBytes);
@@ -228,7 +229,8 @@ export class BackupDirectory {
    * the device's data to the file's owner, or destroy a file elsewhere through a hard link.
    */
   private async isOwnFile(name: string, file: FileHandle, uid: number): Promise<boolean> {
-    const [opened, named] = [await file.stat(), await this.files.stat(name)];
+    const opened = await file.stat();
+    const named = await this.files.stat(name);
     return named?.ino === opened.ino && named.nlink <= 1 && opened.uid === uid;
   }
 

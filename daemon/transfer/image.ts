@@ -142,7 +142,8 @@ export class ImageFiles {
   /** Returns the digest of the checksum file, which README.md defines. Skips the holes. */
   async digestChecksums(): Promise<string> {
     const hash = createHash('sha256');
-    const [buffer, position] = [Buffer.alloc(BUFFER_BYTES), Buffer.alloc(8)];
+    const buffer = Buffer.alloc(BUFFER_BYTES);
+    const position = Buffer.alloc(8);
     const whole = toRange(0, (await this.checksums.stat()).size);
     for (const extent of alignRanges(listAllocated(this.checksums, whole), BLOCK_BYTES, [whole])) {
       for (const { offsetBytes, lengthBytes } of splitRange(extent, BUFFER_BYTES)) {
@@ -186,7 +187,8 @@ export class ImageFiles {
    * checksums. The latter reveal data that has been replaced by a hole.
    */
   async listData(ranges: readonly ByteRange[]): Promise<ByteRange[]> {
-    const [first, last] = [ranges[0], ranges.at(-1)];
+    const first = ranges[0];
+    const last = ranges.at(-1);
     if (first === undefined || last === undefined) return [];
     const checksummed: ByteRange[] = [];
     const start = Math.floor(first.offsetBytes / BLOCK_BYTES) * CHECKSUM_BYTES;

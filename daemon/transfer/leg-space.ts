@@ -59,7 +59,8 @@ async function examineLeg(leg: string) {
   const existing = await stat(leg).catch(() => null);
   if (existing?.isFile() === false) return null;
   const path = existing === null ? dirname(leg) : leg;
-  const [{ dev }, { blocks, bavail, bsize }] = [await stat(path), await statfs(path)];
+  const { dev } = await stat(path);
+  const { blocks, bavail, bsize } = await statfs(path);
   const allocatedBytes = (existing?.blocks ?? 0) * 512;
   return blocks === 0 ? null : { leg, dev, allocatedBytes, freeBytes: bavail * bsize };
 }

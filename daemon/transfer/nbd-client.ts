@@ -96,8 +96,10 @@ export class NbdClient {
     this.timer = setInterval(() => {
       const seconds = uri.timeoutMs / 1000;
       this.silentTicks += 1;
-      if (this.pending.size === 0 || this.progressBytes >= MIN_BYTES_PER_SECOND * seconds)
-        [this.silentTicks, this.progressBytes] = [0, 0];
+      if (this.pending.size === 0 || this.progressBytes >= MIN_BYTES_PER_SECOND * seconds) {
+        this.silentTicks = 0;
+        this.progressBytes = 0;
+      }
       if (this.silentTicks * TICK_MS < uri.timeoutMs + TICK_MS) return;
       const problem = this.progressBytes === 0 ? 'no response' : 'almost no progress';
       this.fail(`${problem} within ${seconds} s`);

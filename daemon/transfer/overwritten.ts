@@ -99,10 +99,8 @@ export async function measurePreserved(
   const { chunkBytes } = chunks;
   const { allocated, allocatedBytes } = await selectAllocated(chunks, target, endBytes);
   if (allocatedBytes <= freeBytes) return allocatedBytes;
-  const [buffer, zeros] = [
-    Buffer.alloc(Math.max(READ_BYTES, chunkBytes)),
-    Buffer.alloc(chunkBytes),
-  ];
+  const buffer = Buffer.alloc(Math.max(READ_BYTES, chunkBytes));
+  const zeros = Buffer.alloc(chunkBytes);
   let bytes = 0;
   for (const window of splitRange(toRange(0, endBytes), WINDOW_BYTES)) {
     for (const range of allocated.list(window)) {

@@ -157,7 +157,8 @@ export async function* planTransfer(
     alignRanges(await side.listData(ranges), BLOCK_BYTES, ranges);
 
   async function planUnknown(window: ByteRange): Promise<Step[]> {
-    const [wanted, present] = [await listData(source, [window]), await listData(target, [window])];
+    const wanted = await listData(source, [window]);
+    const present = await listData(target, [window]);
     return [
       ...toSteps('copy', subtract(wanted, present)),
       ...toSteps('zero', subtract(present, wanted)),

@@ -70,7 +70,8 @@ export function alignRanges(ranges: Ranges, blockBytes: number, limits: Ranges):
 
 /** Returns at most `maxCount` ranges that cover `ranges`, by filling the smallest gaps. */
 export function coarsen(ranges: Ranges, maxCount: number): ByteRange[] {
-  const [first, last] = [ranges[0], ranges.at(-1)];
+  const first = ranges[0];
+  const last = ranges.at(-1);
   if (first === undefined || last === undefined) return [];
   const gaps = subtract([toRange(first.offsetBytes, getEnd(last))], ranges);
   return unite(ranges, gaps.sort((a, b) => b.lengthBytes - a.lengthBytes).slice(maxCount - 1));

@@ -129,7 +129,8 @@ export class Receiver {
     if (checkpoints.length > 0) return false;
     const client = await this.connect(store?.pending?.kind === 'incoming' ? INCOMING_NAME : null);
     try {
-      const [buffer, zeros] = [Buffer.alloc(READ_BYTES), Buffer.alloc(READ_BYTES)];
+      const buffer = Buffer.alloc(READ_BYTES);
+      const zeros = Buffer.alloc(READ_BYTES);
       for (const window of splitRange(toRange(0, sizeBytes), WINDOW_BYTES)) {
         for (const extent of await client.listData([window])) {
           for (const { offsetBytes, lengthBytes } of splitRange(extent, READ_BYTES)) {

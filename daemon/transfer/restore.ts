@@ -160,7 +160,8 @@ async function makeSpace(
   const neededBytes = await measurePreserved(chunks, target, endBytes, getFreeBytes());
   await receiver.growStore(neededBytes, getFreeBytes());
   if (force) await receiver.growStore(neededBytes, receiver.store.capacityBytes);
-  const [{ name, store }, freeBytes] = [receiver, getFreeBytes()];
+  const { name, store } = receiver;
+  const freeBytes = getFreeBytes();
   if (neededBytes <= freeBytes) return [];
   if (!force) {
     const alternative = 'With --force, snapshots are dropped and the restore may not be reversible';

@@ -36,7 +36,9 @@ export type ProbeBuckets = (fdA: number, fdB: number, done: (differ: boolean) =>
 /** The ring must have no serialized write in flight during a probe, because that write could hang. */
 export function createBucketProbe(ring: IoUring): ProbeBuckets {
   return (fdA, fdB, done) => {
-    let [left, lead, differ] = [2 * WRITES_PER_FILE, 0, false];
+    let left = 2 * WRITES_PER_FILE;
+    let lead = 0;
+    let differ = false;
     for (let i = 0; i < 2 * WRITES_PER_FILE; i += 1) {
       const isA = i % 2 === 0;
       const op = new ProbeOp(() => {

@@ -462,7 +462,8 @@ export class Scrub {
     const count = cursor < this.unskippedEnd ? 0 : countUnwritten(mirror, cursor, limit);
     if (count < 2) return false;
     const legs = this.listInSyncLegs();
-    const [sector, sectors] = [cursor * regionSectors, count * regionSectors];
+    const sector = cursor * regionSectors;
+    const sectors = count * regionSectors;
     const countSkippable = (leg: Leg): number => {
       const holeSectors = holes.countZeroes(leg, sector, sectors);
       const dataSectors = holes.extent.flags === EXTENT_FLAG.DATA ? holes.extent.sectors : 0;

@@ -124,11 +124,13 @@ function createReturnProbes(
   onDisk: LegMetadata,
 ): Probes {
   const { legs } = mirror;
-  const [open, device] = [legs.devices.get(path), legs.getBlockDeviceOrAbsent(path)];
+  const open = legs.devices.get(path);
+  const device = legs.getBlockDeviceOrAbsent(path);
   const stamp = legs.writeStamps.get(path);
   const superblock = onDisk.kind === 'superblock' ? onDisk.superblock : undefined;
   const findUntracked = async (endSector?: number): Promise<'yes' | 'no'> => {
-    const [reference, sizes] = [await mirror.openReference(), await mirror.listLegSizes()];
+    const reference = await mirror.openReference();
+    const sizes = await mirror.listLegSizes();
     return (await hasUntrackedData(device, reference, sizes, endSector)) ? 'yes' : 'no';
   };
   return {
@@ -147,7 +149,8 @@ function createReturnProbes(
       if (state !== 'modified' || !history.hasUnrecordedReAdd) return state;
       // The interrupted re-add may have written to the regions that the leg has missed. As in a dirty
       // region, the checksums prove nothing there, and the bitmap resync overwrites the data.
-      const [reference, sizes] = [await mirror.openReference(), await mirror.listLegSizes()];
+      const reference = await mirror.openReference();
+      const sizes = await mirror.listLegSizes();
       const isTracked = await readTrackedRegions(reference, sizes, history.legUuid);
       return (await examineHead(device, end, digests, isTracked)).state;
     },

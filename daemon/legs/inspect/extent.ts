@@ -135,10 +135,12 @@ function readLvmExtent(head: Buffer): Extent | undefined {
   // Both lists consist of (offset, size) pairs, and end with an offset of 0.
   let at = header + 40;
   while (readU64(at) !== 0) at += 16;
-  const [area, areaBytes] = [readU64(at + 16), readU64(at + 24)];
+  const area = readU64(at + 16);
+  const areaBytes = readU64(at + 24);
   if (area === 0 || area + areaBytes > head.length) return undefined;
   const secondAreaEnd = readU64(at + 32) + readU64(at + 40);
-  const [offset, length] = [readU64(area + 40), readU64(area + 48)];
+  const offset = readU64(area + 40);
+  const length = readU64(area + 48);
   let sizeBytes = readU64(header + 32);
   if (offset !== 0) {
     // The text is in a ring buffer that starts after the first sector of the area.

@@ -105,7 +105,8 @@ export function createContentProbes(
       return content === undefined ? 'none' : ['found', content.description];
     },
     async formatMatch() {
-      const [own, other] = [await getContent(), await probeContent(await getReference())];
+      const own = await getContent();
+      const other = await probeContent(await getReference());
       if (own?.id !== other?.id) return 'other';
       if (own?.id !== undefined) return 'same-uuid';
       return own?.description === other?.description ? 'same-format' : 'other';

@@ -148,7 +148,8 @@ async function runBlkidOnSample(
  * the device.
  */
 function describeTags(tags: BlkidTags, head: Buffer, logicalBlockBytes: number): Content {
-  const [type, tableType] = [tags.get('TYPE'), tags.get('PTTYPE')];
+  const type = tags.get('TYPE');
+  const tableType = tags.get('PTTYPE');
   const format = type ?? tableType ?? 'unknown';
   const kind = type === undefined ? 'a partition table' : KINDS.get(tags.get('USAGE') ?? '');
   // Treat the end of the data as unknown if the leg has both a filesystem and a partition table, as

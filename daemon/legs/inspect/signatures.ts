@@ -87,7 +87,8 @@ async function readPartitions(
   const ranges = entries.some((at) => head[at + 4] === MBR_TYPE_GPT)
     ? parseGpt(head)
     : entries.map((at) => {
-        const [first, count] = [head.readUInt32LE(at + 8), head.readUInt32LE(at + 12)];
+        const first = head.readUInt32LE(at + 8);
+        const count = head.readUInt32LE(at + 12);
         return [first * blockBytes, (first + count) * blockBytes] as const;
       });
   return ranges

@@ -162,7 +162,8 @@ class StartInspector {
       reference: async () => {
         const reference = await this.findReference();
         if (reference === undefined) return 'none';
-        const [own, other] = [await this.rank(leg), await this.rank(reference)];
+        const own = await this.rank(leg);
+        const other = await this.rank(reference);
         return own.evidence === other.evidence ? 'equal' : 'better';
       },
     });
@@ -188,7 +189,8 @@ class StartInspector {
 
   /** Returns the leg with the best evidence among those that stay in sync and can be probed. */
   private readonly findReference = once(async (): Promise<StartingLeg | undefined> => {
-    const [ranks, leastDoubt] = [await this.rankInSyncLegs(), await this.findLeastDoubt()];
+    const ranks = await this.rankInSyncLegs();
+    const leastDoubt = await this.findLeastDoubt();
     for (const wanted of EVIDENCE_ORDER.filter((evidence) => evidence !== 'reused')) {
       for (const { leg, doubt, evidence } of ranks) {
         if (doubt !== leastDoubt || evidence !== wanted) continue;
