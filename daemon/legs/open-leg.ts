@@ -5,7 +5,7 @@
  * io_uring engine, a worker thread performs the I/O and receives a `LegHandle`.
  */
 import { lstat } from 'node:fs/promises';
-import type { Clock, Log } from '../../core/base/ports.ts';
+import { SILENT_LOG, type Clock, type Log } from '../../core/base/ports.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import type { Loop } from '../../core/block/loop.ts';
@@ -17,6 +17,7 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import { openRemoteLeg, type RemoteLeg, type RemoteLegSpec } from '../remote/leg.ts';
 import type { Storage } from '../os/filesystem.ts';
 import { getErrorCode } from '../os/system-error.ts';
+import { NODE_CLOCK } from '../os/timing.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
 export type LegDevice = FileDevice | RemoteLeg;
@@ -113,4 +114,11 @@ export function pathMayExist(path: string): Promise<boolean> {
     () => true,
     (error: unknown) => !['ENOENT', 'ENOTDIR'].includes(getErrorCode(error) ?? ''),
   );
+}
+
+/** Opens a leg for reading without locking it, so that the leg may be part of a running mirror. */
+export function openLegReadOnly(path: string, loop: Loop): Promise<LegDevice> {
+  const options = { loop, readOnly: true };
+  if (!isLegUri(path)) return openFileDevice(path, { ...options, exclusive: false });
+  return openRemoteLeg(path, { ...options, clock: NODE_CLOCK, log: SILENT_LOG });
 }

@@ -24,7 +24,7 @@ import { isMissingOrEmpty, statLeg } from '../legs/inspect/sample.ts';
 import { isPartiallyCreated, readOneLegMetadata } from '../legs/inspect/superblocks.ts';
 import { readRemovedSuperblock } from '../legs/metadata.ts';
 import { createNodeLoop } from '../os/timing.ts';
-import { openLegReadOnly } from '../tools/examine.ts';
+import { openLegReadOnly } from '../legs/open-leg.ts';
 
 /** The arguments of `create`, and whether a new mirror and missing leg files may be created. */
 export type ServedDevice = CommandArgs<'create'> & { readonly mayCreate: boolean };

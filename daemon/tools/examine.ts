@@ -3,24 +3,19 @@
  * data), like `mdadm --examine`. The metadata consists of two copies of the superblock, A and B,
  * and the bitmaps. The command needs no daemon, takes no lock and writes nothing.
  */
-import { SILENT_LOG } from '../../core/base/ports.ts';
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
-import type { Loop } from '../../core/block/loop.ts';
-import { isLegUri } from '../../core/control/leg-name.ts';
 import {
   describeLeg,
   type LegDescription,
   type LegMetadataDump,
 } from '../../core/mirror/format/describe.ts';
-import { NODE_CLOCK, createNodeLoop } from '../os/timing.ts';
+import { createNodeLoop } from '../os/timing.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
 import { searchMetadataEnd } from '../legs/former-end.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';
 import { readLegDump } from '../legs/metadata.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
-import type { LegDevice } from '../legs/open-leg.ts';
-import { openFileDevice } from '../fsio/open-file.ts';
-import { openRemoteLeg } from '../remote/leg.ts';
+import { openLegReadOnly } from '../legs/open-leg.ts';
 
 type Rows = readonly (readonly string[])[];
 
@@ -69,12 +64,6 @@ export async function examineLeg(path: string): Promise<ExamineResult> {
   } finally {
     await device.close();
   }
-}
-
-export function openLegReadOnly(path: string, loop: Loop): Promise<LegDevice> {
-  const options = { loop, readOnly: true };
-  if (!isLegUri(path)) return openFileDevice(path, { ...options, exclusive: false });
-  return openRemoteLeg(path, { ...options, clock: NODE_CLOCK, log: SILENT_LOG });
 }
 
 function describeMetadataError({

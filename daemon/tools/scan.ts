@@ -24,7 +24,7 @@ import { tryReadFile } from '../os/try-read.ts';
 import { createNodeLoop } from '../os/timing.ts';
 import { OpenError } from '../fsio/open-error.ts';
 import { describeError } from '../os/system-error.ts';
-import { openLegReadOnly } from './examine.ts';
+import { openLegReadOnly } from '../legs/open-leg.ts';
 import { isUnsupported } from '../../core/control/formats.ts';
 
 const SYSFS_BLOCK_DIR = '/sys/class/block';

@@ -7,7 +7,7 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { VerifyReport } from '../../core/control/verify.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
-import { openLegReadOnly } from './examine.ts';
+import { openLegReadOnly } from '../legs/open-leg.ts';
 import { openErrorToControlError } from '../fsio/classify-open-error.ts';
 import { searchMetadataEnd } from '../legs/former-end.ts';
 import { LegChecksums } from '../legs/leg-checksums.ts';

@@ -31,7 +31,7 @@ import { dmio, startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
 import { runMigration } from '../support/daemon/migration.ts';
 import { readPersistentKey } from '../../daemon/legs/identity.ts';
-import { openLegReadOnly } from '../../daemon/tools/examine.ts';
+import { openLegReadOnly } from '../../daemon/legs/open-leg.ts';
 import { createNodeLoop } from '../../daemon/os/timing.ts';
 
 const readJson = async (line: string): Promise<unknown> => JSON.parse(await ok(line, '--json'));
