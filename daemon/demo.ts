@@ -7,11 +7,11 @@ import { join, resolve } from 'node:path';
 import { ControlError, EXIT, escapeControlChars, getErrorMessage } from '../core/control/error.ts';
 import { shellQuote } from '../core/control/shell-quote.ts';
 import { Daemon } from './service/daemon.ts';
-import { DEFAULT_RE_ADD_POLICY } from './membership/auto-re-add.ts';
+import { DEFAULT_RE_ADD_POLICY } from './devices/membership/auto-re-add.ts';
 import { chooseCommand, type ServedDevice } from './service/create-or-assemble.ts';
-import { validateSocketPath } from './net/listen.ts';
-import { makeDirectory } from './os/filesystem.ts';
-import { openLog } from './log/log.ts';
+import { validateSocketPath } from './nbd/server/listen.ts';
+import { makeDirectory } from './host/os/filesystem.ts';
+import { openLog } from './host/log/log.ts';
 import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './service/process.ts';
 
 const DEVICE_NAME = 'demo';

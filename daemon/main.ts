@@ -6,8 +6,8 @@
  * would deadlock.
  */
 import { writeFileSync } from 'node:fs';
-import { reexecAsIoFlusher } from './os/io-flusher.ts';
-import { describeError } from './os/system-error.ts';
+import { reexecAsIoFlusher } from './host/os/io-flusher.ts';
+import { describeError } from './host/os/system-error.ts';
 
 try {
   reexecAsIoFlusher();

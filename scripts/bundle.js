@@ -19,8 +19,8 @@ const ENTRIES = {
   dmiod: 'daemon/main.js',
   dmio: 'cli/main.js',
   demo: 'daemon/demo.js',
-  'seek-main': 'daemon/os/seek-main.js',
-  'xattr-probe-main': 'daemon/attach/xattr-probe-main.js',
+  'seek-main': 'daemon/host/os/seek-main.js',
+  'xattr-probe-main': 'daemon/nbd/attach/xattr-probe-main.js',
 };
 
 const NODE_BUILD_OPTIONS = {
@@ -68,7 +68,7 @@ if (changed > getNewestMtimeMs(['bin'])) {
 async function bundleDataPlane() {
   await build({
     ...NODE_BUILD_OPTIONS,
-    entryPoints: ['daemon/worker/plane-main.js'],
+    entryPoints: ['daemon/engine/worker/plane-main.js'],
     outdir: bin,
     // esbuild turns each top-level `const` into a `var`. V8 can treat such a variable as a constant
     // only inside a function, so wrap the bundle in one.

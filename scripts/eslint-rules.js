@@ -54,26 +54,27 @@ export const HOT_FILES = [
   'core/export/read-extents.ts',
   'core/export/block-range.ts',
   'core/export/validate.ts',
-  'daemon/uring/ring.ts',
-  'daemon/uring/kernel-workers.ts',
-  'daemon/uring/engine.ts',
-  'daemon/uring/reply-coalescing.ts',
-  'daemon/uring/disk-op.ts',
-  'daemon/ffi/folio-split.ts',
-  'daemon/uring/sync-batcher.ts',
-  'daemon/uring/stream.ts',
-  'daemon/uring/remote-link.ts',
-  'daemon/uring/message-buffers.ts',
-  'daemon/uring/stopwatch.ts',
-  'daemon/uring/tls-records.ts',
-  'daemon/tls/session.ts',
-  'daemon/uring/write-turns.ts',
+  'daemon/engine/uring/ring.ts',
+  'daemon/engine/uring/kernel-workers.ts',
+  'daemon/engine/uring/engine.ts',
+  'daemon/engine/uring/reply-coalescing.ts',
+  'daemon/engine/uring/disk-op.ts',
+  'daemon/host/data-path/folio-split.ts',
+  'daemon/engine/uring/sync-batcher.ts',
+  'daemon/engine/uring/stream.ts',
+  'daemon/engine/uring/remote-link.ts',
+  'daemon/engine/uring/message-buffers.ts',
+  'daemon/engine/uring/stopwatch.ts',
+  'daemon/engine/uring/tls-records.ts',
+  'daemon/nbd/tls/session.ts',
+  'daemon/engine/uring/write-turns.ts',
 ];
 
 /** The files that handle legs. No thread that runs them may wait for a leg (ARCHITECTURE.md). */
 export const LEG_FILES = [
-  'daemon/{commands,create,devices,handover,membership,metadata,resize,snapshots,startup}/**/*.ts',
-  'daemon/{ffi,fsio,legs,runtime,uring,worker}/**/*.ts',
+  'daemon/{engine,legs,service/commands,host/data-path,host/files}/**/*.ts',
+  'daemon/devices/*.ts',
+  'daemon/devices/!(monitoring)/*.ts',
 ];
 
 const syncFsCalls = `/^(${Object.keys(fs)

@@ -1,7 +1,7 @@
 /** Asks the daemon which of its devices uses a file, disk or export as a leg. */
 import type { StatusReport } from '../../core/control/status.ts';
 import type { CommandContext } from './context.ts';
-import { tryRealpath } from '../../daemon/os/try-read.ts';
+import { tryRealpath } from '../../daemon/host/os/try-read.ts';
 
 interface LegUser {
   readonly device: StatusReport['devices'][number];

@@ -13,7 +13,7 @@ export async function findStoppedMirrors(): Promise<{
   readonly mirrors: readonly StoppedMirror[];
   readonly lines: readonly string[];
 }> {
-  const { glanceAtDisks } = await import('../../daemon/tools/scan.ts');
+  const { glanceAtDisks } = await import('../local/tools/scan.ts');
   const { mirrors: found, silent } = await glanceAtDisks();
   const mirrors = found.map(({ name, currentLegs: legs, unsearched }, i) => {
     const isNameTaken = found.slice(0, i).some((other) => other.name === name);

@@ -126,7 +126,7 @@ async function assembleAll(
   places: readonly string[],
   options: AssembleOptions,
 ): Promise<void> {
-  const { scanForMirrors } = await import('../../daemon/tools/scan.ts');
+  const { scanForMirrors } = await import('../local/tools/scan.ts');
   const users = await listLegUsers(context);
   const attached = users.flatMap(({ device }) => device.attached);
   const { mirrors, unreadable } = await scanForMirrors(places, attached);

@@ -1,4 +1,4 @@
-// `dmio backup` writes a snapshot of a device to a directory as a raw image (daemon/transfer).
+// `dmio backup` writes a snapshot of a device to a directory as a raw image (cli/local/transfer).
 
 import { statSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
@@ -107,7 +107,7 @@ export function addBackup(program: Command): void {
 }
 
 async function listBackups(context: CommandContext, directory: string): Promise<void> {
-  const catalog = await import('../../daemon/transfer/catalog.ts');
+  const catalog = await import('../local/transfer/catalog.ts');
   const warnings: string[] = [];
   const backups = await catalog.listBackups(directory, (warning) => warnings.push(warning));
   context.print({ directory, backups, warnings }, formatBackupList(directory, backups));
@@ -115,7 +115,7 @@ async function listBackups(context: CommandContext, directory: string): Promise<
 }
 
 async function setHold(context: CommandContext, path: string, isHeld: boolean): Promise<void> {
-  const catalog = await import('../../daemon/transfer/catalog.ts');
+  const catalog = await import('../local/transfer/catalog.ts');
   const backup = await catalog.setHold(path, isHeld);
   context.print(backup, [`${isHeld ? 'held' : 'released'} ${backup.image}`]);
 }
@@ -135,7 +135,7 @@ async function runBackup(
     return;
   }
   if (options.forget === true) return forgetTransfer(context, tracked);
-  const { backUp } = await import('../../daemon/transfer/backup.ts');
+  const { backUp } = await import('../local/transfer/backup.ts');
   const warnings: string[] = [];
   await trackTransfer(context, tracked, async (tracker) => {
     const mountPoint = await checkMounted(context, name, directory);

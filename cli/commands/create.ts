@@ -182,7 +182,7 @@ async function create(
     // a needless shrink.
     const refusal = error instanceof ControlError ? error.refusal : undefined;
     if (shrink !== true || refusal?.code !== 'filesystem-too-large') throw error;
-    const { shrinkFilesystem } = await import('../../daemon/tools/shrink.ts');
+    const { shrinkFilesystem } = await import('../local/tools/shrink.ts');
     shrinkFilesystem(refusal.leg, refusal.sizeBytes);
     lines.push(`shrank the filesystem on ${refusal.leg} to ${formatBytes(refusal.sizeBytes)}`);
     return context.call('create', args);

@@ -13,7 +13,7 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../client/context.ts';
 import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
 import { unmountSnapshotsOn } from './snapshot-mount.ts';
-import { runProgramSync } from '../../daemon/os/programs.ts';
+import { runProgramSync } from '../../daemon/host/os/programs.ts';
 
 /**
  * Delay between attempts with `--unmount`. Retries are needed at shutdown, when the processes that
@@ -236,7 +236,7 @@ async function unmountAndDetach(
  * @throws ControlError with code `busy` at the deadline, or soon if another mount namespace is the cause
  */
 async function waitForHolders(device: string, deadlineMs: number): Promise<void> {
-  const { findMountHolders } = await import('../../daemon/os/mount-holders.ts');
+  const { findMountHolders } = await import('../../daemon/host/os/mount-holders.ts');
   const startMs = performance.now();
   for (;;) {
     const { inOtherNamespaces, withOpenFiles } = findMountHolders(`/sys/block/${basename(device)}`);

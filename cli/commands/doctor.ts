@@ -34,7 +34,7 @@ export function addDoctor(program: Command): void {
     const context = new CommandContext(command);
     // Run the daemon's host checks in this process, so that they work when no daemon is running.
     // The import is dynamic to keep the other commands fast to start.
-    const { runHostChecks, checkMemoryProtection } = await import('../../daemon/tools/doctor.ts');
+    const { runHostChecks, checkMemoryProtection } = await import('../local/tools/doctor.ts');
     const daemon = await checkDaemon(context);
     const checks = [
       ...(await runHostChecks(options.installLvmFilter === true)),

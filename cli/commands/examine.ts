@@ -37,7 +37,7 @@ export function addExamine(program: Command): void {
   command.action(async (legArg: string) => {
     const context = new CommandContext(command);
     const leg = resolveLegPath(legArg);
-    const { examineLeg } = await import('../../daemon/tools/examine.ts');
+    const { examineLeg } = await import('../local/tools/examine.ts');
     const { description, facts, legs, problem } = await examineLeg(leg);
     const heading = ['', 'Leg states recorded in this superblock:'];
     const lines = [...formatColumns(facts), ...heading, ...formatColumns(legs, '  ')];

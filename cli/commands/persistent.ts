@@ -6,8 +6,8 @@
 import { accessSync, constants, existsSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { ControlError, getErrorMessage } from '../../core/control/error.ts';
 import { DEFAULT_CONTROL_SOCKET } from '../client/context.ts';
-import { runProgramSync } from '../../daemon/os/programs.ts';
-import { tryReadDir } from '../../daemon/os/try-read.ts';
+import { runProgramSync } from '../../daemon/host/os/programs.ts';
+import { tryReadDir } from '../../daemon/host/os/try-read.ts';
 
 /** The directory of the unit's environment files, which are named after the devices. */
 const SETTINGS_DIR = '/etc/dmiod/attach';

@@ -1,6 +1,6 @@
 /*
  * `dmio restore` and `dmio replicate`, the two commands that overwrite a device: one from a backup
- * image, the other from a snapshot of another dmiod. The work is done in daemon/transfer.
+ * image, the other from a snapshot of another dmiod. The work is done in cli/local/transfer.
  */
 
 import { rm } from 'node:fs/promises';
@@ -164,8 +164,8 @@ async function runRestore(
   options: ReceiveOptions,
 ): Promise<void> {
   const startMs = Date.now();
-  const { BackupImage } = await import('../../daemon/transfer/image.ts');
-  const { checkImage, restore } = await import('../../daemon/transfer/restore.ts');
+  const { BackupImage } = await import('../local/transfer/image.ts');
+  const { checkImage, restore } = await import('../local/transfer/restore.ts');
   const image = await BackupImage.open(path);
   const daemon = context.connect();
   try {
@@ -215,8 +215,8 @@ async function runReplicate(
   }
   if (options.forget === true) return forgetTransfer(context, tracked);
   const startMs = Date.now();
-  const { NbdSource, parseSourceUri } = await import('../../daemon/transfer/nbd-source.ts');
-  const { replicate } = await import('../../daemon/transfer/replicate.ts');
+  const { NbdSource, parseSourceUri } = await import('../local/transfer/nbd-source.ts');
+  const { replicate } = await import('../local/transfer/replicate.ts');
   const uri = parseSourceUri(uriText);
   await trackTransfer(context, tracked, async (tracker) => {
     const source = await NbdSource.open(uri);
@@ -298,7 +298,7 @@ async function withNewDevice<T>(
 ): Promise<T> {
   const { sizeBytes, settings } = source;
   const mirror = options.mirror?.map(resolveLegPath) ?? [];
-  const { areLocalFiles, checkLegSpace } = await import('../../daemon/transfer/leg-space.ts');
+  const { areLocalFiles, checkLegSpace } = await import('../local/transfer/leg-space.ts');
   const snapshotSpace = (await areLocalFiles(mirror))
     ? chooseThinStoreBytes(sizeBytes, 0)
     : chooseStoreBytes(sizeBytes);

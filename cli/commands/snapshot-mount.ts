@@ -1,4 +1,4 @@
-// `dmio snapshot mount` and `unmount`. daemon/mount does the work, and needs no daemon for an image.
+// `dmio snapshot mount` and `unmount`. cli/local/mount does the work, and needs no daemon for an image.
 
 import type { Command } from 'commander';
 import { ControlError, getErrorMessage } from '../../core/control/error.ts';
@@ -9,7 +9,7 @@ import { findCheckpoint, type Target } from '../client/checkpoints.ts';
 import { CommandContext, withExample } from '../client/context.ts';
 
 /** The import is dynamic to keep the other commands fast to start. */
-const loadMounts = () => import('../../daemon/mount/mount.ts');
+const loadMounts = () => import('../local/mount/mount.ts');
 
 /** Registers `mount` below `dmio snapshot`. */
 export function addSnapshotMount(parent: Command): void {

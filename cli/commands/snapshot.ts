@@ -28,7 +28,7 @@ import {
 } from '../format/snapshots.ts';
 import { addRetentionOptions } from './snapshot-options.ts';
 import { addSnapshotMount, addSnapshotUnmount, explainMounted } from './snapshot-mount.ts';
-import { runProgramSync } from '../../daemon/os/programs.ts';
+import { runProgramSync } from '../../daemon/host/os/programs.ts';
 
 const SYNC_TIMEOUT_MS = 120_000;
 const REPORT_TIMEOUT_MS = 30_000;

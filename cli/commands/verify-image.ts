@@ -36,7 +36,7 @@ export async function verifyImage(context: CommandContext, path: string): Promis
  *   `no-snapshot` if there is none
  */
 export async function verifyDirectory(context: CommandContext, directory: string): Promise<void> {
-  const { listImagePaths } = await import('../../daemon/transfer/catalog.ts');
+  const { listImagePaths } = await import('../local/transfer/catalog.ts');
   const results = [];
   for (const image of await listImagePaths(directory)) {
     try {
@@ -68,7 +68,7 @@ export async function verifyDirectory(context: CommandContext, directory: string
 }
 
 async function checkImage(context: CommandContext, pathOrLink: string) {
-  const { BackupImage } = await import('../../daemon/transfer/image.ts');
+  const { BackupImage } = await import('../local/transfer/image.ts');
   const image = await BackupImage.open(pathOrLink);
   const { path, sizeBytes, missing } = image;
   const line = shouldShowProgress(context) ? new ProgressLine() : null;

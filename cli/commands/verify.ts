@@ -56,9 +56,9 @@ export function addVerify(program: Command): void {
     const leg = resolveLegPath(legArg);
     if ((await stat(leg).catch(() => null))?.isDirectory() === true)
       return verifyDirectory(context, leg);
-    const images = await import('../../daemon/transfer/image.ts');
+    const images = await import('../local/transfer/image.ts');
     if (images.isBackupImage(images.resolveImage(leg))) return verifyImage(context, leg);
-    const { verifyLeg } = await import('../../daemon/tools/verify.ts');
+    const { verifyLeg } = await import('../local/tools/verify.ts');
     const line = shouldShowProgress(context) ? new ProgressLine() : null;
     const report = await verifyLeg(leg, (done, total) => {
       line?.show(

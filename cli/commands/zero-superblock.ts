@@ -44,7 +44,7 @@ export function addZeroSuperblock(program: Command): void {
       const hint = `Remove the leg with dmio leg remove, or the device with: dmio remove ${shellQuote(user)}`;
       throw new ControlError('busy', `${leg} is in use as a leg of ${user}. ${hint}`);
     }
-    const { zeroSuperblock } = await import('../../daemon/tools/zero-superblock.ts');
+    const { zeroSuperblock } = await import('../local/tools/zero-superblock.ts');
     const mirror = await zeroSuperblock(leg, force === true);
     const owner = mirror === null ? '' : ` of mirror ${mirror}`;
     context.print({ leg, mirror }, [

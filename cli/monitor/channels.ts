@@ -6,7 +6,7 @@
 import { hostname } from 'node:os';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { formatMail, type Alert } from './alerts.ts';
-import { runProgram } from '../../daemon/os/programs.ts';
+import { runProgram } from '../../daemon/host/os/programs.ts';
 import { existsSync, readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';

@@ -6,8 +6,8 @@
  */
 import { resolve } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { findMountPoint, parseMounts, type Mount } from '../../daemon/os/mounts.ts';
-import { tryReadFile } from '../../daemon/os/try-read.ts';
+import { findMountPoint, parseMounts, type Mount } from '../../daemon/host/os/mounts.ts';
+import { tryReadFile } from '../../daemon/host/os/try-read.ts';
 
 const POLL_MS = 1000;
 

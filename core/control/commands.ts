@@ -1,7 +1,7 @@
 /**
  * Declares each command of the control protocol (messages.ts) once: its arguments, its result, the
  * devices that accept it, and its lock. The types of the clients and of the handlers in
- * daemon/commands derive from this table, and the daemon's dispatcher enforces it.
+ * daemon/service/commands derive from this table, and the daemon's dispatcher enforces it.
  *
  * Most commands correspond to the `dmio` subcommand of the same name. The argument `name` is the
  * name of a device, and omitting an optional name selects all devices. A command accepts an existing

@@ -319,7 +319,7 @@ export interface ListReport {
   }[];
 }
 
-/** What keeps the daemon running when the host is out of memory (daemon/os/memory-lock.ts). */
+/** What keeps the daemon running when the host is out of memory (daemon/host/os/memory-lock.ts). */
 export interface MemoryProtection {
   /** The size of the code that is locked in memory, or 0 if it could not be locked. */
   readonly lockedBytes: number;
@@ -328,7 +328,7 @@ export interface MemoryProtection {
   /** True if the cgroup has a memory.min, with which a new daemon can start. */
   readonly hasReserve: boolean;
   readonly canBeOomKilled: boolean;
-  /** False if an attached device lacks a kernel setting that the daemon has made (daemon/attach/queue.ts). */
+  /** False if an attached device lacks a kernel setting that the daemon has made (daemon/nbd/attach/queue.ts). */
   readonly isWritebackProtected: boolean;
 }
 

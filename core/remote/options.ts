@@ -10,7 +10,7 @@ import type { RemoteLink } from './link.ts';
 import type { SavedFingerprint } from './fingerprints.ts';
 
 /**
- * Opens connections for the device and waits for lost ones to end. daemon/remote implements this
+ * Opens connections for the device and waits for lost ones to end. daemon/nbd/remote implements this
  * with sockets.
  */
 export interface RemoteConnector {

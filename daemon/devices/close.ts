@@ -12,10 +12,10 @@ import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { RemoveReport } from '../../core/control/status.ts';
 import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
-import { describeError } from '../os/system-error.ts';
+import { describeError } from '../host/os/system-error.ts';
 import type { Device } from './device.ts';
 import { NameLockedError } from './name-lock.ts';
-import { withTimeout } from '../os/timing.ts';
+import { withTimeout } from '../host/os/timing.ts';
 
 /** How long `close` waits after the final flush for timed-out leg requests to complete. */
 const RELEASE_TIMEOUT_MS = 2000;

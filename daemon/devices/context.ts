@@ -8,10 +8,10 @@ import type { LegStatus } from '../../core/control/status.ts';
 import type { TargetEnvironment } from '../../core/target/target.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
-import type { EngineName } from '../uring/select-engine.ts';
+import type { EngineName } from '../engine/uring/select-engine.ts';
 import type { StateStore } from '../state/store.ts';
-import type { ReAddPolicy } from '../membership/auto-re-add.ts';
-import type { AccessRules } from '../net/access.ts';
+import type { ReAddPolicy } from './membership/auto-re-add.ts';
+import type { AccessRules } from '../nbd/server/access.ts';
 import type { ServingState } from './peer-messages.ts';
 
 export interface ForwardingHost {

@@ -10,7 +10,7 @@ import { getImageSectors } from '../../core/mirror/format/superblock.ts';
 import { ControlError, EXIT } from '../../core/control/error.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
-import { describeError, toErrorInfo } from '../os/system-error.ts';
+import { describeError, toErrorInfo } from '../host/os/system-error.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { withDefaults } from '../../core/control/options.ts';

@@ -18,20 +18,20 @@ import { TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { hasTransmissionFlag } from '../../core/remote/capabilities.ts';
 import { OpenLegs } from '../legs/open-legs.ts';
-import { describeError } from '../os/system-error.ts';
-import type { NbdConnection } from '../remote/connect.ts';
-import type { Runner } from '../runtime/runner.ts';
+import { describeError } from '../host/os/system-error.ts';
+import type { NbdConnection } from '../nbd/remote/connect.ts';
+import type { Runner } from '../engine/running-device/runner.ts';
 import type {
   DeviceDefinition,
   DeviceRecordWriter,
   ForwardRecord,
 } from '../state/device-record.ts';
-import { createForwardSpec } from '../spec/spec.ts';
+import { createForwardSpec } from '../state/spec/spec.ts';
 import type { DeviceContext, ForwardingHost } from './context.ts';
 import { ask, type HostState, type ServingState } from './peer-messages.ts';
-import { getHostName } from '../remote/peers.ts';
+import { getHostName } from '../nbd/remote/peers.ts';
 import { buildOptions, parseOptions, type GivenOptions } from '../../core/control/options.ts';
-import { withTimeout } from '../os/timing.ts';
+import { withTimeout } from '../host/os/timing.ts';
 
 const MIN_RETRY_MS = 5;
 const MAX_RETRY_MS = 1000;

@@ -14,12 +14,12 @@ import { assert } from '../../core/base/assert.ts';
 import { validateDeviceName } from '../../core/control/name.ts';
 import { formatPeerUri, parseNbdUri, parsePeerUri } from '../../core/nbd/uri.ts';
 import { UNREACHABLE_WRITER_NUMBER } from '../../core/nbd/writer.ts';
-import { describeError } from '../os/system-error.ts';
-import { connectNbd, type NbdConnection } from '../remote/connect.ts';
-import { getConnectTimeoutMs } from '../remote/dialer.ts';
-import { getHostName, isPeerName, requirePeers } from '../remote/peers.ts';
+import { describeError } from '../host/os/system-error.ts';
+import { connectNbd, type NbdConnection } from '../nbd/remote/connect.ts';
+import { getConnectTimeoutMs } from '../nbd/remote/dialer.ts';
+import { getHostName, isPeerName, requirePeers } from '../nbd/remote/peers.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import { accessRulesSchema } from '../net/access.ts';
+import { accessRulesSchema } from '../nbd/server/access.ts';
 import { historySchema } from '../state/incident-log.ts';
 import { entriesSchema } from '../state/transfer-log.ts';
 import { markSchema, VERSION_FIELDS } from '../state/outdated-marks.ts';
@@ -60,7 +60,7 @@ const requestSchema = z.discriminatedUnion('action', [
   /** Asks the serving host to continue without the export of `host`. */
   z.object({ action: z.literal('stopping'), host }),
 
-  // These manage the parts of a volume (commands/volumes.ts).
+  // These manage the parts of a volume (daemon/service/commands/volumes.ts).
   z.object({ action: z.literal('volume') }),
   z.object({ action: z.literal('forward'), host }),
   z.object({ action: z.literal('remove'), force: z.boolean() }),

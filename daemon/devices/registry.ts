@@ -9,7 +9,7 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceDefinition, DeviceRecord } from '../state/device-record.ts';
 import { Device } from './device.ts';
 import { FailedDevice } from './failed-device.ts';
-import { withLegs } from '../spec/spec.ts';
+import { withLegs } from '../state/spec/spec.ts';
 
 type Entry = Device | FailedDevice;
 

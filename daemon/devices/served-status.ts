@@ -3,7 +3,7 @@ import { sortWorstFirst } from '../../core/control/conditions.ts';
 import { advise } from '../../core/control/device-text.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { Advice, Condition, DeviceStatus } from '../../core/control/status.ts';
-import { describeError } from '../os/system-error.ts';
+import { describeError } from '../host/os/system-error.ts';
 import type { Forwarding } from './forwarding.ts';
 import { ask } from './peer-messages.ts';
 

@@ -3,10 +3,10 @@ import { withDefaults } from '../../core/control/options.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { parsePeerUri } from '../../core/nbd/uri.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import { describeError } from '../os/system-error.ts';
-import { withTimeout } from '../os/timing.ts';
-import type { ReportedLeg } from '../runtime/rpc-legs.ts';
-import type { Runner } from '../runtime/runner.ts';
+import { describeError } from '../host/os/system-error.ts';
+import { withTimeout } from '../host/os/timing.ts';
+import type { ReportedLeg } from '../engine/running-device/rpc-legs.ts';
+import type { Runner } from '../engine/running-device/runner.ts';
 import type { DeviceDefinition } from '../state/device-record.ts';
 import { ask } from './peer-messages.ts';
 

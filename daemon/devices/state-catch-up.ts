@@ -9,7 +9,7 @@
 import type { Log } from '../../core/base/ports.ts';
 import type { CommonSuperblock } from '../../core/mirror/format/superblock.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import type { Runner } from '../runtime/runner.ts';
+import type { Runner } from '../engine/running-device/runner.ts';
 import { hasLeftPath } from '../state/atomic-file.ts';
 import { CATCH_UP_MS } from '../state/copies.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';

@@ -6,7 +6,7 @@
  * covered by a mount. Only one call is in flight, so that a hung system disk occupies only one thread.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
-import { describeError } from '../os/system-error.ts';
+import { describeError } from '../host/os/system-error.ts';
 import { CATCH_UP_MS } from '../state/copies.ts';
 import type { StateStore } from '../state/store.ts';
 import type { DeviceManager } from './manager.ts';

@@ -9,8 +9,8 @@ import { promisify } from 'node:util';
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import { formatBytes, sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { openErrorToControlError } from '../fsio/classify-open-error.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
+import { openErrorToControlError } from '../host/files/classify-open-error.ts';
+import type { FileDevice } from '../host/files/file-device.ts';
 import { preallocateFile } from './preallocate.ts';
 
 export interface FileGrowth {

@@ -1,5 +1,5 @@
 /** Runs `blkid -p` of util-linux, which identifies filesystems, partition tables, RAID members and volumes. */
-import { findProgram, runProgram } from '../os/programs.ts';
+import { findProgram, runProgram } from '../host/os/programs.ts';
 
 /** The tags that blkid prints, such as TYPE, USAGE, UUID and PTTYPE. */
 export type BlkidTags = ReadonlyMap<string, string>;

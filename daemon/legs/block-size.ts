@@ -9,7 +9,7 @@
  */
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { FileDevice } from '../fsio/file-device.ts';
+import { FileDevice } from '../host/files/file-device.ts';
 import type { OpenLegs } from './open-legs.ts';
 
 /**

@@ -15,13 +15,13 @@ import { REQ_OP } from '../../core/block/op.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { locateSuperblocks, SUPERBLOCK_SECTORS } from '../../core/mirror/format/layout.ts';
 import { getContentTag, setContentTag } from '../../core/mirror/format/superblock.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
-import { openFileDevice } from '../fsio/open-file.ts';
-import { describeError } from '../os/system-error.ts';
+import type { FileDevice } from '../host/files/file-device.ts';
+import { openFileDevice } from '../host/files/open-file.ts';
+import { describeError } from '../host/os/system-error.ts';
 import { runBlkid } from './blkid.ts';
-import { findMetadataEnd } from './metadata.ts';
+import { findMetadataEnd } from './metadata-io.ts';
 import { readSectors, submitOneRequest } from './sector-io.ts';
-import { withTimeout } from '../os/timing.ts';
+import { withTimeout } from '../host/os/timing.ts';
 
 /** The longest time that a command waits for a tag, because a disk that is given up may be hung. */
 const TAG_TIMEOUT_MS = 4000;

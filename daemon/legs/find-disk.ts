@@ -12,12 +12,12 @@ import { join } from 'node:path';
 import type { Loop } from '../../core/block/loop.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
-import { formatDeviceNumber, hasMedium } from '../fsio/block-device-info.ts';
+import { formatDeviceNumber, hasMedium } from '../host/files/block-device-info.ts';
 import { readPathIdentity } from './identity.ts';
-import { openFileDevice } from '../fsio/open-file.ts';
-import { describeError } from '../os/system-error.ts';
-import { tryReadFile } from '../os/try-read.ts';
-import { readLegsMetadata } from './metadata.ts';
+import { openFileDevice } from '../host/files/open-file.ts';
+import { describeError } from '../host/os/system-error.ts';
+import { tryReadFile } from '../host/os/try-read.ts';
+import { readLegsMetadata } from './metadata-io.ts';
 import { LegTimeouts } from './timeouts.ts';
 
 const LINK_DIR = '/dev/disk/by-id';

@@ -13,7 +13,7 @@ import { isHole } from './holes.ts';
 import { SUPERBLOCK_SECTORS, UNIT_SECTORS } from '../../core/mirror/format/layout.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { isZero } from '../../core/mirror/background/compare-bytes.ts';
-import { findMetadataEnd, readLegsMetadata } from './metadata.ts';
+import { findMetadataEnd, readLegsMetadata } from './metadata-io.ts';
 import { readRange } from './sector-io.ts';
 
 const CHUNK_SECTORS = sectorsFloor(2 ** 20);

@@ -11,13 +11,13 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { chooseMetadataEnd, computeGrownCapacity } from '../../core/mirror/format/layout.ts';
-import { readDiskSectors } from '../fsio/block-device-info.ts';
-import { FileDevice } from '../fsio/file-device.ts';
+import { readDiskSectors } from '../host/files/block-device-info.ts';
+import { FileDevice } from '../host/files/file-device.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateStore } from '../state/store.ts';
 import { canExtend } from './extendable.ts';
 import type { OpenLegs } from './open-legs.ts';
-import { withTimeout } from '../os/timing.ts';
+import { withTimeout } from '../host/os/timing.ts';
 
 /** Limits the wait for a leg's size, because a hung filesystem never answers. */
 const SIZE_QUERY_TIMEOUT_MS = 1000;

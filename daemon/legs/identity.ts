@@ -9,10 +9,10 @@
 import { fstat as fstatCallback, statSync, type BigIntStats } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { promisify } from 'node:util';
-import { RemoteLeg } from '../remote/leg.ts';
+import { RemoteLeg } from '../nbd/remote/leg.ts';
 import type { LegDevice } from './open-leg.ts';
-import { formatDeviceNumber } from '../fsio/block-device-info.ts';
-import { tryReadFile } from '../os/try-read.ts';
+import { formatDeviceNumber } from '../host/files/block-device-info.ts';
+import { tryReadFile } from '../host/os/try-read.ts';
 
 const fstat = promisify(fstatCallback);
 

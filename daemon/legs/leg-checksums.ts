@@ -23,7 +23,7 @@ import {
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT } from '../../core/mirror/checksums/table.ts';
 import { isZero } from '../../core/mirror/background/compare-bytes.ts';
 import { readRange } from './sector-io.ts';
-import { readLegDump } from './metadata.ts';
+import { readLegDump } from './metadata-io.ts';
 
 interface VerifyResult {
   /** The number of bytes that match a checksum, or that are known to be corrupt. */

@@ -8,9 +8,9 @@ import { basename, dirname, isAbsolute, join, resolve } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { isUuid } from '../../core/mirror/format/bytes.ts';
-import { openErrorToControlError } from '../fsio/classify-open-error.ts';
-import { checkDistinctFiles } from '../fsio/open-file.ts';
-import { checkDistinctExports } from '../remote/leg.ts';
+import { openErrorToControlError } from '../host/files/classify-open-error.ts';
+import { checkDistinctFiles } from '../host/files/open-file.ts';
+import { checkDistinctExports } from '../nbd/remote/leg.ts';
 import { readPathIdentity } from './identity.ts';
 
 /** The kernel's limit on symbolic links in one path lookup (MAXSYMLINKS). */

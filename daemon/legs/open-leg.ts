@@ -12,12 +12,12 @@ import type { Loop } from '../../core/block/loop.ts';
 import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
 import { parseNbdUri } from '../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../core/nbd/writer.ts';
-import { openFileDevice } from '../fsio/open-file.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
-import { openRemoteLeg, type RemoteLeg, type RemoteLegSpec } from '../remote/leg.ts';
-import type { Storage } from '../os/filesystem.ts';
-import { getErrorCode } from '../os/system-error.ts';
-import { NODE_CLOCK } from '../os/timing.ts';
+import { openFileDevice } from '../host/files/open-file.ts';
+import type { FileDevice } from '../host/files/file-device.ts';
+import { openRemoteLeg, type RemoteLeg, type RemoteLegSpec } from '../nbd/remote/leg.ts';
+import type { Storage } from '../host/os/filesystem.ts';
+import { getErrorCode } from '../host/os/system-error.ts';
+import { NODE_CLOCK } from '../host/os/timing.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
 export type LegDevice = FileDevice | RemoteLeg;
@@ -37,7 +37,7 @@ export interface LegHandle {
   readonly fd: number;
   /**
    * Additional open file descriptions of the same file, for flushes. See
-   * daemon/uring/sync-batcher.ts.
+   * daemon/engine/uring/sync-batcher.ts.
    */
   readonly syncFds: readonly number[];
   readonly direct: boolean;

@@ -25,12 +25,12 @@ import {
   type WriterRequest,
 } from '../../core/nbd/writer.ts';
 import type { WriteStamp } from '../state/device-record.ts';
-import { FileDevice } from '../fsio/file-device.ts';
-import { OpenError } from '../fsio/open-error.ts';
-import { describeError } from '../os/system-error.ts';
-import { RemoteLeg } from '../remote/leg.ts';
+import { FileDevice } from '../host/files/file-device.ts';
+import { OpenError } from '../host/files/open-error.ts';
+import { describeError } from '../host/os/system-error.ts';
+import { RemoteLeg } from '../nbd/remote/leg.ts';
 import { AbsentDevice } from './absent-device.ts';
-import { openErrorToControlError } from '../fsio/classify-open-error.ts';
+import { openErrorToControlError } from '../host/files/classify-open-error.ts';
 import { readPersistentKey } from './identity.ts';
 import { pathMayExist, openLeg } from './open-leg.ts';
 import type { LegDevice, LegHandle, OpenLegOptions } from './open-leg.ts';

@@ -1,8 +1,12 @@
 /** Decides what it means if a leg cannot be opened, which depends on why the leg is being opened. */
 import { isLegUri } from '../../core/control/leg-name.ts';
-import { isLegUnavailable, isLegUnreachable, isLegUnusable } from '../fsio/classify-open-error.ts';
-import { validateNewLegPath } from '../fsio/open-file.ts';
-import { OpenError } from '../fsio/open-error.ts';
+import {
+  isLegUnavailable,
+  isLegUnreachable,
+  isLegUnusable,
+} from '../host/files/classify-open-error.ts';
+import { validateNewLegPath } from '../host/files/open-file.ts';
+import { OpenError } from '../host/files/open-error.ts';
 
 /** Every leg must open: for a new device or leg, and for any device that is not a mirror. */
 export interface RequireAll {

@@ -5,8 +5,8 @@ import { stat, statfs } from 'node:fs/promises';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { FileDevice } from '../fsio/file-device.ts';
-import { FALLOC_FL } from '../os/syscalls.ts';
+import { FileDevice } from '../host/files/file-device.ts';
+import { FALLOC_FL } from '../host/os/syscalls.ts';
 import type { OpenLegs } from './open-legs.ts';
 
 /** The unit of `st_blocks` (stat(2)). */

@@ -6,11 +6,11 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { locateBitmap, computeMinLegSectors } from '../../core/mirror/format/layout.ts';
-import { openErrorToControlError } from '../fsio/classify-open-error.ts';
-import { FileDevice } from '../fsio/file-device.ts';
-import { OpenError } from '../fsio/open-error.ts';
-import { countSpecRegions } from '../spec/geometry.ts';
-import type { MirrorSpec } from '../spec/spec.ts';
+import { openErrorToControlError } from '../host/files/classify-open-error.ts';
+import { FileDevice } from '../host/files/file-device.ts';
+import { OpenError } from '../host/files/open-error.ts';
+import { countSpecRegions } from '../state/spec/geometry.ts';
+import type { MirrorSpec } from '../state/spec/spec.ts';
 import type { OpenLegs } from './open-legs.ts';
 
 /**

@@ -21,8 +21,8 @@ import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
-import { FileDevice, type CallTimeouts } from '../fsio/file-device.ts';
-import { OpenError } from '../fsio/open-error.ts';
+import { FileDevice, type CallTimeouts } from '../host/files/file-device.ts';
+import { OpenError } from '../host/files/open-error.ts';
 import { ProxyBlockDevice, submitBlockCommand, type BlockResult } from './proxy-device.ts';
 
 /**

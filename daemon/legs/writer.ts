@@ -9,10 +9,10 @@ import { randomBytes } from 'node:crypto';
 import type { Log } from '../../core/base/ports.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
-import { describeError } from '../os/system-error.ts';
-import { releaseExport } from '../remote/leg.ts';
+import { describeError } from '../host/os/system-error.ts';
+import { releaseExport } from '../nbd/remote/leg.ts';
 import type { RecordedWriter } from '../state/device-record.ts';
-import { getHostName } from '../remote/peers.ts';
+import { getHostName } from '../nbd/remote/peers.ts';
 
 export type MirrorWriter = Writer & RecordedWriter;
 

@@ -7,9 +7,9 @@
  */
 import { existsSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { getAttachStatePath } from '../attach/attach-state.ts';
-import { writeVolatileJson } from '../os/state-reader.ts';
-import { tryReadFile } from '../os/try-read.ts';
+import { getAttachStatePath } from '../nbd/attach/attach-state.ts';
+import { writeVolatileJson } from '../host/os/state-reader.ts';
+import { tryReadFile } from '../host/os/try-read.ts';
 import { parseJson } from '../../core/control/reply.ts';
 
 /** The fallback configuration in the runtime directory. */

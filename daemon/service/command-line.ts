@@ -12,28 +12,32 @@ import {
 } from '../../core/control/error.ts';
 import { VERSION } from '../../core/control/version.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { DEFAULT_CONFIG_FILE, loadConfig, parseConfig, readConfigText } from '../config/load.ts';
-import { validateMetricsHost } from '../config/network.ts';
-import { toPeers } from '../config/peers.ts';
-import { LOG_LEVELS, type LogLevel } from '../log/levels.ts';
-import type { Config } from '../config/schema.ts';
+import { DEFAULT_CONFIG_FILE, loadConfig, parseConfig, readConfigText } from './config/load.ts';
+import { validateMetricsHost } from './config/network.ts';
+import { toPeers } from './config/peers.ts';
+import { LOG_LEVELS, type LogLevel } from '../host/log/levels.ts';
+import type { Config } from './config/schema.ts';
 import { AcceptedConfig } from './accepted-config.ts';
 import { Daemon, toNetworkSettings } from './daemon.ts';
 import type { DaemonSettings } from './daemon.ts';
-import { chooseLegWaitMs } from '../startup/late-disks.ts';
-import { DEFAULT_RE_ADD_POLICY } from '../membership/auto-re-add.ts';
-import { LISTEN_FORMAT, parseListenAddress, takeListenFds } from '../net/listen.ts';
-import { consumeIoFlusherEnv } from '../os/io-flusher.ts';
-import { lockCode } from '../os/memory-lock.ts';
-import { openLog } from '../log/log.ts';
-import { METRICS_FORMAT, parseMetricsAddress, type MetricsAddress } from '../monitoring/metrics.ts';
-import type { ListenAddress } from '../net/address.ts';
-import { pingThreads } from '../worker/threads.ts';
-import { openNotifier } from '../os/sd-notify.ts';
+import { chooseLegWaitMs } from '../devices/startup/late-disks.ts';
+import { DEFAULT_RE_ADD_POLICY } from '../devices/membership/auto-re-add.ts';
+import { LISTEN_FORMAT, parseListenAddress, takeListenFds } from '../nbd/server/listen.ts';
+import { consumeIoFlusherEnv } from '../host/os/io-flusher.ts';
+import { lockCode } from '../host/os/memory-lock.ts';
+import { openLog } from '../host/log/log.ts';
+import {
+  METRICS_FORMAT,
+  parseMetricsAddress,
+  type MetricsAddress,
+} from '../devices/monitoring/metrics.ts';
+import type { ListenAddress } from '../nbd/server/address.ts';
+import { pingThreads } from '../engine/worker/threads.ts';
+import { openNotifier } from '../host/os/sd-notify.ts';
 import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './process.ts';
-import { ENGINES, type EngineOption } from '../uring/select-engine.ts';
+import { ENGINES, type EngineOption } from '../engine/uring/select-engine.ts';
 import { reportHealth } from './systemd-status.ts';
-import { withTimeout } from '../os/timing.ts';
+import { withTimeout } from '../host/os/timing.ts';
 
 const DEFAULTS = {
   control: '/run/dmiod/control.sock',

@@ -17,13 +17,13 @@ import {
   type LegMetadata,
   type Superblock,
 } from '../../core/mirror/format/superblock.ts';
-import { checkAbsolutePath } from '../commands/create.ts';
-import { openErrorToControlError } from '../fsio/classify-open-error.ts';
+import { checkAbsolutePath } from './commands/create.ts';
+import { openErrorToControlError } from '../host/files/classify-open-error.ts';
 import { searchMetadataEnd } from '../legs/former-end.ts';
 import { isMissingOrEmpty, statLeg } from '../legs/inspect/sample.ts';
 import { isPartiallyCreated, readOneLegMetadata } from '../legs/inspect/superblocks.ts';
-import { readRemovedSuperblock } from '../legs/metadata.ts';
-import { createNodeLoop } from '../os/timing.ts';
+import { readRemovedSuperblock } from '../legs/metadata-io.ts';
+import { createNodeLoop } from '../host/os/timing.ts';
 import { openLegReadOnly } from '../legs/open-leg.ts';
 
 /** The arguments of `create`, and whether a new mirror and missing leg files may be created. */

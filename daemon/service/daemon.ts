@@ -5,75 +5,75 @@
  * socket for `dmio`, and monitoring. A device is defined by its record in the state directory.
  */
 import { dirname } from 'node:path';
-import { createNodeLoop, NODE_CLOCK } from '../os/timing.ts';
-import { NATIVE_MEMORY } from '../os/aligned-memory.ts';
+import { createNodeLoop, NODE_CLOCK } from '../host/os/timing.ts';
+import { NATIVE_MEMORY } from '../host/os/aligned-memory.ts';
 import type { ControlRequest } from '../../core/control/messages.ts';
 import { ExportTable } from '../../core/export/export-table.ts';
-import type { Config } from '../config/schema.ts';
-import { selectEngine, type EngineName, type EngineOption } from '../uring/select-engine.ts';
-import { createCommandHandler, allowOnlyStatusCommands } from '../commands/dispatch.ts';
-import { Attachments } from '../attach/attachments.ts';
-import { reconfigureNbd } from '../attach/netlink.ts';
-import { NbdSysfs } from '../attach/nbd-sysfs.ts';
-import { getAttachStatePath } from '../attach/attach-state.ts';
+import type { Config } from './config/schema.ts';
+import { selectEngine, type EngineName, type EngineOption } from '../engine/uring/select-engine.ts';
+import { createCommandHandler, allowOnlyStatusCommands } from './commands/dispatch.ts';
+import { Attachments } from '../nbd/attach/attachments.ts';
+import { reconfigureNbd } from '../nbd/attach/netlink.ts';
+import { NbdSysfs } from '../nbd/attach/nbd-sysfs.ts';
+import { getAttachStatePath } from '../nbd/attach/attach-state.ts';
 import {
   ControlServer,
   DEFAULT_CONTROL_CONNECTIONS,
   type CommandHandler,
-} from '../control/server.ts';
-import { CrashRecovery } from '../startup/crash-recovery.ts';
-import { LateDiskWatcher } from '../startup/late-disks.ts';
-import { LateLegWatcher } from '../startup/late-legs.ts';
-import { adoptNewerLegs } from '../startup/newer-legs.ts';
-import { IncomingTransfers } from '../snapshots/incoming.ts';
+} from './control/server.ts';
+import { CrashRecovery } from '../devices/startup/crash-recovery.ts';
+import { LateDiskWatcher } from '../devices/startup/late-disks.ts';
+import { LateLegWatcher } from '../devices/startup/late-legs.ts';
+import { adoptNewerLegs } from '../devices/startup/newer-legs.ts';
+import { IncomingTransfers } from '../devices/snapshots/incoming.ts';
 import { DeviceManager } from '../devices/manager.ts';
 import { watchStateDir } from '../devices/state-watch.ts';
-import type { ReAddPolicy } from '../membership/auto-re-add.ts';
-import { StatsHistory } from '../monitoring/stats-history.ts';
+import type { ReAddPolicy } from '../devices/membership/auto-re-add.ts';
+import { StatsHistory } from '../devices/monitoring/stats-history.ts';
 import {
   DEFAULT_NETWORK,
   requiresTls,
   buildAccessPolicy,
   checkPlainTcpAllowed,
-} from '../config/network.ts';
-import { getTlsFiles, getTlsModeName, type NetworkSettings } from '../config/network.ts';
-import { formatClientUri } from '../net/listen.ts';
-import type { DaemonLog } from '../log/log.ts';
+} from './config/network.ts';
+import { getTlsFiles, getTlsModeName, type NetworkSettings } from './config/network.ts';
+import { formatClientUri } from '../nbd/server/listen.ts';
+import type { DaemonLog } from '../host/log/log.ts';
 import {
   collectMetricsPage,
   type MetricsAddress,
   type MetricsDetail,
-} from '../monitoring/metrics.ts';
-import { MetricsServer } from '../monitoring/metrics-server.ts';
-import { formatAddress } from '../net/address.ts';
-import type { ListenAddress } from '../net/address.ts';
-import { NbdServer } from '../net/server.ts';
-import { DEFAULT_SERVER_LIMITS, type ServerLimits } from '../net/limits.ts';
-import { openConnectionLedger } from '../remote/ledger.ts';
-import { loadTlsCredentials } from '../tls/credentials.ts';
-import { TlsTerminator } from '../tls/terminator.ts';
-import { setThreadLimits } from '../worker/threads.ts';
-import { withReservedFds } from '../os/reserve-fds.ts';
-import { removeStaleSocket } from '../net/unix-socket.ts';
+} from '../devices/monitoring/metrics.ts';
+import { MetricsServer } from '../devices/monitoring/metrics-server.ts';
+import { formatAddress } from '../nbd/server/address.ts';
+import type { ListenAddress } from '../nbd/server/address.ts';
+import { NbdServer } from '../nbd/server/server.ts';
+import { DEFAULT_SERVER_LIMITS, type ServerLimits } from '../nbd/server/limits.ts';
+import { openConnectionLedger } from '../nbd/remote/ledger.ts';
+import { loadTlsCredentials } from '../nbd/tls/credentials.ts';
+import { TlsTerminator } from '../nbd/tls/terminator.ts';
+import { setThreadLimits } from '../engine/worker/threads.ts';
+import { withReservedFds } from '../host/os/reserve-fds.ts';
+import { removeStaleSocket } from '../nbd/server/unix-socket.ts';
 import { StateStore } from '../state/store.ts';
 import type { LoadedRecord } from '../state/store.ts';
-import { describeError } from '../os/system-error.ts';
+import { describeError } from '../host/os/system-error.ts';
 import { isUnconfirmedKey } from '../state/leg-keys.ts';
 import { withChangeTimeout } from '../devices/close.ts';
-import { listenWhenAvailable } from '../net/listener.ts';
-import { findOwnClients, startConcurrently } from '../startup/start-order.ts';
-import { restoreDevice, retryStart } from '../startup/restart.ts';
-import { Handover } from '../handover/handover.ts';
-import { undoCreate } from '../commands/create.ts';
-import { answerPeer } from '../commands/peer-requests.ts';
-import type { Services } from '../commands/handler.ts';
-import { getPeerListenAddress, toPeers } from '../config/peers.ts';
-import { setPeers } from '../remote/peers.ts';
-import { provideSpace } from '../resize/auto-grow.ts';
-import { demoteFormerServers } from '../handover/demotion.ts';
-import type { AccessPolicy } from '../net/access.ts';
+import { listenWhenAvailable } from '../nbd/server/listener.ts';
+import { findOwnClients, startConcurrently } from '../devices/startup/start-order.ts';
+import { restoreDevice, retryStart } from '../devices/startup/restart.ts';
+import { Handover } from '../devices/handover/handover.ts';
+import { undoCreate } from './commands/create.ts';
+import { answerPeer } from './commands/peer-requests.ts';
+import type { Services } from './commands/handler.ts';
+import { getPeerListenAddress, toPeers } from './config/peers.ts';
+import { setPeers } from '../nbd/remote/peers.ts';
+import { provideSpace } from '../devices/resize/auto-grow.ts';
+import { demoteFormerServers } from '../devices/handover/demotion.ts';
+import type { AccessPolicy } from '../nbd/server/access.ts';
 import { isLegDeviceName } from '../../core/control/leg-name.ts';
-import { withdrawLegs } from '../handover/outdating.ts';
+import { withdrawLegs } from '../devices/handover/outdating.ts';
 import { saveVerifiers, takeVerifiers } from '../state/verifier-file.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */

@@ -8,7 +8,7 @@
  */
 import { EXIT } from '../../core/control/error.ts';
 import type { Daemon } from './daemon.ts';
-import type { DaemonLog } from '../log/log.ts';
+import type { DaemonLog } from '../host/log/log.ts';
 
 /**
  * Shutdown is abandoned after this long without progress, so that an unresponsive leg cannot keep

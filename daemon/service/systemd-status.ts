@@ -7,7 +7,7 @@ import {
 } from '../../core/control/redundancy.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import type { DeviceManager } from '../devices/manager.ts';
-import { describeError } from '../os/system-error.ts';
+import { describeError } from '../host/os/system-error.ts';
 
 /** Some changes raise no event, for example a dropped connection to a remote leg, so all devices are also polled. */
 const POLL_MS = 5000;

@@ -15,11 +15,11 @@ import { rm } from 'node:fs/promises';
 import { basename, dirname, join, relative } from 'node:path';
 import * as z from 'zod';
 import { parseJson } from '../../core/control/reply.ts';
-import { makeDirectory } from '../os/filesystem.ts';
-import { writeVolatileJson } from '../os/state-reader.ts';
-import { getErrorCode, toErrno } from '../os/system-error.ts';
-import { SerialQueue } from '../os/timing.ts';
-import { tryReadDir, tryReadFile } from '../os/try-read.ts';
+import { makeDirectory } from '../host/os/filesystem.ts';
+import { writeVolatileJson } from '../host/os/state-reader.ts';
+import { getErrorCode, toErrno } from '../host/os/system-error.ts';
+import { SerialQueue } from '../host/os/timing.ts';
+import { tryReadDir, tryReadFile } from '../host/os/try-read.ts';
 import { makeDirDurably, writeFileAtomic } from './atomic-file.ts';
 
 /** The interval at which a failed write to the state directory is repeated. */

@@ -3,9 +3,9 @@ import { join } from 'node:path';
 import { isDeepStrictEqual } from 'node:util';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
-import { parseStateJson, readState } from '../os/state-reader.ts';
-import { describeError, getErrorCode } from '../os/system-error.ts';
-import { SerialQueue } from '../os/timing.ts';
+import { parseStateJson, readState } from '../host/os/state-reader.ts';
+import { describeError, getErrorCode } from '../host/os/system-error.ts';
+import { SerialQueue } from '../host/os/timing.ts';
 import { isAbsent } from './atomic-file.ts';
 import { StateCopies } from './copies.ts';
 

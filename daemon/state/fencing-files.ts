@@ -6,8 +6,8 @@
 import { join } from 'node:path';
 import type * as z from 'zod';
 
-import { readStateJson } from '../os/state-reader.ts';
-import { SerialQueue } from '../os/timing.ts';
+import { readStateJson } from '../host/os/state-reader.ts';
+import { SerialQueue } from '../host/os/timing.ts';
 import { AtomicFile, isAbsent, removeFileDurably } from './atomic-file.ts';
 
 interface FileType<T> {

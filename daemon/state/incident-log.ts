@@ -10,7 +10,7 @@ import * as z from 'zod';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import type { EventData } from '../../core/control/events.ts';
 import { INCIDENT_KINDS, type DeviceHistory } from '../../core/control/status.ts';
-import { describeError } from '../os/system-error.ts';
+import { describeError } from '../host/os/system-error.ts';
 import type { StateCopies } from './copies.ts';
 import { DeviceFiles } from './device-files.ts';
 

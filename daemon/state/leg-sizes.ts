@@ -4,7 +4,7 @@
  *
  * The superblock of an enlarged disk stays at the former end, and nothing at a fixed place on the disk
  * says where that is. Searching could mean reading terabytes. udev's probe (systemd/udev/dmiod-probe)
- * and legs/metadata.ts therefore both try the sizes in this list. The list is in /etc, because udev
+ * and daemon/legs/metadata-io.ts therefore both try the sizes in this list. The list is in /etc, because udev
  * probes the disks before /var is mounted.
  *
  * A size only says where to look, so entries are never removed: a disk that has left its mirror must
@@ -12,7 +12,7 @@
  */
 import { mkdir, readdir, writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
-import { getErrorCode } from '../os/system-error.ts';
+import { getErrorCode } from '../host/os/system-error.ts';
 import { syncDir } from './atomic-file.ts';
 
 /** Returns the directory of the list. The variable lets tests keep away from the host's list. */

@@ -25,11 +25,11 @@ import {
   type CommonSuperblock,
   type Superblock,
 } from '../../core/mirror/format/superblock.ts';
-import { openFileDevice } from '../fsio/open-file.ts';
-import type { FileDevice } from '../fsio/file-device.ts';
-import { openErrorToControlError } from '../fsio/classify-open-error.ts';
-import { readState } from '../os/state-reader.ts';
-import { getErrorCode, describeError, toErrno } from '../os/system-error.ts';
+import { openFileDevice } from '../host/files/open-file.ts';
+import type { FileDevice } from '../host/files/file-device.ts';
+import { openErrorToControlError } from '../host/files/classify-open-error.ts';
+import { readState } from '../host/os/state-reader.ts';
+import { getErrorCode, describeError, toErrno } from '../host/os/system-error.ts';
 import { makeDirDurably, removeFileDurably, writeFileAtomic } from './atomic-file.ts';
 import type { StateCopies } from './copies.ts';
 

@@ -2,7 +2,7 @@
 import * as z from 'zod';
 
 import type { OutdatedMark } from '../../core/handover/outdating.ts';
-import { SerialQueue } from '../os/timing.ts';
+import { SerialQueue } from '../host/os/timing.ts';
 import { FencingFiles } from './fencing-files.ts';
 
 const id = z.string().max(64);

@@ -9,7 +9,7 @@
 import * as z from 'zod';
 
 import { UNREACHABLE_WRITER_NUMBER, type StoredOwner } from '../../core/nbd/writer.ts';
-import type { OwnerStore } from '../net/owners.ts';
+import type { OwnerStore } from '../nbd/server/owners.ts';
 import { FencingFiles } from './fencing-files.ts';
 
 const ownerSchema = z.strictObject({

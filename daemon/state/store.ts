@@ -11,7 +11,7 @@
  *     STATE/spare/NAME.json       space reserved for the next device record (atomic-file.ts)
  *     STATE/transfers/NAME.json   the last backups and replications (transfer-log.ts)
  *     STATE/incidents/NAME.json   events that still need attention (incident-log.ts)
- *     STATE/events                recent events (daemon/monitoring/event-log.ts)
+ *     STATE/events                recent events (daemon/devices/monitoring/event-log.ts)
  */
 import {
   close,
@@ -41,15 +41,15 @@ import { OwnerFiles } from './owner-files.ts';
 import { TEMPORARY_SUFFIX, hasLeftPath, makeDirDurably, syncDir } from './atomic-file.ts';
 import { isDiskError, StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
-import { makeDirectory } from '../os/filesystem.ts';
-import { describeExitedLockOwner } from '../fsio/holder.ts';
-import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
-import { readState, parseStateJson } from '../os/state-reader.ts';
-import { describeError, toErrno } from '../os/system-error.ts';
+import { makeDirectory } from '../host/os/filesystem.ts';
+import { describeExitedLockOwner } from '../host/files/holder.ts';
+import { LOCK, systemCalls, type SystemCalls } from '../host/os/syscalls.ts';
+import { readState, parseStateJson } from '../host/os/state-reader.ts';
+import { describeError, toErrno } from '../host/os/system-error.ts';
 import { access, rename, rm, utimes, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
-import { clientKeySchema } from '../net/client-key.ts';
-import type { StoredWriter, WriterStore } from '../net/client-registry.ts';
+import { clientKeySchema } from '../nbd/server/client-key.ts';
+import type { StoredWriter, WriterStore } from '../nbd/server/client-registry.ts';
 import { OutdatedMarks } from './outdated-marks.ts';
 
 const SUFFIX = '.json';
@@ -354,7 +354,7 @@ function lockStateDir(path: string, syscalls: SystemCalls): number {
   throw new ControlError('io', `state directory ${path} cannot be locked: ${errnoName(errno)}`);
 }
 
-// Stores the clients that can write to a device (net/client-registry.ts) in clients.json in the state directory. The
+// Stores the clients that can write to a device (daemon/nbd/server/client-registry.ts) in clients.json in the state directory. The
 // file is synced only if it lists a client that is not a local process, because no process survives a power cut.
 
 const fileSchema = z.strictObject({

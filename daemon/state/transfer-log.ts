@@ -20,7 +20,7 @@ import {
   type TransferEventData,
   type TransferStatus,
 } from '../../core/control/transfers.ts';
-import { describeError } from '../os/system-error.ts';
+import { describeError } from '../host/os/system-error.ts';
 import type { StateCopies } from './copies.ts';
 import { DeviceFiles } from './device-files.ts';
 

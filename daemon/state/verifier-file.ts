@@ -6,9 +6,9 @@ import * as z from 'zod';
 
 import type { Log } from '../../core/base/ports.ts';
 import type { WriteVerifiers } from '../../core/remote/write-verifiers.ts';
-import { readStateJson } from '../os/state-reader.ts';
-import { describeError } from '../os/system-error.ts';
-import { withTimeout } from '../os/timing.ts';
+import { readStateJson } from '../host/os/state-reader.ts';
+import { describeError } from '../host/os/system-error.ts';
+import { withTimeout } from '../host/os/timing.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
 import { HANG_MS } from './copies.ts';
 

@@ -9,8 +9,8 @@ import type { CommandArgs, CommandName, CommandResults } from '../../core/contro
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { DriverError } from '../rules/error.ts';
 import { log } from '../runtime.ts';
-import { listMounts, type Mount } from '../../daemon/os/mounts.ts';
-import { runProgram } from '../../daemon/os/programs.ts';
+import { listMounts, type Mount } from '../../daemon/host/os/mounts.ts';
+import { runProgram } from '../../daemon/host/os/programs.ts';
 
 /** The longest time that dmiod allows I/O to wait for a restart of the daemon. */
 const DEAD_CONNECTION_SECONDS = 86_400;

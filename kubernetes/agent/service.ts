@@ -21,7 +21,7 @@ import { findMount, formatIfBlank, growFilesystem, run, unmount } from './host.t
 import { checkExt4, hasFilesystemFailed, hasSignature, readDeviceBytes } from './host.ts';
 import { LocalVolume, toLaneKey, type AgentContext } from './volume.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
-import { listMounts, type Mount } from '../../daemon/os/mounts.ts';
+import { listMounts, type Mount } from '../../daemon/host/os/mounts.ts';
 
 const CAPABILITIES = [
   'STAGE_UNSTAGE_VOLUME',

@@ -26,7 +26,7 @@ import {
   type Daemon,
 } from './host.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
-import { listMounts } from '../../daemon/os/mounts.ts';
+import { listMounts } from '../../daemon/host/os/mounts.ts';
 import { TEMPORARY_SUFFIX, writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 
 /** The memory of a store grows with its number of chunks. */

@@ -57,7 +57,7 @@ export function computeThroughput(
 /**
  * Returns the folio size that the load itself would create in the page cache. With large folios,
  * small writes would mostly measure a slow path of ext4 that only dmiod works around
- * (daemon/ffi/folio-split.ts).
+ * (daemon/host/data-path/folio-split.ts).
  */
 export function chooseFolios({ blockBytes }: Load): FolioSize {
   return blockBytes === LARGE.blockBytes ? 'large' : 'small';

@@ -3,7 +3,7 @@ import { mkdirSync, rmSync, writeFileSync } from 'node:fs';
 
 import { call, ControlConnection } from '../../cli/client/connection.ts';
 import { followAlerts } from '../../cli/monitor/alerts.ts';
-import { renderMetricsPage } from '../../daemon/monitoring/metrics.ts';
+import { renderMetricsPage } from '../../daemon/devices/monitoring/metrics.ts';
 import {
   createLinear,
   dmio,

@@ -8,7 +8,7 @@ import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { ControlServer, type CommandHandler } from '../../daemon/control/server.ts';
+import { ControlServer, type CommandHandler } from '../../daemon/service/control/server.ts';
 import { expectRefused, ok, path } from '../support/daemon/in-process.ts';
 
 const originalPath = process.env['PATH'];

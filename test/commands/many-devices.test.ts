@@ -9,7 +9,7 @@ import { StatusCache } from '../../cli/monitor/status-cache.ts';
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { ChangeNotifier } from '../../daemon/devices/change-notifier.ts';
-import { AutoReAdd } from '../../daemon/membership/auto-re-add.ts';
+import { AutoReAdd } from '../../daemon/devices/membership/auto-re-add.ts';
 import { reportHealth } from '../../daemon/service/systemd-status.ts';
 import { getDaemon, ok, path, start, stop } from '../support/daemon/in-process.ts';
 import { makeDeviceStatus, makeLegStatus } from '../support/daemon/status-builders.ts';

@@ -32,7 +32,7 @@ import { runSync } from '../support/process/run.ts';
 import { runMigration } from '../support/daemon/migration.ts';
 import { readPersistentKey } from '../../daemon/legs/identity.ts';
 import { openLegReadOnly } from '../../daemon/legs/open-leg.ts';
-import { createNodeLoop } from '../../daemon/os/timing.ts';
+import { createNodeLoop } from '../../daemon/host/os/timing.ts';
 
 const readJson = async (line: string): Promise<unknown> => JSON.parse(await ok(line, '--json'));
 const CONTENT = ['read -P 2 0 1M', 'read -P 0 1M 1M', 'read -P 3 2M 32K'];

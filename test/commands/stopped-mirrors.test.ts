@@ -1,7 +1,7 @@
 // Tests the search with which `dmio status` finds the mirrors on the disks of a host without devices.
 import { copyFileSync, statSync } from 'node:fs';
 
-import { glanceAtDisks } from '../../daemon/tools/scan.ts';
+import { glanceAtDisks } from '../../cli/local/tools/scan.ts';
 import { legStates, ok, path, startMirror, waitForSync } from '../support/daemon/in-process.ts';
 import { runOrThrow } from '../support/process/run.ts';
 

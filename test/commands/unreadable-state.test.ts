@@ -3,8 +3,8 @@
 import { mkdirSync, readdirSync, renameSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 
 import { NBD_ERROR } from '../../core/nbd/proto.ts';
-import { openConnectionLedger } from '../../daemon/remote/ledger.ts';
-import { readOptionalPem } from '../../daemon/tls/credentials.ts';
+import { openConnectionLedger } from '../../daemon/nbd/remote/ledger.ts';
+import { readOptionalPem } from '../../daemon/nbd/tls/credentials.ts';
 import {
   MIB,
   createSparseFile,

@@ -4,9 +4,9 @@ import { readFileSync } from 'node:fs';
 
 import { call, ControlConnection } from '../../cli/client/connection.ts';
 import { Prng } from '../support/util/prng.ts';
-import { BackupImage } from '../../daemon/transfer/image.ts';
-import { NbdSource, parseSourceUri } from '../../daemon/transfer/nbd-source.ts';
-import { replicate } from '../../daemon/transfer/replicate.ts';
+import { BackupImage } from '../../cli/local/transfer/image.ts';
+import { NbdSource, parseSourceUri } from '../../cli/local/transfer/nbd-source.ts';
+import { replicate } from '../../cli/local/transfer/replicate.ts';
 import { needs } from '../support/capabilities.ts';
 import { backUpHere, listImages, startSlowBackup } from '../support/daemon/backups.ts';
 import { readExport, runGenerations, type Follower } from '../support/daemon/generations.ts';

@@ -5,8 +5,8 @@ import { closeSync, fsyncSync, mkdirSync, openSync, readFileSync, writeFileSync 
 import { basename, join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
-import { DirectoryHandle } from '../../daemon/transfer/directory-handle.ts';
-import { BackupImage, ImageFiles } from '../../daemon/transfer/image.ts';
+import { DirectoryHandle } from '../../cli/local/transfer/directory-handle.ts';
+import { BackupImage, ImageFiles } from '../../cli/local/transfer/image.ts';
 import { changeSystem } from '../model/storage/filesystem.ts';
 import { needs } from '../support/capabilities.ts';
 import { backUpHere, listImages } from '../support/daemon/backups.ts';

@@ -4,7 +4,7 @@ import { readdirSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
-import { CONTROL_FDS } from '../../daemon/os/reserve-fds.ts';
+import { CONTROL_FDS } from '../../daemon/host/os/reserve-fds.ts';
 import {
   DAEMON_ARGS,
   dmio,

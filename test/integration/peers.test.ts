@@ -5,7 +5,7 @@ import fc from 'fast-check';
 
 import { formatPeerUri, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peer-messages.ts';
-import { connectNbd } from '../../daemon/remote/connect.ts';
+import { connectNbd } from '../../daemon/nbd/remote/connect.ts';
 import { IS_LONG_RUN, SEED } from '../support/long-run.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost, startPair } from '../support/process/move-hosts.ts';

@@ -4,10 +4,10 @@ import { readdirSync, statSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { StatsReport } from '../../core/control/status.ts';
-import { NbdClient } from '../../daemon/transfer/nbd-client.ts';
-import { NbdSource, parseSourceUri } from '../../daemon/transfer/nbd-source.ts';
-import { holdingState } from '../../daemon/transfer/plan.ts';
-import { transfer } from '../../daemon/transfer/transfer.ts';
+import { NbdClient } from '../../cli/local/transfer/nbd-client.ts';
+import { NbdSource, parseSourceUri } from '../../cli/local/transfer/nbd-source.ts';
+import { holdingState } from '../../cli/local/transfer/plan.ts';
+import { transfer } from '../../cli/local/transfer/transfer.ts';
 import { at } from '../sim/util/at.ts';
 import { needs } from '../support/capabilities.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';

@@ -8,8 +8,8 @@ import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
-import { NODE_CLOCK, createNodeLoop } from '../../daemon/os/timing.ts';
-import { openRemoteLeg } from '../../daemon/remote/leg.ts';
+import { NODE_CLOCK, createNodeLoop } from '../../daemon/host/os/timing.ts';
+import { openRemoteLeg } from '../../daemon/nbd/remote/leg.ts';
 import { needs } from '../support/capabilities.ts';
 import { createSparseFile, FILE_SERVERS, type FileServer } from '../support/process/nbd-servers.ts';
 import { openLegOnNewPlane } from '../support/uring/remote-leg.ts';

@@ -10,9 +10,9 @@ import {
   UNKNOWN_STATE,
   type TransferSource,
   type TransferTarget,
-} from '../../daemon/transfer/plan.ts';
-import { addRange, getEnd, intersect, subtract, unite } from '../../daemon/transfer/ranges.ts';
-import { transfer } from '../../daemon/transfer/transfer.ts';
+} from '../../cli/local/transfer/plan.ts';
+import { addRange, getEnd, intersect, subtract, unite } from '../../cli/local/transfer/ranges.ts';
+import { transfer } from '../../cli/local/transfer/transfer.ts';
 import { SEED } from '../support/long-run.ts';
 
 const BLOCKS = 48;

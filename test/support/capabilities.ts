@@ -7,8 +7,8 @@
  */
 
 import { errnoName } from '../../core/base/errno.ts';
-import { hasCapSysAdmin } from '../../daemon/attach/nbd-client.ts';
-import { probeRing } from '../../daemon/uring/probe.ts';
+import { hasCapSysAdmin } from '../../daemon/nbd/attach/nbd-client.ts';
+import { probeRing } from '../../daemon/engine/uring/probe.ts';
 import { runSync } from './process/run.ts';
 import { createTempDir } from './util/temp-dir.ts';
 

@@ -9,14 +9,14 @@ import vm from 'node:vm';
 
 import { TestEnvironment } from 'jest-environment-node';
 
-import { exitImmediately } from '../../daemon/ffi/syscall.ts';
+import { exitImmediately } from '../../daemon/host/data-path/syscall.ts';
 import { SKIP_MARKER } from './closing-line-reporter.ts';
 
 /** Removal is retried because a killed process may still write for a moment after the kill. */
 const RM_OPTIONS = { recursive: true, force: true, maxRetries: 20, retryDelay: 10 } as const;
 
 // Exit without waiting for worker threads, because a thread that is blocked in the kernel would
-// keep the process alive (see daemon/worker/threads.ts). In Jest's main process, the exit listener
+// keep the process alive (see daemon/engine/worker/threads.ts). In Jest's main process, the exit listener
 // of closing-line-reporter.ts was registered earlier and has already printed the result.
 process.once('exit', (code) => exitImmediately(Number(process.exitCode ?? code)));
 

@@ -8,7 +8,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import type { LegRefusalReason, Refusal } from '../../../core/control/refusal.ts';
-import { describeError } from '../../os/system-error.ts';
+import { describeError } from '../../host/os/system-error.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { readRange } from '../sector-io.ts';
 import { decideLeg, type LegDecision, type LegPurpose } from './decide.ts';

@@ -12,7 +12,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { locateSuperblocks } from '../../../core/mirror/format/layout.ts';
 import type { ContentDigests } from '../../state/device-record.ts';
 import { HEAD_SECTORS, LegChecksums } from '../leg-checksums.ts';
-import { readLegDump } from '../metadata.ts';
+import { readLegDump } from '../metadata-io.ts';
 import { readRange } from '../sector-io.ts';
 
 type HeadResult = 'intact' | 'modified' | 'unknown' | 'no-baseline';

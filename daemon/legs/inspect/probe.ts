@@ -15,7 +15,7 @@ import { closeSync, ftruncateSync, writeSync } from 'node:fs';
 import { errnoName } from '../../../core/base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
-import { systemCalls } from '../../os/syscalls.ts';
+import { systemCalls } from '../../host/os/syscalls.ts';
 import { runBlkid, type BlkidTags } from '../blkid.ts';
 import { readNonZeroChunks, type Chunk } from '../sector-io.ts';
 import { findFile } from '../timeouts.ts';

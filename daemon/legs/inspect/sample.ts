@@ -2,7 +2,7 @@
 import type { Stats } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { isLegUri } from '../../../core/control/leg-name.ts';
-import { getErrorCode } from '../../os/system-error.ts';
+import { getErrorCode } from '../../host/os/system-error.ts';
 
 /**
  * Returns the result of stat(2) for a leg, or null if the path does not exist. Returns undefined if

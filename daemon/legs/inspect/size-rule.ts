@@ -14,7 +14,7 @@ import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
-import type { MirrorSpec } from '../../spec/spec.ts';
+import type { MirrorSpec } from '../../state/spec/spec.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { readNonZeroChunks } from '../sector-io.ts';
 import { findFile } from '../timeouts.ts';

@@ -14,11 +14,11 @@ import {
   findLegEntry,
   type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
-import { FileDevice } from '../../fsio/file-device.ts';
-import { RemoteLeg } from '../../remote/leg.ts';
+import { FileDevice } from '../../host/files/file-device.ts';
+import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import { findAtFormerEnds, searchMetadataEnd } from '../former-end.ts';
 import type { FormattedSizes } from '../grown-legs.ts';
-import { readLegsMetadata } from '../metadata.ts';
+import { readLegsMetadata } from '../metadata-io.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import type { Finding } from './inspect.ts';
 

@@ -12,7 +12,7 @@ import {
   listsSelfInSync,
   type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
-import { findMetadataEnd, readLegDump } from '../metadata.ts';
+import { findMetadataEnd, readLegDump } from '../metadata-io.ts';
 import { readRange } from '../sector-io.ts';
 
 const CHUNK_SECTORS = sectorsFloor(2 ** 20);

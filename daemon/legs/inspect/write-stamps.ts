@@ -17,8 +17,8 @@
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
-import type { FileDevice } from '../../fsio/file-device.ts';
-import { RemoteLeg } from '../../remote/leg.ts';
+import type { FileDevice } from '../../host/files/file-device.ts';
+import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import type { DeviceRecordWriter, WriteStamp } from '../../state/device-record.ts';
 import { readLegIdentity, type LegIdentity } from '../identity.ts';
 import type { OpenLegs } from '../open-legs.ts';

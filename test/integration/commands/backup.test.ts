@@ -27,9 +27,9 @@ import { followAlerts } from '../../../cli/monitor/alerts.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { SnapshotListReport } from '../../../core/control/snapshots.ts';
 import type { BackupInfo, BackupReport } from '../../../core/control/transfers.ts';
-import { systemCalls } from '../../../daemon/os/syscalls.ts';
-import { BackupDirectory } from '../../../daemon/transfer/directory.ts';
-import type { Manifest } from '../../../daemon/transfer/manifest.ts';
+import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
+import { BackupDirectory } from '../../../cli/local/transfer/directory.ts';
+import type { Manifest } from '../../../cli/local/transfer/manifest.ts';
 import { listImages } from '../../support/daemon/backups.ts';
 import { expectError } from '../../support/daemon/command-error.ts';
 import {

@@ -11,8 +11,8 @@ import {
 
 import { call } from '../../../cli/client/connection.ts';
 import type { BackupReport, RestoreReport } from '../../../core/control/transfers.ts';
-import { ImageFiles } from '../../../daemon/transfer/image.ts';
-import type { Manifest } from '../../../daemon/transfer/manifest.ts';
+import { ImageFiles } from '../../../cli/local/transfer/image.ts';
+import type { Manifest } from '../../../cli/local/transfer/manifest.ts';
 import {
   dmio,
   expectEqualData,

@@ -4,7 +4,7 @@
 // result `no`.
 import { join } from 'node:path';
 
-import type { NbdServer } from '../../../daemon/net/server.ts';
+import type { NbdServer } from '../../../daemon/nbd/server/server.ts';
 import { REPLY_TIMEOUT, parseUri } from '../../support/nbd-conformance/client.ts';
 import { startReferenceServer } from '../../support/nbd-conformance/reference-server.ts';
 import { FaultyProxy } from '../../support/nbd-conformance/faulty-proxy.ts';

@@ -5,7 +5,7 @@ import { join } from 'node:path';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import { toIoReport } from '../../../core/stats/report.ts';
-import { renderMetricsPage } from '../../../daemon/monitoring/metrics.ts';
+import { renderMetricsPage } from '../../../daemon/devices/monitoring/metrics.ts';
 import { makeDeviceStatus, SCRUB_WITH_MISMATCH } from '../../support/daemon/status-builders.ts';
 import { ROOT } from '../../support/root.ts';
 import { runSync } from '../../support/process/run.ts';

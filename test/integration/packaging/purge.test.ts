@@ -4,13 +4,13 @@ import { randomUUID } from 'node:crypto';
 import { existsSync, mkdirSync, readdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { getAttachStatePath, writeAttachState } from '../../../daemon/attach/attach-state.ts';
+import { getAttachStatePath, writeAttachState } from '../../../daemon/nbd/attach/attach-state.ts';
 import { StateStore } from '../../../daemon/state/store.ts';
 import { ROOT } from '../../support/root.ts';
 import { runSync } from '../../support/process/run.ts';
 import { DpkgSandbox } from '../../support/process/dpkg-sandbox.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { createLinearSpec } from '../../../daemon/spec/spec.ts';
+import { createLinearSpec } from '../../../daemon/state/spec/spec.ts';
 
 const dir = createTempDir();
 const DAEMON_DIRS = ['etc/dmiod', 'run/dmiod', 'var/lib/dmiod'];

@@ -8,7 +8,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { Export } from '../../../core/export/export.ts';
 import { COMMAND, COMMAND_FLAG, SIZE } from '../../../core/nbd/proto.ts';
-import { UringDevice } from '../../../daemon/uring/engine.ts';
+import { UringDevice } from '../../../daemon/engine/uring/engine.ts';
 import { needs } from '../../support/capabilities.ts';
 import { measureAllocPerStep } from '../../support/util/allocations.ts';
 import { createMirrorBlockDevice } from '../../support/fakes/mirror.ts';

@@ -1,6 +1,6 @@
 /*
  * The NBD server side of a simulated daemon. It runs the real core/export and core/nbd code, and
- * takes the place of daemon/net for accepting connections, dropping stalled clients and shutting
+ * takes the place of daemon/nbd/server for accepting connections, dropping stalled clients and shutting
  * down. The "arena" is the fixed pool of memory from which all connections allocate request
  * buffers.
  */
@@ -108,7 +108,7 @@ export class ExportHost {
 
   /**
    * Drops each connection that has pinned memory without any progress for `MAX_STALL_CHECKS` checks
-   * while other requests wait. This imitates the stall detection in daemon/net and daemon/uring. A
+   * while other requests wait. This imitates the stall detection in daemon/nbd/server and daemon/engine/uring. A
    * connection pins memory if it holds buffers that are released only when its client reads replies
    * or sends the rest of a payload.
    */

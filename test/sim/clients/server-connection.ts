@@ -1,6 +1,6 @@
 /*
  * The daemon's end of a simulated NBD connection. It drives the real handshake (core/nbd) and
- * session (core/export) from a simulated socket, as daemon/net and daemon/uring do from a real one.
+ * session (core/export) from a simulated socket, as daemon/nbd/server and daemon/engine/uring do from a real one.
  * The "arena" is the server's pool of request buffers. The session is the server's state for the
  * transmission phase. It is "blocked" while it accepts no input, for example because a request
  * waits for arena memory. An `IoOrigin` identifies the client from which a request came.

@@ -1,5 +1,5 @@
 // A simulated remote leg. The unmodified NBD client (core/remote) runs between the mirror and a
-// simulated server, network and disk. This module takes the place of daemon/remote, which connects
+// simulated server, network and disk. This module takes the place of daemon/nbd/remote, which connects
 // and fences with real sockets.
 //
 // Terms:
@@ -29,7 +29,7 @@ import { SimTransport } from './link.ts';
 import { SimServer } from './server.ts';
 
 /**
- * How long daemon/remote waits before it considers a lost connection fenced. The first delay
+ * How long daemon/nbd/remote waits before it considers a lost connection fenced. The first delay
  * applies if the server closed the connection, and the second after a network partition.
  */
 const FENCE_AFTER_CLOSE_MS = 500;
@@ -347,7 +347,7 @@ export class RemoteSite {
       const waitMs = cause === 'closed by peer' ? FENCE_AFTER_CLOSE_MS : FENCE_AFTER_PARTITION_MS;
       const isDrained = this.server.disk.trackInFlight();
       const completeFence = (): void => {
-        // After a partition, daemon/remote assumes that the server finishes the old connection's
+        // After a partition, daemon/nbd/remote assumes that the server finishes the old connection's
         // requests within the fencing delay. If the simulated server has not finished them, extend
         // the delay.
         if (cause !== 'closed by peer' && !isDrained()) {

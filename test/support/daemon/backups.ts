@@ -3,8 +3,8 @@ import { existsSync, readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ControlConnection } from '../../../cli/client/connection.ts';
-import { backUp, type BackupRequest } from '../../../daemon/transfer/backup.ts';
-import type { TargetState } from '../../../daemon/transfer/plan.ts';
+import { backUp, type BackupRequest } from '../../../cli/local/transfer/backup.ts';
+import type { TargetState } from '../../../cli/local/transfer/plan.ts';
 import { startProgram } from '../process/programs.ts';
 import type { Sandbox } from '../process/sandbox.ts';
 import { DMIO, type TestProcess } from '../process/test-process.ts';

@@ -9,7 +9,7 @@ import { ROOT } from '../root.ts';
 /** The declarations of the stored and transmitted formats, by file. A zod schema stands for its input. */
 const DECLARATIONS: Readonly<Record<string, Readonly<Record<string, string>>>> = {
   'core/control/reply.ts': { ReplyError: 'dmio error' },
-  'daemon/attach/attach-state.ts': { attachStateSchema: 'state attached' },
+  'daemon/nbd/attach/attach-state.ts': { attachStateSchema: 'state attached' },
   'daemon/devices/peer-messages.ts': {
     envelopeSchema: 'peer request',
     errorSchema: 'peer refusal',
@@ -18,7 +18,7 @@ const DECLARATIONS: Readonly<Record<string, Readonly<Record<string, string>>>> =
   'daemon/state/device-record.ts': { deviceRecordSchema: 'state device' },
   'daemon/state/owner-files.ts': { ownerSchema: 'state owner' },
   'daemon/state/store.ts': { fileSchema: 'state clients' },
-  'daemon/transfer/manifest.ts': { manifestSchema: 'backup manifest' },
+  'cli/local/transfer/manifest.ts': { manifestSchema: 'backup manifest' },
   'kubernetes/api/resources.ts': {
     API_VERSION: 'kubernetes version',
     volumeSchema: 'kubernetes volume',

@@ -23,7 +23,7 @@ import { createTempDir } from '../util/temp-dir.ts';
 import { ApiServer } from './api-server.ts';
 import { callCsi, CsiError } from './csi-client.ts';
 import { ApiProxy } from './proxy.ts';
-import { listMounts } from '../../../daemon/os/mounts.ts';
+import { listMounts } from '../../../daemon/host/os/mounts.ts';
 
 export const MIB = 2 ** 20;
 const ACCESS_MODE = { mode: 'SINGLE_NODE_WRITER' };

@@ -2,8 +2,8 @@
 
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
-import { NbdServer } from '../../../daemon/net/server.ts';
-import { createNodeLoop } from '../../../daemon/os/timing.ts';
+import { NbdServer } from '../../../daemon/nbd/server/server.ts';
+import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 import { MemoryDevice } from '../fakes/memory-device.ts';
 import { NO_STORES } from '../nbd/no-stores.ts';
 

@@ -1,4 +1,4 @@
-import type { NbdServerOptions } from '../../../daemon/net/server.ts';
+import type { NbdServerOptions } from '../../../daemon/nbd/server/server.ts';
 
 const discard = (): Promise<void> => Promise.resolve();
 

@@ -4,7 +4,7 @@ import { once } from 'node:events';
 import { connect, type Socket } from 'node:net';
 
 import { OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
-import type { ListenAddress } from '../../../daemon/net/address.ts';
+import type { ListenAddress } from '../../../daemon/nbd/server/address.ts';
 import { encodeClientFlags, encodeInfoData, encodeOption } from './messages.ts';
 import { readSimpleReply, SimpleReplyHeader } from './simple-reply.ts';
 

@@ -2,9 +2,9 @@
 import { existsSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { parseConfig } from '../../../daemon/config/load.ts';
-import { toPeers } from '../../../daemon/config/peers.ts';
-import { setPeers } from '../../../daemon/remote/peers.ts';
+import { parseConfig } from '../../../daemon/service/config/load.ts';
+import { toPeers } from '../../../daemon/service/config/peers.ts';
+import { setPeers } from '../../../daemon/nbd/remote/peers.ts';
 
 const HOSTS = ['a', 'b', 'c', 'd'];
 

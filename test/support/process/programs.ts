@@ -3,7 +3,7 @@
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { probeRing } from '../../../daemon/uring/probe.ts';
+import { probeRing } from '../../../daemon/engine/uring/probe.ts';
 import { runSync } from './run.ts';
 import type { RunResult } from './run.ts';
 import { DMIO, DMIOD, TestProcess } from './test-process.ts';

@@ -8,10 +8,10 @@ import { setImmediate as turn } from 'node:timers/promises';
 
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import type { Export } from '../../../core/export/export.ts';
-import { UringDevice } from '../../../daemon/uring/engine.ts';
-import { DataPlane } from '../../../daemon/uring/event-loop.ts';
-import type { RingProfile } from '../../../daemon/uring/setup.ts';
-import { eventfd } from '../../../daemon/ffi/syscall.ts';
+import { UringDevice } from '../../../daemon/engine/uring/engine.ts';
+import { DataPlane } from '../../../daemon/engine/uring/event-loop.ts';
+import type { RingProfile } from '../../../daemon/engine/uring/setup.ts';
+import { eventfd } from '../../../daemon/host/data-path/syscall.ts';
 import { socketPair } from './socket-pair.ts';
 
 /** Describes a file on a local filesystem of no particular type. */

@@ -7,12 +7,12 @@
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
-import { NODE_CLOCK, createNodeLoop } from '../../../daemon/os/timing.ts';
-import { getSocketFd } from '../../../daemon/net/socket-handoff.ts';
-import { openRemoteLeg } from '../../../daemon/remote/leg.ts';
-import type { DataPlane } from '../../../daemon/uring/event-loop.ts';
-import { dup } from '../../../daemon/ffi/syscall.ts';
-import { WorkerRemoteLeg } from '../../../daemon/worker/remote-leg.ts';
+import { NODE_CLOCK, createNodeLoop } from '../../../daemon/host/os/timing.ts';
+import { getSocketFd } from '../../../daemon/nbd/server/socket-handoff.ts';
+import { openRemoteLeg } from '../../../daemon/nbd/remote/leg.ts';
+import type { DataPlane } from '../../../daemon/engine/uring/event-loop.ts';
+import { dup } from '../../../daemon/host/data-path/syscall.ts';
+import { WorkerRemoteLeg } from '../../../daemon/engine/worker/remote-leg.ts';
 import { pollUntil } from '../util/poll.ts';
 import { startPollingPlane } from './data-plane.ts';
 

@@ -4,9 +4,9 @@
  * allocate either, so they also suit tests that measure allocations.
  */
 
-import type { ScratchBuffer } from '../../../daemon/ffi/memory.ts';
-import type { DataPlane } from '../../../daemon/uring/event-loop.ts';
-import { recvmsg, sendmsg } from '../../../daemon/ffi/syscall.ts';
+import type { ScratchBuffer } from '../../../daemon/host/data-path/memory.ts';
+import type { DataPlane } from '../../../daemon/engine/uring/event-loop.ts';
+import { recvmsg, sendmsg } from '../../../daemon/host/data-path/syscall.ts';
 
 const MSG_DONTWAIT = 0x40;
 const TWO_POW_32 = 2 ** 32;

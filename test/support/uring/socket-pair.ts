@@ -1,6 +1,6 @@
 // A wrapper of socketpair(2), for tests that need raw descriptors instead of Node sockets.
 
-import { systemCalls } from '../../../daemon/os/syscalls.ts';
+import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
 
 /**
  * Returns the descriptors of two connected Unix sockets. The caller must close them.

@@ -1,5 +1,5 @@
 // Tests the daemon's io_uring workers on Debian 12's kernel, which starts a new worker whenever one
-// blocks while another operation is waiting (daemon/uring/kernel-workers.ts).
+// blocks while another operation is waiting (daemon/engine/uring/kernel-workers.ts).
 import { Guest } from '../vm/support/guest.ts';
 
 let guest: Guest;

@@ -3,7 +3,7 @@ import { mkdirSync, rmSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { DeviceState } from '../../../core/control/status.ts';
-import { findContentCopies } from '../../../daemon/tools/content-copies.ts';
+import { findContentCopies } from '../../../cli/local/tools/content-copies.ts';
 import { root, writeFakeFile } from './fake-sysfs.ts';
 
 let minor = 0;

@@ -4,9 +4,9 @@ import { rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
-import { IoErrors } from '../../../daemon/attach/io-errors.ts';
-import { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
-import { formatReattachCommand } from '../../../daemon/attach/recovery.ts';
+import { IoErrors } from '../../../daemon/nbd/attach/io-errors.ts';
+import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
+import { formatReattachCommand } from '../../../daemon/nbd/attach/recovery.ts';
 import { root, writeFakeFile } from './fake-sysfs.ts';
 
 const ATTACHED = {

@@ -8,11 +8,11 @@ import { join } from 'node:path';
 import {
   findManualAttachments,
   formatManualAttachment,
-} from '../../../daemon/attach/attachments.ts';
-import { NbdSysfs, parseNbdIndex } from '../../../daemon/attach/nbd-sysfs.ts';
-import { buildConnectArgs, hasCapSysAdmin } from '../../../daemon/attach/nbd-client.ts';
+} from '../../../daemon/nbd/attach/attachments.ts';
+import { NbdSysfs, parseNbdIndex } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
+import { buildConnectArgs, hasCapSysAdmin } from '../../../daemon/nbd/attach/nbd-client.ts';
 import { writeFakeFile, root } from './fake-sysfs.ts';
-import { findProgram } from '../../../daemon/os/programs.ts';
+import { findProgram } from '../../../daemon/host/os/programs.ts';
 
 const sysfs = new NbdSysfs(root);
 

@@ -4,7 +4,7 @@ import {
   encodeGetFamily,
   parseNetlinkReply,
   encodeReconfigure,
-} from '../../../daemon/attach/netlink.ts';
+} from '../../../daemon/nbd/attach/netlink.ts';
 
 it.each<[string, Uint8Array, string]>([
   [

@@ -11,13 +11,13 @@ import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
-import { Reconnector } from '../../../daemon/attach/reconnector.ts';
-import type { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
-import { NbdServer } from '../../../daemon/net/server.ts';
-import { createNodeLoop } from '../../../daemon/os/timing.ts';
+import { Reconnector } from '../../../daemon/nbd/attach/reconnector.ts';
+import type { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
+import { NbdServer } from '../../../daemon/nbd/server/server.ts';
+import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
-import { systemCalls } from '../../../daemon/os/syscalls.ts';
+import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { NO_STORES } from '../../support/nbd/no-stores.ts';
 

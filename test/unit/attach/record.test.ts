@@ -10,7 +10,7 @@ import {
   readAttachState,
   getAttachStatePath,
   writeAttachState,
-} from '../../../daemon/attach/attach-state.ts';
+} from '../../../daemon/nbd/attach/attach-state.ts';
 import { ROOT } from '../../support/root.ts';
 import { runSync } from '../../support/process/run.ts';
 import { writeFakeFile, root } from './fake-sysfs.ts';

@@ -6,9 +6,9 @@
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { loadConfig, NO_CONFIG, parseConfig } from '../../../daemon/config/load.ts';
-import { validateMetricsHost } from '../../../daemon/config/network.ts';
-import { ACCESS_RULE_FORMAT } from '../../../daemon/net/access.ts';
+import { loadConfig, NO_CONFIG, parseConfig } from '../../../daemon/service/config/load.ts';
+import { validateMetricsHost } from '../../../daemon/service/config/network.ts';
+import { ACCESS_RULE_FORMAT } from '../../../daemon/nbd/server/access.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const FILE = '/etc/dmiod/dmiod.toml';

@@ -3,8 +3,8 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { parseConfig } from '../../../daemon/config/load.ts';
-import { configSchema } from '../../../daemon/config/schema.ts';
+import { parseConfig } from '../../../daemon/service/config/load.ts';
+import { configSchema } from '../../../daemon/service/config/schema.ts';
 import { makeProgram } from '../../../daemon/service/command-line.ts';
 import { ROOT } from '../../support/root.ts';
 

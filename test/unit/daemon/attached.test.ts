@@ -4,17 +4,17 @@ import { mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { dirname, join, basename } from 'node:path';
 
 import { call } from '../../../cli/client/connection.ts';
-import { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
-import { readAttachState, writeAttachState } from '../../../daemon/attach/attach-state.ts';
-import { createAndList } from '../../../daemon/commands/create.ts';
+import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
+import { readAttachState, writeAttachState } from '../../../daemon/nbd/attach/attach-state.ts';
+import { createAndList } from '../../../daemon/service/commands/create.ts';
 import { Daemon, type DaemonSettings } from '../../../daemon/service/daemon.ts';
-import { DEFAULT_RE_ADD_POLICY } from '../../../daemon/membership/auto-re-add.ts';
-import { openLog } from '../../../daemon/log/log.ts';
+import { DEFAULT_RE_ADD_POLICY } from '../../../daemon/devices/membership/auto-re-add.ts';
+import { openLog } from '../../../daemon/host/log/log.ts';
 import { toDeviceRequest } from '../../support/daemon/device-manager.ts';
 import { needs } from '../../support/capabilities.ts';
 import { installSlowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { NO_NBD_MODULE } from '../../../daemon/attach/nbd-client.ts';
+import { NO_NBD_MODULE } from '../../../daemon/nbd/attach/nbd-client.ts';
 
 const PID = 812;
 /** An nbd device index that no machine has, so that the tests cannot affect a real device. */

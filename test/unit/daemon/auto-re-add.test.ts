@@ -4,9 +4,9 @@
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegRecovery, LegStatus } from '../../../core/control/status.ts';
-import type { LegManager } from '../../../daemon/membership/leg-manager.ts';
-import { AutoReAdd } from '../../../daemon/membership/auto-re-add.ts';
-import type { Runner } from '../../../daemon/runtime/runner.ts';
+import type { LegManager } from '../../../daemon/devices/membership/leg-manager.ts';
+import { AutoReAdd } from '../../../daemon/devices/membership/auto-re-add.ts';
+import type { Runner } from '../../../daemon/engine/running-device/runner.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 
 const FAILED_LEG: LegStatus = {

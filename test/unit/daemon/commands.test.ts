@@ -5,8 +5,8 @@ import { truncateSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { EXIT } from '../../../core/control/error.ts';
-import type { AttachedDevice } from '../../../daemon/attach/attach-state.ts';
-import type { Attachments } from '../../../daemon/attach/attachments.ts';
+import type { AttachedDevice } from '../../../daemon/nbd/attach/attach-state.ts';
+import type { Attachments } from '../../../daemon/nbd/attach/attachments.ts';
 import { createDeviceManager, runCommand } from '../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import type { CommandName, CommandArgs } from '../../../core/control/commands.ts';

@@ -12,19 +12,19 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
-import { formatTcpAddress } from '../../../daemon/os/socket-tables.ts';
-import { countUnfenced } from '../../../daemon/remote/fence.ts';
+import { formatTcpAddress } from '../../../daemon/host/os/socket-tables.ts';
+import { countUnfenced } from '../../../daemon/nbd/remote/fence.ts';
 import {
   recordConnection,
   openConnectionLedger,
   getFenceWaitStartMs,
   wasUsedByPreviousDaemon,
-} from '../../../daemon/remote/ledger.ts';
+} from '../../../daemon/nbd/remote/ledger.ts';
 import {
   readOrphanStates,
   traceSocket,
   type SocketTrace,
-} from '../../../daemon/remote/socket-trace.ts';
+} from '../../../daemon/nbd/remote/socket-trace.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 

@@ -15,8 +15,8 @@ import { call } from '../../../cli/client/connection.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { MAX_REQUEST_BYTES } from '../../../core/control/messages.ts';
-import { ControlServer } from '../../../daemon/control/server.ts';
-import type { CommandHandler } from '../../../daemon/control/server.ts';
+import { ControlServer } from '../../../daemon/service/control/server.ts';
+import type { CommandHandler } from '../../../daemon/service/control/server.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 

@@ -17,20 +17,20 @@ import { join } from 'node:path';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
 import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
-import { nextOpenId } from '../../../daemon/fsio/open-id.ts';
-import { DEFAULT_SERVER_LIMITS, INTERNAL_CONNECTIONS } from '../../../daemon/net/limits.ts';
-import type { HandedOffClient } from '../../../daemon/net/socket-handoff.ts';
-import { systemCalls } from '../../../daemon/os/syscalls.ts';
-import { WorkerRunner } from '../../../daemon/worker/runner.ts';
-import { WorkerExport } from '../../../daemon/worker/export.ts';
-import { type DataPlaneThread, setThreadLimits } from '../../../daemon/worker/threads.ts';
+import { nextOpenId } from '../../../daemon/host/files/open-id.ts';
+import { DEFAULT_SERVER_LIMITS, INTERNAL_CONNECTIONS } from '../../../daemon/nbd/server/limits.ts';
+import type { HandedOffClient } from '../../../daemon/nbd/server/socket-handoff.ts';
+import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
+import { WorkerRunner } from '../../../daemon/engine/worker/runner.ts';
+import { WorkerExport } from '../../../daemon/engine/worker/export.ts';
+import { type DataPlaneThread, setThreadLimits } from '../../../daemon/engine/worker/threads.ts';
 import { needs } from '../../support/capabilities.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import { LOCAL_STORAGE } from '../../support/uring/data-plane.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { socketPair } from '../../support/uring/socket-pair.ts';
 import { pollUntil } from '../../support/util/poll.ts';
-import { createLinearSpec } from '../../../daemon/spec/spec.ts';
+import { createLinearSpec } from '../../../daemon/state/spec/spec.ts';
 
 needs('io_uring');
 

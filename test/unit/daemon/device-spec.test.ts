@@ -1,5 +1,5 @@
 // Tests how a device record stores a `DeviceSpec`.
-import { createForwardSpec, createLinearSpec } from '../../../daemon/spec/spec.ts';
+import { createForwardSpec, createLinearSpec } from '../../../daemon/state/spec/spec.ts';
 import { parseDeviceFile } from '../../../daemon/state/device-record.ts';
 
 const MIRROR = {

@@ -1,6 +1,6 @@
 // Tests the kernel version check of `dmio doctor`.
 
-import { checkKernelVersion } from '../../../daemon/tools/doctor.ts';
+import { checkKernelVersion } from '../../../cli/local/tools/doctor.ts';
 
 it.each([
   ['6.1.0-18-amd64', 'ok'],

@@ -6,7 +6,7 @@ import { join } from 'node:path';
 
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { createDeviceManager, runCommand } from '../../support/daemon/device-manager.ts';
-import { EventLog } from '../../../daemon/monitoring/event-log.ts';
+import { EventLog } from '../../../daemon/devices/monitoring/event-log.ts';
 
 const dir = createTempDir();
 

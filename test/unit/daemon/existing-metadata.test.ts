@@ -3,9 +3,9 @@
 import { randomUUID } from 'node:crypto';
 import { renameSync } from 'node:fs';
 
-import { formatLegs } from '../../../daemon/legs/metadata.ts';
-import { openFileDevice } from '../../../daemon/fsio/open-file.ts';
-import { createNodeLoop } from '../../../daemon/os/timing.ts';
+import { formatLegs } from '../../../daemon/legs/metadata-io.ts';
+import { openFileDevice } from '../../../daemon/host/files/open-file.ts';
+import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 import { TestHost, runCommand } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();

@@ -7,9 +7,9 @@ import { promisify } from 'node:util';
 import { Prng } from '../../support/util/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { Extent, EXTENT_FLAG } from '../../../core/block/extent.ts';
-import { createHoleMap, HoleMap } from '../../../daemon/os/hole-map.ts';
-import type { ExtentFinder, FileExtent } from '../../../daemon/os/seek-threads.ts';
-import { FALLOC_FL, systemCalls } from '../../../daemon/os/syscalls.ts';
+import { createHoleMap, HoleMap } from '../../../daemon/host/os/hole-map.ts';
+import type { ExtentFinder, FileExtent } from '../../../daemon/host/os/seek-threads.ts';
+import { FALLOC_FL, systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 

@@ -7,10 +7,10 @@ import { closeSync, ftruncateSync, openSync, readFileSync, writeFileSync } from 
 import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
 
-import { FolioSplitter } from '../../../daemon/ffi/folio-split.ts';
-import { PageCache } from '../../../daemon/ffi/page-cache.ts';
-import { isKernelAtLeast } from '../../../daemon/os/kernel-version.ts';
-import { splitCachedFolio } from '../../../daemon/ffi/syscall.ts';
+import { FolioSplitter } from '../../../daemon/host/data-path/folio-split.ts';
+import { PageCache } from '../../../daemon/host/data-path/page-cache.ts';
+import { isKernelAtLeast } from '../../../daemon/host/os/kernel-version.ts';
+import { splitCachedFolio } from '../../../daemon/host/data-path/syscall.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const KIB = 1024;

@@ -1,7 +1,7 @@
 // Tests the limit on the number of regions of a mirror, and the default region size. A region is
 // the part of a mirror that one bit of the write-intent bitmap covers.
-import { checkRegionCount } from '../../../daemon/spec/geometry.ts';
-import { chooseRegionSectors } from '../../../daemon/create/spec.ts';
+import { checkRegionCount } from '../../../daemon/state/spec/geometry.ts';
+import { chooseRegionSectors } from '../../../daemon/devices/create/spec.ts';
 
 const TIB_SECTORS = 2 ** 31;
 

@@ -5,11 +5,11 @@ import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { NODE_CLOCK, createNodeLoop } from '../../../daemon/os/timing.ts';
-import { LegManager } from '../../../daemon/membership/leg-manager.ts';
+import { NODE_CLOCK, createNodeLoop } from '../../../daemon/host/os/timing.ts';
+import { LegManager } from '../../../daemon/devices/membership/leg-manager.ts';
 import { OpenLegs } from '../../../daemon/legs/open-legs.ts';
-import type { Runner } from '../../../daemon/runtime/runner.ts';
-import { allocateAligned } from '../../../daemon/os/aligned-memory.ts';
+import type { Runner } from '../../../daemon/engine/running-device/runner.ts';
+import { allocateAligned } from '../../../daemon/host/os/aligned-memory.ts';
 import {
   toDeviceRequest,
   createDeviceManager,
@@ -17,7 +17,7 @@ import {
   runCommand,
 } from '../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { createAndList } from '../../../daemon/commands/create.ts';
+import { createAndList } from '../../../daemon/service/commands/create.ts';
 
 const dir = createTempDir();
 /** The status that the fake mirror reports: 1 MiB, in 16 regions. */

@@ -4,7 +4,7 @@
 import { readFileSync, renameSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs';
 
 import { TestHost, runCommand } from '../../support/daemon/device-manager.ts';
-import { restoreDevice } from '../../../daemon/startup/restart.ts';
+import { restoreDevice } from '../../../daemon/devices/startup/restart.ts';
 
 const MIB = 2 ** 20;
 const FOREIGN_BYTES = Buffer.alloc(2 * MIB, 'theirs');

@@ -11,7 +11,7 @@ import {
   runCommand,
 } from '../../support/daemon/device-manager.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { createAndList } from '../../../daemon/commands/create.ts';
+import { createAndList } from '../../../daemon/service/commands/create.ts';
 
 const dir = createTempDir();
 const tempPath = (name: string): string => join(dir, name);

@@ -9,15 +9,19 @@ import { setImmediate as turn } from 'node:timers/promises';
 
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { IORING_OP } from '../../../daemon/ffi/abi.ts';
-import type { DataPlane } from '../../../daemon/uring/event-loop.ts';
-import { WorkerDevice } from '../../../daemon/worker/device.ts';
-import type { FromWorker, WorkerCall, WorkerDeviceSpec } from '../../../daemon/worker/messages.ts';
+import { IORING_OP } from '../../../daemon/host/data-path/abi.ts';
+import type { DataPlane } from '../../../daemon/engine/uring/event-loop.ts';
+import { WorkerDevice } from '../../../daemon/engine/worker/device.ts';
+import type {
+  FromWorker,
+  WorkerCall,
+  WorkerDeviceSpec,
+} from '../../../daemon/engine/worker/messages.ts';
 import { needs } from '../../support/capabilities.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { startPollingPlane, interceptRing, LOCAL_STORAGE } from '../../support/uring/data-plane.ts';
 import { submitBio } from '../../support/util/submit-bio.ts';
-import { createLinearSpec, createForwardSpec } from '../../../daemon/spec/spec.ts';
+import { createLinearSpec, createForwardSpec } from '../../../daemon/state/spec/spec.ts';
 
 needs('io_uring');
 

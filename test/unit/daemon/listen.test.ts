@@ -8,8 +8,8 @@ import {
   parseListenAddress,
   validateSocketPath,
   takeListenFds,
-} from '../../../daemon/net/listen.ts';
-import { formatAddress } from '../../../daemon/net/address.ts';
+} from '../../../daemon/nbd/server/listen.ts';
+import { formatAddress } from '../../../daemon/nbd/server/address.ts';
 
 describe('a listen address', () => {
   it.each([

@@ -1,7 +1,7 @@
 /* Tests RateLimitedLog, which keeps repeated messages from flooding the log, on a manual clock. */
 
 import type { LogFields } from '../../../core/base/ports.ts';
-import { RateLimitedLog } from '../../../daemon/log/rate-limit.ts';
+import { RateLimitedLog } from '../../../daemon/host/log/rate-limit.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 
 it('logs the first five messages of a burst, and then one summary with a count per interval', () => {

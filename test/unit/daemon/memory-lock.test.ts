@@ -1,11 +1,11 @@
 // Tests the locking of the daemon's code in a separate process, and what `dmio doctor` says about it.
-import { checkMemoryProtection } from '../../../daemon/tools/doctor.ts';
+import { checkMemoryProtection } from '../../../cli/local/tools/doctor.ts';
 import { needs } from '../../support/capabilities.ts';
 import { runSync } from '../../support/process/run.ts';
 import { ROOT } from '../../support/root.ts';
 
 const PROGRAM = `
-  import { lockCode, readMemoryProtection } from '${ROOT}/dist/daemon/os/memory-lock.js';
+  import { lockCode, readMemoryProtection } from '${ROOT}/dist/daemon/host/os/memory-lock.js';
   const error = lockCode();
   gc();
   console.log(JSON.stringify({ error, ...readMemoryProtection() }));`;

@@ -1,9 +1,9 @@
 // Tests the allocation of I/O buffers that are passed to the kernel.
 import { existsSync, readFileSync } from 'node:fs';
 
-import { allocateAligned } from '../../../daemon/os/aligned-memory.ts';
-import { systemCalls } from '../../../daemon/os/syscalls.ts';
-import { getBufferAddress, mapAnonymous, unmap } from '../../../daemon/ffi/syscall.ts';
+import { allocateAligned } from '../../../daemon/host/os/aligned-memory.ts';
+import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
+import { getBufferAddress, mapAnonymous, unmap } from '../../../daemon/host/data-path/syscall.ts';
 
 const calls = systemCalls();
 

@@ -10,7 +10,7 @@ import {
   isAllowedHostHeader,
   MetricsServer,
   MAX_METRICS_CONNECTIONS,
-} from '../../../daemon/monitoring/metrics-server.ts';
+} from '../../../daemon/devices/monitoring/metrics-server.ts';
 
 /** The fields of the messages that the server has logged since it started listening. */
 const lines: LogFields[] = [];

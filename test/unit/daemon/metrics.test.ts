@@ -5,7 +5,10 @@ import type { DeviceCounts } from '../../../core/control/status.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import { toIoReport } from '../../../core/stats/report.ts';
-import { renderMetricsPage, parseMetricsAddress } from '../../../daemon/monitoring/metrics.ts';
+import {
+  renderMetricsPage,
+  parseMetricsAddress,
+} from '../../../daemon/devices/monitoring/metrics.ts';
 import {
   makeDeviceStatus,
   SCRUB_WITH_MISMATCH,

@@ -1,6 +1,6 @@
 // Tests which copies of a mount survive its unmount. test/system/vm/attach.test.ts uses real namespaces.
-import { listRemainingMounts } from '../../../daemon/os/mount-holders.ts';
-import { parseMounts } from '../../../daemon/os/mounts.ts';
+import { listRemainingMounts } from '../../../daemon/host/os/mount-holders.ts';
+import { parseMounts } from '../../../daemon/host/os/mounts.ts';
 
 const root = (id: number, tags: string): string => `${id} 0 8:1 / / rw ${tags} - ext4 /dev/sda1 rw`;
 const data = (id: number, parentId: number, path = '/srv'): string =>

@@ -4,7 +4,7 @@ import { createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
-import { NODE_CLOCK, createNodeLoop } from '../../../daemon/os/timing.ts';
+import { NODE_CLOCK, createNodeLoop } from '../../../daemon/host/os/timing.ts';
 import { OpenLegs } from '../../../daemon/legs/open-legs.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 

@@ -1,4 +1,4 @@
-import { MAX_RE_ADD_ATTEMPTS, ReAddBackoff } from '../../../daemon/membership/backoff.ts';
+import { MAX_RE_ADD_ATTEMPTS, ReAddBackoff } from '../../../daemon/devices/membership/backoff.ts';
 
 const FAILED = { leg: 'a', state: 'failed' } as const;
 

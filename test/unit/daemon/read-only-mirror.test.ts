@@ -11,7 +11,7 @@ import {
   TestHost,
   runCommand,
 } from '../../support/daemon/device-manager.ts';
-import { createAndList } from '../../../daemon/commands/create.ts';
+import { createAndList } from '../../../daemon/service/commands/create.ts';
 
 const host = new TestHost();
 const [OLD, NEW] = [Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)];

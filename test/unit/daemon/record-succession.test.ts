@@ -3,9 +3,9 @@ import { readFileSync } from 'node:fs';
 
 import type { Device } from '../../../daemon/devices/device.ts';
 import { openNoLegs } from '../../../daemon/devices/forwarding.ts';
-import { createForwardSpec } from '../../../daemon/spec/spec.ts';
-import { activateDevice } from '../../../daemon/startup/activate.ts';
-import { assembleDevice, openMirror } from '../../../daemon/startup/assemble.ts';
+import { createForwardSpec } from '../../../daemon/state/spec/spec.ts';
+import { activateDevice } from '../../../daemon/devices/startup/activate.ts';
+import { assembleDevice, openMirror } from '../../../daemon/devices/startup/assemble.ts';
 import { TestHost } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();

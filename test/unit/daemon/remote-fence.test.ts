@@ -4,7 +4,7 @@ import { once } from 'node:events';
 import { createConnection, createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
 
-import { drainUntilClosed } from '../../../daemon/remote/fence.ts';
+import { drainUntilClosed } from '../../../daemon/nbd/remote/fence.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 /** Returns a client socket whose server has closed the connection. The client does not read. */

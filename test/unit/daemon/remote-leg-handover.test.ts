@@ -8,15 +8,15 @@ import { setImmediate as turn } from 'node:timers/promises';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
-import { getSocketFd } from '../../../daemon/net/socket-handoff.ts';
-import { NbdServer } from '../../../daemon/net/server.ts';
-import { createNodeLoop } from '../../../daemon/os/timing.ts';
+import { getSocketFd } from '../../../daemon/nbd/server/socket-handoff.ts';
+import { NbdServer } from '../../../daemon/nbd/server/server.ts';
+import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 import {
   openRemoteLeg,
   type LinkHandoffTarget,
   type RemoteLeg,
-} from '../../../daemon/remote/leg.ts';
-import { dup } from '../../../daemon/ffi/syscall.ts';
+} from '../../../daemon/nbd/remote/leg.ts';
+import { dup } from '../../../daemon/host/data-path/syscall.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';

@@ -15,8 +15,8 @@ import type { LogFields } from '../../../core/base/ports.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
 import { submitOneRequest } from '../../../daemon/legs/sector-io.ts';
-import { openFileDevice } from '../../../daemon/fsio/open-file.ts';
-import { createNodeLoop } from '../../../daemon/os/timing.ts';
+import { openFileDevice } from '../../../daemon/host/files/open-file.ts';
+import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 import { at } from '../../sim/util/at.ts';
 import {
   getBlockDevice,

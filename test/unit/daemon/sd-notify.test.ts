@@ -4,9 +4,9 @@ import { spawn } from 'node:child_process';
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { formatJournalEntry, toJournalLine } from '../../../daemon/log/journal.ts';
+import { formatJournalEntry, toJournalLine } from '../../../daemon/host/log/journal.ts';
 import { EVENT_TYPES } from '../../../core/control/events.ts';
-import { openNotifier } from '../../../daemon/os/sd-notify.ts';
+import { openNotifier } from '../../../daemon/host/os/sd-notify.ts';
 import { CHILD_ENV } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';

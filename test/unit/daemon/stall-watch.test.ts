@@ -1,8 +1,8 @@
 // Tests StallWatch, which disconnects clients that hold part of the arena (the payload memory that
 // all clients share) without making progress. StallWatch drops at most one client per periodic
 // check, and only while other clients are short of memory.
-import { StallWatch } from '../../../daemon/uring/stall-watch.ts';
-import type { UringStream } from '../../../daemon/uring/stream.ts';
+import { StallWatch } from '../../../daemon/engine/uring/stall-watch.ts';
+import type { UringStream } from '../../../daemon/engine/uring/stream.ts';
 
 /**
  * Runs `checks` periodic checks on two stalled clients, `a` and `b`, and returns the names of those

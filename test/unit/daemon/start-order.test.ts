@@ -3,9 +3,9 @@
  * device that uses another through the daemon's own socket must start after that device.
  */
 
-import { findOwnClients, startConcurrently } from '../../../daemon/startup/start-order.ts';
+import { findOwnClients, startConcurrently } from '../../../daemon/devices/startup/start-order.ts';
 import { pollUntil } from '../../support/util/poll.ts';
-import type { ListenAddress } from '../../../daemon/net/address.ts';
+import type { ListenAddress } from '../../../daemon/nbd/server/address.ts';
 
 const LISTEN: readonly ListenAddress[] = [
   { kind: 'unix', path: '/run/dmiod/nbd.sock' },

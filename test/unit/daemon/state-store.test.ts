@@ -15,7 +15,7 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import type { DeviceDefinition, DeviceRecordWriter } from '../../../daemon/state/device-record.ts';
 import { StateStore, type LoadedRecord } from '../../../daemon/state/store.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { systemCalls } from '../../../daemon/os/syscalls.ts';
+import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { makeUuid } from '../mirror/superblock-builders.ts';
 
 const DEFINITION: DeviceDefinition = {

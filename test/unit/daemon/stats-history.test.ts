@@ -4,7 +4,7 @@
  */
 
 import type { IoCounts, OpCounts, StatsReport } from '../../../core/control/status.ts';
-import { StatsHistory } from '../../../daemon/monitoring/stats-history.ts';
+import { StatsHistory } from '../../../daemon/devices/monitoring/stats-history.ts';
 
 const NOW_MS = Date.now();
 

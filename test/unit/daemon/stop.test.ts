@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { runUntilStopped, SignalHandlers } from '../../../daemon/service/process.ts';
-import type { DaemonLog } from '../../../daemon/log/log.ts';
+import type { DaemonLog } from '../../../daemon/host/log/log.ts';
 
 /** The stop timeout: how long the daemon waits for its legs to make progress. */
 const LIMIT_MS = 50;

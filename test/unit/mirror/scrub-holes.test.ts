@@ -13,7 +13,7 @@ import {
   type ZeroQuery,
 } from '../../../core/block/extent.ts';
 import { type NativeLeg, NativeFixture, REGION_SECTORS } from './native-fixture.ts';
-import { HoleMap } from '../../../daemon/os/hole-map.ts';
+import { HoleMap } from '../../../daemon/host/os/hole-map.ts';
 import { at } from '../../sim/util/at.ts';
 
 const REGIONS = 1000;

@@ -7,10 +7,10 @@ import {
   isLoopback,
   buildAccessPolicy,
   checkPlainTcpAllowed,
-} from '../../../daemon/config/network.ts';
-import { matchesRule, parseAccessRule } from '../../../daemon/net/access.ts';
-import { INTERNAL_CLIENT, type ClientIdentity } from '../../../daemon/net/client.ts';
-import type { TlsPeer } from '../../../daemon/tls/handshake.ts';
+} from '../../../daemon/service/config/network.ts';
+import { matchesRule, parseAccessRule } from '../../../daemon/nbd/server/access.ts';
+import { INTERNAL_CLIENT, type ClientIdentity } from '../../../daemon/nbd/server/client.ts';
+import type { TlsPeer } from '../../../daemon/nbd/tls/handshake.ts';
 
 /** Returns the identity of a TCP client. `tls` is its TLS identity, or null without TLS. */
 const tcp = (address: string, tls: TlsPeer | null = null): ClientIdentity => {

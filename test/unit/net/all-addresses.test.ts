@@ -5,7 +5,7 @@ import { writeFileSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
 import { join } from 'node:path';
 
-import { listenOnAddresses, getBoundPort } from '../../../daemon/net/all-addresses.ts';
+import { listenOnAddresses, getBoundPort } from '../../../daemon/nbd/server/all-addresses.ts';
 import { needs } from '../../support/capabilities.ts';
 import { runSync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
@@ -52,7 +52,7 @@ describe('a name that /etc/hosts gives two addresses', () => {
     writeFileSync(join(dir, 'hosts'), ADDRESSES.map((address) => `${address} both\n`).join(''));
     const program = `
       import { createServer } from 'node:net';
-      import { listenOnHost } from '${new URL('../../../daemon/net/all-addresses.js', import.meta.url).href}';
+      import { listenOnHost } from '${new URL('../../../daemon/nbd/server/all-addresses.js', import.meta.url).href}';
       for (const server of await listenOnHost('both', 0, () => createServer())) {
         console.log(server.address().address);
         server.close();

@@ -10,14 +10,14 @@ import { ExportTable } from '../../../core/export/export-table.ts';
 import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
 import { TLS_MODE } from '../../../core/nbd/directory.ts';
 import { COMMAND, OPTION } from '../../../core/nbd/proto.ts';
-import { AccessPolicy } from '../../../daemon/net/access.ts';
-import type { ListenAddress } from '../../../daemon/net/address.ts';
-import { NbdServer, type NbdServerOptions } from '../../../daemon/net/server.ts';
-import type { HandoffTarget } from '../../../daemon/net/socket-handoff.ts';
-import { loadTlsCredentials } from '../../../daemon/tls/credentials.ts';
-import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
-import type { WorkerRunner } from '../../../daemon/worker/runner.ts';
-import { WorkerExport } from '../../../daemon/worker/export.ts';
+import { AccessPolicy } from '../../../daemon/nbd/server/access.ts';
+import type { ListenAddress } from '../../../daemon/nbd/server/address.ts';
+import { NbdServer, type NbdServerOptions } from '../../../daemon/nbd/server/server.ts';
+import type { HandoffTarget } from '../../../daemon/nbd/server/socket-handoff.ts';
+import { loadTlsCredentials } from '../../../daemon/nbd/tls/credentials.ts';
+import { TlsTerminator } from '../../../daemon/nbd/tls/terminator.ts';
+import type { WorkerRunner } from '../../../daemon/engine/worker/runner.ts';
+import { WorkerExport } from '../../../daemon/engine/worker/export.ts';
 import {
   encodeClientFlags,
   encodeInfoData,

@@ -22,11 +22,15 @@ import {
   encodeWriter,
   type WriterRequest,
 } from '../../../core/nbd/writer.ts';
-import { INTERNAL_CLIENT } from '../../../daemon/net/client.ts';
-import { ExportOwners, type OwnerStore } from '../../../daemon/net/owners.ts';
-import { NbdServer } from '../../../daemon/net/server.ts';
-import { createNodeLoop } from '../../../daemon/os/timing.ts';
-import { connectNbd, connectAsWriter, type NbdConnection } from '../../../daemon/remote/connect.ts';
+import { INTERNAL_CLIENT } from '../../../daemon/nbd/server/client.ts';
+import { ExportOwners, type OwnerStore } from '../../../daemon/nbd/server/owners.ts';
+import { NbdServer } from '../../../daemon/nbd/server/server.ts';
+import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
+import {
+  connectNbd,
+  connectAsWriter,
+  type NbdConnection,
+} from '../../../daemon/nbd/remote/connect.ts';
 import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';

@@ -1,5 +1,5 @@
 // Tests reading the PID, user and groups of a Unix socket client from the kernel.
-import { systemCalls } from '../../../daemon/os/syscalls.ts';
+import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { needs } from '../../support/capabilities.ts';
 import { runProgram } from '../../support/process/run.ts';
 
@@ -47,7 +47,7 @@ describe('a daemon in a pid namespace', () => {
     // The child's stdin is a Unix socket that this process created.
     const script = `import(process.argv[1]).then(({ systemCalls }) =>
       console.log(JSON.stringify(systemCalls().peerCredentials(0) ?? null)))`;
-    const module = new URL('../../../daemon/os/syscalls.js', import.meta.url).href;
+    const module = new URL('../../../daemon/host/os/syscalls.js', import.meta.url).href;
     const output = runProgram('unshare', '--pid', '--fork', process.execPath, '-e', script, module);
     expect(JSON.parse(output)).toMatchObject({ pid: 0, uid: process.getuid?.() });
   });

@@ -5,10 +5,10 @@ import type { Socket } from 'node:net';
 import { join } from 'node:path';
 import { connect as connectTls, type ConnectionOptions } from 'node:tls';
 
-import { bindOpenSsl } from '../../../daemon/ffi/openssl.ts';
-import { loadTlsCredentials } from '../../../daemon/tls/credentials.ts';
-import type { TlsPeer } from '../../../daemon/tls/handshake.ts';
-import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
+import { bindOpenSsl } from '../../../daemon/host/data-path/openssl.ts';
+import { loadTlsCredentials } from '../../../daemon/nbd/tls/credentials.ts';
+import type { TlsPeer } from '../../../daemon/nbd/tls/handshake.ts';
+import { TlsTerminator } from '../../../daemon/nbd/tls/terminator.ts';
 import { TestCa } from '../../support/nbd/certificates.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';

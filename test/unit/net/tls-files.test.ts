@@ -5,12 +5,15 @@ import { join } from 'node:path';
 
 import { SILENT_LOG, type LogFields } from '../../../core/base/ports.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
-import { loadConfig } from '../../../daemon/config/load.ts';
-import { findMissingTlsSetting, type TlsFileCheck } from '../../../daemon/config/network.ts';
-import { NbdServer } from '../../../daemon/net/server.ts';
-import { checkCertificateDates, loadTlsCredentials } from '../../../daemon/tls/credentials.ts';
-import { loadClientTlsConfig } from '../../../daemon/tls/client-config.ts';
-import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
+import { loadConfig } from '../../../daemon/service/config/load.ts';
+import {
+  findMissingTlsSetting,
+  type TlsFileCheck,
+} from '../../../daemon/service/config/network.ts';
+import { NbdServer } from '../../../daemon/nbd/server/server.ts';
+import { checkCertificateDates, loadTlsCredentials } from '../../../daemon/nbd/tls/credentials.ts';
+import { loadClientTlsConfig } from '../../../daemon/nbd/tls/client-config.ts';
+import { TlsTerminator } from '../../../daemon/nbd/tls/terminator.ts';
 import { TestCa } from '../../support/nbd/certificates.ts';
 import { runSync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';

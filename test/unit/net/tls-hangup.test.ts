@@ -5,8 +5,8 @@ import { readdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { connect as connectTls } from 'node:tls';
 
-import { loadTlsCredentials } from '../../../daemon/tls/credentials.ts';
-import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
+import { loadTlsCredentials } from '../../../daemon/nbd/tls/credentials.ts';
+import { TlsTerminator } from '../../../daemon/nbd/tls/terminator.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { useTlsListener } from '../../support/nbd/tls-listener.ts';

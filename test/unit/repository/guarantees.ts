@@ -268,7 +268,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'does not open a path that only a superblock names',
     ],
     'symbolic links of other users are not followed': [
-      'unit/daemon/fsio/open',
+      'unit/daemon/files/open',
       'refuses to follow a symbolic link that another user owns',
     ],
     'a leg that was mounted or restored outside the mirror is resynced': [
@@ -304,11 +304,11 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'but compares a hole with data',
     ],
     'the path of a missing disk is not created as a file on an in-memory filesystem': [
-      'unit/daemon/fsio/open',
+      'unit/daemon/files/open',
       'refuses to create a file under the memory-backed directory',
     ],
     'a mistyped server address is not created as a file': [
-      'unit/daemon/fsio/open',
+      'unit/daemon/files/open',
       'which looks like a server address',
     ],
     'a resync to a slow disk does not delay clients': [
@@ -320,7 +320,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'is kept while its disk makes progress',
     ],
     'the progress of a disk is detected through the legs of a mirror': [
-      'unit/daemon/fsio/disk-writes',
+      'unit/daemon/files/disk-writes',
       'is reported as the progress of a mirror',
     ],
     'a metadata write does not wait for the writeback of the whole leg': [

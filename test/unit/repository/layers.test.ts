@@ -42,6 +42,7 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
   // core/index.ts, the library's entry point. It re-exports the layers, and no layer may import it.
   core: { layers: ['core/*'], packages: [] },
   daemon: { layers: ['core', 'core/*'], packages: ['*'] },
+  'cli/local': { layers: ['core/*', 'daemon'], packages: ['*'] },
   cli: { layers: ['core/base', 'core/control'], packages: ['*'] },
   kubernetes: { layers: ['core/base', 'core/control'], packages: ['*'] },
   test: { layers: ['*'], packages: ['*'] },
@@ -50,12 +51,12 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
 /**
  * The directories that may import koffi, the library through which the daemon makes system calls.
  */
-const KOFFI_DIRS = ['daemon/os/', 'daemon/ffi/', 'test/'];
+const KOFFI_DIRS = ['daemon/host/os/', 'daemon/host/data-path/', 'test/'];
 /** The modules of daemon/ that cli/ and kubernetes/ may import too. They import only Node.js. */
 const SHARED_MODULES = [
-  'daemon/os/mounts.ts',
-  'daemon/os/programs.ts',
-  'daemon/os/try-read.ts',
+  'daemon/host/os/mounts.ts',
+  'daemon/host/os/programs.ts',
+  'daemon/host/os/try-read.ts',
   'daemon/state/atomic-file.ts',
 ];
 /**
@@ -64,66 +65,33 @@ const SHARED_MODULES = [
  */
 const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/serve.ts', to: 'daemon/serve.ts' },
-  { from: 'cli/commands/doctor.ts', to: 'daemon/tools/doctor.ts' },
-  { from: 'cli/client/content-copies.ts', to: 'daemon/tools/content-copies.ts' },
-  { from: 'cli/commands/snapshot-mount.ts', to: 'daemon/mount/mount.ts' },
-  { from: 'cli/commands/detach.ts', to: 'daemon/os/mount-holders.ts' },
-  { from: 'cli/commands/examine.ts', to: 'daemon/tools/examine.ts' },
-  { from: 'cli/commands/verify.ts', to: 'daemon/tools/verify.ts' },
-  { from: 'cli/commands/assemble.ts', to: 'daemon/tools/scan.ts' },
-  { from: 'cli/client/stopped-mirrors.ts', to: 'daemon/tools/scan.ts' },
-  { from: 'cli/commands/create.ts', to: 'daemon/tools/shrink.ts' },
-  { from: 'cli/commands/zero-superblock.ts', to: 'daemon/tools/zero-superblock.ts' },
-  { from: 'cli/commands/verify.ts', to: 'daemon/transfer/image.ts' },
-  { from: 'cli/commands/verify-image.ts', to: 'daemon/transfer/catalog.ts' },
-  { from: 'cli/commands/verify-image.ts', to: 'daemon/transfer/image.ts' },
-  { from: 'cli/commands/backup.ts', to: 'daemon/transfer/backup.ts' },
-  { from: 'cli/commands/backup.ts', to: 'daemon/transfer/catalog.ts' },
-  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/image.ts' },
-  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/leg-space.ts' },
-  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/nbd-source.ts' },
-  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/replicate.ts' },
-  { from: 'cli/commands/receive.ts', to: 'daemon/transfer/restore.ts' },
+  { from: 'cli/commands/detach.ts', to: 'daemon/host/os/mount-holders.ts' },
 ];
 
 /**
- * All directories of daemon/, at any depth. Each may import only from earlier ones, which rules out
+ * All directories of daemon/, by group. Each may import only from earlier ones, which rules out
  * cycles between directories. Files directly in daemon/ are exempt.
  */
-const DAEMON_LAYERS = [
-  'library',
-  'os',
-  'ffi',
-  'spec',
-  'log',
-  'tls',
-  'net',
-  'fsio',
-  'uring',
-  'remote',
-  'monitoring',
-  'attach',
-  'mount',
-  'state',
-  'legs',
-  'legs/inspect',
-  'runtime',
-  'worker',
-  'membership',
-  'devices',
-  'metadata',
-  'startup',
-  'create',
-  'resize',
-  'snapshots',
-  'handover',
-  'config',
-  'control',
-  'commands',
-  'transfer',
-  'tools',
-  'service',
-];
+const DAEMON_LAYERS = Object.entries({
+  library: ['.'],
+  host: ['os', 'data-path', 'log', 'files'],
+  nbd: ['tls', 'server', 'remote', 'attach'],
+  state: ['spec', '.'],
+  legs: ['.', 'inspect'],
+  engine: ['uring', 'running-device', 'worker'],
+  devices: [
+    'monitoring',
+    'membership',
+    '.',
+    'start-plan',
+    'startup',
+    'create',
+    'resize',
+    'snapshots',
+    'handover',
+  ],
+  service: ['config', 'control', 'commands', '.'],
+}).flatMap(([group, parts]) => parts.map((part) => posix.join(group, part)));
 
 interface Import {
   readonly specifier: string;
@@ -178,11 +146,12 @@ function parseImports({ path, text }: SourceFile): readonly Import[] {
 }
 
 /**
- * Returns a file's layer: `core/dm-io` for core/dm-io/io.ts, `core` for core/index.ts, and
+ * Returns a file's layer: `core/dm-io` for core/dm-io/io.ts, `core` for core/index.ts, `cli/local`, and
  * otherwise the top-level directory.
  */
 function getLayer(path: string): string {
   const [top = '', second] = path.split('/').slice(0, -1);
+  if (top === 'cli' && second === 'local') return 'cli/local';
   return top === 'core' && second !== undefined ? `core/${second}` : top;
 }
 
@@ -212,17 +181,17 @@ function findViolations(file: SourceFile): readonly string[] {
  * are allowed, and `rule` decides about other layers and packages, with these exceptions:
  * - Only tests may use a computed specifier or import the package `dmiod` by name.
  * - Only KOFFI_DIRS may import koffi.
- * - In the product, only daemon/os/programs.ts may import node:child_process.
+ * - In the product, only daemon/host/os/programs.ts may import node:child_process.
  * - The CLI and the CSI driver may import SHARED_MODULES, which may import no other file.
  * - The CSI driver may import the client of the control socket.
- * - The dynamic imports in DYNAMIC_IMPORT_EXCEPTIONS are allowed.
+ * - The dynamic imports in DYNAMIC_IMPORT_EXCEPTIONS are allowed, as are those of cli/local by the CLI.
  */
 function isAllowed(path: string, from: string, rule: LayerRule, imported: Import): boolean {
   const { specifier, dynamic } = imported;
   if (specifier.startsWith('computed: ')) return from === 'test';
   if (specifier === 'koffi') return KOFFI_DIRS.some((dir) => path.startsWith(dir));
   if (specifier === 'node:child_process')
-    return from === 'test' || path === 'daemon/os/programs.ts';
+    return from === 'test' || path === 'daemon/host/os/programs.ts';
   if (SHARED_MODULES.includes(path)) return specifier.startsWith('node:');
   // Importing the package by its own name would bypass the layer rules.
   if (specifier === 'dmiod' || specifier.startsWith('dmiod/')) return from === 'test';
@@ -239,6 +208,7 @@ function isAllowed(path: string, from: string, rule: LayerRule, imported: Import
   if (from === 'kubernetes' && target === 'cli/client/connection.ts') return true;
   if (['cli', 'kubernetes'].includes(from) && SHARED_MODULES.includes(target)) return true;
   const to = getLayer(target);
+  if (from === 'cli' && to === 'cli/local') return dynamic;
   return to === from || (to in LAYERS && matchesAny(rule.layers, to));
 }
 
@@ -304,7 +274,7 @@ describe('the directory order in daemon/', () => {
 
   it.each([
     ['daemon/legs/a.ts', "import type { A } from '../devices/a.ts';"],
-    ['daemon/fsio/a.ts', "import { a } from '../state/a.ts';"],
+    ['daemon/host/files/a.ts', "import { a } from '../../state/a.ts';"],
     ['daemon/legs/a.ts', "import { a } from './inspect/a.ts';"],
     ['daemon/devices/unlisted/a.ts', ''],
   ])('rejects %s: %s', (path, text) => {
@@ -378,12 +348,14 @@ describe('the layer rule', () => {
     ['core/block/bio.ts', "import * as z from 'zod';"],
     ['core/block/bio.ts', "import fs from 'node:fs';"],
     ['daemon/legs/blkid.ts', "import { spawn } from 'node:child_process';"],
-    ['daemon/os/programs.ts', "import { a } from './syscalls.ts';"],
+    ['daemon/host/os/programs.ts', "import { a } from './syscalls.ts';"],
     ['core/block/bio.ts', "const fs = await import('node:fs');"],
     ['core/block/bio.ts', "let a: import('node:fs').Stats;"],
     ['core/block/bio.ts', "import fs = require('node:fs');"],
     ['core/block/bio.ts', 'const a = await import(name);'],
     ['core/target/linear.ts', "import { a } from '../../daemon/serve.ts';"],
+    ['cli/commands/backup.ts', "import { a } from '../local/transfer/backup.ts';"],
+    ['daemon/serve.ts', "import { a } from '../cli/local/tools/examine.ts';"],
     ['core/nouveau/a.ts', ''],
     ['daemon/main.ts', "import { a } from '../kubernetes/program.ts';"],
     ['kubernetes/main.ts', "import { a } from '../daemon/serve.ts';"],
@@ -414,7 +386,7 @@ describe("the bundle of the data plane's worker thread", () => {
 
   it('is a single file without packages, so that the thread starts quickly', () => {
     // esbuild writes a comment with the path of each bundled file.
-    expect(bundle).toContain('// daemon/uring/event-loop.js');
+    expect(bundle).toContain('// daemon/engine/uring/event-loop.js');
     expect(bundle.match(/^ *\/\/ .*node_modules\/.*|from "\.\/.*|require\("\.\/.*/gm)).toBeNull();
   });
 

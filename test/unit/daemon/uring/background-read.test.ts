@@ -14,9 +14,9 @@ import {
 import { join } from 'node:path';
 
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
-import { allocateAligned } from '../../../../daemon/os/aligned-memory.ts';
-import { systemCalls } from '../../../../daemon/os/syscalls.ts';
-import { IORING_OP } from '../../../../daemon/ffi/abi.ts';
+import { allocateAligned } from '../../../../daemon/host/os/aligned-memory.ts';
+import { systemCalls } from '../../../../daemon/host/os/syscalls.ts';
+import { IORING_OP } from '../../../../daemon/host/data-path/abi.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { ROOT } from '../../../support/root.ts';
 import {

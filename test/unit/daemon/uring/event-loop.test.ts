@@ -6,8 +6,8 @@ import { join } from 'node:path';
 
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
-import { FolioSplitter } from '../../../../daemon/ffi/folio-split.ts';
-import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
+import { FolioSplitter } from '../../../../daemon/host/data-path/folio-split.ts';
+import type { DataPlane } from '../../../../daemon/engine/uring/event-loop.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';

@@ -5,7 +5,7 @@ import { join } from 'node:path';
 
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
-import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
+import type { DataPlane } from '../../../../daemon/engine/uring/event-loop.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';

@@ -1,7 +1,7 @@
 // Tests when WorkerWaker wakes kernel workers. The ring is a fake, because only some kernels
 // leave an operation waiting.
-import { WorkerWaker } from '../../../../daemon/uring/kernel-workers.ts';
-import type { RingOp } from '../../../../daemon/uring/ring.ts';
+import { WorkerWaker } from '../../../../daemon/engine/uring/kernel-workers.ts';
+import type { RingOp } from '../../../../daemon/engine/uring/ring.ts';
 
 function createWaker() {
   const nops: RingOp[] = [];

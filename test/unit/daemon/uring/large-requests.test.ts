@@ -10,7 +10,7 @@ import { join } from 'node:path';
 
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
-import type { UringStream } from '../../../../daemon/uring/stream.ts';
+import type { UringStream } from '../../../../daemon/engine/uring/stream.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { encodeRequest } from '../../../support/nbd/messages.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';

@@ -4,7 +4,7 @@ import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
-import { IORING_OP } from '../../../../daemon/ffi/abi.ts';
+import { IORING_OP } from '../../../../daemon/host/data-path/abi.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import {

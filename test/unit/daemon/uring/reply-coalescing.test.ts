@@ -1,7 +1,10 @@
 // Tests ReplyCoalescer, which delays replies briefly so that several share one send. A client that
 // is waiting for its only reply must receive it immediately. A "turn" is one event loop iteration.
 import type { ReplyQueue } from '../../../../core/export/reply-queue.ts';
-import { MAX_COALESCE_US, ReplyCoalescer } from '../../../../daemon/uring/reply-coalescing.ts';
+import {
+  MAX_COALESCE_US,
+  ReplyCoalescer,
+} from '../../../../daemon/engine/uring/reply-coalescing.ts';
 
 const LARGE_BYTES = 131072;
 

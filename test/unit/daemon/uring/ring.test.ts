@@ -3,8 +3,8 @@ import { closeSync, openSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ERRNO } from '../../../../core/base/errno.ts';
-import { IORING_OP } from '../../../../daemon/ffi/abi.ts';
-import { IoUring, RingOp } from '../../../../daemon/uring/ring.ts';
+import { IORING_OP } from '../../../../daemon/host/data-path/abi.ts';
+import { IoUring, RingOp } from '../../../../daemon/engine/uring/ring.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { createFaultyLeg } from '../../../support/process/faulty-leg.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';

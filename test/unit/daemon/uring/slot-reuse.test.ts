@@ -4,7 +4,7 @@ import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { REQ_OP } from '../../../../core/block/op.ts';
-import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
+import type { DataPlane } from '../../../../daemon/engine/uring/event-loop.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
 import { startPollingPlane, createUringFile } from '../../../support/uring/data-plane.ts';

@@ -5,8 +5,8 @@ import { closeSync } from 'node:fs';
 
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
-import { RECV_BUFFER_BYTES } from '../../../../daemon/uring/stream-host.ts';
-import { setSendBuffer } from '../../../../daemon/ffi/syscall.ts';
+import { RECV_BUFFER_BYTES } from '../../../../daemon/engine/uring/stream-host.ts';
+import { setSendBuffer } from '../../../../daemon/host/data-path/syscall.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { createTwoPartDevice } from '../../../support/fakes/linear-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';

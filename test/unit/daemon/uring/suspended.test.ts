@@ -6,7 +6,7 @@ import { closeSync } from 'node:fs';
 import type { SuspendableDevice } from '../../../../core/target/suspendable.ts';
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
-import { shutdown } from '../../../../daemon/ffi/syscall.ts';
+import { shutdown } from '../../../../daemon/host/data-path/syscall.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { createLinearDevice } from '../../../support/fakes/linear-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';

@@ -1,10 +1,10 @@
 import { closeSync, mkdtempSync, openSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { createBucketProbe } from '../../../../daemon/uring/bucket-probe.ts';
-import { IoUring } from '../../../../daemon/uring/ring.ts';
+import { createBucketProbe } from '../../../../daemon/engine/uring/bucket-probe.ts';
+import { IoUring } from '../../../../daemon/engine/uring/ring.ts';
 import { needs } from '../../../support/capabilities.ts';
-import { SerializedFile, WriteTurns } from '../../../../daemon/uring/write-turns.ts';
+import { SerializedFile, WriteTurns } from '../../../../daemon/engine/uring/write-turns.ts';
 import { ManualClock } from '../../../support/fakes/manual-clock.ts';
 
 /** Submits writes whose names start with the letter of their filesystem, and records their starts. */

@@ -6,8 +6,8 @@ import { join } from 'node:path';
 
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
-import { IORING_OP } from '../../../../daemon/ffi/abi.ts';
-import type { UringDevice } from '../../../../daemon/uring/engine.ts';
+import { IORING_OP } from '../../../../daemon/host/data-path/abi.ts';
+import type { UringDevice } from '../../../../daemon/engine/uring/engine.ts';
 import { needs } from '../../../support/capabilities.ts';
 import { ROOT } from '../../../support/root.ts';
 import {

@@ -1,0 +1,504 @@
+/*
+ * Implements `dmio backup`. A backup takes a snapshot, brings the work image up to the newest
+ * finished image, transfers the changes since then from the snapshot, and renames the work image.
+ *
+ * With reflinks, the work image starts as a clone of the newest image. Without them, the work image
+ * is the image that expired at the previous backup, and receives its missing blocks from the
+ * newest image. Either way the device supplies only the changes since the newest image, and a
+ * failure leaves every finished image intact.
+ */
+
+import { hasRetention, selectExpired, type RetentionPolicy } from '../../../core/base/retention.ts';
+import type { CheckpointIdentity } from '../../../core/base/snapshots.ts';
+import { formatBytes } from '../../../core/base/units.ts';
+import { adviseOnFullStore, formatAdvice } from '../../../core/control/device-text.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import type { CommandArgs, CommandName, CommandResults } from '../../../core/control/commands.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import type { CheckpointInfo } from '../../../core/control/snapshots.ts';
+import { BACKUP_LABEL, type BackupReport } from '../../../core/control/transfers.ts';
+import { parseNbdUri } from '../../../core/nbd/uri.ts';
+import { describeError, getErrorCode } from '../../../daemon/host/os/system-error.ts';
+import type { ListedImage } from './catalog.ts';
+import { BackupDirectory, ReserveError, type WorkImage } from './directory.ts';
+import { BackupImage } from './image.ts';
+import { MAX_SEQUENCE, type Owner } from './manifest.ts';
+import { NbdSource } from './nbd-source.ts';
+import { beginState, type TargetState, type TransferSource } from './plan.ts';
+import { transfer, UnreadableError, type TransferOptions } from './transfer.ts';
+
+/** The daemon is local, so silence means slow disks or a suspended device rather than a lost link. */
+const TIMEOUT_MS = 600_000;
+
+/** One control connection. The snapshot of a backup lasts only as long as this connection. */
+interface Daemon {
+  call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]>;
+}
+
+export interface BackupRequest
+  extends Pick<TransferOptions, 'compare' | 'bytesPerSecond'>, RetentionPolicy {
+  readonly name: string;
+  /** An existing snapshot to back up, or null to take one. */
+  readonly snapshot: string | null;
+  /** Skips what the device cannot read, which makes the image incomplete. */
+  readonly acceptDataLoss?: boolean | undefined;
+  /** An absolute path. */
+  readonly directory: string;
+  /** Implies `compare` if the whole device was last read at least this long ago. */
+  readonly compareEverySeconds?: number | undefined;
+  /** Called when the directory has been accepted, just before the snapshot is taken. */
+  readonly onStart: () => Promise<void>;
+  readonly onWarning: (warning: string) => void;
+  readonly onProgress: TransferOptions['onProgress'];
+}
+
+export interface BackupOutcome {
+  readonly report: Omit<BackupReport, 'warnings'>;
+  /** Damage that was found in earlier backups. The new image is correct, and none was removed. */
+  readonly damage: ControlError | null;
+}
+
+/**
+ * Makes one backup.
+ * @throws ControlError. Finished images are then unchanged. The next run resumes this one, unless the
+ *   directory was full.
+ */
+export async function backUp(daemon: Daemon, request: BackupRequest): Promise<BackupOutcome> {
+  const { name } = request;
+  const [status] = (await daemon.call('status', { name, waitForStart: true })).devices;
+  let directory: BackupDirectory | undefined;
+  try {
+    directory = await BackupDirectory.open(request.directory);
+    const owner = { device: name, mirrorUuid: status?.uuid ?? null };
+    return await new Backup(daemon, request, directory, owner).runOrPrune();
+  } catch (error) {
+    const isFull = isOutOfSpace(error);
+    // Other programs need the space more than the next run needs the progress.
+    if (isFull) await directory?.removeWork().catch(() => undefined);
+    const remedy = isFull
+      ? adviseOnSpace(
+          request.directory,
+          (await directory?.listImages(() => undefined).catch(() => [])) ?? [],
+        )
+      : 'Check that the directory is mounted and writable, and then repeat the command';
+    const prefix = `cannot back up ${name} to ${request.directory}: ${describeError(error)}`;
+    if (error instanceof ControlError) throw new ControlError(error.code, prefix, error.refusal);
+    throw new ControlError(isFull ? 'no-space' : 'io', `${prefix}. ${remedy}`);
+  } finally {
+    await directory?.close();
+  }
+}
+
+function isOutOfSpace(error: unknown): boolean {
+  return error instanceof ReserveError || ['ENOSPC', 'EDQUOT'].includes(getErrorCode(error) ?? '');
+}
+
+function adviseOnSpace(path: string, { length }: readonly ListedImage[]): string {
+  const remedy = 'Free some space, or use a larger filesystem';
+  if (length === 0) return remedy;
+  const intact = 'The existing backups are intact';
+  if (length === 1)
+    return `${intact}, but the new image has to fit next to the existing one. ${remedy}`;
+  return (
+    `${intact}. Repeat the command with a lower --keep, which then removes the older images first. ` +
+    `To list them, run: dmio backup --list ${shellQuote(path)}`
+  );
+}
+
+class Backup {
+  private readonly daemon: Daemon;
+  private readonly request: BackupRequest;
+  private readonly directory: BackupDirectory;
+  private readonly owner: Owner;
+  private readonly startMs = performance.now();
+  private images: readonly ListedImage[] = [];
+  private addedStoreBytes: number | null = null;
+  private damage: ControlError | null = null;
+
+  constructor(daemon: Daemon, request: BackupRequest, directory: BackupDirectory, owner: Owner) {
+    this.daemon = daemon;
+    this.request = request;
+    this.directory = directory;
+    this.owner = owner;
+  }
+
+  /**
+   * Makes the backup. If the disk is full, applies the retention to the existing images and tries once
+   * more. The failed image does not count, so a second failure still leaves all that the policy keeps.
+   */
+  async runOrPrune(): Promise<BackupOutcome> {
+    const { directory, request } = this;
+    try {
+      return await this.run();
+    } catch (error) {
+      if (!isOutOfSpace(error) || !hasRetention(request) || this.damage !== null) throw error;
+      this.images = await directory.listImages(() => undefined);
+      const order = (await this.listCheckpoints()).map(({ id }) => id);
+      const newest = sortByContent(this.images, order).at(-1);
+      const previousIds = await this.listCheckpointIds();
+      const pruned =
+        newest === undefined ? [] : await this.applyRetention(newest.path, order, false);
+      if (pruned.length === 0) throw error;
+      request.onWarning(
+        `the disk is full, so the expired images were removed first: ${pruned.join(', ')}`,
+      );
+      await this.removeBookmarks(previousIds).catch(() => undefined);
+      const { report, damage } = await this.run();
+      return { report: { ...report, removed: [...pruned, ...report.removed] }, damage };
+    }
+  }
+
+  private async run(): Promise<BackupOutcome> {
+    const { daemon, request } = this;
+    const { name } = request;
+    this.images = await this.directory.listImages(request.onWarning);
+    const previousIds = await this.listCheckpointIds();
+    await this.checkOwner(previousIds);
+    const mayExpire = hasRetention(request) && this.images.length > 0;
+    const order = mayExpire ? (await this.listCheckpoints()).map(({ id }) => id) : [];
+    if (mayExpire) await this.checkNotOlder(order);
+    await request.onStart();
+    await this.directory.checkSpace(0);
+    const snapshot = await this.getSnapshot();
+    let report: Omit<BackupReport, 'warnings' | 'removed' | 'durationMs' | 'addedStoreBytes'>;
+    try {
+      report = await this.writeImage(snapshot);
+    } catch (error) {
+      throw await this.explainFailure(snapshot, error);
+    } finally {
+      // If this fails, the daemon removes the snapshot when the control connection closes.
+      const removal = { name, snapshot: snapshot.id, force: true, onlySnapshot: true };
+      if (request.snapshot === null)
+        await daemon.call('snapshot-remove', removal).catch(() => undefined);
+    }
+    // An image may have been held or written while the backup was running.
+    this.images = await this.directory.listImages(() => undefined);
+    const removed = this.damage === null ? await this.applyRetention(report.image, order) : [];
+    await this.removeBookmarks(previousIds).catch((error: unknown) =>
+      request.onWarning(`cannot delete the bookmarks of older backups: ${describeError(error)}`),
+    );
+    const durationMs = Math.round(performance.now() - this.startMs);
+    const { addedStoreBytes, damage } = this;
+    return { report: { ...report, addedStoreBytes, removed, durationMs }, damage };
+  }
+
+  /**
+   * Refuses a directory of another device. A device that was restored from the directory has a new
+   * UUID, but knows the checkpoint of an image.
+   */
+  private async checkOwner(ids: readonly string[]): Promise<void> {
+    const last = this.images.at(-1)?.manifest ?? (await this.directory.readWork());
+    if (last === null || last.mirrorUuid === this.owner.mirrorUuid) return;
+    if ((await this.listCheckpoints()).some(({ id }) => ids.includes(id))) return;
+    throw new ControlError(
+      'would-lose-data',
+      `the directory holds the backups of another device (${last.device}, UUID ${last.mirrorUuid}). Use a separate directory for each device`,
+    );
+  }
+
+  /** Refuses retention for a snapshot whose image would displace an image with newer content. */
+  private async checkNotOlder(order: readonly string[]): Promise<void> {
+    if (this.request.snapshot === null) return;
+    const snapshot = await this.findCheckpoint(this.request.snapshot);
+    if (snapshot?.kind !== 'snapshot') return;
+    const newer = this.images.find(({ manifest }) => isOlder(snapshot, manifest.checkpoint, order));
+    if (newer === undefined) return;
+    throw new ControlError(
+      'would-lose-data',
+      `snapshot ${snapshot.name} is older than the content of ${newer.path}, which --keep could remove. ` +
+        'Omit --keep and its variants, or use another directory',
+    );
+  }
+
+  private async getSnapshot(): Promise<CheckpointInfo> {
+    const { name, snapshot: ref } = this.request;
+    if (ref !== null) {
+      const found = await this.findCheckpoint(ref);
+      if (found?.kind === 'snapshot') return found;
+      const list = `To list the snapshots, run: dmio snapshot ls ${shellQuote(name)}`;
+      throw new ControlError('no-snapshot', `there is no snapshot named ${ref}. ${list}`);
+    }
+    const created = await this.daemon.call('snapshot-create', { name, forBackup: true });
+    this.addedStoreBytes = created.addedStoreBytes;
+    return created.snapshot;
+  }
+
+  private async writeImage(snapshot: CheckpointInfo) {
+    const { request, directory, owner } = this;
+    const newest = this.images.at(-1)?.manifest;
+    // A time in the future stems from a wrong clock, and must not postpone the comparison.
+    const uncomparedMs = Math.abs(Date.now() - (newest?.comparedTimeMs ?? Date.now()));
+    const compare =
+      request.compare === true || uncomparedMs >= (request.compareEverySeconds ?? Infinity) * 1000;
+    const source = await openSnapshot(request.name, snapshot);
+    const { result, seal, ...origin } = await this.updateWork(source, compare).finally(() =>
+      source.close(),
+    );
+    const { damagedBytes, ...counts } = result;
+    const sequence = Math.min(MAX_SEQUENCE, (newest?.sequence ?? 0) + 1);
+    // Reading the whole device vouches only for the new image, so the older ones lose their trust.
+    const hasReadAll = compare || !origin.incremental;
+    const time = new Date().toISOString().replaceAll(':', '');
+    const image = await directory.publish(`${request.name}-${time}.img`, {
+      format: 1,
+      ...owner,
+      checkpoint: source.checkpoint,
+      sizeBytes: source.sizeBytes,
+      ...source.settings,
+      sequence,
+      trustedSequence:
+        hasReadAll || this.damage !== null ? sequence : (newest?.trustedSequence ?? 0),
+      comparedTimeMs: hasReadAll ? Date.now() : (newest?.comparedTimeMs ?? Date.now()),
+      ...seal,
+      missing: result.unreadable.ranges,
+    });
+    if (result.mismatchedBytes > 0)
+      this.damage = mismatchError(image, result.mismatchedBytes, damagedBytes);
+    const { id, name, timeMs, sizeBytes } = snapshot;
+    return {
+      name: request.name,
+      image,
+      snapshot: { id, name, timeMs },
+      sizeBytes,
+      ...origin,
+      ...counts,
+    };
+  }
+
+  private async updateWork(source: NbdSource, compare: boolean) {
+    const { request, directory, owner } = this;
+    const isKnown = (state: TargetState): boolean =>
+      beginState(state, source).ranges.some(({ checkpointId }) => checkpointId !== null);
+    const base = this.selectBase();
+    const found = (await directory.readWork())?.state;
+    const resumed = found !== undefined && found.copyingId !== null && isKnown(found);
+    const reflinked = base !== undefined && (await directory.canReflink(base));
+    if (reflinked && !resumed)
+      await this.useBase(base, (image) => directory.cloneToWork(image, owner));
+    const work = await directory.openWork(owner);
+    try {
+      const copiedBytes =
+        base === undefined || reflinked ? 0 : await this.copyBase(base, source, work);
+      const incremental = isKnown(work.state);
+      if (!incremental && base !== undefined && this.damage === null) {
+        request.onWarning(
+          `reading the whole device, because it has no checkpoint for ${base.path} before this snapshot. ` +
+            'The bookmark may have been removed or dropped, or the mirror was assembled from an older leg',
+        );
+      }
+      await work.resize(source.sizeBytes);
+      const { bytesPerSecond, onProgress, acceptDataLoss: skipsUnreadable } = request;
+      const options = { compare, skipsUnreadable, bytesPerSecond, onProgress };
+      const result = await transfer(source, work, options);
+      return {
+        incremental,
+        resumed,
+        reflinked,
+        copiedBytes,
+        result,
+        seal: await work.files.seal(),
+      };
+    } finally {
+      await work.files.close();
+    }
+  }
+
+  private selectBase(): ListedImage | undefined {
+    const trustedSequence = this.images.at(-1)?.manifest.trustedSequence ?? 0;
+    for (const image of this.images.toReversed()) {
+      if (image.manifest.sequence < trustedSequence) break;
+      if (image.isUnmodified) return image;
+      // After a copy of the directory, the same applies to every image, so one warning is enough.
+      if (image !== this.images.at(-1)) continue;
+      this.request.onWarning(
+        `${image.path} has been modified since the backup, or was copied without its modification time, ` +
+          `so the new image is not based on it. To check it, run: dmio verify ${shellQuote(image.path)}`,
+      );
+    }
+    return undefined;
+  }
+
+  private async useBase<T>(base: ListedImage, action: (image: BackupImage) => Promise<T>) {
+    try {
+      const image = await BackupImage.openIn(this.directory.files, base.name);
+      return await action(image).finally(() => image.close());
+    } catch (error) {
+      if (!(error instanceof ControlError) || error.code !== 'bad-image') throw error;
+      this.damage = new ControlError(
+        error.code,
+        `the new backup is complete, but ${error.message}`,
+      );
+      return undefined;
+    }
+  }
+
+  private async copyBase(base: ListedImage, source: NbdSource, work: WorkImage): Promise<number> {
+    const position = source.history.indexOf(base.manifest.checkpoint.id);
+    const laterIds = source.history.slice(position + 1);
+    if (position < 0 || listStateIds(work.state).some((id) => laterIds.includes(id))) return 0;
+    await this.directory.checkSpaceForCopy(base);
+    const result = await this.useBase(base, async (image) => {
+      const imageWithHistory: TransferSource = {
+        checkpoint: image.checkpoint,
+        sizeBytes: image.sizeBytes,
+        missing: image.missing,
+        history: source.history.slice(0, position + 1),
+        // The changes up to the new snapshot include those up to the image.
+        listChanges: (id, range) =>
+          id === image.checkpoint.id ? image.listChanges() : source.listChanges(id, range),
+        listData: (ranges) => image.listData(ranges),
+        read: (buffer, offsetBytes) => image.read(buffer, offsetBytes),
+      };
+      await work.resize(image.sizeBytes);
+      const { onProgress } = this.request;
+      return transfer(imageWithHistory, work, { onProgress }).catch((error: unknown) => {
+        throw image.explainDamage(error, 'Check the backup disk');
+      });
+    });
+    return result?.writtenBytes ?? 0;
+  }
+
+  /**
+   * Removes the images that the policy does not keep, and returns their paths. An image that cannot
+   * be removed, such as an immutable one, causes only a warning.
+   * @param mayRecycle whether an expired image may become the next work image, which frees no space
+   */
+  private async applyRetention(
+    newestPath: string,
+    order: readonly string[],
+    mayRecycle = true,
+  ): Promise<string[]> {
+    const { directory, images, request } = this;
+    const newest = images.find(({ path }) => path === newestPath);
+    if (newest === undefined) throw new Error(`${newestPath} has disappeared`);
+    // The new image comes last, because `checkNotOlder` has refused older content.
+    const earlier = images.filter((image) => image !== newest);
+    const dated = [...sortByContent(earlier, order), newest].map((image) => ({
+      ...image,
+      timeMs: image.manifest.checkpoint.timeMs,
+    }));
+    // Only complete images can displace a complete one.
+    const complete = dated.filter(({ manifest }) => manifest.missing.length === 0);
+    const displaced = selectExpired(complete, request);
+    const expired = selectExpired(dated, request).filter(
+      (image) => displaced.includes(image) || !complete.includes(image),
+    );
+    const removed: string[] = [];
+    let needsWork = mayRecycle ? undefined : false;
+    for (const image of expired.reverse()) {
+      try {
+        needsWork ??= !(await directory.canReflink(newest));
+        const isTrusted = image.manifest.sequence >= newest.manifest.trustedSequence;
+        if (needsWork) needsWork = !(await directory.recycle(image, this.owner, isTrusted));
+        await directory.removeImage(image);
+        removed.unshift(image.path);
+      } catch (error) {
+        request.onWarning(
+          `cannot remove the expired image ${image.path}: ${describeError(error)}. ` +
+            `To keep it without this warning, run: dmio backup --hold ${shellQuote(image.path)}`,
+        );
+      }
+    }
+    this.images = images.filter(({ path }) => !removed.includes(path));
+    return removed;
+  }
+
+  private async removeBookmarks(ids: readonly string[]): Promise<void> {
+    const neededIds = await this.listCheckpointIds();
+    for (const { id, kind, label } of await this.listCheckpoints()) {
+      const isObsolete = ids.includes(id) && !neededIds.includes(id);
+      if (isObsolete && kind === 'bookmark' && label === BACKUP_LABEL)
+        await this.daemon.call('snapshot-remove', { name: this.request.name, snapshot: id });
+    }
+  }
+
+  /** Adds the remedy to a read error, or replaces the error if the snapshot had to be dropped. */
+  private async explainFailure(snapshot: CheckpointInfo, error: unknown): Promise<unknown> {
+    if (error instanceof UnreadableError) {
+      return new ControlError(
+        'io',
+        `${error.message}. The existing backups are intact. A failed leg may have a good copy, so re-add it first. ` +
+          'To make an incomplete backup of everything else, use --accept-data-loss',
+      );
+    }
+    if (!(error instanceof ControlError) || error.code !== 'io') return error;
+    const resume = 'The existing backups are intact, and the next run resumes this one';
+    if ((await this.findCheckpoint(snapshot.id))?.dropCause !== 'store-full')
+      return new ControlError('io', `${error.message}. ${resume}`);
+    const message = `the snapshot was dropped because the snapshot store is full. ${resume}`;
+    const [device] = (await this.daemon.call('status', { name: this.request.name })).devices;
+    const text = device === undefined ? message : formatAdvice(adviseOnFullStore(device, message));
+    return new ControlError('no-space', text);
+  }
+
+  private async listCheckpointIds(): Promise<string[]> {
+    const work = await this.directory.readWork();
+    const ids = this.images.map(({ manifest }) => manifest.checkpoint.id);
+    return work === null ? ids : [...ids, ...listStateIds(work.state)];
+  }
+
+  private async listCheckpoints(): Promise<readonly CheckpointInfo[]> {
+    const { devices } = await this.daemon.call('snapshot-ls', { name: this.request.name });
+    return devices[0]?.checkpoints ?? [];
+  }
+
+  private async findCheckpoint(ref: string): Promise<CheckpointInfo | undefined> {
+    const checkpoints = await this.listCheckpoints().catch(() => []);
+    return checkpoints.findLast(({ id, name }) => id === ref || name === ref);
+  }
+}
+
+/**
+ * Returns true if checkpoint `a` was taken before `b`. `order` lists the IDs of the device's
+ * checkpoints, oldest first. The clock decides only if the device no longer has one of the two.
+ */
+function isOlder(
+  a: Pick<CheckpointIdentity, 'id' | 'timeMs'>,
+  b: CheckpointIdentity,
+  order: readonly string[],
+): boolean {
+  const indexA = order.indexOf(a.id);
+  const indexB = order.indexOf(b.id);
+  return indexA >= 0 && indexB >= 0 ? indexA < indexB : a.timeMs < b.timeMs;
+}
+
+function sortByContent(images: readonly ListedImage[], order: readonly string[]): ListedImage[] {
+  const sorted: ListedImage[] = [];
+  for (const image of images) {
+    const { checkpoint } = image.manifest;
+    // A snapshot that the run itself has taken is newer than the content of all earlier runs.
+    const index =
+      checkpoint.label === BACKUP_LABEL
+        ? -1
+        : sorted.findIndex(({ manifest }) => isOlder(checkpoint, manifest.checkpoint, order));
+    sorted.splice(index < 0 ? sorted.length : index, 0, image);
+  }
+  return sorted;
+}
+
+function listStateIds({ ranges, copyingId }: TargetState): string[] {
+  return [copyingId, ...ranges.map(({ checkpointId }) => checkpointId)].filter((id) => id !== null);
+}
+
+function openSnapshot(device: string, { id, uri }: CheckpointInfo): Promise<NbdSource> {
+  const parsed = parseNbdUri(uri ?? '');
+  if (typeof parsed !== 'string')
+    return NbdSource.open({ ...parsed, exportName: `${device}@${id}`, timeoutMs: TIMEOUT_MS });
+  const remedy = 'Add a Unix socket to "listen" in the config file';
+  throw new ControlError('unsupported', `the daemon has no NBD address to read from. ${remedy}`);
+}
+
+function mismatchError(image: string, mismatchedBytes: number, damagedBytes: number): ControlError {
+  const repaired = `The new image ${image} has been repaired, and no backup was removed`;
+  if (damagedBytes === mismatchedBytes) {
+    return new ControlError(
+      'bad-image',
+      `${formatBytes(damagedBytes)} of the earlier backup was corrupt. ${repaired}. Check the backup disk, and run dmio verify on the older images`,
+    );
+  }
+  return new ControlError(
+    'untracked-change',
+    `EARLIER BACKUPS MAY BE WRONG: ${formatBytes(mismatchedBytes - damagedBytes)} differed although no change was tracked. ` +
+      `${repaired}. Find out whether another program has written to a leg`,
+  );
+}

@@ -1,0 +1,464 @@
+/**
+ * Implements `dmio create --forward` and `dmio move`, and answers the HANDOVER messages of other
+ * hosts. core/handover/README.md explains the protocol.
+ *
+ * When a device changes its role, a new `Device` inherits the export and the runner of the old one,
+ * so that clients and /dev/nbdN stay connected. That change is called a switch. It holds the name
+ * lock, and messages wait for its end, so that no host learns of a grant before the source has
+ * stopped. A switch never waits for a message, which rules out a deadlock between two hosts.
+ */
+
+import { ControlError } from '../../../core/control/error.ts';
+import { validateDeviceName } from '../../../core/control/name.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import type { MoveReport } from '../../../core/control/status.ts';
+import { chooseEpoch, mayGrant } from '../../../core/handover/rules.ts';
+import type { PeerSender, HandoverService } from '../../nbd/server/forwarding.ts';
+import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
+import type { AccessRules } from '../../nbd/server/access.ts';
+import { assembleDevice, type AssembleResult, type OpenedMirror } from '../startup/assemble.ts';
+import type { ForwardingHost } from '../context.ts';
+import { Device } from '../device.ts';
+import { listPortableOptions, type Forwarding } from '../forwarding.ts';
+import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.ts';
+import { ask, NoAnswerError } from '../peer-messages.ts';
+import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../peer-messages.ts';
+import { inspectLegs, startForwarder } from './take.ts';
+import type { DeviceManager } from '../manager.ts';
+import { withTimeout } from '../../host/os/timing.ts';
+import { getHostName } from '../../nbd/remote/peers.ts';
+
+/** The source contacts the destination for `check`, and flushes for `give`. */
+const CHECK_TIMEOUT_MS = 30_000;
+const GIVE_TIMEOUT_MS = 300_000;
+/** How long `dmio attach` waits for the serving host. */
+const ATTACH_TIMEOUT_MS = 10_000;
+/** The number of hosts through which `dmio move` follows the mirror. */
+const MAX_HOPS = 8;
+const LOST_RACE = 'another host has just moved the mirror. Try again';
+
+interface HandoverOptions extends Pick<ForwardingHost, 'getAccessRules'> {
+  /** Passes the size of a device on to its /dev/nbdN. */
+  onResized(name: string): void;
+}
+
+/** The forwarders and moves of one daemon. */
+export class Handover implements HandoverService, ForwardingHost {
+  private readonly manager: DeviceManager;
+  private readonly options: HandoverOptions;
+  /** For each device that is changing its role, a promise that resolves afterward. */
+  private readonly switches = new Map<string, Promise<unknown>>();
+  /** Why a forwarder's last attempt to take a granted mirror has failed. */
+  private readonly takeErrors = new WeakMap<Forwarding, string>();
+
+  constructor(manager: DeviceManager, options: HandoverOptions) {
+    this.manager = manager;
+    this.options = options;
+    manager.server.forwarding.service = this;
+  }
+
+  /**
+   * Starts a device that forwards its clients to the mirror of the same name on `host`. The caller
+   * holds the name lock.
+   * @throws ControlError if that peer does not serve such a mirror
+   */
+  async createForwarder(name: string, host: string): Promise<Device> {
+    const context = this.manager.context;
+    const nameError = validateDeviceName(name);
+    if (nameError !== undefined) throw new ControlError('bad-argument', nameError);
+    const { state } = await withAction(
+      `cannot create ${name}`,
+      ask({ host, name }, { action: 'identify' }),
+    );
+    if (state.role === 'forward') {
+      throw new ControlError(
+        'forwarded',
+        `cannot create ${name}: ${host} only forwards its clients. Specify the serving host ${state.holderHost}`,
+      );
+    }
+    const known = this.manager.devices.findByMirror(state.mirrorUuid);
+    if (known !== undefined) {
+      const remedy =
+        known instanceof Device ? '' : `. First run: dmio remove ${shellQuote(known.name)}`;
+      throw new ControlError(
+        'exists',
+        `cannot create ${name}: this host already has the mirror as device ${known.name}${remedy}`,
+      );
+    }
+    return startForwarder(name, state, 'new', context);
+  }
+
+  /**
+   * Moves the mirror of a forwarder to this host. Does nothing if this host already serves it.
+   * @throws ControlError. Unless the message says otherwise, the other host still serves the mirror.
+   */
+  async move(name: string): Promise<MoveReport> {
+    await this.waitForSwitch(name);
+    const device = this.manager.devices.getRunning(name);
+    const { forwarding } = device;
+    if (forwarding === null) {
+      this.describeState(device);
+      return { name, host: getHostName(), from: null, pausedMs: 0 };
+    }
+    const moved = this.manager.withNameLock(name, () => this.fetchMirror(device, forwarding));
+    return { name, host: getHostName(), ...(await withAction(`cannot move ${name}`, moved)) };
+  }
+
+  private async fetchMirror(
+    device: Device,
+    forwarding: Forwarding,
+  ): Promise<Pick<MoveReport, 'from' | 'pausedMs'>> {
+    const found = await this.findSource(forwarding);
+    const { target } = forwarding;
+    const from = target.host;
+    if ('grantedEpoch' in found) {
+      const startMs = performance.now();
+      await withRetryNote(device, this.takeGranted(device, forwarding, found.grantedEpoch));
+      return { from, pausedMs: Math.round(performance.now() - startMs) };
+    }
+    if (forwarding.hasOtherAccessRules) {
+      const reason = `[device.${device.name}] in dmiod.toml differs between this host and ${from}`;
+      throw new ControlError(
+        'not-movable',
+        `${reason}. Make the sections identical, and reload dmiod`,
+      );
+    }
+    const { legs } = forwarding.record;
+    const getEpoch = (owners: readonly number[]): number => chooseEpoch(found.sourceEpoch, owners);
+    const options = listPortableOptions(device.definition.options);
+    const opened = await inspectLegs(forwarding, options, getEpoch, this.manager.context).catch(
+      async (error: unknown) => {
+        // Another host's claim either outranks this one, or cuts the connections that inspect the legs.
+        const now = await ask(target, { action: 'identify' }).catch(() => null);
+        const hasMoved = now !== null && now.state.epoch !== found.sourceEpoch;
+        throw hasMoved || toErrorInfo(error).code === 'taken-over'
+          ? new ControlError('busy', LOST_RACE)
+          : error;
+      },
+    );
+    const startMs = performance.now();
+    try {
+      await this.requestGrant(forwarding, target, legs, opened.legs.writer.number);
+    } catch (error) {
+      await opened.legs.close();
+      throw error;
+    }
+    await withRetryNote(device, this.take(device, forwarding, opened));
+    return { from, pausedMs: Math.round(performance.now() - startMs) };
+  }
+
+  /** Follows the pointers to a host that offers the mirror, or that has already granted it to this host. */
+  private async findSource(
+    forwarding: Forwarding,
+  ): Promise<{ readonly sourceEpoch: number } | { readonly grantedEpoch: number }> {
+    const request = { action: 'check', ...forwarding.sender } as const;
+    for (let hops = 0; hops < MAX_HOPS; hops += 1) {
+      const { target } = forwarding;
+      const { state } = await ask(target, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
+        (error: unknown) => {
+          if (!(error instanceof NoAnswerError)) throw error;
+          throw new ControlError(
+            'io',
+            `${error.message}. If that host has failed, power it off, and then run: dmio assemble ${forwarding.record.legs.map(shellQuote).join(' ')}`,
+          );
+        },
+      );
+      const decision = await forwarding.learn(state);
+      if (decision.action === 'take') return { grantedEpoch: decision.pointer.epoch };
+      if (decision.action === 'connect') return { sourceEpoch: state.epoch };
+      if (forwarding.record.host === target.host) break;
+    }
+    throw new ControlError(
+      'busy',
+      `${forwarding.servingHost} does not serve the mirror at the moment. If another move is in progress, try again`,
+    );
+  }
+
+  /** Returns when the source has granted `epoch` to this host, and has stopped the mirror. */
+  private async requestGrant(
+    forwarding: Forwarding,
+    target: Forwarding['target'],
+    legs: string[],
+    epoch: number,
+  ): Promise<void> {
+    const { sender } = forwarding;
+    const request = { action: 'give', ...sender, epoch, legs } as const;
+    const { state } = await ask(target, request, { timeoutMs: GIVE_TIMEOUT_MS }).catch(
+      (error: unknown) => {
+        if (!(error instanceof NoAnswerError)) throw error;
+        throw new ControlError(
+          'io',
+          `${error.message}. If that host has already given up the mirror, the move completes when it is reachable again. To see the outcome, run: dmio status`,
+        );
+      },
+    );
+    if (state.role !== 'forward' || state.holderId !== sender.id || state.epoch !== epoch)
+      throw new ControlError('busy', LOST_RACE);
+    await forwarding.learn(state);
+  }
+
+  /** Takes a mirror that was granted by an earlier `dmio move`. The caller holds the name lock. */
+  private async takeGranted(device: Device, forwarding: Forwarding, epoch: number): Promise<void> {
+    const options = listPortableOptions(device.definition.options);
+    const opened = await inspectLegs(forwarding, options, () => epoch, this.manager.context);
+    await this.take(device, forwarding, opened);
+  }
+
+  private async take(device: Device, forwarding: Forwarding, opened: OpenedMirror): Promise<void> {
+    const { host } = forwarding.record;
+    // The other hosts reconnect only later, and an exclusive device must not admit a writer meanwhile.
+    const writers = forwarding.writers.filter(({ id }) => id !== forwarding.sender.id);
+    const { clients } = this.manager.server;
+    await clients.expectForwarders(device.name, writers);
+    await this.replaceForwarder(device, opened).catch((error: unknown) => {
+      clients.forgetForwarders(device.name);
+      throw error;
+    });
+    this.manager.publish(device.name, { kind: 'device-moved', leg: null, role: 'serve', host });
+  }
+
+  /**
+   * Takes over the legs, and starts the mirror under the export of a forwarder. The caller holds the
+   * name lock.
+   * @throws ControlError, in which case the legs are closed and the device still forwards
+   */
+  replaceForwarder(device: Device, opened: OpenedMirror): Promise<AssembleResult> {
+    const { name, forwarding, exported } = device;
+    return this.switchRole(name, async () => {
+      const { sizeBytes } = exported;
+      await forwarding?.stop();
+      const result = await assembleDevice(name, opened, null, this.manager.context, device).catch(
+        (error: unknown) => {
+          forwarding?.start();
+          throw error;
+        },
+      );
+      await this.manager.addRunning(result.device);
+      if (exported.sizeBytes !== sizeBytes) this.options.onResized(name);
+      return result;
+    });
+  }
+
+  startTake(name: string, epoch: number): string {
+    const device = this.manager.devices.findRunning(name);
+    const forwarding = device?.forwarding ?? null;
+    if (device === undefined || forwarding === null) return 'the device is stopping';
+    if (!this.manager.isLocked(name)) {
+      this.manager
+        .withNameLock(name, () => this.takeGranted(device, forwarding, epoch))
+        .catch((error: unknown) => this.takeErrors.set(forwarding, describeError(error)));
+    }
+    const why = this.takeErrors.get(forwarding);
+    return why === undefined
+      ? 'the mirror is moving to this host'
+      : `the mirror was granted to this host, but does not start: ${why}`;
+  }
+
+  /** Answers a peer. A forwarder only reports its state, from which the sender learns where the mirror is. */
+  async answer(
+    name: string,
+    request: PeerRequest<'identify' | 'idle' | 'open' | 'admit-one' | 'check' | 'give'>,
+    sender: PeerSender,
+  ): Promise<PeerAnswer<'check'>> {
+    while (this.switches.has(name)) await this.waitForSwitch(name);
+    const device = this.manager.devices.getRunning(name);
+    const { server } = this.manager;
+    const state = this.describeState(device);
+    if (state.role === 'forward') return { state };
+    switch (request.action) {
+      case 'identify':
+        return { state };
+      case 'idle':
+        server.forwarding.forgetForwarders(name, request.id);
+        return { state };
+      case 'open':
+        sender.admit({ id: request.id, host: request.host, hasWriters: request.hasWriters });
+        return { state };
+      case 'admit-one':
+        server.clients.admitOne(name);
+        return { state };
+      case 'check':
+        if (this.manager.isLocked(name))
+          throw new ControlError(
+            'busy',
+            'another operation is in progress. Try again when it has finished',
+          );
+        await offerMirror(device, request, this.manager.context);
+        return { state };
+      case 'give':
+        if (!mayGrant(state, { holderId: request.id, epoch: request.epoch })) return { state };
+        return { state: this.describeState(await this.give(device, state, request)) };
+    }
+  }
+
+  private give(device: Device, state: ServingState, request: PeerRequest<'give'>): Promise<Device> {
+    const { name } = device;
+    const { manager } = this;
+    const becomeSource = async (): Promise<Device> => {
+      const definition = await grantMirror(device, state, request, manager.context);
+      // The forwarders resend their waiting requests to the destination, so these must never start.
+      manager.server.forwarding.forgetForwarders(name);
+      const forwarder = await becomeForwarder(device, definition, manager.context);
+      await manager.addRunning(forwarder);
+      manager.publish(name, {
+        kind: 'device-moved',
+        leg: null,
+        role: 'forward',
+        host: request.host,
+      });
+      return forwarder;
+    };
+    return manager.withNameLock(name, () => this.switchRole(name, becomeSource));
+  }
+
+  /** @throws ControlError if the device is neither a forwarder nor a working mirror */
+  private describeState(device: Device): HostState {
+    const { name, forwarding, definition, exported, kind, state } = device;
+    const { id, number: epoch } = device.currentLegs.writer;
+    const host = getHostName();
+    const writers = this.manager.server.clients.listWriterHosts(name, { id, host });
+    if (forwarding !== null) {
+      const { host: holderHost, holderId, mirrorUuid, epoch: holderEpoch } = forwarding.record;
+      return {
+        role: 'forward',
+        writers,
+        id,
+        host,
+        mirrorUuid,
+        holderId,
+        holderHost,
+        epoch: holderEpoch,
+      };
+    }
+    if (kind !== 'mirror' || definition.mirrorUuid === null)
+      throw new ControlError('not-movable', `device ${name} is not a writable mirror`);
+    if (state.kind === 'taken-over')
+      throw new ControlError('taken-over', `another host has taken over ${name}`);
+    return {
+      role: 'serve',
+      id,
+      host,
+      epoch,
+      mirrorUuid: definition.mirrorUuid,
+      sizeBytes: exported.sizeBytes,
+      blockBytes: exported.logicalBlockBytes,
+      writers,
+      exclusive: definition.options.exclusive === true,
+      legs: listPeerLegs(device),
+      options: listPortableOptions(definition.options),
+      access: this.getAccessRules(name),
+      transfers: this.manager.transfers.tryLoad(name),
+      incidents: this.manager.incidents.tryLoad(name),
+    };
+  }
+
+  private switchRole<T>(name: string, change: () => Promise<T>): Promise<T> {
+    const result = change().finally(() => this.switches.delete(name));
+    this.switches.set(name, Promise.allSettled([result]));
+    return result;
+  }
+
+  private async waitForSwitch(name: string): Promise<void> {
+    while (this.switches.has(name)) await this.switches.get(name);
+  }
+
+  /**
+   * Runs `attach` once the serving host, if that is another one, lets this host's clients write.
+   * @throws ControlError with code `busy`
+   */
+  async admitAttachment<T>(name: string, attach: () => Promise<T>): Promise<T> {
+    const forwarding = this.findForwarding(name);
+    if (forwarding === null) return attach();
+    return forwarding.withClient(async () => {
+      const prepared = this.prepareForClient(name).then(() => true);
+      const isReady = await withTimeout(prepared, ATTACH_TIMEOUT_MS, false);
+      if (isReady && !this.isReadOnly(name)) return attach();
+      const reason = isReady
+        ? `another client is using it on ${forwarding.servingHost}. Stop that client, or use --read-only`
+        : (forwarding.problem ?? `${forwarding.servingHost} does not answer`);
+      throw new ControlError('busy', `cannot attach ${name} for writing: ${reason}`);
+    });
+  }
+
+  /** Repeats `dmio clients --admit-one` on the serving host, if that is another one. */
+  async relayAdmission(name: string): Promise<void> {
+    await this.waitForSwitch(name);
+    const forwarding = this.findForwarding(name);
+    if (forwarding === null) return;
+    const action = `cannot admit another writer to ${name}`;
+    const { state } = await withAction(action, ask(forwarding.target, { action: 'admit-one' }));
+    await forwarding.learn(state);
+    if (state.role !== 'serve')
+      throw new ControlError('busy', `${action}: the mirror is moving. Try again`);
+  }
+
+  /** Tells the serving host that a removed forwarder has no clients. A failure leaves them expected there. */
+  async onRemoved({ forwarding }: Device): Promise<void> {
+    if (forwarding === null) return;
+    await ask(forwarding.target, { action: 'idle', ...forwarding.sender }).catch(() => undefined);
+  }
+
+  async prepareForClient(name: string): Promise<void> {
+    do await this.waitForSwitch(name);
+    while (
+      (await this.findForwarding(name)?.prepareForClient()) === false &&
+      this.switches.has(name)
+    );
+  }
+
+  findServingHost(name: string): string | undefined {
+    return this.findForwarding(name)?.servingHost;
+  }
+
+  isReadOnly(name: string): boolean {
+    return this.findForwarding(name)?.isReadOnly === true;
+  }
+
+  onClientLeft(name: string): void {
+    this.findForwarding(name)?.onClientLeft();
+  }
+
+  getAccessRules(name: string): AccessRules | undefined {
+    return this.options.getAccessRules(name);
+  }
+
+  async adoptLogs(name: string, state: ServingState): Promise<void> {
+    await this.manager.transfers.adopt(name, state.transfers);
+    await this.manager.incidents.adopt(name, state.incidents);
+  }
+
+  hasClients(name: string): boolean {
+    return this.manager.server.forwarding.hasClients(name);
+  }
+
+  hasWriters(name: string): boolean {
+    return this.manager.server.clients.describeWriters(name).length > 0;
+  }
+
+  onResized(name: string): void {
+    this.options.onResized(name);
+  }
+
+  private findForwarding(name: string): Forwarding | null {
+    return this.manager.devices.findRunning(name)?.forwarding ?? null;
+  }
+}
+
+/** Puts `action`, such as "cannot move data", in front of the message of a failure. */
+function withAction<T>(action: string, result: Promise<T>): Promise<T> {
+  return result.catch((error: unknown) => {
+    if (!(error instanceof ControlError)) throw error;
+    throw new ControlError(error.code, `${action}: ${error.message}`, error.refusal);
+  });
+}
+
+/** Explains a failure that follows the grant. */
+function withRetryNote({ name }: Device, result: Promise<void>): Promise<void> {
+  return result.catch((error: unknown) => {
+    throw new ControlError(
+      'io',
+      `the other host has stopped the mirror, but it does not start here: ${describeError(error)}. ` +
+        `Clients wait while dmiod retries. To see the outcome, run: dmio status ${shellQuote(name)}`,
+    );
+  });
+}

@@ -1,0 +1,69 @@
+/** The destination's side of a move: starts a forwarder, and inspects the legs while the source still serves them. */
+import { ControlError } from '../../../core/control/error.ts';
+import type { GivenOptions } from '../../../core/control/options.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
+import { createWriter } from '../../legs/writer.ts';
+import { listExcludedInputs } from '../start-plan/plan.ts';
+import { openMirror, type OpenedMirror } from '../startup/assemble.ts';
+import type { DeviceContext } from '../context.ts';
+import type { Device } from '../device.ts';
+import { defineForwarder, openNoLegs, type Forwarding } from '../forwarding.ts';
+import type { ServingState } from '../peer-messages.ts';
+import { activateDevice } from '../startup/activate.ts';
+
+/** Starts a device that forwards to `server`. With `required`, its record replaces an existing one. */
+export async function startForwarder(
+  name: string,
+  server: ServingState,
+  persistMode: 'new' | 'required',
+  context: DeviceContext,
+): Promise<Device> {
+  const definition = defineForwarder(name, server);
+  const legs = await openNoLegs(name, context);
+  return activateDevice({ definition, legs, plan: null, persistMode }, context);
+}
+
+/**
+ * Opens the legs of a forwarder's mirror, and checks that their servers would accept a claim.
+ *
+ * Every leg that the source uses must be reachable. A takeover could start without such a leg, but
+ * would suspend I/O until an operator has confirmed the fencing.
+ * @param getEpoch returns the epoch of the claim, given the epochs of the legs' owners
+ * @throws ControlError, in which case the legs are closed and their owner is undisturbed
+ */
+export async function inspectLegs(
+  { record, sender }: Forwarding,
+  options: GivenOptions,
+  getEpoch: (ownerEpochs: readonly number[]) => number,
+  context: DeviceContext,
+): Promise<OpenedMirror> {
+  const paths = record.legs;
+  const writer = createWriter({ id: sender.id, number: record.epoch });
+  // `force` leaves out the failed legs that are unusable. The active legs are checked below.
+  const opened = await openMirror(paths, { force: true, options, writer, isMove: true }, context);
+  const { legs, plan } = opened;
+  try {
+    const { authoritative } = plan.assembly;
+    if (authoritative.mirrorUuid !== record.mirrorUuid)
+      throw new ControlError(
+        'bad-leg',
+        `on this host, ${paths.join(' and ')} belong to another mirror`,
+      );
+    const absent = authoritative.legs.find(
+      ({ uuid, state }) =>
+        isActiveState(state) && plan.legs.find((leg) => leg.uuid === uuid)?.state === 'missing',
+    );
+    if (absent !== undefined) {
+      const excluded = listExcludedInputs(plan).map(({ reason }) => reason);
+      const reasons = [...legs.missing.values(), ...excluded]
+        .map((reason) => ` (${reason})`)
+        .join('');
+      throw new ControlError('not-movable', `this host cannot use leg ${absent.name}${reasons}`);
+    }
+    await legs.checkTakeover(getEpoch(legs.ownerEpochs));
+    return opened;
+  } catch (error) {
+    await legs.close();
+    throw error;
+  }
+}

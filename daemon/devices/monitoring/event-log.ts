@@ -1,0 +1,189 @@
+/**
+ * Keeps a bounded history of device events, such as the failure of a mirror leg, for `dmio events`.
+ * Each event has an increasing sequence number (`seq`). The history can also be written to a file,
+ * so that it survives a restart.
+ */
+import { readFileSync } from 'node:fs';
+import { appendFile, writeFile } from 'node:fs/promises';
+import * as z from 'zod';
+import { escapeControlChars } from '../../../core/base/control-chars.ts';
+import type { EventsReport, EventStatus } from '../../../core/control/status.ts';
+import { SerialQueue } from '../../host/os/timing.ts';
+
+/**
+ * The maximum number of events in memory. When the limit is exceeded, the device that has the
+ * largest number of events loses the older half of them, so that one noisy device does not displace
+ * the history of the others.
+ */
+const MAX_EVENTS = 2000;
+
+/** When the file reaches this length, it is rewritten from the events in memory. */
+const MAX_FILE_LINES = 2 * MAX_EVENTS;
+
+/** Reads and replaces the file, and bridges a failure of the state directory (state/copies.ts). */
+interface FileCopies {
+  load(path: string): Buffer;
+  save(path: string, content: Buffer): Promise<void>;
+}
+
+const NO_COPIES: FileCopies = {
+  load: (path) => readFileSync(path),
+  save: (path, content) => writeFile(path, content, { mode: 0o600 }),
+};
+
+type NewEvent = Omit<EventStatus, 'seq' | 'time'>;
+
+/** The event history of all devices, optionally backed by a file. */
+export class EventLog {
+  private events: EventStatus[] = [];
+  /** The sequence number of the latest event, or 0 if there has been none. */
+  private count = 0;
+  private readonly evictedByDevice = new Map<
+    string,
+    { readonly count: number; readonly lastSeq: number }
+  >();
+  private readonly file: string;
+  private readonly copies: FileCopies;
+  private linesInFile: number;
+  /** The latest event that a replacement of the file has included. */
+  private lastWrittenSeq = 0;
+  private readonly writes = new SerialQueue();
+
+  /**
+   * Loads the stored events, if any.
+   * @param file the file that stores the events as JSON lines
+   */
+  constructor(file: string, copies = NO_COPIES) {
+    this.file = file;
+    this.copies = copies;
+    this.events = readEventFile(file, copies);
+    this.count = this.events.at(-1)?.seq ?? 0;
+    // Make the next event rewrite the file, which discards damaged and surplus lines.
+    this.linesInFile = MAX_FILE_LINES;
+  }
+
+  add(event: NewEvent): void {
+    this.count += 1;
+    const added = { seq: this.count, time: new Date().toISOString(), ...event };
+    this.events.push(added);
+    if (this.events.length > MAX_EVENTS) this.evictFromBusiestDevice();
+    this.persist(added);
+  }
+
+  /**
+   * Queues a write that appends the event to the file. For the first event after startup or after a
+   * failed write, and whenever the file has reached `MAX_FILE_LINES`, the write instead replaces the
+   * file with all events in memory. Errors are ignored, because `copies` repeats a failed replacement.
+   */
+  private persist(added: EventStatus): void {
+    const write = async (): Promise<void> => {
+      if (added.seq <= this.lastWrittenSeq) return;
+      if (this.linesInFile < MAX_FILE_LINES) {
+        this.linesInFile += 1;
+        const appended = appendFile(this.file, formatLines([added]), { mode: 0o600 });
+        if (
+          await appended.then(
+            () => true,
+            () => false,
+          )
+        )
+          return;
+      }
+      const lines = this.events.length;
+      this.lastWrittenSeq = this.count;
+      this.linesInFile = MAX_FILE_LINES;
+      await this.copies.save(this.file, formatLines(this.events));
+      this.linesInFile = lines;
+    };
+    this.writes.run(write).catch(() => undefined);
+  }
+
+  /** Resolves when all queued writes have completed. Does not call fsync. */
+  flush(): Promise<void> {
+    return this.writes.drain();
+  }
+
+  private evictFromBusiestDevice(): void {
+    const counts = new Map<string, number>();
+    for (const { device } of this.events) counts.set(device, (counts.get(device) ?? 0) + 1);
+    const [[busiestDevice, eventCount] = ['', 0]] = [...counts].sort(([, a], [, b]) => b - a);
+    const evicted = this.events
+      .filter(({ device }) => device === busiestDevice)
+      .slice(0, Math.ceil(eventCount / 2));
+    const lastSeq = evicted.at(-1)?.seq ?? 0;
+    this.events = this.events.filter(
+      ({ device, seq }) => device !== busiestDevice || seq > lastSeq,
+    );
+    const count = (this.evictedByDevice.get(busiestDevice)?.count ?? 0) + evicted.length;
+    this.evictedByDevice.set(busiestDevice, { count, lastSeq });
+  }
+
+  hasEventsFor(name: string): boolean {
+    return this.events.some(({ device }) => device === name);
+  }
+
+  /**
+   * Returns the events with a sequence number above `after`, for the device `name` or for all
+   * devices. If `after` is above the latest sequence number, returns the events from the beginning.
+   * `lost` is an upper bound on the number of matching events that this log has evicted since it
+   * was created.
+   */
+  listSince(after: number, name: string | undefined): Omit<EventsReport, 'isGone'> {
+    // If `after` is above the latest sequence number, start from the first event. Such a number
+    // comes from an earlier daemon whose history was lost, so the reader has seen none of the
+    // current events.
+    const from = after > this.count ? 0 : after;
+    const matchesDevice = (device: string): boolean => name === undefined || device === name;
+    const events = this.events.filter(({ seq, device }) => seq > from && matchesDevice(device));
+    const missed = [...this.evictedByDevice].filter(
+      ([device, { lastSeq }]) => matchesDevice(device) && lastSeq > from,
+    );
+    const evictedByDevice = missed.reduce((sum, [, { count }]) => sum + count, 0);
+    // The reader may have received some events before their eviction, so `lost` is capped at the
+    // number of events after `from` that are not being returned.
+    const lost = Math.min(evictedByDevice, this.count - from - events.length);
+    return { events, lastSeq: this.count, lost };
+  }
+}
+
+function formatLines(events: readonly EventStatus[]): Buffer {
+  return Buffer.from(events.map((event) => `${JSON.stringify(event)}\n`).join(''));
+}
+
+const storedText = z.string().transform(escapeControlChars);
+
+/** One line of the file. The limit on `seq` leaves room for the numbers of later events. */
+const storedEvent = z.object({
+  seq: z
+    .int()
+    .min(1)
+    .max(2 ** 52),
+  time: storedText,
+  device: storedText,
+  eventNr: z.number(),
+  kind: storedText,
+  leg: storedText.nullable(),
+  message: storedText,
+  details: z.record(z.string(), z.unknown()),
+});
+
+/**
+ * Returns the last `MAX_EVENTS` events in the file. Skips lines that are not valid events, such as a
+ * line truncated by a crash. Returns an empty list if the file cannot be read.
+ */
+function readEventFile(file: string, copies: FileCopies): EventStatus[] {
+  let text = '';
+  try {
+    text = copies.load(file).toString();
+  } catch {
+    // An unreadable file must not prevent the daemon from starting.
+  }
+  const events = text.split('\n').flatMap((line) => {
+    try {
+      return [storedEvent.parse(JSON.parse(line))];
+    } catch {
+      return [];
+    }
+  });
+  return events.slice(-MAX_EVENTS);
+}

@@ -1,0 +1,93 @@
+/**
+ * Enlarges the snapshot store of a mirror on leg files, when the snapshot layer asks for space or a
+ * rollback lacks it. The store doubles, as far as its limit and the filesystems allow.
+ */
+import { fstat } from 'node:fs';
+import { statfs } from 'node:fs/promises';
+import { promisify } from 'node:util';
+import { sectorsCeil, sectorsFloor, sectorsToBytes } from '../../../core/base/units.ts';
+import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
+import { NO_LONGER_FULL } from '../../../core/snapshot/space.ts';
+import { getExtendableFile } from '../../legs/reserve-metadata.ts';
+import { findLegHost } from '../../legs/extendable.ts';
+import { fetchSpareBytes } from './peer-legs.ts';
+import { getReserveBytes } from '../../host/os/filesystem.ts';
+import type { Device } from '../device.ts';
+import { areLegsFiles, StoreGrowth, withStoreLock } from './store.ts';
+import type { DeviceManager } from '../manager.ts';
+
+/** Handles the request of a device's snapshot layer for a larger store. Never rejects. */
+export async function provideSpace(manager: DeviceManager, name: string): Promise<void> {
+  const device = manager.devices.findRunning(name);
+  if (device === undefined) return;
+  await growStore(manager, device);
+  // A device that has stopped needs no answer.
+  await device.runner.call('snapshot-answer-space', null).catch(() => undefined);
+}
+
+/** Tries to enlarge the store by at least `neededBytes`. Returns true if the store has grown. */
+export async function growStore(
+  manager: DeviceManager,
+  device: Device,
+  neededBytes?: number,
+): Promise<boolean> {
+  const storeBytes = await growStoreAutomatically(device, neededBytes).catch((error: unknown) => {
+    const fields = { device: device.name, error: String(error) };
+    manager.log.warn(fields, 'cannot enlarge the snapshot store automatically');
+    return null;
+  });
+  if (storeBytes === null) return false;
+  manager.publish(device.name, { kind: 'snapshot-store-grown', leg: null, storeBytes });
+  return true;
+}
+
+/**
+ * Enlarges the store by at least `neededBytes`. Returns the new size of the store in bytes, or null
+ * if the legs are not files, the limit is reached or a filesystem has too little free space.
+ * @throws ControlError as `resizeWithStore`, for example if a leg is not in sync
+ */
+function growStoreAutomatically(device: Device, neededBytes = 0): Promise<number | null> {
+  return withStoreLock(device, async () => {
+    if (!areLegsFiles(device) || device.state.kind !== 'active') return null;
+    const status = await device.getStoreStatus();
+    if (status === null) return null;
+    const { originSectors, storeSectors, limitSectors } = status;
+    // An earlier growth may have answered the request already.
+    if (neededBytes === 0 && status.usedBytes < status.capacityBytes * NO_LONGER_FULL) return null;
+    // The allowance covers the tables for the added slots.
+    const neededSectors = sectorsCeil(Math.ceil(neededBytes * 1.01) + status.chunkBytes);
+    const maxSectors = Math.min(limitSectors, storeSectors + (await measureSpareSectors(device)));
+    const wantedSectors = storeSectors + Math.max(storeSectors, neededSectors);
+    const sectors = Math.min(
+      maxSectors - (maxSectors % BLOCK_SECTORS),
+      roundUp(wantedSectors, BLOCK_SECTORS),
+    );
+    if (sectors < storeSectors + neededSectors) return null;
+    const plan = await device.runner.call('snapshot-plan-growth', {
+      originSectors,
+      storeSectors: sectors,
+    });
+    if (!plan.ok || plan.value - originSectors > maxSectors) return null;
+    const growth = new StoreGrowth(device, `enlarge the snapshot store of ${device.name}`);
+    await growth.growStore(status, originSectors, { snapshotSpaceBytes: sectorsToBytes(sectors) });
+    return sectorsToBytes(plan.value - originSectors);
+  });
+}
+
+/** Returns by how many sectors all leg files can grow together without using any reserve. */
+async function measureSpareSectors({ name, currentLegs }: Device): Promise<number> {
+  const files = currentLegs.openPaths.flatMap((leg) => getExtendableFile(currentLegs, leg) ?? []);
+  const hosts = currentLegs.openPaths.flatMap((leg) => findLegHost(name, leg) ?? []);
+  const onPeers = await Promise.all(hosts.map((host) => fetchSpareBytes(name, host)));
+  const found = await Promise.all(
+    files.map(async (file) => {
+      const { dev } = await file.runCall((fd) => promisify(fstat)(fd));
+      const stats = await file.runCall((fd) => statfs(`/proc/self/fd/${fd}`));
+      return { dev, spareBytes: Math.max(0, stats.bavail * stats.bsize - getReserveBytes(stats)) };
+    }),
+  );
+  const shares = found.map(
+    ({ dev, spareBytes }) => spareBytes / found.filter((other) => other.dev === dev).length,
+  );
+  return sectorsFloor(Math.floor(Math.min(...shares, ...onPeers)));
+}

@@ -1,0 +1,143 @@
+/**
+ * Turns the plan that the metadata proposes into one from which a mirror may start. `approvePlan` is the
+ * only source of a `MirrorPlan`, and needs a verdict of `decideLeg` on every present leg, so no kind of
+ * start can skip that decision.
+ */
+import { randomUUID } from 'node:crypto';
+import { assert } from '../../../core/base/assert.ts';
+import { pickReadOnlyOptionCodes } from '../../../core/control/options.ts';
+import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
+import type { LegVerdict, Suspicion } from '../../legs/inspect/decide.ts';
+import type {
+  MirrorPlan,
+  PlannedLeg,
+  ProposedPlan,
+} from '../../engine/running-device/mirror-plan.ts';
+
+interface StartMode {
+  readonly isReadOnly: boolean;
+  /** The UUID in the device record, if the device has one. See `restrictToReading`. */
+  readonly recordedUuid?: string | null | undefined;
+}
+
+/**
+ * Applies the verdicts, which are keyed by path.
+ *
+ * If a leg stays in sync under suspicion, no leg is a better source than another, and a write cannot be
+ * told from corruption. The checksums then stay as they are, and a scrub finds the blocks that contradict
+ * them, on which the operator decides. Where no checksums exist, the regions become dirty and the first leg wins.
+ */
+export function approvePlan(
+  proposed: ProposedPlan,
+  verdicts: ReadonlyMap<string, LegVerdict>,
+  { isReadOnly, recordedUuid }: StartMode,
+): MirrorPlan {
+  const getVerdict = ({ path }: PlannedLeg): LegVerdict => {
+    const verdict = verdicts.get(path);
+    assert(verdict !== undefined, 'a present leg has no verdict');
+    assert(verdict.kind !== 'refuse', 'a mirror cannot start with a refused leg');
+    assert(verdict.kind !== 'leave-out' || isReadOnly, 'a leg that was left out could be written');
+    return verdict;
+  };
+  const suspects = proposed.legs.filter(
+    (leg) => leg.state !== 'missing' && getSuspicion(getVerdict(leg)) !== undefined,
+  );
+  const suspectSources = suspects.filter((leg) => getVerdict(leg).kind === 'in-sync');
+  const isTrusted = suspectSources.length === 0;
+  const hasChecksums = suspectSources.some(
+    ({ onDisk }) => onDisk?.superblock.hasChecksums === true,
+  );
+  const { assembly, bitmap } = proposed;
+
+  let plan: ProposedPlan = {
+    ...proposed,
+    assembly: { ...assembly, isClean: assembly.isClean && isTrusted },
+    bitmap: isTrusted ? bitmap : markUnverifiableDirty(bitmap, hasChecksums),
+    legs: proposed.legs.map((leg) =>
+      leg.state === 'missing' ? leg : applyVerdict(leg, getVerdict(leg), hasChecksums),
+    ),
+  };
+  if (isReadOnly) {
+    const areInterchangeable = assembly.isClean && (isTrusted || hasChecksums);
+    plan = restrictToReading(plan, areInterchangeable, recordedUuid ?? randomUUID());
+  }
+  assert(
+    plan.legs.some(({ state }) => state === 'in-sync'),
+    'the plan has no in-sync leg',
+  );
+  return {
+    ...plan,
+    approval: {
+      isReadOnly,
+      suspectLegs: suspects.map(({ path }) => path),
+      keepsChangedContent: suspectSources.some(
+        (leg) => getSuspicion(getVerdict(leg)) === 'modified',
+      ),
+    },
+  };
+}
+
+function getSuspicion(verdict: LegVerdict): Suspicion | undefined {
+  return 'suspicion' in verdict ? verdict.suspicion : undefined;
+}
+
+/** Returns the leg as it starts. Without a suspicion, the verdict only confirms what the metadata says. */
+function applyVerdict(leg: PlannedLeg, verdict: LegVerdict, hasChecksums: boolean): PlannedLeg {
+  if (getSuspicion(verdict) === undefined) {
+    const agrees = (verdict.kind === 'in-sync') === (leg.state === 'in-sync');
+    assert(agrees, 'the verdict on a trusted leg contradicts its metadata');
+    return leg;
+  }
+  if (verdict.kind === 'in-sync') {
+    assert(leg.state === 'in-sync', 'a verdict cannot make a stale leg in sync (I7)');
+    const entry = hasChecksums ? ({ ...leg.entry, needsScrub: true } as const) : leg.entry;
+    return { ...leg, entry, reason: { code: 'possibly-modified-externally' } };
+  }
+  return {
+    ...leg,
+    state: leg.state === 'in-sync' ? 'resyncing' : leg.state,
+    reason: leg.reason ?? { code: 'modified-externally' },
+    canResyncFromBitmap: false,
+    hasKnownHistory: false,
+  };
+}
+
+/** Marks the regions without checksums as dirty. A region that was never written has none. */
+function markUnverifiableDirty(
+  bitmap: ProposedPlan['bitmap'],
+  hasChecksums: boolean,
+): ProposedPlan['bitmap'] {
+  if (bitmap === null) return null;
+  const states = bitmap.states.map((state) =>
+    hasChecksums && state !== REGION_STATE.NEVER_WRITTEN ? state : REGION_STATE.DIRTY,
+  );
+  return { ...bitmap, states };
+}
+
+/**
+ * Returns a plan that needs no resync, because read-only legs cannot be resynced. Each leg that would
+ * need one becomes stale, and is never read.
+ * @param areInterchangeable false if the in-sync legs may differ in a way that verification cannot
+ *   resolve, as after a crash. Only the first of them then stays in sync.
+ * @param mirrorUuid replaces the UUID from the superblocks. The daemon identifies a mirror and its state
+ *   file by UUID, and must not mistake this device for the writable mirror that the legs belong to.
+ */
+function restrictToReading(
+  plan: ProposedPlan,
+  areInterchangeable: boolean,
+  mirrorUuid: string,
+): ProposedPlan {
+  const first = plan.legs.find(({ state }) => state === 'in-sync');
+  const legs = plan.legs.map((leg): PlannedLeg => {
+    const isReadable = leg.state === 'in-sync' && (areInterchangeable || leg === first);
+    if (isReadable || leg.state === 'missing') return leg;
+    return { ...leg, state: 'stale', reason: { code: 'unsynced-read-only' } };
+  });
+  const stored = plan.assembly.authoritative;
+  const authoritative = {
+    ...stored,
+    mirrorUuid,
+    optionCodes: pickReadOnlyOptionCodes(stored.optionCodes),
+  };
+  return { ...plan, legs, assembly: { ...plan.assembly, authoritative, isClean: true } };
+}

@@ -1,0 +1,213 @@
+/**
+ * Plans the start of an existing mirror: reads its metadata, and then applies
+ * the verdicts of `decideLeg` to the legs.
+ */
+import type { BlockDevice } from '../../../core/block/device.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
+import type { StartPurpose } from '../../legs/inspect/decide.ts';
+import { decideStartingLegs } from '../../legs/inspect/starting-legs.ts';
+import { readRemovedSuperblock } from '../../legs/metadata-io.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
+import type {
+  MirrorPlan,
+  PlannedLeg,
+  ProposedPlan,
+} from '../../engine/running-device/mirror-plan.ts';
+import type { MirrorSpec } from '../../state/spec/spec.ts';
+import type { DeviceRecord } from '../../state/device-record.ts';
+import type { DeviceContext } from '../context.ts';
+import {
+  listExcludedInputs,
+  planNativeMirror,
+  planRecordedMirror,
+  planFromStateFile,
+} from './plan.ts';
+import { approvePlan } from './approve.ts';
+
+/** The device record of a mirror. `mirror` holds the leg states that this host last stored. */
+interface MirrorRecord extends DeviceRecord {
+  readonly spec: MirrorSpec;
+  readonly mirror: SuperblockUpdate;
+}
+
+/**
+ * Plans the start of a mirror from its device record.
+ * @throws ControlError if no in-sync leg is available, the metadata cannot be read, or as
+ *   `decideStartingLegs`
+ */
+export async function loadRecordedMirror(
+  record: MirrorRecord,
+  legs: OpenLegs,
+  context: DeviceContext,
+): Promise<MirrorPlan> {
+  const read = legs.isReadOnly ? planReadOnlyRestart : planFromRecordedLegs;
+  // If the mirror cannot start without a contested leg, the holder of that leg is the cause.
+  return planTrustedLegs('restart', legs, record, () =>
+    read(record, legs, context).catch((error: unknown) => {
+      const [inUse] = legs.suspects.values();
+      throw openErrorToControlError(inUse ?? error);
+    }),
+  );
+}
+
+/**
+ * Returns the plan that `read` makes from the metadata, with the verdicts on its legs applied. If a leg
+ * has to be left out, the leg becomes missing and the metadata of the others is read again.
+ * @throws ControlError as `read` or `decideStartingLegs`
+ */
+export async function planTrustedLegs(
+  kind: StartPurpose['kind'],
+  legs: OpenLegs,
+  record: DeviceRecord | null,
+  read: () => Promise<ProposedPlan>,
+): Promise<MirrorPlan> {
+  for (;;) {
+    const plan = await read();
+    const verdicts = await decideStartingLegs({
+      purpose: { kind },
+      legs,
+      record,
+      authoritative: plan.assembly.authoritative,
+      planned: plan.legs,
+    });
+    const leftOut = [...verdicts].filter(([, verdict]) => verdict.kind === 'leave-out');
+    if (leftOut.length === 0)
+      return approvePlan(plan, verdicts, {
+        isReadOnly: legs.isReadOnly,
+        recordedUuid: record?.mirrorUuid,
+      });
+    for (const [path, { note }] of leftOut) await legs.markMissing(path, note);
+  }
+}
+
+/**
+ * Plans the restart of a read-only mirror. Such a device has a UUID of its own and no rollback check, so
+ * the UUIDs of the legs must show that these are still the same mirror's in-sync legs.
+ * @throws ControlError as `planNativeMirror` or `planFromRecord`, or with code `would-lose-data`
+ */
+async function planReadOnlyRestart(
+  record: MirrorRecord,
+  legs: OpenLegs,
+  context: DeviceContext,
+): Promise<ProposedPlan> {
+  const recorded = record.mirror.legs;
+  const hasSuperblocks = recorded.some(({ deviceSectors = 0 }) => deviceSectors > 0);
+  if (!hasSuperblocks) return planFromRecord(record, legs, context);
+  const plan = await planNativeMirror(requireOpenLegs(record, legs), {
+    mirrorUuid: null,
+    record: null,
+  });
+  const sources = recorded.filter(({ state }) => state === 'in-sync');
+  const isKnownSource = ({ state, uuid }: PlannedLeg): boolean =>
+    state === 'in-sync' && sources.some((source) => source.uuid === uuid);
+  if (plan.legs.some(isKnownSource)) return plan;
+  throw new ControlError(
+    'would-lose-data',
+    `no leg that was in sync is available. Connect ${sources.map(({ path }) => path).join(' or ')}. To ` +
+      'read the present legs anyway, use dmio remove and then dmio assemble --read-only',
+  );
+}
+
+/** @throws ControlError with code `no-leg` if none of the recorded legs is open */
+function requireOpenLegs({ spec }: MirrorRecord, legs: OpenLegs): ReadonlyMap<string, BlockDevice> {
+  const blocks = legs.getBlockDevices(spec.legs);
+  if (blocks.size === 0) {
+    const reasons = [...legs.missing.values()].join('; ');
+    const hint =
+      'The mirror starts when its disks are connected or their filesystems are mounted. ' +
+      'If the legs have moved, run dmio assemble with their new paths';
+    throw new ControlError('no-leg', `no leg is available: ${reasons}. ${hint}`);
+  }
+  return blocks;
+}
+
+/** Plans from the superblocks. A file or disk without a valid one of this mirror is logged and left out. */
+async function planFromRecordedLegs(
+  record: MirrorRecord,
+  legs: OpenLegs,
+  { environment: { log } }: DeviceContext,
+): Promise<ProposedPlan> {
+  const { name: device, mirrorUuid, mirror } = record;
+  const blocks = requireOpenLegs(record, legs);
+  const plan = await planRecordedMirror(blocks, { mirrorUuid, record: mirror, device });
+  for (const { path, reason } of listExcludedInputs(plan))
+    log.warn({ device, leg: path, reason }, 'ignoring a leg that does not belong to the mirror');
+  return plan;
+}
+
+/**
+ * Plans the start of a read-only mirror of plain images from the mirror state file. Only its key
+ * identifies such a leg, so another file or disk at the same path counts as missing.
+ * @throws ControlError with code `no-leg` if no in-sync leg is available; with code `io` if the
+ *   state file cannot be read
+ */
+async function planFromRecord(
+  record: MirrorRecord,
+  legs: OpenLegs,
+  context: DeviceContext,
+): Promise<ProposedPlan> {
+  const superblock = context.store.stateFiles.read(record.mirrorUuid ?? '') ?? null;
+  if (superblock === null) {
+    throw new ControlError(
+      'io',
+      `the mirror state file ${record.mirrorUuid}, which records which legs are in sync, is missing. To recreate the ` +
+        `mirror, run dmio remove ${shellQuote(record.name)} and then dmio create --read-only with the most up-to-date leg first`,
+    );
+  }
+  for (const [path, key] of legs.keys) {
+    if (key !== '' && key !== (record.keys[path] ?? key))
+      await legs.markMissing(
+        path,
+        `${path} is not the file or disk that was previously at this path`,
+      );
+  }
+  return planFromStateFile(superblock, record.mirror, (path) => legs.isOpen(path));
+}
+
+/**
+ * Plans the start of a mirror from the metadata of the legs that an operator has named, without the
+ * verdicts of `planTrustedLegs`.
+ * @param force exclude a leg that does not belong to the mirror, instead of refusing that leg
+ * @param record the mirror's device record, against which superblocks on the legs are checked, or null
+ * @throws ControlError with code `no-leg`, `bad-leg` or `would-lose-data`
+ */
+export async function planNamedLegs(
+  paths: readonly string[],
+  legs: OpenLegs,
+  { force }: { readonly force: boolean },
+  record: DeviceRecord | null,
+): Promise<ProposedPlan> {
+  const blocks = legs.getBlockDevices(paths);
+  if (blocks.size === 0) {
+    const reasons = [...legs.missing.values()].join('; ');
+    throw new ControlError('no-leg', `no usable leg was found: ${reasons}`);
+  }
+  const { mirrorUuid = null, mirror = null } = record ?? {};
+  const known = { mirrorUuid, record: mirror, limitsMemory: !force, searchesFormerEnds: true };
+  const plan = await planNativeMirror(blocks, known).catch(async (error: unknown) => {
+    if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;
+    const message = error.message + (await describeRemovedLegs(blocks));
+    throw new ControlError(error.code, message, error.refusal);
+  });
+  const [foreign] = listExcludedInputs(plan);
+  if (foreign === undefined || force) return plan;
+  throw new ControlError(
+    'would-lose-data',
+    `cannot use leg ${foreign.path}: ${foreign.reason}${await describeRemovedLegs(blocks)}. To assemble without it, use --force`,
+  );
+}
+
+/**
+ * Returns a sentence to append to an error for each leg that was removed from its mirror. Such a
+ * leg would otherwise be reported only as having no superblock, as if it were damaged or blank.
+ */
+async function describeRemovedLegs(blocks: ReadonlyMap<string, BlockDevice>): Promise<string> {
+  const sentences = [...blocks].map(async ([path, device]) => {
+    const removed = await readRemovedSuperblock(device);
+    return removed === null ? '' : `. ${path} was removed from mirror ${removed.mirrorName}`;
+  });
+  return (await Promise.all(sentences)).join('');
+}

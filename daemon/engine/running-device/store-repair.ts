@@ -1,0 +1,82 @@
+/**
+ * Connects the bad blocks that a mirror finds with the snapshot layer, which alone knows what the
+ * sectors behind the origin hold (core/snapshot/bad-blocks.ts).
+ */
+import type { CorruptRanges } from '../../../core/base/reasons.ts';
+import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
+import type { Range } from '../../../core/snapshot/io.ts';
+import type { TopDevice } from './top-device.ts';
+
+type Ranges = CorruptRanges['ranges'];
+
+interface Parts {
+  readonly top: TopDevice;
+  readonly mirror: MirrorDevice | null;
+}
+
+/** The smallest unit in which the content of the store changes its meaning: 4 KiB. */
+const BLOCK_SECTORS = 8;
+
+/** Returns the ranges for which the last scrub has found no correct copy. */
+export function listLostRanges({ mirror }: Parts): Ranges {
+  const mismatches = mirror?.scrub.status()?.mismatches ?? [];
+  return mismatches
+    .filter(({ noCorrectCopy, repaired }) => noCorrectCopy === true && !repaired)
+    .map(({ sector, sectors }) => ({ firstSector: sector, sectors }));
+}
+
+/** Returns the ranges in which a read, a resync or the last scrub has found damage on an active leg. */
+export function listSuspectRanges(parts: Parts): Range[] {
+  const { mirror } = parts;
+  if (mirror === null) return [];
+  const corrupt = mirror.legs.flatMap((leg) => (leg.isActive ? [...leg.corruptBlocks] : []));
+  return [
+    ...[...corrupt, ...mirror.skippedBlocks.list()].map((sector) => ({ sector, sectors: 1 })),
+    ...[...listLostRanges(parts), ...mirror.badBlocks.ranges].map(({ firstSector, sectors }) => ({
+      sector: firstSector,
+      sectors,
+    })),
+  ];
+}
+
+/** Splits the ranges wherever their owner changes, and says what the parts in the store hold. */
+export function locateRanges({ layer }: TopDevice, ranges: Ranges): Ranges {
+  if (layer === null) return ranges;
+  return ranges.flatMap(({ firstSector, sectors }) => {
+    if (layer.findPlace(firstSector + sectors - 1) === undefined) return [{ firstSector, sectors }];
+    const parts: Ranges[number][] = [];
+    let lastKey = '';
+    for (let offset = 0; offset < sectors; offset += BLOCK_SECTORS) {
+      const sector = firstSector + offset;
+      const store = layer.findPlace(sector);
+      const key =
+        store?.kind === 'snapshot'
+          ? `${store.sector - offset} ${store.snapshots.join()}`
+          : (store?.kind ?? 'origin');
+      const part = (key === lastKey ? parts.pop() : undefined) ?? {
+        firstSector: sector,
+        sectors: 0,
+        ...(store && { store }),
+      };
+      parts.push({ ...part, sectors: part.sectors + Math.min(BLOCK_SECTORS, sectors - offset) });
+      lastKey = key;
+    }
+    return parts;
+  });
+}
+
+/**
+ * Has the layer rewrite the metadata and the free space among `found` and among the bad
+ * and skipped blocks, and then restarts the resync. After a failure, the status keeps naming the blocks.
+ */
+export function repairStore({ top, mirror }: Parts, found: Ranges = []): void {
+  if (mirror === null || top.layer === null) return;
+  const skipped = mirror.skippedBlocks.list().map((firstSector) => ({ firstSector, sectors: 1 }));
+  const ranges = locateRanges(top, [...found, ...skipped, ...mirror.badBlocks.ranges])
+    .filter(({ store }) => store !== undefined && store.kind !== 'snapshot')
+    .map(({ firstSector, sectors }) => ({ sector: firstSector, sectors }));
+  if (ranges.length === 0) return;
+  top.layer.rewriteBadBlocks(ranges, ({ ok }) => {
+    if (ok) mirror.resync.retryNow();
+  });
+}

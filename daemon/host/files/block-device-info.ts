@@ -1,0 +1,105 @@
+// Reads the properties of a block device from sysfs.
+
+import { existsSync } from 'node:fs';
+import { readFile } from 'node:fs/promises';
+import { SECTOR_SIZE } from '../../../core/base/units.ts';
+import { ERRNO } from '../../../core/base/errno.ts';
+import type { Storage } from '../os/filesystem.ts';
+import { tryReadFile } from '../os/try-read.ts';
+
+/** The properties of a block device. `logicalBlockSize` is in bytes. */
+export interface BlockDeviceInfo {
+  readonly sizeBytes: number;
+  readonly logicalBlockSize: number;
+  readonly readOnly: boolean;
+  /**
+   * True if punching a hole can free space. On a disk, that sends WRITE ZEROES with permission to unmap.
+   * BLKDISCARD is of no use to a mirror, because it leaves the content of each leg undefined.
+   */
+  readonly canUnmap: boolean;
+}
+
+/**
+ * Returns the properties of the disk or partition whose device number is `rdev` (st_rdev from
+ * stat(2)).
+ */
+export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo> {
+  const directory = `/sys/dev/block/${formatDeviceNumber(rdev)}`;
+  // A partition has no queue directory, so fall back to that of the whole disk.
+  const readLimit = (name: string): Promise<number> =>
+    readNumber(`${directory}/queue/${name}`).catch(() =>
+      readNumber(`${directory}/../queue/${name}`),
+    );
+  const [sectors, readOnly, blockSize, discardBytes, zeroBytes] = await Promise.all([
+    readNumber(`${directory}/size`),
+    readNumber(`${directory}/ro`),
+    readLimit('logical_block_size'),
+    readLimit('discard_max_bytes'),
+    readLimit('write_zeroes_max_bytes'),
+  ]);
+  return {
+    sizeBytes: sectors * SECTOR_SIZE,
+    logicalBlockSize: blockSize,
+    readOnly: readOnly !== 0,
+    canUnmap: discardBytes > 0 && zeroBytes > 0,
+  };
+}
+
+/**
+ * Returns the value of queue/`name` for each of `disks`, which are the sysfs directories of disks or
+ * partitions. Omits the disks that have been disconnected.
+ */
+export function readQueueSettings(disks: readonly string[], name: string): readonly number[] {
+  return disks
+    .flatMap(
+      (dir) => tryReadFile(`${dir}/queue/${name}`) ?? tryReadFile(`${dir}/../queue/${name}`) ?? [],
+    )
+    .map(Number);
+}
+
+/**
+ * Formats a 64-bit dev_t as `major:minor`, using the bit layout of glibc. For example, 2065n is
+ * `8:17`.
+ */
+export function formatDeviceNumber(rdev: bigint): string {
+  const major = ((rdev >> 8n) & 0xfffn) | ((rdev >> 32n) & 0xfffff000n);
+  const minor = (rdev & 0xffn) | ((rdev >> 12n) & 0xffffff00n);
+  return `${major}:${minor}`;
+}
+
+async function readNumber(path: string): Promise<number> {
+  const text = (await readFile(path, 'ascii')).trim();
+  if (!/^\d+$/.test(text))
+    throw new Error(`${path} contains ${JSON.stringify(text)} instead of a number`);
+  return Number(text);
+}
+
+// Recognizes a disk that has been disconnected. The kernel sets the size of such a disk to 0, so a
+// read hits the end of the device and a write fails with ENOSPC. The mirror would take that for a
+// truncated leg, which needs a full resync, or for full storage. These functions read only sysfs.
+
+export function hasMedium(rdev: bigint): boolean {
+  return (tryReadFile(`/sys/dev/block/${formatDeviceNumber(rdev)}/size`) ?? '0') !== '0';
+}
+
+/**
+ * Returns the current size of a disk, which is 0 after its disconnection. Returns null if sysfs lists the disk
+ * but cannot be read, for example for lack of file descriptors.
+ */
+export function readDiskSectors({ id }: Storage): number | null {
+  const path = `/sys/dev/block/${formatDeviceNumber(BigInt(id.slice('disk '.length)))}/size`;
+  const text = tryReadFile(path);
+  if (text !== undefined) return Number(text);
+  // eslint-disable-next-line no-restricted-syntax -- sysfs does not block
+  return existsSync(path) ? null : 0;
+}
+
+export function isDiskGone(storage: Storage): boolean {
+  return storage.isDisk && readDiskSectors(storage) === 0;
+}
+
+/** Returns ENODEV if `errno` stems from the disconnection of the disk, and otherwise `errno`. */
+export function refineDiskErrno(storage: Storage, errno: number): number {
+  const isAtEnd = errno === ERRNO.ENXIO || errno === ERRNO.ENOSPC;
+  return isAtEnd && isDiskGone(storage) ? ERRNO.ENODEV : errno;
+}

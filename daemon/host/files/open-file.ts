@@ -1,0 +1,540 @@
+/*
+ * Opens a regular file or block device as a FileDevice, typically for a leg. Opening validates the
+ * path, creates the file if requested, locks it, and determines its size, block size and cache
+ * mode. A failure at any step undoes the earlier steps.
+ */
+
+import { constants, type BigIntStats } from 'node:fs';
+import fs from 'node:fs';
+import { dirname, resolve, basename } from 'node:path';
+import { promisify } from 'node:util';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { assert } from '../../../core/base/assert.ts';
+import { ERRNO, errnoName } from '../../../core/base/errno.ts';
+import { MAX_BYTES, SECTOR_SIZE } from '../../../core/base/units.ts';
+import type { Loop } from '../../../core/block/loop.ts';
+import type { CacheMode } from '../../../core/control/cache.ts';
+import { getErrorCode } from '../os/system-error.ts';
+import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
+import { readBlockDeviceInfo, type BlockDeviceInfo } from './block-device-info.ts';
+import { readStorage } from '../os/filesystem.ts';
+import { findMountPoint, parseMounts } from '../os/mounts.ts';
+import { POOL_LIMITS } from './call-limit.ts';
+import { FileDevice, type OpenedFile } from './file-device.ts';
+import { createInUseError } from './holder.ts';
+import { OpenError, toOpenError } from './open-error.ts';
+import { resolveTrustedPath, verifyOpenedPath } from './trusted-path.ts';
+import { UnsupportedFallocModes, PROBE_MODE } from './zero-plan.ts';
+import { allocateAligned } from '../os/aligned-memory.ts';
+import { realpath } from 'node:fs/promises';
+import { tryReadFile } from '../os/try-read.ts';
+
+export interface OpenFileOptions {
+  /** The event loop on which the device completes its I/O requests. */
+  readonly loop: Loop;
+  readonly readOnly: boolean;
+  /**
+   * If the file is missing or empty, creates it as a sparse file of this size. Ignored if
+   * `readOnly` is set.
+   */
+  readonly create?: { readonly sizeBytes: number };
+  /**
+   * Whether I/O goes through the page cache. The default is `none` (O_DIRECT) for a block device
+   * that supports it, and otherwise `writeback`.
+   */
+  readonly cache?: CacheMode | undefined;
+  /**
+   * The largest logical block size that the caller can use. A disk with larger blocks is accessed
+   * through the page cache, which emulates this size, unless `cache` is `none`.
+   */
+  readonly maxBlockBytes?: number | undefined;
+  /**
+   * If true, the device has exclusive use of the file until it is closed, and opening fails if the
+   * file is in use. A regular file is locked with flock(2). A block device is claimed with O_EXCL
+   * instead, because udev postpones all events of a disk that is locked with flock(2).
+   */
+  readonly exclusive: boolean;
+  /**
+   * If true, a disk stays read-only until `FileDevice.allowWrites`. When a writable descriptor of a disk
+   * is closed, udev rereads the partitions and may activate volume groups, which a refused command must
+   * not cause.
+   */
+  readonly defersWrites?: boolean;
+  /**
+   * If true, the first request finds out whether the filesystem can punch holes. Otherwise opening
+   * finds that out, and so blocks while the filesystem is frozen.
+   */
+  readonly defersProbe?: boolean;
+  /** Replaces the system calls in tests. */
+  readonly syscalls?: SystemCalls;
+}
+
+/**
+ * The number of attempts to lock a file or claim a disk. Retries are needed because udev briefly
+ * claims a disk to read its partition table after a close. On a busy machine, a lock has also been
+ * seen to outlast this daemon's own close of the file.
+ */
+const LOCK_TRIES = 20;
+const LOCK_RETRY_MS = 50;
+
+/**
+ * Maps the identity of each file that this process has locked or claimed to its path. The kernel
+ * does not show whether this process or another one holds a lock.
+ */
+const lockedFiles = new Map<string, string>();
+
+const stat = promisify(fs.stat);
+const fstat = promisify(fs.fstat);
+const open = promisify(fs.open);
+const close = promisify(fs.close);
+const unlink = promisify(fs.unlink);
+const ftruncate = promisify(fs.ftruncate);
+const fsync = promisify(fs.fsync);
+
+/**
+ * Opens a regular file or block device. A failure leaves no lock, descriptor or partly created file
+ * behind.
+ * @throws OpenError with a message that names the path.
+ */
+export async function openFileDevice(path: string, options: OpenFileOptions): Promise<FileDevice> {
+  const opener = new FileOpener(path, options);
+  try {
+    return await POOL_LIMITS.get(getOpenLimitId(path)).run(() => opener.run());
+  } catch (error) {
+    // Ignore cleanup errors, because the user needs to see the original error.
+    await opener.undo().catch(() => undefined);
+    throw toOpenError(path, error);
+  }
+}
+
+/**
+ * Returns the key under which opening `path` is limited. The key comes from the text of the path,
+ * because even stat(2) can hang. The nodes in /dev belong to different disks.
+ */
+function getOpenLimitId(path: string): string {
+  const mounts = parseMounts(tryReadFile('/proc/self/mountinfo') ?? '');
+  return `open ${path.startsWith('/dev/') ? path : findMountPoint(mounts, resolve(path))}`;
+}
+
+/**
+ * Checks that no two paths refer to the same file, including through symbolic or hard links.
+ * Missing and inaccessible paths are skipped, because `openFileDevice` reports them.
+ * @throws OpenError with code `same-file`, naming both paths.
+ */
+export async function checkDistinctFiles(paths: readonly string[]): Promise<void> {
+  const seen = new Map<string, string>();
+  for (const path of paths) {
+    const stats = await statOrUndefined(path).catch(() => undefined);
+    if (stats === undefined) continue;
+    const identity = getFileIdentity(stats);
+    const duplicate = seen.get(identity);
+    if (duplicate !== undefined) {
+      const message =
+        duplicate === path
+          ? `${path} is specified twice`
+          : `${duplicate} and ${path} are the same file`;
+      throw new OpenError('same-file', message);
+    }
+    seen.set(identity, path);
+  }
+}
+
+/** Performs one open, and records its side effects so that they can be undone. */
+class FileOpener {
+  private readonly path: string;
+  private readonly options: OpenFileOptions;
+  private readonly syscalls: SystemCalls;
+  private readonly fds: number[] = [];
+  private lockedIdentity: string | undefined;
+  /** True if this open created the file, which `undo` must then delete. */
+  private wasCreated = false;
+  /** The size to which `undo` truncates an extended file, or null if the file was not extended. */
+  private originalSizeBytes: number | null = null;
+  /**
+   * True if another opener holds the lock or has replaced the file. `undo` must then leave the file
+   * alone.
+   */
+  private isOwnedElsewhere = false;
+  /** True while a disk that will be written has only a read-only descriptor. */
+  private isDeferred = false;
+
+  constructor(path: string, options: OpenFileOptions) {
+    this.path = path;
+    this.options = options;
+    this.syscalls = options.syscalls ?? systemCalls();
+  }
+
+  /** Opens the file and returns its device. If this method throws, the caller must call `undo`. */
+  async run(): Promise<FileDevice> {
+    const { path, options, syscalls } = this;
+    const resolvedPath = await resolveTrustedPath(path);
+    const existing = await statOrUndefined(path);
+    if (existing !== undefined) checkFileType(path, existing);
+    const fd = existing === undefined ? await this.createFile() : await this.openExisting(existing);
+    if (resolvedPath !== undefined) await verifyOpenedPath(path, resolvedPath, fd);
+    const opened = await fstat(fd, { bigint: true });
+    checkFileType(path, opened);
+    const identity = getFileIdentity(opened);
+    const isBlockDevice = opened.isBlockDevice();
+    if (options.exclusive) await this.lock(fd, opened);
+    await this.initializeSize(fd);
+    const info = isBlockDevice ? await readBlockDeviceInfo(opened.rdev) : await readFileInfo(fd);
+    checkSize(path, info.sizeBytes);
+    if (info.readOnly && !options.readOnly) {
+      throw new OpenError('read-only', `${path} is a read-only device`);
+    }
+    const { cache, maxBlockBytes = info.logicalBlockSize } = options;
+    const emulatesSmallBlocks =
+      isBlockDevice && info.logicalBlockSize > maxBlockBytes && cache !== 'none';
+    const direct = !emulatesSmallBlocks && this.tryEnableDirect(fd, isBlockDevice);
+    const block = emulatesSmallBlocks ? maxBlockBytes : info.logicalBlockSize;
+    const unsupportedModes = new UnsupportedFallocModes();
+    // Disable fallocate when emulating smaller blocks, because the disk can zero only its own,
+    // larger blocks.
+    if (emulatesSmallBlocks) unsupportedModes.addAll();
+    else if (!options.readOnly && !isBlockDevice && options.defersProbe !== true) {
+      await probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
+    }
+    const storage = await readStorage(fd, opened);
+    // A static import would load koffi before `systemCalls` can explain why that fails.
+    const { InlineReader } = await import('../data-path/page-cache.ts');
+    let upgrade: Promise<void> | undefined;
+    const file: OpenedFile = {
+      name: path,
+      loop: options.loop,
+      fd,
+      flushFd: this.isDeferred ? fd : await this.reopen(fd),
+      metaFd: this.isDeferred ? fd : await this.reopen(fd, constants.O_DSYNC),
+      sectors: info.sizeBytes / SECTOR_SIZE,
+      identity,
+      readOnly: options.readOnly,
+      isBlockDevice,
+      canUnmap: info.canUnmap,
+      storage,
+      isLinked: opened.nlink > 0n,
+      logicalBlockSize: direct ? await probeDirectBlockSize(fd, block, info.sizeBytes) : block,
+      direct,
+      inlineReader: direct ? null : new InlineReader(fd, storage.fsMagic),
+      unsupportedModes,
+      syscalls,
+      extend: (sizeBytes) => this.extend(fd, sizeBytes),
+      readSizeBytes: async () =>
+        (isBlockDevice ? await readBlockDeviceInfo(opened.rdev) : await readFileInfo(fd)).sizeBytes,
+      release: () => this.release(),
+      undo: () => this.undo(),
+      allowWrites: () => (upgrade ??= this.reopenWritable(file)),
+    };
+    return new FileDevice(file);
+  }
+
+  /** The read-only descriptor stays open, because it holds the claim on the disk. */
+  private async reopenWritable(file: OpenedFile): Promise<void> {
+    if (!this.isDeferred) return;
+    this.isDeferred = false;
+    Object.assign(file, {
+      fd: await this.reopen(file.fd, file.direct ? constants.O_DIRECT : 0),
+      flushFd: await this.reopen(file.fd),
+      metaFd: await this.reopen(file.fd, constants.O_DSYNC),
+    });
+  }
+
+  /** Closes all descriptors, which releases the lock. */
+  async release(): Promise<void> {
+    if (this.lockedIdentity !== undefined) lockedFiles.delete(this.lockedIdentity);
+    this.lockedIdentity = undefined;
+    // Ignore errors: Linux frees the descriptor regardless, and the owner has already flushed its
+    // data.
+    for (const fd of this.fds.splice(0)) await close(fd).catch(() => undefined);
+  }
+
+  /**
+   * Deletes a created file or shrinks an extended one, then closes the file. A file that another
+   * opener locked or replaced first is left unchanged.
+   */
+  async undo(): Promise<void> {
+    const fd = this.fds[0];
+    try {
+      if (fd === undefined || this.isOwnedElsewhere) return;
+      if (this.wasCreated) await unlink(this.path);
+      else if (this.originalSizeBytes !== null) await ftruncate(fd, this.originalSizeBytes);
+    } finally {
+      this.wasCreated = false;
+      this.originalSizeBytes = null;
+      await this.release();
+    }
+  }
+
+  private async createFile(): Promise<number> {
+    const { path, options } = this;
+    if (options.create === undefined || options.readOnly) {
+      throw new OpenError('missing', `${path} does not exist`);
+    }
+    const problem = await validateNewLegPath(path);
+    if (problem !== undefined) {
+      throw new OpenError('missing', `${path} does not exist, and ${problem}`);
+    }
+    const { O_RDWR, O_CREAT, O_EXCL } = constants;
+    try {
+      // Create the file with access for its owner only, because the file will hold the content of a
+      // disk.
+      const fd = await open(path, O_RDWR | O_CREAT | O_EXCL, 0o600);
+      this.fds.push(fd);
+      this.wasCreated = true;
+      return fd;
+    } catch (error) {
+      if (getErrorCode(error) !== 'ENOENT') throw error;
+      throw new OpenError('missing', `${path} cannot be created: ${dirname(path)} does not exist`);
+    }
+  }
+
+  private async openExisting(existing: BigIntStats): Promise<number> {
+    const { readOnly, exclusive, defersWrites = false } = this.options;
+    this.isDeferred = defersWrites && !readOnly && existing.isBlockDevice();
+    const { O_RDONLY, O_RDWR, O_EXCL } = constants;
+    // Check this daemon's own locks first, because EBUSY from the kernel would not identify the
+    // holder.
+    if (exclusive) this.rejectIfLocked(getFileIdentity(existing));
+    // With O_EXCL, the kernel rejects a block device that is mounted or claimed, for example by md
+    // or LVM.
+    const exclusiveFlag = existing.isBlockDevice() && exclusive ? O_EXCL : 0;
+    for (let triesLeft = LOCK_TRIES; triesLeft > 0; triesLeft -= 1) {
+      try {
+        const fd = await open(
+          this.path,
+          (readOnly || this.isDeferred ? O_RDONLY : O_RDWR) | exclusiveFlag,
+        );
+        this.fds.push(fd);
+        return fd;
+      } catch (error) {
+        if (getErrorCode(error) !== 'EBUSY') throw error;
+      }
+      await sleep(LOCK_RETRY_MS);
+    }
+    throw createInUseError(this.path, existing);
+  }
+
+  private tryEnableDirect(fd: number, isBlockDevice: boolean): boolean {
+    const { path, syscalls } = this;
+    const { cache } = this.options;
+    if ((cache ?? (isBlockDevice ? 'none' : 'writeback')) === 'writeback') return false;
+    const errno = syscalls.setDirect(fd);
+    if (errno === ERRNO.OK) return true;
+    if (cache === undefined) return false;
+    const reason =
+      errno === ERRNO.EINVAL ? 'its filesystem does not support O_DIRECT' : errnoName(errno);
+    const message = `${path} cannot be opened with cache=none: ${reason}. Use cache=writeback`;
+    throw new OpenError('no-direct', message);
+  }
+
+  /**
+   * Opens a new file description through /proc/self/fd, which reaches the same file even if the
+   * path changed.
+   */
+  private async reopen(fd: number, extraFlags = 0): Promise<number> {
+    const { O_RDONLY, O_RDWR } = constants;
+    const flags = (this.options.readOnly ? O_RDONLY : O_RDWR) | extraFlags;
+    try {
+      const newFd = await open(`/proc/self/fd/${fd}`, flags);
+      this.fds.push(newFd);
+      return newFd;
+    } catch (error) {
+      if (getErrorCode(error) !== 'ENOENT') throw error;
+      const message = `${this.path} cannot be opened a second time: /proc is not mounted`;
+      throw new OpenError('failed', message);
+    }
+  }
+
+  private rejectIfLocked(identity: string): void {
+    const holder = lockedFiles.get(identity);
+    if (holder === undefined) return;
+    this.isOwnedElsewhere = true;
+    const as = holder === this.path ? '' : ` as ${holder}`;
+    throw new OpenError('busy', `${this.path} is already in use by this daemon${as}`);
+  }
+
+  /**
+   * Takes an exclusive flock(2) on a regular file, retrying for about a second. A block device has
+   * already been claimed by `openExisting`. Then records the file in `lockedFiles`, and checks that
+   * the path still names the file.
+   * @throws OpenError with code `busy`, `held` or `contested` if the file is already locked or was
+   *   replaced, in which case `undo` leaves the file alone, or `failed` for any other error from
+   *   flock(2).
+   */
+  private async lock(fd: number, stats: BigIntStats): Promise<void> {
+    const { path, syscalls } = this;
+    const identity = getFileIdentity(stats);
+    this.rejectIfLocked(identity);
+    let triesLeft = LOCK_TRIES;
+    while (stats.isFile()) {
+      // Another open in this process may have taken the lock during an earlier attempt.
+      this.rejectIfLocked(identity);
+      const errno = await syscalls.flockAsync(fd, LOCK.EX | LOCK.NB);
+      triesLeft -= 1;
+      if (errno === ERRNO.OK) break;
+      if (errno !== ERRNO.EAGAIN) {
+        throw new OpenError('failed', `${path} cannot be locked: ${errnoName(errno)}`);
+      }
+      if (triesLeft === 0) {
+        this.isOwnedElsewhere = true;
+        throw createInUseError(path, stats);
+      }
+      await sleep(LOCK_RETRY_MS);
+    }
+    lockedFiles.set(identity, path);
+    this.lockedIdentity = identity;
+    // Check that the path still names the locked file, because the previous holder of the lock may
+    // have removed or replaced the file.
+    const now = await statOrUndefined(path);
+    if (now === undefined || getFileIdentity(now) !== identity) {
+      this.isOwnedElsewhere = true;
+      throw new OpenError('busy', `${path} was replaced while it was being opened`);
+    }
+  }
+
+  private async initializeSize(fd: number): Promise<void> {
+    const { path, options } = this;
+    const stats = await fstat(fd, { bigint: true });
+    if (!stats.isFile() || stats.size > 0n) return;
+    if (options.create === undefined || options.readOnly) {
+      throw new OpenError('empty', `${path} is empty`);
+    }
+    const { sizeBytes } = options.create;
+    checkSize(path, sizeBytes);
+    await this.extend(fd, sizeBytes);
+    await fsync(fd);
+    const directory = await open(dirname(path), constants.O_RDONLY);
+    await fsync(directory).finally(() => close(directory));
+  }
+
+  private async extend(fd: number, sizeBytes: number): Promise<void> {
+    const { size } = await fstat(fd, { bigint: true });
+    assert(Number(size) <= sizeBytes, 'a leg file must never be truncated');
+    this.originalSizeBytes ??= Number(size);
+    await ftruncate(fd, sizeBytes);
+  }
+}
+
+async function readFileInfo(fd: number): Promise<BlockDeviceInfo> {
+  const { size } = await fstat(fd, { bigint: true });
+  return {
+    sizeBytes: Number(size),
+    logicalBlockSize: SECTOR_SIZE,
+    readOnly: false,
+    canUnmap: true,
+  };
+}
+
+/**
+ * Tests whether the filesystem can punch holes, and adds that mode to `unsupported` if it cannot.
+ * The probe punches beyond the end of the file, where no data can be lost. The modification time is
+ * restored afterward, because the daemon uses that time to detect writes by other programs. If this
+ * process may not set the time, the probe is skipped and the first real request discovers the
+ * answer.
+ */
+async function probeFallocateModes(
+  unsupported: UnsupportedFallocModes,
+  syscalls: SystemCalls,
+  fd: number,
+  sizeBytes: number,
+): Promise<void> {
+  const { mtimeNs } = await fstat(fd, { bigint: true });
+  if ((await syscalls.setMtime(fd, mtimeNs)) !== ERRNO.OK) return;
+  const errno = await new Promise<number>((done) => {
+    syscalls.fallocateAsync(fd, PROBE_MODE, sizeBytes, SECTOR_SIZE, done);
+  });
+  await syscalls.setMtime(fd, mtimeNs);
+  if (errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSYS) unsupported.add(PROBE_MODE);
+}
+
+function checkFileType(path: string, stats: BigIntStats): void {
+  if (stats.isFile() || stats.isBlockDevice()) return;
+  const expected = 'not a file or block device';
+  if (stats.isDirectory())
+    throw new OpenError('directory', `${path} is a directory, not a file or block device`);
+  const kind = stats.isFIFO() ? 'FIFO' : stats.isSocket() ? 'socket' : 'character device';
+  throw new OpenError('not-a-device', `${path} is a ${kind}, ${expected}`);
+}
+
+function checkSize(path: string, sizeBytes: number): void {
+  if (sizeBytes === 0) throw new OpenError('empty', `${path} is empty`);
+  if (sizeBytes % SECTOR_SIZE !== 0) {
+    throw new OpenError(
+      'size',
+      `${path} has a size of ${sizeBytes} bytes, which is not a multiple of ${SECTOR_SIZE}`,
+    );
+  }
+  if (sizeBytes > MAX_BYTES) {
+    throw new OpenError('size', `${path} is too large: ${sizeBytes} bytes (maximum 2^53 - 1)`);
+  }
+}
+
+function getFileIdentity(stats: BigIntStats): string {
+  return stats.isBlockDevice() ? `block:${stats.rdev}` : `${stats.dev}:${stats.ino}`;
+}
+
+async function statOrUndefined(path: string): Promise<BigIntStats | undefined> {
+  try {
+    return await stat(path, { bigint: true });
+  } catch (error) {
+    if (getErrorCode(error) === 'ENOENT') return undefined;
+    throw toOpenError(path, error);
+  }
+}
+
+const read = promisify(fs.read);
+
+/** The largest logical block size that Linux supports. */
+const MAX_LOGICAL_BLOCK_BYTES = 65536;
+
+/**
+ * Returns the block size that O_DIRECT requires on `fd`: the smallest size, doubling from
+ * `minBytes`, for which a read succeeds, or `MAX_LOGICAL_BLOCK_BYTES` if all smaller sizes fail
+ * with EINVAL. Other read errors are thrown. `sizeBytes` is the size of the file. Probing is
+ * necessary because a filesystem may require either the disk's block size or its own, and only
+ * recent kernels report which.
+ */
+async function probeDirectBlockSize(
+  fd: number,
+  minBytes: number,
+  sizeBytes: number,
+): Promise<number> {
+  const memory = allocateAligned(MAX_LOGICAL_BLOCK_BYTES);
+  for (let block = minBytes; block < MAX_LOGICAL_BLOCK_BYTES; block *= 2) {
+    // Avoid offset 0 if the file is large enough, because 0 satisfies every alignment.
+    const offset = sizeBytes >= 2 * block ? block : 0;
+    try {
+      await read(fd, memory, 0, block, offset);
+      return block;
+    } catch (error) {
+      if (getErrorCode(error) !== 'EINVAL') throw error;
+    }
+  }
+  return MAX_LOGICAL_BLOCK_BYTES;
+}
+
+/**
+ * Directories whose content does not survive a reboot. Without this check, the path of a missing
+ * disk under /dev would silently become a file in memory.
+ */
+const VOLATILE_DIRS = ['/dev', '/proc', '/sys', '/run'];
+
+/**
+ * Returns the reason why a leg file must not be created at `path`, or undefined if creating it is
+ * allowed. The function rejects a file name that looks like HOST:PORT, and any path whose real
+ * parent directory is in or under one of `VOLATILE_DIRS`.
+ */
+export async function validateNewLegPath(path: string): Promise<string | undefined> {
+  if (/.:\d{1,5}$/.test(basename(path))) {
+    return (
+      'dmiod does not create a file whose name looks like HOST:PORT. ' +
+      'For an NBD server, use nbd://HOST:PORT/NAME'
+    );
+  }
+  const parent = dirname(path);
+  const dir = await realpath(parent).catch(() => parent);
+  const volatileDir = VOLATILE_DIRS.find(
+    (prefix) => dir === prefix || dir.startsWith(`${prefix}/`),
+  );
+  if (volatileDir === undefined) return undefined;
+  return `dmiod does not create leg files under ${volatileDir}. Check the path, or create the file yourself first`;
+}

@@ -1,0 +1,349 @@
+/**
+ * Remembers the clients that can write to each device, and enforces the option `exclusive`.
+ *
+ * Counting connections is not enough, because QEMU reconnects only when it has a request to send. After a restart of
+ * the daemon, an idle guest can stay disconnected for hours, while its page cache still relies on the content of the
+ * device. The registry therefore keeps a writer until the *client* ends its last connection. A writer whose connections
+ * the daemon closed, or lost in a crash, is *expected*. An expected writer counts like a connected one until it has
+ * returned and left again, its process has exited, or the operator forgets it.
+ *
+ * A forwarder (forwarding.ts) stands for all its clients, and is expected until it reports that it has none.
+ *
+ * Two kinds of writers have their own records and are not stored here: an attached /dev/nbdN (daemon/nbd/attach), and a
+ * mirror that uses the export as a leg (owners.ts).
+ */
+import { isDeepStrictEqual } from 'node:util';
+
+import type { Log } from '../../../core/base/ports.ts';
+import type { ClientStatus } from '../../../core/control/clients.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { RateLimitedLog } from '../../host/log/rate-limit.ts';
+import { describeError } from '../../host/os/system-error.ts';
+import {
+  createClientKey,
+  describeClient,
+  hasExited,
+  isProbe,
+  type ClientKey,
+} from './client-key.ts';
+import { isInternalClient, INTERNAL_CLIENT, type ClientIdentity } from './client.ts';
+import type { NodeConnection } from './node-connection.ts';
+import { SerialQueue, withTimeout } from '../../host/os/timing.ts';
+
+/** How long `admitOne` lasts. The destination of a live migration opens its disks within seconds. */
+const ADMISSION_MS = 60_000;
+/** How long a new writer waits to be stored, so that a frozen state directory does not keep clients out. */
+const SAVE_WAIT_MS = 1000;
+
+export interface StoredWriter {
+  readonly device: string;
+  readonly client: ClientKey;
+}
+
+/** Passes the writers of all devices on to the next daemon. */
+export interface WriterStore {
+  /** @throws ControlError if the list cannot be read */
+  read(): readonly StoredWriter[];
+  write(writers: readonly StoredWriter[]): Promise<void>;
+}
+
+type Host = NonNullable<ClientKey['forwarder']>;
+
+interface Writer extends StoredWriter {
+  readonly connections: Set<NodeConnection>;
+}
+
+export interface ClientRegistryOptions {
+  /** A live view of the server's connections. */
+  readonly connections: Iterable<NodeConnection>;
+  readonly log: Log;
+  readonly store: WriterStore;
+  isExclusive(name: string): boolean;
+  /** Returns the /dev/nbdN at which a device is attached for writing, if any. */
+  getAttachedPath(name: string): string | undefined;
+}
+
+/** Tracks the writers of the exports of one server. */
+export class ClientRegistry {
+  private readonly options: ClientRegistryOptions;
+  /** Rate-limited, because any client can cause these messages at will. */
+  private readonly log: Log;
+  private writers: readonly Writer[] = [];
+  /** The writer beside which a device admits a second one, and the `performance.now()` at which that ends. */
+  private readonly admissions = new Map<string, { writer: string; endsMs: number }>();
+  /** The attach commands in progress, which count as writers before the kernel has connected. */
+  private readonly attaching = new Set<{ readonly name: string }>();
+  private readonly saves = new SerialQueue();
+  private isSaveQueued = false;
+
+  constructor(options: ClientRegistryOptions) {
+    this.options = options;
+    this.log = new RateLimitedLog(options.log);
+  }
+
+  /** Reads the writers that the previous daemon left. @throws ControlError as `WriterStore.read` */
+  load(): void {
+    const stored = this.options.store.read();
+    this.writers = stored.map((writer) => ({ ...writer, connections: new Set() }));
+  }
+
+  /** Returns true if the device must be read-only for this client because of another writer. */
+  isLockedOut(name: string, identity: ClientIdentity): boolean {
+    if (isInternalClient(identity) || !this.options.isExclusive(name)) return false;
+    if (identity.forwarder?.hasWriters === true || this.isWriter(name, identity)) return false;
+    return this.listRivals(name).length > 0;
+  }
+
+  isWriter(name: string, identity: ClientIdentity): boolean {
+    return this.findWriter(name, createClientKey(identity)) !== undefined;
+  }
+
+  /** Returns the forwarders that can write, and `self` if a client of this host can. */
+  listWriterHosts(name: string, self: Host): Host[] {
+    const forwarders = this.listWriters(name).flatMap(({ client }) => client.forwarder ?? []);
+    return this.describeWriters(name).length > forwarders.length
+      ? [...forwarders, self]
+      : forwarders;
+  }
+
+  /** Counts these hosts as writers until they report that they have no clients. */
+  expectForwarders(name: string, hosts: readonly Host[]): Promise<void> {
+    this.forgetForwarders(name);
+    const added = hosts.map((host) => {
+      const client = createClientKey({
+        ...INTERNAL_CLIENT,
+        forwarder: { ...host, hasWriters: true },
+      });
+      return { device: name, client, connections: new Set<NodeConnection>() };
+    });
+    if (added.length > 0) this.replaceWriters([...this.writers, ...added]);
+    return this.waitForSave();
+  }
+
+  forgetForwarders(name: string, id?: string): void {
+    const remaining = this.writers.filter(
+      ({ device, client: { forwarder } }) =>
+        device !== name || forwarder === undefined || (id !== undefined && forwarder.id !== id),
+    );
+    if (remaining.length < this.writers.length) this.replaceWriters(remaining);
+  }
+
+  /**
+   * Returns a promise for which the clients of an exclusive device must wait, because a writer has hung up and its
+   * requests are still in flight. Otherwise a guest that replaces a killed one could be locked out by its predecessor.
+   */
+  findDeparture(name: string): Promise<void> | undefined {
+    if (!this.options.isExclusive(name)) return undefined;
+    const connections = this.listWriters(name).flatMap((writer) => [...writer.connections]);
+    return connections.find(({ hasClientHungUp }) => hasClientHungUp)?.closed.then(() => undefined);
+  }
+
+  /**
+   * Registers a connection that has selected the export `name`. For a new writer, returns a promise that resolves when
+   * the writer has been stored, or after `SAVE_WAIT_MS`.
+   */
+  onConnected(connection: NodeConnection, name: string): Promise<void> | undefined {
+    const { identity, negotiated, peer } = connection;
+    if (isInternalClient(identity) || negotiated?.activation !== undefined) return undefined;
+    if (negotiated?.readOnly === true) {
+      if (!this.isLockedOut(name, identity)) return undefined;
+      const fields = { export: name, peer, writer: this.describeWriters(name).join(', ') };
+      this.log.warn(
+        fields,
+        'the client has read-only access, because the exclusive device already has a writer',
+      );
+      return undefined;
+    }
+    const client = createClientKey(identity);
+    const known = this.findWriter(name, client);
+    known?.connections.add(connection);
+    if (known !== undefined) return undefined;
+    if (!isProbe(client)) this.admissions.delete(name);
+    this.replaceWriters([
+      ...this.writers,
+      { device: name, client, connections: new Set([connection]) },
+    ]);
+    return this.waitForSave();
+  }
+
+  /** Unregisters a connection. `byRequest` is true if the client sent NBD_CMD_DISC. */
+  onClosed(connection: NodeConnection, byRequest: boolean): void {
+    const writer = this.writers.find(({ connections }) => connections.has(connection));
+    writer?.connections.delete(connection);
+    if (writer?.client.forwarder !== undefined) return;
+    if (writer?.connections.size === 0 && (byRequest || !connection.isEndedByServer))
+      this.replaceWriters(this.writers.filter((other) => other !== writer));
+  }
+
+  /** Runs `attach`, which makes the kernel a writer. @throws ControlError with code `busy` if that is not allowed */
+  async admitAttachment<T>(name: string, attach: () => Promise<T>): Promise<T> {
+    const isNew = this.findAttachment(name) === undefined;
+    const rivals = isNew && this.options.isExclusive(name) ? this.listRivals(name) : [];
+    if (rivals.length > 0) {
+      throw new ControlError(
+        'busy',
+        `cannot attach ${name} for writing: the device is exclusive, and is in use by ${rivals.join(' and ')}. Stop that client, or use --read-only`,
+      );
+    }
+    const attempt = { name };
+    if (isNew) this.admissions.delete(name);
+    this.attaching.add(attempt);
+    return attach().finally(() => this.attaching.delete(attempt));
+  }
+
+  /**
+   * Lets an exclusive device admit a second writer beside the present one for `ADMISSION_MS`. Every new writer
+   * except a known probe uses up the admission, so that no second guest can start after a canceled migration.
+   * Does nothing for other devices.
+   * @throws ControlError with code `busy` if the device already has two writers
+   */
+  admitOne(name: string): void {
+    if (!this.options.isExclusive(name)) return;
+    const writers = this.describeWriters(name);
+    if (writers.length > 1) {
+      throw new ControlError(
+        'busy',
+        `cannot admit another writer to ${name}: it is in use by ${writers.join(' and ')}. Wait until one of them has left`,
+      );
+    }
+    this.admissions.set(name, { writer: writers.join(), endsMs: performance.now() + ADMISSION_MS });
+  }
+
+  /** Returns the time that is left of an unused `admitOne`, or 0. */
+  getAdmissionMs(name: string): number {
+    const admission = this.admissions.get(name);
+    if (admission?.writer !== this.describeWriters(name).join()) return 0;
+    return Math.max(0, Math.ceil(admission.endsMs - performance.now()));
+  }
+
+  describeWriters(name: string): readonly string[] {
+    const clients = this.listWriters(name).map(({ client }) => describeClient(client));
+    return [this.findAttachment(name) ?? [], clients].flat();
+  }
+
+  listExpected(name: string): readonly ClientStatus[] {
+    const expected = this.listWriters(name).filter(({ connections }) => connections.size === 0);
+    return expected.map(({ client }) => ({ ...toStatus(name, client), state: 'expected' }));
+  }
+
+  list(name: string): readonly ClientStatus[] {
+    const connected = new Map<string, ClientStatus>();
+    for (const { target, identity, negotiated, peer } of this.options.connections) {
+      if (target === undefined || (target.parent ?? target).name !== name) continue;
+      const status = {
+        ...toStatus(target.name, createClientKey(identity)),
+        ...(isInternalClient(identity) && { description: peer }),
+        readOnly: negotiated?.readOnly === true,
+      };
+      const key = JSON.stringify(status);
+      connected.set(key, { ...status, connections: (connected.get(key)?.connections ?? 0) + 1 });
+    }
+    return [...connected.values(), ...this.listExpected(name)];
+  }
+
+  /**
+   * Refuses an action that would pull the device or its content from under an expected writer.
+   * @param action completes "cannot ..."
+   * @throws ControlError with code `busy`
+   */
+  checkNoneExpected(name: string, action: string): void {
+    const first = this.listWriters(name).find(({ connections }) =>
+      [...connections].every(({ isEndedByServer }) => isEndedByServer),
+    );
+    if (first === undefined) return;
+    const article = first.client.forwarder === undefined ? 'the client' : 'one of';
+    throw new ControlError(
+      'busy',
+      `cannot ${action}: ${article} ${describeClient(first.client)} has not closed ${name}, and is expected to reconnect. ` +
+        `Stop that client. If it no longer uses the device, run: dmio clients ${shellQuote(name)} --forget`,
+    );
+  }
+
+  /**
+   * Returns a warning for each writer that a forced removal of the device would cut off. The daemon cannot keep such a
+   * writer out of a later device with the same name, because a reconnection looks like a deliberate new connection.
+   */
+  listRemovalWarnings(name: string): readonly string[] {
+    return this.listWriters(name).map(
+      ({ client }) =>
+        `${describeClient(client)} had ${name} open, and may reconnect and write to the next device with that name. ` +
+        'Stop that client before you use the name for other data.',
+    );
+  }
+
+  async forget(name: string): Promise<readonly ClientStatus[]> {
+    const expected = this.listExpected(name);
+    this.admissions.delete(name);
+    if (expected.length === 0) return [];
+    this.replaceWriters(
+      this.writers.filter(({ device, connections }) => device !== name || connections.size > 0),
+    );
+    await this.waitForSave();
+    return expected;
+  }
+
+  /** Resolves when all changes have been stored or could not be stored, and at the latest after `SAVE_WAIT_MS`. */
+  waitForSave(): Promise<void> {
+    return withTimeout(this.saves.drain(), SAVE_WAIT_MS);
+  }
+
+  private listRivals(name: string): readonly string[] {
+    const writers = this.describeWriters(name);
+    return writers.length === 1 && this.getAdmissionMs(name) > 0 ? [] : writers;
+  }
+
+  private findAttachment(name: string): string | undefined {
+    const isAttaching = [...this.attaching].some((attempt) => attempt.name === name);
+    return this.options.getAttachedPath(name) ?? (isAttaching ? 'dmio attach' : undefined);
+  }
+
+  private findWriter(name: string, key: ClientKey): Writer | undefined {
+    return this.writers.find(
+      ({ device, client }) => device === name && isDeepStrictEqual(client, key),
+    );
+  }
+
+  private listWriters(name: string): readonly Writer[] {
+    const remaining = this.writers.filter(
+      ({ device, client, connections }) =>
+        device !== name || connections.size > 0 || !hasExited(client),
+    );
+    if (remaining.length < this.writers.length) this.replaceWriters(remaining);
+    return remaining.filter(({ device }) => device === name);
+  }
+
+  /** Changes the list, and stores it in the background. Changes during a write share the next write. */
+  private replaceWriters(writers: readonly Writer[]): void {
+    this.writers = writers;
+    if (this.isSaveQueued) return;
+    this.isSaveQueued = true;
+    void this.saves.run(async () => {
+      this.isSaveQueued = false;
+      const stored = this.writers.map(({ device, client }) => ({ device, client }));
+      await this.options.store.write(stored).catch((error: unknown) => {
+        const why = describeError(error);
+        this.log.warn(
+          { why },
+          'cannot store the list of clients; after a restart, idle clients may be overlooked',
+        );
+      });
+    });
+  }
+}
+
+function toStatus(name: string, client: ClientKey): ClientStatus {
+  const { process, uid, address } = client;
+  const description = describeClient(client);
+  const pid = process?.pid ?? null;
+  return {
+    export: name,
+    state: 'connected',
+    readOnly: false,
+    connections: 0,
+    description,
+    pid,
+    uid,
+    address,
+  };
+}

@@ -1,0 +1,100 @@
+/**
+ * Identifies NBD clients from their connections. Access rules (access.ts), connection limits and
+ * log messages use this identity.
+ */
+import type { Socket } from 'node:net';
+import { systemCalls, type PeerCredentials } from '../../host/os/syscalls.ts';
+import { PEER_KEY_IDENTITY } from '../tls/credentials.ts';
+import type { TlsPeer } from '../tls/handshake.ts';
+import { getSocketFd } from './socket-handoff.ts';
+
+/** What the server knows about a client. For the kind `internal`, see `isInternalClient`. */
+export interface ClientIdentity {
+  readonly kind: 'unix' | 'tcp' | 'internal';
+  /**
+   * The IP address of a TCP client, or null for other clients. An IPv4 address is never in the
+   * IPv4-mapped form `::ffff:a.b.c.d`.
+   */
+  readonly address: string | null;
+  /**
+   * The credentials of the process that connected to a Unix socket. Null for other clients, or if
+   * the credentials cannot be read.
+   */
+  readonly credentials: PeerCredentials | null;
+  /** The identity that TLS established, or null if the connection is not encrypted. */
+  readonly tls: TlsPeer | null;
+  /** Present if the client has connected to a listener for peers. See `isPeer`. */
+  readonly usesPeerListener?: true;
+  /** Present once the client has identified itself as a forwarding dmiod (forwarding.ts). */
+  readonly forwarder?: ForwarderIdentity;
+}
+
+export interface ForwarderIdentity {
+  readonly id: string;
+  readonly host: string;
+  /** True if the forwarder has admitted writers earlier, which must not be locked out now. */
+  readonly hasWriters: boolean;
+}
+
+/** The identity of all internal clients. */
+export const INTERNAL_CLIENT: ClientIdentity = {
+  kind: 'internal',
+  address: null,
+  credentials: null,
+  tls: null,
+};
+
+/**
+ * Returns true for a connection that the daemon arranged itself: the kernel's connection for an
+ * attached /dev/nbdN, or the connection of an incoming transfer. Internal clients are exempt from
+ * the connection limits and do not count toward them.
+ */
+export function isInternalClient({ kind }: ClientIdentity): boolean {
+  return kind === 'internal';
+}
+
+/**
+ * Returns true for a host of `[peers]`. That includes this host, which uses a Unix socket that only
+ * the daemon's user can open.
+ */
+export function isPeer({ usesPeerListener, kind, credentials, tls }: ClientIdentity): boolean {
+  // A TCP socket that was reset before the accept has no address, and then looks like a Unix socket.
+  const isOwnUser = kind === 'unix' && credentials?.uid === process.geteuid?.();
+  return usesPeerListener === true && (isOwnUser || tls?.psk === PEER_KEY_IDENTITY);
+}
+
+export function isNetworkClient({ address }: ClientIdentity): boolean {
+  return address !== null && address !== '::1' && !address.startsWith('127.');
+}
+
+/**
+ * Returns the identity of a newly accepted TCP or Unix socket, before any TLS handshake. An IPv6
+ * zone such as `%eth0` is removed from the address. A socket without a remote address counts as a
+ * Unix socket.
+ */
+export function identifyClient(socket: Socket): ClientIdentity {
+  const { remoteAddress } = socket;
+  if (remoteAddress !== undefined) {
+    const address = remoteAddress.replace(/^::ffff:(?=\d+\.)/i, '').replace(/%.*$/, '');
+    return { kind: 'tcp', address, credentials: null, tls: null };
+  }
+  const fd = getSocketFd(socket);
+  const credentials = fd === undefined ? null : systemCalls().peerCredentials(fd);
+  return { kind: 'unix', address: null, credentials: credentials ?? null, tls: null };
+}
+
+/**
+ * Returns log fields with the client's uid, gid, certificate subject and pre-shared key name, as
+ * far as they are known. The address is omitted, because callers log it separately.
+ */
+export function toClientLogFields({ credentials, tls }: ClientIdentity): object {
+  return {
+    ...(credentials !== null && { uid: credentials.uid, gid: credentials.gid }),
+    ...(tls !== null && tls.subject !== null && { subject: tls.subject }),
+    ...(tls !== null && tls.psk !== null && { psk: tls.psk }),
+  };
+}
+
+export function getClientLimitKey({ kind, address, credentials }: ClientIdentity): string {
+  return `${kind} ${address ?? String(credentials?.uid ?? '')}`;
+}

@@ -1,0 +1,71 @@
+/** Loads the TLS settings with which the daemon connects to an `nbds://` URI. */
+import { join } from 'node:path';
+
+import type { UriTls } from '../../../core/nbd/uri.ts';
+import {
+  tlsConfigError,
+  validatePems,
+  loadPskFile,
+  readOptionalPem,
+  readCredentialFile,
+} from './credentials.ts';
+
+/**
+ * The client's credentials and the authorities that it trusts. `cert`, `key`, `ca` and `crl` hold
+ * PEM text, or null if absent.
+ */
+export interface ClientTlsConfig {
+  /** The name for which the server's certificate must be valid. */
+  readonly serverName: string;
+  readonly cert: string | null;
+  readonly key: string | null;
+  /**
+   * The trusted certificate authorities. Null selects Node's default authorities, except that no
+   * authority is trusted when `psk` is set.
+   */
+  readonly ca: string | null;
+  readonly crl: string | null;
+  /**
+   * The identity and the hexadecimal value of the pre-shared key, or null if certificates are used.
+   */
+  readonly psk: readonly [string, string] | null;
+}
+
+/**
+ * Reads and validates the pre-shared key file or certificate directory that a leg's URI names. The
+ * key file takes precedence. The directory must contain ca-cert.pem, and may contain ca-crl.pem and
+ * the pair client-cert.pem and client-key.pem. If the URI names neither, only `serverName` is set.
+ * The daemon calls this function for every connection, so that replaced files take effect without a
+ * restart.
+ * @throws ControlError with code `bad-config` and a one-line message that names the file and the
+ *   problem.
+ */
+export function loadClientTlsConfig({
+  serverName,
+  certificates: dir,
+  psk,
+}: UriTls): ClientTlsConfig {
+  const empty = { serverName, cert: null, key: null, ca: null, crl: null, psk: null };
+  if (psk !== null) {
+    const pskEntry = loadPskFile(psk.file).find(([name]) => name === psk.identity);
+    if (pskEntry === undefined)
+      throw tlsConfigError(`${psk.file} contains no key for ${psk.identity}`);
+    return { ...empty, psk: pskEntry };
+  }
+  if (dir === null) return empty;
+  const config = {
+    ...empty,
+    ca: readCredentialFile(join(dir, 'ca-cert.pem')),
+    crl: readOptionalPem(join(dir, 'ca-crl.pem')),
+    cert: readOptionalPem(join(dir, 'client-cert.pem')),
+    key: readOptionalPem(join(dir, 'client-key.pem')),
+  };
+  if ((config.cert === null) !== (config.key === null)) {
+    const missing = config.cert === null ? 'client-cert.pem' : 'client-key.pem';
+    throw tlsConfigError(
+      `${join(dir, missing)}: no such file. Provide both client-cert.pem and client-key.pem`,
+    );
+  }
+  validatePems(config, dir, 'client');
+  return config;
+}

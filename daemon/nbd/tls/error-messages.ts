@@ -1,0 +1,74 @@
+/** Translates OpenSSL's errors into short explanations, for both the server and the client. */
+
+import { openssl } from '../../host/data-path/openssl.ts';
+import type { ClientTlsConfig } from './client-config.ts';
+import type { TlsSession } from './session.ts';
+
+/**
+ * Messages by X509_V_ERR_* code. `PEER` is replaced by "server" or "client", and `NAME` by the
+ * expected server name.
+ */
+const MESSAGES_BY_CODE: readonly (readonly [readonly number[], string])[] = [
+  [[2, 7, 18, 19, 20, 21, 27], "the PEER's certificate was issued by an untrusted authority"],
+  [[3], 'ca-crl.pem has no revocation list for the issuer of the certificate'],
+  [[9], "the PEER's certificate is not valid yet"],
+  [[10], "the PEER's certificate has expired"],
+  [[12], 'the certificate revocation list (ca-crl.pem) has expired'],
+  [[23], "the PEER's certificate is revoked"],
+  [[26], "the PEER's certificate is not valid for use by a PEER"],
+  [[62, 64], "the server's certificate is not valid for NAME"],
+];
+/**
+ * Messages by a part of the error code, for alerts that the peer sent (`ALERT_*`) and for errors
+ * that OpenSSL detected locally. The first match wins.
+ */
+const MESSAGES_BY_PATTERN: readonly (readonly [RegExp, string])[] = [
+  [/ALERT_CERTIFICATE_REQUIRED|ALERT_NO_CERTIFICATE/, 'the PEER requires a client certificate'],
+  [/ALERT_CERTIFICATE_EXPIRED/, 'the PEER rejected our certificate as expired'],
+  [/ALERT_CERTIFICATE_REVOKED/, 'the PEER rejected our certificate as revoked'],
+  [
+    /ALERT_(UNKNOWN_CA|BAD_CERTIFICATE|CERTIFICATE_UNKNOWN|UNSUPPORTED_CERTIFICATE|ACCESS_DENIED)/,
+    'the PEER does not trust our certificate',
+  ],
+  [
+    /ALERT_(HANDSHAKE_FAILURE|INSUFFICIENT_SECURITY|PROTOCOL_VERSION)/,
+    'the PEER has no TLS version, cipher or key in common with this host',
+  ],
+  [
+    /NO_SHARED_CIPHER|UNSUPPORTED_PROTOCOL|NO_SUITABLE_SIGNATURE|PSK_IDENTITY_NOT_FOUND/,
+    'the PEER has no TLS version, cipher or key in common with this host',
+  ],
+  [/PEER_DID_NOT_RETURN_A_CERTIFICATE/, 'the PEER did not present a certificate'],
+  [/HTTP_REQUEST|WRONG_VERSION_NUMBER/, 'the PEER sent data that is not TLS'],
+];
+
+/** Explains the failure of a session in which the daemon is the client. */
+export function describeServerTlsError(
+  session: TlsSession,
+  trust: ClientTlsConfig,
+  isSecured: boolean,
+): string {
+  // Servers answer a wrong key with different alerts (OpenSSL: illegal parameter, GnuTLS:
+  // decryption error), or they present a certificate instead.
+  if (!isSecured && trust.psk !== null && /alert|certificate verify/.test(session.failure ?? ''))
+    return 'the server rejected our pre-shared key';
+  return describeTlsError(session, 'server').replace('NAME', trust.serverName);
+}
+
+/** Explains the failure of a session in which the daemon is the server. */
+export function describeClientTlsError(session: TlsSession, isSecured: boolean): string {
+  // A wrong key causes the first error in TLS 1.3, and the second in TLS 1.2.
+  if (!isSecured && /binder does not verify|bad record mac/.test(session.failure ?? ''))
+    return "the client's pre-shared key does not match";
+  return describeTlsError(session, 'client');
+}
+
+function describeTlsError({ handle, failure }: TlsSession, peer: 'server' | 'client'): string {
+  const code = openssl().SSL_get_verify_result(handle.ssl);
+  const reason = (code === 0 ? failure : openssl().X509_verify_cert_error_string(code)) ?? '';
+  const name = reason.toUpperCase().replaceAll(' ', '_');
+  const entry =
+    MESSAGES_BY_CODE.find(([codes]) => codes.includes(code)) ??
+    MESSAGES_BY_PATTERN.find(([pattern]) => pattern.test(name));
+  return entry?.[1].replaceAll('PEER', peer) ?? reason;
+}

@@ -1,0 +1,64 @@
+// The commands about the users of a device: the kernel, NBD clients, and mirrors that use it as a leg.
+import { isOwned } from '../../../core/nbd/writer.ts';
+import { splitSnapshotName, validateDeviceName } from '../../../core/control/name.ts';
+import type { ExportOwnerStatus } from '../../../core/control/owner.ts';
+import { listSysfsDirs } from '../../nbd/attach/udev.ts';
+import type { ExportOwners } from '../../nbd/server/owners.ts';
+import type { Handlers } from './handler.ts';
+import { leavePeers } from '../../devices/handover/outdating.ts';
+
+export const CLIENT_HANDLERS = {
+  attach: (args, { manager, handover, attachments }) => {
+    const { name } = args;
+    // Any running device can be attached, and so can its snapshots.
+    const { currentLegs, definition } = manager.devices.getRunning(splitSnapshotName(name).device);
+    const disks = listSysfsDirs(currentLegs.devices.values());
+    const attach = () => attachments.attach({ ...args, disks, mirrorUuid: definition.mirrorUuid });
+    if (args.readOnly === true) return attach();
+    return handover.admitAttachment(name, () =>
+      manager.server.clients.admitAttachment(name, attach),
+    );
+  },
+  detach: ({ target, force = false }, { attachments }) => attachments.detach(target, force),
+  'leave-peers': (_, { manager }) => leavePeers(manager).then(() => null),
+  attached: (_, { attachments }) => attachments.report(),
+  clients: async ({ name, action }, { manager, handover }) => {
+    // An admission needs a running device, and the other actions need a device that exists.
+    if (action === 'admit-one' || !manager.isFailed(name)) manager.devices.getRunning(name);
+    const registry = manager.server.clients;
+    if (action === 'admit-one') {
+      await handover.relayAdmission(name);
+      registry.admitOne(name);
+    }
+    const forgotten = action === 'forget' ? await registry.forget(name) : [];
+    handover.onClientLeft(name);
+    const exclusive = manager.isExclusive(name);
+    const admitsOneForMs = registry.getAdmissionMs(name);
+    return { name, exclusive, admitsOneForMs, clients: registry.list(name), forgotten };
+  },
+  owner: ({ name }, { manager }) => {
+    const { devices, server } = manager;
+    if (name !== undefined)
+      return { exports: [describeOwner(devices.getOrThrow(name).name, server.owners)] };
+    const all = [...devices.keys()].map((one) => describeOwner(one, server.owners));
+    return { exports: all.filter(({ epoch }) => epoch !== null) };
+  },
+  'clear-owner': async (args, { manager }) => {
+    const { name, force = false, acceptDataLoss = false, resetEpoch = false } = args;
+    const { owners } = manager.server;
+    // The stored owner outlives its device, so `resetEpoch` also accepts the name of a removed device.
+    const isRemoved = validateDeviceName(name) === undefined && !manager.has(name);
+    if (!(isRemoved && resetEpoch && owners.getOwner(name) !== null))
+      manager.devices.getOrThrow(name);
+    await owners.clear(name, { force, resetEpoch });
+    if (acceptDataLoss) await manager.context.store.outdated.remove(name);
+    return { exports: [describeOwner(name, owners)] };
+  },
+} satisfies Partial<Handlers>;
+
+function describeOwner(name: string, owners: ExportOwners): ExportOwnerStatus {
+  const owner = owners.getOwner(name);
+  const epoch = owner?.number ?? null;
+  if (!isOwned(owner)) return { name, state: 'unowned', host: null, epoch };
+  return { name, state: owner.isConnected ? 'connected' : 'disconnected', host: owner.host, epoch };
+}

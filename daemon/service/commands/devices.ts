@@ -1,0 +1,64 @@
+// The short commands that change a whole device.
+import { MAY_ACKNOWLEDGE, MAY_ACKNOWLEDGE_DROPS } from '../../../core/control/commands.ts';
+import type { Condition, SuspendReport } from '../../../core/control/status.ts';
+import type { Device } from '../../devices/device.ts';
+import { resizeDevice } from '../../devices/resize/resize.ts';
+import type { Handlers } from './handler.ts';
+import { retryStart } from '../../devices/startup/restart.ts';
+import { checkNotForwarded } from '../../devices/gate.ts';
+
+export const DEVICE_HANDLERS = {
+  suspend: async ({ flush = true }, { device }) => {
+    await device.suspend(flush);
+    return reportSuspension(device);
+  },
+  resume: async ({ name }, { manager, signal }) => {
+    checkNotForwarded(manager.devices.findRunning(name), `cannot resume ${name}`);
+    if (manager.isFailed(name)) await retryStart(manager, name);
+    const device = manager.devices.getRunning(name);
+    await manager.withChangeLocks(device, () => device.resume(), signal);
+    return reportSuspension(device);
+  },
+  resize: async ({ name, reconnect, ...request }, { device, manager, attachments, signal }) => {
+    const sizes = await resizeDevice(device, request, signal);
+    manager.server.forwarding.dropForwarders(name);
+    const notified = attachments.propagateSize(name, sizes.sizeBytes);
+    const closed = reconnect === true && {
+      closedConnections: await manager.server.forceReconnect(name),
+    };
+    return { name, ...sizes, ...notified, ...closed };
+  },
+  acknowledge: async ({ name }, { manager, attachments }) => {
+    const conditions = (await manager.status(name)).flatMap((status) => status.conditions);
+    const ofAttachment = conditions.filter(
+      ({ code }) => code === 'attachment-io-errors' || code === 'filesystem-failed',
+    );
+    /** Returns the conditions that have ended, because not every type of filesystem can be acknowledged. */
+    const acknowledgeAttachment = async (): Promise<readonly Condition[]> => {
+      if (ofAttachment.length === 0) return [];
+      await attachments.acknowledge(name);
+      const remaining = await attachments.listProblems(name);
+      const failed = remaining.filter((problem) => problem.kind === 'filesystem-failed');
+      return ofAttachment.filter(
+        ({ filesystem }) => !failed.some((one) => one.filesystem === filesystem),
+      );
+    };
+    // A host that forwards the device can acknowledge only the errors of its own attachment.
+    if (ofAttachment.length > 0 && manager.devices.findRunning(name)?.forwarding)
+      return { name, acknowledged: await acknowledgeAttachment() };
+    await manager.withDevice(name, MAY_ACKNOWLEDGE, async () => {
+      if (conditions.some(({ code }) => code === 'snapshot-dropped'))
+        await manager.withDevice(name, MAY_ACKNOWLEDGE_DROPS, ({ runner }) =>
+          runner.call('snapshot-acknowledge', null),
+        );
+      await manager.incidents.acknowledge(name);
+    });
+    const others = conditions.filter(({ remedy }) => remedy === 'acknowledge');
+    return { name, acknowledged: [...(await acknowledgeAttachment()), ...others] };
+  },
+  move: ({ name }, { handover }) => handover.move(name),
+} satisfies Partial<Handlers>;
+
+function reportSuspension({ name, isSuspended }: Device): SuspendReport {
+  return { name, state: isSuspended ? 'SUSPENDED' : 'ACTIVE' };
+}

@@ -1,0 +1,52 @@
+// The commands that change or check the legs of a mirror. `LegManager` runs the changes one at a time.
+import type { CommandArgs, CommandResults } from '../../../core/control/commands.ts';
+import { checkAbsolutePath } from './create.ts';
+import type { Handlers, Call } from './handler.ts';
+import { provideLeg } from './volumes.ts';
+
+export const LEG_HANDLERS = {
+  'leg-add': (args, call) => addLeg(args, null, call),
+  'leg-replace': (args, call) => addLeg(args, args.old, call),
+  'leg-fail': async ({ name, leg }, { device, signal }) => ({
+    name,
+    ...(await device.legManager.fail(leg, signal).finally(() => device.standings.report())),
+  }),
+  'leg-remove': async ({ name, leg }, { device, signal }) => ({
+    name,
+    ...(await device.legManager.remove(leg, signal)),
+  }),
+  'leg-re-add': async ({ name, leg, force = false, create = false }, { device, signal }) => ({
+    name,
+    ...(await device.legManager.reAdd(leg, force ? 'force' : 'operator', create, signal)),
+  }),
+  'confirm-fenced': ({ legs = [], ifToken }, { device }) =>
+    device.legManager.confirmFenced(legs, ifToken).finally(() => device.standings.report()),
+  scrub: async (
+    { name, action, repair = 'none', from, acceptDataLoss = false, anew = false },
+    { device },
+  ) => {
+    const source = from === undefined ? null : await device.legManager.resolveLegName(from);
+    const { scrub } = await device.runner.call('scrub', {
+      action,
+      repair,
+      from: source,
+      acceptDataLoss,
+      anew,
+    });
+    return { name, scrub };
+  },
+  resync: async ({ name, action }, { device }) => {
+    const { scrub: _, ...answer } = await device.runner.call('resync', { action });
+    return { name, ...answer };
+  },
+} satisfies Partial<Handlers>;
+
+async function addLeg(
+  { name, leg, writeMostly = false, force = false, create = false }: CommandArgs<'leg-add'>,
+  replaces: string | null,
+  { device, signal }: Call<'leg-add'>,
+): Promise<CommandResults['leg-add']> {
+  checkAbsolutePath(leg);
+  const options = { writeMostly, force, create, replaces, prepare: () => provideLeg(device, leg) };
+  return { name, ...(await device.legManager.add(leg, options, signal)) };
+}

@@ -1,0 +1,93 @@
+// Dispatches the requests of other hosts (devices/peer-messages.ts).
+import { ControlError, isSystemError } from '../../../core/control/error.ts';
+import {
+  decodeRequest,
+  encodeMessage,
+  type PeerAnswer,
+  type PeerRequest,
+} from '../../devices/peer-messages.ts';
+import type { PeerSender } from '../../nbd/server/forwarding.ts';
+import { toErrorInfo } from '../../host/os/system-error.ts';
+import { getHostName } from '../../nbd/remote/peers.ts';
+import type { Services } from './handler.ts';
+import { toLegDeviceName } from '../../../core/control/leg-name.ts';
+import { create } from './create.ts';
+import { createLegFile, deleteLegFile, growLegFile, measureSpareBytes } from './leg-files.ts';
+import { remove } from './remove.ts';
+import { describeVolume } from './volumes.ts';
+import { letLegLeave, recordStanding } from '../../devices/handover/outdating.ts';
+
+/** Returns the encoded answer to a message about the device `name`, which need not exist. Never rejects. */
+export async function answerPeer(
+  services: Services,
+  name: string,
+  message: Uint8Array,
+  sender: PeerSender,
+): Promise<Uint8Array> {
+  try {
+    const request = decodeRequest(name, message);
+    return encodeMessage({ result: await dispatch(services, name, request, sender) });
+  } catch (error) {
+    const { code: known, message: why } = toErrorInfo(error);
+    const code = error instanceof ControlError || isSystemError(error) ? known : 'internal';
+    return encodeMessage({ error: { code, message: `host ${getHostName()} refuses: ${why}` } });
+  }
+}
+
+async function dispatch(
+  services: Services,
+  name: string,
+  request: PeerRequest,
+  sender: PeerSender,
+): Promise<PeerAnswer> {
+  // A request runs to its end, even if the peer no longer waits for the answer.
+  const call = { ...services, signal: new AbortController().signal };
+  if (request.action.startsWith('leg-'))
+    await services.manager.starting.waitFor(
+      (one) => one.name === toLegDeviceName(name),
+      call.signal,
+    );
+  switch (request.action) {
+    case 'standing':
+      await recordStanding(services.manager, name, request);
+      return {};
+    case 'mark':
+      return { mark: await services.manager.context.store.outdated.read(name) };
+    case 'stopping':
+      await letLegLeave(services.manager, request.host, name);
+      return {};
+    case 'volume':
+      return describeVolume(services, name);
+    case 'forward':
+      if (describeVolume(services, name).role !== 'forward')
+        await create({ name, forward: request.host }, call);
+      return {};
+    case 'remove':
+      if (describeVolume(services, name).legs.length === 0)
+        throw new ControlError('no-device', `it has no volume ${name}`);
+      return {
+        warnings: [...((await remove({ name, force: request.force }, call)).warnings ?? [])],
+      };
+    case 'leg-space':
+      return { spareBytes: await measureSpareBytes() };
+    case 'leg-create':
+      return createLegFile(name, request, call);
+    case 'leg-grow':
+      await growLegFile(name, request.sizeBytes, call);
+      return {};
+    case 'leg-delete':
+      return { isDeleted: await deleteLegFile(name, call) };
+    case 'status': {
+      const [status] = await services.manager.getLocalStatus(name, request.cells);
+      if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);
+      return { status };
+    }
+    case 'identify':
+    case 'idle':
+    case 'open':
+    case 'admit-one':
+    case 'check':
+    case 'give':
+      return services.handover.answer(name, request, sender);
+  }
+}
