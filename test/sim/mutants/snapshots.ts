@@ -228,7 +228,7 @@ const ERA_MAP_MUTANTS: readonly Mutant[] = [
 
 /** The rules for concurrent requests, I/O errors, damage, growth and transfers. */
 const OTHER_MUTANTS: readonly Mutant[] = [
-  mutant('change the era while writes are in flight', 1, () => {
+  mutant('change the era while writes are in flight', 2, () => {
     const isCreating = watchTask(SnapshotLayer.prototype, 'beginEra');
     patchMethod(SnapshotLayer.prototype, 'drainWrites', (_, call) =>
       isCreating() ? skip() : call(),
@@ -380,7 +380,7 @@ const DAMAGE_MUTANTS: readonly Mutant[] = [
       (_, call, [chunk]) => call(chunk, Infinity),
     ),
   ),
-  damageMutant('rewrite a bad exception sector before its effect is recorded', 103, () =>
+  damageMutant('rewrite a bad exception sector before its effect is recorded', 306, () =>
     patchMethod<Store>(Store.prototype, 'repair', ({ tables }, call) => {
       tables.lostExceptionBlocks.clear();
       return call();

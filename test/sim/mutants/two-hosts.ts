@@ -22,7 +22,7 @@ const twoHostMutant = mutantFactory(runTwoHosts);
 const outdatingMutant = mutantFactory(runOutdating);
 
 export const TWO_HOST_MUTANTS: readonly Mutant[] = [
-  outdatingMutant('start from an outdated leg', 7, () =>
+  outdatingMutant('start from an outdated leg', 15, () =>
     patchMethod(LegServer.prototype, 'isOutdated', () => false),
   ),
   outdatingMutant('lose the outdated mark in a power cut', 143, () =>
