@@ -3,7 +3,7 @@ import { SIM_TIMEOUT_MS, runSimCli } from '../../sim/runner/spawn.ts';
 
 it.each([
   ['--kind scrub --count 2 --jobs 1', /^2 seeds, 0 failed/],
-  ['--small 1 --faults 0', /^[1-9]\d* small scenarios, .*, 0 failed/],
+  ['--small 0 --faults 0', /^[1-9]\d* small scenarios, .*, 0 failed/],
 ])(
   'prints a summary and exits with status 0 for npm run soak -- sim %s',
   (args, expectedOutput) => {

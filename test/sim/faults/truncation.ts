@@ -10,6 +10,7 @@ import type { FaultAtlas } from './atlas.ts';
 import { at } from '../util/at.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { Simulation } from '../harness/simulation.ts';
+import { isAnchorOutOfSync } from '../checkers/i10-last-copy.ts';
 
 /**
  * Truncates and restores "expendable" legs, which are those that the fault policy (`FaultAtlas`)
@@ -47,6 +48,8 @@ export class TruncationFaults {
     // Truncate only a leg that is trusted and open. The mirror sends no I/O to an ejected leg, so
     // it could not notice a truncation there.
     if (!sim.durable.getTrustedLegs().includes(leg) || !disk.isOpen) return;
+    // A crash can leave the anchor out of sync, and this leg may then be the last copy.
+    if (isAnchorOutOfSync(sim)) return;
     const truncatedAt = prng.below(sim.options.sectors);
     disk.faults.truncatedAt = truncatedAt;
     sim.log(() => `leg ${leg} is truncated at sector ${truncatedAt}`);

@@ -9,6 +9,7 @@ import { validateLegDevice, reAddLeg } from '../../../core/mirror/legs/membershi
 import type { FaultAtlas } from '../faults/atlas.ts';
 import { at } from '../util/at.ts';
 import type { Simulation } from '../harness/simulation.ts';
+import { isAnchorOutOfSync } from '../checkers/i10-last-copy.ts';
 
 /** Injects network and server faults, and re-adds remote legs that have been ejected. */
 export class NetworkFaults {
@@ -44,7 +45,7 @@ export class NetworkFaults {
     }
     // Let a server lose data only in `anchor` mode, where a fault-free leg (the anchor) has another
     // copy.
-    const mayLoseData = sim.options.atlas === 'anchor';
+    const mayLoseData = sim.options.atlas === 'anchor' && !isAnchorOutOfSync(sim);
     const description = site?.injectFault(prng, mayLoseData) ?? 'nothing';
     if (description !== 'nothing') disk.lastFaultStep = sim.step;
     sim.log(() => `net: ${disk.name} ${description}`);

@@ -82,6 +82,8 @@ export function runSmallCase(testCase: SmallCase): { failure: SimFailure | null 
 function startScenario(sim: Simulation, { faults, ops }: SmallScenario): void {
   for (const { fault, leg } of faults) at(sim.disks, leg).faults.add({ ...fault });
   sim.start();
+  // The scenarios without requests cover the crashes during the start.
+  if (ops.length > 0) sim.runUntilIdle();
   for (const op of ops) sim.submit(op);
 }
 
@@ -113,5 +115,7 @@ function buildOptions({ seed, legs, faults }: SmallScenario): SimOptions {
     anchor: faultFreeLeg ?? 0,
     maxSectors: all.map((leg) => (leg === 0 ? 2 : 65536)),
     noDiscard: false,
+    // Passes of the bitmap cleaner would multiply the crash points.
+    cleanAfterMs: 5000,
   };
 }
