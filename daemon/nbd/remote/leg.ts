@@ -166,7 +166,7 @@ function toExportKey(uri: NbdUri): string {
   return getExportKey({ ...uri, address: { kind: 'unix', path: tryRealpath(address.path) } });
 }
 
-export function parseExportKey(legUri: string): string | undefined {
+function parseExportKey(legUri: string): string | undefined {
   const uri = parseNbdUri(legUri);
   return typeof uri === 'string' ? undefined : toExportKey(uri);
 }

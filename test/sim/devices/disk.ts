@@ -11,7 +11,7 @@
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Prng } from '../../support/util/prng.ts';
+import type { Prng } from '../../support/util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../../core/block/device.ts';

@@ -39,7 +39,7 @@ export interface SmallCase {
 export type SmallScenario = Omit<SmallCase, 'crashAt'>;
 
 /** For each leg and kind of fault, the number of bios that such a fault could have affected. */
-export type IoCounts = readonly Readonly<Record<FaultKind, number>>[];
+type IoCounts = readonly Readonly<Record<FaultKind, number>>[];
 
 /**
  * The outcome of a case. `isFinished` means that the mirror was idle before the crash point, so
