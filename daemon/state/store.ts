@@ -354,8 +354,8 @@ function lockStateDir(path: string, syscalls: SystemCalls): number {
   throw new ControlError('io', `state directory ${path} cannot be locked: ${errnoName(errno)}`);
 }
 
-// Stores the clients that can write to a device (daemon/nbd/server/client-registry.ts) in clients.json in the state directory. The
-// file is synced only if it lists a client that is not a local process, because no process survives a power cut.
+// Stores the clients that can write to a device (daemon/nbd/server/client-registry.ts) in clients.json.
+// The file is synced only if it lists a client that is not a local process, because no process survives a power cut.
 
 const fileSchema = z.strictObject({
   format: z.literal(1),

@@ -49,7 +49,8 @@ export class TruncationFaults {
     // it could not notice a truncation there.
     if (!sim.durable.getTrustedLegs().includes(leg) || !disk.isOpen) return;
     // A crash can leave the anchor out of sync, and this leg may then be the last copy.
-    if (isAnchorOutOfSync(sim)) return;
+    const isAnchorRecorded = sim.durable.getSafelyInSyncLegs().includes(sim.options.anchor);
+    if (isAnchorOutOfSync(sim) || !isAnchorRecorded) return;
     const truncatedAt = prng.below(sim.options.sectors);
     disk.faults.truncatedAt = truncatedAt;
     sim.log(() => `leg ${leg} is truncated at sector ${truncatedAt}`);
