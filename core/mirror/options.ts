@@ -70,7 +70,7 @@ export interface MirrorOptions extends MirrorSettings {
   };
   /** The logical block size, if it must not follow the legs. No leg may have larger blocks. */
   readonly blockBytes?: number | undefined;
-  /** The persistent write-intent bitmap. A read-only mirror has none. */
+  /** The write-intent bitmap from the legs. A read-only mirror of plain images has none. */
   readonly dirtyLog?: DirtyLogOptions;
   /**
    * The generation at which bits of the write-intent bitmap were last cleared. Defaults to

@@ -25,7 +25,7 @@ export interface MirrorStatus {
   readonly reason: MirrorReason | null;
   readonly eventNr: number;
   readonly regions: RegionsStatus;
-  /** Null if the mirror has no persistent write-intent bitmap. */
+  /** Null if the mirror is read-only. */
   readonly bitmap: BitmapStatus | null;
   readonly resync: ResyncStatus | null;
   /** The running or most recent scrub, or null if none is known. */

@@ -49,7 +49,7 @@ const COUNTDOWN = 0x3f;
 
 /**
  * Tells the write path whether a range is already dirty, and tracks how recently each region was
- * written. This takes two bytes per region. A mirror without a persistent bitmap passes no
+ * written. This takes two bytes per region. A read-only mirror of plain images passes no
  * regions, and all writes may then proceed at once.
  */
 export class RegionDirtyState {
@@ -118,7 +118,7 @@ export class RegionDirtyState {
    * Returns true if the regions `first` to `last` (inclusive) are all in state DIRTY. In that case
    * the method also records the write and restarts the regions' idle countdown. If the result is
    * false, nothing has changed, and the caller must have the regions marked as dirty before
-   * writing. Always returns true if the mirror has no persistent bitmap.
+   * writing. Always returns true if the legs are plain images.
    */
   tryBeginWrite(first: number, last: number): boolean {
     if (!this.isEnabled) return true;
@@ -133,7 +133,7 @@ export class RegionDirtyState {
   /**
    * Returns true if no write to the region has ever begun. This is independent of the region's
    * state, because most regions of a large dirty area may not be written at all. Always returns
-   * false if the mirror has no persistent bitmap.
+   * false if the legs are plain images.
    */
   isNeverWritten(region: number): boolean {
     return this.isEnabled && (this.activity[region]! & EVER_WRITTEN) === 0;

@@ -104,7 +104,7 @@ export class DirtyLog {
     return this.dirtyState.dirtyCount;
   }
 
-  /** Returns the current status, or null if the mirror has no persistent bitmap. */
+  /** Returns the current status, or null if the mirror is read-only. */
   status(): BitmapStatus | null {
     if (this.store === null) return null;
     const { sectors, regionSectors } = this.mirror;
@@ -140,7 +140,7 @@ export class DirtyLog {
 
   /**
    * Starts writing the whole bitmap to its store, and starts the cleaner. Called once, when the
-   * mirror starts. Does nothing if the mirror has no persistent bitmap.
+   * mirror starts. Does nothing if the mirror is read-only.
    */
   start(): void {
     if (this.store === null) return;
@@ -199,7 +199,7 @@ export class DirtyLog {
 
   /**
    * Schedules the cleaner for work that no write has caused, such as a change of a leg's state or
-   * new checksums from a scrub. Does nothing if the mirror has no persistent bitmap.
+   * new checksums from a scrub. Does nothing if the mirror is read-only.
    */
   scheduleCleaner(): void {
     if (this.store !== null) this.idleTimer.arm();
@@ -207,7 +207,7 @@ export class DirtyLog {
 
   /**
    * Starts the timer that periodically tests the legs after a write or flush has failed on all of
-   * them. This also works for a mirror without a persistent bitmap.
+   * them. This also works for a read-only mirror.
    */
   scheduleProbe(): void {
     this.idleTimer.arm();

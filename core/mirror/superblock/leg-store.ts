@@ -1,5 +1,5 @@
 /*
- * Writes the superblock updates of a running RAID 1 mirror to its legs (native metadata), and
+ * Writes the superblock updates of a running RAID 1 mirror to its legs, and
  * checks the superblock of a leg that is re-added. update-queue.ts calls `commit` for one update at
  * a time.
  *
@@ -177,7 +177,7 @@ function filterStillAttached(recipients: readonly LegAttachment[]): Leg[] {
 }
 
 /**
- * The superblock store for a mirror with native metadata. The header comment describes the steps of
+ * The superblock store of a writable mirror. The header comment describes the steps of
  * a commit.
  */
 export class LegSuperblockStore implements SuperblockStore {
