@@ -9,7 +9,10 @@ import {
 } from './attach-state.ts';
 import { nbdPath } from './nbd-sysfs.ts';
 
-type MountEntry = Pick<Mount, 'source' | 'mountPoint' | 'type' | 'root' | 'isMountReadOnly'>;
+type MountEntry = Pick<
+  Mount,
+  'source' | 'mountPoint' | 'type' | 'root' | 'isMountReadOnly' | 'skipsRecovery'
+>;
 
 /**
  * Returns the command that restores an attachment and its mounts after a detach. It keeps the number of the
@@ -71,6 +74,7 @@ function listMountCommands(
   const commands = mounts.flatMap((mount, position) => {
     const args = getMountArgs(mount, mounts.slice(0, position), fstabPaths);
     if (args === null) return [];
+    if (mount.skipsRecovery === true) args.unshift('-o', 'norecovery');
     if (deferred.includes(mount)) {
       args.unshift('-w');
       remounts.push(`mount -o remount,bind,ro ${shellQuote(mount.mountPoint)}`);

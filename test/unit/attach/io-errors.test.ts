@@ -6,6 +6,7 @@ import { join } from 'node:path';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { IoErrors } from '../../../daemon/nbd/attach/io-errors.ts';
 import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
+import { parseMounts } from '../../../daemon/host/os/mounts.ts';
 import { formatReattachCommand } from '../../../daemon/nbd/attach/recovery.ts';
 import { root, writeFakeFile } from './fake-sysfs.ts';
 
@@ -123,6 +124,13 @@ it('advises the same settings, and the options in /etc/fstab, for the new attach
     'dmio attach data /dev/nbd0 --read-only --dead-timeout 5 && ' +
       "mount '/srv/my data' && mount /dev/nbd0p2 /mnt && mount -r --bind /mnt/dir /bind && " +
       'mount -o subvol=/home /dev/nbd0p3 /home',
+  );
+});
+
+it('mounts a rescued filesystem again without its journal', () => {
+  const mounts = parseMounts('50 1 43:0 / /mnt ro,relatime - ext4 /dev/nbd0 ro,norecovery');
+  expect(formatReattachCommand(ATTACHED, true, mounts, [])).toBe(
+    'dmio attach data /dev/nbd0 --read-only && mount -r -o norecovery /dev/nbd0 /mnt',
   );
 });
 
