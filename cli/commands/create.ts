@@ -2,7 +2,8 @@
 
 import { existsSync, statfsSync, statSync } from 'node:fs';
 import { dirname } from 'node:path';
-import type { Command } from 'commander';
+import { Option, type Command } from 'commander';
+import { BLOCK_SIZES } from '../../core/control/transfers.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { validateLegCount } from '../../core/control/leg-name.ts';
@@ -47,6 +48,7 @@ interface CreateOptions extends LayoutFlags, StoreFlags {
   shrink?: boolean;
   force?: boolean;
   epoch?: number;
+  sectorSize?: string;
 }
 
 const ON_HELP = reflow(`
@@ -124,7 +126,7 @@ export function addCreate(program: Command): void {
       '--forward <HOST>',
       'forward clients to the mirror of the same name that this peer serves',
     );
-  addLayoutFlags(command);
+  addLayoutFlags(command.addOption(createSectorSizeOption()));
   addStoreFlags(command, SNAPSHOT_SPACE_HELP);
   addOptionFlags(command);
   command.addOption(createEpochOption());
@@ -149,6 +151,14 @@ export function addCreate(program: Command): void {
   });
 }
 
+function createSectorSizeOption(): Option {
+  const help =
+    'logical sector size of a new mirror, for data that will be copied to it (default: from the legs)';
+  return new Option('--sector-size <BYTES>', help)
+    .choices(BLOCK_SIZES.map(String))
+    .conflicts(['from', 'linear', 'forward', 'readOnly']);
+}
+
 async function create(
   context: CommandContext,
   name: string,
@@ -164,6 +174,7 @@ async function create(
     name,
     force,
     epoch: options.epoch,
+    blockBytes: BLOCK_SIZES.find((bytes) => String(bytes) === options.sectorSize),
     ...toLayoutArgs(options),
     ...toStoreArgs(options),
     options: readOptionFlags(options),

@@ -140,13 +140,21 @@ interface Migration {
   readonly legBytes: number;
   /** The amount of data at the start of the leg. */
   readonly sizeBytes: number;
+  /** The logical sector size with which the data was written. */
+  readonly blockBytes: number;
 }
 
 /**
  * Returns the commands that copy the data of `leg` to a new mirror, as a phrase that follows "run".
- * `--assume-clean` makes the mirror use the logical sector size of its leg instead of the physical one.
+ * `--assume-clean` saves zeroing the leg, all of whose data the copy overwrites.
  */
-export function describeMigration({ name, leg, legBytes, sizeBytes }: Migration): string {
+export function describeMigration({
+  name,
+  leg,
+  legBytes,
+  sizeBytes,
+  blockBytes,
+}: Migration): string {
   const device = shellQuote(name);
   const source = shellQuote(leg);
   const read = isLegUri(leg)
@@ -155,7 +163,7 @@ export function describeMigration({ name, leg, legBytes, sizeBytes }: Migration)
   const copy =
     legBytes === sizeBytes ? `nbdcopy --flush ${source} URI` : `${read} | nbdcopy --flush - URI`;
   return (
-    `"dmio create ${device} --mirror NEW_LEG --size ${sizeBytes} --assume-clean", ` +
+    `"dmio create ${device} --mirror NEW_LEG --size ${sizeBytes} --sector-size ${blockBytes} --assume-clean", ` +
     `"${copy}" with the URI that dmio create prints, and "dmio leg add ${device} SECOND_LEG"`
   );
 }

@@ -322,6 +322,17 @@ describe('migrating a disk', () => {
     expect(readBlockBytes('third.img')).toBe(oldBytes);
   });
 
+  it('keeps the sector size in the printed command for copying to a 4Kn disk', async () => {
+    const old = createDisk('old.img', 512);
+    const added = createDisk('new.img', 4096);
+    shell(`mkfs.ext4 -q ${old}; truncate -s ${2 * BYTES} new.img; losetup -c ${added}`);
+    const { stderr } = await dmio(`create data --mirror ${old} ${added} --from ${old}`);
+    const [, printed = ''] = /"dmio (create [^"]+)"/.exec(stderr) ?? [];
+    await ok(printed.replace('NEW_LEG', added));
+    expect(readBlockBytes(added)).toBe(512);
+    await expectIo('data', 'write -P 7 512 512', 'read -P 7 512 512');
+  });
+
   it('refuses a leg that cannot accept the sectors of the source', async () => {
     makeFilesystem();
     createSparseFile('export.img', 2 * BYTES);

@@ -1,5 +1,5 @@
 // Refuses a mirror that 1.0.0-rc.1 has run without superblocks, and explains how to copy its data.
-import { sectorsToBytes } from '../../../core/base/units.ts';
+import { SECTOR_SIZE, sectorsToBytes } from '../../../core/base/units.ts';
 import { describeMigration } from '../../../core/control/device-text.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
@@ -16,7 +16,7 @@ export async function checkRecordSupported(
   record: DeviceRecord,
   context: DeviceContext,
 ): Promise<void> {
-  const { name, unsupported, spec, mirror } = record;
+  const { name, unsupported, spec, mirror, blockBytes = SECTOR_SIZE } = record;
   if (unsupported === undefined) return;
   const finding = `mirror ${name} uses ${unsupported.name}, which dmiod no longer supports. Its legs are unchanged`;
   const source = await findInSyncLeg(record, context);
@@ -31,7 +31,7 @@ export async function checkRecordSupported(
   throw new ControlError(
     'unsupported',
     `${finding}. To migrate, copy the in-sync leg ${source.leg} to a new mirror, which will have no snapshots: ` +
-      `run "dmio remove ${shellQuote(name)}", ${describeMigration({ ...source, name, sizeBytes })}`,
+      `run "dmio remove ${shellQuote(name)}", ${describeMigration({ ...source, name, sizeBytes, blockBytes })}`,
     { code: 'needs-migration', leg: source.leg },
   );
 }

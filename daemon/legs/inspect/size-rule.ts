@@ -94,6 +94,7 @@ export class SizeRule {
     const steps = describeMigration({
       name: this.mirror.name,
       leg: this.path,
+      blockBytes: this.mirror.legs.blockBytes ?? this.device.limits.logicalBlockSize,
       legBytes: sectorsToBytes(this.device.sectors),
       sizeBytes: sectorsToBytes(this.wholeSectors),
     });
