@@ -58,7 +58,7 @@ export function addAssemble(program: Command): void {
 
         The safety options, such as --verify-reads and --on-peer-loss, and the write-mostly legs come from
         the metadata. The options of this command override them. With
-        --read-only, reads are not verified against the checksums.
+        --read-only, the legs are checked and reads are verified as usual, but nothing is repaired.
       `),
     )
     .argument(

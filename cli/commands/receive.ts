@@ -81,7 +81,7 @@ export function addRestore(program: Command): void {
     )
     .option(
       '--accept-data-loss',
-      'skip and list the damaged or missing parts of the image, where the device keeps its content',
+      'skip and list the ranges of the image that are corrupt, unreadable or were never backed up, where the device keeps its content',
     )
     .option('--bandwidth-limit <SIZE>', 'read at most SIZE per second', parseBandwidthOption);
   withExample(

@@ -102,7 +102,7 @@ function formatRestoreHint(device: DeviceStatus): readonly string[] {
 function listRestoreArgs(device: DeviceStatus): readonly string[] | null {
   const { name, forward, leg, metadata, readOnly } = device;
   if (forward !== undefined) return ['create', name, '--forward', forward.host];
-  // In a read-only mirror, a leg is reported as resyncing only because of bad blocks.
+  // In a read-only mirror, a leg that is reported as resyncing is in sync except for some regions.
   const legs = device.legs.filter(
     ({ state }) => state === 'in-sync' || (readOnly && state === 'resyncing'),
   );

@@ -273,7 +273,7 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
   // Only in a read-only mirror does a leg that needs a resync count as out of service.
   if (state === 'resyncing')
     return advise(
-      `leg ${leg} has corrupt or unreadable blocks, which are read from another leg. To repair them, remove the device, start it without the read-only option, and scrub it`,
+      `leg ${leg} needs a resync after a crash or a read error, so another leg serves some regions. To resync it, remove the device and start it without the read-only option`,
     );
   const event = `${state === 'failed' ? 'has' : 'is'} ${state}${reason === null ? '' : ` (${reason.replaceAll(leg, 'it')})`}`;
   const what = `leg ${leg} ${cause?.code === 'failed-manually' ? 'was failed manually' : event}`;

@@ -242,6 +242,10 @@ export class MirrorDevice {
     if (options.isClean) return;
     const dirty = new RegionBitset(this.regions);
     this.dirtyLog.addInitialDirtyTo(dirty);
+    if (this.limits.readOnly) {
+      regionStates.onUncleanReadOnlyStart(dirty);
+      return;
+    }
     regionStates.onUncleanStart(this.dirtyLog.isPersistent ? dirty : null);
     if (options.hasLostWrites === true) markLostWrites(this, ERRNO.EIO);
   }

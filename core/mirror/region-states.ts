@@ -133,6 +133,15 @@ export class RegionStates {
     else edit(this.inconsistent).addAll(dirty);
   }
 
+  /**
+   * Makes the first in-sync leg serve the dirty regions, because a read-only mirror cannot resync them.
+   * The other legs have all flushed writes too, so they still serve what that leg cannot read, as in md.
+   */
+  onUncleanReadOnlyStart(dirty: ReadonlyRegionBitset): void {
+    const [, ...others] = this.legs.filter(({ state }) => state === 'in-sync');
+    for (const leg of others) edit(leg.outOfSync).addAll(dirty);
+  }
+
   /** Enlarges all bitmaps. The added space must be durably zeroed on all legs. */
   onGrown(regions: number): void {
     for (const bits of [this.inconsistent, this.unflushed, this.flushingRegions])

@@ -1,5 +1,5 @@
 // Tests that a read-only mirror trusts its legs no more than a writable one, however it is started.
-import { readFileSync, renameSync } from 'node:fs';
+import { readFileSync, renameSync, rmSync } from 'node:fs';
 
 import {
   create,
@@ -10,6 +10,7 @@ import {
   MIB,
   ok,
   overwrite,
+  path,
   restart,
   start,
   status,
@@ -95,6 +96,21 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
         state: 'degraded',
         conditions: [{ code: 'leg-down', command: null }],
       });
+    });
+
+    it('uses both legs after a crash, but only the first where they may differ', async () => {
+      await ok('assemble a.img b.img --write-mostly a.img');
+      await write(9, 15, 1);
+      await kill();
+      rmSync(path('state'), { recursive: true });
+      overwrite('b.img', 15 * MIB, 'an interrupted write');
+      overwrite('a.img', 3 * MIB, 'corrupt');
+      overwrite('b.img', 4 * MIB, 'corrupt');
+      await start();
+      await startReadOnly();
+      await expectPattern(9, 15, 1);
+      await expectUnhealthy();
+      await expectPattern(7, 0, 8);
     });
 
     it('uses both legs if the head of each is damaged', async () => {

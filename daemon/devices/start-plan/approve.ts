@@ -51,16 +51,14 @@ export function approvePlan(
 
   let plan: ProposedPlan = {
     ...proposed,
-    assembly: { ...assembly, isClean: assembly.isClean && isTrusted },
+    assembly: { ...assembly, isClean: assembly.isClean && (isTrusted || isReadOnly) },
     bitmap: isTrusted ? bitmap : markUnverifiableDirty(bitmap, hasChecksums),
     legs: proposed.legs.map((leg) =>
       leg.state === 'missing' ? leg : applyVerdict(leg, getVerdict(leg), hasChecksums),
     ),
   };
-  if (isReadOnly) {
-    const areInterchangeable = assembly.isClean && (isTrusted || hasChecksums);
-    plan = restrictToReading(plan, areInterchangeable, recordedUuid ?? randomUUID());
-  }
+  if (isReadOnly)
+    plan = restrictToReading(plan, isTrusted || hasChecksums, recordedUuid ?? randomUUID());
   assert(
     plan.legs.some(({ state }) => state === 'in-sync'),
     'the plan has no in-sync leg',
@@ -117,8 +115,8 @@ function markUnverifiableDirty(
 /**
  * Returns a plan that needs no resync, because read-only legs cannot be resynced. Each leg that would
  * need one becomes stale, and is never read.
- * @param areInterchangeable false if the in-sync legs may differ in a way that verification cannot
- *   resolve, as after a crash. Only the first of them then stays in sync.
+ * @param areInterchangeable false if the in-sync legs may differ where neither the bitmap nor a
+ *   checksum shows it. Only the first of them then stays in sync.
  * @param mirrorUuid replaces the UUID from the superblocks. The daemon identifies a mirror and its state
  *   file by UUID, and must not mistake this device for the writable mirror that the legs belong to.
  */
@@ -139,5 +137,5 @@ function restrictToReading(
     mirrorUuid,
     optionCodes: pickReadOnlyOptionCodes(stored.optionCodes),
   };
-  return { ...plan, legs, assembly: { ...plan.assembly, authoritative, isClean: true } };
+  return { ...plan, legs, assembly: { ...plan.assembly, authoritative } };
 }
