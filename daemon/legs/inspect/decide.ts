@@ -559,7 +559,10 @@ function isIdentifiedBySuperblock(is: Is): boolean {
   return is('superblock', 'own') && is('exportData', 'kept');
 }
 
-/** Returns true if the leg may have changed since it failed. A failing disk can change without a write, so the head always counts. */
+/**
+ * Returns true if the leg may have changed since it failed. A failing disk can change without a write, so
+ * the head counts even if the stamp is the same.
+ */
 function wasWrittenWhileInactive(is: Is): boolean {
   return is('stamp', 'changed') || (is('superblock', 'own') && cannotRuleOutWrite(is));
 }

@@ -6,7 +6,8 @@ it.each(OPTION_LIST)('$name has a consistent declaration', (option) => {
   const { type, change, needs, superblockByte } = option;
   expect(type.parse(option.default)).toEqual(option.default);
   if (superblockByte === undefined) return;
-  expect({ change, needs }).toEqual({ change: 'live', needs: 'superblocks' });
+  expect(change).toBe('live');
+  expect(['writable-mirror', 'checksums']).toContain(needs);
   expect(type.choices).toBeDefined();
   expect(superblockByte).toBeLessThan(NO_OPTION_CODES.length);
   expect(OPTION_LIST.filter((other) => other.superblockByte === superblockByte)).toEqual([option]);

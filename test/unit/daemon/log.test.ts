@@ -34,7 +34,7 @@ ${text}`;
  * stdout to show that logging did not block.
  */
 const loggingScript = (lines: number): string => `
-import { openLog } from 'DAEMON/log/log.js';
+import { openLog } from 'DAEMON/host/log/log.js';
 const log = openLog('info');
 for (let line = 0; line < ${lines}; line += 1) log.info({ line }, 'a line');
 process.stdout.write('running');`;
@@ -79,7 +79,7 @@ describe('a file on a full disk', () => {
 disk = '${disk}'
 log = open(disk + '/log', 'w')
 child = node('''
-import { openLog } from 'DAEMON/log/log.js';
+import { openLog } from 'DAEMON/host/log/log.js';
 import { rmSync, writeFileSync } from 'node:fs';
 const log = openLog('info');
 writeFileSync('DISK/other', new Uint8Array(60000));
@@ -110,7 +110,7 @@ path = '${dir}/journal'
 journal = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 journal.bind(path)
 child = node('''
-import { openJournal } from 'DAEMON/log/journal.js';
+import { openJournal } from 'DAEMON/host/log/journal.js';
 const send = openJournal('PATH');
 let taken = 0;
 while (taken < 1e6 && send('MESSAGE=x')) taken += 1;
