@@ -91,7 +91,7 @@ it.each([
   [
     ['--listen', 'tcp:0.0.0.0:0'],
     '0.0.0.0 is reachable from other hosts, but TLS is not required. Require TLS, or allow unencrypted ' +
-      'connections with --allow-plain-tcp (in the config file: allow-plain-tcp = true)',
+      'connections with allow-plain-tcp = true in the config file, or with dmiod --allow-plain-tcp',
   ],
   [
     // The control path is deliberately invalid. If the daemon wrongly accepted the metrics address,

@@ -200,7 +200,7 @@ it('grows a mounted device, and keeps the new size across a daemon restart', asy
     mount /dev/nbd100 /mnt
     cp /usr/bin/bash /mnt/
     [ "$(blockdev --getsize64 /dev/nbd100)" = ${32 * MIB} ]
-      dmio resize data 64M
+    dmio resize data 64M
     [ "$(blockdev --getsize64 /dev/nbd100)" = ${64 * MIB} ]
     dmio attached --json | grep '"sizeBytes":${64 * MIB}'
     resize2fs /dev/nbd100
@@ -216,7 +216,7 @@ it('grows a mounted device, and keeps the new size across a daemon restart', asy
     sha256sum -c /run/sum
     umount /mnt
     dmio detach data
-      cmp -n 64M /srv/a.img /srv/b.img
+    cmp -n 64M /srv/a.img /srv/b.img
     dmio remove data
   `);
   expect(code).toBe(0);
