@@ -395,7 +395,7 @@ describe('dmio assemble', () => {
     await restart();
     await expectPattern(7, 0, 1);
     expect(await runIo('data', 'write -P 1 0 4k')).toEqual(['write -P 1 0 4k: 1']);
-    expect(await getOptions()).toMatchObject({ verifyReads: false });
+    expect(await getOptions()).toMatchObject({ verifyReads: true });
     await ok('remove data');
     expect(readFileSync('a.img').equals(before)).toBe(true);
   });
