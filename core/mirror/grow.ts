@@ -159,7 +159,9 @@ export class Growth {
    * overlap. The checksums stay in use, but the superblock declares them valid only afterward.
    */
   private *moveChecksums(leg: Leg, move: ChecksumMove, checksums: Checksums): Task {
-    const target = getChecksumArea(this.mirror, leg)?.firstSector ?? 0;
+    const area = getChecksumArea(this.mirror, leg);
+    assert(area !== null, 'a leg that has grown has no space for its checksums');
+    const target = area.firstSector;
     assert(target > move.firstSector, 'checksums can only move up');
     // A chunk must not overwrite its own source, which stays in use until the copy is complete.
     const chunkSectors = Math.min(CHUNK_SECTORS, target - move.firstSector);

@@ -11,7 +11,7 @@
  * A read-only mirror stores nothing, and uses `buildReadOnlyOptions` instead.
  */
 
-import { assert } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
@@ -128,8 +128,9 @@ export function loadMirrorBitmap(
 ): Task<MergedBitmap> {
   const { authoritative, legs } = assembly;
   const inSyncLegs = legs.flatMap(({ state, input, deviceSectors }) => {
-    const device = state === 'in-sync' ? devices[input ?? -1] : undefined;
-    return device === undefined ? [] : [{ device, deviceSectors }];
+    if (state !== 'in-sync') return [];
+    assert(input !== null, 'an in-sync leg is missing');
+    return [{ device: getItem(devices, input), deviceSectors }];
   });
   const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
   return readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly));
@@ -237,7 +238,9 @@ function buildBaseOptions(
  * (`isContinuouslyInSync`).
  */
 function getResyncingGeneration({ onDisk, state }: NativeLegPlan): number {
-  return state === 'resyncing' ? (onDisk?.superblock.generation ?? 0) : 0;
+  if (state !== 'resyncing') return 0;
+  assert(onDisk !== null, 'a resyncing leg has no superblock');
+  return onDisk.superblock.generation;
 }
 
 /**
