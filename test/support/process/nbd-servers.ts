@@ -151,8 +151,13 @@ export const FILE_SERVERS: Readonly<Record<string, FileServerFactory>> = {
   'nbd-server with no more than FLUSH': (dir, file) => startNbdServer(dir, file, ['flush']),
   dmiod: (dir, file) =>
     serveOnSocket(dir, 'dmiod', 'data', (socket) => [
-      ...[process.execPath, DMIO, 'serve', '--linear', file, '--socket', socket],
-      ...['--engine', 'node'],
+      process.execPath,
+      DMIO,
+      'serve',
+      '--linear',
+      file,
+      '--socket',
+      socket,
     ]),
 };
 
