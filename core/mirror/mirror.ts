@@ -246,7 +246,7 @@ export class MirrorDevice {
       regionStates.onUncleanReadOnlyStart(dirty);
       return;
     }
-    regionStates.onUncleanStart(this.dirtyLog.isPersistent ? dirty : null);
+    regionStates.onUncleanStart(dirty);
     if (options.hasLostWrites === true) markLostWrites(this, ERRNO.EIO);
   }
 

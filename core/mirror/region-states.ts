@@ -124,13 +124,11 @@ export class RegionStates {
   }
 
   /**
-   * Marks the dirty regions as inconsistent after an unclean stop, or all regions if `dirty` is null
-   * because the write-intent bitmap is not persistent. This applies even if only one leg is in sync,
-   * because the writes of the previous daemon may not have been flushed.
+   * Marks the dirty regions as inconsistent after an unclean stop. This applies even if only one leg is
+   * in sync, because the writes of the previous daemon may not have been flushed.
    */
-  onUncleanStart(dirty: ReadonlyRegionBitset | null): void {
-    if (dirty === null) edit(this.inconsistent).setAll();
-    else edit(this.inconsistent).addAll(dirty);
+  onUncleanStart(dirty: ReadonlyRegionBitset): void {
+    edit(this.inconsistent).addAll(dirty);
   }
 
   /**

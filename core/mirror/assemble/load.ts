@@ -37,7 +37,7 @@ import {
   type UpdateId,
   type Superblock,
 } from '../format/superblock.ts';
-import { BITMAP_EVIDENCE, listNotInSyncSlots } from './no-divergent-writes.ts';
+import { showsNoMissedWrites, listNotInSyncSlots } from './no-divergent-writes.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
@@ -107,7 +107,7 @@ export function* planAssemblyWithBitmaps(
     const geometry = { mirrorUuid, regions: countRegions(superblock) };
     const slots = listNotInSyncSlots(superblock);
     const bitmap = yield* readBitmap(client, [{ device, deviceSectors }], geometry, slots);
-    const hasNoMissedWrites = BITMAP_EVIDENCE.showsNoMissedWrites(superblock, bitmap);
+    const hasNoMissedWrites = showsNoMissedWrites(superblock, bitmap);
     inputsWithEvidence[i] = { ...input, hasNoMissedWrites };
   }
   return planAssembly(inputsWithEvidence);

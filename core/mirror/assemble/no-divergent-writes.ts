@@ -34,30 +34,26 @@ export interface NativeLegInput {
   readonly sectors?: number;
   /**
    * True if this leg's bitmaps prove that no other leg has missed a write that this leg received
-   * (`BITMAP_EVIDENCE.showsNoMissedWrites`). Undefined if the bitmaps were not read.
+   * (`showsNoMissedWrites`). Undefined if the bitmaps were not read.
    */
   readonly hasNoMissedWrites?: boolean;
 }
 
-/** Holds the rule in an object, so that tests can replace the rule with an injected bug. */
-export const BITMAP_EVIDENCE = {
-  /**
-   * Returns true if one leg's superblock and bitmap prove that no other leg has missed a write. The
-   * leg must be in-sync and cleanly stopped, without a failed flush (`lost`), a dirty region or an
-   * out-of-sync bit.
-   */
-  showsNoMissedWrites(
-    superblock: Superblock,
-    bitmap: Pick<MergedBitmap, 'states' | 'getOutOfSync'>,
-  ): boolean {
-    const { clean, lost } = superblock;
-    // Return false unless the leg is in-sync and stopped cleanly without a failed flush. A
-    // resyncing leg proves nothing, because its copy of the bitmap may be incomplete.
-    if (!listsSelfInSync(superblock) || !clean || lost) return false;
-    if (bitmap.states.includes(REGION_STATE.DIRTY)) return false;
-    return listNotInSyncSlots(superblock).every((slot) => bitmap.getOutOfSync(slot).count === 0);
-  },
-};
+/**
+ * Returns true if one leg's superblock and bitmap prove that no other leg has missed a write. The
+ * leg must be in-sync and cleanly stopped, without a failed flush (`lost`), a dirty region or an
+ * out-of-sync bit.
+ */
+export function showsNoMissedWrites(
+  superblock: Superblock,
+  bitmap: Pick<MergedBitmap, 'states' | 'getOutOfSync'>,
+): boolean {
+  const { clean, lost } = superblock;
+  // A resyncing leg proves nothing, because its copy of the bitmap may be incomplete.
+  if (!listsSelfInSync(superblock) || !clean || lost) return false;
+  if (bitmap.states.includes(REGION_STATE.DIRTY)) return false;
+  return listNotInSyncSlots(superblock).every((slot) => bitmap.getOutOfSync(slot).count === 0);
+}
 
 /** Returns the slots (leg numbers) whose out-of-sync bitmaps `showsNoMissedWrites` needs. */
 export function listNotInSyncSlots({ legs }: Superblock): number[] {

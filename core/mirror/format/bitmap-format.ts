@@ -44,16 +44,6 @@ export function computeMirrorTag(mirrorUuid: string): number {
 }
 
 /**
- * The comparison that detects a torn or corrupt bitmap sector. It is held in an object so that
- * tests can replace it with an injected bug.
- */
-export const BITMAP_CHECKSUM = {
-  matches(stored: number, computed: number): boolean {
-    return stored === computed;
-  },
-};
-
-/**
  * Writes the header of the bitmap sector that starts at `bytes[offset]`. The payload must already
  * be in place, because the header includes the checksum. `index` is the sector's position in the
  * bitmap area. The low 32 bits of `sequence` are stored for diagnostics only.
@@ -83,10 +73,7 @@ export function isValidBitmapSector(
 ): boolean {
   const view = new DataView(bytes.buffer, bytes.byteOffset + offset, SECTOR_SIZE);
   if (view.getUint32(4, true) !== mirrorTag || view.getUint32(8, true) !== index) return false;
-  return BITMAP_CHECKSUM.matches(
-    view.getUint32(0, true),
-    crc32c(bytes, offset + 4, offset + SECTOR_SIZE),
-  );
+  return view.getUint32(0, true) === crc32c(bytes, offset + 4, offset + SECTOR_SIZE);
 }
 
 export function getPayloadOffset(offset: number): number {

@@ -350,16 +350,6 @@ const LEG_STATE_CODES: readonly (LegState | null)[] = [
 ];
 
 /**
- * The comparison that detects a torn or corrupt superblock. It is held in an object so that tests
- * can replace it with an injected bug.
- */
-export const SUPERBLOCK_CHECKSUM = {
-  matches(stored: number, computed: number): boolean {
-    return stored === computed;
-  },
-};
-
-/**
  * Encodes the superblock, including its checksum, into the 8192 bytes that start at
  * `bytes[offset]`.
  */
@@ -664,7 +654,7 @@ export function decodeSuperblock(
   const storedCrc = view.getUint32(CRC_OFFSET, true);
   view.setUint32(CRC_OFFSET, 0, true);
   const computedCrc = crc32c(block);
-  if (!SUPERBLOCK_CHECKSUM.matches(storedCrc, computedCrc)) {
+  if (storedCrc !== computedCrc) {
     const reason =
       `superblock checksum mismatch (stored ${formatHex(storedCrc)}, ` +
       `computed ${formatHex(computedCrc)}): torn write or corruption`;

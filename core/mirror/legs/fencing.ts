@@ -35,8 +35,7 @@ export class PeerLossGate {
 
   constructor(mirror: SuperblockContext, { isShared, legs }: MirrorOptions) {
     this.mirror = mirror;
-    // Apply the peer-loss policy only if the metadata is on the legs, because another host can
-    // assemble the mirror only from a leg that carries the metadata.
+    // A read-only mirror cannot cause a split brain, so the policy does not apply to it.
     this.isShared = (leg) =>
       this.policy !== 'continue' && mirror.dirtyLog.isPersistent && isShared?.(leg) === true;
     for (const [i, leg] of mirror.legs.entries()) {

@@ -51,7 +51,7 @@ import {
   type DecodedSuperblock,
 } from '../../../core/mirror/format/superblock.ts';
 import {
-  BITMAP_EVIDENCE,
+  showsNoMissedWrites,
   listNotInSyncSlots,
 } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import { at } from '../util/at.ts';
@@ -204,7 +204,7 @@ export class NativeLegs {
     const bytes = raw.readBytes(values, first, bitmap.sectorsToRead);
     for (let i = 0; i < bitmap.sectorsToRead; i += 1) bitmap.mergeSector(bytes, i * SECTOR_SIZE, i);
     bitmap.finish();
-    return BITMAP_EVIDENCE.showsNoMissedWrites(superblock, bitmap);
+    return showsNoMissedWrites(superblock, bitmap);
   }
 
   /** Plans an assembly from the superblocks alone, and caches the result. */

@@ -21,11 +21,11 @@ import { RegionBitset } from '../../../core/mirror/bitset.ts';
 import { BitmapCleaner } from '../../../core/mirror/bitmap/lazy-clear.ts';
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
-import { BITMAP_CHECKSUM, MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
+import { MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import { DIRTY_STATE, RegionDirtyState } from '../../../core/mirror/bitmap/dirty-state.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
-import { SUPERBLOCK_CHECKSUM } from '../../../core/mirror/format/superblock.ts';
-import { BITMAP_EVIDENCE } from '../../../core/mirror/assemble/no-divergent-writes.ts';
+import { crc32c } from '../../../core/base/crc32c.ts';
+import { SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
 import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { genGrowOptions } from '../harness/grow.ts';
@@ -83,19 +83,36 @@ function commitOutdatedUpdates(): void {
   );
 }
 
+/** `decodeSuperblock` is not a method, so this makes its read of the stored checksum return the computed one. */
+function ignoreSuperblockChecksums(): void {
+  const crcOffset = 8;
+  patchMethod<DataView, [number]>(DataView.prototype, 'getUint32', (view, call, [offset]) => {
+    if (offset !== crcOffset || view.buffer.byteLength !== SUPERBLOCK_BYTES) return call();
+    return crc32c(new Uint8Array(view.buffer).slice().fill(0, crcOffset, crcOffset + 4));
+  });
+}
+
+function ignoreBitmapChecksums(): void {
+  patchMethod<MergedBitmap, [Uint8Array, number, number]>(
+    MergedBitmap.prototype,
+    'mergeSector',
+    (_, call, [bytes, offset, index]) => {
+      const sector = Uint8Array.from(bytes.subarray(offset, offset + 512));
+      new DataView(sector.buffer).setUint32(0, crc32c(sector.subarray(4)), true);
+      return call(sector, 0, index);
+    },
+  );
+}
+
 export const NATIVE_MUTANTS: readonly Mutant[] = [
   ...AREA_MUTANTS,
-  splitBrainMutant('trust a torn or corrupt superblock', 73, () =>
-    patchMethod(SUPERBLOCK_CHECKSUM, 'matches', () => true),
-  ),
-  defineMutant('trust a corrupt bitmap sector', 198, () =>
-    patchMethod(BITMAP_CHECKSUM, 'matches', () => true),
-  ),
+  splitBrainMutant('trust a torn or corrupt superblock', 73, ignoreSuperblockChecksums),
+  defineMutant('trust a corrupt bitmap sector', 198, ignoreBitmapChecksums),
   splitBrainMutant('merge the two sides of a split brain', 370, () =>
     replaceAssembly(planTooLeniently),
   ),
   splitBrainMutant('assume that a diverged leg has no writes, regardless of the bitmaps', 370, () =>
-    patchMethod(BITMAP_EVIDENCE, 'showsNoMissedWrites', () => true),
+    patchMethod(NativeLegs.prototype, 'hasNoMissedWrites', () => true),
   ),
   defineMutant('report a split brain for any superblocks of different incarnations', 8, () =>
     replaceAssembly(planTooStrictly),

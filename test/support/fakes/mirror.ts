@@ -9,6 +9,7 @@ import { Bio } from '../../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../../core/block/device.ts';
 import { BufferRef, type IoOrigin } from '../../../core/block/buffer-ref.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
+import { RegionBitset } from '../../../core/mirror/bitset.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
 import type { MirrorLegOptions } from '../../../core/mirror/legs/leg.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
@@ -45,7 +46,7 @@ export function createMirror(
   const [first] = devices;
   if (first === undefined) throw new Error('a mirror needs at least one device');
   const { loop, sectors } = first;
-  return new MirrorDevice({
+  const mirror = new MirrorDevice({
     name: 'm',
     loop,
     clock: STOPPED_CLOCK,
@@ -59,6 +60,13 @@ export function createMirror(
     readPolicy: { kind: 'round-robin' },
     ...options,
   });
+  // Without a bitmap, a crash may have affected any region.
+  if (options.isClean === false) {
+    const dirty = new RegionBitset(mirror.regions);
+    dirty.setAll();
+    mirror.regionStates.onUncleanStart(dirty);
+  }
+  return mirror;
 }
 
 interface RequestOptions {
