@@ -85,3 +85,9 @@ export function errnoName(errno: number): string {
   const original = isSyncError(errno) ? errno & ~SYNC_ERROR_FLAG : errno;
   return NAMES.get(original) ?? `errno ${String(original)}`;
 }
+
+/** Returns the positive errno of a thrown system error (Node.js stores it negated), or EIO if it has none. */
+export function toErrno(error: unknown): number {
+  const hasErrno = typeof error === 'object' && error !== null && 'errno' in error;
+  return hasErrno && typeof error.errno === 'number' ? Math.abs(error.errno) : ERRNO.EIO;
+}

@@ -9,10 +9,11 @@
  */
 import { readdir, realpath, stat } from 'node:fs/promises';
 import { join } from 'node:path';
+import { formatDeviceNumber } from '../../core/base/device-number.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
-import { formatDeviceNumber, hasMedium } from '../host/files/block-device-info.ts';
+import { hasMedium } from '../host/files/block-device-info.ts';
 import { readPathIdentity } from './identity.ts';
 import { openFileDevice } from '../host/files/open-file.ts';
 import { describeError } from '../host/os/system-error.ts';

@@ -9,9 +9,9 @@
 import { fstat as fstatCallback, statSync, type BigIntStats } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { promisify } from 'node:util';
+import { formatDeviceNumber } from '../../core/base/device-number.ts';
 import { RemoteLeg } from '../nbd/remote/leg.ts';
 import type { LegDevice } from './open-leg.ts';
-import { formatDeviceNumber } from '../host/files/block-device-info.ts';
 import { tryReadFile } from '../host/os/try-read.ts';
 
 const fstat = promisify(fstatCallback);

@@ -14,7 +14,7 @@
  */
 import fs from 'node:fs';
 import { promisify } from 'node:util';
-import { ERRNO } from '../../core/base/errno.ts';
+import { ERRNO, toErrno } from '../../core/base/errno.ts';
 import { SECTOR_SIZE, sectorsToBytes } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../core/block/device.ts';
@@ -196,10 +196,4 @@ function splitBuffers(
 function complete(bio: Bio, errno: number): void {
   bio.error = errno;
   loop.defer(bio);
-}
-
-/** Returns the positive errno of a failed system call, and EIO for any other error. */
-function toErrno(error: unknown): number {
-  const { errno } = error as NodeJS.ErrnoException;
-  return errno === undefined ? ERRNO.EIO : -errno;
 }

@@ -1,6 +1,7 @@
 // Opens a file or a disk for the library `dmiod/node`.
 import fs from 'node:fs';
 import { dirname } from 'node:path';
+import { formatDeviceNumber } from '../../core/base/device-number.ts';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { MAX_SECTORS, sectorsToBytes } from '../../core/base/units.ts';
 import { DmIoArgumentError } from '../../core/dm-io/errors.ts';
@@ -84,11 +85,9 @@ function syncDirectory(path: string): void {
 
 /** Returns the size of an open device. A character device has no end, so it gets the largest size. */
 function readSizeBytes(fd: number): number {
-  const stats = fs.fstatSync(fd);
+  const stats = fs.fstatSync(fd, { bigint: true });
   if (stats.isCharacterDevice()) return sectorsToBytes(MAX_SECTORS);
-  if (!stats.isBlockDevice()) return stats.size;
-  // The kernel's `new_encode_dev` defines this layout of a device number.
-  const major = (stats.rdev >>> 8) & 0xfff;
-  const minor = (stats.rdev & 0xff) | ((stats.rdev >>> 12) & 0xfff00);
-  return sectorsToBytes(Number(fs.readFileSync(`/sys/dev/block/${major}:${minor}/size`, 'ascii')));
+  if (!stats.isBlockDevice()) return Number(stats.size);
+  const sectors = fs.readFileSync(`/sys/dev/block/${formatDeviceNumber(stats.rdev)}/size`, 'ascii');
+  return sectorsToBytes(Number(sectors));
 }

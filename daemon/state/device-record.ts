@@ -8,7 +8,7 @@
  */
 import { readFile } from 'node:fs/promises';
 import * as z from 'zod';
-import { ERRNO, errnoName } from '../../core/base/errno.ts';
+import { ERRNO, errnoName, toErrno } from '../../core/base/errno.ts';
 import type { TakenOver } from '../../core/base/reasons.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { NO_LEG_ERRORS } from '../../core/control/status.ts';
@@ -18,7 +18,7 @@ import { removeFileDurably, AtomicFile } from './atomic-file.ts';
 import { HANG_MS, type StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
 import { parseStateJson } from '../host/os/state-reader.ts';
-import { getErrorCode, toErrno, describeError } from '../host/os/system-error.ts';
+import { getErrorCode, describeError } from '../host/os/system-error.ts';
 import { withTimeout } from '../host/os/timing.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';

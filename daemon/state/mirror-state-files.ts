@@ -9,7 +9,7 @@
 import { readFileSync, constants, readdirSync, rmSync } from 'node:fs';
 import { access } from 'node:fs/promises';
 import { join } from 'node:path';
-import { errnoName } from '../../core/base/errno.ts';
+import { errnoName, toErrno } from '../../core/base/errno.ts';
 import type { StateFileUnwritable } from '../../core/base/reasons.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
@@ -29,7 +29,7 @@ import { openFileDevice } from '../host/files/open-file.ts';
 import type { FileDevice } from '../host/files/file-device.ts';
 import { openErrorToControlError } from '../host/files/classify-open-error.ts';
 import { readState } from '../host/os/state-reader.ts';
-import { getErrorCode, describeError, toErrno } from '../host/os/system-error.ts';
+import { getErrorCode, describeError } from '../host/os/system-error.ts';
 import { makeDirDurably, removeFileDurably, writeFileAtomic } from './atomic-file.ts';
 import type { StateCopies } from './copies.ts';
 

@@ -23,7 +23,7 @@ import {
   unlinkSync,
 } from 'node:fs';
 import { dirname, join } from 'node:path';
-import { ERRNO, errnoName } from '../../core/base/errno.ts';
+import { ERRNO, errnoName, toErrno } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import {
@@ -45,7 +45,7 @@ import { makeDirectory } from '../host/os/filesystem.ts';
 import { describeExitedLockOwner } from '../host/files/holder.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../host/os/syscalls.ts';
 import { readState, parseStateJson } from '../host/os/state-reader.ts';
-import { describeError, toErrno } from '../host/os/system-error.ts';
+import { describeError } from '../host/os/system-error.ts';
 import { access, rename, rm, utimes, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { clientKeySchema } from '../nbd/server/client-key.ts';

@@ -2,6 +2,7 @@
 
 import { existsSync } from 'node:fs';
 import { readFile } from 'node:fs/promises';
+import { formatDeviceNumber } from '../../../core/base/device-number.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Storage } from '../os/filesystem.ts';
@@ -55,16 +56,6 @@ export function readQueueSettings(disks: readonly string[], name: string): reado
       (dir) => tryReadFile(`${dir}/queue/${name}`) ?? tryReadFile(`${dir}/../queue/${name}`) ?? [],
     )
     .map(Number);
-}
-
-/**
- * Formats a 64-bit dev_t as `major:minor`, using the bit layout of glibc. For example, 2065n is
- * `8:17`.
- */
-export function formatDeviceNumber(rdev: bigint): string {
-  const major = ((rdev >> 8n) & 0xfffn) | ((rdev >> 32n) & 0xfffff000n);
-  const minor = (rdev & 0xffn) | ((rdev >> 12n) & 0xffffff00n);
-  return `${major}:${minor}`;
 }
 
 async function readNumber(path: string): Promise<number> {

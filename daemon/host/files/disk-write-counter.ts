@@ -6,8 +6,8 @@
 /* eslint-disable no-restricted-syntax -- reads only /sys, /proc, /dev and the inode of a local file */
 import { existsSync, fstatSync, readFileSync, statSync } from 'node:fs';
 
+import { formatDeviceNumber } from '../../../core/base/device-number.ts';
 import { listMounts } from '../os/mounts.ts';
-import { formatDeviceNumber } from './block-device-info.ts';
 
 /**
  * The zero-based fields of /sys/dev/block/MAJOR:MINOR/stat that count completed writes, discards

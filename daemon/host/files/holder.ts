@@ -11,10 +11,10 @@ import { readlinkSync, realpathSync, statSync, type BigIntStats } from 'node:fs'
 import { realpath, stat } from 'node:fs/promises';
 import { basename } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { formatDeviceNumber } from '../../../core/base/device-number.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { listDiskUsers } from '../os/disk-users.ts';
 import { getErrorCode } from '../os/system-error.ts';
-import { formatDeviceNumber } from './block-device-info.ts';
 import { OpenError } from './open-error.ts';
 import { tryReadDir, tryReadFile } from '../os/try-read.ts';
 

@@ -4,11 +4,10 @@
  */
 
 import { fstatSync } from 'node:fs';
-import { ERRNO } from '../../../core/base/errno.ts';
+import { ERRNO, toErrno } from '../../../core/base/errno.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { toErrno } from '../os/system-error.ts';
 
 /**
  * Returns ENXIO if the bio would write metadata beyond the current end of a regular file, and

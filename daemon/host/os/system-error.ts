@@ -3,7 +3,6 @@
  */
 
 /** Short descriptions in the style of errno(3), which replace Node's own messages. */
-import { ERRNO } from '../../../core/base/errno.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { ErrorInfo } from '../../../core/control/status.ts';
 
@@ -35,7 +34,7 @@ const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
  * Returns a field of a thrown value, or undefined. The check avoids `instanceof`, which fails for
  * errors from another JavaScript realm, as under Jest.
  */
-function getErrorField(error: unknown, field: 'code' | 'errno' | 'message'): unknown {
+function getErrorField(error: unknown, field: 'code' | 'message'): unknown {
   return typeof error === 'object' && error !== null && field in error
     ? (error as Record<string, unknown>)[field]
     : undefined;
@@ -44,15 +43,6 @@ function getErrorField(error: unknown, field: 'code' | 'errno' | 'message'): unk
 export function getErrorCode(error: unknown): string | undefined {
   const code = getErrorField(error, 'code');
   return typeof code === 'string' ? code : undefined;
-}
-
-/**
- * Returns the positive errno of a system error (Node stores it negated), or EIO if the error has
- * none.
- */
-export function toErrno(error: unknown): number {
-  const errno = getErrorField(error, 'errno');
-  return typeof errno === 'number' ? Math.abs(errno) : ERRNO.EIO;
 }
 
 /**

@@ -1,7 +1,7 @@
 // Reads the mount tables of all namespaces, and finds a path into a filesystem that one of them has mounted.
 import { readdir, readFile, readlink, stat } from 'node:fs/promises';
 import { join } from 'node:path';
-import { formatDeviceNumber } from '../../host/files/block-device-info.ts';
+import { formatDeviceNumber } from '../../../core/base/device-number.ts';
 import { parseMounts, type Mount } from '../../host/os/mounts.ts';
 import { getErrorCode } from '../../host/os/system-error.ts';
 

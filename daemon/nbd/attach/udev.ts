@@ -5,8 +5,8 @@
  */
 import { existsSync, fstatSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { formatDeviceNumber } from '../../../core/base/device-number.ts';
 import { splitSnapshotName } from '../../../core/control/name.ts';
-import { formatDeviceNumber } from '../../host/files/block-device-info.ts';
 import { FileDevice } from '../../host/files/file-device.ts';
 import { NbdSysfs } from './nbd-sysfs.ts';
 import type { AttachedDevice } from './attach-state.ts';

@@ -3,9 +3,9 @@
 import { mkdirSync, renameSync, rmSync, statSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { formatDeviceNumber } from '../../../core/base/device-number.ts';
 import { FilesystemChecker } from '../../../daemon/nbd/attach/filesystems.ts';
 import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
-import { formatDeviceNumber } from '../../../daemon/host/files/block-device-info.ts';
 import { root, writeFakeFile } from './fake-sysfs.ts';
 
 const ATTACHED_AT_MS = 1_000_500;

@@ -5,7 +5,7 @@
 
 import fs from 'node:fs';
 import { join } from 'node:path';
-import { formatDeviceNumber } from '../../../../daemon/host/files/block-device-info.ts';
+import { formatDeviceNumber } from '../../../../core/base/device-number.ts';
 import { checkDistinctFiles, openFileDevice } from '../../../../daemon/host/files/open-file.ts';
 import { createNodeLoop } from '../../../../daemon/host/os/timing.ts';
 import { suite } from '../../conformance/block-device.ts';

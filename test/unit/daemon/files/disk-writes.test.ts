@@ -5,9 +5,9 @@
 import { closeSync, existsSync, mkdirSync, openSync, statSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { formatDeviceNumber } from '../../../../core/base/device-number.ts';
 import { DEFAULT_LIMITS } from '../../../../core/block/limits.ts';
 import { Export } from '../../../../core/export/export.ts';
-import { formatDeviceNumber } from '../../../../daemon/host/files/block-device-info.ts';
 import { DiskWriteCounter } from '../../../../daemon/host/files/disk-write-counter.ts';
 import { UringDevice } from '../../../../daemon/engine/uring/engine.ts';
 import { needs } from '../../../support/capabilities.ts';
