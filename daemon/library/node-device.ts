@@ -31,6 +31,7 @@ export const loop: Loop = new Loop({
 
 const readv = promisify(fs.readv);
 const writev = promisify(fs.writev);
+const fstat = promisify(fs.fstat);
 const fdatasync = promisify(fs.fdatasync);
 
 interface OpenedDevice {
@@ -106,11 +107,20 @@ export class NodeDevice implements BlockDevice {
     fs.closeSync(this.opened.fd);
   }
 
+  /**
+   * Throws if another program has truncated the file. A write would extend the file again, and the lost
+   * data would then read as zeros without an error.
+   */
+  private checkNotTruncated(stats: fs.Stats): void {
+    if (stats.isFile() && stats.size < this.sizeBytes) throw new Error('the file has shrunk');
+  }
+
   /** Performs a valid bio on the calling thread, and returns 0 or an errno. */
   private performBlocking(bio: Bio): number {
     const { blockingFd, isCharacterDevice } = this.opened;
     const call = bio.op === REQ_OP.READ ? fs.readvSync : fs.writevSync;
     try {
+      if (bio.op === REQ_OP.WRITE) this.checkNotTruncated(fs.fstatSync(blockingFd));
       for (const rest = new RemainingData(bio, this.sizeBytes); rest.buffers.length > 0;)
         rest.advance(call(blockingFd, rest.buffers, rest.positionBytes));
     } catch (error) {
@@ -129,6 +139,7 @@ export class NodeDevice implements BlockDevice {
   private async performInPool(bio: Bio): Promise<number> {
     const { fd, isCharacterDevice } = this.opened;
     try {
+      if (bio.op === REQ_OP.WRITE) this.checkNotTruncated(await fstat(fd));
       for (const rest = new RemainingData(bio, this.sizeBytes); rest.buffers.length > 0;) {
         const { buffers, positionBytes } = rest;
         if (bio.op === REQ_OP.READ)

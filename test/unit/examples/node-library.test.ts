@@ -71,6 +71,16 @@ it('fails a read from a file that has been truncated', async () => {
   expect((await dmIoRead(toRegion(device), Buffer.alloc(1024))).errnos).toEqual([ERRNO.EIO]);
 });
 
+it.each([
+  ['in the thread pool', REQ_FLAG.NONE],
+  ['on the calling thread', REQ_FLAG.SYNC],
+])('does not extend a truncated file with a write %s', async (_, flags) => {
+  const device = open('a', { createBytes: 1024 });
+  fs.truncateSync(device.name, 0);
+  expect((await dmIoWrite([toRegion(device)], DATA, flags)).errnos).toEqual([ERRNO.EIO]);
+  expect(fs.statSync(device.name).size).toBe(0);
+});
+
 it('rejects a buffer that is too small', async () => {
   const region = toRegion(open('a', { createBytes: 1024 }));
   await expect(dmIoWrite([region], Buffer.alloc(512))).rejects.toThrow(DmIoArgumentError);
