@@ -4,9 +4,8 @@
 //
 // An event is one callback of the simulated clock, such as an I/O completion. A base scenario
 // specifies the number of legs, the requests and the type of crash. A scenario adds the faults, and
-// a case adds the crash point. Each row of the tables below gives the maximum numbers of requests
-// and faults, the number of scenarios that must result, and the base scenarios to run.
-import { IS_LONG_RUN } from '../../support/long-run.ts';
+// a case adds the crash point.
+import { IS_LONG_RUN, SEED } from '../../support/long-run.ts';
 import { SIM_TIMEOUT_MS } from '../../sim/runner/spawn.ts';
 import {
   ExhaustiveRunner,
@@ -35,35 +34,46 @@ function expectScenariosPass(
   return stats;
 }
 
-type Row = [
-  requests: number,
-  faults: number,
-  scenarios: number,
-  isSelected: (seed: number) => boolean,
-];
-
-const LONG_ROWS: Row[] = [
-  [1, 2, 1440, () => true],
-  [2, 1, 618, (seed) => seed % 7 < 2],
-];
-const CI_ROWS: Row[] = [
-  // Each request on two legs, with a power cut.
-  [1, 1, 60, (seed) => seed <= 16 && seed % 2 === 0],
-  // Two overlapping writes, with a kill.
-  [2, 2, 26, (seed) => seed === 7],
+/**
+ * The long run takes about 10 ms for each case, so the soak's seed selects a sample of the base scenarios.
+ * The sampling step is a prime, so that the sample mixes all requests and both types of crash.
+ */
+const LONG_ROWS = [
+  { requests: 1, faults: 2, step: 11 },
+  { requests: 2, faults: 1, step: 19 },
 ];
 
 describe('the mirror in exhaustive small scenarios', () => {
-  it.each(IS_LONG_RUN ? LONG_ROWS : CI_ROWS)(
-    'keeps its invariants with up to %i requests and %i faults',
-    (requests, faults, scenarios, isSelected) => {
-      expect(expectScenariosPass(requests, faults, isSelected)).toMatchObject({
-        scenarios,
-        failed: 0,
-      });
+  it(
+    'keeps its invariants for each request and fault on two legs, with a power cut',
+    () => {
+      expect(expectScenariosPass(1, 1, (seed) => seed <= 16 && seed % 2 === 0).scenarios).toBe(60);
     },
     SIM_TIMEOUT_MS,
   );
+
+  it(
+    'keeps its invariants for two overlapping writes and two faults, with a kill',
+    () => {
+      expect(expectScenariosPass(2, 2, (seed) => seed === 7).scenarios).toBe(26);
+    },
+    SIM_TIMEOUT_MS,
+  );
+
+  if (IS_LONG_RUN) {
+    it.each(LONG_ROWS)(
+      'keeps its invariants in a sample with up to $requests requests and $faults faults',
+      ({ requests, faults, step }) => {
+        const { scenarios } = expectScenariosPass(
+          requests,
+          faults,
+          (seed) => seed % step === SEED % step,
+        );
+        expect(scenarios).toBeGreaterThan(50);
+      },
+      SIM_TIMEOUT_MS,
+    );
+  }
 
   it('prunes only cases whose outcome is predicted correctly', () => {
     const { scenarios, cases, executed } = expectScenariosPass(1, 2, (seed) => seed === 16, true);
