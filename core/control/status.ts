@@ -62,8 +62,8 @@ export type LegRecovery =
   /** The leg's path is unknown. */
   | { readonly code: 'needs-path' }
   /**
-   * The leg's path is known only from metadata. The daemon
-   * does not open the path until an operator names it in a command.
+   * The leg's path is known only from metadata. The daemon does not open the path until an operator
+   * names it in a command.
    */
   | { readonly code: 'needs-confirmation' }
   | ({ readonly code: 'retrying'; readonly inSeconds: number } & ReAddAttempts)
@@ -395,9 +395,7 @@ export interface RemoveReport {
   readonly deletedLegs?: readonly string[];
 }
 
-/**
- * Returns a warning about the legs of a removed mirror that were not in sync.
- */
+/** Returns a warning about the legs of a removed mirror that were not in sync. */
 export function formatNotInSyncWarning(notInSync: RemoveReport['notInSync']): string {
   const legs = notInSync.map(({ leg, state }) => `${leg} (${state})`);
   return escapeControlChars(

@@ -55,8 +55,8 @@ export interface MirrorOptions extends MirrorSettings {
    */
   readonly isShared?: (legName: string) => boolean;
   /**
-   * Whether to store data checksums. They are stored only
-   * on legs with space for them. The default is false.
+   * Whether to store data checksums. They are stored only on legs with space for them. The default is
+   * false.
    */
   readonly keepsChecksums?: boolean | undefined;
   /** The superblock's `checksumCoveredSectors`. The default is 0. */

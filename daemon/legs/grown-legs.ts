@@ -43,9 +43,9 @@ export function getRecordedLegSizes(store: StateStore): FormattedSizes {
 }
 
 /**
- * Checks that a device's record can be deleted without losing the position of any leg's metadata.
- * Does nothing unless the device is a writable mirror. A leg whose size
- * cannot be determined passes the check.
+ * Checks that a device's record can be deleted without losing the position of any leg's metadata. Does
+ * nothing unless the device is a writable mirror. A leg whose size cannot be determined passes the
+ * check.
  * @throws ControlError with code `would-lose-data` if a leg is larger than its recorded size
  */
 export async function checkNoGrownLegs({

@@ -244,8 +244,8 @@ export class Daemon {
    * control socket. The devices start in the background (see `started`). Each /dev/nbdN that an earlier
    * daemon left attached is reconnected as soon as its device is running.
    *
-   * A device that cannot start is listed as failed. Any
-   * other error, including a failure to start `initialDevice`, stops the daemon and is thrown.
+   * A device that cannot start is listed as failed. Any other error, including a failure to start
+   * `initialDevice`, stops the daemon and is thrown.
    * @throws ControlError
    */
   static async start(settings: DaemonSettings, log: DaemonLog): Promise<Daemon> {

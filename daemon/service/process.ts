@@ -121,8 +121,8 @@ export interface RunOptions {
 }
 
 /**
- * Waits for a stop signal, stops the daemon, and returns the exit code. The
- * caller must then exit the process.
+ * Waits for a stop signal, stops the daemon, and returns the exit code. The caller must then exit the
+ * process.
  *
  * Returns EXIT.DONE after a clean shutdown. Logs an error and returns EXIT.FAILED in these cases:
  *

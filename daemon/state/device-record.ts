@@ -155,10 +155,9 @@ export interface DeviceFile extends DeviceDefinition {
   readonly format: typeof FORMAT;
   readonly legs: readonly ListedLeg[];
   /**
-   * The persistent keys (legs/identity.ts) of a mirror's legs, by path. A key
-   * detects a different file or disk at the same path. Paths without a key are omitted. The
-   * superblock identifies a leg, and the key matters only if the leg has no
-   * superblock.
+   * The persistent keys (legs/identity.ts) of a mirror's legs, by path. A key detects a different file
+   * or disk at the same path. Paths without a key are omitted. The superblock identifies a leg, and the
+   * key matters only if the leg has no superblock.
    */
   readonly keys: Readonly<Record<string, LegKey>>;
   /**
@@ -175,9 +174,9 @@ export interface DeviceRecord extends Omit<DeviceFile, 'legs'> {
   /**
    * The leg states according to the mirror state file, or null if the device is not a mirror.
    *
-   * The superblocks on the legs are authoritative. The `seen` field of this
-   * copy then identifies the latest superblock write that this host knows of, which reveals legs
-   * that were rolled back to an older state.
+   * The superblocks on the legs are authoritative. The `seen` field of this copy then identifies the
+   * latest superblock write that this host knows of, which reveals legs that were rolled back to an
+   * older state.
    */
   readonly mirror: SuperblockUpdate | null;
   /**

@@ -214,9 +214,8 @@ export class StateStore {
   }
 
   /**
-   * Reads all device records in name order. An
-   * unreadable record is returned with `loadError` set. This is safe while records are being
-   * written, because they are replaced atomically.
+   * Reads all device records in name order. An unreadable record is returned with `loadError` set. This
+   * is safe while records are being written, because they are replaced atomically.
    */
   loadAll(): readonly LoadedRecord[] {
     // No device name begins with a hyphen. 1.0.0-rc.1 has used such files for removed devices.

@@ -1,6 +1,6 @@
-// Tests creating and assembling mirrors, which keep a superblock and a
-// write-intent bitmap at the end of each leg. To assemble a mirror is to start it from that
-// metadata. `dmio create` and `dmio assemble` must refuse to proceed if data would be lost.
+// Tests creating and assembling mirrors, which keep a superblock and a write-intent bitmap at the end
+// of each leg. To assemble a mirror is to start it from that metadata. `dmio create` and `dmio
+// assemble` must refuse to proceed if data would be lost.
 //
 // In a split brain, two legs have run separately, so each may have writes that the other lacks. A
 // stale leg is present but has missed writes.

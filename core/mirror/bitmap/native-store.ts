@@ -1,7 +1,6 @@
 /*
- * Writes the bitmaps of a RAID 1 mirror in dmiod's own (native) format (../format.md), to
- * every active leg. The
- * `BitmapStore` interface in store.ts documents the public methods.
+ * Writes the bitmaps of a RAID 1 mirror in dmiod's own (native) format (../format.md), to every active
+ * leg. The `BitmapStore` interface in store.ts documents the public methods.
  *
  * Terms:
  *

@@ -244,8 +244,8 @@ export function reAddLeg(
   assert(leg.inFlight === 0, 're-added a leg that still has requests in flight');
   assert(validateLegDevice(mirror, device) === null, 'the device is not usable');
   leg.attachDevice(device);
-  // Adopt the device's current size, unless the leg is unchanged. Such a leg
-  // keeps its metadata at the old position, even if the device has grown since.
+  // Adopt the device's current size, unless the leg is unchanged. Such a leg keeps its metadata at the
+  // old position, even if the device has grown since.
   if (!isUnchanged) {
     if (leg.deviceSectors < device.sectors) leg.metadata.onTrailerAbandoned(leg.deviceSectors);
     leg.placeMetadata(device.sectors);

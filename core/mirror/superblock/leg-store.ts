@@ -1,7 +1,6 @@
 /*
- * Writes the superblock updates of a running RAID 1 mirror to its legs, and
- * checks the superblock of a leg that is re-added. update-queue.ts calls `commit` for one update at
- * a time.
+ * Writes the superblock updates of a running RAID 1 mirror to its legs, and checks the superblock of a
+ * leg that is re-added. update-queue.ts calls `commit` for one update at a time.
  *
  * TERMS
  *

@@ -2,8 +2,8 @@
  * Writes the mirror state file, which stores a superblock for the mirror as a whole on a file or
  * device that is not a leg (../format.md).
  *
- * The file is an extra copy that detects rolled-back legs
- * (rollback-guard.ts). Like a leg, the file has two copies of the superblock, A and B.
+ * The file is an extra copy that detects rolled-back legs (rollback-guard.ts). Like a leg, the file has
+ * two copies of the superblock, A and B.
  */
 
 import { assert, getItem } from '../../base/assert.ts';

@@ -46,9 +46,8 @@ export class ReAddBackoff {
   }
 
   /**
-   * Updates the retry state from the leg's current state.
-   * The first call for an inactive leg starts the delay. A leg that has been
-   * in sync for BACKOFF_RESET_MS loses its retry state.
+   * Updates the retry state from the leg's current state. The first call for an inactive leg starts the
+   * delay. A leg that has been in sync for BACKOFF_RESET_MS loses its retry state.
    * @param isBlockingIo client I/O is suspended until the leg returns, so neither the initial delay
    *   nor the limit on attempts applies
    */

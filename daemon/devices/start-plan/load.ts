@@ -1,6 +1,6 @@
 /**
- * Plans the start of an existing mirror: reads its metadata, and then applies
- * the verdicts of `decideLeg` to the legs.
+ * Plans the start of an existing mirror: reads its metadata, and then applies the verdicts of
+ * `decideLeg` to the legs.
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';

@@ -148,9 +148,9 @@ function listUnusableLegs(
 }
 
 /**
- * Takes over the mirror's remote legs unless the mirror is read-only, and
- * returns a plan from their current metadata, checked against `record` if there is one. Legs that
- * the first plan excludes are closed so that they are not taken over.
+ * Takes over the mirror's remote legs unless the mirror is read-only, and returns a plan from their
+ * current metadata, checked against `record` if there is one. Legs that the first plan excludes are
+ * closed so that they are not taken over.
  * @throws ControlError with code `taken-over` if another host took over the legs first, or any
  *   error of `openMirror`
  */

@@ -27,7 +27,7 @@ export interface ScrubCommand {
   readonly repair: 'none' | 'majority' | 'from-leg';
   /** The name or slot number of the source leg if `repair` is `from-leg`. */
   readonly from: string | null;
-  /** If true, a `from-leg` repair also overwrites copies that match their checksums. */
+  /** If true, a `from-leg` repair also accepts the blocks that match their checksums on no leg. */
   readonly acceptDataLoss?: boolean;
   readonly anew: boolean;
 }

@@ -194,8 +194,6 @@ export class UringLink implements LinkTransport, SegmentSink {
   /**
    * Queues one message with the link's unsent requests, unless a send is in flight. A small message
    * is sent without a CQE if the kernel supports that and the socket was not full last time.
-   * Despite its name, the method sends requests: the name comes from an interface that links share
-   * with client connections.
    */
   sendQueued(): void {
     this.needsFlush = false;

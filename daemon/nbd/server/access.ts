@@ -5,9 +5,9 @@
  * The handshake consults the policy for every NBD option that names an export, so a decision
  * reflects whether the client has started TLS by then.
  *
- * An internal client is a connection that the daemon arranged itself, for an
- * attached /dev/nbdN or an incoming transfer. Internal clients never use TLS and may always read and
- * write. So may peers, and their listeners admit nobody else.
+ * An internal client is a connection that the daemon arranged itself, for an attached /dev/nbdN or an
+ * incoming transfer. Internal clients never use TLS and may always read and write. So may peers, and
+ * their listeners admit nobody else.
  */
 import { BlockList, isIP, isIPv6 } from 'node:net';
 import * as z from 'zod';

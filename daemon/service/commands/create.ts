@@ -108,9 +108,8 @@ export function checkAbsolutePath(leg: string): void {
 }
 
 /**
- * Converts the arguments of `create` to a request for the device manager.
- * `force` permits legs
- * that contain data. The leg `from` is moved to the front, because the first leg is the sync source.
+ * Converts the arguments of `create` to a request for the device manager. `force` permits legs that
+ * contain data. The leg `from` is moved to the front, because the first leg is the sync source.
  * @throws ControlError with code `bad-argument` if a mirror leg is neither a URI nor an absolute
  *   path
  */

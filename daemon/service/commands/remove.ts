@@ -24,9 +24,8 @@ interface Removed {
 
 /**
  * Disconnects a device from the kernel and all clients, stops the device, and deletes its record. The
- * data on the legs is not changed.
- * A failed flush is reported but does not prevent the removal, because a
- * device with dead legs could otherwise never be removed.
+ * data on the legs is not changed. A failed flush is reported but does not prevent the removal, because
+ * a device with dead legs could otherwise never be removed.
  * @throws ControlError with code `no-device`; without `force`, with code `busy` if the device is
  *   attached or has clients, and with code `would-lose-data` if only the record says where the
  *   metadata of a grown leg is; without `force`, with code `io` if the state directory is read-only;

@@ -2,10 +2,10 @@
 // by clients. The servers are real nbdkit processes that are killed, stopped, given other contents
 // and restarted. test/unit/remote covers the connection handling itself.
 //
-// A mirror is a RAID 1 device, and its legs are the copies of its data. A re-add returns a failed
-// leg to the mirror. It starts a bitmap resync, which copies only the regions that the leg missed,
-// or else a full resync. A `TaggedWriter` is a client
-// that keeps writing, and its `WriteOracle` knows which contents each block may have.
+// A mirror is a RAID 1 device, and its legs are the copies of its data. A re-add returns a failed leg
+// to the mirror. It starts a bitmap resync, which copies only the regions that the leg missed, or else
+// a full resync. A `TaggedWriter` is a client that keeps writing, and its `WriteOracle` knows which
+// contents each block may have.
 //
 // The fixture (test/support/daemon/in-process.ts) runs the daemon and the `dmio` CLI inside the
 // test process, in a new directory for each test. `write` and `expectPattern` take a fill byte, an

@@ -3,8 +3,8 @@
  * in that leg's own superblock. That write is the failure notice. It prevents a later start from
  * the stale leg alone, which would serve old data (invariant I7).
  *
- * The check runs whenever no I/O is in flight.
- * Legs that are closed, are being removed or need a full resync are exempt.
+ * The check runs whenever no I/O is in flight. Legs that are closed, are being removed or need a full
+ * resync are exempt.
  */
 
 import { getDiskIndex } from '../util/disk-index.ts';
@@ -15,9 +15,8 @@ export const failureNoticeChecker: Checker = {
   description: 'a failed leg that is still writable does not list itself as in-sync (I7)',
   onIdle(sim) {
     const { native, daemon, options } = sim;
-    // Skip the check if the run injects metadata faults or stalls,
-    // because the failure notice cannot be written to a leg that fails metadata writes or does not
-    // respond.
+    // Skip the check if the run injects metadata faults or stalls, because the failure notice cannot be
+    // written to a leg that fails metadata writes or does not respond.
     if (options.metaFaultEvery > 0 || options.stallEvery > 0) return;
     // Skip the check after a failed superblock update, because the failure notice may be pending
     // until the mirror's next retry.

@@ -40,8 +40,8 @@ export function createDisk(options: SimOptions, index: number, clock: SimClock):
 }
 
 /**
- * Returns the initial size of a disk, including the metadata. In runs in
- * which the mirror grows, some disks have their final size from the start.
+ * Returns the initial size of a disk, including the metadata. In runs in which the mirror grows, some
+ * disks have their final size from the start.
  */
 function computeDiskSectors(options: SimOptions, index: number): number {
   // The legs differ in size, so that each has its metadata at a different offset.

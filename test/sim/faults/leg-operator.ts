@@ -184,8 +184,8 @@ export class LegOperator {
       sim.hasLostLineage = true;
     }
     disk.open(sim.daemon.loop, false);
-    // Let the mirror work out from the superblock whether the disk is
-    // unchanged. Sometimes roll an unchanged disk back first.
+    // Let the mirror work out from the superblock whether the disk is unchanged. Sometimes roll an
+    // unchanged disk back first.
     if (isUnchanged && prng.ratio(1, 8)) sim.native.rollBack(index, prng);
     const metadata = sim.native.readMetadata(index);
     const reason = sim.daemon.superblockStore.findFullResyncReason(leg, metadata);

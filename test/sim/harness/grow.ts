@@ -30,9 +30,9 @@ export interface GrowConfig {
 
 /**
  * Returns a copy of the options `base` in which the legs and the mirror grow during the run. By
- * default, `base` is generated from the seed. The mirror
- * grows beyond the initial size of the legs, so that the new data area covers the old trailers.
- * Also overrides the rates of changes, crashes and restores of a leg from an old image.
+ * default, `base` is generated from the seed. The mirror grows beyond the initial size of the legs, so
+ * that the new data area covers the old trailers. Also overrides the rates of changes, crashes and
+ * restores of a leg from an old image.
  */
 export function genGrowOptions(seed: number, base: SimOptions = genOptions(seed)): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 26);

@@ -268,9 +268,8 @@ export function genOptions(seed: number): SimOptions {
 }
 
 /**
- * Returns options for a mirror of four two-sector regions, with identical in-sync legs and the
- * fault mode `calm`. Options that are not overridden here
- * still depend on the seed.
+ * Returns options for a mirror of four two-sector regions, with identical in-sync legs and the fault
+ * mode `calm`. Options that are not overridden here still depend on the seed.
  */
 export function smallMirrorOptions({ seed, legs }: Pick<SimOptions, 'seed' | 'legs'>): SimOptions {
   const perLeg = <T>(value: T): T[] => Array.from({ length: legs }, () => value);

@@ -1,6 +1,5 @@
-// Assembles the mirror when a simulated daemon starts, from the superblocks on the legs.
-// This module also simulates an operator resolving a
-// refused assembly.
+// Assembles the mirror when a simulated daemon starts, from the superblocks on the legs. This module
+// also simulates an operator resolving a refused assembly.
 //
 // To assemble is to read the stored leg states and decide which legs are in sync. An "update" is
 // one write of those states. A leg's "ancestry" is the history of earlier activations in its

@@ -15,9 +15,8 @@ export interface RecordedLeg {
 }
 
 /**
- * A view of the mirror's persistent state. The view predicts what a startup with all disks would conclude from them (an
- * "assembly"). A leg is
- * "trusted" if a restart could treat it as in sync.
+ * A view of the mirror's persistent state. The view predicts what a startup with all disks would
+ * conclude from them (an "assembly"). A leg is "trusted" if a restart could treat it as in sync.
  */
 export class DurableState {
   private readonly sim: Simulation;

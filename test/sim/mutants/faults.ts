@@ -6,8 +6,7 @@
  * If a flush fails on every in-sync leg, the unflushed writes count as lost. The mirror must
  * rewrite those regions, persist a "lost" flag, and report a writeback error to each client.
  *
- * A superblock update is one write of the leg states and
- * flags to the mirror's metadata.
+ * A superblock update is one write of the leg states and flags to the mirror's metadata.
  */
 
 import type { IoOrigin } from '../../../core/block/buffer-ref.ts';

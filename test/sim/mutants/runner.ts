@@ -28,8 +28,8 @@ const MAX_SEEDS_PER_MUTANT = 2500;
 
 /**
  * A group of mutants with a common default scenario. The suites cover the data path (`core`), the
- * superblocks and bitmaps (`native`), the NBD
- * server (`clients`), checksums (`sums`), the snapshot layer and two-host operation.
+ * superblocks and bitmaps (`native`), the NBD server (`clients`), checksums (`sums`), the snapshot
+ * layer and two-host operation.
  */
 export type MutantSuite = 'core' | 'native' | 'clients' | 'sums' | 'snapshots' | 'two-hosts';
 

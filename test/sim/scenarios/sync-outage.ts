@@ -25,8 +25,7 @@ const RECOVERY_MS = 120_000;
 const FLUSH = { op: REQ_OP.FLUSH, flags: REQ_FLAG.NONE, sector: 0, sectors: 0 };
 
 /**
- * Runs one outage. The seed selects the number of legs, what fails and the
- * client requests.
+ * Runs one outage. The seed selects the number of legs, what fails and the client requests.
  */
 export function runSyncOutage(seed: number, trace: Trace = null): SimResult {
   const prng = new Prng(seed + 2 ** 45);

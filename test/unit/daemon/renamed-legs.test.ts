@@ -1,6 +1,6 @@
-// Tests disks that disappear under a running mirror and come back under other names. Each test
-// starts with the two-leg mirror `m`, which has DATA at sector 0.
-// TestHost runs a real device manager on temporary files.
+// Tests disks that disappear under a running mirror and come back under other names. Each test starts
+// with the two-leg mirror `m`, which has DATA at sector 0. TestHost runs a real device manager on
+// temporary files.
 import { copyFileSync } from 'node:fs';
 
 import { ERRNO } from '../../../core/base/errno.ts';

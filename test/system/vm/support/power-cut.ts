@@ -35,9 +35,9 @@ const STABLE_READS_SCRIPT = `
   [ "$one" = "$two" ] && [ "$two" = "$three" ] || { echo "FAILED: unstable reads: $one $two $three"; exit 1; }`;
 
 /**
- * Registers the scenario as a test in the calling file, with the guest paths `a` and `b` as the
- * legs. After the last cut, the test also runs e2fsck and compares the legs.
- * It verifies the checksums on both legs too.
+ * Registers the scenario as a test in the calling file, with the guest paths `a` and `b` as the legs.
+ * After the last cut, the test also runs e2fsck and compares the legs. It verifies the checksums on
+ * both legs too.
  */
 export function itSurvivesPowerCuts({ cuts, legKind, a, b }: PowerCutOptions): void {
   const cutCount = IS_LONG_RUN ? 20 : cuts;
