@@ -106,7 +106,7 @@ function ignoreBitmapChecksums(): void {
 
 export const NATIVE_MUTANTS: readonly Mutant[] = [
   ...AREA_MUTANTS,
-  splitBrainMutant('trust a torn or corrupt superblock', 73, ignoreSuperblockChecksums),
+  splitBrainMutant('trust a torn or corrupt superblock', 1171, ignoreSuperblockChecksums),
   defineMutant('trust a corrupt bitmap sector', 198, ignoreBitmapChecksums),
   splitBrainMutant('merge the two sides of a split brain', 370, () =>
     replaceAssembly(planTooLeniently),
