@@ -22,6 +22,8 @@ function quoteManual(page: string, heading: string, name: string): string {
  * - `format NAME` makes a filesystem with one file on the mirror, and mounts it on /srv/NAME.
  * - `verify NAME [FILE]` requires that /srv/NAME is the mirror, and reads the file from the device.
  * - `shows NAME PATTERN` waits until the status matches. `suggested` then runs the command below.
+ * - `recovers NAME` waits until all legs are in sync. `unplug` removes one disk after the other, so a flush
+ *   in between can fail the first leg, which is then re-added only after the mirror has restarted.
  * - `unit NAME TARGET LINE...` enables an early one-shot service.
  */
 const HELPERS = `set -E
@@ -41,6 +43,7 @@ shows() {
   cat /run/line
 }
 suggested() { shows "$@"; eval "$(grep -m1 -A2 -E "$2" /run/status | grep -m1 '^    ')"; }
+recovers() { dmio wait $1 --in-sync --timeout 300; in_sync $1; }
 fstab() { echo "\${3:-/dev/dmiod/$1} /srv/$1 ext4 $2 0 2" >> /etc/fstab; }
 unit() {
   printf '%s\\n' '[Unit]' DefaultDependencies=no "$3" '[Service]' Type=oneshot RemainAfterExit=yes "\${@:4}" \\
@@ -68,7 +71,7 @@ const HOT_REMOVAL = `
   shows idle 'Every in-sync disk has been disconnected'
   replug
   for name in byid plain idle; do shows $name HEALTHY; done
-  shows both 'I/O on the attached device has failed'; in_sync both
+  shows both 'I/O on the attached device has failed'; recovers both
   verify byid during; verify plain during
   fsfreeze --unfreeze /srv/idle; verify idle; store idle after; verify idle after
   dmio scrub plain
@@ -88,7 +91,7 @@ const HOT_REMOVAL = `
 /** Leaves a writeback error that only the flush at shutdown receives. */
 const ERROR_FOR_SHUTDOWN = `
   unplug \${disk[@]:4:2}; fails store both lost
-  shows both FAILED; replug; shows both 'I/O on the attached device has failed'; in_sync both`;
+  shows both FAILED; replug; shows both 'I/O on the attached device has failed'; recovers both`;
 
 const REUSE = `
   step REUSE
