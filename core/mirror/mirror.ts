@@ -257,6 +257,7 @@ export class MirrorDevice {
   start(): void {
     this.updateQueue.advanceGeneration();
     this.peerLossGate.update();
+    // If the previous daemon left writes that no leg could flush, the superblock must keep saying so.
     this.writebackErrors.persistLostFlag(this);
     // Until this update is stored, an assembly after a crash could trust a leg that is now missing or
     // resyncing, and return other data than a client has read.
@@ -345,7 +346,8 @@ export class MirrorDevice {
 
   /**
    * Returns the checksums with which to verify a read, or null. A read that selects one leg
-   * (REQ_FLAG.COPY) is never verified. A bad block always is, because it may have become readable.
+   * (REQ_FLAG.COPY) is never verified. Any other read of a bad block is, because the block may have
+   * become readable.
    */
   getReadVerifier({ flags, sector, sectors }: Bio): Checksums | null {
     const isVerified =
@@ -365,8 +367,8 @@ export class MirrorDevice {
 
   /**
    * Returns an in-sync leg whose slot is zero in `tried`, ignoring its out-of-sync bits, or null.
-   * On an in-sync leg such a bit records a read error, so the readable part of the region is still
-   * correct. A leg that misses an acknowledged write does not stay in sync.
+   * On an in-sync leg such a bit records a read error or a failed repair, so the readable part of the
+   * region is still correct. A leg that misses an acknowledged write does not stay in sync.
    */
   chooseFallbackLeg(tried: Uint8Array): Leg | null {
     for (const leg of this.legs) {
@@ -534,8 +536,8 @@ export class MirrorDevice {
 
   /**
    * Gives the mirror a larger size, and requests the update that records it. All I/O must be paused
-   * and durable, and the new bitmap must be in place (grow.ts). The added regions are treated like
-   * regions that were dirty during a crash, because the legs can differ there.
+   * and durable, and the new bitmap must be in place (grow.ts). The added regions are zero on all legs,
+   * and count as never written. They are dirty only so that a leg that misses the growth receives them.
    */
   switchSize(sectors: number, originSectors = this.originSectors): void {
     assert(sectors >= this.sectors, 'a running mirror cannot shrink');
@@ -555,7 +557,7 @@ export class MirrorDevice {
       trust.dirtyRegions.grow(regions);
       // An incomplete block has no checksum.
       if (hadPartialBlock) trust.dirtyRegions.setRange(firstAdded, firstAdded);
-      // The added space has not been written, so it needs no checksums to count as covered.
+      // The added space has not been written, so the scan that computes missing checksums can skip it.
       this.replaceChecksums(true, wasCovered ? { ...trust, coveredSectors: sectors } : trust);
     }
     this.updateQueue.markUnclean();

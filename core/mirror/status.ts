@@ -84,7 +84,7 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
  */
 function corruptionReason({ badBlocks: { ranges }, legs }: MirrorDevice): MirrorReason | null {
   if (ranges.length === 0) return null;
-  const inactiveLegs = legs.filter((leg) => !leg.isActive && !leg.metadata.needsFullResync);
+  const inactiveLegs = legs.filter((leg) => !leg.isActive && !leg.metadata.needsWipe);
   return {
     code: 'unrecoverable-corruption',
     ranges: ranges.slice(0, MAX_LISTED_RANGES),

@@ -747,9 +747,9 @@ class LegMetadataState {
   /**
    * True if the leg's content is arbitrary. The whole leg is then recorded as out of sync, and any
    * old metadata on it is wiped before the mirror writes its own. That wipe clears this flag,
-   * although the resync is still to come. Has no effect if the metadata has no leg UUIDs.
+   * although the resync is still to come.
    */
-  needsFullResync = false;
+  needsWipe = false;
   /**
    * The generation of the last clearing of write-intent bits before the leg became inactive.
    * Regions whose bits were cleared after that are recorded in the leg's persistent out-of-sync
@@ -782,11 +782,11 @@ class LegMetadataState {
 
   /** Makes the superblock store wipe the leg's metadata before it writes its own. */
   requireWipe(): void {
-    this.needsFullResync = true;
+    this.needsWipe = true;
   }
 
   onWiped(): void {
-    this.needsFullResync = false;
+    this.needsWipe = false;
   }
 
   /** Records that a device of `deviceSectors` has grown, which leaves its old metadata behind. */

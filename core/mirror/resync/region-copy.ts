@@ -211,6 +211,7 @@ export class RegionCopy {
       canCompare: this.resync.canCompare(region),
       hasChecksums: mirror.checksums !== null,
     });
+    // The checksums may describe another version of the data, so a mismatch must not count as corruption.
     if (plan.mayDifferOnDisk) mirror.checksums?.distrust(region);
     this.settlement?.begin(region);
     io.chunkBytes = this.resync.getChunkBytes(plan.comparesLegs);
@@ -257,7 +258,7 @@ export class RegionCopy {
   /** Zeroes a chunk on the targets, because a leg that was never in sync may hold arbitrary data. */
   private *zeroChunk({ targets }: Copying, sector: number): Task<ChunkResult> {
     const { mirror, endSector } = this;
-    // End the chunk where the snapshot store begins, because the store must not get holes.
+    // End the chunk where the snapshot store begins, because the store's space is allocated in advance.
     const end =
       sector < mirror.originSectors ? Math.min(mirror.originSectors, endSector) : endSector;
     const sectors = Math.min(ZEROING_SECTORS, end - sector);
@@ -360,7 +361,7 @@ export class RegionCopy {
       targets.addFailedSource(source);
       return 'retry';
     }
-    // This read shows that the mirror can do without the legs that were unreachable.
+    // This read shows that the mirror can do without the unreachable legs, so they can be ejected.
     if (sources.sawDisconnect) mirror.legErrors.handleUnreachableLegs(sector, sectors);
     return yield* targets.write(targets.listRecipients(source), chunk);
   }
@@ -428,6 +429,7 @@ export class RegionCopy {
    */
   private handleNoSource(targets: CopyTargets, sector: number): ChunkResult {
     const { sources } = this;
+    // After ENOSPC on a target, the copy has tried the opposite direction, with the full leg as the source.
     // Legs that can neither store the chunk nor supply their own are failed, and the others try again.
     if (sources.failNoSpaceLegs()) return 'retry';
     if (sources.sawOnlyDisconnects) return 'failed';
@@ -454,8 +456,8 @@ export class RegionCopy {
 
   /**
    * Moves the skipped blocks to the bad block list, and returns `resynced` if all are listed. An
-   * outage must not pass for bad blocks, so a block is listed only if two consecutive copies have
-   * skipped it, and some leg has returned data from the region. Only a mirror with checksums has that
+   * outage must not pass for bad blocks, so a block is listed only if two copies have
+   * skipped it, and some leg has supplied a part of the region. Only a mirror with checksums has that
    * list, because they tell when a listed block is good again.
    */
   private recordSkippedBlocks(targets: CopyTargets): CopyOutcome {

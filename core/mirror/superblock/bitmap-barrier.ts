@@ -62,5 +62,5 @@ export class BitmapBarrier {
  * write-intent bitmap does not cover everything that such a leg is missing.
  */
 function needsBitmap({ state, metadata }: Leg): boolean {
-  return state === 'resyncing' || (metadata.needsFullResync && state !== 'in-sync');
+  return state === 'resyncing' || (metadata.needsWipe && state !== 'in-sync');
 }

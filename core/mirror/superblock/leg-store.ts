@@ -6,8 +6,6 @@
  *
  * - Each leg has two superblock copies, A and B. An update first overwrites the older copy, so that
  *   a torn write leaves the previous update intact.
- * - A foreign leg is a leg with unknown contents whose old superblocks have not been erased yet
- *   (`needsFullResync`).
  * - An evacuating leg failed a metadata write, but has the only readable copy of some region. It is
  *   recorded as failed and gets no superblocks, but receives data until that region has been copied.
  * - `run` is the ID of an incarnation.
@@ -20,7 +18,7 @@
  * 1. Read the legs' superblocks, and stop if there was a takeover (`checkTakeover`).
  * 2. In the first commit only, make the superblocks found at assembly durable
  *    (`rewriteLoadedCopies`).
- * 3. Erase the superblocks of foreign legs (`wipeForeignLegs`).
+ * 3. Erase the old superblocks of legs with unknown contents (`wipeLegs`).
  * 4. If a leg has just begun to resync or to need a full resync, store the bitmap of the regions
  *    that it has missed. With an outdated bitmap, a resync after a crash would skip regions
  *    (bitmap-barrier.ts).
@@ -134,7 +132,7 @@ interface CommitPlan {
   /** The legs that the update lists as active. */
   readonly recipients: readonly LegAttachment[];
   /** The recipients for step 3. */
-  readonly foreignLegs: readonly Leg[];
+  readonly legsToWipe: readonly Leg[];
   /** The legs for step 4. */
   readonly pendingBitmaps: readonly PendingLeg[];
   /** The recipients for step 5. */
@@ -235,20 +233,18 @@ export class LegSuperblockStore implements SuperblockStore {
   }
 
   /**
-   * Returns the data needed to decide whether an inactive leg has diverged, or null for an unknown
-   * leg.
+   * Returns the mirror's ancestry and the last update of an inactive leg, from which lineage.ts decides
+   * whether that leg has diverged. Returns null for an unknown leg.
    */
   getLineage(legUuid: string): LegLineage | null {
     const tracked = this.trackedLegs.get(legUuid);
     if (tracked === undefined) return null;
-    const getChangedGeneration = (uuid: string): number =>
-      this.trackedLegs.get(uuid)?.changedGeneration ?? -1;
     return buildLineage(
       legUuid,
       tracked.lastUpdate,
       this.identity,
       this.attachedMirror.legs,
-      getChangedGeneration,
+      (leg) => this.getTracked(leg).changedGeneration,
     );
   }
 
@@ -319,7 +315,7 @@ export class LegSuperblockStore implements SuperblockStore {
     return {
       common,
       recipients,
-      foreignLegs: activeLegs.filter((leg) => leg.metadata.needsFullResync),
+      legsToWipe: activeLegs.filter((leg) => leg.metadata.needsWipe),
       pendingBitmaps: this.bitmapBarrier.findPendingLegs(legs),
       returning: recipients.filter(
         ({ leg }) => leg.metadata.mayStartAlone && leg.state === 'resyncing',
@@ -352,7 +348,7 @@ export class LegSuperblockStore implements SuperblockStore {
     const rewriteErrno = yield* this.rewriteLoadedCopies();
     if (rewriteErrno !== ERRNO.OK) return rewriteErrno;
 
-    yield* this.wipeForeignLegs(plan.foreignLegs);
+    yield* this.wipeLegs(plan.legsToWipe);
 
     const bitmapErrno = yield* awaitCallbackNow<number>((done) =>
       this.bitmapBarrier.write(mirror, plan.pendingBitmaps, done),
@@ -384,7 +380,7 @@ export class LegSuperblockStore implements SuperblockStore {
    * incarnation left unfinished.
    */
   private hasCurrentSuperblock(leg: Leg): boolean {
-    if (!leg.isActive || leg.metadata.needsFullResync) return false;
+    if (!leg.isActive || leg.metadata.needsWipe) return false;
     return this.getTracked(leg).lastUpdate.run === this.identity.run;
   }
 
@@ -445,7 +441,8 @@ export class LegSuperblockStore implements SuperblockStore {
     const rewrites = mirror.legs.flatMap((leg) => {
       const { uuid, deviceSectors, reAddCount } = leg;
       // Superblocks are stored at the end of the device. Skip a leg whose metadata moves because
-      // the device has grown: the next update then overwrites neither of the old copies.
+      // the device has grown: the next update then overwrites neither of the old copies. Such a leg has
+      // missed a growth of the mirror, so it is never in sync.
       const found = this.loadedCopies.find(
         ({ superblock }) =>
           superblock.legUuid === uuid && superblock.deviceSectors === deviceSectors,
@@ -467,14 +464,14 @@ export class LegSuperblockStore implements SuperblockStore {
   // Step 3.
 
   /**
-   * Erases both superblock copies of each foreign leg that is still active, one leg at a time, and
+   * Erases both superblock copies of each of the legs that is still active, one leg at a time, and
    * fails a leg on error. An old copy must not survive next to the new one, because it might have a
    * higher sequence number and win at assembly. If a leg's device has grown, the metadata at its
    * former end is zeroed too.
    */
-  private *wipeForeignLegs(foreignLegs: readonly Leg[]): Task {
+  private *wipeLegs(legsToWipe: readonly Leg[]): Task {
     const { ioClient } = this.attachedMirror;
-    for (const leg of foreignLegs) {
+    for (const leg of legsToWipe) {
       if (!leg.storesMetadata) continue;
       const { attachedDevice: device, deviceSectors, metadata } = leg;
       leg.beginIo();
@@ -551,6 +548,7 @@ export class LegSuperblockStore implements SuperblockStore {
     );
     this.common = common;
     const legs = encoded.targets.map(({ leg }) => leg);
+    // A failure notice repeats this flag. Set it now, because even a write that fails may reach the leg.
     for (const leg of legs) this.getTracked(leg).hasChecksums = leg.declaresChecksums;
     return yield* this.overwriteOlderCopies(legs, encoded);
   }
@@ -657,8 +655,8 @@ export class LegSuperblockStore implements SuperblockStore {
   // Operations outside a commit.
 
   /**
-   * Calls `done` when the background writes (second copies and writes to failed legs) have
-   * finished.
+   * Calls `done` when the background writes (second copies and writes to failed legs) have finished.
+   * Their failure may have started another commit, for which the caller must then wait.
    */
   drain(done: () => void): void {
     if (this.secondCopyWaiters !== null) this.secondCopyWaiters.onDrained = done;

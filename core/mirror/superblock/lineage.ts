@@ -54,13 +54,13 @@ export function buildLineage(
   lastUpdate: UpdateId,
   { mirrorUuid, run, history }: IncarnationInfo,
   legs: readonly Leg[],
-  getChangedGeneration: (uuid: string) => number,
+  getChangedGeneration: (leg: Leg) => number,
 ): LegLineage {
   const leg = legs.find(({ uuid }) => uuid === legUuid);
   const incarnations = [lastUpdate.run, run, ...history.map((update) => update.run)];
-  const inSyncLegs = legs.flatMap(({ state, uuid }) =>
-    state === 'in-sync' && uuid !== null
-      ? [{ uuid, changedGeneration: getChangedGeneration(uuid) }]
+  const inSyncLegs = legs.flatMap((other) =>
+    other.state === 'in-sync' && other.uuid !== null
+      ? [{ uuid: other.uuid, changedGeneration: getChangedGeneration(other) }]
       : [],
   );
   const deviceSectors = leg?.deviceSectors ?? 0;

@@ -136,8 +136,8 @@ function createReturnProbes(
   return {
     key() {
       const current = legs.keys.get(path) ?? '';
-      if (key === current) return key === '' ? 'unkeyed' : 'same';
-      return key === '' || current === '' ? 'unknown' : 'other';
+      if (key === '' || current === '') return 'unknown';
+      return key === current ? 'same' : 'other';
     },
     bitmap: async () => ((await mirror.isBitmapComplete(leg, onDisk)) ? 'complete' : 'incomplete'),
     stamp: async () =>

@@ -43,6 +43,7 @@ export type LegPurpose = CreatePurpose | StartPurpose | AddPurpose;
 
 /**
  * Why another program may have written to a leg. Only a `modified` source costs a mirror its snapshots.
+ * A re-add uses the suspicion only for its warning, and reports every changed stamp as `modified`.
  *
  * - `touched`: the stamp has changed, but the examined content is intact.
  * - `modified`: the stamp has changed, and the content is not known to be intact.
@@ -51,7 +52,7 @@ export type LegPurpose = CreatePurpose | StartPurpose | AddPurpose;
 export type Suspicion = 'touched' | 'maybe-corrupt' | 'modified';
 
 /**
- * - `in-sync`: the leg's data is the mirror's. With a suspicion, all regions must be checked.
+ * - `in-sync`: the leg's data is the mirror's. With a suspicion, a scrub or a resync compares all regions.
  * - `bitmap-resync`: the leg's data is trusted, except in the regions that the bitmaps list.
  * - `full-resync`: the leg is overwritten.
  * - `leave-out`: the mirror starts without the leg, and does not write to it.
@@ -129,7 +130,8 @@ export const CREATE_RULES: readonly Rule<CreatePurpose>[] = [
     verdict: refuseSuperblock,
   },
   {
-    // The operator types /dev/sdc instead of /dev/sdd, and sdc has a filesystem.
+    // The operator types /dev/sdc instead of /dev/sdd, and sdc has a filesystem. This includes
+    // --assume-clean, because nothing checks that the other legs have the same filesystem.
     name: 'recognized-data',
     when: (is, purpose) => mustBeUnused(purpose) && !is('signature', 'none'),
     verdict: refuseSignature,
@@ -547,7 +549,7 @@ function assessReturn(is: Is, by: AddInitiator): 'unchanged' | 'changed' | 'unkn
   if (!is('stamp', 'same') && !is('tag', 'as-left'))
     return is('contentMatch', 'same') && is('untrackedHead', 'no') ? 'unchanged' : 'changed';
 
-  // Even a leg that is as the mirror left it loses a signature only at an operator's request. After a crash,
+  // Even a disk that is as the mirror left it loses a signature only at an operator's request. After a crash,
   // the mirror may have started from a reformatted disk, and this leg then has the only real data.
   if (by !== 'automatic' || is('signature', 'none')) return 'unchanged';
   if (is('signature', 'unknown') || is('contentMatch', 'unknown')) return 'unknown';

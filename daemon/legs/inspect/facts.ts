@@ -11,18 +11,24 @@ export const FACT_VALUES = {
   // What the leg is.
 
   kind: ['local', 'export'],
-  /** `own` fits the history of this leg in this mirror. `foreign` includes a split brain. */
+  /**
+   * `own` fits the history of this leg in this mirror, and `foreign` includes a split brain. A bad sector
+   * makes a superblock `damaged`, whereas `unknown` means that the leg does not respond.
+   */
   superblock: ['none', 'own', 'foreign', 'damaged', 'unknown'],
   /** Whether the mirror's bitmaps list every write since the superblock that is now on the leg. */
   bitmap: ['complete', 'incomplete'],
-  /** The persistent key (identity.ts), compared with that of the leg that was at this path. */
-  key: ['same', 'other', 'unkeyed', 'unknown'],
+  /**
+   * The persistent key, compared with that of the leg that was at this path. The key is a disk's WWID or
+   * serial number, or a file's inode number and birth time. A leg without one is `unknown`.
+   */
+  key: ['same', 'other', 'unknown'],
 
   // What the leg holds.
 
   signature: ['none', 'found', 'unknown'],
   /** Samples of the raw content. */
-  sample: ['zeros', 'data', 'skipped', 'unknown'],
+  sample: ['zeros', 'data', 'unknown'],
 
   // How the leg compares with the reference.
 
@@ -32,7 +38,10 @@ export const FACT_VALUES = {
   startMatch: ['equal', 'different', 'unknown'],
   /** `foreign` if the leg has a partition, or a signature in one, that the reference lacks. */
   partitionMatch: ['known', 'foreign', 'unknown'],
-  /** All signatures of the leg and of its partitions. `foreign` if the reference lacks one of them. */
+  /**
+   * All signatures of the leg and of its partitions. `foreign` if the reference lacks one of them. The
+   * reference itself is `same`, and an absent reference counts as blank.
+   */
   contentMatch: ['same', 'fewer', 'foreign', 'unknown'],
 
   // Whether another program has written to the leg since the mirror left it.
@@ -42,11 +51,15 @@ export const FACT_VALUES = {
    * leg open. `unusable`: a reboot has reset the counter. `none`: a crash has left no stamp.
    */
   stamp: ['same', 'changed', 'held', 'unusable', 'none'],
-  /** The first 2 MiB, compared with the digest or the checksums that the mirror left. */
+  /** The first 2 MiB, compared with the digest in this host's stamp, or with the checksums on the leg. */
   head: ['intact', 'no-baseline', 'modified', 'unknown'],
   /** The data beyond the head, which is examined only if the fate of snapshots depends on it. */
   body: ['intact', 'modified', 'unknown'],
-  /** What the content tag (content-tag.ts), the stamp or the digest proves about the leg's signatures. */
+  /**
+   * Whether the leg has the signatures with which the mirror left it. A daemon that gives up a disk stores a
+   * hash of their UUIDs in the superblock (../content-tag.ts), and a disk that no longer matches is `reused`.
+   * An unchanged stamp or digest also proves `as-left`.
+   */
   tag: ['as-left', 'none', 'reused'],
 
   // For a new mirror.
@@ -76,11 +89,17 @@ export const FACT_VALUES = {
 
   // For a re-add.
 
-  /** Whether an export still has what it held. A local leg counts as `kept`. */
+  /**
+   * `lost` if an export no longer returns the data of which the mirror has kept fingerprints, for example
+   * because its image was replaced. A local leg counts as `kept`.
+   */
   exportData: ['kept', 'lost', 'unknown'],
-  /** Whether the leg has writes that the mirror lacks, because the mirror was started from a clone. */
+  /**
+   * Whether the leg has writes that the mirror lacks, because the mirror was started from a clone. The
+   * superblocks can then be equal, so the probe looks for data that the mirror's bitmaps do not explain.
+   */
   newerWrites: ['no', 'yes', 'unknown'],
-  /** Whether the head has data that the mirror's bitmaps do not explain. */
+  /** Whether the first 2 MiB have such data. Unlike `head`, this needs neither a digest nor checksums. */
   untrackedHead: ['no', 'yes', 'unknown'],
 } as const;
 

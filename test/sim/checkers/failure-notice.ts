@@ -23,7 +23,7 @@ export const failureNoticeChecker: Checker = {
     if (daemon.mirror.updateQueue.blocksWrites || daemon.mirror.resync.isRetryScheduled) return;
     for (const leg of daemon.mirror.legs) {
       if (leg.state !== 'failed' || leg.device === null) continue;
-      if (leg.isRemoving || leg.metadata.needsFullResync) continue;
+      if (leg.isRemoving || leg.metadata.needsWipe) continue;
       // A remote leg cannot receive the notice during an outage of its server.
       if (sim.remoteSites[getDiskIndex(leg.name)]?.mayMissNotice === true) continue;
       const metadata = native.readMetadata(getDiskIndex(leg.name));

@@ -230,7 +230,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a replaced disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'data' }, 'refuse not-the-leg'],
   ['a new disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'zeros' }, 'refuse blank'],
   ['a replaced disk, for an operator', reAdd('operator'), BLANK, 'full-resync'],
-  ['a leg without superblock and key', reAdd('automatic'), { ...BLANK, key: 'unkeyed', sample: 'data' }, 'refuse not-the-leg'],
+  ['a leg without superblock and key', reAdd('automatic'), { ...BLANK, key: 'unknown', sample: 'data' }, 'refuse not-the-leg'],
 ];
 
 it.each(EXAMPLES)('decides on %s', (_, purpose, facts, expected) => {

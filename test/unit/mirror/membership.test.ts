@@ -163,7 +163,7 @@ it.each([false, true])(
     expect(ejectDeletedLeg(mirror, first)).toBe(true);
     expect(first.reportedState).toBe('failed');
     expect(first.outOfSync.count).toBe(16);
-    expect(first.metadata.needsFullResync).toBe(true);
+    expect(first.metadata.needsWipe).toBe(true);
     for (let i = 0; i < 2; i += 1) expect(ejectDeletedLeg(mirror, last)).toBe(false);
     expect(last.reportedState).toBe('in-sync');
     expect(last.outOfSync.count).toBe(0);
