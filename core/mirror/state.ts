@@ -405,10 +405,19 @@ interface ChecksumOps {
   ): number;
   /** Starts reading the checksums of the range from the leg, unless they are in memory. */
   prefetch(leg: Leg, sector: number, sectors: number): void;
-  /** Returns true if that read is still in flight, and then notifies the waiter when it ends. */
+  /** Returns true if that read is in flight and not overdue, and notifies the waiter of a change. */
   waitForPrefetch(leg: Leg, sector: number, sectors: number, waiter: ChecksumWaiter): boolean;
-  /** Like `countCorruptBlocks`, but needs no `load` if the prefetched checksums confirm the data. */
-  verifyRead(vecs: readonly BioVec[], byteOffset: number, sector: number, sectors: number): number;
+  /**
+   * Like `countCorruptBlocks`, but returns 0 as soon as any leg's checksums confirm the data. After
+   * CHECKSUMS_NOT_LOADED, the waiter is notified from the event loop and has to call this again.
+   */
+  verifyRead(
+    vecs: readonly BioVec[],
+    byteOffset: number,
+    sector: number,
+    sectors: number,
+    waiter: ChecksumWaiter,
+  ): number;
   /**
    * Returns how many sectors at the start of the range may read as zeros without contradicting a
    * checksum, or CHECKSUMS_NOT_LOADED if `load` has to be called first.

@@ -5,9 +5,13 @@
  * KiB, each of which holds the checksums of 1024 blocks. "The table" is the `ChecksumTable`, which
  * holds newer checksums that are not on the legs yet and takes precedence. The parameters `first`
  * and `last` are block numbers, both inclusive.
+ *
+ * A unit is loaded once every leg has answered, and only then can data be called corrupt or
+ * unverifiable. One matching copy proves that data is correct, though, so `confirms` also uses the
+ * copies that have arrived so far. A client read then completes, and the load continues without it.
  */
 
-import { assert, getItem } from '../../base/assert.ts';
+import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { REQ_OP } from '../../block/op.ts';
 import type { ChecksumContext } from '../state.ts';
@@ -28,6 +32,13 @@ type UnitVersions = readonly Int32Array[];
 
 const NO_VERSIONS: UnitVersions = [];
 
+/** The reads of one unit from all legs. */
+interface UnitLoad {
+  /** The distinct versions that have arrived so far. */
+  readonly versions: Int32Array[];
+  readonly waiters: (() => void)[];
+}
+
 /**
  * Combines the table with the checksums on the legs. The caller must hold a range lock on the data,
  * so that neither the data nor its checksums change, and must load the range before looking up its
@@ -39,9 +50,8 @@ export class ChecksumCache {
   private readonly table: ChecksumTable;
   /** The cached units, in the order of loading. The oldest is evicted first. */
   private readonly units = new Map<number, UnitVersions>();
-  private readonly loadWaiters = new Map<number, (() => void)[]>();
-  /** The units that have changed on the legs since the read that is in flight for them began. */
-  private readonly outdatedLoads = new Set<number>();
+  /** The loads in flight, by unit. A load that was removed is outdated, and has no more effect. */
+  private readonly loads = new Map<number, UnitLoad>();
   private readonly idleIos: ChecksumIo[] = [];
   private readonly coverage: ChecksumCoverage;
 
@@ -103,25 +113,35 @@ export class ChecksumCache {
 
   /**
    * Returns true if `expected` is the block's checksum in the table or, if the table has no entry,
-   * on at least one leg.
+   * on at least one leg that has answered.
    */
   matches(block: number, expected: number): boolean {
     const checksum = this.table.get(block);
     if (checksum !== null) return checksum === expected;
-    for (const checksums of this.units.get(blockToUnit(block)) ?? NO_VERSIONS) {
+    for (const checksums of this.getVersions(block)) {
       if (checksums[block % CHECKSUMS_PER_UNIT] === expected) return true;
     }
     return false;
   }
 
+  private getVersions(block: number): UnitVersions {
+    const unit = blockToUnit(block);
+    return this.units.get(unit) ?? this.loads.get(unit)?.versions ?? NO_VERSIONS;
+  }
+
   /**
-   * Returns true if data with this checksum is acceptable according to the table or the prefetched
-   * copy. The block need not be loaded. A missing checksum is no evidence, because a disk may have
+   * Returns true if data with this checksum is acceptable according to the table or the copies in
+   * memory. Until the block is loaded, a missing checksum is no evidence, because a disk may have
    * lost it along with the data, unless the block's region was never written.
    */
   confirms(block: number, checksum: number): boolean {
-    const expected = this.table.get(block) ?? this.prefetcher.get(block);
-    if (expected === checksum) return true;
+    if (this.isLoaded(block, block))
+      return !this.isVerifiable(block) || this.matches(block, checksum);
+    const expected =
+      this.table.get(block) ??
+      this.prefetcher.get(block) ??
+      this.getVersions(block)[0]?.[block % CHECKSUMS_PER_UNIT];
+    if (expected === checksum || this.matches(block, checksum)) return true;
     if (this.isBad(block)) return false;
     if (this.isSuspect(block)) return true;
     const region = this.mirror.sectorToRegion(block * CHECKSUM_BLOCK_SECTORS);
@@ -157,7 +177,7 @@ export class ChecksumCache {
   private load(first: number, last: number, done: () => void): void {
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
       if (this.units.has(unit)) continue;
-      this.loadUnit(unit, () => this.load(first, last, done));
+      this.waitForCopy(unit, () => this.load(first, last, done));
       return;
     }
     done();
@@ -167,42 +187,48 @@ export class ChecksumCache {
   evict(unit: number): void {
     this.units.delete(unit);
     this.prefetcher.evict(unit);
-    if (this.loadWaiters.has(unit)) this.outdatedLoads.add(unit);
+    this.dropLoad(unit);
   }
 
   /** Drops all units. Called when the mirror starts or stops using the checksums on some leg. */
   evictAll(): void {
     this.units.clear();
     this.prefetcher.evictAll();
-    for (const unit of this.loadWaiters.keys()) this.outdatedLoads.add(unit);
+    for (const unit of this.loads.keys()) this.dropLoad(unit);
   }
 
-  private loadUnit(unit: number, done: () => void): void {
-    const loadWaiters = this.loadWaiters.get(unit);
-    if (loadWaiters !== undefined) {
-      loadWaiters.push(done);
-      return;
-    }
-    this.loadWaiters.set(unit, [done]);
-    this.readUnit(unit);
+  /** Discards a load whose result may be outdated. Its waiters start another if they need one. */
+  private dropLoad(unit: number): void {
+    const load = this.loads.get(unit);
+    if (load === undefined) return;
+    this.loads.delete(unit);
+    this.mirror.loop.defer({ complete: () => notifyWaiters(load) });
+  }
+
+  /**
+   * Starts or joins the load of a unit. Calls `done` once, from the event loop, when the next leg
+   * has answered or the load was dropped. The unit need not be loaded by then.
+   */
+  waitForCopy(unit: number, done: () => void): void {
+    (this.loads.get(unit) ?? this.readUnit(unit)).waiters.push(done);
   }
 
   /**
    * Reads a unit from all legs with valid checksums and caches the distinct versions. A leg whose
    * read fails is ignored. If no leg supplies the unit, an empty unit is cached, whose checksums
-   * are unknown. The reads are repeated if the unit was written to the legs in the meantime,
-   * because the result may be outdated.
+   * are unknown.
    */
-  private readUnit(unit: number): void {
+  private readUnit(unit: number): UnitLoad {
     const legs = this.mirror.legs.filter(({ hasChecksums }) => hasChecksums);
-    this.outdatedLoads.delete(unit);
     const versions: Int32Array[] = [];
+    const load: UnitLoad = { versions, waiters: [] };
+    this.loads.set(unit, load);
     let remaining = legs.length;
     const onLegRead = (): void => {
+      if (this.loads.get(unit) !== load) return;
       remaining -= 1;
-      if (remaining > 0) return;
-      if (this.outdatedLoads.has(unit)) this.readUnit(unit);
-      else this.insert(unit, versions);
+      if (remaining <= 0) this.insert(unit, versions);
+      notifyWaiters(load);
     };
     for (const leg of legs) {
       const transfer = this.idleIos.pop() ?? new ChecksumIo(this.mirror);
@@ -217,6 +243,7 @@ export class ChecksumCache {
       });
     }
     if (legs.length === 0) this.mirror.loop.defer({ complete: onLegRead });
+    return load;
   }
 
   private insert(unit: number, versions: UnitVersions): void {
@@ -225,11 +252,12 @@ export class ChecksumCache {
       if (oldest !== undefined) this.units.delete(oldest);
     }
     this.units.set(unit, versions);
-    const loadWaiters = this.loadWaiters.get(unit);
-    assert(loadWaiters !== undefined, 'checksums were loaded that nothing waits for');
-    this.loadWaiters.delete(unit);
-    for (const done of loadWaiters) done();
+    this.loads.delete(unit);
   }
+}
+
+function notifyWaiters({ waiters }: UnitLoad): void {
+  for (const done of waiters.splice(0)) done();
 }
 
 export function blockToUnit(block: number): number {

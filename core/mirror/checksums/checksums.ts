@@ -221,7 +221,13 @@ export class Checksums {
     return this.cache.prefetcher.wait(leg, first, last, waiter);
   }
 
-  verifyRead(vecs: readonly BioVec[], byteOffset: number, sector: number, sectors: number): number {
+  verifyRead(
+    vecs: readonly BioVec[],
+    byteOffset: number,
+    sector: number,
+    sectors: number,
+    waiter: ChecksumWaiter,
+  ): number {
     const first = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS);
     const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
     if (this.cache.isLoaded(first, end - 1))
@@ -229,10 +235,18 @@ export class Checksums {
     this.payload.begin(vecs);
     for (let block = first; block < end; block += 1) {
       const blockOffset = byteOffset + sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
-      if (!this.cache.confirms(block, this.payload.computeAt(blockOffset, block)))
-        return CHECKSUMS_NOT_LOADED;
+      if (this.cache.confirms(block, this.payload.computeAt(blockOffset, block))) continue;
+      // If the block is loaded, it is corrupt, and counting such blocks needs the whole range.
+      if (this.cache.isLoaded(block, block)) this.load(sector, sectors, waiter);
+      else this.waitForCopy(block, waiter);
+      return CHECKSUMS_NOT_LOADED;
     }
     return 0;
+  }
+
+  /** Separate from `verifyRead`, where the closure would make every call allocate a context. */
+  private waitForCopy(block: number, waiter: ChecksumWaiter): void {
+    this.cache.waitForCopy(blockToUnit(block), () => waiter.onChecksumsLoaded());
   }
 
   countEmptySectors(sector: number, sectors: number): number {

@@ -2,17 +2,20 @@
  * Fetches the checksums for a client read together with its data.
  *
  * `ChecksumCache` reads a unit from every leg, because any copy of a checksum can be corrupt. A
- * match needs no second opinion, though. A client read therefore costs at most one extra request,
- * which goes to the leg that supplies the data, and uses that cache only if the data does not match.
- * The read thereby never waits for a leg that the read policy avoids.
+ * match needs no second opinion, though. A client read therefore normally costs at most one extra
+ * request, which goes to the leg that supplies the data. The read uses that cache only if the data
+ * is not confirmed, or if the request is overdue because the leg has stalled after returning the data.
+ * An overdue request stays in flight and keeps its buffer.
  *
  * The parameters `first` and `last` are unit numbers (table.ts), both inclusive.
  */
 
 import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
+import type { Timer } from '../../base/ports.ts';
 import { REQ_OP } from '../../block/op.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
+import { HEDGE_DELAY_MS } from '../legs/slow-legs.ts';
 import type { ChecksumContext, ChecksumWaiter } from '../state.ts';
 import { ChecksumIo } from './io.ts';
 import { CHECKSUMS_PER_UNIT, SECTORS_PER_UNIT } from './table.ts';
@@ -25,6 +28,9 @@ interface Fetch {
   readonly waiters: ChecksumWaiter[];
   /** The units that have changed on the legs since the read began. */
   readonly outdated: number[];
+  /** Started by the first waiter, and sets `isOverdue` after the hedge delay. */
+  timer: Timer | null;
+  isOverdue: boolean;
 }
 
 /** Holds one leg's copy of the units that clients have read recently. */
@@ -55,15 +61,26 @@ export class ChecksumPrefetcher {
     if (from <= to && leg.hasChecksums) this.read(leg, from, to);
   }
 
-  /** Returns true if a unit is still on its way from `leg`. The waiter is notified on arrival. */
+  /**
+   * Returns true if a unit is still on its way from `leg` and is not overdue. The waiter is notified
+   * when the unit arrives or becomes overdue.
+   */
   wait(leg: Leg, first: number, last: number, waiter: ChecksumWaiter): boolean {
     for (let unit = first; unit <= last && this.fetches.size > 0; unit += 1) {
       const fetch = this.fetches.get(toKey(unit, leg.slot));
-      if (fetch === undefined || this.units.has(unit)) continue;
+      if (fetch === undefined || fetch.isOverdue || this.units.has(unit)) continue;
       fetch.waiters.push(waiter);
+      fetch.timer ??= this.startTimer(fetch);
       return true;
     }
     return false;
+  }
+
+  private startTimer(fetch: Fetch): Timer {
+    return this.mirror.clock.after(HEDGE_DELAY_MS, () => {
+      fetch.isOverdue = true;
+      this.mirror.loop.defer({ complete: () => notifyWaiters(fetch) });
+    });
   }
 
   /** Drops a unit whose content on the legs has changed. */
@@ -83,7 +100,7 @@ export class ChecksumPrefetcher {
   }
 
   private read(leg: Leg, first: number, last: number): void {
-    const fetch: Fetch = { waiters: [], outdated: [] };
+    const fetch: Fetch = { waiters: [], outdated: [], timer: null, isOverdue: false };
     for (let unit = first; unit <= last; unit += 1)
       if (!this.isRequested(leg, unit)) this.fetches.set(toKey(unit, leg.slot), fetch);
     const io = this.idleIos.pop() ?? new ChecksumIo(this.mirror);
@@ -97,7 +114,8 @@ export class ChecksumPrefetcher {
         this.reserve(unit).set(io.words.subarray(offset, offset + CHECKSUMS_PER_UNIT));
       }
       this.idleIos.push(io);
-      for (const waiter of fetch.waiters) waiter.onChecksumsLoaded();
+      fetch.timer?.cancel();
+      notifyWaiters(fetch);
     });
   }
 
@@ -113,6 +131,10 @@ export class ChecksumPrefetcher {
     this.units.set(unit, words);
     return words;
   }
+}
+
+function notifyWaiters({ waiters }: Fetch): void {
+  for (const waiter of waiters.splice(0)) waiter.onChecksumsLoaded();
 }
 
 function toKey(unit: number, slot: number): number {

@@ -215,12 +215,11 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
       this.unverifiedLeg = leg;
       return;
     }
+    const byteOffset = sectorsToBytes(this.doneSectors);
     const corruptCount =
-      verifier?.verifyRead(bio.vecs, sectorsToBytes(this.doneSectors), sector, this.chunkSectors) ??
-      0;
+      verifier?.verifyRead(bio.vecs, byteOffset, sector, this.chunkSectors, this) ?? 0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) {
       this.unverifiedLeg = leg;
-      verifier!.load(sector, this.chunkSectors, this);
       return;
     }
     const readErrno = corruptCount > 0 ? ERRNO.EILSEQ : errno;
@@ -269,11 +268,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   private verifyPartialBlocks(bio: Bio): void {
     const isNeeded = this.hasPartialBlocks && this.error === ERRNO.OK;
     const verifier = isNeeded ? this.mirror.getReadVerifier(bio) : null;
-    const corruptCount = verifier?.countCorruptBlocks(bio.vecs, 0, bio.sector, bio.sectors) ?? 0;
-    if (corruptCount === CHECKSUMS_NOT_LOADED) {
-      verifier!.load(bio.sector, bio.sectors, this);
-      return;
-    }
+    const corruptCount = verifier?.verifyRead(bio.vecs, 0, bio.sector, bio.sectors, this) ?? 0;
+    if (corruptCount === CHECKSUMS_NOT_LOADED) return;
     if (corruptCount > 0) this.error = ERRNO.EILSEQ;
     if (this.error === ERRNO.EILSEQ && !this.sawIoError)
       this.mirror.getReadVerifier(bio)?.listCorruptBlocksAsBad();

@@ -49,7 +49,7 @@ const MIN_READ_GAP_MS = 0.25;
  */
 const MIN_REPORTED_GAP_MS = 5;
 /** A read is never hedged before it has waited this long. */
-const HEDGE_DELAY_MS = 20;
+export const HEDGE_DELAY_MS = 20;
 /** Reads move to another host only above this latency, which a healthy leg can need for a large read. */
 const LOCAL_READ_MS = 100;
 /**

@@ -13,10 +13,12 @@ import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { IdleTimer } from '../../../core/mirror/bitmap/idle-timer.ts';
 import { ChecksumArbiter } from '../../../core/mirror/checksums/arbiter.ts';
 import { ChecksumBackfill } from '../../../core/mirror/checksums/backfill.ts';
+import { CHECKSUM } from '../../../core/mirror/checksums/block-checksum.ts';
 import { Checksums } from '../../../core/mirror/checksums/checksums.ts';
 import { ChecksumCache } from '../../../core/mirror/checksums/cache.ts';
 import { ChecksumCoverage } from '../../../core/mirror/checksums/coverage.ts';
 import { PartialWrite } from '../../../core/mirror/checksums/partial-write.ts';
+import { ChecksumPrefetcher } from '../../../core/mirror/checksums/prefetch.ts';
 import { ChecksumScanner } from '../../../core/mirror/checksums/scanner.ts';
 import { RegionSettlement } from '../../../core/mirror/checksums/settlement.ts';
 import { Growth } from '../../../core/mirror/grow.ts';
@@ -39,6 +41,7 @@ import { MirrorWrite } from '../../../core/mirror/io/write.ts';
 import { LegErrorHandler } from '../../../core/mirror/legs/errors.ts';
 import { runBadBlocks } from '../scenarios/bad-blocks.ts';
 import { runCorruption } from '../scenarios/corruption.ts';
+import { runStalledChecksums } from '../scenarios/stalled-checksums.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 
@@ -230,10 +233,37 @@ const BAD_BLOCK_MUTANTS: readonly Mutant[] = [
   ),
 ];
 
+const stallMutant = mutantFactory(runStalledChecksums);
+
+/** Bugs in verifying a read while a leg has stalled. */
+const STALL_MUTANTS: readonly Mutant[] = [
+  stallMutant('wait for a prefetch from a stalled leg', 5, () =>
+    patchMethod(ChecksumPrefetcher.prototype, 'startTimer', () => null),
+  ),
+  stallMutant('wait for the checksums of every leg although one copy matches', 1, () =>
+    patchMethod<ChecksumCache, [number]>(
+      ChecksumCache.prototype,
+      'getVersions',
+      (cache, call, [block]) => (cache.isLoaded(block, block) ? call() : []),
+    ),
+  ),
+  stallMutant('keep a checksum load that a write has outdated', 3, () =>
+    patchMethod(ChecksumCache.prototype, 'dropLoad', () => undefined),
+  ),
+  stallMutant('accept data without a checksum before every leg has answered', 4, () =>
+    patchMethod<ChecksumCache, [number]>(
+      ChecksumCache.prototype,
+      'confirms',
+      (cache, call, [block]) => cache.prefetcher.get(block) === CHECKSUM.UNKNOWN || call(),
+    ),
+  ),
+];
+
 export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   ...BAD_BLOCK_MUTANTS,
   ...COVERAGE_MUTANTS,
   ...LIVE_MUTANTS,
+  ...STALL_MUTANTS,
   ...SUSPEND_MUTANTS,
   mutantFactory(runSyncOutage)('do not rewrite checksums that a failed sync dropped', 13, () =>
     patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),

@@ -44,6 +44,7 @@ import { runBadBlocks } from '../scenarios/bad-blocks.ts';
 import { runCorruption } from '../scenarios/corruption.ts';
 import { runScrub } from '../scenarios/scrub.ts';
 import { runSlowResync } from '../scenarios/slow-resync.ts';
+import { runStalledChecksums } from '../scenarios/stalled-checksums.ts';
 import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
@@ -104,6 +105,7 @@ export const SCENARIO_KINDS = {
   cut: swarmKind(1, 200, genTruncationOptions),
   'only-leg': swarmKind(0, 10, genSingleLegOptions),
   'sums-coverage': scriptedKind(2, 20, runChecksumCoverage),
+  'stalled-sums': scriptedKind(0, 250, runStalledChecksums),
   rot: scriptedKind(3, 30, runCorruption),
   'bad-blocks': scriptedKind(0, 100, runBadBlocks),
   scrub: scriptedKind(2, 1000, runScrub),
