@@ -524,11 +524,13 @@ describe('a slow leg', () => {
 
   it('does not delay client reads if its server stalls', async () => {
     const server = await startServer();
-    createSparseFile('a.img', SIZE);
     await start(MANUAL_READD_CONFIG);
     const remoteUri = `nbd+unix:///?socket=${path('far.sock')}&timeout=600`;
-    // Only reads of data are retried on another leg, and not those of checksums.
-    await ok('create data --checksums off --assume-clean --mirror', remoteUri, 'a.img');
+    await ok('create data --size 8M --mirror', remoteUri, 'a.img');
+    await expectIo('data', 'write -P 0 0 1M');
+    // After the restart, the reads have to load their checksums from the legs.
+    await stop();
+    await start(MANUAL_READD_CONFIG);
     // Reads wait for the first superblock update, which needs both legs.
     await expectIo('data', 'flush');
     server.signal('SIGSTOP');
