@@ -15,7 +15,7 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { REQ_OP } from '../../block/op.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
-import { HEDGE_DELAY_MS } from '../legs/slow-legs.ts';
+import { STALL_MS } from '../legs/slow-legs.ts';
 import type { ChecksumContext, ChecksumWaiter } from '../state.ts';
 import { ChecksumIo } from './io.ts';
 import { CHECKSUMS_PER_UNIT, SECTORS_PER_UNIT } from './table.ts';
@@ -28,7 +28,7 @@ interface Fetch {
   readonly waiters: ChecksumWaiter[];
   /** The units that have changed on the legs since the read began. */
   readonly outdated: number[];
-  /** Started by the first waiter, and sets `isOverdue` after the hedge delay. */
+  /** Started by the first waiter, and sets `isOverdue` after STALL_MS. */
   timer: Timer | null;
   isOverdue: boolean;
 }
@@ -76,8 +76,12 @@ export class ChecksumPrefetcher {
     return false;
   }
 
+  /**
+   * The hedge delay would be too short here. A healthy hard disk needs that long to seek to its checksums,
+   * and each overdue request costs another seek on every leg.
+   */
   private startTimer(fetch: Fetch): Timer {
-    return this.mirror.clock.after(HEDGE_DELAY_MS, () => {
+    return this.mirror.clock.after(STALL_MS, () => {
       fetch.isOverdue = true;
       this.mirror.loop.defer({ complete: () => notifyWaiters(fetch) });
     });

@@ -49,7 +49,7 @@ const MIN_READ_GAP_MS = 0.25;
  */
 const MIN_REPORTED_GAP_MS = 5;
 /** A read is never hedged before it has waited this long. */
-export const HEDGE_DELAY_MS = 20;
+const HEDGE_DELAY_MS = 20;
 /** Reads move to another host only above this latency, which a healthy leg can need for a large read. */
 const LOCAL_READ_MS = 100;
 /**
@@ -64,7 +64,7 @@ const PROBE_INTERVAL_MS = 1000;
 const FAST_PROBES_TO_RECOVER = 3;
 
 /** An operation in flight has stalled after this time, plus any allowance for cached writes. */
-const STALL_MS = 1000;
+export const STALL_MS = 1000;
 
 /** Monitors the leg latencies of one mirror. If `isEnabled` is false, the monitor does nothing. */
 export class SlowLegMonitor {

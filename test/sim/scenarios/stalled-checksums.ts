@@ -24,8 +24,8 @@ const LEGS = [0, 1, 2];
 /** The leg that the read policy prefers. */
 const READ_LEG = 0;
 const STALL_US = 60_000_000;
-/** A few times the hedge delay. */
-const MAX_READ_MS = 100;
+/** A leg counts as stalled after one second. */
+const MAX_READ_MS = 1100;
 /** Enough time for the checksums to reach the legs, and much less than a stall. */
 const SETTLE_MS = 10_000;
 
