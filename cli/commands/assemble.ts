@@ -15,6 +15,7 @@ import {
   createEpochOption,
   withExample,
 } from '../client/context.ts';
+import { toShownState } from '../format/text.ts';
 import {
   addLegFlags,
   addOptionFlags,
@@ -101,7 +102,7 @@ export function addAssemble(program: Command): void {
       command.error("error: missing required argument 'LEG', or --scan", { code });
     }
     const report = await assemble(context, legs, options);
-    context.print(report, formatReport(report));
+    context.print(report, formatReport(report, options));
   });
 }
 
@@ -162,7 +163,10 @@ async function assembleAll(
     }
   }
   const notes = inUse.map((name) => `${name} is already in use`);
-  context.print({ assembled, inUse }, [...assembled.flatMap(formatReport), ...notes]);
+  context.print({ assembled, inUse }, [
+    ...assembled.flatMap((report) => formatReport(report, options)),
+    ...notes,
+  ]);
   const [first] = errors;
   if (first !== undefined)
     throw new ControlError(
@@ -172,13 +176,14 @@ async function assembleAll(
     );
 }
 
-function formatReport(report: AssembleReport): string[] {
+function formatReport(report: AssembleReport, { readOnly = false }: AssembleOptions): string[] {
   const size = formatBytes(report.sizeBytes);
   const notInSync = report.legs.filter(({ state }) => state !== 'in-sync');
   return [
     `${report.name}  ${size}  ${report.state}  ${report.uri ?? 'no URI'}`,
     ...notInSync.map(
-      ({ leg, state, reason }) => `${leg} is ${state}${reason === null ? '' : `: ${reason}`}`,
+      ({ leg, state, reason }) =>
+        `${leg} is ${toShownState(state, readOnly)}${reason === null ? '' : `: ${reason}`}`,
     ),
     ...report.leftOut.map((leg) => `${leg} was skipped: it is not a usable leg of this mirror`),
     ...(report.waitsFor.length > 0 ? [formatPeerLossMessage(report)] : []),

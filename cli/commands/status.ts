@@ -41,7 +41,8 @@ export function addStatus(program: Command): void {
 
         A leg is in-sync (has all data), resyncing (is being brought up to date), failed (had an I/O
         error or was failed manually), missing (cannot be opened or identified) or stale (is present but
-        out of date).
+        out of date). A read-only mirror never resyncs, and shows a leg with some regions out of sync as
+        partial, or as resyncing with --json.
 
         With --check, the exit status reports the worst state of all selected devices: 0 healthy, 10
         degraded or suspended, 11 starting or resyncing, 12 failed, 13 in sync but corrupt, mismatched or awaiting a

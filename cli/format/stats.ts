@@ -14,7 +14,7 @@ import type {
   OpCounts,
   StatsReport,
 } from '../../core/control/status.ts';
-import { sortByIndex, formatColumns, type ShownState } from './text.ts';
+import { sortByIndex, formatColumns, toShownState, type ShownState } from './text.ts';
 
 const STATS_HEADER = [
   '',
@@ -94,7 +94,7 @@ export function formatTopBatch(
     rows.push([name, ...formatRateCells(io, seconds), device?.state ?? '']);
     for (const { index, io: legIo } of sortByIndex(legs)) {
       const leg = device?.legs.find((each) => each.index === index);
-      const state = leg === undefined ? '' : formatLegState(leg);
+      const state = leg === undefined ? '' : formatLegState(leg, device?.readOnly === true);
       rows.push([`  leg ${index}`, ...formatRateCells(legIo, seconds), state]);
     }
   }
@@ -105,8 +105,8 @@ export function formatTopBatch(
  * Returns the state to display for a leg. A leg that is in sync but much slower than the others is
  * shown as `slow`, so that the leg stands out.
  */
-export function formatLegState({ state, slow }: LegStatus): ShownState {
-  return state === 'in-sync' && slow ? 'slow' : state;
+export function formatLegState({ state, slow }: LegStatus, isReadOnly: boolean): ShownState {
+  return state === 'in-sync' && slow ? 'slow' : toShownState(state, isReadOnly);
 }
 
 function formatRateCells({ read, write, flush }: IoCounts, seconds: number): string[] {

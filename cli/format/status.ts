@@ -28,6 +28,7 @@ import {
   markState,
   pluralize,
   formatProgressParts,
+  toShownState,
   type Line,
 } from './text.ts';
 import { formatScrubSummary } from './scrub-resync.ts';
@@ -106,14 +107,15 @@ export function formatStatus(
  *                . clean, x out of sync on at least one leg; each character is 32 regions
  */
 function formatTable(device: DeviceStatus, isVerbose: boolean, columns: number): Line[] {
-  const { target, sizeBytes, regions, resync, forward } = device;
+  const { target, sizeBytes, regions, resync, forward, readOnly } = device;
   const legs = sortByIndex(device.legs);
   const fields = [[target ?? UNKNOWN, formatSize(sizeBytes)]];
   if (forward !== undefined)
     fields.push(['server', `${forward.host}, to which this host forwards its clients`]);
   if (device.leg !== undefined) fields.push(['leg', device.leg]);
   const firstLegRow = fields.length;
-  for (const [i, text] of formatColumns(legs.map(({ state, leg }) => [state, leg])).entries())
+  const legRows = legs.map(({ state, leg }) => [toShownState(state, readOnly), leg]);
+  for (const [i, text] of formatColumns(legRows).entries())
     fields.push([`leg ${legs[i]?.index ?? i}`, text]);
   if (resync !== null) fields.push(['resync', formatResync(resync, legs)]);
   if (regions !== null) fields.push(...formatScrub(device));
@@ -155,8 +157,9 @@ function formatTable(device: DeviceStatus, isVerbose: boolean, columns: number):
     }
     const details = formatLegDetails(device, leg, isVerbose);
     const row = `${text}  ${details}`.trimEnd();
-    if (details === '' || row.length <= columns) return [markState(row, valueStart, leg.state)];
-    return [markState(text, valueStart, leg.state), ...wrapWords(details, columns, indent)];
+    const state = toShownState(leg.state, readOnly);
+    if (details === '' || row.length <= columns) return [markState(row, valueStart, state)];
+    return [markState(text, valueStart, state), ...wrapWords(details, columns, indent)];
   });
 }
 

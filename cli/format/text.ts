@@ -13,7 +13,7 @@ export type Line =
   | string
   | { readonly text: string; readonly start: number; readonly end: number; readonly color: Color };
 
-const STATE_COLORS: Readonly<Record<DeviceState | LegState | 'slow', Color>> = {
+const STATE_COLORS: Readonly<Record<DeviceState | LegState | 'slow' | 'partial', Color>> = {
   'in-sync': 'green',
   degraded: 'yellow',
   resyncing: 'yellow',
@@ -22,6 +22,7 @@ const STATE_COLORS: Readonly<Record<DeviceState | LegState | 'slow', Color>> = {
   missing: 'yellow',
   stale: 'yellow',
   slow: 'yellow',
+  partial: 'yellow',
   failed: 'red',
 };
 
@@ -30,6 +31,14 @@ const STATE_COLORS: Readonly<Record<DeviceState | LegState | 'slow', Color>> = {
  * latency.
  */
 export type ShownState = keyof typeof STATE_COLORS;
+
+/**
+ * Returns the word for the state of a leg. The daemon reports an active leg with out-of-sync regions as
+ * `resyncing`, but a read-only mirror never resyncs, so there the leg is shown as `partial`.
+ */
+export function toShownState(state: LegState, isReadOnly: boolean): ShownState {
+  return isReadOnly && state === 'resyncing' ? 'partial' : state;
+}
 
 /** Marks the name of `state`, which begins at index `start` of `text`, for coloring. */
 export function markState(text: string, start: number, state: ShownState): Line {

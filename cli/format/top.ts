@@ -294,7 +294,7 @@ function formatDeviceRows(
       row(
         isInactive || leg.slow ? ' ! ' : '   ',
         formatLegLabel(leg, hasPaths),
-        formatLegState(leg),
+        formatLegState(leg, device.readOnly),
         rest,
       ),
     );

@@ -74,7 +74,7 @@ function Row({ device }: { readonly device: DeviceStatus }) {
           <div key={leg.index} data-leg={leg.leg} data-state={leg.state}>
             <Path path={leg.leg} />{' '}
             {getLegSeverity(leg, severity) !== 'success' && (
-              <LegLabel leg={leg} deviceSeverity={severity} isCompact />
+              <LegLabel leg={leg} device={device} isCompact />
             )}
           </div>
         ))}

@@ -7,7 +7,6 @@ import { getAddLegAction, getLegActions } from './actions.ts';
 import { Actions } from './dialog.tsx';
 import { capitalize, LegLabel, Path, Section } from './parts.tsx';
 import { Table, Tbody, Td, Th, Thead, Tr } from './patternfly.ts';
-import { getDeviceSeverity } from './severity.ts';
 
 /** Renders a row for each leg, with the leg's state, counters and actions. */
 export function Legs({ device }: { readonly device: DeviceStatus }) {
@@ -46,7 +45,7 @@ function Leg({ device, leg }: { readonly device: DeviceStatus; readonly leg: Leg
         </Td>
         <Td dataLabel="State">
           <div>
-            <LegLabel leg={leg} deviceSeverity={getDeviceSeverity(device)} />
+            <LegLabel leg={leg} device={device} />
           </div>
         </Td>
         <Td dataLabel="Out of sync">

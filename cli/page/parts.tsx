@@ -3,7 +3,7 @@ import type { ReactNode } from 'react';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
 import { classifyHealth } from '../../core/control/redundancy.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
-import { pluralize } from '../format/text.ts';
+import { pluralize, toShownState } from '../format/text.ts';
 import {
   Card,
   CardHeader,
@@ -58,18 +58,17 @@ export function HealthLabel({ device }: { readonly device: DeviceStatus }) {
 
 interface LegLabelProps {
   readonly leg: LegStatus;
-  readonly deviceSeverity: Severity;
+  readonly device: DeviceStatus;
   readonly isCompact?: boolean;
 }
 
 /** Renders the state of a leg as a colored label. */
-export function LegLabel({ leg, deviceSeverity, isCompact = false }: LegLabelProps) {
-  let text: string = leg.state;
+export function LegLabel({ leg, device, isCompact = false }: LegLabelProps) {
+  let text: string = toShownState(leg.state, device.readOnly);
   if (text === 'in-sync')
     text = leg.recovery !== null ? 'unreachable' : leg.slow ? 'slow' : 'in sync';
-  return (
-    <StateLabel text={text} severity={getLegSeverity(leg, deviceSeverity)} isCompact={isCompact} />
-  );
+  const severity = getLegSeverity(leg, getDeviceSeverity(device));
+  return <StateLabel text={text} severity={severity} isCompact={isCompact} />;
 }
 
 interface StateLabelProps {

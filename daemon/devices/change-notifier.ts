@@ -93,7 +93,8 @@ export interface WaitCondition {
  *   replaced or removed.
  * @throws ControlError with code `timeout`; with code `unreachable` if `signal` is aborted; any
  *   error of `find`; with code `io` if the device could not start or its I/O thread died. With
- *   `isStarted`, that is an error only if another host has taken over the device.
+ *   `isStarted`, that is an error only if another host has taken over the device. The code is
+ *   `unsupported` if a read-only mirror would have to resync.
  */
 export async function waitForDevice(
   name: string,
@@ -105,7 +106,7 @@ export async function waitForDevice(
   let timeoutMessage = '';
   const check = async (): Promise<WaitReport | null> => {
     const entry = find();
-    const { state, eventNr: currentEventNr } = await entry.status(null, 0);
+    const { state, eventNr: currentEventNr, readOnly, legs } = await entry.status(null, 0);
     const isFailed = entry instanceof FailedDevice;
     const isSatisfied = eventNr === undefined ? state === 'in-sync' : currentEventNr > eventNr;
     if (isStarted ? !isFailed && state !== 'starting' : isSatisfied)
@@ -113,6 +114,14 @@ export async function waitForDevice(
     // The daemon retries a failed device when its legs appear, so a wait for the start continues.
     if (isFailed && (!isStarted || entry.isTakenOver)) {
       throw new ControlError('io', `device ${name} has failed: ${entry.reason}`);
+    }
+    const waitsForSync = !isStarted && eventNr === undefined;
+    const needsResync = state === 'degraded' && legs.some((leg) => leg.state !== 'in-sync');
+    if (waitsForSync && needsResync && readOnly) {
+      throw new ControlError(
+        'unsupported',
+        `device ${name} is degraded, and a read-only mirror cannot resync. To resync it, remove the device and start it without the read-only option`,
+      );
     }
     const detail = isFailed ? `: ${entry.reason}` : `, event number ${currentEventNr}`;
     timeoutMessage = `timed out: device ${name} is ${state}${detail}`;

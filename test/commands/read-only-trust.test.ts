@@ -5,6 +5,7 @@ import {
   create,
   dmio,
   expectPattern,
+  expectRefused,
   kill,
   legStates,
   MIB,
@@ -111,6 +112,18 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       await expectPattern(9, 15, 1);
       await expectUnhealthy();
       await expectPattern(7, 0, 8);
+    });
+
+    it('neither shows nor waits for a resync after a crash', async () => {
+      await ok('assemble a.img b.img');
+      await write(9, 15, 1);
+      await kill();
+      rmSync(path('state'), { recursive: true });
+      await start();
+      expect(await startReadOnly()).not.toContain('resyncing');
+      expect(await ok('status data')).toMatch(/leg 1 +partial/);
+      expect((await status()).legs[1]?.state).toBe('resyncing');
+      await expectRefused(1, 'cannot resync', 'wait data --in-sync --timeout 5');
     });
 
     it('uses both legs if the head of each is damaged', async () => {
