@@ -135,6 +135,26 @@ describe('a replication', () => {
     );
   });
 
+  it.each(['first', 'later'])(
+    'leaves the replica usable if it fails after a %s run has skipped a range',
+    async (run) => {
+      const args = 'copy --mirror c.img d.img';
+      await ok('snapshot create data@mon');
+      if (run === 'later') await replicate(args);
+      await write(3, 0, 1);
+      await writeAndCorrupt();
+      await ok('snapshot create data@tue');
+      await replicate(`${args} --accept-data-loss`);
+      const salvaged = await hashExport('copy');
+      await write(4, 0, 1);
+      await ok('snapshot create data@wed');
+      await expectRefused(1, /use --accept-data-loss$/m, 'replicate', uri('data'), 'copy');
+      expect(await hashExport('copy')).toBe(salvaged);
+      await replicate('copy --accept-data-loss');
+      await expectIo('copy', 'read -P 4 0 1M');
+    },
+  );
+
   it('completes a first run that has skipped a range', async () => {
     await writeAndCorrupt();
     await ok('snapshot create data@mon');

@@ -11,7 +11,8 @@
  *
  * If `acceptDataLoss` has skipped unreadable ranges, the result is not the source's snapshot, and gets an ID
  * and a label of its own. It is therefore never a base, so the next run reads those ranges again,
- * and its retention never removes a complete snapshot.
+ * and its retention never removes a complete snapshot. The ranges are probably still unreadable then, so
+ * that run reads all it needs before it writes. Otherwise its failure would leave the device closed.
  */
 
 import { randomUUID } from 'node:crypto';
@@ -77,6 +78,8 @@ type Outcome = Omit<Report, 'newerBytes' | 'sourceWriters'>;
 interface Start extends SavedProgress {
   /** `foreign` content is not known to the source, and `replicated` content has come from there. */
   readonly content: 'worthless' | 'replicated' | 'foreign';
+  /** True if the device holds the result of a run that has skipped unreadable ranges. */
+  readonly isIncomplete?: boolean;
 }
 
 /**
@@ -225,9 +228,14 @@ async function copy(
   toSaved = (state: TargetState): SavedProgress => ({ ...state, baseId: start.baseId }),
 ): Promise<TransferResult> {
   const hadSnapshots = receiver.device.checkpoints.some(({ kind }) => kind === 'snapshot');
+  const mustReadFirst = start.isIncomplete === true && !options.acceptDataLoss;
   const label = start.content === 'replicated' ? REPLICA_LABEL : DISCARDED_LABELS.REPLICATE;
   const source = await receiver.begin(snapshot, start.content === 'worthless' ? null : label);
   const target = await receiver.openTarget(start, toSaved);
+  if (mustReadFirst) {
+    const dryRun = { ...toDryRun(source, target, () => undefined), state: target.state };
+    await transfer(source, dryRun, options);
+  }
   const skipping = { ...options, skipsUnreadable: options.acceptDataLoss };
   const neededBytes = await measureOverwritten(source, target, receiver, skipping);
   await makeSpace(receiver, neededBytes, options.force && !hadSnapshots);
@@ -360,7 +368,7 @@ async function chooseStart(
   const isIncomplete = holdsIncompleteCopy(source, receiver);
   if (base === undefined) {
     const start = { ...UNKNOWN_STATE, baseId: null };
-    if (isIncomplete) return { ...start, content: 'replicated' };
+    if (isIncomplete) return { ...start, content: 'replicated', isIncomplete };
     if (isNew || (await receiver.isBlank())) return { ...start, content: 'worthless' };
     const reason =
       `${name} is not empty and has no earlier snapshot or bookmark in common with the source, ` +
@@ -369,7 +377,7 @@ async function chooseStart(
   }
   const reason = explainDivergence(source, receiver, base);
   const content = check(isIncomplete || device.currentIds.includes(base.id), reason);
-  return { ...holdingState(base.id, base.sizeBytes), baseId: base.id, content };
+  return { ...holdingState(base.id, base.sizeBytes), baseId: base.id, content, isIncomplete };
 }
 
 function explainDivergence(
