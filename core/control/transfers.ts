@@ -14,7 +14,7 @@ import { buildOptions, listGivenOptions, pickSafetyOptions, type GivenOptions } 
 export const BACKUP_LABEL = 'dmio-backup';
 /** The label of the snapshots that `dmio replicate` has received, to which retention applies. */
 export const REPLICA_LABEL = 'replica';
-/** The label of a received snapshot in which `--accept-data-loss` has skipped unreadable ranges. */
+/** The label of a replicated snapshot or a restore's bookmark if `--accept-data-loss` has skipped ranges. */
 export const INCOMPLETE_LABEL = 'incomplete';
 /** The labels of the snapshots that preserve what a restore or a forced replication has discarded. */
 export const DISCARDED_LABELS = {

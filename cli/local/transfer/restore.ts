@@ -17,6 +17,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { formatRanges, RANGES_IN_ERROR, type ByteRange } from '../../../core/control/snapshots.ts';
 import {
   DISCARDED_LABELS,
+  INCOMPLETE_LABEL,
   type RestoreReport,
   type TransferProgressReport,
 } from '../../../core/control/transfers.ts';
@@ -127,11 +128,13 @@ async function receiveImage(
     transfer(source, target, { ...reading, compare: isNew, listTargetChanges, onProgress }),
   );
   const unreadable = toUnreadable(unite(checked.unreadable.ranges, copied.unreadable.ranges));
+  const isIncomplete = unreadable.totalBytes > 0;
   // A bookmark is enough to keep the next backup incremental, and does not slow down writes.
-  const { label, id, name, timeMs } = image.checkpoint;
+  const { id, name, timeMs } = image.checkpoint;
+  const label = isIncomplete ? INCOMPLETE_LABEL : image.checkpoint.label;
   // An image must not be able to replace a snapshot by claiming its ID. An incomplete result must
   // not have that ID either, because later transfers would take the skipped ranges for correct.
-  const needsNewId = receiver.find(id)?.kind === 'snapshot' || unreadable.totalBytes > 0;
+  const needsNewId = receiver.find(id)?.kind === 'snapshot' || isIncomplete;
   const freeId = needsNewId ? randomUUID() : id;
   await receiver.commit({ ...image.checkpoint, id: freeId }, label, 'bookmark');
   return {

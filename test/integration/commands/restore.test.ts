@@ -196,6 +196,7 @@ it('restores the rest of a damaged image with --accept-data-loss, without claimi
   await expectIo('data', 'read -P 1 0 3M', 'read -P 2 3M 4k', 'read -P 1 3076k 1020k');
   const { id } = (JSON.parse(readFileSync(`${image}.json`, 'utf8')) as Manifest).checkpoint;
   expect((await listCheckpoints('data')).at(-1)?.id).not.toBe(id);
+  expect((await listCheckpoints('data')).at(-1)?.label).toBe('incomplete');
 });
 
 // Seed 21209 of the model test found that --force skipped the range, and opened the device with a mixture
