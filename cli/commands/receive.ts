@@ -81,7 +81,7 @@ export function addRestore(program: Command): void {
     )
     .option(
       '--accept-data-loss',
-      'skip and list the ranges of the image that are corrupt, unreadable or were never backed up, where the device keeps its content',
+      'skip and list the ranges of the image that are corrupt, unreadable, cut off or were never backed up, where the device keeps its content',
     )
     .option('--bandwidth-limit <SIZE>', 'read at most SIZE per second', parseBandwidthOption);
   withExample(
@@ -166,7 +166,7 @@ async function runRestore(
   const startMs = Date.now();
   const { BackupImage } = await import('../local/transfer/image.ts');
   const { checkImage, restore } = await import('../local/transfer/restore.ts');
-  const image = await BackupImage.open(path);
+  const image = await BackupImage.open(path, { acceptsWrongSize: options.acceptDataLoss });
   const daemon = context.connect();
   try {
     const created = await mustCreateDevice(context, name, options);

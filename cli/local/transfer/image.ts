@@ -174,7 +174,11 @@ export class ImageFiles {
   /** Returns the size of the image, or null if the size of the checksum file does not match it. */
   async getSize(): Promise<number | null> {
     const { size } = await this.data.stat();
-    return (await this.checksums.stat()).size === getChecksumFileBytes(size) ? size : null;
+    return (await this.hasChecksumsFor(size)) ? size : null;
+  }
+
+  async hasChecksumsFor(sizeBytes: number): Promise<boolean> {
+    return (await this.checksums.stat()).size === getChecksumFileBytes(sizeBytes);
   }
 
   async resize(sizeBytes: number): Promise<void> {
@@ -205,10 +209,13 @@ export class ImageFiles {
     return intersect(unite(allocated, checksummed), ranges);
   }
 
-  /** Reads whole blocks, and returns the ranges that do not match their checksums. */
+  /**
+   * Reads whole blocks, and returns the ranges that do not match their checksums. The lost end of a
+   * truncated image reads as zeros, so only the blocks that had data there count as damaged.
+   */
   async read(buffer: Uint8Array, offsetBytes: number): Promise<ByteRange[]> {
     const stored = Buffer.alloc(getChecksumFileBytes(buffer.length));
-    await readFully(this.data, buffer, offsetBytes);
+    buffer.fill(0, await readAvailable(this.data, buffer, offsetBytes));
     await readFully(this.checksums, stored, offsetBytes / CHECKSUM_RATIO);
     const actual = computeChecksums(buffer, offsetBytes);
     if (actual.equals(stored)) return [];
@@ -274,6 +281,11 @@ export class ImageFiles {
   }
 }
 
+interface OpenOptions {
+  /** Also opens an image that has been truncated or extended. Its checksums show what is intact. */
+  readonly acceptsWrongSize?: boolean | undefined;
+}
+
 /** A finished backup, open for reading. The caller must close it. */
 export class BackupImage implements TransferSource {
   readonly path: string;
@@ -289,18 +301,24 @@ export class BackupImage implements TransferSource {
    * Opens an image, or the one that a symbolic link of root or this user points to.
    * @throws ControlError as `openIn`, or with code `bad-argument` if the path is a directory
    */
-  static async open(pathOrLink: string): Promise<BackupImage> {
+  static async open(pathOrLink: string, options: OpenOptions = {}): Promise<BackupImage> {
     try {
       const path = await resolveLinks(pathOrLink);
       const directory = await DirectoryHandle.open(dirname(path));
-      return await BackupImage.openIn(directory, basename(path)).finally(() => directory.close());
+      return await BackupImage.openIn(directory, basename(path), options).finally(() =>
+        directory.close(),
+      );
     } catch (error) {
       throw toOpenError(pathOrLink, '', error);
     }
   }
 
   /** @throws ControlError with code `bad-image` if the three files do not belong together, or `io` */
-  static async openIn(directory: DirectoryHandle, name: string): Promise<BackupImage> {
+  static async openIn(
+    directory: DirectoryHandle,
+    name: string,
+    { acceptsWrongSize = false }: OpenOptions = {},
+  ): Promise<BackupImage> {
     const path = directory.getPath(name);
     const stats = await directory.stat(name);
     if (stats === null) throw toOpenError(path, '', systemError(ERRNO.ENOENT));
@@ -316,9 +334,14 @@ export class BackupImage implements TransferSource {
     );
     try {
       const { sizeBytes, checksumsDigest } = manifest;
-      if (stats.size !== sizeBytes)
-        throw badImageError(path, `its size is ${stats.size} bytes instead of ${sizeBytes}`);
-      if ((await files.getSize()) !== sizeBytes)
+      if (stats.size !== sizeBytes && !acceptsWrongSize) {
+        const remedy = 'Its intact part can be restored with --accept-data-loss';
+        throw badImageError(
+          path,
+          `its size is ${stats.size} bytes instead of ${sizeBytes}. ${remedy}`,
+        );
+      }
+      if (!(await files.hasChecksumsFor(sizeBytes)))
         throw unverifiableError(path, `${path}${CHECKSUMS_SUFFIX} has the wrong size`);
       if ((await files.digestChecksums().catch(() => '')) !== checksumsDigest)
         throw unverifiableError(path, `${path}${CHECKSUMS_SUFFIX} is corrupt or unreadable`);
@@ -456,11 +479,22 @@ function systemError(errno: number): Error {
 }
 
 async function readFully(file: FileHandle, buffer: Uint8Array, offsetBytes: number): Promise<void> {
+  if ((await readAvailable(file, buffer, offsetBytes)) < buffer.length)
+    throw new Error('unexpected end of file');
+}
+
+/** Reads until the buffer is full or the file ends, and returns the number of bytes read. */
+async function readAvailable(
+  file: FileHandle,
+  buffer: Uint8Array,
+  offsetBytes: number,
+): Promise<number> {
   for (let at = 0; at < buffer.length;) {
     const { bytesRead } = await file.read(buffer, at, buffer.length - at, offsetBytes + at);
-    if (bytesRead === 0) throw new Error('unexpected end of file');
+    if (bytesRead === 0) return at;
     at += bytesRead;
   }
+  return buffer.length;
 }
 
 async function writeFully(file: FileHandle, data: Uint8Array, offsetBytes: number): Promise<void> {

@@ -199,6 +199,18 @@ it('restores the rest of a damaged image with --accept-data-loss, without claimi
   expect((await listCheckpoints('data')).at(-1)?.label).toBe('incomplete');
 });
 
+it('restores the intact part of a truncated image only with --accept-data-loss', async () => {
+  await write(2, 2, 3);
+  truncateSync(image, 3 * MIB + 5000);
+  await expectRefused(13, /its size is.*--accept-data-loss/, 'restore', image, 'data', '--force');
+  for (const target of ['data', 'new --mirror c.img d.img']) {
+    const { code, stdout } = await dmio(`restore ${image} ${target} --accept-data-loss`);
+    expect([code, stdout]).toEqual([13, expect.stringContaining('bytes 3149824-4194303')]);
+  }
+  await expectIo('data', 'read -P 1 0 3076k', 'read -P 2 3076k 1020k', 'read -P 0 4M 12M');
+  await expectIo('new', 'read -P 1 0 3076k', 'read -P 0 3076k 1020k');
+});
+
 // Seed 21209 of the model test found that --force skipped the range, and opened the device with a mixture
 // of old and new content.
 describe('with --force, a single read error in an intact image', () => {
