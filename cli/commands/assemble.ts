@@ -29,6 +29,8 @@ interface AssembleOptions extends LegFlags {
   scan?: boolean;
   /** Skips legs that are damaged or belong to another mirror, instead of failing. */
   force?: boolean;
+  /** False with `--no-memory-limit`. */
+  memoryLimit: boolean;
   /** False with `--no-restart`: the daemon does not start the mirror again after a restart. */
   restart: boolean;
   epoch?: number;
@@ -74,8 +76,9 @@ export function addAssemble(program: Command): void {
     )
     .option(
       '--force',
-      'skip legs that are damaged or do not belong to the mirror, instead of failing, and accept metadata that needs more than 256 MiB of memory',
+      'skip legs that are damaged or do not belong to the mirror, instead of failing',
     )
+    .option('--no-memory-limit', 'accept metadata that needs more than 256 MiB of memory')
     .option(
       '--no-restart',
       'do not start the mirror again when the daemon restarts; for mirrors that a cluster manager controls',
@@ -115,6 +118,7 @@ function assemble(
     legs,
     name: options.name,
     force: options.force,
+    limitsMemory: options.memoryLimit,
     restart: options.restart,
     epoch: options.epoch,
     ...toLegArgs(options),

@@ -31,7 +31,7 @@ export function addLayoutFlags(command: Command): void {
       reflow(`
         amount of data covered by one bit of the write-intent bitmap; a power of two from 1KiB to 1TiB
         (default: 512KiB; larger for devices above 512GiB);
-        with a very small region size on a large mirror, dmio assemble requires --force
+        with a very small region size on a large mirror, dmio assemble requires --no-memory-limit
       `),
       parseSizeOption,
     )

@@ -202,6 +202,8 @@ const COMMANDS = {
       name: z.string().optional(),
       /** Skips legs that are damaged or do not belong to the mirror, instead of failing. */
       force: z.boolean().optional(),
+      /** If false, accepts metadata however much memory it needs. */
+      limitsMemory: z.boolean().optional(),
       /** If false, the daemon does not start this mirror again when the daemon restarts. */
       restart: z.boolean().optional(),
       ...deviceArgs,

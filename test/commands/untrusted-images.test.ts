@@ -24,8 +24,16 @@ function makeWideSuperblock(regions: number): ReturnType<typeof makeSuperblock> 
 it('refuses to assemble an image that demands too much memory, and examines it within bounds', async () => {
   writeCraftedImage('a.img', makeWideSuperblock(2 ** 25));
   await start();
-  await expectRefused(1, /needs about 3\.5\d* GiB of memory.*--force/, 'assemble a.img');
+  await expectRefused(1, /needs about 3\.5\d* GiB of memory.*--no-memory-limit/, 'assemble a.img');
   expect((await examine('a.img')).map).toMatchObject({ dirty: 2 ** 25, lacks: [] });
+});
+
+it('lifts the memory limit and skips unusable legs with separate options', async () => {
+  writeCraftedImage('a.img', makeWideSuperblock(5 * 2 ** 19));
+  writeFileSync('blank.img', Buffer.alloc(2 ** 20));
+  await start();
+  await expectRefused(1, '--no-memory-limit', 'assemble a.img blank.img --force');
+  await expectRefused(5, /blank\.img.*--force/, 'assemble a.img blank.img --no-memory-limit');
 });
 
 it('replaces C0, DEL, C1 and bidirectional controls in the names of an image', async () => {

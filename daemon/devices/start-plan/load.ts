@@ -177,7 +177,10 @@ async function planFromRecord(
 export async function planNamedLegs(
   paths: readonly string[],
   legs: OpenLegs,
-  { force }: { readonly force: boolean },
+  {
+    force,
+    limitsMemory = true,
+  }: { readonly force: boolean; readonly limitsMemory?: boolean | undefined },
   record: DeviceRecord | null,
 ): Promise<ProposedPlan> {
   const blocks = legs.getBlockDevices(paths);
@@ -186,7 +189,7 @@ export async function planNamedLegs(
     throw new ControlError('no-leg', `no usable leg was found: ${reasons}`);
   }
   const { mirrorUuid = null, mirror = null } = record ?? {};
-  const known = { mirrorUuid, record: mirror, limitsMemory: !force, searchesFormerEnds: true };
+  const known = { mirrorUuid, record: mirror, limitsMemory, searchesFormerEnds: true };
   const plan = await planNativeMirror(blocks, known).catch(async (error: unknown) => {
     if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;
     const message = error.message + (await describeRemovedLegs(blocks));

@@ -217,7 +217,7 @@ function checkMetadataMemory(inputs: readonly NativeLegInput[]): void {
       'bad-leg',
       `cannot use leg ${name}: its mirror of ${countRegions(superblock)} regions and ${superblock.legs.length} legs ` +
         `needs about ${formatBytes(bytes)} of memory (limit ${formatBytes(MAX_METADATA_MEMORY_BYTES)}). ` +
-        'If you trust this leg, use dmio assemble with --force',
+        'If you trust this leg, use dmio assemble with --no-memory-limit',
     );
   }
 }

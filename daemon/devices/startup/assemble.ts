@@ -65,6 +65,8 @@ export interface AssembleOptions extends AssembleOverrides {
    * Exclude legs that are damaged or do not belong to the mirror, instead of refusing to assemble.
    */
   readonly force: boolean;
+  /** False to accept metadata however much memory it needs. */
+  readonly limitsMemory?: boolean | undefined;
   /** False if the daemon must not start the device again when the daemon itself restarts. */
   readonly restart?: false | undefined;
   /** The writer epoch with which to claim the legs. See `OpenLegsOptions.epoch`. */
