@@ -67,13 +67,33 @@ export async function checkNoGrownLegs({
     ({ recordedSectors, sectors }) => recordedSectors !== 0 && sectors > recordedSectors,
   );
   if (grown === undefined) return;
-  const oldBytes = sectorsToBytes(grown.recordedSectors);
   throw new ControlError(
     'would-lose-data',
-    `cannot remove device ${name}: leg ${grown.path} has grown from ${oldBytes} bytes, so its ` +
-      `metadata is no longer at the end of the leg, and dmio assemble may not find it. To remove the device anyway, ` +
+    `cannot remove device ${name}: ${describeGrowth(grown.path, grown.recordedSectors)}. To remove the device anyway, ` +
       'use --force. To move the metadata, repeat the command that was growing the device or its snapshot store, ' +
       `or enlarge all legs and run: dmio resize ${shellQuote(name)}`,
+  );
+}
+
+/**
+ * Returns the warnings for a forced removal, which preserve the recorded size of each grown leg. A forced
+ * removal must not wait for a leg, so this function performs no I/O, like `listGrownLegs`.
+ */
+export function listGrowthWarnings({
+  currentLegs,
+  recordWriter,
+}: RecordedDevice): readonly string[] {
+  if (currentLegs.isReadOnly) return [];
+  return (recordWriter.current.mirror?.legs ?? []).flatMap(({ path, deviceSectors = 0 }) => {
+    const hasGrown = deviceSectors !== 0 && getKnownSectors(currentLegs, path) > deviceSectors;
+    return hasGrown ? [describeGrowth(path, deviceSectors)] : [];
+  });
+}
+
+function describeGrowth(path: string, recordedSectors: number): string {
+  return (
+    `leg ${path} has grown from ${sectorsToBytes(recordedSectors)} bytes, so its metadata is no longer ` +
+    'at the end of the leg, and dmio assemble may not find it'
   );
 }
 

@@ -20,6 +20,7 @@ import {
   MIB,
   DEVICE_BYTES,
   path,
+  restart,
   start,
   stop,
   ok,
@@ -79,6 +80,14 @@ describe('legs that have grown since their metadata was written', () => {
     await expectPattern(2, 0, 1);
     setLegSizes(2 * DEVICE_BYTES);
     await ok('remove data --force');
+  });
+
+  it('are named with their former size by a forced removal', async () => {
+    await startMirror();
+    const { size } = statSync('b.img');
+    setLegSizes(2 * DEVICE_BYTES);
+    await restart();
+    expect(await ok('remove data --force')).toContain(`b.img has grown from ${size} bytes`);
   });
 
   describe('on a host without the device record', () => {

@@ -12,7 +12,7 @@ import { releaseLegs, createWriter } from '../../legs/writer.ts';
 import type { DeviceRecord } from '../../state/device-record.ts';
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import type { Call } from './handler.ts';
-import { checkNoGrownLegs } from '../../legs/grown-legs.ts';
+import { checkNoGrownLegs, listGrowthWarnings } from '../../legs/grown-legs.ts';
 
 interface Removed {
   /** The final leg states of a mirror. */
@@ -40,6 +40,7 @@ export async function remove(
   const clientWarnings = force ? clients.listRemovalWarnings(name) : [];
   const entry = manager.devices.getOrThrow(name);
   const isFailed = entry instanceof FailedDevice;
+  const growthWarnings = force && !isFailed ? listGrowthWarnings(entry) : [];
   // Forwarding hosts send their clients to the host that has taken over.
   if (isFailed ? entry.isTakenOver : entry.state.kind === 'taken-over')
     forwarding.forgetForwarders(name);
@@ -68,7 +69,7 @@ export async function remove(
     return removed;
   });
   await Promise.all([manager.transfers.remove(name), manager.incidents.remove(name)]);
-  const warnings = [...legWarnings, ...clientWarnings];
+  const warnings = [...legWarnings, ...growthWarnings, ...clientWarnings];
   return {
     name,
     notInSync: listOutOfSyncLegs(lastState),
