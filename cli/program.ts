@@ -51,7 +51,12 @@ import { addTop } from './commands/top.ts';
 import { addVerify } from './commands/verify.ts';
 import { addWait } from './commands/wait.ts';
 import { addZeroSuperblock } from './commands/zero-superblock.ts';
-import { DEFAULT_CONTROL_SOCKET, parseSocketOption, withExample } from './client/context.ts';
+import {
+  CommandContext,
+  DEFAULT_CONTROL_SOCKET,
+  parseSocketOption,
+  withExample,
+} from './client/context.ts';
 import { encodeLine, toReplyError, type ReplyError } from '../core/control/reply.ts';
 
 /** The functions that register the subcommands, grouped and ordered as in `dmio --help`. */
@@ -164,6 +169,7 @@ export async function runCommandLine(args: readonly string[]): Promise<void> {
     process.stderr.write(
       isJson ? encodeLine({ error: toJsonError(error, text) }) : `dmio: ${text}\n`,
     );
+    new CommandContext(program).printControlNote([text]);
   }
 }
 

@@ -10,9 +10,10 @@ import { accessSync, constants, existsSync } from 'node:fs';
 import { dirname, join, resolve } from 'node:path';
 import { Command, InvalidArgumentError, Option } from 'commander';
 import { parseSize, SIZE_FORMAT } from '../../core/base/units.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, escapeControlChars } from '../../core/control/error.ts';
 import { isLegUri, validateLegAddress } from '../../core/control/leg-name.ts';
 import { reflow } from '../../core/control/reflow.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/commands.ts';
 import { call, ControlConnection } from './connection.ts';
 
@@ -26,14 +27,16 @@ export class CommandContext {
   /** Path of the daemon's control socket: `--control`, else `$DMIO_CONTROL`, else the default. */
   readonly control: string;
   readonly isJson: boolean;
+  /** The path from `--control`, while `printControlNote` has yet to mention it. */
+  private socketToMention: string | null;
 
   constructor(command: Command) {
     const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
     // Treat an empty variable as unset, because unit files and CI jobs clear a variable that way.
     const fromEnvironment = process.env['DMIO_CONTROL'] ?? '';
-    this.control = chooseSocket(
-      control ?? (fromEnvironment === '' ? DEFAULT_CONTROL_SOCKET : fromEnvironment),
-    );
+    const implicit = fromEnvironment === '' ? DEFAULT_CONTROL_SOCKET : fromEnvironment;
+    this.control = chooseSocket(control ?? implicit);
+    this.socketToMention = control === undefined || control === implicit ? null : control;
     this.isJson = json === true;
   }
 
@@ -62,6 +65,27 @@ export class CommandContext {
   print(value: unknown, text: readonly string[]): void {
     if (this.isJson) process.stdout.write(`${JSON.stringify(value)}\n`);
     else if (text.length > 0) process.stdout.write(`${text.join('\n')}\n`);
+    this.printControlNote(text);
+  }
+
+  printWarnings(warnings: readonly string[]): void {
+    for (const warning of warnings)
+      process.stderr.write(`dmio: warning: ${escapeControlChars(warning)}\n`);
+    this.printControlNote(warnings);
+  }
+
+  /**
+   * Tells a user at a terminal, once, how to make the commands in `printed` reach the daemon that
+   * `--control` has selected. The commands stay unchanged, because some are meant for another host.
+   */
+  printControlNote(printed: readonly string[]): void {
+    if (this.socketToMention === null || this.isJson || !process.stdout.isTTY) return;
+    if (!printed.some((line) => /\bdmio( |$)/.test(line))) return;
+    const socket = escapeControlChars(shellQuote(resolve(this.socketToMention)));
+    this.socketToMention = null;
+    process.stderr.write(
+      `For the commands above to reach this daemon, first run: export DMIO_CONTROL=${socket}\n`,
+    );
   }
 }
 

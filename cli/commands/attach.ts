@@ -83,7 +83,7 @@ export function addAttach(program: Command): void {
     });
     if (options.persistent === true) enableAtBoot(name, device ?? '', formatOptions(options));
     context.print(report, [report.device]);
-    if (report.warning !== null) process.stderr.write(`dmio: warning: ${report.warning}\n`);
+    if (report.warning !== null) context.printWarnings([report.warning]);
   });
 }
 

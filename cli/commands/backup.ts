@@ -20,7 +20,6 @@ import {
   addTransferOptions,
   forgetTransfer,
   parseDurationOption,
-  printWarnings,
   trackTransfer,
   withTransferProgress,
   type TransferCliOptions,
@@ -111,7 +110,7 @@ async function listBackups(context: CommandContext, directory: string): Promise<
   const warnings: string[] = [];
   const backups = await catalog.listBackups(directory, (warning) => warnings.push(warning));
   context.print({ directory, backups, warnings }, formatBackupList(directory, backups));
-  printWarnings(warnings);
+  context.printWarnings(warnings);
 }
 
 async function setHold(context: CommandContext, path: string, isHeld: boolean): Promise<void> {
@@ -160,7 +159,7 @@ async function runBackup(
       }),
     ).finally(() => daemon.close());
     context.print({ ...report, warnings }, formatBackup({ ...report, warnings }));
-    printWarnings(warnings);
+    context.printWarnings(warnings);
     await tracker.finished(report, mountPoint);
     if (damage !== null) throw damage;
   });

@@ -34,7 +34,6 @@ import {
   addTransferOptions,
   forgetTransfer,
   parseBandwidthOption,
-  printWarnings,
   trackTransfer,
   withTransferProgress,
   type TransferCliOptions,
@@ -186,7 +185,7 @@ async function runRestore(
     const readBytes = checkedBytes + result.readBytes;
     const report = { ...result, readBytes, created, durationMs: Date.now() - startMs };
     context.print(report, formatRestore(report));
-    printWarnings(report.warnings);
+    context.printWarnings(report.warnings);
     if (report.unreadable.totalBytes > 0) {
       const message = `${name} was restored only in part, because ${path} is damaged or incomplete`;
       throw new ControlError(
@@ -242,7 +241,7 @@ async function runReplicate(
         : receive());
       const report = { ...result, created, durationMs: Date.now() - startMs };
       context.print(report, formatReplication(report));
-      printWarnings(report.warnings);
+      context.printWarnings(report.warnings);
       await tracker.finished(report);
       if (report.mismatchedBytes > 0) throw mismatchError(report);
     } finally {
@@ -324,7 +323,7 @@ async function withNewDevice<T>(
     await context.call('remove', { name, force: true });
     // The daemon's files may be out of this user's reach.
     for (const leg of createdLegs)
-      await rm(leg).catch(() => printWarnings([`cannot delete ${leg}`]));
+      await rm(leg).catch(() => context.printWarnings([`cannot delete ${leg}`]));
     throw new ControlError(
       'no-space',
       `cannot fill the new device ${name}: its legs ran out of space, so the device has been removed. ` +

@@ -45,7 +45,7 @@ export function addSnapshotMount(parent: Command): void {
     );
     const lines = report.mounts.map(({ path, type }) => `mounted ${type} at ${path}`);
     context.print({ source, ...report }, lines);
-    for (const warning of report.warnings) process.stderr.write(`dmio: warning: ${warning}\n`);
+    context.printWarnings(report.warnings);
   });
 }
 

@@ -184,7 +184,7 @@ async function createSnapshots(
     const report = await context.call('snapshot-create', { ...first, ...options });
     context.print({ ...report, warnings }, formatSnapshotCreated(report));
   }
-  for (const warning of warnings) process.stderr.write(`dmio: warning: ${warning}\n`);
+  context.printWarnings(warnings);
 }
 
 /** Returns false if the device does not exist here, or if another host serves it. */

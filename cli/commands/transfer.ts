@@ -4,7 +4,6 @@
  */
 
 import { InvalidArgumentError, Option, type Command } from 'commander';
-import { escapeControlChars } from '../../core/base/control-chars.ts';
 import type { RetentionPolicy } from '../../core/base/retention.ts';
 import { parseSize } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -144,11 +143,6 @@ export async function trackTransfer<T>(
   } finally {
     daemon.close();
   }
-}
-
-export function printWarnings(warnings: readonly string[]): void {
-  for (const warning of warnings)
-    process.stderr.write(`dmio: warning: ${escapeControlChars(warning)}\n`);
 }
 
 /** Implements `--forget`. */

@@ -102,3 +102,11 @@ it('backup shows the rate and the remaining time, and restores the terminal afte
   const script = `until('data  ['); until('/s  about '); until(' left'); press(chr(3))`;
   expect(runOnPty('backup data backups --bandwidth-limit 64K', script)).toBe('-2 True\n');
 });
+
+it('says how a suggested command reaches the daemon that --control has selected', async () => {
+  await startDaemon(sandbox.dir);
+  sandbox.ok('create', 'data', '--mirror', 'a.img', '--size', '1M');
+  const note = `until('export DMIO_CONTROL=${sandbox.path('control.sock')}')`;
+  expect(runOnPty('status', `until('dmio leg add'); ${note}`)).toBe('0 True\n');
+  expect(runOnPty('show data', `until('dmio status data'); ${note}`)).toBe('2 True\n');
+});
