@@ -59,7 +59,9 @@ export async function serve(device: ServedDevice, options: ServeOptions): Promis
       control: options.control === undefined ? null : resolve(options.control),
       initialDevice: { name: device.name, command, signal: interrupt.signal },
     };
-    const daemon = await Daemon.start(settings, log);
+    const daemon = await Daemon.start(settings, log).catch((error: unknown) => {
+      throw addServeHint(error);
+    });
     const ready = (): void => {
       // With socket activation, the parent process knows the address and owns stdout.
       if (listen[0]?.kind !== 'fd') printUri(daemon, device.name, options);
@@ -69,6 +71,20 @@ export async function serve(device: ServedDevice, options: ServeOptions): Promis
   } finally {
     removeStateDir(stateDir, log);
   }
+}
+
+/** Completes a refusal whose remedy needs a running daemon, which the user of `dmio serve` lacks. */
+function addServeHint(error: unknown): unknown {
+  if (!(error instanceof ControlError)) return error;
+  const { code, message, refusal } = error;
+  const withHint = (hint: string) => new ControlError(code, `${message}. ${hint}`, refusal);
+  if (refusal?.code === 'split-brain')
+    return withHint('Give the same --control PATH to dmio serve and to that command');
+  if (refusal?.code === 'only-stale-legs')
+    return withHint(
+      'To do that without dmiod, run dmio zero-superblock LEG, and serve with --mirror LEG NEW --create --from LEG',
+    );
+  return error;
 }
 
 function printUri(daemon: Daemon, name: string, { json }: ServeOptions): void {

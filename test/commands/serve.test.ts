@@ -45,6 +45,32 @@ it.each(['--create', '--create --force', '--create --from a.img --force'])(
   },
 );
 
+it('names a way to start from a stale leg that needs no daemon', async () => {
+  const first = await serve(
+    '--mirror a.img b.img --create --size 4M --socket s.sock --control control.sock',
+  );
+  expect(qemuIo('s.sock', 'write -P 9 0 4M').code).toBe(0);
+  sandbox.ok('leg', 'fail', 'data', 'b.img');
+  await first.stop();
+  const refused = launch('--mirror b.img --socket s.sock');
+  await refused.exited;
+  expect(refused.stderr).toMatch(/zero-superblock LEG.*--mirror LEG NEW --create --from LEG/);
+  sandbox.ok('zero-superblock', 'b.img');
+  await serve('--mirror b.img c.img --create --from b.img --socket s.sock');
+  expect(qemuIo('s.sock', 'read -P 9 0 4M').code).toBe(0);
+});
+
+it('says that resolving a split brain needs --control', async () => {
+  for (const legs of ['a.img b.img', 'a.img', 'b.img']) {
+    const server = await serve(`--mirror ${legs} --create --size 4M --socket s.sock`);
+    expect(qemuIo('s.sock', 'write 0 4k').code).toBe(0);
+    await server.stop();
+  }
+  const refused = launch('--mirror a.img b.img --socket s.sock');
+  await refused.exited;
+  expect(refused.stderr).toMatch(/dmio leg re-add.*--control PATH/);
+});
+
 it('removes its state directory and that of a killed server, but not that of a running one', async () => {
   const start = (name: string) =>
     serve(`--linear ${name} --create --size 1M --socket ${name}.sock`);
