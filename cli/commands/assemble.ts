@@ -76,7 +76,7 @@ export function addAssemble(program: Command): void {
     )
     .option(
       '--force',
-      'skip legs that are damaged or do not belong to the mirror, instead of failing',
+      'skip legs that are damaged or do not belong to the mirror, instead of failing; implies --no-memory-limit',
     )
     .option('--no-memory-limit', 'accept metadata that needs more than 256 MiB of memory')
     .option(
@@ -118,7 +118,7 @@ function assemble(
     legs,
     name: options.name,
     force: options.force,
-    limitsMemory: options.memoryLimit,
+    limitsMemory: options.memoryLimit ? undefined : false,
     restart: options.restart,
     epoch: options.epoch,
     ...toLegArgs(options),

@@ -28,11 +28,11 @@ it('refuses to assemble an image that demands too much memory, and examines it w
   expect((await examine('a.img')).map).toMatchObject({ dirty: 2 ** 25, lacks: [] });
 });
 
-it('lifts the memory limit and skips unusable legs with separate options', async () => {
+it('lifts the memory limit without skipping an unusable leg', async () => {
   writeCraftedImage('a.img', makeWideSuperblock(5 * 2 ** 19));
   writeFileSync('blank.img', Buffer.alloc(2 ** 20));
   await start();
-  await expectRefused(1, '--no-memory-limit', 'assemble a.img blank.img --force');
+  await expectRefused(1, '--no-memory-limit', 'assemble a.img blank.img');
   await expectRefused(5, /blank\.img.*--force/, 'assemble a.img blank.img --no-memory-limit');
 });
 

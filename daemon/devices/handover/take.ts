@@ -40,11 +40,7 @@ export async function inspectLegs(
   const paths = record.legs;
   const writer = createWriter({ id: sender.id, number: record.epoch });
   // `force` leaves out the failed legs that are unusable. The active legs are checked below.
-  const opened = await openMirror(
-    paths,
-    { force: true, limitsMemory: false, options, writer, isMove: true },
-    context,
-  );
+  const opened = await openMirror(paths, { force: true, options, writer, isMove: true }, context);
   const { legs, plan } = opened;
   try {
     const { authoritative } = plan.assembly;
