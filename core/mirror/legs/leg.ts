@@ -615,7 +615,7 @@ class LegHealth {
     this.recentReadErrors = 0;
     this.damagedRegion = -1;
     this.isTruncated = this.isUnreachable = false;
-    this.reason = null;
+    this.clearErrorStatus();
   }
 }
 

@@ -130,6 +130,8 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'I5: the second superblock copy goes to a leg that was re-added in between, and declares the leg up to date',
   },
   remote: {
+    '9200996':
+      'failure-notice: a leg that is failed manually just after its re-add still counts as unreachable, and gets no notice',
     '580':
       'I2: a leg that failed a FLUSH is read while the FLUSH is still in flight on another leg',
     '693':
