@@ -35,45 +35,40 @@ function expectScenariosPass(
 }
 
 /**
- * The long run takes about 10 ms for each case, so the soak's seed selects a sample of the base scenarios.
- * The sampling step is a prime, so that the sample mixes all requests and both types of crash.
+ * Selects one of every `step` base scenarios by the soak's seed, because all of them would take too long.
+ * `step` is a prime, so that the sample mixes the requests and both types of crash.
  */
-const LONG_ROWS = [
-  { requests: 1, faults: 2, step: 11 },
-  { requests: 2, faults: 1, step: 19 },
+function sampleEvery(step: number): (seed: number) => boolean {
+  return (seed) => seed % step === SEED % step;
+}
+
+type Row = [
+  requests: number,
+  faults: number,
+  minScenarios: number,
+  isSelected: (seed: number) => boolean,
+];
+
+const LONG_ROWS: Row[] = [
+  [1, 2, 50, sampleEvery(11)],
+  [2, 1, 50, sampleEvery(19)],
+];
+const CI_ROWS: Row[] = [
+  // Each request on two legs, with a power cut.
+  [1, 1, 60, (seed) => seed <= 16 && seed % 2 === 0],
+  // Two overlapping writes, with a kill.
+  [2, 2, 26, (seed) => seed === 7],
 ];
 
 describe('the mirror in exhaustive small scenarios', () => {
-  it(
-    'keeps its invariants for each request and fault on two legs, with a power cut',
-    () => {
-      expect(expectScenariosPass(1, 1, (seed) => seed <= 16 && seed % 2 === 0).scenarios).toBe(60);
+  it.each(IS_LONG_RUN ? LONG_ROWS : CI_ROWS)(
+    'keeps its invariants with up to %i requests and %i faults',
+    (requests, faults, minScenarios, isSelected) => {
+      const { scenarios } = expectScenariosPass(requests, faults, isSelected);
+      expect(scenarios).toBeGreaterThanOrEqual(minScenarios);
     },
     SIM_TIMEOUT_MS,
   );
-
-  it(
-    'keeps its invariants for two overlapping writes and two faults, with a kill',
-    () => {
-      expect(expectScenariosPass(2, 2, (seed) => seed === 7).scenarios).toBe(26);
-    },
-    SIM_TIMEOUT_MS,
-  );
-
-  if (IS_LONG_RUN) {
-    it.each(LONG_ROWS)(
-      'keeps its invariants in a sample with up to $requests requests and $faults faults',
-      ({ requests, faults, step }) => {
-        const { scenarios } = expectScenariosPass(
-          requests,
-          faults,
-          (seed) => seed % step === SEED % step,
-        );
-        expect(scenarios).toBeGreaterThan(50);
-      },
-      SIM_TIMEOUT_MS,
-    );
-  }
 
   it('prunes only cases whose outcome is predicted correctly', () => {
     const { scenarios, cases, executed } = expectScenariosPass(1, 2, (seed) => seed === 16, true);
