@@ -268,6 +268,7 @@ export class SimDisk implements BlockDevice {
       values: this.decodePayload(transfer.bio),
     }));
     this.transfers.clear();
+    this.queries.clear();
     this.openLoop = null;
     this.stallEndMs = 0;
   }
