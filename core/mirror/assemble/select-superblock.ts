@@ -80,8 +80,7 @@
  * is assembled alone can look current (example 1); the rollback check (rollback-guard.ts in
  * ../superblock) catches this only on a host that has seen the newer superblock. Also, two branches
  * without a common leg can be refused as a split brain even though one of them never acknowledged a
- * write, because no superblock proves that. The same holds for a leg on which two consecutive starts
- * were interrupted during their first update, if the other legs then continue without that leg.
+ * write, because no superblock proves that.
  *
  * EXAMPLE 1: A LEG MISSED WRITES
  *

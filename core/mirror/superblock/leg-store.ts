@@ -22,7 +22,7 @@
  * 4. If a leg has just begun to resync or to need a full resync, store the bitmap of the regions
  *    that it has missed. With an outdated bitmap, a resync after a crash would skip regions
  *    (bitmap-barrier.ts).
- * 5. Write the update to re-added legs from which another host could start the mirror
+ * 5. Write the update to resyncing legs from which the mirror could still be started
  *    (`writeReturningLegsFirst`).
  * 6. Write the update to the older copy on all active legs, with FUA (`writeFirstCopy`). If an
  *    in-sync leg stored the update, fail every leg that did not, and report success.
@@ -104,6 +104,8 @@ interface TrackedLeg {
   state: LegState;
   /** True if the leg still received data at the last update, although `state` is `failed`. */
   isEvacuating: boolean;
+  /** True until the leg stores an update, if the leg was recorded as in-sync before this start. */
+  wasInSyncBeforeStart: boolean;
   /** The generation at which `state` last changed. */
   changedGeneration: number;
   /**
@@ -206,6 +208,7 @@ export class LegSuperblockStore implements SuperblockStore {
         changedGeneration,
         clearedWhenLeft,
         isEvacuating: false,
+        wasInSyncBeforeStart: state === 'in-sync' && onDisk !== null,
         ...location,
       });
     }
@@ -282,6 +285,7 @@ export class LegSuperblockStore implements SuperblockStore {
       this.trackedLegs.set(getUuid(leg), {
         state,
         isEvacuating: false,
+        wasInSyncBeforeStart: false,
         changedGeneration: generation,
         clearedWhenLeft: clearedGeneration,
         lastUpdate: NO_UPDATE,
@@ -317,9 +321,7 @@ export class LegSuperblockStore implements SuperblockStore {
       recipients,
       legsToWipe: activeLegs.filter((leg) => leg.metadata.needsWipe),
       pendingBitmaps: this.bitmapBarrier.findPendingLegs(legs),
-      returning: recipients.filter(
-        ({ leg }) => leg.metadata.mayStartAlone && leg.state === 'resyncing',
-      ),
+      returning: recipients.filter(({ leg }) => this.isReturning(leg)),
     };
   }
 
@@ -516,12 +518,19 @@ export class LegSuperblockStore implements SuperblockStore {
   // Step 5.
 
   /**
-   * Writes the update to the `returning` legs before any other leg. These are legs for which the
-   * mirror suspended I/O (../legs/fencing.ts), because they still list themselves as in-sync and
-   * another host could assemble the mirror from them.
-   *
-   * In the opposite order, another host could start from a returning leg after the in-sync legs had
-   * stored the update, and the two superblocks would look like a split brain.
+   * Returns true for a resyncing leg that may still list itself as in-sync, and from which the mirror may
+   * rightly be started. Either the mirror has suspended I/O for that leg (../legs/fencing.ts), or a crash
+   * has left the leg one update behind.
+   */
+  private isReturning(leg: Leg): boolean {
+    if (leg.state !== 'resyncing') return false;
+    return leg.metadata.mayStartAlone || this.getTracked(leg).wasInSyncBeforeStart;
+  }
+
+  /**
+   * Writes the update to the `returning` legs before any other leg. In the opposite order, the mirror could
+   * be started from a returning leg after the in-sync legs had stored the update, by another host or after
+   * another crash. The two superblocks would then look like a split brain.
    */
   private *writeReturningLegsFirst(
     returning: readonly LegAttachment[],
@@ -583,6 +592,7 @@ export class LegSuperblockStore implements SuperblockStore {
       const tracked = this.getTracked(leg);
       tracked.lastUpdate = this.lastUpdate;
       tracked.copy = otherCopy(tracked.copy);
+      tracked.wasInSyncBeforeStart = false;
       leg.onSuperblockStored();
       const isRecordedResyncing = leg.state === 'resyncing' && tracked.state === 'resyncing';
       if (isRecordedResyncing) leg.metadata.ruleOutStartAlone();

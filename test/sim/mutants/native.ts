@@ -30,6 +30,7 @@ import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { AREA_MUTANTS } from './dirty-areas.ts';
+import { runInterruptedStarts } from '../scenarios/interrupted-starts.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
@@ -106,6 +107,11 @@ function ignoreBitmapChecksums(): void {
 
 export const NATIVE_MUTANTS: readonly Mutant[] = [
   ...AREA_MUTANTS,
+  mutantFactory(runInterruptedStarts)(
+    'leave a leg two updates behind while it lists itself as in-sync',
+    3,
+    () => patchMethod(LegSuperblockStore.prototype, 'isReturning', () => false),
+  ),
   splitBrainMutant('trust a torn or corrupt superblock', 1171, ignoreSuperblockChecksums),
   defineMutant('trust a corrupt bitmap sector', 198, ignoreBitmapChecksums),
   splitBrainMutant('merge the two sides of a split brain', 370, () =>

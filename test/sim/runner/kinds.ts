@@ -22,6 +22,7 @@ import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
 import { runLastLegOutage, runServerRestart } from '../scenarios/last-leg-outage.ts';
 import { runDoubleCrash } from '../scenarios/double-crash.ts';
+import { runInterruptedStarts } from '../scenarios/interrupted-starts.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
 import {
@@ -121,6 +122,7 @@ export const SCENARIO_KINDS = {
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
   'dirty-areas': scriptedKind(0, 50, runDirtyAreas),
   'double-crash': scriptedKind(0, 500, runDoubleCrash),
+  'interrupted-starts': scriptedKind(0, 300, runInterruptedStarts),
   'promotion-flush': scriptedKind(0, 50, runFlushDuringPromotion),
   're-add-copy': scriptedKind(0, 20, runReAddDuringCopy),
   'late-leg': scriptedKind(0, 50, runLateLeg),
