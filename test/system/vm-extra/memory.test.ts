@@ -117,7 +117,8 @@ const buildExhaustionScript = (prepare: string): string => `
   attach
   dmio doctor | grep 'memory protection'
   exhaust_memory() {
-    mkfs.ext4 -qF /dev/$1
+    # Discarding the previous round takes about as long on the disks of this guest as a round.
+    mkfs.ext4 -qF -E nodiscard /dev/$1
     mount /dev/$1 /mnt
     local start=$SECONDS
     touch /run/copying
