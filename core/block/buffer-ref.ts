@@ -30,6 +30,8 @@ export class IoOrigin {
    * have received the last replies.
    */
   closedUncleanly = false;
+  /** True for an internal operation, which an error from before its start does not concern. */
+  ignoresEarlierErrors = false;
 }
 
 /**

@@ -121,12 +121,12 @@ export class WritebackErrors {
    * Returns the errno that an otherwise successful FLUSH or FUA write of this connection must
    * report, and records it as reported. Returns 0 if there is no error, if this connection has
    * already received it, or if the connection was opened after an error that another client has
-   * received.
+   * received or that does not concern this origin.
    */
   consumeError(origin: IoOrigin | null): number {
     if (this.lastErrno === 0 || this.notified.has(origin ?? this.anonymousOrigin)) return 0;
     const connectedAfterError = origin !== null && origin.createdSerial > this.lastSerial;
-    if (connectedAfterError && this.isDelivered) return 0;
+    if (connectedAfterError && (this.isDelivered || origin.ignoresEarlierErrors)) return 0;
     this.markReported(origin);
     return this.lastErrno;
   }

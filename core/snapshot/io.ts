@@ -113,6 +113,14 @@ export function hasErrno(result: SnapshotResult<unknown>, errno: number): boolea
   return !result.ok && result.failure.code === 'io-error' && result.failure.errno === errno;
 }
 
+function createOrigin({ ignoresEarlierErrors }: Pick<IoOrigin, 'ignoresEarlierErrors'>): IoOrigin {
+  const origin = new IoOrigin();
+  origin.ignoresEarlierErrors = ignoresEarlierErrors;
+  // A writeback error that the mirror reports to this layer has not reached any client yet.
+  origin.closedUncleanly = true;
+  return origin;
+}
+
 /** Performs I/O on one device. Every method throws an `io-error` failure if the I/O fails. */
 export class DeviceIo {
   /** The number of reads that have failed for a reason other than corruption or a missing copy. */
@@ -121,14 +129,18 @@ export class DeviceIo {
   private readonly client: DmIoClient;
   private readonly requests = new Pool(1, Infinity, () => new DmIoRequest());
   private readonly zeros: IoBuffer;
-  private readonly ioOrigin = new IoOrigin();
+  /** The first flush also reports the writes that the previous daemon has lost. */
+  private ioOrigin = createOrigin({ ignoresEarlierErrors: false });
 
   constructor(device: BlockDevice, allocateBytes: AllocateBytes) {
     this.device = device;
     this.client = new DmIoClient(device.loop);
     this.zeros = new IoBuffer(allocateBytes, ZERO_BUFFER_BYTES);
-    // A writeback error that the mirror reports to this layer has not reached any client yet.
-    this.ioOrigin.closedUncleanly = true;
+  }
+
+  /** Makes `flush` report only later writeback errors. Call this when no earlier write awaits a flush. */
+  ignoreEarlierErrors(): void {
+    this.ioOrigin = createOrigin({ ignoresEarlierErrors: true });
   }
 
   /**
@@ -195,12 +207,19 @@ export class DeviceIo {
     }
   }
 
+  /** A FUA write relies on no earlier write, and must not consume an error that `flush` has to report. */
+  private chooseOrigin(flags: number): IoOrigin {
+    return (flags & REQ_FLAG.FUA) === 0
+      ? this.ioOrigin
+      : createOrigin({ ignoresEarlierErrors: true });
+  }
+
   private *submit(
     op: ReqOp,
     flags: number,
     ranges: readonly Range[],
     buffers: readonly IoBuffer[],
-    bufferRef = new BufferRef(this.ioOrigin),
+    bufferRef = new BufferRef(this.chooseOrigin(flags)),
   ): Task {
     const request = this.requests.get() ?? new DmIoRequest();
     request.op = op;

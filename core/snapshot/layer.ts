@@ -374,6 +374,8 @@ export class SnapshotLayer extends OriginDevice {
   private *perform<T>(operation: Task<T>): Task<T> {
     if (this.store.isClosing || this.store.isErased) throw new SnapshotError({ code: 'closed' });
     if (this.limits.readOnly) throw new SnapshotError({ code: 'read-only' });
+    // Only a transfer leaves unflushed writes for a later operation.
+    if (this.intent?.kind !== 'incoming') this.store.io.ignoreEarlierErrors();
     try {
       return yield* operation;
     } finally {

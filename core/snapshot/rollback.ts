@@ -78,6 +78,7 @@ export class Rollback {
     { force = false, suspects = [] }: RollbackOptions,
   ): Task<UnreadableRanges> {
     const { store } = this;
+    this.origin.ignoreEarlierErrors();
     const { steps, copies } = yield* this.plan(snapshot);
     yield* this.checkShared(snapshot, suspects, steps);
     const unreadable = listUnreadable(store, snapshot, steps);

@@ -5,7 +5,6 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { formatHealth } from '../../cli/format/health.ts';
 import type { Condition, DeviceStatus } from '../../core/control/status.ts';
-import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import type { Context, Plan } from './action.ts';
 import { DEVICE_ACTIONS, FAST_RATES, planSet } from './actions/devices.ts';
 import { setTimeouts } from './actions/faults.ts';
@@ -159,21 +158,12 @@ export async function recover(context: Context, perform: Perform): Promise<void>
   if (device.isAtRisk) await consumeWritebackErrors(device);
 }
 
-/**
- * As with fsync(2), the next flush reports an earlier error once. Clients, commands and the snapshot store
- * each get it. Changing a hold and changing it back makes the store flush.
- */
+/** As with fsync(2), the next flush reports an earlier error once. Clients and commands each get it. */
 async function consumeWritebackErrors(device: Device): Promise<void> {
   const { name, host } = device;
   await Client.use(device, (client) => client.flush().catch(() => client.flush()));
   await host.call('suspend', { name }).catch(() => host.call('suspend', { name }));
   await host.call('resume', { name });
-  const snapshot = device.snapshots.find(({ label }) => label !== BACKUP_LABEL);
-  if (snapshot === undefined) return;
-  const hold = (isHeld: boolean) =>
-    host.call('snapshot-hold', { name, snapshot: snapshot.id, isHeld });
-  await hold(!snapshot.isHeld).catch(() => hold(!snapshot.isHeld));
-  await hold(snapshot.isHeld);
 }
 
 /** Compares all data with the model. */
