@@ -30,6 +30,7 @@ import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { AREA_MUTANTS } from './dirty-areas.ts';
+import { runGrow } from '../scenarios/grow.ts';
 import { runInterruptedStarts } from '../scenarios/interrupted-starts.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
@@ -244,7 +245,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   growMutant('expose the old metadata as data after a grow', 1, () =>
     patchMethod(Growth.prototype, 'zero', () => []),
   ),
-  growMutant('switch to the new size before the new bitmap is written', 1729, () =>
+  mutantFactory(runGrow)('switch to the new size before the new bitmap is written', 430, () =>
     patchMethod(Growth.prototype, 'writeBitmap', () => []),
   ),
   mutantFactory(runLiveCopy)('never refresh the superblock under continuous writes', 1, () =>

@@ -4,8 +4,11 @@
 //
 // An "event" is one callback of the simulated clock, such as an I/O completion.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { MergedBitmap, REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
+import { locateBitmap } from '../../../core/mirror/format/layout.ts';
 import { Prng } from '../../support/util/prng.ts';
 import { at } from '../util/at.ts';
+import { SimFailure } from '../harness/failure.ts';
 import { enlargeLegs, growMirror } from '../harness/grow.ts';
 import { smallMirrorOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
@@ -53,12 +56,35 @@ export function runGrow(seed: number, trace: Trace = null): SimResult {
     growUnderLoad(sim);
     sim.advanceBy(events);
     sim.crash(seed % 2 === 0);
+    checkGrownBitmaps(sim);
     sim.restart(present);
     exerciseAndStop(sim);
     if (!present.includes(false)) return;
     sim.restart([true, true]);
     exerciseAndStop(sim);
   });
+}
+
+/**
+ * Checks that each superblock leads to a valid bitmap, and that the added space is dirty on a grown leg
+ * while the other leg has the old size. Reads cannot reveal an invalid bitmap, which only costs a resync.
+ */
+function checkGrownBitmaps({ disks, native }: Simulation): void {
+  const legs = disks.flatMap((disk, i) => {
+    const metadata = native.readMetadata(i);
+    return metadata.kind === 'superblock' ? [{ disk, ...metadata.superblock }] : [];
+  });
+  const hasOldLeg = legs.some(({ dataSectors }) => dataSectors === SECTORS);
+  for (const { disk, deviceSectors, dataSectors, regionSectors, mirrorUuid } of legs) {
+    const regions = dataSectors / regionSectors;
+    const bitmap = new MergedBitmap(regions, mirrorUuid, []);
+    const bytes = disk.raw.readBytes(disk.medium.visible, locateBitmap(deviceSectors, regions), 1);
+    if (!bitmap.mergeSector(bytes, 0, 0))
+      throw new SimFailure('D3', `the superblock of ${disk.name} leads to an invalid bitmap`);
+    const added = bitmap.states.subarray(SECTORS / regionSectors);
+    if (hasOldLeg && added.some((state) => state !== REGION_STATE.DIRTY))
+      throw new SimFailure('D3', `the added space is not dirty on ${disk.name}`);
+  }
 }
 
 /**
