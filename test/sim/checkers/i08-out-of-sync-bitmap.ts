@@ -16,6 +16,7 @@ import {
   fail,
   getUpToDateLegs,
   isContentSwapped,
+  isListedAsBad,
   hasNoWriteInFlight,
   readVisible,
   type Checker,
@@ -79,6 +80,7 @@ function checkFailedLegs(sim: Simulation): void {
     const { medium } = at(sim.disks, getDiskIndex(leg.name));
     for (let sector = 0; sector < sim.options.sectors; sector += 1) {
       if (leg.outOfSync.test(mirror.sectorToRegion(sector))) continue;
+      if (isListedAsBad(sim, sector)) continue;
       medium.forEachPossibleValue(sector, (value) => {
         if (sim.model.allows(sector, value)) return;
         const allowed = sim.model.describe(sector);
