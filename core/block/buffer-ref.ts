@@ -30,7 +30,10 @@ export class IoOrigin {
    * have received the last replies.
    */
   closedUncleanly = false;
-  /** True for an internal operation, which an error from before its start does not concern. */
+  /**
+   * If true, a flush reports only the writeback errors that occurred after this object was created.
+   * Internal operations set this, because they rely only on their own writes.
+   */
   ignoresEarlierErrors = false;
 }
 

@@ -113,7 +113,9 @@ export function hasErrno(result: SnapshotResult<unknown>, errno: number): boolea
   return !result.ok && result.failure.code === 'io-error' && result.failure.errno === errno;
 }
 
-function createOrigin({ ignoresEarlierErrors }: Pick<IoOrigin, 'ignoresEarlierErrors'>): IoOrigin {
+function createIoOrigin({
+  ignoresEarlierErrors,
+}: Pick<IoOrigin, 'ignoresEarlierErrors'>): IoOrigin {
   const origin = new IoOrigin();
   origin.ignoresEarlierErrors = ignoresEarlierErrors;
   // A writeback error that the mirror reports to this layer has not reached any client yet.
@@ -130,7 +132,7 @@ export class DeviceIo {
   private readonly requests = new Pool(1, Infinity, () => new DmIoRequest());
   private readonly zeros: IoBuffer;
   /** The first flush also reports the writes that the previous daemon has lost. */
-  private ioOrigin = createOrigin({ ignoresEarlierErrors: false });
+  private ioOrigin = createIoOrigin({ ignoresEarlierErrors: false });
 
   constructor(device: BlockDevice, allocateBytes: AllocateBytes) {
     this.device = device;
@@ -140,7 +142,7 @@ export class DeviceIo {
 
   /** Makes `flush` report only later writeback errors. Call this when no earlier write awaits a flush. */
   ignoreEarlierErrors(): void {
-    this.ioOrigin = createOrigin({ ignoresEarlierErrors: true });
+    this.ioOrigin = createIoOrigin({ ignoresEarlierErrors: true });
   }
 
   /**
@@ -208,10 +210,10 @@ export class DeviceIo {
   }
 
   /** A FUA write relies on no earlier write, and must not consume an error that `flush` has to report. */
-  private chooseOrigin(flags: number): IoOrigin {
+  private chooseIoOrigin(flags: number): IoOrigin {
     return (flags & REQ_FLAG.FUA) === 0
       ? this.ioOrigin
-      : createOrigin({ ignoresEarlierErrors: true });
+      : createIoOrigin({ ignoresEarlierErrors: true });
   }
 
   private *submit(
@@ -219,7 +221,7 @@ export class DeviceIo {
     flags: number,
     ranges: readonly Range[],
     buffers: readonly IoBuffer[],
-    bufferRef = new BufferRef(this.chooseOrigin(flags)),
+    bufferRef = new BufferRef(this.chooseIoOrigin(flags)),
   ): Task {
     const request = this.requests.get() ?? new DmIoRequest();
     request.op = op;
