@@ -28,6 +28,14 @@ interface RecordedDevice {
   readonly recordWriter: DeviceRecordWriter;
 }
 
+interface LegSizes {
+  readonly path: string;
+  /** The size of the leg when its metadata was written, or 0 if the record has none. */
+  readonly recordedSectors: number;
+  /** The present size, or 0 if it is unknown. */
+  readonly sectors: number;
+}
+
 /** Maps a leg's path to the sizes, in sectors, that the leg had when metadata was written to it. */
 export type FormattedSizes = ReadonlyMap<string, readonly number[]>;
 
@@ -48,28 +56,17 @@ export function getRecordedLegSizes(store: StateStore): FormattedSizes {
  * check.
  * @throws ControlError with code `would-lose-data` if a leg is larger than its recorded size
  */
-export async function checkNoGrownLegs({
-  name,
-  currentLegs,
-  recordWriter,
-}: RecordedDevice): Promise<void> {
-  const record = recordWriter.current;
-  if (record.spec.kind !== 'mirror' || currentLegs.isReadOnly) return;
-  const queries = record.mirror?.legs.map(async ({ path, deviceSectors = 0 }) => {
-    return {
-      path,
-      recordedSectors: deviceSectors,
-      sectors: await queryLegSectors(currentLegs, path),
-    };
-  });
-  const sizes = await Promise.all(queries ?? []);
-  const grown = sizes.find(
-    ({ recordedSectors, sectors }) => recordedSectors !== 0 && sectors > recordedSectors,
-  );
+export async function checkNoGrownLegs(device: RecordedDevice): Promise<void> {
+  const { name, currentLegs } = device;
+  const queries = listKnownSizes(device).map(async (leg) => ({
+    ...leg,
+    sectors: await queryLegSectors(currentLegs, leg.path),
+  }));
+  const grown = (await Promise.all(queries)).find(hasGrown);
   if (grown === undefined) return;
   throw new ControlError(
     'would-lose-data',
-    `cannot remove device ${name}: ${describeGrowth(grown.path, grown.recordedSectors)}. To remove the device anyway, ` +
+    `cannot remove device ${name}: ${describeGrowth(grown)}. To remove the device anyway, ` +
       'use --force. To move the metadata, repeat the command that was growing the device or its snapshot store, ' +
       `or enlarge all legs and run: dmio resize ${shellQuote(name)}`,
   );
@@ -79,18 +76,11 @@ export async function checkNoGrownLegs({
  * Returns the warnings for a forced removal, which preserve the recorded size of each grown leg. A forced
  * removal must not wait for a leg, so this function performs no I/O, like `listGrownLegs`.
  */
-export function listGrowthWarnings({
-  currentLegs,
-  recordWriter,
-}: RecordedDevice): readonly string[] {
-  if (currentLegs.isReadOnly) return [];
-  return (recordWriter.current.mirror?.legs ?? []).flatMap(({ path, deviceSectors = 0 }) => {
-    const hasGrown = deviceSectors !== 0 && getKnownSectors(currentLegs, path) > deviceSectors;
-    return hasGrown ? [describeGrowth(path, deviceSectors)] : [];
-  });
+export function listGrowthWarnings(device: RecordedDevice): readonly string[] {
+  return listKnownSizes(device).filter(hasGrown).map(describeGrowth);
 }
 
-function describeGrowth(path: string, recordedSectors: number): string {
+function describeGrowth({ path, recordedSectors }: LegSizes): string {
   return (
     `leg ${path} has grown from ${sectorsToBytes(recordedSectors)} bytes, so its metadata is no longer ` +
     'at the end of the leg, and dmio assemble may not find it'
@@ -101,16 +91,12 @@ function describeGrowth(path: string, recordedSectors: number): string {
  * Returns the open legs on which `dmio resize` would move the metadata to the end. Performs no I/O,
  * so for a file or an export, it sees only the size that was read at the start or by a resize.
  */
-export function listGrownLegs({ currentLegs, recordWriter }: RecordedDevice): readonly string[] {
-  const { spec, mirror } = recordWriter.current;
-  if (spec.kind !== 'mirror' || currentLegs.isReadOnly) return [];
-  return (mirror?.legs ?? []).flatMap(({ path, deviceSectors: recordedSectors = 0 }) => {
-    const sectors = getKnownSectors(currentLegs, path);
-    const hasGrown = recordedSectors !== 0 && sectors > recordedSectors;
-    return hasGrown && chooseMetadataEnd({ recordedSectors, sectors }, spec) === sectors
-      ? [path]
-      : [];
-  });
+export function listGrownLegs(device: RecordedDevice): readonly string[] {
+  const { spec } = device.recordWriter.current;
+  if (spec.kind !== 'mirror') return [];
+  return listKnownSizes(device)
+    .filter((leg) => hasGrown(leg) && chooseMetadataEnd(leg, spec) === leg.sectors)
+    .map(({ path }) => path);
 }
 
 /**
@@ -132,6 +118,20 @@ export function computeSpareBytes(
   });
   if (capacities.length === 0) return undefined;
   return sectorsToBytes(Math.max(0, Math.min(...capacities) - spec.sectors));
+}
+
+function hasGrown({ recordedSectors, sectors }: LegSizes): boolean {
+  return recordedSectors !== 0 && sectors > recordedSectors;
+}
+
+/** Returns the sizes of the legs of a writable mirror, and nothing for any other device. */
+function listKnownSizes({ currentLegs, recordWriter }: RecordedDevice): LegSizes[] {
+  if (currentLegs.isReadOnly) return [];
+  return (recordWriter.current.mirror?.legs ?? []).map(({ path, deviceSectors = 0 }) => ({
+    path,
+    recordedSectors: deviceSectors,
+    sectors: getKnownSectors(currentLegs, path),
+  }));
 }
 
 function getKnownSectors({ devices }: OpenLegs, path: string): number {
