@@ -26,7 +26,7 @@ import { ChunkSet, measurePreserved, toDryRun } from './overwritten.ts';
 import { holdingState, UNKNOWN_STATE, type TransferTarget } from './plan.ts';
 import { unite } from './ranges.ts';
 import { Receiver, type Control } from './receiver.ts';
-import { toUnreadable, transfer } from './transfer.ts';
+import { toUnreadable, transfer, UnreadableError } from './transfer.ts';
 
 interface RestoreOptions {
   readonly name: string;
@@ -85,7 +85,8 @@ function checkComplete({ path, missing }: BackupImage, acceptDataLoss: boolean):
 
 /**
  * Replaces the content of the device with the image.
- * @throws ControlError with code `bad-image`, `no-space` or `busy` if the restore is refused
+ * @throws ControlError with code `bad-image`, `no-space` or `busy` if the restore is refused, or `io`
+ *   if the image fails during the second pass
  */
 export function restore(
   control: Control,
@@ -124,9 +125,13 @@ async function receiveImage(
       );
   const warnings = await makeSpace(receiver, differences, target, force);
   const listTargetChanges = (range: ByteRange) => Promise.resolve(differences.list(range));
-  const copied = await options.runPass('restoring', (onProgress) =>
-    transfer(source, target, { ...reading, compare: isNew, listTargetChanges, onProgress }),
-  );
+  const copied = await options
+    .runPass('restoring', (onProgress) =>
+      transfer(source, target, { ...reading, compare: isNew, listTargetChanges, onProgress }),
+    )
+    .catch((error: unknown) => {
+      throw error instanceof UnreadableError ? interruptedCopyError(image, error) : error;
+    });
   const unreadable = toUnreadable(unite(checked.unreadable.ranges, copied.unreadable.ranges));
   const isIncomplete = unreadable.totalBytes > 0;
   // A bookmark is enough to keep the next backup incremental, and does not slow down writes.
@@ -150,6 +155,23 @@ async function receiveImage(
     unreadable,
     warnings: [...warnings, ...receiver.warnIfLarger(image)],
   };
+}
+
+/**
+ * Returns the error for a range that the first pass has verified, but the second pass cannot read.
+ * The code is not `bad-image`, because scripts take that code for a refusal that has written nothing.
+ * The image may well be intact, so the message does not suggest `--accept-data-loss`.
+ */
+function interruptedCopyError(
+  { path }: BackupImage,
+  { unreadable }: UnreadableError,
+): ControlError {
+  const ranges = formatRanges(unreadable, RANGES_IN_ERROR);
+  return new ControlError(
+    'io',
+    `cannot read backup image ${path}: ${ranges} passed the check, but were corrupt or unreadable ` +
+      'during the copy. Check the disk that holds the image',
+  );
 }
 
 async function makeSpace(

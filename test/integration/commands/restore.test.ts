@@ -216,11 +216,11 @@ it('restores the intact part of a truncated image only with --accept-data-loss',
 describe('with --force, a single read error in an intact image', () => {
   const read = Reflect.get(ImageFiles.prototype, 'read');
 
-  /** Fails the read at 3 MiB in the checking pass (1) or in the writing pass (2). */
-  function failReadInPass(pass: number): void {
+  /** Fails the read at `offsetMib` in the checking pass (1) or in the writing pass (2). */
+  function failReadInPass(pass: number, offsetMib = 3): void {
     let reads = 0;
     function readOrFail(this: ImageFiles, buffer: Uint8Array, offsetBytes: number) {
-      if (offsetBytes === 3 * MIB) {
+      if (offsetBytes === offsetMib * MIB) {
         reads += 1;
         if (reads === pass) return Promise.reject(new Error('EIO: i/o error, read'));
       }
@@ -240,21 +240,30 @@ describe('with --force, a single read error in an intact image', () => {
     await expectPattern(2, 0, 4);
   });
 
+  // Seed 969484 found that this failure had the exit status of a refusal.
   it.each([
-    ['a device', 'data', 4, ''],
-    ['a device whose snapshots were dropped', 'data', 8, ''],
-    ['a new device', 'new', 4, '--mirror c.img d.img'],
-  ])('keeps %s closed if it occurs during the copy', async (_, name, changedMib, flags) => {
-    await write(2, 0, changedMib);
-    failReadInPass(2);
-    const command = `restore ${image} ${name} ${flags} --force`;
-    await expectRefused(13, `Clients cannot use ${name} until the transfer is complete`, command);
-    expect(await runIo(name, 'read -P 1 0 4k')).toEqual(['read -P 1 0 4k: 5']);
-    await restart();
-    expect(await runIo(name, 'read -P 1 0 4k')).toEqual(['read -P 1 0 4k: 5']);
-    expect((await dmio(command)).code).toBe(0);
-    await expectRestored(name);
-  });
+    ['a device', 'data', 4, '', 3],
+    ['a device whose snapshots were dropped', 'data', 8, '', 3],
+    ['a new device', 'new', 4, '--mirror c.img d.img', 3],
+    ['a new device that has received nothing', 'new', 4, '--mirror c.img d.img', 0],
+  ])(
+    'keeps %s closed if it occurs during the copy',
+    async (_, name, changedMib, flags, offsetMib) => {
+      await write(2, 0, changedMib);
+      failReadInPass(2, offsetMib);
+      const command = `restore ${image} ${name} ${flags} --force`;
+      await expectRefused(
+        1,
+        `Check the disk that holds the image. Clients cannot use ${name} until`,
+        command,
+      );
+      expect(await runIo(name, 'read -P 1 0 4k')).toEqual(['read -P 1 0 4k: 5']);
+      await restart();
+      expect(await runIo(name, 'read -P 1 0 4k')).toEqual(['read -P 1 0 4k: 5']);
+      expect((await dmio(command)).code).toBe(0);
+      await expectRestored(name);
+    },
+  );
 });
 
 it('follows a symbolic link to an image, and explains other paths', async () => {
