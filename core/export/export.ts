@@ -123,7 +123,7 @@ export class Export implements ServedExport {
   owner: string | null = null;
   /** The number of requests that have started and not yet completed, including on snapshots. */
   requestsInFlight = 0;
-  /** The number of bios at the device, except flushes, which can also wait in a suspended device. */
+  /** The number of bios at the device, except flushes, which access no data. */
   biosInFlight = 0;
   /**
    * Called each time `checkWritersGone` finds that no client is using the export.

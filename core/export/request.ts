@@ -572,7 +572,8 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.bufferRef.reset();
     if (this.type === COMMAND.READ) this.sectorsDone = 0;
     const isRead = this.type === COMMAND.READ || this.type === COMMAND.CACHE;
-    if (isRead || this.rangeLock.isEnqueued) this.enterStep(this.step);
+    if (this.type === COMMAND.FLUSH) this.submit(REQ_OP.FLUSH, 0, 0);
+    else if (isRead || this.rangeLock.isEnqueued) this.enterStep(this.step);
     else this.lockAlignedRange();
   }
 
@@ -656,18 +657,14 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Submits the request's bio to the device. If the device is suspended and the bio is not a FLUSH,
-   * submits nothing and hands the request to the session, which continues it after the device
-   * resumes.
+   * Submits the request's bio to the device. If the device is suspended, submits nothing and hands
+   * the request to the session, which continues it after the device resumes.
    *
    * The DISCARD and WRITE_ZEROES bios of a long request are counted in the export's zeroing
    * throttle. WRITE bios that emulate zeroing are not counted.
    */
   private submit(op: ReqOp, sector: number, sectors: number): void {
-    // If the device is suspended, hand the request to the session, which releases its slot and
-    // lock. Submit a FLUSH anyway: it holds no slot or lock that other requests could need, so it
-    // may wait in the device's own queue.
-    if (this.target.suspension.isActive && op !== REQ_OP.FLUSH) {
+    if (this.target.suspension.isActive) {
       this.owner.onDeviceSuspended(this);
       return;
     }

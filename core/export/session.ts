@@ -107,6 +107,8 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   private readonly origin = new IoOrigin();
   private readonly replacementBuffers: ReplacementBuffers;
   private readonly blockStatus: BlockStatusHandler;
+  /** The requests that have started and wait for a suspended device. */
+  private readonly parked = new Map<ExportRequest, ResumeWaiter>();
   /**
    * The request that is being admitted: waiting for a slot, receiving its payload, or running in
    * parts.
@@ -276,13 +278,15 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Handles the loss of the connection. Queued replies and a partially received request are
-   * dropped. Requests that have started complete without a reply.
+   * dropped, and so are parked requests, because a forwarder without clients never resumes. Other
+   * requests that have started complete without a reply.
    */
   abandon(): void {
     if (this.abandoned) return;
     this.abandoned = true;
     this.closeInput(true);
     while (this.replies.length > 0) this.shiftReply();
+    this.abortParked();
     this.endIfDone();
   }
 
@@ -540,10 +544,19 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.releaseSlot(request);
     request.releaseLock();
     // eslint-disable-next-line no-restricted-syntax -- allocates only when a suspension interrupts a request
-    this.target.suspension.whenResumed(() => {
+    const onDeviceResumed = (): void => {
+      this.parked.delete(request);
       if (hasSlot && !this.isClientGone) this.reallocateBuffer(request, lengthBytes, retained);
       else request.resumeInSlot(NO_SLOT, null);
-    });
+    };
+    this.parked.set(request, this.target.suspension.whenResumed(onDeviceResumed));
+    if (this.abandoned) this.abortParked();
+  }
+
+  /** Wakes the parked requests of an abandoned session, which then find that the client is gone. */
+  private abortParked(): void {
+    // eslint-disable-next-line no-restricted-syntax -- allocates only when a connection ends
+    for (const waiter of this.parked.values()) this.target.suspension.wakeEarly(waiter);
   }
 
   private quarantineBuffer(request: ExportRequest): void {

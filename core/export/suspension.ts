@@ -47,8 +47,15 @@ export class Suspension implements BioOwner {
     this.device.submit(this.bio);
   }
 
-  whenResumed(onDeviceResumed: () => void): void {
-    this.addWaiter({ onDeviceResumed });
+  whenResumed(onDeviceResumed: () => void): ResumeWaiter {
+    const waiter = { onDeviceResumed };
+    this.addWaiter(waiter);
+    return waiter;
+  }
+
+  /** Calls `waiter` now, unless a resume is already about to call it. */
+  wakeEarly(waiter: ResumeWaiter): void {
+    if (this.waiters.delete(waiter)) waiter.onDeviceResumed();
   }
 
   removeWaiter(waiter: ResumeWaiter): void {

@@ -90,6 +90,42 @@ it('leaks nothing when clients repeatedly disconnect and retry', () => {
   runUntilIdle(loop);
 });
 
+// A forwarder without clients stays suspended, so it would count such a connection permanently.
+it.each([
+  ['before', () => undefined],
+  ['after', () => runUntilIdle(loop)],
+])('ends a connection that is lost %s its requests are parked, without a resume', (_, park) => {
+  a.backing.bytes.fill(1);
+  const client = createClient(a);
+  const write = encodeRequest({ type: WRITE }, filledBytes(512, 9));
+  client.send(write.subarray(0, 100));
+  a.suspend();
+  client.send(write.subarray(100));
+  for (const type of [WRITE_ZEROES, TRIM]) client.send(encodeRequest({ type, length: 4096 }));
+  client.send(encodeRequest({ type: FLUSH }));
+  park();
+  client.session.abandon();
+  runUntilIdle(loop);
+  expect(a.target.connections).toBe(0);
+  a.mapped.resumeIo();
+  runUntilIdle(loop);
+  expect(a.backing.bytes.subarray(0, 4096)).toEqual(filledBytes(4096, 1));
+});
+
+it('answers a FLUSH that has waited for the resume only after the disk has completed it', () => {
+  const client = createClient(a);
+  a.suspend();
+  client.send(encodeRequest({ type: FLUSH, cookie: 1 }));
+  runUntilIdle(loop);
+  a.backing.stall();
+  a.mapped.resumeIo();
+  runUntilIdle(loop);
+  expect(client.replies).toEqual([]);
+  a.backing.release();
+  runUntilIdle(loop);
+  expect(formatReplies(client)).toEqual(['1 OK']);
+});
+
 it('moves a WRITE out of the arena if its payload completes during the suspend, and runs it later', () => {
   const client = createClient(a);
   const bytes = filledBytes(HALF, 9);
