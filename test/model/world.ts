@@ -78,8 +78,7 @@ export class World {
   step = 0;
   /** What the test is waiting for, with the number of seconds that it has waited. */
   readonly waits = new Set<{ readonly describe: () => string; seconds: number }>();
-  private readonly lastEvents = new Map<Host, number>();
-  /** A daemon repeats its old events if a fault has made it lose the newest ones. */
+  /** A daemon reuses the sequence numbers of events that a power cut has lost, so the content is the key. */
   private readonly seenEvents = new Set<string>();
   private removeTmpfs: Undo | undefined;
 
@@ -230,8 +229,7 @@ export class World {
     } while (statuses.some(({ state }) => state === 'starting') && (await sleep(10, true)));
     const stores = (await queries.call('snapshot-ls', {})).devices;
     // The events come last, so that they explain every change that the other replies show.
-    const { events, lastSeq } = await queries.call('events', { after: this.lastEvents.get(host) });
-    this.lastEvents.set(host, lastSeq);
+    const { events } = await queries.call('events', {});
     const isNew = ({ time, kind, device, leg, details }: EventStatus): boolean =>
       this.seenEvents.size <
       this.seenEvents.add([time, kind, device, leg, details['name'], details['sector']].join())
