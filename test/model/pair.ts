@@ -1,7 +1,7 @@
 // The model of the pair in docs/setup/two-hosts.md. A guest does I/O through a random host while random events
 // strike. After each event, only the documented commands run, and both hosts must report a healthy volume.
 import { once } from 'node:events';
-import { readFileSync, writeFileSync } from 'node:fs';
+import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { connect, createServer, type Server, type Socket } from 'node:net';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -278,6 +278,11 @@ export class Pair {
     for (const filesystem of this.getFilesystems(host)) await filesystem.cutPower();
     // The daemon accepts a truncated ledger only if the file is older than the boot.
     await runOrThrow('touch', ['--no-create', '--date=@0', `${host.dir}/state/connections.json`]);
+    // The guests run in the test process, which survives. A new boot ID would show that they have exited.
+    const clients = `${host.dir}/state/clients.json`;
+    const bootId = readFileSync('/proc/sys/kernel/random/boot_id', 'ascii').trim();
+    if (existsSync(clients))
+      writeFileSync(clients, readFileSync(clients, 'utf8').replaceAll(bootId, 'earlier-boot'));
   }
 
   /** Runs every event `rounds` times in a random order. @throws Violation */
