@@ -130,10 +130,15 @@ import socket, sys
 s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM); s.bind(sys.argv[1])
 while True: print(s.recv(4096).decode(), flush=True)`;
 
-/** Returns the ID of a thread that sleeps in io_uring_enter(2), or undefined. */
+/**
+ * Returns the ID of a thread that sleeps in io_uring_enter(2), or undefined. The kernel's own io_uring
+ * workers show that system call too, but their stack pointer and program counter are zero.
+ */
 function findIoThread(pid: number): string | undefined {
-  const isInRing = (tid: string): boolean =>
-    existsSync(`/proc/${tid}`) && readFileSync(`/proc/${tid}/syscall`, 'ascii').startsWith('426 ');
+  const isInRing = (tid: string): boolean => {
+    const line = existsSync(`/proc/${tid}`) ? readFileSync(`/proc/${tid}/syscall`, 'ascii') : '';
+    return line.startsWith('426 ') && !line.endsWith(' 0x0 0x0\n');
+  };
   return readdirSync(`/proc/${pid}/task`).find(isInRing);
 }
 
