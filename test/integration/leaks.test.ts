@@ -6,13 +6,15 @@ import { call } from '../../cli/client/connection.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { startDaemon } from '../support/process/programs.ts';
+import { DAEMON_ARGS, isReady, startProgram } from '../support/process/programs.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
 const MIB = 2 ** 20;
 /** One-time costs, such as buffers and compiled code, still grow during these cycles. */
 const WARM_UP_CYCLES = 60;
 const CYCLES = 60;
+/** V8 would otherwise enlarge its young generation during the measurement, which looks like a leak. */
+const FIXED_YOUNG_GENERATION = ['--min-semi-space-size=4', '--max-semi-space-size=4'];
 
 const sandbox = new Sandbox();
 
@@ -53,7 +55,8 @@ async function runCycle(): Promise<void> {
 }
 
 it('uses no more memory, descriptors or threads after many mirrors and clients', async () => {
-  const { pid } = await startDaemon(sandbox.dir);
+  const daemon = startProgram(sandbox.dir, ...FIXED_YOUNG_GENERATION, ...DAEMON_ARGS);
+  const { pid } = await daemon.waitUntil(() => isReady(daemon));
   // A mirror that stays keeps the I/O thread alive, which would otherwise take its leaks with it.
   sandbox.ok('create', 'other', '--mirror', 'c.img', 'd.img', '--size', '1M');
   const samples: ReturnType<typeof measure>[] = [];
