@@ -179,8 +179,17 @@ class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     else this.completeBatch(this.error);
   }
 
+  /**
+   * Returns true if a leg that this flush has skipped is in sync by now. The last flush for its
+   * promotion started after this one (`FlushRouter.mustFlush`), so it covered the same writes.
+   */
+  private wasSkippedLegPromoted(): boolean {
+    const targets = this.targetLegs.slice(0, this.request.regionCount);
+    return this.mirror.legs.some((leg) => leg.state === 'in-sync' && !targets.includes(leg));
+  }
+
   private failLegsOnError(request: DmIoRequest): number {
-    let inSyncLegSucceeded = false;
+    let inSyncLegSucceeded = this.wasSkippedLegPromoted();
     let errno: number = ERRNO.EIO;
     for (let i = 0; i < request.regionCount; i += 1) {
       const leg = getItem(this.targetLegs, i);

@@ -52,7 +52,11 @@ import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
 import { runSnapshotBursts, runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
-import { runFlushDuringPromotion, runReAddDuringCopy } from '../scenarios/resync-races.ts';
+import {
+  runFlushAcrossPromotion,
+  runFlushDuringPromotion,
+  runReAddDuringCopy,
+} from '../scenarios/resync-races.ts';
 
 /** A family of scenarios, from which a seed selects one. Only swarm kinds can be minimized. */
 export interface ScenarioKind {
@@ -124,6 +128,7 @@ export const SCENARIO_KINDS = {
   'double-crash': scriptedKind(0, 500, runDoubleCrash),
   'interrupted-starts': scriptedKind(0, 300, runInterruptedStarts),
   'promotion-flush': scriptedKind(0, 50, runFlushDuringPromotion),
+  'promotion-hung-flush': scriptedKind(0, 50, runFlushAcrossPromotion),
   're-add-copy': scriptedKind(0, 20, runReAddDuringCopy),
   'late-leg': scriptedKind(0, 50, runLateLeg),
   'last-copy': scriptedKind(0, 100, runLastCopy),

@@ -68,6 +68,8 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'I5: an out-of-sync bitmap that was written before a leg was re-added still counts afterward',
   },
   'native-meta': {
+    '9708651':
+      'I10: a flush that hangs on the only in-sync leg fails although another leg was promoted meanwhile',
     '5': 'I10: assembly is refused after only the first of two attempts at an update reached an in-sync leg',
     '305': 'liveness: the bitmap cleaner flushes on every pass while a bitmap write is stalled',
     '511': 'D2: a request is acknowledged after a superblock update that failed on a second leg',

@@ -1,4 +1,4 @@
-// Simulator scenarios for two races at the end of a resync, which random workloads rarely hit.
+// Simulator scenarios for races at the end of a resync, which random workloads rarely hit.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { convergenceChecker } from '../checkers/i09-convergence.ts';
@@ -25,6 +25,29 @@ export function runFlushDuringPromotion(seed: number, trace: Trace = null): SimR
     while (sim.inFlightOps.size > 0) sim.advance();
     sim.submit({ op: REQ_OP.FLUSH, flags: 0, sector: 0, sectors: 0 });
     sim.runUntil(() => leg.state === 'in-sync', 'leg 1 is never promoted');
+    sim.crash(true);
+    sim.restart([false, true]);
+    sim.readAll();
+  });
+}
+
+/**
+ * A client's flush skips the resyncing leg 1, and hangs on leg 0. Leg 1 is promoted, and leg 0 then times
+ * out. The flush must succeed, and leg 1 alone must have the write.
+ */
+export function runFlushAcrossPromotion(seed: number, trace: Trace = null): SimResult {
+  const base = smallMirrorOptions({ seed, legs: 2 });
+  return runScenario({ ...base, ...RESYNCING, anchor: 1, legTimeoutMs: 10_000 }, trace, (sim) => {
+    const { faults } = at(sim.disks, 0);
+    // A slow copy of the last region keeps leg 1 resyncing until the flush has started.
+    at(sim.disks, 1).faults.addDelay({ first: 6, last: 7, delayUs: 200_000, remaining: 1 });
+    sim.start();
+    sim.writeRegion(0);
+    while (sim.inFlightOps.size > 0) sim.advance();
+    faults.stallUs = 600_000_000;
+    sim.submit({ op: REQ_OP.FLUSH, flags: 0, sector: 0, sectors: 0 });
+    faults.stallUs = 0;
+    while (sim.inFlightOps.size > 0) sim.advance();
     sim.crash(true);
     sim.restart([false, true]);
     sim.readAll();
