@@ -30,6 +30,7 @@ const CODES = {
   'a concurrent change of the legs': ['no-leg', 'bad-leg'],
   'a concurrent change of the size': ['bad-argument', 'would-lose-data'],
   'a concurrent change of the snapshots': ['no-snapshot', 'io'],
+  'a concurrent hold of the snapshot': ['would-lose-data'],
 } as const satisfies Record<string, readonly ErrorCode[]>;
 
 export type Cause = keyof typeof CODES;
@@ -69,6 +70,8 @@ export function listCauses(world: World, task: Task, tasks: readonly Task[]): Ca
     (other) => other !== task && listDevices(other).some((device) => devices.includes(device)),
   );
   const isRunning = (actions: RegExp): boolean => others.some(({ action }) => actions.test(action));
+  const isBeingHeld = (fact: string): boolean =>
+    others.some((other) => other.plan.effects?.[fact.replace(/^checkpoint /, 'held ')] === 'true');
   // A move and a forwarder involve both hosts.
   const usesBothHosts = plan.claims?.includes('role') === true;
   return [
@@ -88,6 +91,8 @@ export function listCauses(world: World, task: Task, tasks: readonly Task[]): Ca
       'a leg that is out of sync': legs.some(isFaulty),
       'a dropped snapshot': devices.some((device) => device.hasDroppedSnapshot),
       'a concurrent command': others.some(({ action }) => ACTIONS[action]?.commands.length),
+      'a concurrent hold of the snapshot':
+        task.action === 'snapshot remove' && Object.keys(plan.effects ?? {}).some(isBeingHeld),
       'a concurrent removal': isRunning(/^remove$/),
       'a concurrent change of the legs': isRunning(/^leg (add|remove|replace)/),
       'a concurrent change of the size':
