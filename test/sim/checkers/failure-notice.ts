@@ -25,7 +25,10 @@ export const failureNoticeChecker: Checker = {
       if (leg.state !== 'failed' || leg.device === null) continue;
       if (leg.isRemoving || leg.metadata.needsWipe) continue;
       // A remote leg cannot receive the notice during an outage of its server.
-      if (sim.remoteSites[getDiskIndex(leg.name)]?.mayMissNotice === true) continue;
+      const site = sim.remoteSites[getDiskIndex(leg.name)];
+      if (site?.mayMissNotice === true) continue;
+      // A server that has restarted with an old image also has the superblock from before the notice.
+      if (site?.isContentSwapped === true) continue;
       const metadata = native.readMetadata(getDiskIndex(leg.name));
       if (metadata.kind !== 'superblock') continue;
       const { superblock } = metadata;
