@@ -46,6 +46,8 @@ export interface Plan {
   readonly otherDevices?: readonly Device[];
   /** The legs whose faults explain an error, in addition to those that `needsAllLegs` implies. */
   readonly neededLegs?: readonly Leg[];
+  /** True if the command would need `--force` to leave out a leg whose superblock it cannot read. */
+  readonly refusesFaultyLegs?: boolean;
   /** True if the command uses the backup filesystem. */
   readonly usesBackups?: boolean;
   /** Two actions of one step never have the same claim on a device. See `Claim`. */

@@ -219,6 +219,7 @@ export const DEVICE_ACTIONS = {
         text: force ? '--force' : '',
         effects: { device: 'present', ...toOptionFacts(options) },
         claims: ['legs', 'hangs'],
+        refusesFaultyLegs: !force,
         // These were in the device record, which `remove` has deleted.
         mayChange: (fact, _, to) =>
           /^(option (readPolicy|max)|replaced )/.test(fact) ||
