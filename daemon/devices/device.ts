@@ -236,7 +236,8 @@ export class Device {
    *   part of a mirror, or 0 for no map
    */
   async status(uri: string | null, cells: number): Promise<DeviceStatus> {
-    const runtimeStatus = await this.runner.call('status', { cells });
+    const isResizing = this.resizesInFlight > 0 && !this.isSuspended;
+    const runtimeStatus = await this.runner.call('status', { cells, isResizing });
     const { sizeBytes, state, reason, eventNr, regions, resync, scrub, regionMap, legs } =
       runtimeStatus;
     const noLegsMessage = {
@@ -301,7 +302,7 @@ export class Device {
     };
   }
 
-  /** Runs `resize`, during which the status does not warn about legs that have grown. */
+  /** Runs `resize`, during which the status does not warn about grown legs or paused I/O. */
   whileResizing<T>(resize: () => Promise<T>): Promise<T> {
     this.resizesInFlight += 1;
     return resize().finally(() => {

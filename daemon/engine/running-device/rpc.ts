@@ -28,7 +28,7 @@ import { LEG_CALLS } from './rpc-legs.ts';
 import { SNAPSHOT_CALLS } from './rpc-snapshots.ts';
 import { runResyncCommand, runScrubCommand, getDeviceStats } from './rpc-sync.ts';
 import type { DeviceStats, ResyncCommand, ScrubCommand, SyncCommandResult } from './rpc-sync.ts';
-import { getRuntimeStatus, type RuntimeStatus } from './status.ts';
+import { getRuntimeStatus, type RuntimeStatus, type StatusQuery } from './status.ts';
 import { defineCall, type RpcReply, type CallHandler } from './call.ts';
 
 /** The properties of an export that the control thread needs for the NBD handshake. */
@@ -44,12 +44,9 @@ export interface ExportInfo {
 }
 
 const CALLS = {
-  /**
-   * Returns the current status. `cells` is the width in characters of a text map of the mirror's
-   * regions, and 0 or null omits the map.
-   */
-  status: defineCall<{ cells: number } | null, RuntimeStatus>((parts, args, reply) => {
-    reply.done(getRuntimeStatus(parts, args?.cells ?? 0));
+  /** Returns the current status. A null query omits the region map. */
+  status: defineCall<StatusQuery | null, RuntimeStatus>((parts, args, reply) => {
+    reply.done(getRuntimeStatus(parts, args ?? { cells: 0, isResizing: false }));
   }),
   /**
    * Rejects while the peer-loss policy suspends I/O. This lets a caller fail early, before doing

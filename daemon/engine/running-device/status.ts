@@ -42,6 +42,13 @@ export interface RuntimeStatus extends Pick<
   readonly keepsChecksums: boolean;
 }
 
+export interface StatusQuery {
+  /** The width of the region map, in which each character summarizes a range of regions. 0 omits the map. */
+  readonly cells: number;
+  /** Ignores the pauses of a resize, because they end without `dmio resume`. */
+  readonly isResizing: boolean;
+}
+
 /**
  * Returns the current status of a device. The state is `suspended` both after `dmio suspend` and
  * while the peer-loss policy suspends I/O. A device without a mirror is otherwise `in-sync`, or
@@ -49,10 +56,11 @@ export interface RuntimeStatus extends Pick<
  *
  * This call has one side effect on a device without a mirror. A remote export that failed because
  * it may have lost writes can become usable again if the device has no clients.
- * @param cells the width of the region map, in which each character summarizes a range of regions.
- *   0 omits the map.
  */
-export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStatus {
+export function getRuntimeStatus(
+  parts: BuiltDevice,
+  { cells, isResizing }: StatusQuery,
+): RuntimeStatus {
   const { suspendable, mirror, exported } = parts;
   const currentLegs = mirror?.legs.map(({ name }) => ({ path: name }));
   const common = {
@@ -63,7 +71,8 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     snapshots: getSnapshotSummary(parts),
     spec: withLegs(parts.spec, currentLegs ?? []),
   };
-  const suspendedState = suspendable.isSuspended || common.waitsFor.length > 0 ? 'suspended' : null;
+  const needsResume = suspendable.isSuspended && !isResizing;
+  const suspendedState = needsResume || common.waitsFor.length > 0 ? 'suspended' : null;
   if (mirror === null) {
     // A remote export that may have lost writes can serve new clients once the clients that made
     // those writes are gone. Check for that first, so that the status does not report an outdated

@@ -39,6 +39,19 @@ async function growLegsAndResize(): Promise<void> {
 describe.each(['node', 'auto'])('on the engine %s', (engine) => {
   beforeEach(() => start(`engine = "${engine}"\n`));
 
+  // Seed 37127 of the model test saw SUSPENDED, and the advice to resume, while a store grew by itself.
+  it('does not report the pauses of a growth as a suspension', async () => {
+    await create();
+    await waitForSync();
+    const growth = { isRunning: true };
+    const resized = ok('resize data 32M').finally(() => (growth.isRunning = false));
+    const states = new Set<string>();
+    while (growth.isRunning) states.add((await status()).state);
+    await resized;
+    expect(states).toContain('in-sync');
+    expect(states).not.toContain('suspended');
+  });
+
   it.each(['set data --checksums off', 'set data --checksums on', 'resize data'])(
     '%s is refused on a suspended device, which stays suspended',
     async (command) => {
