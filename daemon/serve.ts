@@ -80,7 +80,7 @@ function addServeHint(error: unknown): unknown {
   const withHint = (hint: string) => new ControlError(code, `${message}. ${hint}`, refusal);
   if (refusal?.code === 'split-brain')
     return withHint('Give the same --control PATH to dmio serve and to that command');
-  if (refusal?.code === 'only-stale-legs')
+  if (refusal?.code === 'only-stale-legs' || refusal?.code === 'all-legs-modified')
     return withHint(
       'To do that without dmiod, run dmio zero-superblock LEG, and serve with --mirror LEG NEW --create --from LEG',
     );

@@ -27,6 +27,7 @@ import {
 interface AssembleOptions extends LegFlags {
   name?: string;
   scan?: boolean;
+  adopt?: string;
   /** Skips legs that are damaged or belong to another mirror, instead of failing. */
   force?: boolean;
   /** False with `--no-memory-limit`. */
@@ -78,6 +79,11 @@ export function addAssemble(program: Command): void {
       '--force',
       'skip legs that are damaged or do not belong to the mirror, instead of failing; implies --no-memory-limit',
     )
+    .option(
+      '--adopt <LEG>',
+      'keep the content of this leg, including changes made outside dmiod; overwrites the other legs, computes new checksums, and can drop all snapshots',
+      resolveLegPath,
+    )
     .option('--no-memory-limit', 'accept metadata that needs more than 256 MiB of memory')
     .option(
       '--no-restart',
@@ -97,6 +103,7 @@ export function addAssemble(program: Command): void {
     const legs = (legArgs ?? []).map(resolveLegPath);
     if (options.scan === true) {
       if (options.name !== undefined) command.error('error: --scan cannot be used with --name');
+      if (options.adopt !== undefined) command.error('error: --scan cannot be used with --adopt');
       await assembleAll(context, legs, options);
       return;
     }
@@ -118,6 +125,7 @@ function assemble(
     legs,
     name: options.name,
     force: options.force,
+    adopt: options.adopt,
     limitsMemory: options.memoryLimit ? undefined : false,
     restart: options.restart,
     epoch: options.epoch,

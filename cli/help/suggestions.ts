@@ -100,6 +100,8 @@ async function suggestFromStatus(
 ): Promise<string> {
   const { args } = program;
   if (!['no-device', 'no-leg', 'busy', 'would-lose-data'].includes(code)) return '';
+  // The message ends with a command, which must stay fit for pasting.
+  if (refusal !== undefined && 'advice' in refusal) return '';
   const devices = await new CommandContext(program).call('status', {}).then(
     (report) => report.devices,
     () => [],

@@ -202,6 +202,8 @@ const COMMANDS = {
       name: z.string().optional(),
       /** Skips legs that are damaged or do not belong to the mirror, instead of failing. */
       force: z.boolean().optional(),
+      /** The leg whose content becomes the mirror's. All other legs get a full resync. */
+      adopt: z.string().optional(),
       /** If false, accepts metadata however much memory it needs. */
       limitsMemory: z.boolean().optional(),
       /** If false, the daemon does not start this mirror again when the daemon restarts. */

@@ -52,6 +52,7 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
       'To keep the data of one leg',
       `dmio remove ${device} && dmio assemble LEG`,
     );
+  if (error?.refusal !== undefined && 'advice' in error.refusal) return error.refusal.advice;
   if (error?.refusal?.code === 'needs-migration') return advise(message);
   if (error !== null) return advise(message, 'To retry', `dmio resume ${device}`);
   if (reason.code === 'unrecoverable-corruption') {
@@ -195,9 +196,12 @@ export function describeCorruptRanges(corrupt: CorruptRanges, name: string): str
   const summary = `sectors ${list.join(', ')}${hasMoreRanges ? ' and others' : ''} fail checksum verification or cannot be read on every in-sync leg`;
   const remedies = ranges.map(({ store }) => REMEDIES[store?.kind ?? 'origin']);
   const overwrite = [...new Set(remedies)].join(', and ');
-  return inactiveLegs.length === 0
-    ? `${summary}. To repair these sectors, ${overwrite}`
-    : `${summary}, but ${inactiveLegs.join(' or ')} may still hold a correct copy. If not, ${overwrite}`;
+  const text =
+    inactiveLegs.length === 0
+      ? `${summary}. To repair these sectors, ${overwrite}`
+      : `${summary}, but ${inactiveLegs.join(' or ')} may still hold a correct copy. If not, ${overwrite}`;
+  if (!remedies.includes(REMEDIES.origin)) return text;
+  return `${text}. If the legs were mounted outside dmiod, the data may be intact: see --adopt in dmio assemble --help`;
 }
 
 /** Returns a phrase that explains why a scrub (a comparison of the legs) could not continue. */

@@ -2,6 +2,13 @@
 
 import type { SnapshotFailure } from '../base/snapshots.ts';
 
+/** The parts of an error message that ends with a command, as in `Advice` (status.ts). */
+interface CommandAdvice {
+  readonly message: string;
+  readonly action: string | null;
+  readonly command: string | null;
+}
+
 /**
  * Distinguishes errors that share an error code, where a program has to react differently. For
  * example, a split brain and an attempt to assemble only stale legs are both `would-lose-data`.
@@ -18,9 +25,20 @@ export type Refusal =
   /**
    * Even `leg`, the freshest available leg, is missing writes that this host has acknowledged, so
    * starting the mirror would lose them. `inSyncLegs` are the legs that this host last knew to be
-   * in sync.
+   * in sync. If all of them are available, `advice` has the command that adopts one.
    */
-  | { readonly code: 'rollback'; readonly leg: string; readonly inSyncLegs: readonly string[] }
+  | {
+      readonly code: 'rollback';
+      readonly leg: string;
+      readonly inSyncLegs: readonly string[];
+      readonly advice?: CommandAdvice;
+    }
+  /** Every in-sync leg was changed outside dmiod. `advice` has the command that adopts one of `legs`. */
+  | {
+      readonly code: 'all-legs-modified';
+      readonly legs: readonly string[];
+      readonly advice: CommandAdvice;
+    }
   /** The superblocks list `legs` as in sync, but those legs are missing from the device record. */
   | { readonly code: 'unrecorded-legs'; readonly legs: readonly string[] }
   /** This version cannot start the mirror. `leg` is in sync, and can be copied to a new mirror. */
@@ -73,5 +91,6 @@ export type LegRefusalReason =
   // A mirror cannot start from the leg.
   | 'in-use'
   | 'no-source'
+  | 'stale'
   | 'ambiguous'
   | 'modified-source';

@@ -139,6 +139,7 @@ export interface WriteContext extends MirrorBase, Geometry, RegionAccess, FlushS
 
 export interface FlushContext extends MirrorBase, FlushState {
   readonly checksums: ChecksumOps | null;
+  readonly dirtyLog: Pick<DirtyLogOps, 'onClientSync'>;
   readonly updateQueue: SuperblockUpdateQueue;
   readonly pendingFlushErrors: PendingFlushErrors;
 }
@@ -222,6 +223,7 @@ export interface BitmapContext extends MirrorBase, Geometry, RegionAccess, Flush
 
 export interface BitmapStoreContext extends MirrorBase, RegionAccess, FlushState {
   readonly removingLegs: Leg[];
+  readonly updateQueue: Pick<SuperblockUpdateQueue, 'blocksReads'>;
 }
 
 export interface SuperblockContext extends MirrorBase, Geometry, Metadata {
@@ -289,6 +291,7 @@ interface DirtyLogOps {
   readonly isPersistent: boolean;
   markDirty(waiter: DirtyBitWaiter): void;
   scheduleCleaner(): void;
+  onClientSync(): void;
   /**
    * Returns true if the region is known to be all zeros on every in-sync leg, so that a resync
    * needs no source.

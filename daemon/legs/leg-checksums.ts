@@ -168,40 +168,64 @@ export class LegChecksums {
   }
 
   /**
-   * Compares the first 2 MiB with their valid checksums. This detects use of the leg outside the
-   * mirror, because mounting or checking a filesystem modifies its superblock.
+   * Returns true if a block that overlaps the range does not match its valid checksum.
    * @param isSkipped selects regions that are not compared
    * @throws ControlError with code `io`
    */
-  async examineHead(isSkipped?: (region: number) => boolean): Promise<'intact' | 'modified'> {
+  async hasMismatch(range: SectorRange, isSkipped?: (region: number) => boolean): Promise<boolean> {
     const regionBlocks = (this.metadata.superblock?.regionSectors ?? 1) / CHECKSUM_BLOCK_SECTORS;
-    const checksums = await this.readUnits(0, 1);
-    const head = Array.from({ length: Math.min(this.blocks, HEAD_BLOCKS) }, (_, block) => block);
-    const validBlocks = head.filter(
-      (block) =>
-        this.hasValidChecksum(checksums, block) &&
-        !this.isBad(block) &&
-        isSkipped?.(Math.floor(block / regionBlocks)) !== true,
-    );
-    const end = (validBlocks.at(-1) ?? -1) + 1;
-    const data = await readRange(this.device, 0, end * CHECKSUM_BLOCK_SECTORS);
-    const isChanged = validBlocks.some(
-      (block) => computeChecksum(data, 0, block) !== getStoredChecksum(checksums, block),
-    );
-    return isChanged ? 'modified' : 'intact';
+    const end = Math.min(this.blocks, (range.firstSector + range.sectors) / CHECKSUM_BLOCK_SECTORS);
+    for (let block = Math.floor(range.firstSector / CHECKSUM_BLOCK_SECTORS); block < end;) {
+      const unit = Math.floor(block / CHECKSUMS_PER_UNIT);
+      const checksums = await this.readUnits(unit, 1);
+      const blocks: number[] = [];
+      for (; block < Math.min(end, (unit + 1) * CHECKSUMS_PER_UNIT); block += 1) {
+        if (this.isBad(block) || isSkipped?.(Math.floor(block / regionBlocks)) === true) continue;
+        if (this.hasValidChecksum(checksums, block)) blocks.push(block);
+      }
+      if (!(await this.matchAll(blocks, checksums))) return true;
+    }
+    return false;
   }
 
   /**
-   * Returns true if one of the first `maxBlocks` blocks does not match its valid checksum, or holds
-   * data although the mirror knows it to be zeros that were never written.
+   * Returns true if the block with this sector matches its checksum, even in a dirty region.
    * @throws ControlError with code `io`
    */
-  async hasUnexpectedData(maxBlocks: number): Promise<boolean> {
+  async confirms(sector: number): Promise<boolean> {
+    const block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
+    if (block >= this.blocks) return false;
+    return this.matchAll([block], await this.readUnits(Math.floor(block / CHECKSUMS_PER_UNIT), 1));
+  }
+
+  /** Reads the ascending `blocks`, which belong to one unit, and compares them with its checksums. */
+  private async matchAll(blocks: readonly number[], checksums: Buffer): Promise<boolean> {
+    const [first] = blocks;
+    if (first === undefined) return true;
+    const end = (blocks.at(-1) ?? first) + 1;
+    const data = await readRange(
+      this.device,
+      first * CHECKSUM_BLOCK_SECTORS,
+      end * CHECKSUM_BLOCK_SECTORS,
+    );
+    return blocks.every(
+      (block) => computeChecksum(data, first, block) === getStoredChecksum(checksums, block),
+    );
+  }
+
+  /**
+   * Returns true if a block does not match its valid checksum, or holds data although the mirror knows
+   * it to be zeros that were never written. Reads at most `maxSectors` from the start, and skips holes.
+   * @throws ControlError with code `io`
+   */
+  async hasUnexpectedData(maxSectors: number): Promise<boolean> {
+    let remainingSectors = maxSectors;
     for await (const { first, checksums } of this.iterateUnits(
       () => undefined,
-      () => true,
+      (from, end) => this.mayHoldData(from, end),
     )) {
-      if (first >= maxBlocks) break;
+      if (remainingSectors <= 0) break;
+      remainingSectors -= CHECKSUMS_PER_UNIT * CHECKSUM_BLOCK_SECTORS;
       const end = Math.min(this.blocks, first + CHECKSUMS_PER_UNIT);
       const data = await readRange(
         this.device,

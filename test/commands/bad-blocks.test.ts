@@ -127,24 +127,18 @@ it('finishes a rebuild although whole regions are corrupt', async () => {
   expect((await status()).badBlocks).toEqual([{ firstSector: 2048, sectors: 2048 }]);
 });
 
-it.each([
-  ['with', () => undefined],
-  ['without', (leg: string) => execFileSync('touch', ['-r', `${leg}.time`, leg])],
-])(
-  'keeps the checksums if all legs have changed %s a new modification time',
-  async (_, restoreTime) => {
-    await stop();
-    for (const leg of ['a.img', 'b.img']) {
-      execFileSync('touch', ['-r', leg, `${leg}.time`]);
-      corruptSector(leg);
-      restoreTime(leg);
-    }
-    await start();
-    expect(await runIo('data', READ)).toEqual([`${READ}: 5`]);
-    await restart();
-    await expectBad();
-    await ok(`scrub data --repair --from ${path('a.img')} --accept-data-loss`);
-    await expectIo('data', 'read -P 120 1M 512');
-    await waitUntil(async () => (await dmio('status --check')).code === 0);
-  },
-);
+it('keeps the checksums if all legs have changed without a new modification time', async () => {
+  await stop();
+  for (const leg of ['a.img', 'b.img']) {
+    execFileSync('touch', ['-r', leg, `${leg}.time`]);
+    corruptSector(leg);
+    execFileSync('touch', ['-r', `${leg}.time`, leg]);
+  }
+  await start();
+  expect(await runIo('data', READ)).toEqual([`${READ}: 5`]);
+  await restart();
+  await expectBad();
+  await ok(`scrub data --repair --from ${path('a.img')} --accept-data-loss`);
+  await expectIo('data', 'read -P 120 1M 512');
+  await waitUntil(async () => (await dmio('status --check')).code === 0);
+});

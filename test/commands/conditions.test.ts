@@ -90,9 +90,8 @@ it('reports the loss of all snapshots', async () => {
   await stop();
   for (const leg of ['a.img', 'b.img']) overwrite(leg, 0, 'x'.repeat(4096));
   await start();
+  await ok('assemble a.img b.img --adopt a.img');
   await waitForSync();
-  await write(7, 0, 2);
-  await ok('scrub data --repair');
   await expectLifecycle('checkpoints-dropped');
 });
 

@@ -58,7 +58,7 @@ export interface MirrorLoadOptions {
  * The region states and out-of-sync bitmaps, merged from the in-sync legs
  * (`loadMirrorBitmap`).
  */
-export type LoadedBitmap = Pick<MergedBitmap, 'states' | 'getOutOfSync'>;
+export type LoadedBitmap = Pick<MergedBitmap, 'states' | 'getOutOfSync' | 'sequence'>;
 
 export interface NativeLoadOptions extends MirrorLoadOptions {
   readonly bitmap: LoadedBitmap;
@@ -147,6 +147,7 @@ export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOpti
     assembly.legs.map(toInitialLegInfo),
   );
   const store = new NativeBitmapStore(countRegions(authoritative), authoritative.mirrorUuid, {
+    sequence: bitmap.sequence ?? 0,
     beforeWrite: (proceed) => superblockStore.checkRemoteTakeover(proceed),
   });
   const legs = assembly.legs.map((plan) => {
@@ -247,8 +248,9 @@ function getResyncingGeneration({ onDisk, state }: NativeLegPlan): number {
  * Returns true if the mirror can use the data checksums stored on this leg. A leg whose own
  * superblock does not list it as in-sync keeps its checksums only for `dmio verify`.
  */
-function hasValidChecksums({ state, onDisk }: NativeLegPlan): boolean {
+function hasValidChecksums({ state, onDisk, hasOutdatedChecksums }: NativeLegPlan): boolean {
   return (
+    hasOutdatedChecksums !== true &&
     state === 'in-sync' &&
     onDisk?.superblock.hasChecksums === true &&
     listsSelfInSync(onDisk.superblock)

@@ -193,6 +193,8 @@ export interface NativeLegPlan {
    * known to have stored, as after a restore from an image. Always false for an inactive leg.
    */
   readonly isRolledBack: boolean;
+  /** Set by the caller if the leg's data has changed behind its checksums, which are then computed again. */
+  readonly hasOutdatedChecksums?: boolean;
   /** The update that the next leg table records as this leg's last update. */
   readonly lastUpdate: UpdateId;
   readonly entry: LegEntry;

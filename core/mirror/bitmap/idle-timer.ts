@@ -11,7 +11,7 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import type { BitmapContext } from '../state.ts';
 
-const DEFAULT_IDLE_MS = 5000;
+export const DEFAULT_IDLE_MS = 5000;
 /** The number of ticks without a write after which a region counts as idle. */
 export const IDLE_TICKS = 3;
 /**
@@ -46,7 +46,7 @@ export class IdleTimer {
   private consecutiveFailures = 0;
   private onPassDone: (() => void) | null = null;
 
-  constructor(mirror: BitmapContext, task: IdleTask, idleMs = DEFAULT_IDLE_MS) {
+  constructor(mirror: BitmapContext, task: IdleTask, idleMs: number) {
     this.mirror = mirror;
     this.task = task;
     this.tickMs = idleMs / IDLE_TICKS;
@@ -56,8 +56,13 @@ export class IdleTimer {
     return this.timer !== null;
   }
 
+  /** False while the timer is paused or stopped. */
+  get isEnabled(): boolean {
+    return !this.isStopped && !this.isPaused;
+  }
+
   arm(): void {
-    if (this.timer !== null || this.isBusy || this.isStopped || this.isPaused) return;
+    if (this.timer !== null || this.isBusy || !this.isEnabled) return;
     this.timer = this.mirror.clock.after(this.computeDelayMs(), () => {
       this.timer = null;
       this.tick();

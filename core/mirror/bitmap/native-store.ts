@@ -46,6 +46,8 @@ const UNIT_BYTES = sectorsToBytes(UNIT_SECTORS);
 const STATES_PER_UNIT = UNIT_SECTORS * STATES_PER_SECTOR;
 
 interface NativeStoreOptions {
+  /** The highest sequence number on the in-sync legs. */
+  readonly sequence?: number;
   /**
    * Called before each write. The write starts on `proceed(0)` and fails on `proceed(errno)`. Only
    * `proceed(0)` may be called synchronously.
@@ -87,10 +89,18 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   private remainingBlocks: readonly number[] = [];
   private source: RegionStateSource | null = null;
   private mayClear = false;
-  private sequence = 0;
+  /** The sequence number of the next write. */
+  private sequence: number;
+  private writesStates = false;
   private done: (errno: number) => void = () => undefined;
 
-  constructor(regions: number, mirrorUuid: string, { beforeWrite }: NativeStoreOptions) {
+  constructor(
+    regions: number,
+    mirrorUuid: string,
+    { beforeWrite, sequence = 0 }: NativeStoreOptions,
+  ) {
+    // Start again from 0 long before the 32 bits overflow.
+    this.sequence = sequence < 2 ** 31 ? sequence : 0;
     this.beforeWrite = beforeWrite ?? ((proceed) => proceed(ERRNO.OK));
     this.layout = computeBitmapLayout(regions);
     this.mirrorUuid = mirrorUuid;
@@ -126,7 +136,12 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
       for (let i = 0; i < STATES_PER_SECTOR && first + i < regions; i += 1)
         sector[getPayloadOffset(0) + i] = source.getRegionState(first + i);
     };
-    const image = { layout: { ...layout, totalSectors }, mirrorUuid, fill };
+    const image = {
+      layout: { ...layout, totalSectors },
+      mirrorUuid,
+      fill,
+      sequence: this.sequence,
+    };
     for (const leg of legs) leg.beginIo();
     const errnos = yield* writeBitmaps(this.attachedMirror.ioClient, locations, image);
     for (const leg of legs) leg.finishIo();
@@ -222,7 +237,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     this.source = source;
     this.mayClear = mayClear;
     this.done = done;
-    this.sequence += 1;
+    this.writesStates = this.getBlockRegions(getItem(blocks, 0)) !== null;
     this.remainingBlocks = blocks;
     this.beforeWrite((errno) => (errno === ERRNO.OK ? this.submitBatch() : done(errno)));
   }
@@ -276,6 +291,9 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     if (this.remainingBlocks.length > 0) {
       this.submitBatch();
     } else {
+      // The next number tells a later start that every in-sync leg has stored this one. That is not so
+      // while the superblock still lists a leg that has been ejected.
+      if (this.writesStates && !this.attachedMirror.updateQueue.blocksReads) this.sequence += 1;
       this.done(ERRNO.OK);
     }
   }

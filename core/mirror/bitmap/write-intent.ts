@@ -35,7 +35,8 @@ import { REGION_STATE } from '../format/bitmap-format.ts';
 import { DIRTY_STATE, RegionDirtyState } from './dirty-state.ts';
 import { BitmapCleaner } from './lazy-clear.ts';
 import type { BitmapContext, DirtyBitWaiter } from '../state.ts';
-import { IdleTimer, NO_IDLE_TASK } from './idle-timer.ts';
+import { DEFAULT_IDLE_MS, IdleTimer, NO_IDLE_TASK } from './idle-timer.ts';
+import { SyncMarker } from './sync-marker.ts';
 
 interface Barrier {
   readonly remainingBlocks: RegionBitset;
@@ -57,6 +58,7 @@ export class DirtyLog {
   readonly dirtyState: RegionDirtyState;
   readonly areaPolicy: AreaPolicy;
   readonly store: BitmapStore | null;
+  readonly syncMarker: SyncMarker;
   writeCount = 0;
   private readonly mirror: BitmapContext;
   private readonly zeroed: boolean;
@@ -91,7 +93,9 @@ export class DirtyLog {
     this.awaitingCommit = new RegionBitset(Math.max(1, regions));
     this.pendingBlocks = new RegionBitset(this.store?.blockCount ?? 1);
     const task = this.store === null ? NO_IDLE_TASK : new BitmapCleaner(mirror, this);
-    this.idleTimer = new IdleTimer(mirror, task, initial?.cleanAfterMs);
+    const cleanAfterMs = initial?.cleanAfterMs ?? DEFAULT_IDLE_MS;
+    this.idleTimer = new IdleTimer(mirror, task, cleanAfterMs);
+    this.syncMarker = new SyncMarker(mirror.clock, cleanAfterMs, () => this.writeMarker());
   }
 
   /** False for a read-only mirror, which stores no metadata. */
@@ -154,7 +158,8 @@ export class DirtyLog {
    * regions as clean without waiting for them to become idle, and its errors are ignored.
    */
   stop(done: () => void): void {
-    this.idleTimer.stop(done);
+    this.syncMarker.cancel();
+    this.idleTimer.stop(() => this.waitUntilIdle(done));
   }
 
   /**
@@ -167,16 +172,34 @@ export class DirtyLog {
    * checksums therefore cleans its bitmap first.
    */
   pause(done: () => void): void {
-    const waitUntilIdle = (): void => {
-      if (this.isIdle) done();
-      else this.onIdle = done;
-    };
+    this.syncMarker.cancel();
     this.idleTimer.pause(() => {
       const hasDirtyChecksums = this.mirror.checksums !== null && this.dirtyCount > 0;
       if (this.areaPolicy.isEnlarged || hasDirtyChecksums)
-        this.idleTimer.runFinalPass(waitUntilIdle);
-      else waitUntilIdle();
+        this.idleTimer.runFinalPass(() => this.waitUntilIdle(done));
+      else this.waitUntilIdle(done);
     });
+  }
+
+  private waitUntilIdle(done: () => void): void {
+    if (this.isIdle) done();
+    else this.onIdle = done;
+  }
+
+  /** Notes that a client's FLUSH or FUA write has succeeded (sync-marker.ts). */
+  onClientSync(): void {
+    if (this.store !== null && this.dirtyCount > 0 && this.idleTimer.isEnabled)
+      this.syncMarker.schedule();
+  }
+
+  /** Rewrites the first block, provided that a start would have several legs to compare. */
+  private writeMarker(): void {
+    const { legs, regionStates } = this.mirror;
+    // Each failed FUA write would make the resync rewrite the lost writes again.
+    if (legs.filter(({ state }) => state === 'in-sync').length < 2 || regionStates.hasLostWrites())
+      return;
+    this.pendingBlocks.setRange(0, 0);
+    this.writeNext();
   }
 
   resume(): void {
@@ -360,7 +383,9 @@ export class DirtyLog {
     this.inFlightBlocks = blocks;
     this.isWriting = true;
     this.writeCount += 1;
+    this.syncMarker.onBitmapWriteStarted();
     this.writableStore.write(blocks, this, this.mayClear, (errno) => {
+      this.syncMarker.onBitmapWriteDone();
       this.onWriteDone(errno);
     });
   }

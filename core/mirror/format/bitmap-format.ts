@@ -46,7 +46,7 @@ export function computeMirrorTag(mirrorUuid: string): number {
 /**
  * Writes the header of the bitmap sector that starts at `bytes[offset]`. The payload must already
  * be in place, because the header includes the checksum. `index` is the sector's position in the
- * bitmap area. The low 32 bits of `sequence` are stored for diagnostics only.
+ * bitmap area. Only the low 32 bits of `sequence` are stored.
  */
 export function sealBitmapSector(
   bytes: Uint8Array,
@@ -107,6 +107,7 @@ export class MergedBitmap {
   private readonly validSectors: Uint8Array;
   private readonly slots: readonly number[];
   private badSectorCount = 0;
+  private highestSequence = 0;
 
   /** `slots` lists the slots whose out-of-sync bitmaps are loaded. All other slots are ignored. */
   constructor(regions: number, mirrorUuid: string, slots: readonly number[]) {
@@ -129,6 +130,12 @@ export class MergedBitmap {
       : locateOutOfSyncBitmap(this.layout, last) + this.layout.outOfSyncSectors;
   }
 
+  /** The highest sequence number in the sectors with region states, or null if one of them is invalid. */
+  get sequence(): number | null {
+    const isComplete = !this.validSectors.subarray(0, this.layout.stateSectors).includes(0);
+    return isComplete ? this.highestSequence : null;
+  }
+
   /**
    * Returns the out-of-sync bitmap of `slot`, which must have been passed to the constructor. A
    * resync of that leg must also copy all dirty regions, which this bitmap need not include.
@@ -147,8 +154,11 @@ export class MergedBitmap {
     if (!isValidBitmapSector(bytes, offset, index, this.mirrorTag)) return false;
     this.validSectors[index] = 1;
     const payloadOffset = getPayloadOffset(offset);
-    if (index < this.layout.stateSectors) this.mergeStates(bytes, payloadOffset, index);
-    else this.mergeOutOfSync(bytes, payloadOffset, index);
+    if (index < this.layout.stateSectors) {
+      const header = new DataView(bytes.buffer, bytes.byteOffset + offset, BITMAP_HEADER_BYTES);
+      this.highestSequence = Math.max(this.highestSequence, header.getUint32(12, true));
+      this.mergeStates(bytes, payloadOffset, index);
+    } else this.mergeOutOfSync(bytes, payloadOffset, index);
     return true;
   }
 

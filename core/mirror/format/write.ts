@@ -163,6 +163,8 @@ function hasError(errnos: readonly number[]): boolean {
 }
 
 interface BitmapImage {
+  /** The sequence number for the headers. The default is that of a new mirror. */
+  readonly sequence?: number;
   readonly layout: BitmapLayout;
   readonly mirrorUuid: string;
   /**
@@ -175,7 +177,7 @@ interface BitmapImage {
 export function* writeBitmaps(
   client: DmIoClient,
   legs: readonly MetadataLocation[],
-  { layout, mirrorUuid, fill }: BitmapImage,
+  { layout, mirrorUuid, fill, sequence = 1 }: BitmapImage,
 ): Task<readonly number[]> {
   const bytes = new Uint8Array(sectorsToBytes(Math.min(CHUNK_SECTORS, layout.totalSectors)));
   const mirrorTag = computeMirrorTag(mirrorUuid);
@@ -184,7 +186,7 @@ export function* writeBitmaps(
     for (let i = 0; i < count; i += 1) {
       const offset = i * SECTOR_SIZE;
       fill(bytes.subarray(offset, offset + SECTOR_SIZE), sector + i);
-      sealBitmapSector(bytes, offset, sector + i, mirrorTag, 1);
+      sealBitmapSector(bytes, offset, sector + i, mirrorTag, sequence);
     }
     const request = createFuaWrite(bytes);
     for (const { device, deviceSectors } of legs)

@@ -169,6 +169,7 @@ class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   finish(): void {
     if (this.error === 0) {
       this.mirror.clearBroken();
+      if (this.inFlightBios.length > 0) this.mirror.dirtyLog.onClientSync();
       if (this.legFilter === null) {
         this.mirror.regionStates.onFlushed();
         this.mirror.checksums?.onFlushed();

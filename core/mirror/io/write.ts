@@ -219,9 +219,8 @@ export class MirrorWrite
     // Count the write as unflushed unless it had FUA and succeeded on every leg, because a failed
     // write may have left partial data in a volatile cache, even with FUA.
     const isDurable = isFua && request.errorBits.isEmpty;
-    if (!isDurable) {
-      this.mirror.regionStates.onClientWrite(this.firstRegion, this.lastRegion);
-    }
+    if (isDurable) this.mirror.dirtyLog.onClientSync();
+    else this.mirror.regionStates.onClientWrite(this.firstRegion, this.lastRegion);
     if (
       isFua &&
       this.error === 0 &&

@@ -182,6 +182,11 @@ class MutableLeg extends TrackedLeg {
   readonly corruptBlocks: ReadonlySet<number> = this.corruptSectors;
   /** True once an event has reported that a resync rejected data of this leg by its checksum. */
   hasReportedResyncMismatch = false;
+  /**
+   * True once data of this leg has contradicted a checksum. Another program may have changed the leg, so
+   * the resync prefers other legs for the blocks that no checksum decides.
+   */
+  wasContradicted = false;
 
   // Re-adds and requests in flight.
 
@@ -426,6 +431,7 @@ class MutableLeg extends TrackedLeg {
   }
 
   recordCorruptBlock(sector: number): void {
+    this.wasContradicted = true;
     if (this.corruptSectors.size < MAX_CORRUPT_BLOCKS) this.corruptSectors.add(sector);
   }
 
@@ -450,6 +456,7 @@ class MutableLeg extends TrackedLeg {
 
   markResyncMismatchReported(): void {
     this.hasReportedResyncMismatch = true;
+    this.wasContradicted = true;
   }
 
   validateChecksums(): void {

@@ -326,6 +326,8 @@ export class RegionCopy {
     const merged = this.io.acquireBuffer();
     merged.set(data.subarray(0, bytes));
     this.settlement.chooseBlocks(comparison, merged);
+    // A checksum in this very chunk has contradicted the source, so choose again.
+    if (comparison.chooseSourceIndex() !== index) return this.mergeCopies(comparison);
     return isEqual(merged, data, 0, bytes)
       ? chunk
       : { sector, sectors, data: merged, source: null };

@@ -23,9 +23,8 @@ interface StartMode {
 /**
  * Applies the verdicts, which are keyed by path.
  *
- * If a leg stays in sync under suspicion, no leg is a better source than another, and a write cannot be
- * told from corruption. The checksums then stay as they are, and a scrub finds the blocks that contradict
- * them, on which the operator decides. Where no checksums exist, the regions become dirty and the first leg wins.
+ * In a writable mirror, a leg stays in sync under suspicion only if it shows no write, as after `touch`.
+ * A scrub then checks all of it. Where no checksums exist, the regions become dirty and the first leg wins.
  */
 export function approvePlan(
   proposed: ProposedPlan,
@@ -49,14 +48,21 @@ export function approvePlan(
   );
   const { assembly, bitmap } = proposed;
 
-  let plan: ProposedPlan = {
-    ...proposed,
-    assembly: { ...assembly, isClean: assembly.isClean && (isTrusted || isReadOnly) },
-    bitmap: isTrusted ? bitmap : markUnverifiableDirty(bitmap, hasChecksums),
-    legs: proposed.legs.map((leg) =>
-      leg.state === 'missing' ? leg : applyVerdict(leg, getVerdict(leg), hasChecksums),
-    ),
-  };
+  const adopted = proposed.legs.find(
+    (leg) => leg.state !== 'missing' && getVerdict(leg).kind === 'adopt',
+  );
+
+  let plan: ProposedPlan =
+    adopted !== undefined
+      ? adoptLeg(proposed, adopted)
+      : {
+          ...proposed,
+          assembly: { ...assembly, isClean: assembly.isClean && (isTrusted || isReadOnly) },
+          bitmap: isTrusted ? bitmap : markUnverifiableDirty(bitmap, hasChecksums),
+          legs: proposed.legs.map((leg) =>
+            leg.state === 'missing' ? leg : applyVerdict(leg, getVerdict(leg), hasChecksums),
+          ),
+        };
   if (isReadOnly)
     plan = restrictToReading(plan, isTrusted || hasChecksums, recordedUuid ?? randomUUID());
   assert(
@@ -68,9 +74,9 @@ export function approvePlan(
     approval: {
       isReadOnly,
       suspectLegs: suspects.map(({ path }) => path),
-      keepsChangedContent: suspectSources.some(
-        (leg) => getSuspicion(getVerdict(leg)) === 'modified',
-      ),
+      adoptedLeg: adopted?.path,
+      keepsChangedContent:
+        adopted !== undefined && getSuspicion(getVerdict(adopted)) === 'modified',
     },
   };
 }
@@ -91,10 +97,28 @@ function applyVerdict(leg: PlannedLeg, verdict: LegVerdict, hasChecksums: boolea
     const entry = hasChecksums ? ({ ...leg.entry, needsScrub: true } as const) : leg.entry;
     return { ...leg, entry, reason: { code: 'possibly-modified-externally' } };
   }
+  if (verdict.kind === 'bitmap-resync') return { ...leg, state: 'resyncing' };
+  const code = getSuspicion(verdict) === 'rolled-back' ? 'rolled-back' : 'modified-externally';
+  return { ...requireFullResync(leg), reason: leg.reason ?? { code } };
+}
+
+/**
+ * Makes one leg the source of everything, even for the legs that are absent. Whatever the metadata says about
+ * the content is void: the checksums, the bad blocks, and which regions hold zeros. The first superblock
+ * update records all of this at once, so a crash cannot leave a leg half adopted.
+ */
+function adoptLeg(plan: ProposedPlan, adopted: PlannedLeg): ProposedPlan {
+  const authoritative = { ...plan.assembly.authoritative, zeroed: false, badBlocks: [] };
+  const legs = plan.legs.map((leg) =>
+    leg === adopted ? { ...leg, hasOutdatedChecksums: true } : requireFullResync(leg),
+  );
+  return { ...plan, legs, assembly: { ...plan.assembly, authoritative } };
+}
+
+function requireFullResync(leg: PlannedLeg): PlannedLeg {
   return {
     ...leg,
     state: leg.state === 'in-sync' ? 'resyncing' : leg.state,
-    reason: leg.reason ?? { code: 'modified-externally' },
     canResyncFromBitmap: false,
     hasKnownHistory: false,
   };

@@ -56,6 +56,7 @@ export async function loadRecordedMirror(
 /**
  * Returns the plan that `read` makes from the metadata, with the verdicts on its legs applied. If a leg
  * has to be left out, the leg becomes missing and the metadata of the others is read again.
+ * @param adoptedLeg the leg whose content the operator wants to keep
  * @throws ControlError as `read` or `decideStartingLegs`
  */
 export async function planTrustedLegs(
@@ -63,11 +64,13 @@ export async function planTrustedLegs(
   legs: OpenLegs,
   record: DeviceRecord | null,
   read: () => Promise<ProposedPlan>,
+  adoptedLeg?: string,
 ): Promise<MirrorPlan> {
   for (;;) {
     const plan = await read();
     const verdicts = await decideStartingLegs({
-      purpose: { kind },
+      purpose: { kind, isReadOnly: legs.isReadOnly },
+      adoptedLeg,
       legs,
       record,
       authoritative: plan.assembly.authoritative,
@@ -181,7 +184,12 @@ export async function planNamedLegs(
   {
     force,
     limitsMemory = !force,
-  }: { readonly force: boolean; readonly limitsMemory?: boolean | undefined },
+    adopt,
+  }: {
+    readonly force: boolean;
+    readonly adopt?: string | undefined;
+    readonly limitsMemory?: boolean | undefined;
+  },
   record: DeviceRecord | null,
 ): Promise<ProposedPlan> {
   const blocks = legs.getBlockDevices(paths);
@@ -190,7 +198,13 @@ export async function planNamedLegs(
     throw new ControlError('no-leg', `no usable leg was found: ${reasons}`);
   }
   const { mirrorUuid = null, mirror = null } = record ?? {};
-  const known = { mirrorUuid, record: mirror, limitsMemory, searchesFormerEnds: true };
+  const known = {
+    mirrorUuid,
+    record: mirror,
+    limitsMemory,
+    isAdoption: adopt !== undefined,
+    searchesFormerEnds: true,
+  };
   const plan = await planNativeMirror(blocks, known).catch(async (error: unknown) => {
     if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;
     const message = error.message + (await describeRemovedLegs(blocks));

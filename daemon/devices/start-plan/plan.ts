@@ -13,11 +13,13 @@ import { randomBytes, randomUUID } from 'node:crypto';
 import type { LegReason } from '../../../core/base/reasons.ts';
 import { formatBytes } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
+import { advise, formatAdvice } from '../../../core/control/device-text.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
 import { listOutOfSyncSlots } from '../../../core/mirror/assemble/load.ts';
 import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
+import type { NativeLegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import {
   countRegions,
@@ -58,6 +60,8 @@ interface KnownMirrorState {
   readonly record: SuperblockUpdate | null;
   /** True to search legs without a superblock for one at a former end (legs/former-end.ts). */
   readonly searchesFormerEnds?: boolean;
+  /** True if the operator adopts a leg, and thereby accepts that all legs have lost writes. */
+  readonly isAdoption?: boolean;
   /** The name of the recorded device, for error messages. */
   readonly device?: string;
 }
@@ -270,7 +274,7 @@ function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): ProposedP
   const outOfSync = listOutOfSyncSlots(assembly).map(
     (slot) => [slot, map.getOutOfSync(slot).toWords()] as const,
   );
-  return { states: map.states, outOfSync };
+  return { states: map.states, sequence: map.sequence, outOfSync };
 }
 
 /**
@@ -369,24 +373,40 @@ function checkMirrorUuid(
 
 /**
  * Throws unless the authoritative superblock includes the last update that this host has seen.
- * Otherwise, acknowledged writes would be lost.
+ * Otherwise, acknowledged writes would be lost. If no absent leg can have them, the operator may adopt a leg.
  */
 function checkNotRolledBack(
-  { authoritative, authoritativeInput }: MirrorAssembly,
-  { record }: KnownMirrorState,
+  { authoritative, authoritativeInput, legs }: MirrorAssembly,
+  { record, isAdoption = false }: KnownMirrorState,
   paths: readonly string[],
 ): void {
   if (record?.seen === undefined || !hasMissedUpdate(authoritative, record.seen)) return;
-  const inSyncPaths = record.legs
-    .filter(({ state }) => state === 'in-sync')
-    .map(({ path }) => path);
-  throw new ControlError(
-    'would-lose-data',
-    `leg ${paths[authoritativeInput] ?? ''} is missing writes that this daemon acknowledged. ` +
-      `The current data is on ${inSyncPaths.join(' or ')}. To start from the outdated data ` +
-      'anyway, use dmio remove and then dmio assemble',
-    { code: 'rollback', leg: paths[authoritativeInput] ?? '', inSyncLegs: inSyncPaths },
+  const inSync = record.legs.filter(({ state }) => state === 'in-sync');
+  const inSyncPaths = inSync.map(({ path }) => path);
+  const present = legs.filter(({ input }) => input !== null);
+  const areAllPresent = inSync.every(({ uuid }) =>
+    present.some(({ entry }) => entry.uuid === uuid),
   );
+  const leg = paths[authoritativeInput] ?? '';
+  const problem = `leg ${leg} is missing writes that this daemon acknowledged`;
+  const refusal = { code: 'rollback', leg, inSyncLegs: inSyncPaths } as const;
+  if (!areAllPresent) {
+    throw new ControlError(
+      'would-lose-data',
+      `${problem}. The current data is on ${inSyncPaths.join(' or ')}. To start from the outdated data ` +
+        'anyway, use dmio remove and then dmio assemble',
+      refusal,
+    );
+  }
+  if (isAdoption) return;
+  const quote = ({ input }: NativeLegPlan): string => shellQuote(getInputPath(paths, input) ?? '');
+  const [source] = present.filter(({ state }) => state === 'in-sync').map(quote);
+  const advice = advise(
+    `${problem}, and no other leg has them. The disks have lost writes, or these are old copies of the legs`,
+    'To continue from the older data',
+    `dmio assemble ${present.map(quote).join(' ')} --adopt ${source}`,
+  );
+  throw new ControlError('would-lose-data', formatAdvice(advice), { ...refusal, advice });
 }
 
 /**

@@ -333,7 +333,7 @@ function restoreMissingLegKeys(
 
 function listModifiedLegEvents(legs: readonly LegRecord[]): readonly EventData[] {
   return legs.flatMap(({ path: leg, reason }) => {
-    const hasIntactLeg = reason?.code === 'modified-externally';
+    const hasIntactLeg = reason?.code === 'modified-externally' || reason?.code === 'rolled-back';
     const isModified = hasIntactLeg || reason?.code === 'possibly-modified-externally';
     return isModified ? [{ kind: 'leg-modified', leg, hasIntactLeg } as const] : [];
   });

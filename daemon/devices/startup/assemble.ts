@@ -65,6 +65,8 @@ export interface AssembleOptions extends AssembleOverrides {
    * Exclude legs that are damaged or do not belong to the mirror, instead of refusing to assemble.
    */
   readonly force: boolean;
+  /** The leg whose content becomes the mirror's, even if another program has changed it. */
+  readonly adopt?: string | undefined;
   /** False to accept metadata however much memory it needs. */
   readonly limitsMemory?: boolean | undefined;
   /** False if the daemon must not start the device again when the daemon itself restarts. */
@@ -165,7 +167,7 @@ async function takeOver(opened: OpenedMirror, record: DeviceRecord | null): Prom
   const unused = record === null && !paths.some(isLegUri) ? [plan] : [];
   const read = async (): Promise<ProposedPlan> =>
     unused.pop() ?? planNamedLegs(paths, legs, options, record);
-  return planTrustedLegs('assemble', legs, record, read);
+  return planTrustedLegs('assemble', legs, record, read, options.adopt);
 }
 
 /**

@@ -35,6 +35,7 @@ export interface ProposedPlan {
   /** The state of each region, or null for a read-only mirror of plain images. */
   readonly bitmap: {
     readonly states: Uint8Array;
+    readonly sequence: number | null;
     /** For each leg, by its slot number, the out-of-sync bitmap (`RegionBitset.toWords`). */
     readonly outOfSync: readonly (readonly [slot: number, words: Uint32Array])[];
   } | null;
@@ -55,7 +56,9 @@ export interface MirrorPlan extends ProposedPlan {
     readonly isReadOnly: boolean;
     /** The paths of the legs that another program may have modified. */
     readonly suspectLegs: readonly string[];
-    /** True if both the stamp and the content show such a write on a leg that stays in sync. */
+    /** The path of the leg whose content the operator has chosen, with `dmio assemble --adopt`. */
+    readonly adoptedLeg: string | undefined;
+    /** True if the content of that leg shows a write by another program. */
     readonly keepsChangedContent: boolean;
   };
   /** True if the mirror was just created with space for a snapshot store, which is unformatted. */
@@ -65,7 +68,8 @@ export interface MirrorPlan extends ProposedPlan {
 }
 
 /** Returns true if another program may have written to the content that the mirror keeps. */
-export function keepsExternalWrites({ legs }: MirrorPlan): boolean {
+export function keepsExternalWrites({ legs, approval }: MirrorPlan): boolean {
+  if (approval.adoptedLeg !== undefined) return true;
   return legs.some(({ reason }) => reason?.code === 'possibly-modified-externally');
 }
 
@@ -146,9 +150,13 @@ function applyLegRecords(
   });
 }
 
-function deserializeBitmap({ states, outOfSync }: NonNullable<MirrorPlan['bitmap']>): LoadedBitmap {
+function deserializeBitmap({
+  states,
+  outOfSync,
+  sequence,
+}: NonNullable<MirrorPlan['bitmap']>): LoadedBitmap {
   const bySlot = new Map(outOfSync);
   const getOutOfSync = (slot: number): RegionBitset =>
     RegionBitset.fromWords(states.length, bySlot.get(slot) ?? new Uint32Array(0));
-  return { states, getOutOfSync };
+  return { states, getOutOfSync, sequence };
 }

@@ -11,8 +11,9 @@ import type { LegKey } from '../../state/leg-keys.ts';
 import { hasData } from '../erase.ts';
 import { readLegIdentity } from '../identity.ts';
 import { HEAD_SECTORS } from '../leg-checksums.ts';
+import { findMetadataEnd } from '../metadata-io.ts';
 import type { OpenLegs } from '../open-legs.ts';
-import type { AddInitiator, Suspicion } from './decide.ts';
+import type { AddInitiator, LegVerdict, Suspicion } from './decide.ts';
 import {
   createContentProbes,
   existingDataError,
@@ -20,6 +21,7 @@ import {
   type LegInspection,
   type Probes,
 } from './inspect.ts';
+import { LegImage } from './leg-image.ts';
 import { examineHead } from './modified.ts';
 import { classifySuperblock, readOneLegMetadata, type LegWithMetadata } from './superblocks.ts';
 import { hasUntrackedData, readTrackedRegions } from './untracked-data.ts';
@@ -52,7 +54,7 @@ export interface FormerLeg {
 
 /** A leg that may be added. */
 export interface AcceptedLeg {
-  readonly kind: 'in-sync' | 'bitmap-resync' | 'full-resync';
+  readonly kind: LegVerdict['kind'];
   readonly suspicion?: Suspicion | undefined;
   /** True if another file or disk takes the place of an inactive leg. */
   readonly isReplacement?: boolean;
@@ -128,6 +130,7 @@ function createReturnProbes(
   const device = legs.getBlockDeviceOrAbsent(path);
   const stamp = legs.writeStamps.get(path);
   const superblock = onDisk.kind === 'superblock' ? onDisk.superblock : undefined;
+  const image = new LegImage(device, superblock?.deviceSectors ?? device.sectors);
   const findUntracked = async (endSector?: number): Promise<'yes' | 'no'> => {
     const reference = await mirror.openReference();
     const sizes = await mirror.listLegSizes();
@@ -143,16 +146,23 @@ function createReturnProbes(
     stamp: async () =>
       (open && compareWithBaseline(baseline, await readLegIdentity(open))) ?? classifyStamp(stamp),
     async head() {
-      const end = superblock?.deviceSectors ?? device.sectors;
       const digests = [stamp?.content ?? []].flat();
-      const { state } = await examineHead(device, end, digests);
+      const { state } = await examineHead(image, digests);
       if (state !== 'modified' || !history.hasUnrecordedReAdd) return state;
       // The interrupted re-add may have written to the regions that the leg has missed. As in a dirty
       // region, the checksums prove nothing there, and the bitmap resync overwrites the data.
       const reference = await mirror.openReference();
       const sizes = await mirror.listLegSizes();
       const isTracked = await readTrackedRegions(reference, sizes, history.legUuid);
-      return (await examineHead(device, end, digests, isTracked)).state;
+      return (await examineHead(image, digests, isTracked)).state;
+    },
+    async crashEvidence() {
+      if (superblock?.clean !== false) return 'none';
+      const reference = await mirror.openReference();
+      const end = await findMetadataEnd(reference, await mirror.listLegSizes());
+      return (await image.wasMountedApartFrom([new LegImage(reference, end)], true))
+        ? 'found'
+        : 'none';
     },
     async tag() {
       const stamps = [legs.writeStamps.get(leg) ?? []].flat();

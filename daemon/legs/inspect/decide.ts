@@ -6,7 +6,7 @@
  * the verdict, so a rule can assume that none above it has applied. The last rule always applies.
  *
  * Without `--force`, an `unknown` fact permits no more than its worst known value would. The rules
- * `best-remaining-source`, `repair-by-operator` and `chosen-by-operator` explain the exceptions.
+ * `best-remaining-source`, `adopted`, `repair-by-operator` and `chosen-by-operator` explain the exceptions.
  */
 import { assert } from '../../../core/base/assert.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
@@ -24,10 +24,11 @@ export interface CreatePurpose {
 
 /**
  * An operator has named the legs for `assemble`, whereas a `restart` takes them from the device record.
- * A read-only mirror gets the same verdicts as a writable one.
+ * Only the rule `all-sources-changed` treats a read-only mirror differently.
  */
 export interface StartPurpose {
   readonly kind: 'assemble' | 'restart';
+  readonly isReadOnly: boolean;
 }
 
 /** Who asks for an add or re-add: the daemon's retry, an operator, or an operator with `--force`. */
@@ -42,17 +43,30 @@ interface AddPurpose {
 export type LegPurpose = CreatePurpose | StartPurpose | AddPurpose;
 
 /**
- * Why another program may have written to a leg. Only a `modified` source costs a mirror its snapshots.
- * A re-add uses the suspicion only for its warning, and reports every changed stamp as `modified`.
+ * Why a leg's data may not be what the mirror left there. A re-add uses the suspicion only for its
+ * warning, and reports every changed stamp as `modified`.
  *
- * - `touched`: the stamp has changed, but the examined content is intact.
- * - `modified`: the stamp has changed, and the content is not known to be intact.
- * - `maybe-corrupt`: no stamp proves a write, or the leg cannot be read.
+ * - `behind`: the leg may have lost its last writes, all of which are in dirty regions.
+ * - `touched`: the stamp allows for a write, but the examined content is intact.
+ * - `unchecked`: the leg cannot be read or probed.
+ * - `rolled-back`: the leg has lost writes that it had reported as durable.
+ * - `modified`: the content shows a write by another program, or corruption that looks like one.
  */
-export type Suspicion = 'touched' | 'maybe-corrupt' | 'modified';
+export type Suspicion = Exclude<(typeof DOUBT_ORDER)[number], 'none'>;
+
+/** What speaks against a leg's data, from the least to the most. */
+export const DOUBT_ORDER = [
+  'none',
+  'behind',
+  'touched',
+  'unchecked',
+  'rolled-back',
+  'modified',
+] as const;
 
 /**
  * - `in-sync`: the leg's data is the mirror's. With a suspicion, a scrub or a resync compares all regions.
+ * - `adopt`: the leg's data becomes the mirror's, whatever the checksums and the bitmaps say.
  * - `bitmap-resync`: the leg's data is trusted, except in the regions that the bitmaps list.
  * - `full-resync`: the leg is overwritten.
  * - `leave-out`: the mirror starts without the leg, and does not write to it.
@@ -62,7 +76,7 @@ export type Suspicion = 'touched' | 'maybe-corrupt' | 'modified';
  */
 export type LegVerdict =
   | {
-      readonly kind: 'in-sync' | 'bitmap-resync' | 'full-resync';
+      readonly kind: 'in-sync' | 'adopt' | 'bitmap-resync' | 'full-resync';
       readonly suspicion?: Suspicion | undefined;
     }
   | { readonly kind: 'leave-out' | 'refuse'; readonly reason: LegRefusalReason };
@@ -241,6 +255,10 @@ export const ADD_RULES: readonly Rule<AddPurpose>[] = [
 // A superblock survives wipefs, and usually mkfs and pvcreate too, so it does not prove that a disk still
 // belongs to the mirror. The signatures decide instead: a leg stays in sync only with those of the
 // reference, and no resync destroys a signature that the reference lacks.
+//
+// Each in-sync leg is a consistent image, but a mixture of their blocks need not be. If a mount has replayed
+// the journal on leg A, then A's empty journal and B's old inodes together have lost the files. A leg with
+// more doubt than another is therefore the source of nothing.
 
 export const START_RULES: readonly Rule<StartPurpose>[] = [
   {
@@ -255,6 +273,12 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     name: 'held-by-a-daemon',
     when: (is) => is('state', 'contested'),
     verdict: refuse('in-use'),
+  },
+  {
+    // The operator adopts a leg that has missed writes.
+    name: 'adopted-stale-leg',
+    when: (is) => is('adoption', 'this-leg') && !is('state', 'in-sync'),
+    verdict: refuse('stale'),
   },
   {
     // After `dmio remove`, every in-sync disk was given a new filesystem.
@@ -295,6 +319,18 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     verdict: leaveOut('has-data'),
   },
   {
+    // The operator has repaired the filesystem on this leg in a live system, and wants to keep the result.
+    name: 'adopted',
+    when: (is) => is('adoption', 'this-leg'),
+    verdict: (is) => ({ kind: 'adopt', suspicion: findSuspicion(is) }),
+  },
+  {
+    // The adopted leg can differ from this one anywhere.
+    name: 'not-adopted',
+    when: (is) => is('adoption', 'other-leg'),
+    verdict: FULL_RESYNC,
+  },
+  {
     // The usual case, after a clean stop or a crash.
     name: 'intact-source',
     when: (is) => assessDoubt(is) === 'none' && isSource(is),
@@ -313,33 +349,51 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     verdict: FULL_RESYNC,
   },
   {
-    // The leg was mounted or repaired by fsck while the mirror was stopped, and another leg was not.
-    name: 'doubtful-target',
-    when: (is) => !isSource(is),
-    verdict: (is) => ({ kind: 'full-resync', suspicion: classifySuspicion(is) }),
+    // The power failed during a bitmap write, or the disk has lost its last second.
+    name: 'behind',
+    when: (is) => assessDoubt(is) === 'behind' && !isSource(is),
+    verdict: { kind: 'bitmap-resync', suspicion: 'behind' },
   },
   {
-    // A modified disk appears at boot before the intact one, which it would later overwrite. Only an
-    // operator may choose the modified disk, with `dmio assemble`. An export has no stamp, and is exempt.
-    name: 'better-source-may-be-absent',
-    when: (is, { kind }) =>
-      kind === 'restart' &&
-      classifySuspicion(is) !== 'touched' &&
-      is('kind', 'local') &&
-      is('peer', 'absent'),
+    // The leg was mounted, repaired by fsck or rolled back, and another leg was not.
+    name: 'doubtful-target',
+    when: (is) => !isSource(is),
+    verdict: (is) => ({ kind: 'full-resync', suspicion: findSuspicion(is) }),
+  },
+  {
+    // The newer leg was mounted elsewhere. This one lacks nothing that the crash cannot explain.
+    name: 'unchanged-source',
+    when: (is) => assessDoubt(is) === 'behind',
+    verdict: IN_SYNC,
+  },
+  {
+    // Every in-sync leg was mounted. The checksums would undo a part of each leg's changes, and would
+    // turn the filesystem's superblock into a bad block, so the operator has to adopt one leg. A read-only
+    // mirror repairs nothing, and is the way to rescue the data if the changes are really corruption.
+    name: 'all-sources-changed',
+    when: (is, { isReadOnly }) => !isReadOnly && wasChanged(is),
     verdict: refuse('modified-source'),
   },
   {
-    // Every in-sync leg was modified or cannot be probed. The best of them stay in sync despite unknown
-    // facts, because a bad sector must not keep a mirror from starting.
+    // An unreadable disk appears at boot before the intact one, which it would later overwrite. Only an
+    // operator may choose that disk, with `dmio assemble`. An export has no stamp, and is exempt.
+    name: 'better-source-may-be-absent',
+    when: (is, { kind }) =>
+      kind === 'restart' &&
+      assessDoubt(is) !== 'touched' &&
+      is('kind', 'local') &&
+      is('peer', 'absent'),
+    verdict: refuse('unchecked'),
+  },
+  {
+    // Every in-sync leg was touched or is damaged, but none shows a write. The best of them stay in
+    // sync despite unknown facts, because a bad sector must not keep a mirror from starting.
     name: 'best-remaining-source',
     when: always,
-    verdict: (is) => ({ kind: 'in-sync', suspicion: classifySuspicion(is) }),
+    verdict: (is) => ({ kind: 'in-sync', suspicion: findSuspicion(is) }),
   },
 ];
 
-/** What speaks against a leg's data, from the least to the most. */
-export const DOUBT_ORDER = ['none', 'unprobed', 'modified'] as const;
 /** The evidence that a leg still has the mirror's signatures, from the best to the worst. */
 export const EVIDENCE_ORDER = ['unchanged', 'unproven', 'written', 'reused'] as const;
 
@@ -363,8 +417,34 @@ export function rankLeg(facts: LegFacts): LegRank | Question {
 }
 
 function assessDoubt(is: Is): LegRank['doubt'] {
-  if (wasWrittenWhileStopped(is) && !wasWrittenByAnotherDaemon(is)) return 'modified';
-  return isUnprobed(is) ? 'unprobed' : 'none';
+  const written =
+    wasWrittenWhileStopped(is) && !wasWrittenByAnotherDaemon(is) ? classifyWrite(is) : null;
+  if (written === 'modified') return written;
+  if (is('state', 'in-sync') && is('recency', 'rolled-back')) return 'rolled-back';
+  if (isUnprobed(is)) return 'unchecked';
+  return written ?? (is('state', 'in-sync') && is('recency', 'behind') ? 'behind' : 'none');
+}
+
+/**
+ * Returns true if a source was written or rolled back. One disk alone that contradicts its checksums, has
+ * nothing to mount, and has no stamp that shows a write, is merely corrupt.
+ */
+function wasChanged(is: Is): boolean {
+  if (assessDoubt(is) !== 'modified') return assessDoubt(is) === 'rolled-back';
+  return is('stamp', 'changed', 'held') || !is('peer', 'none') || !is('isMountable', 'no');
+}
+
+function findSuspicion(is: Is): Suspicion | undefined {
+  const doubt = assessDoubt(is);
+  return doubt === 'none' ? undefined : doubt;
+}
+
+/** Returns what the content says about a leg to which another program may have written. */
+function classifyWrite(is: Is): Suspicion {
+  if (is('head', 'modified') || is('crashEvidence', 'found')) return 'modified';
+  if (is('head', 'unknown') || is('crashEvidence', 'unknown') || is('body', 'unknown'))
+    return 'unchecked';
+  return is('body', 'modified') ? 'modified' : 'touched';
 }
 
 function assessEvidence(is: Is): LegRank['evidence'] {
@@ -373,8 +453,9 @@ function assessEvidence(is: Is): LegRank['evidence'] {
   return is('tag', 'as-left') ? 'unchanged' : 'unproven';
 }
 
-/** Returns true if the superblocks list the leg as in sync, and no such leg has less doubt. */
+/** Returns true if the leg is adopted, or else is in sync and no such leg has less doubt. */
 function isSource(is: Is): boolean {
+  if (!is('adoption', 'none')) return is('adoption', 'this-leg');
   return is('state', 'in-sync') && (assessDoubt(is) === 'none' || !is('peer', 'better'));
 }
 
@@ -409,7 +490,10 @@ function wasWrittenWhileStopped(is: Is): boolean {
  */
 function wasWrittenByAnotherDaemon(is: Is): boolean {
   return (
-    !is('state', 'inactive') && is('hasRunElsewhere', 'yes') && is('head', 'intact', 'no-baseline')
+    !is('state', 'inactive') &&
+    is('hasRunElsewhere', 'yes') &&
+    is('head', 'intact', 'no-baseline') &&
+    is('crashEvidence', 'none')
   );
 }
 
@@ -417,17 +501,11 @@ function wasWrittenByAnotherDaemon(is: Is): boolean {
 function cannotRuleOutWrite(is: Is): boolean {
   // A program that has held the leg may have written beyond the head.
   if (is('stamp', 'held')) return true;
+  if (is('head', 'modified', 'unknown')) return true;
+  if (!is('stamp', 'same') && !is('crashEvidence', 'none')) return true;
   // A crash of a mirror without checksums leaves neither a baseline nor a stamp. The write-intent bitmap
   // then decides alone, because every such crash would otherwise cost a full resync.
-  if (is('head', 'no-baseline')) return is('stamp', 'unusable');
-  return is('head', 'modified', 'unknown');
-}
-
-/** Returns the suspicion against a leg whose doubt is not `none`. */
-function classifySuspicion(is: Is): Suspicion {
-  if (assessDoubt(is) === 'unprobed') return 'maybe-corrupt';
-  if (!is('stamp', 'changed') || is('head', 'unknown')) return 'maybe-corrupt';
-  return is('head', 'intact') && is('body', 'intact') ? 'touched' : 'modified';
+  return is('head', 'no-baseline') && is('stamp', 'unusable');
 }
 
 // An inactive leg that returns to a running mirror. The device at its path may be another one by now.
@@ -458,7 +536,9 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
     when: (is, { by }) =>
       by === 'automatic' &&
       is('superblock', 'own') &&
-      (is('newerWrites', 'unknown') || is('head', 'unknown')),
+      (is('newerWrites', 'unknown') ||
+        is('head', 'unknown') ||
+        (!is('stamp', 'same') && is('crashEvidence', 'unknown'))),
     verdict: refuse('unchecked'),
   },
   {
@@ -588,5 +668,5 @@ function identifyContent(is: Is): 'no-signature' | 'copy' | 'other' | 'unknown' 
 /** Returns a full resync, with a suspicion if another program may have written to the leg. */
 function overwriteReturningLeg(is: Is): LegVerdict {
   if (!wasWrittenWhileInactive(is)) return FULL_RESYNC;
-  return { kind: 'full-resync', suspicion: is('stamp', 'changed') ? 'modified' : 'maybe-corrupt' };
+  return { kind: 'full-resync', suspicion: is('stamp', 'changed') ? 'modified' : 'unchecked' };
 }

@@ -51,10 +51,15 @@ export const FACT_VALUES = {
    * leg open. `unusable`: a reboot has reset the counter. `none`: a crash has left no stamp.
    */
   stamp: ['same', 'changed', 'held', 'unusable', 'none'],
-  /** The first 2 MiB, compared with the digest in this host's stamp, or with the checksums on the leg. */
+  /**
+   * The first 2 MiB and the other ranges that a mount changes (volumes.ts), compared with the digest in this
+   * host's stamp, or with the checksums on the leg.
+   */
   head: ['intact', 'no-baseline', 'modified', 'unknown'],
-  /** The data beyond the head, which is examined only if the fate of snapshots depends on it. */
+  /** As much of the other data as a start has time to read. */
   body: ['intact', 'modified', 'unknown'],
+  /** Evidence of a write after an unclean stop, which dirty regions hide from `head` (leg-image.ts). */
+  crashEvidence: ['none', 'found', 'unknown'],
   /**
    * Whether the leg has the signatures with which the mirror left it. A daemon that gives up a disk stores a
    * hash of their UUIDs in the superblock (../content-tag.ts), and a disk that no longer matches is `reused`.
@@ -78,12 +83,21 @@ export const FACT_VALUES = {
    * could not be opened, because an unidentified process holds it.
    */
   state: ['in-sync', 'resyncing', 'inactive', 'contested'],
+  /** Whether an in-sync leg has the last bitmap writes (core/mirror/bitmap/sync-marker.ts). */
+  recency: ['current', 'behind', 'rolled-back'],
+  /** The leg that the operator has named with `--adopt`. */
+  adoption: ['none', 'this-leg', 'other-leg'],
   /** `running` if the superblock of a contested leg has an update that the open legs lack. */
   holder: ['idle', 'running', 'unknown'],
   /** Whether the superblocks suggest that a daemon has run the mirror since the state file was written. */
   hasRunElsewhere: ['no', 'yes'],
-  /** `better`: another in-sync leg has less doubt (`rankLeg`). `absent`: none has, but one is missing. */
-  peer: ['better', 'absent', 'none'],
+  /**
+   * `better`: another in-sync leg has less doubt (`rankLeg`). `absent`: none has, but one is missing.
+   * `none`: this is the only in-sync leg.
+   */
+  peer: ['better', 'absent', 'no-better', 'none'],
+  /** Whether blkid recognizes anything on the leg. */
+  isMountable: ['no', 'yes', 'unknown'],
   /** Whether the reference has better evidence (`rankLeg`) than this leg. `none`: no leg qualifies. */
   reference: ['better', 'equal', 'none'],
 

@@ -2,23 +2,17 @@
  * Detects from a leg's content that another program has written to the leg. Unlike the kernel's
  * write counters, this evidence survives a reboot. Only the head of the leg is examined, because
  * reading the whole leg at every start would take hours. Mounting, checking or repartitioning a leg
- * modifies the head, which holds the partition table and the superblock of the first filesystem.
- *
- * In this module, `deviceSectors` is the size that the leg had
- * when its superblock was placed, because the leg may have been enlarged since.
+ * modifies the head, which consists of the first 2 MiB and the ranges that volumes.ts finds.
  */
 import { createHash } from 'node:crypto';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { locateSuperblocks } from '../../../core/mirror/format/layout.ts';
 import type { ContentDigests } from '../../state/device-record.ts';
-import { HEAD_SECTORS, LegChecksums } from '../leg-checksums.ts';
-import { readLegDump } from '../metadata-io.ts';
+import { HEAD_SECTORS } from '../leg-checksums.ts';
 import { readRange } from '../sector-io.ts';
+import type { LegImage } from './leg-image.ts';
 
 type HeadResult = 'intact' | 'modified' | 'unknown' | 'no-baseline';
-
-/** Bounds the delay of a start: 256 MiB of data, in blocks of 4 KiB. */
-const MAX_EXAMINED_BLOCKS = 65536;
 
 /**
  * Returns hashes of the first 2 MiB of a leg and of its end, which holds the superblocks.
@@ -46,45 +40,31 @@ export async function readContentDigests(
  *
  * `recorded` holds the digests of the legs that were active when the mirror last stopped. The tail
  * selects the leg's own entry, because disk names can change at a reboot, and because it shows that
- * no other daemon has run the mirror since. Without such an entry, as after a crash, the head is
+ * no other daemon has run the mirror since. What no digest covers, which after a crash is everything, is
  * compared with the leg's data checksums, except in the regions that `isSkipped` selects.
  */
 export async function examineHead(
-  device: BlockDevice,
-  deviceSectors: number,
+  image: LegImage,
   recorded: readonly ContentDigests[],
   isSkipped?: (region: number) => boolean,
 ): Promise<{ state: HeadResult; isTailAsLeft: boolean }> {
+  const { device } = image;
   let isTailAsLeft = false;
   try {
     for (const { head, tail, sectors = device.sectors } of recorded) {
       const current = await readContentDigests(device, Math.min(sectors, device.sectors));
       if (current.tail !== tail) continue;
       isTailAsLeft = true;
-      if (current.head === head) return { state: 'intact', isTailAsLeft };
+      if (current.head !== head) continue;
+      const rest = await image.verifyHead(HEAD_SECTORS, isSkipped);
+      return { state: rest === 'modified' ? rest : 'intact', isTailAsLeft };
     }
-    const dump = await readLegDump(device, deviceSectors);
+    const dump = await image.getMetadata();
     if (dump.superblock === null && [dump.copies.a, dump.copies.b].some((c) => c.kind !== 'none'))
       return { state: 'unknown', isTailAsLeft };
     if (isTailAsLeft) return { state: 'modified', isTailAsLeft };
-    const state = (await LegChecksums.open(device, dump)?.examineHead(isSkipped)) ?? 'no-baseline';
-    return { state, isTailAsLeft };
+    return { state: await image.verifyHead(0, isSkipped), isTailAsLeft };
   } catch {
     return { state: 'unknown', isTailAsLeft };
   }
-}
-
-/**
- * Returns true if the leg has a snapshot store, and its first 256 MiB contradict the checksums or
- * the bitmap. Other legs are not read, because only the fate of snapshots depends
- * on the result.
- * @throws ControlError with code `io`
- */
-export async function hasModifiedDataWithStore(
-  device: BlockDevice,
-  deviceSectors: number,
-): Promise<boolean> {
-  const dump = await readLegDump(device, deviceSectors);
-  if ((dump.superblock?.originSectors ?? 0) === 0) return false;
-  return (await LegChecksums.open(device, dump)?.hasUnexpectedData(MAX_EXAMINED_BLOCKS)) === true;
 }

@@ -74,7 +74,7 @@ function toSignatures(content: Content | undefined, place: string): readonly Sig
 }
 
 /** Returns the sector range [from, to) of each GPT partition or primary MBR partition. */
-async function readPartitions(
+export async function readPartitions(
   device: BlockDevice,
   blockBytes = SECTOR_SIZE,
 ): Promise<readonly (readonly [number, number])[]> {

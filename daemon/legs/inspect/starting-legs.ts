@@ -5,9 +5,11 @@
  * A second daemon that starts from a contested leg during or after the inspection is not detected. That
  * is equally true of any missing leg, and the split brain is found when the leg is re-added.
  */
-import type { BlockDevice } from '../../../core/block/device.ts';
+import { advise, formatAdvice } from '../../../core/control/device-text.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { assessRecency, type Recency } from '../../../core/mirror/bitmap/sync-marker.ts';
 import { hasMissedUpdate, type Superblock } from '../../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
@@ -30,10 +32,12 @@ import {
   haveEqualHeads,
   inspectLeg,
   once,
+  probeLeg,
   type LegInspection,
   type Probes,
 } from './inspect.ts';
-import { examineHead, hasModifiedDataWithStore } from './modified.ts';
+import { LegImage } from './leg-image.ts';
+import { examineHead } from './modified.ts';
 import {
   findForeignSignature,
   hasPartitions,
@@ -47,6 +51,8 @@ import { peekMetadata } from '../find-disk.ts';
 /** A mirror whose metadata has been read. */
 export interface StartingMirror {
   readonly purpose: StartPurpose;
+  /** The leg whose content the operator wants to keep. */
+  readonly adoptedLeg: string | undefined;
   readonly legs: OpenLegs;
   /** Null if this host has not run the mirror. */
   readonly record: Pick<DeviceRecord, 'left' | 'mirror'> | null;
@@ -63,6 +69,7 @@ export type StartVerdict = LegVerdict & { readonly note: string };
 interface StartingLeg {
   readonly state: LegRecord['state'];
   readonly inspection: LegInspection;
+  readonly image: LegImage;
   readonly getSignatures: () => Promise<readonly Signature[]>;
 }
 
@@ -95,7 +102,12 @@ class StartInspector {
   }
 
   async decide(): Promise<Map<string, StartVerdict>> {
-    const { purpose } = this.mirror;
+    const { purpose, adoptedLeg } = this.mirror;
+    if (adoptedLeg !== undefined && !listPaths(this.present).includes(adoptedLeg))
+      throw new ControlError(
+        'bad-argument',
+        `cannot adopt ${adoptedLeg}: it is not one of the usable legs that were given`,
+      );
     if (purpose.kind !== 'assemble') await this.checkContestedLegs();
     const decided: [StartingLeg, LegVerdict][] = [];
     for (const leg of this.present) decided.push([leg, await leg.inspection.decide(purpose)]);
@@ -138,15 +150,24 @@ class StartInspector {
   }
 
   private inspect(planned: ProposedLeg): StartingLeg {
-    const { legs, authoritative } = this.mirror;
-    const { path, state } = planned;
+    const { legs, authoritative, adoptedLeg } = this.mirror;
+    const { path, state, deviceSectors = 0 } = planned;
     const device = legs.getBlockDeviceOrAbsent(path);
+    const image = new LegImage(device, deviceSectors || device.sectors);
     const getSignatures = once(async () => {
       const list = (await this.areStartsEqual()) ? listPartitionSignatures : listSignatures;
       return list(device, authoritative.blockBytes ?? legs.blockBytes);
     });
     const inspection = inspectLeg(path, {
-      ...createWriteProbes(this.mirror, planned, device),
+      ...createWriteProbes(this.mirror, path, image),
+      body: async () =>
+        (await image.hasModifiedBody(listImages(this.inSync))) ? 'modified' : 'intact',
+      crashEvidence: async () => ((await this.findCrashEvidence(leg)) ? 'found' : 'none'),
+      recency: () => this.findRecency(leg),
+      adoption() {
+        if (adoptedLeg === undefined) return 'none';
+        return adoptedLeg === path ? 'this-leg' : 'other-leg';
+      },
       state: () => (state === 'in-sync' || state === 'resyncing' ? state : 'inactive'),
       bitmap: () => (planned.canResyncFromBitmap ? 'complete' : 'incomplete'),
       signature: async () => ((await getSignatures()).length === 0 ? 'none' : 'found'),
@@ -157,8 +178,10 @@ class StartInspector {
         ),
       peer: async () => {
         if ((await this.rank(leg)).doubt !== (await this.findLeastDoubt())) return 'better';
-        return this.absent.length > 0 ? 'absent' : 'none';
+        if (this.absent.length > 0) return 'absent';
+        return this.inSync.length > 1 ? 'no-better' : 'none';
       },
+      isMountable: async () => ((await probeLeg(legs, path)) === undefined ? 'no' : 'yes'),
       reference: async () => {
         const reference = await this.findReference();
         if (reference === undefined) return 'none';
@@ -167,17 +190,43 @@ class StartInspector {
         return own.evidence === other.evidence ? 'equal' : 'better';
       },
     });
-    const leg: StartingLeg = { state, inspection, getSignatures };
+    const leg: StartingLeg = { state, inspection, image, getSignatures };
     return leg;
+  }
+
+  private get inSync(): readonly StartingLeg[] {
+    return this.present.filter(({ state }) => state === 'in-sync');
+  }
+
+  private async findRecency({ image }: StartingLeg): Promise<Recency> {
+    if (this.mirror.authoritative.clean) return 'current';
+    const readSequence = async (one: LegImage) =>
+      (await one.getMetadata()).bitmap?.sequence ?? null;
+    const all = await Promise.all(listImages(this.inSync).map(readSequence));
+    return assessRecency(await readSequence(image), all);
+  }
+
+  private async findCrashEvidence({ state, image }: StartingLeg): Promise<boolean> {
+    if ((await image.getMetadata()).superblock?.clean !== false) return false;
+    // A rolled-back leg differs from the others for a known reason.
+    const peers = [];
+    for (const leg of this.inSync)
+      if ((await this.findRecency(leg)) !== 'rolled-back') peers.push(leg);
+    if (state !== 'in-sync') return image.wasMountedApartFrom(listImages(peers), true);
+    return image.findCrashEvidence(listImages(peers), !listPaths(this.inSync).some(isLegUri));
   }
 
   private rank({ inspection }: StartingLeg): Promise<LegRank> {
     return inspection.resolve<LegRank>(rankLeg);
   }
 
+  /** Ranks the legs that could be sources. An adopted leg has no rival. */
   private async rankInSyncLegs(): Promise<readonly (LegRank & { readonly leg: StartingLeg })[]> {
     const ranks = [];
-    for (const leg of this.present.filter(({ state }) => state === 'in-sync'))
+    const { adoptedLeg } = this.mirror;
+    const isEligible = ({ inspection }: StartingLeg): boolean =>
+      inspection.path === (adoptedLeg ?? inspection.path);
+    for (const leg of this.inSync.filter(isEligible))
       ranks.push({ ...(await this.rank(leg)), leg });
     return ranks;
   }
@@ -202,7 +251,7 @@ class StartInspector {
 
   /** If all legs begin alike, only their partitions need a probe. This is the usual case after a crash. */
   private readonly areStartsEqual = once(async (): Promise<boolean> => {
-    const paths = this.present.map(({ inspection }) => inspection.path);
+    const paths = listPaths(this.present);
     const [first, ...others] = this.mirror.legs.getBlockDevices(paths).values();
     if (first === undefined) return true;
     const results = others.map((other) => haveEqualHeads(first, other).catch(() => false));
@@ -212,12 +261,20 @@ class StartInspector {
   private async toError(reason: string, refused: readonly StartingLeg[]): Promise<ControlError> {
     const reference = reason === 'ambiguous' ? await this.findReference() : undefined;
     const all = reference === undefined ? refused : [reference, ...refused];
-    const paths = all.map(({ inspection }) => inspection.path);
-    if (reason === 'modified-source') {
+    const paths = listPaths(all);
+    if (reason === 'modified-source') return this.toAdoptionError();
+    if (reason === 'stale') {
+      const sources = listPaths(this.inSync).join(' or ');
       return new ControlError(
         'would-lose-data',
-        `another program may have modified ${paths.join(' and ')}, and ${this.absent.join(' and ')} ` +
-          'is absent. Connect the absent leg. To start from the modified data instead, run: ' +
+        `cannot adopt ${paths.join()}, because it is not in sync. Adopt ${sources} instead`,
+      );
+    }
+    if (reason === 'unchecked') {
+      return new ControlError(
+        'would-lose-data',
+        `${paths.join(' and ')} may have been modified, and ${this.absent.join(' and ')} ` +
+          'is absent. Connect the absent leg. To start without it, run: ' +
           `dmio assemble ${paths.map(shellQuote).join(' ')}`,
       );
     }
@@ -231,13 +288,48 @@ class StartInspector {
             `that has its data: ${paths.map((path) => `dmio assemble ${shellQuote(path)}`).join(', or ')}`,
     );
   }
+
+  /** Returns the error for a mirror of which every in-sync leg was changed. It suggests one that lost nothing. */
+  private async toAdoptionError(): Promise<ControlError> {
+    const ranks = await this.rankInSyncLegs();
+    const changed = listPaths(this.inSync);
+    const [chosen = ''] = [
+      ...listPaths(ranks.flatMap(({ doubt, leg }) => (doubt === 'modified' ? [leg] : []))),
+      ...changed,
+    ];
+    const words = ['dmio', 'assemble', ...listPaths(this.present), '--adopt', chosen];
+    const sentences = [
+      `every available in-sync leg (${changed.join(', ')}) was changed outside dmiod, for example by a mount`,
+    ];
+    if (this.absent.length > 0)
+      sentences.push(
+        `If ${this.absent.join(' or ')} is unchanged, connect it, which discards those changes`,
+      );
+    const snapshots = this.mirror.authoritative.originSectors > 0 ? ' and drops all snapshots' : '';
+    sentences.push(`Adopting one leg keeps its content, but overwrites the other legs${snapshots}`);
+    const command = words.map(shellQuote).join(' ');
+    const advice = advise(sentences.join('. '), `To adopt ${chosen}`, command);
+    return new ControlError('would-lose-data', formatAdvice(advice), {
+      code: 'all-legs-modified',
+      legs: changed,
+      advice,
+    });
+  }
+}
+
+function listPaths(legs: readonly StartingLeg[]): string[] {
+  return legs.map(({ inspection }) => inspection.path);
+}
+
+function listImages(legs: readonly StartingLeg[]): LegImage[] {
+  return legs.map(({ image }) => image);
 }
 
 /** Returns the probes that compare a leg with what the mirror left there. */
 function createWriteProbes(
   { legs, record, authoritative }: StartingMirror,
-  { path, deviceSectors = 0 }: LegRecord,
-  device: BlockDevice,
+  path: string,
+  image: LegImage,
 ): Probes {
   const stamps = Object.values(record?.left ?? {});
   // A read-only mirror also stamps the legs that it has found modified, because it cannot resync them.
@@ -245,8 +337,8 @@ function createWriteProbes(
   const proofs = legs.isReadOnly ? [] : stamps;
   const digests = proofs.flatMap(({ content }) => content ?? []);
   const open = legs.devices.get(path);
-  const end = deviceSectors || device.sectors;
-  const getHead = once(() => examineHead(device, end, digests));
+  const { device } = image;
+  const getHead = once(() => examineHead(image, digests));
   return {
     async stamp() {
       const current = open && (await readLegIdentity(open).catch(() => undefined));
@@ -257,7 +349,6 @@ function createWriteProbes(
       return stamp === undefined ? classifyStamp(record?.left?.[path]) : 'same';
     },
     head: async () => (await getHead()).state,
-    body: async () => ((await hasModifiedDataWithStore(device, end)) ? 'modified' : 'intact'),
     async hasRunElsewhere() {
       const isNewer =
         record?.mirror?.seen !== undefined && authoritative.generation > record.mirror.generation;

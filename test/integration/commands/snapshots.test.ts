@@ -530,6 +530,7 @@ describe('with the default engine', () => {
     await stop();
     for (const leg of ['a.img', 'b.img']) overwrite(leg, 0, 'outside');
     await start();
+    await ok('assemble a.img b.img --adopt a.img');
     expect(await listKinds()).toEqual([]);
     const dropped = (await listEvents()).filter(({ kind }) => kind === 'checkpoints-dropped');
     expect(dropped).toMatchObject([{ details: { cause: 'external-write' } }]);
@@ -566,6 +567,7 @@ describe('with the default engine', () => {
     await stop();
     for (const leg of ['a.img', 'b.img']) overwrite(leg, mib * MIB, 'outside');
     await start();
+    await ok('assemble a.img b.img --adopt a.img');
     expect(await listKinds()).toEqual([]);
   });
 

@@ -18,7 +18,8 @@ import { Prng } from '../../support/util/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { Loop } from '../../../core/block/loop.ts';
-import { runTaskNow } from '../../../core/block/task.ts';
+import { assessRecency, type Recency } from '../../../core/mirror/bitmap/sync-marker.ts';
+import { runTaskNow, type Task } from '../../../core/block/task.ts';
 import {
   planAssembly,
   type NativeAssembly,
@@ -90,6 +91,9 @@ interface DecodedBitmapSector {
 
 /** The metadata on all simulated disks. The constructor formats the initial legs. */
 export class NativeLegs {
+  /** Whether assembly compares the sequence numbers of the bitmaps, and the last result for each leg. */
+  comparesRecency = false;
+  recencies: readonly Recency[] = [];
   /** The disks that the operator wants to re-add at the next start. */
   readonly reAddRequests = new Set<number>();
   readonly mirrorUuid = makeUuid(0xf00);
@@ -369,9 +373,37 @@ export class NativeLegs {
       });
       runTaskNow(planAssemblyWithBitmaps(client, inputs, devices), (planned) => {
         if (planned.kind === 'refused') done(planned);
-        else this.loadBitmap(client, planned, devices, done);
+        else if (!this.comparesRecency) this.loadBitmap(client, planned, devices, done);
+        else {
+          runTaskNow(this.demoteOlderLegs(client, planned, devices), (assembly) =>
+            this.loadBitmap(client, assembly, devices, done),
+          );
+        }
       });
     });
+  }
+
+  /** Gives the fact `recency` the effect that it has in the daemon (daemon/legs/inspect/decide.ts). */
+  private *demoteOlderLegs(
+    client: DmIoClient,
+    assembly: Assembled,
+    devices: readonly SimDisk[],
+  ): Task<Assembled> {
+    const sequences: (number | null)[] = [];
+    for (const leg of assembly.legs) {
+      const isCompared = leg.state === 'in-sync' && !assembly.isClean;
+      const alone = { ...assembly, legs: [leg] };
+      sequences.push(
+        isCompared ? (yield* loadMirrorBitmap(client, alone, devices)).sequence : null,
+      );
+    }
+    this.recencies = sequences.map((own) => assessRecency(own, sequences));
+    const legs = assembly.legs.map((leg, i) => {
+      const recency = at(this.recencies, i);
+      if (recency === 'current') return leg;
+      return { ...leg, state: 'resyncing', canResyncFromBitmap: recency === 'behind' } as const;
+    });
+    return { ...assembly, legs };
   }
 
   /**

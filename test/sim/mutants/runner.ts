@@ -5,6 +5,7 @@ import { genClientOptions } from '../clients/options.ts';
 import { LEG_MUTANTS } from './membership.ts';
 import { CORE_MUTANTS } from './core.ts';
 import { BITMAP_WRITE_MUTANTS } from './bitmap-writes.ts';
+import { WHOLE_LEG_MUTANTS } from './whole-leg.ts';
 import { CLIENT_MUTANTS } from './clients.ts';
 import { NATIVE_MUTANTS } from './native.ts';
 import { FAULT_MUTANTS } from './faults.ts';
@@ -37,7 +38,7 @@ export type MutantSuite = 'core' | 'native' | 'clients' | 'sums' | 'snapshots' |
 export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
   clients: CLIENT_MUTANTS,
   core: [...CORE_MUTANTS, ...LEG_MUTANTS, ...RESYNC_MUTANTS, ...REMOTE_MUTANTS, ...FAULT_MUTANTS],
-  native: [...NATIVE_MUTANTS, ...BITMAP_WRITE_MUTANTS],
+  native: [...NATIVE_MUTANTS, ...BITMAP_WRITE_MUTANTS, ...WHOLE_LEG_MUTANTS],
   snapshots: SNAPSHOT_MUTANTS,
   sums: CHECKSUM_MUTANTS,
   'two-hosts': TWO_HOST_MUTANTS,

@@ -51,6 +51,7 @@ import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
 import { runSnapshotBursts, runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
+import { runHonestCrashes, runLostTail, runReplayedJournal } from '../scenarios/whole-leg.ts';
 import type { Trace } from '../harness/simulation.ts';
 import {
   runFlushAcrossPromotion,
@@ -121,6 +122,9 @@ export const SCENARIO_KINDS = {
   'degraded-crash': scriptedKind(0, 10, runDegradedCrash),
   'snapshot-holds': scriptedKind(0, 20, runSnapshotHolds),
   'snapshot-bursts': scriptedKind(0, 20, runSnapshotBursts),
+  'lost-tail': scriptedKind(0, 200, runLostTail),
+  'replayed-journal': scriptedKind(0, 100, runReplayedJournal),
+  'honest-crashes': scriptedKind(0, 300, runHonestCrashes),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),

@@ -35,7 +35,9 @@ const PURPOSES: readonly LegPurpose[] = [
     .flatMap((purpose) => BOOLEANS.map((assumeClean) => ({ ...purpose, assumeClean })))
     .flatMap((purpose) => BOOLEANS.map((hasExplicitSize) => ({ ...purpose, hasExplicitSize })))
     .flatMap((purpose) => BOOLEANS.map((isReadOnly) => ({ ...purpose, isReadOnly }))),
-  ...(['assemble', 'restart'] as const).map((kind) => ({ kind })),
+  ...(['assemble', 'restart'] as const).flatMap((kind) =>
+    BOOLEANS.map((isReadOnly) => ({ kind, isReadOnly })),
+  ),
   ...INITIATORS.map((by) => ({ kind: 'add', by }) as const),
   ...INITIATORS.map((by) => ({ kind: 're-add', by }) as const),
 ];
@@ -139,6 +141,23 @@ describe('for all purposes and facts', () => {
     );
   });
 
+  it('a changed or rolled-back leg is the source of a writable mirror only by adoption', () => {
+    expectAll(
+      (one) =>
+        isStart(one) &&
+        isTrusted(one) &&
+        'isReadOnly' in one.purpose &&
+        !one.purpose.isReadOnly &&
+        one.facts.isMountable !== 'no',
+      ({ facts }) =>
+        facts.adoption === 'none' &&
+        facts.head !== 'modified' &&
+        facts.body !== 'modified' &&
+        facts.crashEvidence !== 'found' &&
+        facts.recency !== 'rolled-back',
+    );
+  });
+
   it('only a blank leg or a copy of the mirror is overwritten without --force', () => {
     expectAll(
       (one) => isOverwritten(one) && !isForced(one) && !isRepair(one),
@@ -192,7 +211,14 @@ describe('for all purposes and facts', () => {
   });
 });
 
-const START = { state: 'in-sync', hasRunElsewhere: 'no', kind: 'local' } as const;
+const START = {
+  state: 'in-sync',
+  hasRunElsewhere: 'no',
+  kind: 'local',
+  adoption: 'none',
+  recency: 'current',
+  crashEvidence: 'none',
+} as const;
 const AFTER_CRASH = { ...START, stamp: 'none', head: 'intact', tag: 'none' } as const;
 const WRITTEN = { ...AFTER_CRASH, stamp: 'changed', head: 'modified', signature: 'found' } as const;
 const OWN = { kind: 'local', superblock: 'own', exportData: 'kept', newerWrites: 'no' } as const;
@@ -200,7 +226,7 @@ const UNTOUCHED = { ...OWN, stamp: 'same', head: 'intact', bitmap: 'complete' } 
 const BLANK = { superblock: 'none', stamp: 'none', signature: 'none' } as const;
 const NEW_LEG = { superblock: 'none' } as const;
 const FORCE = { ...CREATE, by: 'force' } as const;
-const RESTART = { kind: 'restart' } as const;
+const RESTART = { kind: 'restart', isReadOnly: false } as const;
 const reAdd = (by: (typeof INITIATORS)[number]): LegPurpose => ({ kind: 're-add', by });
 
 // prettier-ignore
@@ -218,7 +244,10 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a leg that was mounted', RESTART, { ...WRITTEN, contentMatch: 'same', peer: 'better' }, 'full-resync'],
   ['a leg with a new filesystem', RESTART, { ...WRITTEN, contentMatch: 'foreign', peer: 'better' }, 'leave-out has-data'],
   ['a modified leg whose peer is absent', RESTART, { ...WRITTEN, contentMatch: 'same', peer: 'absent' }, 'refuse modified-source'],
-  ['the same leg, named by an operator', { kind: 'assemble' }, { ...WRITTEN, contentMatch: 'same', peer: 'absent' }, 'in-sync'],
+  ['the same leg, adopted by an operator', { ...RESTART, kind: 'assemble' }, { ...WRITTEN, contentMatch: 'same', adoption: 'this-leg' }, 'adopt'],
+  ['a leg without the last bitmap write', RESTART, { ...AFTER_CRASH, tag: 'as-left', recency: 'behind', peer: 'better' }, 'bitmap-resync'],
+  ['the same leg, if the other was mounted', RESTART, { ...AFTER_CRASH, tag: 'as-left', recency: 'behind', peer: 'no-better' }, 'in-sync'],
+  ['a leg that has lost durable writes', RESTART, { ...AFTER_CRASH, tag: 'as-left', recency: 'rolled-back', peer: 'better' }, 'full-resync'],
   ['a held leg with a newer superblock', RESTART, { state: 'contested', holder: 'running' }, 'refuse in-use'],
   ['an untouched leg', reAdd('operator'), UNTOUCHED, 'bitmap-resync'],
   ['an untouched leg with another filesystem', reAdd('automatic'), { ...UNTOUCHED, signature: 'found', contentMatch: 'foreign', formatMatch: 'other' }, 'refuse has-data'],

@@ -111,11 +111,10 @@ describe('legs written to while the daemon was down', () => {
     expect((await host.getStatus('data')).state).toBe('in-sync');
   });
 
-  it('are resynced from the first leg if all were modified', async () => {
+  it('stay as they are if all were modified', async () => {
     await restartAfterWrites(0, 1);
-    await host.waitForSync('data');
-    const expected = Buffer.alloc(MIB).fill(1, 4096, 8192);
-    for (const leg of legs) expect(readData(leg).equals(expected)).toBe(true);
+    expect((await host.getStatus('data')).state).toBe('failed');
+    expect(legs.map((leg) => readData(leg)[4096])).toEqual([1, 2]);
   });
 
   it('are not detected after a crash, because the daemon itself may have changed the mtime of one leg', async () => {

@@ -1,0 +1,86 @@
+/*
+ * Leaves a trace of each client flush on the legs, so that the next start can tell which leg is newer.
+ *
+ * A database can rewrite the same dirty regions for hours. If one disk then loses its last two seconds in
+ * a power cut, although they were flushed, both legs have the same superblock and the same dirty regions,
+ * and the older data even matches its checksums. Every bitmap sector has a sequence number, however
+ * (../format.md). Soon after a FLUSH or FUA write, the mirror therefore rewrites one block of the bitmap,
+ * the "marker". No request waits for that write.
+ */
+
+import type { Clock, Timer } from '../../base/ports.ts';
+
+/** The pause after a bitmap write, in multiples of its duration. Markers thus take 2% of a disk's time. */
+const PAUSE_FACTOR = 50;
+/** The limits of that pause, as fractions of the cleaner's delay: 0.2 and 1 second by default. */
+const MIN_PAUSE = 1 / 25;
+const MAX_PAUSE = 1 / 5;
+
+/**
+ * How a leg's bitmap compares with the newest one on any in-sync leg:
+ *
+ * - `behind`: the leg lacks the last bitmap write, which a crash may have interrupted.
+ * - `rolled-back`: the leg lacks a bitmap write that it has reported as durable.
+ */
+export type Recency = 'current' | 'behind' | 'rolled-back';
+
+/**
+ * Compares the `MergedBitmap.sequence` of one in-sync leg with those of all. A damaged bitmap (null) is
+ * evidence neither for nor against a leg, so the resync compares that leg as after any crash.
+ */
+export function assessRecency(own: number | null, all: readonly (number | null)[]): Recency {
+  const lag = own === null ? 0 : Math.max(own, ...all.filter((other) => other !== null)) - own;
+  if (lag === 0) return 'current';
+  return lag === 1 ? 'behind' : 'rolled-back';
+}
+
+/** Decides when a marker is due. */
+export class SyncMarker {
+  private readonly clock: Clock;
+  private readonly cleanAfterMs: number;
+  private readonly write: () => void;
+  private timer: Timer | null = null;
+  private lastStartMs = 0;
+  private lastDurationMs = 0;
+
+  constructor(clock: Clock, cleanAfterMs: number, write: () => void) {
+    this.clock = clock;
+    this.cleanAfterMs = cleanAfterMs;
+    this.write = write;
+  }
+
+  get isArmed(): boolean {
+    return this.timer !== null;
+  }
+
+  /** Arranges for a marker, unless one is scheduled already. */
+  schedule(): void {
+    this.timer ??= this.clock.after(this.computeDelayMs(), this.onDue);
+  }
+
+  cancel(): void {
+    this.timer?.cancel();
+    this.timer = null;
+  }
+
+  /** Notes a bitmap write of any kind, which starts the next pause. */
+  onBitmapWriteStarted(): void {
+    this.lastStartMs = this.clock.nowMs();
+  }
+
+  onBitmapWriteDone(): void {
+    this.lastDurationMs = this.clock.nowMs() - this.lastStartMs;
+  }
+
+  private computeDelayMs(): number {
+    const { cleanAfterMs } = this;
+    const wantedMs = Math.max(MIN_PAUSE * cleanAfterMs, PAUSE_FACTOR * this.lastDurationMs);
+    const pauseMs = Math.min(MAX_PAUSE * cleanAfterMs, wantedMs);
+    return Math.max(0, this.lastStartMs + pauseMs - this.clock.nowMs());
+  }
+
+  private readonly onDue = (): void => {
+    this.timer = null;
+    this.write();
+  };
+}

@@ -1,0 +1,106 @@
+// Mounts the legs of a stopped mirror with the real kernel, as someone does in another PC, and checks that
+// the mirror then continues from one whole leg.
+import { join } from 'node:path';
+
+import { needs } from '../support/capabilities.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost } from '../support/process/move-hosts.ts';
+import { runAsync } from '../support/process/run.ts';
+
+const fixture = useMoveFixture();
+const URI = 'nbd+unix:///data?socket=nbd.sock';
+let host: MoveHost;
+
+async function sh(script: string): Promise<void> {
+  const { code, stdout, stderr } = await runAsync(host.dir, 'sh', '-ec', script);
+  expect(code === 0 ? '' : `${script}: ${stdout}${stderr}`).toBe('');
+}
+
+/** Runs the command that the status prints. */
+async function adopt(): Promise<void> {
+  const { state, conditions, badBlocks } = await host.status();
+  expect({ state, badBlocks }).toEqual({ state: 'failed', badBlocks: [] });
+  const command = conditions[0]?.command ?? '';
+  expect(command).toMatch(/^dmio assemble .* --adopt \S+\/1$/);
+  await host.ok(command.slice('dmio '.length));
+}
+
+describe.each([
+  ['ext4', 48, 'mke2fs -q -t ext4 -b 4096'],
+  ['XFS', 320, 'mkfs.xfs -q'],
+])('%s in a partition beyond the first 2 MiB', (_, sizeMib, mkfs) => {
+  needs('mounts', 'loop devices');
+  const SIZE = `${sizeMib + 8}M`;
+  // `mount -o loop,ro` would make the device itself read-only, which a disk in another PC is not.
+  const mount = (file: string, mode: string): string =>
+    `loop=$(losetup -f --show -o 8M ${file}); mount -o ${mode} $loop mnt; losetup -d $loop`;
+
+  /** Fills the mirror with an image of a filesystem that is unmounted, or that needs recovery. */
+  async function fill(image: 'clean' | 'crashed'): Promise<void> {
+    await sh(`mkdir mnt; truncate -s ${sizeMib}M fs; ${mkfs} fs; truncate -s ${SIZE} clean
+      echo 16384 | sfdisk -q --no-tell-kernel --no-reread clean
+      dd if=fs of=clean bs=1M seek=8 conv=sparse,notrunc status=none
+      ${mount('clean', 'rw')}; echo synced >mnt/file; sync mnt/file; cp clean crashed; umount mnt
+      nbdcopy --flush --destination-is-zero ${image} '${URI}'`);
+  }
+
+  /** Leaves clean legs without write stamps, as a reboot leaves disks. */
+  async function killWhenClean(): Promise<void> {
+    await host.ok('suspend data');
+    await host.kill();
+  }
+
+  async function mountElsewhere(mode: string, ...legs: readonly string[]): Promise<void> {
+    for (const leg of legs) await sh(`${mount(leg, mode)}; umount mnt`);
+  }
+
+  async function expectContent(image: string): Promise<void> {
+    await host.ok('wait data --in-sync');
+    await sh(
+      `nbdcopy '${URI}' served; for file in 1 2 served; do cmp -n ${SIZE} ${image} $file; done`,
+    );
+    await host.ok('status data --check');
+  }
+
+  beforeEach(async () => {
+    host = await new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS).start();
+    await host.ok(`create data --mirror 1 2 --size ${SIZE}`);
+  });
+
+  it('takes nothing from a leg whose journal was replayed after a crash', async () => {
+    await fill('crashed');
+    await host.kill();
+    await mountElsewhere('ro', '1');
+    await host.start();
+    await expectContent('crashed');
+  });
+
+  it('overwrites all of such a leg if it returns to the running mirror', async () => {
+    await fill('crashed');
+    await host.kill();
+    await sh('mv 1 away');
+    await host.start();
+    await sh(`${mount('away', 'rw')}; head -c 8M /dev/urandom >mnt/new; umount mnt; mv away 1`);
+    await expectContent('crashed');
+  });
+
+  it('stops if both legs were mounted, and then adopts one of them', async () => {
+    await fill('clean');
+    await killWhenClean();
+    // ext4 writes nothing to a clean filesystem that is mounted read-only, but XFS writes to its log.
+    await mountElsewhere(mkfs.includes('xfs') ? 'ro' : 'rw', '1', '2');
+    await sh('cp 1 before');
+    await host.start();
+    await sh('cmp 1 before');
+    await adopt();
+    await expectContent('before');
+  });
+
+  it('suspects no leg after a crash that directly follows an unmount', async () => {
+    await fill('clean');
+    await host.kill();
+    await host.start();
+    await expectContent('clean');
+    expect(await host.ok('events')).not.toContain('modified');
+  });
+});

@@ -1,0 +1,135 @@
+// Simulator scenarios for invariant I19: a leg that has gone back in time, or that another program has
+// changed, is not a source after a power cut.
+import { ERRNO } from '../../../core/base/errno.ts';
+import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
+import { Prng } from '../../support/util/prng.ts';
+import { fail, readVisible, type Checker } from '../checkers/checker.ts';
+import { smallMirrorOptions } from '../harness/options.ts';
+import { runScenario, type SimResult } from '../harness/scenario.ts';
+import type { Simulation, Trace } from '../harness/simulation.ts';
+import { at } from '../util/at.ts';
+
+const wholeLegChecker: Checker = {
+  name: 'I19',
+  description: 'a changed or older leg is not a source, and a crash alone costs no full resync',
+};
+
+const REGIONS = 4;
+const REGION_SECTORS = 2 * CHECKSUM_BLOCK_SECTORS;
+/** No client write uses this tag. */
+const OUTSIDE_TAG = 900_000_000;
+
+function run(seed: number, trace: Trace, body: (sim: Simulation, prng: Prng) => void): SimResult {
+  const prng = new Prng(seed + 2 ** 45);
+  const options = {
+    ...smallMirrorOptions({ seed, legs: prng.between(2, 3) }),
+    sectors: REGIONS * REGION_SECTORS,
+    regionSectors: REGION_SECTORS,
+    zeroed: true,
+    keepsChecksums: true,
+    cleanAfterMs: 5000,
+  };
+  return runScenario(options, trace, (sim) => {
+    sim.native.comparesRecency = true;
+    sim.start();
+    body(sim, prng);
+  });
+}
+
+/** Writes a region, and makes it durable with either FUA or a FLUSH. */
+function writeDurably(sim: Simulation, region: number, usesFua: boolean): void {
+  sim.writeRegion(region, usesFua ? REQ_FLAG.FUA : 0);
+  while (sim.inFlightOps.size > 0) sim.advance();
+  if (!usesFua) sim.submit({ op: REQ_OP.FLUSH, flags: 0, sector: 0, sectors: 0 });
+  while (sim.inFlightOps.size > 0) sim.advance();
+}
+
+/** Restarts the mirror, and checks that every leg ends with the content that `source` has now. */
+function expectSource(sim: Simulation, source: number): void {
+  const sectors = Array.from({ length: sim.options.sectors }, (_, sector) => sector);
+  const expected = sectors.map((sector) => readVisible(sim, source, sector));
+  sim.areCheckersPaused = true;
+  sim.restart(sim.present);
+  sim.advanceTime(10_000);
+  for (const leg of sim.disks.keys()) {
+    const wrong = sectors.find((sector) => readVisible(sim, leg, sector) !== expected[sector]);
+    if (wrong !== undefined)
+      fail(wholeLegChecker, `sector ${wrong} of leg ${leg} does not come from leg ${source}`);
+  }
+}
+
+/** One disk loses everything from the last one to three seconds, while the same region stays dirty. */
+export function runLostTail(seed: number, trace: Trace = null): SimResult {
+  return run(seed, trace, (sim, prng) => {
+    const usesFua = prng.ratio(1, 2);
+    const liar = prng.below(sim.disks.length);
+    const writeFor = (ms: number): void => {
+      const endMs = sim.clock.nowMs() + ms;
+      while (sim.clock.nowMs() < endMs) {
+        writeDurably(sim, 0, usesFua);
+        sim.advanceTime(prng.pick([20, 300, 1100]));
+      }
+    };
+    writeFor(prng.between(1, 2000));
+    const { medium } = at(sim.disks, liar);
+    const older = medium.captureImage();
+    writeFor(prng.between(1100, 2000));
+    sim.crash(true);
+    medium.restoreImage(older);
+    expectSource(sim, (liar + 1) % sim.disks.length);
+  });
+}
+
+/**
+ * Another program changes two dirty blocks of one leg, as a journal replay does. Only the first has a
+ * current checksum. The daemon's inspection, which the simulator lacks, is assumed to have found nothing.
+ */
+export function runReplayedJournal(seed: number, trace: Trace = null): SimResult {
+  return run(seed, trace, (sim, prng) => {
+    const changed = prng.below(sim.disks.length);
+    writeDurably(sim, 0, false);
+    sim.advanceTime(1500);
+    const [journal, inode] = prng.pick([
+      [0, CHECKSUM_BLOCK_SECTORS],
+      [CHECKSUM_BLOCK_SECTORS, 0],
+    ] as const);
+    writeDurably(sim, 1, false);
+    sim.submit({
+      op: REQ_OP.WRITE,
+      flags: REQ_FLAG.FUA,
+      sector: journal,
+      sectors: CHECKSUM_BLOCK_SECTORS,
+    });
+    while (sim.inFlightOps.size > 0) sim.advance();
+    sim.crash(true);
+    sim.native.comparesRecency = false;
+    for (const sector of [journal, inode])
+      at(sim.disks, changed).medium.corruptSector(sector, OUTSIDE_TAG);
+    expectSource(sim, (changed + 1) % sim.disks.length);
+  });
+}
+
+/** The power fails at random points, also during a start and after a leg has rejected a bitmap write. */
+export function runHonestCrashes(seed: number, trace: Trace = null): SimResult {
+  return run(seed, trace, (sim, prng) => {
+    const { faults, sectors } = at(sim.disks, 1);
+    for (let crashes = 0; crashes < 6; crashes += 1) {
+      if (prng.ratio(2, 3)) {
+        sim.advanceTime(prng.pick([100, 10_000]));
+        writeDurably(sim, prng.below(REGIONS), prng.ratio(1, 2));
+        const metadata = { first: sim.metadataStart, last: sectors - 1 };
+        if (crashes === 5)
+          faults.add({ kind: 'write', ...metadata, errno: ERRNO.EIO, remaining: 1 });
+        for (let region = 0; region < REGIONS; region += 1) sim.writeRegion(region, REQ_FLAG.FUA);
+      }
+      sim.advanceBy(prng.below(40));
+      sim.crash(true);
+      faults.clear();
+      sim.restart(sim.present);
+      if (sim.native.recencies.includes('rolled-back'))
+        fail(wholeLegChecker, 'a disk that has lost no durable write counts as rolled back');
+    }
+    sim.readAll();
+  });
+}
