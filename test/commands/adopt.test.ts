@@ -1,12 +1,13 @@
 // Tests that a mirror continues from one whole leg after legs were changed or have gone back in time, and
 // `dmio assemble --adopt`. test/integration/mounted-legs.test.ts does the same with real filesystems.
-import { copyFileSync, readFileSync, renameSync } from 'node:fs';
+import { copyFileSync, readFileSync, renameSync, writeFileSync } from 'node:fs';
 
 import {
   expectEqualData,
   expectIo,
   expectPattern,
   expectRefused,
+  exportUri,
   kill,
   MIB,
   ok,
@@ -21,6 +22,7 @@ import {
   waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
+import { runOrThrow } from '../support/process/run.ts';
 
 const LEGS = ['a.img', 'b.img'];
 
@@ -154,4 +156,22 @@ it('continues with the printed command if every disk has lost its last writes', 
   await restart();
   await expectPattern(7, 0, 8);
   await expectHealthy();
+});
+
+// The headers have the fields as cryptsetup 2.6 and LVM 2.03 write them, and place the volume at 5 MiB.
+it.each([
+  ['a LUKS1 container', `LUKS\xba\xbe\0\x01${'\0'.repeat(96)}\0\0\x28\0`],
+  ['a LUKS2 container', 'LUKS\xba\xbe\0\x02"segments":{"0":{"type":"crypt","offset":"5242880",'],
+  [
+    'a logical volume',
+    `${'\0'.repeat(512)}LABELONE\nextent_size = 8192\npe_start = 2048\n"pv0", 1\n`,
+  ],
+])('notices a change at the start of %s without a write stamp', async (_, header) => {
+  writeFileSync('header', Buffer.concat([Buffer.from(header, 'latin1')], 4096));
+  await runOrThrow('nbdcopy', [path('header'), exportUri('data')]);
+  await ok('remove data');
+  change('a.img', 5);
+  await ok('assemble a.img b.img');
+  await expectHealthy();
+  await expectPattern(7, 5, 1);
 });
