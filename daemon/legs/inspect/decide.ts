@@ -426,12 +426,13 @@ function assessDoubt(is: Is): LegRank['doubt'] {
 }
 
 /**
- * Returns true if a source was written or rolled back. One disk alone that contradicts its checksums, has
- * nothing to mount, and has no stamp that shows a write, is merely corrupt.
+ * Returns true if a source was written or rolled back. Without a stamp, content that nobody can mount is
+ * merely corrupt, unless that would have had to strike the heads of several disks.
  */
 function wasChanged(is: Is): boolean {
   if (assessDoubt(is) !== 'modified') return assessDoubt(is) === 'rolled-back';
-  return is('stamp', 'changed', 'held') || !is('peer', 'none') || !is('isMountable', 'no');
+  if (!is('stamp', 'none') || !is('isMountable', 'no')) return true;
+  return is('head', 'modified') && !is('peer', 'none');
 }
 
 function findSuspicion(is: Is): Suspicion | undefined {

@@ -215,8 +215,11 @@ export const DEVICE_ACTIONS = {
       const isLeaving = (leg: Leg): boolean =>
         device.is(`replaced ${leg.label}`, 'true') || world.changedLegs.has(leg);
       const force = device.legs.some(isLeaving) || (!device.isAtRisk && prng.ratio(1, 3));
+      // An adoption would accept the corrupt blocks of the anchor, and needs that leg to be in sync.
+      const canAdopt = !force && !device.isUnanchored && device.content.damage.size === 0;
+      const adopt = canAdopt && prng.ratio(1, 3) ? device.anchor?.name : undefined;
       return {
-        text: force ? '--force' : '',
+        text: force ? '--force' : adopt === undefined ? '' : '--adopt',
         effects: { device: 'present', ...toOptionFacts(options) },
         claims: ['legs', 'hangs'],
         refusesFaultyLegs: !force,
@@ -224,7 +227,7 @@ export const DEVICE_ACTIONS = {
         mayChange: (fact, _, to) =>
           /^(option (readPolicy|max)|replaced )/.test(fact) ||
           (fact.startsWith('leg ') && to === 'member'),
-        run: () => device.host.call('assemble', { legs, options, force }),
+        run: () => device.host.call('assemble', { legs, options, force, adopt }),
       };
     },
   },

@@ -91,6 +91,8 @@ export async function setTimeouts(
   });
 }
 
+const HEAD_BLOCKS = 512;
+
 /** Writes a block, makes its checksum durable, and then damages the block on `legs`. */
 function planDamage(
   { world, device, prng }: Context,
@@ -99,9 +101,13 @@ function planDamage(
 ): Plan | null {
   const { name, host, content, anchor } = device;
   const isRepairable = !legs.some((leg) => leg === anchor) && !device.mayHaveLostData;
-  // Half of the damage strikes the head, whose content decides whether a leg counts as modified.
+  // Half of the damage strikes the head, whose content decides whether a leg counts as modified. The
+  // anchor's head is spared, because a mirror whose heads have all changed does not start by itself.
   const blocks = Math.floor(device.sectors / 8);
-  const sector = prng.below(prng.ratio(1, 2) ? Math.min(blocks, 512) : blocks) * 8;
+  const first = isRepairable ? 0 : HEAD_BLOCKS;
+  const end = isRepairable && prng.ratio(1, 2) ? Math.min(blocks, HEAD_BLOCKS) : blocks;
+  if (first >= end) return null;
+  const sector = (first + prng.below(end - first)) * 8;
   if (device.isUnanchored || device.isAtRisk || world.isFaulty('state')) return null;
   const isTaken = [...content.damage].some((damage) => damage.sector === sector);
   if (isTaken || !device.isOpen || !device.is('option checksums', 'on')) return null;
