@@ -56,11 +56,12 @@ export function addScrub(program: Command): void {
         independent copy, so it does not count in the vote until a scrub has found all legs identical.
         If there is no majority, as in a mirror with two legs, choose the correct leg with --from.
         If the checksums show that the chosen leg is wrong for a block, that block is reported and
-        left unchanged. No repair overwrites data that matches its checksum.
+        left unchanged. If the legs hold conflicting versions, each with its own checksum,
+        --from chooses one. No other repair overwrites data that matches its checksum.
 
         A block for which no leg matches the checksum cannot be repaired. Overwrite the block, or
         accept its damaged contents with --repair --from LEG --accept-data-loss. LEG must be able to read the
-        block, and must not have been rebuilt since the damage.
+        block, and must not have been resynced since the last scrub without mismatches.
 
         Exit status: 0 if the legs match or were repaired, 13 if mismatches, corruption or unreadable
         data remain, 1 if the scrub failed, was stopped or had to skip data.

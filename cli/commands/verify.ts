@@ -35,7 +35,7 @@ export function addVerify(program: Command): void {
       reflow(`
         Read an image that "dmio backup" has written, all images in a backup directory, or a leg that is
         not part of a running mirror, and verify the data against its checksums. For a running mirror,
-        use "dmio scrub".
+        use "dmio scrub". Only a scrub finds a write that a leg has lost together with its checksum.
 
         This command does not modify the leg. It works without the daemon.
 

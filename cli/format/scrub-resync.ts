@@ -108,7 +108,8 @@ function formatMismatch(found: ScrubMismatch, getLegName: (leg: number) => strin
   const sides = found.groups.map((legs) => legs.map(getLegName).join(' = '));
   const [largestGroup, secondGroup] = found.groups;
   const isTied = largestGroup?.length === secondGroup?.length;
-  const guess = isTied && !found.repaired ? '; correct copy unknown' : '';
+  const unknown = isTied && !found.repaired ? '; correct copy unknown' : '';
+  const guess = found.isConflict === true ? '; conflicting versions' : unknown;
   const summary = `${formatSectorRange(found.sector, found.sectors)}: ${sides.join(' differs from ')}`;
   const end = found.repaired ? ', repaired' : '';
   if (found.right === undefined) return `${summary}${guess}${end}`;

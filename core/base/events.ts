@@ -37,6 +37,8 @@ type LegEvent = { readonly leg: string } & (
 
 type WholeMirrorEvent = { readonly leg: null } & (
   | { readonly kind: 'device-io-resumed' | 'resync-started' }
+  /** The legs hold different data at `sector`, and each matches only its own checksum. */
+  | { readonly kind: 'legs-conflict'; readonly sector: number }
   | ({ readonly kind: 'resync-finished' } & ResyncOutcome)
   /**
    * `repairs` is true if the scrub also repairs mismatches. `firstRegion` is nonzero if the scrub

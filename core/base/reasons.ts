@@ -94,6 +94,8 @@ export interface CorruptRanges {
   readonly hasMoreRanges: boolean;
   /** The failed, stale or missing legs, which may still hold a correct copy. */
   readonly inactiveLegs: readonly string[];
+  /** Set if the legs hold conflicting versions of some of the blocks. */
+  readonly hasConflict?: true;
 }
 
 /** Another host has started the mirror and writes to `leg`. */

@@ -158,6 +158,8 @@ export interface ScrubMismatch {
   readonly right?: number;
   /** Set if no readable leg matches the checksums. The legs may all hold the same data. */
   readonly noCorrectCopy?: true;
+  /** Set if the legs hold conflicting versions, which are unreadable until the operator chooses one. */
+  readonly isConflict?: true;
   /** With `noCorrectCopy`, what the first sector holds if it lies in the snapshot store. */
   readonly store?: StorePlace;
   readonly repaired: boolean;

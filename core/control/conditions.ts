@@ -353,7 +353,9 @@ function adviseRepairing(name: string, message: string, action = 'To repair the 
 function* checkIntegrity(device: DeviceStatus): Generator<Condition> {
   const { name, cause, scrub, legs, badBlocks } = device;
   const code = 'unrecoverable-corruption';
-  const hasRepairable = scrub?.mismatches.some((found) => !found.repaired && !found.noCorrectCopy);
+  const hasRepairable = scrub?.mismatches.some(
+    (found) => !found.repaired && !found.noCorrectCopy && !found.isConflict,
+  );
   if (
     scrub !== null &&
     scrub.mismatchedBytes > 0 &&

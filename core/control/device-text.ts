@@ -57,6 +57,12 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
   if (error !== null) return advise(message, 'To retry', `dmio resume ${device}`);
   if (reason.code === 'unrecoverable-corruption') {
     const [leg] = reason.inactiveLegs;
+    if (leg === undefined && reason.hasConflict === true)
+      return advise(
+        message,
+        'To take all these sectors from the leg that you trust',
+        `dmio scrub ${device} --repair --from LEG --accept-data-loss`,
+      );
     return leg === undefined
       ? advise(
           message,
@@ -193,7 +199,10 @@ export function describeCorruptRanges(corrupt: CorruptRanges, name: string): str
     ({ firstSector, sectors, store }) =>
       `${firstSector}-${firstSector + sectors - 1}${describePlace(store, name)}`,
   );
-  const summary = `sectors ${list.join(', ')}${hasMoreRanges ? ' and others' : ''} fail checksum verification or cannot be read on every in-sync leg`;
+  const where = `sectors ${list.join(', ')}${hasMoreRanges ? ' and others' : ''}`;
+  if (corrupt.hasConflict === true)
+    return `${where} cannot be read. The legs hold conflicting versions, probably because a disk has lost writes, and dmiod cannot tell which is newer. Look for a disk reset in the kernel log${inactiveLegs.length === 0 ? '' : `. One version may be on ${inactiveLegs.join(' or ')}`}`;
+  const summary = `${where} fail checksum verification or cannot be read on every in-sync leg`;
   const remedies = ranges.map(({ store }) => REMEDIES[store?.kind ?? 'origin']);
   const overwrite = [...new Set(remedies)].join(', and ');
   const text =

@@ -102,6 +102,13 @@ export const EVENT_TYPES: {
     ({ leg }) => `leg ${leg} is no longer slow, or is idle`,
   ),
   'leg-corruption': define(0x11, 'warn', 'alert', describeCorruption),
+  'legs-conflict': define(
+    0xa2,
+    'error',
+    'alert',
+    ({ sector }) =>
+      `the legs hold conflicting versions of sector ${sector}, probably because a disk has lost a write. Reads of that sector fail until you choose a leg`,
+  ),
   'leg-repaired': define(
     0x7b,
     'warn',

@@ -1,7 +1,7 @@
 /*
  * The bad block list of a RAID 1 mirror with checksums. A bad block is a 4 KiB block for which no
- * in-sync leg has correct data, because every copy is unreadable or fails verification. The list is
- * part of the superblock.
+ * in-sync leg has correct data, because every copy is unreadable or fails verification. So is a block
+ * of which the legs hold conflicting versions (checksums/cross-check.ts). The list is part of the superblock.
  *
  * The resync skips a bad block, so a leg can be in sync although it holds arbitrary data there. A
  * listed block is therefore served only if it matches its checksum, even with `--no-verify-reads`
@@ -12,7 +12,7 @@
  * - A client overwrites the whole block. That write gets FUA, and is acknowledged only after the
  *   superblock update. A crash can thus neither expose the old content nor hide the new content.
  * - Some leg returns data that matches the checksum after all, which then repairs the other legs.
- * - The operator accepts the content of one leg with `dmio scrub --accept-data-loss`.
+ * - The operator accepts the content of one leg with `dmio scrub --repair --from`.
  */
 
 import { CHECKSUM_BLOCK_SECTORS } from './checksums/block-checksum.ts';
@@ -26,6 +26,8 @@ const MAX_RANGES = 256;
 export class BadBlockList {
   private current: readonly SectorRange[];
   private readonly requestUpdate: () => void;
+  /** The latest listed block that was found to have a conflict, or -1. The superblock omits this. */
+  private conflictSector = -1;
 
   /** `requestUpdate` requests a superblock update for which write acknowledgments wait. */
   constructor(ranges: readonly SectorRange[], requestUpdate: () => void) {
@@ -35,6 +37,15 @@ export class BadBlockList {
 
   get ranges(): readonly SectorRange[] {
     return this.current;
+  }
+
+  /** True if some listed block is known to have a conflict. After a restart, a scrub finds that out. */
+  get hasConflict(): boolean {
+    return this.conflictSector >= 0;
+  }
+
+  noteConflict(sector: number): void {
+    if (this.overlaps(sector, 1)) this.conflictSector = sector;
   }
 
   /** Returns the number of sectors at the start of the range that precede the first bad block. */
@@ -78,6 +89,7 @@ export class BadBlockList {
         toRange(Math.max(end, range.firstSector), getEnd(range)),
       ])
       .filter((range) => range.sectors > 0);
+    if (this.conflictSector >= start && this.conflictSector < end) this.conflictSector = -1;
     this.requestUpdate();
     return true;
   }

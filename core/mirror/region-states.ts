@@ -39,6 +39,7 @@ export abstract class TrackedLeg {
    */
   readonly unreadableRegions: ReadonlyRegionBitset;
   abstract readonly metadata: { requireWipe(): void };
+  abstract markForeign(): void;
   abstract get state(): LegState;
   abstract get isActive(): boolean;
 
@@ -293,6 +294,7 @@ export class RegionStates {
   onContentUnknown(leg: TrackedLeg): void {
     edit(leg.outOfSync).setAll();
     leg.metadata.requireWipe();
+    leg.markForeign();
   }
 
   /**

@@ -297,6 +297,8 @@ interface DirtyLogOps {
    * needs no source.
    */
   readsZeros(region: number): boolean;
+  /** True if the legs were zeroed when the mirror was created. */
+  readonly zeroed: boolean;
   /**
    * Durably stores the out-of-sync bitmaps of the legs with these slot numbers. This must precede a
    * superblock update that lists such a leg as resyncing, because a resync after a crash would
@@ -338,6 +340,8 @@ export interface Arbiter {
   listCorruptBlocks(): number[];
   /** Returns true if the block that contains `sector` has a trusted checksum or is listed as bad. */
   hasChecksum(sector: number): boolean;
+  /** Returns true if the block has a conflict, or is listed as bad and has no checksum. */
+  isUndecidable(block: number): boolean;
   /**
    * Updates the checksums after all legs were read, and returns true if any checksum changed.
    * If the legs store conflicting checksums for a block, the one that matches the data is kept. A
@@ -406,15 +410,21 @@ interface ChecksumOps {
     sector: number,
     sectors: number,
   ): number;
-  /** Starts reading the checksums of the range from the leg, unless they are in memory. */
+  /** Returns true if `bytes` starts with the correct data for the loaded block at `sector`. */
+  matchesBlock(bytes: Uint8Array, sector: number): boolean;
+  /** Returns true if no data can pass verification in the loaded block that contains `sector`. */
+  isUndecidable(sector: number): boolean;
+  /** Starts reading the checksums for data that `leg` supplies, unless they are in memory. */
   prefetch(leg: Leg, sector: number, sectors: number): void;
   /** Returns true if that read is in flight and not overdue, and notifies the waiter of a change. */
   waitForPrefetch(leg: Leg, sector: number, sectors: number, waiter: ChecksumWaiter): boolean;
   /**
-   * Like `countCorruptBlocks`, but returns 0 as soon as any leg's checksums confirm the data. After
+   * Like `countCorruptBlocks`, but returns 0 as soon as a witness confirms the data of `source`
+   * (checksums/prefetch.ts). `source` is null if several legs have supplied the data. After
    * CHECKSUMS_NOT_LOADED, the waiter is notified from the event loop and has to call this again.
    */
   verifyRead(
+    source: Leg | null,
     vecs: readonly BioVec[],
     byteOffset: number,
     sector: number,

@@ -82,7 +82,8 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
  * Reports the bad blocks. The data was either damaged on all legs or modified behind the mirror's
  * back, for example by running fsck on a leg.
  */
-function corruptionReason({ badBlocks: { ranges }, legs }: MirrorDevice): MirrorReason | null {
+function corruptionReason({ badBlocks, legs }: MirrorDevice): MirrorReason | null {
+  const { ranges, hasConflict } = badBlocks;
   if (ranges.length === 0) return null;
   const inactiveLegs = legs.filter((leg) => !leg.isActive && !leg.metadata.needsWipe);
   return {
@@ -90,6 +91,7 @@ function corruptionReason({ badBlocks: { ranges }, legs }: MirrorDevice): Mirror
     ranges: ranges.slice(0, MAX_LISTED_RANGES),
     hasMoreRanges: ranges.length > MAX_LISTED_RANGES,
     inactiveLegs: inactiveLegs.map(({ name }) => name),
+    ...(hasConflict && { hasConflict }),
   };
 }
 

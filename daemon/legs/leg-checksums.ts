@@ -118,6 +118,8 @@ export class LegChecksums {
     let matched = 0;
     let unknown = 0;
     const differing: number[] = [];
+    // No content is correct in a bad block without a checksum, such as one with a conflict.
+    const undecidable: number[] = [];
     const units = this.iterateUnits(onProgress, (first, end) => this.mayHoldData(first, end));
     for await (const { first, checksums } of units) {
       onProgress(first);
@@ -130,7 +132,8 @@ export class LegChecksums {
       for (let block = first; block < end; block += 1) {
         const stored = getStoredChecksum(checksums, block);
         const actual = computeChecksum(data, first, block);
-        if (stored === CHECKSUM.UNKNOWN) unknown += actual === CHECKSUM.ZEROS ? 0 : 1;
+        if (stored === CHECKSUM.UNKNOWN && this.isBad(block)) undecidable.push(block);
+        else if (stored === CHECKSUM.UNKNOWN) unknown += actual === CHECKSUM.ZEROS ? 0 : 1;
         else if (actual === stored) matched += 1;
         else differing.push(block);
       }
@@ -140,7 +143,7 @@ export class LegChecksums {
     return {
       checkedBytes: (matched + differing.length - suspects.length) * CHECKSUM_BLOCK_BYTES,
       uncheckedBytes: (unknown + suspects.length) * CHECKSUM_BLOCK_BYTES + tailBytes,
-      mismatches,
+      mismatches: [...mismatches, ...undecidable].sort((a, b) => a - b),
       suspects,
     };
   }

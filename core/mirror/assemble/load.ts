@@ -283,7 +283,16 @@ function buildLegOptions(
   assert(input === null || device !== null, 'a leg with metadata has no device');
   const name = input === null ? entry.name : (names[input] ?? entry.name);
   const flags = { writeMostly, failedByHand, hasVote, replaces, needsScrub: entry.needsScrub };
-  return { name, device, state, errors, slot, uuid, ...flags };
+  return {
+    name,
+    device,
+    state,
+    errors,
+    slot,
+    uuid,
+    hasForeignData: entry.hasForeignData,
+    ...flags,
+  };
 }
 
 /**

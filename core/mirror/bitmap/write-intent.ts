@@ -61,7 +61,7 @@ export class DirtyLog {
   readonly syncMarker: SyncMarker;
   writeCount = 0;
   private readonly mirror: BitmapContext;
-  private readonly zeroed: boolean;
+  readonly zeroed: boolean;
   private readonly idleTimer: IdleTimer;
   private readonly waiters = new Ring<DirtyBitWaiter>(64);
   private readonly pendingBlocks: RegionBitset;

@@ -15,6 +15,7 @@ import { sectorsToBytes } from '../../base/units.ts';
 import type { ComparedLegs } from '../state.ts';
 import { CHECKSUM_BLOCK_BYTES, CHECKSUM_BLOCK_SECTORS, CHECKSUM } from './block-checksum.ts';
 import type { ChecksumCache } from './cache.ts';
+import { isBlockEqual } from './settlement.ts';
 import type { ChecksumTable } from './table.ts';
 
 /**
@@ -38,9 +39,13 @@ export class ChecksumArbiter {
    */
   start(comparison: ComparedLegs, done: () => void): void {
     this.comparison = comparison;
-    const { sector, sectors } = comparison;
+    const { sector, sectors, areEqual } = comparison;
     const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
-    this.cache.reload(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last, done);
+    this.cache.forget(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last);
+    const end = areEqual ? 0 : Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
+    for (let block = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1)
+      if (!isBlockEqual(comparison, block)) this.cache.doubt(block);
+    this.cache.loadRange(sector, sectors, done);
   }
 
   /**
@@ -83,6 +88,10 @@ export class ChecksumArbiter {
 
   hasChecksum(sector: number): boolean {
     return this.cache.isVerifiable(Math.floor(sector / CHECKSUM_BLOCK_SECTORS));
+  }
+
+  isUndecidable(block: number): boolean {
+    return this.cache.isUndecidable(block);
   }
 
   learn(areIndependent: boolean): boolean {

@@ -24,6 +24,12 @@ export const CHECKSUM = {
 
 export const CHECKSUMS_NOT_LOADED = -1;
 
+/** Compares two equally long lists of checksums. */
+export function areEqual(a: Int32Array, b: Int32Array): boolean {
+  for (let i = 0; i < a.length; i += 1) if (a[i] !== b[i]) return false;
+  return true;
+}
+
 /*
  * Computes the checksum of each 4 KiB block in the payload of a block request. The payload is a
  * scatter-gather list of `BioVec` segments, and is hashed in place wherever a block lies within one

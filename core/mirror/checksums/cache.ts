@@ -6,16 +6,20 @@
  * holds newer checksums that are not on the legs yet and takes precedence. The parameters `first`
  * and `last` are block numbers, both inclusive.
  *
- * A unit is loaded once every leg has answered, and only then can data be called corrupt or
- * unverifiable. One matching copy proves that data is correct, though, so `confirms` also uses the
- * copies that have arrived so far. A client read then completes, and the load continues without it.
+ * A block is loaded once every leg has answered and any dispute between their checksums has been
+ * cross-checked (cross-check.ts). Only then can data be called corrupt or unverifiable. A matching copy
+ * from another leg suffices for a client read, though, so `confirms` also uses the copies that have
+ * arrived so far. The read then completes, and the load continues without it.
  */
 
 import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
+import type { Timer } from '../../base/ports.ts';
 import { REQ_OP } from '../../block/op.ts';
+import type { Leg } from '../legs/leg.ts';
+import { STALL_MS } from '../legs/slow-legs.ts';
 import type { ChecksumContext } from '../state.ts';
-import { CHECKSUM, CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
+import { areEqual, CHECKSUM, CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 import type { ChecksumCoverage } from './coverage.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
 import { ChecksumIo } from './io.ts';
@@ -32,11 +36,25 @@ type UnitVersions = readonly Int32Array[];
 
 const NO_VERSIONS: UnitVersions = [];
 
+interface CachedUnit {
+  readonly versions: UnitVersions;
+  /** True if there are several in-sync legs, and each has supplied its copy. */
+  readonly hasAllCopies: boolean;
+}
+
+/** How far the cross-check of a block has come. A block that it has decided is in the table instead. */
+const MARK = { NONE: 0, DOUBTED: 1, NO_MATCH: 2, CONFLICT: 3 } as const;
+
+type StartCrossCheck = (first: number, last: number, done: () => void) => void;
+
 /** The reads of one unit from all legs. */
 interface UnitLoad {
-  /** The distinct versions that have arrived so far. */
-  readonly versions: Int32Array[];
+  /** The copies that have arrived so far. */
+  readonly copies: { readonly leg: Leg; readonly checksums: Int32Array }[];
   readonly waiters: (() => void)[];
+  /** Started by the first client read that waits, and sets `isOverdue` after STALL_MS. */
+  timer: Timer | null;
+  isOverdue: boolean;
 }
 
 /**
@@ -49,13 +67,25 @@ export class ChecksumCache {
   private readonly mirror: ChecksumContext;
   private readonly table: ChecksumTable;
   /** The cached units, in the order of loading. The oldest is evicted first. */
-  private readonly units = new Map<number, UnitVersions>();
+  private readonly units = new Map<number, CachedUnit>();
+  /**
+   * The MARK of each block, by unit. Marks outlive `evict`, because writes to neighboring blocks could
+   * otherwise restart a long cross-check forever.
+   */
+  private readonly marks = new Map<number, Uint8Array>();
+  private readonly startCrossCheck: StartCrossCheck;
   /** The loads in flight, by unit. A load that was removed is outdated, and has no more effect. */
   private readonly loads = new Map<number, UnitLoad>();
   private readonly idleIos: ChecksumIo[] = [];
   private readonly coverage: ChecksumCoverage;
 
-  constructor(mirror: ChecksumContext, table: ChecksumTable, coverage: ChecksumCoverage) {
+  constructor(
+    mirror: ChecksumContext,
+    table: ChecksumTable,
+    coverage: ChecksumCoverage,
+    startCrossCheck: StartCrossCheck,
+  ) {
+    this.startCrossCheck = startCrossCheck;
     this.mirror = mirror;
     this.table = table;
     this.coverage = coverage;
@@ -90,7 +120,7 @@ export class ChecksumCache {
   getRecorded(block: number): number {
     const checksum = this.table.get(block);
     if (checksum !== null) return checksum;
-    for (const checksums of this.units.get(blockToUnit(block)) ?? NO_VERSIONS) {
+    for (const checksums of this.getVersions(block)) {
       const onLeg = getItem(checksums, block % CHECKSUMS_PER_UNIT);
       if (onLeg !== CHECKSUM.UNKNOWN) return onLeg;
     }
@@ -105,7 +135,7 @@ export class ChecksumCache {
   isUnambiguous(block: number): boolean {
     if (this.isSuspect(block)) return false;
     if (this.table.get(block) !== null) return this.getRecorded(block) !== CHECKSUM.UNKNOWN;
-    const unit = this.units.get(blockToUnit(block)) ?? NO_VERSIONS;
+    const unit = this.getVersions(block);
     const index = block % CHECKSUMS_PER_UNIT;
     const first = unit[0]?.[index] ?? CHECKSUM.UNKNOWN;
     return first !== CHECKSUM.UNKNOWN && unit.every((checksums) => checksums[index] === first);
@@ -113,11 +143,12 @@ export class ChecksumCache {
 
   /**
    * Returns true if `expected` is the block's checksum in the table or, if the table has no entry,
-   * on at least one leg that has answered.
+   * on at least one leg. Nothing matches a block with a conflict.
    */
   matches(block: number, expected: number): boolean {
     const checksum = this.table.get(block);
     if (checksum !== null) return checksum === expected;
+    if (this.getMark(block) === MARK.CONFLICT) return false;
     for (const checksums of this.getVersions(block)) {
       if (checksums[block % CHECKSUMS_PER_UNIT] === expected) return true;
     }
@@ -125,44 +156,147 @@ export class ChecksumCache {
   }
 
   private getVersions(block: number): UnitVersions {
+    return this.units.get(blockToUnit(block))?.versions ?? NO_VERSIONS;
+  }
+
+  /** Returns the distinct checksums that the legs store, which can include CHECKSUM.UNKNOWN. */
+  listStored(block: number): number[] {
+    const index = block % CHECKSUMS_PER_UNIT;
+    return [...new Set(this.getVersions(block).map((checksums) => getItem(checksums, index)))];
+  }
+
+  /** Returns true if no data can pass verification, because of a conflict or a bad block without a checksum. */
+  isUndecidable(block: number): boolean {
+    if (this.getMark(block) === MARK.CONFLICT && this.table.get(block) === null) return true;
+    return this.isBad(block) && this.getRecorded(block) === CHECKSUM.UNKNOWN;
+  }
+
+  /** Returns true if the block has no checksum, although any written data there would have one. */
+  expectsZeros(block: number): boolean {
+    return (
+      this.units.get(blockToUnit(block))?.hasAllCopies === true &&
+      this.table.get(block) === null &&
+      !this.isVerifiable(block) &&
+      !this.coverage.isUnsettled(this.mirror.sectorToRegion(block * CHECKSUM_BLOCK_SECTORS))
+    );
+  }
+
+  /** Notes that some leg holds data in the block, which needs a cross-check if `expectsZeros`. */
+  doubt(block: number): void {
+    if (this.getMark(block) === MARK.NONE) this.setMark(block, MARK.DOUBTED);
+  }
+
+  /** The block's unit must be cached. Where legs may differ legitimately, the resync decides instead. */
+  needsCrossCheck(block: number): boolean {
+    const mark = this.getMark(block);
+    if (mark > MARK.DOUBTED || this.table.get(block) !== null) return false;
+    if (!this.isDisputed(block) && !(mark === MARK.DOUBTED && this.expectsZeros(block)))
+      return false;
+    const { regionStates, sectors } = this.mirror;
+    if ((block + 1) * CHECKSUM_BLOCK_SECTORS > sectors) return false;
+    const region = this.mirror.sectorToRegion(block * CHECKSUM_BLOCK_SECTORS);
+    const mayDiffer =
+      regionStates.inconsistent.test(region) || regionStates.hasLostWritesIn(region);
+    return this.isBad(block) || !(mayDiffer || this.isSuspect(block));
+  }
+
+  private isDisputed(block: number): boolean {
+    const versions = this.getVersions(block);
+    const index = block % CHECKSUMS_PER_UNIT;
+    for (let i = 1; i < versions.length; i += 1)
+      if (versions[i]?.[index] !== versions[0]?.[index]) return true;
+    return false;
+  }
+
+  /** Records that a cross-check has found no correct checksum for the block. */
+  onUndecided(block: number, isConflict: boolean): void {
+    this.setMark(block, isConflict ? MARK.CONFLICT : MARK.NO_MATCH);
+  }
+
+  private getMark(block: number): number {
+    if (this.marks.size === 0) return MARK.NONE;
+    return this.marks.get(blockToUnit(block))?.[block % CHECKSUMS_PER_UNIT] ?? MARK.NONE;
+  }
+
+  private setMark(block: number, mark: number): void {
     const unit = blockToUnit(block);
-    return this.units.get(unit) ?? this.loads.get(unit)?.versions ?? NO_VERSIONS;
+    const marks = this.marks.get(unit) ?? new Uint8Array(CHECKSUMS_PER_UNIT);
+    if (!this.marks.has(unit)) insertBounded(this.marks, unit, marks);
+    marks[block % CHECKSUMS_PER_UNIT] = mark;
   }
 
   /**
-   * Returns true if data with this checksum is acceptable according to the table or the copies in
-   * memory. Until the block is loaded, a missing checksum is no evidence, because a disk may have
-   * lost it along with the data, unless the block's region was never written.
+   * Returns true if data with this checksum, which `source` has returned, is acceptable according to
+   * the table or the copies in memory. Until the block is loaded, a missing checksum is no evidence,
+   * because a disk may have lost it along with the data.
    */
-  confirms(block: number, checksum: number): boolean {
-    if (this.isLoaded(block, block))
-      return !this.isVerifiable(block) || this.matches(block, checksum);
-    const expected =
-      this.table.get(block) ??
-      this.prefetcher.get(block) ??
-      this.getVersions(block)[0]?.[block % CHECKSUMS_PER_UNIT];
-    if (expected === checksum || this.matches(block, checksum)) return true;
+  confirms(block: number, checksum: number, source: Leg): boolean {
+    if (this.isCached(block)) {
+      if (this.needsCrossCheck(block)) return false;
+      if (this.isVerifiable(block)) return this.matches(block, checksum);
+      return checksum === CHECKSUM.ZEROS || !this.expectsZeros(block);
+    }
     if (this.isBad(block)) return false;
     if (this.isSuspect(block)) return true;
+    const pending = this.table.get(block);
+    if (pending !== null) return pending === checksum;
     const region = this.mirror.sectorToRegion(block * CHECKSUM_BLOCK_SECTORS);
-    return expected === CHECKSUM.UNKNOWN && this.mirror.dirtyLog.readsZeros(region);
+    if (checksum === CHECKSUM.ZEROS && this.mirror.dirtyLog.readsZeros(region)) return true;
+    return this.isWitnessed(block, checksum, source);
+  }
+
+  /**
+   * Returns true if a leg other than `source` stores the checksum. The source's own copy counts only if
+   * no copy in memory contradicts it, and no other leg is about to answer.
+   */
+  private isWitnessed(block: number, checksum: number, source: Leg): boolean {
+    const { prefetcher } = this;
+    const unit = blockToUnit(block);
+    const prefetched = prefetcher.get(block) ?? CHECKSUM.UNKNOWN;
+    let isStored = prefetched === checksum;
+    if (isStored && !prefetcher.isOnlyFrom(source, unit)) return true;
+    let isContradicted = !isStored && prefetched !== CHECKSUM.UNKNOWN;
+    const load = this.loads.get(unit);
+    if (load !== undefined) {
+      for (const { leg, checksums } of load.copies) {
+        const stored = checksums[block % CHECKSUMS_PER_UNIT];
+        if (stored === checksum && leg !== source) return true;
+        if (stored === checksum) isStored = true;
+        else if (stored !== CHECKSUM.UNKNOWN) isContradicted = true;
+      }
+    }
+    if (!isStored || isContradicted) return false;
+    return load?.isOverdue === true || prefetcher.chooseWitness(source) === source;
+  }
+
+  /** Returns true if every leg has answered for the block's unit. */
+  isCached(block: number): boolean {
+    return this.units.has(blockToUnit(block));
   }
 
   isLoaded(first: number, last: number): boolean {
+    let areAllAgreed = true;
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
-      if (!this.units.has(unit)) return false;
+      const cached = this.units.get(unit);
+      if (cached === undefined) return false;
+      if (cached.versions.length > 1 || this.marks.has(unit)) areAllAgreed = false;
     }
-    return true;
+    return areAllAgreed || this.findUnchecked(first, last) < 0;
   }
 
-  /**
-   * Like `load`, but discards the cached units first, so that corruption of the stored checksums is
-   * noticed.
-   */
-  reload(first: number, last: number, done: () => void): void {
-    for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1)
+  private findUnchecked(first: number, last: number): number {
+    for (let block = first; block <= last; block += 1)
+      if (this.needsCrossCheck(block)) return block;
+    return -1;
+  }
+
+  /** Makes the next load read and check the blocks again, so that it notices changes on the legs. */
+  forget(first: number, last: number): void {
+    for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
+      const base = unit * CHECKSUMS_PER_UNIT;
       this.units.delete(unit);
-    this.load(first, last, done);
+      this.marks.get(unit)?.fill(MARK.NONE, Math.max(0, first - base), last + 1 - base);
+    }
   }
 
   loadRange(sector: number, sectors: number, done: () => void): void {
@@ -170,21 +304,35 @@ export class ChecksumCache {
     this.load(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last, done);
   }
 
+  /** Loads the blocks, and then calls `done`. The call is synchronous if they are loaded already. */
+  private load(first: number, last: number, done: () => void): void {
+    this.readUnits(first, last, () => {
+      if (this.isLoaded(first, last)) done();
+      else
+        this.startCrossCheck(this.findUnchecked(first, last), last, () =>
+          this.load(first, last, done),
+        );
+    });
+  }
+
   /**
    * Reads the missing units for the blocks, and then calls `done`. The call is synchronous if all
    * units are cached already.
    */
-  private load(first: number, last: number, done: () => void): void {
+  readUnits(first: number, last: number, done: () => void): void {
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
       if (this.units.has(unit)) continue;
-      this.waitForCopy(unit, () => this.load(first, last, done));
+      this.joinLoad(unit).waiters.push(() => this.readUnits(first, last, done));
       return;
     }
     done();
   }
 
-  /** Drops a unit whose content on the legs has changed. */
+  /** Drops a unit that the writeback has stored. The table must still hold the changed checksums. */
   evict(unit: number): void {
+    this.marks.get(unit)?.forEach((_, i, marks) => {
+      if (this.table.get(unit * CHECKSUMS_PER_UNIT + i) !== null) marks[i] = MARK.NONE;
+    });
     this.units.delete(unit);
     this.prefetcher.evict(unit);
     this.dropLoad(unit);
@@ -193,6 +341,7 @@ export class ChecksumCache {
   /** Drops all units. Called when the mirror starts or stops using the checksums on some leg. */
   evictAll(): void {
     this.units.clear();
+    this.marks.clear();
     this.prefetcher.evictAll();
     for (const unit of this.loads.keys()) this.dropLoad(unit);
   }
@@ -201,16 +350,26 @@ export class ChecksumCache {
   private dropLoad(unit: number): void {
     const load = this.loads.get(unit);
     if (load === undefined) return;
+    load.timer?.cancel();
     this.loads.delete(unit);
     this.mirror.loop.defer({ complete: () => notifyWaiters(load) });
   }
 
   /**
    * Starts or joins the load of a unit. Calls `done` once, from the event loop, when the next leg
-   * has answered or the load was dropped. The unit need not be loaded by then.
+   * has answered or the load is overdue or dropped. The unit need not be loaded by then.
    */
   waitForCopy(unit: number, done: () => void): void {
-    (this.loads.get(unit) ?? this.readUnit(unit)).waiters.push(done);
+    const load = this.joinLoad(unit);
+    load.waiters.push(done);
+    load.timer ??= this.mirror.clock.after(STALL_MS, () => {
+      load.isOverdue = true;
+      this.mirror.loop.defer({ complete: () => notifyWaiters(load) });
+    });
+  }
+
+  private joinLoad(unit: number): UnitLoad {
+    return this.loads.get(unit) ?? this.readUnit(unit);
   }
 
   /**
@@ -220,24 +379,21 @@ export class ChecksumCache {
    */
   private readUnit(unit: number): UnitLoad {
     const legs = this.mirror.legs.filter(({ hasChecksums }) => hasChecksums);
-    const versions: Int32Array[] = [];
-    const load: UnitLoad = { versions, waiters: [] };
+    const load: UnitLoad = { copies: [], waiters: [], timer: null, isOverdue: false };
     this.loads.set(unit, load);
     let remaining = legs.length;
     const onLegRead = (): void => {
       if (this.loads.get(unit) !== load) return;
       remaining -= 1;
-      if (remaining <= 0) this.insert(unit, versions);
+      if (remaining <= 0) this.finishLoad(unit, load);
       notifyWaiters(load);
     };
     for (const leg of legs) {
       const transfer = this.idleIos.pop() ?? new ChecksumIo(this.mirror);
       const range = { firstSector: unit * SECTORS_PER_UNIT, sectors: SECTORS_PER_UNIT };
       transfer.start(leg, REQ_OP.READ, range, (errno) => {
-        if (errno === ERRNO.OK && leg.hasChecksums) {
-          const checksums = transfer.words.slice(0, CHECKSUMS_PER_UNIT);
-          if (!versions.some((other) => areEqual(other, checksums))) versions.push(checksums);
-        }
+        if (errno === ERRNO.OK && leg.hasChecksums)
+          load.copies.push({ leg, checksums: transfer.words.slice(0, CHECKSUMS_PER_UNIT) });
         this.idleIos.push(transfer);
         onLegRead();
       });
@@ -246,14 +402,24 @@ export class ChecksumCache {
     return load;
   }
 
-  private insert(unit: number, versions: UnitVersions): void {
-    if (this.units.size >= MAX_CACHED_UNITS) {
-      const [oldest] = this.units.keys();
-      if (oldest !== undefined) this.units.delete(oldest);
-    }
-    this.units.set(unit, versions);
+  private finishLoad(unit: number, { copies, timer }: UnitLoad): void {
+    const versions: Int32Array[] = [];
+    for (const { checksums } of copies)
+      if (!versions.some((other) => areEqual(other, checksums))) versions.push(checksums);
+    const inSyncLegs = this.mirror.legs.filter(({ state }) => state === 'in-sync');
+    const hasAllCopies = copies.length > 1 && copies.length === inSyncLegs.length;
+    insertBounded(this.units, unit, { versions, hasAllCopies });
     this.loads.delete(unit);
+    timer?.cancel();
   }
+}
+
+function insertBounded<T>(byUnit: Map<number, T>, unit: number, value: T): void {
+  if (byUnit.size >= MAX_CACHED_UNITS) {
+    const [oldest] = byUnit.keys();
+    if (oldest !== undefined) byUnit.delete(oldest);
+  }
+  byUnit.set(unit, value);
 }
 
 function notifyWaiters({ waiters }: UnitLoad): void {
@@ -262,8 +428,4 @@ function notifyWaiters({ waiters }: UnitLoad): void {
 
 export function blockToUnit(block: number): number {
   return Math.floor(block / CHECKSUMS_PER_UNIT);
-}
-
-function areEqual(a: Int32Array, b: Int32Array): boolean {
-  return a.every((checksum, i) => checksum === b[i]);
 }

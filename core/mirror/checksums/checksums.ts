@@ -12,6 +12,7 @@
  */
 
 import { getItem } from '../../base/assert.ts';
+import { computeBlockChecksum } from '../../base/nh.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Bio, BioVec } from '../../block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -34,6 +35,7 @@ import {
 } from './block-checksum.ts';
 import { blockToUnit, ChecksumCache } from './cache.ts';
 import { ChecksumCoverage } from './coverage.ts';
+import { CrossCheck } from './cross-check.ts';
 import { getChecksumArea } from './io.ts';
 import { PartialWrite } from './partial-write.ts';
 import { ChecksumScanner } from './scanner.ts';
@@ -81,8 +83,11 @@ export class Checksums {
     this.mirror = mirror;
     this.table = new ChecksumTable(sectors, options.maxTableEntries);
     this.coverage = new ChecksumCoverage(mirror, dirtyRegions, coveredSectors);
-    this.cache = new ChecksumCache(mirror, this.table, this.coverage);
+    this.cache = new ChecksumCache(mirror, this.table, this.coverage, (first, last, done) =>
+      crossCheck.start(first, last, done),
+    );
     this.state = { mirror, table: this.table, cache: this.cache, coverage: this.coverage };
+    const crossCheck = new CrossCheck(this.state, () => this.writeback.scheduleIfNeeded());
     this.writeback = new ChecksumWriteback(this.state, writebackDelayMs);
     this.scanner = new ChecksumScanner(this.state, this.writeback);
   }
@@ -182,8 +187,8 @@ export class Checksums {
   /**
    * Returns the number of blocks in the range whose data does not match their checksum, or
    * CHECKSUMS_NOT_LOADED if `load` has to be called first. The data starts at `byteOffset` in
-   * `vecs`. Partial blocks and blocks with an unknown checksum are not verified. Any corrupt blocks
-   * are remembered for `firstCorruptSector` and `recordCorruptBlocks`.
+   * `vecs`. Partial blocks are not verified, and blocks without a checksum only if they should be zeros.
+   * Any corrupt blocks are remembered for `firstCorruptSector` and `recordCorruptBlocks`.
    */
   countCorruptBlocks(
     vecs: readonly BioVec[],
@@ -196,16 +201,31 @@ export class Checksums {
     if (first >= end) return 0;
     if (!this.cache.isLoaded(first, end - 1)) return CHECKSUMS_NOT_LOADED;
     let corruptCount = 0;
+    let hasDoubts = false;
     this.payload.begin(vecs);
     for (let block = first; block < end; block += 1) {
-      if (!this.cache.isVerifiable(block)) continue;
+      const isVerifiable = this.cache.isVerifiable(block);
+      if (!isVerifiable && !this.cache.expectsZeros(block)) continue;
       const blockOffset = byteOffset + sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
       const checksum = this.payload.computeAt(blockOffset, block);
-      if (this.cache.matches(block, checksum)) continue;
+      if (!isVerifiable && checksum !== CHECKSUM.ZEROS) {
+        this.cache.doubt(block);
+        hasDoubts ||= this.cache.needsCrossCheck(block);
+      }
+      if (!isVerifiable || this.cache.matches(block, checksum)) continue;
       if (corruptCount === 0) this.corruptSectors.length = 0;
       corruptCount = this.corruptSectors.push(block * CHECKSUM_BLOCK_SECTORS);
     }
-    return corruptCount;
+    return hasDoubts ? CHECKSUMS_NOT_LOADED : corruptCount;
+  }
+
+  matchesBlock(bytes: Uint8Array, sector: number): boolean {
+    const block = sector / CHECKSUM_BLOCK_SECTORS;
+    return this.cache.matches(block, computeBlockChecksum(bytes, 0, block));
+  }
+
+  isUndecidable(sector: number): boolean {
+    return this.cache.isUndecidable(Math.floor(sector / CHECKSUM_BLOCK_SECTORS));
   }
 
   prefetch(leg: Leg, sector: number, sectors: number): void {
@@ -222,6 +242,7 @@ export class Checksums {
   }
 
   verifyRead(
+    source: Leg | null,
     vecs: readonly BioVec[],
     byteOffset: number,
     sector: number,
@@ -230,18 +251,22 @@ export class Checksums {
   ): number {
     const first = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS);
     const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
-    if (this.cache.isLoaded(first, end - 1))
-      return this.countCorruptBlocks(vecs, byteOffset, sector, sectors);
-    this.payload.begin(vecs);
-    for (let block = first; block < end; block += 1) {
-      const blockOffset = byteOffset + sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
-      if (this.cache.confirms(block, this.payload.computeAt(blockOffset, block))) continue;
-      // If the block is loaded, it is corrupt, and counting such blocks needs the whole range.
-      if (this.cache.isLoaded(block, block)) this.load(sector, sectors, waiter);
-      else this.waitForCopy(block, waiter);
-      return CHECKSUMS_NOT_LOADED;
+    if (source !== null && !this.cache.isLoaded(first, end - 1)) {
+      this.payload.begin(vecs);
+      let block = first;
+      for (; block < end; block += 1) {
+        const blockOffset = byteOffset + sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
+        if (!this.cache.confirms(block, this.payload.computeAt(blockOffset, block), source)) break;
+      }
+      if (block >= end) return 0;
+      if (!this.cache.isCached(block)) {
+        this.waitForCopy(block, waiter);
+        return CHECKSUMS_NOT_LOADED;
+      }
     }
-    return 0;
+    const corruptCount = this.countCorruptBlocks(vecs, byteOffset, sector, sectors);
+    if (corruptCount === CHECKSUMS_NOT_LOADED) this.load(sector, sectors, waiter);
+    return corruptCount;
   }
 
   /** Separate from `verifyRead`, where the closure would make every call allocate a context. */

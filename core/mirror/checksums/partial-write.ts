@@ -85,6 +85,7 @@ export class PartialWrite implements PartialBlocks, LegComparisonOwner {
   }
 
   onLegsRead(): void {
+    if (!this.comparison.areEqual) this.state.cache.doubt(this.currentBlock);
     this.state.cache.loadRange(this.comparison.sector, CHECKSUM_BLOCK_SECTORS, this.onLoaded);
   }
 

@@ -65,7 +65,7 @@ export function findCorrectCopy(cache: ChecksumCache, copies: ComparedLegs, bloc
   return isBlockEqual(copies, block) ? first : NO_COPY.UNDECIDED;
 }
 
-function isBlockEqual(copies: ComparedLegs, block: number): boolean {
+export function isBlockEqual(copies: ComparedLegs, block: number): boolean {
   const offset = getBlockOffset(copies, block);
   return copies.isRangeEqual(offset, offset + CHECKSUM_BLOCK_BYTES);
 }

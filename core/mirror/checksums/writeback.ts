@@ -342,8 +342,8 @@ export class ChecksumWriteback {
     const { table, cache, coverage } = this.state;
     const lastUnit = firstUnit + units - 1;
     for (let unit = firstUnit; unit <= lastUnit; unit += 1) {
-      table.finishWriteback(unit);
       cache.evict(unit);
+      table.finishWriteback(unit);
     }
     this.unflushed.setRange(firstUnit, lastUnit);
     if (!isOnSomeLeg)

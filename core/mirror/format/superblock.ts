@@ -54,6 +54,8 @@ export interface LegEntry {
   readonly hasVote: boolean;
   /** Set if the leg may hold corruption that only a scrub can find. */
   readonly needsScrub?: true;
+  /** See `Leg.hasForeignData`. */
+  readonly hasForeignData?: true;
   /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
   readonly replaces: number | null;
   readonly errors: LegErrors;
@@ -310,6 +312,7 @@ const ENTRY_WRITE_MOSTLY = 1;
 const ENTRY_FAILED_MANUALLY = 2;
 const ENTRY_HAS_VOTE = 4;
 const ENTRY_NEEDS_SCRUB = 16;
+const ENTRY_FOREIGN_DATA = 32;
 /**
  * The byte offsets of the 64-bit fields that must be below 2^53. The plain numbers are the offsets
  * of the sequence number, generation, cleared generation, data size, device size, bitmap location
@@ -512,7 +515,8 @@ function encodeLegEntry(leg: LegEntry, block: Uint8Array, view: DataView, offset
   const failedByHand = leg.failedByHand ? ENTRY_FAILED_MANUALLY : 0;
   const hasVote = leg.hasVote ? ENTRY_HAS_VOTE : 0;
   const needsScrub = leg.needsScrub === true ? ENTRY_NEEDS_SCRUB : 0;
-  view.setUint16(offset + 18, writeMostly | failedByHand | hasVote | needsScrub, true);
+  const foreign = leg.hasForeignData === true ? ENTRY_FOREIGN_DATA : 0;
+  view.setUint16(offset + 18, writeMostly | failedByHand | hasVote | needsScrub | foreign, true);
   view.setUint8(offset + 36, leg.replaces === null ? 0 : leg.replaces + 1);
   view.setUint32(offset + 20, Math.min(MAX_U32, leg.errors.read), true);
   view.setUint32(offset + 24, Math.min(MAX_U32, leg.errors.write), true);
@@ -824,6 +828,7 @@ function decodeLegEntry(block: Uint8Array, view: DataView, offset: number): LegE
     writeMostly: (flags & ENTRY_WRITE_MOSTLY) !== 0,
     failedByHand: (flags & ENTRY_FAILED_MANUALLY) !== 0,
     hasVote: (flags & ENTRY_HAS_VOTE) !== 0,
+    ...((flags & ENTRY_FOREIGN_DATA) !== 0 && { hasForeignData: true }),
     ...((flags & ENTRY_NEEDS_SCRUB) !== 0 && { needsScrub: true }),
     replaces: replaces === 0 ? null : replaces - 1,
     errors: {

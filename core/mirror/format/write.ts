@@ -93,6 +93,7 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
     writeMostly: legSpec.writeMostly === true,
     failedByHand: false,
     hasVote: legSpec.inSync,
+    ...(!legSpec.inSync && { hasForeignData: true }),
     replaces: null,
     errors: NO_ERRORS,
     changedGeneration: 1,

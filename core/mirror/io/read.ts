@@ -217,9 +217,15 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     }
     const byteOffset = sectorsToBytes(this.doneSectors);
     const corruptCount =
-      verifier?.verifyRead(bio.vecs, byteOffset, sector, this.chunkSectors, this) ?? 0;
+      verifier?.verifyRead(leg, bio.vecs, byteOffset, sector, this.chunkSectors, this) ?? 0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) {
       this.unverifiedLeg = leg;
+      return;
+    }
+    if (corruptCount > 0 && verifier?.isUndecidable(verifier.firstCorruptSector) === true) {
+      // No other leg would pass, and this leg may well be the correct one.
+      this.error = ERRNO.EILSEQ;
+      this.completeInline();
       return;
     }
     const readErrno = corruptCount > 0 ? ERRNO.EILSEQ : errno;
@@ -268,7 +274,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   private verifyPartialBlocks(bio: Bio): void {
     const isNeeded = this.hasPartialBlocks && this.error === ERRNO.OK;
     const verifier = isNeeded ? this.mirror.getReadVerifier(bio) : null;
-    const corruptCount = verifier?.verifyRead(bio.vecs, 0, bio.sector, bio.sectors, this) ?? 0;
+    const corruptCount =
+      verifier?.verifyRead(null, bio.vecs, 0, bio.sector, bio.sectors, this) ?? 0;
     if (corruptCount === CHECKSUMS_NOT_LOADED) return;
     if (corruptCount > 0) this.error = ERRNO.EILSEQ;
     if (this.error === ERRNO.EILSEQ && !this.sawIoError)

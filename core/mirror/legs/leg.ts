@@ -92,6 +92,7 @@ export interface MirrorLegOptions {
    */
   readonly hasVote?: boolean;
   readonly needsScrub?: boolean | undefined;
+  readonly hasForeignData?: boolean | undefined;
   readonly replaces?: number | null;
   readonly reason?: LegReason;
   /** The error counts from earlier activations of the mirror, from which counting continues. */
@@ -170,6 +171,8 @@ class MutableLeg extends TrackedLeg {
   hasVote: boolean;
   /** True if the leg may hold corruption that only a scrub can find (../scrub/required-scrub.ts). */
   needsScrub: boolean;
+  /** True until its first promotion, if the leg may hold what was on the disk before it became a leg. */
+  hasForeignData: boolean;
   /**
    * True if the checksums on this leg are valid and are being kept up to date
    * (../checksums/README.md).
@@ -224,6 +227,7 @@ class MutableLeg extends TrackedLeg {
     this.metadata = new LegMetadataState(options);
     this.hasVote = state === 'in-sync' && (options.hasVote ?? true);
     this.needsScrub = options.needsScrub ?? false;
+    this.hasForeignData = state !== 'in-sync' && options.hasForeignData === true;
     this.hasChecksums = options.hasChecksums ?? false;
   }
 
@@ -296,6 +300,7 @@ class MutableLeg extends TrackedLeg {
   transition(event: LegEvent, promotionGeneration = 0): void {
     this.currentMembership = applyLegEvent(this.currentMembership, event, promotionGeneration);
     this.transitionCount += 1;
+    if (event === 'promote') this.hasForeignData = false;
   }
 
   get membership(): LegMembership {
@@ -466,6 +471,10 @@ class MutableLeg extends TrackedLeg {
 
   invalidateChecksums(): void {
     this.hasChecksums = false;
+  }
+
+  markForeign(): void {
+    this.hasForeignData = true;
   }
 
   grantVote(): void {

@@ -347,7 +347,10 @@ export class RegionCopy {
     if (plan.isInconsistent) this.io.holes.forget();
 
     const { isHole, sectors } = this.findExtent(source, sector, sources.chunkSectors);
-    if (isHole) {
+    const trust = source.getTrustLevel(this.region, this.region);
+    const isEmpty = isHole && (yield* this.verifyHole(plan, sector, sectors));
+    if (source.getTrustLevel(this.region, this.region) < trust) return 'retry';
+    if (isEmpty) {
       sources.sawData = true;
       this.settlement?.addHole(sector, sectors);
       const hole = { sector, sectors, data: null, source };
@@ -366,6 +369,15 @@ export class RegionCopy {
     // This read shows that the mirror can do without the unreachable legs, so they can be ejected.
     if (sources.sawDisconnect) mirror.legErrors.handleUnreachableLegs(sector, sectors);
     return yield* targets.write(targets.listRecipients(source), chunk);
+  }
+
+  /** Returns false if a checksum shows that data belongs in the source's hole, as after a dropped write. */
+  private *verifyHole(plan: CopyPlan, sector: number, sectors: number): Task<boolean> {
+    const { checksums } = this.mirror;
+    if (checksums === null || plan.mayDifferOnDisk) return true;
+    if (checksums.countEmptySectors(sector, sectors) === CHECKSUMS_NOT_LOADED)
+      yield* this.io.loadChecksums(sector, sectors);
+    return checksums.countEmptySectors(sector, sectors) === sectors;
   }
 
   private isOnlyInSyncLeg(source: Leg): boolean {

@@ -17,6 +17,8 @@ import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
+import { runTaskNow } from '../../block/task.ts';
+import { eraseForeignData } from './foreign-data.ts';
 import { ResyncFlusher } from './flusher.ts';
 import { UnreadableRangeReport } from './copy-source.ts';
 import { commitPromotions } from '../legs/membership.ts';
@@ -593,7 +595,7 @@ export class Resync {
     // the bitmap write or the flush.
     const readyLegs = this.mirror.legs.filter((leg) => leg.isReadyForPromotion);
     const prepared = readyLegs.map((leg) => ({ leg, reAddCount: leg.reAddCount }));
-    this.mirror.preparePromotion((errno) => {
+    const promote = (errno: number): void => {
       this.isPromoting = false;
       this.inFlight -= 1;
       for (const { leg, reAddCount } of prepared) {
@@ -606,6 +608,10 @@ export class Resync {
       this.isPromotionDeferred = errno !== 0;
       if (this.isPromotionDeferred) this.retryLater();
       this.continueOrPause();
+    };
+    runTaskNow(eraseForeignData(this.mirror, readyLegs), (errno) => {
+      if (errno === ERRNO.OK) this.mirror.preparePromotion(promote);
+      else promote(errno);
     });
   }
 

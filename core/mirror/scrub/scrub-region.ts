@@ -21,7 +21,7 @@
  * repair was requested. If they disagree and no source can be chosen, the block is left alone,
  * because copying one version would give that version a false majority. A block for which no leg
  * matches the checksum is only reported and listed as bad, unless the administrator accepts it.
- * No repair overwrites data that matches its checksum.
+ * No repair overwrites data that matches its checksum, unless the administrator resolves a conflict.
  */
 
 import type { ScrubMismatch } from '../../base/status.ts';
@@ -40,7 +40,8 @@ import {
 } from '../background/compare.ts';
 import { RepairWriter, type RepairWriterOwner } from '../background/repair.ts';
 import type { Arbiter, ResyncWaiter, DirtyBitWaiter, RepairContext } from '../state.ts';
-import { canMerge, findMajorityLeg, type ScrubFindings } from './scrub-report.ts';
+import { findMajorityLeg } from '../background/majority.ts';
+import { canMerge, type ScrubFindings } from './scrub-report.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { ZeroMap, type ZeroMapOwner } from '../background/zero-map.ts';
 
@@ -480,27 +481,37 @@ export class RegionScrubber
     const { repair } = this;
     if (repair === 'none') return null;
     if (repair === 'majority') {
-      const mayVote = this.usesVotes && mismatch.noCorrectCopy !== true;
+      const mayVote =
+        this.usesVotes && mismatch.noCorrectCopy !== true && mismatch.isConflict !== true;
       return mismatch.right ?? (mayVote ? findMajorityLeg(mismatch, this.scrub.voters) : null);
     }
     const group = mismatch.groups.find((slots) => slots.includes(repair.slot));
     if (group === undefined) return null;
     if (mismatch.right !== undefined) return group.includes(mismatch.right) ? repair.slot : null;
-    if (mismatch.noCorrectCopy === true)
-      return this.acceptsBadBlocks && !this.wasSkippedByResync(repair, mismatch)
-        ? repair.slot
-        : null;
+    if (mismatch.noCorrectCopy === true || mismatch.isConflict === true)
+      return this.canAccept(repair, group, mismatch) ? repair.slot : null;
     // After a read error, the chunk can be too small to tell which leg matches the checksum.
     const isFragment = this.comparison.sectors % CHECKSUM_BLOCK_SECTORS !== 0;
     return isFragment && this.arbiter?.hasChecksum(mismatch.sector) === true ? null : repair.slot;
   }
 
-  /** A resync does not copy bad blocks, so the zeros on a rebuilt leg are not a version of the data. */
-  private wasSkippedByResync(leg: Leg, { sector, sectors }: ScrubMismatch): boolean {
+  /**
+   * Returns true if the content of `leg` may replace a bad block. `group` has the slots of the legs with
+   * that content. A leg without a vote may never have received the block. It then holds zeros, because
+   * the rebuild skipped the block, or the disk's former content, because the disk dropped the write.
+   */
+  private canAccept(leg: Leg, group: readonly number[], mismatch: ScrubMismatch): boolean {
     const { comparison } = this;
+    const { sector, sectors, groups, isConflict } = mismatch;
     const bytes = comparison.getBuffer(comparison.legs.indexOf(leg));
     const offset = sectorsToBytes(sector - comparison.sector);
-    return !leg.hasVote && isZero(bytes.subarray(offset), sectorsToBytes(sectors));
+    const hasData = !isZero(bytes.subarray(offset), sectorsToBytes(sectors));
+    const hasVote = group.some((slot) => this.scrub.voters.includes(slot));
+    // Zeros can be one of the two sides of a conflict, if the dropped write was a discard.
+    if (isConflict === true)
+      return hasVote || hasData || (this.acceptsBadBlocks && groups.length === 2);
+    const isContradicted = this.mirror.checksums?.isUndecidable(sector) !== true;
+    return this.acceptsBadBlocks && (hasVote || (hasData && (group.length > 1 || !isContradicted)));
   }
 
   private addRepairExtent(
@@ -567,6 +578,7 @@ export class RegionScrubber
     for (const mismatch of this.mismatches.filter(({ repaired }) => !repaired)) {
       badBlocks.remove(position, mismatch.sector - position);
       position = mismatch.sector + mismatch.sectors;
+      if (mismatch.isConflict === true) badBlocks.noteConflict(mismatch.sector);
       if (mismatch.noCorrectCopy !== true) continue;
       for (let bad = mismatch.sector; bad < position; bad += CHECKSUM_BLOCK_SECTORS)
         checksums.listAsBad(bad);
@@ -641,6 +653,8 @@ function applyChecksums(
     const sectors = CHECKSUM_BLOCK_SECTORS;
     const from = sectorsToBytes(sector - comparison.sector);
     const groups = groupLegsByContent(comparison, from, from + sectorsToBytes(sectors));
+    if (groups.length > 1 && arbiter.isUndecidable(block))
+      return { sector, sectors, groups, isConflict: true, repaired: false };
     return { sector, sectors, groups, noCorrectCopy: true, repaired: false };
   });
   const others = differences.flatMap((mismatch) =>

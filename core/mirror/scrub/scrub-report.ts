@@ -118,6 +118,7 @@ export function canMerge(last: ScrubMismatch, next: ScrubMismatch): boolean {
   return (
     last.sector + last.sectors === next.sector &&
     last.repaired === next.repaired &&
+    last.isConflict === next.isConflict &&
     last.right === next.right &&
     last.noCorrectCopy === next.noCorrectCopy &&
     JSON.stringify(last.groups) === JSON.stringify(next.groups)
@@ -150,18 +151,4 @@ export interface ScrubCheckpoint {
    * the status reports at least this many sectors as differing.
    */
   readonly differedBefore: number;
-}
-
-/**
- * Returns the slot of a leg in the majority, or null if there is no majority. A majority is a group
- * of legs with identical data that includes more than half of the readable `voters`. The group must
- * also include at least two voters, because a single leg and its copies prove nothing.
- */
-export function findMajorityLeg(
-  { groups }: ScrubMismatch,
-  voters: readonly number[],
-): number | null {
-  const votes = groups.map((legs) => legs.filter((leg) => voters.includes(leg)));
-  const majority = votes.find(({ length }) => length > 1 && length * 2 > votes.flat().length);
-  return majority?.[0] ?? null;
 }

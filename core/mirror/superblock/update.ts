@@ -74,6 +74,7 @@ export interface LegRecord {
   readonly hasVote?: boolean | undefined;
   /** See `Leg.needsScrub`. Defaults to false. */
   readonly needsScrub?: boolean | undefined;
+  readonly hasForeignData?: boolean | undefined;
   /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
   readonly replaces: number | null;
   /** The leg's state. A leg stays `in-sync` while individual regions of it are being repaired. */
@@ -172,6 +173,7 @@ export function toLegEntryFields(
     writeMostly,
     failedByHand,
     hasVote: hasVote === true,
+    ...(leg.hasForeignData === true && { hasForeignData: true }),
     ...(leg.needsScrub === true && { needsScrub: true }),
     replaces,
     errors,
@@ -198,6 +200,7 @@ export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
     writeMostly: leg.writeMostly,
     failedByHand: leg.membership.failedByHand,
     hasVote: leg.hasVote,
+    ...(leg.hasForeignData && { hasForeignData: true }),
     ...(leg.needsScrub && { needsScrub: true }),
     replaces: replaced?.slot ?? null,
     state: leg.isEvacuating ? 'failed' : leg.state,

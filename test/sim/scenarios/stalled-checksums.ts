@@ -3,7 +3,7 @@
  * another leg has a checksum that confirms the data.
  *
  * A restart empties the checksum cache, one leg stalls, and clients read. The seed selects the reason
- * why the leg that returns the data does not supply a matching checksum as well. Two further cases
+ * why the prefetch does not supply a matching checksum. Two further cases
  * check that the early answer does not weaken the verification.
  */
 
@@ -23,6 +23,8 @@ const BLOCKS = 8;
 const LEGS = [0, 1, 2];
 /** The leg that the read policy prefers. */
 const READ_LEG = 0;
+/** The leg from which the checksums for its data are prefetched. */
+const WITNESS = 1;
 const STALL_US = 60_000_000;
 /** A leg counts as stalled after one second. */
 const MAX_READ_MS = 1100;
@@ -30,34 +32,34 @@ const MAX_READ_MS = 1100;
 const SETTLE_MS = 10_000;
 
 const CASES: readonly ((sim: Simulation) => void)[] = [
-  function stallAfterTheData(sim) {
-    stallChecksums(sim, READ_LEG);
+  function stallTheWitness(sim) {
+    stallChecksums(sim, WITNESS);
     readBlocks(sim, MAX_READ_MS);
   },
   function failThePrefetch(sim) {
-    const first = getChecksumSector(sim, READ_LEG);
-    const fault = { kind: 'read', first, last: first, errno: ERRNO.EIO, remaining: 1 } as const;
-    at(sim.disks, READ_LEG).faults.add(fault);
-    at(sim.disks, 1).faults.stallUs = STALL_US;
+    failChecksumRead(sim, WITNESS);
+    at(sim.disks, 2).faults.stallUs = STALL_US;
     readBlocks(sim, MAX_READ_MS);
   },
   function loseTheChecksums(sim) {
-    zeroBlock(sim, READ_LEG, getChecksumSector(sim, READ_LEG));
-    at(sim.disks, 1).faults.stallUs = STALL_US;
+    zeroBlock(sim, WITNESS, getChecksumSector(sim, WITNESS));
+    at(sim.disks, 2).faults.stallUs = STALL_US;
     readBlocks(sim, MAX_READ_MS);
   },
   function writeDuringTheLoad(sim) {
     // The prefetch and the load stall, but the writeback of the new checksums does not.
-    stallChecksums(sim, READ_LEG, 2);
+    stallChecksums(sim, WITNESS, 2);
     readBlocks(sim, MAX_READ_MS);
     writeBlocks(sim);
-    stallChecksums(sim, READ_LEG, 2);
+    stallChecksums(sim, WITNESS, 2);
+    // Leg 2 is the witness now, and without its prefetch the reads need a load.
+    failChecksumRead(sim, 2);
     readBlocks(sim, MAX_READ_MS);
   },
   function leaveTheOnlyChecksumsOnTheStalledLeg(sim) {
-    for (const leg of [READ_LEG, 2]) zeroBlock(sim, leg, getChecksumSector(sim, leg));
+    for (const leg of [READ_LEG, WITNESS]) zeroBlock(sim, leg, getChecksumSector(sim, leg));
     zeroBlock(sim, READ_LEG, 0);
-    stallChecksums(sim, 1, 1);
+    stallChecksums(sim, 2, 1);
     readBlocks(sim, Infinity);
   },
 ];
@@ -113,6 +115,17 @@ function getChecksumSector({ disks, options }: Simulation, leg: number): number 
 function stallChecksums(sim: Simulation, leg: number, remaining = Infinity): void {
   const first = getChecksumSector(sim, leg);
   at(sim.disks, leg).faults.addDelay({ first, last: first, delayUs: STALL_US, remaining });
+}
+
+function failChecksumRead(sim: Simulation, leg: number): void {
+  const first = getChecksumSector(sim, leg);
+  at(sim.disks, leg).faults.add({
+    kind: 'read',
+    first,
+    last: first,
+    errno: ERRNO.EIO,
+    remaining: 1,
+  });
 }
 
 function zeroBlock({ disks }: Simulation, leg: number, sector: number): void {

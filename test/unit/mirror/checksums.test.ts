@@ -21,6 +21,7 @@ import {
   locateSuperblocks,
 } from '../../../core/mirror/format/layout.ts';
 import { decodeSuperblock } from '../../../core/mirror/format/superblock.ts';
+import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { removeLeg } from '../../../core/mirror/legs/membership.ts';
 import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
@@ -325,7 +326,7 @@ describe('a verified read', () => {
       bio.owner = { endIo: ({ error }) => void (errno = error) };
       fixture.mirror.map(bio);
       const atOnce = countReads() - before;
-      fixture.advanceTime(1);
+      fixture.advanceTime(1, 1);
       return [errno, atOnce, countReads() - before];
     };
     return [fixture, read];
@@ -334,7 +335,46 @@ describe('a verified read', () => {
   it('submits one extra read together with the data, and none once the checksums are cached', () => {
     const [, read] = createColdFixture();
     expect(read(5, 8)).toEqual([0, 2, 2]);
-    expect(read(6, 8)).toEqual([0, 1, 1]);
+    // The next read goes to the other leg, whose own checksums do not count.
+    expect(read(6, 8)).toEqual([0, 2, 2]);
+    for (const block of [5, 6]) expect(read(block, 8)).toEqual([0, 1, 1]);
+  });
+
+  it.each([
+    ['the other leg', 1, () => undefined],
+    ['the other leg after one long seek', 1, (leg: Leg) => leg.latency.markSlow(50)],
+    ['its own leg if the other is slow', 0, (leg: Leg) => leg.latency.markSlow(500)],
+    [
+      'its own leg if only the other is a hard disk',
+      0,
+      (leg: Leg) => {
+        for (let i = 0; i < 100; i += 1) leg.stats.record(REQ_OP.READ, 8, 13, ERRNO.OK);
+        leg.latency.markSlow(13);
+      },
+    ],
+    [
+      'its own leg if the other is remote',
+      0,
+      (leg: Leg) => Object.assign(leg.attachedDevice, { remote: {} }),
+    ],
+  ])('takes the checksums from %s', (_, expectedLeg, prepare) => {
+    const [fixture, read] = createColdFixture();
+    fixture.mirror.reconfigure({ verifyReads: true, readPolicy: { kind: 'prefer', leg: 0 } });
+    prepare(at(fixture.mirror.legs, 1));
+    fixture.submitted = [];
+    expect(read(5, 8)[0]).toBe(0);
+    expect(fixture.submitted.filter(({ area }) => area === 'checksums')).toMatchObject([
+      { leg: expectedLeg },
+    ]);
+  });
+
+  it('waits only once for the checksums of a hung leg', () => {
+    const [fixture, read] = createColdFixture();
+    fixture.mirror.reconfigure({ verifyReads: true, readPolicy: { kind: 'prefer', leg: 0 } });
+    at(fixture.legs, 1).submit = () => undefined;
+    expect(read(5, 8)[0]).toBe(-1);
+    fixture.advanceTime(250, 50);
+    expect(read(2048, 8)).toEqual([0, 2, 2]);
   });
 
   it('needs one extra read if it spans two units of checksums', () => {
