@@ -503,6 +503,7 @@ export class SimDisk implements BlockDevice {
   private applyBlock(bio: Bio, values: readonly SectorValue[], index: number): void {
     const { blockSectors } = this.medium;
     const block = bio.sector / blockSectors + index;
+    if (this.faults.dropsWriteAt(block * blockSectors)) return;
     this.medium.writeToCache(block, values.slice(index * blockSectors, (index + 1) * blockSectors));
     this.faults.onBlockWritten(block);
   }

@@ -7,6 +7,7 @@ import type { Bio } from '../../../core/block/bio.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { isWriteOp, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
+import type { SectorRange } from '../../../core/mirror/format/layout.ts';
 
 /**
  * The requests that a fault affects. `zeroes` means WRITE_ZEROES and DISCARD, and `write` includes
@@ -42,6 +43,7 @@ export class DiskFaults {
   readonly failedReadBlocks = new Set<number>();
   /** Blocks that cannot be read until they are written again. */
   private readonly badBlocks = new Set<number>();
+  private droppedRanges: SectorRange[] = [];
   private readonly blockSectors: number;
   /** A multiplier for all latencies. */
   latencyFactor = 1;
@@ -87,6 +89,17 @@ export class DiskFaults {
     return match.delayUs;
   }
 
+  /** Makes the disk acknowledge writes to the range without storing them, until `clear`. */
+  dropWrites(range: SectorRange): void {
+    this.droppedRanges.push(range);
+  }
+
+  dropsWriteAt(sector: number): boolean {
+    return this.droppedRanges.some(
+      ({ firstSector, sectors }) => sector >= firstSector && sector < firstSector + sectors,
+    );
+  }
+
   /** Makes the blocks that contain sectors `first` through `last` unreadable. */
   addBadBlocks(first: number, last: number): void {
     for (let sector = first; sector <= last; sector += 1) {
@@ -100,6 +113,7 @@ export class DiskFaults {
    */
   clear(): void {
     this.faults = [];
+    this.droppedRanges = [];
     this.delays = [];
     this.latencyFactor = 1;
     this.stallUs = 0;

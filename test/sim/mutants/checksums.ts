@@ -26,6 +26,7 @@ import { RequestPool } from '../../../core/mirror/io/request-pool.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { ChecksumWriteback } from '../../../core/mirror/checksums/writeback.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
+import { DROPPED_WRITE_MUTANTS } from './dropped-writes.ts';
 import { reuseNativeMutant } from './native.ts';
 import {
   genLiveChangeOptions,
@@ -93,7 +94,7 @@ const growMutant = mutantFactory((seed) =>
 
 /** Bugs in changing the checksums of a running mirror. */
 const LIVE_MUTANTS: readonly Mutant[] = [
-  liveMutant('keep the checksums of the legs valid while checksums are off', 3, () =>
+  liveMutant('keep the checksums of the legs valid while checksums are off', 5, () =>
     patchMethod<MirrorDevice>(MirrorDevice.prototype, 'switchChecksums', ({ legs }, call) => {
       const valid = legs.filter(({ hasChecksums }) => hasChecksums);
       call();
@@ -241,11 +242,7 @@ const STALL_MUTANTS: readonly Mutant[] = [
     patchMethod(ChecksumPrefetcher.prototype, 'startTimer', () => null),
   ),
   stallMutant('wait for the checksums of every leg although one copy matches', 1, () =>
-    patchMethod<ChecksumCache, [number]>(
-      ChecksumCache.prototype,
-      'getVersions',
-      (cache, call, [block]) => (cache.isLoaded(block, block) ? call() : []),
-    ),
+    patchMethod(ChecksumCache.prototype, 'isWitnessed', () => false),
   ),
   stallMutant('keep a checksum load that a write has outdated', 3, () =>
     patchMethod(ChecksumCache.prototype, 'dropLoad', () => undefined),
@@ -262,6 +259,7 @@ const STALL_MUTANTS: readonly Mutant[] = [
 export const CHECKSUM_MUTANTS: readonly Mutant[] = [
   ...BAD_BLOCK_MUTANTS,
   ...COVERAGE_MUTANTS,
+  ...DROPPED_WRITE_MUTANTS,
   ...LIVE_MUTANTS,
   ...STALL_MUTANTS,
   ...SUSPEND_MUTANTS,

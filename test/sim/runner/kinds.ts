@@ -17,6 +17,7 @@ import { genClientOptions, genStalledClientOptions } from '../clients/options.ts
 import { DOUBLE_EJECTION_CASES, runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { runDegradedCrash } from '../scenarios/degraded-crash.ts';
 import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
+import { runDroppedWrites, runForeignData } from '../scenarios/dropped-writes.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
@@ -112,6 +113,8 @@ export const SCENARIO_KINDS = {
   'only-leg': swarmKind(0, 10, genSingleLegOptions),
   'sums-coverage': scriptedKind(2, 20, runChecksumCoverage),
   'stalled-sums': scriptedKind(0, 250, runStalledChecksums),
+  'dropped-writes': scriptedKind(0, 500, runDroppedWrites),
+  'foreign-data': scriptedKind(0, 200, runForeignData),
   rot: scriptedKind(3, 30, runCorruption),
   'bad-blocks': scriptedKind(0, 100, runBadBlocks),
   scrub: scriptedKind(2, 1000, runScrub),
