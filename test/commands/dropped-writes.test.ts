@@ -118,10 +118,13 @@ it('erases the former content of a new leg at a bad block, and never accepts it'
   await expectUnreadable();
 });
 
-it('does not assemble a leg whose rebuild was interrupted, even with --force', async () => {
-  writeFileSync('c.img', Buffer.alloc(statSync('a.img').size, 'f'));
-  await ok('resync data --pause');
-  await ok('leg add data c.img --force');
-  await ok('remove data');
-  expect((await dmio('assemble --force', path('c.img'))).code).toBe(5);
-});
+it.each(['--force', '--force --adopt c.img'])(
+  'does not assemble a partly rebuilt leg with %s',
+  async (flags) => {
+    writeFileSync('c.img', Buffer.alloc(statSync('a.img').size, 'f'));
+    await ok('resync data --pause');
+    await ok('leg add data c.img --force');
+    await ok('remove data');
+    expect((await dmio(`assemble ${flags}`, path('c.img'))).code).toBe(5);
+  },
+);
