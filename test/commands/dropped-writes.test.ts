@@ -8,6 +8,7 @@ import {
   expectEqualData,
   expectIo,
   expectPattern,
+  kill,
   MIB,
   ok,
   overwrite,
@@ -85,6 +86,19 @@ it('keeps both versions across a restart, a repair and the absence of a leg', as
   expect((await dmio('scrub data --repair')).code).toBe(13);
   await followAdvice('b.img');
   await expectIo('data', 'read -P 8 4M 4k');
+});
+
+it('keeps both versions if a crash leaves their region dirty', async () => {
+  await dropWrites('a.img', 'write -P 8 4100k 4k');
+  await expectUnreadable('read -P 8 4100k 4k');
+  await restart(CONFIG);
+  await expectIo('data', 'write -P 9 4M 4k');
+  await kill();
+  await start(CONFIG);
+  await waitForSync();
+  expect((await dmio('scrub data --repair')).code).toBe(13);
+  await followAdvice('b.img');
+  await expectIo('data', 'read -P 8 4100k 4k');
 });
 
 it('handles more conflicts than the bad block list can hold', async () => {

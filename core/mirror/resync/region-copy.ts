@@ -30,7 +30,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import { BioVec } from '../../block/bio.ts';
 import { runTaskNow, type Task } from '../../block/task.ts';
-import { CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
+import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import type { ResyncContext, Settlement } from '../state.ts';
 import { isEqual } from '../background/compare-bytes.ts';
@@ -274,6 +274,14 @@ export class RegionCopy {
 
   // Comparing the in-sync legs.
 
+  /** Returns the most that a chunk at `sector` can cover. A comparison gives each bad block its own chunk. */
+  private countRemainingSectors(plan: CopyPlan, sector: number): number {
+    const sectors = this.endSector - sector;
+    if (!plan.comparesLegs) return sectors;
+    const restOfBlock = CHECKSUM_BLOCK_SECTORS - (sector % CHECKSUM_BLOCK_SECTORS);
+    return this.mirror.badBlocks.countGoodSectors(sector, sectors) || restOfBlock;
+  }
+
   /** Passes over the sectors that are holes on all active legs, and returns their number. */
   private skipCommonHoles(sector: number): number {
     const legs = this.mirror.legs.filter(({ isActive }) => isActive);
@@ -289,7 +297,7 @@ export class RegionCopy {
    */
   private *compareChunk({ plan, targets }: Copying, sector: number): Task<ChunkResult> {
     const { mirror, io } = this;
-    const sectors = this.sources.getChunkSectors(this.endSector - sector);
+    const sectors = this.sources.getChunkSectors(this.countRemainingSectors(plan, sector));
     const inSyncLegs = mirror.legs.filter((leg) => leg.state === 'in-sync');
     const comparison = yield* io.readAll(inSyncLegs, sector, sectors);
     yield* io.loadChecksums(sector, sectors);
@@ -297,6 +305,13 @@ export class RegionCopy {
     for (const [i, leg] of inSyncLegs.entries()) {
       const errno = getItem(comparison.errors, i);
       if (isTruncatedErrno(errno)) mirror.legErrors.handleReadError(leg, sector, sectors, errno);
+    }
+    const isBadBlock = sectors <= CHECKSUM_BLOCK_SECTORS && mirror.badBlocks.overlaps(sector, 1);
+    if (isBadBlock && mirror.checksums?.isUndecidable(sector) === true) {
+      // The legs may hold conflicting versions, and each stays until the operator chooses. The block needs no
+      // checksum, like a hole.
+      this.settlement?.addHole(sector, sectors);
+      return targets.skip(sectors);
     }
     if (comparison.isOutdated || !comparison.allSucceeded) return 'retry';
 
@@ -338,7 +353,11 @@ export class RegionCopy {
   /** Chooses a source, reads a chunk unless it is a hole, and writes the chunk to the targets. */
   private *copyChunk({ plan, targets }: Copying, sector: number): Task<ChunkResult> {
     const { mirror, sources } = this;
-    const source = sources.planChunk(this.region, plan.isInconsistent, this.endSector - sector);
+    const source = sources.planChunk(
+      this.region,
+      plan.isInconsistent,
+      this.countRemainingSectors(plan, sector),
+    );
     if (source === null) return this.handleNoSource(targets, sector);
     // Compute checksums from the source's data only if no other version could contradict that data.
     if (plan.mayDifferOnDisk || !this.isOnlyInSyncLeg(source)) this.settlement?.abandon();
