@@ -93,6 +93,8 @@ export class DmIoClient {
   private readonly bios: Pool<DmIoBio>;
   /** Every bio of the pool, whether free or in flight. Abandoned bios are removed. */
   private readonly allBios: DmIoBio[] = [];
+  /** The abandoned bios that have not completed yet, with their devices. */
+  private readonly abandonedBios = new Map<DmIoBio, BlockDevice>();
   private readonly waiting = new Ring<DmIoRequest>(16);
   private resuming = false;
 
@@ -130,6 +132,13 @@ export class DmIoClient {
     const { allBios } = this;
     for (let i = 0; i < allBios.length; i += 1)
       if (allBios[i]!.request !== null) visit(allBios[i]!);
+  }
+
+  /** Calls `visit` for each abandoned bio that `device` has not completed yet. */
+  forEachAbandoned(device: BlockDevice, visit: (bio: Bio & InFlightBio) => void): void {
+    // eslint-disable-next-line no-restricted-syntax -- runs only for timeouts, probes and the stop
+    for (const bio of this.abandonedBios.keys())
+      if (this.abandonedBios.get(bio) === device) visit(bio);
   }
 
   /**
@@ -175,6 +184,7 @@ export class DmIoClient {
     assert(request !== null, 'abandoned a bio that is not in flight');
     bio.markAbandoned(request.regions[tag]!.device);
     this.allBios.splice(index, 1);
+    this.abandonedBios.set(bio, request.regions[tag]!.device);
     this.bios.discard();
     setRegionError(request, tag, errno);
     request.hasAbandonedIo = true;
@@ -187,6 +197,7 @@ export class DmIoClient {
    * Runs in completion context.
    */
   onAbandonedBioCompleted(bio: DmIoBio, device: BlockDevice): void {
+    this.abandonedBios.delete(bio);
     if (this.observer !== null)
       this.observer.onAbandonedBioCompleted(device, bio, this.observer.nowMs() - bio.submittedMs);
     bio.bufferRef?.unpin();

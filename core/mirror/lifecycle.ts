@@ -71,7 +71,9 @@ export class MirrorLifecycle {
     yield* this.pauseResyncAndChecksums();
     assert(mirror.rangeLock.length === 0, 'a mirror was stopped with requests in flight');
     yield* this.wait((done) => mirror.dirtyLog.stop(done));
-    const errno = yield* this.commitAndDrain(yield* this.flush());
+    const flushErrno = yield* this.flush();
+    mirror.legErrors.leaveRepairsToScrub();
+    const errno = yield* this.commitAndDrain(flushErrno);
     this.accounting.stop();
     return errno;
   }

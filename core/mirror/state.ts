@@ -501,6 +501,8 @@ interface LegErrorOps {
   handleLostWrites(errno: number): void;
   markUnflushedOutOfSync(leg: Leg): void;
   handleReadError(leg: Leg, sector: number, sectors: number, errno: number): void;
+  rewriteAfterReAdd(leg: Leg, sector: number, sectors: number, errno: number): void;
+  leaveRepairsToScrub(): void;
   reportRepair(leg: Leg): void;
   handleUnreachableLegs(sector: number, sectors: number): void;
   recoverBadBlocks(source: Leg, sector: number, sectors: number): void;

@@ -12,7 +12,15 @@
 import { getItem } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { isEnospcWithoutLoss } from '../../block/limits.ts';
-import { ioErrorReason, isTruncatedErrno, type Leg, type LegErrorKind } from './leg.ts';
+import {
+  ioErrorReason,
+  isMediaErrno,
+  isTruncatedErrno,
+  type Leg,
+  type LegErrorKind,
+} from './leg.ts';
+import { REQ_OP } from '../../block/op.ts';
+import { STALL_MS } from './slow-legs.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { handleLostWrites } from '../writeback-errors.ts';
 import type { LegErrorContext, WriteFault, MirrorBase } from '../state.ts';
@@ -122,11 +130,12 @@ export class LegErrorHandler {
    * Counts and handles a failed read of the given sectors. EILSEQ stands for a checksum mismatch,
    * and emits `leg-corruption`.
    *
-   * - An error on an inactive leg, or a lost connection (ENOTCONN), has no further effect.
+   * - An error on an inactive leg, or a lost connection (ENOTCONN), has no further effect here
+   *   (see `rewriteAfterReAdd`).
    * - An error at a listed bad block is expected, and is not even counted.
    * - A truncated leg is ejected if the mirror can do without it, and is never rewritten.
    * - If another leg has the data, the regions are scheduled for rewriting. With too many errors,
-   *   the leg is ejected instead, provided that another in-sync leg has all the data. Checksum
+   *   the leg is ejected first, provided that another in-sync leg has all the data. Checksum
    *   mismatches stop counting once the leg needs a scrub, which can repair only an in-sync leg.
    * - If no other leg has the data, the regions are only noted as unreadable. They are not marked
    *   as out of sync, because that would allow the last copy to be overwritten (invariant I10).
@@ -193,7 +202,45 @@ export class LegErrorHandler {
       leg.health.countRecentReadError(mirror.clock.nowMs()) > maxReadErrors;
     if (exceedsLimit && this.hasOtherCompleteLeg(leg))
       mirror.transitions.ejectLeg(leg, { code: 'too-many-read-errors' });
-    else this.scheduleRewrite(leg, first, last);
+    this.scheduleRewrite(leg, first, last);
+  }
+
+  /**
+   * Makes the resync of an inactive leg include sectors whose read has failed or timed out (invariant
+   * I20). Metadata needs no mark, because every resync rewrites it.
+   *
+   * If a remote leg has merely not answered, the mark stays in memory, because a stored out-of-sync bit
+   * would turn a network outage into a split brain (../assemble/no-divergent-writes.ts). Its heartbeat
+   * leaves no mark, because that read goes unanswered in every outage.
+   */
+  rewriteAfterReAdd(leg: Leg, sector: number, sectors: number, errno: number): void {
+    const { mirror } = this;
+    if (sector + sectors > mirror.sectors || !mirror.legs.includes(leg)) return;
+    const first = mirror.sectorToRegion(sector);
+    const last = mirror.sectorToRegion(sector + sectors - 1);
+    if (isMediaErrno(errno)) leg.health.awaitRepair(first);
+    if (isMediaErrno(errno) || leg.device?.remote === undefined) {
+      mirror.regionStates.onRepairableReadError(leg, first, last);
+      mirror.dirtyLog.scheduleCleaner();
+    } else if (sector + sectors > mirror.blockSectors) {
+      for (let region = first; region <= last; region += 1)
+        leg.health.unansweredRegions.add(region);
+    }
+  }
+
+  /**
+   * Requires a scrub of each in-sync leg that has an unrepaired read error or a stalled read when the
+   * mirror stops, because the legs store no out-of-sync bits for an in-sync leg.
+   */
+  leaveRepairsToScrub(): void {
+    const { legs, ioClient, clock, skippedBlocks } = this.mirror;
+    for (const leg of legs.filter(({ state }) => state === 'in-sync')) {
+      const { damagedRegion } = leg.health;
+      if (damagedRegion >= 0 && !skippedBlocks.test(damagedRegion)) leg.requireScrub();
+      ioClient.forEachAbandoned(leg.attachedDevice, ({ op, submittedMs }) => {
+        if (op === REQ_OP.READ && clock.nowMs() - submittedMs >= STALL_MS) leg.requireScrub();
+      });
+    }
   }
 
   /** Emits `leg-repaired` for the rewritten `damagedRegion`, unless no leg had a good copy. */

@@ -17,7 +17,7 @@ import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import type { BioObserver, InFlightBio } from '../../dm-io/client.ts';
 import { LegTimeoutMonitor } from './timeout.ts';
 import { classifySyncOperation } from './sync-latency.ts';
-import { isTruncatedErrno, type Leg } from './leg.ts';
+import { isMediaErrno, isTruncatedErrno, type Leg } from './leg.ts';
 import type { LegMonitorContext } from '../state.ts';
 
 const UNREACHABLE = { code: 'unreachable' } as const;
@@ -109,12 +109,16 @@ export class LegIoAccounting implements BioObserver, Completion {
    * its device has shrunk or was replaced. The other is a failed flush or FUA write, which may have
    * dropped earlier writes. EOPNOTSUPP does not count, nor does ENOSPC from a device on which that
    * error loses no data.
+   *
+   * A failed read of an ejected leg is recorded here too, because its reader may just discard the result.
    */
   private onBioError(device: BlockDevice, bio: Bio & InFlightBio): void {
     const { error, op, flags, request } = bio;
     const leg = this.mirror.findLegByDevice(device);
     if (leg === null) return;
     if (isTruncatedErrno(error)) this.mirror.legErrors.markTruncated(leg);
+    if (op === REQ_OP.READ && !leg.isActive)
+      this.mirror.legErrors.rewriteAfterReAdd(leg, bio.sector, bio.sectors, error);
     const isFlushOrFua = op === REQ_OP.FLUSH || (flags & REQ_FLAG.FUA) !== 0;
     if (!isFlushOrFua || request === null || !leg.isActive) return;
     if (error === ERRNO.EOPNOTSUPP || isEnospcWithoutLoss(device.limits, error)) return;
@@ -136,19 +140,28 @@ export class LegIoAccounting implements BioObserver, Completion {
    * Accounts for the late completion of a bio for which the mirror had stopped waiting, and drops
    * the in-flight count that kept the leg's device open. A late success is counted as a timeout,
    * except for a read on a leg that is still in sync or resyncing. A late error can still mark the
-   * leg as truncated (see `onBioError`).
+   * leg as truncated (see `onBioError`), and a late read error is repaired like any other (invariant I20).
    */
   onAbandonedBioCompleted(device: BlockDevice, bio: Bio, latencyMs: number): void {
     const leg = this.mirror.findLegByDevice(device);
     if (leg === null) return;
     // A stopped mirror must not start a superblock update, because its other legs may be closed.
-    if (isTruncatedErrno(bio.error) && !this.isStopped) this.mirror.legErrors.markTruncated(leg);
+    if (bio.error !== 0 && !this.isStopped) this.onLateError(leg, bio);
     // A read that was abandoned only in order to retry it on a faster leg (a hedged read) does not
     // count as a timeout.
     const wasHedged = bio.op === REQ_OP.READ && leg.isActive;
     const errno = bio.error === 0 && !wasHedged ? ERRNO.ETIMEDOUT : bio.error;
     leg.stats.record(bio.op, bio.sectors, latencyMs, errno);
     leg.finishIo();
+  }
+
+  private onLateError(leg: Leg, { op, sector, sectors, error }: Bio): void {
+    const { legErrors } = this.mirror;
+    if (isTruncatedErrno(error)) legErrors.markTruncated(leg);
+    if (op !== REQ_OP.READ) return;
+    // Only client reads are abandoned on an active leg, so the sectors are then in the data area.
+    if (leg.isActive || isMediaErrno(error)) legErrors.handleReadError(leg, sector, sectors, error);
+    if (!leg.isActive) legErrors.rewriteAfterReAdd(leg, sector, sectors, error);
   }
 
   stop(): void {

@@ -65,6 +65,12 @@ export function isTruncatedErrno(errno: number): boolean {
   return errno === ERRNO.ENXIO || errno === ERRNO.ESTALE;
 }
 
+/** Returns true if the leg has answered a read with an error that rewriting the sectors may cure. */
+export function isMediaErrno(errno: number): boolean {
+  const isUnanswered = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
+  return errno !== ERRNO.OK && !isUnanswered && !isTruncatedErrno(errno);
+}
+
 /** The lower bound of a latency average, which keeps 0 free to mean "not measured". */
 export const MIN_LATENCY_MS = 0.001;
 
@@ -353,14 +359,15 @@ class MutableLeg extends TrackedLeg {
 
   /**
    * Makes an inactive leg resyncing, forgets the health and latency of its previous device, and sets
-   * the baseline for `isUnwrittenSinceReAdd`. The error counters stay.
+   * the baseline for `isUnwrittenSinceReAdd`. The error counters stay. So does the pending report of a
+   * repair, if the device `isUnchanged`.
    */
-  reAdd(): void {
+  reAdd(isUnchanged: boolean): void {
     this.transition('re-add');
     this.reAddCount += 1;
     this.hasUnrecordedReAdd = true;
     this.bytesWrittenAtReAdd = this.bytesWritten;
-    this.health.reset();
+    this.health.reset(isUnchanged);
     this.latency.reset();
   }
 
@@ -518,6 +525,8 @@ class LegHealth {
   lastErrno = 0;
   /** The region of the latest read error that the resync has yet to repair, or -1. */
   damagedRegion = -1;
+  /** The regions whose reads an ejected remote leg has not answered. A re-add rewrites them. */
+  readonly unansweredRegions = new Set<number>();
   /** True if the leg has lost its connection or timed out, and has not responded since. */
   isUnreachable = false;
   /**
@@ -627,9 +636,10 @@ class LegHealth {
   }
 
   /** Forgets what was concluded about the leg's previous device. */
-  reset(): void {
+  reset(isUnchanged: boolean): void {
     this.recentReadErrors = 0;
-    this.damagedRegion = -1;
+    if (!isUnchanged) this.damagedRegion = -1;
+    this.unansweredRegions.clear();
     this.isTruncated = this.isUnreachable = false;
     this.clearErrorStatus();
   }

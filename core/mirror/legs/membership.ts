@@ -250,7 +250,9 @@ export function reAddLeg(
     if (leg.deviceSectors < device.sectors) leg.metadata.onTrailerAbandoned(leg.deviceSectors);
     leg.placeMetadata(device.sectors);
   }
-  leg.reAdd();
+  for (const region of leg.health.unansweredRegions)
+    mirror.regionStates.onRepairableReadError(leg, region, region);
+  leg.reAdd(isUnchanged);
   if (!isUnchanged) mirror.regionStates.onContentUnknown(leg);
   // A resync copy that started before the re-add must not mark its region as resynced on this leg.
   mirror.resync.invalidateAllCopies();

@@ -10,7 +10,7 @@
  *   all legs are equally slow, none is avoided.
  * - Hedging: a client read that has waited much longer than another leg would need is abandoned,
  *   and the submitter retries it with a new buffer. The old buffer stays reserved until the slow
- *   leg responds (core/block/buffer-ref.ts), and the late result is ignored.
+ *   leg responds (core/block/buffer-ref.ts). Late data is ignored, but a late error is repaired.
  *
  * Writes have to wait for every leg, up to the leg timeout (timeout.ts).
  *

@@ -223,7 +223,11 @@ export class LegTimeoutMonitor {
  * the message `reason`. The bios of a local leg cannot be canceled, so their requests continue with
  * ETIMEDOUT for this leg.
  */
-function abandonLegBios({ ioClient }: LegMonitorContext, leg: Leg, reason: string): void {
+function abandonLegBios(
+  { ioClient, legErrors }: LegMonitorContext,
+  leg: Leg,
+  reason: string,
+): void {
   const { device } = leg;
   if (device === null) return;
   if (device.remote !== undefined) {
@@ -236,6 +240,10 @@ function abandonLegBios({ ioClient }: LegMonitorContext, leg: Leg, reason: strin
     if (getBioDevice(bio) === device) leg.beginIo();
   });
   ioClient.abandon(device, ERRNO.ETIMEDOUT);
+  // Do not wait for the results of the reads, because the daemon may restart before they arrive.
+  ioClient.forEachAbandoned(device, ({ op, sector, sectors }) => {
+    if (op === REQ_OP.READ) legErrors.rewriteAfterReAdd(leg, sector, sectors, ERRNO.ETIMEDOUT);
+  });
 }
 
 function getLegIoStatus(

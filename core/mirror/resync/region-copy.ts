@@ -31,7 +31,7 @@ import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import { BioVec } from '../../block/bio.ts';
 import { runTaskNow, type Task } from '../../block/task.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
-import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
+import { isMediaErrno, isTruncatedErrno, type Leg } from '../legs/leg.ts';
 import type { ResyncContext, Settlement } from '../state.ts';
 import { isEqual } from '../background/compare-bytes.ts';
 import type { LegComparison } from '../background/compare.ts';
@@ -305,6 +305,7 @@ export class RegionCopy {
     for (const [i, leg] of inSyncLegs.entries()) {
       const errno = getItem(comparison.errors, i);
       if (isTruncatedErrno(errno)) mirror.legErrors.handleReadError(leg, sector, sectors, errno);
+      else if (isMediaErrno(errno)) leg.health.awaitRepair(this.region);
     }
     const isBadBlock = sectors <= CHECKSUM_BLOCK_SECTORS && mirror.badBlocks.overlaps(sector, 1);
     if (isBadBlock && mirror.checksums?.isUndecidable(sector) === true) {

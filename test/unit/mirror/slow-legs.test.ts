@@ -77,14 +77,14 @@ it('stops treating a leg as slow after it completes several probe reads quickly'
   expect(mirror.legs.map(({ latency }) => latency.isSlow)).toEqual([false, false]);
 });
 
-it('counts the failure of a probe read as a read error', () => {
+it('counts the failures of a hedged read and of a probe as read errors', () => {
   const { a, read, advanceTime, mirror } = createFixture();
   a.stall();
   read();
   advanceTime(1100);
   a.failStalled(ERRNO.EIO);
   advanceTime(10);
-  expect(mirror.legs.map(({ health }) => health.errors.read)).toEqual([1, 0]);
+  expect(mirror.legs.map(({ health }) => health.errors.read)).toEqual([2, 0]);
 });
 
 it('prefers a slow leg to a stalled leg', () => {
