@@ -29,6 +29,7 @@ import type { PooledRequest } from './io/request-pool.ts';
 import type { ResyncThrottle } from './background/throttle.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
+import type { SectorRange } from './format/layout.ts';
 import type { MirrorSettings } from './settings.ts';
 
 // The roles.
@@ -443,6 +444,8 @@ interface ChecksumOps {
   listCorruptBlocksAsBad(): void;
   /** Lists the block that contains `sector` as bad. Returns false if that is not possible. */
   listAsBad(sector: number): boolean;
+  /** Counts a failed read of a range of the leg's checksum area, and has the range rewritten. */
+  onUnreadable(leg: Leg, range: SectorRange, errno: number): void;
   onRegionRepaired(leg: Leg, region: number): void;
   /** Reads the checksums of the range from the legs, and then notifies the waiter. */
   load(sector: number, sectors: number, waiter: ChecksumWaiter): void;

@@ -18,6 +18,7 @@ import type { Bio, BioVec } from '../../block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { RegionBitset } from '../bitset.ts';
 import { DATA_PER_CHECKSUM_SECTOR } from '../format/layout.ts';
+import type { SectorRange } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
 import type {
   Arbiter,
@@ -371,6 +372,11 @@ export class Checksums {
   learn(arbiter: Arbiter, { legs, areEqual }: ComparedLegs): void {
     if (!this.table.isFull && arbiter.learn(areEqual && hasIndependentCopies(legs)))
       this.writeback.schedule();
+  }
+
+  onUnreadable(leg: Leg, range: SectorRange, errno: number): void {
+    leg.health.recordError('read', errno);
+    this.writeback.repairSoon(leg, range);
   }
 
   hasUnsaved(region: number): boolean {

@@ -9,7 +9,7 @@ import { sectorsToBytes } from '../../base/units.ts';
 import { Extent, EXTENT_FLAG } from '../../block/extent.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
-import type { Leg } from '../legs/leg.ts';
+import { isMediaErrno, type Leg } from '../legs/leg.ts';
 import { locateChecksums, type SectorRange } from '../format/layout.ts';
 import { getRegionErrnos } from '../format/read.ts';
 import type { ChecksumContext } from '../state.ts';
@@ -35,11 +35,15 @@ export class ChecksumIo implements DmIoOwner {
   bytes: Uint8Array = NO_BYTES;
   private readonly mirror: ChecksumContext;
   private readonly request = new DmIoRequest();
+  private readonly reportsReadErrors: boolean;
   private leg: Leg | null = null;
+  private range: SectorRange = { firstSector: 0, sectors: 0 };
   private done: (errno: number) => void = () => undefined;
 
-  constructor(mirror: ChecksumContext) {
+  /** With `reportsReadErrors`, a range that a leg cannot read is repaired (unit-repair.ts). */
+  constructor(mirror: ChecksumContext, { reportsReadErrors = true } = {}) {
     this.mirror = mirror;
+    this.reportsReadErrors = reportsReadErrors;
     this.request.owner = this;
     this.request.flags = REQ_FLAG.META;
   }
@@ -49,13 +53,9 @@ export class ChecksumIo implements DmIoOwner {
    * checksum area. For a WRITE, `bytes` must already hold the data. `done` is called from the event
    * loop with 0 or an errno, which is ENXIO if the leg is inactive or has no checksum area.
    */
-  start(
-    leg: Leg,
-    op: ReqOp,
-    { firstSector: sector, sectors }: SectorRange,
-    done: (errno: number) => void,
-  ): void {
+  start(leg: Leg, op: ReqOp, range: SectorRange, done: (errno: number) => void): void {
     assert(this.leg === null, 'a checksum transfer is already in flight');
+    const { firstSector: sector, sectors } = range;
     const area = getChecksumArea(this.mirror, leg);
     if (area === null || !leg.isActive) {
       this.mirror.loop.defer({ complete: () => done(ERRNO.ENXIO) });
@@ -83,6 +83,7 @@ export class ChecksumIo implements DmIoOwner {
         unmoved,
       );
     this.leg = leg;
+    this.range = range;
     this.done = done;
     leg.beginIo();
     this.mirror.ioClient.submit(request);
@@ -137,6 +138,9 @@ export class ChecksumIo implements DmIoOwner {
     // reused.
     if (request.hasAbandonedIo) this.bytes = NO_BYTES;
     request.hasAbandonedIo = false;
-    this.done(getRegionErrnos(request).find((errno) => errno !== ERRNO.OK) ?? ERRNO.OK);
+    const errno = getRegionErrnos(request).find((result) => result !== ERRNO.OK) ?? ERRNO.OK;
+    if (request.op === REQ_OP.READ && isMediaErrno(errno) && this.reportsReadErrors)
+      this.mirror.checksums?.onUnreadable(leg, this.range, errno);
+    this.done(errno);
   }
 }

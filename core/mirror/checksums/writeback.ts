@@ -8,7 +8,8 @@
  *
  * One pass has these steps:
  *
- * 1. Continue the backfill of legs that have no valid checksums (backfill.ts).
+ * 1. Rewrite unreadable units (unit-repair.ts), and continue the backfill of legs that have no valid
+ *    checksums (backfill.ts).
  * 2. Write all pending units in ascending order, several batches at a time.
  * 3. Flush the legs, but only if that completes a backfill or the coverage of the whole mirror.
  *    Otherwise the checksums become durable with the next flush of a client or of the bitmap
@@ -23,14 +24,16 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
+import { runTaskNow } from '../../block/task.ts';
 import { RegionBitset } from '../bitset.ts';
-import { DATA_PER_CHECKSUM_SECTOR } from '../format/layout.ts';
-import type { Leg } from '../legs/leg.ts';
+import { DATA_PER_CHECKSUM_SECTOR, type SectorRange } from '../format/layout.ts';
+import { isMediaErrno, type Leg } from '../legs/leg.ts';
 import type { ChecksumContext, ChecksumSpaceWaiter } from '../state.ts';
 import { ChecksumBackfill } from './backfill.ts';
 import { ChecksumIo } from './io.ts';
 import type { ChecksumState } from './settlement.ts';
 import { CHECKSUMS_PER_UNIT, SECTORS_PER_UNIT } from './table.ts';
+import { ChecksumUnitRepair } from './unit-repair.ts';
 
 const MAX_BATCH_UNITS = 32;
 const MAX_BATCHES_IN_FLIGHT = 32;
@@ -54,6 +57,7 @@ type Callback = (errno: number) => void;
 /** Schedules and performs the writeback of one mirror. */
 export class ChecksumWriteback {
   readonly backfill: ChecksumBackfill;
+  private readonly unitRepair: ChecksumUnitRepair;
   private readonly state: ChecksumState;
   private readonly mirror: ChecksumContext;
   private readonly delayMs: number;
@@ -96,6 +100,14 @@ export class ChecksumWriteback {
     this.backfill = new ChecksumBackfill(state, units * SECTORS_PER_UNIT, () => {
       this.disabledCount += 1;
     });
+    this.unitRepair = new ChecksumUnitRepair(mirror, this.backfill);
+  }
+
+  /** Rewrites an unreadable range without the usual delay, because each further read can block the disk. */
+  repairSoon(leg: Leg, range: SectorRange): void {
+    if (this.mirror.limits.readOnly) return;
+    this.unitRepair.add(leg, range);
+    if (this.unitRepair.hasWork && !this.isPaused && !this.isBusy) this.runPass();
   }
 
   /** Arranges for a pass after the delay, or at once if the table is filling up. */
@@ -164,7 +176,7 @@ export class ChecksumWriteback {
   private get hasWork(): boolean {
     const { backfill } = this;
     if (!this.state.table.isEmpty || backfill.hasWork || this.needsFlush) return true;
-    return this.disabledCount > this.recordedDisabledCount;
+    return this.unitRepair.hasWork || this.disabledCount > this.recordedDisabledCount;
   }
 
   private get needsFlush(): boolean {
@@ -197,7 +209,8 @@ export class ChecksumWriteback {
     const turns = this.turns.splice(0);
     const complete = (): void => {
       const onGranted = turns.shift();
-      if (onGranted === undefined) this.continueBackfill(0, onBackfilled);
+      if (onGranted === undefined)
+        runTaskNow(this.unitRepair.run(), () => this.continueBackfill(0, onBackfilled));
       else onGranted(complete);
     };
     this.mirror.loop.defer({ complete });
@@ -353,7 +366,8 @@ export class ChecksumWriteback {
   /**
    * Reads a batch from one leg, merges the pending checksums into it, and writes it back. Each leg
    * keeps its own copy of the other checksums, so that corruption of one copy does not spread. No
-   * read is needed where the leg is known to store nothing.
+   * read is needed where the leg is known to store nothing. If the leg cannot read its copy,
+   * that of another leg takes its place.
    */
   private updateLeg(leg: Leg, batch: Batch, done: Callback): void {
     const { firstUnit, units } = batch;
@@ -363,8 +377,8 @@ export class ChecksumWriteback {
       this.idleIos.push(io);
       done(errno);
     };
-    const merge = (errno: number): void => {
-      let mustWrite = false;
+    const merge = (errno: number, isFromOtherLeg = false): void => {
+      let mustWrite = isFromOtherLeg;
       for (let i = 0; errno === ERRNO.OK && i < units; i += 1) {
         if (!this.state.table.mergeInto(firstUnit + i, io.words, i * CHECKSUMS_PER_UNIT)) continue;
         this.unusedUnits.clear(firstUnit + i);
@@ -373,12 +387,19 @@ export class ChecksumWriteback {
       if (mustWrite) io.start(leg, REQ_OP.WRITE, range, onDone);
       else onDone(errno);
     };
+    const onRead = (errno: number): void => {
+      if (!isMediaErrno(errno)) merge(errno);
+      else {
+        const read = this.unitRepair.readElsewhere(io, leg, range);
+        runTaskNow(read, (isRead) => merge(isRead ? ERRNO.OK : errno, isRead));
+      }
+    };
     if (!batch.hasEntries && (batch.isUnused || io.isHole(leg, range))) {
       this.mirror.loop.defer({ complete: () => onDone(ERRNO.OK) });
     } else if (batch.isUnused) {
       io.reserve(sectorsToBytes(range.sectors)).fill(0, 0, sectorsToBytes(range.sectors));
       merge(ERRNO.OK);
-    } else io.start(leg, REQ_OP.READ, range, merge);
+    } else io.start(leg, REQ_OP.READ, range, onRead);
   }
 
   /**
