@@ -37,6 +37,8 @@ export class MirrorLifecycle {
   private readonly accounting: LegIoAccounting;
   private readonly mutex: Mutex;
   private stopping = false;
+  private pendingTasks = 0;
+  private isQuiesced = false;
 
   constructor(
     mirror: ChangeableMirror,
@@ -47,6 +49,11 @@ export class MirrorLifecycle {
     this.superblockStore = superblockStore;
     this.accounting = accounting;
     this.mutex = new Mutex(mirror.loop);
+  }
+
+  /** True during a stop, a suspension or a change, for which an operator and often the clients wait. */
+  get isInTransition(): boolean {
+    return this.stopping || this.isQuiesced || this.pendingTasks > 0;
   }
 
   get isStopping(): boolean {
@@ -83,6 +90,7 @@ export class MirrorLifecycle {
    * completed. Until `resume`, a superblock update fails instead of waiting for a lost leg.
    */
   quiesce(done: () => void): void {
+    this.isQuiesced = true;
     this.run(this.pauseBackgroundTasks(), () => this.mirror.heartbeat.pause(done));
   }
 
@@ -99,6 +107,7 @@ export class MirrorLifecycle {
     // The daemon may shut down without waiting for a slow suspend to finish, so this call can
     // arrive after the legs were closed.
     if (this.stopping) return;
+    this.isQuiesced = false;
     this.mirror.peerLossGate.setDeviceSuspended(false);
     this.mirror.dirtyLog.resume();
     this.mirror.checksums?.resume();
@@ -254,7 +263,11 @@ export class MirrorLifecycle {
   }
 
   private run<T>(task: Task<T>, done: (value: T) => void): void {
-    startTask(this.mirror.loop, this.mutex.run(task), done);
+    this.pendingTasks += 1;
+    startTask(this.mirror.loop, this.mutex.run(task), (value) => {
+      this.pendingTasks -= 1;
+      done(value);
+    });
   }
 
   private runChange(change: Task, done: ChangeCallback): void {

@@ -382,6 +382,21 @@ export class MirrorDevice {
     this.flushes.flush(done);
   }
 
+  /**
+   * Returns true if a client, a command or a change of the leg states may be waiting for a stalled leg.
+   * Reads can use another leg, so a read counts only if it has lasted since the previous call.
+   */
+  pollWaiters(): boolean {
+    return (
+      this.reads.pollStalled() ||
+      this.writes.inUse > 0 ||
+      this.flushes.hasClientFlush ||
+      this.updateQueue.blocksWrites ||
+      this.heartbeat.commandProbes > 0 ||
+      this.lifecycle.isInTransition
+    );
+  }
+
   // Geometry.
 
   /**

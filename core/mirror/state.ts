@@ -156,6 +156,7 @@ export type LegErrorContext = MirrorBase &
 export interface LegMonitorContext extends MirrorBase, Geometry, RegionAccess, LegChanges {
   readonly heartbeat: {
     readonly beats: number;
+    commandProbes: number;
     onTimeout(leg: Leg, reason: LegReason): void;
     markUnreachable(leg: Leg, reason: LegReason): void;
     pause(): void;
@@ -164,6 +165,8 @@ export interface LegMonitorContext extends MirrorBase, Geometry, RegionAccess, L
   /** Detects slow legs (legs/slow-legs.ts). `onSubmit` starts its timer when a bio is submitted. */
   readonly slowLegs: { onSubmit(isRead: boolean): void; stop(): void };
   readonly pendingFlushErrors: PendingFlushErrors;
+  /** Returns true if more than background work may be waiting for a stalled leg. */
+  pollWaiters(): boolean;
   /** Returns the leg that uses `device`, including a leg that is being removed, or null. */
   findLegByDevice(device: BlockDevice): Leg | null;
 }

@@ -40,6 +40,10 @@ export class FlushRouter {
     this.inSyncQueue = new FlushQueue(mirror, (leg) => this.mustFlush(leg));
   }
 
+  get hasClientFlush(): boolean {
+    return this.allLegsQueue.hasClientFlush || this.inSyncQueue.hasClientFlush;
+  }
+
   /** Queues a client's FLUSH. */
   submit(bio: Bio): void {
     (this.hasResyncingLeg() ? this.inSyncQueue : this.allLegsQueue).add(bio);
@@ -112,6 +116,10 @@ class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     this.request.owner = this;
     this.request.op = REQ_OP.FLUSH;
     mirror.pendingFlushErrors.requireExplicitResolve(this.request);
+  }
+
+  get hasClientFlush(): boolean {
+    return this.queuedBios.length > 0 || this.inFlightBios.length > 0;
   }
 
   add(bio: Bio): void {

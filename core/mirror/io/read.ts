@@ -32,6 +32,7 @@ import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block
 /** The state of one client read. Instances are pooled and reused. */
 export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, ChecksumWaiter {
   requiredVersion = 0;
+  startPoll = 0;
   firstRegion = 0;
   lastRegion = 0;
   readonly lockRequest = new RangeLockRequest();

@@ -6,6 +6,8 @@ import type { Bio } from '../../block/bio.ts';
 
 /** A reusable object that carries one client bio through the mirror. */
 export interface PooledRequest {
+  /** Belongs to the pool: the number of `pollStalled` calls before the request started. */
+  startPoll: number;
   start(bio: Bio): void;
 }
 
@@ -21,6 +23,9 @@ export class RequestPool<T extends PooledRequest> {
   private readonly pool: Pool<T>;
   private readonly queuedBios = new Ring<Bio>(16);
   private isStarting = false;
+  private pollCount = 0;
+  /** The requests in progress that started before the last `pollStalled` call. */
+  private olderRequests = 0;
 
   constructor(limit: number, create: () => T) {
     this.pool = new Pool(16, limit, create);
@@ -33,7 +38,23 @@ export class RequestPool<T extends PooledRequest> {
   submit(bio: Bio): void {
     const request = this.pool.get();
     if (request === undefined) this.queuedBios.push(bio);
-    else request.start(bio);
+    else this.start(request, bio);
+  }
+
+  private start(request: T, bio: Bio): void {
+    request.startPoll = this.pollCount;
+    request.start(bio);
+  }
+
+  /**
+   * Returns true if some request has been in progress since before the previous call. This saves
+   * reading the clock for each request.
+   */
+  pollStalled(): boolean {
+    const isStalled = this.olderRequests > 0;
+    this.pollCount += 1;
+    this.olderRequests = this.pool.inUse;
+    return isStalled;
   }
 
   /** Drops the idle request objects, together with whatever they have cached. */
@@ -42,6 +63,7 @@ export class RequestPool<T extends PooledRequest> {
   }
 
   release(request: T): void {
+    if (request.startPoll !== this.pollCount) this.olderRequests -= 1;
     this.pool.put(request);
     if (this.queuedBios.length > 0 && !this.isStarting) this.startQueued();
   }
@@ -56,7 +78,7 @@ export class RequestPool<T extends PooledRequest> {
     while (this.queuedBios.length > 0) {
       const request = this.pool.get();
       if (request === undefined) break;
-      request.start(this.queuedBios.shift()!);
+      this.start(request, this.queuedBios.shift()!);
     }
     this.isStarting = false;
   }

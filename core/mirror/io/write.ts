@@ -49,6 +49,7 @@ export class MirrorWrite
     Completion
 {
   requiredVersion = 0;
+  startPoll = 0;
   readonly lockRequest = new RangeLockRequest();
   readonly request = new DmIoRequest();
   /** The leg for each entry of `request.regions`. */

@@ -23,6 +23,8 @@ const NOOP = (): void => undefined;
 export class LegHeartbeat {
   /** The number of successful probes that have only checked whether a leg responds. */
   beats = 0;
+  /** The probes in flight that a command has sent (probe.ts). */
+  commandProbes = 0;
   private readonly mirror: LegMonitorContext;
   private timer: Timer | null = null;
   /** True while the mirror is suspended or stopped. No probes are sent then. */

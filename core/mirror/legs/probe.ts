@@ -68,10 +68,12 @@ export function probeOtherLegs(
 
 function readProbeBlock(mirror: LegMonitorContext, leg: Leg, done: (errno: number) => void): void {
   leg.beginIo();
+  mirror.heartbeat.commandProbes += 1;
   runTaskNow(
     readSectors(mirror.ioClient, leg.attachedDevice, 0, mirror.blockSectors),
     ({ errno }) => {
       leg.finishIo();
+      mirror.heartbeat.commandProbes -= 1;
       done(errno);
     },
   );

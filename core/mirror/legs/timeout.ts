@@ -18,6 +18,11 @@
  * A timeout never ejects the last in-sync leg, or a leg with the only good copy of some data. The
  * overdue bios of a leg that has already been ejected are abandoned without further conditions.
  *
+ * The timeout exists for the clients. While only background work waits, an active local leg gets
+ * BACKGROUND_TIMEOUT_FACTOR timeouts (invariant I21). As soon as a client waits too, for example for
+ * the range lock of a resync, the normal timeout applies, counted from the bio's submission. A remote
+ * leg gets no extra time, because its silence may mean that another host is taking over.
+ *
  * Two kinds of time do not count toward a timeout:
  *
  * - A page cache can absorb more data than its disk can write within one timeout. The timeout of
@@ -48,6 +53,11 @@ const CHECKS_PER_TIMEOUT = 8;
  * bounded because the leg may be dead.
  */
 const EXTENDED_TIMEOUT_FACTOR = 4;
+/**
+ * Gives five minutes by default. A desktop disk retries a bad sector for up to two minutes, and an SMR
+ * disk pauses for about one.
+ */
+const BACKGROUND_TIMEOUT_FACTOR = 10;
 
 interface OverdueBio {
   readonly leg: Leg;
@@ -148,11 +158,14 @@ export class LegTimeoutMonitor {
 
   private listOverdueBios(): readonly OverdueBio[] {
     const overdue: OverdueBio[] = [];
+    const hasWaiters = this.mirror.pollWaiters();
     this.mirror.ioClient.forEachInFlight((bio) => {
       const device = getBioDevice(bio);
       const leg = device === null ? null : this.mirror.findLegByDevice(device);
-      if (leg !== null && this.hasTimedOut(leg, bio.request, bio.submittedMs))
-        overdue.push({ leg, bio });
+      if (leg === null) return;
+      const mayTakeLonger = !hasWaiters && leg.isActive && device?.remote === undefined;
+      const factor = mayTakeLonger ? BACKGROUND_TIMEOUT_FACTOR : 1;
+      if (this.hasTimedOut(leg, bio.request, bio.submittedMs, factor)) overdue.push({ leg, bio });
     });
     return overdue.sort((a, b) => a.bio.submittedMs - b.bio.submittedMs);
   }

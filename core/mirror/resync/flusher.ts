@@ -13,7 +13,8 @@
  *
  * If clients write much more often than the resync does, the limit is ignored and a flush happens
  * only every 30 seconds. The reason is that each flush also forces out the clients' scattered
- * blocks, which can take a disk ten times as long as writing them later in order.
+ * blocks, which can take a disk ten times as long as writing them later in order. This does
+ * not apply once a resyncing leg has timed out, because it keeps only flushed copies if that recurs.
  */
 
 import type { Leg } from '../legs/leg.ts';
@@ -95,7 +96,10 @@ export class ResyncFlusher {
     const ageMs = this.firstCopyMs < 0 ? 0 : nowMs - this.firstCopyMs;
     const areClientsBusy =
       this.mirror.regionStates.unflushedWrites > BUSY_WRITES_PER_REGION * this.unflushedRegions;
-    if (areClientsBusy) return ageMs >= MAX_BUSY_INTERVAL_MS;
+    const hasTimedOut = this.mirror.legs.some(
+      ({ state, health }) => state === 'resyncing' && health.errors.timeout > 0,
+    );
+    if (areClientsBusy && !hasTimedOut) return ageMs >= MAX_BUSY_INTERVAL_MS;
     return ageMs >= MAX_INTERVAL_MS || this.unflushedBytes >= this.limitBytes;
   }
 

@@ -100,6 +100,16 @@ it('flushes the target fewer than three times in 10 seconds while clients write 
   expect(fixture.slow.flushes).toBeLessThan(3);
 });
 
+it('keeps flushing a target that has timed out before, although clients write continuously', () => {
+  const { fixture, mirror, advanceTime } = startSlowResync();
+  at(mirror.legs, 1).health.recordError('timeout', ERRNO.ETIMEDOUT);
+  for (let i = 0; i < 1000; i += 1) {
+    for (let write = 0; write < 4; write += 1) submitToMirror(mirror, REQ_OP.WRITE);
+    advanceTime(10);
+  }
+  expect(fixture.slow.flushes).toBeGreaterThan(3);
+});
+
 it('keeps all but the last few seconds of progress if the target leg fails', () => {
   const { mirror, advanceTime } = startSlowResync();
   advanceTime(10_000);

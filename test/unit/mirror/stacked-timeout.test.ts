@@ -33,8 +33,9 @@ function createFixture(stateOfC: LegState) {
     return createMirror(devices, { clock, legs, readPolicy: { kind: 'prefer', leg: 0 } });
   };
   const lower = mirror([x, y], 'in-sync');
-  // Shorten the timeout of the lower mirror, so that it expires before that of the upper mirror.
-  for (const leg of lower.legs) leg.setTimeoutMs(10_000);
+  // Shorten the timeout of the lower mirror, so that it expires before that of the upper mirror, even
+  // if no client waits.
+  for (const leg of lower.legs) leg.setTimeoutMs(1000);
   const { limits } = lower;
   const lowerDevice = {
     name: 'lower',
