@@ -177,7 +177,8 @@ export class AutoReAdd {
   private async tryReAdd(leg: string): Promise<void> {
     const device = this.name;
     try {
-      await this.legManager.reAdd(leg, 'automatic');
+      const { outOfSyncBytes } = await this.legManager.reAdd(leg, 'automatic');
+      this.backoff.recordResyncStart(leg, outOfSyncBytes);
       this.disks.delete(leg);
       this.backoff.recordAttempt(leg, performance.now(), null);
       this.log.info(

@@ -2,6 +2,10 @@
  * Schedules the automatic re-add attempts (auto-re-add.ts) for the inactive legs of a mirror.
  * The delay doubles after each attempt, even a
  * successful one, so that a leg that keeps failing eventually stays out of the mirror.
+ *
+ * A resync that gets further than all earlier attempts resets the count (invariant I21). A leg that
+ * fails with 900, 700 and 500 GB left therefore starts again at zero attempts each time. A leg that fails
+ * with 500 GB left, misses another 10 GB, and fails again at the same sector has made no progress.
  */
 import type { ErrorInfo, LegStatus } from '../../../core/control/status.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
@@ -19,6 +23,10 @@ interface RetryState {
   nextAttemptMs: number;
   /** The time since which the leg has been in sync, or null while the leg is not in sync. */
   inSyncSinceMs: number | null;
+  /** True if the leg has been re-added since it was last in sync. */
+  hasResyncStarted: boolean;
+  /** The least that was left to copy, at the start of the resync or at any failure since. */
+  leastOutOfSyncBytes: number;
   /** Why the last attempt failed, or null. */
   lastError: ErrorInfo | null;
   /**
@@ -52,14 +60,20 @@ export class ReAddBackoff {
    *   nor the limit on attempts applies
    */
   observe(
-    { leg, state }: Pick<LegStatus, 'leg' | 'state'>,
+    status: Pick<LegStatus, 'leg' | 'state' | 'outOfSyncBytes'>,
     nowMs: number,
     isBlockingIo = false,
   ): void {
+    const { leg, state } = status;
+    const outOfSyncBytes = status.outOfSyncBytes ?? Infinity;
     const retry = this.retries.get(leg);
     if (isActiveState(state)) {
       if (retry === undefined) return;
       retry.inSyncSinceMs = state === 'in-sync' ? (retry.inSyncSinceMs ?? nowMs) : null;
+      if (state === 'in-sync') {
+        retry.hasResyncStarted = false;
+        retry.leastOutOfSyncBytes = 0;
+      }
       const shouldReset =
         retry.inSyncSinceMs !== null && nowMs - retry.inSyncSinceMs > BACKOFF_RESET_MS;
       if (shouldReset) this.retries.delete(leg);
@@ -71,10 +85,18 @@ export class ReAddBackoff {
         attempts: 0,
         nextAttemptMs,
         inSyncSinceMs: null,
+        hasResyncStarted: false,
+        leastOutOfSyncBytes: outOfSyncBytes,
         lastError: null,
         isBlockingIo,
       });
       return;
+    }
+    const hasProgressed = outOfSyncBytes < retry.leastOutOfSyncBytes;
+    if (hasProgressed || !retry.hasResyncStarted) retry.leastOutOfSyncBytes = outOfSyncBytes;
+    if (hasProgressed) {
+      retry.attempts = 0;
+      retry.nextAttemptMs = Math.min(retry.nextAttemptMs, nowMs + this.delayMs);
     }
     if (isBlockingIo && !retry.isBlockingIo) retry.nextAttemptMs = nowMs;
     retry.isBlockingIo = isBlockingIo;
@@ -127,11 +149,27 @@ export class ReAddBackoff {
     retry.nextAttemptMs = nowMs + this.delayMs * 2 ** retry.attempts;
   }
 
+  /**
+   * Records how much a re-added leg has to receive, which in a full resync is more than it has missed.
+   * Only the first re-add counts, because a resync that starts over has made no progress.
+   */
+  recordResyncStart(leg: string, outOfSyncBytes: number): void {
+    const retry = this.retries.get(leg);
+    if (retry === undefined || retry.hasResyncStarted) return;
+    retry.hasResyncStarted = true;
+    retry.leastOutOfSyncBytes = Math.max(retry.leastOutOfSyncBytes, outOfSyncBytes);
+  }
+
   /** Forgets the attempts, and makes the next one due at once, because the leg's disk is new. */
   restart(leg: string): void {
     const retry = this.retries.get(leg);
     if (retry !== undefined)
-      Object.assign(retry, { attempts: 0, nextAttemptMs: 0, lastError: null });
+      Object.assign(retry, {
+        attempts: 0,
+        nextAttemptMs: 0,
+        lastError: null,
+        hasResyncStarted: false,
+      });
   }
 
   reset(leg: string): void {
