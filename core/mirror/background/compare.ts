@@ -29,6 +29,8 @@ export class LegComparison {
   sectors = 0;
   /** The result of each leg's read, 0 or an errno, in the order of `legs`. */
   readonly errors: number[] = [];
+  /** Legs that are not read, and that count as failing with this errno. The owner maintains the map. */
+  readonly knownErrors: Map<Leg, number> = new Map();
   private readonly mirror: RepairContext;
   private readonly owner: LegComparisonOwner;
   private readonly reads: LegRead[] = [];
@@ -70,8 +72,14 @@ export class LegComparison {
       this.errors[i] = ERRNO.OK;
       this.trustAtSubmit[i] = leg.getTrustLevel(region, region);
       const read = (this.reads[i] ??= new LegRead(this, i));
-      read.start(this.mirror, leg, bufferBytes, flags);
+      const errno = this.knownErrors.get(leg);
+      if (errno === undefined) read.start(this.mirror, leg, bufferBytes, flags);
+      else this.failWithoutReading(i, errno);
     }
+  }
+
+  private failWithoutReading(legIndex: number, errno: number): void {
+    this.mirror.loop.defer({ complete: () => this.onReadDone(legIndex, errno) });
   }
 
   getBuffer(legIndex: number): Uint8Array {

@@ -6,7 +6,8 @@
  */
 
 import { ERRNO } from '../../base/errno.ts';
-import { MAX_LEGS, type Leg } from '../legs/leg.ts';
+import { isMediaErrno, MAX_LEGS, type Leg } from '../legs/leg.ts';
+import { STALL_MS } from '../legs/slow-legs.ts';
 import type { ResyncContext } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 import type { SectorRange } from '../format/layout.ts';
@@ -22,6 +23,9 @@ const MAX_BAD_BLOCKS = 64;
 /**
  * Tries each leg once for a chunk. If no leg can read the chunk, its size is halved and all legs
  * are tried again, down to a single block. The size doubles again after each completed chunk.
+ *
+ * A hard disk blocks for 7 to 120 seconds in each failed read. After such a slow error, the rest of the
+ * region is therefore read in checksum blocks, so that each bad one fails only once.
  */
 export class CopySourceSelector {
   chunkSectors = 0;
@@ -44,6 +48,8 @@ export class CopySourceSelector {
    * shrink below one checksum block, because a partial block cannot be verified.
    */
   private sawCorruption = false;
+  private sawSlowError = false;
+  private plannedMs = 0;
   /** Nonzero for the slot (leg number) of each leg that is excluded from this chunk. */
   private readonly tried = new Uint8Array(MAX_LEGS);
   /**
@@ -72,13 +78,14 @@ export class CopySourceSelector {
 
   /** Restarts the current chunk with about half of `sectors`, and makes all legs eligible again. */
   halveChunk(sectors: number): void {
-    this.limitSectors = this.mirror.halveLength(sectors);
+    this.limitSectors = Math.min(this.maxSectors, this.mirror.halveLength(sectors));
     this.resetAttempts();
   }
 
   private resetAttempts(): void {
     this.sawIoError = false;
     this.sawCorruption = false;
+    this.sawSlowError = false;
     this.tried.fill(0);
     this.noSpaceLegs = [];
   }
@@ -103,13 +110,28 @@ export class CopySourceSelector {
    * unreachable.
    */
   planChunk(region: number, isInconsistent: boolean, remainingSectors: number): Leg | null {
+    this.plannedMs = this.mirror.clock.nowMs();
     for (;;) {
       this.chunkSectors = this.getChunkSectors(remainingSectors);
       const leg = this.chooseLeg(region, isInconsistent);
-      const minSectors = this.sawCorruption ? CHECKSUM_BLOCK_SECTORS : this.mirror.blockSectors;
+      const isBlockLost = this.sawSlowError && this.isLostAsWhole(remainingSectors);
+      const minSectors =
+        this.sawCorruption || isBlockLost ? CHECKSUM_BLOCK_SECTORS : this.mirror.blockSectors;
       if (leg !== null || this.sawOnlyDisconnects || this.chunkSectors <= minSectors) return leg;
+      if (this.sawSlowError) this.maxSectors = Math.min(this.maxSectors, CHECKSUM_BLOCK_SECTORS);
       this.halveChunk(this.chunkSectors);
     }
+  }
+
+  /**
+   * Returns true if a chunk of one checksum block is not worth splitting, because no other leg could
+   * supply the unreadable part, and the whole block will be listed as bad.
+   */
+  private isLostAsWhole(remainingSectors: number): boolean {
+    const { checksums, legs, sectors } = this.mirror;
+    const isAligned = [sectors, remainingSectors].every((n) => n % CHECKSUM_BLOCK_SECTORS === 0);
+    const sources = legs.filter(({ slot }) => this.tried[slot] !== 0);
+    return checksums !== null && isAligned && sources.length === 1;
   }
 
   /**
@@ -132,6 +154,8 @@ export class CopySourceSelector {
     if (errno === ERRNO.ENOTCONN) this.sawDisconnect = true;
     else this.sawIoError = true;
     if (errno === ERRNO.EILSEQ) this.sawCorruption = true;
+    else if (isMediaErrno(errno) && this.mirror.clock.nowMs() - this.plannedMs >= STALL_MS)
+      this.sawSlowError = true;
   }
 
   /**

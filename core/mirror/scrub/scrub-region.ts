@@ -22,6 +22,10 @@
  * because copying one version would give that version a false majority. A block for which no leg
  * matches the checksum is only reported and listed as bad, unless the administrator accepts it.
  * No repair overwrites data that matches its checksum, unless the administrator resolves a conflict.
+ *
+ * Locating a bad sector takes a dozen failed reads, and a hard disk blocks for 7 to 120 seconds in each.
+ * After such a slow error, the leg is not read again, and receives the whole chunk, provided that the
+ * other legs have all of it intact.
  */
 
 import type { ScrubMismatch } from '../../base/status.ts';
@@ -32,7 +36,8 @@ import type { Completion } from '../../block/loop.ts';
 import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
 import { isEqual, isZero } from '../background/compare-bytes.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
-import { isTruncatedErrno, type Leg } from '../legs/leg.ts';
+import { isMediaErrno, isTruncatedErrno, type Leg } from '../legs/leg.ts';
+import { STALL_MS } from '../legs/slow-legs.ts';
 import {
   LegComparison,
   type LegComparisonOwner,
@@ -122,6 +127,7 @@ export class RegionScrubber
    */
   private maxChunkSectors = Infinity;
   private sector = 0;
+  private readStartMs = 0;
   private isPinned = false;
   /** False if the region could not be marked as dirty, which rules out a repair. */
   private canWrite = true;
@@ -169,6 +175,7 @@ export class RegionScrubber
     this.maxChunkSectors = Infinity;
     this.canWrite = true;
     this.sawData = false;
+    this.comparison.knownErrors.clear();
     this.acquire(false);
   }
 
@@ -270,6 +277,7 @@ export class RegionScrubber
       this.finish('interrupted');
       return;
     }
+    this.passOnErrorsOfEjectedLegs();
     const legs = this.listComparableLegs();
     if (legs.length < this.scrub.minLegs) {
       this.findings.addOutOfSync(this.lockRequest.end - this.sector);
@@ -287,6 +295,7 @@ export class RegionScrubber
     mirror.throttle.charge(sectorsToBytes(sectors));
     if (this.repairWriter.consumeAbandonedFlag()) this.comparison.freeBuffers();
     const flags = chooseBackgroundReadFlags(mirror, this.region);
+    this.readStartMs = mirror.clock.nowMs();
     this.comparison.start(legs, this.sector, sectors, this.chunkBytes, flags);
   }
 
@@ -322,6 +331,7 @@ export class RegionScrubber
    * is confined to one block. If all legs are unreachable, the region ends as `unreadable`.
    */
   onLegsRead(): void {
+    this.rememberSlowErrors();
     if (this.mirror.regionStates.inconsistent.test(this.region)) {
       // Discard the comparison and start over if the region became inconsistent during the reads,
       // because a difference would then not indicate corruption.
@@ -349,16 +359,63 @@ export class RegionScrubber
       return;
     }
     if (!allSucceeded && this.comparison.sectors > this.mirror.blockSectors) {
-      // Narrow the read error down to a single block, so that the rest of the chunk is compared
-      // normally.
-      this.maxChunkSectors = this.mirror.halveLength(this.comparison.sectors);
-      this.readChunk();
+      if (areEqual && this.mayRewriteChunk()) this.rewriteChunkIfIntact();
+      else this.halveChunk();
       return;
     }
     this.handleReadErrors();
     this.mismatches = areEqual ? [] : findMismatches(this.comparison, this.mirror.blockSectors);
     if (this.arbiter === null) this.planAndRepair();
     else this.arbiter.start(this.comparison, () => this.onArbiterReady());
+  }
+
+  private rememberSlowErrors(): void {
+    if (this.mirror.clock.nowMs() - this.readStartMs < STALL_MS) return;
+    const { legs, errors, knownErrors } = this.comparison;
+    for (const [legIndex, leg] of legs.entries()) {
+      const errno = getItem(errors, legIndex);
+      if (isMediaErrno(errno)) knownErrors.set(leg, errno);
+    }
+  }
+
+  private passOnErrorsOfEjectedLegs(): void {
+    const { knownErrors, sector, sectors } = this.comparison;
+    for (const [leg, errno] of knownErrors)
+      if (!leg.isActive) this.mirror.legErrors.rewriteAfterReAdd(leg, sector, sectors, errno);
+  }
+
+  /** Returns true if all errors were slow, and another leg has supplied the chunk. */
+  private mayRewriteChunk(): boolean {
+    const { legs, errors, knownErrors, sector, sectors } = this.comparison;
+    if (!this.canWrite || this.mirror.badBlocks.overlaps(sector, sectors)) return false;
+    const failed = legs.filter((_, legIndex) => errors[legIndex] !== ERRNO.OK);
+    return failed.length < legs.length && failed.every((leg) => knownErrors.has(leg));
+  }
+
+  /** Where the readable legs fail their checksums, the unreadable leg may hold the only good copy. */
+  private rewriteChunkIfIntact(): void {
+    const { arbiter, comparison } = this;
+    const rewrite = (): void => {
+      this.handleReadErrors();
+      this.mismatches = [];
+      this.planAndRepair();
+    };
+    if (arbiter === null) {
+      rewrite();
+      return;
+    }
+    arbiter.start(comparison, () => {
+      if (this.restartIfOutdated()) return;
+      if (applyChecksums([], arbiter, comparison).length === 0) rewrite();
+      else this.halveChunk();
+    });
+  }
+
+  /** Narrows a read error down, so that the rest of the chunk is compared normally. */
+  private halveChunk(): void {
+    this.comparison.knownErrors.clear();
+    this.maxChunkSectors = this.mirror.halveLength(this.comparison.sectors);
+    this.readChunk();
   }
 
   private onArbiterReady(): void {
@@ -604,6 +661,7 @@ export class RegionScrubber
   }
 
   private finishChunk(): void {
+    this.comparison.knownErrors.clear();
     this.sector += this.comparison.sectors;
     this.maxChunkSectors = this.comparison.sectors * 2;
     if (this.arbiter !== null) {
