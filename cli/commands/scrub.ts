@@ -64,7 +64,7 @@ export function addScrub(program: Command): void {
         block, and must not have been resynced since the last scrub without mismatches.
 
         Exit status: 0 if the legs match or were repaired, 13 if mismatches, corruption or unreadable
-        data remain, 1 if the scrub failed, was stopped or had to skip data.
+        data remain, 1 if the scrub failed, was stopped or could not read every leg.
       `),
     )
     .argument(
@@ -137,8 +137,12 @@ function canScrub(device: DeviceStatus): boolean {
   return getHealthyLegs(device).length > (device.checksumCoverage === null ? 1 : 0);
 }
 
-/** A date far in the future comes from a wrong clock, and must not postpone the scrub. */
-function isDue({ scrub }: DeviceStatus): boolean {
+function isDue(device: DeviceStatus): boolean {
+  const { scrub, legs } = device;
+  // The last disk of a degraded mirror must not be scrubbed every day just because the date is old.
+  const hasEndedIncomplete = scrub?.state === 'done' && scrub.incomplete === true;
+  if (hasEndedIncomplete && getHealthyLegs(device).length < legs.length) return false;
+  // A date far in the future comes from a wrong clock, and must not postpone the scrub.
   return Math.abs(Date.now() - (scrub?.atMs ?? 0)) >= SCRUB_INTERVAL_MS;
 }
 
@@ -168,7 +172,7 @@ async function scrubDevice(
     if (!waits || isComplete(report)) return;
     throw new ControlError(
       'io',
-      `the scrub of ${name} could not check all data. Run it again when all legs are in sync`,
+      `the scrub of ${name} could not check all data on every leg. Run it again when all legs are in sync`,
     );
   }
   const condition = devices[0]?.conditions.find(({ health }) => health === 'INCONSISTENT');
@@ -178,7 +182,7 @@ async function scrubDevice(
 
 function isComplete({ scrub }: ScrubReport): boolean {
   if (scrub?.state !== 'done') return false;
-  return scrub.outOfSyncSectors === 0 && scrub.doneBytes === scrub.totalBytes;
+  return scrub.incomplete !== true && scrub.doneBytes === scrub.totalBytes;
 }
 
 async function waitForScrub(context: CommandContext, first: ScrubReport): Promise<ScrubReport> {

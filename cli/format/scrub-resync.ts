@@ -33,7 +33,9 @@ export function formatScrubSummary(scrub: ScrubStatus): string {
     case 'failed':
       return `failed: ${reason ?? 'unknown'}; ${found}`;
     case 'done':
-      return `done, ${found}: ${formatComparedBytes(scrub)}`;
+      return scrub.incomplete === true
+        ? `incomplete (not every leg was read), ${found} in what was read: ${formatComparedBytes(scrub)}`
+        : `done, ${found}: ${formatComparedBytes(scrub)}`;
   }
 }
 

@@ -79,6 +79,8 @@ export interface MismatchFound {
 export interface ScrubOutcome {
   readonly outcome: 'done' | 'stopped' | 'failed';
   readonly failure: ScrubFailure | null;
+  /** Present if the scrub has left out some data of some leg. */
+  readonly incomplete?: true;
   /** True if the scrub was started with repair enabled, whether or not anything was repaired. */
   readonly repairs: boolean;
   readonly mismatchedRanges: number;

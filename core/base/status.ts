@@ -98,6 +98,10 @@ export interface MirrorScrubStatus {
   readonly state: 'running' | 'stopped' | 'done' | 'failed';
   /** Why the scrub failed. Null in any other state. */
   readonly reason: ScrubFailure | null;
+  /** Present if the scrub leaves out some data of some leg, so that it does not update `atMs`. */
+  readonly incomplete?: true;
+  /** When such a scrub reached the last region. Not persisted. */
+  readonly incompleteAtMs?: number;
   readonly repair: 'none' | 'majority' | 'from-leg';
   /** The index of the leg that a `from-leg` repair copies from, and otherwise null. */
   readonly fromLeg: number | null;

@@ -352,5 +352,6 @@ function describeScrubOutcome(scrub: ScrubOutcome): string {
   if (outOfSyncSectors > 0)
     parts.push(`${outOfSyncSectors} sectors not compared because they are out of sync`);
   const why = failure === null ? '' : ` (${describeScrubFailure(failure)})`;
-  return `scrub ${outcome === 'done' ? 'finished' : outcome}${why}: ${parts.join(', ')}`;
+  const end = scrub.incomplete === true ? 'incomplete (not every leg was read)' : 'finished';
+  return `scrub ${outcome === 'done' ? end : outcome}${why}: ${parts.join(', ')}`;
 }

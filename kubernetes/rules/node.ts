@@ -111,9 +111,10 @@ export function describeFailure(view: View): string {
         "disk or freeing space, delete the driver's pod on that node. Restart any pod that has had I/O errors";
 }
 
-/** Returns true if the monthly scrub is due, or a restart of the mirror has interrupted a scrub. */
+/** Returns true if the monthly scrub is due, or the last scrub was interrupted or incomplete. */
 export function needsScrub({ status }: Volume, mirror: DeviceStatus, nowMs: number): boolean {
   if (!status.provisioned || mirror.state !== 'in-sync') return false;
+  if (mirror.scrub?.state === 'done' && mirror.scrub.incomplete === true) return true;
   return mirror.scrub?.state === 'stopped' || nowMs > status.scrubTimeMs + SCRUB_INTERVAL_MS;
 }
 
@@ -189,7 +190,7 @@ export function mayHaveOnlyGoodCopy(
   const isScrubbed =
     scrub?.state === 'done' &&
     scrub.repair === 'majority' &&
-    nowMs - (scrub.atMs ?? 0) < FRESH_SCRUB_MS;
+    nowMs - (scrub.incompleteAtMs ?? scrub.atMs ?? 0) < FRESH_SCRUB_MS;
   return !isScrubbed && legs.some((leg) => isInSync(leg) && parseLegId(leg.leg) === id);
 }
 

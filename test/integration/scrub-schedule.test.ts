@@ -35,3 +35,25 @@ it('scrubs the other mirrors if the scrub of one is refused', async () => {
   expect(dmio(sandbox.dir, 'scrub').code).toBe(5);
   expect(sandbox.getStatus('b').scrub?.state).toBe('done');
 });
+
+it('keeps a scrub due that has missed a leg, and repeats it when the leg is back', async () => {
+  const daemon = await startSlowScrub();
+  sandbox.ok('scrub', 'a', '--stop');
+  sandbox.ok('set', 'a', '--resync-max-rate=0');
+  sandbox.ok('leg', 'fail', 'a', 'a.1');
+  expect(dmio(sandbox.dir, 'scrub', '--due').code).toBe(1);
+  expect(sandbox.getStatus('a').scrub).toMatchObject({ incomplete: true, atMs: null });
+  expect(sandbox.ok('scrub', '--due')).toBe('');
+
+  sandbox.ok('leg', 're-add', 'a', 'a.1');
+  sandbox.ok('wait', 'a', '--in-sync');
+  await daemon.stop();
+  await startDaemon(sandbox.dir);
+  expect(sandbox.getStatus('a').scrub).toMatchObject({
+    state: 'stopped',
+    doneBytes: 0,
+    atMs: null,
+  });
+  expect(sandbox.ok('scrub', '--due')).toContain('a: scrub done');
+  expect(sandbox.getStatus('a').scrub?.atMs).toBeGreaterThan(0);
+});

@@ -284,6 +284,7 @@ export class RegionScrubber
       this.finish('interrupted');
       return;
     }
+    if (legs.length < mirror.legs.length) this.findings.hasSkipped = true;
     if (!this.lockRequest.exclusive && !this.skipHoles(legs)) return;
     const remainingSectors = this.lockRequest.end - this.sector;
     if (remainingSectors === 0) {

@@ -40,7 +40,7 @@ export class ScrubFindings {
    * True if some range could not be checked, or could not be marked as dirty for a repair.
    */
   isPartial = false;
-  /** True if a range was left out. A block that no leg can read is a finding, and does not count. */
+  /** True if a range was left out on some leg. An unreadable block is a finding, and does not count. */
   hasSkipped = false;
   mismatchedSectors = 0;
   repairedSectors = 0;

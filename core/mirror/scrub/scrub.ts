@@ -12,6 +12,9 @@
  * must not outvote the good leg B. A leg therefore loses its vote when it receives such a copy, and
  * regains the vote when a scrub finds all legs equal from the first region to the last.
  *
+ * A scrub is complete only if it has read every leg of the mirror from the first region to the last
+ * (invariant I20). An incomplete scrub reports its findings, but does not update the date.
+ *
  * Every superblock update includes a checkpoint with the scrub's position and counts. A scrub
  * requests an update at its start, every minute, and at its end. After a restart of the mirror, a
  * scrub that was running continues by itself, and one that was stopped continues on request.
@@ -84,12 +87,15 @@ export class Scrub {
   private onPaused: (() => void) | null = null;
   private lastCheckpointMs = 0;
   private doneAtMs = 0;
+  private incompleteAtMs = 0;
   private priorMismatchSectors = 0;
   /**
    * The legs that have been in sync, without receiving a copy, since this scrub started at region
    * 0. They get a vote if the scrub ends with all legs equal.
    */
   private readonly voteCandidates = new Set<Leg>();
+  /** The legs that were in sync when this scrub started or was restored, with their `reAddCount`. */
+  private readonly startLegs = new Map<Leg, number>();
 
   /** `checkpoint` is the scrub state from the superblock, or null if there is none. */
   constructor(
@@ -115,6 +121,7 @@ export class Scrub {
     this.repair =
       typeof repair === 'string' ? repair : (this.findLegBySlot(repair.fromSlot) ?? 'none');
     this.cursor = checkpoint.region;
+    this.recordStartLegs();
     this.findings.restore(
       checkpoint,
       Math.min(this.mirror.sectors, checkpoint.region * this.mirror.regionSectors),
@@ -140,18 +147,18 @@ export class Scrub {
   getCheckpoint(): ScrubCheckpoint | null {
     if (this.state === null) return null;
     const { repair } = this;
-    // A checkpoint cannot say that regions were skipped, so a scrub that continued from there would
+    // A checkpoint cannot say that data was skipped, so a scrub that continued from there would
     // count as complete, and discard the earlier mismatches. Such a scrub has to start again.
-    const { hasSkipped, isPartial } = this.findings;
-    const mustRestart =
-      this.state !== 'done' && (hasSkipped || (isPartial && this.priorMismatchSectors > 0));
+    const mayLoseMismatches = this.findings.isPartial && this.priorMismatchSectors > 0;
+    const isComplete = this.state === 'done' && !this.isIncomplete;
+    const mustRestart = !isComplete && (this.isIncomplete || mayLoseMismatches);
     const findings = mustRestart ? new ScrubFindings() : this.findings;
     let region = mustRestart ? 0 : this.cursor;
     for (const scrubber of this.scrubbers)
       if (scrubber.isBusy && scrubber.region < region) region = scrubber.region;
     const { mismatchedSectors, repairedSectors, unreadableSectors, holeSectors, ranges } = findings;
     return {
-      state: this.continuesAtStart ? 'running' : this.state === 'done' ? 'done' : 'stopped',
+      state: this.continuesAtStart ? 'running' : isComplete ? 'done' : 'stopped',
       repair: typeof repair === 'string' ? repair : { fromSlot: repair.slot },
       region,
       mismatchedSectors,
@@ -162,6 +169,19 @@ export class Scrub {
       doneAtMs: this.doneAtMs,
       differedBefore: mustRestart ? this.differingSectors : this.priorMismatchSectors,
     };
+  }
+
+  private recordStartLegs(): void {
+    this.startLegs.clear();
+    for (const leg of this.listInSyncLegs()) this.startLegs.set(leg, leg.reAddCount);
+  }
+
+  /** True if the scrub has left out some data of some leg, or will have to. */
+  private get isIncomplete(): boolean {
+    if (this.state === 'done' || this.findings.hasSkipped) return this.findings.hasSkipped;
+    return this.mirror.legs.some(
+      (leg) => leg.state !== 'in-sync' || this.startLegs.get(leg) !== leg.reAddCount,
+    );
   }
 
   private findLegBySlot(slot: number): Leg | undefined {
@@ -212,7 +232,8 @@ export class Scrub {
   /**
    * Starts a scrub, emits `scrub-started` and returns null, or returns the reason why the scrub
    * cannot start. A stopped scrub with the same repair options continues from its position, unless
-   * `fromStart` is true. Any other scrub starts at region 0 with empty findings. A running
+   * `fromStart` is true or only a new scrub can be complete.
+   * Any other scrub starts at region 0 with empty findings. A running
    * automatic scrub is stopped first.
    */
   start(requested: ScrubRepair, fromStart: boolean, isAutomatic = false): ScrubRefusal | null {
@@ -224,7 +245,10 @@ export class Scrub {
     const replacesAutomatic = this.stop();
     const acceptsBadBlocks = typeof requested !== 'string' && requested.acceptsBadBlocks === true;
     const isSameKind = repair === this.repair && acceptsBadBlocks === this.acceptsBadBlocks;
-    if (fromStart || replacesAutomatic || this.state !== 'stopped' || !isSameKind) {
+    const canDoBetter =
+      this.isIncomplete && this.mirror.legs.every(({ state }) => state === 'in-sync');
+    if (fromStart || replacesAutomatic || this.state !== 'stopped' || !isSameKind || canDoBetter) {
+      this.recordStartLegs();
       this.priorMismatchSectors = this.differingSectors;
       this.findings = new ScrubFindings();
       this.cursor = 0;
@@ -371,6 +395,8 @@ export class Scrub {
     const remainingBytes = Math.max(0, totalBytes - doneBytes);
     return {
       state: this.state,
+      ...(this.isIncomplete && { incomplete: true }),
+      ...(this.isIncomplete && this.state === 'done' && { incompleteAtMs: this.incompleteAtMs }),
       reason: this.reason,
       repair: typeof repair === 'string' ? repair : 'from-leg',
       fromLeg: typeof repair === 'string' ? null : repair.slot,
@@ -525,7 +551,9 @@ export class Scrub {
    */
   private onPassComplete(): void {
     const { findings } = this;
-    if (!findings.hasSkipped) this.doneAtMs = this.wallClockMs();
+    findings.hasSkipped = this.isIncomplete;
+    if (findings.hasSkipped) this.incompleteAtMs = this.wallClockMs();
+    else this.doneAtMs = this.wallClockMs();
     const remainingSectors = Math.max(0, this.priorMismatchSectors - findings.repairedSectors);
     this.priorMismatchSectors = findings.isPartial ? remainingSectors : 0;
     if (!findings.isPartial) this.required.onPassComplete(remainingSectors > 0);
@@ -549,6 +577,7 @@ export class Scrub {
       kind: 'scrub-finished',
       leg: null,
       outcome: state,
+      ...(this.isIncomplete && { incomplete: true }),
       failure: reason,
       repairs: this.repair !== 'none',
       mismatchedRanges: findings.ranges,

@@ -240,6 +240,11 @@ function addScrub(
     scrub.state === 'running' ? 1 : 0,
   );
   gauge(
+    'scrub_incomplete',
+    '1 if the latest scrub could not read every leg completely, otherwise 0.',
+    scrub.incomplete === true ? 1 : 0,
+  );
+  gauge(
     'scrub_mismatched_sectors',
     'Mismatched sectors found by the latest scrub.',
     scrub.mismatchedSectors,

@@ -124,7 +124,7 @@ it('counts regions that are current on only one leg as skipped, and records no d
     atMs: null,
   });
   expect(status === null ? '' : formatScrubSummary({ ...status, cause: null })).toBe(
-    'done, no mismatches: 28 KiB compared, 12 KiB skipped (out of sync)',
+    'incomplete (not every leg was read), no mismatches in what was read: 28 KiB compared, 12 KiB skipped (out of sync)',
   );
 });
 
