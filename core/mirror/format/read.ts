@@ -78,7 +78,8 @@ export function* readSectors(
 
 /**
  * Reads and decodes both superblock copies. If the combined read fails, each copy is read
- * separately, so that one bad sector does not hide the other copy. For a removed leg, pass
+ * separately, so that one bad sector does not hide the other copy. A timeout is not retried, because
+ * clients would wait for two more (invariant I14). For a removed leg, pass
  * `decodeRemovedSuperblock` as `decode`.
  */
 export function* readSuperblocks(
@@ -93,7 +94,10 @@ export function* readSuperblocks(
   function* readCopy(sector: number): Task<DecodedSuperblock> {
     if (both.errno === ERRNO.OK)
       return decode(both.bytes, sectorsToBytes(sector - b), deviceSectors);
-    const { errno, bytes } = yield* readSectors(client, device, sector, SUPERBLOCK_SECTORS);
+    const { errno, bytes } =
+      both.errno === ERRNO.ETIMEDOUT
+        ? both
+        : yield* readSectors(client, device, sector, SUPERBLOCK_SECTORS);
     if (errno === ERRNO.OK) return decode(bytes, 0, deviceSectors);
     const isUnreachable = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
     return { kind: 'invalid', reason: `cannot be read: ${errnoName(errno)}`, isUnreachable };
