@@ -209,7 +209,7 @@ export class SlowLegMonitor {
     const region = getItem(request.regions, tag);
     if (waitedMs < HEDGE_DELAY_MS || this.hedgeBudget < 1) return false;
     const leg = this.mirror.findLegByDevice(region.device);
-    if (leg?.state !== 'in-sync') return false;
+    if (leg?.isActive !== true) return false;
     const sector = region.sector;
     const first = this.mirror.sectorToRegion(sector);
     const last = this.mirror.sectorToRegion(sector + region.count - 1);
@@ -287,13 +287,25 @@ export class SlowLegMonitor {
     this.lastProbeMs.set(leg, this.nowMs);
     const sentMs = this.mirror.clock.nowMs();
     const { heartbeat, legErrors, blockSectors, clock } = this.mirror;
-    const sector = this.probeSector;
+    // If the disk is retrying that sector, a second read would block it for just as long again.
+    const sector = this.isReadingProbeSector(leg) ? 0 : this.probeSector;
     const isSent = heartbeat.probeRead(leg, sector, (errno) => {
       this.probing.delete(leg);
       if (errno === ERRNO.OK) this.evaluateProbe(leg, clock.nowMs() - sentMs);
       else if (leg.isActive) legErrors.handleReadError(leg, sector, blockSectors, errno);
     });
     if (isSent) this.probing.add(leg);
+  }
+
+  private isReadingProbeSector({ attachedDevice: device }: Leg): boolean {
+    const { ioClient } = this.mirror;
+    let isReading = false;
+    ioClient.forEachAbandoned(device, ({ sector }) => (isReading ||= sector === this.probeSector));
+    ioClient.forEachInFlight(({ request, tag }) => {
+      const region = request?.regions[tag];
+      isReading ||= region?.device === device && region.sector === this.probeSector;
+    });
+    return isReading;
   }
 
   private evaluateProbe(leg: Leg, latencyMs: number): void {
