@@ -4,6 +4,7 @@ import type { Command } from 'commander';
 import { listContentCopies } from '../client/content-copies.ts';
 import { CommandContext, withExample } from '../client/context.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { formatColumns } from '../format/text.ts';
 
@@ -19,7 +20,8 @@ export function addDoctor(program: Command): void {
     .description(
       reflow(`
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
-        io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror, and
+        io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror,
+        the error recovery control (smartctl -l scterc) and kernel timeout of the disks below the legs, and
         whether the daemon is reachable and protected against a shortage of memory. Each problem is
         printed with a suggested fix. This command also works when the daemon is not running.
       `),
@@ -35,10 +37,12 @@ export function addDoctor(program: Command): void {
     // Run the daemon's host checks in this process, so that they work when no daemon is running.
     // The import is dynamic to keep the other commands fast to start.
     const { runHostChecks, checkMemoryProtection } = await import('../local/tools/doctor.ts');
+    const { checkErrorRecovery } = await import('../local/tools/error-recovery.ts');
     const daemon = await checkDaemon(context);
     const checks = [
       ...(await runHostChecks(options.installLvmFilter === true)),
       checkMemoryProtection(daemon.memory),
+      ...(await checkErrorRecovery(await listLocalLegs(context))),
       daemon.check,
       ...(await checkContentCopies(context)),
     ];
@@ -53,6 +57,19 @@ export function addDoctor(program: Command): void {
       throw new ControlError('unsupported', `these checks failed: ${failed.join(', ')}`);
     }
   });
+}
+
+/** Returns the paths of the legs on this host, or null if the daemon does not answer. */
+async function listLocalLegs(context: CommandContext): Promise<string[] | null> {
+  try {
+    const { devices } = await context.call('status', {});
+    return devices
+      .flatMap(({ legs }) => legs)
+      .flatMap(({ leg, state }) => (state === 'missing' || isLegUri(leg) ? [] : [leg]));
+  } catch (error) {
+    if (error instanceof ControlError) return null;
+    throw error;
+  }
 }
 
 async function checkContentCopies(context: CommandContext) {

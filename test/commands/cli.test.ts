@@ -239,7 +239,7 @@ describe('without the nbd kernel driver', () => {
       checks: { name: string; verdict: string; finding: string; remedy: string | null }[];
     };
     const names =
-      'node,native calls,kernel,nbd module,nbd-client,jq,blkid,privileges,I/O flusher,io_uring,open files,locked memory,systemd,memory protection,daemon';
+      'node,native calls,kernel,nbd module,nbd-client,jq,blkid,privileges,I/O flusher,io_uring,open files,locked memory,systemd,memory protection,error recovery,daemon';
     // The udev and LVM checks depend on what is installed. test/system/vm-extra/host.test.ts covers them.
     const common = checks.filter(({ name }) => !['udev rules', 'leg sizes', 'LVM'].includes(name));
     expect(common.map(({ name }) => name).join()).toBe(names);
