@@ -29,6 +29,8 @@ import { boundedWaitChecker } from './i14-bounded-wait.ts';
 import { metadataChecker } from './i16-metadata.ts';
 import { zeroesChecker } from './i17-zeroes.ts';
 import { resourcesChecker } from './i18-resources.ts';
+import { readRepairChecker } from './i20-read-repair.ts';
+import { rebuildProgressChecker } from './i21-rebuild-progress.ts';
 import { memoryChecker } from './memory.ts';
 import { checksumsChecker } from './s1-checksums.ts';
 import { checksumCoverageChecker } from './s3-checksum-coverage.ts';
@@ -59,6 +61,8 @@ export const CHECKERS: readonly Checker[] = [
   convergenceChecker,
   checksumCoverageChecker,
   resourcesChecker,
+  readRepairChecker,
+  rebuildProgressChecker,
   memoryChecker,
   answeredOnceChecker,
   noIoAfterCloseChecker,

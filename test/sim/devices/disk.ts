@@ -227,7 +227,8 @@ export class SimDisk implements BlockDevice {
     }
     const transfer: Transfer = { bio, submitSeq: this.medium.currentSeq, cachedBlocks: 0 };
     this.transfers.add(transfer);
-    const delayUs = this.faults.consumeDelayUs(bio);
+    const delayUs =
+      this.faults.consumeDelayUs(bio) + this.faults.consumePauseUs(bio, this.clock.nowMs());
     const latencyUs = this.pickLatencyUs() + delayUs + this.computeWritebackUs(bio);
     if (this.faults.stallUs > 0 || this.faults.latencyFactor > 1 || delayUs > 0)
       this.stallEndMs = Math.max(this.stallEndMs, this.clock.nowMs() + latencyUs / 1000);

@@ -49,6 +49,12 @@ export class DiskFaults {
   latencyFactor = 1;
   /** If positive, the disk is stuck: each new request takes one to two times this long. */
   stallUs = 0;
+  /** How long the disk retries a bad block before the read fails. The disk is paused meanwhile. */
+  retryMs = 0;
+  /** Until this time, the disk starts no request, like an SMR disk that reorganizes its data. */
+  pausedUntilMs = 0;
+  /** The number of reads that have paused the disk for `retryMs`. */
+  retriedReads = 0;
   /**
    * The writeback rate of the cache. Plain writes complete without delay, and a FLUSH waits for
    * their writeback.
@@ -98,6 +104,15 @@ export class DiskFaults {
     return this.droppedRanges.some(
       ({ firstSector, sectors }) => sector >= firstSector && sector < firstSector + sectors,
     );
+  }
+
+  /** Returns how long the bio waits for the end of a pause, which a read of a bad block extends. */
+  consumePauseUs(bio: Bio, nowMs: number): number {
+    if (this.retryMs > 0 && bio.op === REQ_OP.READ && this.hasBadBlock(bio.sector, bio.sectors)) {
+      this.pausedUntilMs = Math.max(this.pausedUntilMs, nowMs) + this.retryMs;
+      this.retriedReads += 1;
+    }
+    return Math.ceil(Math.max(0, this.pausedUntilMs - nowMs) * 1000);
   }
 
   /** Makes the blocks that contain sectors `first` through `last` unreadable. */

@@ -101,6 +101,7 @@ export class SimDaemon {
       name: 'sim',
       loop,
       clock,
+      wallClockMs: () => Math.ceil(clock.nowMs()),
       log: SILENT_LOG,
       sectors: options.sectors,
       regionSectors: options.regionSectors,

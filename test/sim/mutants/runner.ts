@@ -9,6 +9,7 @@ import { WHOLE_LEG_MUTANTS } from './whole-leg.ts';
 import { CLIENT_MUTANTS } from './clients.ts';
 import { NATIVE_MUTANTS } from './native.ts';
 import { FAULT_MUTANTS } from './faults.ts';
+import { HARD_DISK_MUTANTS } from './hard-disks.ts';
 import { RESYNC_MUTANTS } from './resync.ts';
 import { REMOTE_MUTANTS } from './remote.ts';
 import { CHECKSUM_MUTANTS } from './checksums.ts';
@@ -37,7 +38,14 @@ export type MutantSuite = 'core' | 'native' | 'clients' | 'sums' | 'snapshots' |
 /** The mutants of each suite. */
 export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
   clients: CLIENT_MUTANTS,
-  core: [...CORE_MUTANTS, ...LEG_MUTANTS, ...RESYNC_MUTANTS, ...REMOTE_MUTANTS, ...FAULT_MUTANTS],
+  core: [
+    ...CORE_MUTANTS,
+    ...LEG_MUTANTS,
+    ...RESYNC_MUTANTS,
+    ...REMOTE_MUTANTS,
+    ...FAULT_MUTANTS,
+    ...HARD_DISK_MUTANTS,
+  ],
   native: [...NATIVE_MUTANTS, ...BITMAP_WRITE_MUTANTS, ...WHOLE_LEG_MUTANTS],
   snapshots: SNAPSHOT_MUTANTS,
   sums: CHECKSUM_MUTANTS,

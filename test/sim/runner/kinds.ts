@@ -20,6 +20,7 @@ import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
 import { runDroppedWrites, runForeignData } from '../scenarios/dropped-writes.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
+import { runLateErrors, runPausedRebuild } from '../scenarios/hard-disks.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
 import { runLastLegOutage, runServerRestart } from '../scenarios/last-leg-outage.ts';
 import { runDoubleCrash } from '../scenarios/double-crash.ts';
@@ -138,6 +139,8 @@ export const SCENARIO_KINDS = {
   'promotion-hung-flush': scriptedKind(0, 50, runFlushAcrossPromotion),
   're-add-copy': scriptedKind(0, 20, runReAddDuringCopy),
   'late-leg': scriptedKind(0, 50, runLateLeg),
+  'late-errors': scriptedKind(0, 450, runLateErrors),
+  'paused-rebuild': scriptedKind(0, 100, runPausedRebuild),
   'last-copy': scriptedKind(0, 100, runLastCopy),
   'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),
   outdating: scriptedKind(0, 100, runOutdating),

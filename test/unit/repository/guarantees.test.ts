@@ -34,8 +34,8 @@ it('lists a test for every dmio command', () => {
   expect(Object.keys(GUARANTEES['commands'] ?? {}).sort()).toEqual(names.sort());
 });
 
-it('has a simulator checker for each of the invariants I1 to I18', () => {
+it('has a simulator checker for each of the invariants I1 to I21', () => {
   const checkers = readdirSync(join(ROOT, 'test/sim/checkers')).join(' ');
-  const numbers = Array.from({ length: 18 }, (_, i) => String(i + 1).padStart(2, '0'));
+  const numbers = Array.from({ length: 21 }, (_, i) => String(i + 1).padStart(2, '0'));
   expect(numbers.filter((number) => !checkers.includes(`i${number}-`))).toEqual([]);
 });

@@ -438,7 +438,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
   },
 
-  // In every run, the simulator checks the durability rules D1-D9 and the invariants I1-I18 (see
+  // In every run, the simulator checks the durability rules D1-D9 and the invariants I1-I21 (see
   // core/mirror/invariants.md), and the guarantees to clients C1-C6.
   simulator: {
     'every invariant holds in every kind of random scenario': [
