@@ -105,7 +105,8 @@ const OPTIONS = {
   legTimeout: declare({
     type: perLegType('SECONDS', LEG_TIMEOUT_SETTING),
     default: [],
-    help: `fail a leg that does not respond within SECONDS; 0 disables the timeout, and "default"
+    help: `fail a leg that does not respond within SECONDS, or for a local leg within ten times as long
+      if no client waits; 0 disables the timeout, and "default"
       restores the defaults. Use LEG=SECONDS for a single leg. May be repeated`,
     defaultHelp: '30; 10 for NBD legs',
     needs: 'mirror',
