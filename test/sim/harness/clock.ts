@@ -73,7 +73,8 @@ export class SimClock implements Clock {
    */
   step(untilMs = Infinity): boolean {
     const next = this.queue.at(-1);
-    if (next === undefined || next.atUs > untilMs * 1000) return false;
+    // Allow a nanosecond for rounding, so that an event at exactly `untilMs` always runs.
+    if (next === undefined || next.atUs > untilMs * 1000 + 0.001) return false;
     this.queue.pop();
     this.nowUs = Math.max(this.nowUs, next.atUs);
     if (!next.isTimer) {
