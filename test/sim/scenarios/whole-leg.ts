@@ -4,16 +4,12 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 import { Prng } from '../../support/util/prng.ts';
-import { fail, readVisible, type Checker } from '../checkers/checker.ts';
+import { fail, readVisible } from '../checkers/checker.ts';
+import { wholeLegChecker } from '../checkers/i19-whole-leg.ts';
 import { smallMirrorOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Simulation, Trace } from '../harness/simulation.ts';
 import { at } from '../util/at.ts';
-
-const wholeLegChecker: Checker = {
-  name: 'I19',
-  description: 'a changed or older leg is not a source, and a crash alone costs no full resync',
-};
 
 const REGIONS = 4;
 const REGION_SECTORS = 2 * CHECKSUM_BLOCK_SECTORS;
