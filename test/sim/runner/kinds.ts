@@ -114,7 +114,7 @@ export const SCENARIO_KINDS = {
   'only-leg': swarmKind(0, 10, genSingleLegOptions),
   'sums-coverage': scriptedKind(2, 20, runChecksumCoverage),
   'stalled-sums': scriptedKind(0, 250, runStalledChecksums),
-  'dropped-writes': scriptedKind(0, 500, runDroppedWrites),
+  'dropped-writes': scriptedKind(1, 500, runDroppedWrites),
   'foreign-data': scriptedKind(0, 200, runForeignData),
   rot: scriptedKind(3, 30, runCorruption),
   'bad-blocks': scriptedKind(0, 100, runBadBlocks),
@@ -126,7 +126,7 @@ export const SCENARIO_KINDS = {
   'degraded-crash': scriptedKind(0, 10, runDegradedCrash),
   'snapshot-holds': scriptedKind(0, 20, runSnapshotHolds),
   'snapshot-bursts': scriptedKind(0, 20, runSnapshotBursts),
-  'lost-tail': scriptedKind(0, 200, runLostTail),
+  'lost-tail': scriptedKind(1, 200, runLostTail),
   'replayed-journal': scriptedKind(0, 100, runReplayedJournal),
   'honest-crashes': scriptedKind(0, 300, runHonestCrashes),
   apart: scriptedKind(0, 600, runSplitBrain),
@@ -139,8 +139,8 @@ export const SCENARIO_KINDS = {
   'promotion-hung-flush': scriptedKind(0, 50, runFlushAcrossPromotion),
   're-add-copy': scriptedKind(0, 20, runReAddDuringCopy),
   'late-leg': scriptedKind(0, 50, runLateLeg),
-  'late-errors': scriptedKind(0, 450, runLateErrors),
-  'paused-rebuild': scriptedKind(0, 100, runPausedRebuild),
+  'late-errors': scriptedKind(1, 450, runLateErrors),
+  'paused-rebuild': scriptedKind(1, 100, runPausedRebuild),
   'last-copy': scriptedKind(0, 100, runLastCopy),
   'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),
   outdating: scriptedKind(0, 100, runOutdating),
@@ -178,6 +178,6 @@ const WEIGHTED_KINDS: readonly KindName[] = KIND_NAMES.flatMap((name) =>
 export function resolveKind(kind: KindName | 'mix', seed: number): KindName {
   if (kind !== 'mix') return kind;
   // The stride of 7 spreads consecutive seeds over different kinds. The stride must be coprime to
-  // the sum of the weights (43), or some entries would never be selected.
+  // the sum of the weights (47), or some entries would never be selected.
   return WEIGHTED_KINDS[(seed * 7) % WEIGHTED_KINDS.length] ?? 'native';
 }
