@@ -130,7 +130,7 @@ export function addCreate(program: Command): void {
   addStoreFlags(command, SNAPSHOT_SPACE_HELP);
   addOptionFlags(command);
   command.addOption(createEpochOption());
-  command.option('--force', 'overwrite legs that contain data; only the --from leg is kept');
+  command.option('--force', 'overwrite data on all legs but --from; never overwrites a mirror');
   withExample(
     command,
     'dmio create data --mirror /srv/a.img /srv/b.img --size 1GiB',

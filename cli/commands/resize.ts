@@ -42,7 +42,10 @@ export function addResize(program: Command): void {
         the size of an open connection. --reconnect makes a virtual machine do that without an I/O error,
         provided that QEMU has the option reconnect-delay.
 
-        The new space of a mirror is zeroed first.
+        The new space of a mirror is zeroed first. Without SIZE, 0.5% of each disk stays unused.
+
+        A store without snapshots can also be made smaller, even while the mirror is degraded, so that a
+        smaller disk fits.
       `),
     )
     .argument('<NAME>', 'name of the device')
@@ -58,7 +61,7 @@ export function addResize(program: Command): void {
     );
   addStoreFlags(
     command,
-    'add a snapshot store of this size, or enlarge the store to this size, which may be N% of the device; 0 removes an empty store and gives its space to the device',
+    'add a snapshot store of this size, or give the store this size, which may be N% of the device; 0 removes an empty store',
   );
   withExample(command, 'dmio resize data 2G', 'dmio resize data --snapshot-space 300M');
   command.action(async (name: string, size: RequestedSize | undefined, options: ResizeOptions) => {

@@ -1,6 +1,6 @@
 /*
  * `dmio zero-superblock` erases the superblock of a leg. The `dmio` process writes to the leg
- * itself, so the command also works without the daemon.
+ * itself, so the command also works without the daemon. Only the daemon can reach a leg on a peer.
  */
 
 import type { Command } from 'commander';
@@ -31,7 +31,7 @@ export function addZeroSuperblock(program: Command): void {
       'also erase an invalid or newer superblock, or that of an NBD export whose mirror was not stopped cleanly',
     );
   withExample(command, 'dmio zero-superblock /dev/sdb');
-  command.action(async (legArg: string, { force }: { force?: boolean }) => {
+  command.action(async (legArg: string, { force = false }: { force?: boolean }) => {
     const context = new CommandContext(command);
     const leg = resolveLegPath(legArg);
     // The lock on the leg is not enough, because the daemon does not hold every leg of a mirror open.
@@ -45,7 +45,9 @@ export function addZeroSuperblock(program: Command): void {
       throw new ControlError('busy', `${leg} is in use as a leg of ${user}. ${hint}`);
     }
     const { zeroSuperblock } = await import('../local/tools/zero-superblock.ts');
-    const mirror = await zeroSuperblock(leg, force === true);
+    const mirror = await (leg.startsWith('peer://')
+      ? context.call('zero-superblock', { leg, force })
+      : zeroSuperblock(leg, force));
     const owner = mirror === null ? '' : ` of mirror ${mirror}`;
     context.print({ leg, mirror }, [
       `erased the superblock${owner} on ${leg}; the data is unchanged`,

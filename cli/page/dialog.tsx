@@ -199,12 +199,13 @@ function focusInvalidField(): void {
 
 /**
  * Returns true if the daemon has refused to overwrite data, and `--force` is the remedy. That is not
- * the case if data that a new mirror should keep does not fit.
+ * the case if data that a new mirror should keep does not fit, or if the leg belongs to another mirror.
  */
 function isOverwriteRefusal(error: Error | null): boolean {
   if (!(error instanceof ControlError) || error.code !== 'would-lose-data') return false;
   const { refusal } = error;
-  return refusal?.code !== 'filesystem-too-large' && refusal?.code !== 'data-too-large';
+  const code = refusal?.code === 're-add-refused' ? refusal.reason : refusal?.code;
+  return code !== 'filesystem-too-large' && code !== 'data-too-large' && code !== 'current-leg';
 }
 
 function ActionDialog(props: DialogProps) {

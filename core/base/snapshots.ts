@@ -143,6 +143,8 @@ export type SnapshotFailure =
   | { readonly code: 'chunk-size-fixed'; readonly chunkBytes: number }
   /** Only a store without snapshots and bookmarks can be removed. */
   | { readonly code: 'has-checkpoints' }
+  /** Only a store without snapshots can shrink. */
+  | { readonly code: 'has-snapshots' }
   | { readonly code: 'unsupported-block-size'; readonly maxBytes: number }
   /** The store was written by a newer program. */
   | { readonly code: 'unsupported-version'; readonly version: number }

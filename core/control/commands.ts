@@ -191,6 +191,8 @@ const COMMANDS = {
       from: z.string().optional(),
       /** Permits overwriting legs that contain data. */
       force: z.boolean().optional(),
+      /** With `force`, overwrites even a mirror. For a program that repeats its own interrupted creation. */
+      replacesMirror: z.boolean().optional(),
     },
     result: returns<CreateReport>(),
   }),
@@ -392,6 +394,11 @@ const COMMANDS = {
     args: { target: z.string(), force: z.boolean().optional() },
     result: returns<DetachReport>(),
     isImmediate: true,
+  }),
+  /** Erases the superblock of a `peer://` leg, which only the daemon can reach. Returns its mirror's name. */
+  'zero-superblock': command({
+    args: { leg: z.string().startsWith('peer://'), force: z.boolean() },
+    result: returns<string | null>(),
   }),
   /** Ends all work with other hosts until the daemon restarts, because the network is about to stop. */
   'leave-peers': command({ args: {}, result: returns<null>(), isImmediate: true }),

@@ -299,6 +299,8 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     const command = `dmio leg replace ${name} ${shellQuote(leg)} ${shellQuote(leg)}`;
     return { ...advise(`leg ${leg} is blank`, 'To use it', command), remedy: 're-add' };
   }
+  if (why === 'current-leg')
+    return adviseReplacing(name, leg, `leg ${leg} now belongs to another mirror`);
   // EIO indicates broken media rather than a lost connection, so a re-add would not last.
   if (cause?.code === 'io-error' && cause.errno === 'EIO') return adviseReplacing(name, leg, what);
   // Just after a start or a move, no automatic re-add has been scheduled for a missing leg yet.

@@ -45,6 +45,8 @@ export type Refusal =
   | { readonly code: 'needs-migration'; readonly leg: string }
   /** The leg contains data, and the command needs `--force`. */
   | { readonly code: 'leg-has-data'; readonly leg: string }
+  /** Another mirror can be assembled from the leg, so not even `--force` overwrites it. */
+  | { readonly code: 'current-leg'; readonly leg: string }
   /** A leg cannot be re-added, as `decideLeg` has determined. */
   | { readonly code: 're-add-refused'; readonly leg: string; readonly reason: LegRefusalReason }
   /** A leg has returned as `disk`, which must not be overwritten. `link` is the disk's stable name. */
@@ -79,6 +81,7 @@ export type LegRefusalReason =
   | 'unreachable'
   | 'unchecked'
   // A resync would destroy what the leg holds.
+  | 'current-leg'
   | 'foreign-superblock'
   | 'has-data'
   | 'newer-writes'

@@ -258,11 +258,10 @@ function explainFailure(failure: SnapshotFailure, device: string): readonly [Err
     case 'chunk-size-fixed':
     case 'unsupported-block-size':
       return explainGeometryFailure(failure);
+    case 'has-snapshots':
+      return ['would-lose-data', `the store cannot shrink while it has snapshots. ${list}`];
     case 'has-checkpoints':
-      return [
-        'would-lose-data',
-        `its store has snapshots or bookmarks. Remove them first. ${list}`,
-      ];
+      return ['would-lose-data', `first remove its snapshots and bookmarks. ${list}`];
     case 'unsupported-version':
       return ['unsupported', `the snapshot store has version ${failure.version}. Upgrade dmiod`];
     case 'restart-required':

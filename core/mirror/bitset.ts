@@ -45,11 +45,13 @@ export class RegionBitset {
     return bits;
   }
 
-  /** Enlarges the set to `total` numbers. The added bits are clear. */
-  grow(total: number): void {
-    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror grows
+  /** Changes the size of the set to `total` numbers. Added bits are clear. */
+  resize(total: number): void {
+    this.clearRange(total, this.total - 1);
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror is resized
     const words = new Uint32Array(Math.ceil(total / 32));
-    words.set(this.words);
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror is resized
+    words.set(this.words.subarray(0, words.length));
     this.words = words;
     this.total = total;
   }

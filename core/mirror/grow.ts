@@ -9,15 +9,16 @@
  * work that is proportional to the size of the device happens while clients run.
  */
 
-import { assert, getItem } from '../base/assert.ts';
+import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { sectorsToBytes } from '../base/units.ts';
 import { MAX_QUERY_SECTORS } from '../block/extent.ts';
-import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
+import { REQ_OP, type ReqOp } from '../block/op.ts';
 import { awaitCallback, type Task } from '../block/task.ts';
-import { DmIoRequest } from '../dm-io/request.ts';
 import {
   ChangeError,
+  throwIfFailed,
+  transferOnLeg,
   type ChangeableMirror,
   type ChangeSteps,
   type ClientQueue,
@@ -33,7 +34,6 @@ import {
   locateTrailer,
   type SectorRange,
 } from './format/layout.ts';
-import { submitRequest } from './format/read.ts';
 import type { ChecksumMove, Leg } from './legs/leg.ts';
 import { areChecksumsUnused, ZeroMap } from './background/zero-map.ts';
 import { ZEROING_SECTORS } from './resync/region-copy.ts';
@@ -325,37 +325,17 @@ export class Growth {
     }
   }
 
-  /**
-   * Runs one request under the leg's timeout, and returns 0 or an errno. A write has no FUA, because
-   * its failure could then mean that client writes were lost as well.
-   */
   private *transfer(
     leg: Leg,
     op: ReqOp,
-    { firstSector, sectors }: SectorRange,
+    range: SectorRange,
     bytes: Uint8Array | null,
   ): Task<number> {
-    const { ioClient, settings } = this.mirror;
     this.checkLegs();
-    assert(leg.device !== null, 'an in-sync leg has no device');
-    const request = new DmIoRequest();
-    request.op = op;
-    const keepsSpace = op === REQ_OP.WRITE_ZEROES && settings.preallocate === true;
-    request.flags = REQ_FLAG.META | (keepsSpace ? REQ_FLAG.NOUNMAP : 0);
-    if (bytes === null) request.memory.setNone();
-    else request.memory.setBytes(bytes, 0);
-    request.addRegion(leg.device, firstSector, sectors);
-    leg.beginIo();
-    const errno = getItem(yield* submitRequest(ioClient, request), 0);
-    leg.finishIo();
-    return errno;
+    return yield* transferOnLeg(this.mirror, leg, op, range, bytes);
   }
 }
 
 function measureLeg(leg: Leg): { recordedSectors: number; sectors: number } {
   return { recordedSectors: leg.deviceSectors, sectors: leg.device?.sectors ?? 0 };
-}
-
-function throwIfFailed(errno: number, leg: Leg | null): void {
-  if (errno !== ERRNO.OK) throw new ChangeError({ code: 'io', errno, leg: leg?.name ?? null });
 }

@@ -19,6 +19,7 @@ import {
   type ClientQueue,
 } from './change.ts';
 import { Growth, type GrowRequest } from './grow.ts';
+import { Shrink, type ShrinkRequest } from './shrink.ts';
 import type { LegIoAccounting } from './legs/io-accounting.ts';
 import type { SuperblockStore } from './superblock/store.ts';
 
@@ -130,6 +131,14 @@ export class MirrorLifecycle {
    */
   grow(request: GrowRequest, clients: ClientQueue, done: ChangeCallback): void {
     this.runChange(new Growth(this.mirror, this, clients, request).run(), done);
+  }
+
+  /**
+   * Shrinks the mirror during a short pause of `clients`. After a failure the mirror has the old size,
+   * unless `request.onShrunk` was called.
+   */
+  shrink(request: ShrinkRequest, clients: ClientQueue, done: ChangeCallback): void {
+    this.runChange(this.whilePaused(clients, new Shrink(this.mirror, this, request).run()), done);
   }
 
   private *switchChecksums(isEnabled: boolean): Task {

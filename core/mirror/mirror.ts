@@ -555,21 +555,15 @@ export class MirrorDevice {
    * and count as never written. They are dirty only so that a leg that misses the growth receives them.
    */
   switchSize(sectors: number, originSectors = this.originSectors): void {
-    assert(sectors >= this.sectors, 'a running mirror cannot shrink');
+    assert(sectors >= this.sectors, 'a growth makes the mirror smaller');
     const trust = this.checksums?.trust;
     const hadPartialBlock = this.sectors % CHECKSUM_BLOCK_SECTORS !== 0;
     const wasCovered = trust?.coveredSectors === this.sectors;
     const firstAdded = this.sectorToRegion(this.sectors);
-    const regions = Math.ceil(sectors / this.regionSectors);
-    this.sectors = sectors;
-    this.originSectors = originSectors;
-    this.regions = regions;
-    this.pendingWrites = new PendingWrites(regions);
-    this.regionStates.onGrown(regions);
-    this.resync.grow(regions);
-    this.dirtyLog.grow(firstAdded);
+    this.setSize(sectors, originSectors);
+    this.dirtyLog.resize(firstAdded);
     if (trust !== undefined) {
-      trust.dirtyRegions.grow(regions);
+      trust.dirtyRegions.resize(this.regions);
       // An incomplete block has no checksum.
       if (hadPartialBlock) trust.dirtyRegions.setRange(firstAdded, firstAdded);
       // The added space has not been written, so the scan that computes missing checksums can skip it.
@@ -577,6 +571,34 @@ export class MirrorDevice {
     }
     this.updateQueue.markUnclean();
     this.onLayoutChanged();
+  }
+
+  /** Like `switchSize`, but for a smaller size (shrink.ts). Forgets all about the sectors that are cut off. */
+  switchToSmallerSize(sectors: number, originSectors: number): void {
+    const { regions: oldRegions, sectors: oldSectors } = this;
+    const trust = this.checksums?.trust;
+    this.setSize(sectors, originSectors);
+    if (this.regions < oldRegions) this.dirtyLog.resize(this.regions);
+    this.skippedBlocks.clearRange(this.regions, oldRegions);
+    this.scrub.onShrunk();
+    if (trust !== undefined) {
+      trust.dirtyRegions.resize(this.regions);
+      this.replaceChecksums(true, trust);
+    }
+    // The removal can start an update at once, and legs with different sizes must differ in generation.
+    this.updateQueue.advanceGeneration();
+    this.badBlocks.remove(sectors - (sectors % CHECKSUM_BLOCK_SECTORS), oldSectors);
+    this.onLayoutChanged();
+    this.dirtyLog.scheduleCleaner();
+  }
+
+  private setSize(sectors: number, originSectors: number): void {
+    this.sectors = sectors;
+    this.originSectors = originSectors;
+    this.regions = Math.ceil(sectors / this.regionSectors);
+    this.pendingWrites = new PendingWrites(this.regions);
+    this.regionStates.onResized(this.regions);
+    this.resync.resize(this.regions);
   }
 
   /**

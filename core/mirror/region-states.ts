@@ -112,7 +112,7 @@ export class RegionStates {
     return this.legs.some(({ lostWrites }) => lostWrites.test(region));
   }
 
-  // Startup and growth.
+  // Startup and resizing.
 
   /**
    * Gives a leg that is not in sync the out-of-sync bitmap that assembly found. Without a stored
@@ -141,13 +141,13 @@ export class RegionStates {
     for (const leg of others) edit(leg.outOfSync).addAll(dirty);
   }
 
-  /** Enlarges all bitmaps. The added space must be durably zeroed on all legs. */
-  onGrown(regions: number): void {
+  /** Resizes all bitmaps. Added space must be durably zeroed on all legs. */
+  onResized(regions: number): void {
     for (const bits of [this.inconsistent, this.unflushed, this.flushingRegions])
-      edit(bits).grow(regions);
+      edit(bits).resize(regions);
     for (const { outOfSync, lostWrites, corruptRegions, unreadableRegions } of this.legs) {
       for (const bits of [outOfSync, lostWrites, corruptRegions, unreadableRegions])
-        edit(bits).grow(regions);
+        edit(bits).resize(regions);
     }
   }
 

@@ -55,7 +55,7 @@ export interface MirrorBase {
   emit(event: MirrorEventData): void;
 }
 
-/** The size of the mirror and its division into regions and blocks. The size can grow. */
+/** The size of the mirror and its division into regions and blocks. The size can change. */
 interface Geometry {
   readonly sectors: number;
   readonly regionSectors: number;

@@ -12,7 +12,8 @@
  * header at the new boundary, and has the caller commit that boundary. Clients keep running, except
  * while the new tables are written.
  *
- * A store without snapshots has no slots to keep, so phase 1 can also give it another chunk size.
+ * A store without snapshots has no slots to keep, so phase 1 can also give it another chunk size, or
+ * a lower end.
  */
 
 import { ERRNO } from '../base/errno.ts';
@@ -50,6 +51,12 @@ export interface GrowRequest extends GrowTarget {
   readonly preallocate?: boolean;
   /** Durably records `originSectors` as the boundary, and then calls `done` with 0 or an errno. */
   commitBoundary(done: (errno: number) => void): void;
+}
+
+export interface ShrinkRequest {
+  readonly endSector: number;
+  /** Punches a hole in the space that is given up. On a disk, that could take hours. */
+  readonly deallocate: boolean;
 }
 
 /** How the slots of one layout map to those of its successor. */
@@ -116,6 +123,24 @@ export function planGeometry(store: Store, goal: GrowTarget, endSector: number):
   return geometry;
 }
 
+/**
+ * Returns the layouts that a store without snapshots goes through in order to end at `endSector`. New tables
+ * must not overwrite the current ones, so a short move takes a detour through a lower end.
+ * @throws SnapshotError if the store would be too small
+ */
+export function planShrink({ tables: { layout: old } }: Store, endSector: number): Layout[] {
+  if (endSector === old.endSector) return [];
+  const last = computeLayout({ ...old, endSector });
+  const overlaps = endSector > old.tablesSector && last.tablesSector < old.endSector;
+  const detour = computeLayout({
+    ...old,
+    endSector: Math.min(old.tablesSector, last.tablesSector),
+  });
+  const layouts = overlaps ? [detour, last] : [last];
+  for (const layout of layouts) throwIfFailed(checkGeometry(layout));
+  return layouts;
+}
+
 /** Gives each chunk of `next` the highest era of the old chunks that overlap it. */
 function convertEras(old: Tables, next: Tables): void {
   const ratio = old.layout.chunkSectors / next.layout.chunkSectors;
@@ -126,7 +151,7 @@ function convertEras(old: Tables, next: Tables): void {
   });
 }
 
-/** One growth of a store. */
+/** One change of the size of a store. */
 export class Growth {
   private readonly store: Store;
   private readonly path: WritePath;
@@ -155,6 +180,17 @@ export class Growth {
     if (request.originSectors === former) return;
     yield* store.zeroRange(getHeaderSector(former, 2), request.originSectors, store.zeroFlags);
     yield* store.lock.run(this.moveBoundary(request));
+  }
+
+  /** Makes a store without snapshots end at `endSector`. */
+  *shrink({ endSector, deallocate }: ShrinkRequest): Task {
+    const { store } = this;
+    const layouts = planShrink(store, endSector);
+    if (layouts.length > 0 && store.slotCounts.size > 0)
+      throw new SnapshotError({ code: 'has-snapshots' });
+    yield* store.lock.run(store.repairHeader());
+    for (const layout of layouts) yield* this.moveStore(layout, false);
+    if (deallocate) yield* store.zeroRange(endSector, store.options.lower.sectors, REQ_FLAG.NONE);
   }
 
   /** Phase 1. A second pass under the lock copies the slots that changed during the first. */
@@ -218,7 +254,8 @@ export class Growth {
     yield* this.copySlots(next, move);
     const { tableBlocks, chunkSectors, maxOriginSectors, endSector } = next.layout;
     const isSameChunkSize = chunkSectors === old.layout.chunkSectors;
-    for (let slot = move.count; isSameChunkSize && slot < old.layout.slots; slot += 1) {
+    const endSlot = Math.min(old.layout.slots, move.count + next.layout.slots);
+    for (let slot = move.count; isSameChunkSize && slot < endSlot; slot += 1) {
       next.exceptions.set(slot - move.count, old.exceptions.get(slot));
     }
     path.isFrozen = true;

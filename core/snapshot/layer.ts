@@ -19,6 +19,7 @@ import type {
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { Extent } from '../block/extent.ts';
+import { REQ_FLAG } from '../block/op.ts';
 import {
   addCheckpoint,
   checkCreate,
@@ -30,10 +31,16 @@ import {
 } from './checkpoints.ts';
 import { findPlace, rewriteBadBlocks } from './bad-blocks.ts';
 import { FirstWrites } from './first-writes.ts';
-import { Growth, planGeometry, type GrowRequest, type GrowTarget } from './grow.ts';
+import {
+  Growth,
+  planGeometry,
+  planShrink,
+  type GrowRequest,
+  type GrowTarget,
+  type ShrinkRequest,
+} from './grow.ts';
 import type { Header } from './header.ts';
 import { ChunkBuffers, type Range } from './io.ts';
-import { getHeaderSector } from './layout.ts';
 import { StoreLoader, type FormatOptions } from './load.ts';
 import { OriginDevice } from './origin.ts';
 import { checkFreeSpace, Rollback, type RollbackOptions } from './rollback.ts';
@@ -115,11 +122,6 @@ export class SnapshotLayer extends OriginDevice {
     this.timer?.cancel();
     this.space.stopWaiting();
     runTask(this.loop, this.operations.run(this.shutDown()), done);
-  }
-
-  /** True if `erase` has begun to overwrite the store. */
-  get isErased(): boolean {
-    return this.store.isErased;
   }
 
   /** Oldest first. */
@@ -323,13 +325,28 @@ export class SnapshotLayer extends OriginDevice {
     this.enqueue(new Growth(this.store, this.path, this.buffers).run(request), done);
   }
 
+  /** Returns true if the store can end at `endSector`, once it has no snapshots. */
+  canShrinkTo(endSector: number): boolean {
+    try {
+      planShrink(this.store, endSector);
+      return true;
+    } catch (error) {
+      if (error instanceof SnapshotError) return false;
+      throw error;
+    }
+  }
+
+  /** Makes a store without snapshots end at `endSector`, so that the lower device can shrink. Bookmarks stay. */
+  shrink(request: ShrinkRequest, done: Done<void>): void {
+    this.enqueue(new Growth(this.store, this.path, this.buffers).shrink(request), done);
+  }
+
   /**
-   * Zeroes a store without checkpoints, so that its space can become part of the origin. Clients keep
-   * running, but the layer then accepts no operation except `close`, even after a failure. If the
-   * boundary is not removed afterward, the next start formats the store again.
+   * Gives up a store without checkpoints, so that the lower device can shrink to the origin. Clients keep
+   * running, but the layer then accepts no operation except `close`. The store stays valid on the disk.
    */
-  erase(done: Done<void>): void {
-    this.enqueue(this.eraseStore(), done);
+  retire(deallocate: boolean, done: Done<void>): void {
+    this.enqueue(this.retireStore(deallocate), done);
   }
 
   /** Sets the size up to which the store asks for more space (`SnapshotOptions.requestSpace`). */
@@ -372,7 +389,7 @@ export class SnapshotLayer extends OriginDevice {
 
   /** Runs an operation, opens the device that the resulting intent calls for, and discards freed slots. */
   private *perform<T>(operation: Task<T>): Task<T> {
-    if (this.store.isClosing || this.store.isErased) throw new SnapshotError({ code: 'closed' });
+    if (this.store.isClosing || this.store.isRetired) throw new SnapshotError({ code: 'closed' });
     if (this.limits.readOnly) throw new SnapshotError({ code: 'read-only' });
     // Only a transfer leaves unflushed writes for a later operation.
     if (this.intent?.kind !== 'incoming') this.store.io.ignoreEarlierErrors();
@@ -530,21 +547,20 @@ export class SnapshotLayer extends OriginDevice {
     yield* this.changeHeader(({ intent }) => ({ intent: intent && { ...intent, progress } }));
   }
 
-  private *eraseStore(): Task {
+  private *retireStore(deallocate: boolean): Task {
     const { store } = this;
     this.requireIntent(null);
     if (this.checkpoints.length > 0) throw new SnapshotError({ code: 'has-checkpoints' });
     // With the header saved and no checkpoint, no write needs the store any more.
     yield* store.lock.run(store.repairHeader());
-    store.isErased = true;
-    const slotsSector = getHeaderSector(this.sectors, 2);
-    yield* store.zeroRange(slotsSector, store.options.lower.sectors, store.zeroFlags);
-    yield* store.zeroRange(this.sectors, slotsSector, store.zeroFlags);
+    const { slotsSector, tablesSector } = store.tables.layout;
+    if (deallocate) yield* store.zeroRange(slotsSector, tablesSector, REQ_FLAG.NONE);
+    store.isRetired = true;
   }
 
   private scheduleCleaning(): void {
     const { store } = this;
-    if (this.timer !== null || store.isClosing || store.isErased || this.limits.readOnly) return;
+    if (this.timer !== null || store.isClosing || store.isRetired || this.limits.readOnly) return;
     if (store.tables.eraMap.isClean && !this.space.hasReleasedSlots) return;
     this.timer = store.options.clock.after(CLEANING_PERIOD_MS, () => {
       // A failure needs no handling, because the flags stay set and the next period tries again.
@@ -559,7 +575,7 @@ export class SnapshotLayer extends OriginDevice {
   private *shutDown(): Task {
     const { store } = this;
     yield* this.closeDevices();
-    if (this.limits.readOnly || store.isErased) return;
+    if (this.limits.readOnly || store.isRetired) return;
     yield* attempt(store.lock.run(store.repairHeader()));
     yield* attempt(store.saveEraMap(false));
   }

@@ -107,7 +107,7 @@ export class StoreSpace {
     const { store } = this;
     for (
       let slot = this.hasReleasedSlots ? 0 : -1;
-      slot >= 0 && !store.isClosing && !store.isErased;
+      slot >= 0 && !store.isClosing && !store.isRetired;
     ) {
       const next = yield* attempt(store.lock.run(this.discardFrom(slot)));
       slot = next.ok ? next.value : -1;

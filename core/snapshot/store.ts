@@ -33,7 +33,7 @@ import { SnapshotError } from './task.ts';
 const MAX_EXTENTS_WHILE_BUSY = 32;
 
 export interface SnapshotOptions {
-  /** Holds the origin, followed by the store. Its size may grow while the layer is open. */
+  /** Holds the origin, followed by the store. Its size may change while the layer is open. */
   readonly lower: BlockDevice;
   readonly originSectors: number;
   readonly clock: Clock;
@@ -79,8 +79,8 @@ export class Store {
   /** True if it is unknown which size of the origin, and thus which header, a restart would use. */
   isBoundaryUncertain = false;
   isClosing = false;
-  /** True once the store has begun to erase itself, so that it must not take a checkpoint. */
-  isErased = false;
+  /** True once the store is about to be removed, so that it must not take a checkpoint. */
+  isRetired = false;
   copiedChunks = 0;
   /** Changes whenever a snapshot that had its own version of a chunk goes back to the origin. */
   reversions = 0;

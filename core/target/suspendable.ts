@@ -62,11 +62,11 @@ export class SuspendableDevice implements BlockDevice, BioCounter {
     return true;
   }
 
-  /** Enlarges a suspended, idle device, after the target itself has grown. */
-  growTarget(sectors: number): void {
-    assert(this.suspended && this.bioCount === 0, 'a device has grown with bios in flight');
+  /** Gives a suspended, idle device the new size of its target. */
+  resizeTarget(sectors: number): void {
+    assert(this.suspended && this.bioCount === 0, 'a device was resized with bios in flight');
     this.sectors = sectors;
-    // eslint-disable-next-line no-restricted-syntax -- runs only while a device grows
+    // eslint-disable-next-line no-restricted-syntax -- runs only while a device is resized
     this.limits = stackLimits([this.target.limits]);
   }
 

@@ -111,6 +111,7 @@ export class Device {
       void runner.call('report-leg-taken-over', { leg, why }).catch(() => undefined);
     this.legManager = new LegManager({
       name,
+      mirrorUuid: this.definition.mirrorUuid,
       runner,
       currentLegs,
       environment,

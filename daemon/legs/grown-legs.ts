@@ -10,12 +10,13 @@
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
-import { chooseMetadataEnd, computeGrownCapacity } from '../../core/mirror/format/layout.ts';
+import { chooseMetadataEnd } from '../../core/mirror/format/layout.ts';
 import { readDiskSectors } from '../host/files/block-device-info.ts';
 import { FileDevice } from '../host/files/file-device.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateStore } from '../state/store.ts';
 import { canExtend } from './extendable.ts';
+import { computeDefaultCapacity } from './margin.ts';
 import type { OpenLegs } from './open-legs.ts';
 import { withTimeout } from '../host/os/timing.ts';
 
@@ -101,7 +102,7 @@ export function listGrownLegs(device: RecordedDevice): readonly string[] {
 
 /**
  * Returns by how many bytes a mirror can grow on the legs that dmiod cannot extend, or undefined if there
- * is no such leg. Like `listGrownLegs`, performs no I/O.
+ * is no such leg. The margin does not count. Like `listGrownLegs`, performs no I/O.
  */
 export function computeSpareBytes(
   device: RecordedDevice & { readonly name: string },
@@ -114,7 +115,7 @@ export function computeSpareBytes(
     const sectors = getKnownSectors(currentLegs, path);
     if (currentLegs.isReadOnly) return sectors;
     const recordedSectors = mirror?.legs.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
-    return computeGrownCapacity({ recordedSectors, sectors }, spec);
+    return computeDefaultCapacity(currentLegs, path, { recordedSectors, sectors }, spec);
   });
   if (capacities.length === 0) return undefined;
   return sectorsToBytes(Math.max(0, Math.min(...capacities) - spec.sectors));

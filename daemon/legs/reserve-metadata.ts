@@ -5,11 +5,10 @@
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { locateBitmap, computeMinLegSectors } from '../../core/mirror/format/layout.ts';
+import { computeDataSectors, computeMinLegSectors } from '../../core/mirror/format/layout.ts';
 import { openErrorToControlError } from '../host/files/classify-open-error.ts';
 import { FileDevice } from '../host/files/file-device.ts';
 import { OpenError } from '../host/files/open-error.ts';
-import { countSpecRegions } from '../state/spec/geometry.ts';
 import type { MirrorSpec } from '../state/spec/spec.ts';
 import type { OpenLegs } from './open-legs.ts';
 
@@ -33,7 +32,7 @@ export async function extendForMetadata(
   const file = getExtendableFile(legs, path);
   if (file === undefined || file.sectors < sectors) return;
   const dataSectors = isAllData ? file.sectors : sectors;
-  if (locateBitmap(file.sectors, countSpecRegions(spec)) >= dataSectors) return;
+  if (computeDataSectors(file.sectors, regionSectors) >= dataSectors) return;
   try {
     await file.extend(computeMinLegSectors(dataSectors, regionSectors));
   } catch (error) {

@@ -280,7 +280,8 @@ export class LocalVolume implements protocol.Ports {
     const common = { name: this.name, epoch: status.epoch, options };
     const store = { snapshotSpaceBytes: computeStoreBytes(volume), chunkSizeBytes: CHUNK_BYTES };
     const args = { ...common, ...store, mirror: legs, sizeBytes: spec.sizeBytes };
-    const create = (force: boolean) => daemon.call('create', { ...args, assumeClean: true, force });
+    const create = (force: boolean) =>
+      daemon.call('create', { ...args, assumeClean: true, force, replacesMirror: force });
     const mayCreate = isNew(volume) && !Object.values(status.legs).includes('member');
     // dmiod refuses legs that have a superblock from an earlier attempt.
     if (mayCreate && (await ignoreCode('would-lose-data', create(false))) !== undefined) return;

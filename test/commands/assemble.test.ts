@@ -260,8 +260,8 @@ describe('dmio create', () => {
     const before = contents();
     const native = 'create x --mirror';
     const ownMetadataError =
-      /a\.img belongs to mirror data \(UUID .*--force.*run: dmio assemble .*a\.img .*b\.img$/m;
-    const overwriteError = /b\.img belongs to mirror data .*To erase all legs, use --force/;
+      /a\.img belongs to mirror data \(UUID .*run: dmio assemble \S+a\.img \S+b\.img\./;
+    const overwriteError = /b\.img belongs to mirror data .*dmio zero-superblock/;
     const tooSmallError = new RegExp(
       '/small\\?\\S+ \\(1048576 bytes\\) is too small .* of 1048576 bytes plus .* ' +
         '\\(\\d+ bytes in total\\). Use a smaller --size',
@@ -285,12 +285,14 @@ describe('dmio create', () => {
     await expectError({ code: 'no-device' }, 'status x');
 
     await ok('create other --mirror free.img c.img --size 1M');
-    await expectRefused(5, /a\.img belongs to mirror .*use --force/, 'leg add other a.img');
+    await expectRefused(5, /a\.img belongs to mirror .*zero-superblock/, 'leg add other a.img');
+    await ok('zero-superblock a.img');
     await ok('leg add other a.img --force');
     await expectRefused(5, /c\.img is already in use by this daemon/, 'assemble c.img');
     await ok('remove other');
     await ok('zero-superblock c.img');
     await expectRefused(1, /no leg has a valid superblock/, 'assemble c.img');
+    await ok('zero-superblock b.img');
     await ok(`${native} b.img n.img --size 8M --force`);
     expect((await status('x')).sizeBytes).toBe(8 * MIB);
   });

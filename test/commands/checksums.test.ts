@@ -389,7 +389,12 @@ it.each([
 it('reports a leg that has no space for checksums', async () => {
   await start();
   // 16 MiB of data, plus 56 KiB for the bitmaps and the superblocks.
-  await ok('create data --size 16M --mirror a.img', await createLinear('tight', 32880 * 512));
+  const create = `create data --size 16M --mirror a.img ${await createLinear('tight', 32880 * 512)}`;
+  await expectRefused(1, /too small/, create);
+  await ok(`${create} --checksums off`);
+  await ok('set data --checksums on');
+  await ok('leg fail data 1');
+  await ok('leg re-add data 1');
   await waitForSync();
   expect((await status()).legs[1]?.cause).toEqual({ code: 'no-space-for-checksums' });
   expect(await ok('status data')).toMatch(/\/tight\?.*no space for checksums/);

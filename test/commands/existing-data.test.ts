@@ -278,7 +278,9 @@ describe('the size of a mirror that keeps the data of a leg', () => {
   it('is checked against the filesystem, not against old mirror metadata that the filesystem has grown over', async () => {
     await start();
     await ok('create m --mirror a.img b.img --size 16M');
+    await ok('leg fail m a.img');
     await ok('remove m');
+    await ok('zero-superblock b.img');
     makeImage(
       'fs.img',
       'mkfs.ext4 -q -b 4096 @; dd if=@ of=a.img conv=notrunc',

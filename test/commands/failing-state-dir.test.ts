@@ -79,6 +79,7 @@ it('writes the record again after its directory has been deleted', async () => {
 it('leaves a new leg alone if the record cannot list it', async () => {
   await ok('create other --mirror c.img d.img --size 16M --region-size 64K');
   await ok('wait other --in-sync');
+  await ok('leg fail other c.img');
   await ok('remove other');
   const before = readFileSync('c.img');
   await blockRecordWrites('data');

@@ -27,7 +27,6 @@ import {
   expectRefused,
   waitForSync,
   status,
-  legStates,
   examine,
   write,
   expectPattern,
@@ -38,23 +37,14 @@ import {
 } from '../support/daemon/in-process.ts';
 
 /** The error for a leg that still carries the metadata of the mirror "data". */
-const HAS_METADATA = /belongs to mirror data .*--force/;
+const HAS_METADATA = /belongs to mirror data /;
 
-/**
- * Starts a daemon, and leaves a.img and b.img as the legs of the removed mirror "data". The first
- * MiB of that mirror is filled with the byte 1.
- */
-async function createAndRemoveMirror(): Promise<void> {
+/** Leaves a.img as a failed leg of the removed mirror "data", which `--force` may overwrite. Returns its bytes. */
+async function createOutdatedLeg(): Promise<Buffer> {
   await startMirror();
-  await write(1, 0, 1);
+  await ok('leg fail data a.img');
   await ok('remove data');
-}
-
-/** Checks that the mirror from `createAndRemoveMirror` can still be assembled with its data. */
-async function expectMirrorIntact(): Promise<void> {
-  await ok('assemble a.img b.img');
-  expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
-  await expectPattern(1, 0, 1);
+  return readFileSync('a.img');
 }
 
 describe('legs that have grown since their metadata was written', () => {
@@ -162,34 +152,20 @@ describe('legs that have grown since their metadata was written', () => {
 });
 
 describe('create --force when the device record cannot be written', () => {
-  it('leaves the legs unchanged', async () => {
-    await createAndRemoveMirror();
-    const files = ['a.img', 'b.img'];
-    const before = files.map((file) => readFileSync(file));
+  it('leaves the leg unchanged', async () => {
+    const before = await createOutdatedLeg();
     await blockRecordWrites('new');
-    const createArgs = [
-      'create',
-      'new',
-      '--mirror',
-      'a.img',
-      'b.img',
-      '--region-size',
-      '4K',
-      '--assume-clean',
-      '--force',
-    ];
-    await expectRefused(1, /cannot write the device record of new/, ...createArgs);
-    const unchanged = files.map((file, i) => before[i]?.equals(readFileSync(file)));
-    expect(unchanged).toEqual([true, true]);
-    await expectMirrorIntact();
+    const create = 'create new --mirror a.img --region-size 4K --assume-clean --force';
+    await expectRefused(1, /cannot write the device record of new/, create);
+    expect(readFileSync('a.img').equals(before)).toBe(true);
   });
 });
 
 describe('a running mirror', () => {
   const CREATE = 'create c --mirror x';
 
-  it('re-adds a leg of another mirror at the path of a failed leg only with --force', async () => {
-    await createAndRemoveMirror();
+  it('re-adds an outdated leg of another mirror at the path of a failed leg only with --force', async () => {
+    await createOutdatedLeg();
     for (const leg of ['x', 'y']) createSparseFile(leg, DEVICE_BYTES);
     await ok(CREATE, 'y');
     await ok('leg fail c y');
@@ -224,20 +200,19 @@ describe('a running mirror', () => {
 
 describe('a command that fails despite --force keeps the metadata of another mirror', () => {
   it('if the leg is too small for the mirror that it should join', async () => {
-    await createAndRemoveMirror();
+    const before = await createOutdatedLeg();
     await ok('create large --mirror x y --size 64M');
     const tooSmall = /cannot add leg .*too small/;
     await expectRefused(1, tooSmall, 'leg add large a.img --force');
     await ok('leg fail large y');
     renameSync('a.img', 'y');
     await expectRefused(1, tooSmall, 'leg re-add large y --force');
-    renameSync('y', 'a.img');
-    await expectMirrorIntact();
+    expect(readFileSync('y').equals(before)).toBe(true);
   });
 
   it('if the new mirror cannot be created', async () => {
-    await createAndRemoveMirror();
-    await expectRefused(1, /too small/, 'create x --force --mirror a.img b.img --size 512M');
-    await expectMirrorIntact();
+    const before = await createOutdatedLeg();
+    await expectRefused(1, /too small/, 'create x --force --mirror a.img --size 512M');
+    expect(readFileSync('a.img').equals(before)).toBe(true);
   });
 });

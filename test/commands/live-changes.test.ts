@@ -321,6 +321,7 @@ const COMMANDS: Record<
   attach: 'see test/system/vm',
   detach: 'see test/system/vm',
   'leave-peers': 'see test/system/vm',
+  'zero-superblock': 'changes no running device',
   assemble: 'changes no running device',
   attached: 'changes no running device',
   create: 'changes no running device',

@@ -96,7 +96,12 @@ describe('used legs', () => {
     await ok('remove old');
     const uri = await exportFile('a', '--filter=delay', 'delay-zero=300ms');
     const connection = new ControlConnection(path('control.sock'));
-    const creation = connection.call('create', { name: 'data', mirror: [uri], force: true });
+    const creation = connection.call('create', {
+      name: 'data',
+      mirror: [uri],
+      force: true,
+      replacesMirror: true,
+    });
     const failure = creation.catch((error: unknown) => error);
     await pollUntil(() => readLegData('a', 1)[0] === 0);
     await stop();

@@ -5,6 +5,7 @@
 // A re-add returns a failed leg to the mirror. A bitmap resync then copies only the 64 KiB regions
 // that the leg missed. After a write by another program, only a full resync makes the legs
 // identical again.
+import { rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { LegReport } from '../../core/control/status.ts';
@@ -56,6 +57,7 @@ describe('a re-added disk', () => {
    * with the byte 7, and waits until it is in sync.
    */
   async function createMirrorWith(disk: string): Promise<void> {
+    rmSync(file, { force: true });
     await startDaemon(dir);
     const args = ['--size', '15M', '--region-size', '64K'];
     expectDmio(0, 'create', 'data', '--mirror', file, disk, '--force', ...args);

@@ -25,6 +25,7 @@ const ON_FORWARDER: { [C in CommandName]: [CommandArgs<C>, string] | `see ${stri
   create: [{ name, linear: '/x' }, 'exists'],
   assemble: 'see move.test.ts',
   move: 'see move.test.ts',
+  'zero-superblock': 'see volumes.test.ts',
   remove: 'see move.test.ts',
   attach: 'see test/system/vm-extra/pair.test.ts',
   'leave-peers': 'see test/system/vm-extra/pair.test.ts',

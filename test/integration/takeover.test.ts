@@ -271,6 +271,7 @@ it('refuses to overwrite a leg of a running mirror, even by force', async () => 
 
   // The remedy that the message gives for a failed host.
   await b.ok('owner disk --clear --force');
+  await b.ok(`zero-superblock ${b.leg} --force`);
   await b.ok(`create two --mirror ${b.leg} --force`);
 });
 
@@ -331,6 +332,7 @@ it('never raises a given epoch to add a leg, even by force or after a restart', 
   const [a, b] = await startTwoHosts();
   await b.ok(`create newer --size 32M --assume-clean --epoch 5 --mirror ${b.leg}`);
   await b.ok('remove newer');
+  await b.ok(`zero-superblock ${b.leg}`);
   await a.ok(`create data --size 32M --assume-clean --epoch 1 --mirror ${a.leg}`);
   const expectRefusal = async (): Promise<void> => {
     const { code, stderr } = await a.dmio(`leg add data ${b.leg} --force`);

@@ -103,6 +103,19 @@ it('continues an interrupted creation, and never overwrites the legs of a remove
   expect((await a.read())[0]).toBe(7);
 });
 
+it('overwrites the legs of a removed volume only after zero-superblock', async () => {
+  const [a, b] = await startHosts();
+  await a.ok(CREATE);
+  await runIo(a, 'write -P 7 0 4k');
+  expect((await b.dmio('zero-superblock peer://b/data.leg --force')).code).not.toBe(0);
+  for (const host of [b, a]) await host.ok('remove data');
+  const { code, stderr } = await a.dmio(`${CREATE} --force`);
+  expect(code).toBe(5);
+  for (const command of stderr.match(/zero-superblock \S+/g) ?? []) await a.ok(command);
+  await a.ok(`${CREATE} --force`);
+  expect((await a.read())[0]).toBe(0);
+});
+
 it('refuses bad input and an unreachable host, and completes a forced deletion later', async () => {
   const [a, b] = await startHosts();
   for (const args of ['a b', 'a a --size 1M', 'a x --size 1M', 'a b/../x --size 1M'])

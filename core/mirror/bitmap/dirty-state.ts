@@ -73,15 +73,17 @@ export class RegionDirtyState {
     }
   }
 
-  /** Enlarges the bitmap. The regions from `firstAdded` on start as dirty, but unwritten. */
-  grow(regions: number, firstAdded: number): void {
+  /** Resizes the bitmap. The regions from `firstAdded` on start as dirty, but unwritten. */
+  resize(regions: number, firstAdded: number): void {
     const { states, activity } = this;
-    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror grows
+    for (let region = regions; region < states.length; region += 1)
+      if (states[region] !== DIRTY_STATE.CLEAN) this.dirtyCount -= 1;
+    /* eslint-disable no-restricted-syntax -- runs only while a mirror is resized */
     this.states = new Uint8Array(regions);
-    this.states.set(states);
-    // eslint-disable-next-line no-restricted-syntax -- runs only while a mirror grows
+    this.states.set(states.subarray(0, regions));
     this.activity = new Uint8Array(regions);
-    this.activity.set(activity);
+    this.activity.set(activity.subarray(0, regions));
+    /* eslint-enable no-restricted-syntax -- the rest is the hot path */
     for (let region = firstAdded; region < regions; region += 1) this.requestMark(region);
   }
 

@@ -92,6 +92,12 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   /** The sequence number of the next write. */
   private sequence: number;
   private writesStates = false;
+  /**
+   * True from a shrink until the next write with `mayClear`, which follows a committed update. Until then, a
+   * superblock with the old size may lead to this bitmap, and would find the out-of-sync bits at other
+   * offsets. Everything but the region states is therefore written as ones, which is safe at any offset.
+   */
+  private mayHaveOldSuperblock = false;
   private done: (errno: number) => void = () => undefined;
 
   constructor(
@@ -131,7 +137,8 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     const usedSectors = locateOutOfSyncBitmap(layout, lastSlot) + layout.outOfSyncSectors;
     const totalSectors = Math.ceil(usedSectors / UNIT_SECTORS) * UNIT_SECTORS;
     const fill = (sector: Uint8Array, index: number): void => {
-      sector.fill(0);
+      // See `mayHaveOldSuperblock`. A growth needs no such care, because all legs are in sync.
+      sector.fill(regions < this.layout.regions ? 0xff : 0);
       const first = index * STATES_PER_SECTOR;
       for (let i = 0; i < STATES_PER_SECTOR && first + i < regions; i += 1)
         sector[getPayloadOffset(0) + i] = source.getRegionState(first + i);
@@ -149,7 +156,8 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     return { errno: errnos[failed] ?? ERRNO.OK, leg: legs[failed] ?? null };
   }
 
-  grow(regions: number): void {
+  resize(regions: number): void {
+    this.mayHaveOldSuperblock = regions < this.layout.regions;
     this.layout = computeBitmapLayout(regions);
     this.lastWrittenBits.clear();
     this.possiblyOnDiskBits.clear();
@@ -236,6 +244,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   ): void {
     this.source = source;
     this.mayClear = mayClear;
+    if (mayClear) this.mayHaveOldSuperblock = false;
     this.done = done;
     this.writesStates = this.getBlockRegions(getItem(blocks, 0)) !== null;
     this.remainingBlocks = blocks;
@@ -347,14 +356,15 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     if (this.bytes.length < length || this.request.hasAbandonedIo)
       this.bytes = new Uint8Array(length);
     this.request.hasAbandonedIo = false;
-    this.bytes.fill(0, 0, length);
+    this.bytes.fill(this.mayHaveOldSuperblock ? 0xff : 0, 0, length);
     const outOfSyncBySlot = new Map<number, RegionBitset>();
     for (const [i, block] of blocks.entries()) {
       for (let k = 0; k < UNIT_SECTORS; k += 1) {
         const offset = i * UNIT_BYTES + k * SECTOR_SIZE;
         const index = block * UNIT_SECTORS + k;
         if (index < this.layout.stateSectors) this.encodeStateSector(offset, index);
-        else this.encodeOutOfSyncSector(offset, index, outOfSyncBySlot);
+        else if (!this.mayHaveOldSuperblock)
+          this.encodeOutOfSyncSector(offset, index, outOfSyncBySlot);
         sealBitmapSector(this.bytes, offset, index, this.mirrorTag, this.sequence);
       }
     }

@@ -61,7 +61,7 @@ export interface BitmapStore {
     ends: ReadonlyMap<Leg, number>,
   ): Task<{ readonly errno: number; readonly leg: Leg | null }>;
   /** Switches to the bitmaps for `regions` regions that `writeCopy` has written. */
-  grow(regions: number): void;
+  resize(regions: number): void;
   /** Called once, before the first write, with the mirror that the store belongs to. */
   attach(mirror: BitmapStoreContext): void;
 }

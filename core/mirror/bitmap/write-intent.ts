@@ -210,14 +210,14 @@ export class DirtyLog {
    * Switches the paused bitmap to the mirror's new size. The store must already hold the new bitmap,
    * in which the regions from `firstAdded` on are dirty.
    */
-  grow(firstAdded: number): void {
+  resize(firstAdded: number): void {
     const { store } = this;
     const { regions } = this.mirror;
-    assert(this.isIdle && store !== null, 'the bitmap cannot grow now');
-    store.grow(regions);
-    this.dirtyState.grow(regions, firstAdded);
-    this.awaitingCommit.grow(regions);
-    this.pendingBlocks.grow(store.blockCount);
+    assert(this.isIdle && store !== null, 'the bitmap cannot be resized now');
+    store.resize(regions);
+    this.dirtyState.resize(regions, firstAdded);
+    this.awaitingCommit.resize(regions);
+    this.pendingBlocks.resize(store.blockCount);
   }
 
   /**

@@ -19,7 +19,6 @@ import {
   canHoldSuperblocks,
   locateBitmap,
   computeBitmapLayout,
-  computeDataSectors,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
   locateChecksums,
@@ -293,15 +292,4 @@ export function* wipeRange(
     if (errno !== ERRNO.OK) return errno;
   }
   return ERRNO.OK;
-}
-
-/**
- * Returns the data size of a new mirror on legs of these sizes, which is the capacity of the
- * smallest leg.
- */
-export function computeMirrorSectors(
-  deviceSectors: readonly number[],
-  regionSectors: number,
-): number {
-  return Math.min(...deviceSectors.map((sectors) => computeDataSectors(sectors, regionSectors)));
 }

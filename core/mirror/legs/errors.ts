@@ -152,6 +152,8 @@ export class LegErrorHandler {
     // lost data, and the other legs may be just as unreachable, so `LegHeartbeat` handles that
     // case.
     if (!leg.isActive || errno === ERRNO.ENOTCONN) return;
+    // A probe or an abandoned read can outlast a shrink of the mirror.
+    if (sector + sectors > mirror.sectors) return;
     const first = mirror.sectorToRegion(sector);
     const last = mirror.sectorToRegion(sector + sectors - 1);
     const hasOtherCopy = mirror.legs.some(

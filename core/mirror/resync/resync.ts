@@ -168,9 +168,9 @@ export class Resync {
     this.isPausedManually = true;
   }
 
-  grow(regions: number): void {
-    this.failedRegions.grow(regions);
-    this.needsRewrite.grow(regions);
+  resize(regions: number): void {
+    this.failedRegions.resize(regions);
+    this.needsRewrite.resize(regions);
   }
 
   resyncOnDemand(waiter: ResyncWaiter): void {

@@ -313,6 +313,11 @@ export class Scrub {
     this.startRegions();
   }
 
+  /** Keeps the position within a mirror that has shrunk, because a restart discards any other checkpoint. */
+  onShrunk(): void {
+    this.cursor = Math.min(this.cursor, this.mirror.regions);
+  }
+
   /** Drops the scrubbers of a paused scrub, because they refer to the mirror's checksums. */
   resetWorkers(): void {
     for (const scrubber of this.scrubbers.splice(0)) scrubber.freeBuffers();

@@ -13,11 +13,12 @@ import {
   computeDataSectors,
 } from '../../../core/mirror/format/layout.ts';
 import { findLegEntry, NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
-import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
 import { isEmptyExport } from '../../legs/holes.ts';
 import type { LegVerdict } from '../../legs/inspect/decide.ts';
 import { decideNewLegs } from '../../legs/inspect/new-legs.ts';
+import { computeMarginSectors } from '../../legs/margin.ts';
 import { eraseLegMetadata, formatLegs } from '../../legs/metadata-io.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
 import {
   getExtendableFile,
   legTooSmallError,
@@ -65,10 +66,28 @@ type Verdicts = ReadonlyMap<string, LegVerdict>;
  */
 export async function formatMirror(creation: Creation): Promise<PreparedMirror> {
   if (creation.legs.isReadOnly) return prepareReadOnlyMirror(creation);
-  const newStoreBytes = await chooseNewStoreBytes(creation);
+  const isEmpty = await startsEmpty(creation);
+  const newStoreBytes = chooseNewStoreBytes(creation, isEmpty);
   const request = { ...creation.request, snapshotSpaceBytes: newStoreBytes };
   if (newStoreBytes === undefined) checkNoStoreOptions(request);
-  return { ...(await formatNativeMirror({ ...creation, request })), newStoreBytes };
+  return { ...(await formatNativeMirror({ ...creation, request }, isEmpty)), newStoreBytes };
+}
+
+/** Returns true if the mirror keeps no data, so that a store and a margin can take the end of the legs. */
+async function startsEmpty({ request, legs }: Creation): Promise<boolean> {
+  if (!request.assumeClean) return request.from === undefined;
+  const paths = listSpecPaths(request);
+  // Files get neither by default, so they need not be read.
+  if (paths.every((path) => getExtendableFile(legs, path) !== undefined)) return false;
+  for (const device of legs.getBlockDevices(paths).values())
+    if (await hasData(device).catch(() => true)) return false;
+  return true;
+}
+
+/** Returns the size in sectors that dmiod may choose for a new mirror on the leg. */
+function computeCapacity(legs: OpenLegs, path: string, region: number, isEmpty: boolean): number {
+  const capacity = computeDataSectors(legs.getBlockDeviceOrAbsent(path).sectors, region);
+  return capacity - (isEmpty ? computeMarginSectors(legs, path, capacity) : 0);
 }
 
 /** Prepares a read-only mirror of plain images. */
@@ -146,6 +165,7 @@ async function decideLegs(creation: Creation, spec: MirrorSpec): Promise<Verdict
     ...purpose,
     spec,
     name: creation.request.name,
+    replacesMirror: creation.request.replacesMirror === true,
     isErased: erasesLegs(creation.request),
   });
 }
@@ -161,7 +181,7 @@ function areAllCreated({ request, legs }: Creation): boolean {
  * after all checks have passed. Only the first leg starts in sync, unless the legs are zeroed or
  * declared to be identical. Checksums are on unless the request specifies otherwise.
  */
-async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
+async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise<PreparedMirror> {
   const { request, legs, marked, undoLog } = creation;
   const { mirror = [], sizeBytes } = request;
   const options = mergeOptions({ checksums: 'on' }, request.options);
@@ -178,11 +198,11 @@ async function formatNativeMirror(creation: Creation): Promise<PreparedMirror> {
         )
       : [],
   );
-  const origin = inherited?.origin ?? buildNativeSpec(request, blocks, fullDataLegs);
+  const origin = inherited?.origin ?? buildNativeSpec(creation, fullDataLegs, isEmpty);
   const decided = await decideLegs(creation, origin);
   const spec = inherited?.spec ?? (await reserveStore(creation, origin));
   for (const path of mirror) await extendForMetadata(legs, path, spec, fullDataLegs.has(path));
-  checkLegsFitMetadata(spec, blocks);
+  checkLegsFitMetadata(spec, blocks, options.checksums === 'on');
   if (erasesLegs(request)) {
     // The zeroing cannot be undone, so check first that the legs suit a mirror of this geometry.
     const definition = { ...request, options: {}, spec: origin };
@@ -277,20 +297,19 @@ type LegDevices = ReadonlyMap<string, BlockDevice>;
  * @throws ControlError with code `bad-leg` if the metadata leaves no space for data
  */
 function buildNativeSpec(
-  request: DeviceRequest,
-  legs: LegDevices,
+  { request, legs: open }: Creation,
   fullDataLegs: ReadonlySet<string>,
+  isEmpty: boolean,
 ): MirrorSpec {
+  const legs = open.getBlockDevices(listSpecPaths(request));
   const sizes = [...legs.values()].map(({ sectors }) => sectors);
   const { sizeBytes } = request;
   const requested = sizeBytes === undefined ? undefined : sectorsFloor(sizeBytes);
   const region = regionSectors(request, requested ?? Math.min(...sizes));
-  const fixedLegSectors = [...legs]
+  const capacities = [...legs]
     .filter(([path]) => !fullDataLegs.has(path))
-    .map(([, { sectors }]) => sectors);
-  const sectors =
-    requested ??
-    Math.min(...sizes, subtractStore(request, computeMirrorSectors(fixedLegSectors, region)));
+    .map(([path]) => computeCapacity(open, path, region, isEmpty));
+  const sectors = requested ?? Math.min(...sizes, subtractStore(request, Math.min(...capacities)));
   if (sectors <= 0) {
     const [name, { sectors: legSectors }] = [...legs].reduce((smallest, leg) =>
       leg[1].sectors < smallest[1].sectors ? leg : smallest,
@@ -311,7 +330,7 @@ function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): num
  * Checks that each leg has a supported block size and enough space for the data and the metadata.
  * @throws ControlError with code `bad-leg` or `bad-argument`
  */
-function checkLegsFitMetadata(spec: MirrorSpec, legs: LegDevices): void {
+function checkLegsFitMetadata(spec: MirrorSpec, legs: LegDevices, hasChecksums: boolean): void {
   const { sectors, regionSectors: region } = spec;
   for (const [name, { sectors: legSectors, limits }] of legs) {
     if (limits.logicalBlockSize > MAX_LOGICAL_BLOCK_BYTES) {
@@ -322,7 +341,10 @@ function checkLegsFitMetadata(spec: MirrorSpec, legs: LegDevices): void {
       );
     }
     if (legSectors < sectors) throw legTooSmallError(name, legSectors, sectors);
-    if (locateBitmap(legSectors, countSpecRegions(spec)) >= sectors) continue;
+    const capacity = hasChecksums
+      ? computeDataSectors(legSectors, region)
+      : locateBitmap(legSectors, countSpecRegions(spec));
+    if (capacity >= sectors) continue;
     const requiredBytes = sectorsToBytes(computeMinLegSectors(sectors, region));
     const suffix = ` plus the metadata (${requiredBytes} bytes in total). Use a smaller --size or a larger leg`;
     throw legTooSmallError(name, legSectors, sectors, suffix);
@@ -345,7 +367,7 @@ async function areAllEmptyExports(
  * Returns the size of the new snapshot store, or undefined for none. A store is hard to add later to legs
  * that cannot be extended, so an empty mirror on such legs gets one by default, as far as it fits.
  */
-async function chooseNewStoreBytes({ request, legs }: Creation): Promise<number | undefined> {
+function chooseNewStoreBytes({ request, legs }: Creation, isEmpty: boolean): number | undefined {
   const { snapshotSpaceBytes, snapshotSpacePercent, sizeBytes } = request;
   if (snapshotSpaceBytes !== undefined)
     return snapshotSpaceBytes === 0 ? undefined : snapshotSpaceBytes;
@@ -354,23 +376,20 @@ async function chooseNewStoreBytes({ request, legs }: Creation): Promise<number 
   const region = regionSectors(request, sectorsFloor(sizeBytes ?? smallestBytes));
   const capacities = devices
     .filter(([path]) => getExtendableFile(legs, path) === undefined)
-    .map(([, { sectors }]) => computeDataSectors(sectors, region));
+    .map(([path]) => computeCapacity(legs, path, region, isEmpty));
   const capacityBytes = Math.min(...capacities.map(sectorsToBytes));
   const percent = snapshotSpacePercent ?? DEFAULT_STORE_PERCENT;
   const originBytes = sizeBytes ?? Math.min(smallestBytes, capacityBytes / (1 + percent / 100));
   if (snapshotSpacePercent !== undefined) return chooseStoreBytes(originBytes, percent);
 
-  const { from, assumeClean } = request;
-  if (from !== undefined || capacities.length === 0) return undefined;
+  if (!isEmpty || capacities.length === 0) return undefined;
   const spareBytes = Math.min(capacityBytes - originBytes, (originBytes * percent) / 100);
   const bytes = spareBytes - (spareBytes % 2 ** 20);
   // A mere remainder might not even hold the tables, which grow with the origin.
   if (bytes < Math.max(MIN_STORE_BYTES, originBytes / 100)) return undefined;
-  for (const [, device] of devices) {
-    if (device.limits.logicalBlockSize > BLOCK_BYTES) return undefined;
-    if (assumeClean && (await hasData(device).catch(() => true))) return undefined;
-  }
-  return bytes;
+  return devices.some(([, { limits }]) => limits.logicalBlockSize > BLOCK_BYTES)
+    ? undefined
+    : bytes;
 }
 
 /**

@@ -38,6 +38,8 @@ export interface DeviceRequest extends StoreRequest {
   readonly epoch?: number | undefined;
   /** Permits `dmio create` to overwrite existing data and metadata. */
   readonly force?: boolean | undefined;
+  /** With `force`, also overwrites the current legs of another mirror. */
+  readonly replacesMirror?: boolean | undefined;
   /** Stops the zeroing of the legs. */
   readonly signal?: AbortSignal;
 }

@@ -15,6 +15,7 @@ import type { MirrorSpec } from '../../state/spec/spec.ts';
 
 export interface LegContext {
   readonly name: string;
+  readonly mirrorUuid: string | null;
   readonly runner: Runner;
   readonly currentLegs: OpenLegs;
   readonly environment: TargetEnvironment;

@@ -16,6 +16,7 @@ import { randomUUID } from 'node:crypto';
 import { assert } from '../../../core/base/assert.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { Superblock } from '../../../core/mirror/format/superblock.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import { reprobeLegs } from '../../nbd/attach/udev.ts';
@@ -194,7 +195,9 @@ export class LegHotAdder {
     assert(block !== undefined, 'the new leg is not open');
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };
     const replaces = typeof mode === 'object' ? mode.replaces : null;
-    await runner.call('check-leg', { leg, replaces, device });
+    const isNewDevice = leg === null || validated.isReplacement === true;
+    const command = isNewDevice ? formatCommand(this.context.name, request, leg ?? replaces) : null;
+    await runner.call('check-leg', { leg, replaces, device, command });
     // The record has to list a new leg, so try it before anything on the leg is erased.
     if (leg === null) await this.context.saveRecord();
     if (this.context.preallocates && validated.kind !== 'bitmap-resync')
@@ -290,6 +293,18 @@ export class LegHotAdder {
   }
 }
 
+/** Returns the command that repeats `request`, in which the device takes the place of the leg `old`. */
+function formatCommand(
+  name: string,
+  { path, initiator, mode }: AddLegRequest,
+  old: string | null,
+): string {
+  const words = old === null ? ['add', name, path] : ['replace', name, old, path];
+  if (typeof mode === 'object' && mode.writeMostly) words.push('--write-mostly');
+  if (initiator === 'force') words.push('--force');
+  return `dmio leg ${words.map(shellQuote).join(' ')}`;
+}
+
 function describeMirror(context: LegContext): RunningMirror {
   const { name, runner, currentLegs: legs } = context;
   const listInSyncLegs = async (): Promise<readonly string[]> =>
@@ -298,6 +313,7 @@ function describeMirror(context: LegContext): RunningMirror {
     );
   return {
     name,
+    uuid: context.mirrorUuid,
     legs,
     onSplitBrain: (leg) => context.publish({ kind: 'split-brain', leg }),
     async openReference() {

@@ -19,6 +19,7 @@ import type { FileGrowth } from '../../legs/allocate-store.ts';
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
 import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
 import { findLegHost } from '../../legs/extendable.ts';
+import { computeDefaultCapacity } from '../../legs/margin.ts';
 import { extendPeerLegs, MIN_SPARE_BYTES } from './peer-legs.ts';
 
 /**
@@ -43,23 +44,32 @@ export async function growMirrorTo(device: Device, spec: MirrorSpec): Promise<vo
     await runner.call('grow', { sectors, originSectors, deviceSectors });
   } finally {
     // Even a failed growth may have moved the metadata of some legs.
-    const live = await runner.call('status', null);
-    const states = await runner.call('get-leg-states', null);
-    device.definition = { ...device.definition, spec: live.spec };
-    // The superblocks are authoritative, and the next write of the record includes this change.
-    await device.recordWriter.replace(device.definition, states?.legs).catch(() => undefined);
+    await recordLiveSize(device);
   }
   await reprobeLegs(currentLegs.devices.values());
+}
+
+/** Copies the size of the running mirror, and the places of its metadata, to the device and its record. */
+export async function recordLiveSize(device: Device): Promise<void> {
+  const live = await device.runner.call('status', null);
+  const states = await device.runner.call('get-leg-states', null);
+  device.definition = { ...device.definition, spec: live.spec };
+  // The superblocks are authoritative, and the next write of the record includes this change.
+  await device.recordWriter.replace(device.definition, states?.legs).catch(() => undefined);
 }
 
 /**
  * Checks that the device can grow now, and returns its live spec. For each leg, also returns the
  * number of data sectors that the leg can hold, and the leg's size when its metadata was placed.
+ * `defaultSectors` is the largest size that leaves each disk its margin.
  * @throws ControlError with code `busy`
  */
-export async function measureLegs(
-  device: Device,
-): Promise<{ spec: DeviceSpec; capacities: number[]; recordedSectors: number[] }> {
+export async function measureLegs(device: Device): Promise<{
+  spec: DeviceSpec;
+  capacities: number[];
+  recordedSectors: number[];
+  defaultSectors: number;
+}> {
   const { runner, currentLegs } = device;
   const { spec } = await runner.call('status', null);
   const states = (await runner.call('get-leg-states', null))?.legs ?? [];
@@ -69,12 +79,20 @@ export async function measureLegs(
   const legs = spec.legs.map((path) => {
     const sectors = currentLegs.getBlockDevice(path)?.sectors ?? 0;
     const recordedSectors = states.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
-    return { recordedSectors, sectors };
+    return { path, recordedSectors, sectors };
   });
   const capacities = legs.map((leg) =>
     spec.kind === 'mirror' ? computeGrownCapacity(leg, spec) : leg.sectors,
   );
-  return { spec, capacities, recordedSectors: legs.map((leg) => leg.recordedSectors) };
+  const defaults = legs.map((leg) =>
+    spec.kind === 'mirror' ? computeDefaultCapacity(currentLegs, leg.path, leg, spec) : leg.sectors,
+  );
+  return {
+    spec,
+    capacities,
+    defaultSectors: Math.min(...defaults),
+    recordedSectors: legs.map((leg) => leg.recordedSectors),
+  };
 }
 
 type Measured = Awaited<ReturnType<typeof measureLegs>>;
@@ -134,7 +152,7 @@ export function checkRegionLimit({ name }: Device, spec: MirrorSpec, sectors: nu
   throw new ControlError(
     'unsupported',
     `cannot resize ${name}: its region size is too small for ${sectorsToBytes(sectors)} bytes. ` +
-      'To use larger regions, remove the device and create it again with --from and the new size',
+      'To use larger regions, remove the device, run dmio zero-superblock on its legs, and create it again with --from and the new size',
   );
 }
 
@@ -218,8 +236,8 @@ export function chooseSectors(
   if (bytes < currentBytes) {
     throw new ControlError(
       'would-lose-data',
-      `cannot shrink ${name} (${currentBytes} bytes) with dmio resize. Remove the device and ` +
-        'create it again with --from',
+      `cannot shrink ${name} (${currentBytes} bytes) with dmio resize. Remove the device, ` +
+        'run dmio zero-superblock on its legs, and create it again with --from',
     );
   }
   if (bytes <= Math.max(maxBytes, currentBytes)) return sectorsFloor(bytes);

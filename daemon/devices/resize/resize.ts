@@ -1,5 +1,5 @@
 /**
- * Implements `dmio resize`, which grows a linear device, a mirror or a mirror's snapshot store.
+ * Implements `dmio resize`, which grows a linear device or a mirror, and resizes a mirror's snapshot store.
  *
  * The new size is durable before clients can use it.
  */
@@ -72,9 +72,10 @@ export async function resizeDevice(
 async function growDevice(device: Device, sizeBytes: number | null): Promise<void> {
   const measured = await measureLegs(device);
   const { spec, capacities } = measured;
-  const limits = capacities.filter(
-    (_, i) => sizeBytes === null || !canExtend(device, spec.legs[i] ?? ''),
-  );
+  const limits =
+    sizeBytes === null
+      ? [measured.defaultSectors]
+      : capacities.filter((_, i) => !canExtend(device, spec.legs[i] ?? ''));
   const sectors = chooseSectors(device, sizeBytes, spec.sectors, Math.min(MAX_SECTORS, ...limits));
   if (sectors === spec.sectors) return;
   if (spec.kind === 'mirror') checkRegionLimit(device, spec, sectors);

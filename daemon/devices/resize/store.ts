@@ -1,8 +1,8 @@
 /**
- * Adds a snapshot store to a running mirror, grows a mirror that has one, and removes the store.
+ * Adds a snapshot store to a running mirror, grows a mirror that has one, and shrinks or removes the store.
  *
  * The mirror's data consists of the origin, which clients see, and the store behind it. The
- * superblock records the boundary. Each change takes three steps, and a crash between them leaves a
+ * superblock records the boundary. Each growth takes three steps, and a crash between them leaves a
  * working device on which the same command can be repeated:
  *
  * 1. Allocate the space in the leg files, and extend them. The metadata stays where it is.
@@ -10,6 +10,8 @@
  *    see the added space.
  * 3. Let the snapshot layer format or take over the added space, and move the boundary if the origin
  *    grows. If a new store was not formatted, the next start formats it.
+ *
+ * A shrink takes the opposite order: the snapshot layer gives up the space, and then the mirror cuts it off.
  *
  * A command holds the device's name lock. An automatic growth (auto-grow.ts) does not, because commands
  * would then fail at random, so the changes of one store also wait for each other. Only steps 1 and 2
@@ -43,6 +45,7 @@ import {
   growMirrorTo,
   measureLegs,
   planFileGrowth,
+  recordLiveSize,
 } from './grow.ts';
 import { allocateStore, extendFiles } from '../../legs/allocate-store.ts';
 import {
@@ -73,8 +76,9 @@ export function withStoreLock<T>(device: Device, change: () => Promise<T>): Prom
 }
 
 /**
- * Gives the device a store of at least `snapshotSpaceBytes`, and an origin of `sizeBytes`. With
- * no option, the origin takes all space that the legs have. Leg files are extended as necessary.
+ * Gives the device a store of `snapshotSpaceBytes`, or slightly more if it grows, and an origin of
+ * `sizeBytes`. With no option, the origin takes all space that the legs have.
+ * Leg files are extended as necessary.
  * @param action completes "cannot ..."
  * @throws ControlError as `measureLegs` and `growMirrorTo`; with code `no-space` if a filesystem is too full
  */
@@ -95,7 +99,8 @@ export async function resizeWithStore(
     const originSectors =
       sizeBytes === undefined ? undefined : chooseSectors(device, sizeBytes, sectors, MAX_SECTORS);
     if (status === null) return growth.addStore(originSectors ?? sectors, request);
-    await growth.growStore(status, originSectors, request);
+    if (isShrink(device, status, request)) await shrinkStore(device, status, request);
+    else await growth.growStore(status, originSectors, request);
     if (snapshotLimitBytes === undefined) return;
     await device.runner.call('snapshot-set-limit', {
       limitSectors: toLimitSectors(snapshotLimitBytes),
@@ -104,8 +109,46 @@ export async function resizeWithStore(
 }
 
 /**
- * Removes a store without checkpoints, and gives its space to the origin, because a mirror cannot
- * shrink. Does nothing if the device has no store.
+ * Returns true if the request asks for less than the space behind the origin. After an interrupted change, the
+ * store has only a part of that space, and a store with snapshots can then only grow into all of it.
+ */
+function isShrink(device: Device, status: SnapshotStatus, request: ResizeRequest): boolean {
+  if (request.snapshotSpaceBytes === undefined || request.sizeBytes !== undefined) return false;
+  const sectors = getStoreSectors(request);
+  if (status.originSectors + sectors >= device.definition.spec.sectors) return false;
+  return (
+    sectors <= status.storeSectors || status.checkpoints.every(({ kind }) => kind !== 'snapshot')
+  );
+}
+
+/** @throws ControlError with code `would-lose-data` if the store has snapshots */
+async function shrinkStore(
+  device: Device,
+  status: SnapshotStatus,
+  request: StoreRequest,
+): Promise<void> {
+  if ((request.chunkSizeBytes ?? status.chunkBytes) !== status.chunkBytes) {
+    const reason = 'a store cannot change its chunk size while it shrinks. Use two commands';
+    throw new ControlError('bad-argument', `cannot resize ${device.name}: ${reason}`);
+  }
+  const storeSectors = getStoreSectors(request);
+  const endSector = status.originSectors + storeSectors;
+  await device.runner.call('snapshot-shrink', { endSector, deallocate: areLegsFiles(device) });
+  // A store that did not grow automatically must not start to do so.
+  if (status.limitSectors === status.storeSectors)
+    await device.runner.call('snapshot-set-limit', { limitSectors: storeSectors });
+  await shrinkMirror(device, endSector, status.originSectors);
+}
+
+function shrinkMirror(device: Device, sectors: number, originSectors: number): Promise<null> {
+  return device.legManager.runExclusive(() =>
+    device.runner.call('shrink', { sectors, originSectors }).finally(() => recordLiveSize(device)),
+  );
+}
+
+/**
+ * Removes a store without checkpoints. The device keeps its size, so the mirror then fits on smaller
+ * legs. Does nothing if the device has no store.
  * @throws ControlError with code `would-lose-data` if the store has checkpoints
  */
 export async function removeStore(device: Device, request: ResizeRequest): Promise<void> {
@@ -116,8 +159,9 @@ export async function removeStore(device: Device, request: ResizeRequest): Promi
   }
   await withStoreLock(device, async () => {
     if (!device.hasStoreSpace) return;
-    if ((await device.getStoreStatus()) === null) await formatStore(device, {});
-    await device.runner.call('snapshot-remove-store', null);
+    if ((await device.getStoreStatus()) !== null)
+      await device.runner.call('snapshot-remove-store', { deallocate: areLegsFiles(device) });
+    await shrinkMirror(device, sectorsFloor(device.exported.sizeBytes), 0);
   });
 }
 
@@ -190,10 +234,6 @@ export class StoreGrowth {
   ): Promise<void> {
     const { device, action } = this;
     const storeSectors = sectorsCeil(snapshotSpaceBytes ?? sectorsToBytes(status.storeSectors));
-    if (storeSectors < status.storeSectors && requestedSectors === undefined) {
-      const reason = `the store already has ${formatBytes(sectorsToBytes(status.storeSectors))}, and cannot shrink`;
-      throw new ControlError('would-lose-data', `cannot ${action}: ${reason}`);
-    }
     const isOnlyStore =
       requestedSectors === undefined &&
       (snapshotSpaceBytes ?? snapshotLimitBytes ?? chunkBytes) !== undefined;
@@ -218,11 +258,12 @@ export class StoreGrowth {
     });
   }
 
-  /** Returns the largest origin that fits on the legs as they are, beside the present store. */
+  /** Returns the largest origin that fits on the legs as they are, beside the present store and the margin. */
   private async findLargestOrigin({ storeSectors, ...status }: SnapshotStatus): Promise<number> {
     const { runner, legManager } = this.device;
-    const { capacities } = await legManager.runExclusive(() => measureLegs(this.device));
-    const capacity = Math.min(...capacities);
+    const { defaultSectors: capacity } = await legManager.runExclusive(() =>
+      measureLegs(this.device),
+    );
     let originSectors = capacity - storeSectors;
     for (;;) {
       originSectors -= originSectors % BLOCK_SECTORS;

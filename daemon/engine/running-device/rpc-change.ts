@@ -1,5 +1,6 @@
 // The calls (rpc.ts) that change a running mirror in place (core/mirror/lifecycle.ts). A mirror
 // must not be suspended.
+import { assert } from '../../../core/base/assert.ts';
 import { errnoName } from '../../../core/base/errno.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -44,11 +45,7 @@ export const CHANGE_CALLS = {
     const { mirror, linear } = parts;
     for (const device of [linear?.leg, ...(mirror?.legs ?? []).map((leg) => leg.device)])
       device?.extendTo?.(deviceSectors.get(device.name) ?? 0);
-    const onGrown = (): void => {
-      parts.spec = { ...parts.spec, sectors };
-      parts.suspendable.growTarget(sectors);
-      parts.onExportChange();
-    };
+    const onGrown = (): void => adoptSize(parts, sectors);
     if (mirror === null) {
       onGrown();
       reply.done(null);
@@ -59,7 +56,23 @@ export const CHANGE_CALLS = {
       else reply.reject(toControlError(parts, 'resize', failure));
     });
   }),
+  /** Cuts off the end of a mirror, which the store no longer uses. After an error, the status shows the size. */
+  shrink: defineCall<{ sectors: number; originSectors: number }, null>((parts, size, reply) => {
+    const { mirror, suspendable } = parts;
+    assert(mirror !== null, 'only a mirror can shrink');
+    const onShrunk = (): void => adoptSize(parts, size.sectors);
+    mirror.lifecycle.shrink({ ...size, onShrunk }, suspendable, (failure) => {
+      if (failure === null) reply.done(null);
+      else reply.reject(toControlError(parts, 'resize', failure));
+    });
+  }),
 };
+
+function adoptSize(parts: BuiltDevice, sectors: number): void {
+  parts.spec = { ...parts.spec, sectors };
+  parts.suspendable.resizeTarget(sectors);
+  parts.onExportChange();
+}
 
 /** @param verb completes "cannot ... NAME" */
 function toControlError(
@@ -80,6 +93,11 @@ function toControlError(
       return new ControlError(
         'busy',
         `${action}: leg ${failure.leg} did not stay in sync. Try again when the mirror is in sync`,
+      );
+    case 'leg-changed':
+      return new ControlError(
+        'busy',
+        `${action}: leg ${failure.leg} changed its state meanwhile. Try again`,
       );
     case 'leg-too-small':
       return new ControlError('bad-leg', `${action}: leg ${failure.leg} is too small`, {

@@ -51,6 +51,7 @@ import {
 import type { LegHandle } from '../../legs/open-leg.ts';
 import { describeDeviceReason } from '../../../core/control/device-text.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
+import { checkNewLegSize } from './small-leg.ts';
 import { defineCall, type RpcReply } from './call.ts';
 import type { LegStanding, MirrorVersion } from '../../../core/handover/outdating.ts';
 
@@ -277,13 +278,16 @@ export const LEG_CALLS = {
       leg: string | null;
       device: Pick<BlockDevice, 'name' | 'sectors' | 'limits'>;
       replaces: string | null;
+      /** The command that adds a new device. Null for a returning leg, which may lack room for checksums. */
+      command: string | null;
     },
     null
-  >((parts, { leg: name, device, replaces }, reply) => {
+  >((parts, { leg: name, device, replaces, command }, reply) => {
     const mirror = requireMirror(parts);
     const leg = name === null ? null : requireLeg(mirror, name);
     if (leg === null) checkCanAddLeg(mirror, device.name, replaces);
     else checkLegIdle(leg);
+    if (command !== null) checkNewLegSize(mirror, parts.top, device, command);
     checkLegFits(mirror, device);
     reply.done(null);
   }),

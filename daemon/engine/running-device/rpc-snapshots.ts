@@ -25,7 +25,7 @@ import {
 } from '../../../core/control/snapshots.ts';
 import { BACKUP_LABEL } from '../../../core/control/transfers.ts';
 import { isSnapshot, type CreateRequest } from '../../../core/snapshot/checkpoints.ts';
-import type { GrowTarget } from '../../../core/snapshot/grow.ts';
+import type { GrowTarget, ShrinkRequest } from '../../../core/snapshot/grow.ts';
 import type { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import type { FormatOptions } from '../../../core/snapshot/load.ts';
 import type { Done } from '../../../core/snapshot/task.ts';
@@ -89,10 +89,15 @@ export const SNAPSHOT_CALLS = {
     top.answerSpaceRequests();
     reply.done(null);
   }),
-  /** Removes a store without checkpoints. Its space becomes part of the origin, and reads as zeros. */
-  'snapshot-remove-store': operation<null>(
+  /** Makes a store without snapshots end at `endSector`, so that the mirror can shrink. */
+  'snapshot-shrink': operation<ShrinkRequest>(
+    (name) => `resize ${name}`,
+    (layer, request, done) => layer.shrink(request, done),
+  ),
+  /** Stops using a store without checkpoints, so that the mirror can shrink to the origin. */
+  'snapshot-remove-store': operation<{ deallocate: boolean }>(
     (name) => `remove the snapshot store of ${name}`,
-    (layer, _, done, parts) => parts.top.removeStore(layer, moveBoundary(parts, 0), done),
+    (layer, { deallocate }, done, parts) => parts.top.removeLayer(layer, deallocate, done),
   ),
   'snapshot-create': operation<CreateRequest, Creation>(
     (name, request) => `create snapshot ${name}@${request.name}`,

@@ -234,29 +234,20 @@ export class TopDevice implements BlockDevice {
   }
 
   /**
-   * Erases a store without checkpoints, takes the layer out, and gives the store's space to the origin.
-   * After a failed erasure, the layer is gone too, and the next snapshot formats the store again.
-   * @param commit durably removes the boundary, and then calls its argument with 0 or an errno
+   * Takes out a layer without checkpoints. Unless the mirror then shrinks to the origin, the next snapshot
+   * formats the store again.
    */
-  removeStore(
-    layer: SnapshotLayer,
-    commit: (done: (errno: number) => void) => void,
-    done: Done<void>,
-  ): void {
-    layer.erase((erased) => {
-      if (!layer.isErased) {
-        done(erased);
+  removeLayer(layer: SnapshotLayer, deallocate: boolean, done: Done<void>): void {
+    layer.retire(deallocate, (result) => {
+      if (!result.ok) {
+        done(result);
         return;
       }
       this.waiters ??= [];
       this.hold();
       layer.close(() => {
-        const finish = (failure: SnapshotFailure | null): void => {
-          this.finishLoading(null, failure);
-          done(failure === null ? erased : { ok: false, failure });
-        };
-        if (erased.ok) commit((errno) => finish(errno === 0 ? null : { code: 'restart-required' }));
-        else finish(null);
+        this.finishLoading(null, null);
+        done(result);
       });
     });
   }

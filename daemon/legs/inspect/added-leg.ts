@@ -13,6 +13,7 @@ import { readLegIdentity } from '../identity.ts';
 import { HEAD_SECTORS } from '../leg-checksums.ts';
 import { findMetadataEnd } from '../metadata-io.ts';
 import type { OpenLegs } from '../open-legs.ts';
+import { currentLegError, listCurrentLegs } from './current-leg.ts';
 import type { AddInitiator, LegVerdict, Suspicion } from './decide.ts';
 import {
   createContentProbes,
@@ -32,6 +33,7 @@ const OVERWRITE_HINT = 'adding it would overwrite its contents. To add it anyway
 /** The running mirror to which a leg is added. */
 export interface RunningMirror {
   readonly name: string;
+  readonly uuid: string | null;
   readonly legs: OpenLegs;
   onSplitBrain(leg: string): void;
   /** Returns a view of an in-sync leg. Rejects if no leg is in sync. */
@@ -74,12 +76,17 @@ export async function decideNewLeg(
   by: AddInitiator,
   marked: readonly LegWithMetadata[],
 ): Promise<AcceptedLeg> {
+  const current = listCurrentLegs(marked, mirror.uuid);
   const leg = inspectLeg(path, {
     ...createContentProbes(mirror.legs, path, () => mirror.openReference()),
     superblock: () => classifySuperblock(path, marked[0]?.metadata),
+    isCurrentElsewhere: () => (current.length > 0 ? 'yes' : 'no'),
   });
   const verdict = await leg.decide({ kind: 'add', by });
-  if ('reason' in verdict) throw existingDataError(leg, verdict.reason, OVERWRITE_HINT);
+  if ('reason' in verdict) {
+    if (verdict.reason === 'current-leg') throw currentLegError(current, mirror.name);
+    throw existingDataError(leg, verdict.reason, OVERWRITE_HINT);
+  }
   return { ...verdict, metadata: { kind: 'none' }, foreignMetadata: marked };
 }
 
@@ -97,13 +104,16 @@ export async function decideReturningLeg(
   const { history } = former;
   const device = legs.getBlockDeviceOrAbsent(path);
   const onDisk = await readOneLegMetadata(device, history.deviceSectors);
+  const current = listCurrentLegs([{ path, metadata: onDisk }], mirror.uuid);
   const leg = inspectLeg(path, {
     ...createContentProbes(legs, path, () => mirror.openReference()),
     ...createReturnProbes(mirror, path, former, onDisk),
     superblock: () => classifySuperblock(path, onDisk, history),
+    isCurrentElsewhere: () => (current.length > 0 ? 'yes' : 'no'),
   });
   const verdict = await leg.decide({ kind: 're-add', by });
   if ('reason' in verdict) {
+    if (verdict.reason === 'current-leg') throw currentLegError(current, mirror.name, former.leg);
     const isSameLeg = onDisk.kind === 'superblock' && onDisk.superblock.legUuid === history.legUuid;
     if (isSameLeg && verdict.reason === 'foreign-superblock') mirror.onSplitBrain(former.leg);
     throw toError(mirror.name, leg, verdict.reason);

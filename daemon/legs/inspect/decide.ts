@@ -121,6 +121,13 @@ const refuse = (reason: LegRefusalReason): LegVerdict => ({ kind: 'refuse', reas
 const leaveOut = (reason: LegRefusalReason): LegVerdict => ({ kind: 'leave-out', reason });
 const always = (): boolean => true;
 
+/** The setup is repeated after a reinstall, or the wrong disk is named. Not even --force overwrites it. */
+const CURRENT_LEG: Rule<unknown> = {
+  name: 'current-leg',
+  when: (is) => is('superblock', 'foreign') && is('isCurrentElsewhere', 'yes'),
+  verdict: refuse('current-leg'),
+};
+
 // A new mirror.
 
 export const CREATE_RULES: readonly Rule<CreatePurpose>[] = [
@@ -136,8 +143,9 @@ export const CREATE_RULES: readonly Rule<CreatePurpose>[] = [
     when: (_, { isReadOnly }) => isReadOnly,
     verdict: leaveOut('has-data'),
   },
+  CURRENT_LEG,
   {
-    // The operator names a leg of a stopped mirror. With --force, the caller erases the superblock,
+    // The operator names an outdated leg of a mirror. With --force, the caller erases the superblock,
     // because `dmio assemble` would otherwise trust the leg after this mirror had overwritten it.
     name: 'leg-of-a-mirror',
     when: (is, { by }) => by !== 'force' && !is('superblock', 'none'),
@@ -224,6 +232,7 @@ function refuseSignature(is: Is): LegVerdict {
 // A new leg for a running mirror.
 
 export const ADD_RULES: readonly Rule<AddPurpose>[] = [
+  CURRENT_LEG,
   {
     // The operator reuses an old disk, and says so.
     name: 'forced',
@@ -231,7 +240,7 @@ export const ADD_RULES: readonly Rule<AddPurpose>[] = [
     verdict: FULL_RESYNC,
   },
   {
-    // The disk belongs to a mirror that is stopped at the moment.
+    // The disk is an outdated leg of a mirror, or a copy of a leg of this one.
     name: 'leg-of-a-mirror',
     when: (is) => !is('superblock', 'none'),
     verdict: refuseSuperblock,
@@ -518,8 +527,9 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
     when: (is) => is('superblock', 'unknown'),
     verdict: refuse('unreachable'),
   },
+  CURRENT_LEG,
   {
-    // The path now leads to a leg of another mirror, or the leg has run alone (a split brain).
+    // The path now leads to an outdated leg of another mirror, or the leg has run alone (a split brain).
     name: 'foreign-superblock',
     when: (is, { by }) => by !== 'force' && is('superblock', 'foreign'),
     verdict: refuse('foreign-superblock'),

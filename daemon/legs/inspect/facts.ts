@@ -16,6 +16,8 @@ export const FACT_VALUES = {
    * makes a superblock `damaged`, whereas `unknown` means that the leg does not respond.
    */
   superblock: ['none', 'own', 'foreign', 'damaged', 'unknown'],
+  /** Whether another mirror can be assembled from the leg (current-leg.ts). */
+  isCurrentElsewhere: ['no', 'yes'],
   /** Whether the mirror's bitmaps list every write since the superblock that is now on the leg. */
   bitmap: ['complete', 'incomplete'],
   /**

@@ -3,6 +3,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { hasData } from '../erase.ts';
+import { currentLegError, listCurrentLegs } from './current-leg.ts';
 import type { LegVerdict } from './decide.ts';
 import {
   createContentProbes,
@@ -21,6 +22,7 @@ import { classifySuperblock, isPartiallyCreated } from './superblocks.ts';
  */
 const REPORT_ORDER: readonly LegRefusalReason[] = [
   'unreachable',
+  'current-leg',
   'foreign-superblock',
   'has-data',
   'unchecked',
@@ -36,6 +38,7 @@ export async function decideNewLegs(mirror: NewMirror): Promise<ReadonlyMap<stri
   const paths = spec.legs;
   const [first = ''] = paths;
   const isRetry = isPartiallyCreated(marked, paths);
+  const current = mirror.replacesMirror ? [] : listCurrentLegs(marked);
   const getFirst = () => Promise.resolve(legs.getBlockDeviceOrAbsent(first));
   const verdicts = new Map<string, LegVerdict>();
   const refusals: { readonly order: number; readonly error: ControlError }[] = [];
@@ -46,6 +49,7 @@ export async function decideNewLegs(mirror: NewMirror): Promise<ReadonlyMap<stri
     const leg = inspectLeg(path, {
       ...createContentProbes(legs, path, getFirst, getContent),
       superblock: () => (isRetry ? 'none' : classifySuperblock(path, metadata)),
+      isCurrentElsewhere: () => (current.some((found) => found.path === path) ? 'yes' : 'no'),
       hasEmptyLeg: () => (emptyLegs.length > 0 ? 'yes' : 'no'),
       async sample() {
         if (emptyLegs.includes(path)) return 'zeros';
@@ -81,12 +85,13 @@ export async function decideNewLegs(mirror: NewMirror): Promise<ReadonlyMap<stri
 function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason): ControlError {
   const { path } = leg;
   const { emptyLegs } = mirror;
+  if (reason === 'current-leg') return currentLegError(listCurrentLegs(mirror.marked));
   const hasEmptyLeg = `leg ${emptyLegs[0]} is missing or empty, but ${path} contains data`;
   if (reason === 'not-identical')
     return wouldLoseData(
       `${hasEmptyLeg}, so the legs are not identical. Omit --assume-clean, and use --from ${shellQuote(path)}`,
     );
-  return existingDataError(leg, reason, describeRemedy(mirror, path, reason));
+  return existingDataError(leg, reason, describeRemedy(mirror, path));
 }
 
 function wouldLoseData(message: string): ControlError {
@@ -94,18 +99,8 @@ function wouldLoseData(message: string): ControlError {
 }
 
 /** Returns the advice for a leg with a superblock or data. */
-function describeRemedy(mirror: NewMirror, path: string, reason: LegRefusalReason): string {
-  const { from, marked, spec } = mirror;
-  const paths = spec.legs;
-  let remedy = 'to overwrite it, use --force';
-  if (path === from || mirror.assumeClean)
-    remedy = 'to create a new mirror from its data, use --force';
-  else if (from === undefined)
-    remedy = `to keep that data, use --from ${shellQuote(path)}. To erase all legs, use --force`;
-  const uuids = marked.flatMap(({ metadata }) =>
-    metadata.kind === 'superblock' ? [metadata.superblock.mirrorUuid] : [],
-  );
-  if (reason === 'has-data' || uuids.length < paths.length || new Set(uuids).size > 1)
-    return remedy;
-  return `${remedy}. To start the existing mirror instead, run: dmio assemble ${paths.map(shellQuote).join(' ')}`;
+function describeRemedy({ from, assumeClean }: NewMirror, path: string): string {
+  if (path === from || assumeClean) return 'to create a new mirror from its data, use --force';
+  if (from !== undefined) return 'to overwrite it, use --force';
+  return `to keep that data, use --from ${shellQuote(path)}. To erase all legs, use --force`;
 }

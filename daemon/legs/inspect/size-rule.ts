@@ -41,6 +41,8 @@ export interface NewMirror extends Omit<CreatePurpose, 'kind' | 'role' | 'isRead
   readonly from: string | undefined;
   /** True if no leg keeps its data. */
   readonly isErased: boolean;
+  /** True if even the current legs of another mirror may be overwritten. */
+  readonly replacesMirror: boolean;
   readonly marked: readonly LegWithMetadata[];
   /** The legs that were missing or empty before they were opened. */
   readonly emptyLegs: readonly string[];

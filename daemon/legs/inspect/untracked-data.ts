@@ -37,7 +37,9 @@ export async function hasUntrackedData(
   const { legUuid, regionSectors, dataSectors } = superblock;
   if (!bitmap.states.includes(REGION_STATE.DIRTY)) return false;
   const wasTracked = await readTrackedRegions(inSync, legSizes, legUuid);
-  const end = Math.min(endSector, dataSectors);
+  // The mirror may have shrunk without the leg.
+  const current = (await readValidDump(inSync, legSizes)).superblock;
+  const end = Math.min(endSector, dataSectors, current.dataSectors);
   const step = Math.min(CHUNK_SECTORS, regionSectors);
   const differing: number[] = [];
   for (let from = 0, compared = 0; from < end && compared < MAX_COMPARED_SECTORS; from += step) {

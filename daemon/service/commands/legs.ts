@@ -1,5 +1,6 @@
 // The commands that change or check the legs of a mirror. `LegManager` runs the changes one at a time.
 import type { CommandArgs, CommandResults } from '../../../core/control/commands.ts';
+import { zeroSuperblock } from '../../devices/zero-superblock.ts';
 import { checkAbsolutePath } from './create.ts';
 import type { Handlers, Call } from './handler.ts';
 import { provideLeg } from './volumes.ts';
@@ -19,6 +20,7 @@ export const LEG_HANDLERS = {
     name,
     ...(await device.legManager.reAdd(leg, force ? 'force' : 'operator', create, signal)),
   }),
+  'zero-superblock': ({ leg, force }) => zeroSuperblock(leg, force),
   'confirm-fenced': ({ legs = [], ifToken }, { device }) =>
     device.legManager.confirmFenced(legs, ifToken).finally(() => device.standings.report()),
   scrub: async (

@@ -121,7 +121,10 @@ async function createMirror(
     // An interrupted command can leave superblocks on legs that have never held data.
     const areBlank = files.filter(({ isBlank }) => isBlank).length === mirror.length;
     const options = { onPeerLoss: 'wait-for-fence', exclusive: true, ...args.options } as const;
-    const report = await create({ ...args, options, force: args.force === true || areBlank }, call);
+    const report = await create(
+      { ...args, options, force: args.force === true || areBlank, replacesMirror: areBlank },
+      call,
+    );
     const warnings = files
       .filter(({ spareBytes }) => spareBytes < sizeBytes)
       .map(

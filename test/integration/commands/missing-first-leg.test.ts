@@ -115,6 +115,7 @@ describe('dmio create, when the first leg does not exist and another leg holds d
     await expectPattern(17, 0, 4);
     await ok('remove data');
     rmSync('a');
+    await ok('zero-superblock b');
     await ok(make('a b'), '--force');
     await expectPattern(0, 0, 4);
   });

@@ -313,10 +313,11 @@ describe('a mirror of a file and an export', () => {
     expect(existsSync(bad)).toBe(false);
   });
 
-  it('requires --force to overwrite an export that now holds a leg of another mirror', async () => {
+  it('requires --force to overwrite an export that now holds an outdated leg of another mirror', async () => {
     await start(MANUAL_READD_CONFIG);
     const server = await startServer();
     await ok('create other --size 8M --mirror near.img others.img');
+    await ok('leg fail other others.img');
     await ok('remove other');
     await create();
     await write(1, 0, 1);

@@ -228,7 +228,7 @@ describeOnEachEngine((engine) => {
     expect((await status()).snapshots).toMatchObject({ storeBytes: 12 * MIB, dropped: ['mon'] });
   });
 
-  it('removes an empty store, and gives its space to the device', async () => {
+  it('removes an empty store, whose space the device can then take', async () => {
     await createWithSnapshot();
     await ok('snapshot remove data@mon');
     await expectError(
@@ -236,7 +236,8 @@ describeOnEachEngine((engine) => {
       'resize data --snapshot-space 0',
     );
     await ok('snapshot remove data@mon');
-    expect(await ok('resize data --snapshot-space 0')).toContain('from 16 MiB to 20 MiB');
+    await ok('resize data --snapshot-space 0');
+    expect(await ok('resize data')).toContain('from 16 MiB to 20 MiB');
     await expectIo('data', 'read -P 2 1M 1M', 'read -P 0 16M 4M', 'write -P 3 16M 4M');
     for (const leg of ['a.img', 'b.img']) truncateSync(leg, 32 * MIB);
     await ok('resize data 24M');

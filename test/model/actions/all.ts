@@ -34,6 +34,7 @@ export const STEP_COMMANDS: readonly CommandName[] = [
 
 /** The commands that the test never sends, each with the reason. */
 export const EXCLUDED_COMMANDS: Readonly<Partial<Record<CommandName, string>>> = {
+  'zero-superblock': 'concerns only legs that belong to no device',
   'snapshot-failed': 'only raises a warning, which test/commands/conditions.test.ts covers',
   attach: 'needs the nbd driver of the kernel, which only the guest tests have',
   detach: 'needs the nbd driver of the kernel, which only the guest tests have',

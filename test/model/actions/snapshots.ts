@@ -314,7 +314,7 @@ export const SNAPSHOT_ACTIONS = {
       if (snapshotSpaceBytes > MAX_STORE_BYTES) return null;
       return {
         text: String(snapshotSpaceBytes),
-        // The store may have grown automatically since the status was read, and cannot shrink.
+        // The store may have grown automatically since the status was read, and cannot shrink with snapshots.
         refusals: ['would-lose-data'],
         run: async () => {
           const args = { name: device.name, snapshotSpaceBytes };
@@ -324,6 +324,25 @@ export const SNAPSHOT_ACTIONS = {
           const found = (await device.host.call('resize', args)).snapshotSpaceBytes ?? 0;
           device.hasEnlargedLegs = hasEnlargedLegs;
           check(found >= snapshotSpaceBytes, `the store of ${device.name} has only ${found} bytes`);
+        },
+      };
+    },
+  },
+  'resize store down': {
+    commands: ['resize'],
+    weight: 2,
+    needs: 'mirror',
+    plan: ({ device }) => {
+      const snapshotSpaceBytes = (device.status?.snapshots?.storeBytes ?? 0) - 2 ** 17;
+      if (snapshotSpaceBytes < 2 ** 20 || device.snapshots.length > 0) return null;
+      return {
+        isAlone: true,
+        text: String(snapshotSpaceBytes),
+        refusals: ['would-lose-data'],
+        run: async () => {
+          const args = { name: device.name, snapshotSpaceBytes };
+          const found = (await device.host.call('resize', args)).snapshotSpaceBytes;
+          check(found === snapshotSpaceBytes, `the store of ${device.name} has ${found} bytes`);
         },
       };
     },

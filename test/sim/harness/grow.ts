@@ -116,7 +116,7 @@ export function growMirror(sim: Simulation, sectors: number, done = (): void => 
   eraseOldTrailers(sim, sectors);
   sim.log(() => `GROWS to ${sectors}`);
   const onGrown = (): void => {
-    device.growTarget(sectors);
+    device.resizeTarget(sectors);
     adoptMirrorSize(sim, { sectors, legs: [] });
   };
   daemon.isChanging = true;

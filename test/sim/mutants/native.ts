@@ -30,6 +30,7 @@ import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { AREA_MUTANTS } from './dirty-areas.ts';
+import { SHRINK_MUTANTS } from './shrink.ts';
 import { runGrow } from '../scenarios/grow.ts';
 import { runInterruptedStarts } from '../scenarios/interrupted-starts.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
@@ -108,6 +109,7 @@ function ignoreBitmapChecksums(): void {
 
 export const NATIVE_MUTANTS: readonly Mutant[] = [
   ...AREA_MUTANTS,
+  ...SHRINK_MUTANTS,
   mutantFactory(runInterruptedStarts)(
     'leave a leg two updates behind while it lists itself as in-sync',
     3,

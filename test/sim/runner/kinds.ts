@@ -21,6 +21,7 @@ import { runDroppedWrites, runForeignData } from '../scenarios/dropped-writes.ts
 import { genGrowOptions } from '../harness/grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLateErrors, runPausedRebuild } from '../scenarios/hard-disks.ts';
+import { runShrink } from '../scenarios/shrink.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
 import { runLastLegOutage, runServerRestart } from '../scenarios/last-leg-outage.ts';
 import { runDoubleCrash } from '../scenarios/double-crash.ts';
@@ -131,6 +132,7 @@ export const SCENARIO_KINDS = {
   'honest-crashes': scriptedKind(0, 300, runHonestCrashes),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
+  shrink: scriptedKind(0, 100, runShrink),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
   'dirty-areas': scriptedKind(0, 50, runDirtyAreas),
   'double-crash': scriptedKind(0, 500, runDoubleCrash),

@@ -92,6 +92,7 @@ it('upgrades under a busy filesystem, refuses removal while mounted, and keeps t
     legs_equal
     dpkg -i /host/next.deb
     systemctl is-active dmiod.service
+    dmio zero-superblock /dev/ubdb; dmio zero-superblock /dev/ubdc
     dmio create again --mirror /dev/ubdb /dev/ubdc --assume-clean --force >/dev/null
     dmio attach again /dev/nbd0; mount /dev/nbd0 /mnt; grep kept /mnt/file
     dmio status again | grep -o '/dev/nbd0 on /mnt'

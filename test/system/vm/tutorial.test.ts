@@ -90,7 +90,7 @@ it('sets up and repairs a server as the tutorial says, rolls its filesystem back
     udevadm settle; blockdev --setra 4096 /dev/mapper/DISK1
     describe() { lsblk --nodeps --noheadings --raw --output LOG-SEC,PHY-SEC,ROTA,RA $1; }
     [ "$(describe /dev/mapper/DISK1)" = '512 4096 1 2048' ]
-    ${setUp}
+    ${setUp.replace(/dmio create .*/, 'refused 5 $&; $& --force')}
     [ "$(describe /dev/disk/by-id/dmiod-name-data)" = '4096 4096 1 2048' ]
     [ /dev/disk/by-id/dmiod-uuid-$(lsblk -dno UUID /dev/mapper/DISK1) -ef /dev/dmiod/data ]
     grep -x 128 /sys/block/nbd100/queue/max_sectors_kb

@@ -200,12 +200,15 @@ describe('for all purposes and facts', () => {
     );
   });
 
-  it('--force, which the status suggests, re-adds every refused leg that is reachable', () => {
+  it('--force, which the status suggests, re-adds every refused leg that is reachable and not current elsewhere', () => {
     expectAll(
       ({ purpose, verdict }) => purpose.kind === 're-add' && verdict.kind === 'refuse',
       ({ purpose, facts }) =>
         listCases({ ...purpose, by: 'force' } as LegPurpose, facts).every(
-          (forced) => forced.verdict.kind !== 'refuse' || forced.facts.superblock === 'unknown',
+          (forced) =>
+            forced.verdict.kind !== 'refuse' ||
+            forced.facts.superblock === 'unknown' ||
+            forced.facts.isCurrentElsewhere === 'yes',
         ),
     );
   });
@@ -235,7 +238,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a filesystem on a new leg', CREATE, { ...NEW_LEG, signature: 'found' }, 'refuse has-data'],
   ['a filesystem on a new leg, with --force', FORCE, NEW_LEG, 'full-resync'],
   ['data without a signature', CREATE, { ...NEW_LEG, signature: 'none', sample: 'data' }, 'refuse has-data'],
-  ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { overhang: 'content' }, 'refuse too-large'],
+  ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { superblock: 'none', overhang: 'content' }, 'refuse too-large'],
   ['an added leg on which blkid fails', { kind: 'add', by: 'operator' }, { ...BLANK, signature: 'unknown' }, 'refuse unchecked'],
   ['a leg after a clean stop', RESTART, { ...START, stamp: 'same', tag: 'as-left' }, 'in-sync'],
   ['a leg after a crash', RESTART, { ...AFTER_CRASH, signature: 'found', contentMatch: 'same' }, 'in-sync'],
@@ -252,7 +255,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['an untouched leg', reAdd('operator'), UNTOUCHED, 'bitmap-resync'],
   ['an untouched leg with another filesystem', reAdd('automatic'), { ...UNTOUCHED, signature: 'found', contentMatch: 'foreign', formatMatch: 'other' }, 'refuse has-data'],
   ['an old image of the leg', reAdd('operator'), { ...UNTOUCHED, bitmap: 'incomplete' }, 'full-resync'],
-  ['a split brain', reAdd('operator'), { superblock: 'foreign' }, 'refuse foreign-superblock'],
+  ['a split brain', reAdd('operator'), { superblock: 'foreign', isCurrentElsewhere: 'no' }, 'refuse foreign-superblock'],
   ['an unreadable leg', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'refuse unchecked'],
   ['an unreadable leg whose first blocks are cached', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'none' }, 'refuse unchecked'],
   ['an unreadable leg, for an operator', reAdd('operator'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'full-resync'],
@@ -275,7 +278,7 @@ it('runs each probe once and only if it is needed, and takes a failure for unkno
     signature: () => (calls.push('signature'), Promise.reject(new Error('blkid crashed'))),
   });
   expect(await leg.decide({ kind: 'add', by: 'force' })).toMatchObject({ kind: 'full-resync' });
-  expect(calls).toEqual([]);
+  expect(calls).toEqual(['superblock']);
   for (const _ of [1, 2])
     expect(await leg.decide({ kind: 'add', by: 'operator' })).toMatchObject({
       kind: 'refuse',

@@ -73,6 +73,7 @@ it.each([
     publish: () => undefined,
     saveRecord: () => Promise.resolve(),
     preallocates: false,
+    mirrorUuid: null,
   });
   const options = { writeMostly: false, force: false, create: true, replaces: null };
   await expect(changes.add(path, options)).rejects.toMatchObject({

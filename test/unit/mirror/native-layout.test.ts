@@ -9,7 +9,6 @@
  */
 
 import { isUuid } from '../../../core/mirror/format/bytes.ts';
-import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
 import {
   chooseRegionSectors,
   locateOutOfSyncBitmap,
@@ -72,14 +71,6 @@ describe('the layout of a native leg', () => {
         }
       }
     }
-  });
-
-  it('sizes a mirror to the capacity of its smallest leg, or to 0 if that leg is too small', () => {
-    const small = computeMinLegSectors(4096, 8);
-    expect(computeMirrorSectors([GIB_SECTORS, small, TIB_SECTORS], 8)).toBe(
-      computeDataSectors(small, 8),
-    );
-    expect(computeMirrorSectors([GIB_SECTORS, 100], 1024)).toBe(0);
   });
 });
 

@@ -309,19 +309,18 @@ describe('a store without snapshots', () => {
     expect(f.read('tue', 4, 3)).toEqual([0, 1, 0]);
   });
 
-  it('can be erased while clients write, but only if it has no bookmarks either', () => {
+  it('can be retired while clients write, but only if it has no bookmarks either', () => {
     const f = new Fixture();
     f.write(0, 1);
     f.create('mon');
     f.write(0, 2);
     f.remove('mon');
-    expect(f.getFailure((done) => f.layer.erase(done))).toEqual({ code: 'has-checkpoints' });
+    expect(f.getFailure((done) => f.layer.retire(true, done))).toEqual({ code: 'has-checkpoints' });
     f.remove('mon');
-    f.run((done) => f.layer.erase(done));
+    f.run((done) => f.layer.retire(true, done));
     expect(f.write(0, 3)).toBe(0);
     expect(f.getFailure((done) => f.layer.create(f.makeRequest('tue'), done))?.code).toBe('closed');
     f.run((done) => f.layer.close(done));
-    expect(f.disk.bytes.subarray(f.originSectors * 512).findIndex((byte) => byte !== 0)).toBe(-1);
   });
 
   it('does not limit the origin to 1 TiB, unlike one with a snapshot', () => {

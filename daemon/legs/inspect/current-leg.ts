@@ -1,0 +1,74 @@
+/**
+ * Protects the legs from which another mirror can be assembled. `--force` does not overwrite such a leg,
+ * because the command that has created a mirror is easily repeated, for example after a reinstall.
+ */
+import { ControlError } from '../../../core/control/error.ts';
+import { isLegUri } from '../../../core/control/leg-name.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import {
+  listsSelfInSync,
+  type LegMetadata,
+  type Superblock,
+} from '../../../core/mirror/format/superblock.ts';
+import { assert } from '../../../core/base/assert.ts';
+
+export interface CurrentLeg {
+  readonly path: string;
+  readonly superblock: Superblock;
+}
+
+/**
+ * Returns the legs whose superblocks list them as in sync, except those of the mirror `ownUuid`. A mirror at
+ * sequence number 1 has never been started, so it has nothing to lose.
+ */
+export function listCurrentLegs(
+  legs: readonly { readonly path: string; readonly metadata: LegMetadata }[],
+  ownUuid: string | null = null,
+): CurrentLeg[] {
+  return legs.flatMap(({ path, metadata }) => {
+    if (metadata.kind !== 'superblock') return [];
+    const { superblock } = metadata;
+    const isCurrent = superblock.sequence > 1 && listsSelfInSync(superblock);
+    return isCurrent && superblock.mirrorUuid !== ownUuid ? [{ path, superblock }] : [];
+  });
+}
+
+/**
+ * Returns the refusal to overwrite `legs`.
+ * @param running the name of the mirror that wanted the leg, if that name is taken
+ * @param formerLeg the inactive leg of that mirror which has the same path
+ */
+export function currentLegError(
+  legs: readonly CurrentLeg[],
+  running?: string,
+  formerLeg?: string,
+): ControlError {
+  assert(legs[0] !== undefined, 'no leg is current');
+  const {
+    path: leg,
+    superblock: { mirrorName, mirrorUuid, clean },
+  } = legs[0];
+  const members = legs.filter(({ superblock }) => superblock.mirrorUuid === mirrorUuid);
+  const rename = mirrorName === running ? ` --name old-${mirrorUuid.slice(0, 8)}` : '';
+  const start = [`dmio assemble ${members.map(({ path }) => shellQuote(path)).join(' ')}${rename}`];
+  const erase = legs.map(formatErasure);
+  if (running !== undefined && formerLeg !== undefined) {
+    const removal = `dmio leg remove ${shellQuote(running)} ${shellQuote(formerLeg)}`;
+    start.unshift(removal);
+    erase.unshift(removal);
+    erase.push(`dmio leg add ${shellQuote(running)} ${shellQuote(leg)} --force`);
+  }
+  const warning = isLegUri(leg) && !clean ? ', which may be running on another host' : '';
+  return new ControlError(
+    'would-lose-data',
+    `leg ${leg} belongs to mirror ${mirrorName} (UUID ${mirrorUuid})${warning}. To start that mirror, ` +
+      `run: ${start.join(' && ')}. To give up that mirror instead, ${formerLeg === undefined ? 'first ' : ''}run: ${erase.join(' && ')}`,
+    formerLeg === undefined
+      ? { code: 'current-leg', leg }
+      : { code: 're-add-refused', leg, reason: 'current-leg' },
+  );
+}
+
+function formatErasure({ path, superblock }: CurrentLeg): string {
+  return `dmio zero-superblock ${shellQuote(path)}${isLegUri(path) && !superblock.clean ? ' --force' : ''}`;
+}

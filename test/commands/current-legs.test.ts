@@ -1,0 +1,70 @@
+// Tests that no command overwrites a current leg of a stopped mirror, and that both printed remedies work.
+import { copyFileSync, readFileSync } from 'node:fs';
+
+import {
+  dmio,
+  expectIo,
+  ok,
+  start,
+  status,
+  stop,
+  waitForSync,
+} from '../support/daemon/in-process.ts';
+
+beforeEach(async () => {
+  await start('engine = "auto"');
+  await ok('create data --mirror a b --size 4M');
+  await expectIo('data', 'write -P 7 0 1M');
+  await ok('remove data');
+});
+afterEach(() => stop());
+
+/** Expects a refusal that leaves the leg `a` unchanged, and runs one of its two remedies. */
+async function expectRemedy(command: string, remedy: 'start' | 'erase'): Promise<void> {
+  const before = readFileSync('a');
+  const { code, stderr } = await dmio(command);
+  expect(code).toBe(5);
+  expect(readFileSync('a').equals(before)).toBe(true);
+  const found =
+    /run:\s+dmio (?<start>.*assemble.*)\. To .*run:\s+dmio (?<erase>.*zero-superblock.*)/.exec(
+      stderr,
+    );
+  for (const step of (found?.groups?.[remedy] ?? stderr).split(' && dmio ')) await ok(step);
+}
+
+it.each(['', '--force'])('leads from "create %s" to the existing mirror', async (flag) => {
+  await expectRemedy(`create data --mirror a b ${flag}`, 'start');
+  expect((await status()).state).toBe('in-sync');
+  await expectIo('data', 'read -P 7 0 1M');
+});
+
+describe('with a new mirror of the same name', () => {
+  beforeEach(() => ok('create data --mirror c d --size 4M'));
+
+  it.each([
+    'create new --mirror a b',
+    'create new --mirror a b --assume-clean',
+    'create new --mirror a e --from a',
+    'leg add data a',
+    'leg replace data d a',
+  ])('"%s --force" needs zero-superblock first', async (command) => {
+    await expectRemedy(`${command} --force`, 'erase');
+    await ok(`${command} --force`);
+  });
+
+  it('protects the legs from a restore', async () => {
+    const { image } = JSON.parse(await ok('backup data backups --json')) as { image: string };
+    await expectRemedy(`restore ${image} new --mirror a b --force`, 'erase');
+  });
+
+  it.each(['start', 'erase'] as const)(
+    'can %s a leg that has taken the path of a failed one',
+    async (remedy) => {
+      await ok('leg fail data d');
+      copyFileSync('a', 'd');
+      await expectRemedy('leg re-add data d --force', remedy);
+      if (remedy === 'erase') await waitForSync();
+      expect(readFileSync('d')[0]).toBe(remedy === 'erase' ? 0 : 7);
+    },
+  );
+});
