@@ -92,3 +92,10 @@ export async function followAdvice(host: Host): Promise<void> {
     failed = (await host.attempt(`set +e; ${command}`)).code === 0 ? undefined : command;
   }
 }
+
+/** Stops the database, and checks the filesystem, which stays unmounted. */
+export async function checkFilesystem(host: Host): Promise<void> {
+  await host.stopDatabase();
+  await host.run(`type=$(findmnt -no FSTYPE /srv/data); umount /srv/data
+    if [ $type = xfs ]; then xfs_repair -n /dev/dmiod/data; else e2fsck -fn /dev/dmiod/data; fi`);
+}

@@ -1,4 +1,5 @@
 // The things that happen to the host. To add one, add an entry to EVENTS.
+import { checkAfterElsewhere, ELSEWHERE_VARIANTS, mountElsewhere } from './elsewhere.ts';
 import { STALL_LIMIT_MS, type Host } from './host.ts';
 
 type Step = (host: Host, variant: string) => Promise<unknown>;
@@ -70,6 +71,29 @@ async function reboot(host: Host): Promise<void> {
 
 function waitForDatabaseError(host: Host): Promise<void> {
   return host.waitUntil('the database has got an error', () => host.hasDatabaseFailed);
+}
+
+function defineElsewhere(stop: (host: Host) => Promise<void>): HostEvent {
+  return {
+    variants: ELSEWHERE_VARIANTS,
+    begin: (host, variant) => mountElsewhere(host, variant, () => stop(host)),
+    cleanUp: checkAfterElsewhere,
+    excludes: [
+      // The event writes to /etc/fstab and to the mirror.
+      ...[
+        'full-root',
+        'read-only-root',
+        'frozen-root',
+        'pull-both-disks',
+        'outage',
+        'filesystem-error',
+      ],
+      // These need the host to stay on.
+      ...['delete-state', 'memory'],
+      // The event must know which legs are in sync.
+      ...['shutdown-elsewhere', 'crash-elsewhere'],
+    ],
+  };
 }
 
 export const EVENTS: Readonly<Record<string, HostEvent>> = {
@@ -177,6 +201,9 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
     },
     excludes: ['memory', 'pull-both-disks', 'outage', 'attach', 'reboot', 'read-only-root'],
   },
+  // The events below can interrupt the resync that follows these two.
+  'shutdown-elsewhere': defineElsewhere((host) => host.shutDown()),
+  'crash-elsewhere': defineElsewhere((host) => host.cutPower()),
   signal: {
     variants: 'TERM KILL INT HUP QUIT ABRT SEGV BUS USR1 USR2 PIPE ALRM XFSZ RTMIN STOP'.split(' '),
     begin: (host, signal) => {

@@ -26,7 +26,7 @@ export const STALL_LIMIT_MS = 60_000;
 /** Catches a command, a boot or a shutdown that hangs. It is below the attachment's dead timeout. */
 const HANG_LIMIT_MS = 240_000;
 const DISK_BYTES = 192 * 2 ** 20;
-const KERNEL = process.env['DMIOD_TEST_OLD_KERNEL'] === '1' ? 'debian 12' : 'newer';
+export const KERNEL = process.env['DMIOD_TEST_OLD_KERNEL'] === '1' ? 'debian 12' : 'newer';
 /** The length of a line in /host/committed. */
 const RECORD_BYTES = 33;
 
@@ -83,9 +83,10 @@ export class Host {
     await this.startDatabase();
   }
 
-  /** Boots the guest, requires that the boot has mounted the filesystem, and starts the database. */
-  async powerOn(): Promise<void> {
+  /** Boots the guest, requires that the boot or `intervene` has mounted the filesystem, and starts the database. */
+  async powerOn(intervene?: () => Promise<void>): Promise<void> {
     this.startKernel();
+    await intervene?.();
     await this.run('mountpoint /srv/data');
     await this.startDatabase();
   }

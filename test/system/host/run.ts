@@ -5,7 +5,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../support/util/prng.ts';
-import { checkStatus, followAdvice } from './checks.ts';
+import { checkFilesystem, checkStatus, followAdvice } from './checks.ts';
 import { EVENTS, type HostEvent } from './events.ts';
 import { Host, STALL_LIMIT_MS } from './host.ts';
 import type { Installation } from './install.ts';
@@ -102,9 +102,7 @@ export async function runHost(seed: number, rounds?: readonly string[]): Promise
       const [took, stall] = [performance.now() - startMs, host.longestStallMs].map(formatSeconds);
       report(`${round} took ${took}, with a longest stall of ${stall}`);
     }
-    await host.stopDatabase();
-    const fsck = installation.filesystem === 'xfs' ? 'xfs_repair -n' : 'e2fsck -fn';
-    await host.run(`umount /srv/data; ${fsck} /dev/dmiod/data`);
+    await checkFilesystem(host);
   } catch (cause) {
     host.log(String(cause));
     host.mayFail = true;
