@@ -580,6 +580,7 @@ export class MirrorDevice {
     this.setSize(sectors, originSectors);
     if (this.regions < oldRegions) this.dirtyLog.resize(this.regions);
     this.skippedBlocks.clearRange(this.regions, oldRegions);
+    for (const { health } of this.legs) health.onShrunk(this.regions);
     this.scrub.onShrunk();
     if (trust !== undefined) {
       trust.dirtyRegions.resize(this.regions);

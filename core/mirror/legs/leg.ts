@@ -635,6 +635,13 @@ class LegHealth {
     this.lastErrno = 0;
   }
 
+  /** Forgets the repairs beyond the end of a mirror that has shrunk to `regions`. */
+  onShrunk(regions: number): void {
+    if (this.damagedRegion >= regions) this.damagedRegion = -1;
+    for (const region of this.unansweredRegions)
+      if (region >= regions) this.unansweredRegions.delete(region);
+  }
+
   /** Forgets what was concluded about the leg's previous device. */
   reset(isUnchanged: boolean): void {
     this.recentReadErrors = 0;
