@@ -57,6 +57,8 @@ const EMPTY_UNIT = Buffer.alloc(CHECKSUMS_PER_UNIT * 4);
 const HEAD_BLOCKS = 512;
 export const HEAD_SECTORS = HEAD_BLOCKS * CHECKSUM_BLOCK_SECTORS;
 
+export type BlockMatch = 'same' | 'new' | 'overwritten';
+
 type BlockPredicate = (block: number) => boolean;
 
 /** Provides read-only access to the checksum area of one leg. */
@@ -192,13 +194,26 @@ export class LegChecksums {
   }
 
   /**
-   * Returns true if the block with this sector matches its checksum, even in a dirty region.
+   * Compares each block of `data`, which begins at the aligned `sector`, with its checksum, even in a dirty
+   * region. The result for a block that differs is `new` if the checksum knows of no earlier data.
    * @throws ControlError with code `io`
    */
-  async confirms(sector: number): Promise<boolean> {
-    const block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
-    if (block >= this.blocks) return false;
-    return this.matchAll([block], await this.readUnits(Math.floor(block / CHECKSUMS_PER_UNIT), 1));
+  async compare(data: Buffer, sector: number): Promise<BlockMatch[]> {
+    const first = sector / CHECKSUM_BLOCK_SECTORS;
+    const end = Math.min(this.blocks, first + Math.floor(data.length / CHECKSUM_BLOCK_BYTES));
+    const results: BlockMatch[] = [];
+    let checksums: Buffer = EMPTY_UNIT;
+    for (let block = first; block < end; block += 1) {
+      if (block === first || block % CHECKSUMS_PER_UNIT === 0)
+        checksums = await this.readUnits(Math.floor(block / CHECKSUMS_PER_UNIT), 1);
+      const stored = getStoredChecksum(checksums, block);
+      if (stored === computeChecksum(data, first, block)) results.push('same');
+      else
+        results.push(
+          stored === CHECKSUM.UNKNOWN || stored === CHECKSUM.ZEROS ? 'new' : 'overwritten',
+        );
+    }
+    return results;
   }
 
   /** Reads the ascending `blocks`, which belong to one unit, and compares them with its checksums. */
@@ -217,17 +232,17 @@ export class LegChecksums {
   }
 
   /**
-   * Returns true if a block does not match its valid checksum, or holds data although the mirror knows
+   * Searches for a block that does not match its valid checksum, or holds data although the mirror knows
    * it to be zeros that were never written. Reads at most `maxSectors` from the start, and skips holes.
    * @throws ControlError with code `io`
    */
-  async hasUnexpectedData(maxSectors: number): Promise<boolean> {
+  async findUnexpectedData(maxSectors: number): Promise<'found' | 'none' | 'unfinished'> {
     let remainingSectors = maxSectors;
     for await (const { first, checksums } of this.iterateUnits(
       () => undefined,
       (from, end) => this.mayHoldData(from, end),
     )) {
-      if (remainingSectors <= 0) break;
+      if (remainingSectors <= 0) return 'unfinished';
       remainingSectors -= CHECKSUMS_PER_UNIT * CHECKSUM_BLOCK_SECTORS;
       const end = Math.min(this.blocks, first + CHECKSUMS_PER_UNIT);
       const data = await readRange(
@@ -237,10 +252,10 @@ export class LegChecksums {
       );
       for (let block = first; block < end; block += 1) {
         const expected = this.getExpectedChecksum(checksums, block);
-        if (expected !== null && computeChecksum(data, first, block) !== expected) return true;
+        if (expected !== null && computeChecksum(data, first, block) !== expected) return 'found';
       }
     }
-    return false;
+    return 'none';
   }
 
   /** Returns the checksum that the block's data must have, or null if that is unknown. */

@@ -131,6 +131,41 @@ it('takes no dirty block from a leg that was also changed in a clean region', as
   await expectPattern(8, 10, 1);
 });
 
+it('takes no dirty block from a leg that contradicts a checksum in a later region', async () => {
+  await restart();
+  // The first block has no checksum yet when the daemon dies. The second keeps its checksum.
+  await expectIo('data', 'write -P 8 3M 4k', 'write -P 7 7M 4k');
+  await kill();
+  change('a.img', 3);
+  change('a.img', 7);
+  await start();
+  await expectIo('data', 'read -P 8 3M 4k');
+  await expectHealthy();
+});
+
+it('takes nothing from a leg on which Btrfs has committed a later transaction', async () => {
+  const superblock = Buffer.alloc(68 * 1024);
+  superblock.write('_BHRfS_M\x07', 0x10040);
+  writeFileSync('header', superblock);
+  await runOrThrow('nbdcopy', [path('header'), exportUri('data')]);
+  await kill();
+  overwrite('a.img', 0x10048, '\x08');
+  await start();
+  await expectHealthy();
+  expect(await ok('events')).toContain('a.img was modified');
+});
+
+it('starts from a last leg that is corrupt, but whose filesystem has not been mounted', async () => {
+  await runOrThrow('mke2fs', ['-q', path('filesystem'), '1M']);
+  await runOrThrow('nbdcopy', [path('filesystem'), exportUri('data')]);
+  await ok('leg fail data b.img');
+  await ok('remove data');
+  change('a.img', 1.5);
+  await ok('assemble a.img');
+  await waitUntil(async () => (await status()).badBlocks.length > 0);
+  await expectPattern(7, 2, 6);
+});
+
 it('keeps flushed data that one disk has lost in a dirty region', async () => {
   copyFileSync('a.img', 'older');
   const readBitmap = (): Buffer => readFileSync('b.img').subarray(-52 * 1024, -16 * 1024);

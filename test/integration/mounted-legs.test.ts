@@ -104,3 +104,20 @@ describe.each([
     expect(await host.ok('events')).not.toContain('modified');
   });
 });
+
+it('lists no bad block after a replay on every leg that a start has no time to find', async () => {
+  host = await new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS).start();
+  await host.ok('create data --mirror 1 2 --size 1100M');
+  await sh(`mke2fs -q -t ext4 -b 4096 clean 16M; cp clean crashed; debugfs -w -R 'feature needs_recovery' crashed
+    qemu-io -f raw -c 'write -z 0 1100M' -c 'write -P 7 1090M 4k' '${URI}'; nbdcopy crashed '${URI}'`);
+  await host.ok('suspend data');
+  await host.ok('resume data');
+  await sh(`qemu-io -f raw -c 'write -P 7 400k 4k' '${URI}'`);
+  await host.kill();
+  await sh(`for leg in 1 2; do
+    dd if=clean of=$leg bs=4k count=1 conv=notrunc; qemu-io -f raw -c 'write -P 8 1090M 4k' $leg; done`);
+  await host.start();
+  await sh(`qemu-io -f raw -c 'read -P 8 1090M 4k' '${URI}'`);
+  await host.ok('wait data --in-sync');
+  await host.ok('status data --check');
+});

@@ -157,6 +157,7 @@ export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOpti
       ...computeOutOfSync(plan, bitmap, authoritative),
       canResyncFromBitmap,
       deviceSectors,
+      wasContradicted: plan.wasContradicted,
       wasActive: isActiveState(plan.entry.state),
       hasChecksums: hasValidChecksums(plan),
       oldMetadata: plan.onDisk?.superblock.oldMetadata ?? null,

@@ -195,6 +195,8 @@ export interface NativeLegPlan {
   readonly isRolledBack: boolean;
   /** Set by the caller if the leg's data has changed behind its checksums, which are then computed again. */
   readonly hasOutdatedChecksums?: boolean;
+  /** Set by the caller. See `Leg.wasContradicted`. */
+  readonly wasContradicted?: boolean | undefined;
   /** The update that the next leg table records as this leg's last update. */
   readonly lastUpdate: UpdateId;
   readonly entry: LegEntry;

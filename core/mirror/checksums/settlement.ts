@@ -191,8 +191,7 @@ export class RegionSettlement implements Settlement {
       merged.set(copies.getBuffer(winner).subarray(from, to), from);
       for (const [i, leg] of copies.legs.entries()) {
         if (firstRejected.has(leg) || isEqual(merged, copies.getBuffer(i), from, to)) continue;
-        if (!cache.matches(block, computeCopyChecksum(copies, i, block)))
-          firstRejected.set(leg, block * CHECKSUM_BLOCK_SECTORS);
+        firstRejected.set(leg, block * CHECKSUM_BLOCK_SECTORS);
       }
     }
     for (const [leg, sector] of firstRejected) this.reportRejected(leg, sector);

@@ -98,6 +98,7 @@ export interface MirrorLegOptions {
    */
   readonly hasVote?: boolean;
   readonly needsScrub?: boolean | undefined;
+  readonly wasContradicted?: boolean | undefined;
   readonly hasForeignData?: boolean | undefined;
   readonly replaces?: number | null;
   readonly reason?: LegReason;
@@ -195,7 +196,7 @@ class MutableLeg extends TrackedLeg {
    * True once data of this leg has contradicted a checksum. Another program may have changed the leg, so
    * the resync prefers other legs for the blocks that no checksum decides.
    */
-  wasContradicted = false;
+  wasContradicted: boolean;
 
   // Re-adds and requests in flight.
 
@@ -232,6 +233,7 @@ class MutableLeg extends TrackedLeg {
     this.health = new LegHealth(options);
     this.metadata = new LegMetadataState(options);
     this.hasVote = state === 'in-sync' && (options.hasVote ?? true);
+    this.wasContradicted = options.wasContradicted ?? false;
     this.needsScrub = options.needsScrub ?? false;
     this.hasForeignData = state !== 'in-sync' && options.hasForeignData === true;
     this.hasChecksums = options.hasChecksums ?? false;

@@ -25,10 +25,11 @@ interface StartMode {
  *
  * In a writable mirror, a leg stays in sync under suspicion only if it shows no write, as after `touch`.
  * A scrub then checks all of it. Where no checksums exist, the regions become dirty and the first leg wins.
+ * After a possible journal replay, all regions become dirty, so that the replayed blocks do not count as bad.
  */
 export function approvePlan(
   proposed: ProposedPlan,
-  verdicts: ReadonlyMap<string, LegVerdict>,
+  verdicts: ReadonlyMap<string, LegVerdict & { readonly wasContradicted?: boolean }>,
   { isReadOnly, recordedUuid }: StartMode,
 ): MirrorPlan {
   const getVerdict = ({ path }: PlannedLeg): LegVerdict => {
@@ -44,7 +45,9 @@ export function approvePlan(
   const suspectSources = suspects.filter((leg) => getVerdict(leg).kind === 'in-sync');
   const isTrusted = suspectSources.length === 0;
   const hasChecksums = suspectSources.some(
-    ({ onDisk }) => onDisk?.superblock.hasChecksums === true,
+    (leg) =>
+      leg.onDisk?.superblock.hasChecksums === true &&
+      getSuspicion(getVerdict(leg)) !== 'maybe-replayed',
   );
   const { assembly, bitmap } = proposed;
 
@@ -71,6 +74,10 @@ export function approvePlan(
   );
   return {
     ...plan,
+    legs: plan.legs.map((leg) => ({
+      ...leg,
+      wasContradicted: verdicts.get(leg.path)?.wasContradicted,
+    })),
     approval: {
       isReadOnly,
       suspectLegs: suspects.map(({ path }) => path),

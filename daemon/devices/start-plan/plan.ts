@@ -384,16 +384,14 @@ function checkNotRolledBack(
   const inSync = record.legs.filter(({ state }) => state === 'in-sync');
   const inSyncPaths = inSync.map(({ path }) => path);
   const present = legs.filter(({ input }) => input !== null);
-  const areAllPresent = inSync.every(({ uuid }) =>
-    present.some(({ entry }) => entry.uuid === uuid),
-  );
+  const absent = inSync.filter(({ uuid }) => !present.some(({ entry }) => entry.uuid === uuid));
   const leg = paths[authoritativeInput] ?? '';
   const problem = `leg ${leg} is missing writes that this daemon acknowledged`;
   const refusal = { code: 'rollback', leg, inSyncLegs: inSyncPaths } as const;
-  if (!areAllPresent) {
+  if (absent.length > 0) {
     throw new ControlError(
       'would-lose-data',
-      `${problem}. The current data is on ${inSyncPaths.join(' or ')}. To start from the outdated data ` +
+      `${problem}. The current data is on ${absent.map(({ path }) => path).join(' or ')}. To start from the outdated data ` +
         'anyway, use dmio remove and then dmio assemble',
       refusal,
     );

@@ -48,6 +48,7 @@ export type LegPurpose = CreatePurpose | StartPurpose | AddPurpose;
  *
  * - `behind`: the leg may have lost its last writes, all of which are in dirty regions.
  * - `touched`: the stamp allows for a write, but the examined content is intact.
+ * - `maybe-replayed`: a mount may have replayed the journal, in the same way on every in-sync leg.
  * - `unchecked`: the leg cannot be read or probed.
  * - `rolled-back`: the leg has lost writes that it had reported as durable.
  * - `modified`: the content shows a write by another program, or corruption that looks like one.
@@ -59,6 +60,7 @@ export const DOUBT_ORDER = [
   'none',
   'behind',
   'touched',
+  'maybe-replayed',
   'unchecked',
   'rolled-back',
   'modified',
@@ -390,6 +392,7 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     when: (is, { kind }) =>
       kind === 'restart' &&
       assessDoubt(is) !== 'touched' &&
+      assessDoubt(is) !== 'maybe-replayed' &&
       is('kind', 'local') &&
       is('peer', 'absent'),
     verdict: refuse('unchecked'),
@@ -435,12 +438,14 @@ function assessDoubt(is: Is): LegRank['doubt'] {
 }
 
 /**
- * Returns true if a source was written or rolled back. Without a stamp, content that nobody can mount is
+ * Returns true if a source was written or rolled back. Without a changed stamp, a leg that nobody has mounted is
  * merely corrupt, unless that would have had to strike the heads of several disks.
  */
 function wasChanged(is: Is): boolean {
   if (assessDoubt(is) !== 'modified') return assessDoubt(is) === 'rolled-back';
-  if (!is('stamp', 'none') || !is('isMountable', 'no')) return true;
+  if (is('stamp', 'changed', 'held') || is('mount', 'possible', 'unknown')) return true;
+  // For raw data, a head that differs from the digest of a clean stop is the only sign that a write leaves.
+  if (is('mount', 'no-content') && is('stamp', 'unusable')) return true;
   return is('head', 'modified') && !is('peer', 'none');
 }
 
@@ -452,6 +457,7 @@ function findSuspicion(is: Is): Suspicion | undefined {
 /** Returns what the content says about a leg to which another program may have written. */
 function classifyWrite(is: Is): Suspicion {
   if (is('head', 'modified') || is('crashEvidence', 'found')) return 'modified';
+  if (is('head', 'intact') && is('crashEvidence', 'ambiguous')) return 'maybe-replayed';
   if (is('head', 'unknown') || is('crashEvidence', 'unknown') || is('body', 'unknown'))
     return 'unchecked';
   return is('body', 'modified') ? 'modified' : 'touched';

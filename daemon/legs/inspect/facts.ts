@@ -60,8 +60,11 @@ export const FACT_VALUES = {
   head: ['intact', 'no-baseline', 'modified', 'unknown'],
   /** As much of the other data as a start has time to read. */
   body: ['intact', 'modified', 'unknown'],
-  /** Evidence of a write after an unclean stop, which dirty regions hide from `head` (leg-image.ts). */
-  crashEvidence: ['none', 'found', 'unknown'],
+  /**
+   * Evidence of a write after an unclean stop, which dirty regions hide from `head` (leg-image.ts).
+   * `ambiguous`: either every in-sync leg was mounted, or the crash came within seconds of an unmount.
+   */
+  crashEvidence: ['none', 'ambiguous', 'found', 'unknown'],
   /**
    * Whether the leg has the signatures with which the mirror left it. A daemon that gives up a disk stores a
    * hash of their UUIDs in the superblock (../content-tag.ts), and a disk that no longer matches is `reused`.
@@ -98,8 +101,8 @@ export const FACT_VALUES = {
    * `none`: this is the only in-sync leg.
    */
   peer: ['better', 'absent', 'no-better', 'none'],
-  /** Whether blkid recognizes anything on the leg. */
-  isMountable: ['no', 'yes', 'unknown'],
+  /** `ruled-out`: the leg's filesystems show that nobody has mounted them. `no-content`: blkid finds nothing. */
+  mount: ['ruled-out', 'no-content', 'possible', 'unknown'],
   /** Whether the reference has better evidence (`rankLeg`) than this leg. `none`: no leg qualifies. */
   reference: ['better', 'equal', 'none'],
 

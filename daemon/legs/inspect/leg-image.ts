@@ -7,23 +7,31 @@
  */
 import { sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
+import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-checksum.ts';
 import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
-import { HEAD_SECTORS, LegChecksums } from '../leg-checksums.ts';
+import { HEAD_SECTORS, LegChecksums, type BlockMatch } from '../leg-checksums.ts';
 import { readLegDump } from '../metadata-io.ts';
 import { readRange } from '../sector-io.ts';
+import type { FactValue } from './facts.ts';
 import { once } from './inspect.ts';
-import { findMountTraces, type MountRecord } from './volumes.ts';
+import { findMountTraces } from './volumes.ts';
 
 // These limits bound the delay of a start, to about 6 seconds and 1 second for each hard disk.
 const MAX_VERIFIED_SECTORS = sectorsFloor(2 ** 30);
 const MAX_COMPARED_SECTORS = sectorsFloor(128 * 2 ** 20);
 const CHUNK_SECTORS = sectorsFloor(2 ** 20);
 
+interface Comparison {
+  readonly differs: boolean;
+  /** The first leg that was found to fail a checksum which the other leg matches. */
+  readonly contradicted?: LegImage;
+}
+
 /** One leg, of which each part is read at most once. The methods throw a ControlError with code `io`. */
 export class LegImage {
   readonly device: BlockDevice;
   private readonly deviceSectors: number;
-  private readonly dirtyComparisons = new Map<LegImage, Promise<boolean>>();
+  private readonly dirtyComparisons = new Map<LegImage, Promise<Comparison>>();
 
   /** `deviceSectors` is the size that the leg had when its superblock was placed. */
   constructor(device: BlockDevice, deviceSectors: number) {
@@ -60,41 +68,79 @@ export class LegImage {
     return 'intact';
   }
 
+  /** Returns true if the leg has a known filesystem, and every range that a mount changes is as the mirror left it. */
+  async rulesOutMount(): Promise<boolean> {
+    const { records, ranges } = await this.getTraces();
+    const checksums = await this.getChecksums();
+    if (checksums === null || records.length === 0) return false;
+    for (const range of ranges) if (await checksums.hasMismatch(range)) return false;
+    return (await this.listUnconfirmedRecords()).length === 0;
+  }
+
   /**
    * Returns true if the first clean regions contradict their checksums. Without checksums, they are
    * compared with the other in-sync legs, which cannot show which leg has changed.
    */
   async hasModifiedBody(inSync: readonly LegImage[]): Promise<boolean> {
-    if ((await this.getChecksums()) !== null) return this.hasUnexpectedData();
+    if ((await this.getChecksums()) !== null) return (await this.findUnexpectedData()) === 'found';
     for (const other of inSync)
-      if (other !== this && (await this.differsFrom(other, false))) return true;
+      if (other !== this && (await this.compareWith(other, false)).differs) return true;
     return false;
   }
 
-  private readonly hasUnexpectedData = once(
-    async () =>
-      (await (await this.getChecksums())?.hasUnexpectedData(MAX_VERIFIED_SECTORS)) === true,
+  private readonly findUnexpectedData = once(async () =>
+    (await this.getChecksums())?.findUnexpectedData(MAX_VERIFIED_SECTORS),
   );
 
   /**
-   * Returns true if this in-sync leg of a crashed mirror was written afterward. Two signs can also stem
+   * Returns whether this in-sync leg of a crashed mirror was written afterward. Two signs can also stem
    * from the crash itself, and only start a search of the clean regions: a filesystem whose unmount no
    * checksum confirms, and dirty regions that differ. Remote legs are not compared, because a failover
    * must not wait for that.
    */
-  async findCrashEvidence(inSync: readonly LegImage[], areLocal: boolean): Promise<boolean> {
+  async findCrashEvidence(
+    inSync: readonly LegImage[],
+    areLocal: boolean,
+  ): Promise<FactValue<'crashEvidence'>> {
     const others = inSync.filter((other) => other !== this);
-    if (await this.wasMountedApartFrom(others)) return true;
-    if ((await this.getChecksums()) === null) return false;
-    let isSuspicious = (await this.listUnconfirmedRecords()).some(({ isUnmounted }) => isUnmounted);
-    for (const other of areLocal ? others : []) {
-      const comparison =
-        other.dirtyComparisons.get(this) ?? this.differsFrom(other, true).catch(() => true);
-      this.dirtyComparisons.set(other, comparison);
-      if (await comparison) isSuspicious = true;
-    }
+    if (await this.wasMountedApartFrom(others)) return 'found';
+    if ((await this.getChecksums()) === null) return 'none';
+    const comparisons = await this.compareDirtyRegions(areLocal ? others : []);
+    const wasUnmounted = (await this.listUnconfirmedRecords()).some(
+      ({ isUnmounted }) => isUnmounted,
+    );
+    if (!wasUnmounted && !comparisons.some(({ differs }) => differs)) return 'none';
     // A bad sector is no sign of a write, and the mirror needs both legs to repair it.
-    return isSuspicious && this.hasUnexpectedData().catch(() => false);
+    const search = await this.findUnexpectedData().catch(() => 'unfinished');
+    if (search !== 'unfinished') return search === 'found' ? 'found' : 'none';
+    const isReplayed = await Promise.all(
+      inSync.map((leg) => leg.mayBeReplayed().catch(() => false)),
+    );
+    return isReplayed.every(Boolean) ? 'ambiguous' : 'none';
+  }
+
+  /** Returns true if `findCrashEvidence` has seen this leg fail a checksum that another leg matches. */
+  async wasContradicted(): Promise<boolean> {
+    const comparisons = await Promise.all(this.dirtyComparisons.values());
+    return comparisons.some(({ contradicted }) => contradicted === this);
+  }
+
+  private async compareDirtyRegions(others: readonly LegImage[]): Promise<Comparison[]> {
+    const results = [];
+    for (const other of others) {
+      const comparison =
+        other.dirtyComparisons.get(this) ??
+        this.compareWith(other, true).catch(() => ({ differs: true }));
+      this.dirtyComparisons.set(other, comparison);
+      results.push(await comparison);
+    }
+    return results;
+  }
+
+  /** Returns true if an existing filesystem has become clean since its checksums were stored. */
+  private async mayBeReplayed(): Promise<boolean> {
+    const records = await this.listUnconfirmedRecords();
+    return records.some(({ isUnmounted, match }) => isUnmounted && match === 'overwritten');
   }
 
   /**
@@ -120,13 +166,21 @@ export class LegImage {
   }
 
   /** Returns the records that match no checksum, so that the mirror may not have written them. */
-  private readonly listUnconfirmedRecords = once(async (): Promise<readonly MountRecord[]> => {
-    const checksums = await this.getChecksums();
+  private readonly listUnconfirmedRecords = once(async () => {
     const unconfirmed = [];
-    for (const record of (await this.getTraces()).records)
-      if ((await checksums?.confirms(record.sector)) !== true) unconfirmed.push(record);
+    for (const record of (await this.getTraces()).records) {
+      const from = record.sector - (record.sector % CHECKSUM_BLOCK_SECTORS);
+      const to = from + CHECKSUM_BLOCK_SECTORS;
+      if (to > this.device.sectors) continue;
+      const [match] = await this.matchChecksums(await readRange(this.device, from, to), from);
+      if (match !== 'same') unconfirmed.push({ ...record, match });
+    }
     return unconfirmed;
   });
+
+  private async matchChecksums(data: Buffer, sector: number): Promise<readonly BlockMatch[]> {
+    return (await (await this.getChecksums())?.compare(data, sector)) ?? [];
+  }
 
   private async isDirty(sector: number): Promise<boolean> {
     const { superblock, bitmap } = await this.getMetadata();
@@ -134,27 +188,40 @@ export class LegImage {
     return bitmap?.states[region] === REGION_STATE.DIRTY;
   }
 
-  /** Returns true if the legs differ in the first of the dirty regions, or of the other regions. */
-  private async differsFrom(other: LegImage, inDirtyRegions: boolean): Promise<boolean> {
+  /**
+   * Compares the first of the dirty regions, or of the other regions. After a difference, the comparison
+   * continues for longer, until a checksum decides between the legs.
+   */
+  private async compareWith(other: LegImage, inDirtyRegions: boolean): Promise<Comparison> {
     const { superblock, bitmap } = await this.getMetadata();
-    if (superblock === null || bitmap === null) return false;
+    if (superblock === null || bitmap === null) return { differs: false };
     const { regionSectors, dataSectors } = superblock;
     const isSelected = (sector: number): boolean =>
       (bitmap.states[Math.floor(sector / regionSectors)] === REGION_STATE.DIRTY) === inDirtyRegions;
     const step = Math.min(CHUNK_SECTORS, regionSectors);
+    let differs = false;
     for (let from = 0, reads = 0; from < dataSectors;) {
       if (!isSelected(from)) {
         from += regionSectors;
         continue;
       }
-      if (++reads * CHUNK_SECTORS > MAX_COMPARED_SECTORS) break;
+      if (++reads * CHUNK_SECTORS > (differs ? MAX_VERIFIED_SECTORS : MAX_COMPARED_SECTORS)) break;
       let to = from + step;
       while (to - from < CHUNK_SECTORS && isSelected(to)) to += step;
       const read = ({ device }: LegImage) => readRange(device, from, Math.min(to, dataSectors));
       const [own, theirs] = await Promise.all([read(this), read(other)]);
-      if (!own.equals(theirs)) return true;
+      if (!own.equals(theirs)) {
+        differs = true;
+        // Both legs are checked against one set of checksums, because a crash can leave the sets different.
+        const ownMatches = await this.matchChecksums(own, from);
+        const theirMatches = await this.matchChecksums(theirs, from);
+        const block = ownMatches.findIndex((match, i) => match !== theirMatches[i]);
+        if (block >= 0)
+          return { differs, contradicted: ownMatches[block] === 'same' ? other : this };
+        if (ownMatches.length === 0) break;
+      }
       from = to;
     }
-    return false;
+    return { differs };
   }
 }

@@ -63,8 +63,11 @@ export interface StartingMirror {
 
 type ProposedLeg = LegRecord & { readonly canResyncFromBitmap: boolean };
 
-/** The verdict on one leg. `note` explains why a leg is left out. */
-export type StartVerdict = LegVerdict & { readonly note: string };
+/** The verdict on one leg. `note` explains why a leg is left out. See `Leg.wasContradicted`. */
+export type StartVerdict = LegVerdict & {
+  readonly note: string;
+  readonly wasContradicted: boolean;
+};
 
 interface StartingLeg {
   readonly state: LegRecord['state'];
@@ -127,7 +130,7 @@ class StartInspector {
         const kept = decided.flatMap(([other, { kind }]) => (kind === 'leave-out' ? [] : [other]));
         note = `${await describeLeg(leg, kept)} that does not match the mirror's data`;
       }
-      verdicts.set(path, { ...verdict, note });
+      verdicts.set(path, { ...verdict, note, wasContradicted: await leg.image.wasContradicted() });
     }
     return verdicts;
   }
@@ -162,7 +165,7 @@ class StartInspector {
       ...createWriteProbes(this.mirror, path, image),
       body: async () =>
         (await image.hasModifiedBody(listImages(this.inSync))) ? 'modified' : 'intact',
-      crashEvidence: async () => ((await this.findCrashEvidence(leg)) ? 'found' : 'none'),
+      crashEvidence: () => this.findCrashEvidence(leg),
       recency: () => this.findRecency(leg),
       adoption() {
         if (adoptedLeg === undefined) return 'none';
@@ -181,7 +184,10 @@ class StartInspector {
         if (this.absent.length > 0) return 'absent';
         return this.inSync.length > 1 ? 'no-better' : 'none';
       },
-      isMountable: async () => ((await probeLeg(legs, path)) === undefined ? 'no' : 'yes'),
+      async mount() {
+        if (await image.rulesOutMount()) return 'ruled-out';
+        return (await probeLeg(legs, path)) === undefined ? 'no-content' : 'possible';
+      },
       reference: async () => {
         const reference = await this.findReference();
         if (reference === undefined) return 'none';
@@ -206,13 +212,17 @@ class StartInspector {
     return assessRecency(await readSequence(image), all);
   }
 
-  private async findCrashEvidence({ state, image }: StartingLeg): Promise<boolean> {
-    if ((await image.getMetadata()).superblock?.clean !== false) return false;
+  private async findCrashEvidence({
+    state,
+    image,
+  }: StartingLeg): Promise<FactValue<'crashEvidence'>> {
+    if ((await image.getMetadata()).superblock?.clean !== false) return 'none';
     // A rolled-back leg differs from the others for a known reason.
     const peers = [];
     for (const leg of this.inSync)
       if ((await this.findRecency(leg)) !== 'rolled-back') peers.push(leg);
-    if (state !== 'in-sync') return image.wasMountedApartFrom(listImages(peers), true);
+    if (state !== 'in-sync')
+      return (await image.wasMountedApartFrom(listImages(peers), true)) ? 'found' : 'none';
     return image.findCrashEvidence(listImages(peers), !listPaths(this.inSync).some(isLegUri));
   }
 

@@ -26,16 +26,16 @@ export interface MountRecord {
   readonly volumeSector: number;
   readonly sector: number;
   readonly bytes: Buffer;
-  /** False if the next mount has to replay a journal. */
+  /** True if the filesystem says that it was unmounted cleanly. */
   readonly isUnmounted: boolean;
-  /** 0 if the filesystem does not count its mounts. */
+  /** Increases with each mount that writes, and rarely otherwise. 0 if the filesystem has no such counter. */
   readonly mountCount: number;
 }
 
 export interface MountTraces {
   /** The ranges of which a mount changes at least one. */
   readonly ranges: readonly SectorRange[];
-  /** One record for each ext2, ext3, ext4 or XFS filesystem. */
+  /** One record for each ext2, ext3, ext4, XFS or Btrfs filesystem. */
   readonly records: readonly MountRecord[];
 }
 
@@ -68,7 +68,8 @@ export async function findMountTraces(
       if (volumes.size < MAX_VOLUMES) volumes.add(volumeSector + offset);
     const logRecord = await readXfsRecord(read, volumeSector, start);
     if (logRecord !== null) ranges.push({ firstSector: logRecord.sector, sectors: WINDOW_SECTORS });
-    const record = logRecord ?? parseExtRecord(volumeSector, start);
+    const record =
+      logRecord ?? parseExtRecord(volumeSector, start) ?? parseBtrfsRecord(volumeSector, start);
     if (record !== null) records.push(record);
   }
   return { ranges, records };
@@ -106,6 +107,17 @@ function parseExtRecord(volumeSector: number, start: Buffer): MountRecord | null
     (bytes.readUInt32LE(0x60) & EXT4_FEATURE_INCOMPAT_RECOVER) === 0;
   const mountCount = bytes.readUInt16LE(0x34);
   return { volumeSector, sector: volumeSector + 2, bytes, isUnmounted, mountCount };
+}
+
+const BTRFS_SUPER_INFO_OFFSET = 64 * 1024;
+
+/** Btrfs records no unmount, but each mount that writes commits a transaction with a new `generation`. */
+function parseBtrfsRecord(volumeSector: number, start: Buffer): MountRecord | null {
+  const bytes = start.subarray(BTRFS_SUPER_INFO_OFFSET, BTRFS_SUPER_INFO_OFFSET + SECTOR_SIZE);
+  if (bytes.toString('latin1', 0x40, 0x48) !== '_BHRfS_M') return null;
+  const sector = volumeSector + sectorsFloor(BTRFS_SUPER_INFO_OFFSET);
+  const mountCount = Number(bytes.readBigUInt64LE(0x48));
+  return { volumeSector, sector, bytes, isUnmounted: false, mountCount };
 }
 
 const XLOG_HEADER_MAGIC_NUM = 0xfeedbabe;

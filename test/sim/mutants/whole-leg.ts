@@ -6,19 +6,19 @@ import { runHonestCrashes, runLostTail, runReplayedJournal } from '../scenarios/
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 export const WHOLE_LEG_MUTANTS: readonly Mutant[] = [
-  mutantFactory(runLostTail)('a flush leaves no marker on the legs', 1, () => {
+  mutantFactory(runLostTail)('a flush leaves no marker on the legs', 4, () => {
     patchMethod(SyncMarker.prototype, 'schedule', () => undefined);
   }),
   mutantFactory(runReplayedJournal)(
     'a leg that has contradicted a checksum stays the source',
-    1,
+    3,
     () => {
       patchMethod(LegComparison.prototype, 'chooseSourceIndex', () => 0);
     },
   ),
   mutantFactory(runHonestCrashes)(
     'the sequence number of the bitmap restarts with the mirror',
-    1,
+    3,
     () => {
       patchMethod<{ sequence: number }>(NativeBitmapStore.prototype, 'attach', (self, call) => {
         self.sequence = 0;

@@ -148,7 +148,8 @@ describe('for all purposes and facts', () => {
         isTrusted(one) &&
         'isReadOnly' in one.purpose &&
         !one.purpose.isReadOnly &&
-        one.facts.isMountable !== 'no',
+        one.facts.mount !== 'ruled-out' &&
+        one.facts.mount !== 'no-content',
       ({ facts }) =>
         facts.adoption === 'none' &&
         facts.head !== 'modified' &&
