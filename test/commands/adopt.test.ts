@@ -210,3 +210,16 @@ it.each([
   await expectHealthy();
   await expectPattern(7, 5, 1);
 });
+
+it('notices a change to an encrypted superblock in a dirty region', async () => {
+  const header = Buffer.from('LUKS\xba\xbe\0\x02"type":"crypt","offset":"5242880"', 'latin1');
+  writeFileSync('header', Buffer.concat([header], 4096));
+  await runOrThrow('nbdcopy', [path('header'), exportUri('data')]);
+  await restart();
+  await write(7, 5, 1);
+  await kill();
+  change('a.img', 5);
+  await start();
+  await expectHealthy();
+  expect(await ok('events')).toContain('a.img was modified');
+});

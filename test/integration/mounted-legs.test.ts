@@ -120,4 +120,5 @@ it('lists no bad block after a replay on every leg that a start has no time to f
   await sh(`qemu-io -f raw -c 'read -P 8 1090M 4k' '${URI}'`);
   await host.ok('wait data --in-sync');
   await host.ok('status data --check');
+  expect((await host.status()).badBlocks).toEqual([]);
 });

@@ -146,7 +146,8 @@ export class LegImage {
   /**
    * Returns true if a filesystem on this leg records a mount or unmount that neither the leg's checksums
    * nor one of the other legs knows of. For example, ext4 needs recovery on leg B but is clean on leg A.
-   * The mirror itself causes that only if it crashes in the middle of that one write.
+   * The mirror itself causes that only if it crashes in the middle of that one write. An encrypted superblock
+   * cannot be decoded, so it counts if another leg still has the version that matches the checksum.
    * @param isOutOfSync true if the other legs have received writes that this leg has missed. Only a dirty
    *   region of this leg then counts, because a missing checksum would otherwise be enough.
    */
@@ -158,11 +159,18 @@ export class LegImage {
         const { records } = await other.getTraces().catch(() => ({ records: [] }));
         const theirs = records.find(({ volumeSector }) => volumeSector === own.volumeSector);
         if (theirs === undefined || theirs.bytes.equals(own.bytes)) continue;
+        if (own.isEncrypted && own.match === 'overwritten' && (await other.confirms(own.sector)))
+          return true;
         if (own.isUnmounted || (!theirs.isUnmounted && own.mountCount > theirs.mountCount))
           return true;
       }
     }
     return false;
+  }
+
+  private async confirms(recordSector: number): Promise<boolean> {
+    const unconfirmed = await this.listUnconfirmedRecords().catch(() => null);
+    return unconfirmed?.every(({ sector }) => sector !== recordSector) === true;
   }
 
   /** Returns the records that match no checksum, so that the mirror may not have written them. */

@@ -21,7 +21,7 @@ const LVM_METADATA_SECTORS = sectorsFloor(2 ** 20);
 const MAX_VOLUMES = 128;
 
 /** The sector in which a filesystem records whether it is mounted. */
-export interface MountRecord {
+interface MountRecord {
   /** The first sector of the filesystem. */
   readonly volumeSector: number;
   readonly sector: number;
@@ -30,12 +30,14 @@ export interface MountRecord {
   readonly isUnmounted: boolean;
   /** Increases with each mount that writes, and rarely otherwise. 0 if the filesystem has no such counter. */
   readonly mountCount: number;
+  /** Set for the first 4 KiB of an encrypted volume, which hold the superblock of ext4 and of XFS. */
+  readonly isEncrypted?: true;
 }
 
 export interface MountTraces {
   /** The ranges of which a mount changes at least one. */
   readonly ranges: readonly SectorRange[];
-  /** One record for each ext2, ext3, ext4, XFS or Btrfs filesystem. */
+  /** One record for each ext2, ext3, ext4, XFS or Btrfs filesystem, and each encrypted volume. */
   readonly records: readonly MountRecord[];
 }
 
@@ -64,8 +66,12 @@ export async function findMountTraces(
   for (const volumeSector of volumes) {
     const start = await read(volumeSector, WINDOW_SECTORS);
     ranges.push({ firstSector: volumeSector, sectors: WINDOW_SECTORS });
-    for (const offset of await listInnerVolumes(read, volumeSector, start))
-      if (volumes.size < MAX_VOLUMES) volumes.add(volumeSector + offset);
+    for (const offset of await listInnerVolumes(read, volumeSector, start)) {
+      if (volumes.size >= MAX_VOLUMES) break;
+      const sector = volumeSector + offset;
+      volumes.add(sector);
+      if (isLuks(start)) records.push(await readEncryptedRecord(read, sector));
+    }
     const logRecord = await readXfsRecord(read, volumeSector, start);
     if (logRecord !== null) ranges.push({ firstSector: logRecord.sector, sectors: WINDOW_SECTORS });
     const record =
@@ -77,7 +83,7 @@ export async function findMountTraces(
 
 /** Returns the offsets, in sectors, of the volumes inside the one that begins with `start`. */
 async function listInnerVolumes(read: Reader, sector: number, start: Buffer): Promise<number[]> {
-  if (start.toString('latin1', 0, 6) === 'LUKS\xba\xbe') {
+  if (isLuks(start)) {
     const segment = /"type":"crypt","offset":"(\d{1,15})"/.exec(start.toString('latin1'));
     const isLuks1 = start.readUInt16BE(6) === 1;
     const payload = isLuks1 ? start.readUInt32BE(104) : sectorsFloor(Number(segment?.[1] ?? 0));
@@ -92,6 +98,22 @@ async function listInnerVolumes(read: Reader, sector: number, start: Buffer): Pr
   return [...text.matchAll(/"pv\d{1,4}", (\d{1,12})/g)].map(
     ([, extent]) => firstExtent + Number(extent) * extentSectors,
   );
+}
+
+function isLuks(start: Buffer): boolean {
+  return start.toString('latin1', 0, 6) === 'LUKS\xba\xbe';
+}
+
+async function readEncryptedRecord(read: Reader, sector: number): Promise<MountRecord> {
+  const bytes = await read(sector, sectorsFloor(4096));
+  return {
+    volumeSector: sector,
+    sector,
+    bytes,
+    isUnmounted: false,
+    mountCount: 0,
+    isEncrypted: true,
+  };
 }
 
 const EXT4_SUPER_MAGIC = 0xef53;
