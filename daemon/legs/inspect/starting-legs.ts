@@ -115,7 +115,12 @@ class StartInspector {
     const decided: [StartingLeg, LegVerdict][] = [];
     for (const leg of this.present) decided.push([leg, await leg.inspection.decide(purpose)]);
     const verdicts = new Map<string, StartVerdict>();
-    for (const [leg, verdict] of decided) {
+    // Any other refusal comes first, because the leg suggested for adoption might be a reformatted one.
+    const asksForAdoption = ([, verdict]: [StartingLeg, LegVerdict]): number =>
+      Number(verdict.kind === 'refuse' && verdict.reason === 'modified-source');
+    for (const [leg, verdict] of decided.toSorted(
+      (a, b) => asksForAdoption(a) - asksForAdoption(b),
+    )) {
       const { path, notes } = leg.inspection;
       if (verdict.kind === 'refuse') {
         const isAlike = (other: LegVerdict): boolean =>

@@ -392,7 +392,7 @@ describe('a reused disk', () => {
     unplug('b');
     const a = plug('a');
     await start('re-add-delay = 0.2');
-    expect((await status()).reason).toMatch(`another program may have modified ${a}`);
+    expect((await status()).reason).toMatch(`(${a}) was changed outside dmiod`);
     return { a, good: readHead('b') };
   }
 
@@ -406,7 +406,7 @@ describe('a reused disk', () => {
 
   it('does not overwrite the good disk even if the operator has started the mirror from it', async () => {
     const { a, good } = await startFromReusedDisk();
-    await ok('assemble', a);
+    await ok('assemble', a, '--adopt', a);
     await waitForOtherData(plug('b'));
     expect(readHead('b').equals(good)).toBe(true);
   });
