@@ -3,7 +3,12 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
-import { addBadSectors, interceptNext, REGION_SECTORS, startFaultyFixture } from './faulty-fixture.ts';
+import {
+  addBadSectors,
+  interceptNext,
+  REGION_SECTORS,
+  startFaultyFixture,
+} from './faulty-fixture.ts';
 
 it('resyncs the region whose read error has exceeded the limit', () => {
   const { a, mirror, read, states } = startFaultyFixture();
@@ -45,5 +50,9 @@ it('repairs two legs that report different sectors of one scrub request late', (
   advanceSeconds(7);
   a.release();
   advanceSeconds(5);
-  expect(mirror.scrub.status()).toMatchObject({ state: 'done', mismatchedSectors: 0, rewrittenSectors: 2 });
+  expect(mirror.scrub.status()).toMatchObject({
+    state: 'done',
+    mismatchedSectors: 0,
+    rewrittenSectors: 2,
+  });
 });
