@@ -67,7 +67,9 @@ export function cutPower(world: World, prng: Prng): Promise<void> {
     await world.waitForPrograms();
     await world.storage.cutPower(prng);
     for (const { content } of world.devices) content.cutPower();
-    world.brokenExports.clear();
+    // An export whose file is still faulty fails to start, and needs another restart after the fault.
+    for (const leg of world.brokenExports)
+      if (!world.isFaulty(leg)) world.brokenExports.delete(leg);
     // The daemon accepts a truncated ledger only if the file is older than the boot.
     const ledgers = world.hosts.map(({ stateDir }) => `${stateDir}/connections.json`);
     await runOrThrow('touch', ['--no-create', '--date=@0', ...ledgers]);
