@@ -59,6 +59,14 @@ export class ResyncFlusher {
     return this.flushing && this.unflushedBytes >= this.limitBytes;
   }
 
+  /**
+   * Returns to the smallest limit, because a leg has returned or lost its cache. A leg that keeps failing
+   * before the limit is reached would otherwise lose all the progress of each attempt (invariant I21).
+   */
+  resetLimit(): void {
+    this.limitBytes = MIN_LIMIT_BYTES;
+  }
+
   onRegionCopied(unflushedBytes: number): void {
     this.unflushedBytes += unflushedBytes;
     this.unflushedRegions += 1;

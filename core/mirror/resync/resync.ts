@@ -218,6 +218,7 @@ export class Resync {
   }
 
   invalidateAllCopies(): void {
+    this.flusher.resetLimit();
     for (const copy of this.copies) copy.invalidate();
   }
 

@@ -10,6 +10,7 @@ import type { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
+import { reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { at } from '../../sim/util/at.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
@@ -118,6 +119,31 @@ it('keeps all but the last few seconds of progress if the target leg fails', () 
   expect(remainingRegions).toBeLessThan(REGIONS - 60);
   mirror.legErrors.handleMetadataError(slow, ERRNO.ENOTCONN);
   expect(slow.outOfSync.count - remainingRegions).toBeLessThan(30);
+});
+
+it('keeps the progress of a target that fails every 24 MiB, after flushes have become rare', () => {
+  const fixture = new Fixture();
+  const { mirror, slow } = fixture;
+  const leg = at(mirror.legs, 1);
+  const copyRegions = (regions: number): void => {
+    const end = leg.outOfSync.count - regions;
+    while (leg.outOfSync.count > end) fixture.advanceTime(10);
+  };
+  const fail = (): void => {
+    mirror.legErrors.handleMetadataError(leg, ERRNO.EIO);
+    fixture.advanceTime(1000);
+  };
+  slow.bytesPerMs = 1e7;
+  mirror.throttle.limits = { min: 100 * REGION_BYTES, max: 100 * REGION_BYTES };
+  mirror.start();
+  copyRegions(300);
+  fail();
+  const remainingRegions = leg.outOfSync.count;
+  leg.detachDevice();
+  reAddLeg(mirror, leg, slow, true, () => undefined);
+  copyRegions(48);
+  fail();
+  expect(leg.outOfSync.count).toBeLessThan(remainingRegions - 24);
 });
 
 /** Starts a resync that is throttled to eight regions per second. */
