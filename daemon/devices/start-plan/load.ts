@@ -3,12 +3,17 @@
  * `decideLeg` to the legs.
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
+import { sectorsToBytes } from '../../../core/base/units.ts';
+import { advise, formatAdvice } from '../../../core/control/device-text.ts';
+import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
 import type { StartPurpose } from '../../legs/inspect/decide.ts';
 import { decideStartingLegs } from '../../legs/inspect/starting-legs.ts';
+import { probeLeg } from '../../legs/inspect/inspect.ts';
+import { findLegsWithMetadata } from '../../legs/inspect/superblocks.ts';
 import { readRemovedSuperblock } from '../../legs/metadata-io.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type {
@@ -135,10 +140,56 @@ async function planFromRecordedLegs(
 ): Promise<ProposedPlan> {
   const { name: device, mirrorUuid, mirror } = record;
   const blocks = requireOpenLegs(record, legs);
-  const plan = await planRecordedMirror(blocks, { mirrorUuid, record: mirror, device });
+  const plan = await planRecordedMirror(blocks, { mirrorUuid, record: mirror, device }).catch(
+    async (error: unknown) => {
+      throw (await explainLostSuperblocks(record, legs, error)) ?? error;
+    },
+  );
   for (const { path, reason } of listExcludedInputs(plan))
     log.warn({ device, leg: path, reason }, 'ignoring a leg that does not belong to the mirror');
   return plan;
+}
+
+/**
+ * Returns the refusal for a mirror whose disks are all there but have lost their superblocks, as when a
+ * partitioning tool has moved the backup GPT to the end of each. Returns undefined after any other failure.
+ */
+async function explainLostSuperblocks(
+  { name, spec, mirror, keys }: MirrorRecord,
+  legs: OpenLegs,
+  error: unknown,
+): Promise<ControlError | undefined> {
+  if (!(error instanceof ControlError) || error.code !== 'bad-leg') return undefined;
+  const isKnown = (path: string): boolean =>
+    Boolean(keys[path]) && legs.keys.get(path) === keys[path];
+  const present = legs.openPaths.filter(isKnown);
+  const inSync = mirror.legs.flatMap(({ path, state }) => (state === 'in-sync' ? [path] : []));
+  const [source] = inSync;
+  if (source === undefined || !inSync.every((path) => present.includes(path))) return undefined;
+  if ((await findLegsWithMetadata(legs, present)).length > 0) return undefined;
+  if ((await probeLeg(legs, source).catch(() => undefined)) === undefined) return undefined;
+  const sizeBytes = sectorsToBytes(getImageSectors(spec.sectors, mirror));
+  const create = [
+    'create',
+    name,
+    '--mirror',
+    ...present,
+    '--from',
+    source,
+    '--size',
+    String(sizeBytes),
+  ];
+  const advice = advise(
+    `${error.message}. Another program, such as parted, has overwritten the superblocks. A new mirror ` +
+      'can keep the content of one leg, but overwrites the other legs, and has no snapshots and default options',
+    `To keep ${source}`,
+    `dmio remove ${shellQuote(name)} && dmio ${create.map(shellQuote).join(' ')} --force`,
+  );
+  return new ControlError(error.code, formatAdvice(advice), {
+    code: 'all-legs-modified',
+    legs: inSync,
+    advice,
+  });
 }
 
 /**
