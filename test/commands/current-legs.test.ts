@@ -1,10 +1,15 @@
 // Tests that no command overwrites a current leg of a stopped mirror, and that both printed remedies work.
-import { copyFileSync, readFileSync } from 'node:fs';
+import { execFileSync } from 'node:child_process';
+import { copyFileSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
 
 import {
   dmio,
   expectIo,
+  expectRefused,
+  exportUri,
+  MIB,
   ok,
+  path,
   start,
   status,
   stop,
@@ -67,4 +72,49 @@ describe('with a new mirror of the same name', () => {
       expect(readFileSync('d')[0]).toBe(remedy === 'erase' ? 0 : 7);
     },
   );
+});
+
+it('recognizes enlarged legs that are not files', async () => {
+  for (const leg of ['a', 'b']) {
+    truncateSync(leg, 64 * MIB);
+    await ok(`create disk-${leg} --linear ${leg}`);
+  }
+  await expectRemedy(
+    `create data --mirror ${exportUri('disk-a')} ${exportUri('disk-b')} --force`,
+    'start',
+  );
+  await expectIo('data', 'read -P 7 0 1M');
+});
+
+describe.each([
+  ['primary', (sectors: number) => `2048,${sectors}`],
+  ['second logical', (sectors: number) => `512,,E\n1024,8\n2048,${sectors}`],
+])('a disk whose %s partition is a current leg', (_, describeTable) => {
+  beforeEach(async () => {
+    const leg = readFileSync('a');
+    writeFileSync('disk', Buffer.concat([Buffer.alloc(MIB), leg, Buffer.alloc(MIB)]));
+    const input = describeTable(leg.length / 512);
+    execFileSync('sfdisk', ['-q', '--no-reread', '--no-tell-kernel', path('disk')], { input });
+    await ok('create other --mirror c --size 4M');
+  });
+
+  it.each(['create new --mirror disk --force', 'leg add other disk --force'])(
+    'is refused by "%s" until its partitions have been deleted',
+    async (command) => {
+      const before = readFileSync('disk');
+      await expectRefused(
+        5,
+        /partition of leg .* mirror data .* run: sfdisk --delete \S+disk$/m,
+        command,
+      );
+      expect(readFileSync('disk').equals(before)).toBe(true);
+      execFileSync('sfdisk', ['-q', '--no-reread', '--no-tell-kernel', '--delete', path('disk')]);
+      await ok(command);
+    },
+  );
+
+  it('can become a mirror with its content', async () => {
+    await ok('create new --mirror disk copy --from disk');
+    await expectIo('new', 'read -P 7 1M 1M');
+  });
 });

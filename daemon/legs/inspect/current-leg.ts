@@ -11,6 +11,10 @@ import {
   type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
 import { assert } from '../../../core/base/assert.ts';
+import type { BlockDevice } from '../../../core/block/device.ts';
+import { readLegsMetadata } from '../metadata-io.ts';
+import { ProxyBlockDevice, submitBlockCommand } from '../proxy-device.ts';
+import { readPartitions } from './signatures.ts';
 
 export interface CurrentLeg {
   readonly path: string;
@@ -31,6 +35,26 @@ export function listCurrentLegs(
     const isCurrent = superblock.sequence > 1 && listsSelfInSync(superblock);
     return isCurrent && superblock.mirrorUuid !== ownUuid ? [{ path, superblock }] : [];
   });
+}
+
+/** Returns the superblock of a partition of `device` that is a current leg. Ignores what cannot be read. */
+export async function findCurrentPartition(device: BlockDevice): Promise<Superblock | undefined> {
+  const partitions = await readPartitions(device, device.limits.logicalBlockSize).catch(() => []);
+  for (const [from, to] of partitions) {
+    const sectors = Math.min(to, device.sectors) - from;
+    const partition = new ProxyBlockDevice(
+      device.name,
+      { limits: device.limits, loop: device.loop, sectors },
+      (command) =>
+        new Promise((done) =>
+          submitBlockCommand(device, { ...command, sector: from + command.sector }, done),
+        ),
+    );
+    const [metadata = { kind: 'none' } as const] = await readLegsMetadata([{ device: partition }]);
+    const [current] = listCurrentLegs([{ path: device.name, metadata }]);
+    if (current !== undefined) return current.superblock;
+  }
+  return undefined;
 }
 
 /**

@@ -130,6 +130,13 @@ const CURRENT_LEG: Rule<unknown> = {
   verdict: refuse('current-leg'),
 };
 
+/** The same mistake, but the legs were partitions, and the command names their disks. */
+const CURRENT_PARTITION: Rule<unknown> = {
+  name: 'current-partition',
+  when: (is) => is('hasCurrentPartition', 'yes'),
+  verdict: refuse('current-leg'),
+};
+
 // A new mirror.
 
 export const CREATE_RULES: readonly Rule<CreatePurpose>[] = [
@@ -146,6 +153,10 @@ export const CREATE_RULES: readonly Rule<CreatePurpose>[] = [
     verdict: leaveOut('has-data'),
   },
   CURRENT_LEG,
+  {
+    ...CURRENT_PARTITION,
+    when: (is, purpose) => !keepsData(purpose) && CURRENT_PARTITION.when(is, purpose),
+  },
   {
     // The operator names an outdated leg of a mirror. With --force, the caller erases the superblock,
     // because `dmio assemble` would otherwise trust the leg after this mirror had overwritten it.
@@ -235,6 +246,7 @@ function refuseSignature(is: Is): LegVerdict {
 
 export const ADD_RULES: readonly Rule<AddPurpose>[] = [
   CURRENT_LEG,
+  CURRENT_PARTITION,
   {
     // The operator reuses an old disk, and says so.
     name: 'forced',
@@ -578,6 +590,12 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
   },
 
   // The leg's data cannot be trusted. The remaining rules decide whether it may be overwritten.
+  {
+    // The partitions of the leg itself are the mirror's data, and the other rules need no --force to refuse.
+    ...CURRENT_PARTITION,
+    when: (is, purpose) =>
+      purpose.by === 'force' && !is('superblock', 'own') && CURRENT_PARTITION.when(is, purpose),
+  },
   {
     // The operator resolves a split brain, or gives up whatever else is on the leg.
     name: 'forced',

@@ -18,6 +18,8 @@ export const FACT_VALUES = {
   superblock: ['none', 'own', 'foreign', 'damaged', 'unknown'],
   /** Whether another mirror can be assembled from the leg (current-leg.ts). */
   isCurrentElsewhere: ['no', 'yes'],
+  /** The same for any partition of the leg. */
+  hasCurrentPartition: ['no', 'yes'],
   /** Whether the mirror's bitmaps list every write since the superblock that is now on the leg. */
   bitmap: ['complete', 'incomplete'],
   /**

@@ -8,9 +8,11 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import type { LegRefusalReason, Refusal } from '../../../core/control/refusal.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import { readRange } from '../sector-io.ts';
+import { findCurrentPartition } from './current-leg.ts';
 import { decideLeg, type LegDecision, type LegPurpose } from './decide.ts';
 import {
   FACT_VALUES,
@@ -82,18 +84,25 @@ export function once<T>(compute: () => Promise<T>): () => Promise<T> {
  * Returns the signature of an open leg, or undefined if it has none or was just created.
  * @throws Error if the leg cannot be read or blkid fails
  */
-export async function probeLeg(legs: OpenLegs, path: string): Promise<Content | undefined> {
-  return legs.created.includes(path) ? undefined : probeContent(legs.getBlockDeviceOrAbsent(path));
+export async function probeLeg(
+  legs: OpenLegs,
+  path: string,
+  device = legs.getBlockDeviceOrAbsent(path),
+): Promise<Content | undefined> {
+  return legs.created.includes(path) ? undefined : probeContent(device);
 }
 
-/** Returns the probes that identify the content of an open leg and compare it with the reference. */
+/**
+ * Returns the probes that identify the content of an open leg and compare it with the reference.
+ * @param device the view of the leg through which to read
+ */
 export function createContentProbes(
   legs: OpenLegs,
   path: string,
   getReference: () => Promise<BlockDevice>,
-  getContent = once(() => probeLeg(legs, path)),
+  device = legs.getBlockDeviceOrAbsent(path),
+  getContent = once(() => probeLeg(legs, path, device)),
 ): Probes {
-  const device = legs.getBlockDeviceOrAbsent(path);
   const compare = async (list: typeof listSignatures) =>
     compareSignatures(
       await list(device, legs.blockBytes),
@@ -103,6 +112,12 @@ export function createContentProbes(
     async signature() {
       const content = await getContent();
       return content === undefined ? 'none' : ['found', content.description];
+    },
+    async hasCurrentPartition() {
+      const found = await findCurrentPartition(device);
+      return found === undefined
+        ? 'no'
+        : ['yes', `mirror ${found.mirrorName} (UUID ${found.mirrorUuid})`];
     },
     async formatMatch() {
       const own = await getContent();
@@ -156,6 +171,15 @@ export function existingDataError(
   if (reason === 'unchecked') {
     const failed = `leg ${path} cannot be checked for existing data: ${notes.error}`;
     return new ControlError('io', `${failed}. Correct this error and try again`, refusal);
+  }
+  if (reason === 'current-leg') {
+    const disk = isLegUri(path) ? 'UNDERLYING_DEVICE' : shellQuote(path);
+    return new ControlError(
+      'would-lose-data',
+      `a partition of leg ${path} belongs to ${notes.hasCurrentPartition}. To start that mirror, run: ` +
+        `dmio assemble --scan. To give up that mirror instead, first run: sfdisk --delete ${disk}`,
+      refusal ?? { code: 'current-leg', leg: path },
+    );
   }
   if (reason === 'foreign-superblock')
     return new ControlError(

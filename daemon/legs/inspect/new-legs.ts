@@ -47,7 +47,7 @@ export async function decideNewLegs(mirror: NewMirror): Promise<ReadonlyMap<stri
     const sizeRule = new SizeRule(mirror, path, getContent);
     const metadata = marked.find((leg) => leg.path === path)?.metadata;
     const leg = inspectLeg(path, {
-      ...createContentProbes(legs, path, getFirst, getContent),
+      ...createContentProbes(legs, path, getFirst, legs.getBlockDeviceOrAbsent(path), getContent),
       superblock: () => (isRetry ? 'none' : classifySuperblock(path, metadata)),
       isCurrentElsewhere: () => (current.some((found) => found.path === path) ? 'yes' : 'no'),
       hasEmptyLeg: () => (emptyLegs.length > 0 ? 'yes' : 'no'),
@@ -85,7 +85,8 @@ export async function decideNewLegs(mirror: NewMirror): Promise<ReadonlyMap<stri
 function toError(mirror: NewMirror, leg: LegInspection, reason: LegRefusalReason): ControlError {
   const { path } = leg;
   const { emptyLegs } = mirror;
-  if (reason === 'current-leg') return currentLegError(listCurrentLegs(mirror.marked));
+  if (reason === 'current-leg' && leg.facts.isCurrentElsewhere === 'yes')
+    return currentLegError(listCurrentLegs(mirror.marked));
   const hasEmptyLeg = `leg ${emptyLegs[0]} is missing or empty, but ${path} contains data`;
   if (reason === 'not-identical')
     return wouldLoseData(

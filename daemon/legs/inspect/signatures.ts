@@ -19,8 +19,11 @@ export interface Signature {
 
 /** Holds a GPT with 128 entries, even with sectors of 4 KiB. */
 const TABLE_BYTES = 24 * 1024;
-const MBR_ENTRIES = [446, 462, 478, 494];
+const MBR_ENTRIES = [446, 462, 478, 494] as const;
 const MBR_TYPE_GPT = 0xee;
+const MBR_TYPES_EXTENDED = [0x05, 0x0f, 0x85];
+/** Ends a chain of extended boot records that loops. */
+const MAX_LOGICAL_PARTITIONS = 64;
 
 /**
  * Returns all signatures of a device, or none if the device is blank or its content is unknown.
@@ -73,7 +76,7 @@ function toSignatures(content: Content | undefined, place: string): readonly Sig
   return [{ key: (id ?? description) + place, description: description + uuid + place }];
 }
 
-/** Returns the sector range [from, to) of each GPT partition or primary MBR partition. */
+/** Returns the sector range [from, to) of each GPT or MBR partition. */
 export async function readPartitions(
   device: BlockDevice,
   blockBytes = SECTOR_SIZE,
@@ -84,16 +87,52 @@ export async function readPartitions(
   const hasBootFlags = MBR_ENTRIES.every((at) => (head.readUInt8(at) & 0x7f) === 0);
   if (head.readUInt16LE(510) !== 0xaa55 || !hasBootFlags) return [];
   const entries = MBR_ENTRIES.filter((at) => head[at + 4] !== 0);
-  const ranges = entries.some((at) => head[at + 4] === MBR_TYPE_GPT)
-    ? parseGpt(head)
-    : entries.map((at) => {
-        const first = head.readUInt32LE(at + 8);
-        const count = head.readUInt32LE(at + 12);
-        return [first * blockBytes, (first + count) * blockBytes] as const;
-      });
+  const ranges: (readonly [number, number])[] = [];
+  if (entries.some((at) => head[at + 4] === MBR_TYPE_GPT)) ranges.push(...parseGpt(head));
+  else {
+    for (const at of entries) {
+      const range = parseMbrEntry(head, at, 0, blockBytes);
+      if (MBR_TYPES_EXTENDED.includes(head.readUInt8(at + 4)))
+        ranges.push(...(await readLogicalPartitions(device, range[0], blockBytes)));
+      else ranges.push(range);
+    }
+  }
   return ranges
     .map(([from, to]) => [sectorsFloor(from), sectorsFloor(to)] as const)
     .filter(([from, to]) => from > 0 && from < Math.min(to, device.sectors));
+}
+
+/** Returns the byte range of the entry at offset `at`, whose start is relative to `baseBytes`. */
+function parseMbrEntry(
+  table: Buffer,
+  at: number,
+  baseBytes: number,
+  blockBytes: number,
+): readonly [number, number] {
+  const from = baseBytes + table.readUInt32LE(at + 8) * blockBytes;
+  return [from, from + table.readUInt32LE(at + 12) * blockBytes];
+}
+
+/**
+ * Returns the byte ranges of the partitions in the extended partition at `startBytes`. Each extended boot
+ * record has one partition, relative to that record, and a link to the next record, relative to `startBytes`.
+ */
+async function readLogicalPartitions(
+  device: BlockDevice,
+  startBytes: number,
+  blockBytes: number,
+): Promise<(readonly [number, number])[]> {
+  const [partitionEntry, linkEntry] = MBR_ENTRIES;
+  const ranges = [];
+  let sector = sectorsFloor(startBytes);
+  while (sector < device.sectors && ranges.length < MAX_LOGICAL_PARTITIONS) {
+    const record = await readRange(device, sector, sector + 1);
+    if (record.readUInt16LE(510) !== 0xaa55) break;
+    ranges.push(parseMbrEntry(record, partitionEntry, sector * SECTOR_SIZE, blockBytes));
+    if (record[linkEntry + 4] === 0) break;
+    sector = sectorsFloor(parseMbrEntry(record, linkEntry, startBytes, blockBytes)[0]);
+  }
+  return ranges;
 }
 
 /** Returns the byte range of each entry. An unused entry starts at 0. */

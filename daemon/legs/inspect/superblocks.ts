@@ -14,7 +14,6 @@ import {
   findLegEntry,
   type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
-import { FileDevice } from '../../host/files/file-device.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import { findAtFormerEnds, searchMetadataEnd } from '../former-end.ts';
 import type { FormattedSizes } from '../grown-legs.ts';
@@ -38,7 +37,7 @@ export interface LegWithMetadata extends MetadataLocation {
  * unreachable counts as having a damaged one.
  * @param formattedSizes earlier sizes of the legs. Metadata is at the end of a leg, so these
  *   positions are also searched in case the leg has grown. With this argument, the former end of an
- *   enlarged file is found even if no record lists it.
+ *   enlarged leg is found even if no record lists it.
  */
 export async function findLegsWithMetadata(
   legs: OpenLegs,
@@ -48,9 +47,7 @@ export async function findLegsWithMetadata(
   const named = [...legs.getBlockDevices(paths)].map(([path, device]) => ({ path, device }));
   const candidates = named.map(async ({ path, device }) => {
     const otherSectors = [...(formattedSizes?.get(path) ?? [])];
-    const open = legs.devices.get(path);
-    if (formattedSizes !== undefined && open instanceof FileDevice && !open.storage.isDisk)
-      otherSectors.push(await searchMetadataEnd(device));
+    if (formattedSizes !== undefined) otherSectors.push(await searchMetadataEnd(device));
     return { device, otherSectors };
   });
   const found = await readLegsMetadata(await Promise.all(candidates));

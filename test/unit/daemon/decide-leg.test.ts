@@ -209,7 +209,8 @@ describe('for all purposes and facts', () => {
           (forced) =>
             forced.verdict.kind !== 'refuse' ||
             forced.facts.superblock === 'unknown' ||
-            forced.facts.isCurrentElsewhere === 'yes',
+            forced.facts.isCurrentElsewhere === 'yes' ||
+            forced.facts.hasCurrentPartition === 'yes',
         ),
     );
   });
@@ -227,8 +228,8 @@ const AFTER_CRASH = { ...START, stamp: 'none', head: 'intact', tag: 'none' } as 
 const WRITTEN = { ...AFTER_CRASH, stamp: 'changed', head: 'modified', signature: 'found' } as const;
 const OWN = { kind: 'local', superblock: 'own', exportData: 'kept', newerWrites: 'no' } as const;
 const UNTOUCHED = { ...OWN, stamp: 'same', head: 'intact', bitmap: 'complete' } as const;
-const BLANK = { superblock: 'none', stamp: 'none', signature: 'none' } as const;
-const NEW_LEG = { superblock: 'none' } as const;
+const NEW_LEG = { superblock: 'none', hasCurrentPartition: 'no' } as const;
+const BLANK = { ...NEW_LEG, stamp: 'none', signature: 'none' } as const;
 const FORCE = { ...CREATE, by: 'force' } as const;
 const RESTART = { kind: 'restart', isReadOnly: false } as const;
 const reAdd = (by: (typeof INITIATORS)[number]): LegPurpose => ({ kind: 're-add', by });
@@ -238,6 +239,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a blank leg of a new mirror', CREATE, { ...NEW_LEG, signature: 'none', sample: 'zeros' }, 'full-resync'],
   ['a filesystem on a new leg', CREATE, { ...NEW_LEG, signature: 'found' }, 'refuse has-data'],
   ['a filesystem on a new leg, with --force', FORCE, NEW_LEG, 'full-resync'],
+  ['a current leg in a partition, with --force', FORCE, { ...NEW_LEG, hasCurrentPartition: 'yes' }, 'refuse current-leg'],
   ['data without a signature', CREATE, { ...NEW_LEG, signature: 'none', sample: 'data' }, 'refuse has-data'],
   ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { superblock: 'none', overhang: 'content' }, 'refuse too-large'],
   ['an added leg on which blkid fails', { kind: 'add', by: 'operator' }, { ...BLANK, signature: 'unknown' }, 'refuse unchecked'],
@@ -276,6 +278,7 @@ it('runs each probe once and only if it is needed, and takes a failure for unkno
   const calls: string[] = [];
   const leg = inspectLeg('/dev/sdb', {
     superblock: () => (calls.push('superblock'), 'none'),
+    hasCurrentPartition: () => 'no',
     signature: () => (calls.push('signature'), Promise.reject(new Error('blkid crashed'))),
   });
   expect(await leg.decide({ kind: 'add', by: 'force' })).toMatchObject({ kind: 'full-resync' });
