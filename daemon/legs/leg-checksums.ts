@@ -22,6 +22,7 @@ import {
 } from '../../core/mirror/checksums/block-checksum.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT } from '../../core/mirror/checksums/table.ts';
 import { isZero } from '../../core/mirror/background/compare-bytes.ts';
+import { PatchedDevice } from './patched-device.ts';
 import { readRange } from './sector-io.ts';
 import { readLegDump } from './metadata-io.ts';
 
@@ -227,7 +228,9 @@ export class LegChecksums {
       end * CHECKSUM_BLOCK_SECTORS,
     );
     return blocks.every(
-      (block) => computeChecksum(data, first, block) === getStoredChecksum(checksums, block),
+      (block) =>
+        computeChecksum(data, first, block) === getStoredChecksum(checksums, block) ||
+        this.isBad(block),
     );
   }
 
@@ -268,9 +271,10 @@ export class LegChecksums {
     return bitmap?.states[region] === REGION_STATE.NEVER_WRITTEN ? CHECKSUM.ZEROS : null;
   }
 
-  /** Returns true for a block in the bad block list, whose mismatch is no sign of a write. */
+  /** Returns true for a listed bad block or a substituted block, whose mismatch is no sign of a write. */
   private isBad(block: number): boolean {
     const sector = block * CHECKSUM_BLOCK_SECTORS;
+    if (this.device instanceof PatchedDevice && this.device.badBlocks.has(sector)) return true;
     return (this.metadata.superblock?.badBlocks ?? []).some(
       ({ firstSector, sectors }) => firstSector <= sector && sector < firstSector + sectors,
     );

@@ -21,8 +21,10 @@ import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
+import { BACKGROUND_TIMEOUT_FACTOR } from '../../core/mirror/legs/timeout.ts';
 import { FileDevice, type CallTimeouts } from '../host/files/file-device.ts';
 import { OpenError } from '../host/files/open-error.ts';
+import { PatchedDevice } from './patched-device.ts';
 import { ProxyBlockDevice, submitBlockCommand, type BlockResult } from './proxy-device.ts';
 
 /**
@@ -46,6 +48,7 @@ export class LegTimeouts implements CallTimeouts {
   /** Returns the entries of the `leg-timeout` option. A change also affects the calls in flight. */
   getOption: () => readonly string[] | undefined;
   private isStopping = false;
+  private isExtended: (path: string) => boolean = () => false;
   /** The error of each leg that has timed out, by path. */
   private readonly errors = new Map<string, OpenError>();
   /** The abandoned calls that have not returned, with the error of their leg. */
@@ -68,6 +71,21 @@ export class LegTimeouts implements CallTimeouts {
   /** Limits all calls to STOPPING_TIMEOUT_MS, including those in flight and those without a timeout. */
   shortenForStop(): void {
     this.isStopping = true;
+  }
+
+  /**
+   * Returns the result of `task`. Meanwhile, each leg for which `isExtended` returns true gets the timeout
+   * of background work, which is long enough for a disk that retries a bad sector. A call that has already
+   * waited for the normal timeout ends as soon as `isExtended` returns false.
+   */
+  async extendDuring<T>(isExtended: (path: string) => boolean, task: () => Promise<T>): Promise<T> {
+    const before = this.isExtended;
+    this.isExtended = isExtended;
+    try {
+      return await task();
+    } finally {
+      this.isExtended = before;
+    }
   }
 
   /** Returns the paths without the legs on which even stat(2) times out. */
@@ -122,7 +140,8 @@ export class LegTimeouts implements CallTimeouts {
     const configuredMs =
       resolveLegTimeoutMs(this.getOption() ?? [], path) ?? DEFAULT_LEG_TIMEOUT_MS;
     const timeoutMs = configuredMs === 0 ? Infinity : Math.max(configuredMs, MIN_TIMEOUT_MS);
-    return this.isStopping ? Math.min(timeoutMs, STOPPING_TIMEOUT_MS) : timeoutMs;
+    if (this.isStopping) return Math.min(timeoutMs, STOPPING_TIMEOUT_MS);
+    return this.isExtended(path) ? BACKGROUND_TIMEOUT_FACTOR * timeoutMs : timeoutMs;
   }
 }
 
@@ -166,8 +185,10 @@ export class TimedFile implements BlockDevice {
   }
 }
 
-/** Returns the file or disk that `device` is or is a view of, or undefined for any other device. */
+/** Returns the file or disk that reads the same as `device`, or undefined if there is none. */
 export function findFile(device: BlockDevice): FileDevice | undefined {
+  if (device instanceof PatchedDevice)
+    return device.badBlocks.size === 0 ? findFile(device.original) : undefined;
   if (device instanceof TimedFile) return device.file;
   return device instanceof FileDevice ? device : undefined;
 }

@@ -57,7 +57,7 @@ const EXTENDED_TIMEOUT_FACTOR = 4;
  * Gives five minutes by default. A desktop disk retries a bad sector for up to two minutes, and an SMR
  * disk pauses for about one.
  */
-const BACKGROUND_TIMEOUT_FACTOR = 10;
+export const BACKGROUND_TIMEOUT_FACTOR = 10;
 
 interface OverdueBio {
   readonly leg: Leg;

@@ -77,8 +77,15 @@ export class LegHotAdder {
   private readonly context: LegContext;
   private readonly externalWrites: ExternalWriteDetector;
   private readonly detachedLegs: LegDetacher;
+  private readonly isAwaited: () => boolean;
 
-  constructor(context: LegContext, externalWrites: ExternalWriteDetector) {
+  /** @param isAwaited returns true if another change or a stop waits for the addition to end */
+  constructor(
+    context: LegContext,
+    externalWrites: ExternalWriteDetector,
+    isAwaited: () => boolean,
+  ) {
+    this.isAwaited = isAwaited;
     this.context = context;
     this.externalWrites = externalWrites;
     this.detachedLegs = new LegDetacher(context, externalWrites);
@@ -152,7 +159,7 @@ export class LegHotAdder {
     known: DetachedLeg | null,
   ): Promise<ValidatedLeg> {
     const { context } = this;
-    const mirror = describeMirror(context);
+    const mirror = describeMirror(context, this.isAwaited);
     // Only an unforced re-add may displace a connected owner. The decision then shows that the leg is
     // this mirror's own, and the owner is the host that served the mirror before a failover.
     if (initiator === 'force' || typeof mode === 'object')
@@ -243,7 +250,7 @@ export class LegHotAdder {
 
   private async attachToMirror(
     { path, mode }: AddLegRequest,
-    { leg, kind, metadata, isReplacement = false }: ValidatedLeg,
+    { leg, kind, metadata, isReplacement = false, readErrors = [] }: ValidatedLeg,
     sectors: number,
   ): Promise<LegInfo> {
     const { runner, currentLegs, legList } = this.context;
@@ -269,6 +276,7 @@ export class LegHotAdder {
         isSame: kind === 'bitmap-resync',
         isReplacement,
         found: metadata,
+        readErrors,
       }),
     );
     // The mirror sees a re-add, but the incidents of the old disk must not pass to the new one.
@@ -305,7 +313,7 @@ function formatCommand(
   return `dmio leg ${words.map(shellQuote).join(' ')}`;
 }
 
-function describeMirror(context: LegContext): RunningMirror {
+function describeMirror(context: LegContext, isAwaited: () => boolean): RunningMirror {
   const { name, runner, currentLegs: legs } = context;
   const listInSyncLegs = async (): Promise<readonly string[]> =>
     (await requireMirrorStatus(context)).legs.flatMap(({ leg, state }) =>
@@ -315,6 +323,7 @@ function describeMirror(context: LegContext): RunningMirror {
     name,
     uuid: context.mirrorUuid,
     legs,
+    isAwaited,
     onSplitBrain: (leg) => context.publish({ kind: 'split-brain', leg }),
     async openReference() {
       const [leg] = await listInSyncLegs();

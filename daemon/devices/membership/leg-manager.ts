@@ -85,7 +85,11 @@ export class LegManager {
   constructor(context: LegContext) {
     this.context = context;
     this.externalWrites = new ExternalWriteDetector(context);
-    this.hotAdder = new LegHotAdder(context, this.externalWrites);
+    this.hotAdder = new LegHotAdder(
+      context,
+      this.externalWrites,
+      () => this.stopped || this.changes.hasWaitingTask,
+    );
   }
 
   /**

@@ -8,6 +8,7 @@ import { assert } from '../../../core/base/assert.ts';
 import { pickReadOnlyOptionCodes } from '../../../core/control/options.ts';
 import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
 import type { LegVerdict, Suspicion } from '../../legs/inspect/decide.ts';
+import type { StartVerdict } from '../../legs/inspect/starting-legs.ts';
 import type {
   MirrorPlan,
   PlannedLeg,
@@ -29,7 +30,10 @@ interface StartMode {
  */
 export function approvePlan(
   proposed: ProposedPlan,
-  verdicts: ReadonlyMap<string, LegVerdict & { readonly wasContradicted?: boolean }>,
+  verdicts: ReadonlyMap<
+    string,
+    LegVerdict & Partial<Pick<StartVerdict, 'wasContradicted' | 'readErrors'>>
+  >,
   { isReadOnly, recordedUuid }: StartMode,
 ): MirrorPlan {
   const getVerdict = ({ path }: PlannedLeg): LegVerdict => {
@@ -77,6 +81,7 @@ export function approvePlan(
     legs: plan.legs.map((leg) => ({
       ...leg,
       wasContradicted: verdicts.get(leg.path)?.wasContradicted,
+      readErrors: verdicts.get(leg.path)?.readErrors,
     })),
     approval: {
       isReadOnly,

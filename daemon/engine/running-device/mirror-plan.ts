@@ -23,11 +23,16 @@ import {
   type LoadedMirrorOptions,
 } from '../../../core/mirror/assemble/load.ts';
 import { RegionBitset } from '../../../core/mirror/bitset.ts';
+import type { ReadError } from '../../legs/patched-device.ts';
 
 export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
 /** What the superblocks say about a leg, together with the path and the details that the daemon knows. */
-export type PlannedLeg = NativeLegPlan & LegRecord;
+export type PlannedLeg = NativeLegPlan &
+  LegRecord & {
+    /** The blocks that the inspection could not read. */
+    readonly readErrors?: readonly ReadError[] | undefined;
+  };
 
 /** The start that the metadata proposes. The legs' content has not been inspected, so it must not run. */
 export interface ProposedPlan {

@@ -48,6 +48,8 @@ import {
   type BlockResult,
   type BlockCommand,
 } from '../../legs/proxy-device.ts';
+import { locateChecksums, UNIT_SECTORS } from '../../../core/mirror/format/layout.ts';
+import type { ReadError } from '../../legs/patched-device.ts';
 import type { LegHandle } from '../../legs/open-leg.ts';
 import { describeDeviceReason } from '../../../core/control/device-text.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
@@ -394,9 +396,10 @@ export const LEG_CALLS = {
       isReplacement: boolean;
       /** The metadata found on the device. */
       found: LegMetadata;
+      readErrors: readonly ReadError[];
     },
     LegInfo
-  >((parts, { leg: name, device, isSame, isReplacement, found }, reply) => {
+  >((parts, { leg: name, device, isSame, isReplacement, found, readErrors }, reply) => {
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, name);
     checkLegIdle(leg);
@@ -412,8 +415,36 @@ export const LEG_CALLS = {
     if (isReplacement) leg.health.clearErrorCounts();
     reAddLeg(mirror, leg, attached, isSame, (errno) => respond(errno));
     const respond = createLegReplier(mirror, leg, reply);
+    repairReadErrors(mirror, leg, readErrors);
   }),
+  /** Reports the blocks that the inspection before the start could not read. */
+  'report-leg-read-errors': defineCall<{ leg: string; readErrors: readonly ReadError[] }, null>(
+    (parts, { leg, readErrors }, reply) => {
+      const mirror = requireMirror(parts);
+      repairReadErrors(mirror, requireLeg(mirror, leg), readErrors);
+      reply.done(null);
+    },
+  ),
 };
+
+/** Treats the read errors of an inspection like the mirror's own, so that the blocks are rewritten (I20). */
+function repairReadErrors(mirror: MirrorDevice, leg: Leg, readErrors: readonly ReadError[]): void {
+  const area = locateChecksums(leg.deviceSectors, {
+    dataSectors: mirror.sectors,
+    regionSectors: mirror.regionSectors,
+  });
+  for (const { sector, errno } of readErrors) {
+    const offset = sector - (area?.firstSector ?? Infinity);
+    if (sector < mirror.sectors) {
+      const sectors = Math.min(UNIT_SECTORS, mirror.sectors - sector);
+      const region = mirror.sectorToRegion(sector);
+      mirror.legErrors.handleReadError(leg, sector, sectors, errno);
+      // Report the repair even if the region needed a resync anyway.
+      if (leg.outOfSync.test(region)) leg.health.awaitRepair(region);
+    } else if (offset >= 0 && offset < (area?.sectors ?? 0) && leg.hasChecksums)
+      mirror.checksums?.onUnreadable(leg, { firstSector: offset, sectors: UNIT_SECTORS }, errno);
+  }
+}
 
 function requireLegSuperblocks({ legSuperblocks }: BuiltDevice): LegSuperblockStore {
   assert(legSuperblocks !== null, 'a read-only mirror cannot re-add a leg');

@@ -29,9 +29,19 @@ export function withTimeout<T, F = undefined>(
 /** Runs tasks one at a time, in order. A task that fails does not affect the later ones. */
 export class SerialQueue {
   private tail: Promise<unknown> = Promise.resolve();
+  private waitingTasks = 0;
+
+  /** True if a task has been queued but has not started. */
+  get hasWaitingTask(): boolean {
+    return this.waitingTasks > 0;
+  }
 
   run<T>(task: () => Promise<T>): Promise<T> {
-    const result = this.tail.then(task);
+    this.waitingTasks += 1;
+    const result = this.tail.then(() => {
+      this.waitingTasks -= 1;
+      return task();
+    });
     this.tail = result.catch(() => undefined);
     return result;
   }

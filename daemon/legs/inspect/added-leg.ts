@@ -13,6 +13,8 @@ import { readLegIdentity } from '../identity.ts';
 import { HEAD_SECTORS } from '../leg-checksums.ts';
 import { findMetadataEnd } from '../metadata-io.ts';
 import type { OpenLegs } from '../open-legs.ts';
+import type { ReadError } from '../patched-device.ts';
+import { createPatchedImage } from './bad-sectors.ts';
 import { currentLegError, listCurrentLegs } from './current-leg.ts';
 import type { AddInitiator, LegVerdict, Suspicion } from './decide.ts';
 import {
@@ -35,6 +37,8 @@ export interface RunningMirror {
   readonly name: string;
   readonly uuid: string | null;
   readonly legs: OpenLegs;
+  /** Returns true if another command waits for the decision, so that the leg gets no extra time. */
+  isAwaited(): boolean;
   onSplitBrain(leg: string): void;
   /** Returns a view of an in-sync leg. Rejects if no leg is in sync. */
   openReference(): Promise<BlockDevice>;
@@ -62,6 +66,8 @@ export interface AcceptedLeg {
   readonly isReplacement?: boolean;
   /** The metadata that describes a returning leg. A new leg has none. */
   readonly metadata: LegMetadata;
+  /** The blocks of a returning leg that must be rewritten. */
+  readonly readErrors?: readonly ReadError[];
   /** The metadata of another mirror, which must be erased. */
   readonly foreignMetadata: readonly LegWithMetadata[];
 }
@@ -84,7 +90,7 @@ export async function decideNewLeg(
   });
   const verdict = await leg.decide({ kind: 'add', by });
   if ('reason' in verdict) {
-    if (verdict.reason === 'current-leg') throw currentLegError(current, mirror.name);
+    if (current.length > 0) throw currentLegError(current, mirror.name);
     throw existingDataError(leg, verdict.reason, OVERWRITE_HINT);
   }
   return { ...verdict, metadata: { kind: 'none' }, foreignMetadata: marked };
@@ -103,18 +109,27 @@ export async function decideReturningLeg(
   const { legs } = mirror;
   const { history } = former;
   const device = legs.getBlockDeviceOrAbsent(path);
-  const onDisk = await readOneLegMetadata(device, history.deviceSectors);
+  const waitForBadSectors = <T>(mayWait: boolean, read: () => Promise<T>): Promise<T> =>
+    legs.timeouts.extendDuring((one) => one === path && mayWait && !mirror.isAwaited(), read);
+  // An operator waits for a slow disk only once its superblock has shown that the disk is not dead.
+  const onDisk = await waitForBadSectors(by === 'automatic', () =>
+    readOneLegMetadata(device, history.deviceSectors),
+  );
   const current = listCurrentLegs([{ path, metadata: onDisk }], mirror.uuid);
+  const superblock = onDisk.kind === 'superblock' ? onDisk.superblock : undefined;
+  const isSameLeg = superblock?.legUuid === history.legUuid;
+  const image = isSameLeg
+    ? createPatchedImage(device, superblock, async () => [await openReferenceImage(mirror)])
+    : new LegImage(device, superblock?.deviceSectors ?? device.sectors);
   const leg = inspectLeg(path, {
-    ...createContentProbes(legs, path, () => mirror.openReference()),
-    ...createReturnProbes(mirror, path, former, onDisk),
+    ...createContentProbes(legs, path, () => mirror.openReference(), image.device),
+    ...createReturnProbes(mirror, path, image, former, onDisk),
     superblock: () => classifySuperblock(path, onDisk, history),
     isCurrentElsewhere: () => (current.length > 0 ? 'yes' : 'no'),
   });
-  const verdict = await leg.decide({ kind: 're-add', by });
+  const verdict = await waitForBadSectors(isSameLeg, () => leg.decide({ kind: 're-add', by }));
   if ('reason' in verdict) {
-    if (verdict.reason === 'current-leg') throw currentLegError(current, mirror.name, former.leg);
-    const isSameLeg = onDisk.kind === 'superblock' && onDisk.superblock.legUuid === history.legUuid;
+    if (current.length > 0) throw currentLegError(current, mirror.name, former.leg);
     if (isSameLeg && verdict.reason === 'foreign-superblock') mirror.onSplitBrain(former.leg);
     throw toError(mirror.name, leg, verdict.reason);
   }
@@ -124,23 +139,29 @@ export async function decideReturningLeg(
   return {
     ...verdict,
     isReplacement,
+    readErrors: image.readErrors,
     metadata: hasLostData ? { kind: 'none' } : onDisk,
     foreignMetadata: [],
   };
 }
 
+async function openReferenceImage(mirror: RunningMirror): Promise<LegImage> {
+  const reference = await mirror.openReference();
+  return new LegImage(reference, await findMetadataEnd(reference, await mirror.listLegSizes()));
+}
+
 function createReturnProbes(
   mirror: RunningMirror,
   path: string,
+  image: LegImage,
   { leg, key, history, baseline }: FormerLeg,
   onDisk: LegMetadata,
 ): Probes {
   const { legs } = mirror;
   const open = legs.devices.get(path);
-  const device = legs.getBlockDeviceOrAbsent(path);
+  const { device } = image;
   const stamp = legs.writeStamps.get(path);
   const superblock = onDisk.kind === 'superblock' ? onDisk.superblock : undefined;
-  const image = new LegImage(device, superblock?.deviceSectors ?? device.sectors);
   const findUntracked = async (endSector?: number): Promise<'yes' | 'no'> => {
     const reference = await mirror.openReference();
     const sizes = await mirror.listLegSizes();
@@ -168,11 +189,8 @@ function createReturnProbes(
     },
     async crashEvidence() {
       if (superblock?.clean !== false) return 'none';
-      const reference = await mirror.openReference();
-      const end = await findMetadataEnd(reference, await mirror.listLegSizes());
-      return (await image.wasMountedApartFrom([new LegImage(reference, end)], true))
-        ? 'found'
-        : 'none';
+      const reference = await openReferenceImage(mirror);
+      return (await image.wasMountedApartFrom([reference], true)) ? 'found' : 'none';
     },
     async tag() {
       const stamps = [legs.writeStamps.get(leg) ?? []].flat();

@@ -11,6 +11,7 @@ import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-che
 import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
 import { HEAD_SECTORS, LegChecksums, type BlockMatch } from '../leg-checksums.ts';
 import { readLegDump } from '../metadata-io.ts';
+import { PatchedDevice, type ReadError } from '../patched-device.ts';
 import { readRange } from '../sector-io.ts';
 import type { FactValue } from './facts.ts';
 import { once } from './inspect.ts';
@@ -37,6 +38,12 @@ export class LegImage {
   constructor(device: BlockDevice, deviceSectors: number) {
     this.device = device;
     this.deviceSectors = deviceSectors;
+  }
+
+  /** The blocks that the reads so far have found unreadable (bad-sectors.ts). */
+  get readErrors(): readonly ReadError[] {
+    if (!(this.device instanceof PatchedDevice)) return [];
+    return [...this.device.badBlocks].map(([sector, errno]) => ({ sector, errno }));
   }
 
   readonly getMetadata = once(() => readLegDump(this.device, this.deviceSectors));
@@ -138,7 +145,7 @@ export class LegImage {
   }
 
   /** Returns true if an existing filesystem has become clean since its checksums were stored. */
-  private async mayBeReplayed(): Promise<boolean> {
+  async mayBeReplayed(): Promise<boolean> {
     const records = await this.listUnconfirmedRecords();
     return records.some(({ isUnmounted, match }) => isUnmounted && match === 'overwritten');
   }

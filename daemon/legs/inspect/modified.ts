@@ -62,7 +62,8 @@ export async function examineHead(
     const dump = await image.getMetadata();
     if (dump.superblock === null && [dump.copies.a, dump.copies.b].some((c) => c.kind !== 'none'))
       return { state: 'unknown', isTailAsLeft };
-    if (isTailAsLeft) return { state: 'modified', isTailAsLeft };
+    // A substitute for an unreadable block can be newer than the digest.
+    if (isTailAsLeft && image.readErrors.length === 0) return { state: 'modified', isTailAsLeft };
     return { state: await image.verifyHead(0, isSkipped), isTailAsLeft };
   } catch {
     return { state: 'unknown', isTailAsLeft };

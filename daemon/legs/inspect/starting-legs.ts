@@ -9,6 +9,7 @@ import { advise, formatAdvice } from '../../../core/control/device-text.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
+import type { NativeLegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
 import { assessRecency, type Recency } from '../../../core/mirror/bitmap/sync-marker.ts';
 import { hasMissedUpdate, type Superblock } from '../../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
@@ -18,6 +19,8 @@ import type { DeviceRecord } from '../../state/device-record.ts';
 import { checkContentTag } from '../content-tag.ts';
 import { readLegIdentity } from '../identity.ts';
 import type { OpenLegs } from '../open-legs.ts';
+import type { ReadError } from '../patched-device.ts';
+import { createPatchedImage } from './bad-sectors.ts';
 import {
   DOUBT_ORDER,
   EVIDENCE_ORDER,
@@ -61,12 +64,13 @@ export interface StartingMirror {
   readonly planned: readonly ProposedLeg[];
 }
 
-type ProposedLeg = LegRecord & { readonly canResyncFromBitmap: boolean };
+type ProposedLeg = LegRecord & Pick<NativeLegPlan, 'canResyncFromBitmap' | 'onDisk'>;
 
 /** The verdict on one leg. `note` explains why a leg is left out. See `Leg.wasContradicted`. */
 export type StartVerdict = LegVerdict & {
   readonly note: string;
   readonly wasContradicted: boolean;
+  readonly readErrors: readonly ReadError[];
 };
 
 interface StartingLeg {
@@ -82,7 +86,12 @@ interface StartingLeg {
  *   code `busy` if another daemon may run the mirror
  */
 export function decideStartingLegs(mirror: StartingMirror): Promise<Map<string, StartVerdict>> {
-  return new StartInspector(mirror).decide();
+  const inspector = new StartInspector(mirror);
+  // Without another in-sync leg, a timeout on a bad sector would keep the mirror from starting.
+  return mirror.legs.timeouts.extendDuring(
+    (path) => inspector.isLastInSyncLeg(path),
+    () => inspector.decide(),
+  );
 }
 
 class StartInspector {
@@ -130,14 +139,24 @@ class StartInspector {
       }
       let note = '';
       if (verdict.kind === 'leave-out' && verdict.reason === 'unchecked')
-        note = `${path} cannot be checked for existing data: ${notes.error}`;
+        note =
+          this.mirror.legs.timeouts.findError(path)?.message ??
+          `${path} cannot be checked for existing data: ${notes.error}`;
       else if (verdict.kind === 'leave-out') {
         const kept = decided.flatMap(([other, { kind }]) => (kind === 'leave-out' ? [] : [other]));
         note = `${await describeLeg(leg, kept)} that does not match the mirror's data`;
       }
-      verdicts.set(path, { ...verdict, note, wasContradicted: await leg.image.wasContradicted() });
+      const wasContradicted = await leg.image.wasContradicted();
+      verdicts.set(path, { ...verdict, note, wasContradicted, readErrors: leg.image.readErrors });
     }
     return verdicts;
+  }
+
+  /** Returns true if the leg is in sync, and every other in-sync leg is absent or has timed out. */
+  isLastInSyncLeg(path: string): boolean {
+    const { timeouts } = this.mirror.legs;
+    const usable = listPaths(this.inSync).filter((leg) => timeouts.findError(leg) === undefined);
+    return usable.length === 1 && usable[0] === path;
   }
 
   /** The daemon's sandbox normally hides which process holds a disk, so its superblock has to tell. */
@@ -159,9 +178,9 @@ class StartInspector {
 
   private inspect(planned: ProposedLeg): StartingLeg {
     const { legs, authoritative, adoptedLeg } = this.mirror;
-    const { path, state, deviceSectors = 0 } = planned;
-    const device = legs.getBlockDeviceOrAbsent(path);
-    const image = new LegImage(device, deviceSectors || device.sectors);
+    const { path, state } = planned;
+    const image = this.openImage(planned);
+    const { device } = image;
     const getSignatures = once(async () => {
       const list = (await this.areStartsEqual()) ? listPartitionSignatures : listSignatures;
       return list(device, authoritative.blockBytes ?? legs.blockBytes);
@@ -191,7 +210,7 @@ class StartInspector {
       },
       async mount() {
         if (await image.rulesOutMount()) return 'ruled-out';
-        return (await probeLeg(legs, path)) === undefined ? 'no-content' : 'possible';
+        return (await probeLeg(legs, path, device)) === undefined ? 'no-content' : 'possible';
       },
       reference: async () => {
         const reference = await this.findReference();
@@ -203,6 +222,22 @@ class StartInspector {
     });
     const leg: StartingLeg = { state, inspection, image, getSignatures };
     return leg;
+  }
+
+  private openImage(leg: ProposedLeg): LegImage {
+    const { legs, planned } = this.mirror;
+    const openOriginal = ({ path, deviceSectors = 0 }: ProposedLeg): LegImage => {
+      const device = legs.getBlockDeviceOrAbsent(path);
+      return new LegImage(device, deviceSectors || device.sectors);
+    };
+    const original = openOriginal(leg);
+    if (leg.onDisk === null) return original;
+    const donors = planned
+      .filter((other) => other !== leg && other.state === 'in-sync')
+      .map(openOriginal);
+    return createPatchedImage(original.device, leg.onDisk.superblock, () =>
+      Promise.resolve(donors),
+    );
   }
 
   private get inSync(): readonly StartingLeg[] {
@@ -266,8 +301,7 @@ class StartInspector {
 
   /** If all legs begin alike, only their partitions need a probe. This is the usual case after a crash. */
   private readonly areStartsEqual = once(async (): Promise<boolean> => {
-    const paths = listPaths(this.present);
-    const [first, ...others] = this.mirror.legs.getBlockDevices(paths).values();
+    const [first, ...others] = this.present.map(({ image }) => image.device);
     if (first === undefined) return true;
     const results = others.map((other) => haveEqualHeads(first, other).catch(() => false));
     return (await Promise.all(results)).every(Boolean);
@@ -321,7 +355,9 @@ class StartInspector {
         `If ${this.absent.join(' or ')} is unchanged, connect it, which discards those changes`,
       );
     const snapshots = this.mirror.authoritative.originSectors > 0 ? ' and drops all snapshots' : '';
-    sentences.push(`Adopting one leg keeps its content, but overwrites the other legs${snapshots}`);
+    sentences.push(
+      `Adopting one leg keeps its content, even where that fails the checksums, but overwrites the other legs${snapshots}`,
+    );
     const command = words.map(shellQuote).join(' ');
     const advice = advise(sentences.join('. '), `To adopt ${chosen}`, command);
     return new ControlError('would-lose-data', formatAdvice(advice), {
@@ -374,7 +410,11 @@ function createWriteProbes(
       // An export has no stamps, so only its head can show a change.
       if (!(open instanceof FileDevice)) return 'as-left';
       const tag = await checkContentTag(open, device).catch(() => 'untagged');
-      if (tag === 'other') return 'reused';
+      if (tag === 'other') {
+        // blkid finds no UUID either if the sector that holds it is unreadable.
+        await probeLeg(legs, path, device).catch(() => undefined);
+        return image.readErrors.length === 0 ? 'reused' : 'none';
+      }
       // The tag does not cover partitions.
       if (tag === 'same' && !(await hasPartitions(device).catch(() => true))) return 'as-left';
       return (await isAsLeft(open, proofs, device)) ? 'as-left' : 'none';

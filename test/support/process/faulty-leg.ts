@@ -82,6 +82,28 @@ export async function createFaultyLeg(
   const plugin = buildNbdkitArgs(operation, trigger, file, totalMib);
   expect(runSync(dir, 'nbdkit', '-U', socket, '-P', pid, ...plugin)).toMatchObject({ code: 0 });
   cleanups.push(() => spawnSync('sh', ['-c', `kill -CONT $(cat ${pid}); kill $(cat ${pid})`]));
+  const fuse = await mountExport(socket, mount, fusePid);
+  return {
+    path: fuse,
+    injectFault: (errno = 'EIO') => writeFileSync(trigger, errno),
+    clearFault: () => rmSync(trigger, { force: true }),
+    pauseServer: () => pauseProcess(readPidFile(pid)),
+    resumeServer: () => process.kill(readPidFile(pid), 'SIGCONT'),
+    freeze: () => pauseProcess(readPidFile(fusePid)),
+    thaw: () => process.kill(readPidFile(fusePid), 'SIGCONT'),
+  };
+}
+
+/**
+ * Presents the export at `socket` as a file in the new directory `mount`, and returns the path of that file.
+ * Needs 'FUSE'.
+ * @param fusePid the file that receives the PID of nbdfuse
+ */
+export async function mountExport(
+  socket: string,
+  mount: string,
+  fusePid = `${mount}.pid`,
+): Promise<string> {
   mkdirSync(mount);
   const fuse = join(mount, 'nbd');
   // nbdfuse does not daemonize, so the shell runs it in the background. Unmounting makes it exit.
@@ -95,15 +117,7 @@ export async function createFaultyLeg(
   // This cleanup sends SIGCONT to a frozen nbdfuse. Cleanups run in reverse order, so it runs
   // before the unmount. Sending the signal fails harmlessly if nbdfuse has already exited.
   cleanups.push(() => spawnSync('sh', ['-c', `kill -CONT $(cat ${fusePid})`]));
-  return {
-    path: fuse,
-    injectFault: (errno = 'EIO') => writeFileSync(trigger, errno),
-    clearFault: () => rmSync(trigger, { force: true }),
-    pauseServer: () => pauseProcess(readPidFile(pid)),
-    resumeServer: () => process.kill(readPidFile(pid), 'SIGCONT'),
-    freeze: () => pauseProcess(readPidFile(fusePid)),
-    thaw: () => process.kill(readPidFile(fusePid), 'SIGCONT'),
-  };
+  return fuse;
 }
 
 function isNonEmpty(path: string): boolean {
