@@ -31,6 +31,7 @@ export interface ReadError {
 /** Returns the 4 KiB that stand in for the block at `sector`, or null if the read must fail. */
 export type Substitute = (sector: number) => Promise<Uint8Array | null>;
 
+/** Reads `original`, with substitutes for its unreadable blocks. */
 export class PatchedDevice implements BlockDevice {
   readonly name: string;
   readonly sectors: number;

@@ -211,6 +211,24 @@ it.each([
   await expectPattern(7, 5, 1);
 });
 
+it('stops if every leg was changed deep inside an encrypted volume after a crash', async () => {
+  const header = Buffer.from('LUKS\xba\xbe\0\x02"type":"crypt","offset":"1048576"', 'latin1');
+  writeFileSync('header', Buffer.concat([header], 4096));
+  await runOrThrow('nbdcopy', [path('header'), exportUri('data')]);
+  await restart();
+  await write(7, 7, 1);
+  await kill();
+  // Each mount has written to the journal, which is in a dirty region, and to a clean region.
+  for (const [i, leg] of LEGS.entries()) {
+    overwrite(leg, 7 * MIB, `journal ${i}`);
+    change(leg, 5 + i);
+  }
+  await start();
+  await runPrintedCommand();
+  await expectIo('data', 'read -P 120 5M 512', 'read -P 7 6M 1M');
+  await expectHealthy();
+});
+
 it('notices a change to an encrypted superblock in a dirty region', async () => {
   const header = Buffer.from('LUKS\xba\xbe\0\x02"type":"crypt","offset":"5242880"', 'latin1');
   writeFileSync('header', Buffer.concat([header], 4096));

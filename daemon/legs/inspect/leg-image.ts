@@ -75,11 +75,15 @@ export class LegImage {
     return 'intact';
   }
 
-  /** Returns true if the leg has a known filesystem, and every range that a mount changes is as the mirror left it. */
+  /**
+   * Returns true if the leg has a known filesystem, and every range that a mount changes is as the mirror left it.
+   * An encrypted volume can hold filesystems anywhere, for example in logical volumes, so it rules out nothing.
+   */
   async rulesOutMount(): Promise<boolean> {
     const { records, ranges } = await this.getTraces();
     const checksums = await this.getChecksums();
     if (checksums === null || records.length === 0) return false;
+    if (records.some(({ isEncrypted }) => isEncrypted)) return false;
     for (const range of ranges) if (await checksums.hasMismatch(range)) return false;
     return (await this.listUnconfirmedRecords()).length === 0;
   }
