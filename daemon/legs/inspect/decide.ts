@@ -591,7 +591,7 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
 
   // The leg's data cannot be trusted. The remaining rules decide whether it may be overwritten.
   {
-    // The partitions of the leg itself are the mirror's data, and the other rules need no --force to refuse.
+    // Without --force, `other-data` refuses such a disk. On the leg itself, the partitions are the mirror's data.
     ...CURRENT_PARTITION,
     when: (is, purpose) =>
       purpose.by === 'force' && !is('superblock', 'own') && CURRENT_PARTITION.when(is, purpose),

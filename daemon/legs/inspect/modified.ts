@@ -63,7 +63,8 @@ export async function examineHead(
     if (dump.superblock === null && [dump.copies.a, dump.copies.b].some((c) => c.kind !== 'none'))
       return { state: 'unknown', isTailAsLeft };
     // A substitute for an unreadable block can be newer than the digest.
-    if (isTailAsLeft && image.readErrors.length === 0) return { state: 'modified', isTailAsLeft };
+    const isHeadPatched = image.readErrors.some(({ sector }) => sector < HEAD_SECTORS);
+    if (isTailAsLeft && !isHeadPatched) return { state: 'modified', isTailAsLeft };
     return { state: await image.verifyHead(0, isSkipped), isTailAsLeft };
   } catch {
     return { state: 'unknown', isTailAsLeft };
