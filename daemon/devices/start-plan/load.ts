@@ -160,14 +160,19 @@ async function explainLostSuperblocks(
   error: unknown,
 ): Promise<ControlError | undefined> {
   if (!(error instanceof ControlError) || error.code !== 'bad-leg') return undefined;
-  const isKnown = (path: string): boolean =>
-    Boolean(keys[path]) && legs.keys.get(path) === keys[path];
-  const present = legs.openPaths.filter(isKnown);
+  const probe = (path: string) => probeLeg(legs, path).catch(() => undefined);
   const inSync = mirror.legs.flatMap(({ path, state }) => (state === 'in-sync' ? [path] : []));
   const [source] = inSync;
-  if (source === undefined || !inSync.every((path) => present.includes(path))) return undefined;
+  const content = source === undefined ? undefined : await probe(source);
+  if (source === undefined || content?.id === undefined) return undefined;
+  // The command overwrites these disks, so each must be a copy of the source. Not every disk has a key.
+  const present: string[] = [];
+  for (const path of legs.openPaths) {
+    const isOtherDisk = legs.keys.get(path) !== (keys[path] ?? '');
+    if (!isOtherDisk && (await probe(path))?.id === content.id) present.push(path);
+  }
+  if (inSync.some((path) => !present.includes(path))) return undefined;
   if ((await findLegsWithMetadata(legs, present)).length > 0) return undefined;
-  if ((await probeLeg(legs, source).catch(() => undefined)) === undefined) return undefined;
   const sizeBytes = sectorsToBytes(getImageSectors(spec.sectors, mirror));
   const create = [
     'create',
