@@ -2,6 +2,8 @@
 import { execFileSync } from 'node:child_process';
 
 import {
+  createSparseFile,
+  DEVICE_BYTES,
   dmio,
   expectEqualData,
   expectPattern,
@@ -22,7 +24,7 @@ const sfdisk = (args: readonly string[], input = ''): Buffer =>
 
 it('prints the commands that make a new mirror with the content of one leg', async () => {
   await startMirror();
-  execFileSync('truncate', ['-s', '16M', path('image')]);
+  createSparseFile('image', DEVICE_BYTES);
   sfdisk([path('image')], 'label: gpt\n2048,8192');
   await runOrThrow('nbdcopy', [path('image'), exportUri('data')]);
   await write(7, 1, 4);
