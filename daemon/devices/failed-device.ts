@@ -62,6 +62,8 @@ export class FailedDevice {
   /** True if another host has taken over the legs. Only an operator can take them back. */
   readonly isTakenOver: boolean;
   readonly reasonWithHint: string;
+  /** The attempt to start the device that is in progress. Never rejects. */
+  attempt: Promise<unknown> | null = null;
   private readonly cause: DeviceReason;
   private readonly missingLegs: MissingLegs;
 

@@ -9,8 +9,10 @@ import { existsSync, mkdirSync, renameSync, rmSync, truncateSync } from 'node:fs
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 
+import { retryStart } from '../../daemon/devices/startup/restart.ts';
 import {
   DEVICE_BYTES,
+  getDaemon,
   path,
   start,
   stop,
@@ -180,4 +182,14 @@ describe('a device that cannot start', () => {
     await release();
     await ok('resume data');
   });
+});
+
+it('resumes a failed mirror although an attempt to start it is in progress', async () => {
+  await startMirror();
+  await stop();
+  for (const leg of ['a.img', 'b.img']) renameSync(leg, `${leg}.away`);
+  await start();
+  for (const leg of ['a.img', 'b.img']) renameSync(`${leg}.away`, leg);
+  await Promise.all([retryStart(getDaemon().manager, 'data'), ok('resume data')]);
+  expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
 });

@@ -28,7 +28,8 @@ export async function restoreDevice(
  * @throws ControlError with code `busy`, or the reason why the device still cannot start
  */
 export async function retryStart(manager: DeviceManager, name: string): Promise<void> {
-  await manager.withNameLock(name, async () => {
+  const entry = manager.devices.getFailed(name);
+  const attempt = manager.withNameLock(name, async () => {
     const failed = manager.devices.getFailed(name);
     if (failed === undefined) return;
     let { record } = failed;
@@ -41,6 +42,19 @@ export async function retryStart(manager: DeviceManager, name: string): Promise<
       throw stillFailedError(name, error);
     }
   });
+  if (entry?.attempt === null)
+    entry.attempt = Promise.allSettled([attempt]).then(() => (entry.attempt = null));
+  await attempt;
+}
+
+/**
+ * Like `retryStart`, but first waits for an attempt in progress, because the status advises
+ * `dmio resume` during that attempt too.
+ */
+export async function resumeFailedDevice(manager: DeviceManager, name: string): Promise<void> {
+  const findAttempt = () => manager.devices.getFailed(name)?.attempt ?? null;
+  while (findAttempt() !== null) await findAttempt();
+  if (manager.isFailed(name)) await retryStart(manager, name);
 }
 
 /** @throws ControlError with code `bad-config` if the record is missing or unreadable */

@@ -4,7 +4,7 @@ import type { Condition, SuspendReport } from '../../../core/control/status.ts';
 import type { Device } from '../../devices/device.ts';
 import { resizeDevice } from '../../devices/resize/resize.ts';
 import type { Handlers } from './handler.ts';
-import { retryStart } from '../../devices/startup/restart.ts';
+import { resumeFailedDevice } from '../../devices/startup/restart.ts';
 import { checkNotForwarded } from '../../devices/gate.ts';
 
 export const DEVICE_HANDLERS = {
@@ -14,7 +14,7 @@ export const DEVICE_HANDLERS = {
   },
   resume: async ({ name }, { manager, signal }) => {
     checkNotForwarded(manager.devices.findRunning(name), `cannot resume ${name}`);
-    if (manager.isFailed(name)) await retryStart(manager, name);
+    await resumeFailedDevice(manager, name);
     const device = manager.devices.getRunning(name);
     await manager.withChangeLocks(device, () => device.resume(), signal);
     return reportSuspension(device);
