@@ -250,7 +250,7 @@ describe('a mirror of a file and an export', () => {
     await expectLegsEqual();
   });
 
-  it('leaves out a leg whose first block cannot be read at the start, until a re-add', async () => {
+  it('leaves out a leg whose first 64 KiB cannot be read at the start, until a re-add', async () => {
     const server = await startServer();
     await start(MANUAL_READD_CONFIG);
     await create();
@@ -261,7 +261,7 @@ describe('a mirror of a file and an export', () => {
       path('.'),
       'far',
       ...['eval', `get_size=echo ${SIZE + MIB}`, 'flush=true'],
-      'pread=[ $4 != 0 ] || [ -e written ] || { echo EIO >&2; exit 1; }; dd if=far.img skip=$4 count=$3 bs=1M iflag=skip_bytes,count_bytes',
+      'pread=[ $4 -ge 65536 ] || [ -e written ] || { echo EIO >&2; exit 1; }; dd if=far.img skip=$4 count=$3 bs=1M iflag=skip_bytes,count_bytes',
       'pwrite=dd of=far.img seek=$4 bs=1M oflag=seek_bytes conv=notrunc; [ $4 != 0 ] || touch written',
     );
     servers.push(await faulty.start());
@@ -285,7 +285,7 @@ describe('a mirror of a file and an export', () => {
     await expectRefused(5, 'may be running on another host', 'create new --mirror', uri());
   });
 
-  it('copies everything to a returning export that has a bad sector at its start', async () => {
+  it('repairs a returning export that has a bad sector at its start', async () => {
     await start(MANUAL_READD_CONFIG);
     createSparseFile('far.img', SIZE + MIB);
     const [image, bad] = [path('far.img'), path('bad')];
