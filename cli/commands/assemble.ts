@@ -81,7 +81,7 @@ export function addAssemble(program: Command): void {
     )
     .option(
       '--adopt <LEG>',
-      'keep the content of this leg, including changes made outside dmiod; overwrites the other legs, computes new checksums, and can drop all snapshots',
+      'keep the content of this leg, including changes made outside dmiod; overwrites the other legs, computes new checksums, and can drop all snapshots. Stop a running mirror first, with dmio remove',
       resolveLegPath,
     )
     .option('--no-memory-limit', 'accept metadata that needs more than 256 MiB of memory')

@@ -236,14 +236,19 @@ export class LegChecksums {
 
   /**
    * Searches for a block that does not match its valid checksum, or holds data although the mirror knows
-   * it to be zeros that were never written. Reads at most `maxSectors` from the start, and skips holes.
+   * it to be zeros that were never written. Begins at `fromSector`, wraps around at the end, skips holes, and
+   * reads at most `maxSectors`.
    * @throws ControlError with code `io`
    */
-  async findUnexpectedData(maxSectors: number): Promise<'found' | 'none' | 'unfinished'> {
+  async findUnexpectedData(
+    fromSector: number,
+    maxSectors: number,
+  ): Promise<'found' | 'none' | 'unfinished'> {
     let remainingSectors = maxSectors;
     for await (const { first, checksums } of this.iterateUnits(
       () => undefined,
       (from, end) => this.mayHoldData(from, end),
+      Math.floor(fromSector / CHECKSUM_BLOCK_SECTORS / CHECKSUMS_PER_UNIT),
     )) {
       if (remainingSectors <= 0) return 'unfinished';
       remainingSectors -= CHECKSUMS_PER_UNIT * CHECKSUM_BLOCK_SECTORS;
@@ -313,15 +318,19 @@ export class LegChecksums {
   /**
    * Yields the units that contain a checksum, and the empty units that `isWanted` selects.
    * @param isWanted tests whether any block from `first` up to `end` (exclusive) is of interest
+   * @param firstUnit the unit at which to begin. The units before it come last.
    */
   private async *iterateUnits(
     onProgress: (block: number) => void,
     isWanted: (first: number, end: number) => boolean = () => false,
+    firstUnit = 0,
   ): AsyncGenerator<ChecksumUnit> {
     const units = Math.ceil(this.blocks / CHECKSUMS_PER_UNIT);
-    for (let from = 0; from < units; from += UNITS_PER_READ) {
+    for (let done = 0; done < units;) {
+      const from = (firstUnit + done) % units;
+      const count = Math.min(UNITS_PER_READ, units - from, units - done);
+      done += count;
       onProgress(from * CHECKSUMS_PER_UNIT);
-      const count = Math.min(UNITS_PER_READ, units - from);
       const sector = this.area.firstSector + from * SECTORS_PER_UNIT;
       const isEmpty = this.isHole(sector, count * SECTORS_PER_UNIT);
       if (isEmpty && !isWanted(from * CHECKSUMS_PER_UNIT, (from + count) * CHECKSUMS_PER_UNIT))

@@ -1,6 +1,6 @@
 // Tests that a mirror continues from one whole leg after legs were changed or have gone back in time, and
 // `dmio assemble --adopt`. test/integration/mounted-legs.test.ts does the same with real filesystems.
-import { copyFileSync, readFileSync, renameSync, writeFileSync } from 'node:fs';
+import { copyFileSync, mkdirSync, readFileSync, renameSync, writeFileSync } from 'node:fs';
 
 import {
   expectEqualData,
@@ -211,33 +211,113 @@ it.each([
   await expectPattern(7, 5, 1);
 });
 
-it('stops if every leg was changed deep inside an encrypted volume after a crash', async () => {
-  const header = Buffer.from('LUKS\xba\xbe\0\x02"type":"crypt","offset":"1048576"', 'latin1');
-  writeFileSync('header', Buffer.concat([header], 4096));
-  await runOrThrow('nbdcopy', [path('header'), exportUri('data')]);
-  await restart();
-  await write(7, 7, 1);
-  await kill();
-  // Each mount has written to the journal, which is in a dirty region, and to a clean region.
-  for (const [i, leg] of LEGS.entries()) {
-    overwrite(leg, 7 * MIB, `journal ${i}`);
-    change(leg, 5 + i);
-  }
-  await start();
-  await runPrintedCommand();
-  await expectIo('data', 'read -P 120 5M 512', 'read -P 7 6M 1M');
+it('notices a change at the start of a thin volume', async () => {
+  const describeVolume = (name: string, extent: number, extents: number): string =>
+    `${name} {\nid = "x"\nstart_extent = 0\nextent_count = ${extents}\nstripes = [\n"pv0", ${extent}\n]\n}\n`;
+  const image = Buffer.alloc(2 * MIB);
+  image.write('LABELONE', 512);
+  image.write(
+    'seqno = 2\nextent_size = 2048\npe_start = 2048\n' +
+      `${describeVolume('pool_tmeta', 0, 1)}${describeVolume('pool_tdata', 1, 6)}` +
+      // The area is a ring buffer, so an older version can follow.
+      `seqno = 1\n${describeVolume('pool_tdata', 1, 1)}`,
+    4096,
+  );
+  const getBlock = (block: number): Buffer => image.subarray(MIB + block * 4096);
+  const [INTERNAL, LEAF] = [1, 2];
+  const writeNode = (block: number, flags: number, ...values: readonly number[]): void => {
+    getBlock(block).writeUInt32LE(flags, 4);
+    getBlock(block).writeUInt32LE(values.length, 16);
+    getBlock(block).writeUInt32LE(252, 20);
+    for (const [i, value] of values.entries())
+      getBlock(block).writeUInt32LE(value, 32 + (252 + i) * 8);
+  };
+  // The chunks have 64 KiB. Chunk 0 of the first volume is chunk 48 of the pool, which is at 5 MiB.
+  getBlock(0).writeUInt32LE(27022010, 32);
+  getBlock(0).writeUInt32LE(1, 320);
+  getBlock(0).writeUInt32LE(128, 336);
+  writeNode(1, LEAF, 2, 4);
+  writeNode(2, INTERNAL, 3);
+  writeNode(3, LEAF, 48 * 2 ** 24);
+  // The tree of the second volume is corrupt, and has a cycle.
+  writeNode(4, INTERNAL, 4);
+  writeFileSync('pool', image);
+  await runOrThrow('nbdcopy', [path('pool'), exportUri('data')]);
+  await ok('remove data');
+  change('a.img', 5);
+  await ok('assemble a.img b.img');
+  expect(await ok('events')).toContain('a.img was modified');
   await expectHealthy();
 });
 
-it('notices a change to an encrypted superblock in a dirty region', async () => {
-  const header = Buffer.from('LUKS\xba\xbe\0\x02"type":"crypt","offset":"5242880"', 'latin1');
-  writeFileSync('header', Buffer.concat([header], 4096));
-  await runOrThrow('nbdcopy', [path('header'), exportUri('data')]);
-  await restart();
-  await write(7, 5, 1);
-  await kill();
-  change('a.img', 5);
-  await start();
-  await expectHealthy();
-  expect(await ok('events')).toContain('a.img was modified');
+describe('inside a LUKS container', () => {
+  async function encrypt(payloadMib: number): Promise<void> {
+    const header = `LUKS\xba\xbe\0\x02"type":"crypt","offset":"${payloadMib * MIB}"`;
+    writeFileSync('header', Buffer.concat([Buffer.from(header, 'latin1')], 4096));
+    await runOrThrow('nbdcopy', [path('header'), exportUri('data')]);
+    await restart();
+  }
+
+  afterEach(() => delete process.env['LVM_SYSTEM_DIR']);
+
+  it('notices a change to a logical volume that only the host can locate', async () => {
+    await encrypt(1);
+    process.env['LVM_SYSTEM_DIR'] = path('lvm');
+    mkdirSync('lvm/backup', { recursive: true });
+    writeFileSync(
+      'lvm/backup/vg',
+      'extent_size = 8192\ndevice = "/dev/mapper/crypt"\npe_start = 2048\n"pv0", 0\n"pv0", 1\n',
+    );
+    await ok('remove data');
+    change('a.img', 6);
+    await ok('assemble a.img b.img');
+    expect(await ok('events')).toContain('a.img was modified');
+    await expectHealthy();
+  });
+
+  it('stops if every leg was changed far from any superblock after a crash', async () => {
+    await encrypt(1);
+    await write(7, 7, 1);
+    await kill();
+    // Each mount has written to the journal, which is in a dirty region, and to a clean region.
+    for (const [i, leg] of LEGS.entries()) {
+      overwrite(leg, 7 * MIB, `journal ${i}`);
+      change(leg, 5 + i);
+    }
+    await start();
+    await runPrintedCommand();
+    await expectIo('data', 'read -P 120 5M 512', 'read -P 7 6M 1M');
+    await expectHealthy();
+  });
+
+  describe('whose superblock is in a dirty region after a crash', () => {
+    beforeEach(async () => {
+      await encrypt(5);
+      await write(7, 5, 1);
+      await kill();
+    });
+
+    it('notices a change to that superblock on one leg', async () => {
+      change('a.img', 5);
+      await start();
+      await expectHealthy();
+      expect(await ok('events')).toContain('a.img was modified');
+    });
+
+    it('stops if each leg has its own version of that superblock', async () => {
+      change('a.img', 5);
+      overwrite('b.img', 5 * MIB, 'another mount time');
+      await start();
+      await runPrintedCommand();
+      await expectIo('data', 'read -P 120 5M 512');
+      await expectHealthy();
+    });
+
+    it('starts if the superblock is equal on all legs, and nothing else has changed', async () => {
+      for (const leg of LEGS) change(leg, 5);
+      await start();
+      await expectHealthy();
+      expect(await ok('events')).not.toContain('modified');
+    });
+  });
 });

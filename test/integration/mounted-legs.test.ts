@@ -122,3 +122,20 @@ it('lists no bad block after a replay on every leg that a start has no time to f
   await host.ok('status data --check');
   expect((await host.status()).badBlocks).toEqual([]);
 });
+
+it('finds a replay on every leg in an encrypted volume that begins beyond the first GiB', async () => {
+  host = await new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS).start();
+  await host.ok('create data --mirror 1 2 --size 1100M');
+  await sh(`printf 'LUKS\\272\\276\\0\\2"type":"crypt","offset":"${1080 * 2 ** 20}"' >header; truncate -s 4k header
+    qemu-io -f raw -c 'write -z 0 1100M' -c 'write -P 7 1080M 12M' '${URI}'; nbdcopy header '${URI}'`);
+  await host.ok('suspend data');
+  await host.ok('resume data');
+  await sh(`qemu-io -f raw -c 'write -P 7 1080M 4k' '${URI}'`);
+  await host.kill();
+  await sh(`for leg in 1 2; do
+    qemu-io -f raw -c 'write -P 8 1080M 4k' -c 'write -P 8 1090M 4k' $leg; done`);
+  await host.start();
+  await adopt();
+  await sh(`qemu-io -f raw -c 'read -P 8 1090M 4k' '${URI}'`);
+  expect((await host.status()).badBlocks).toEqual([]);
+});

@@ -99,15 +99,18 @@ export class LegImage {
     return false;
   }
 
-  private readonly findUnexpectedData = once(async () =>
-    (await this.getChecksums())?.findUnexpectedData(MAX_VERIFIED_SECTORS),
-  );
+  /** The search covers only a part of a large leg, so it begins at a filesystem that may have been mounted. */
+  private readonly findUnexpectedData = once(async () => {
+    const records = await this.listUnconfirmedRecords();
+    const fromSector = records.find(({ match }) => match === 'overwritten')?.volumeSector ?? 0;
+    return (await this.getChecksums())?.findUnexpectedData(fromSector, MAX_VERIFIED_SECTORS);
+  });
 
   /**
    * Returns whether this in-sync leg of a crashed mirror was written afterward. Two signs can also stem
-   * from the crash itself, and only start a search of the clean regions: a filesystem whose unmount no
-   * checksum confirms, and dirty regions that differ. Remote legs are not compared, because a failover
-   * must not wait for that.
+   * from the crash itself, and only start a search of the clean regions: an unmount or an encrypted
+   * superblock that no checksum confirms, and dirty regions that differ. Remote legs are not compared,
+   * because a failover must not wait for that.
    */
   async findCrashEvidence(
     inSync: readonly LegImage[],
@@ -117,10 +120,11 @@ export class LegImage {
     if (await this.wasMountedApartFrom(others)) return 'found';
     if ((await this.getChecksums()) === null) return 'none';
     const comparisons = await this.compareDirtyRegions(areLocal ? others : []);
-    const wasUnmounted = (await this.listUnconfirmedRecords()).some(
-      ({ isUnmounted }) => isUnmounted,
+    const mayBeUnmounted = (await this.listUnconfirmedRecords()).some(
+      ({ isUnmounted, isEncrypted, match }) =>
+        isUnmounted || (isEncrypted === true && match === 'overwritten'),
     );
-    if (!wasUnmounted && !comparisons.some(({ differs }) => differs)) return 'none';
+    if (!mayBeUnmounted && !comparisons.some(({ differs }) => differs)) return 'none';
     // A bad sector is no sign of a write, and the mirror needs both legs to repair it.
     const search = await this.findUnexpectedData().catch(() => 'unfinished');
     if (search !== 'unfinished') return search === 'found' ? 'found' : 'none';
@@ -158,7 +162,7 @@ export class LegImage {
    * Returns true if a filesystem on this leg records a mount or unmount that neither the leg's checksums
    * nor one of the other legs knows of. For example, ext4 needs recovery on leg B but is clean on leg A.
    * The mirror itself causes that only if it crashes in the middle of that one write. An encrypted superblock
-   * cannot be decoded, so it counts if another leg still has the version that matches the checksum.
+   * cannot be decoded, so it counts if it has been overwritten and differs from that of another leg.
    * @param isOutOfSync true if the other legs have received writes that this leg has missed. Only a dirty
    *   region of this leg then counts, because a missing checksum would otherwise be enough.
    */
@@ -170,18 +174,12 @@ export class LegImage {
         const { records } = await other.getTraces().catch(() => ({ records: [] }));
         const theirs = records.find(({ volumeSector }) => volumeSector === own.volumeSector);
         if (theirs === undefined || theirs.bytes.equals(own.bytes)) continue;
-        if (own.isEncrypted && own.match === 'overwritten' && (await other.confirms(own.sector)))
-          return true;
+        if (own.isEncrypted && own.match === 'overwritten') return true;
         if (own.isUnmounted || (!theirs.isUnmounted && own.mountCount > theirs.mountCount))
           return true;
       }
     }
     return false;
-  }
-
-  private async confirms(recordSector: number): Promise<boolean> {
-    const unconfirmed = await this.listUnconfirmedRecords().catch(() => null);
-    return unconfirmed?.every(({ sector }) => sector !== recordSector) === true;
   }
 
   /** Returns the records that match no checksum, so that the mirror may not have written them. */

@@ -3,7 +3,7 @@
  *
  * Reading a whole leg at every start would take hours, but a mount leaves its trace in few places: at the
  * start of the filesystem, and for XFS at the head of its log, even with `-o ro`. A "volume" is anything
- * that can hold a filesystem: the leg, a partition, a logical volume, or the payload of a LUKS container.
+ * that can hold a filesystem: the leg, a partition, a logical or thin volume, or the payload of a LUKS container.
  *
  * The content is untrusted. A wrong offset only makes the caller examine a range that nobody has changed.
  */
@@ -11,14 +11,17 @@ import { SECTOR_SIZE, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import type { SectorRange } from '../../../core/mirror/format/layout.ts';
 import { readRange } from '../sector-io.ts';
+import { listEncryptedSegmentOffsets, listSegmentOffsets, listThinPools } from './lvm-metadata.ts';
 import { readPartitions } from './signatures.ts';
+import { listThinVolumeOffsets } from './thin-pool.ts';
 
 /** Covers the superblock of every common filesystem, of which Btrfs has the farthest, at 64 KiB. */
 const WINDOW_SECTORS = sectorsFloor(128 * 1024);
 /** The default size of LVM's metadata area, and thus the offset of its first extent. */
 const LVM_METADATA_SECTORS = sectorsFloor(2 ** 20);
-/** Bounds the delay of a start. */
+// These limits bound the delay of a start.
 const MAX_VOLUMES = 128;
+const MAX_THIN_METADATA_READS = 256;
 
 /** The sector in which a filesystem records whether it is mounted. */
 interface MountRecord {
@@ -58,6 +61,7 @@ export async function findMountTraces(
     const parts = sector < end ? [await readRange(device, sector, end)] : [];
     return Buffer.concat(parts, sectors * SECTOR_SIZE);
   };
+  const readThinMetadata = limitReads(read, MAX_THIN_METADATA_READS);
   const partitions = await readPartitions(device, blockBytes);
   const volumes = new Set([0, ...partitions.slice(0, MAX_VOLUMES).map(([from]) => from)]);
   const ranges: SectorRange[] = [];
@@ -66,9 +70,10 @@ export async function findMountTraces(
   for (const volumeSector of volumes) {
     const start = await read(volumeSector, WINDOW_SECTORS);
     ranges.push({ firstSector: volumeSector, sectors: WINDOW_SECTORS });
-    for (const offset of await listInnerVolumes(read, volumeSector, start)) {
+    for (const offset of await listInnerVolumes(read, readThinMetadata, volumeSector, start)) {
       if (volumes.size >= MAX_VOLUMES) break;
       const sector = volumeSector + offset;
+      if (sector >= device.sectors || volumes.has(sector)) continue;
       volumes.add(sector);
       if (isLuks(start)) records.push(await readEncryptedRecord(read, sector));
     }
@@ -81,23 +86,38 @@ export async function findMountTraces(
   return { ranges, records };
 }
 
+/** Returns a reader that returns only zeros after `maxReads` calls. */
+function limitReads(read: Reader, maxReads: number): Reader {
+  let reads = 0;
+  return (sector, sectors) =>
+    ++reads > maxReads
+      ? Promise.resolve(Buffer.alloc(sectors * SECTOR_SIZE))
+      : read(sector, sectors);
+}
+
 /** Returns the offsets, in sectors, of the volumes inside the one that begins with `start`. */
-async function listInnerVolumes(read: Reader, sector: number, start: Buffer): Promise<number[]> {
+async function listInnerVolumes(
+  read: Reader,
+  readThinMetadata: Reader,
+  sector: number,
+  start: Buffer,
+): Promise<number[]> {
   if (isLuks(start)) {
     const segment = /"type":"crypt","offset":"(\d{1,15})"/.exec(start.toString('latin1'));
     const isLuks1 = start.readUInt16BE(6) === 1;
     const payload = isLuks1 ? start.readUInt32BE(104) : sectorsFloor(Number(segment?.[1] ?? 0));
-    // The payload is encrypted, so include the usual place of a first partition or logical volume.
-    return [payload, payload + LVM_METADATA_SECTORS];
+    // The payload is encrypted, so take the usual place of a first partition or logical volume, and ask the host.
+    const offsets = [0, LVM_METADATA_SECTORS, ...(await listEncryptedSegmentOffsets())];
+    return offsets.map((offset) => payload + offset);
   }
   if (start.toString('latin1', SECTOR_SIZE, SECTOR_SIZE + 8) !== 'LABELONE') return [];
   // The area also holds earlier versions of the metadata, whose volumes are harmless to examine.
-  const text = (await read(sector, LVM_METADATA_SECTORS)).toString('latin1');
-  const firstExtent = Number(/pe_start = (\d{1,12})/.exec(text)?.[1] ?? 0);
-  const extentSectors = Number(/extent_size = (\d{1,12})/.exec(text)?.[1] ?? 0);
-  return [...text.matchAll(/"pv\d{1,4}", (\d{1,12})/g)].map(
-    ([, extent]) => firstExtent + Number(extent) * extentSectors,
-  );
+  const area = (await read(sector, LVM_METADATA_SECTORS)).toString('latin1');
+  const readVolume: Reader = (offset, sectors) => readThinMetadata(sector + offset, sectors);
+  const offsets = [listSegmentOffsets(area)];
+  for (const pool of listThinPools(area))
+    offsets.push(await listThinVolumeOffsets(pool, WINDOW_SECTORS, readVolume));
+  return offsets.flat();
 }
 
 function isLuks(start: Buffer): boolean {
