@@ -55,13 +55,14 @@ function plug(image: string): string {
 /**
  * Moves the offset of a loop device beyond the end of its file, with LOOP_GET_STATUS64 and
  * LOOP_SET_STATUS64, which losetup does not offer. Truncating the file instead would race with the
- * daemon's background writes, which extend the file again.
+ * daemon's background writes, which extend the file again. A write that is already in flight uses the new
+ * offset, so that offset exceeds ext4's largest file size, and the write fails.
  */
 const EMPTY_LOOP_DEVICE = `
 import fcntl, os, struct, sys
 fd, info = os.open(sys.argv[1], os.O_RDWR), bytearray(232)
 fcntl.ioctl(fd, 0x4C05, info)
-struct.pack_into('Q', info, 24, 2 ** 40)
+struct.pack_into('Q', info, 24, 2 ** 62)
 fcntl.ioctl(fd, 0x4C04, info)`;
 
 /** Makes a disk vanish like a SCSI disk, whose size becomes 0. The image keeps the content. */
