@@ -211,43 +211,87 @@ it.each([
   await expectPattern(7, 5, 1);
 });
 
-it('notices a change at the start of a thin volume', async () => {
-  const describeVolume = (name: string, extent: number, extents: number): string =>
-    `${name} {\nid = "x"\nstart_extent = 0\nextent_count = ${extents}\nstripes = [\n"pv0", ${extent}\n]\n}\n`;
-  const image = Buffer.alloc(2 * MIB);
-  image.write('LABELONE', 512);
-  image.write(
-    'seqno = 2\nextent_size = 2048\npe_start = 2048\n' +
-      `${describeVolume('pool_tmeta', 0, 1)}${describeVolume('pool_tdata', 1, 6)}` +
-      // The area is a ring buffer, so an older version can follow.
-      `seqno = 1\n${describeVolume('pool_tdata', 1, 1)}`,
-    4096,
-  );
-  const getBlock = (block: number): Buffer => image.subarray(MIB + block * 4096);
-  const [INTERNAL, LEAF] = [1, 2];
-  const writeNode = (block: number, flags: number, ...values: readonly number[]): void => {
-    getBlock(block).writeUInt32LE(flags, 4);
-    getBlock(block).writeUInt32LE(values.length, 16);
-    getBlock(block).writeUInt32LE(252, 20);
-    for (const [i, value] of values.entries())
-      getBlock(block).writeUInt32LE(value, 32 + (252 + i) * 8);
-  };
-  // The chunks have 64 KiB. Chunk 0 of the first volume is chunk 48 of the pool, which is at 5 MiB.
-  getBlock(0).writeUInt32LE(27022010, 32);
-  getBlock(0).writeUInt32LE(1, 320);
-  getBlock(0).writeUInt32LE(128, 336);
-  writeNode(1, LEAF, 2, 4);
-  writeNode(2, INTERNAL, 3);
-  writeNode(3, LEAF, 48 * 2 ** 24);
-  // The tree of the second volume is corrupt, and has a cycle.
-  writeNode(4, INTERNAL, 4);
-  writeFileSync('pool', image);
-  await runOrThrow('nbdcopy', [path('pool'), exportUri('data')]);
-  await ok('remove data');
-  change('a.img', 5);
-  await ok('assemble a.img b.img');
-  expect(await ok('events')).toContain('a.img was modified');
-  await expectHealthy();
+describe('inside LVM', () => {
+  /** Each segment is its first extent on the physical volume and its length. An extent has 1 MiB. */
+  function describeVolume(name: string, ...segments: readonly [number, number][]): string {
+    let start = 0;
+    const texts = segments.map(([extent, extents]) => {
+      const text = `start_extent = ${start}\nextent_count = ${extents}\nstripes = [\n"pv0", ${extent}\n]\n}\n`;
+      start += extents;
+      return text;
+    });
+    return `${name} {\nid = "x"\n${texts.join('')}`;
+  }
+
+  function createPhysicalVolume(volumes: string): Buffer {
+    const image = Buffer.alloc(8 * MIB);
+    image.write('LABELONE', 512);
+    image.write(`seqno = 2\nextent_size = 2048\npe_start = 2048\n${volumes}`, 4096);
+    return image;
+  }
+
+  function writePartitionTable(disk: Buffer, partitionOffset: number): void {
+    disk.writeUInt8(0x83, 446 + 4);
+    disk.writeUInt32LE(partitionOffset / 512, 446 + 8);
+    disk.writeUInt32LE(256, 446 + 12);
+    disk.writeUInt16LE(0xaa55, 510);
+  }
+
+  /** The chunks have 64 KiB. The first volume has its offset 0 at 5 MiB, and its offset 1 MiB at 3 MiB. */
+  function createThinPool(): Buffer {
+    const image = createPhysicalVolume(
+      `${describeVolume('pool_tmeta', [0, 1])}${describeVolume('pool_tdata', [1, 6])}` +
+        // The area is a ring buffer, so an older version can follow.
+        `seqno = 1\n${describeVolume('pool_tdata', [3, 1])}`,
+    );
+    const getBlock = (block: number): Buffer => image.subarray(MIB + block * 4096);
+    const [INTERNAL, LEAF] = [1, 2];
+    const writeNode = (block: number, flags: number, entries: Record<number, number>): void => {
+      getBlock(block).writeUInt32LE(flags, 4);
+      getBlock(block).writeUInt32LE(Object.keys(entries).length, 16);
+      getBlock(block).writeUInt32LE(252, 20);
+      for (const [i, [key, value]] of Object.entries(entries).entries()) {
+        getBlock(block).writeUInt32LE(Number(key), 32 + i * 8);
+        getBlock(block).writeUInt32LE(value, 32 + (252 + i) * 8);
+      }
+    };
+    getBlock(0).writeUInt32LE(27022010, 32);
+    getBlock(0).writeUInt32LE(1, 320);
+    getBlock(0).writeUInt32LE(128, 336);
+    writeNode(1, LEAF, { 1: 2, 2: 4 });
+    writeNode(2, INTERNAL, { 0: 3, 16: 5 });
+    writeNode(3, LEAF, { 0: 48 * 2 ** 24 });
+    writeNode(5, LEAF, { 16: 16 * 2 ** 24 });
+    // The tree of the second volume is corrupt, and has a cycle.
+    writeNode(4, INTERNAL, { 0: 4 });
+    return image;
+  }
+
+  async function changeLegA(image: Buffer, offsetMib: number): Promise<string> {
+    writeFileSync('image', image);
+    await runOrThrow('nbdcopy', ['--allocated', path('image'), exportUri('data')]);
+    await ok('remove data');
+    change('a.img', offsetMib);
+    await ok('assemble a.img b.img');
+    await expectHealthy();
+    return ok('events');
+  }
+
+  it('notices a change at the start of a thin volume', async () => {
+    expect(await changeLegA(createThinPool(), 5)).toContain('a.img was modified');
+  });
+
+  it('notices a change at the start of a partition of a thin volume', async () => {
+    const image = createThinPool();
+    writePartitionTable(image.subarray(5 * MIB), MIB);
+    expect(await changeLegA(image, 3)).toContain('a.img was modified');
+  });
+
+  it('notices a change at the start of a partition in the second segment of a volume', async () => {
+    const image = createPhysicalVolume(describeVolume('guest', [5, 1], [1, 3]));
+    writePartitionTable(image.subarray(6 * MIB), 2 * MIB);
+    expect(await changeLegA(image, 3)).toContain('a.img was modified');
+  });
 });
 
 describe('inside a LUKS container', () => {

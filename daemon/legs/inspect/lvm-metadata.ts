@@ -7,22 +7,16 @@
  */
 import { readdir, readFile } from 'node:fs/promises';
 import { join } from 'node:path';
+import { UNMAPPED, type VolumeMap } from './volume-map.ts';
 
-/** Bounds the cost of `mapSector` for crafted metadata. */
+/** Bounds the cost of a lookup for crafted metadata. */
 const MAX_SEGMENTS = 256;
 
 /** A contiguous piece of a logical volume. */
 interface Segment {
   /** The first sector within the logical volume. */
   readonly start: number;
-  readonly sectors: number;
   readonly offset: number;
-}
-
-/** The segments of the two hidden volumes that make up a thin pool. */
-export interface ThinPool {
-  readonly metadata: readonly Segment[];
-  readonly data: readonly Segment[];
 }
 
 /** Returns the offset at which each segment of a logical volume begins. */
@@ -48,8 +42,8 @@ export async function listEncryptedSegmentOffsets(): Promise<number[]> {
   return offsets;
 }
 
-/** Returns the thin pools in a metadata area. Where the area holds several versions, the newest wins. */
-export function listThinPools(area: string): ThinPool[] {
+/** Returns the logical volumes in a metadata area, by name. Where the area holds several versions, the newest wins. */
+export function parseLogicalVolumes(area: string): Map<string, VolumeMap> {
   const { firstExtent, extentSectors } = parseGeometry(area);
   const [, ...versions] = area.split(/seqno = (?=\d)/);
   versions.sort((a, b) => parseInt(a, 10) - parseInt(b, 10));
@@ -58,30 +52,29 @@ export function listThinPools(area: string): ThinPool[] {
     // Each logical volume begins with its name and ID.
     const parts = version.split(/^\s{0,8}([\w+.-]{1,127}) \{\s{1,8}id = /m);
     for (let i = 1; i < parts.length; i += 2) {
-      const segments = [...(parts[i + 1] ?? '').matchAll(SEGMENT)].map(([, start, count, at]) => ({
+      const segments = [...(parts[i + 1] ?? '').matchAll(SEGMENT)].map(([, start, at]) => ({
         start: Number(start) * extentSectors,
-        sectors: Number(count) * extentSectors,
         offset: firstExtent + Number(at) * extentSectors,
       }));
       if (segments.length > 0) volumes.set(parts[i] ?? '', segments.slice(0, MAX_SEGMENTS));
     }
   }
-  return [...volumes].flatMap(([name, metadata]) => {
-    const data = name.endsWith('_tmeta') && volumes.get(name.replace(/_tmeta$/, '_tdata'));
-    return data ? [{ metadata, data }] : [];
-  });
+  return new Map([...volumes].map(([name, segments]) => [name, createSegmentMap(segments)]));
 }
 
-/** Returns the offset of a sector of a logical volume, or null if the volume is not that large. */
-export function mapSector(segments: readonly Segment[], sector: number): number | null {
-  const segment = segments.find(
-    ({ start, sectors }) => start <= sector && sector < start + sectors,
-  );
-  return segment === undefined ? null : segment.offset + sector - segment.start;
+/** The last segment has no end, in case it really lies on another physical volume, and hides a larger one. */
+function createSegmentMap(segments: readonly Segment[]): VolumeMap {
+  return (sector) => {
+    const index = segments.findLastIndex(({ start }) => start <= sector);
+    const segment = segments[index];
+    if (segment === undefined) return Promise.resolve(UNMAPPED);
+    const end = segments[index + 1]?.start ?? Infinity;
+    const firstSector = segment.offset + sector - segment.start;
+    return Promise.resolve({ firstSector, sectors: end - sector });
+  };
 }
 
-const SEGMENT =
-  /start_extent = (\d{1,12})\s{1,8}extent_count = (\d{1,12})[^}]{1,200}?"pv\d{1,4}", (\d{1,12})/g;
+const SEGMENT = /start_extent = (\d{1,12})\s[^}]{1,240}?"pv\d{1,4}", (\d{1,12})/g;
 
 function parseGeometry(text: string): { firstExtent: number; extentSectors: number } {
   return {

@@ -83,6 +83,23 @@ export async function readPartitions(
 ): Promise<readonly (readonly [number, number])[]> {
   const sectors = Math.min(sectorsFloor(TABLE_BYTES), device.sectors);
   const head = Buffer.concat([await readRange(device, 0, sectors)], TABLE_BYTES);
+  const readSector = (sector: number): Promise<Buffer> =>
+    sector < device.sectors
+      ? readRange(device, sector, sector + 1)
+      : Promise.resolve(Buffer.alloc(SECTOR_SIZE));
+  const ranges = await parsePartitions(head, readSector, blockBytes);
+  return ranges.filter(([from]) => from < device.sectors);
+}
+
+/**
+ * Like `readPartitions`, for a volume of unknown size that begins with `head`, which has at least 24 KiB.
+ * @param readSector returns zeros beyond the end of the volume
+ */
+export async function parsePartitions(
+  head: Buffer,
+  readSector: (sector: number) => Promise<Buffer>,
+  blockBytes: number,
+): Promise<readonly (readonly [number, number])[]> {
   // The boot sector of a filesystem has the same magic number, but no valid boot flags.
   const hasBootFlags = MBR_ENTRIES.every((at) => (head.readUInt8(at) & 0x7f) === 0);
   if (head.readUInt16LE(510) !== 0xaa55 || !hasBootFlags) return [];
@@ -93,13 +110,13 @@ export async function readPartitions(
     for (const at of entries) {
       const range = parseMbrEntry(head, at, 0, blockBytes);
       if (MBR_TYPES_EXTENDED.includes(head.readUInt8(at + 4)))
-        ranges.push(...(await readLogicalPartitions(device, range[0], blockBytes)));
+        ranges.push(...(await readLogicalPartitions(readSector, range[0], blockBytes)));
       else ranges.push(range);
     }
   }
   return ranges
     .map(([from, to]) => [sectorsFloor(from), sectorsFloor(to)] as const)
-    .filter(([from, to]) => from > 0 && from < Math.min(to, device.sectors));
+    .filter(([from, to]) => from > 0 && from < to);
 }
 
 /** Returns the byte range of the entry at offset `at`, whose start is relative to `baseBytes`. */
@@ -118,15 +135,15 @@ function parseMbrEntry(
  * record has one partition, relative to that record, and a link to the next record, relative to `startBytes`.
  */
 async function readLogicalPartitions(
-  device: BlockDevice,
+  readSector: (sector: number) => Promise<Buffer>,
   startBytes: number,
   blockBytes: number,
 ): Promise<(readonly [number, number])[]> {
   const [partitionEntry, linkEntry] = MBR_ENTRIES;
   const ranges = [];
   let sector = sectorsFloor(startBytes);
-  while (sector < device.sectors && ranges.length < MAX_LOGICAL_PARTITIONS) {
-    const record = await readRange(device, sector, sector + 1);
+  while (ranges.length < MAX_LOGICAL_PARTITIONS) {
+    const record = await readSector(sector);
     if (record.readUInt16LE(510) !== 0xaa55) break;
     ranges.push(parseMbrEntry(record, partitionEntry, sector * SECTOR_SIZE, blockBytes));
     if (record[linkEntry + 4] === 0) break;

@@ -4,6 +4,7 @@
  * Reading a whole leg at every start would take hours, but a mount leaves its trace in few places: at the
  * start of the filesystem, and for XFS at the head of its log, even with `-o ro`. A "volume" is anything
  * that can hold a filesystem: the leg, a partition, a logical or thin volume, or the payload of a LUKS container.
+ * Any volume can hold further volumes, for example if it is the disk of a virtual machine.
  *
  * The content is untrusted. A wrong offset only makes the caller examine a range that nobody has changed.
  */
@@ -11,17 +12,28 @@ import { SECTOR_SIZE, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import type { SectorRange } from '../../../core/mirror/format/layout.ts';
 import { readRange } from '../sector-io.ts';
-import { listEncryptedSegmentOffsets, listSegmentOffsets, listThinPools } from './lvm-metadata.ts';
-import { readPartitions } from './signatures.ts';
-import { listThinVolumeOffsets } from './thin-pool.ts';
+import {
+  listEncryptedSegmentOffsets,
+  listSegmentOffsets,
+  parseLogicalVolumes,
+} from './lvm-metadata.ts';
+import { parsePartitions } from './signatures.ts';
+import { listThinVolumes } from './thin-pool.ts';
+import {
+  composeMaps,
+  createLinearMap,
+  mapRange,
+  type Reader,
+  type VolumeMap,
+} from './volume-map.ts';
 
 /** Covers the superblock of every common filesystem, of which Btrfs has the farthest, at 64 KiB. */
 const WINDOW_SECTORS = sectorsFloor(128 * 1024);
 /** The default size of LVM's metadata area, and thus the offset of its first extent. */
 const LVM_METADATA_SECTORS = sectorsFloor(2 ** 20);
 // These limits bound the delay of a start.
-const MAX_VOLUMES = 128;
-const MAX_THIN_METADATA_READS = 256;
+const MAX_VOLUMES = 256;
+const MAX_READS = 2048;
 
 /** The sector in which a filesystem records whether it is mounted. */
 interface MountRecord {
@@ -37,6 +49,9 @@ interface MountRecord {
   readonly isEncrypted?: true;
 }
 
+/** A record whose `sector` is relative to its volume. */
+type VolumeRecord = Omit<MountRecord, 'volumeSector'>;
+
 export interface MountTraces {
   /** The ranges of which a mount changes at least one. */
   readonly ranges: readonly SectorRange[];
@@ -44,80 +59,107 @@ export interface MountTraces {
   readonly records: readonly MountRecord[];
 }
 
-/** Reads sectors, and returns zeros for those beyond the end of the device. */
-type Reader = (sector: number, sectors: number) => Promise<Buffer>;
-
 /**
- * Searches the volumes of a leg.
+ * Searches the volumes of a leg, the outer ones first. The result is in sectors of the leg.
  * @param blockBytes the mirror's logical block size, which is the unit of an MBR
  * @throws ControlError with code `io`
  */
 export async function findMountTraces(
   device: BlockDevice,
-  blockBytes: number | undefined,
+  blockBytes = SECTOR_SIZE,
 ): Promise<MountTraces> {
-  const read: Reader = async (sector, sectors) => {
-    const end = Math.min(device.sectors, sector + sectors);
-    const parts = sector < end ? [await readRange(device, sector, end)] : [];
-    return Buffer.concat(parts, sectors * SECTOR_SIZE);
-  };
-  const readThinMetadata = limitReads(read, MAX_THIN_METADATA_READS);
-  const partitions = await readPartitions(device, blockBytes);
-  const volumes = new Set([0, ...partitions.slice(0, MAX_VOLUMES).map(([from]) => from)]);
+  const readLeg = createLimitedReader(device);
+  const volumes = new Map([[0, createLinearMap(0)]]);
   const ranges: SectorRange[] = [];
   const records: MountRecord[] = [];
   // The iteration includes the volumes that it adds.
-  for (const volumeSector of volumes) {
-    const start = await read(volumeSector, WINDOW_SECTORS);
-    ranges.push({ firstSector: volumeSector, sectors: WINDOW_SECTORS });
-    for (const offset of await listInnerVolumes(read, readThinMetadata, volumeSector, start)) {
+  for (const [volumeSector, map] of volumes) {
+    const read = createVolumeReader(map, readLeg);
+    const start = await read(0, WINDOW_SECTORS);
+    for (const inner of await listInnerVolumes(read, start, blockBytes)) {
       if (volumes.size >= MAX_VOLUMES) break;
-      const sector = volumeSector + offset;
-      if (sector >= device.sectors || volumes.has(sector)) continue;
-      volumes.add(sector);
-      if (isLuks(start)) records.push(await readEncryptedRecord(read, sector));
+      const innerMap = composeMaps(inner, map);
+      const { firstSector } = await innerMap(0);
+      if (firstSector === null || firstSector >= device.sectors || volumes.has(firstSector))
+        continue;
+      volumes.set(firstSector, innerMap);
+      if (isLuks(start)) records.push(await readEncryptedRecord(readLeg, firstSector));
     }
-    const logRecord = await readXfsRecord(read, volumeSector, start);
-    if (logRecord !== null) ranges.push({ firstSector: logRecord.sector, sectors: WINDOW_SECTORS });
-    const record =
-      logRecord ?? parseExtRecord(volumeSector, start) ?? parseBtrfsRecord(volumeSector, start);
-    if (record !== null) records.push(record);
+    const logRecord = await readXfsRecord(read, start);
+    for (const window of logRecord === null ? [0] : [0, logRecord.sector]) {
+      for (const { firstSector, sectors } of await mapRange(map, window, WINDOW_SECTORS))
+        if (firstSector !== null) ranges.push({ firstSector, sectors });
+    }
+    const record = logRecord ?? parseExtRecord(start) ?? parseBtrfsRecord(start);
+    if (record === null) continue;
+    const { firstSector: sector } = await map(record.sector);
+    if (sector !== null) records.push({ ...record, volumeSector, sector });
   }
   return { ranges, records };
 }
 
-/** Returns a reader that returns only zeros after `maxReads` calls. */
-function limitReads(read: Reader, maxReads: number): Reader {
+/** Returns a reader that returns only zeros after `MAX_READS` calls. */
+function createLimitedReader(device: BlockDevice): Reader {
   let reads = 0;
-  return (sector, sectors) =>
-    ++reads > maxReads
-      ? Promise.resolve(Buffer.alloc(sectors * SECTOR_SIZE))
-      : read(sector, sectors);
+  return async (sector, sectors) => {
+    const end = Math.min(device.sectors, sector + sectors);
+    const parts =
+      sector < end && ++reads <= MAX_READS ? [await readRange(device, sector, end)] : [];
+    return Buffer.concat([Buffer.alloc(0), ...parts], sectors * SECTOR_SIZE);
+  };
 }
 
-/** Returns the offsets, in sectors, of the volumes inside the one that begins with `start`. */
+function createVolumeReader(map: VolumeMap, readContainer: Reader): Reader {
+  return async (sector, sectors) => {
+    const parts = [];
+    for (const { firstSector, sectors: length } of await mapRange(map, sector, sectors)) {
+      if (firstSector === null) parts.push(Buffer.alloc(length * SECTOR_SIZE));
+      else parts.push(await readContainer(firstSector, length));
+    }
+    return Buffer.concat(parts);
+  };
+}
+
+/** Returns the volumes directly inside the one that `read` reads, and that begins with `start`. */
 async function listInnerVolumes(
   read: Reader,
-  readThinMetadata: Reader,
-  sector: number,
   start: Buffer,
-): Promise<number[]> {
-  if (isLuks(start)) {
-    const segment = /"type":"crypt","offset":"(\d{1,15})"/.exec(start.toString('latin1'));
-    const isLuks1 = start.readUInt16BE(6) === 1;
-    const payload = isLuks1 ? start.readUInt32BE(104) : sectorsFloor(Number(segment?.[1] ?? 0));
-    // The payload is encrypted, so take the usual place of a first partition or logical volume, and ask the host.
-    const offsets = [0, LVM_METADATA_SECTORS, ...(await listEncryptedSegmentOffsets())];
-    return offsets.map((offset) => payload + offset);
+  blockBytes: number,
+): Promise<VolumeMap[]> {
+  const offsets = [];
+  // A virtual machine can see sectors of 512 bytes, whatever the mirror has.
+  for (const unit of new Set([blockBytes, SECTOR_SIZE])) {
+    const partitions = await parsePartitions(start, (sector) => read(sector, 1), unit);
+    offsets.push(...partitions.map(([from]) => from));
   }
-  if (start.toString('latin1', SECTOR_SIZE, SECTOR_SIZE + 8) !== 'LABELONE') return [];
+  if (isLuks(start)) offsets.push(...(await listEncryptedOffsets(start)));
+  const isPhysicalVolume = start.toString('latin1', SECTOR_SIZE, SECTOR_SIZE + 8) === 'LABELONE';
+  const logicalVolumes = isPhysicalVolume ? await listLogicalVolumes(read) : [];
+  return offsets.map(createLinearMap).concat(logicalVolumes);
+}
+
+/** The payload is encrypted, so take the usual place of a first partition or logical volume, and ask the host. */
+async function listEncryptedOffsets(header: Buffer): Promise<number[]> {
+  const segment = /"type":"crypt","offset":"(\d{1,15})"/.exec(header.toString('latin1'));
+  const isLuks1 = header.readUInt16BE(6) === 1;
+  const payload = isLuks1 ? header.readUInt32BE(104) : sectorsFloor(Number(segment?.[1] ?? 0));
+  const offsets = [0, LVM_METADATA_SECTORS, ...(await listEncryptedSegmentOffsets())];
+  return offsets.map((offset) => payload + offset);
+}
+
+/** Of several volumes that begin at one sector, the caller keeps the first, so the most specific come first. */
+async function listLogicalVolumes(read: Reader): Promise<VolumeMap[]> {
   // The area also holds earlier versions of the metadata, whose volumes are harmless to examine.
-  const area = (await read(sector, LVM_METADATA_SECTORS)).toString('latin1');
-  const readVolume: Reader = (offset, sectors) => readThinMetadata(sector + offset, sectors);
-  const offsets = [listSegmentOffsets(area)];
-  for (const pool of listThinPools(area))
-    offsets.push(await listThinVolumeOffsets(pool, WINDOW_SECTORS, readVolume));
-  return offsets.flat();
+  const area = (await read(0, LVM_METADATA_SECTORS)).toString('latin1');
+  const volumes = parseLogicalVolumes(area);
+  const thinVolumes = [];
+  for (const [name, metadata] of volumes) {
+    const data = name.endsWith('_tmeta') ? volumes.get(name.replace(/meta$/, 'data')) : undefined;
+    if (data === undefined) continue;
+    for (const thin of await listThinVolumes(createVolumeReader(metadata, read)))
+      thinVolumes.push(composeMaps(thin, data));
+  }
+  return [...thinVolumes, ...volumes.values(), ...listSegmentOffsets(area).map(createLinearMap)];
 }
 
 function isLuks(start: Buffer): boolean {
@@ -141,25 +183,25 @@ const EXT4_VALID_FS = 1;
 const EXT4_FEATURE_INCOMPAT_RECOVER = 4;
 
 /** Decodes `s_mnt_count`, `s_magic`, `s_state` and `s_feature_incompat` of `struct ext4_super_block`. */
-function parseExtRecord(volumeSector: number, start: Buffer): MountRecord | null {
+function parseExtRecord(start: Buffer): VolumeRecord | null {
   const bytes = start.subarray(2 * SECTOR_SIZE, 3 * SECTOR_SIZE);
   if (bytes.readUInt16LE(0x38) !== EXT4_SUPER_MAGIC) return null;
   const isUnmounted =
     (bytes.readUInt16LE(0x3a) & EXT4_VALID_FS) !== 0 &&
     (bytes.readUInt32LE(0x60) & EXT4_FEATURE_INCOMPAT_RECOVER) === 0;
   const mountCount = bytes.readUInt16LE(0x34);
-  return { volumeSector, sector: volumeSector + 2, bytes, isUnmounted, mountCount };
+  return { sector: 2, bytes, isUnmounted, mountCount };
 }
 
 const BTRFS_SUPER_INFO_OFFSET = 64 * 1024;
 
 /** Btrfs records no unmount, but each mount that writes commits a transaction with a new `generation`. */
-function parseBtrfsRecord(volumeSector: number, start: Buffer): MountRecord | null {
+function parseBtrfsRecord(start: Buffer): VolumeRecord | null {
   const bytes = start.subarray(BTRFS_SUPER_INFO_OFFSET, BTRFS_SUPER_INFO_OFFSET + SECTOR_SIZE);
   if (bytes.toString('latin1', 0x40, 0x48) !== '_BHRfS_M') return null;
-  const sector = volumeSector + sectorsFloor(BTRFS_SUPER_INFO_OFFSET);
+  const sector = sectorsFloor(BTRFS_SUPER_INFO_OFFSET);
   const mountCount = Number(bytes.readBigUInt64LE(0x48));
-  return { volumeSector, sector, bytes, isUnmounted: false, mountCount };
+  return { sector, bytes, isUnmounted: false, mountCount };
 }
 
 const XLOG_HEADER_MAGIC_NUM = 0xfeedbabe;
@@ -172,11 +214,7 @@ const MAX_RECORD_SECTORS = 512;
  * Returns the last record of an internal XFS log, which is an unmount record if the filesystem is clean.
  * The format is in "XFS Algorithms & Data Structures", chapter "Journaling Log".
  */
-async function readXfsRecord(
-  read: Reader,
-  volumeSector: number,
-  superblock: Buffer,
-): Promise<MountRecord | null> {
+async function readXfsRecord(read: Reader, superblock: Buffer): Promise<VolumeRecord | null> {
   if (superblock.toString('latin1', 0, 4) !== 'XFSB') return null;
   // sb_logstart has the allocation group above its low sb_agblklog bits, and a group has sb_agblocks.
   const logStart = Number(superblock.readBigUInt64BE(48));
@@ -184,7 +222,7 @@ async function readXfsRecord(
   const logBlock =
     Math.floor(logStart / groupUnit) * superblock.readUInt32BE(84) + (logStart % groupUnit);
   const blockSectors = sectorsFloor(superblock.readUInt32BE(4));
-  const first = volumeSector + logBlock * blockSectors;
+  const first = logBlock * blockSectors;
   const end = first + superblock.readUInt32BE(96) * blockSectors;
   if (logStart === 0 || first === end || !Number.isSafeInteger(2 * end)) return null;
 
@@ -199,10 +237,10 @@ async function readXfsRecord(
     const flags = record[headerSectors * SECTOR_SIZE + 9] ?? 0;
     const isUnmounted = record.readUInt32BE(40) === 1 && (flags & XLOG_UNMOUNT_TRANS) !== 0;
     const bytes = record.subarray(0, SECTOR_SIZE);
-    return { volumeSector, sector, bytes, isUnmounted, mountCount: 0 };
+    return { sector, bytes, isUnmounted, mountCount: 0 };
   }
   // The last record has wrapped around the end of the log.
-  return { volumeSector, sector: from, bytes: log, isUnmounted: false, mountCount: 0 };
+  return { sector: from, bytes: log, isUnmounted: false, mountCount: 0 };
 }
 
 /**

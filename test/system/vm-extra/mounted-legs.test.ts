@@ -57,3 +57,23 @@ it('stops if a thin volume was mounted on both legs', async () => {
   `);
   expect(code).toBe(0);
 });
+
+it('stops if XFS in a partition of a thin volume was mounted read-only on both legs', async () => {
+  guest = new Guest('mounted-guest-disk', { legBytes: 512 * 2 ** 20 });
+  const { code } = await guest.boot(`${FUNCTIONS}
+    open_group() { lvm_on $1 vgchange -ay vg; dmsetup create vg-part --table '0 655360 linear /dev/vg/disk 2048'; }
+    close_group() { udevadm settle; dmsetup remove vg-part; lvm_on $1 vgchange -an vg; }
+    # Such a mount changes only the head of the log, which lies in a chunk of its own.
+    on_volume() {
+      open_group $1; mount -o $([ $1 = /dev/nbd0 ] && echo rw || echo ro) /dev/mapper/vg-part /mnt
+      "\${@:3}"; umount /mnt; close_group $1
+    }
+    lvm_on /dev/nbd0 vgcreate vg /dev/nbd0
+    lvm_on /dev/nbd0 lvcreate -L 400M --poolmetadatasize 4M --poolmetadataspare n -T vg/pool
+    lvm_on /dev/nbd0 lvcreate -V 324M -T vg/pool -n disk
+    echo 2048,655360 | sfdisk -q --no-reread --no-tell-kernel /dev/vg/disk
+    open_group /dev/nbd0; mkfs.xfs -q /dev/mapper/vg-part; close_group /dev/nbd0
+    mount_legs_and_adopt part
+  `);
+  expect(code).toBe(0);
+});
