@@ -18,7 +18,9 @@ import { readRange } from './sector-io.ts';
 
 const CHUNK_SECTORS = sectorsFloor(2 ** 20);
 /** Limits the zeros that are read, so that a blank disk does not delay a failover. Holes do not count. */
-const MAX_CHUNKS = 256;
+const MAX_READ_SECTORS = 256 * CHUNK_SECTORS;
+/** The chunks grow to this size, because each step backward costs a hard disk a seek. */
+const MAX_CHUNK_SECTORS = 16 * CHUNK_SECTORS;
 
 /**
  * Returns `found`, which is the metadata at the ends of `devices`, completed by the metadata at their former ends. Also
@@ -63,14 +65,16 @@ export async function searchMetadataEnd(device: BlockDevice): Promise<number> {
 async function findEndOfData(device: BlockDevice): Promise<number> {
   let end = device.sectors - (device.sectors % UNIT_SECTORS);
   let step = MAX_QUERY_SECTORS;
-  for (let chunks = 0; end > 0 && chunks < MAX_CHUNKS;) {
+  let chunkSectors = CHUNK_SECTORS;
+  for (let readSectors = 0; end > 0 && readSectors < MAX_READ_SECTORS;) {
     const start = Math.max(0, end - step);
     if (await isHole(device, start, end - start)) {
       end = start;
       step = Math.min(2 * step, MAX_QUERY_SECTORS);
-    } else if (step > CHUNK_SECTORS) step /= 2;
+    } else if (step > chunkSectors) step /= 2;
     else {
       const bytes = await readRange(device, start, end);
+      if (isZero(bytes, bytes.length)) end = start;
       for (; end > start; end -= UNIT_SECTORS) {
         const block = bytes.subarray(
           sectorsToBytes(end - start - UNIT_SECTORS),
@@ -78,7 +82,8 @@ async function findEndOfData(device: BlockDevice): Promise<number> {
         );
         if (!isZero(block, block.length)) return end;
       }
-      chunks += 1;
+      readSectors += step;
+      step = chunkSectors = Math.min(readSectors, MAX_CHUNK_SECTORS);
     }
   }
   return 0;
