@@ -33,11 +33,6 @@ const SNAPSHOT_SPACE_HELP = `
   legs, except with --from; leg files grow with the first snapshot)
 `;
 
-const SLOW_NOTE_MS = 10_000;
-const SLOW_NOTE = `dmio: zeroing the legs can take hours on large hard disks. The daemon logs its progress.
-If the disks are new and hold only zeros, interrupt this command and add --assume-clean.
-`;
-
 interface CreateOptions extends LayoutFlags, StoreFlags {
   /** The legs. If only one value was given, it is a comma-separated list of legs. */
   mirror?: string[];
@@ -88,8 +83,8 @@ export function addCreate(program: Command): void {
         export a single leg with the data that it holds. The daemon records the device in its state directory and starts it
         again after a restart.
 
-        A new mirror reads as zeros. The command zeroes the legs first, which takes hours on large disks
-        without a command for that; --assume-clean skips it for new disks. To start a mirror that already exists, use "dmio
+        A new mirror reads as zeros. Large disks are zeroed in the background while the mirror is in use;
+        --assume-clean skips that for new disks. To start a mirror that already exists, use "dmio
         assemble" instead. A mirror with one leg is degraded until "dmio leg add" gives it another.
 
         To mirror existing data, unmount it and name its leg with --from. That leg becomes leg 0, and
@@ -185,9 +180,6 @@ async function create(
     from: options.from === undefined ? undefined : resolveLegPath(options.from),
   };
   const lines: string[] = [];
-  const isErased = mirror !== undefined && args.from === undefined && args.assumeClean !== true;
-  if (isErased && process.stderr.isTTY)
-    setTimeout(() => process.stderr.write(SLOW_NOTE), SLOW_NOTE_MS).unref();
   const report = await context.call('create', args).catch(async (error: unknown) => {
     // The daemon checks the size after the content of the other legs, so a wrong leg does not cause
     // a needless shrink.

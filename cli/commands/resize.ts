@@ -42,7 +42,7 @@ export function addResize(program: Command): void {
         the size of an open connection. --reconnect makes a virtual machine do that without an I/O error,
         provided that QEMU has the option reconnect-delay.
 
-        The new space of a mirror is zeroed first. Without SIZE, 0.5% of each disk stays unused.
+        The new space of a mirror reads as zeros. Without SIZE, 0.5% of each disk stays unused.
 
         A store without snapshots can also be made smaller, even while the mirror is degraded, so that a
         smaller disk fits.

@@ -118,6 +118,7 @@ function formatTable(device: DeviceStatus, isVerbose: boolean, columns: number):
   for (const [i, text] of formatColumns(legRows).entries())
     fields.push([`leg ${legs[i]?.index ?? i}`, text]);
   if (resync !== null) fields.push(['resync', formatResync(resync, legs)]);
+  if (device.zeroing !== undefined) fields.push(['zeroing', formatZeroing(device.zeroing)]);
   if (regions !== null) fields.push(...formatScrub(device));
   if (device.snapshots !== null)
     fields.push(['snapshots', formatSnapshotSummary(device.snapshots)]);
@@ -272,6 +273,11 @@ function formatResync({ paused, ...progress }: ResyncStatus, legs: readonly LegS
   }
   if (paused) parts.push('paused');
   return parts.join('  ');
+}
+
+function formatZeroing({ paused, ...progress }: ResyncStatus): string {
+  const note = paused ? 'waits until all legs are in sync and writable' : 'the mirror is usable';
+  return [...formatProgressParts(progress), `(${note})`].join('  ');
 }
 
 /** Returns the output of `dmio status --check`: the state and the condition codes of each device. */

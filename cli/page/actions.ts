@@ -86,7 +86,7 @@ export const CREATE_MIRROR: Action = {
   label: 'Create mirror',
   title: 'Create a mirror',
   description:
-    'Each leg holds a full copy of the data. Unless you keep the data of the first leg, all legs are zeroed, which takes hours on large hard disks.',
+    'Each leg holds a full copy of the data. Unless you keep the data of the first leg, all legs are zeroed.',
   fields: [
     { id: 'name', kind: 'text', label: 'Name', placeholder: 'data', validate: validateDeviceName },
     {

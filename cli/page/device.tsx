@@ -72,13 +72,11 @@ function Summary({ device, map }: { readonly device: DeviceStatus; readonly map:
     attached,
     mounts,
     checksumCoverage,
-    resync,
     scrub,
     transfers,
   } = device;
   const places = [...attached, ...mounts.map(({ path }) => path)];
   const isMirror = device.legs.length > 0;
-  const resyncTitle = resync?.paused === true ? 'Paused resync' : 'Resync';
   const noCoverage = device.options.checksums === 'on' ? 'On' : 'Off';
   return (
     <Section
@@ -120,16 +118,27 @@ function Summary({ device, map }: { readonly device: DeviceStatus; readonly map:
               </Fact>
             )}
           </DescriptionList>
-          {resync !== null && (
-            <TaskProgress title={resyncTitle} progress={resync} device={device} />
-          )}
-          {scrub?.state === 'running' && (
-            <TaskProgress title="Scrub" progress={scrub} device={device} />
-          )}
+          <Tasks device={device} />
           {map !== null && <RegionMap map={map} severity={getDeviceSeverity(device)} />}
         </Stack>
       </CardBody>
     </Section>
+  );
+}
+
+function Tasks({ device }: { readonly device: DeviceStatus }) {
+  const { resync, zeroing, scrub } = device;
+  const resyncTitle = resync?.paused === true ? 'Paused resync' : 'Resync';
+  return (
+    <>
+      {resync !== null && <TaskProgress title={resyncTitle} progress={resync} device={device} />}
+      {zeroing !== undefined && (
+        <TaskProgress title="Zeroing of unused space" progress={zeroing} device={device} />
+      )}
+      {scrub?.state === 'running' && (
+        <TaskProgress title="Scrub" progress={scrub} device={device} />
+      )}
+    </>
   );
 }
 

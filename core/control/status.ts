@@ -270,6 +270,11 @@ export interface DeviceStatus {
   readonly bitmap: BitmapStatus | null;
   /** The progress of the current resync, or null if no resync is running. */
   readonly resync: ResyncStatus | null;
+  /**
+   * Present while new space is zeroed in the background. `doneBytes` is the part of the mirror that is zeroed
+   * or written, and `paused` means that the work waits until every leg is in sync.
+   */
+  readonly zeroing?: ResyncStatus;
   /** The progress or result of the most recent scrub, or null if no scrub has run. */
   readonly scrub: ScrubStatus | null;
   /** The fraction (0 to 1) of written data that has a valid checksum, or null without checksums. */

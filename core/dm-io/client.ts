@@ -55,6 +55,14 @@ export interface BioObserver {
   mayComplete(device: BlockDevice, bio: Bio): boolean;
 }
 
+/** Makes ranges of all devices read as zeros, without any I/O. Each method counts from the start of the range. */
+export interface ReadMask {
+  /** Returns the number of sectors that read as zeros. */
+  countMasked(sector: number, sectors: number): number;
+  /** Returns the number of sectors that have to be read from the device. */
+  countStored(sector: number, sectors: number): number;
+}
+
 /** The fields of an in-flight bio that timeout detection needs. */
 export interface InFlightBio {
   readonly request: DmIoRequest | null;
@@ -90,6 +98,8 @@ export class DmIoClient {
    * here, to tell the devices that the mirror can recover from a failed flush.
    */
   syncFlags: number = REQ_FLAG.NONE;
+  /** Applies to each READ without `ignoresReadMask`, at the time when its bios are submitted. */
+  readMask: ReadMask | null = null;
   private readonly bios: Pool<DmIoBio>;
   /** Every bio of the pool, whether free or in flight. Abandoned bios are removed. */
   private readonly allBios: DmIoBio[] = [];
@@ -327,6 +337,7 @@ export class DmIoClient {
       request.memory.rewind(sectorsToBytes(region.memorySector));
     }
     const limits = region.device.limits;
+    const mask = request.op === REQ_OP.READ && !request.ignoresReadMask ? this.readMask : null;
     while (request.dispatchedSectors < region.count) {
       const bio = this.bios.get();
       if (bio === undefined) return false;
@@ -337,14 +348,23 @@ export class DmIoClient {
       bio.sector = region.sector + request.dispatchedSectors;
       bio.sectors = left < max ? left : max;
       bio.vecCount = 0;
+      const maskedSectors = mask === null ? 0 : mask.countMasked(bio.sector, bio.sectors);
+      if (mask !== null) bio.sectors = maskedSectors || mask.countStored(bio.sector, bio.sectors);
       if (transfersData) {
         const blockSectors = limits.logicalBlockSize / SECTOR_SIZE;
         bio.sectors = request.memory.fill(bio, bio.sectors, limits.maxSegments, blockSectors);
       }
       request.dispatchedSectors += bio.sectors;
-      this.send(bio, request, region);
+      if (maskedSectors === 0) this.send(bio, request, region);
+      else this.fillWithZeros(bio);
     }
     return true;
+  }
+
+  private fillWithZeros(bio: DmIoBio): void {
+    zeroVecs(bio.vecs, bio.vecCount, sectorsToBytes(bio.sectors));
+    bio.vecs = bio.ownVecs;
+    this.bios.put(bio);
   }
 
   private send(bio: DmIoBio, request: DmIoRequest, region: IoRegion): void {

@@ -78,6 +78,8 @@ export class DmIoRequest implements Completion {
    * the request a different buffer.
    */
   hasAbandonedIo = false;
+  /** True for a READ that must reach the device whatever `DmIoClient.readMask` says, such as a probe. */
+  ignoresReadMask = false;
   /**
    * Called once, just before the owner is notified, and then reset to null. When a flush fails on
    * one device of a RAID 1 mirror, the mirror sets this hook to learn when the request has

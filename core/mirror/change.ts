@@ -15,18 +15,20 @@ import type { LegHeartbeat } from './legs/heartbeat.ts';
 import type { Leg } from './legs/leg.ts';
 import type { Resync } from './resync/resync.ts';
 import type { Scrub } from './scrub/scrub.ts';
-import type { RepairContext } from './state.ts';
+import type { ZeroingContext } from './state.ts';
+import type { Zeroing } from './zeroing/zeroing.ts';
 
-export interface ChangeableMirror extends RepairContext {
+export interface ChangeableMirror extends ZeroingContext {
   readonly removingLegs: readonly Leg[];
   readonly dirtyLog: DirtyLog;
   readonly checksums: Checksums | null;
   readonly resync: Resync;
   readonly scrub: Scrub;
+  readonly zeroing: Zeroing;
   readonly heartbeat: LegHeartbeat;
   readonly peerLossGate: PeerLossGate;
   switchChecksums(isEnabled: boolean): void;
-  switchSize(sectors: number, originSectors: number | undefined): void;
+  switchSize(sectors: number, originSectors: number | undefined, firstUnzeroed: number): void;
   switchToSmallerSize(sectors: number, originSectors: number): void;
   onLayoutChanged(): void;
 }

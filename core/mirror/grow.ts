@@ -2,7 +2,8 @@
  * Grows a running mirror in place. growing.md explains why a crash at any step is safe.
  *
  * 1. For each leg whose device has grown, move the metadata to the new end, at the old mirror size.
- * 2. Zero the old metadata, which may become data, and the added space with its checksums.
+ * 2. Zero the old metadata, which may become data, and the added space with its checksums. If the added space
+ *    would take long, most of it is left to the background (zeroing/README.md).
  * 3. Switch to the new size.
  *
  * Steps 1 and 3 each pause client I/O for a flush, a bitmap write and a few superblock updates. All
@@ -14,7 +15,7 @@ import { ERRNO } from '../base/errno.ts';
 import { sectorsToBytes } from '../base/units.ts';
 import { MAX_QUERY_SECTORS } from '../block/extent.ts';
 import { REQ_OP, type ReqOp } from '../block/op.ts';
-import { awaitCallback, type Task } from '../block/task.ts';
+import { awaitCallback, runParallel, type Task } from '../block/task.ts';
 import {
   ChangeError,
   throwIfFailed,
@@ -25,7 +26,7 @@ import {
 } from './change.ts';
 import type { Checksums } from './checksums/checksums.ts';
 import { getChecksumArea } from './checksums/io.ts';
-import { REGION_STATE } from './format/bitmap-format.ts';
+import { REGION_STATE, UNZEROED } from './format/bitmap-format.ts';
 import {
   chooseMetadataEnd,
   computeDataSectors,
@@ -44,6 +45,8 @@ import { isZero } from './background/compare-bytes.ts';
 const CHUNK_SECTORS = 2048;
 /** The number of chunks after which the checksum writeback gets its turn. */
 const CHUNKS_PER_TURN = 16;
+/** A step of zeroing that takes less than this is followed by one of twice the size. */
+const FAST_STEP_MS = 100;
 
 export interface GrowRequest {
   /** The new size, which must exceed the current size. */
@@ -63,6 +66,8 @@ export class Growth {
   /** The legs at the start, and how often each had been re-added by then. */
   private readonly reAddCounts: ReadonlyMap<Leg, number>;
   private readonly errorSerial: number;
+  /** The first of the added regions that are left to the background. */
+  private firstUnzeroed = Infinity;
 
   constructor(
     mirror: ChangeableMirror,
@@ -92,11 +97,46 @@ export class Growth {
         yield* this.moveMetadata(leg, deviceSectors);
         yield* this.wipeOldMetadata(leg);
       }
-      yield* this.zeroAddedChecksums(leg);
     }
-    const added = { firstSector: mirror.sectors, sectors: this.request.sectors - mirror.sectors };
-    for (const leg of this.reAddCounts.keys()) yield* this.zero(leg, added);
+    yield* this.onAllLegs((leg) => this.zeroAddedChecksums(leg));
+    yield* this.zeroAddedSpace();
     yield* this.steps.whilePaused(this.clients, this.switchSize());
+  }
+
+  /** Runs a task for each leg at the same time, and throws the first error once all have ended. */
+  private *onAllLegs(createTask: (leg: Leg) => Task): Task {
+    function* attempt(leg: Leg): Task<ChangeError | null> {
+      try {
+        yield* createTask(leg);
+        return null;
+      } catch (error) {
+        if (error instanceof ChangeError) return error;
+        throw error;
+      }
+    }
+    for (const error of yield* runParallel([...this.reAddCounts.keys()].map(attempt)))
+      if (error !== null) throw error;
+  }
+
+  /** Zeroes the added space in steps that end at a region boundary, until the rest would take too long. */
+  private *zeroAddedSpace(): Task {
+    const { clock, regionSectors, sectors: start, zeroing } = this.mirror;
+    const totalSectors = this.request.sectors - start;
+    const startMs = clock.nowMs();
+    let stepRegions = 1;
+    for (let doneSectors = 0; doneSectors < totalSectors;) {
+      const firstSector = start + doneSectors;
+      const region = Math.floor(firstSector / regionSectors);
+      const elapsedMs = clock.nowMs() - startMs;
+      if (doneSectors > 0 && zeroing.isTooSlow({ elapsedMs, doneSectors, totalSectors })) {
+        this.firstUnzeroed = region;
+        return;
+      }
+      const end = Math.min(this.request.sectors, (region + stepRegions) * regionSectors);
+      yield* this.onAllLegs((leg) => this.zero(leg, { firstSector, sectors: end - firstSector }));
+      if (clock.nowMs() - startMs - elapsedMs < FAST_STEP_MS) stepRegions *= 2;
+      doneSectors = end - start;
+    }
   }
 
   private getCapacity(leg: Leg): number {
@@ -245,7 +285,7 @@ export class Growth {
       throw error;
     }
     for (const { metadata } of mirror.legs) metadata.forgetOldMetadata();
-    mirror.switchSize(request.sectors, request.originSectors);
+    mirror.switchSize(request.sectors, request.originSectors, this.firstUnzeroed);
     request.onGrown();
     throwIfFailed(yield* this.steps.waitForCommit(), null);
   }
@@ -266,8 +306,12 @@ export class Growth {
     const { dirtyLog, regionSectors } = mirror;
     const firstAdded = sectors > mirror.sectors ? mirror.sectorToRegion(mirror.sectors) : Infinity;
     const source = {
-      getRegionState: (region: number): number =>
-        region < firstAdded ? dirtyLog.getRegionState(region) : REGION_STATE.DIRTY,
+      getRegionState: (region: number): number => {
+        if (region < firstAdded) return dirtyLog.getRegionState(region);
+        const code =
+          region < this.firstUnzeroed ? dirtyLog.unzeroed.getCode(region) : UNZEROED.WHOLE;
+        return code | REGION_STATE.DIRTY;
+      },
     };
     assert(dirtyLog.store !== null, 'the bitmap of this mirror cannot grow');
     const regions = Math.ceil(sectors / regionSectors);

@@ -113,6 +113,7 @@ export class MirrorLifecycle {
     this.mirror.dirtyLog.resume();
     this.mirror.checksums?.resume();
     this.mirror.resync.resume();
+    this.mirror.zeroing.resume();
     this.mirror.scrub.resume();
     this.mirror.heartbeat.resume();
   }
@@ -260,9 +261,10 @@ export class MirrorLifecycle {
     yield* this.wait((done) => dirtyLog.pause(done));
   }
 
-  /** Pauses the resync, and then writes the pending checksums, to which the resync may add. */
+  /** Pauses the zeroing and the resync, and then writes the pending checksums, to which the resync may add. */
   private *pauseResyncAndChecksums(): Task {
-    const { resync, checksums } = this.mirror;
+    const { zeroing, resync, checksums } = this.mirror;
+    yield* this.wait((done) => zeroing.pause(done));
     yield* this.wait((done) => resync.pause(done));
     if (checksums !== null) yield* this.wait((done) => checksums.pause(done));
   }

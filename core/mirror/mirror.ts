@@ -53,6 +53,7 @@ import { isBlockAligned, AlignedReader } from './checksums/aligned-read.ts';
 import { MirrorWrite } from './io/write.ts';
 import type { StateFileUnwritable, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
+import { Zeroing } from './zeroing/zeroing.ts';
 import { countUnwritten } from './background/zero-map.ts';
 
 /**
@@ -145,6 +146,7 @@ export class MirrorDevice {
 
   readonly resync: Resync;
   readonly scrub: Scrub;
+  readonly zeroing: Zeroing;
   readonly throttle: ResyncThrottle;
   /** Suspends, resumes, grows and stops the mirror. */
   readonly lifecycle: MirrorLifecycle;
@@ -203,6 +205,7 @@ export class MirrorDevice {
       this.updateQueue.requestUpdate(),
     );
     this.dirtyLog = new DirtyLog(this, options.dirtyLog ?? null);
+    this.ioClient.readMask = this.dirtyLog.unzeroed;
     this.peerLossGate = new PeerLossGate(this, options);
     const suspect = new RegionBitset(this.regions);
     this.dirtyLog.addInitialDirtyTo(suspect);
@@ -216,6 +219,8 @@ export class MirrorDevice {
       options.clientLoad ?? new Float64Array(0),
       options.resyncRate,
     );
+    const isZeroing = options.dirtyLog?.unzeroed !== undefined;
+    this.zeroing = new Zeroing(this, isZeroing, options.isZeroingTooSlow);
     this.resync = new Resync(this, this.throttle);
     const wallClockMs = options.wallClockMs ?? (() => 0);
     this.scrub = new Scrub(this, this.throttle, wallClockMs, options.scrubCheckpoint ?? null);
@@ -501,6 +506,7 @@ export class MirrorDevice {
       generation: this.updateQueue.generation,
       clean: this.updateQueue.isClean,
       lost: this.regionStates.hasLostWrites(),
+      ...(this.zeroing.isRecorded && { isZeroing: true }),
       originSectors: this.originSectors,
       legs: this.legs.map((leg) => toLegRecord(leg, this.findReplacedLeg(leg))),
       scrub: this.scrub.getCheckpoint(),
@@ -551,10 +557,11 @@ export class MirrorDevice {
 
   /**
    * Gives the mirror a larger size, and requests the update that records it. All I/O must be paused
-   * and durable, and the new bitmap must be in place (grow.ts). The added regions are zero on all legs,
-   * and count as never written. They are dirty only so that a leg that misses the growth receives them.
+   * and durable, and the new bitmap must be in place (grow.ts). The added regions are zero on all legs
+   * up to the region `firstUnzeroed`, and count as never written. They are dirty only so that a leg that
+   * misses the growth receives them.
    */
-  switchSize(sectors: number, originSectors = this.originSectors): void {
+  switchSize(sectors: number, originSectors = this.originSectors, firstUnzeroed = Infinity): void {
     assert(sectors >= this.sectors, 'a growth makes the mirror smaller');
     const trust = this.checksums?.trust;
     const hadPartialBlock = this.sectors % CHECKSUM_BLOCK_SECTORS !== 0;
@@ -562,6 +569,8 @@ export class MirrorDevice {
     const firstAdded = this.sectorToRegion(this.sectors);
     this.setSize(sectors, originSectors);
     this.dirtyLog.resize(firstAdded);
+    this.dirtyLog.unzeroed.resize(sectors, firstUnzeroed);
+    if (firstUnzeroed < this.regions) this.zeroing.isRecorded = true;
     if (trust !== undefined) {
       trust.dirtyRegions.resize(this.regions);
       // An incomplete block has no checksum.
@@ -579,6 +588,7 @@ export class MirrorDevice {
     const trust = this.checksums?.trust;
     this.setSize(sectors, originSectors);
     if (this.regions < oldRegions) this.dirtyLog.resize(this.regions);
+    this.dirtyLog.unzeroed.resize(sectors, Infinity);
     this.skippedBlocks.clearRange(this.regions, oldRegions);
     for (const { health } of this.legs) health.onShrunk(this.regions);
     this.scrub.onShrunk();

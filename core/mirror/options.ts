@@ -11,6 +11,7 @@ import type { DirtyLogOptions } from './bitmap/store.ts';
 import type { MirrorSettings } from './settings.ts';
 import type { SectorRange } from './format/layout.ts';
 import type { ScrubCheckpoint } from './scrub/scrub-report.ts';
+import type { ZeroingProgress } from './zeroing/policy.ts';
 import type { MirrorEventData } from '../base/events.ts';
 
 export interface MirrorOptions extends MirrorSettings {
@@ -68,6 +69,8 @@ export interface MirrorOptions extends MirrorSettings {
     readonly writebackDelayMs?: number | undefined;
     readonly maxTableEntries?: number | undefined;
   };
+  /** Overrides the rule that leaves zeroing to the background (zeroing/policy.ts), for tests. */
+  readonly isZeroingTooSlow?: ((progress: ZeroingProgress) => boolean) | undefined;
   /** The logical block size, if it must not follow the legs. No leg may have larger blocks. */
   readonly blockBytes?: number | undefined;
   /** The write-intent bitmap from the legs. A read-only mirror of plain images has none. */

@@ -25,6 +25,8 @@ import type { ReadonlyRegionBitset } from './bitset.ts';
 import type { PendingWrites } from './bitmap/pending-writes.ts';
 import type { RegionStates } from './region-states.ts';
 import type { RegionDirtyState } from './bitmap/dirty-state.ts';
+import type { UnzeroedMap } from './bitmap/unzeroed-map.ts';
+import type { ZeroingProgress } from './zeroing/policy.ts';
 import type { PooledRequest } from './io/request-pool.ts';
 import type { ResyncThrottle } from './background/throttle.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
@@ -126,6 +128,7 @@ export interface ReadContext extends MirrorBase, Geometry, RegionAccess, ReadRou
 
 export interface WriteContext extends MirrorBase, Geometry, RegionAccess, FlushState, Metadata {
   readonly writes: { release(write: PooledRequest): void };
+  readonly zeroing: ZeroingOps;
   /**
    * Returns true for a DISCARD of unwritten regions, and for one that could leave the legs different
    * (invariant I17). Ignoring a DISCARD is allowed because the command is only a hint.
@@ -208,6 +211,7 @@ export interface ResyncContext extends RepairContext, ReadRouting {
    * longer counts toward that majority.
    */
   readonly scrub: { revokeVote(leg: Leg): void };
+  readonly zeroing: ZeroingOps;
   clearInconsistentIfSingleLeg(): void;
   /**
    * Writes the whole bitmap to the legs and flushes them, so that fully resynced legs can be
@@ -215,6 +219,17 @@ export interface ResyncContext extends RepairContext, ReadRouting {
    */
   preparePromotion(done: (errno: number) => void): void;
   readonly transitions: Pick<LegTransitionOps, 'promoteToInSync' | 'markRecovered'>;
+}
+
+export interface ZeroingContext extends RepairContext {
+  readonly originSectors: number;
+  readonly takeoverMessage: TakenOver | null;
+  /** bitmap/write-intent.ts documents these methods. */
+  readonly dirtyLog: DirtyLogOps & {
+    markZeroed(region: number, code: number): void;
+    writeQueued(): void;
+    rewriteAll(done: (errno: number) => void): void;
+  };
 }
 
 export interface BitmapContext extends MirrorBase, Geometry, RegionAccess, FlushState, Metadata {
@@ -289,8 +304,31 @@ export interface ResyncWaiter {
   onResynced(errno: number): void;
 }
 
+interface ZeroingOps {
+  /** Returns true if a command should leave the rest of its zeroing to the background. */
+  isTooSlow(progress: ZeroingProgress): boolean;
+  /** Starts whatever work is due. Call this when legs have become in-sync or have been removed. */
+  kick(): void;
+  /** Zeroes the waiter's range ahead of all other space, and then calls `waiter.onZeroed`. */
+  zeroOnDemand(waiter: ZeroingWaiter): void;
+  /** Returns true if a write to zeroed space would only repeat the zeroing, and can complete without I/O. */
+  isRedundant(bio: Bio): boolean;
+  /** Declares the never-written regions that resyncing legs still need as unzeroed. */
+  takeOverUnwritten(): void;
+  /** Clears the out-of-sync bits of resyncing legs for the regions that have no zeroed part. */
+  relieveResyncingLegs(): void;
+}
+
+/** A write that waits for its range to be zeroed. The write may keep its range lock. */
+export interface ZeroingWaiter {
+  readonly lockRequest: { readonly start: number; readonly end: number };
+  /** Called from the event loop with 0 or an errno. After 0, the waiter must check the range again. */
+  onZeroed(errno: number): void;
+}
+
 interface DirtyLogOps {
   readonly dirtyState: RegionDirtyState;
+  readonly unzeroed: UnzeroedMap;
   /** False for a read-only mirror, which stores no metadata. */
   readonly isPersistent: boolean;
   markDirty(waiter: DirtyBitWaiter): void;

@@ -28,6 +28,7 @@ export interface MirrorStatus {
   /** Null if the mirror is read-only. */
   readonly bitmap: BitmapStatus | null;
   readonly resync: ResyncStatus | null;
+  readonly zeroing?: ResyncStatus;
   /** The running or most recent scrub, or null if none is known. */
   readonly scrub: MirrorScrubStatus | null;
   /** The fraction (0 to 1) of written data that has a valid checksum, or null without checksums. */
@@ -40,6 +41,7 @@ const MAX_LISTED_RANGES = 8;
 
 /** Returns the current status of the mirror and all its legs. */
 export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
+  const zeroing = mirror.zeroing.progress();
   return {
     state: computeMirrorState(mirror),
     reason:
@@ -55,6 +57,7 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
     },
     bitmap: mirror.dirtyLog.status(),
     resync: mirror.resync.progress(),
+    ...(zeroing !== null && { zeroing }),
     scrub: mirror.scrub.status(),
     checksumCoverage: mirror.checksums?.computeCoverage() ?? null,
     badBlocks: mirror.badBlocks.ranges,

@@ -289,6 +289,7 @@ export class Device {
       regions,
       bitmap: runtimeStatus.bitmap,
       resync,
+      ...(runtimeStatus.zeroing && { zeroing: runtimeStatus.zeroing }),
       scrub,
       checksumCoverage: runtimeStatus.checksumCoverage,
       badBlocks: runtimeStatus.badBlocks,

@@ -1,8 +1,7 @@
 /**
  * Finds and erases the old content of the legs of a new mirror. Both skip the holes that a leg reports.
  *
- * The zeros are really stored before the mirror exists. If the mirror only returned zeros for unwritten
- * regions, a leg would not be a plain image of the device.
+ * An erasure that would take long ends early, and the running mirror does the rest (core/mirror/zeroing).
  */
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
@@ -10,6 +9,7 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isZero } from '../../core/mirror/background/compare-bytes.ts';
+import { isTooSlow } from '../../core/mirror/zeroing/policy.ts';
 import { skipHoles } from './holes.ts';
 import { FLUSH_COMMAND, submitBlockCommand, type BlockCommand } from './proxy-device.ts';
 import { readRange } from './sector-io.ts';
@@ -19,7 +19,7 @@ const CONTIGUOUS_CHUNKS = 256;
 const SPREAD_CHUNKS = 64;
 /** A request grows only while it takes less than this, so that a slow disk stays within its timeout. */
 const FAST_REQUEST_MS = 100;
-const MAX_STEP_SECTORS = 64 * CHUNK_SECTORS;
+const MAX_STEP_SECTORS = 1024 * CHUNK_SECTORS;
 
 /**
  * Returns true if the device has a nonzero byte before sector `end`. Reading a whole disk takes hours,
@@ -40,12 +40,13 @@ export async function hasData(device: BlockDevice, end = device.sectors): Promis
 
 interface EraseOptions {
   readonly keepsAllocation: boolean;
-  /** Called before each request with its first sector. Throwing ends the erasure. */
-  readonly onProgress: (sector: number) => void;
+  /** Called before each request. Throwing ends the erasure. */
+  readonly onProgress: () => void;
 }
 
 /**
- * Durably zeroes the sectors [from, end), which must be whole logical blocks.
+ * Durably zeroes the sectors [from, end), which must be whole logical blocks, unless that would take too
+ * long. Returns the end of the zeroed part, which has at least MIN_ZEROED_SECTORS if it is not the whole range.
  * @throws ControlError with code `io` or `no-space`
  */
 export async function eraseRange(
@@ -53,15 +54,18 @@ export async function eraseRange(
   from: number,
   end: number,
   { keepsAllocation, onProgress }: EraseOptions,
-): Promise<void> {
+): Promise<number> {
   let sector = await skipHoles(device, from, end);
-  if (sector === end) return;
+  if (sector === end) return end;
+  const beginMs = performance.now();
   const zeros = new Uint8Array(sectorsToBytes(CHUNK_SECTORS));
   const flags = keepsAllocation ? REQ_FLAG.NOUNMAP : REQ_FLAG.NONE;
   let step = CHUNK_SECTORS;
   let isRefused = false;
   while (sector < end) {
-    onProgress(sector);
+    onProgress();
+    const elapsedMs = performance.now() - beginMs;
+    if (isTooSlow({ elapsedMs, doneSectors: sector - from, totalSectors: end - from })) break;
     const { maxSectors, maxWriteZeroesSectors } = device.limits;
     const mustWrite = isRefused || maxWriteZeroesSectors === 0;
     const limits = mustWrite ? [CHUNK_SECTORS, maxSectors] : [step, maxWriteZeroesSectors];
@@ -84,6 +88,7 @@ export async function eraseRange(
     sector = await skipHoles(device, sector + sectors, end);
   }
   checkErased(device, await submit(device, FLUSH_COMMAND));
+  return sector;
 }
 
 function submit(device: BlockDevice, command: BlockCommand): Promise<number> {

@@ -11,6 +11,7 @@ import { openLegReadOnly } from '../../../daemon/legs/open-leg.ts';
 import { openErrorToControlError } from '../../../daemon/host/files/classify-open-error.ts';
 import { searchMetadataEnd } from '../../../daemon/legs/former-end.ts';
 import { LegChecksums } from '../../../daemon/legs/leg-checksums.ts';
+import { maskUnzeroed } from '../../../daemon/legs/masked-device.ts';
 import { readLegDump } from '../../../daemon/legs/metadata-io.ts';
 import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 
@@ -34,7 +35,7 @@ export async function verifyLeg(
         'A backup image can be verified only together with its .json and .checksums files';
       throw new ControlError('bad-leg', `leg ${leg}: no dmiod superblock found. ${hint}`);
     }
-    const checksums = LegChecksums.open(device, metadata);
+    const checksums = LegChecksums.open(maskUnzeroed(device, metadata.superblock), metadata);
     if (checksums === null)
       throw new ControlError(
         'unverified',

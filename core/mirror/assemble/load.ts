@@ -25,6 +25,7 @@ import { LegSuperblockStore, type InitialLegInfo } from '../superblock/leg-store
 import type { MirrorIdentity } from '../superblock/update.ts';
 import { NullSuperblockStore } from '../superblock/store.ts';
 import { NativeBitmapStore } from '../bitmap/native-store.ts';
+import type { DirtyLogOptions } from '../bitmap/store.ts';
 import { isActiveState } from '../legs/leg.ts';
 import type { MirrorLegOptions } from '../legs/leg.ts';
 import type { MirrorOptions } from '../options.ts';
@@ -58,7 +59,7 @@ export interface MirrorLoadOptions {
  * The region states and out-of-sync bitmaps, merged from the in-sync legs
  * (`loadMirrorBitmap`).
  */
-export type LoadedBitmap = Pick<MergedBitmap, 'states' | 'getOutOfSync' | 'sequence'>;
+export type LoadedBitmap = Pick<MergedBitmap, 'states' | 'unzeroed' | 'getOutOfSync' | 'sequence'>;
 
 export interface NativeLoadOptions extends MirrorLoadOptions {
   readonly bitmap: LoadedBitmap;
@@ -103,8 +104,8 @@ export function* planAssemblyWithBitmaps(
     const device = devices[i];
     if (input.metadata.kind !== 'superblock' || device === undefined) continue;
     const { superblock } = input.metadata;
-    const { mirrorUuid, deviceSectors } = superblock;
-    const geometry = { mirrorUuid, regions: countRegions(superblock) };
+    const { deviceSectors } = superblock;
+    const geometry = { ...superblock, regions: countRegions(superblock) };
     const slots = listNotInSyncSlots(superblock);
     const bitmap = yield* readBitmap(client, [{ device, deviceSectors }], geometry, slots);
     const hasNoMissedWrites = showsNoMissedWrites(superblock, bitmap);
@@ -132,7 +133,7 @@ export function loadMirrorBitmap(
     assert(input !== null, 'an in-sync leg is missing');
     return [{ device: getItem(devices, input), deviceSectors }];
   });
-  const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
+  const geometry = { ...authoritative, regions: countRegions(authoritative) };
   return readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly));
 }
 
@@ -168,7 +169,7 @@ export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOpti
     superblockStore,
     generation: Math.max(authoritative.generation, ...assembly.legs.map(getResyncingGeneration)),
     checksumCoveredSectors: authoritative.checksumCoveredSectors ?? 0,
-    dirtyLog: { store, states: bitmap.states, zeroed: authoritative.zeroed },
+    dirtyLog: { store, ...describeRegions(bitmap, authoritative) },
   };
 }
 
@@ -193,7 +194,7 @@ export function buildReadOnlyOptions(
   options: MirrorLoadOptions,
   bitmap: LoadedBitmap | null,
 ): LoadedMirrorOptions {
-  const { zeroed, checksumCoveredSectors = 0 } = options.assembly.authoritative;
+  const { authoritative } = options.assembly;
   const legs = options.assembly.legs.map((plan) => ({
     ...buildLegOptions(plan, options),
     deviceSectors: plan.deviceSectors,
@@ -202,9 +203,18 @@ export function buildReadOnlyOptions(
   return {
     ...buildBaseOptions(options, legs),
     superblockStore: new NullSuperblockStore(),
-    checksumCoveredSectors,
-    ...(bitmap !== null && { dirtyLog: { store: null, states: bitmap.states, zeroed } }),
+    checksumCoveredSectors: authoritative.checksumCoveredSectors ?? 0,
+    ...(bitmap !== null && {
+      dirtyLog: { store: null, ...describeRegions(bitmap, authoritative) },
+    }),
   };
+}
+
+function describeRegions(
+  { states, unzeroed }: LoadedBitmap,
+  { zeroed, isZeroing }: Superblock,
+): Omit<DirtyLogOptions, 'store'> {
+  return { states, zeroed, unzeroed: isZeroing ? unzeroed : undefined };
 }
 
 function buildIdentity({ assembly, run, wallClockMs }: MirrorLoadOptions): MirrorIdentity {
@@ -269,10 +279,17 @@ function toInitialLegInfo({ entry, lastUpdate, onDisk }: NativeLegPlan): Initial
 /**
  * Returns true if a leg of an initially zeroed mirror is known to read zeros in never-written
  * regions. That holds if the leg was in-sync at an update in the mirror's own history. A leg that
- * was still resyncing, or that ran separately, may hold anything in those regions.
+ * was still resyncing, that ran separately, or that has missed some zeroing may hold anything in those regions.
  */
-function isZeroWhereUnwritten({ onDisk, hasKnownHistory }: NativeLegPlan): boolean {
-  return hasKnownHistory && onDisk !== null && listsSelfInSync(onDisk.superblock);
+function isZeroWhereUnwritten(
+  { onDisk, hasKnownHistory }: NativeLegPlan,
+  dataSectors: number,
+): boolean {
+  if (!hasKnownHistory || onDisk === null) return false;
+  const { superblock } = onDisk;
+  return (
+    listsSelfInSync(superblock) && !superblock.isZeroing && superblock.dataSectors === dataSectors
+  );
 }
 
 function buildLegOptions(
@@ -308,10 +325,13 @@ function buildLegOptions(
 function computeOutOfSync(
   plan: NativeLegPlan,
   bitmap: LoadedBitmap,
-  { zeroed }: Superblock,
+  { zeroed, dataSectors }: Superblock,
 ): Pick<MirrorLegOptions, 'outOfSync'> {
   const { entry, state, canResyncFromBitmap } = plan;
-  if (state === 'in-sync' || (!canResyncFromBitmap && !(zeroed && isZeroWhereUnwritten(plan))))
+  if (
+    state === 'in-sync' ||
+    (!canResyncFromBitmap && !(zeroed && isZeroWhereUnwritten(plan, dataSectors)))
+  )
     return {};
   const outOfSync = new RegionBitset(bitmap.states.length);
   if (canResyncFromBitmap) outOfSync.addAll(bitmap.getOutOfSync(entry.slot));

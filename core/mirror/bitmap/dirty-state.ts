@@ -92,6 +92,11 @@ export class RegionDirtyState {
     this.states[region] = DIRTY_STATE.SET_PENDING;
   }
 
+  /** Restarts the region's idle countdown, without counting the region as written. */
+  touch(region: number): void {
+    this.activity[region]! |= WRITTEN_THIS_TICK;
+  }
+
   isWritable(region: number): boolean {
     return !this.isEnabled || this.states[region] === DIRTY_STATE.DIRTY;
   }
@@ -179,7 +184,7 @@ export class RegionDirtyState {
       if ((value & ~EVER_WRITTEN) === 0) continue;
       const isWritten = (value & WRITTEN_THIS_TICK) !== 0;
       hasWrites ||= isWritten;
-      activity[region] = (isWritten ? EVER_WRITTEN | COUNTDOWN : value) - 1;
+      activity[region] = (isWritten ? (value & EVER_WRITTEN) | COUNTDOWN : value) - 1;
     }
     return hasWrites;
   }

@@ -12,7 +12,7 @@ import type { RegionBitset } from '../bitset.ts';
 import type { BitmapStoreContext } from '../state.ts';
 
 export interface RegionStateSource {
-  /** Returns the REGION_STATE to store for the region: never written, clean or dirty. */
+  /** Returns the region's state byte: its REGION_STATE, and the part that is not zeroed yet. */
   getRegionState(region: number): number;
 }
 
@@ -75,6 +75,8 @@ export interface DirtyLogOptions {
    * leg that has never been in sync.
    */
   readonly zeroed?: boolean;
+  /** `MergedBitmap.unzeroed`, if the superblock has the flag `isZeroing`. */
+  readonly unzeroed?: Uint8Array | undefined;
   /**
    * How long a region must go without writes before it is marked as clean, under a light load. The
    * default is 5 seconds.

@@ -37,6 +37,7 @@ import { BitmapCleaner } from './lazy-clear.ts';
 import type { BitmapContext, DirtyBitWaiter } from '../state.ts';
 import { DEFAULT_IDLE_MS, IdleTimer, NO_IDLE_TASK } from './idle-timer.ts';
 import { SyncMarker } from './sync-marker.ts';
+import { UnzeroedMap } from './unzeroed-map.ts';
 
 interface Barrier {
   readonly remainingBlocks: RegionBitset;
@@ -59,6 +60,7 @@ export class DirtyLog {
   readonly areaPolicy: AreaPolicy;
   readonly store: BitmapStore | null;
   readonly syncMarker: SyncMarker;
+  readonly unzeroed: UnzeroedMap;
   writeCount = 0;
   private readonly mirror: BitmapContext;
   readonly zeroed: boolean;
@@ -84,7 +86,13 @@ export class DirtyLog {
     this.store = initial?.store ?? null;
     this.zeroed = initial?.zeroed ?? false;
     const regions = initial === null ? 0 : mirror.regions;
-    this.dirtyState = new RegionDirtyState(initial?.states ?? new Uint8Array(0));
+    this.unzeroed = new UnzeroedMap(mirror.sectors, mirror.regionSectors, initial?.unzeroed);
+    // A region without a zeroed part has no data, even if it lies in a dirty area.
+    this.dirtyState = new RegionDirtyState(
+      (initial?.states ?? new Uint8Array(0)).map((state, region) =>
+        this.unzeroed.isWhole(region) ? REGION_STATE.NEVER_WRITTEN : state,
+      ),
+    );
     assert(
       this.dirtyState.states.length === regions,
       'the bitmap has a different region count than the mirror',
@@ -251,6 +259,24 @@ export class DirtyLog {
   }
 
   /**
+   * Gives the region a new code (unzeroed-map.ts) after its zeros have been flushed. Like a write, that makes
+   * the region dirty. The region is marked again even if it is dirty already, so that clients write to the
+   * zeroed space only once the code is stored. Call `writeQueued` afterward.
+   */
+  markZeroed(region: number, code: number): void {
+    this.unzeroed.setCode(region, code);
+    this.awaitingCommit.clear(region);
+    this.dirtyState.requestMark(region);
+    this.dirtyState.touch(region);
+    this.queueRegionBlock(region);
+  }
+
+  writeQueued(): void {
+    this.idleTimer.arm();
+    this.writeNext();
+  }
+
+  /**
    * Writes the whole bitmap to its store, and calls `done` with 0 or an errno. Without a store,
    * `done` is called at once with 0.
    */
@@ -307,11 +333,11 @@ export class DirtyLog {
 
   /**
    * Returns true if the whole region is known to read as zeros on every in-sync leg, so that a
-   * resync need not read it. That is the case if the legs were zeroed at creation and the region
-   * has never been written.
+   * resync need not read it. That is the case if the mirror began as zeros and the region
+   * has never been written, or if the region is not zeroed yet.
    */
   readsZeros(region: number): boolean {
-    return this.zeroed && this.dirtyState.isNeverWritten(region);
+    return (this.zeroed && this.dirtyState.isNeverWritten(region)) || this.unzeroed.isWhole(region);
   }
 
   validateLegDevice(device: Pick<BlockDevice, 'sectors' | 'limits'>): string | null {
@@ -325,8 +351,12 @@ export class DirtyLog {
   }
 
   getRegionState(region: number): number {
-    if (!this.dirtyState.isCleanOrClearing(region)) return REGION_STATE.DIRTY;
-    return this.dirtyState.isNeverWritten(region) ? REGION_STATE.NEVER_WRITTEN : REGION_STATE.CLEAN;
+    const code = this.unzeroed.getCode(region);
+    if (!this.dirtyState.isCleanOrClearing(region)) return code | REGION_STATE.DIRTY;
+    return (
+      code |
+      (this.dirtyState.isNeverWritten(region) ? REGION_STATE.NEVER_WRITTEN : REGION_STATE.CLEAN)
+    );
   }
 
   private markRange(first: number, last: number): void {

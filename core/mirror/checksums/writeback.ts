@@ -39,6 +39,9 @@ const MAX_BATCH_UNITS = 32;
 const MAX_BATCHES_IN_FLIGHT = 32;
 /** The number of backfill requests after which a pass continues with the pending checksums. */
 const BACKFILL_CHUNKS_PER_PASS = 64;
+const BACKFILL_CHUNKS_WITHOUT_PAUSE = 16;
+/** With one chunk after each pause, a backfill beside writes runs at the default minimum rate of a resync. */
+const BACKFILL_PAUSE_MS = 250;
 /** The upper limit of the delay between passes, which doubles after each failed pass. */
 const MAX_BACKOFF_MS = 30_000;
 const DATA_PER_UNIT = DATA_PER_CHECKSUM_SECTOR * SECTORS_PER_UNIT;
@@ -228,9 +231,17 @@ export class ChecksumWriteback {
       return;
     }
     backfill.copyNext((errno) => {
-      if (errno === ERRNO.OK) this.continueBackfill(chunks + 1, done);
-      else done(errno);
+      const next = (): void => this.continueBackfill(chunks + 1, done);
+      if (errno !== ERRNO.OK) done(errno);
+      else if (this.mustBackfillYield(chunks)) this.mirror.clock.after(BACKFILL_PAUSE_MS, next);
+      else next();
     });
+  }
+
+  /** Zeroing the checksum area of a new large mirror takes minutes, and must not slow its first writes down. */
+  private mustBackfillYield(chunks: number): boolean {
+    if (chunks < BACKFILL_CHUNKS_WITHOUT_PAUSE || this.backfill.hasValidLeg) return false;
+    return this.mirror.pendingWrites.regionCount > 0 && !this.state.table.isHalfFull;
   }
 
   /** Performs step 3. */

@@ -37,6 +37,25 @@ export const REGION_STATE = {
   DIRTY: 2,
 } as const;
 
+/** While the superblock has the flag `isZeroing`, only these bits of a state byte hold the REGION_STATE. */
+const STATE_MASK = 3;
+
+/** The two extreme values of the other bits, which say how much of the region is not zeroed yet. */
+export const UNZEROED = { NONE: 0, WHOLE: 0xfc } as const;
+
+/** Returns those bits for the given numbers of unzeroed eighths at the start and at the end of a region. */
+export function packUnzeroed(head: number, tail: number): number {
+  return head + tail >= 8 ? UNZEROED.WHOLE : (head << 2) | (tail << 5);
+}
+
+export function unpackHead(stateByte: number): number {
+  return (stateByte >> 2) & 7;
+}
+
+export function unpackTail(stateByte: number): number {
+  return stateByte >> 5;
+}
+
 export function computeMirrorTag(mirrorUuid: string): number {
   const bytes = new Uint8Array(16);
   putHex(bytes, 0, mirrorUuid);
@@ -96,11 +115,14 @@ export interface BitmapCounts {
  * Each region gets the highest state and every out-of-sync bit found on any leg, so the result
  * covers every region that any leg's bitmap would resync. If no leg has a valid copy of a sector,
  * all regions of that sector count as dirty or out of sync. Corrupt metadata is therefore never
- * trusted and never prevents assembly (invariant I16).
+ * trusted and never prevents assembly (invariant I16). Space is unzeroed only if every valid copy says so,
+ * because the mirror hides whatever the legs hold in such space.
  */
 export class MergedBitmap {
   readonly layout: BitmapLayout;
   readonly states: Uint8Array;
+  /** The unzeroed part of each region (`packUnzeroed`), or undefined without the flag `isZeroing`. */
+  readonly unzeroed: Uint8Array | undefined;
   private readonly outOfSyncBySlot = new Map<number, RegionBitset>();
   private readonly mirrorTag: number;
   /** One flag per bitmap sector, which is 1 if some leg supplied a valid copy. */
@@ -110,9 +132,10 @@ export class MergedBitmap {
   private highestSequence = 0;
 
   /** `slots` lists the slots whose out-of-sync bitmaps are loaded. All other slots are ignored. */
-  constructor(regions: number, mirrorUuid: string, slots: readonly number[]) {
+  constructor(regions: number, mirrorUuid: string, slots: readonly number[], isZeroing = false) {
     this.layout = computeBitmapLayout(regions);
     this.states = new Uint8Array(regions);
+    this.unzeroed = isZeroing ? new Uint8Array(regions).fill(UNZEROED.WHOLE) : undefined;
     this.mirrorTag = computeMirrorTag(mirrorUuid);
     this.validSectors = new Uint8Array(this.layout.totalSectors);
     this.slots = slots;
@@ -170,11 +193,9 @@ export class MergedBitmap {
     for (let index = 0; index < this.layout.stateSectors; index += 1) {
       if (this.validSectors[index] !== 0) continue;
       this.badSectorCount += 1;
-      this.states.fill(
-        REGION_STATE.DIRTY,
-        index * STATES_PER_SECTOR,
-        (index + 1) * STATES_PER_SECTOR,
-      );
+      const [first, end] = [index * STATES_PER_SECTOR, (index + 1) * STATES_PER_SECTOR];
+      this.states.fill(REGION_STATE.DIRTY, first, end);
+      this.unzeroed?.fill(UNZEROED.NONE, first, end);
     }
     for (const [slot, bits] of this.outOfSyncBySlot) {
       for (let i = 0; i < this.layout.outOfSyncSectors; i += 1) {
@@ -202,9 +223,15 @@ export class MergedBitmap {
   private mergeStates(bytes: Uint8Array, payloadOffset: number, index: number): void {
     const first = index * STATES_PER_SECTOR;
     const end = Math.min(this.layout.regions, first + STATES_PER_SECTOR);
+    const { unzeroed } = this;
     for (let region = first; region < end; region += 1) {
-      const state = Math.min(getByte(bytes, payloadOffset + region - first), REGION_STATE.DIRTY);
+      const byte = getByte(bytes, payloadOffset + region - first);
+      const state = Math.min(unzeroed === undefined ? byte : byte & STATE_MASK, REGION_STATE.DIRTY);
       if (state > getByte(this.states, region)) this.states[region] = state;
+      if (unzeroed === undefined) continue;
+      const known = getByte(unzeroed, region);
+      const head = Math.min(unpackHead(known), unpackHead(byte));
+      unzeroed[region] = packUnzeroed(head, Math.min(unpackTail(known), unpackTail(byte)));
     }
   }
 

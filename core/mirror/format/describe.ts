@@ -118,7 +118,7 @@ export function* dumpLegMetadata(client: DmIoClient, leg: MetadataLocation): Tas
   if (newer.kind !== 'valid')
     return { copies, isRemoved, superblock: null, bitmap: null, deviceSectors };
   const { superblock } = newer;
-  const geometry = { mirrorUuid: superblock.mirrorUuid, regions: countRegions(superblock) };
+  const geometry = { ...superblock, regions: countRegions(superblock) };
   const fitsInMemory = geometry.regions * superblock.legs.length <= MAX_OUT_OF_SYNC_BITS;
   const slots = fitsInMemory ? superblock.legs.map(({ slot }) => slot) : [];
   const bitmap = yield* readBitmap(client, [leg], geometry, slots);

@@ -14,7 +14,7 @@ import { REQ_OP } from '../../block/op.ts';
 import { runParallel, type Task } from '../../block/task.ts';
 import { DmIoRequest } from '../../dm-io/request.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
-import type { LegMetadata } from './superblock.ts';
+import type { LegMetadata, Superblock } from './superblock.ts';
 import {
   locateAtDeviceEnd,
   canHoldSuperblocks,
@@ -70,6 +70,7 @@ export function* readSectors(
   const bytes = new Uint8Array(sectorsToBytes(sectors));
   const request = new DmIoRequest();
   request.op = REQ_OP.READ;
+  request.ignoresReadMask = true;
   request.memory.setBytes(bytes, 0);
   request.addRegion(device, sector, sectors);
   const errno = getItem(yield* submitRequest(client, request), 0);
@@ -191,10 +192,10 @@ export function chooseCopies(
 export function* readBitmap(
   client: DmIoClient,
   legs: readonly MetadataLocation[],
-  geometry: { readonly mirrorUuid: string; readonly regions: number },
+  geometry: Pick<Superblock, 'mirrorUuid' | 'isZeroing'> & { readonly regions: number },
   slots: readonly number[],
 ): Task<MergedBitmap> {
-  const bitmap = new MergedBitmap(geometry.regions, geometry.mirrorUuid, slots);
+  const bitmap = new MergedBitmap(geometry.regions, geometry.mirrorUuid, slots, geometry.isZeroing);
   // Read only as far as the last requested slot, rounded up to a whole unit of 4 KiB.
   const end = Math.ceil(bitmap.sectorsToRead / UNIT_SECTORS) * UNIT_SECTORS;
   const range = { first: 0, end, step: BITMAP_CHUNK_SECTORS };

@@ -114,6 +114,8 @@ export interface Superblock {
   readonly lost: boolean;
   /** True if every leg reads zeros in the regions that the bitmap marks as never written. */
   readonly zeroed: boolean;
+  /** Set while the bitmap may list space that is not zeroed yet (../zeroing/README.md). */
+  readonly isZeroing?: true | undefined;
   /**
    * The time of writing in milliseconds since 1970. It is only displayed, and never used for
    * decisions.
@@ -281,8 +283,10 @@ const FLAG_ZEROED = 2;
 const FLAG_LOST_WRITES = 4;
 const FLAG_CHECKSUMS = 8;
 const FLAG_BAD_BLOCKS = 16;
+const FLAG_ZEROING = 32;
 /** Every other flag names a feature that a reader must know. */
-const KNOWN_FLAGS = FLAG_CLEAN | FLAG_ZEROED | FLAG_LOST_WRITES | FLAG_CHECKSUMS | FLAG_BAD_BLOCKS;
+const KNOWN_FLAGS =
+  FLAG_CLEAN | FLAG_ZEROED | FLAG_LOST_WRITES | FLAG_CHECKSUMS | FLAG_BAD_BLOCKS | FLAG_ZEROING;
 const BAD_RANGE_COUNT_OFFSET = SUPERBLOCK_BYTES - 4;
 const BAD_RANGE_BYTES = 12;
 const CONTENT_TAG_OFFSET = 138;
@@ -367,7 +371,9 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   const clean = superblock.clean ? FLAG_CLEAN : 0;
   const lost = superblock.lost ? FLAG_LOST_WRITES : 0;
   const zeroed = superblock.zeroed ? FLAG_ZEROED : 0;
-  view.setUint32(20, clean | lost | zeroed | (superblock.hasChecksums ? FLAG_CHECKSUMS : 0), true);
+  const zeroing = superblock.isZeroing ? FLAG_ZEROING : 0;
+  const checksums = superblock.hasChecksums ? FLAG_CHECKSUMS : 0;
+  view.setUint32(20, clean | lost | zeroed | zeroing | checksums, true);
   putHex(block, 24, superblock.mirrorUuid);
   putHex(block, 40, superblock.legUuid);
   putU64(view, 56, superblock.sequence);
@@ -768,6 +774,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       clean: (flags & FLAG_CLEAN) !== 0,
       lost: (flags & FLAG_LOST_WRITES) !== 0,
       zeroed: (flags & FLAG_ZEROED) !== 0,
+      ...((flags & FLAG_ZEROING) !== 0 && { isZeroing: true as const }),
       writtenAtMs: readU64(120),
       dataSectors,
       originSectors: readU64(ORIGIN_OFFSET),

@@ -19,6 +19,7 @@ import {
   canHoldSuperblocks,
   locateBitmap,
   computeBitmapLayout,
+  STATES_PER_SECTOR,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
   locateChecksums,
@@ -27,7 +28,7 @@ import {
   type BitmapLayout,
   type SectorRange,
 } from './layout.ts';
-import { sealBitmapSector, computeMirrorTag } from './bitmap-format.ts';
+import { sealBitmapSector, computeMirrorTag, getPayloadOffset, UNZEROED } from './bitmap-format.ts';
 import { readSectors, submitRequest } from './read.ts';
 import {
   decodeSuperblock,
@@ -71,9 +72,11 @@ export interface FormatSpec {
   readonly regionSectors: number;
   /** True if every leg reads zeros everywhere, so that never-written regions need no copying. */
   readonly zeroed: boolean;
+  /** The first region of the rest of the mirror that reads as zeros, but is not zeroed yet. */
+  readonly firstUnzeroedRegion?: number | undefined;
   /**
-   * True if the mirror keeps data checksums. On zeroed legs the checksum area is valid from the
-   * start, because a checksum of 0 means "unknown".
+   * True if the mirror keeps data checksums, and their area is zeroed too. On zeroed legs that area is
+   * valid from the start, because a checksum of 0 means "unknown".
    */
   readonly keepsChecksums?: boolean;
   readonly optionCodes?: readonly number[];
@@ -115,6 +118,7 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
     clean: true,
     lost: false,
     zeroed: spec.zeroed,
+    ...(spec.firstUnzeroedRegion !== undefined && { isZeroing: true }),
     writtenAtMs: spec.nowMs,
     dataSectors: spec.dataSectors,
     deviceSectors: leg.device.sectors,
@@ -149,6 +153,9 @@ export function* formatNativeLegs(client: DmIoClient, spec: FormatSpec): Task<re
   const fill = (sector: Uint8Array, index: number): void => {
     const slot = Math.floor((index - layout.stateSectors) / layout.outOfSyncSectors);
     sector.fill(spec.legs[slot]?.inSync === false ? 0xff : 0);
+    if (index >= layout.stateSectors) return;
+    const zeroedRegions = (spec.firstUnzeroedRegion ?? Infinity) - index * STATES_PER_SECTOR;
+    sector.fill(UNZEROED.WHOLE, getPayloadOffset(0) + Math.max(0, zeroedRegions));
   };
   const bitmapErrnos = yield* writeBitmaps(client, legs, { layout, mirrorUuid: spec.uuid, fill });
   if (hasError(bitmapErrnos)) return bitmapErrnos;

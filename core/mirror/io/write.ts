@@ -7,7 +7,7 @@
  *    observe the legs while they differ. With checksums, the lock covers whole 4 KiB blocks, and
  *    blocks that are written in part are read first (../checksums/partial-write.ts).
  * 2. Durably mark the mirror as dirty in the superblock, and the affected regions as dirty in the
- *    write-intent bitmap.
+ *    write-intent bitmap. Space that is not zeroed yet is zeroed first (../zeroing/README.md).
  * 3. Submit one dm-io request to all active legs. On the other legs, mark the regions as out of
  *    sync.
  * 4. Handle the errors of individual legs, which usually marks those legs as failed
@@ -34,6 +34,7 @@ import type {
   DirtyBitWaiter,
   PartialBlocks,
   WriteContext,
+  ZeroingWaiter,
 } from '../state.ts';
 import { handleWriteErrors, isUnsupportedByAnyLeg } from './write-errors.ts';
 
@@ -44,6 +45,7 @@ export class MirrorWrite
     DmIoOwner,
     CommitWaiter,
     DirtyBitWaiter,
+    ZeroingWaiter,
     ChecksumWaiter,
     ChecksumSpaceWaiter,
     Completion
@@ -110,9 +112,23 @@ export class MirrorWrite
   onRangeGranted(): void {
     if (this.waitForChecksums()) return;
     if (!this.mirror.updateQueue.ensureMarkedDirty()) this.mirror.updateQueue.wait(this);
+    else if (this.needsZeroing()) this.mirror.zeroing.zeroOnDemand(this);
+    else if (this.mirror.zeroing.isRedundant(this.bio!)) this.completeDeferred(ERRNO.OK);
     else if (this.mirror.dirtyLog.dirtyState.tryBeginWrite(this.firstRegion, this.lastRegion))
       this.submit();
     else this.mirror.dirtyLog.markDirty(this);
+  }
+
+  /** A DISCARD needs none, because unzeroed space reads as zeros whatever the legs do with it. */
+  private needsZeroing(): boolean {
+    const { op, sector, sectors } = this.bio!;
+    return (
+      op !== REQ_OP.DISCARD && this.mirror.dirtyLog.unzeroed.countStored(sector, sectors) < sectors
+    );
+  }
+
+  onZeroed(errno: number): void {
+    this.onMarkedDirty(errno);
   }
 
   /** Returns true if the write now waits for its partial blocks, or for memory for checksums. */

@@ -19,6 +19,7 @@ import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { runTaskNow } from '../../block/task.ts';
 import { eraseForeignData } from './foreign-data.ts';
+import { RebuildOrder } from './rebuild-order.ts';
 import { ResyncFlusher } from './flusher.ts';
 import { UnreadableRangeReport } from './copy-source.ts';
 import { commitPromotions } from '../legs/membership.ts';
@@ -62,6 +63,7 @@ export class Resync {
   private readonly needsRewrite: RegionBitset;
   private readonly throttle: ResyncThrottle;
   private readonly flusher: ResyncFlusher;
+  private readonly order: RebuildOrder;
   private readonly speed = new ThroughputMeter();
   /** The reads and scrubs that wait for inconsistent regions. Their regions are copied first. */
   private waiters: ResyncWaiter[] = [];
@@ -103,6 +105,7 @@ export class Resync {
     this.mirror = mirror;
     this.throttle = throttle;
     this.flusher = new ResyncFlusher(mirror);
+    this.order = new RebuildOrder(mirror);
     this.failedRegions = new RegionBitset(mirror.regions);
     this.needsRewrite = new RegionBitset(mirror.regions);
     this.resetWorkers();
@@ -148,10 +151,17 @@ export class Resync {
       !this.ensureInitialFlush()
     )
       return;
+    this.mirror.zeroing.relieveResyncingLegs();
     if (!this.running && this.findNextToCopy() >= 0) this.begin();
     this.startCopies();
     this.finishIfDone();
-    if (!this.running) this.mirror.checksums?.kick();
+    if (!this.running) this.startOtherWork();
+  }
+
+  /** Starts the background tasks that give way to a resync. */
+  private startOtherWork(): void {
+    this.mirror.checksums?.kick();
+    this.mirror.zeroing.kick();
   }
 
   /** Ends a manual pause, and retries all failed work immediately. */
@@ -280,6 +290,7 @@ export class Resync {
     this.inFlight -= 1;
     if (copy.skippedSectors > 0) this.refundHoles(copy.skippedSectors);
     if (method === 'zero') this.adaptZeroing(copy);
+    if (method === 'zero' && outcome === 'resynced') this.order.onZeroed(copy);
     for (let { region } = copy; outcome !== 'again' && region <= copy.lastRegion; region += 1) {
       this.mirror.regionStates.onCopyEnded(region);
       if (outcome === 'failed') continue;
@@ -370,6 +381,7 @@ export class Resync {
     this.doneBytes = 0;
     this.cursor = 0;
     this.maxUnwritten = 1;
+    this.order.reset();
     this.unreadable.clear();
     this.isStartUnreported = true;
     if (!this.madeNoProgress) this.reportStart();
@@ -512,10 +524,19 @@ export class Resync {
   }
 
   private findNextToCopy(): number {
+    const region = this.findInOrder();
+    if (region >= 0 || !this.order.finishWrittenRegions()) return region;
+    this.cursor = 0;
+    return this.findInOrder();
+  }
+
+  private findInOrder(): number {
     for (const bits of this.listWorkByPriority()) {
       if (bits.count === 0) continue;
+      const skipsUnwritten = this.order.skipsUnwritten(bits);
       for (const from of [this.cursor, 0]) {
         for (let region = bits.next(from); region >= 0; region = bits.next(region + 1)) {
+          if (skipsUnwritten && this.mirror.dirtyLog.readsZeros(region)) continue;
           if (!this.isCopying(region) && !this.failedRegions.test(region)) return region;
         }
       }
@@ -574,7 +595,7 @@ export class Resync {
         this.mirror.transitions.markRecovered(leg);
     }
     this.reportEnd(failedCount);
-    this.mirror.checksums?.kick();
+    this.startOtherWork();
     if (!this.isRetryScheduled) this.mirror.writebackErrors.clearLostFlag(this.mirror);
     if (failedCount > 0) this.retryLater();
   }

@@ -33,6 +33,8 @@ export interface SuperblockUpdate {
    * that the next daemon does the rewrite if this one is killed.
    */
   readonly lost: boolean;
+  /** See `Superblock.isZeroing`. */
+  readonly isZeroing?: true | undefined;
   readonly legs: readonly LegRecord[];
   /** See `Superblock.originSectors`. */
   readonly originSectors?: number | undefined;
@@ -147,6 +149,7 @@ export function buildCommonSuperblock(
     generation: update.generation,
     clean: update.clean,
     lost: update.lost,
+    ...(update.isZeroing && { isZeroing: true }),
     scrub: update.scrub ?? null,
     optionCodes: update.optionCodes ?? NO_OPTION_CODES,
     checksumCoveredSectors: update.checksumCoveredSectors,

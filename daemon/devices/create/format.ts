@@ -11,8 +11,11 @@ import {
   MAX_LOGICAL_BLOCK_BYTES,
   computeMinLegSectors,
   computeDataSectors,
+  DATA_PER_CHECKSUM_SECTOR,
+  UNIT_SECTORS,
 } from '../../../core/mirror/format/layout.ts';
 import { findLegEntry, NO_OPTION_CODES } from '../../../core/mirror/format/superblock.ts';
+import { MIN_ZEROED_SECTORS } from '../../../core/mirror/zeroing/policy.ts';
 import { isEmptyExport } from '../../legs/holes.ts';
 import type { LegVerdict } from '../../legs/inspect/decide.ts';
 import { decideNewLegs } from '../../legs/inspect/new-legs.ts';
@@ -55,7 +58,12 @@ import {
 } from '../../../core/control/snapshots.ts';
 import { BLOCK_BYTES } from '../../../core/snapshot/layout.ts';
 
-const PROGRESS_INTERVAL_MS = 60_000;
+/** What the creation leaves to the running mirror, because zeroing it would take too long. */
+interface Unerased {
+  /** The first region that is not zeroed on every leg, if there is one. */
+  readonly firstRegion: number | undefined;
+  readonly hasOldChecksums: boolean;
+}
 
 /** The verdict on each leg, by path. */
 type Verdicts = ReadonlyMap<string, LegVerdict>;
@@ -119,39 +127,49 @@ function afterZeroing(verdicts: Verdicts): Verdicts {
  * that the new mirror uses. In that case the superblocks are never restored, so that neither a failure nor
  * a crash leaves half-erased legs that can be assembled.
  */
-async function eraseOldContent(creation: Creation, spec: MirrorSpec): Promise<void> {
-  const { request, legs, marked, emptyLegs, undoLog, context } = creation;
+async function eraseOldContent(creation: Creation, spec: MirrorSpec): Promise<Unerased> {
+  const { request, legs, marked, emptyLegs, undoLog } = creation;
   if (!erasesLegs(request)) await undoLog.saveSuperblocks(marked);
   await eraseLegMetadata(marked);
-  if (!erasesLegs(request)) return;
+  let dataEnd = spec.sectors;
+  let hasOldChecksums = false;
   const failure = new AbortController();
   const eraseLeg = async ([leg, device]: readonly [string, BlockDevice]): Promise<void> => {
-    let loggedMs = performance.now();
-    const onProgress = (sector: number): void => {
+    const onProgress = (): void => {
       failure.signal.throwIfAborted();
       if (request.signal?.aborted === true)
         throw new ControlError(
           'io',
           `the zeroing of leg ${leg} was interrupted. Repeat the command`,
         );
-      if (performance.now() - loggedMs < PROGRESS_INTERVAL_MS) return;
-      loggedMs = performance.now();
-      const percent = Math.min(100, Math.floor((100 * sector) / spec.sectors));
-      context.environment.log.info({ device: request.name, leg, percent }, 'zeroing the leg');
     };
     // A file may have been filled with zeros to reserve its space.
     const keepsAllocation = request.force !== true && getExtendableFile(legs, leg) !== undefined;
-    const options = { keepsAllocation, onProgress };
-    await eraseRange(device, 0, spec.sectors, options);
+    const erase = (from: number, to: number): Promise<number> =>
+      eraseRange(device, from, to, { keepsAllocation, onProgress });
+    const reached = await erase(0, spec.sectors);
+    dataEnd = Math.min(dataEnd, reached);
     const metadataSector = computeDataSectors(device.sectors, spec.regionSectors);
     const end = device.sectors - (device.sectors % sectorsFloor(device.limits.logicalBlockSize));
-    await eraseRange(device, metadataSector, end, options);
+    // Partition tables and other RAID systems keep signatures at the end of a disk.
+    const tailSector = Math.max(metadataSector, end - MIN_ZEROED_SECTORS);
+    await erase(tailSector, end);
+    const usedEnd = Math.min(tailSector, metadataSector + countChecksumSectors(spec));
+    if ((await erase(metadataSector, usedEnd)) < usedEnd) hasOldChecksums = true;
   };
-  const used = legs.getBlockDevices(spec.legs.filter((leg) => !emptyLegs.includes(leg)));
+  const paths = erasesLegs(request) ? spec.legs.filter((leg) => !emptyLegs.includes(leg)) : [];
   await Promise.all(
-    [...used].map((leg) => eraseLeg(leg).catch((error: unknown) => failure.abort(error))),
+    [...legs.getBlockDevices(paths)].map((leg) =>
+      eraseLeg(leg).catch((error: unknown) => failure.abort(error)),
+    ),
   );
   failure.signal.throwIfAborted();
+  const firstRegion = dataEnd < spec.sectors ? Math.floor(dataEnd / spec.regionSectors) : undefined;
+  return { firstRegion, hasOldChecksums };
+}
+
+function countChecksumSectors({ sectors }: MirrorSpec): number {
+  return Math.ceil(sectors / DATA_PER_CHECKSUM_SECTOR / UNIT_SECTORS) * UNIT_SECTORS;
 }
 
 async function decideLegs(creation: Creation, spec: MirrorSpec): Promise<Verdicts> {
@@ -210,7 +228,7 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
     dryRunBuild({ definition, legs, plan }, creation.context);
   }
   await legs.takeOver();
-  await eraseOldContent(creation, spec);
+  const unerased = await eraseOldContent(creation, spec);
   for (const device of blocks.values())
     await undoLog.save(
       device,
@@ -228,7 +246,8 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
     originSectors: spec.originSectors,
     regionSectors: spec.regionSectors,
     zeroed,
-    keepsChecksums: options.checksums === 'on',
+    firstUnzeroedRegion: unerased.firstRegion,
+    keepsChecksums: options.checksums === 'on' && !unerased.hasOldChecksums,
     optionCodes: encodeSafetyOptions(options, NO_OPTION_CODES),
     blockBytes: legs.blockBytes,
     nowMs: Date.now(),

@@ -120,7 +120,12 @@ function applyVerdict(leg: PlannedLeg, verdict: LegVerdict, hasChecksums: boolea
  * update records all of this at once, so a crash cannot leave a leg half adopted.
  */
 function adoptLeg(plan: ProposedPlan, adopted: PlannedLeg): ProposedPlan {
-  const authoritative = { ...plan.assembly.authoritative, zeroed: false, badBlocks: [] };
+  const authoritative = {
+    ...plan.assembly.authoritative,
+    zeroed: false,
+    isZeroing: undefined,
+    badBlocks: [],
+  };
   const legs = plan.legs.map((leg) =>
     leg === adopted ? { ...leg, hasOutdatedChecksums: true } : requireFullResync(leg),
   );

@@ -274,7 +274,7 @@ function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): ProposedP
   const outOfSync = listOutOfSyncSlots(assembly).map(
     (slot) => [slot, map.getOutOfSync(slot).toWords()] as const,
   );
-  return { states: map.states, sequence: map.sequence, outOfSync };
+  return { states: map.states, unzeroed: map.unzeroed, sequence: map.sequence, outOfSync };
 }
 
 /**

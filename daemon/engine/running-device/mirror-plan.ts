@@ -40,6 +40,7 @@ export interface ProposedPlan {
   /** The state of each region, or null for a read-only mirror of plain images. */
   readonly bitmap: {
     readonly states: Uint8Array;
+    readonly unzeroed?: Uint8Array | undefined;
     readonly sequence: number | null;
     /** For each leg, by its slot number, the out-of-sync bitmap (`RegionBitset.toWords`). */
     readonly outOfSync: readonly (readonly [slot: number, words: Uint32Array])[];
@@ -157,11 +158,12 @@ function applyLegRecords(
 
 function deserializeBitmap({
   states,
+  unzeroed,
   outOfSync,
   sequence,
 }: NonNullable<MirrorPlan['bitmap']>): LoadedBitmap {
   const bySlot = new Map(outOfSync);
   const getOutOfSync = (slot: number): RegionBitset =>
     RegionBitset.fromWords(states.length, bySlot.get(slot) ?? new Uint32Array(0));
-  return { states, getOutOfSync, sequence };
+  return { states, unzeroed, getOutOfSync, sequence };
 }

@@ -23,6 +23,7 @@ export interface RuntimeStatus extends Pick<
   | 'regions'
   | 'bitmap'
   | 'resync'
+  | 'zeroing'
   | 'scrub'
   | 'checksumCoverage'
   | 'badBlocks'

@@ -15,23 +15,25 @@ import {
 import type { Superblock } from '../../../core/mirror/format/superblock.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
+import { maskUnzeroed } from '../masked-device.ts';
 import { PatchedDevice, type Substitute } from '../patched-device.ts';
 import { readRange } from '../sector-io.ts';
 import { once } from './inspect.ts';
 import { LegImage } from './leg-image.ts';
 
 /**
- * Returns the image of a leg in which unreadable blocks are substituted.
+ * Returns the image of a leg in which unreadable blocks are substituted, and unzeroed space is masked.
  * A leg without checksums gets no substitutes for its data, because nothing could verify its head.
  * @param superblock the leg's own superblock
  * @param listDonors returns the images of the other in-sync legs, without substitutes
  */
 export function createPatchedImage(
-  device: BlockDevice,
+  original: BlockDevice,
   superblock: Superblock,
   listDonors: () => Promise<readonly LegImage[]>,
 ): LegImage {
   const { dataSectors, deviceSectors } = superblock;
+  const device = maskUnzeroed(original, superblock);
   const area = findChecksumArea(superblock);
   const fromDonor: Substitute = async (sector) => {
     const checksumOffset = sector - (area?.firstSector ?? Infinity);

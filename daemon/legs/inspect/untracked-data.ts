@@ -12,6 +12,7 @@ import {
   listsSelfInSync,
   type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
+import { maskUnzeroed } from '../masked-device.ts';
 import { findMetadataEnd, readLegDump } from '../metadata-io.ts';
 import { readRange } from '../sector-io.ts';
 
@@ -39,6 +40,7 @@ export async function hasUntrackedData(
   const wasTracked = await readTrackedRegions(inSync, legSizes, legUuid);
   // The mirror may have shrunk without the leg.
   const current = (await readValidDump(inSync, legSizes)).superblock;
+  const reference = maskUnzeroed(inSync, current);
   const end = Math.min(endSector, dataSectors, current.dataSectors);
   const step = Math.min(CHUNK_SECTORS, regionSectors);
   const differing: number[] = [];
@@ -46,7 +48,7 @@ export async function hasUntrackedData(
     const region = Math.floor(from / regionSectors);
     if (bitmap.states[region] !== REGION_STATE.DIRTY || wasTracked(region)) continue;
     const to = Math.min(from + step, end);
-    if (!(await readRange(leg, from, to)).equals(await readRange(inSync, from, to)))
+    if (!(await readRange(leg, from, to)).equals(await readRange(reference, from, to)))
       differing.push(region);
     compared += step;
   }

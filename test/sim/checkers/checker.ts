@@ -11,7 +11,7 @@
  */
 
 import { at, wordAt } from '../util/at.ts';
-import type { SectorValue } from '../model/content.ts';
+import { ZEROS, type SectorValue } from '../model/content.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { ClientOp } from '../model/client-op.ts';
@@ -52,7 +52,28 @@ export function getTrustedLegs(sim: Simulation): readonly number[] {
 
 /** Returns the visible value of a sector on a leg. */
 export function readVisible(sim: Simulation, leg: number, sector: number): SectorValue {
-  return wordAt(at(sim.disks, leg).medium.visible, sector);
+  return isMasked(sim, leg, sector) ? ZEROS : wordAt(at(sim.disks, leg).medium.visible, sector);
+}
+
+/** Calls `visit` for each value that a sector of a leg may show after a power cut. */
+export function forEachPossibleValue(
+  sim: Simulation,
+  leg: number,
+  sector: number,
+  visit: (value: SectorValue) => void,
+): void {
+  if (isMasked(sim, leg, sector)) visit(ZEROS);
+  else at(sim.disks, leg).medium.forEachPossibleValue(sector, visit);
+}
+
+/**
+ * Returns true if the sector is not zeroed yet, so that it shows zeros whatever the disk holds. A restart can
+ * use a trusted leg alone, so its own bitmap decides. Any other leg is used only through the mirror's map.
+ */
+export function isMasked(sim: Simulation, leg: number, sector: number): boolean {
+  if (sim.options.zeroesLazily !== true) return false;
+  const stored = getTrustedLegs(sim).includes(leg) ? sim.native.readUnzeroed(leg, sector) : null;
+  return (stored ?? sim.daemon.mirror.dirtyLog.unzeroed).countMasked(sector, 1) > 0;
 }
 
 /** Returns true if no client write to the sector is in flight. */

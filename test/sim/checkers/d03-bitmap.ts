@@ -17,6 +17,7 @@ import {
   getTrustedLegs,
   fail,
   hasNoWriteInFlight,
+  isMasked,
   readVisible,
   type Checker,
   isListedAsBad,
@@ -77,7 +78,7 @@ function legsAgree(
   for (const leg of legs) {
     if (readVisible(sim, leg, sector) !== visible) return false;
     const isCertain = (): boolean => at(sim.disks, leg).medium.isCertain(sector, visible);
-    if (afterPowerCut && !isCertain()) return false;
+    if (afterPowerCut && !isMasked(sim, leg, sector) && !isCertain()) return false;
   }
   return true;
 }

@@ -28,6 +28,7 @@ import {
   isContentSwapped,
   hasNoWriteInFlight,
   readVisible,
+  forEachPossibleValue,
   type Checker,
   isListedAsBad,
 } from './checker.ts';
@@ -92,13 +93,13 @@ function holdsSector(
   sector: number,
   mustBeDurable: boolean,
 ): boolean {
-  const { model, disks } = sim;
+  const { model } = sim;
   if (isListedAsBad(sim, sector)) return true;
   if (hasNoWriteInFlight(sim, sector) && !model.allows(sector, readVisible(sim, disk, sector)))
     return false;
   if (!mustBeDurable) return true;
   let isDurable = true;
-  at(disks, disk).medium.forEachPossibleValue(sector, (value) => {
+  forEachPossibleValue(sim, disk, sector, (value) => {
     isDurable &&= model.allowsAfterPowerCut(sector, value);
   });
   return isDurable;

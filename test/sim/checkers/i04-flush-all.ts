@@ -6,9 +6,15 @@
 
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { at } from '../util/at.ts';
 import type { Simulation } from '../harness/simulation.ts';
-import { getTrustedLegs, fail, isContentSwapped, type Checker, isListedAsBad } from './checker.ts';
+import {
+  forEachPossibleValue,
+  getTrustedLegs,
+  fail,
+  isContentSwapped,
+  type Checker,
+  isListedAsBad,
+} from './checker.ts';
 
 export const flushDurabilityChecker: Checker = {
   name: 'I4',
@@ -28,9 +34,8 @@ export const flushDurabilityChecker: Checker = {
 function check(sim: Simulation, first: number, end: number): void {
   for (const leg of getTrustedLegs(sim)) {
     if (isContentSwapped(sim, leg)) continue;
-    const { medium } = at(sim.disks, leg);
     for (let sector = first; sector < end; sector += 1) {
-      medium.forEachPossibleValue(sector, (value) => {
+      forEachPossibleValue(sim, leg, sector, (value) => {
         if (sim.model.allowsAfterPowerCut(sector, value) || isListedAsBad(sim, sector)) return;
         const allowed = sim.model.describe(sector);
         fail(

@@ -14,6 +14,7 @@ import { getDiskIndex } from '../util/disk-index.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import {
   fail,
+  forEachPossibleValue,
   getUpToDateLegs,
   isContentSwapped,
   isListedAsBad,
@@ -77,11 +78,10 @@ function checkFailedLegs(sim: Simulation): void {
   for (const leg of mirror.legs) {
     if (leg.state !== 'failed' || !at(sim.wasInSync, getDiskIndex(leg.name))) continue;
     if (isContentSwapped(sim, getDiskIndex(leg.name))) continue;
-    const { medium } = at(sim.disks, getDiskIndex(leg.name));
     for (let sector = 0; sector < sim.options.sectors; sector += 1) {
       if (leg.outOfSync.test(mirror.sectorToRegion(sector))) continue;
       if (isListedAsBad(sim, sector)) continue;
-      medium.forEachPossibleValue(sector, (value) => {
+      forEachPossibleValue(sim, getDiskIndex(leg.name), sector, (value) => {
         if (sim.model.allows(sector, value)) return;
         const allowed = sim.model.describe(sector);
         fail(

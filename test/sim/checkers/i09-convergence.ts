@@ -22,6 +22,8 @@ export const convergenceChecker: Checker = {
         `${name} is in sync, but the replaced leg ${replaced.name} was not removed`,
       );
     }
+    if (mirror.zeroing.isRecorded && mirror.legs.every(({ state }) => state === 'in-sync'))
+      fail(convergenceChecker, 'the zeroing never finished');
     const [first = 0, ...others] = getInSyncLegs(sim);
     for (let sector = 0; sector < sim.options.sectors; sector += 1) {
       const visible = readVisible(sim, first, sector);

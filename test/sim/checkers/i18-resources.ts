@@ -21,6 +21,7 @@ export const resourcesChecker: Checker = {
     const allowedTimers =
       (mirror.dirtyLog.isArmed ? 1 : 0) +
       (mirror.dirtyLog.syncMarker.isArmed ? 1 : 0) +
+      (mirror.zeroing.isRecorded ? 1 : 0) +
       (sim.options.legTimeoutMs > 0 ? 1 : 0) +
       (mirror.checksums === null ? 0 : 2);
     // While superblock updates are failing, do not count a leg whose addition was aborted as a

@@ -19,6 +19,7 @@ export function createDisk(options: SimOptions, index: number, clock: SimClock):
     ...DEFAULT_LIMITS,
     logicalBlockSize: at(options.blockSizes, index),
     maxSectors: at(options.maxSectors, index),
+    ...(options.zeroesLazily === true && options.seed % 2 === 0 && { isDisk: true }),
     maxSegments: options.maxSegments,
     maxDiscardSectors: options.noDiscard ? 0 : DEFAULT_LIMITS.maxDiscardSectors,
     maxWriteZeroesSectors: at(options.noZeroes, index) ? 0 : DEFAULT_LIMITS.maxSectors,
@@ -55,6 +56,7 @@ function computeDiskSectors(options: SimOptions, index: number): number {
  * a tag.
  */
 function getInitialFill(options: SimOptions, index: number): SectorValue {
+  if (options.zeroesLazily === true) return FIRST_TAG + 1 + index;
   if (options.zeroed && index < options.legs) return ZEROS;
   return options.initialInSyncLegs.includes(index) ? FIRST_TAG : FIRST_TAG + 1 + index;
 }

@@ -26,6 +26,8 @@ import {
 } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
+import { UnzeroedMap } from '../../../core/mirror/bitmap/unzeroed-map.ts';
+import { STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
 import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
 import {
   locateBitmap,
@@ -87,6 +89,7 @@ interface MetadataCache {
 interface DecodedBitmapSector {
   readonly index: number;
   readonly states: Uint8Array;
+  readonly unzeroed: UnzeroedMap;
 }
 
 /** The metadata on all simulated disks. The constructor formats the initial legs. */
@@ -145,6 +148,7 @@ export class NativeLegs {
         dataSectors: this.options.sectors,
         regionSectors: this.options.regionSectors,
         zeroed: this.options.zeroed,
+        firstUnzeroedRegion: this.options.zeroesLazily === true ? 0 : undefined,
         nowMs: 0,
         legs: initialDisks.map((device, i) => ({
           name: device.name,
@@ -202,7 +206,12 @@ export class NativeLegs {
     const { superblock } = metadata;
     const { medium, raw } = at(this.disks, disk);
     const regions = Math.ceil(superblock.dataSectors / superblock.regionSectors);
-    const bitmap = new MergedBitmap(regions, this.mirrorUuid, listNotInSyncSlots(superblock));
+    const bitmap = new MergedBitmap(
+      regions,
+      this.mirrorUuid,
+      listNotInSyncSlots(superblock),
+      superblock.isZeroing,
+    );
     const values = isDurable ? medium.durable : medium.visible;
     const first = locateBitmap(superblock.deviceSectors, regions);
     const bytes = raw.readBytes(values, first, bitmap.sectorsToRead);
@@ -260,20 +269,40 @@ export class NativeLegs {
    * if the sector is invalid.
    */
   decodeBitmapSector(disk: number, content: SectorValue, index: number): Uint8Array | null {
+    return this.decodeStateBytes(disk, content, index)?.states ?? null;
+  }
+
+  /** Returns the unzeroed space around a sector according to the disk's own bitmap, or null if that is invalid. */
+  readUnzeroed(disk: number, sector: number): UnzeroedMap | null {
+    const { sectors, regionSectors } = this.options;
+    const index = Math.floor(sector / regionSectors / STATES_PER_SECTOR);
+    const start = locateBitmap(this.getFormattedSectors(disk), Math.ceil(sectors / regionSectors));
+    const content = at(at(this.disks, disk).medium.visible, start + index);
+    return this.decodeStateBytes(disk, content, index)?.unzeroed ?? null;
+  }
+
+  private decodeStateBytes(
+    disk: number,
+    content: SectorValue,
+    index: number,
+  ): DecodedBitmapSector | null {
+    const { sectors, regionSectors, zeroesLazily } = this.options;
     const cache = at(this.bitmapCaches, disk);
     const cached = cache.get(content);
-    const regions = Math.ceil(this.options.sectors / this.options.regionSectors);
+    const regions = Math.ceil(sectors / regionSectors);
     // A sector that was decoded before the mirror grew lacks the new regions.
-    if (cached?.index === index && cached.states.length === regions) return cached.states;
-    const bitmap = new MergedBitmap(regions, this.mirrorUuid, []);
+    if (cached?.index === index && cached.states.length === regions) return cached;
+    const bitmap = new MergedBitmap(regions, this.mirrorUuid, [], zeroesLazily);
     const isValid = bitmap.mergeSector(
       at(this.disks, disk).raw.readBytes([content], 0, 1),
       0,
       index,
     );
     if (!isValid) return null;
-    cache.set(content, { index, states: bitmap.states });
-    return bitmap.states;
+    const unzeroed = new UnzeroedMap(sectors, regionSectors, bitmap.unzeroed);
+    const decoded = { index, states: bitmap.states, unzeroed };
+    cache.set(content, decoded);
+    return decoded;
   }
 
   /** Draws the UUID for a newly added leg. */

@@ -114,6 +114,7 @@ export class SimDaemon {
         writebackDelayMs: cleanAfterMs === undefined ? undefined : cleanAfterMs / 5,
         maxTableEntries: options.seed % 7 === 0 ? 1 : undefined,
       },
+      ...(options.zeroesLazily === true && { isZeroingTooSlow: () => true }),
       verifyReads: options.verifiesReads,
       avoidsSlowLegs: options.avoidsSlowLegs,
       ...(options.remote?.waitsForLastLeg === true && { onPeerLoss: 'wait-for-fence' }),

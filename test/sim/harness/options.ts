@@ -129,6 +129,11 @@ export interface SimOptions {
   readonly metaCrashPermille: number;
   /** Whether the legs initially contain zeros and the superblock says so. */
   readonly zeroed: boolean;
+  /**
+   * With `zeroed`: the legs are used disks that the mirror has yet to zero. Every growth and every rebuild
+   * also leaves its zeroing to the background.
+   */
+  readonly zeroesLazily?: boolean;
   /** How often an operator adds, fails, removes or replaces a leg of the running mirror. */
   readonly legChangeEvery: number;
   /** The number of extra disks that are not legs initially. */
@@ -483,5 +488,26 @@ export function genThinOptions(seed: number): SimOptions {
     maxOpSectors: Math.min(options.maxOpSectors, options.regionSectors),
     actions: 150,
     zeroReporting: (['never', 'at once', 'when asked'] as const)[seed % 3] ?? 'never',
+  };
+}
+
+/**
+ * Returns `base` for a mirror on used disks, with regions that have several parts, and usually with a rate
+ * that makes the zeroing last for much of the run.
+ */
+export function withLazyZeroing(base: SimOptions): SimOptions {
+  const prng = new Prng(base.seed + 2 ** 52 + 2 ** 28);
+  const scale = prng.pick([1, 2, 4]);
+  const rate = prng.pick([2 ** 15, 2 ** 17, Infinity]);
+  return {
+    ...base,
+    zeroed: true,
+    zeroesLazily: true,
+    initialInSyncLegs: Array.from({ length: base.legs }, (_, i) => i),
+    regionSectors: scale * base.regionSectors,
+    sectors: scale * (base.sectors + 8 * base.regionSectors),
+    resyncRate: rate === Infinity ? base.resyncRate : { min: rate, max: rate },
+    // If no leg has a valid copy of a bitmap sector, the mirror prefers old content to a loss of data.
+    corruptionPercent: 0,
   };
 }

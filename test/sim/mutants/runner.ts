@@ -6,6 +6,7 @@ import { LEG_MUTANTS } from './membership.ts';
 import { CORE_MUTANTS } from './core.ts';
 import { BITMAP_WRITE_MUTANTS } from './bitmap-writes.ts';
 import { WHOLE_LEG_MUTANTS } from './whole-leg.ts';
+import { ZEROING_MUTANTS } from './zeroing.ts';
 import { CLIENT_MUTANTS } from './clients.ts';
 import { NATIVE_MUTANTS } from './native.ts';
 import { FAULT_MUTANTS } from './faults.ts';
@@ -46,7 +47,7 @@ export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
     ...FAULT_MUTANTS,
     ...HARD_DISK_MUTANTS,
   ],
-  native: [...NATIVE_MUTANTS, ...BITMAP_WRITE_MUTANTS, ...WHOLE_LEG_MUTANTS],
+  native: [...NATIVE_MUTANTS, ...BITMAP_WRITE_MUTANTS, ...WHOLE_LEG_MUTANTS, ...ZEROING_MUTANTS],
   snapshots: SNAPSHOT_MUTANTS,
   sums: CHECKSUM_MUTANTS,
   'two-hosts': TWO_HOST_MUTANTS,

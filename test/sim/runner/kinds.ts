@@ -39,6 +39,7 @@ import {
   genChecksumOptions,
   genLiveChangeOptions,
   withChecksums,
+  withLazyZeroing,
   withMetadataFaults,
   type SimOptions,
 } from '../harness/options.ts';
@@ -99,6 +100,13 @@ export const SCENARIO_KINDS = {
   'native-meta': swarmKind(2, 50, (seed) => withMetadataFaults(genOptions(seed))),
   'native-meta-legs': swarmKind(1, 15, (seed) => withMetadataFaults(genLegChangeOptions(seed))),
   thin: swarmKind(1, 30, genThinOptions),
+  unzeroed: swarmKind(2, 200, (seed) => withLazyZeroing(genOptions(seed))),
+  'unzeroed-legs': swarmKind(2, 200, (seed) => withLazyZeroing(genLegChangeOptions(seed))),
+  'unzeroed-sums': swarmKind(1, 25, (seed) => withLazyZeroing(genChecksumOptions(seed))),
+  'unzeroed-grow': swarmKind(0, 40, (seed) =>
+    genGrowOptions(seed, withLazyZeroing(genOptions(seed))),
+  ),
+  'unzeroed-remote': swarmKind(0, 50, (seed) => withLazyZeroing(genRemoteOptions(seed))),
   'native-grow': swarmKind(1, 40, (seed) => genGrowOptions(seed)),
   'native-sums': swarmKind(2, 25, genChecksumOptions),
   'grow-sums': swarmKind(1, 10, (seed) =>
@@ -127,6 +135,7 @@ export const SCENARIO_KINDS = {
   'degraded-crash': scriptedKind(0, 10, runDegradedCrash),
   'snapshot-holds': scriptedKind(0, 20, runSnapshotHolds),
   'snapshot-bursts': scriptedKind(0, 20, runSnapshotBursts),
+  'snapshot-unzeroed': scriptedKind(0, 20, (seed, trace) => runSnapshots(seed, trace, 'unzeroed')),
   'lost-tail': scriptedKind(1, 200, runLostTail),
   'replayed-journal': scriptedKind(0, 100, runReplayedJournal),
   'honest-crashes': scriptedKind(0, 300, runHonestCrashes),
@@ -180,6 +189,6 @@ const WEIGHTED_KINDS: readonly KindName[] = KIND_NAMES.flatMap((name) =>
 export function resolveKind(kind: KindName | 'mix', seed: number): KindName {
   if (kind !== 'mix') return kind;
   // The stride of 7 spreads consecutive seeds over different kinds. The stride must be coprime to
-  // the sum of the weights (47), or some entries would never be selected.
+  // the sum of the weights (52), or some entries would never be selected.
   return WEIGHTED_KINDS[(seed * 7) % WEIGHTED_KINDS.length] ?? 'native';
 }

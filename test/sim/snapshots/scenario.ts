@@ -49,7 +49,7 @@ const REFUSALS = [
  * `holds` adds labels, holds and the acknowledgment of losses. `bursts` only takes snapshots, and
  * crashes among the first writes after each, while several batches of copies overlap.
  */
-type Variant = 'plain' | 'holds' | 'bursts';
+type Variant = 'plain' | 'holds' | 'bursts' | 'unzeroed';
 
 /** Runs the scenario for one seed. */
 export function runSnapshots(
@@ -101,7 +101,9 @@ class SnapshotScenario {
     this.prng = prng;
     this.trace = trace;
     const unit = prng.ratio(1, 4) ? 8 : 1;
-    this.stack = new SimStack(seed, prng.pick([0, 0, 1, 2, 2, 3]), unit * 512);
+    const zeroesLazily = variant === 'unzeroed';
+    const legs = prng.pick([0, 0, 1, 2, 2, 3]) || (zeroesLazily ? 2 : 0);
+    this.stack = new SimStack(seed, legs, unit * 512, false, zeroesLazily);
     this.workload = new Workload(this.model, prng, (line) => this.log(line));
     this.chunkSectors = prng.pick([8, 8, 16]);
     this.bookmarkPercent = variant === 'bursts' ? 0 : prng.pick([0, 20, 90]);

@@ -20,7 +20,7 @@ import { createSimLoop, SimClock } from '../harness/clock.ts';
 import { SimDaemon } from '../harness/daemon.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { smallMirrorOptions, type SimOptions } from '../harness/options.ts';
-import { ZEROS } from '../model/content.ts';
+import { FOREIGN_TAG, ZEROS } from '../model/content.ts';
 import { at } from '../util/at.ts';
 
 /** The size to which the origin and the store together can grow. */
@@ -93,9 +93,15 @@ export class SimStack {
 
   /**
    * With 0 legs, the storage is a single disk without a mirror. Unless `needsChecksums` is set, the
-   * seed decides whether the mirror has checksums.
+   * seed decides whether the mirror has checksums. With `zeroesLazily`, the legs are used disks that are zeroed slowly.
    */
-  constructor(seed: number, legs: number, logicalBlockSize: number, needsChecksums = false) {
+  constructor(
+    seed: number,
+    legs: number,
+    logicalBlockSize: number,
+    needsChecksums = false,
+    zeroesLazily = false,
+  ) {
     const prng = new Prng(seed + 2 ** 40);
     this.prng = prng;
     this.options = {
@@ -106,6 +112,7 @@ export class SimStack {
       keepsChecksums: needsChecksums || prng.ratio(1, 2),
       cleanAfterMs: prng.pick([LEG_TIMEOUT_MS, 5000]),
       legTimeoutMs: LEG_TIMEOUT_MS,
+      ...(zeroesLazily && { zeroesLazily, resyncRate: { min: 2 ** 17, max: 2 ** 17 } }),
     };
     const maxWriteZeroesSectors = prng.ratio(1, 5) ? 0 : DEFAULT_LIMITS.maxWriteZeroesSectors;
     this.disks = Array.from({ length: this.options.legs }, (_, index) => {
@@ -115,7 +122,7 @@ export class SimStack {
         limits: { ...DEFAULT_LIMITS, logicalBlockSize, maxWriteZeroesSectors },
         // All sectors hold real bytes, because the store can be anywhere.
         metadataStart: 0,
-        fill: ZEROS,
+        fill: zeroesLazily ? FOREIGN_TAG + index : ZEROS,
         latencyUs: prng.pick([20, 100, 1000]),
       };
       return new SimDisk(options, this.clock, new Prng(seed + 2 ** 41 + index));

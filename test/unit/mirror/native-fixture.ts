@@ -119,8 +119,8 @@ export class NativeLeg extends MemoryDevice {
 /**
  * Formats a set of legs and runs a mirror of `regions` regions on them. The constructor starts the
  * first mirror, with all legs in sync. Its options are the number of `legs`, whether the
- * superblocks declare that unwritten regions read as zeros (`zeroed`), and whether the mirror keeps
- * data `checksums`.
+ * superblocks declare that unwritten regions read as zeros (`zeroed`), whether the mirror has yet to make that
+ * true (`isUnzeroed`), and whether the mirror keeps data `checksums`.
  */
 export class NativeFixture {
   readonly loop = createManualLoop();
@@ -151,8 +151,16 @@ export class NativeFixture {
 
   constructor(
     regions: number,
-    { legs = 2, zeroed = false, checksums = false, regionSectors = REGION_SECTORS } = {},
+    {
+      legs = 2,
+      zeroed = false,
+      checksums = false,
+      regionSectors = REGION_SECTORS,
+      isUnzeroed = false,
+    } = {},
   ) {
+    // The lowest rate keeps the background zeroing from getting beyond its first step.
+    if (isUnzeroed) this.mirrorOptions = { resyncRate: { min: 1, max: 1 } };
     this.regionSectors = regionSectors;
     this.keepsChecksums = checksums;
     this.regions = regions;
@@ -166,6 +174,7 @@ export class NativeFixture {
       dataSectors: this.dataSectors,
       regionSectors,
       zeroed,
+      firstUnzeroedRegion: isUnzeroed ? 0 : undefined,
       nowMs: 0,
       legs: this.legs.map((device, i) => ({
         name: device.name,

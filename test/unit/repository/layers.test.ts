@@ -294,6 +294,7 @@ const MIRROR_LAYERS = [
   'assemble',
   'background',
   'checksums',
+  'zeroing',
   'io',
   'resync',
   'scrub',

@@ -1,0 +1,90 @@
+// Writes zeros to the legs of a mirror, to each leg in the cheapest way that it supports.
+
+import { getItem } from '../../base/assert.ts';
+import { ERRNO } from '../../base/errno.ts';
+import { sectorsFloor, sectorsToBytes } from '../../base/units.ts';
+import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
+import { runParallel, type Task } from '../../block/task.ts';
+import { DmIoRequest } from '../../dm-io/request.ts';
+import type { SectorRange } from '../format/layout.ts';
+import { submitRequest } from '../format/read.ts';
+import type { Leg } from '../legs/leg.ts';
+import type { ZeroingContext } from '../state.ts';
+
+const BUFFER_SECTORS = sectorsFloor(2 ** 20);
+const MAX_STEP_SECTORS = sectorsFloor(2 ** 30);
+/** A client may have to wait for one step. */
+const FAST_STEP_MS = 50;
+
+/** Zeroes one range at a time, without FUA. */
+export class ZeroWriter {
+  private readonly mirror: ZeroingContext;
+  private step: number;
+  private zeros: Uint8Array | null = null;
+
+  constructor(mirror: ZeroingContext) {
+    this.mirror = mirror;
+    this.step = Math.min(BUFFER_SECTORS, mirror.regionSectors);
+  }
+
+  /** The length that the next range should have at most, so that zeroing it takes little time. */
+  get stepSectors(): number {
+    return this.step;
+  }
+
+  /** Zeroes the range on the legs, which must be active, and returns 0 or an errno for each. */
+  *write(legs: readonly Leg[], range: SectorRange): Task<number[]> {
+    const { clock, regionSectors } = this.mirror;
+    const startMs = clock.nowMs();
+    const errnos = yield* runParallel(legs.map((leg) => this.writeLeg(leg, range)));
+    const elapsedMs = clock.nowMs() - startMs;
+    if (elapsedMs > 2 * FAST_STEP_MS)
+      this.step = Math.max(this.step / 2, Math.min(BUFFER_SECTORS, regionSectors));
+    else if (elapsedMs < FAST_STEP_MS && range.sectors >= this.step)
+      this.step = Math.min(this.step * 2, MAX_STEP_SECTORS);
+    return errnos;
+  }
+
+  private *writeLeg(leg: Leg, { firstSector, sectors }: SectorRange): Task<number> {
+    const { reAddCount } = leg;
+    const end = firstSector + sectors;
+    let mustWrite = leg.attachedDevice.limits.maxWriteZeroesSectors === 0;
+    for (let sector = firstSector; sector < end;) {
+      if (!leg.isActive || leg.reAddCount !== reAddCount) return ERRNO.ENXIO;
+      const length = Math.min(end - sector, mustWrite ? BUFFER_SECTORS : sectors);
+      const errno = yield* this.submit(leg, { firstSector: sector, sectors: length }, mustWrite);
+      if (errno === ERRNO.EOPNOTSUPP && !mustWrite) mustWrite = true;
+      else if (errno === ERRNO.OK) sector += length;
+      else return errno;
+    }
+    return ERRNO.OK;
+  }
+
+  private *submit(leg: Leg, range: SectorRange, mustWrite: boolean): Task<number> {
+    const request = new DmIoRequest();
+    request.op = mustWrite ? REQ_OP.WRITE : REQ_OP.WRITE_ZEROES;
+    if (mustWrite) request.memory.setBytes(this.getZeros(range.sectors), 0);
+    else request.memory.setNone();
+    if (!mustWrite && this.keepsSpace(leg, range)) request.flags = REQ_FLAG.NOUNMAP;
+    request.addRegion(leg.attachedDevice, range.firstSector, range.sectors);
+    leg.beginIo();
+    const errno = getItem(yield* submitRequest(this.mirror.ioClient, request), 0);
+    leg.finishIo();
+    return errno;
+  }
+
+  /** The buffer never changes, so even a request that has timed out may keep it. */
+  private getZeros(sectors: number): Uint8Array {
+    if (this.zeros === null || this.zeros.length < sectorsToBytes(sectors))
+      this.zeros = this.mirror.allocate(sectorsToBytes(sectors)).fill(0);
+    return this.zeros;
+  }
+
+  /** A file keeps the space of the snapshot store, which is allocated in advance. */
+  private keepsSpace({ attachedDevice }: Leg, { firstSector, sectors }: SectorRange): boolean {
+    const { settings, originSectors } = this.mirror;
+    const isFile = attachedDevice.remote === undefined && attachedDevice.limits.isDisk !== true;
+    const isInStore = originSectors > 0 && firstSector + sectors > originSectors;
+    return settings.preallocate === true || (isFile && isInStore);
+  }
+}
