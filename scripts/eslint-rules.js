@@ -60,6 +60,7 @@ export const HOT_FILES = [
   'daemon/engine/uring/reply-coalescing.ts',
   'daemon/engine/uring/disk-op.ts',
   'daemon/host/data-path/folio-split.ts',
+  'daemon/host/files/verified-discard.ts',
   'daemon/engine/uring/sync-batcher.ts',
   'daemon/engine/uring/stream.ts',
   'daemon/engine/uring/remote-link.ts',

@@ -40,9 +40,9 @@ export interface BlockDevice extends ExtentSource {
   submit(bio: Bio): void;
 
   /**
-   * Returns a counter that increases as the underlying disk writes back the page cache. A caller
-   * uses it to distinguish a slow FLUSH from a hung one. If the method is absent or the value never
-   * changes, progress is unknown.
+   * Returns a counter that increases as the underlying disk writes back the page cache, or verifies
+   * discards. A caller uses it to distinguish a slow FLUSH or DISCARD from a hung one. If the method is
+   * absent or the value never changes, progress is unknown.
    */
   progress?(): number;
 

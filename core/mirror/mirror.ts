@@ -344,9 +344,12 @@ export class MirrorDevice {
     // mkfs discards the whole device, which must not make every region count as written.
     const first = this.sectorToRegion(bio.sector);
     const count = this.sectorToRegion(bio.sector + bio.sectors - 1) - first + 1;
-    return (
-      this.currentLimits.maxDiscardSectors === 0 || countUnwritten(this, first, count) === count
-    );
+    return !this.passesDiscards || countUnwritten(this, first, count) === count;
+  }
+
+  /** True if DISCARD reaches the legs. Unlike `limits`, this notices a leg that stops offering DISCARD. */
+  get passesDiscards(): boolean {
+    return this.legs.every(acceptsDiscards);
   }
 
   /**
@@ -718,4 +721,9 @@ function computeMirrorLimits(legs: readonly Leg[]): QueueLimits {
   const deviceLimits = legs.flatMap((leg) => (leg.device === null ? [] : [leg.device.limits]));
   const limits = stackLimits(deviceLimits);
   return limits.discardZeroes ? limits : { ...limits, maxDiscardSectors: 0 };
+}
+
+/** Returns false if the leg's device cannot discard, or may return other data than zeros afterward. */
+export function acceptsDiscards({ device }: Leg): boolean {
+  return device === null || (device.limits.maxDiscardSectors > 0 && device.limits.discardZeroes);
 }

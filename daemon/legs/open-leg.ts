@@ -41,6 +41,8 @@ export interface LegHandle {
    */
   readonly syncFds: readonly number[];
   readonly direct: boolean;
+  /** True for a disk that needs daemon/host/files/verified-discard.ts. */
+  readonly verifiesDiscards: boolean;
   /** The filesystem or disk of a local leg, or null for a remote leg. */
   readonly storage: Storage | null;
   readonly sectors: number;

@@ -628,9 +628,10 @@ function toLegHandle(path: string, device: LegDevice): LegHandle {
   const { sectors, limits } = device;
   if (device instanceof RemoteLeg) {
     const { spec } = device;
-    const none = { fd: -1, syncFds: [], direct: false, storage: null };
+    const none = { fd: -1, syncFds: [], direct: false, verifiesDiscards: false, storage: null };
     return { path, openId: spec.id, ...none, sectors, limits, remote: spec };
   }
-  const { openId, fd, syncFds, isDirect: direct, storage } = device;
-  return { path, openId, fd, syncFds, direct, storage, sectors, limits, remote: null };
+  const { openId, fd, syncFds, isDirect: direct, verifiesDiscards, storage } = device;
+  const file = { fd, syncFds, direct, verifiesDiscards, storage };
+  return { path, openId, ...file, sectors, limits, remote: null };
 }

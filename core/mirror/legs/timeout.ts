@@ -26,7 +26,8 @@
  * Two kinds of time do not count toward a timeout:
  *
  * - A page cache can absorb more data than its disk can write within one timeout. The timeout of
- *   every operation except READ therefore restarts whenever the disk is seen to make progress.
+ *   every operation except READ therefore restarts whenever the disk is seen to make progress. The
+ *   same holds for a disk that is working through a queue of verified discards.
  * - After the process or its virtual machine has been paused, the clock has advanced but the
  *   completions have not been collected yet. Such pauses are subtracted.
  */

@@ -1,7 +1,7 @@
 /*
  * Executes one bio on a file or block device through io_uring. UringDevice (engine.ts) uses a DiskOp
- * for each READ, WRITE, DISCARD or WRITE_ZEROES, except for reads of cached data. Flushes are
- * handled by sync-batcher.ts.
+ * for each READ, WRITE, DISCARD or WRITE_ZEROES, except for reads of cached data and verified
+ * discards. Flushes are handled by sync-batcher.ts.
  *
  * io_uring normally makes a first attempt at an operation inside io_uring_enter(2), where a
  * filesystem can still block, for example to read an extent block. IOSQE_ASYNC skips that attempt.

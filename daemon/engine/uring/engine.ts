@@ -45,6 +45,11 @@ import { IOVEC_BYTES, type RingMemory } from '../../host/data-path/memory.ts';
 import type { IoUring } from './ring.ts';
 import { refineDiskErrno } from '../../host/files/block-device-info.ts';
 import { checkMetadataWrite } from '../../host/files/truncation.ts';
+import {
+  mayUnmap,
+  VerifiedDiscards,
+  type DiscardingDisk,
+} from '../../host/files/verified-discard.ts';
 import { DiskWriteCounter } from '../../host/files/disk-write-counter.ts';
 import { SyncBatcher } from './sync-batcher.ts';
 import { setDirect } from '../../host/data-path/syscall.ts';
@@ -79,7 +84,7 @@ export class UringEngine {
   inlineBudgetBytes = INLINE_BUDGET_BYTES;
   readonly storageLimits = new CallLimits(MAX_OPS_PER_STORAGE);
   readonly writeTurns: WriteTurns;
-  /** Set by the owner of the thread. Only needed with files on several filesystems. */
+  /** Set by the owner of the thread. Only needed with files on several filesystems, and for BLKDISCARD. */
   sendPoolCall: SendPoolCall | null = null;
   /** A single struct iovec, which every inline read reuses. */
   readonly iovec: Uint32Array;
@@ -156,6 +161,8 @@ export interface UringDeviceOptions {
   readonly limits: QueueLimits;
   /** True if the file was opened with O_DIRECT, for which io_uring submits I/O asynchronously. */
   readonly direct: boolean;
+  /** True for a disk that needs daemon/host/files/verified-discard.ts. */
+  readonly verifiesDiscards?: boolean;
   readonly storage: Storage;
 }
 
@@ -163,7 +170,7 @@ export interface UringDeviceOptions {
 export class UringDevice implements BlockDevice {
   readonly name: string;
   sectors: number;
-  readonly limits: QueueLimits;
+  limits: QueueLimits;
   readonly loop: Loop;
   readonly fd: number;
   readonly engine: UringEngine;
@@ -201,6 +208,7 @@ export class UringDevice implements BlockDevice {
   private readonly writebackRange = new WritebackRange();
   private readonly holeMap: HoleMap;
   private readonly diskWrites: DiskWriteCounter;
+  private readonly verifiedDiscards: VerifiedDiscards | null;
   private pending = 0;
 
   constructor(engine: UringEngine, options: UringDeviceOptions) {
@@ -229,7 +237,29 @@ export class UringDevice implements BlockDevice {
     this.sync = new SyncBatcher(this, [options.fd, ...syncFds]);
     this.holeMap = createHoleMap(options.fd, options.storage);
     this.diskWrites = new DiskWriteCounter(options.fd);
+    this.verifiedDiscards =
+      options.verifiesDiscards === true ? this.createVerifiedDiscards() : null;
   }
+
+  /* eslint-disable no-restricted-syntax -- runs once, apart from the message for each BLKDISCARD */
+  private createVerifiedDiscards(): VerifiedDiscards {
+    const { engine, fd, storage } = this;
+    const disk: DiscardingDisk = {
+      discard: (sector, sectors, done) => {
+        assert(engine.sendPoolCall !== null, 'the thread has no access to the thread pool');
+        const [offset, bytes] = [sector * SECTOR_SIZE, sectors * SECTOR_SIZE];
+        const call = { name: 'discard', storageId: storage.id, fd, offset, bytes } as const;
+        engine.sendPoolCall(call, (result) => done(-result));
+      },
+      submit: (bio) => this.submit(bio),
+      onZeroed: (bio, errno) => this.onTransferred(bio, errno),
+      onDiscardsEnded: () => {
+        this.limits = { ...this.limits, maxDiscardSectors: 0, discardZeroes: false };
+      },
+    };
+    return new VerifiedDiscards(disk, this.limits.maxDiscardSectors > 0);
+  }
+  /* eslint-enable no-restricted-syntax -- the rest is the normal path */
 
   extendTo(sectors: number): void {
     if (sectors <= this.sectors) return;
@@ -256,15 +286,18 @@ export class UringDevice implements BlockDevice {
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
     if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
     else if (bio.op === REQ_OP.FLUSH) this.sync.enqueue(bio);
+    else if (this.verifiedDiscards !== null && mayUnmap(bio)) this.verifiedDiscards.submit(bio);
     else this.transfer(bio);
   }
 
   /**
    * Returns a counter that increases while the underlying disk completes writes, so that a caller
    * can tell a slow flush from a hung one. Returns 0 with O_DIRECT, which has no cache to write
-   * back, and on a remote filesystem, whose server's progress is unknown.
+   * back, and on a remote filesystem, whose server's progress is unknown. A disk with verified
+   * discards counts their reads and writes instead, because those bios can queue for a long time.
    */
   progress(): number {
+    if (this.verifiedDiscards !== null) return this.verifiedDiscards.completedTransfers;
     return this.direct || this.isRemoteFs ? 0 : this.diskWrites.count();
   }
 

@@ -13,11 +13,10 @@ export interface BlockDeviceInfo {
   readonly sizeBytes: number;
   readonly logicalBlockSize: number;
   readonly readOnly: boolean;
-  /**
-   * True if punching a hole can free space. On a disk, that sends WRITE ZEROES with permission to unmap.
-   * BLKDISCARD is of no use to a mirror, because it leaves the content of each leg undefined.
-   */
-  readonly canUnmap: boolean;
+  /** True if the device can deallocate a range. BLKDISCARD leaves the content of the range undefined. */
+  readonly hasDiscard: boolean;
+  /** True if the device has a command that zeroes a range. On a disk, punching a hole sends that command. */
+  readonly hasWriteZeroes: boolean;
 }
 
 /**
@@ -42,7 +41,8 @@ export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo
     sizeBytes: sectors * SECTOR_SIZE,
     logicalBlockSize: blockSize,
     readOnly: readOnly !== 0,
-    canUnmap: discardBytes > 0 && zeroBytes > 0,
+    hasDiscard: discardBytes > 0,
+    hasWriteZeroes: zeroBytes > 0,
   };
 }
 

@@ -39,6 +39,7 @@ import { POOL_LIMITS, type CallLimit, type LimitedCall } from './call-limit.ts';
 import { isRemoteFilesystem, type Storage } from '../os/filesystem.ts';
 import type { SystemCalls } from '../os/syscalls.ts';
 import { Transfer } from './transfer.ts';
+import { mayUnmap, VerifiedDiscards } from './verified-discard.ts';
 import { ZERO_CONTINUE, ZeroPlan } from './zero-plan.ts';
 import type { UnsupportedFallocModes } from './zero-plan.ts';
 
@@ -68,6 +69,16 @@ export interface CallTimeouts {
 
 const NO_TIMEOUTS: CallTimeouts = { runOnOpenLeg: (_, call) => call() };
 
+/**
+ * How a file or disk zeroes a range without a transfer of zeros:
+ *
+ * - `unmap`: with fallocate(2), which can also free the space. Files and NVMe SSDs do this.
+ * - `in-place`: with fallocate(2), but the disk cannot discard.
+ * - `verified-discard`: as described in verified-discard.ts. SATA SSDs do this.
+ * - `none`: not at all, like a SATA hard disk.
+ */
+export type Zeroing = 'unmap' | 'in-place' | 'verified-discard' | 'none';
+
 export interface OpenedFile {
   readonly name: string;
   readonly loop: Loop;
@@ -91,7 +102,7 @@ export interface OpenedFile {
   readonly identity: string;
   readonly readOnly: boolean;
   readonly isBlockDevice: boolean;
-  readonly canUnmap: boolean;
+  readonly zeroing: Zeroing;
   readonly storage: Storage;
   /** False if the file has no directory entry, as a file opened through /proc/self/fd may not. */
   readonly isLinked: boolean;
@@ -173,6 +184,7 @@ export class FileDevice implements BlockDevice {
   private readonly isLocalFile: boolean;
   /** True if the file is local and had a directory entry when it was opened. */
   private readonly wasLinked: boolean;
+  private readonly verifiedDiscards: VerifiedDiscards | null;
 
   constructor(file: OpenedFile) {
     this.name = file.name;
@@ -180,7 +192,8 @@ export class FileDevice implements BlockDevice {
     this.loop = file.loop;
     this.identity = file.identity;
     this.file = file;
-    this.currentLimits = computeQueueLimits(file);
+    this.verifiedDiscards = this.verifiesDiscards ? this.createVerifiedDiscards() : null;
+    this.currentLimits = computeQueueLimits(file, this.verifiedDiscards);
     this.storage = file.storage;
     this.storageLimit = POOL_LIMITS.get(file.storage.id);
     this.isRemoteFs = isRemoteFilesystem(file.storage.fsMagic);
@@ -194,6 +207,25 @@ export class FileDevice implements BlockDevice {
       this.storageLimit.release();
       this.onSyncComplete(error === null ? ERRNO.OK : toErrno(error));
     };
+  }
+
+  private createVerifiedDiscards(): VerifiedDiscards {
+    const { file } = this;
+    return new VerifiedDiscards({
+      discard: (sector, sectors, done) =>
+        void this.storageLimit
+          .run(() =>
+            file.syscalls.discard(file.fd, sectorsToBytes(sector), sectorsToBytes(sectors)),
+          )
+          .then(done),
+      submit: (bio) => this.start(bio),
+      onZeroed: (bio, errno) => this.syncOrEnd(bio, errno),
+      onDiscardsEnded: () => this.updateLimits(),
+    });
+  }
+
+  private updateLimits(): void {
+    this.currentLimits = computeQueueLimits(this.file, this.verifiedDiscards);
   }
 
   /** Returns the size as of opening, or as of the last `refreshSize` or `extend`. */
@@ -327,7 +359,7 @@ export class FileDevice implements BlockDevice {
   }
 
   /**
-   * Returns the queue limits, which change if the filesystem turns out not to support an operation.
+   * Returns the queue limits, which change if the filesystem or disk turns out not to support an operation.
    */
   get limits(): QueueLimits {
     return this.currentLimits;
@@ -349,6 +381,10 @@ export class FileDevice implements BlockDevice {
     return this.file.direct;
   }
 
+  get verifiesDiscards(): boolean {
+    return this.file.zeroing === 'verified-discard';
+  }
+
   get inFlight(): number {
     return this.inFlightCount;
   }
@@ -356,9 +392,11 @@ export class FileDevice implements BlockDevice {
   /**
    * Returns a counter that increases while the underlying disk completes writes, so that a caller
    * can tell a slow flush from a hung one. Returns 0 with O_DIRECT, which has no cache to write
-   * back, and on a remote filesystem, whose server's progress is unknown.
+   * back, and on a remote filesystem, whose server's progress is unknown. A disk with verified
+   * discards counts their reads and writes instead, because those bios can queue for a long time.
    */
   progress(): number {
+    if (this.verifiedDiscards !== null) return this.verifiedDiscards.completedTransfers;
     return this.isClosed || this.isDirect || this.isRemoteFs ? 0 : this.diskWrites.count();
   }
 
@@ -372,12 +410,17 @@ export class FileDevice implements BlockDevice {
    */
   submit(bio: Bio): void {
     assert(!this.isClosed, 'a bio for a closed file');
+    this.start(bio);
+  }
+
+  private start(bio: Bio): void {
     this.inFlightCount += 1;
     let error = bioError(this, bio);
     if (error === 0 && !this.isRemoteFs) error = checkMetadataWrite(this.file.fd, bio);
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
     if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
     else if (bio.op === REQ_OP.FLUSH) this.queueSync(bio);
+    else if (this.verifiedDiscards !== null && mayUnmap(bio)) this.verifiedDiscards.submit(bio);
     else if (this.isMetaBusy && this.isBufferedMetaWrite(bio)) this.metaWaiting.push(bio);
     else if (this.file.inlineReader?.tryRead(bio) === true) this.endBio(bio, ERRNO.OK);
     else this.transfer(bio);
@@ -406,7 +449,8 @@ export class FileDevice implements BlockDevice {
 
   private closeWhenIdle(close: () => Promise<void>): Promise<void> {
     assert(!this.isClosed, 'a file closed twice');
-    assert(this.inFlightCount <= this.calls.size, 'a file closed with I/O in flight');
+    const ownBios = this.verifiedDiscards?.transfersInFlight ?? 0;
+    assert(this.inFlightCount - ownBios <= this.calls.size, 'a file closed with I/O in flight');
     this.isClosed = true;
     const closed = Promise.allSettled(this.calls).then(close);
     // After a timeout, nothing else handles an error.
@@ -425,9 +469,13 @@ export class FileDevice implements BlockDevice {
     this.storageLimit.release();
     const next = this.waiting.shift();
     if (next !== undefined) this.startOp(next);
-    if (errno === ERRNO.EOPNOTSUPP) this.currentLimits = computeQueueLimits(this.file);
+    if (errno === ERRNO.EOPNOTSUPP) this.updateLimits();
     if (this.isBufferedMetaWrite(bio)) this.onMetaWriteComplete(bio, errno);
-    else if (errno === 0 && needsSync(bio)) this.queueSync(bio);
+    else this.syncOrEnd(bio, errno);
+  }
+
+  private syncOrEnd(bio: Bio, errno: number): void {
+    if (errno === 0 && needsSync(bio)) this.queueSync(bio);
     else this.endBio(bio, errno);
   }
 
@@ -627,18 +675,20 @@ class FileOp implements LimitedCall {
   }
 }
 
-function computeQueueLimits(file: OpenedFile): QueueLimits {
-  const { canPunch, canZero } = file.unsupportedModes;
-  const canDiscard = canPunch && file.canUnmap;
+function computeQueueLimits(file: OpenedFile, verified: VerifiedDiscards | null): QueueLimits {
+  const { zeroing, unsupportedModes } = file;
+  const canPunch = unsupportedModes.canPunch && (zeroing === 'unmap' || zeroing === 'in-place');
+  const canDiscard = verified?.sendsDiscards ?? (canPunch && zeroing === 'unmap');
+  const canZero = zeroing !== 'none' && unsupportedModes.canZero;
   return {
     ...DEFAULT_LIMITS,
     logicalBlockSize: file.logicalBlockSize,
     maxSectors: MAX_SECTORS_PER_BIO,
     maxDiscardSectors: canDiscard ? MAX_ZERO_SECTORS_PER_BIO : 0,
     maxWriteZeroesSectors: canZero ? MAX_ZERO_SECTORS_PER_BIO : 0,
-    // Report WRITE_ZEROES as slow for a block device that rejects hole punching. Such a device has
-    // no command to zero a range, so the kernel implements the remaining mode,
-    // FALLOC_FL_ZERO_RANGE, with ordinary writes of zeros.
+    // Report WRITE_ZEROES as slow for a block device that cannot punch holes. Such a device has no
+    // command to zero a range. A verified discard reads the whole range, and the kernel implements
+    // FALLOC_FL_ZERO_RANGE with ordinary writes of zeros.
     slowZeroes: file.isBlockDevice && !canPunch,
     isDisk: file.isBlockDevice,
     discardZeroes: canDiscard,

@@ -20,7 +20,7 @@ import { readBlockDeviceInfo, type BlockDeviceInfo } from './block-device-info.t
 import { readStorage } from '../os/filesystem.ts';
 import { findMountPoint, parseMounts } from '../os/mounts.ts';
 import { POOL_LIMITS } from './call-limit.ts';
-import { FileDevice, type OpenedFile } from './file-device.ts';
+import { FileDevice, type OpenedFile, type Zeroing } from './file-device.ts';
 import { createInUseError } from './holder.ts';
 import { OpenError, toOpenError } from './open-error.ts';
 import { resolveTrustedPath, verifyOpenedPath } from './trusted-path.ts';
@@ -209,7 +209,7 @@ class FileOpener {
       identity,
       readOnly: options.readOnly,
       isBlockDevice,
-      canUnmap: info.canUnmap,
+      zeroing: chooseZeroing(info, direct),
       storage,
       isLinked: opened.nlink > 0n,
       logicalBlockSize: direct ? await probeDirectBlockSize(fd, block, info.sizeBytes) : block,
@@ -420,8 +420,14 @@ async function readFileInfo(fd: number): Promise<BlockDeviceInfo> {
     sizeBytes: Number(size),
     logicalBlockSize: SECTOR_SIZE,
     readOnly: false,
-    canUnmap: true,
+    hasDiscard: true,
+    hasWriteZeroes: true,
   };
+}
+
+function chooseZeroing({ hasDiscard, hasWriteZeroes }: BlockDeviceInfo, direct: boolean): Zeroing {
+  if (hasWriteZeroes) return hasDiscard ? 'unmap' : 'in-place';
+  return hasDiscard && direct ? 'verified-discard' : 'none';
 }
 
 /**

@@ -9,8 +9,8 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { ControlError } from '../../../core/control/error.ts';
 
 /**
- * The available system calls. `flock`, `flockAsync`, `cloneFile`, `setDirect` and `setMtime` return
- * 0 or a positive errno, and `fallocateAsync` passes the same to its callback. The other calls that
+ * The available system calls. `flock`, `flockAsync`, `discard`, `cloneFile`, `setDirect` and `setMtime`
+ * return 0 or a positive errno, and `fallocateAsync` passes the same to its callback. The other calls that
  * return a number return their result or a negative errno. The remaining calls ignore errors.
  */
 export interface SystemCalls {
@@ -47,6 +47,8 @@ export interface SystemCalls {
     lengthBytes: number,
     done: (errno: number) => void,
   ): void;
+  /** Discards a range of a block device with the BLKDISCARD ioctl, on the thread pool. */
+  discard(fd: number, offsetBytes: number, lengthBytes: number): Promise<number>;
   /** Makes `fd` a reflink of `sourceFd` with the FICLONE ioctl, on the thread pool. */
   cloneFile(fd: number, sourceFd: number): Promise<number>;
   /** Evicts the file's clean pages from the page cache with posix_fadvise(2), on the thread pool. */
@@ -145,6 +147,7 @@ const PAGE_BYTES = 4096;
 const MADV_HUGEPAGE = 14;
 const POSIX_FADV_DONTNEED = 4;
 const FICLONE = 0x40049409;
+const BLKDISCARD = 0x1277;
 
 let loaded: SystemCalls | undefined;
 
@@ -241,6 +244,11 @@ function encodeMtime(mtimeNs: bigint): Int32Array {
   return new Int32Array(times.buffer);
 }
 
+/** Returns the two 64-bit numbers that BLKDISCARD takes: the offset and the length in bytes. */
+function encodeRange(range: readonly [number, number]): Int32Array {
+  return new Int32Array(BigInt64Array.from(range, BigInt).buffer);
+}
+
 /**
  * Polls for POLLHUP. The second word of struct pollfd has `events` in its low half and `revents` in
  * its high half.
@@ -275,6 +283,7 @@ const PROTOTYPES = {
   poll: 'int poll(int32_t *fds, ulong count, int timeout)',
   fcntl: 'int fcntl(int fd, int command, int argument)',
   ioctl: 'int ioctl(int fd, ulong request, int argument)',
+  ioctlPointer: 'int ioctl(int fd, ulong request, int32_t *argument)',
   memfdCreate: 'int memfd_create(const char *name, uint32_t flags)',
   close: 'int close(int fd)',
   execv: 'int execv(const char *path, const char **argv)',
@@ -319,6 +328,7 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
       c.fallocate.async(fd, mode, offsetBytes, lengthBytes, (error, value) =>
         done(error === null ? errno(value) : ERRNO.EAGAIN),
       ),
+    discard: (fd, ...range) => callAsync(c.ioctlPointer, fd, BLKDISCARD, encodeRange(range)),
     cloneFile: (fd, sourceFd) => callAsync(c.ioctl, fd, FICLONE, sourceFd),
     evictFromCache: async (fd) => {
       await callAsync(c.fadvise, fd, 0, 0, POSIX_FADV_DONTNEED);

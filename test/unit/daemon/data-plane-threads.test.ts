@@ -71,7 +71,15 @@ class Harness {
     writeFileSync(path, new Uint8Array(LEG_BYTES));
     const fd = openSync(path, 'r+');
     const sectors = LEG_BYTES / 512;
-    const leg = { path, fd, syncFds: [], direct: false, sectors, limits: DEFAULT_LIMITS };
+    const leg = {
+      path,
+      fd,
+      syncFds: [],
+      direct: false,
+      verifiesDiscards: false,
+      sectors,
+      limits: DEFAULT_LIMITS,
+    };
     const legs = [{ ...leg, openId: nextOpenId(), storage: LOCAL_STORAGE, remote: null }];
     const definition = { name: 'x', spec: createLinearSpec(path, sectors), readOnly: false };
     const spec = {
