@@ -218,6 +218,11 @@ export function formatAttached({ attached }: AttachedReport): string[] {
   ]);
 }
 
+const NO_DISCARDS_TEXTS = {
+  unsupported: 'gets no discards',
+  'other-leg': 'gets no discards because of another leg',
+} as const;
+
 function formatLegDetails(
   { conditions }: DeviceStatus,
   leg: LegStatus,
@@ -226,6 +231,7 @@ function formatLegDetails(
   const { outOfSyncBytes, errors, reason, note } = leg;
   const parts = formatErrorCounts(errors);
   if (leg.healedBlocks > 0) parts.push(`${pluralize(leg.healedBlocks, 'block')} repaired`);
+  if (leg.noDiscards !== undefined) parts.push(NO_DISCARDS_TEXTS[leg.noDiscards]);
   if (leg.replaces !== null) parts.unshift(`replaces ${leg.replaces}`);
   if (leg.writeMostly) parts.unshift('write-mostly');
   if (outOfSyncBytes !== null && outOfSyncBytes > 0) {

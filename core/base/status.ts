@@ -60,6 +60,11 @@ export interface MirrorLegStatus {
    * repeatedly. A complete scrub removes the key.
    */
   readonly needsScrub?: true;
+  /**
+   * Set if the leg gets no discards. `unsupported` means that the leg cannot discard, or does not read
+   * zeros afterward. `other-leg` means that this is true of another leg (invariant I17).
+   */
+  readonly noDiscards?: 'unsupported' | 'other-leg';
 }
 
 /** What the write-intent bitmap currently costs, and would cost after a crash. */

@@ -12,7 +12,7 @@ import type {
 import type { Leg } from './legs/leg.ts';
 import type { SectorRange } from './format/layout.ts';
 import { RegionBitset } from './bitset.ts';
-import type { MirrorDevice } from './mirror.ts';
+import { acceptsDiscards, type MirrorDevice } from './mirror.ts';
 import type { LegReason, MirrorReason } from '../base/reasons.ts';
 import { isNeverWritten } from './block-status.ts';
 
@@ -73,6 +73,7 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
       errors: getReportedErrors(leg),
       healedBlocks: leg.healedBlocks,
       ...(leg.needsScrub && { needsScrub: true }),
+      ...explainMissingDiscards(mirror, leg),
       outOfSyncBytes: countOutOfSyncBytes(mirror, leg),
       writeMostly: leg.writeMostly,
       failedByHand: leg.membership.failedByHand,
@@ -96,6 +97,15 @@ function corruptionReason({ badBlocks, legs }: MirrorDevice): MirrorReason | nul
     inactiveLegs: inactiveLegs.map(({ name }) => name),
     ...(hasConflict && { hasConflict }),
   };
+}
+
+/** Returns the key `noDiscards` if the leg receives writes, but no discards. */
+function explainMissingDiscards(
+  mirror: MirrorDevice,
+  leg: Leg,
+): Pick<MirrorLegStatus, 'noDiscards'> {
+  if (mirror.passesDiscards || mirror.limits.readOnly || !leg.isActive) return {};
+  return { noDiscards: acceptsDiscards(leg) ? 'other-leg' : 'unsupported' };
 }
 
 function checksumReason(mirror: MirrorDevice, leg: Leg): LegReason | null {

@@ -5,6 +5,7 @@
 // means that the request is still pending.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { failLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
+import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
 import { runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
@@ -30,4 +31,16 @@ it('skips a waiting DISCARD if a leg that does not zero discarded blocks is adde
   expect(write.errno).toBe(0);
   expect(discard.errno).toBe(0);
   expect(seen.flat().filter(({ op }) => op === REQ_OP.DISCARD)).toEqual([]);
+});
+
+it('stops passing on DISCARD when a leg withdraws the operation, and reports that for each leg', () => {
+  const { a, b, mirror, submit } = startFaultyFixture();
+  const listReasons = (): unknown => getMirrorStatus(mirror).legs.map((leg) => leg.noDiscards);
+  submit(REQ_OP.WRITE, 0, new Uint8Array(4096).fill(7));
+  expect(listReasons()).toEqual([undefined, undefined]);
+  Object.assign(b, { limits: { ...b.limits, maxDiscardSectors: 0, discardZeroes: false } });
+  a.recorded = [];
+  expect(submit(REQ_OP.DISCARD, 0, new Uint8Array(4096)).errno).toBe(0);
+  expect(a.recorded).toEqual([]);
+  expect(listReasons()).toEqual(['other-leg', 'unsupported']);
 });

@@ -1,0 +1,184 @@
+// Tests TRIM on SATA disks with a real daemon. The disks are loop devices, which can both discard and
+// zero. The daemon therefore runs in a mount namespace in which sysfs denies those abilities.
+import { readFileSync, statSync, writeFileSync } from 'node:fs';
+import { basename, join } from 'node:path';
+
+import type { DeviceStatus } from '../../core/control/status.ts';
+import { needs } from '../support/capabilities.ts';
+import { mountExport } from '../support/process/faulty-leg.ts';
+import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
+import { DAEMON_ARGS, describeOnEachEngine, dmio, isReady } from '../support/process/programs.ts';
+import { startWithWrapper } from '../support/process/programs.ts';
+import { runProgram, runSync } from '../support/process/run.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
+
+needs('loop devices', 'mount namespaces');
+
+const MIB = 2 ** 20;
+const DISK_BYTES = 16 * MIB;
+const DATA_BYTES = 12 * MIB;
+
+interface Disk {
+  readonly path: string;
+  /** The file that holds the content. */
+  readonly image: string;
+  /** The files in the disk's queue directory that the daemon reads as 0. */
+  readonly deniedLimits: readonly string[];
+}
+
+let dir = '';
+const loops: string[] = [];
+const servers: ServerProcess[] = [];
+
+beforeEach(() => {
+  dir = createTempDir();
+});
+
+afterEach(async () => {
+  for (const path of loops.splice(0)) runProgram('losetup', '-d', path);
+  for (const server of servers.splice(0)) await server.kill();
+});
+
+function createUsedImage(name: string): string {
+  writeFileSync(join(dir, name), Buffer.alloc(DISK_BYTES, 9));
+  return join(dir, name);
+}
+
+function attachSsd(image: string, backingFile = image): Disk {
+  const path = runProgram('losetup', '--find', '--show', backingFile);
+  loops.push(path);
+  return { path, image, deniedLimits: ['write_zeroes_max_bytes'] };
+}
+
+function createSsd(name: string): Disk {
+  return attachSsd(createUsedImage(name));
+}
+
+function createHardDisk(name: string): Disk {
+  return { ...createSsd(name), deniedLimits: ['write_zeroes_max_bytes', 'discard_max_bytes'] };
+}
+
+/** Returns an SSD whose discards succeed, but change nothing. Needs 'FUSE'. */
+async function createSsdThatKeepsData(name: string): Promise<Disk> {
+  const image = createUsedImage(name);
+  const server = createNbdkit(
+    dir,
+    name,
+    'eval',
+    `get_size=echo ${DISK_BYTES}`,
+    `pread=dd if=${image} bs=1M skip=$4 count=$3 iflag=skip_bytes,count_bytes status=none`,
+    `pwrite=dd of=${image} bs=1M seek=$4 oflag=seek_bytes conv=notrunc status=none`,
+    'flush=exit 0',
+    'trim=exit 0',
+  );
+  servers.push(await server.start());
+  return attachSsd(image, await mountExport(`${image}.sock`, `${image}.d`));
+}
+
+function expectDmio(...args: readonly string[]): string {
+  const result = dmio(dir, ...args);
+  expect(result).toMatchObject({ code: 0 });
+  return result.stdout;
+}
+
+/** Starts a daemon, and creates the mirror "data" on `disks`. */
+async function createMirror(
+  engine: string,
+  disks: readonly Disk[],
+  ...options: string[]
+): Promise<void> {
+  writeFileSync(join(dir, 'zero'), '0\n');
+  const mounts = disks.flatMap(({ path, deniedLimits }) =>
+    deniedLimits.map((name) => `mount --bind zero /sys/block/${basename(path)}/queue/${name}`),
+  );
+  const wrapper = ['unshare', '--mount', 'sh', '-ec', `${mounts.join(';')}; exec "$@"`, 'sh'];
+  const daemon = startWithWrapper(wrapper, dir, ...DAEMON_ARGS, '--engine', engine);
+  await daemon.waitUntil(() => isReady(daemon));
+  const legs = disks.map(({ path }) => path);
+  const layout = ['--size', `${DATA_BYTES}`, '--snapshot-space', '0'];
+  expectDmio('create', 'data', '--mirror', ...legs, '--force', ...layout, ...options);
+  expectDmio('wait', 'data', '--in-sync');
+}
+
+function expectIo(...commands: readonly string[]): void {
+  const args = ['-f', 'raw', '-d', 'unmap', ...commands.flatMap((command) => ['-c', command])];
+  const result = runSync(dir, 'qemu-io', ...args, `nbd+unix:///data?socket=${dir}/nbd.sock`);
+  expect(result).toMatchObject({ code: 0 });
+}
+
+function readStatus(): DeviceStatus | undefined {
+  return (JSON.parse(expectDmio('status', 'data', '--json')) as { devices: DeviceStatus[] })
+    .devices[0];
+}
+
+function listMissingDiscards(): unknown {
+  return readStatus()?.legs.map(({ noDiscards }) => noDiscards);
+}
+
+function getAllocatedBytes({ image }: Disk): number {
+  return statSync(image).blocks * 512;
+}
+
+/** Returns field 14 of Documentation/block/stat.rst. */
+function readDiscardedSectors({ path }: Disk): number {
+  return Number(
+    readFileSync(`/sys/block/${basename(path)}/stat`, 'ascii')
+      .trim()
+      .split(/\s+/)[13],
+  );
+}
+
+/** Checks that each disk holds the byte 7, except for zeros in the bytes [start, end). */
+function expectZerosOnlyIn(disks: readonly Disk[], start: number, end: number): void {
+  const expected = Buffer.alloc(DATA_BYTES, 7).fill(0, start, end);
+  for (const { image } of disks)
+    expect(readFileSync(image).subarray(0, DATA_BYTES).equals(expected)).toBe(true);
+}
+
+describeOnEachEngine((engine) => {
+  it.each(['discard', 'write -z -u -f'])('frees space on two SSDs for %s', async (command) => {
+    const disks = [createSsd('a'), createSsd('b')];
+    await createMirror(engine, disks);
+    expectIo(`write -P 7 0 ${DATA_BYTES}`, `${command} 1536 10M`);
+    for (const disk of disks) expect(getAllocatedBytes(disk)).toBeLessThan(DISK_BYTES - 9 * MIB);
+    expectZerosOnlyIn(disks, 1536, 1536 + 10 * MIB);
+    expect(listMissingDiscards()).toEqual([undefined, undefined]);
+  });
+
+  it('sends no discards to an SSD beside a hard disk, and says so', async () => {
+    const ssd = createSsd('a');
+    const disks = [ssd, createHardDisk('b')];
+    await createMirror(engine, disks);
+    const discardedSectors = readDiscardedSectors(ssd);
+    expectIo(`write -P 7 0 ${DATA_BYTES}`, 'discard 0 4M', 'write -z -u 5M 2M');
+    expectZerosOnlyIn(disks, 5 * MIB, 7 * MIB);
+    expect(readDiscardedSectors(ssd)).toBe(discardedSectors);
+    expect(listMissingDiscards()).toEqual(['other-leg', 'unsupported']);
+    expect(expectDmio('status', 'data')).toMatch(
+      /gets no discards because of another leg\n.*gets no discards\n/,
+    );
+  });
+
+  describe('with an SSD that returns old data after a discard', () => {
+    needs('FUSE');
+
+    it('keeps the legs identical, and then ends the discards', async () => {
+      const disks = [createSsd('a'), await createSsdThatKeepsData('b')];
+      // With equal content, creation needs no zeroing, which would already end the discards.
+      for (const { image } of disks)
+        writeFileSync(image, Buffer.alloc(DISK_BYTES, 7), { flag: 'r+' });
+      await createMirror(engine, disks, '--assume-clean');
+      expect(listMissingDiscards()).toEqual([undefined, undefined]);
+      expectIo('discard 512 10M');
+      expectZerosOnlyIn(disks, 512, 512 + 10 * MIB);
+      expect(listMissingDiscards()).toEqual(['other-leg', 'unsupported']);
+      expectIo('discard 11M 1M');
+      expectZerosOnlyIn(disks, 512, 512 + 10 * MIB);
+    });
+  });
+});
+
+it('does not rely on a read through the page cache', async () => {
+  await createMirror('auto', [createSsd('a'), createSsd('b')], '--cache', 'writeback');
+  expect(listMissingDiscards()).toEqual(['unsupported', 'unsupported']);
+});
