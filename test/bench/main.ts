@@ -10,6 +10,7 @@ import { ensureRequirements } from '../support/requirements.ts';
 import { PEERS } from './candidates.ts';
 import { renderChart } from './chart.ts';
 import { compareBuilds, renderBuildComparison } from './compare-builds.ts';
+import { measureDiskModels } from './disk-models/measure.ts';
 import { describeCommit, describeEnvironment } from './environment.ts';
 import { formatError } from './format.ts';
 import { measureGuest } from './guest/measure.ts';
@@ -44,6 +45,7 @@ const SCENARIOS = {
     for (const [name, text] of renderGuestBlocks(results)) console.log(`\n${name}\n\n${text}`);
     if (options.publish) writeGuestResults(results);
   },
+  'disk-models': () => measureDiskModels(rounds),
   kubernetes: async () => {
     // The Kubernetes client is slow to load, so only this scenario imports it.
     const { measureKubernetes } = await import('../system/kubelets/bench.ts');

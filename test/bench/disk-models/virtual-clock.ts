@@ -1,0 +1,28 @@
+/*
+ * Loaded into the unbundled daemon with `node --import`. The I/O threads then take their time from the
+ * file `clock` in the working directory, which main.ts writes as one float64 of milliseconds.
+ *
+ * The guest can need a minute for one second of the disks' time. On the real clock, dmiod would clean its
+ * bitmap and write its checksums that much more often, and would take every disk for a slow one.
+ */
+import { openSync, readSync } from 'node:fs';
+import { isMainThread } from 'node:worker_threads';
+
+import { WorkerWaker } from '../../../daemon/engine/uring/kernel-workers.ts';
+import { DataPlaneClock } from '../../../daemon/engine/uring/timers.ts';
+
+if (!isMainThread) {
+  const fd = openSync('clock', 'r');
+  const time = new Float64Array(1);
+  const tick = (): void => void readSync(fd, time, 0, time.byteLength, 0);
+  tick();
+  Object.assign(DataPlaneClock.prototype, { tick, nowMs: () => time[0] });
+
+  // This class waits for the kernel and not for a disk, so it keeps the real clock.
+  const realClock = { nowMs: () => performance.now() };
+  const update: (this: WorkerWaker) => void = Reflect.get(WorkerWaker.prototype, 'update');
+  WorkerWaker.prototype.update = function (this: WorkerWaker) {
+    Reflect.set(this, 'clock', realClock);
+    update.call(this);
+  };
+}
