@@ -38,7 +38,7 @@ export const REGION_STATE = {
 } as const;
 
 /** While the superblock has the flag `isZeroing`, only these bits of a state byte hold the REGION_STATE. */
-const STATE_MASK = 3;
+export const STATE_MASK = 3;
 
 /** The two extreme values of the other bits, which say how much of the region is not zeroed yet. */
 export const UNZEROED = { NONE: 0, WHOLE: 0xfc } as const;

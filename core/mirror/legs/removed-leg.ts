@@ -8,7 +8,7 @@
  * clean there.
  */
 
-import { getItem } from '../../base/assert.ts';
+import { getByte, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { SECTOR_SIZE } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
@@ -21,6 +21,7 @@ import {
   isValidBitmapSector,
   REGION_STATE,
   sealBitmapSector,
+  STATE_MASK,
 } from '../format/bitmap-format.ts';
 import {
   locateBitmap,
@@ -62,8 +63,9 @@ function cleanBitmapSector(bytes: Uint8Array, index: number, outdated: ReadonlyR
   const end = Math.min(outdated.total, first + STATES_PER_SECTOR);
   for (let region = first; region < end; region += 1) {
     const position = getPayloadOffset(offset) + region - first;
-    if (bytes[position] === REGION_STATE.DIRTY && !outdated.test(region))
-      bytes[position] = REGION_STATE.CLEAN;
+    const byte = getByte(bytes, position);
+    if ((byte & STATE_MASK) === REGION_STATE.DIRTY && !outdated.test(region))
+      bytes[position] = (byte & ~STATE_MASK) | REGION_STATE.CLEAN;
   }
   sealBitmapSector(bytes, offset, index, mirrorTag, 0);
 }
