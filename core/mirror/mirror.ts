@@ -369,8 +369,14 @@ export class MirrorDevice {
    * Returns the read policy's choice among the legs with a current copy of the regions, or null.
    * Legs whose slot is nonzero in `tried` are skipped.
    */
-  chooseReadLeg(first: number, last: number, tried: Uint8Array): Leg | null {
-    return selectReadLeg(this.legs, this.settings.readPolicy, this.readCursor, first, last, tried);
+  chooseReadLeg(
+    first: number,
+    last: number,
+    tried: Uint8Array,
+    streamLeg: Leg | null = null,
+  ): Leg | null {
+    const { legs, settings, readCursor } = this;
+    return selectReadLeg(legs, settings.readPolicy, readCursor, first, last, tried, streamLeg);
   }
 
   /**

@@ -34,7 +34,8 @@ export type OnPeerLoss = 'continue' | 'wait-for-fence';
 /**
  * Selects the leg for a read when several legs have the data: the leg with the fewest reads in
  * flight, each leg in turn, or the leg whose slot number is `leg`. Under every policy, a
- * write-mostly or slow leg is used only if no other leg has the data.
+ * write-mostly or slow leg is used only if no other leg has the data. Except under `round-robin`, a
+ * sequential reader stays on its leg (legs/read-policy.ts).
  */
 export type ReadPolicy =
   | { readonly kind: 'least-pending' }

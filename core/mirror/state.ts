@@ -102,9 +102,9 @@ interface Metadata {
 interface ReadRouting {
   /**
    * Returns the leg that the read policy selects among those with a current copy of the regions, or
-   * null. Legs whose slot is nonzero in `tried` are skipped.
+   * null. Legs whose slot is nonzero in `tried` are skipped. `streamLeg` comes from `findStreamLeg`.
    */
-  chooseReadLeg(first: number, last: number, tried: Uint8Array): Leg | null;
+  chooseReadLeg(first: number, last: number, tried: Uint8Array, streamLeg?: Leg | null): Leg | null;
   /**
    * Returns any in-sync leg whose slot is zero in `tried`, or null. Even an in-sync leg with a read
    * error in the region is correct wherever reads still succeed.

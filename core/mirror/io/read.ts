@@ -25,6 +25,7 @@ import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { CommitWaiter } from '../superblock/update-queue.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
+import { findStreamLeg } from '../legs/read-policy.ts';
 import type { ReadContext, ChecksumWaiter } from '../state.ts';
 import { isBlockAligned } from '../checksums/aligned-read.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
@@ -129,7 +130,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     assert(this.lockRequest.isGranted, 'D7: a read without its range lock');
     this.leg = leg;
     this.trustAtSubmit = this.getChunkTrust(leg, sector);
-    leg.latency.beginRead();
+    leg.latency.beginRead(sector, this.chunkSectors);
     leg.beginIo();
     this.request.flags = bio.flags & ~REQ_FLAG.COPY;
     this.request.bufferRef = bio.bufferRef;
@@ -148,6 +149,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
    */
   private planChunk(sector: number, remainingSectors: number): Leg | null {
     const mirror = this.mirror;
+    const streamLeg = findStreamLeg(mirror.legs, sector, remainingSectors);
     for (;;) {
       this.chunkSectors =
         remainingSectors < this.maxChunkSectors ? remainingSectors : this.maxChunkSectors;
@@ -157,7 +159,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
       // in-sync leg on which that region is marked as out of sync. Such a mark comes from a read
       // error, so whatever the leg can still read in that region is correct.
       const leg =
-        mirror.chooseReadLeg(first, last, this.tried) ??
+        mirror.chooseReadLeg(first, last, this.tried, streamLeg) ??
         (first === last ? mirror.chooseFallbackLeg(this.tried) : null);
       if (leg !== null) return leg;
       if (this.chunkSectors <= mirror.blockSectors) return null;

@@ -669,6 +669,8 @@ class LegLatency {
   /** True if reads should avoid this leg because other legs are much faster (slow-legs.ts). */
   isSlow = false;
   pendingReads = 0;
+  /** The sector that follows the latest client read that was sent to the leg, or -1. */
+  nextReadSector = -1;
   /** True if the slow-leg monitor found a stalled bio at its last check. */
   hasStalledBio = false;
   /** The time of the leg's most recent response to any request. */
@@ -703,7 +705,8 @@ class LegLatency {
     this.avgLatencyMs[op] = Math.max(MIN_LATENCY_MS, nextMs);
   }
 
-  beginRead(): void {
+  beginRead(sector: number, sectors: number): void {
+    this.nextReadSector = sector + sectors;
     this.pendingReads += 1;
   }
 
