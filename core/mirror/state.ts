@@ -502,6 +502,8 @@ interface ChecksumOps {
   isReadyForPromotion(leg: Leg): boolean;
   onPromoted(leg: Leg): void;
   listOutdatedRegions(): ReadonlyRegionBitset | null;
+  /** Makes a scrub that starts now read the checksums from the legs, even those that are cached. */
+  onScrubStarted(): void;
   createArbiter(): Arbiter;
   /**
    * Fills in unknown checksums from legs that compared equal. The caller must first have loaded the

@@ -34,14 +34,14 @@ export class ChecksumArbiter {
   }
 
   /**
-   * Sets the comparison on which the other methods work, reads the checksums of its range from the
-   * legs even if they are cached, and calls `done` from the event loop.
+   * Sets the comparison on which the other methods work, loads the checksums of its range, and
+   * calls `done`. The call is synchronous if this scrub has read the checksums already.
    */
   start(comparison: ComparedLegs, done: () => void): void {
     this.comparison = comparison;
     const { sector, sectors, areEqual } = comparison;
     const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
-    this.cache.forget(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last);
+    this.cache.clearMarks(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last);
     const end = areEqual ? 0 : Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
     for (let block = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1)
       if (!isBlockEqual(comparison, block)) this.cache.doubt(block);

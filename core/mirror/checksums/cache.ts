@@ -1,8 +1,9 @@
 /*
  * Looks up the data checksums of a RAID 1 mirror, which has one checksum for each 4 KiB block.
  *
- * Every leg stores its own copy of the checksums. They are read on demand and cached in units of 4
- * KiB, each of which holds the checksums of 1024 blocks. "The table" is the `ChecksumTable`, which
+ * Every leg stores its own copy of the checksums. They are read on demand, or ahead of sequential
+ * work (read-ahead.ts), and cached in units of 4 KiB, each of which holds the checksums of 1024 blocks.
+ * "The table" is the `ChecksumTable`, which
  * holds newer checksums that are not on the legs yet and takes precedence. The parameters `first`
  * and `last` are block numbers, both inclusive.
  *
@@ -13,17 +14,15 @@
  */
 
 import { getItem } from '../../base/assert.ts';
-import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
-import { REQ_OP } from '../../block/op.ts';
 import type { Leg } from '../legs/leg.ts';
 import { STALL_MS } from '../legs/slow-legs.ts';
 import type { ChecksumContext } from '../state.ts';
 import { areEqual, CHECKSUM, CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 import type { ChecksumCoverage } from './coverage.ts';
-import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
-import { ChecksumIo } from './io.ts';
+import { CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
 import { ChecksumPrefetcher } from './prefetch.ts';
+import { MAX_READ_UNITS, UnitReader } from './read-ahead.ts';
 
 /** The cache holds at most 16 MiB of distinct units, which cover 16 GiB of data. */
 const MAX_CACHED_UNITS = 4096;
@@ -40,6 +39,7 @@ interface CachedUnit {
   readonly versions: UnitVersions;
   /** True if there are several in-sync legs, and each has supplied its copy. */
   readonly hasAllCopies: boolean;
+  readonly hadError: boolean;
 }
 
 /** How far the cross-check of a block has come. A block that it has decided is in the table instead. */
@@ -51,6 +51,11 @@ type StartCrossCheck = (first: number, last: number, done: () => void) => void;
 interface UnitLoad {
   /** The copies that have arrived so far. */
   readonly copies: { readonly leg: Leg; readonly checksums: Int32Array }[];
+  /** The number of legs that have yet to answer. */
+  remainingLegs: number;
+  hadError: boolean;
+  /** False for a unit that is only being read ahead. */
+  isNeeded: boolean;
   readonly waiters: (() => void)[];
   /** Started by the first client read that waits, and sets `isOverdue` after STALL_MS. */
   timer: Timer | null;
@@ -76,7 +81,7 @@ export class ChecksumCache {
   private readonly startCrossCheck: StartCrossCheck;
   /** The loads in flight, by unit. A load that was removed is outdated, and has no more effect. */
   private readonly loads = new Map<number, UnitLoad>();
-  private readonly idleIos: ChecksumIo[] = [];
+  private readonly reader: UnitReader;
   private readonly coverage: ChecksumCoverage;
 
   constructor(
@@ -89,7 +94,8 @@ export class ChecksumCache {
     this.mirror = mirror;
     this.table = table;
     this.coverage = coverage;
-    this.prefetcher = new ChecksumPrefetcher(mirror);
+    this.reader = new UnitReader(mirror);
+    this.prefetcher = new ChecksumPrefetcher(mirror, this.reader);
   }
 
   /**
@@ -290,11 +296,15 @@ export class ChecksumCache {
     return -1;
   }
 
-  /** Makes the next load read and check the blocks again, so that it notices changes on the legs. */
-  forget(first: number, last: number): void {
+  /** Makes later loads read the legs again, so that they notice changes there. */
+  forgetUnits(): void {
+    this.units.clear();
+  }
+
+  /** Makes the next load cross-check the blocks again. */
+  clearMarks(first: number, last: number): void {
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
       const base = unit * CHECKSUMS_PER_UNIT;
-      this.units.delete(unit);
       this.marks.get(unit)?.fill(MARK.NONE, Math.max(0, first - base), last + 1 - base);
     }
   }
@@ -322,7 +332,7 @@ export class ChecksumCache {
   readUnits(first: number, last: number, done: () => void): void {
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
       if (this.units.has(unit)) continue;
-      this.joinLoad(unit).waiters.push(() => this.readUnits(first, last, done));
+      this.joinLoad(unit, blockToUnit(last)).waiters.push(() => this.readUnits(first, last, done));
       return;
     }
     done();
@@ -360,7 +370,7 @@ export class ChecksumCache {
    * has answered or the load is overdue or dropped. The unit need not be loaded by then.
    */
   waitForCopy(unit: number, done: () => void): void {
-    const load = this.joinLoad(unit);
+    const load = this.joinLoad(unit, unit);
     load.waiters.push(done);
     load.timer ??= this.mirror.clock.after(STALL_MS, () => {
       load.isOverdue = true;
@@ -368,50 +378,77 @@ export class ChecksumCache {
     });
   }
 
-  private joinLoad(unit: number): UnitLoad {
-    return this.loads.get(unit) ?? this.readUnit(unit);
-  }
-
-  /**
-   * Reads a unit from all legs with valid checksums and caches the distinct versions. A leg whose
-   * read fails is ignored. If no leg supplies the unit, an empty unit is cached, whose checksums
-   * are unknown.
-   */
-  private readUnit(unit: number): UnitLoad {
-    const legs = this.mirror.legs.filter(({ hasChecksums }) => hasChecksums);
-    const load: UnitLoad = { copies: [], waiters: [], timer: null, isOverdue: false };
-    this.loads.set(unit, load);
-    let remaining = legs.length;
-    const onLegRead = (): void => {
-      if (this.loads.get(unit) !== load) return;
-      remaining -= 1;
-      if (remaining <= 0) this.finishLoad(unit, load);
-      notifyWaiters(load);
-    };
-    for (const leg of legs) {
-      const transfer = this.idleIos.pop() ?? new ChecksumIo(this.mirror);
-      const range = { firstSector: unit * SECTORS_PER_UNIT, sectors: SECTORS_PER_UNIT };
-      transfer.start(leg, REQ_OP.READ, range, (errno) => {
-        if (errno === ERRNO.OK && leg.hasChecksums)
-          load.copies.push({ leg, checksums: transfer.words.slice(0, CHECKSUMS_PER_UNIT) });
-        this.idleIos.push(transfer);
-        onLegRead();
-      });
-    }
-    if (legs.length === 0) this.mirror.loop.defer({ complete: onLegRead });
+  /** Returns the load of `unit`. A new load shares its request with the missing units up to `last`. */
+  private joinLoad(unit: number, last: number): UnitLoad {
+    const load = this.loads.get(unit) ?? this.startLoads(unit, last);
+    load.isNeeded = true;
     return load;
   }
 
-  private finishLoad(unit: number, { copies, timer }: UnitLoad): void {
+  /** Starts to read the unit `first` and some of its successors from all legs with valid checksums. */
+  private startLoads(first: number, lastNeeded: number): UnitLoad {
+    const legs = this.mirror.legs.filter(({ hasChecksums }) => hasChecksums);
+    const wasRead = (unit: number): boolean =>
+      this.loads.has(unit) || this.units.get(unit)?.hadError === false;
+    const wanted = this.reader.chooseLastUnit(first, lastNeeded, wasRead);
+    const limit = Math.min(wanted, first + MAX_READ_UNITS - 1);
+    const loads: UnitLoad[] = [];
+    for (let unit = first; unit <= limit; unit += 1) {
+      if (unit > first && (this.units.has(unit) || this.loads.has(unit))) break;
+      const load = createLoad(legs.length);
+      loads.push(load);
+      this.loads.set(unit, load);
+    }
+    for (const leg of legs) {
+      this.reader.read(leg, first, first + loads.length - 1, (unit, checksums) => {
+        const load = getItem(loads, unit - first);
+        if (checksums === null) load.hadError = true;
+        else load.copies.push({ leg, checksums: checksums.slice() });
+        this.onLegAnswered(unit, load);
+      });
+    }
+    if (legs.length === 0)
+      this.mirror.loop.defer({
+        complete: () => loads.forEach((load, i) => this.onLegAnswered(first + i, load)),
+      });
+    return getItem(loads, 0);
+  }
+
+  private onLegAnswered(unit: number, load: UnitLoad): void {
+    if (this.loads.get(unit) !== load) return;
+    load.remainingLegs -= 1;
+    if (load.remainingLegs <= 0) this.finishLoad(unit, load);
+    notifyWaiters(load);
+  }
+
+  /**
+   * Caches the distinct versions of a unit, and ignores the legs whose read has failed. If no leg has
+   * supplied the unit, its checksums are unknown. After an error, a unit that was only read ahead is
+   * discarded, so that a short outage does not leave hundreds of megabytes unverified.
+   */
+  private finishLoad(unit: number, { copies, timer, hadError, isNeeded }: UnitLoad): void {
+    this.loads.delete(unit);
+    timer?.cancel();
+    if (hadError && !isNeeded) return;
     const versions: Int32Array[] = [];
     for (const { checksums } of copies)
       if (!versions.some((other) => areEqual(other, checksums))) versions.push(checksums);
     const inSyncLegs = this.mirror.legs.filter(({ state }) => state === 'in-sync');
     const hasAllCopies = copies.length > 1 && copies.length === inSyncLegs.length;
-    insertBounded(this.units, unit, { versions, hasAllCopies });
-    this.loads.delete(unit);
-    timer?.cancel();
+    insertBounded(this.units, unit, { versions, hasAllCopies, hadError });
   }
+}
+
+function createLoad(legs: number): UnitLoad {
+  return {
+    copies: [],
+    remainingLegs: legs,
+    hadError: false,
+    isNeeded: false,
+    waiters: [],
+    timer: null,
+    isOverdue: false,
+  };
 }
 
 function insertBounded<T>(byUnit: Map<number, T>, unit: number, value: T): void {

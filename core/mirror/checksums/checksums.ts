@@ -359,6 +359,10 @@ export class Checksums {
     return leg.device === null || getChecksumArea(this.mirror, leg) !== null;
   }
 
+  onScrubStarted(): void {
+    this.cache.forgetUnits();
+  }
+
   createArbiter(): ChecksumArbiter {
     return new ChecksumArbiter(this.cache, this.table);
   }

@@ -13,7 +13,6 @@
  */
 
 import { getItem } from '../../base/assert.ts';
-import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { REQ_OP } from '../../block/op.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
@@ -22,8 +21,8 @@ import { isOnThisHost } from '../legs/read-policy.ts';
 import { STALL_MS } from '../legs/slow-legs.ts';
 import type { ChecksumContext, ChecksumWaiter } from '../state.ts';
 import { areEqual } from './block-checksum.ts';
-import { ChecksumIo } from './io.ts';
-import { CHECKSUMS_PER_UNIT, SECTORS_PER_UNIT } from './table.ts';
+import type { UnitReader } from './read-ahead.ts';
+import { CHECKSUMS_PER_UNIT } from './table.ts';
 
 /** At most 16 MiB of units are kept, which cover 16 GiB of data. */
 const MAX_UNITS = 4096;
@@ -61,10 +60,11 @@ export class ChecksumPrefetcher {
   private readonly overdueCounts = new Array<number>(MAX_LEGS).fill(0);
   /** The reads in flight, by `toKey`. */
   private readonly fetches = new Map<number, Fetch>();
-  private readonly idleIos: ChecksumIo[] = [];
+  private readonly reader: UnitReader;
 
-  constructor(mirror: ChecksumContext) {
+  constructor(mirror: ChecksumContext, reader: UnitReader) {
     this.mirror = mirror;
+    this.reader = reader;
   }
 
   /** Returns the block's checksum, which may be CHECKSUM.UNKNOWN, or null if its unit is absent. */
@@ -111,7 +111,15 @@ export class ChecksumPrefetcher {
     let to = last;
     while (from <= to && this.isRequested(source, witness, from)) from += 1;
     while (from <= to && this.isRequested(source, witness, to)) to -= 1;
-    if (from <= to && witness.hasChecksums) this.read(witness, from, to);
+    if (from <= to && witness.hasChecksums)
+      this.read(witness, from, this.chooseLastUnit(source, witness, from, to));
+  }
+
+  /** Separate from `fetch`, where the closure would make every call allocate a context. */
+  private chooseLastUnit(source: Leg, witness: Leg, first: number, last: number): number {
+    return this.reader.chooseLastUnit(first, last, (unit) =>
+      unit < first && this.units.has(unit) ? true : this.isRequested(source, witness, unit),
+    );
   }
 
   /**
@@ -172,17 +180,14 @@ export class ChecksumPrefetcher {
     const fetch: Fetch = { leg, waiters: [], outdated: [], timer: null, isOverdue: false };
     for (let unit = first; unit <= last; unit += 1)
       if (!this.fetches.has(toKey(unit, leg.slot))) this.fetches.set(toKey(unit, leg.slot), fetch);
-    const io = this.idleIos.pop() ?? new ChecksumIo(this.mirror);
-    const sectors = (last - first + 1) * SECTORS_PER_UNIT;
-    io.start(leg, REQ_OP.READ, { firstSector: first * SECTORS_PER_UNIT, sectors }, (errno) => {
-      for (let unit = first; unit <= last; unit += 1) {
-        if (this.fetches.get(toKey(unit, leg.slot)) !== fetch) continue;
+    let remainingUnits = last - first + 1;
+    this.reader.read(leg, first, last, (unit, checksums) => {
+      if (this.fetches.get(toKey(unit, leg.slot)) === fetch) {
         this.fetches.delete(toKey(unit, leg.slot));
-        if (errno !== ERRNO.OK || !leg.hasChecksums || fetch.outdated.includes(unit)) continue;
-        const offset = (unit - first) * CHECKSUMS_PER_UNIT;
-        this.store(leg, unit, io.words.subarray(offset, offset + CHECKSUMS_PER_UNIT));
+        if (checksums !== null && !fetch.outdated.includes(unit)) this.store(leg, unit, checksums);
       }
-      this.idleIos.push(io);
+      remainingUnits -= 1;
+      if (remainingUnits > 0) return;
       fetch.timer?.cancel();
       if (fetch.isOverdue) this.countOverdue(leg, -1);
       notifyWaiters(fetch);

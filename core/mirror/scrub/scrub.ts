@@ -257,6 +257,7 @@ export class Scrub {
       for (const leg of this.listInSyncLegs()) this.voteCandidates.add(leg);
       this.required.onPassStarted();
     }
+    this.mirror.checksums?.onScrubStarted();
     this.unskippedEnd = 0;
     this.isAutomatic = isAutomatic;
     this.repair = repair;
