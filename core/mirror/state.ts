@@ -29,6 +29,7 @@ import type { UnzeroedMap } from './bitmap/unzeroed-map.ts';
 import type { ZeroingProgress } from './zeroing/policy.ts';
 import type { PooledRequest } from './io/request-pool.ts';
 import type { ResyncThrottle } from './background/throttle.ts';
+import type { TransferPlan } from './background/transfer-plan.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 import type { SectorRange } from './format/layout.ts';
@@ -275,6 +276,8 @@ interface ResyncOps {
    * because a comparison needs a buffer for each leg.
    */
   getChunkBytes(isComparing: boolean): number;
+  /** Returns that size together with the number of regions to process at once. */
+  planTransfers(isComparing: boolean): TransferPlan;
   kick(): void;
   /**
    * Resyncs the waiter's inconsistent regions ahead of all others, and then calls

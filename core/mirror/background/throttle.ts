@@ -19,6 +19,7 @@
 import { getItem } from '../../base/assert.ts';
 import type { Clock } from '../../base/ports.ts';
 import { LOAD } from '../../stats/io-stats.ts';
+import type { TransferPlan } from './transfer-plan.ts';
 
 /** The bounds of the rate, in bytes per second. `max` may be Infinity. */
 export interface RateLimits {
@@ -48,9 +49,6 @@ const DECAY = 0.6;
 const MIN_COST_BYTES = 2 ** 17;
 /** The work that may start at once under the maximum rate, in milliseconds at that rate. */
 const BURST_MS = 20;
-/** The number of regions in progress at once. A client request may have to queue behind them. */
-const BUSY_QUEUE_DEPTH = 4;
-export const IDLE_QUEUE_DEPTH = 8;
 
 /** The recent increase of a load table during either the pauses or the work. */
 interface Measurement {
@@ -85,11 +83,13 @@ export class ResyncThrottle {
     this.reset();
   }
 
-  get queueDepth(): number {
-    return this.areClientsActive ? BUSY_QUEUE_DEPTH : IDLE_QUEUE_DEPTH;
+  /** Returns the number of regions that may be in progress now. */
+  chooseQueueDepth({ busyRegions, idleRegions }: TransferPlan): number {
+    return this.areClientsActive ? busyRegions : idleRegions;
   }
 
-  private get areClientsActive(): boolean {
+  /** True if any device of the daemon has had a client request within about the last second of work. */
+  get areClientsActive(): boolean {
     return this.phaseStartMs - this.lastRequestMs < 2 * PERIOD_MS;
   }
 

@@ -27,26 +27,21 @@ import type { Leg } from '../legs/leg.ts';
 import { RegionBitset, type ReadonlyRegionBitset } from '../bitset.ts';
 import type { CopyMethod } from './copy-plan.ts';
 import { RegionCopy, type CopyOutcome } from './region-copy.ts';
-import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../background/throttle.ts';
+import { CLIENT_SHARE, type ResyncThrottle } from '../background/throttle.ts';
 import { ThroughputMeter } from '../background/throughput.ts';
+import {
+  MAX_REGIONS_IN_FLIGHT,
+  planTransfers,
+  type TransferPlan,
+} from '../background/transfer-plan.ts';
 import type { ResyncContext, ResyncWaiter } from '../state.ts';
 import { MAX_QUERY_SECTORS } from '../../block/extent.ts';
 
-const CHUNK_BYTES = 2 ** 20;
 /** If zeroing a run of regions takes less time than this, the next run may be twice as long. */
 const FAST_ZEROING_MS = 50;
-/**
- * The memory budget for the buffers of all concurrent comparisons. Chunks shrink as the number of
- * legs grows, but not below MIN_CHUNK_BYTES.
- */
-const COMPARE_MEMORY_BYTES = 2 ** 25;
-const MIN_CHUNK_BYTES = 2 ** 16;
 const RETRY_MS = 30_000;
 
-/**
- * Schedules the region copies of one mirror, with up to IDLE_QUEUE_DEPTH of them in progress at
- * once.
- */
+/** Schedules the region copies of one mirror. */
 export class Resync {
   private readonly mirror: ResyncContext;
   private readonly copies: RegionCopy[] = [];
@@ -115,7 +110,7 @@ export class Resync {
   resetWorkers(): void {
     assert(this.inFlight === 0, 'the resync was reset while it was busy');
     for (const copy of this.copies.splice(0)) copy.freeBuffers();
-    for (let i = 0; i < IDLE_QUEUE_DEPTH; i += 1)
+    for (let i = 0; i < MAX_REGIONS_IN_FLIGHT; i += 1)
       this.copies.push(new RegionCopy(this.mirror, this));
   }
 
@@ -202,18 +197,13 @@ export class Resync {
     return !this.needsRewrite.test(region) && !this.mirror.regionStates.hasLostWritesIn(region);
   }
 
-  /**
-   * Returns the chunk size for a copy or a comparison. The limit bounds both the memory use and the
-   * time for which a client request can queue behind a chunk on the device.
-   */
+  planTransfers(isComparing: boolean): TransferPlan {
+    const { regionSectors, legs } = this.mirror;
+    return planTransfers(sectorsToBytes(regionSectors), isComparing ? legs.length : 1);
+  }
+
   getChunkBytes(isComparing: boolean): number {
-    const regionBytes = sectorsToBytes(this.mirror.regionSectors);
-    const chunkBytes = Math.min(CHUNK_BYTES, regionBytes);
-    if (!isComparing) return chunkBytes;
-    let maxBytes = COMPARE_MEMORY_BYTES / IDLE_QUEUE_DEPTH;
-    while (maxBytes * this.mirror.legs.length > COMPARE_MEMORY_BYTES / IDLE_QUEUE_DEPTH)
-      maxBytes /= 2;
-    return Math.min(chunkBytes, Math.max(maxBytes, MIN_CHUNK_BYTES));
+    return this.planTransfers(isComparing).chunkBytes;
   }
 
   /**
@@ -411,11 +401,12 @@ export class Resync {
 
   private startCopies(): void {
     if (!this.running) return;
-    for (const copy of this.copies) {
+    const plan = this.planTransfers(this.mirror.regionStates.inconsistent.count > 0);
+    for (const copy of this.copies.slice(0, plan.maxRegions)) {
       if (copy.isBusy) continue;
       // Pick a region that a request waits for first, and bypass the throttle for it, because such
       // a region is foreground work.
-      const region = this.pickDemandedRegion() ?? this.pickThrottledRegion();
+      const region = this.pickDemandedRegion() ?? this.pickThrottledRegion(plan);
       if (region === null) return;
       this.inFlight += 1;
       copy.start(region, this.chooseCopyLimit(region));
@@ -428,12 +419,12 @@ export class Resync {
     return region < 0 ? null : region;
   }
 
-  private pickThrottledRegion(): number | null {
+  private pickThrottledRegion(plan: TransferPlan): number | null {
     if (
       this.paused ||
       this.isPausedManually ||
       this.throttleTimer !== null ||
-      this.inFlight >= this.throttle.queueDepth
+      this.copies.filter(({ isBusy }) => isBusy).length >= this.throttle.chooseQueueDepth(plan)
     )
       return null;
     if (this.flusher.mustWait) return null;

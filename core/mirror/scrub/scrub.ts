@@ -25,8 +25,9 @@ import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Leg } from '../legs/leg.ts';
-import { CLIENT_SHARE, IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../background/throttle.ts';
+import { CLIENT_SHARE, type ResyncThrottle } from '../background/throttle.ts';
 import { ThroughputMeter } from '../background/throughput.ts';
+import { MAX_REGIONS_IN_FLIGHT } from '../background/transfer-plan.ts';
 import { RequiredScrub } from './required-scrub.ts';
 import { ScrubFindings } from './scrub-report.ts';
 import type { ScrubCheckpoint, ScrubRepair } from './scrub-report.ts';
@@ -525,7 +526,8 @@ export class Scrub {
 
   private canStartRegion(): boolean {
     if (this.state !== 'running' || this.paused || this.throttleTimer !== null) return false;
-    return !this.isSkipping && this.inFlight < this.throttle.queueDepth;
+    const depth = this.throttle.chooseQueueDepth(this.mirror.resync.planTransfers(true));
+    return !this.isSkipping && this.inFlight < depth;
   }
 
   private checkCanContinue(): ScrubFailure | null {
@@ -540,7 +542,7 @@ export class Scrub {
     let idle = this.scrubbers.find((scrubber) => !scrubber.isBusy);
     if (idle === undefined) {
       assert(
-        this.scrubbers.length < IDLE_QUEUE_DEPTH,
+        this.scrubbers.length < MAX_REGIONS_IN_FLIGHT,
         'too many regions are being scrubbed at once',
       );
       idle = new RegionScrubber(this.mirror, this);

@@ -19,10 +19,12 @@ let hugePageRest: Uint8Array = new Uint8Array(0);
  * times as fast. A huge page is freed only together with all of its buffers.
  */
 export const allocateAligned: AllocateBytes = (lengthBytes, use) => {
-  if (use !== 'bulk' || lengthBytes < MIN_BULK_BYTES || lengthBytes > HUGE_PAGE_BYTES)
-    return allocateAt(PAGE_BYTES, lengthBytes);
+  if (use !== 'bulk' || lengthBytes < MIN_BULK_BYTES) return allocateAt(PAGE_BYTES, lengthBytes);
   if (hugePageRest.length < lengthBytes) {
-    hugePageRest = allocateAt(HUGE_PAGE_BYTES, HUGE_PAGE_BYTES);
+    hugePageRest = allocateAt(
+      HUGE_PAGE_BYTES,
+      Math.ceil(lengthBytes / HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES,
+    );
     systemCalls().adviseHugePages(hugePageRest);
   }
   const bytes = hugePageRest.subarray(0, lengthBytes);
