@@ -54,6 +54,12 @@ interface CleanableLog {
  * many ticks, which is 10 seconds by default.
  */
 const REFRESH_TICKS = 2 * IDLE_TICKS;
+/**
+ * A resync changes out-of-sync bits all the time, and each pass that stores them makes a hard disk seek
+ * to its metadata several times. The next such pass therefore waits for this multiple of the duration
+ * of the last one, but for no more than REFRESH_TICKS. After a crash, the unsaved progress is repeated.
+ */
+const PROGRESS_PAUSE_FACTOR = 25;
 
 /**
  * Clears the dirty bits of idle regions, and refreshes the superblock while clients keep writing.
@@ -63,6 +69,9 @@ export class BitmapCleaner implements IdleTask {
   private readonly dirtyLog: CleanableLog;
   private ticksSinceRefresh = 0;
   private hasRecentWrites = false;
+  private ticksSincePass = 0;
+  /** The time before which a running resync does not cause a pass (PROGRESS_PAUSE_FACTOR). */
+  private progressDueMs = 0;
 
   constructor(mirror: BitmapContext, dirtyLog: CleanableLog) {
     this.mirror = mirror;
@@ -87,6 +96,7 @@ export class BitmapCleaner implements IdleTask {
     areaPolicy.endTick();
     if (dirtyState.advanceTick()) this.hasRecentWrites = true;
     this.ticksSinceRefresh += 1;
+    this.ticksSincePass += 1;
     if (this.hasRecentWrites && this.ticksSinceRefresh >= REFRESH_TICKS) {
       this.refreshSuperblock();
       // Enlarged areas may never become idle, so run a pass for the sake of its flush. A leg that
@@ -97,7 +107,16 @@ export class BitmapCleaner implements IdleTask {
     // inconsistent because its resync keeps failing would cause endless flushes.
     return (
       this.someIdleDirtyRegion(false, (region) => this.isCleanableAfterFlush(region)) ||
-      this.findChangedOutOfSyncBlocks().count > 0
+      (this.isProgressDue && this.findChangedOutOfSyncBlocks().count > 0)
+    );
+  }
+
+  private get isProgressDue(): boolean {
+    const { resync, clock } = this.mirror;
+    return (
+      !resync.isRunning ||
+      this.ticksSincePass >= REFRESH_TICKS ||
+      clock.nowMs() >= this.progressDueMs
     );
   }
 
@@ -144,7 +163,13 @@ export class BitmapCleaner implements IdleTask {
    * when the mirror stops or pauses, treats all regions as idle.
    */
   runPass(isFinal: boolean, done: (errno: number) => void): void {
-    this.flushAndClean(isFinal, done);
+    const { clock } = this.mirror;
+    const startMs = clock.nowMs();
+    this.ticksSincePass = 0;
+    this.flushAndClean(isFinal, (errno) => {
+      this.progressDueMs = clock.nowMs() + PROGRESS_PAUSE_FACTOR * (clock.nowMs() - startMs);
+      done(errno);
+    });
   }
 
   /** Performs steps 2 to 4, and continues with step 5. */

@@ -11,6 +11,9 @@
  * the flush, and waits only if the limit is reached again. The limit adapts to the measured
  * duration of the flushes.
  *
+ * A disk accepts no writes during a flush, so frequent flushes leave the source idle. While no client is
+ * active, the limit therefore grows faster and further. The first client to return may wait for one long flush.
+ *
  * If clients write much more often than the resync does, the limit is ignored and a flush happens
  * only every 30 seconds. The reason is that each flush also forces out the clients' scattered
  * blocks, which can take a disk ten times as long as writing them later in order. This does
@@ -20,8 +23,6 @@
 import type { Leg } from '../legs/leg.ts';
 import type { RepairContext } from '../state.ts';
 
-/** The target for the time that unflushed resync data adds to a client's FLUSH or FUA write. */
-const TARGET_FLUSH_MS = 150;
 /** The age of the oldest unflushed copy at which a flush is due, even below the byte limit. */
 const MAX_INTERVAL_MS = 2000;
 /**
@@ -32,11 +33,17 @@ const MAX_BUSY_INTERVAL_MS = 30_000;
 /** Clients count as writing heavily above this number of unflushed writes per copied region. */
 const BUSY_WRITES_PER_REGION = 16;
 const MIN_LIMIT_BYTES = 2 ** 21;
-const MAX_LIMIT_BYTES = 2 ** 26;
-/**
- * The limit grows slowly, because a disk can become much slower at once when its own cache is full.
- */
-const LIMIT_GROWTH_FACTOR = 1.25;
+
+interface FlushBudget {
+  /** The target for the time that unflushed resync data adds to a client's FLUSH or FUA write. */
+  readonly targetMs: number;
+  readonly maxLimitBytes: number;
+  /** The limit grows gradually, because a disk can become much slower at once when its own cache is full. */
+  readonly growthFactor: number;
+}
+
+const CAREFUL_BUDGET: FlushBudget = { targetMs: 150, maxLimitBytes: 2 ** 26, growthFactor: 1.25 };
+const IDLE_BUDGET: FlushBudget = { targetMs: 1000, maxLimitBytes: 2 ** 28, growthFactor: 2 };
 
 /** Limits the amount of data that the resync has written but not flushed. */
 export class ResyncFlusher {
@@ -56,7 +63,23 @@ export class ResyncFlusher {
 
   /** True if the resync must not start more copies until the flush in flight has completed. */
   get mustWait(): boolean {
-    return this.flushing && this.unflushedBytes >= this.limitBytes;
+    return this.flushing && this.isAtLimit;
+  }
+
+  private get isAtLimit(): boolean {
+    return this.unflushedBytes >= Math.min(this.limitBytes, this.budget.maxLimitBytes);
+  }
+
+  private get budget(): FlushBudget {
+    const { throttle, regionStates } = this.mirror;
+    const hasClients = throttle.areClientsActive || regionStates.unflushedWrites > 0;
+    return hasClients || this.hasTimedOut ? CAREFUL_BUDGET : IDLE_BUDGET;
+  }
+
+  private get hasTimedOut(): boolean {
+    return this.mirror.legs.some(
+      ({ state, health }) => state === 'resyncing' && health.errors.timeout > 0,
+    );
   }
 
   /**
@@ -104,21 +127,20 @@ export class ResyncFlusher {
     const ageMs = this.firstCopyMs < 0 ? 0 : nowMs - this.firstCopyMs;
     const areClientsBusy =
       this.mirror.regionStates.unflushedWrites > BUSY_WRITES_PER_REGION * this.unflushedRegions;
-    const hasTimedOut = this.mirror.legs.some(
-      ({ state, health }) => state === 'resyncing' && health.errors.timeout > 0,
-    );
-    if (areClientsBusy && !hasTimedOut) return ageMs >= MAX_BUSY_INTERVAL_MS;
-    return ageMs >= MAX_INTERVAL_MS || this.unflushedBytes >= this.limitBytes;
+    if (areClientsBusy && !this.hasTimedOut) return ageMs >= MAX_BUSY_INTERVAL_MS;
+    return ageMs >= MAX_INTERVAL_MS || this.isAtLimit;
   }
 
   private adjustLimit(bytes: number, durationMs: number): void {
+    const { targetMs, maxLimitBytes, growthFactor } = this.budget;
+    this.limitBytes = Math.min(this.limitBytes, maxLimitBytes);
     this.minFlushMs = Math.min(this.minFlushMs, durationMs);
     const extraMs = durationMs - this.minFlushMs;
-    if (extraMs > TARGET_FLUSH_MS) {
-      const scaledBytes = Math.min(this.limitBytes, (bytes * TARGET_FLUSH_MS) / extraMs);
+    if (extraMs > targetMs) {
+      const scaledBytes = Math.min(this.limitBytes, (bytes * targetMs) / extraMs);
       this.limitBytes = Math.max(MIN_LIMIT_BYTES, scaledBytes);
-    } else if (extraMs < TARGET_FLUSH_MS / 2 && bytes >= this.limitBytes) {
-      this.limitBytes = Math.min(MAX_LIMIT_BYTES, this.limitBytes * LIMIT_GROWTH_FACTOR);
+    } else if (extraMs < targetMs / 2 && bytes >= this.limitBytes) {
+      this.limitBytes = Math.min(maxLimitBytes, this.limitBytes * growthFactor);
     }
   }
 }
