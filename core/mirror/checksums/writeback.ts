@@ -36,7 +36,13 @@ import { CHECKSUMS_PER_UNIT, SECTORS_PER_UNIT } from './table.ts';
 import { ChecksumUnitRepair } from './unit-repair.ts';
 
 const MAX_BATCH_UNITS = 32;
-const MAX_BATCHES_IN_FLIGHT = 32;
+/**
+ * The limits on the batches in flight, of which the short ones need little memory. Scattered writes produce
+ * many short batches. A hard disk handles those in one sweep if it gets them together, whereas each further
+ * round of requests makes it seek from the clients' data to the checksums and back.
+ */
+const MAX_BATCHES_IN_FLIGHT = { short: 256, long: 32 };
+const MAX_SHORT_BATCH_UNITS = 4;
 /** The number of backfill requests after which a pass continues with the pending checksums. */
 const BACKFILL_CHUNKS_PER_PASS = 64;
 const BACKFILL_CHUNKS_WITHOUT_PAUSE = 16;
@@ -55,6 +61,10 @@ interface Batch {
   readonly isUnused: boolean;
 }
 
+function classifyBatch({ units }: Batch): 'short' | 'long' {
+  return units <= MAX_SHORT_BATCH_UNITS ? 'short' : 'long';
+}
+
 type Callback = (errno: number) => void;
 
 /** Schedules and performs the writeback of one mirror. */
@@ -64,7 +74,7 @@ export class ChecksumWriteback {
   private readonly state: ChecksumState;
   private readonly mirror: ChecksumContext;
   private readonly delayMs: number;
-  private readonly idleIos: ChecksumIo[] = [];
+  private readonly idleIos = { short: [] as ChecksumIo[], long: [] as ChecksumIo[] };
   /** The units whose data had never been written at assembly, and that have not been stored since. */
   private readonly unusedUnits: RegionBitset;
   /** The units written since the latest flush of all legs began, and those that the flush covers. */
@@ -275,23 +285,24 @@ export class ChecksumWriteback {
   /** Performs step 2. `done` receives false if some batch stays pending because of an error. */
   private writePending(done: (isComplete: boolean) => void): void {
     let nextUnit = 0;
-    let inFlight = 0;
+    const inFlight = { short: 0, long: 0 };
     let isComplete = true;
-    const onBatchDone = (isStored: boolean): void => {
-      inFlight -= 1;
+    const onBatchDone = (batch: Batch, isStored: boolean): void => {
+      inFlight[classifyBatch(batch)] -= 1;
       isComplete &&= isStored;
       this.wakeSpaceWaiters();
       startBatches();
     };
     const startBatches = (): void => {
-      while (nextUnit >= 0 && inFlight < MAX_BATCHES_IN_FLIGHT) {
+      const { short, long } = MAX_BATCHES_IN_FLIGHT;
+      while (nextUnit >= 0 && inFlight.short < short && inFlight.long < long) {
         const batch = this.findBatch(nextUnit);
         nextUnit = batch === null ? -1 : batch.firstUnit + batch.units;
         if (batch === null) break;
-        inFlight += 1;
-        this.writeBatch(batch, onBatchDone);
+        inFlight[classifyBatch(batch)] += 1;
+        this.writeBatch(batch, (isStored) => onBatchDone(batch, isStored));
       }
-      if (inFlight === 0) done(isComplete);
+      if (inFlight.short + inFlight.long === 0) done(isComplete);
     };
     startBatches();
   }
@@ -382,10 +393,11 @@ export class ChecksumWriteback {
    */
   private updateLeg(leg: Leg, batch: Batch, done: Callback): void {
     const { firstUnit, units } = batch;
-    const io = this.idleIos.pop() ?? new ChecksumIo(this.mirror);
+    const idleIos = this.idleIos[classifyBatch(batch)];
+    const io = idleIos.pop() ?? new ChecksumIo(this.mirror);
     const range = { firstSector: firstUnit * SECTORS_PER_UNIT, sectors: units * SECTORS_PER_UNIT };
     const onDone = (errno: number): void => {
-      this.idleIos.push(io);
+      idleIos.push(io);
       done(errno);
     };
     const merge = (errno: number, isFromOtherLeg = false): void => {
