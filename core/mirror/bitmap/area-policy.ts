@@ -13,6 +13,8 @@
  *
  * - The level rises at the 16th, 32nd, 64th, ... miss within one tick. The doubling keeps a short
  *   burst of scattered writes from marking the whole device.
+ * - A miss counts four times if bitmap writes are slow and a nearby region is dirty. A hard disk thus
+ *   seeks to the bitmap less often for a busy file, whereas scattered writes are counted as usual.
  * - The level falls after a tick in which the next lower level would have had fewer than 8 misses.
  *   The actual misses cannot decide this, because a level that suits the load has none. Lowering
  *   that level would clean areas that are about to be written again.
@@ -35,7 +37,7 @@
 
 import { sectorsToBytes } from '../../base/units.ts';
 import type { BitmapContext } from '../state.ts';
-import type { RegionDirtyState } from './dirty-state.ts';
+import { DIRTY_STATE, type RegionDirtyState } from './dirty-state.ts';
 import { IDLE_TICKS } from './idle-timer.ts';
 
 const AREA_GROWTH = 4;
@@ -48,6 +50,9 @@ const DEFAULT_FREQUENT_MISSES = 16;
  * updates at every tick.
  */
 const MIN_CLEANING_REGIONS = 256;
+/** A bitmap write that takes this long probably includes a seek. */
+const SLOW_WRITE_MS = 10;
+const CLUSTERED_MISS_WEIGHT = 4;
 
 type PolicyContext = Pick<BitmapContext, 'settings' | 'regionSectors' | 'legs' | 'checksums'>;
 
@@ -115,17 +120,24 @@ export class AreaPolicy {
 
   /**
    * Counts a miss whose area is marked around `region`, and raises the level if misses are
-   * frequent. Call this before marking the region.
+   * frequent. Call this before marking the region. `lastWriteMs` is the duration of the latest bitmap write.
    */
-  recordMiss(region: number): void {
+  recordMiss(region: number, lastWriteMs: number): void {
     this.missCount += 1;
     // A larger area would not have helped a write whose region is already being marked. Otherwise
     // one deep queue of writes to a single region could raise the level several times.
     if (this.dirtyState.isBeingMarked(region)) return;
-    this.missesThisTick += 1;
+    const isWeighted = lastWriteMs >= SLOW_WRITE_MS && this.hasDirtyNeighbor(region);
+    this.missesThisTick += isWeighted ? CLUSTERED_MISS_WEIGHT : 1;
     if (this.missesThisTick < this.missesToRise) return;
     this.missesToRise *= 2;
     if (this.areaRegions < this.dirtyState.states.length) this.level += 1;
+  }
+
+  private hasDirtyNeighbor(region: number): boolean {
+    const first = region - (region % MIN_CLEANING_REGIONS);
+    const neighbors = this.dirtyState.states.subarray(first, first + MIN_CLEANING_REGIONS);
+    return neighbors.includes(DIRTY_STATE.DIRTY);
   }
 
   /**

@@ -36,12 +36,13 @@ export function assessRecency(own: number | null, all: readonly (number | null)[
 
 /** Decides when a marker is due. */
 export class SyncMarker {
+  /** The duration of the latest bitmap write of any kind. */
+  lastDurationMs = 0;
   private readonly clock: Clock;
   private readonly cleanAfterMs: number;
   private readonly write: () => void;
   private timer: Timer | null = null;
   private lastStartMs = 0;
-  private lastDurationMs = 0;
 
   constructor(clock: Clock, cleanAfterMs: number, write: () => void) {
     this.clock = clock;

@@ -250,7 +250,7 @@ export class DirtyLog {
    * bitmap write or the necessary superblock update has failed.
    */
   markDirty(waiter: DirtyBitWaiter): void {
-    this.areaPolicy.recordMiss(waiter.lastRegion);
+    this.areaPolicy.recordMiss(waiter.lastRegion, this.syncMarker.lastDurationMs);
     this.markRange(waiter.firstRegion, waiter.lastRegion);
     this.markArea(waiter.lastRegion);
     this.waiters.push(waiter);

@@ -74,6 +74,15 @@ function startRebuild(fixture: NativeFixture): void {
   fixture.drain();
 }
 
+function delayWrites({ legs, clock }: NativeFixture, delayMs: number): void {
+  const device = at(legs, 0);
+  const submit = device.submit.bind(device);
+  device.submit = (bio): void => {
+    if (bio.op === REQ_OP.WRITE) clock.after(delayMs, () => submit(bio));
+    else submit(bio);
+  };
+}
+
 /** Reads `sectors` at each of the `starts`, with `depth` reads in flight. */
 function read(fixture: NativeFixture, starts: number[], sectors: number, depth: number): void {
   const remaining = starts.values();
@@ -193,12 +202,7 @@ it('saves the progress of a rebuild less often if that takes long', () => {
   const fixture = createMirror();
   fixture.mirror.throttle.limits = { min: 8 * MIB, max: 8 * MIB };
   startRebuild(fixture);
-  const source = at(fixture.legs, 0);
-  const submit = source.submit.bind(source);
-  source.submit = (bio): void => {
-    if (bio.op === REQ_OP.WRITE) fixture.clock.after(100, () => submit(bio));
-    else submit(bio);
-  };
+  delayWrites(fixture, 100);
   fixture.submitted = [];
   fixture.advanceTime(25_000, 50);
   expect(listBios(fixture, 0, REQ_OP.WRITE, 'bitmap')).toHaveLength(3);
@@ -213,6 +217,17 @@ it('stores the checksums of 100 scattered writes in one sweep of reads and one o
   const bios = fixture.submitted.filter(({ leg, area }) => leg === 0 && area === 'checksums');
   const sweep = (op: ReqOp): ReqOp[] => new Array<ReqOp>(100).fill(op);
   expect(bios.map(({ op }) => op)).toEqual([...sweep(REQ_OP.READ), ...sweep(REQ_OP.WRITE)]);
+});
+
+it('seeks to the bitmap about 20 times for random writes to a file of 2 GiB', () => {
+  const fixture = createMirror(256);
+  delayWrites(fixture, 20);
+  for (let i = 0; i < 256; i += 1) {
+    const done = fixture.completedErrnos.length;
+    fixture.writeSectors(((i * 101) % 256) * REGION_SECTORS, 16, 2);
+    while (fixture.completedErrnos.length === done) fixture.advanceTime(20, 20);
+  }
+  expect(listBios(fixture, 0, REQ_OP.WRITE, 'bitmap').length).toBeLessThan(25);
 });
 
 it.each([
