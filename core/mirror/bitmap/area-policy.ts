@@ -24,6 +24,9 @@
  * tick would find an area that had become idle. When the writes stop, the level falls at every
  * tick.
  *
+ * A sequential writer on a hard disk enters too few regions per tick to raise the level, but each miss
+ * costs two long seeks. A miss directly after 16 MiB of recent writes therefore marks at least 16 regions.
+ *
  * The operator can limit the dirty regions (`maxDirty`). A miss never marks neighbors beyond that
  * limit. Writes themselves can exceed the limit, because a region must be dirty in order to be
  * written. The cleaner then clears single regions as early as at level 0.
@@ -53,6 +56,8 @@ const MIN_CLEANING_REGIONS = 256;
 /** A bitmap write that takes this long probably includes a seek. */
 const SLOW_WRITE_MS = 10;
 const CLUSTERED_MISS_WEIGHT = 4;
+const MIN_STREAM_BYTES = 2 ** 24;
+const STREAM_AREA_REGIONS = AREA_GROWTH ** 2;
 
 type PolicyContext = Pick<BitmapContext, 'settings' | 'regionSectors' | 'legs' | 'checksums'>;
 
@@ -143,11 +148,15 @@ export class AreaPolicy {
   /**
    * Returns the length of the aligned run of regions that a miss should mark now. This is an area,
    * or the largest area of a lower level that is sure to fit within the limit.
+   * @param region the first region of the write that has missed, if there is one
    */
-  chooseMarkRegions(): number {
+  chooseMarkRegions(region = 0): number {
     if (this.mustBeExact) return 1;
     const allowedRegions = this.maxDirtyRegions - this.dirtyState.dirtyCount;
-    let regions = this.areaRegions;
+    let regions = Math.max(
+      this.areaRegions,
+      this.continuesStream(region) ? STREAM_AREA_REGIONS : 1,
+    );
     while (regions > 1 && regions > allowedRegions) regions /= AREA_GROWTH;
     return regions;
   }
@@ -161,6 +170,15 @@ export class AreaPolicy {
     this.missesToRise = this.frequentMisses;
     if (this.level > 0 && this.predictMisses(this.level - 1) < this.frequentMisses / 2)
       this.level -= 1;
+  }
+
+  private continuesStream(region: number): boolean {
+    const regionBytes = sectorsToBytes(this.mirror.regionSectors);
+    const first = region - Math.max(2, MIN_STREAM_BYTES / regionBytes);
+    if (first < 0) return false;
+    for (let before = region - 1; before >= first; before -= 1)
+      if (this.dirtyState.isIdle(before, before + 1, IDLE_TICKS)) return false;
+    return true;
   }
 
   private predictMisses(level: number): number {

@@ -252,7 +252,7 @@ export class DirtyLog {
   markDirty(waiter: DirtyBitWaiter): void {
     this.areaPolicy.recordMiss(waiter.lastRegion, this.syncMarker.lastDurationMs);
     this.markRange(waiter.firstRegion, waiter.lastRegion);
-    this.markArea(waiter.lastRegion);
+    this.markArea(waiter);
     this.waiters.push(waiter);
     this.idleTimer.arm();
     this.writeNext();
@@ -368,10 +368,10 @@ export class DirtyLog {
     }
   }
 
-  /** Marks the area that contains the region, because nearby regions may be written next. */
-  private markArea(region: number): void {
-    const regions = this.areaPolicy.chooseMarkRegions();
-    const first = region - (region % regions);
+  /** Marks the area that contains the write's end, because nearby regions may be written next. */
+  private markArea({ firstRegion, lastRegion }: DirtyBitWaiter): void {
+    const regions = this.areaPolicy.chooseMarkRegions(firstRegion);
+    const first = lastRegion - (lastRegion % regions);
     this.markRange(first, Math.min(first + regions, this.mirror.regions) - 1);
   }
 
