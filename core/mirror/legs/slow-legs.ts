@@ -50,6 +50,8 @@ const MIN_READ_GAP_MS = 0.25;
 const MIN_REPORTED_GAP_MS = 5;
 /** A read is never hedged before it has waited this long. */
 const HEDGE_DELAY_MS = 20;
+/** A large read also gets the time for its transfer at 32 MB/s, because the averages stem from smaller reads. */
+const HEDGE_SECTORS_PER_MS = 64;
 /** Reads move to another host only above this latency, which a healthy leg can need for a large read. */
 const LOCAL_READ_MS = 100;
 /**
@@ -207,7 +209,8 @@ export class SlowLegMonitor {
     if (request === null || request.op !== REQ_OP.READ || request.bufferRef === null) return false;
     const waitedMs = this.nowMs - submittedMs;
     const region = getItem(request.regions, tag);
-    if (waitedMs < HEDGE_DELAY_MS || this.hedgeBudget < 1) return false;
+    const delayMs = Math.max(HEDGE_DELAY_MS, region.count / HEDGE_SECTORS_PER_MS);
+    if (waitedMs < delayMs || this.hedgeBudget < 1) return false;
     const leg = this.mirror.findLegByDevice(region.device);
     if (leg?.isActive !== true) return false;
     const sector = region.sector;

@@ -77,6 +77,18 @@ it('stops treating a leg as slow after it completes several probe reads quickly'
   expect(mirror.legs.map(({ latency }) => latency.isSlow)).toEqual([false, false]);
 });
 
+it('gives a large read the time for its transfer before hedging it', () => {
+  const { a, read, advanceTime, mirror } = createFixture();
+  read();
+  a.stall();
+  const bytes = new Uint8Array(2 * 2 ** 20);
+  const pending = submitToMirror(mirror, REQ_OP.READ, { issuer: new IoOrigin(), bytes });
+  advanceTime(60);
+  expect(pending.errno).toBe(-1);
+  advanceTime(10);
+  expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
+});
+
 it('counts the failures of a hedged read and of a probe as read errors', () => {
   const { a, read, advanceTime, mirror } = createFixture();
   a.stall();
