@@ -11,7 +11,7 @@ import type {
   TransferStatus,
 } from '../../core/control/transfers.ts';
 import { formatAddedStore } from './snapshots.ts';
-import { formatColumns, formatDuration } from './text.ts';
+import { formatColumns, formatDuration, pluralize } from './text.ts';
 
 const DAY_SECONDS = 86400;
 
@@ -28,6 +28,21 @@ export function formatBackup(report: BackupReport): string[] {
       `wrote ${formatBytes(writtenBytes)}${copied}, in ${formatDuration(report.durationMs / 1000)}`,
     ...formatSkipped(report, 'The image is INCOMPLETE'),
     ...report.removed.map((path) => `removed ${path}`),
+    ...formatForecast(report),
+  ];
+}
+
+function formatForecast({ forecast }: BackupReport): string[] {
+  if (forecast === null) return [];
+  const { sharesBlocks, imageBytes, spareBytes } = forecast;
+  if (sharesBlocks) return ['each further image takes only the space of the changes'];
+  const limit =
+    spareBytes === null || imageBytes === 0
+      ? ''
+      : ` There is space for ${pluralize(Math.floor(spareBytes / imageBytes), 'more image')}.`;
+  return [
+    `each further image takes another ${formatBytes(imageBytes)}, because the filesystem has no reflinks. ` +
+      `Until images expire, each backup also has to copy that much.${limit} To avoid both, use XFS or Btrfs`,
   ];
 }
 

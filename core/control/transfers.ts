@@ -97,6 +97,15 @@ export interface BackupReport {
   /** The size of the snapshot store if the command had to add one, and otherwise null. */
   readonly addedStoreBytes: number | null;
   readonly durationMs: number;
+  /** What the following backups will cost. Null unless this is the first image of its directory. */
+  readonly forecast: {
+    /** True on a filesystem with reflinks, where a further image takes only the space of the changes. */
+    readonly sharesBlocks: boolean;
+    /** The space that this image takes. */
+    readonly imageBytes: number;
+    /** The space that is left for further images, or null if the filesystem does not report it. */
+    readonly spareBytes: number | null;
+  } | null;
   /** The images that retention has removed. */
   readonly removed: readonly string[];
   readonly warnings: readonly string[];

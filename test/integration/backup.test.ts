@@ -56,6 +56,11 @@ async function countSnapshots(): Promise<number | undefined> {
   return (await control('status', {})).devices[0]?.snapshots?.count;
 }
 
+/** Returns how much this process has written to files and sockets. */
+function countWrittenBytes(): number {
+  return Number(/^wchar: (\d+)/m.exec(readFileSync('/proc/self/io', 'utf8'))?.[1]);
+}
+
 async function expectCurrent(image: string): Promise<void> {
   expect(readFileSync(image).equals(await readExport(sandbox, 'data'))).toBe(true);
 }
@@ -179,6 +184,49 @@ describe('on a separate filesystem', () => {
     await expect(backUpHere(sandbox, directory)).rejects.toMatchObject({ code: 'no-space' });
     expect(existsSync(join(directory, 'next.part'))).toBe(false);
   });
+
+  it.each(['the first', 'a later'])(
+    'refuses %s backup before it writes, if it cannot fit',
+    async (which) => {
+      await createMirror(256);
+      const directory = mountSmallTmpfs(sandbox.dir, 64);
+      if (which === 'a later') await backUpHere(sandbox, directory);
+      await io('write -q -P 2 4M 100M');
+      const writtenBytes = countWrittenBytes();
+      const message = expect.stringMatching(/needs at least (9\d|10[0-4])(\.\d+)? MiB/) as string;
+      await expect(backUpHere(sandbox, directory)).rejects.toMatchObject({
+        code: 'no-space',
+        message,
+      });
+      expect(countWrittenBytes() - writtenBytes).toBeLessThan(MIB);
+    },
+  );
+
+  it('accepts a backup that fits only because most of the data is zeros', async () => {
+    await createMirror(128);
+    await io('write -q -P 0 4M 100M');
+    const { image, readBytes } = await backUpHere(sandbox, mountSmallTmpfs(sandbox.dir, 14));
+    expect(readBytes).toBe(104 * MIB);
+    await expectCurrent(image);
+  });
+
+  it.each([
+    ['ext4', /takes another 4 MiB, because .* no reflinks.* space for \d+ more images.* XFS/, 4],
+    ['xfs', /takes only the space of the changes/, 0],
+  ] as const)(
+    'on %s, says in the first backup what the next costs',
+    async (type, forecast, mib) => {
+      await createMirror();
+      const directory = mountLoopFilesystem(sandbox.dir, type);
+      const backUp = () => sandbox.ok('backup', 'data', directory);
+      const getFreeMib = (): number =>
+        (statfsSync(directory).bfree * statfsSync(directory).bsize) / MIB;
+      expect(backUp()).toMatch(forecast);
+      const freeMib = getFreeMib();
+      expect(backUp()).not.toContain('each further image');
+      expect(Math.abs(freeMib - getFreeMib() - mib)).toBeLessThan(1);
+    },
+  );
 
   it('creates no device on a filesystem that is too small for a restore or a replica', async () => {
     const directory = await createMirror();

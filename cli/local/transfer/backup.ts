@@ -24,7 +24,7 @@ import { BackupDirectory, ReserveError, type WorkImage } from './directory.ts';
 import { BackupImage } from './image.ts';
 import { MAX_SEQUENCE, type Owner } from './manifest.ts';
 import { NbdSource } from './nbd-source.ts';
-import { beginState, type TargetState, type TransferSource } from './plan.ts';
+import { beginState, holdingState, type TargetState, type TransferSource } from './plan.ts';
 import { transfer, UnreadableError, type TransferOptions } from './transfer.ts';
 
 /** The daemon is local, so silence means slow disks or a suspended device rather than a lost link. */
@@ -152,6 +152,7 @@ class Backup {
     const { daemon, request } = this;
     const { name } = request;
     this.images = await this.directory.listImages(request.onWarning);
+    const isFirst = this.images.length === 0;
     const previousIds = await this.listCheckpointIds();
     await this.checkOwner(previousIds);
     const mayExpire = hasRetention(request) && this.images.length > 0;
@@ -160,7 +161,10 @@ class Backup {
     await request.onStart();
     await this.directory.checkSpace(0);
     const snapshot = await this.getSnapshot();
-    let report: Omit<BackupReport, 'warnings' | 'removed' | 'durationMs' | 'addedStoreBytes'>;
+    let report: Omit<
+      BackupReport,
+      'warnings' | 'removed' | 'durationMs' | 'addedStoreBytes' | 'forecast'
+    >;
     try {
       report = await this.writeImage(snapshot);
     } catch (error) {
@@ -177,9 +181,23 @@ class Backup {
     await this.removeBookmarks(previousIds).catch((error: unknown) =>
       request.onWarning(`cannot delete the bookmarks of older backups: ${describeError(error)}`),
     );
+    const forecast = isFirst ? await this.forecast().catch(() => null) : null;
     const durationMs = Math.round(performance.now() - this.startMs);
     const { addedStoreBytes, damage } = this;
-    return { report: { ...report, addedStoreBytes, removed, durationMs }, damage };
+    return { report: { ...report, addedStoreBytes, removed, durationMs, forecast }, damage };
+  }
+
+  /** Returns what the backups after the newest image will cost. */
+  private async forecast(): Promise<BackupReport['forecast']> {
+    const { directory } = this;
+    const image = this.images.at(-1);
+    if (image === undefined) return null;
+    const { spareBytes } = await directory.measureSpace();
+    return {
+      sharesBlocks: await directory.canReflink(image),
+      imageBytes: image.allocatedBytes,
+      spareBytes: spareBytes === Infinity ? null : Math.max(0, spareBytes),
+    };
   }
 
   /**
@@ -286,6 +304,8 @@ class Backup {
             'The bookmark may have been removed or dropped, or the mirror was assembled from an older leg',
         );
       }
+      // What a resumed run has written is no longer shared.
+      await directory.checkSpaceForTransfer(source, work, reflinked && !resumed ? 'reflink' : null);
       await work.resize(source.sizeBytes);
       const { bytesPerSecond, onProgress, acceptDataLoss: skipsUnreadable } = request;
       const options = { compare, skipsUnreadable, bytesPerSecond, onProgress };
@@ -336,8 +356,10 @@ class Backup {
     const position = source.history.indexOf(base.manifest.checkpoint.id);
     const laterIds = source.history.slice(position + 1);
     if (position < 0 || listStateIds(work.state).some((id) => laterIds.includes(id))) return 0;
-    await this.directory.checkSpaceForCopy(base);
     const result = await this.useBase(base, async (image) => {
+      const state = holdingState(image.checkpoint.id, image.sizeBytes, image.missing);
+      const listData = image.listData.bind(image);
+      await this.directory.checkSpaceForTransfer(source, { state, listData }, base);
       const imageWithHistory: TransferSource = {
         checkpoint: image.checkpoint,
         sizeBytes: image.sizeBytes,
@@ -346,7 +368,7 @@ class Backup {
         // The changes up to the new snapshot include those up to the image.
         listChanges: (id, range) =>
           id === image.checkpoint.id ? image.listChanges() : source.listChanges(id, range),
-        listData: (ranges) => image.listData(ranges),
+        listData,
         read: (buffer, offsetBytes) => image.read(buffer, offsetBytes),
       };
       await work.resize(image.sizeBytes);

@@ -18,14 +18,25 @@ import { ControlError } from '../../../core/control/error.ts';
 import { checkFormat } from '../../../core/control/formats.ts';
 import { parseJson } from '../../../core/control/reply.ts';
 import type { ByteRange } from '../../../core/control/snapshots.ts';
-import { getReserveBytes } from '../../../daemon/host/os/filesystem.ts';
+import {
+  EXT4_SUPER_MAGIC,
+  getReserveBytes,
+  XFS_SUPER_MAGIC,
+} from '../../../daemon/host/os/filesystem.ts';
 import { findMountPoint, parseMounts } from '../../../daemon/host/os/mounts.ts';
 import { systemCalls, LOCK } from '../../../daemon/host/os/syscalls.ts';
 import { listImages, type ListedImage } from './catalog.ts';
 import { DirectoryHandle, resolveLinks, ignore } from './directory-handle.ts';
+import { estimateGrowth } from './estimate.ts';
 import { CHECKSUMS_SUFFIX, ImageFiles, MANIFEST_SUFFIX, type BackupImage } from './image.ts';
 import { ownerSchema, type Manifest, type Owner } from './manifest.ts';
-import { holdingState, UNKNOWN_STATE, type TargetState, type TransferTarget } from './plan.ts';
+import {
+  holdingState,
+  UNKNOWN_STATE,
+  type TargetState,
+  type TransferSource,
+  type TransferTarget,
+} from './plan.ts';
 import { once } from 'node:events';
 import { createServer } from 'node:net';
 import { getErrorCode } from '../../../daemon/host/os/system-error.ts';
@@ -36,6 +47,8 @@ const PROBE_FILE = `${WORK_IMAGE}.probe`;
 const DATA_SUFFIXES = ['', CHECKSUMS_SUFFIX];
 /** The free space is measured again after this much data, because other programs write too. */
 const SPACE_CHECK_BYTES = 16 * 2 ** 20;
+const TMPFS_MAGIC = 0x01021994;
+const NEVER_COMPRESSING = [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, TMPFS_MAGIC];
 
 const workSchema = z.object({
   ...ownerSchema.shape,
@@ -183,23 +196,44 @@ export class BackupDirectory {
    * @throws ReserveError
    */
   async checkSpace(bytes: number): Promise<void> {
+    const { freeBytes, reserveBytes, spareBytes } = await this.measureSpace();
+    this.allowedBytes = Math.min(SPACE_CHECK_BYTES, spareBytes);
+    if (bytes <= spareBytes) return;
+    const need = bytes === 0 ? '' : `, which needs at least ${formatBytes(bytes)} more`;
+    throw new ReserveError(
+      `no space left for the image${need}: the filesystem has ${formatBytes(freeBytes)} free, ` +
+        `and a backup leaves ${formatBytes(reserveBytes)} for other programs`,
+    );
+  }
+
+  /** `spareBytes` is what backups may still take. */
+  async measureSpace() {
     const stats = await statfs(this.files.locate());
     const freeBytes = stats.bavail * stats.bsize;
     const reserveBytes = getReserveBytes(stats);
     // Some FUSE filesystems report no size.
     const spareBytes = stats.blocks === 0 ? Infinity : freeBytes - reserveBytes;
-    this.allowedBytes = Math.min(SPACE_CHECK_BYTES, spareBytes);
-    if (bytes <= spareBytes) return;
-    throw new ReserveError(
-      `no space left for the image: the filesystem has ${formatBytes(freeBytes)} free, ` +
-        `and a backup leaves ${formatBytes(reserveBytes)} for other programs`,
-    );
+    return { freeBytes, reserveBytes, spareBytes, fsMagic: stats.type };
   }
 
-  /** Checks that the work image can grow to the space that `image` takes. @throws ReserveError */
-  async checkSpaceForCopy(image: ListedImage): Promise<void> {
+  /**
+   * Checks that the work image can become a copy of `source`, before anything is written.
+   * @param start what the work image holds when the transfer from `source` starts
+   * @param base the image that the work image is a reflink of, or that has to be copied to it first
+   * @throws ReserveError
+   */
+  async checkSpaceForTransfer(
+    source: TransferSource,
+    start: Pick<TransferTarget, 'state' | 'listData'>,
+    base: ListedImage | 'reflink' | null,
+  ): Promise<void> {
+    const isShared = base === 'reflink';
     const workBytes = ((await this.files.stat(WORK_IMAGE))?.blocks ?? 0) * 512;
-    await this.checkSpace(image.allocatedBytes - workBytes);
+    const copyBytes = isShared || base === null ? 0 : base.allocatedBytes - workBytes;
+    const { spareBytes, fsMagic } = await this.measureSpace();
+    const mayCompress = !NEVER_COMPRESSING.includes(fsMagic);
+    const options = { spareBytes: spareBytes - copyBytes, isShared, mayCompress };
+    await this.checkSpace(copyBytes + (await estimateGrowth(source, start, options)));
   }
 
   private readonly claimSpace = async (bytes: number): Promise<void> => {

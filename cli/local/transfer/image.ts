@@ -436,7 +436,7 @@ function selectBlocks(range: ByteRange, isSelected: (at: number) => boolean): By
 }
 
 /** Bytes are all equal if they stay the same when shifted by one. */
-function isZero(bytes: Uint8Array): boolean {
+export function isZero(bytes: Uint8Array): boolean {
   return bytes[0] === 0 && Buffer.compare(bytes.subarray(1), bytes.subarray(0, -1)) === 0;
 }
 
