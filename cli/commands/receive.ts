@@ -15,7 +15,11 @@ import {
   chooseThinStoreBytes,
   type ByteRange,
 } from '../../core/control/snapshots.ts';
-import type { DeviceSettings, ReplicationReport } from '../../core/control/transfers.ts';
+import {
+  REPLICA_LABEL,
+  type DeviceSettings,
+  type ReplicationReport,
+} from '../../core/control/transfers.ts';
 import {
   collectLegsOption,
   CommandContext,
@@ -242,7 +246,11 @@ async function runReplicate(
       const report = { ...result, created, durationMs: Date.now() - startMs };
       context.print(report, formatReplication(report));
       context.printWarnings(report.warnings);
-      await tracker.finished(report);
+      // An unchanged source skips its scheduled snapshots, which must not make the replica overdue. A source
+      // that is itself a replica may be unchanged only because its own replication has stopped.
+      const isCurrent = report.newerBytes === 0 && source.checkpoint.label !== REPLICA_LABEL;
+      const timeMs = isCurrent ? source.openedMs : report.snapshot.timeMs;
+      await tracker.finished({ ...report, snapshot: { ...report.snapshot, timeMs } });
       if (report.mismatchedBytes > 0) throw mismatchError(report);
     } finally {
       daemon.close();

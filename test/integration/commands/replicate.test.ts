@@ -484,13 +484,22 @@ describe('a later run', () => {
   });
 
   it('reports the age of the received snapshot as the lag, once per source device', async () => {
-    await replicate('copy --max-age 1h', 'data@mon');
+    await write(2, 4, 1);
+    await replicateBehind('copy --max-age 1h', 'data@mon');
     const dataTimeMs = (await listCheckpoints('data'))[0]?.timeMs;
     expect((await status('copy')).transfers).toMatchObject([
       { kind: 'replication', peer: uri('data'), dataTimeMs, maxAgeSeconds: 3600, error: null },
     ]);
     await ok('replicate', uri('data'), 'copy', '--forget');
     expect((await status('copy')).transfers).toEqual([]);
+  });
+
+  it('counts the lag from the run if the source has not been written since its snapshot', async () => {
+    const startMs = Date.now();
+    await replicate();
+    expect((await status('copy')).transfers?.[0]?.dataTimeMs).toBeGreaterThanOrEqual(startMs);
+    await replicate('third --mirror e.img f.img', 'copy');
+    expect((await status('third')).transfers?.[0]?.dataTimeMs).toBeLessThan(startMs);
   });
 
   it('fails back by copying only what either side has changed', async () => {
