@@ -82,7 +82,12 @@ export function formatSnapshotSummary(summary: SnapshotSummary): string {
 /** Returns the output of `dmio snapshot create`. */
 export function formatSnapshotCreated(report: SnapshotCreateReport): string[] {
   const { name, snapshot, addedStoreBytes, removed } = report;
-  const lines = [`created ${snapshot.kind} ${name}@${snapshot.name}  ${snapshot.uri ?? ''}`.trim()];
+  const subject = `${snapshot.kind} ${name}@${snapshot.name}`;
+  const lines = [
+    report.isUnchanged
+      ? `${name} has not changed since ${subject}, so no new one was created`
+      : `created ${subject}  ${snapshot.uri ?? ''}`.trim(),
+  ];
   if (addedStoreBytes !== null) lines.unshift(formatAddedStore(name, addedStoreBytes));
   return [...lines, ...removed.map((old) => `removed snapshot ${name}@${old}`)];
 }

@@ -82,6 +82,8 @@ export interface SnapshotRollbackReport extends SnapshotReport {
 }
 
 export interface SnapshotCreateReport extends SnapshotReport {
+  /** True if a scheduled run has created nothing, because the device still equals the earlier `snapshot`. */
+  readonly isUnchanged: boolean;
   /** The size of the store if the command had to add one, and otherwise null. */
   readonly addedStoreBytes: number | null;
   /** The names of the snapshots that `keep` has turned into bookmarks. */

@@ -164,7 +164,7 @@ export class SnapshotLayer extends OriginDevice {
 
   /** Returns true if the origin may have been written since the checkpoint. Growth is no write. */
   isWrittenSince({ era }: Checkpoint): boolean {
-    return this.store.tables.eraMap.lastWriteEra >= era || era < this.store.trackedSinceEra;
+    return this.store.isWrittenSince(era);
   }
 
   /** Returns the snapshot as a read-only device, or undefined if `ref` is not a snapshot. */

@@ -1,4 +1,5 @@
-// The origin as a block device. Reads and flushes go straight to the lower device.
+// The origin as a block device. Reads and flushes go straight to the lower device, except for a FLUSH
+// that has nothing to do.
 
 import { ERRNO } from '../base/errno.ts';
 import type { Bio } from '../block/bio.ts';
@@ -48,9 +49,20 @@ export class OriginDevice implements BlockDevice {
     return this.ownLimits;
   }
 
+  /**
+   * True if nothing has been written since the newest checkpoint, whose creation has flushed all earlier
+   * writes. Syncing an idle filesystem before a scheduled snapshot sends a FLUSH, which would wake the disks.
+   */
+  private get isFlushed(): boolean {
+    const { store } = this;
+    const newest = store.header.checkpoints.at(-1);
+    if (newest === undefined || store.isWrittenSince(newest.era)) return false;
+    return store.options.hasWritebackError?.() === false;
+  }
+
   submit(bio: Bio): void {
     const error = this.isOpen ? bioError(this, bio) : ERRNO.EBUSY;
-    if (error !== 0 || (bio.sectors === 0 && bio.op !== REQ_OP.FLUSH)) {
+    if (error !== 0 || (bio.op === REQ_OP.FLUSH ? this.isFlushed : bio.sectors === 0)) {
       bio.error = error;
       this.loop.defer(bio);
     } else if (isWriteOp(bio.op)) this.path.submit(bio);

@@ -48,6 +48,10 @@ export interface SnapshotOptions {
   readonly requestSpace?: (done: () => void) => void;
   /** Returns true while the lower device as a whole is out of service. */
   readonly isLowerFailed?: () => boolean;
+  /** Returns false if a FLUSH has no earlier error to report. Without this, every FLUSH is passed on. */
+  readonly hasWritebackError?: () => boolean;
+  /** The default depends on the chunk size. The simulator sets this, because its devices are tiny. */
+  readonly windowLimits?: WindowLimits;
   readonly onEvent: (event: SnapshotEvent) => void;
   /** Called after each change of the checkpoints, the intent or the size, once the layer is open. */
   readonly onChange?: () => void;
@@ -128,6 +132,11 @@ export class Store {
       this.header.formerOriginSectors !== 0 ||
       (this.slotCounts.size > 0 && this.tables.unsavedBlocks.size > 0)
     );
+  }
+
+  /** Returns true if the origin may have been written since the start of the era. Growth is no write. */
+  isWrittenSince(era: number): boolean {
+    return this.tables.eraMap.lastWriteEra >= era || era < this.trackedSinceEra;
   }
 
   /** Returns true if any snapshot still reads this chunk from the origin, or would after a crash. */

@@ -3,7 +3,8 @@
  * device, such as the repair of a bad sector. The event log cannot do that, because it is neither
  * durable nor complete. Only the latest incident of each kind and leg is kept.
  *
- * A failed scheduled snapshot also ends when a snapshot with the same label is created.
+ * A failed scheduled snapshot also ends when a snapshot with the same label is created, or is found to be
+ * still current.
  */
 import { isDeepStrictEqual } from 'node:util';
 import * as z from 'zod';
@@ -55,15 +56,11 @@ export class IncidentLog extends DeviceFiles<DeviceHistory> {
 
   /** Records the event if it is an incident, and forgets the incidents that the event ends. */
   async record(name: string, event: EventData, message: string): Promise<void> {
+    if (event.kind === 'snapshot-created') return this.endSnapshotFailure(name, event.label);
+    if (event.kind === 'snapshot-failed')
+      return this.setSnapshotFailure(name, event.label, message);
     const { leg } = event;
     const history = this.getHistory(name);
-    if (event.kind === 'snapshot-failed' || event.kind === 'snapshot-created') {
-      const before = history.failedSnapshots ?? [];
-      const failed = before.filter(({ label }) => label !== event.label);
-      if (event.kind === 'snapshot-failed') failed.push({ label: event.label, message });
-      if (isDeepStrictEqual(failed, before)) return;
-      return this.save(name, { ...history, failedSnapshots: failed.slice(-MAX_FAILED_SNAPSHOTS) });
-    }
     const kind = INCIDENT_KINDS.find((known) => known === event.kind);
     const endsAll = event.kind === 'leg-removed' || event.kind === 'leg-added';
     const ended =
@@ -74,6 +71,20 @@ export class IncidentLog extends DeviceFiles<DeviceHistory> {
     if (kind !== undefined) incidents.push({ kind, leg, message });
     if (event.kind === 'device-created' || !isDeepStrictEqual(incidents, history.incidents))
       await this.save(name, { ...history, incidents });
+  }
+
+  /** Forgets that the schedule with this label has failed. */
+  endSnapshotFailure(name: string, label: string): Promise<void> {
+    return this.setSnapshotFailure(name, label, null);
+  }
+
+  private async setSnapshotFailure(name: string, label: string, message: string | null) {
+    const history = this.getHistory(name);
+    const before = history.failedSnapshots ?? [];
+    const failed = before.filter((other) => other.label !== label);
+    if (message !== null) failed.push({ label, message });
+    if (isDeepStrictEqual(failed, before)) return;
+    await this.save(name, { ...history, failedSnapshots: failed.slice(-MAX_FAILED_SNAPSHOTS) });
   }
 
   /** Forgets all incidents except a split brain, which lasts until its leg is overwritten or removed. */

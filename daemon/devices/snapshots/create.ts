@@ -40,6 +40,8 @@ export async function createSnapshot(
 ): Promise<SnapshotCreateReport> {
   const { name, forBackup = false } = args;
   const member = await prepare(device, args.snapshot, args, Date.now());
+  const [unchanged] = (await reuseUnchanged(manager, [member], args)) ?? [];
+  if (unchanged !== undefined) return unchanged;
   const addedStoreBytes = await ensureStore(manager, device);
   const { created, removed } = await withFreeNames([member], (rename) =>
     device.runner.call('snapshot-create', { ...rename(member), ...pickRetention(args) }),
@@ -50,6 +52,7 @@ export async function createSnapshot(
   return {
     name,
     snapshot: describeCheckpoint(manager, name, created),
+    isUnchanged: false,
     addedStoreBytes,
     removed,
     warnings: [],
@@ -70,6 +73,8 @@ export async function createSnapshotGroup(
     ),
   );
   checkGroup(members.map(({ device }) => device));
+  const unchanged = await reuseUnchanged(manager, members, args);
+  if (unchanged !== null) return unchanged;
   const addedBytes = new Map<Device, number | null>();
   for (const { device } of members) addedBytes.set(device, await ensureStore(manager, device));
   const results = await withFreeNames(members, (rename) =>
@@ -83,12 +88,52 @@ export async function createSnapshotGroup(
     return {
       name,
       snapshot: describeCheckpoint(manager, name, created),
+      isUnchanged: false,
       addedStoreBytes,
       removed,
       warnings: [],
     };
   });
   return Promise.all(reports);
+}
+
+/**
+ * Completes a scheduled run without new checkpoints if no member has changed since the previous run, because
+ * a new checkpoint would wake the disks. Returns null if checkpoints have to be created.
+ */
+async function reuseUnchanged(
+  manager: DeviceManager,
+  members: readonly NewCheckpoint[],
+  args: Omit<CreateArgs, 'name' | 'snapshot'>,
+): Promise<SnapshotCreateReport[] | null> {
+  if (args.isScheduled !== true) return null;
+  const found: { device: Device; current: Checkpoint }[] = [];
+  for (const member of members) {
+    const current = await findCurrent(member);
+    if (current === undefined) return null;
+    found.push({ device: member.device, current });
+  }
+  const reports = found.map(async ({ device, current }) => {
+    const { name } = device;
+    const removed = await removeExpired(device, current.label, args);
+    // As for a new snapshot, a state directory that cannot be written does not fail the run.
+    await manager.incidents.endSnapshotFailure(name, current.label).catch(() => undefined);
+    const snapshot = describeCheckpoint(manager, name, current);
+    return { name, snapshot, isUnchanged: true, addedStoreBytes: null, removed, warnings: [] };
+  });
+  return Promise.all(reports);
+}
+
+/** Returns the newest checkpoint with the request's label, if that can stand in for the requested one. */
+async function findCurrent(member: NewCheckpoint): Promise<Checkpoint | undefined> {
+  const { device, request, isNameGenerated } = member;
+  if (!isNameGenerated || request.label === '') return undefined;
+  const status = await device.getStoreStatus();
+  if (status?.intent !== null) return undefined;
+  const newest = status.checkpoints.findLast(({ label }) => label === request.label);
+  if (newest?.sectors !== status.originSectors || newest.kind !== request.kind) return undefined;
+  const currentIds = await device.runner.call('snapshot-list-current', null);
+  return currentIds.includes(newest.id) ? newest : undefined;
 }
 
 /** Returns the request for one device. Refuses an invalid one before a store is added for it. */

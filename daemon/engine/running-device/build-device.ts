@@ -130,6 +130,8 @@ export function buildDevice(
     ...environment,
     getOriginSectors: () => built.mirror?.originSectors ?? 0,
     isMirrorFailed: () => built.mirror?.isBroken === true,
+    hasWritebackError: () =>
+      built.mirror?.isBroken !== false || built.mirror.writebackErrors.errno !== 0,
     isPreallocated: request.options.preallocate === true,
     onEvent: request.onSnapshotEvent,
     onChange: () => {

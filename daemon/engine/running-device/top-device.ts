@@ -41,6 +41,7 @@ export interface TopDeviceOptions extends Pick<TargetEnvironment, 'clock' | 'all
   /** Returns the size of the origin according to the superblock, or 0 if there is no store. */
   readonly getOriginSectors: () => number;
   readonly isMirrorFailed: () => boolean;
+  readonly hasWritebackError: () => boolean;
   readonly isPreallocated: boolean;
   readonly onEvent: (message: SnapshotMessage) => void;
   /** Called when the size or the checkpoints have changed. */
@@ -320,6 +321,7 @@ export class TopDevice implements BlockDevice {
       allocateBytes: allocate,
       isPreallocated: this.options.isPreallocated,
       isLowerFailed: this.options.isMirrorFailed,
+      hasWritebackError: this.options.hasWritebackError,
       randomU32: () => randomInt(2 ** 32),
       onEvent: (event) => this.report({ ...event, leg: null }),
       requestSpace: (done) => {

@@ -17,7 +17,11 @@ import {
 } from 'node:fs';
 
 import { crc32c } from '../../../core/base/crc32c.ts';
-import type { SnapshotDiffReport, SnapshotListReport } from '../../../core/control/snapshots.ts';
+import type {
+  SnapshotCreateReport,
+  SnapshotDiffReport,
+  SnapshotListReport,
+} from '../../../core/control/snapshots.ts';
 import type { EventsReport } from '../../../core/control/status.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
 import { call, ControlConnection } from '../../../cli/client/connection.ts';
@@ -361,6 +365,7 @@ describe('with the default engine', () => {
       const reader = await connect('data@mon');
       expect(await readSector(reader)).toBe(0);
       const command = `snapshot create ${devices} --label daily --keep 1`;
+      await write(1, 0, 1);
       await ok(command);
       expect(await readSector(reader)).toBe(0);
       reader.socket.destroy();
@@ -394,6 +399,27 @@ describe('with the default engine', () => {
       'bookmark mark',
     ]);
     expect(await ok('snapshot create absent --if-active')).toContain('does not serve absent');
+  });
+
+  it('skips a scheduled snapshot only if the newest one with its label is current', async () => {
+    await create();
+    const isSkipped = async (args: string): Promise<boolean> =>
+      (JSON.parse(await ok(`snapshot create ${args} --json`)) as SnapshotCreateReport).isUnchanged;
+    const hourly = 'data --label hourly --keep 24';
+    expect([await isSkipped(hourly), await isSkipped(hourly)]).toEqual([false, true]);
+    expect(await isSkipped('data --label daily --keep 7')).toBe(false);
+    expect(await isSkipped('data --label hourly')).toBe(false);
+    expect(await isSkipped('data@named --label hourly --keep 24')).toBe(false);
+    await restart();
+    await ok('snapshot report-failure data hourly killed');
+    expect(await isSkipped(hourly)).toBe(true);
+    expect((await status()).conditions).toEqual([]);
+    for (const change of ['snapshot remove data@named', 'resize data --size 20M']) {
+      await ok(change);
+      expect([change, await isSkipped(hourly)]).toEqual([change, false]);
+    }
+    await write(1, 0, 1);
+    expect(await isSkipped(hourly)).toBe(false);
   });
 
   it('refuses to remove a held snapshot until it is released', async () => {
@@ -432,7 +458,11 @@ describe('with the default engine', () => {
   it('gives the snapshots of a group one name and time, and applies retention to each device', async () => {
     await create();
     await ok('create log --mirror c.img d.img --size 4M --assume-clean');
-    for (let i = 0; i < 3; i += 1) await ok('snapshot create data log --label auto --keep 2');
+    for (let i = 0; i < 3; i += 1) {
+      await write(1 + i, 0, 1);
+      await ok('snapshot create data log --label auto --keep 2');
+    }
+    expect(await ok('snapshot create data log --label auto --keep 2')).toContain('has not changed');
     const { devices } = JSON.parse(await ok('snapshot ls --json')) as SnapshotListReport;
     const [data, log] = devices.map(({ checkpoints }) =>
       checkpoints.map(({ name, timeMs, kind }) => ({ name, timeMs, kind })),

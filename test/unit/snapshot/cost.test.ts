@@ -81,6 +81,22 @@ describe('the I/O of the snapshot layer', () => {
     expect(f.clock.armedCount).toBe(0);
   });
 
+  it('is nothing for a flush after a checkpoint, unless there is a write or an error to report', () => {
+    const f = new SnapshotFixture();
+    let hasWritebackError = false;
+    f.extraOptions = { hasWritebackError: () => hasWritebackError };
+    f.reopen();
+    const flush = () => record(f, () => f.submit(f.layer, REQ_OP.FLUSH, 0, new Uint8Array(0)));
+    expect(flush()).toEqual(['sync 0']);
+    f.create('s');
+    expect(flush()).toEqual([]);
+    hasWritebackError = true;
+    expect(flush()).toEqual(['sync 0']);
+    hasWritebackError = false;
+    f.write(5, 1);
+    expect(flush()).toEqual(['sync 0']);
+  });
+
   it.each([1, 100])('is one copy and two syncs for a first write under %i snapshots', (count) => {
     const f = withSnapshots(count);
     for (const chunk of [0, 20]) {
