@@ -4,6 +4,7 @@ import { join } from 'node:path';
 
 import { sectionToScript } from '../../support/repository/console-blocks.ts';
 import { ROOT } from '../../support/root.ts';
+import { ALLOW_SMALL_XFS } from '../vm/support/guest.ts';
 
 export interface Installation {
   readonly filesystem: 'ext4' | 'xfs';
@@ -62,11 +63,10 @@ systemctl enable --now disks
 udevadm wait /dev/disk/by-id/DISK{1,2}`;
 
 /**
- * Provides the backup disk and the mailer that the page requires. A guest on a busy machine needs more than
+ * Provides the mailer that the page requires. A guest on a busy machine needs more than
  * systemd's 90 seconds for a device to appear. A boot that ends in emergency mode powers off.
  */
 const SYSTEM = `
-mkfs.ext4 -q /dev/ubdd; mkdir /backup; echo '/dev/ubdd /backup ext4 defaults 0 2' >> /etc/fstab
 printf '#!/bin/sh\\ncat > /dev/null\\n' > /usr/sbin/sendmail; chmod +x /usr/sbin/sendmail
 mkdir -p /etc/systemd/{system.conf.d,system/emergency.service.d}
 printf '%s\\n' [Manager] DefaultDeviceTimeoutSec=200 > /etc/systemd/system.conf.d/devices.conf
@@ -101,9 +101,6 @@ IgnoreSIGPIPE=no
 OOMScoreAdjust=-900
 END`;
 
-/** mkfs.xfs makes a filesystem below 300 MB only if these variables of its own test suite are set. */
-const ALLOW_SMALL_XFS = 'export TEST_DIR=1 TEST_DEV=1 QA_CHECK_FS=1';
-
 const SECTIONS = [
   'Create the mirror',
   'Create and mount the filesystem',
@@ -124,7 +121,7 @@ ${hasSwap ? SWAP : ''}
 ${DATABASE}
 ${DISKS}
 ${ALLOW_SMALL_XFS}
-${commands.replaceAll('ext4', filesystem)}
+${commands.replaceAll('ext4', filesystem).replaceAll('/dev/disk/by-id/BACKUP', '/dev/ubdd')}
 [ ! -e /sys/block/nbd100/bdi/strict_limit ] || grep -x 1 /sys/block/nbd100/bdi/strict_limit
 grep -x 0 /proc/sys/vm/watermark_boost_factor
 mkdir /srv/data/db

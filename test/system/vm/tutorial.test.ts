@@ -5,7 +5,7 @@ import { join } from 'node:path';
 
 import { sectionToScript } from '../../support/repository/console-blocks.ts';
 import { ROOT } from '../../support/root.ts';
-import { Guest } from './support/guest.ts';
+import { ALLOW_SMALL_XFS, Guest } from './support/guest.ts';
 
 /** Returns the commands in the given sections of a page in docs/, adapted to the guest's disks. */
 function readCommands(page: string, ...titles: string[]): string {
@@ -13,7 +13,8 @@ function readCommands(page: string, ...titles: string[]): string {
   return titles
     .map((title) => sectionToScript(text, title))
     .join('')
-    .replaceAll('by-id/DISK', 'by-id/dm-name-DISK');
+    .replaceAll('by-id/DISK', 'by-id/dm-name-DISK')
+    .replaceAll('/dev/disk/by-id/BACKUP', '/dev/ubdd');
 }
 
 /**
@@ -80,7 +81,7 @@ it('sets up and repairs a server as the tutorial says, rolls its filesystem back
     'Get alerts',
   );
   const first = await guest.boot(
-    `mkfs.ext4 -q /dev/ubdd; mkdir /backup; echo '/dev/ubdd /backup ext4 defaults 0 2' >> /etc/fstab
+    `${ALLOW_SMALL_XFS}
     install -m 666 /dev/null /var/spool/sent
     printf '#!/bin/sh\\ncat >> /var/spool/sent\\n' > /usr/sbin/sendmail; chmod +x /usr/sbin/sendmail
     ${CONNECT_DISKS}
@@ -94,6 +95,7 @@ it('sets up and repairs a server as the tutorial says, rolls its filesystem back
     [ "$(describe /dev/disk/by-id/dmiod-name-data)" = '4096 4096 1 2048' ]
     [ /dev/disk/by-id/dmiod-uuid-$(lsblk -dno UUID /dev/mapper/DISK1) -ef /dev/dmiod/data ]
     grep -x 128 /sys/block/nbd100/queue/max_sectors_kb
+    findmnt --types xfs /backup
     grep 'This is a test' /var/spool/sent
     cp /usr/bin/perl /srv/data`,
     { orderly: true },

@@ -41,6 +41,9 @@ const LEG_BYTES = 96 * 2 ** 20;
 /** Size of the third spare disk. */
 const THIRD_DISK_BYTES = 2 ** 20;
 
+/** mkfs.xfs makes a filesystem below 300 MB only if these variables of its own test suite are set. */
+export const ALLOW_SMALL_XFS = 'export TEST_DIR=1 TEST_DEV=1 QA_CHECK_FS=1';
+
 interface GuestOptions {
   readonly legBytes?: number;
   /** Replaces the three default disks with this many of `legBytes` each, at most 15. */
