@@ -16,6 +16,8 @@
  *   whole blocks of the table, including the entries of other batches.
  * - Only one commit is in flight. The lower device could otherwise store an older version of a table
  *   block after a newer one.
+ *
+ * For the chunks of a window, copy-ahead.ts performs step 1 before the pipeline starts.
  */
 
 import { assert } from '../base/assert.ts';
@@ -23,6 +25,7 @@ import type { SnapshotFailure } from '../base/snapshots.ts';
 import type { Completion } from '../block/loop.ts';
 import type { Task } from '../block/task.ts';
 import { MAX_REGIONS } from '../dm-io/region.ts';
+import type { CopyAhead, WindowCopy } from './copy-ahead.ts';
 import { NO_SLOT, SLOT, type Exception } from './exceptions.ts';
 import { appendRange, DURABLE, type IoBuffer, type Range } from './io.ts';
 import type { Store } from './store.ts';
@@ -36,13 +39,17 @@ export const MAX_BATCHES = 4;
 /** With copies of 1 MiB, the transfer costs more than the syncs, so a commit waits for no others. */
 const LARGE_COMMIT_SECTORS = 2048;
 
-/** One chunk of a batch, and its future exception. */
-interface Copy extends Exception {
+/** A future exception or zero era. */
+interface Entry extends Exception {
   readonly sectors: number;
-  readonly buffer: IoBuffer;
   /** `SLOT.FREE` for a chunk of zeros, which needs no slot. */
   kind: number;
   slot: number;
+}
+
+/** One chunk of a batch. */
+interface Copy extends Entry {
+  readonly buffer: IoBuffer;
 }
 
 type Batch = readonly Copy[];
@@ -50,6 +57,9 @@ type Batch = readonly Copy[];
 export interface PipelineOptions {
   /** One buffer for each chunk that may be copied at the same time. */
   readonly buffers: readonly IoBuffer[];
+  readonly ahead: CopyAhead;
+  /** What `ahead` has just copied. */
+  readonly window: readonly WindowCopy[];
   /** Copies only one batch, so that the caller learns whether an earlier failure persists. */
   readonly isRetry: boolean;
   /** Records a chunk that cannot be read as unreadable, instead of failing. */
@@ -71,11 +81,13 @@ export class CopyPipeline {
   /** The batches for which the next commit waits, or null if that commit is not due yet. */
   private awaited: Batch[] | null = null;
   /** The copies whose slots are durable, and that wait for the next commit. */
-  private copied: Copy[] = [];
+  private copied: Entry[] = [];
   private isCommitting = false;
   private hasCommitted = false;
   /** True once a chunk has found no free slot. */
   private isFull = false;
+  /** True once a write needs a window, which has to wait for the end of this run. */
+  private isWindowDue = false;
   private failure: SnapshotFailure | null = null;
   private sleeper: Completion | null = null;
 
@@ -89,12 +101,14 @@ export class CopyPipeline {
   }
 
   /**
-   * Copies and commits until no chunk is left, the store is full, I/O fails, or another task needs
-   * the lock. No I/O is in flight afterward. Returns false if a full store has prevented all progress.
+   * Copies and commits until no chunk is left, the store is full, I/O fails, a window is due, or another
+   * task needs the lock. No I/O is in flight afterward. Returns false if a full store has prevented all
+   * progress.
    */
   *run(): Task<boolean> {
-    // Without a chunk to copy, the writes wait only for their extent flags.
-    if (!this.startBatch()) yield* this.commit([]);
+    this.adoptWindow();
+    // Without a chunk to copy, the writes wait only for their extent flags or for a window.
+    if (!this.startBatch() && this.copied.length === 0) yield* this.commit([]);
     for (;;) {
       while (this.mayStartBatch && this.startBatch());
       if (!this.isCommitting && this.copied.length > 0) this.commitWhenGathered();
@@ -115,14 +129,28 @@ export class CopyPipeline {
   }
 
   private get mayStartBatch(): boolean {
-    const isEnding = this.isFull || this.failure !== null || this.store.lock.isContended;
+    const isYielding = this.isWindowDue || this.store.lock.isContended;
+    const isEnding = this.isFull || this.failure !== null || isYielding;
     return !isEnding && !this.options.isRetry && this.batches.size < MAX_BATCHES;
+  }
+
+  /** Adds the chunks of the window to the first commit. */
+  private adoptWindow(): void {
+    this.options.ahead.countPreserved(this.options.window.length);
+    for (const { chunk, slot } of this.options.window) {
+      this.claim(chunk);
+      this.copied.push(this.planEntry(chunk, slot === NO_SLOT ? SLOT.FREE : SLOT.DATA, slot));
+      if (slot === NO_SLOT) continue;
+      this.freeSlots -= 1;
+      this.store.unusedCopies.add(chunk);
+    }
   }
 
   private startBatch(): boolean {
     const batch = this.claimChunks().map((chunk) => this.planCopy(chunk));
     if (batch.length === 0) return false;
     this.batches.add(batch);
+    this.options.ahead.countPreserved(batch.length);
     this.startStage(this.copyBatch(batch), () => {
       this.batches.delete(batch);
       for (const { buffer } of batch) this.freeBuffers.push(buffer);
@@ -167,6 +195,8 @@ export class CopyPipeline {
     const chunks: number[] = [];
     for (const write of path.waiting) {
       let chunk = path.findChunkToCopy(write);
+      this.isWindowDue = chunk <= write.lastChunk && this.needsWindow(chunk);
+      if (this.isWindowDue) break;
       for (let left = share; left > 0 && chunk <= write.lastChunk; chunk += 1) {
         if (chunks.length === limit) break;
         if (!store.needsCopy(chunk)) continue;
@@ -177,6 +207,11 @@ export class CopyPipeline {
     return chunks.sort((a, b) => a - b);
   }
 
+  private needsWindow(chunk: number): boolean {
+    const { ahead, isRetry } = this.options;
+    return !isRetry && !this.store.copying.has(chunk) && ahead.planWindow(chunk) > 0;
+  }
+
   /** Returns false if another batch already has the chunk. */
   private claim(chunk: number): boolean {
     const { copying } = this.store;
@@ -185,18 +220,23 @@ export class CopyPipeline {
     return true;
   }
 
-  /** Plans one copy of the chunk. A chunk with several runs of readers needs further batches. */
   private planCopy(chunk: number): Copy {
+    const buffer = this.freeBuffers.pop();
+    assert(buffer !== undefined, 'a chunk has no buffer');
+    return Object.assign(this.planEntry(chunk, SLOT.DATA, NO_SLOT), { buffer });
+  }
+
+  /** Plans one entry for the chunk. A chunk with several runs of readers needs further batches. */
+  private planEntry(chunk: number, kind: number, slot: number): Entry {
     const { readers, tables, era } = this.store;
     const [run] = readers.listRuns(chunk);
-    const buffer = this.freeBuffers.pop();
-    assert(run !== undefined && buffer !== undefined, 'a chunk has no reader or no buffer');
+    assert(run !== undefined, 'a chunk has no reader');
     // The later bookmarks have this content too, and can use its write era.
     const lastEra = run.lastEra === readers.findSnapshot(Infinity)?.era ? era : run.lastEra;
     const writeEra = tables.eraMap.eras[chunk] ?? 0;
     // Spreading `run` would be shorter, but takes V8's slow path for every chunk.
     const { firstEra, sectors } = run;
-    return { chunk, firstEra, lastEra, writeEra, sectors, buffer, kind: SLOT.DATA, slot: NO_SLOT };
+    return { chunk, firstEra, lastEra, writeEra, sectors, kind, slot };
   }
 
   /** Step 1. */
@@ -264,11 +304,11 @@ export class CopyPipeline {
   }
 
   /** Step 2. Also sets the flags that any waiting write needs. */
-  private *commit(copies: readonly Copy[]): Task {
+  private *commit(copies: readonly Entry[]): Task {
     const { store } = this;
     const { tables } = store;
     const { eraMap, exceptions, zeroMap } = tables;
-    const getBlock = ({ chunk, slot }: Copy): number =>
+    const getBlock = ({ chunk, slot }: Entry): number =>
       slot === NO_SLOT ? tables.getZeroBlock(chunk) : tables.getExceptionBlock(slot);
     // A zero era takes effect at once, but `store.copying` holds back the writes to its chunk.
     for (const copy of copies) {

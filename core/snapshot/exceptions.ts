@@ -98,6 +98,14 @@ export class Exceptions {
     return slot;
   }
 
+  /**
+   * Lets `pickFreeSlot` continue no later than at this slot, because a full filesystem may have no space
+   * for a slot that was never written. No picked slot may be waiting for its exception.
+   */
+  reuseNext(slot: number): void {
+    this.cursor = Math.min(this.cursor, slot);
+  }
+
   get(slot: number): Exception {
     // eslint-disable-next-line no-restricted-syntax -- only batches and operations call this
     return {

@@ -1,7 +1,8 @@
 /*
  * Prepares the store for the writes that have to wait. The work proceeds in rounds, each of which
- * holds the store's lock and runs one pipeline of copies (copy-pipeline.ts). Between two rounds no
- * copy is in flight, so that is when other tasks get the lock and failures are handled.
+ * holds the store's lock and runs one pipeline of copies (copy-pipeline.ts), after copying
+ * ahead of a sequential writer (copy-ahead.ts). Between two rounds no copy is in flight, so that is
+ * when other tasks get the lock and failures are handled.
  *
  * The origin takes priority over its snapshots. If the store is full and cannot grow, or the lower
  * device has no space for a slot, one snapshot is dropped. If the tables or slots cannot be
@@ -13,6 +14,7 @@
 import { ERRNO } from '../base/errno.ts';
 import type { Checkpoint, SnapshotFailure } from '../base/snapshots.ts';
 import { chooseSnapshotToDrop, isSnapshot, sortByDropOrder } from './checkpoints.ts';
+import { CopyAhead } from './copy-ahead.ts';
 import { BATCH_CHUNKS, CopyPipeline, MAX_BATCHES } from './copy-pipeline.ts';
 import { SLOT, type EraRange } from './exceptions.ts';
 import { ChunkBuffers } from './io.ts';
@@ -30,6 +32,7 @@ export class FirstWrites {
   readonly path: WritePath;
   private readonly store: Store;
   private readonly space: StoreSpace;
+  private readonly ahead: CopyAhead;
   private readonly onCleaningNeeded: () => void;
   private readonly buffers: ChunkBuffers;
   private isRunning = false;
@@ -41,10 +44,11 @@ export class FirstWrites {
   /** The number of consecutive rounds that failed while the header was writable. */
   private failures = 0;
 
-  /** `onCleaningNeeded` is called when extent flags have been set or slots have been freed. */
+  /** `onCleaningNeeded` is called when extent flags have been set, or slots may have to be released. */
   constructor(store: Store, space: StoreSpace, onCleaningNeeded: () => void) {
     this.store = store;
     this.space = space;
+    this.ahead = new CopyAhead(store);
     this.onCleaningNeeded = onCleaningNeeded;
     this.buffers = new ChunkBuffers(store, MAX_BATCHES * BATCH_CHUNKS);
     this.path = new WritePath(store, () => {
@@ -89,16 +93,21 @@ export class FirstWrites {
     }
     path.admitWaiting();
     if (path.waiting.length === 0) return;
+    const isRetry = this.failures > 0;
+    const window = isRetry ? [] : yield* this.ahead.run(path);
+    if (window.length > 0) this.onCleaningNeeded();
     this.pipeline = new CopyPipeline(store, path, {
       buffers: this.buffers.list,
-      isRetry: this.failures > 0,
+      ahead: this.ahead,
+      window,
+      isRetry,
       acceptsUnreadable: this.failures === MAX_ATTEMPTS - 1,
       onCommitted: (hasSetFlags) => {
         if (hasSetFlags) this.onCleaningNeeded();
         this.space.checkUsage();
       },
     });
-    if (yield* this.pipeline.run()) return;
+    if ((yield* this.pipeline.run()) || store.unusedCopies.free()) return;
     // A failing read can take longer than the pause between two requests, so retries wait only once.
     const mayWait = !this.hasWaited || this.failures === 0;
     this.needsGrowth = mayWait && this.space.requestGrowth(!this.hasWaited);
@@ -154,6 +163,7 @@ export class FirstWrites {
   private *recover(failure: SnapshotFailure): Task {
     const { store } = this;
     yield* store.commit({});
+    if (toErrno(failure) === ERRNO.ENOSPC && store.unusedCopies.free()) return;
     this.failures += 1;
     if (this.failures < MAX_ATTEMPTS) return;
     this.failures = 0;

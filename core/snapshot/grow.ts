@@ -206,8 +206,13 @@ export class Growth {
         REQ_FLAG.NOUNMAP,
       );
     }
-    yield* this.copySlots(next, move);
-    yield* store.lock.run(this.switchTables(next, owner, move));
+    store.isMoving = true;
+    try {
+      yield* this.copySlots(next, move);
+      yield* store.lock.run(this.switchTables(next, owner, move));
+    } finally {
+      store.isMoving = false;
+    }
   }
 
   /** Copies each slot in the way whose exception differs from the one that `next` already has. */

@@ -17,8 +17,8 @@ import { attempt, SnapshotError } from './task.ts';
 
 /** META keeps the sync of a store write from also writing back the clients' unflushed data. */
 export const DURABLE = REQ_FLAG.FUA | REQ_FLAG.META;
-/** Bounds the memory of one set of chunk buffers, unless a single chunk is larger. */
-const BATCH_BYTES = 8 * 2 ** 20;
+/** The default limit on the memory of one set of chunk buffers, unless a single chunk is larger. */
+export const BATCH_BYTES = 8 * 2 ** 20;
 /** Zeroing proceeds in steps of 64 MiB, so that it never locks a large range of the mirror. */
 export const ZERO_STEP_SECTORS = 2 ** 17;
 const ZERO_BUFFER_BYTES = 256 * 1024;
@@ -81,12 +81,14 @@ interface BufferOwner {
 export class ChunkBuffers {
   private readonly store: BufferOwner;
   private readonly maxCount: number;
+  private readonly maxBytes: number;
   private chunkBytes = 0;
   private buffers: readonly IoBuffer[] = [];
 
-  constructor(store: BufferOwner, maxCount = MAX_REGIONS) {
+  constructor(store: BufferOwner, maxCount = MAX_REGIONS, maxBytes = BATCH_BYTES) {
     this.store = store;
     this.maxCount = maxCount;
+    this.maxBytes = maxBytes;
   }
 
   /** At least one buffer, of the store's current chunk size. */
@@ -94,7 +96,7 @@ export class ChunkBuffers {
     const { allocateBytes } = this.store.options;
     const chunkBytes = this.store.chunkSectors * SECTOR_SIZE;
     if (chunkBytes !== this.chunkBytes) {
-      const length = Math.max(1, Math.min(this.maxCount, BATCH_BYTES / chunkBytes));
+      const length = Math.max(1, Math.min(this.maxCount, this.maxBytes / chunkBytes));
       this.chunkBytes = chunkBytes;
       this.buffers = Array.from({ length }, () => new IoBuffer(allocateBytes, chunkBytes));
     }

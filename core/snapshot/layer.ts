@@ -109,6 +109,8 @@ export class SnapshotLayer extends OriginDevice {
     }
     layer.openDevices();
     layer.scheduleCleaning();
+    if (store.unusedCopies.suspects.length > 0)
+      layer.enqueue(layer.checkSuspects(), () => undefined);
     store.onChange = store.options.onChange;
     return layer;
   }
@@ -411,6 +413,38 @@ export class SnapshotLayer extends OriginDevice {
     this.isOpen = false;
     this.transferDevice.isOpen = false;
     yield* this.drainWrites();
+    yield* this.freeUnusedCopies();
+  }
+
+  /** Frees the unused copies up to the given time. After a failure, the next write saves that. */
+  private *freeUnusedCopies(untilMs = Infinity): Task {
+    const { store } = this;
+    function* free(): Task {
+      if (store.unusedCopies.free(untilMs)) yield* store.repair();
+    }
+    if (!store.unusedCopies.isEmpty) yield* attempt(store.lock.run(free()));
+  }
+
+  /** Frees the copies that a crash has left unused. Writes pause while a few MiB are compared. */
+  private *checkSuspects(): Task {
+    const { store, path, buffers } = this;
+    const others = new ChunkBuffers(store);
+    function* compare(): Task {
+      path.isFrozen = true;
+      try {
+        yield (resume) => {
+          path.drain(resume);
+        };
+        yield* store.unusedCopies.compareSuspects(buffers.list, others.list);
+      } finally {
+        path.isFrozen = false;
+        path.admitWaiting();
+      }
+    }
+    // After a crash, a chunk that a snapshot reads from the origin is taken to have its stored era.
+    yield* store.saveEraMap(false);
+    while (store.unusedCopies.suspects.length > 0 && !store.isClosing)
+      yield* store.lock.run(compare());
   }
 
   private *drainWrites(): Task {
@@ -485,6 +519,7 @@ export class SnapshotLayer extends OriginDevice {
   /** Advances the era at a moment when no write is in flight. Needs the store's lock. */
   private *beginEra({ id, name, label, timeMs, kind }: CreateRequest): Task<Checkpoint> {
     const { store, path } = this;
+    store.unusedCopies.free();
     yield* store.repair();
     path.isFrozen = true;
     yield* this.drainWrites();
@@ -561,15 +596,21 @@ export class SnapshotLayer extends OriginDevice {
   private scheduleCleaning(): void {
     const { store } = this;
     if (this.timer !== null || store.isClosing || store.isRetired || this.limits.readOnly) return;
-    if (store.tables.eraMap.isClean && !this.space.hasReleasedSlots) return;
+    const { tables, unusedCopies } = store;
+    if (tables.eraMap.isClean && unusedCopies.isEmpty && !this.space.hasReleasedSlots) return;
     this.timer = store.options.clock.after(CLEANING_PERIOD_MS, () => {
       // A failure needs no handling, because the flags stay set and the next period tries again.
-      this.enqueue(store.saveEraMap(true), () => {
+      this.enqueue(this.clean(), () => {
         store.tables.eraMap.startPeriod();
         this.timer = null;
         this.scheduleCleaning();
       });
     });
+  }
+
+  private *clean(): Task {
+    yield* this.freeUnusedCopies(this.store.options.clock.nowMs() - CLEANING_PERIOD_MS);
+    yield* this.store.saveEraMap(true);
   }
 
   private *shutDown(): Task {

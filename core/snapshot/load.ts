@@ -218,6 +218,7 @@ export class StoreLoader {
     const [store, damage] = yield* this.ruleOutOutage(() => this.readTables(header));
     store.era = this.findCurrentEra(store);
     store.indexExceptions();
+    store.unusedCopies.findSuspects();
     const isDamaged = createDamageTest(store, damage);
     this.recoverEras(store, damage, isDamaged);
     if (isDamaged !== null) this.markLostChunks(store, isDamaged);

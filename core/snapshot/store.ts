@@ -25,6 +25,7 @@ import { Readers } from './readers.ts';
 import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from './tables.ts';
 import { Mutex, type Task } from '../block/task.ts';
 import { SnapshotError } from './task.ts';
+import { UnusedCopies, type WindowLimits } from './unused-copies.ts';
 
 /**
  * Limits one cleaning period while clients are writing. Scattered writes would otherwise cause about
@@ -74,6 +75,7 @@ export class Store {
   readonly slotCounts = new Map<number, number>();
   /** The chunks that a batch has taken, until their table entries have been written. */
   readonly copying = new Set<number>();
+  readonly unusedCopies = new UnusedCopies(this);
   /** Every write since the start of this era was tracked. Infinity while no checkpoint exists. */
   trackedSinceEra = Infinity;
   /** True if the disk may hold a header other than `header`. */
@@ -82,6 +84,8 @@ export class Store {
   firstCopy = 0;
   /** True if it is unknown which size of the origin, and thus which header, a restart would use. */
   isBoundaryUncertain = false;
+  /** True while a growth builds the new tables. */
+  isMoving = false;
   isClosing = false;
   /** True once the store is about to be removed, so that it must not take a checkpoint. */
   isRetired = false;
@@ -144,6 +148,16 @@ export class Store {
     return this.readers.needsCopy(chunk) || (this.copying.size > 0 && this.copying.has(chunk));
   }
 
+  /** Returns how many of the `limit` chunks before `chunk` form a run that is preserved or being copied. */
+  countPreservedBefore(chunk: number, limit: number): number {
+    let first = chunk;
+    while (first > Math.max(0, chunk - limit)) {
+      if (this.readers.needsCopy(first - 1) && !this.copying.has(first - 1)) break;
+      first -= 1;
+    }
+    return chunk - first;
+  }
+
   /**
    * Reads the first `sectors` of a chunk of the origin, and fills the rest of `buffer` with zeros.
    * Returns false if the buffer then holds only zeros.
@@ -187,7 +201,8 @@ export class Store {
     yield* this.io.flush();
   }
 
-  private isHole(sector: number, sectors: number): boolean {
+  /** Returns true if the lower device knows without a read that the range holds only zeros. */
+  isHole(sector: number, sectors: number): boolean {
     const { extent } = this;
     for (let done = 0; done < sectors; done += extent.sectors) {
       extent.set(0, EXTENT_FLAG.DATA);

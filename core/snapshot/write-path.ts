@@ -149,11 +149,11 @@ export class WritePath {
       if (this.findChunkToCopy(write) <= write.lastChunk) return false;
       const { eraMap } = store.tables;
       for (let chunk = write.firstChunk; chunk <= write.lastChunk; chunk += 1) {
-        if (!eraMap.mayWrite(chunk, store.era) && !(isDiscard && store.needsCopy(chunk)))
+        if (!eraMap.mayWrite(chunk, store.era) && !(isDiscard && this.skipsDiscard(chunk)))
           return false;
       }
       for (let chunk = write.firstChunk; chunk <= write.lastChunk; chunk += 1) {
-        if (!(isDiscard && store.needsCopy(chunk))) eraMap.stamp(chunk, store.era);
+        if (!(isDiscard && this.skipsDiscard(chunk))) eraMap.stamp(chunk, store.era);
       }
     }
     this.inFlight += 1;
@@ -168,6 +168,11 @@ export class WritePath {
     if (isDiscard && isTracking) this.submitDiscard(write, parent.sector);
     else this.lower.submit(write);
     return true;
+  }
+
+  /** Returns true if discarding the chunk would cost a slot, which includes making use of an unused copy. */
+  private skipsDiscard(chunk: number): boolean {
+    return this.store.needsCopy(chunk) || this.store.unusedCopies.has(chunk);
   }
 
   /** Submits the first run of chunks from `sector` on that may be discarded, which can be empty. */

@@ -6,6 +6,7 @@ import type { Extent } from '../../../core/block/extent.ts';
 import { REQ_FLAG, type ReqOp } from '../../../core/block/op.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
+import { CopyAhead } from '../../../core/snapshot/copy-ahead.ts';
 import { CopyPipeline } from '../../../core/snapshot/copy-pipeline.ts';
 import { EraMap } from '../../../core/snapshot/era-map.ts';
 import { Exceptions, NO_SLOT, SLOT, type Exception } from '../../../core/snapshot/exceptions.ts';
@@ -15,21 +16,29 @@ import { DeviceIo, IoBuffer, type Range } from '../../../core/snapshot/io.ts';
 import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { getHeaderSector } from '../../../core/snapshot/layout.ts';
 import { StoreLoader } from '../../../core/snapshot/load.ts';
+import { OriginDevice } from '../../../core/snapshot/origin.ts';
 import { Readers } from '../../../core/snapshot/readers.ts';
 import { Rollback } from '../../../core/snapshot/rollback.ts';
 import { Store } from '../../../core/snapshot/store.ts';
 import { FLAGS_BLOCK, TABLE_BUFFER_BYTES, Tables } from '../../../core/snapshot/tables.ts';
 import type { Task } from '../../../core/block/task.ts';
+import { UnusedCopies } from '../../../core/snapshot/unused-copies.ts';
 import { SnapshotView } from '../../../core/snapshot/view.ts';
 import { WritePath } from '../../../core/snapshot/write-path.ts';
 import { MirrorTarget } from '../../../core/target/mirror.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
-import { runSnapshotBursts, runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
+import {
+  runSnapshotBursts,
+  runSnapshotHolds,
+  runSnapshots,
+  runSnapshotWindows,
+} from '../snapshots/scenario.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 const mutant = mutantFactory(runSnapshots);
 const damageMutant = mutantFactory(runSnapshotDamage);
 const burstMutant = mutantFactory(runSnapshotBursts);
+const windowMutant = mutantFactory(runSnapshotWindows);
 const holdMutant = mutantFactory(runSnapshotHolds);
 const corruptionMutant = mutantFactory(runSnapshotCorruption);
 
@@ -194,6 +203,33 @@ const PIPELINE_MUTANTS: readonly Mutant[] = [
       call(blocks, new IoBuffer((bytes) => new Uint8Array(bytes), TABLE_BUFFER_BYTES)),
     );
   }),
+];
+
+/** The rules for copying ahead of a writer, and for skipping a flush. */
+const WINDOW_MUTANTS: readonly Mutant[] = [
+  windowMutant('commit a window before its slots are durable', 1, () =>
+    omitFua(watchTask(CopyAhead.prototype, 'writeSlots')),
+  ),
+  windowMutant('free a copy that was made ahead although its chunk has been written', 1, () => {
+    let isFreeing = false;
+    patchMethod(UnusedCopies.prototype, 'has', (_, call) => isFreeing || call());
+    patchMethod(UnusedCopies.prototype, 'free', (_, call) => {
+      isFreeing = true;
+      const hasFreed = call();
+      isFreeing = false;
+      return hasFreed;
+    });
+  }),
+  windowMutant('drop a snapshot instead of the unused copies', 2, () =>
+    patchMethod(UnusedCopies.prototype, 'free', () => false),
+  ),
+  windowMutant('free a suspect without comparing it', 1, () => {
+    const isComparing = watchTask(UnusedCopies.prototype, 'compare');
+    patchMethod(IoBuffer.prototype, 'equals', (_, call) => isComparing() || call());
+  }),
+  windowMutant('skip a flush although the origin has been written', 1, () =>
+    patchMethod(OriginDevice.prototype, 'isFlushed', () => true),
+  ),
 ];
 
 /** The rules that let the era map be saved lazily. */
@@ -419,6 +455,7 @@ export const SNAPSHOT_MUTANTS = [
   ...HOLD_MUTANTS,
   ...ORDERING_MUTANTS,
   ...PIPELINE_MUTANTS,
+  ...WINDOW_MUTANTS,
   ...ERA_MAP_MUTANTS,
   ...OTHER_MUTANTS,
   ...SPACE_MUTANTS,

@@ -54,7 +54,12 @@ import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
-import { runSnapshotBursts, runSnapshotHolds, runSnapshots } from '../snapshots/scenario.ts';
+import {
+  runSnapshotBursts,
+  runSnapshotHolds,
+  runSnapshots,
+  runSnapshotWindows,
+} from '../snapshots/scenario.ts';
 import { runHonestCrashes, runLostTail, runReplayedJournal } from '../scenarios/whole-leg.ts';
 import type { Trace } from '../harness/simulation.ts';
 import {
@@ -136,6 +141,7 @@ export const SCENARIO_KINDS = {
   'snapshot-holds': scriptedKind(0, 20, runSnapshotHolds),
   'snapshot-bursts': scriptedKind(0, 20, runSnapshotBursts),
   'snapshot-unzeroed': scriptedKind(0, 20, (seed, trace) => runSnapshots(seed, trace, 'unzeroed')),
+  'snapshot-windows': scriptedKind(0, 40, runSnapshotWindows),
   'lost-tail': scriptedKind(1, 200, runLostTail),
   'replayed-journal': scriptedKind(0, 100, runReplayedJournal),
   'honest-crashes': scriptedKind(0, 300, runHonestCrashes),

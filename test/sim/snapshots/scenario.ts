@@ -47,9 +47,10 @@ const REFUSALS = [
 
 /**
  * `holds` adds labels, holds and the acknowledgment of losses. `bursts` only takes snapshots, and
- * crashes among the first writes after each, while several batches of copies overlap.
+ * crashes among the first writes after each, while several batches of copies overlap. `windows` copies
+ * ahead of the writers as a large store does, and skips the flushes of an unchanged origin. `unzeroed` runs on used disks.
  */
-type Variant = 'plain' | 'holds' | 'bursts' | 'unzeroed';
+type Variant = 'plain' | 'holds' | 'bursts' | 'windows' | 'unzeroed';
 
 /** Runs the scenario for one seed. */
 export function runSnapshots(
@@ -71,6 +72,9 @@ export const runSnapshotHolds = (seed: number, trace: Trace = null): SimResult =
 
 export const runSnapshotBursts = (seed: number, trace: Trace = null): SimResult =>
   runSnapshots(seed, trace, 'bursts');
+
+export const runSnapshotWindows = (seed: number, trace: Trace = null): SimResult =>
+  runSnapshots(seed, trace, 'windows');
 
 /** One run. Each seed enables its own mixture of actions, so that rare combinations occur too. */
 class SnapshotScenario {
@@ -110,7 +114,10 @@ class SnapshotScenario {
     this.isGrowable = prng.ratio(1, 4);
     this.originSectors = 3000 + unit * prng.below(16);
     const spots = [0, 984, 1008, 1976, 2984, 2504, 96].slice(0, prng.pick([2, 5, 7]));
-    this.workload.spots.push(...spots);
+    // Adjacent spots give the windows something to copy.
+    this.workload.spots.push(
+      ...(variant === 'windows' ? spots.map((_, i) => 944 + i * SPOT_SECTORS) : spots),
+    );
     const { chunkSectors, originSectors } = this;
     const geometry = { chunkSectors, maxOriginSectors: originSectors, endSector: originSectors };
     this.lower = this.stack.start(findEndSector(geometry, prng.pick([3, 12, 30, 80])));
@@ -342,7 +349,9 @@ class SnapshotScenario {
     if (event.kind !== 'snapshot-dropped' || event.cause !== 'store-full') return;
     const known = this.model.checkpoints.get(event.id);
     if (known !== undefined) known.loss = 'seen';
-    if (this.opened !== null) this.model.checkDrop(this.opened, event.id, event.wasHeld);
+    if (this.opened === null) return;
+    this.model.checkDrop(this.opened, event.id, event.wasHeld);
+    this.space.checkNoneUnused();
   }
 
   private rollBack(): void {
@@ -544,6 +553,10 @@ class SnapshotScenario {
       allocateBytes: (lengthBytes) => new Uint8Array(lengthBytes),
       randomU32: () => this.prng.u32(),
       onEvent: (event) => this.onEvent(event),
+      ...(this.variant === 'windows' && {
+        windowLimits: { minChunks: 1, maxChunks: 4 },
+        hasWritebackError: () => false,
+      }),
       ...(this.isGrowable && { requestSpace: (done) => this.provideSpace(done) }),
     };
   }

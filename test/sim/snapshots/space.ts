@@ -8,6 +8,7 @@ import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Extent } from '../../../core/block/extent.ts';
 import { isSnapshot } from '../../../core/snapshot/checkpoints.ts';
 import type { SnapshotLayer } from '../../../core/snapshot/layer.ts';
+import type { Store } from '../../../core/snapshot/store.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { SnapshotModel } from './model.ts';
 import { SPOT_SECTORS } from './workload.ts';
@@ -49,6 +50,14 @@ export class SpaceChecker {
     // The slot of an unreadable chunk has no place.
     if (unread === 0 || (unread > 0 && this.model.hasStoreFaults)) return;
     throw new SimFailure('space', `${unread} slots are used, but no snapshot reads them`);
+  }
+
+  /** Checks that a full store, which has just dropped a snapshot, has no copy left that was made ahead. */
+  checkNoneUnused(): void {
+    const { tables, unusedCopies } = Reflect.get(this.layer, 'store') as Store;
+    const { chunks, lastEras } = tables.exceptions;
+    if (chunks.some((chunk, slot) => lastEras[slot] !== 0 && unusedCopies.has(chunk)))
+      throw new SimFailure('space', 'a snapshot was dropped while a copy was unused');
   }
 
   /** Checks that a snapshot which has just been restored uses only the slots that README.md allows. */
