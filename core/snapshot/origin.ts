@@ -53,10 +53,10 @@ export class OriginDevice implements BlockDevice {
    * True if nothing has been written since the newest checkpoint, whose creation has flushed all earlier
    * writes. Syncing an idle filesystem before a scheduled snapshot sends a FLUSH, which would wake the disks.
    */
-  private get isFlushed(): boolean {
+  get isFlushed(): boolean {
     const { store } = this;
     const newest = store.header.checkpoints.at(-1);
-    if (newest === undefined || store.isWrittenSince(newest.era)) return false;
+    if (!this.isOpen || newest === undefined || store.isWrittenSince(newest.era)) return false;
     return store.options.hasWritebackError?.() === false;
   }
 

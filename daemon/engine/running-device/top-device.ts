@@ -22,7 +22,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import type { Extent, FetchCallback } from '../../../core/block/extent.ts';
 import type { QueueLimits } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
-import { isWriteOp } from '../../../core/block/op.ts';
+import { isWriteOp, REQ_OP } from '../../../core/block/op.ts';
 import type { SnapshotEventData } from '../../../core/control/snapshots.ts';
 import type { SuspendableDevice } from '../../../core/target/suspendable.ts';
 import type { TargetEnvironment } from '../../../core/target/target.ts';
@@ -137,11 +137,19 @@ export class TopDevice implements BlockDevice {
     else if (this.failure !== null) {
       bio.error = ERRNO.EIO;
       this.loop.defer(bio);
-    }
-    // An empty bio is a FLUSH or the export's probe for the end of a suspension. The probe has to
-    // wait in the suspendable device, whereas the layer would complete it at once.
-    else if (this.layer === null || bio.sectors === 0) this.suspendable.submit(bio);
+    } else if (this.layer === null || this.bypassesLayer(bio, this.layer))
+      this.suspendable.submit(bio);
     else this.layer.submit(bio);
+  }
+
+  /**
+   * An empty bio is a FLUSH or the export's probe for the end of a suspension. The probe has to wait in
+   * the suspendable device, whereas the layer would complete it at once. The layer gets only a FLUSH that
+   * it can answer without the disks.
+   */
+  private bypassesLayer({ op, sectors }: Bio, layer: SnapshotLayer): boolean {
+    if (sectors > 0) return false;
+    return op !== REQ_OP.FLUSH || this.suspendable.isSuspended || !layer.isFlushed;
   }
 
   getAllocation(sector: number, sectors: number, extent: Extent): void {
