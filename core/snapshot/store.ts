@@ -75,7 +75,7 @@ export class Store {
   readonly slotCounts = new Map<number, number>();
   /** The chunks that a batch has taken, until their table entries have been written. */
   readonly copying = new Set<number>();
-  readonly unusedCopies = new UnusedCopies(this);
+  readonly unusedCopies: UnusedCopies = new UnusedCopies(this);
   /** Every write since the start of this era was tracked. Infinity while no checkpoint exists. */
   trackedSinceEra = Infinity;
   /** True if the disk may hold a header other than `header`. */

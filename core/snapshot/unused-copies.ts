@@ -11,11 +11,14 @@
  * each suspect with the origin, while clients keep running.
  */
 
+import type { Clock } from '../base/ports.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
+import type { BlockDevice } from '../block/device.ts';
 import type { Task } from '../block/task.ts';
 import { NO_SLOT, SLOT } from './exceptions.ts';
-import { BATCH_BYTES, type IoBuffer } from './io.ts';
-import type { Store } from './store.ts';
+import type { Header } from './header.ts';
+import { BATCH_BYTES, type DeviceIo, type IoBuffer } from './io.ts';
+import type { Tables } from './tables.ts';
 import { attempt, runAll } from './task.ts';
 
 export const MAX_WINDOW_CHUNKS = 256;
@@ -29,15 +32,32 @@ export interface WindowLimits {
 
 const NO_WINDOWS: WindowLimits = { minChunks: 0, maxChunks: 0 };
 
+/** The parts of a store that this module uses. store.ts documents them. */
+interface StoreContext {
+  readonly options: {
+    readonly lower: BlockDevice;
+    readonly clock: Clock;
+    readonly windowLimits?: WindowLimits;
+  };
+  readonly io: DeviceIo;
+  readonly header: Header;
+  readonly tables: Tables;
+  readonly era: number;
+  readonly chunkSectors: number;
+  countPreservedBefore(chunk: number, limit: number): number;
+  freeException(slot: number): void;
+  repair(): Task;
+}
+
 /** Tracks the copies of one store that may be unused. */
 export class UnusedCopies {
   /** The chunks of the suspects, in ascending order of their slots. */
   readonly suspects: number[] = [];
-  private readonly store: Store;
+  private readonly store: StoreContext;
   /** The time at which each chunk was copied ahead. The chunk may have been written since. */
   private readonly timesMs = new Map<number, number>();
 
-  constructor(store: Store) {
+  constructor(store: StoreContext) {
     this.store = store;
   }
 
