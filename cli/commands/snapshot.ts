@@ -88,8 +88,8 @@ function addSnapshotCreate(parent: Command): void {
         needs legs that are files or have spare space, and all legs must be in sync.
 
         A run with --if-active or a --keep option counts as scheduled. If it fails, "dmio status" warns
-        until a snapshot with the same label succeeds, or until you run "dmio acknowledge". Unless
-        it names the snapshot, it creates none if nothing has been written since the newest snapshot
+        until a snapshot with the same label succeeds, or until you run "dmio acknowledge". A run
+        with --if-active and no snapshot name creates none if nothing has been written since the newest snapshot
         with its label, so that idle disks can sleep.
       `),
     )
@@ -113,10 +113,10 @@ function addSnapshotCreate(parent: Command): void {
   );
   command.action(async (targets: [string, ...string[]], options: CreateOptions) => {
     const context = new CommandContext(command);
-    const isScheduled = options.ifActive === true || hasRetention(options);
     try {
-      await createSnapshots(context, targets, { ...options, isScheduled });
+      await createSnapshots(context, targets, { ...options, ifChanged: options.ifActive === true });
     } catch (error) {
+      const isScheduled = options.ifActive === true || hasRetention(options);
       const failure = { label: options.label ?? '', error: getErrorMessage(error) };
       for (const target of isScheduled ? targets : []) {
         const args = { name: splitSnapshotName(target).device, ...failure };
@@ -159,7 +159,7 @@ function addSnapshotReportFailure(parent: Command): void {
 async function createSnapshots(
   context: CommandContext,
   targets: readonly [string, ...string[]],
-  { ifActive, ...options }: CreateOptions & { readonly isScheduled: boolean },
+  { ifActive, ...options }: CreateOptions & { readonly ifChanged: boolean },
 ): Promise<void> {
   const toMember = (target: string) => {
     const { device: name, snapshot } = splitSnapshotName(target);

@@ -423,7 +423,7 @@ const COMMANDS = {
       /** Creates a bookmark instead of a snapshot. */
       bookmark: z.boolean().optional(),
       /** Unless `snapshot` is given, creates nothing if the newest one with the label is still current. */
-      isScheduled: z.boolean().optional(),
+      ifChanged: z.boolean().optional(),
       /** Uses the label BACKUP_LABEL, so that the snapshot lasts only as long as this connection. */
       forBackup: z.boolean().optional(),
     },
@@ -439,7 +439,7 @@ const COMMANDS = {
       label: z.string().optional(),
       ...retentionArgs,
       bookmark: z.boolean().optional(),
-      isScheduled: z.boolean().optional(),
+      ifChanged: z.boolean().optional(),
     },
     result: returns<{ readonly snapshots: readonly SnapshotCreateReport[] }>(),
   }),

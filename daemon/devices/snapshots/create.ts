@@ -106,7 +106,7 @@ async function reuseUnchanged(
   members: readonly NewCheckpoint[],
   args: Omit<CreateArgs, 'name' | 'snapshot'>,
 ): Promise<SnapshotCreateReport[] | null> {
-  if (args.isScheduled !== true) return null;
+  if (args.ifChanged !== true) return null;
   const found: { device: Device; current: Checkpoint }[] = [];
   for (const member of members) {
     const current = await findCurrent(member);

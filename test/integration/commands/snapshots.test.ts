@@ -365,7 +365,6 @@ describe('with the default engine', () => {
       const reader = await connect('data@mon');
       expect(await readSector(reader)).toBe(0);
       const command = `snapshot create ${devices} --label daily --keep 1`;
-      await write(1, 0, 1);
       await ok(command);
       expect(await readSector(reader)).toBe(0);
       reader.socket.destroy();
@@ -405,11 +404,11 @@ describe('with the default engine', () => {
     await create();
     const isSkipped = async (args: string): Promise<boolean> =>
       (JSON.parse(await ok(`snapshot create ${args} --json`)) as SnapshotCreateReport).isUnchanged;
-    const hourly = 'data --label hourly --keep 24';
+    const hourly = 'data --label hourly --keep 24 --if-active';
     expect([await isSkipped(hourly), await isSkipped(hourly)]).toEqual([false, true]);
-    expect(await isSkipped('data --label daily --keep 7')).toBe(false);
-    expect(await isSkipped('data --label hourly')).toBe(false);
-    expect(await isSkipped('data@named --label hourly --keep 24')).toBe(false);
+    expect(await isSkipped('data --label daily --if-active')).toBe(false);
+    expect(await isSkipped('data --label hourly --keep 24')).toBe(false);
+    expect(await isSkipped('data@named --label hourly --if-active')).toBe(false);
     await restart();
     await ok('snapshot report-failure data hourly killed');
     expect(await isSkipped(hourly)).toBe(true);
@@ -458,11 +457,10 @@ describe('with the default engine', () => {
   it('gives the snapshots of a group one name and time, and applies retention to each device', async () => {
     await create();
     await ok('create log --mirror c.img d.img --size 4M --assume-clean');
-    for (let i = 0; i < 3; i += 1) {
-      await write(1 + i, 0, 1);
-      await ok('snapshot create data log --label auto --keep 2');
-    }
-    expect(await ok('snapshot create data log --label auto --keep 2')).toContain('has not changed');
+    for (let i = 0; i < 3; i += 1) await ok('snapshot create data log --label auto --keep 2');
+    expect(await ok('snapshot create data log --label auto --keep 2 --if-active')).toContain(
+      'has not changed',
+    );
     const { devices } = JSON.parse(await ok('snapshot ls --json')) as SnapshotListReport;
     const [data, log] = devices.map(({ checkpoints }) =>
       checkpoints.map(({ name, timeMs, kind }) => ({ name, timeMs, kind })),
