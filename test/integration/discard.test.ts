@@ -1,5 +1,6 @@
 // Tests TRIM on SATA disks with a real daemon. The disks are loop devices, which can both discard and
-// zero. The daemon therefore runs in a mount namespace in which sysfs denies those abilities.
+// zero. Bind mounts over their files in sysfs therefore deny those abilities. A private mount namespace
+// would keep the filesystems of concurrent tests mounted.
 import { readFileSync, statSync, writeFileSync } from 'node:fs';
 import { basename, join } from 'node:path';
 
@@ -8,11 +9,11 @@ import { needs } from '../support/capabilities.ts';
 import { mountExport } from '../support/process/faulty-leg.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import { DAEMON_ARGS, describeOnEachEngine, dmio, isReady } from '../support/process/programs.ts';
-import { startWithWrapper } from '../support/process/programs.ts';
+import { startProgram } from '../support/process/programs.ts';
 import { runProgram, runSync } from '../support/process/run.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
-needs('loop devices', 'mount namespaces');
+needs('loop devices', 'mounts');
 
 const MIB = 2 ** 20;
 const DISK_BYTES = 16 * MIB;
@@ -28,6 +29,7 @@ interface Disk {
 
 let dir = '';
 const loops: string[] = [];
+const mounts: string[] = [];
 const servers: ServerProcess[] = [];
 
 beforeEach(() => {
@@ -35,6 +37,7 @@ beforeEach(() => {
 });
 
 afterEach(async () => {
+  for (const path of mounts.splice(0)) runProgram('umount', path);
   for (const path of loops.splice(0)) runProgram('losetup', '-d', path);
   for (const server of servers.splice(0)) await server.kill();
 });
@@ -88,11 +91,13 @@ async function createMirror(
   ...options: string[]
 ): Promise<void> {
   writeFileSync(join(dir, 'zero'), '0\n');
-  const mounts = disks.flatMap(({ path, deniedLimits }) =>
-    deniedLimits.map((name) => `mount --bind zero /sys/block/${basename(path)}/queue/${name}`),
-  );
-  const wrapper = ['unshare', '--mount', 'sh', '-ec', `${mounts.join(';')}; exec "$@"`, 'sh'];
-  const daemon = startWithWrapper(wrapper, dir, ...DAEMON_ARGS, '--engine', engine);
+  for (const { path, deniedLimits } of disks)
+    for (const name of deniedLimits) {
+      const limit = `/sys/block/${basename(path)}/queue/${name}`;
+      runProgram('mount', '--bind', join(dir, 'zero'), limit);
+      mounts.push(limit);
+    }
+  const daemon = startProgram(dir, ...DAEMON_ARGS, '--engine', engine);
   await daemon.waitUntil(() => isReady(daemon));
   const legs = disks.map(({ path }) => path);
   const layout = ['--size', `${DATA_BYTES}`, '--snapshot-space', '0'];
