@@ -90,12 +90,13 @@ export class Growth {
     const small = mirror.legs.find((leg) => this.getCapacity(leg) < this.request.sectors);
     if (small !== undefined) throw new ChangeError({ code: 'leg-too-small', leg: small.name });
     for (const leg of this.reAddCounts.keys()) {
-      // A crash may have interrupted an earlier move.
-      yield* this.wipeOldMetadata(leg);
+      // A crash may have interrupted an earlier move, and left the old superblocks.
+      yield* this.wipeOldMetadata(leg, mirror.sectors);
       const deviceSectors = chooseMetadataEnd(measureLeg(leg), mirror);
       if (deviceSectors !== leg.deviceSectors) {
         yield* this.moveMetadata(leg, deviceSectors);
-        yield* this.wipeOldMetadata(leg);
+        // The old checksums below the new size are part of the added space.
+        yield* this.wipeOldMetadata(leg, this.request.sectors);
       }
     }
     yield* this.onAllLegs((leg) => this.zeroAddedChecksums(leg));
@@ -245,12 +246,12 @@ export class Growth {
     mirror.updateQueue.requestUpdate();
   }
 
-  /** Zeroes the part of the leg's old metadata that a growth can turn into data. */
-  private *wipeOldMetadata(leg: Leg): Task {
+  /** Zeroes the part of the leg's old metadata that a growth can turn into data, from sector `from` on. */
+  private *wipeOldMetadata(leg: Leg, from: number): Task {
     const { oldMetadata } = leg.metadata;
     if (oldMetadata === null) return;
     const capacity = computeDataSectors(leg.deviceSectors, this.mirror.regionSectors);
-    const firstSector = Math.max(oldMetadata.firstSector, this.mirror.sectors);
+    const firstSector = Math.max(oldMetadata.firstSector, from);
     const end = Math.min(oldMetadata.firstSector + oldMetadata.sectors, capacity);
     yield* this.zero(leg, { firstSector, sectors: end - firstSector });
   }
