@@ -105,6 +105,8 @@ export interface IncomingReport {
   /** The state of the legs, and `DeviceStatus.spareBytes`, which decide whether the store can grow. */
   readonly legs: readonly { readonly leg: string; readonly state: string }[];
   readonly spareBytes?: number;
+  /** True while the legs have space that is not zeroed yet. */
+  readonly isZeroing: boolean;
   /** The Unix socket on which the transfer can open `NAME@incoming` and the other exports. */
   readonly socket: string;
   readonly sizeBytes: number;

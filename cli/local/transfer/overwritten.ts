@@ -52,7 +52,7 @@ export class ChunkSet {
  */
 export function toDryRun(
   source: TransferSource,
-  target: Pick<TransferTarget, 'listData' | 'read'>,
+  target: Pick<TransferTarget, 'needsZeros' | 'listData' | 'read'>,
   onChange: (range: ByteRange) => void,
 ): TransferTarget {
   const report = (range: ByteRange): Promise<void> => {
@@ -61,6 +61,7 @@ export function toDryRun(
   };
   return {
     state: holdingState(source.checkpoint.id, source.sizeBytes),
+    needsZeros: target.needsZeros,
     listData: (ranges) => target.listData(ranges),
     read: (buffer, offsetBytes) => target.read(buffer, offsetBytes),
     write: ({ length }, offsetBytes) => report({ offsetBytes, lengthBytes: length }),

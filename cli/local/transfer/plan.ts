@@ -66,6 +66,11 @@ export interface TargetState {
 /** The destination of a transfer. Calls are concurrent, but their ranges never overlap. */
 export interface TransferTarget {
   readonly state: TargetState;
+  /**
+   * True if zeros must be written even where the target reads as zeros. A mirror that is still zeroing its legs
+   * only pretends those zeros, so a file that contains zeros would be wrong on a leg alone.
+   */
+  readonly needsZeros?: boolean | undefined;
   /** Returns the parts of `ranges` that may contain something other than zeros. */
   listData(ranges: readonly ByteRange[]): Promise<ByteRange[]>;
   /** Fills the buffer, and returns the ranges that do not match the target's own checksums. */
@@ -150,7 +155,7 @@ export function advanceState(state: TargetState, doneBytes: number): TargetState
 /** Yields the steps that make the target equal to the source, in ascending order and in batches. */
 export async function* planTransfer(
   source: TransferSource,
-  target: Pick<TransferTarget, 'state' | 'listData'>,
+  target: Pick<TransferTarget, 'state' | 'needsZeros' | 'listData'>,
   { compare = false, listTargetChanges }: PlanOptions,
 ): AsyncGenerator<Step[]> {
   const listData = async (side: Pick<TransferSource, 'listData'>, ranges: ByteRange[]) =>
@@ -161,7 +166,7 @@ export async function* planTransfer(
     const present = await listData(target, [window]);
     return [
       ...toSteps('copy', subtract(wanted, present)),
-      ...toSteps('zero', subtract(present, wanted)),
+      ...toSteps('zero', subtract(target.needsZeros === true ? [window] : present, wanted)),
       ...toSteps('compare', intersect(wanted, present)),
     ];
   }
@@ -175,7 +180,8 @@ export async function* planTransfer(
     if (!compare) return steps;
     const rest = subtract([window], changed);
     const checked = unite(await listData(source, rest), await listData(target, rest));
-    return [...steps, ...toSteps('check', checked)];
+    const holes = target.needsZeros === true ? subtract(rest, checked) : [];
+    return [...steps, ...toSteps('check', checked), ...toSteps('zero', holes)];
   }
 
   let start = 0;

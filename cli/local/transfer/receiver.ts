@@ -185,6 +185,7 @@ export class Receiver {
     const client = (this.client ??= await this.connect(INCOMING_NAME));
     return {
       state,
+      needsZeros: this.device.isZeroing,
       ...toReadable(client),
       // A source on disks cannot report all of its holes.
       write: (buffer, offsetBytes) =>

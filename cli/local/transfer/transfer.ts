@@ -35,6 +35,8 @@ import {
 import { addRange, coarsen, countBytes, getEnd, splitRange, subtract, unite } from './ranges.ts';
 
 const MAX_REQUEST_BYTES = 2 ** 20;
+/** The size of a request for zeros that the target's disks have to write. */
+const SLOW_ZERO_BYTES = 32 * 2 ** 20;
 const RING_BYTES = 16 * MAX_REQUEST_BYTES;
 /** Even single blocks can fill the ring, so that only the amount of data decides the round trips. */
 const MAX_REQUESTS = RING_BYTES / BLOCK_BYTES;
@@ -44,6 +46,7 @@ const MAX_REQUESTS = RING_BYTES / BLOCK_BYTES;
  */
 const SAVE_INTERVAL = { MS: 1000, BYTES: 64 * 2 ** 20 } as const;
 const REPORT_INTERVAL_MS = 250;
+const ZEROS = new Uint8Array(MAX_REQUEST_BYTES);
 /** With a bandwidth limit, one request, and any burst after a delay, lasts at most this long. */
 const BURST_MS = 100;
 
@@ -100,7 +103,9 @@ export async function transfer(
   let totalBytes = 0;
   if (options.onProgress !== undefined) {
     for await (const steps of planTransfer(source, target, options))
-      totalBytes += countBytes(steps.filter(({ action }) => action !== 'zero'));
+      totalBytes += countBytes(
+        steps.filter(({ action }) => action !== 'zero' || target.needsZeros),
+      );
   }
   return new Transfer(source, target, options, totalBytes).run();
 }
@@ -181,14 +186,26 @@ class Transfer {
     const { bytesPerSecond = Infinity } = this.options;
     const burstBlocks = Math.ceil((bytesPerSecond * BURST_MS) / 1000 / BLOCK_BYTES);
     const requestBytes = Math.min(MAX_REQUEST_BYTES, burstBlocks * BLOCK_BYTES);
-    const target = { state: this.state, listData: this.target.listData.bind(this.target) };
+    const { needsZeros = false } = this.target;
+    const target = {
+      state: this.state,
+      needsZeros,
+      listData: this.target.listData.bind(this.target),
+    };
+    // Slow zeros occupy ring space too, which limits their number in flight.
+    const [zeroBytes, zeroRingBytes] = needsZeros
+      ? [SLOW_ZERO_BYTES, MAX_REQUEST_BYTES]
+      : [WINDOW_BYTES, 0];
     for await (const steps of planTransfer(this.source, target, this.options)) {
       for (const step of steps) {
         const hasData = step.action !== 'zero';
-        for (const range of splitRange(step, hasData ? requestBytes : WINDOW_BYTES)) {
+        for (const range of splitRange(step, hasData ? requestBytes : zeroBytes)) {
           if (hasData && bytesPerSecond !== Infinity)
             await this.pace((range.lengthBytes / bytesPerSecond) * 1000);
-          await this.start({ ...range, action: step.action }, hasData ? range.lengthBytes : 0);
+          await this.start(
+            { ...range, action: step.action },
+            hasData ? range.lengthBytes : zeroRingBytes,
+          );
           if (this.failure !== null) return;
         }
       }
@@ -254,6 +271,13 @@ class Transfer {
         result.mismatchedBytes += countBytes(needed);
         result.damagedBytes += countBytes(damaged);
       }
+      if (target.needsZeros === true) {
+        const zeros = subtract(
+          [step],
+          findDifferences(data, ZEROS.subarray(0, lengthBytes), offsetBytes),
+        );
+        needed = unite(needed, subtract(zeros, skipped));
+      }
     }
     for (const range of needed) {
       const start = range.offsetBytes - offsetBytes;
@@ -288,7 +312,7 @@ class Transfer {
       this.doneBytes = first.endBytes;
     }
     const timeMs = performance.now();
-    const { readBytes, writtenBytes } = this.result;
+    const { readBytes, writtenBytes, zeroedBytes } = this.result;
     const isDue =
       timeMs - this.lastSave.timeMs >= SAVE_INTERVAL.MS ||
       writtenBytes - this.lastSave.writtenBytes >= SAVE_INTERVAL.BYTES;
@@ -306,9 +330,10 @@ class Transfer {
     if (timeMs - this.lastReportMs < REPORT_INTERVAL_MS) return;
     this.lastReportMs = timeMs;
     const { totalBytes } = this;
-    const bytesPerSecond = readBytes === 0 ? null : (readBytes * 1000) / (timeMs - this.startMs);
-    const etaSeconds = bytesPerSecond && Math.max(0, totalBytes - readBytes) / bytesPerSecond;
-    this.options.onProgress?.({ doneBytes: readBytes, totalBytes, bytesPerSecond, etaSeconds });
+    const doneBytes = readBytes + (this.target.needsZeros === true ? zeroedBytes : 0);
+    const bytesPerSecond = doneBytes === 0 ? null : (doneBytes * 1000) / (timeMs - this.startMs);
+    const etaSeconds = bytesPerSecond && Math.max(0, totalBytes - doneBytes) / bytesPerSecond;
+    this.options.onProgress?.({ doneBytes, totalBytes, bytesPerSecond, etaSeconds });
   }
 }
 

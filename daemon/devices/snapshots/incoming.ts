@@ -155,8 +155,9 @@ class IncomingTransfer {
   async describe(): Promise<IncomingReport> {
     const { name, runner, exported } = this.device;
     const status = await this.device.getStoreStatus();
-    const { legs, spareBytes } = await this.device.status(null, 0);
+    const { legs, spareBytes, zeroing } = await this.device.status(null, 0);
     return {
+      isZeroing: zeroing !== undefined,
       legs: legs.map(({ leg, state }) => ({ leg, state })),
       ...(spareBytes !== undefined && { spareBytes }),
       socket: this.socket,
