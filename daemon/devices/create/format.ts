@@ -268,7 +268,8 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
  *
  * A leg that has left its mirror looks like one after a power cut, which the store survives. Nothing
  * shows whether the leg has been written since, so all blocks count as changed. A leg that was being
- * resynced holds a mixture of states, and loses its checkpoints.
+ * resynced holds a mixture of states, and loses its checkpoints. So does a leg that was not zeroed yet,
+ * whose former content would appear in the snapshots.
  * @throws ControlError with code `bad-argument` if the request asks for a new store
  */
 function findInheritedStore({
@@ -293,7 +294,7 @@ function findInheritedStore({
   return {
     origin,
     spec: { ...origin, sectors, originSectors },
-    start: isComplete ? 'distrust' : 'discard',
+    start: isComplete && !superblock.isZeroing ? 'distrust' : 'discard',
   };
 }
 

@@ -88,7 +88,9 @@ export function approvePlan(
       suspectLegs: suspects.map(({ path }) => path),
       adoptedLeg: adopted?.path,
       keepsChangedContent:
-        adopted !== undefined && getSuspicion(getVerdict(adopted)) === 'modified',
+        adopted !== undefined &&
+        (assembly.authoritative.isZeroing === true ||
+          getSuspicion(getVerdict(adopted)) === 'modified'),
     },
   };
 }

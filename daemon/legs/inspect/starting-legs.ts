@@ -358,6 +358,10 @@ class StartInspector {
     sentences.push(
       `Adopting one leg keeps its content, even where that fails the checksums, but overwrites the other legs${snapshots}`,
     );
+    if (this.mirror.authoritative.isZeroing)
+      sentences.push(
+        "The zeroing had not finished, so unused space will show that disk's former content",
+      );
     const command = words.map(shellQuote).join(' ');
     const advice = advise(sentences.join('. '), `To adopt ${chosen}`, command);
     return new ControlError('would-lose-data', formatAdvice(advice), {
