@@ -98,6 +98,12 @@ export interface ResyncStatus {
   readonly paused: boolean;
 }
 
+/** The zeroing of new space. It is paused while a leg is not in sync. */
+export interface ZeroingStatus extends ResyncStatus {
+  /** The name of the errno with which the latest attempt has failed on all legs, such as ENOSPC. */
+  readonly error?: string;
+}
+
 /** The running scrub, or the last scrub since the device was started. */
 export interface MirrorScrubStatus {
   readonly state: 'running' | 'stopped' | 'done' | 'failed';

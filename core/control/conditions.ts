@@ -68,6 +68,7 @@ export function listConditions(
       ...checkRedundancy(device, history),
       ...checkIntegrity(device),
       ...checkActiveLegs(device),
+      ...checkZeroing(device),
       ...checkHistory(device, history, nowMs),
       ...checkSnapshots(device),
     );
@@ -446,6 +447,15 @@ function* checkActiveLegs(device: DeviceStatus): Generator<Condition> {
     'ATTENTION',
     advise(message, 'Otherwise, once all legs have grown', `dmio resize ${name}`),
   );
+}
+
+function* checkZeroing({ zeroing }: DeviceStatus): Generator<Condition> {
+  if (zeroing?.error === undefined) return;
+  const advice = advise(
+    `no leg accepts the zeros for new space (${zeroing.error}), so writes to that space will fail too. ` +
+      'Check the kernel log, and the free space of the storage below the legs. dmiod keeps trying',
+  );
+  yield createCondition('zeroing-failed', 'ATTENTION', advice, { severity: 'critical' });
 }
 
 function adviseAcknowledging(name: string, message: string): Advice {

@@ -15,6 +15,7 @@ import type {
   MirrorScrubStatus,
   RegionsStatus,
   ResyncStatus,
+  ZeroingStatus,
 } from '../base/status.ts';
 import type { CheckpointInfo, SnapshotSummary } from './snapshots.ts';
 import type { TransferStatus } from './transfers.ts';
@@ -187,6 +188,7 @@ export interface Condition extends Advice {
     | IncidentKind
     | ('starting' | 'suspended' | 'awaiting-fence' | 'resyncing' | 'resync-paused' | 'single-leg')
     | ('leg-down' | 'leg-slow' | 'last-copy-deleted' | 'no-space-for-checksums' | 'legs-grown')
+    | 'zeroing-failed'
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
     | ('health-unknown' | 'access-rules-differ')
     | ('attachment-io-errors' | 'attachment-disconnected')
@@ -274,7 +276,7 @@ export interface DeviceStatus {
    * Present while new space is zeroed in the background. `doneBytes` is the part of the mirror that is zeroed
    * or written, and `paused` means that the work waits until every leg is in sync.
    */
-  readonly zeroing?: ResyncStatus;
+  readonly zeroing?: ZeroingStatus;
   /** The progress or result of the most recent scrub, or null if no scrub has run. */
   readonly scrub: ScrubStatus | null;
   /** The fraction (0 to 1) of written data that has a valid checksum, or null without checksums. */

@@ -314,8 +314,8 @@ interface ZeroingOps {
   kick(): void;
   /** Zeroes the waiter's range ahead of all other space, and then calls `waiter.onZeroed`. */
   zeroOnDemand(waiter: ZeroingWaiter): void;
-  /** Returns true if a write to zeroed space would only repeat the zeroing, and can complete without I/O. */
-  isRedundant(bio: Bio): boolean;
+  /** zeroing/blank-regions.ts documents this. */
+  readonly blankRegions: { onWrite(bio: Bio, first: number, last: number): boolean };
   /** Declares the never-written regions that resyncing legs still need as unzeroed. */
   takeOverUnwritten(): void;
   /** Clears the out-of-sync bits of resyncing legs for the regions that have no zeroed part. */
@@ -325,8 +325,18 @@ interface ZeroingOps {
 /** A write that waits for its range to be zeroed. The write may keep its range lock. */
 export interface ZeroingWaiter {
   readonly lockRequest: { readonly start: number; readonly end: number };
-  /** Called from the event loop with 0 or an errno. After 0, the waiter must check the range again. */
-  onZeroed(errno: number): void;
+  /** The WRITE or WRITE_ZEROES, if it covers the whole range, so that the zeroing may store its content. */
+  readonly payload: Bio | null;
+  /**
+   * Called from the event loop with 0 or an errno. After 0, the waiter must check the range again.
+   * @param stored null unless the range now holds the `payload`
+   */
+  onZeroed(errno: number, stored: StoredPayload | null): void;
+}
+
+export interface StoredPayload {
+  /** True as long as the data is durable on every active leg. */
+  readonly isOnActiveLegs: boolean;
 }
 
 interface DirtyLogOps {

@@ -8,6 +8,7 @@ import type {
   MirrorScrubStatus,
   RegionsStatus,
   ResyncStatus,
+  ZeroingStatus,
 } from '../base/status.ts';
 import type { Leg } from './legs/leg.ts';
 import type { SectorRange } from './format/layout.ts';
@@ -28,7 +29,7 @@ export interface MirrorStatus {
   /** Null if the mirror is read-only. */
   readonly bitmap: BitmapStatus | null;
   readonly resync: ResyncStatus | null;
-  readonly zeroing?: ResyncStatus;
+  readonly zeroing?: ZeroingStatus;
   /** The running or most recent scrub, or null if none is known. */
   readonly scrub: MirrorScrubStatus | null;
   /** The fraction (0 to 1) of written data that has a valid checksum, or null without checksums. */

@@ -1,31 +1,40 @@
 // Tests mirrors on used disks that take too long to zero, with a real daemon on the default engine.
-import { readFileSync, writeFileSync } from 'node:fs';
+import { readdirSync, readFileSync, writeFileSync } from 'node:fs';
 
 import {
   MIB,
   expectIo,
   exportUri,
-  kill,
   ok,
   path,
   readLegData,
-  start,
   status,
-  stop,
   waitForSync,
   waitUntil,
 } from '../support/daemon/in-process.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
+import { startDaemon } from '../support/process/programs.ts';
 import { runOrThrow } from '../support/process/run.ts';
+import type { TestProcess } from '../support/process/test-process.ts';
 
-const CONFIG = 'engine = "auto"';
 /** A slow disk zeroes less than 10 MiB per second, and so needs more than the 30 seconds that a command waits. */
 const SIZE_MIB = 400;
 const SLOW = ['--filter=delay', 'delay-zero=110ms'];
 const FLAG_ZEROING = 32;
 
 const servers = new Map<string, ServerProcess>();
-beforeEach(() => start(CONFIG));
+let daemon: TestProcess | undefined;
+
+/** The daemon is a process, because the in-process `kill` cannot copy legs that the zeroing is changing. */
+async function start(): Promise<void> {
+  daemon = await startDaemon(path('.'), '--engine', 'auto');
+}
+
+async function stop(signal: NodeJS.Signals = 'SIGTERM'): Promise<void> {
+  await daemon?.stop(signal);
+}
+
+beforeEach(start);
 afterEach(async () => {
   await stop();
   for (const server of servers.values()) await server.kill();
@@ -65,7 +74,7 @@ async function expectZeroingToFinish(...legs: readonly string[]): Promise<void> 
   await stop();
   expect(legs.map(hasZeroingFlag)).not.toContain(false);
   for (const leg of legs) await serve(leg);
-  await start(CONFIG);
+  await start();
   await waitUntil(async () => (await status()).zeroing === undefined);
   await ok('scrub data');
   await stop();
@@ -81,8 +90,8 @@ it('creates a mirror that reads as zeros at once, also after a crash and in a ba
   expect(await ok('status data')).toMatch(/zeroing +\[.*the mirror is usable/s);
   await writeFarBlock();
   const { zeroing } = await status();
-  await kill();
-  await start(CONFIG);
+  await stop('SIGKILL');
+  await start();
   await waitForSync();
   expect(await ok('events')).not.toContain('modified');
   expect((await status()).zeroing?.doneBytes).toBeGreaterThanOrEqual(zeroing?.doneBytes ?? NaN);
@@ -91,6 +100,35 @@ it('creates a mirror that reads as zeros at once, also after a crash and in a ba
   await runOrThrow('nbdcopy', [exportUri('data@first'), path('backup')]);
   expectOnlyFarBlock(readFileSync('backup'));
   await expectZeroingToFinish('a', 'b');
+});
+
+it('restores the zeros of a backup onto every leg', async () => {
+  await ok(`create source --mirror old --size ${SIZE_MIB}M --snapshot-space 16M`);
+  await expectIo('source', 'write -P 7 307300k 4k');
+  await ok('backup source images');
+  const [image] = readdirSync('images').filter((name) => name.endsWith('.img'));
+  const legs = [await createSlowUsedDisk('a'), await createSlowUsedDisk('b')];
+  await ok(
+    `create data --mirror ${legs.join(' ')} --force --size ${SIZE_MIB}M --snapshot-space 16M --resync-max-rate 4M`,
+  );
+  // Only the rate limit holds the zeroing back from now on.
+  await stop();
+  for (const leg of ['a', 'b']) await serve(leg);
+  await start();
+  await ok(`restore images/${image} data`);
+  expect((await status()).zeroing).toBeDefined();
+  for (const leg of ['a', 'b']) expectOnlyFarBlock(readLegData(leg, SIZE_MIB * MIB));
+});
+
+it('drops the snapshots when it adopts a leg that is not zeroed yet', async () => {
+  const legs = [await createSlowUsedDisk('a'), await createSlowUsedDisk('b')];
+  await ok(
+    `create data --mirror ${legs.join(' ')} --force --size ${SIZE_MIB}M --snapshot-space 16M`,
+  );
+  await ok('snapshot create data@first');
+  await ok('remove data');
+  await ok('assemble a b --adopt a');
+  expect((await status()).snapshots).toMatchObject({ count: 0 });
 });
 
 it('grows a mirror without waiting for the zeros', async () => {
@@ -125,8 +163,8 @@ it('does not mistake the old content of the legs for a change, after a crash and
   expect(await ok('verify a')).not.toContain('no checksum');
   await ok('assemble a b --resync-max-rate 4M');
   await writeFarBlock();
-  await kill();
-  await start(CONFIG);
+  await stop('SIGKILL');
+  await start();
   await waitForSync();
   await writeFarBlock();
   await ok('leg fail data b');

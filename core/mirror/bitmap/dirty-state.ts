@@ -97,6 +97,12 @@ export class RegionDirtyState {
     this.activity[region]! |= WRITTEN_THIS_TICK;
   }
 
+  /** Counts the regions `first` to `last` (inclusive) as written. */
+  recordWrite(first: number, last: number): void {
+    for (let region = first; region <= last; region += 1)
+      this.activity[region]! |= EVER_WRITTEN | WRITTEN_THIS_TICK;
+  }
+
   isWritable(region: number): boolean {
     return !this.isEnabled || this.states[region] === DIRTY_STATE.DIRTY;
   }
@@ -132,8 +138,7 @@ export class RegionDirtyState {
     for (let region = first; region <= last; region += 1) {
       if (this.states[region] !== DIRTY_STATE.DIRTY) return false;
     }
-    for (let region = first; region <= last; region += 1)
-      this.activity[region]! |= EVER_WRITTEN | WRITTEN_THIS_TICK;
+    this.recordWrite(first, last);
     return true;
   }
 

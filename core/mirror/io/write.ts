@@ -7,7 +7,8 @@
  *    observe the legs while they differ. With checksums, the lock covers whole 4 KiB blocks, and
  *    blocks that are written in part are read first (../checksums/partial-write.ts).
  * 2. Durably mark the mirror as dirty in the superblock, and the affected regions as dirty in the
- *    write-intent bitmap. Space that is not zeroed yet is zeroed first (../zeroing/README.md).
+ *    write-intent bitmap. Space that is not zeroed yet is zeroed first, which may store the data already
+ *    (../zeroing/README.md).
  * 3. Submit one dm-io request to all active legs. On the other legs, mark the regions as out of
  *    sync.
  * 4. Handle the errors of individual legs, which usually marks those legs as failed
@@ -33,6 +34,7 @@ import type {
   ChecksumWaiter,
   DirtyBitWaiter,
   PartialBlocks,
+  StoredPayload,
   WriteContext,
   ZeroingWaiter,
 } from '../state.ts';
@@ -71,6 +73,8 @@ export class MirrorWrite
   private partialBlocks: PartialBlocks | null = null;
   /** Whether this write has such blocks, and whether they have been read. */
   private partialState: 'none' | 'unread' | 'read' = 'none';
+  /** Set if the zeroing has stored this write's data in place of zeros. */
+  private stored: StoredPayload | null = null;
 
   constructor(mirror: WriteContext) {
     this.mirror = mirror;
@@ -85,6 +89,7 @@ export class MirrorWrite
     this.bio = bio;
     this.isSubmitted = false;
     this.error = 0;
+    this.stored = null;
     this.firstRegion = this.mirror.sectorToRegion(bio.sector);
     this.lastRegion = this.mirror.sectorToRegion(bio.sector + bio.sectors - 1);
     this.lockRequest.start = bio.sector;
@@ -113,7 +118,6 @@ export class MirrorWrite
     if (this.waitForChecksums()) return;
     if (!this.mirror.updateQueue.ensureMarkedDirty()) this.mirror.updateQueue.wait(this);
     else if (this.needsZeroing()) this.mirror.zeroing.zeroOnDemand(this);
-    else if (this.mirror.zeroing.isRedundant(this.bio!)) this.completeDeferred(ERRNO.OK);
     else if (this.mirror.dirtyLog.dirtyState.tryBeginWrite(this.firstRegion, this.lastRegion))
       this.submit();
     else this.mirror.dirtyLog.markDirty(this);
@@ -127,7 +131,16 @@ export class MirrorWrite
     );
   }
 
-  onZeroed(errno: number): void {
+  get payload(): Bio | null {
+    return isBlockAligned(this.bio!) ? this.bio : null;
+  }
+
+  onZeroed(errno: number, stored: StoredPayload | null): void {
+    this.stored = stored;
+    if (stored !== null) {
+      this.mirror.dirtyLog.dirtyState.recordWrite(this.firstRegion, this.lastRegion);
+      this.mirror.zeroing.blankRegions.onWrite(this.bio!, this.firstRegion, this.lastRegion);
+    }
     this.onMarkedDirty(errno);
   }
 
@@ -204,9 +217,22 @@ export class MirrorWrite
     assert(bio.sector + bio.sectors <= this.mirror.sectors, 'a write is outside the data area');
     assert(!this.mirror.updateQueue.isClean, 'I6: a write to a mirror that is marked as clean');
     this.assertProtected();
-    this.mirror.ioClient.submit(request);
+    if (this.isAlreadyOnLegs(bio)) this.completeWithoutIo();
+    else this.mirror.ioClient.submit(request);
     if (this.partialState === 'read') this.partialBlocks!.commit();
     this.mirror.checksums?.onWrite(bio);
+  }
+
+  private isAlreadyOnLegs(bio: Bio): boolean {
+    const { badBlocks, zeroing } = this.mirror;
+    const repeatsZeros = zeroing.blankRegions.onWrite(bio, this.firstRegion, this.lastRegion);
+    if (this.stored !== null) return this.stored.isOnActiveLegs;
+    return repeatsZeros && !badBlocks.overlaps(bio.sector, bio.sectors);
+  }
+
+  private completeWithoutIo(): void {
+    this.request.errorBits.clear();
+    this.mirror.loop.defer({ complete: () => this.dmIoDone(this.request) });
   }
 
   /** Asserts what must hold for as long as the legs can differ because of this write. */
@@ -298,6 +324,9 @@ export class MirrorWrite
   private release(errno: number): Bio {
     const bio = this.bio;
     assert(bio !== null, 'a mirror write completed twice');
+    // A write that fails before step 3 has recorded no checksums for the data that the zeroing has stored.
+    if (this.stored !== null && !this.isSubmitted)
+      this.mirror.checksums?.invalidate(bio.sector, bio.sectors);
     this.bio = null;
     this.mirror.pendingWrites.decrement(this.firstRegion, this.lastRegion);
     this.mirror.rangeLock.release(this.lockRequest);

@@ -2,16 +2,19 @@
 
 import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
-import { awaitCallback, type Task } from '../../block/task.ts';
+import type { Bio } from '../../block/bio.ts';
+import { awaitCallback, runParallel, type Task } from '../../block/task.ts';
 import type { SectorRange } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { ZeroingContext } from '../state.ts';
+import type { StoredPayload, ZeroingContext } from '../state.ts';
 import type { ZeroWriter } from './zero-writer.ts';
 
 /** One attempt. A batch that is dropped has no effect, because unzeroed space may hold anything. */
-export class ZeroingBatch {
+export class ZeroingBatch implements StoredPayload {
   /** The new code (../bitmap/unzeroed-map.ts) of each region that the batch touches. */
   readonly codes = new Map<number, number>();
+  /** True once the map shows the result. */
+  isRecorded = false;
   private readonly mirror: ZeroingContext;
   private readonly writer: ZeroWriter;
   /** The `countSetbacks` of each leg that has been active from the start. */
@@ -26,18 +29,38 @@ export class ZeroingBatch {
     this.errorSerial = mirror.writebackErrors.serial;
   }
 
-  /** Writes zeros so that [from, end) becomes zeroed. Returns 0, or an errno if no in-sync leg has stored them. */
-  *add(from: number, end: number): Task<number> {
-    for (const range of this.mirror.dirtyLog.unzeroed.plan(from, end, this.codes)) {
+  /**
+   * Writes zeros so that [from, end) becomes zeroed. Returns 0, or an errno if no in-sync leg has stored them.
+   * @param payloads writes in ascending order, whose ranges are left to `addPayloads`
+   */
+  *add(from: number, end: number, payloads: readonly Bio[] = []): Task<number> {
+    const planned = this.mirror.dirtyLog.unzeroed.plan(from, end, this.codes);
+    for (const range of planned.flatMap((whole) => subtractPayloads(whole, payloads))) {
       const rangeEnd = range.firstSector + range.sectors;
       for (let { firstSector } = range; firstSector < rangeEnd && !this.isOutdated;) {
-        const sectors = Math.min(this.writer.stepSectors, rangeEnd - firstSector);
-        const errno = yield* this.write({ firstSector, sectors });
+        const step = {
+          firstSector,
+          sectors: Math.min(this.writer.stepSectors, rangeEnd - firstSector),
+        };
+        const errno = yield* this.write(step, (legs) => this.writer.write(legs, step));
         if (errno !== ERRNO.OK) return errno;
-        firstSector += sectors;
+        firstSector += step.sectors;
       }
     }
     return ERRNO.OK;
+  }
+
+  /** Stores the data of writes that lie wholly in unzeroed space. Returns 0 or an errno, as `add` does. */
+  *addPayloads(payloads: readonly Bio[]): Task<number> {
+    if (this.isOutdated) return ERRNO.OK;
+    const errnos = yield* runParallel(
+      payloads.map((bio) =>
+        this.write({ firstSector: bio.sector, sectors: bio.sectors }, (legs) =>
+          this.writer.writePayload(legs, bio),
+        ),
+      ),
+    );
+    return errnos.find((errno) => errno !== ERRNO.OK) ?? ERRNO.OK;
   }
 
   /** Flushes the zeros and records them, unless the batch is outdated. Returns 0 or an errno. */
@@ -56,15 +79,23 @@ export class ZeroingBatch {
     return legs.some((leg) => leg.state === 'in-sync' && !this.hasAllZeros(leg));
   }
 
+  get isOnActiveLegs(): boolean {
+    return this.mirror.legs.every((leg) => !leg.isActive || this.hasAllZeros(leg));
+  }
+
   private hasAllZeros(leg: Leg): boolean {
     return leg.isActive && this.setbacks.get(leg) === countSetbacks(leg);
   }
 
   /** As for a client's write, a leg fails only if another in-sync leg has succeeded. */
-  private *write(range: SectorRange): Task<number> {
+  private *write(
+    range: SectorRange,
+    writeTo: (legs: readonly Leg[]) => Task<readonly number[]>,
+  ): Task<number> {
     const { mirror } = this;
     const legs = mirror.legs.filter((leg) => this.hasAllZeros(leg));
-    const errnos = yield* this.writer.write(legs, range);
+    if (legs.length === 0) return ERRNO.OK;
+    const errnos = yield* writeTo(legs);
     const inSyncErrnos = errnos.filter((_, i) => getItem(legs, i).state === 'in-sync');
     const isStored = inSyncErrnos.includes(ERRNO.OK);
     const first = mirror.sectorToRegion(range.firstSector);
@@ -84,12 +115,27 @@ export class ZeroingBatch {
   private record(): void {
     const { legs, regionStates, dirtyLog } = this.mirror;
     if (this.isOutdated) return;
+    this.isRecorded = true;
     const missing = legs.filter((leg) => !this.hasAllZeros(leg));
     for (const [region, code] of this.codes) {
       for (const leg of missing) regionStates.onWriteMissed(leg, region, region);
       dirtyLog.markZeroed(region, code);
     }
   }
+}
+
+/** Returns the parts of the range that none of the writes covers. The writes are in ascending order. */
+function subtractPayloads(range: SectorRange, payloads: readonly Bio[]): SectorRange[] {
+  const end = range.firstSector + range.sectors;
+  const parts: SectorRange[] = [];
+  let { firstSector } = range;
+  for (const { sector, sectors } of payloads) {
+    if (sector >= end) break;
+    if (sector > firstSector) parts.push({ firstSector, sectors: sector - firstSector });
+    firstSector = Math.max(firstSector, sector + sectors);
+  }
+  if (firstSector < end) parts.push({ firstSector, sectors: end - firstSector });
+  return parts;
 }
 
 /** Returns a number that increases whenever the leg may have missed or lost a write. */

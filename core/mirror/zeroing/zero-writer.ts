@@ -1,8 +1,9 @@
-// Writes zeros to the legs of a mirror, to each leg in the cheapest way that it supports.
+// Writes zeros to the legs of a mirror, to each leg in the cheapest way that it supports, or data in their place.
 
 import { getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsFloor, sectorsToBytes } from '../../base/units.ts';
+import type { Bio } from '../../block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { runParallel, type Task } from '../../block/task.ts';
 import { DmIoRequest } from '../../dm-io/request.ts';
@@ -42,6 +43,21 @@ export class ZeroWriter {
       this.step = Math.max(this.step / 2, Math.min(BUFFER_SECTORS, regionSectors));
     else if (elapsedMs < FAST_STEP_MS && range.sectors >= this.step)
       this.step = Math.min(this.step * 2, MAX_STEP_SECTORS);
+    return errnos;
+  }
+
+  /** Writes a client's data to the legs, which must be active, and returns 0 or an errno for each. */
+  *writePayload(legs: readonly Leg[], bio: Bio): Task<readonly number[]> {
+    const request = new DmIoRequest();
+    request.op = REQ_OP.WRITE;
+    request.bufferRef = bio.bufferRef;
+    request.memory.setVecs(bio.vecs, bio.vecCount);
+    for (const leg of legs) {
+      request.addRegion(leg.attachedDevice, bio.sector, bio.sectors);
+      leg.beginIo();
+    }
+    const errnos = yield* submitRequest(this.mirror.ioClient, request);
+    for (const leg of legs) leg.finishIo();
     return errnos;
   }
 

@@ -6,18 +6,18 @@
 import { getItem } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
-import type { ResyncStatus } from '../../base/status.ts';
+import type { ZeroingStatus } from '../../base/status.ts';
 import { sectorsFloor, sectorsToBytes } from '../../base/units.ts';
 import type { Bio } from '../../block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { awaitCallback, startTask, type Task } from '../../block/task.ts';
 import { CLIENT_SHARE } from '../background/throttle.ts';
 import { ThroughputMeter } from '../background/throughput.ts';
-import { countUnwritten } from '../background/zero-map.ts';
 import { UNZEROED } from '../format/bitmap-format.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { ZeroingContext, ZeroingWaiter } from '../state.ts';
 import { ZeroingBatch } from './batch.ts';
+import { BlankRegions } from './blank-regions.ts';
 import { isTooSlow, type ZeroingProgress } from './policy.ts';
 import { ZeroWriter } from './zero-writer.ts';
 
@@ -26,6 +26,13 @@ const MAX_BATCH_MS = 5000;
 const MAX_BATCH_REGIONS = 2 ** 14;
 /** The most that is zeroed ahead of a sequential writer, which then shares one flush among many writes. */
 const MAX_AHEAD_SECTORS = sectorsFloor(32 * 2 ** 20);
+/**
+ * Zeroing ahead doubles the bytes that a disk writes. With this much data waiting, a hard disk loses less time
+ * to the flushes and bitmap writes of more batches.
+ */
+const DEEP_QUEUE_SECTORS = sectorsFloor(8 * 2 ** 20);
+/** A batch takes no further writes once it has this much, so that the first ones do not wait long. */
+const MAX_DEMAND_SECTORS = sectorsFloor(64 * 2 ** 20);
 /** More first writes are likely to follow, and their flushes should not wait for zeros elsewhere. */
 const PAUSE_AFTER_DEMAND_MS = 5000;
 const RETRY_MS = 30_000;
@@ -34,6 +41,7 @@ const RETRY_MS = 30_000;
 export class Zeroing {
   /** The superblock's flag `isZeroing`. */
   isRecorded: boolean;
+  blankRegions = new BlankRegions();
   readonly isTooSlow: (progress: ZeroingProgress) => boolean;
   private readonly mirror: ZeroingContext;
   private readonly speed = new ThroughputMeter();
@@ -43,6 +51,10 @@ export class Zeroing {
   private cursor = 0;
   private doneBytes = 0;
   private lastDemandMs = -Infinity;
+  /** The number of batches since one has served DEEP_QUEUE_SECTORS. */
+  private shallowBatches = Infinity;
+  /** The error of the background work, until that work next makes progress. */
+  private errno: number = ERRNO.OK;
   private isBusy = false;
   private isPaused = false;
   private isInBackground = false;
@@ -62,7 +74,7 @@ export class Zeroing {
   }
 
   /** Returns the progress, or null if nothing is left to do. `paused` means that a leg is not in sync. */
-  progress(): ResyncStatus | null {
+  progress(): ZeroingStatus | null {
     const { clock, dirtyLog, sectors } = this.mirror;
     if (!this.isRecorded) return null;
     const remainingBytes = sectorsToBytes(dirtyLog.unzeroed.sectors);
@@ -74,24 +86,13 @@ export class Zeroing {
       bytesPerSecond: speed,
       etaSeconds: speed === null || speed === 0 ? null : Math.ceil(remainingBytes / speed),
       paused,
+      ...(this.errno !== ERRNO.OK && { error: errnoName(this.errno) }),
     };
   }
 
   zeroOnDemand(waiter: ZeroingWaiter): void {
     this.waiters.push(waiter);
     this.kick();
-  }
-
-  /** mkfs zeroes a journal of up to 2 GiB. Only disks qualify, because zeros also allocate the space of a file. */
-  isRedundant(bio: Bio): boolean {
-    const { mirror } = this;
-    if (!this.isRecorded || (bio.flags & REQ_FLAG.FUA) !== 0) return false;
-    if (mirror.badBlocks.overlaps(bio.sector, bio.sectors)) return false;
-    const first = mirror.sectorToRegion(bio.sector);
-    const regions = mirror.sectorToRegion(bio.sector + bio.sectors - 1) - first + 1;
-    if (countUnwritten(mirror, first, regions) < regions || !mirror.legs.every(isDisk))
-      return false;
-    return bio.op === REQ_OP.WRITE_ZEROES || (bio.op === REQ_OP.WRITE && hasOnlyZeros(bio));
   }
 
   takeOverUnwritten(): void {
@@ -180,27 +181,89 @@ export class Zeroing {
     let errno = mirror.updateQueue.ensureMarkedDirty() ? ERRNO.OK : yield* this.waitForCommit();
     const batch = new ZeroingBatch(mirror, this.writer);
     if (errno === ERRNO.OK) errno = yield* this.zeroInBackground(batch);
+    if (batch.codes.size > 0) this.errno = errno;
     // An error elsewhere on the disks must not fail a client's write.
     if (errno !== ERRNO.OK && batch.codes.size > 0) return errno;
 
-    const waiters = this.waiters.splice(0);
-    for (const { lockRequest } of waiters.toSorted(compareStarts)) {
-      if (errno !== ERRNO.OK) break;
-      const { start, end } = lockRequest;
-      const from = start + unzeroed.countStored(start, end - start);
-      const aheadEnd = from + unzeroed.countZeroedBefore(from, MAX_AHEAD_SECTORS);
-      errno = yield* batch.add(from, Math.max(end, aheadEnd));
+    const served = new Map<ZeroingWaiter, Bio | null>();
+    if (errno === ERRNO.OK) {
+      errno = yield* this.serveWaiters(batch, served);
       if (errno !== ERRNO.OK) mirror.markBroken(errno === ERRNO.ENOSPC);
-    }
+    } else for (const waiter of this.waiters.splice(0)) served.set(waiter, null);
+    // Only disks qualify, because a client's zeros also allocate the space of a file.
+    const isForClients = served.size > 0 && mirror.legs.every(isDisk);
+    const fresh = isForClients
+      ? [...batch.codes.keys()].filter((region) => unzeroed.isWhole(region))
+      : [];
     if (errno === ERRNO.OK) errno = yield* batch.commit();
+    if (batch.isRecorded) for (const region of fresh) this.blankRegions.add(region);
     this.doneBytes += sectorsToBytes(sectorsBefore - unzeroed.sectors);
     this.speed.record(mirror.clock.nowMs(), this.doneBytes);
-    if (waiters.length > 0) this.lastDemandMs = mirror.clock.nowMs();
+    if (served.size > 0) this.lastDemandMs = mirror.clock.nowMs();
     // The waiters mark their areas as dirty, which shares the bitmap write of the batch.
-    for (const waiter of waiters) waiter.onZeroed(errno);
+    for (const [waiter, payload] of served)
+      waiter.onZeroed(errno, batch.isRecorded && payload !== null ? batch : null);
     mirror.dirtyLog.writeQueued();
     mirror.resync.kick();
     return errno;
+  }
+
+  /**
+   * Adds the ranges of the waiting writes to the batch, including those of writes that arrive meanwhile.
+   * @param served receives each write, and its bio if the batch does the write's own I/O
+   */
+  private *serveWaiters(batch: ZeroingBatch, served: Map<ZeroingWaiter, Bio | null>): Task<number> {
+    let sectors = 0;
+    while (this.waiters.length > 0 && sectors < MAX_DEMAND_SECTORS) {
+      const waiters = this.takeWaiters(MAX_DEMAND_SECTORS - sectors).sort(compareStarts);
+      for (const waiter of waiters) served.set(waiter, this.findPayload(waiter));
+      const payloads = waiters
+        .flatMap((waiter) => served.get(waiter) ?? [])
+        .filter(({ op }) => op === REQ_OP.WRITE);
+      for (const { lockRequest } of waiters) {
+        const errno = yield* batch.add(lockRequest.start, lockRequest.end, payloads);
+        if (errno !== ERRNO.OK) return errno;
+        sectors += lockRequest.end - lockRequest.start;
+      }
+      const errno = yield* batch.addPayloads(payloads);
+      if (errno !== ERRNO.OK) return errno;
+    }
+    // A writer with a deep queue has an occasional small batch too.
+    this.shallowBatches = sectors < DEEP_QUEUE_SECTORS ? this.shallowBatches + 1 : 0;
+    return this.shallowBatches > 2 ? yield* this.zeroAhead(batch, [...served.keys()]) : ERRNO.OK;
+  }
+
+  /** Removes the oldest waiting writes, until they have at least `sectors` or none is left. */
+  private takeWaiters(sectors: number): ZeroingWaiter[] {
+    let count = 0;
+    for (let left = sectors; left > 0 && count < this.waiters.length; count += 1) {
+      const { start, end } = getItem(this.waiters, count).lockRequest;
+      left -= end - start;
+    }
+    return this.waiters.splice(0, count);
+  }
+
+  /** Data may be written before its region is dirty only where the map still hides all of it. */
+  private findPayload({ payload }: ZeroingWaiter): Bio | null {
+    const { dirtyLog, legs } = this.mirror;
+    if (payload === null) return null;
+    const { flags, sector, sectors } = payload;
+    // The zeros of a batch may be a hole.
+    if ((flags & REQ_FLAG.NOUNMAP) !== 0 && !legs.every(isDisk)) return null;
+    return dirtyLog.unzeroed.countMasked(sector, sectors) === sectors ? payload : null;
+  }
+
+  /** Doubles the zeroed run that precedes each write, so that a sequential writer rarely has to wait. */
+  private *zeroAhead(batch: ZeroingBatch, waiters: readonly ZeroingWaiter[]): Task<number> {
+    const { unzeroed } = this.mirror.dirtyLog;
+    for (const { lockRequest } of waiters) {
+      const { start, end } = lockRequest;
+      const from = start + unzeroed.countStored(start, end - start);
+      const aheadEnd = from + unzeroed.countZeroedBefore(from, MAX_AHEAD_SECTORS);
+      const errno = aheadEnd > end ? yield* batch.add(end, aheadEnd) : ERRNO.OK;
+      if (errno !== ERRNO.OK) return errno;
+    }
+    return ERRNO.OK;
   }
 
   private *zeroInBackground(batch: ZeroingBatch): Task<number> {
@@ -272,6 +335,7 @@ export class Zeroing {
     if (errno !== ERRNO.OK) return errno;
     this.isRecorded = false;
     this.writer = new ZeroWriter(this.mirror);
+    this.blankRegions = new BlankRegions();
     log.info({ device: name }, 'all new space is zeroed');
     updateQueue.requestUpdate();
     return yield* this.waitForCommit();
@@ -295,14 +359,6 @@ export class Zeroing {
 
 function isDisk({ device }: Leg): boolean {
   return device?.limits.isDisk === true;
-}
-
-function hasOnlyZeros({ vecs, vecCount }: Bio): boolean {
-  for (let i = 0; i < vecCount; i += 1) {
-    const { page, offset, length } = getItem(vecs, i);
-    for (let at = offset; at < offset + length; at += 1) if (page[at] !== 0) return false;
-  }
-  return true;
 }
 
 function compareStarts(a: ZeroingWaiter, b: ZeroingWaiter): number {

@@ -40,7 +40,8 @@ export const bitmapCoverageChecker: Checker = {
 /**
  * Checks the sectors in [start, end), except those with a write in flight. Every trusted leg needs
  * the dirty bit, because the mirror may restart from any one of them. The other legs would then be
- * resynced only in the regions that this one leg marks as dirty.
+ * resynced only in the regions that this one leg marks as dirty. A leg that lists the sector as unzeroed
+ * needs no bit, because its map would hide the sector on all legs.
  *
  * With `afterPowerCut`, the check also covers every value that a power cut could leave in the data
  * and in the bitmap. Otherwise the check covers only the values that reads would return now.
@@ -54,7 +55,7 @@ function check(sim: Simulation, start: number, end: number, afterPowerCut: boole
     if (isListedAsBad(sim, sector)) continue;
     const region = Math.floor(sector / regionSectors);
     for (const leg of legs) {
-      if (isMarkedDirty(sim, leg, region, afterPowerCut)) continue;
+      if (isMarkedDirty(sim, leg, region, afterPowerCut) || isMasked(sim, leg, sector)) continue;
       const values = listPossibleValues(sim, legs, sector, afterPowerCut).join(' or ');
       fail(
         bitmapCoverageChecker,

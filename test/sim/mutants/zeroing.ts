@@ -32,7 +32,7 @@ export const ZEROING_MUTANTS: readonly Mutant[] = [
       );
     },
   ),
-  defineMutant('space counts as zeroed before the zeros are flushed', 2, () => {
+  defineMutant('space counts as zeroed before the zeros are flushed', 3, () => {
     patchMethod<{ record(): void }>(
       ZeroingBatch.prototype,
       'commit',
@@ -64,7 +64,13 @@ export const ZEROING_MUTANTS: readonly Mutant[] = [
       (_, __, [leg]) => leg.isActive,
     );
   }),
-  defineLegMutant('a rebuild leaves space unzeroed without setting the flag', 45, () => {
+  defineMutant('a write counts as stored although its batch has not written the data', 6, () => {
+    patchMethod(ZeroingBatch.prototype, 'addPayloads', function* (): Task<number> {
+      yield* [];
+      return ERRNO.OK;
+    });
+  }),
+  defineLegMutant('a rebuild leaves space unzeroed without setting the flag', 330, () => {
     patchMethod<Zeroing>(
       Zeroing.prototype,
       'markUnwrittenAsUnzeroed',

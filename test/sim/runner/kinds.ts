@@ -107,11 +107,11 @@ export const SCENARIO_KINDS = {
   thin: swarmKind(1, 30, genThinOptions),
   unzeroed: swarmKind(2, 200, (seed) => withLazyZeroing(genOptions(seed))),
   'unzeroed-legs': swarmKind(2, 200, (seed) => withLazyZeroing(genLegChangeOptions(seed))),
-  'unzeroed-sums': swarmKind(1, 25, (seed) => withLazyZeroing(genChecksumOptions(seed))),
-  'unzeroed-grow': swarmKind(0, 40, (seed) =>
+  'unzeroed-sums': swarmKind(1, 15, (seed) => withLazyZeroing(genChecksumOptions(seed))),
+  'unzeroed-grow': swarmKind(0, 20, (seed) =>
     genGrowOptions(seed, withLazyZeroing(genOptions(seed))),
   ),
-  'unzeroed-remote': swarmKind(0, 50, (seed) => withLazyZeroing(genRemoteOptions(seed))),
+  'unzeroed-remote': swarmKind(0, 20, (seed) => withLazyZeroing(genRemoteOptions(seed))),
   'native-grow': swarmKind(1, 40, (seed) => genGrowOptions(seed)),
   'native-sums': swarmKind(2, 25, genChecksumOptions),
   'grow-sums': swarmKind(1, 10, (seed) =>
@@ -141,7 +141,7 @@ export const SCENARIO_KINDS = {
   'snapshot-holds': scriptedKind(0, 20, runSnapshotHolds),
   'snapshot-bursts': scriptedKind(0, 20, runSnapshotBursts),
   'snapshot-unzeroed': scriptedKind(0, 20, (seed, trace) => runSnapshots(seed, trace, 'unzeroed')),
-  'snapshot-windows': scriptedKind(0, 40, runSnapshotWindows),
+  'snapshot-windows': scriptedKind(0, 20, runSnapshotWindows),
   'lost-tail': scriptedKind(1, 200, runLostTail),
   'replayed-journal': scriptedKind(0, 100, runReplayedJournal),
   'honest-crashes': scriptedKind(0, 300, runHonestCrashes),

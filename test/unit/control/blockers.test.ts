@@ -39,6 +39,14 @@ it('suggests no replacement of a slow leg', () => {
   expect(conditions).toMatchObject([{ code: 'leg-slow', command: null }]);
 });
 
+it('needs attention if no leg accepts the zeros for new space', () => {
+  const progress = { doneBytes: 0, totalBytes: 1, bytesPerSecond: null, etaSeconds: null };
+  const { conditions } = makeDeviceStatus({
+    zeroing: { ...progress, paused: false, error: 'ENOSPC' },
+  });
+  expect(conditions).toMatchObject([{ code: 'zeroing-failed', health: 'ATTENTION' }]);
+});
+
 it('detaches a device before it removes the device', () => {
   const cause = { code: 'taken-over', leg: 'b', detail: null } as const;
   const { conditions } = makeDeviceStatus({ state: 'failed', cause });

@@ -301,8 +301,8 @@ export class NativeFixture {
   }
 
   /** Starts a read or a write of a region without running the loop. See `completedErrnos`. */
-  submit(op: ReqOp, region: number, fill = 0): void {
-    const bio = createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, fill);
+  submit(op: ReqOp, region: number, fill = 0, sectors = BLOCK_SECTORS): void {
+    const bio = createWriteBio(region * REGION_SECTORS, sectors, fill);
     bio.op = op;
     bio.owner = { endIo: ({ error }) => this.completedErrnos.push(error) };
     this.mirror.map(bio);

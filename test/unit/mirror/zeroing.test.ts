@@ -2,6 +2,7 @@
 // `unzeroed*` check its content under faults.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
+import { DEFAULT_RESYNC_RATE } from '../../../core/mirror/background/throttle.ts';
 import { UnzeroedMap } from '../../../core/mirror/bitmap/unzeroed-map.ts';
 import { UNZEROED } from '../../../core/mirror/format/bitmap-format.ts';
 import { addLeg } from '../../../core/mirror/legs/membership.ts';
@@ -41,24 +42,46 @@ it('zeroes 1 MiB for each of the scattered writes of mkfs, which share a flush',
     fixture.submit(REQ_OP.WRITE, (region * REGION + 3 * MIB) / 8, 1);
   fixture.drain();
   expect(fixture.completedErrnos).toEqual(new Array(11).fill(ERRNO.OK));
-  expect([countZeroed(fixture), countFlushes(fixture)]).toEqual([10 * MIB, 1]);
+  expect([countZeroed(fixture), countFlushes(fixture)]).toEqual([10 * (MIB - 8), 1]);
 });
 
 it('flushes only a few times for 64 sequential writes of 1 MiB', () => {
   const fixture = createUnzeroedMirror();
   for (let i = 0; i < 64; i += 1) fixture.writeSectors(4 * REGION + i * MIB, MIB, 1);
-  // The zeroed run doubles from 1 MiB to 64 MiB.
-  expect([countZeroed(fixture), countFlushes(fixture)]).toEqual([64 * MIB, 7]);
+  // The zeroed run doubles from 1 MiB to 64 MiB. Each batch stores one write in place of zeros.
+  expect([countZeroed(fixture), countFlushes(fixture)]).toEqual([57 * MIB, 7]);
+});
+
+it('writes only the data of a sequential writer that has 16 MiB in flight', () => {
+  const fixture = createUnzeroedMirror();
+  for (let round = 0; round < 4; round += 1) {
+    for (let i = 0; i < 16; i += 1)
+      fixture.submit(REQ_OP.WRITE, (4 * REGION + (16 * round + i) * MIB) / 8, 1, MIB);
+    fixture.drain();
+  }
+  expect(fixture.completedErrnos).toEqual(new Array(65).fill(ERRNO.OK));
+  expect(countZeroed(fixture)).toBe(0);
+  expect(fixture.countDataSectors(0, REQ_OP.WRITE)).toBe(64 * MIB);
 });
 
 it.each([
-  ['disks', true, 0],
-  ['files', false, MIB],
-])("writes a client's zeros to %s again only if that allocates space", (_, isDisk, sectors) => {
+  ['WRITE', REQ_OP.WRITE],
+  ['WRITE_ZEROES', REQ_OP.WRITE_ZEROES],
+])("stores a client's %s of zeros once, and counts it as data for a rebuild", (_, op) => {
   const fixture = createUnzeroedMirror();
-  for (const leg of fixture.legs) Object.assign(leg, { limits: { ...leg.limits, isDisk } });
-  expect(fixture.writeSectors(4 * REGION, MIB, 0)).toBe(ERRNO.OK);
-  expect([countZeroed(fixture), fixture.countDataSectors(0, REQ_OP.WRITE)]).toEqual([MIB, sectors]);
+  expect(fixture.writeSectors(4 * REGION, MIB, 0, op)).toBe(ERRNO.OK);
+  expect(countZeroed(fixture) + fixture.countDataSectors(0, REQ_OP.WRITE)).toBe(MIB);
+  expect(fixture.mirror.dirtyLog.readsZeros(4)).toBe(false);
+});
+
+it('writes each sector once when mkfs zeroes a journal in small requests', () => {
+  const fixture = createUnzeroedMirror();
+  for (const leg of fixture.legs) Object.assign(leg, { limits: { ...leg.limits, isDisk: true } });
+  for (let i = 0; i < 16; i += 1) fixture.writeSectors(4 * REGION + i * MIB, MIB, 0);
+  expect(countZeroed(fixture) + fixture.countDataSectors(0, REQ_OP.WRITE)).toBe(16 * MIB);
+  fixture.submitted = [];
+  for (const fill of [1, 0]) fixture.writeSectors(4 * REGION, MIB, fill);
+  expect(fixture.countDataSectors(0, REQ_OP.WRITE)).toBe(2 * MIB);
 });
 
 it('fails a first write if no leg can be zeroed, and keeps the space unzeroed', () => {
@@ -67,6 +90,17 @@ it('fails a first write if no leg can be zeroed, and keeps the space unzeroed', 
   expect(fixture.writeSectors(4 * REGION, 8, 1)).toBe(ERRNO.EIO);
   expect(fixture.mirror.dirtyLog.unzeroed.isWhole(4)).toBe(true);
   expect(fixture.states()).toBe('in-sync in-sync');
+});
+
+it('reports that no leg accepts the zeros, until the background work succeeds again', () => {
+  const fixture = createUnzeroedMirror();
+  for (const leg of fixture.legs) leg.failureRule = { op: REQ_OP.WRITE_ZEROES, area: 'data' };
+  fixture.mirror.throttle.limits = DEFAULT_RESYNC_RATE;
+  fixture.advanceTime(10_000);
+  expect(fixture.mirror.zeroing.progress()).toMatchObject({ error: 'EIO' });
+  for (const leg of fixture.legs) leg.failureRule = null;
+  fixture.advanceTime(60_000);
+  expect(fixture.mirror.zeroing.progress()).toBeNull();
 });
 
 it('copies the written regions to a new leg first, and has it in sync before the others are zeroed', () => {
