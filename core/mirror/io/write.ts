@@ -232,7 +232,8 @@ export class MirrorWrite
 
   private completeWithoutIo(): void {
     this.request.errorBits.clear();
-    this.mirror.loop.defer({ complete: () => this.dmIoDone(this.request) });
+    this.request.inFlight = true;
+    this.mirror.loop.defer(this.request);
   }
 
   /** Asserts what must hold for as long as the legs can differ because of this write. */
