@@ -6,13 +6,14 @@
  * and the handshake writes its options to a `ByteSink`. The client sends these options in order:
  *
  * 1. STARTTLS, if the caller wants TLS.
- * 2. WRITER, if the caller is a mirror. This dmiod extension identifies the mirror, so that the
- *    server can keep a second host from writing to the same export (writer.ts). A forwarder
- *    sends HANDOVER instead (core/handover).
- * 3. STRUCTURED_REPLY, and if the server agrees, SET_META_CONTEXT for base:allocation.
+ * 2. HANDOVER, if the server is a peer. Every such message names the host that it is meant for, and any
+ *    other host refuses it. A caller without a message of its own (core/handover) sends a harmless query.
+ * 3. WRITER, if the caller is a mirror. This dmiod extension identifies the mirror, so that the
+ *    server can keep a second host from writing to the same export (writer.ts).
+ * 4. STRUCTURED_REPLY, and if the server agrees, SET_META_CONTEXT for base:allocation.
  *    A caller that passes a `Discovery` first receives the results of LIST and LIST_META_CONTEXT,
  *    and then chooses the export and the context.
- * 4. GO, or EXPORT_NAME if the server is too old to support GO.
+ * 5. GO, or EXPORT_NAME if the server is too old to support GO.
  *
  * An invalid reply never throws. The handshake enters the CLOSED state and describes the reason in
  * `failure`.
@@ -51,6 +52,7 @@ import {
   type SessionIds,
   type WriterRequest,
 } from './writer.ts';
+import { splitSnapshotName } from '../control/name.ts';
 import { isPowerOfTwo } from '../base/units.ts';
 
 /**
@@ -87,10 +89,16 @@ export interface ServerInfo extends Partial<SessionIds> {
    * connection.
    */
   readonly owner?: Owner | null;
+  /** The ID that a dmiod sends in its reply to WRITER. Version 1.0.0-rc.1 sends none. */
+  readonly serverId?: string;
 }
 
 /** Lets a client choose what it connects to, and learn what the server offers. */
 export interface Discovery {
+  /** The peer that the connection is meant for. With `handover`, that message names the peer instead. */
+  readonly peerName?: string | undefined;
+  /** If present, a server that sends another `ServerInfo.serverId` is rejected. */
+  readonly serverId?: string | undefined;
   /**
    * If present, LIST is sent, and this function chooses the export from a map of names to
    * descriptions. Returning undefined fails the handshake.
@@ -114,11 +122,13 @@ export interface Discovery {
  */
 const CLIENT_HANDSHAKE_STATES = {
   /** Waiting for the 18-byte greeting. */
-  GREETING: ['WRITER', 'HANDOVER', 'STRUCTURED', 'STARTTLS', 'CLOSED'],
+  GREETING: ['PEER', 'WRITER', 'HANDOVER', 'STRUCTURED', 'STARTTLS', 'CLOSED'],
   /** STARTTLS was sent; a refusal fails the handshake. */
   STARTTLS: ['TLS', 'CLOSED'],
   /** The caller runs the TLS handshake and then calls onTlsEstablished. */
-  TLS: ['WRITER', 'HANDOVER', 'STRUCTURED', 'CLOSED'],
+  TLS: ['PEER', 'WRITER', 'HANDOVER', 'STRUCTURED', 'CLOSED'],
+  /** HANDOVER was sent only to check that the server is the right peer. */
+  PEER: ['WRITER', 'STRUCTURED', 'CLOSED'],
   /** WRITER was sent; only dmiod servers support it. */
   WRITER: ['STRUCTURED', 'CLOSED'],
   /** HANDOVER was sent; pieces of the answer arrive until the ACK. */
@@ -153,6 +163,7 @@ const INACTIVE_STATES: ReadonlySet<ClientHandshakeState> = new Set([
 ]);
 const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> = {
   STARTTLS: OPTION.STARTTLS,
+  PEER: OPTION.HANDOVER,
   WRITER: OPTION.WRITER,
   HANDOVER: OPTION.HANDOVER,
   STRUCTURED: OPTION.STRUCTURED_REPLY,
@@ -172,6 +183,8 @@ const DEFAULT_BLOCK_SIZES = { minimum: 1, preferred: 4096, maximum: LIMIT.PAYLOA
  */
 const MAX_MINIMUM_BLOCK = 65536;
 const TLS_REQUIRED = 'the server requires TLS. Use an nbds:// URI';
+const OTHER_SERVER =
+  'another server answers at this address. If the server was replaced or renamed, re-add the leg or restart this daemon';
 
 /** Negotiates with one server until the state is TRANSMISSION (success) or CLOSED (failure). */
 export class ClientHandshake {
@@ -184,6 +197,8 @@ export class ClientHandshake {
    * failure.
    */
   errorReply = 0;
+  /** In CLOSED, true if another server has answered than the one that the `Discovery` names. */
+  isMisdirected = false;
 
   private currentState: ClientHandshakeState = 'GREETING';
   private exportName: string;
@@ -199,6 +214,7 @@ export class ClientHandshake {
    */
   private owner: Owner | null | undefined;
   private sessionIds: SessionIds | undefined;
+  private serverId: string | undefined;
   private readonly buffer = new Uint8Array(MAX_REPLY_BYTES);
   private readonly view = new DataView(this.buffer.buffer);
   private receivedBytes = 0;
@@ -322,12 +338,30 @@ export class ClientHandshake {
   }
 
   private sendFirstOption(): void {
-    const { handover } = this.discovery;
+    const { handover, peerName } = this.discovery;
     if (handover !== undefined) {
       this.sendOption(OPTION.HANDOVER, encodeHandoverRequest(this.exportName, handover.message));
       this.transition('HANDOVER', SIZE.OPTION_REPLY);
-      return;
-    }
+    } else if (peerName !== undefined) {
+      this.sendOption(OPTION.HANDOVER, encodePeerCheck(this.exportName, peerName));
+      this.transition('PEER', SIZE.OPTION_REPLY);
+    } else this.announceWriter();
+  }
+
+  private onPeerCheck(): void {
+    if (isAccepted(Uint8Array.from(this.handoverAnswer))) this.announceWriter();
+    else
+      this.rejectServer(
+        `the host that answered is not ${this.discovery.peerName}. Check the addresses in [peers], and the network`,
+      );
+  }
+
+  private rejectServer(reason: string): void {
+    this.isMisdirected = true;
+    this.fail(reason);
+  }
+
+  private announceWriter(): void {
     if (this.writer === undefined) {
       this.requestStructuredReplies();
       return;
@@ -344,11 +378,24 @@ export class ClientHandshake {
    */
   private onWriter(lengthBytes: number): void {
     const type = this.replyType;
-    if (type === REPLY.ACK) this.owner = null;
-    if (type === REPLY.ACK || type === REPLY.ERR_UNSUP) this.requestStructuredReplies();
+    if (type === REPLY.ACK) this.onWriterAccepted(lengthBytes);
+    else if (type === REPLY.ERR_UNSUP && this.discovery.serverId !== undefined)
+      this.rejectServer(OTHER_SERVER);
+    else if (type === REPLY.ERR_UNSUP) this.requestStructuredReplies();
     else if (type === REPLY.ERR_TLS_REQD) this.fail(TLS_REQUIRED);
     else if (isErrorReply(type)) this.refuseExport(lengthBytes);
     else this.fail(`unexpected reply ${getConstantName(REPLY, type)} to WRITER`);
+  }
+
+  /** Compares the server's ID before GO, so that a claim or a fence never takes effect on another server. */
+  private onWriterAccepted(lengthBytes: number): void {
+    this.owner = null;
+    this.serverId = /^[0-9a-f]{16}/.exec(decodeUtf8(this.buffer, 0, lengthBytes) ?? '')?.[0];
+    // A dmiod without an ID is accepted, because it may have been downgraded to 1.0.0-rc.1.
+    const { serverId: expected } = this.discovery;
+    if (expected === undefined || this.serverId === undefined || this.serverId === expected)
+      this.requestStructuredReplies();
+    else this.rejectServer(OTHER_SERVER);
   }
 
   private onHandover(lengthBytes: number): void {
@@ -357,6 +404,7 @@ export class ClientHandshake {
     else if (type === REPLY.ERR_UNSUP) this.fail('the server is not dmiod, or is an older version');
     else if (type === REPLY.ERR_TLS_REQD) this.fail(TLS_REQUIRED);
     else if (type !== REPLY.ACK) this.refuseExport(lengthBytes);
+    else if (this.currentState === 'PEER') this.onPeerCheck();
     else if (this.discovery.handover?.onAnswer(Uint8Array.from(this.handoverAnswer)) === true)
       this.requestStructuredReplies();
     else {
@@ -402,7 +450,8 @@ export class ClientHandshake {
     this.expectedBytes = SIZE.OPTION_REPLY;
     if (this.currentState === 'STARTTLS') this.onStartTls(lengthBytes);
     else if (this.currentState === 'WRITER') this.onWriter(lengthBytes);
-    else if (this.currentState === 'HANDOVER') this.onHandover(lengthBytes);
+    else if (this.currentState === 'HANDOVER' || this.currentState === 'PEER')
+      this.onHandover(lengthBytes);
     else if (this.currentState === 'STRUCTURED') this.onStructured(lengthBytes);
     else if (this.currentState === 'LIST') this.onList(lengthBytes);
     else if (this.currentState === 'LIST_CONTEXTS') this.onListContexts(lengthBytes);
@@ -635,6 +684,7 @@ export class ClientHandshake {
       isStructured: this.isStructured,
       allocationId: this.allocationId,
       ...(this.owner !== undefined && { owner: this.owner }),
+      ...(this.serverId !== undefined && { serverId: this.serverId }),
       ...this.sessionIds,
     };
     this.transition('TRANSMISSION', 0);
@@ -689,6 +739,26 @@ function encodeHandoverRequest(exportName: string, message: Uint8Array): Uint8Ar
   data.set(name, 4);
   data.set(message, 4 + name.length);
   return data;
+}
+
+/**
+ * Returns the data of a HANDOVER option that only the host `peerName` accepts. The request "volume" changes
+ * nothing, succeeds for every device name, and is known to 1.0.0-rc.1 (daemon/devices/peer-messages.ts).
+ */
+function encodePeerCheck(exportName: string, peerName: string): Uint8Array {
+  const message = JSON.stringify({ to: peerName, request: { action: 'volume' } });
+  const { device } = splitSnapshotName(exportName);
+  return encodeHandoverRequest(device, encodeUtf8(message) ?? new Uint8Array(0));
+}
+
+/** Returns true if a peer's answer is a result, and not a refusal. */
+function isAccepted(answer: Uint8Array): boolean {
+  try {
+    const parsed: unknown = JSON.parse(decodeUtf8(answer, 0, answer.length) ?? '');
+    return typeof parsed === 'object' && parsed !== null && 'result' in parsed;
+  } catch {
+    return false;
+  }
 }
 
 function isErrorReply(type: number): boolean {

@@ -86,6 +86,8 @@ export interface ClientPolicy {
     writer: WriterRequest,
     mayWrite: boolean,
   ): WriterDecision;
+  /** 16 hexadecimal digits by which a mirror recognizes this server (core/remote/known-server.ts). */
+  readonly serverId?: string | undefined;
   /** Returns the IDs to announce to a mirror that has been admitted. */
   identifySession?(target: NegotiableExport): SessionIds;
   /**

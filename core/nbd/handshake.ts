@@ -413,7 +413,7 @@ export class ServerHandshake<E extends NegotiableExport> {
         return;
       case OPTION.WRITER:
         this.writer = decodeWriter(this.buffer.subarray(0, lengthBytes));
-        if (this.writer !== undefined) this.replyAndContinue(REPLY.ACK);
+        if (this.writer !== undefined) this.replyAndContinue(REPLY.ACK, this.policy.serverId);
         else this.replyAndContinue(REPLY.ERR_INVALID, 'WRITER: invalid number, id or host name');
         return;
       default:

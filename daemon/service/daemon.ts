@@ -65,6 +65,7 @@ import { findOwnClients, startConcurrently } from '../devices/startup/start-orde
 import { restoreDevice, retryStart } from '../devices/startup/restart.ts';
 import { Handover } from '../devices/handover/handover.ts';
 import { undoCreate } from './commands/create.ts';
+import { computeServerId } from '../nbd/server/server-id.ts';
 import { answerPeer } from './commands/peer-requests.ts';
 import type { Services } from './commands/handler.ts';
 import { getPeerListenAddress, toPeers } from './config/peers.ts';
@@ -166,6 +167,7 @@ export class Daemon {
       policy: this.buildPolicy(),
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
+      serverId: computeServerId(settings.stateDir),
       getVerifier: (name) => this.manager.getVerifier(name),
       ownerStore: store.owners,
       writerStore: store.clients,

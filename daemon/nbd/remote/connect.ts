@@ -50,6 +50,12 @@ export class ConnectError extends Error {
   }
 }
 
+const CONNECT_TIMEOUT_MS = 5000;
+
+export function getConnectTimeoutMs({ timeoutMs }: NbdUri): number {
+  return Math.min(timeoutMs, CONNECT_TIMEOUT_MS);
+}
+
 export interface ConnectAttempt {
   readonly connected: Promise<NbdConnection>;
   /**
@@ -105,11 +111,12 @@ export async function connectAsWriter(
   uri: NbdUri,
   timeoutMs: number,
   writer: WriterRequest | undefined,
+  serverId?: string,
 ): Promise<NbdConnection> {
   const deadlineMs = performance.now() + uri.timeoutMs;
   for (let backoffMs = TAKEOVER_RETRY_MS; ; backoffMs += TAKEOVER_RETRY_MS) {
     try {
-      return await connectNbd(uri, timeoutMs, writer).connected;
+      return await connectNbd(uri, timeoutMs, writer, { serverId }).connected;
     } catch (error) {
       const code = getReplyCode(error);
       const mayPass = code === REPLY.ERR_NOT_YET || code === REPLY.ERR_DUPLICATE_WRITER;
@@ -195,13 +202,13 @@ class Connector {
       this.isOpen = true;
     });
     const sink = { write: (bytes: Uint8Array) => this.socket.write(bytes) };
-    this.handshake = new ClientHandshake(
-      uri.exportName,
-      sink,
-      tlsConfig !== null,
-      writer,
-      discovery,
-    );
+    // This host reaches its own exports without TLS, through a Unix socket that no relay can touch.
+    const peerName =
+      uri.address.kind === 'peer' && tlsConfig !== null ? uri.address.host : undefined;
+    this.handshake = new ClientHandshake(uri.exportName, sink, tlsConfig !== null, writer, {
+      ...discovery,
+      peerName,
+    });
     this.socket.setListener({
       onData: (bytes, count) => this.onData(bytes, count),
       // Fail the attempt when the socket ends, and report the server as unreachable unless the
@@ -248,7 +255,8 @@ class Connector {
     const { handshake } = this;
     const consumed = handshake.consume(bytes, 0, count);
     if (handshake.state === 'CLOSED') {
-      this.fail(handshake.failure, handshake.errorReply === REPLY.ERR_UNKNOWN);
+      const isAbsent = handshake.isMisdirected || handshake.errorReply === REPLY.ERR_UNKNOWN;
+      this.fail(handshake.failure, isAbsent);
     } else if (consumed < count) {
       this.fail('the server sent unexpected data during the handshake', false);
     } else if (handshake.state === 'TLS') this.startTls();

@@ -19,27 +19,28 @@ import { REPLY } from '../../../core/nbd/proto.ts';
 import type { NbdUri } from '../../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../../core/nbd/writer.ts';
 import { findIncompatibleChange, validateRemoteExport } from '../../../core/remote/capabilities.ts';
+import { KnownServer } from '../../../core/remote/known-server.ts';
 import {
-  connectAsWriter,
   connectNbd,
+  getConnectTimeoutMs,
   getReplyCode,
   type ConnectAttempt,
   type NbdConnection,
 } from './connect.ts';
-import { fenceConnection, type ConnectionRemnant } from './fence.ts';
+import {
+  addLostSession,
+  confirmFence,
+  markUnfencedUntil,
+  waitForClose,
+  type ConnectionRemnant,
+  type LostSession,
+} from './fence.ts';
 import { recordConnection } from './ledger.ts';
 import type { RemoteSocket } from './socket.ts';
 import { getErrorMessage } from '../../../core/control/error.ts';
 
 const MIN_BACKOFF_MS = 100;
 const MAX_BACKOFF_MS = 5000;
-const CONNECT_TIMEOUT_MS = 5000;
-/** How long a `fence` request is repeated at once. A hung disk can delay the confirmation for days. */
-const FENCE_RETRY_MS = 200;
-
-export function getConnectTimeoutMs({ timeoutMs }: NbdUri): number {
-  return Math.min(timeoutMs, CONNECT_TIMEOUT_MS);
-}
 
 /**
  * Receives the dialer's connections, for use either in the main thread or in the device's I/O
@@ -103,7 +104,9 @@ export class Dialer {
    * the leg currently uses, below which the export must not shrink.
    */
   private serverInfo: ServerInfo;
-  private readonly sessionBySlot = new Map<number, string | undefined>();
+  readonly server: KnownServer;
+  /** The write verifier that the newest connection has reported. */
+  verifier: string | undefined;
   private isClosed = false;
   private readonly unregisterBySlot = new Map<number, () => void>();
 
@@ -111,7 +114,9 @@ export class Dialer {
     this.options = options;
     this.serverInfo = options.serverInfo;
     this.sizeBySlot.set(0, options.serverInfo.sizeBytes);
-    this.sessionBySlot.set(0, options.serverInfo.sessionId);
+    this.server = new KnownServer(options.uri.tls !== null);
+    this.server.onConnected(0, options.serverInfo);
+    this.verifier = options.serverInfo.verifier;
     this.listener = listener;
   }
 
@@ -142,8 +147,7 @@ export class Dialer {
    * compatibility nor recorded in the ledger, and the caller must close it.
    */
   connectExtra(): Promise<NbdConnection | null> {
-    const { uri } = this.options;
-    return connectNbd(uri, getConnectTimeoutMs(uri), this.writer).connected.catch(() => null);
+    return this.dial().connected.catch(() => null);
   }
 
   /**
@@ -185,28 +189,31 @@ export class Dialer {
   }
 
   /**
-   * Fences the slot's lost connection in the background. Afterward removes the connection from the
-   * ledger, even if the dialer has been closed, and calls `onFenced` only if the dialer is still
-   * open. Does not reconnect the slot.
-   * @param remnant What is left of the connection: either its socket, which is then drained until
-   *   the server closes it, or a string that says how the connection ended.
+   * Fences the slot's lost connection in the background, and then calls `onFenced` if the dialer is
+   * still open. Does not reconnect the slot.
+   * @param remnant What is left of the connection: its socket, or a string that says how it ended.
    */
   fence(slot: number, remnant: ConnectionRemnant, onFenced: () => void): void {
-    const { writer } = this;
-    const activation = this.sessionBySlot.get(slot);
-    const askServer =
-      writer === undefined || activation === undefined
-        ? undefined
-        : () => this.requestFence({ ...writer, activation, intent: 'fence' });
-    void fenceConnection(this.options.keys, remnant, askServer).then(() => {
+    const { writer, server } = this;
+    const { keys } = this.options;
+    const finish = (): void => {
       this.unregisterConnection(slot);
       if (!this.isClosed) onFenced();
-    });
+    };
+    const sessionId = server.findSession(slot);
+    if (writer === undefined || sessionId === undefined) {
+      void markUnfencedUntil(keys, waitForClose(remnant)).then(finish);
+      return;
+    }
+    if (typeof remnant !== 'string') remnant.destroy();
+    const session = { keys, writer, sessionId, serverId: server.id };
+    addLostSession(session);
+    void this.requestFence(slot, session, MIN_BACKOFF_MS, finish);
   }
 
   /**
-   * Cancels all connection attempts and retries. Established connections stay open, and fencing
-   * continues.
+   * Cancels all connection attempts and retries. Established connections stay open. Lost connections
+   * still have to be fenced before the export can be opened again.
    */
   close(): void {
     this.isClosed = true;
@@ -214,20 +221,36 @@ export class Dialer {
     for (const attempt of this.attempts.values()) attempt.cancel();
   }
 
-  private async requestFence(request: WriterRequest): Promise<boolean> {
-    const { uri } = this.options;
+  /** Repeats `confirmFence` with exponential backoff, until it succeeds or the dialer is closed. */
+  private async requestFence(
+    slot: number,
+    session: LostSession,
+    backoffMs: number,
+    onFenced: () => void,
+  ): Promise<void> {
     try {
-      (
-        await connectAsWriter(
-          { ...uri, timeoutMs: FENCE_RETRY_MS },
-          getConnectTimeoutMs(uri),
-          request,
-        )
-      ).socket.destroy();
-      return false;
+      await confirmFence(this.options.uri, session);
     } catch (error) {
-      return getReplyCode(error) === REPLY.ERR_FENCED;
+      if (this.isClosed) return;
+      if (getReplyCode(error) !== REPLY.ERR_NOT_YET) this.noteFailure(getErrorMessage(error));
+      const nextMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS);
+      const retry = (): void => void this.requestFence(slot, session, nextMs, onFenced);
+      this.timers.set(slot, setTimeout(retry, backoffMs));
+      return;
     }
+    onFenced();
+  }
+
+  private dial(): ConnectAttempt {
+    const { uri } = this.options;
+    return connectNbd(uri, getConnectTimeoutMs(uri), this.writer, { serverId: this.server.id });
+  }
+
+  private noteFailure(why: string): void {
+    const { name, log } = this.options;
+    if (this.lastConnectError !== why)
+      log.warn({ leg: name, why }, 'the remote leg is unreachable');
+    this.lastConnectError = why;
   }
 
   private scheduleAttempt(slot: number, delayMs: number, backoffMs: number): void {
@@ -251,8 +274,8 @@ export class Dialer {
    * nothing is reported.
    */
   private async attempt(slot: number, backoffMs: number): Promise<void> {
-    const { uri, links, readOnly, name, log } = this.options;
-    const attempt = connectNbd(uri, getConnectTimeoutMs(uri), this.writer);
+    const { links, readOnly, name, log } = this.options;
+    const attempt = this.dial();
     this.attempts.set(slot, attempt);
     try {
       const connection = await attempt.connected;
@@ -263,7 +286,8 @@ export class Dialer {
       if (reason === '' && !this.isClosed) {
         this.lastConnectError = null;
         this.sizeBySlot.set(slot, connection.serverInfo.sizeBytes);
-        this.sessionBySlot.set(slot, connection.serverInfo.sessionId);
+        this.server.onConnected(slot, connection.serverInfo);
+        this.verifier = connection.serverInfo.verifier;
         this.registerConnection(slot, connection.socket);
         this.listener.onConnected(slot, connection.socket, connection.serverInfo);
         return;
@@ -279,9 +303,7 @@ export class Dialer {
     } catch (error) {
       if (this.isClosed) return;
       const reason = getErrorMessage(error);
-      if (this.lastConnectError !== reason)
-        log.warn({ leg: name, why: reason }, 'the remote leg is unreachable');
-      this.lastConnectError = reason;
+      this.noteFailure(reason);
       if (getReplyCode(error) === REPLY.ERR_TAKEN_OVER) {
         this.onTakenOver(reason);
         this.listener.onRejected(reason, false);

@@ -7,17 +7,23 @@
  * it can take effect anymore. Until then, its requests are not resent and its export is not
  * reopened.
  *
- * A connection counts as fenced half a second after the server has closed it, or a minute after it
- * failed for any other reason. A dmiod server also closes a connection on request, and confirms when
- * its requests have ended. core/remote/device.ts explains how the device uses this rule.
+ * A connection to a dmiod is fenced when that server confirms it on a new connection (`confirmFence`).
+ * The end of the old connection proves nothing, because anyone on the network path can forge it
+ * (core/remote/known-server.ts).
+ *
+ * Other servers cannot give that confirmation. Their connections count as fenced half a second after they
+ * were closed, or a minute after they failed for any other reason (`waitForClose`).
  *
  * An export is identified by keys: strings derived from its URI and from the server's actual
  * address (see leg.ts).
  */
 import type { Socket } from 'node:net';
-import { setTimeout as sleep } from 'node:timers/promises';
 
+import { REPLY } from '../../../core/nbd/proto.ts';
+import type { NbdUri } from '../../../core/nbd/uri.ts';
+import type { Writer } from '../../../core/nbd/writer.ts';
 import { getErrorCode } from '../../host/os/system-error.ts';
+import { connectAsWriter, ConnectError, getConnectTimeoutMs, getReplyCode } from './connect.ts';
 
 /**
  * The additional wait after the server has closed a connection. qemu's server closes the socket
@@ -29,12 +35,60 @@ export const FENCE_GRACE_MS = 500;
  * server are assumed to complete well within this time.
  */
 const UNCONFIRMED_CLOSE_GRACE_MS = 60_000;
-/** The delay before the first request to close a connection. An ordinary close is faster and needs none. */
-const ASK_DELAY_MS = 1000;
-const MAX_ASK_DELAY_MS = 5000;
+/** How long a `fence` request is repeated at once. A hung disk can delay the confirmation for days. */
+const FENCE_RETRY_MS = 200;
+
+/** A lost connection to a dmiod. */
+export interface LostSession {
+  readonly keys: readonly string[];
+  readonly writer: Writer;
+  readonly sessionId: string;
+  /** The server that must confirm the fence, if it is known by an ID (`KnownServer.id`). */
+  readonly serverId: string | undefined;
+}
+
+/** The sessions whose end no server has confirmed yet. They outlive their leg, until the export is opened again. */
+const lostSessions = new Set<LostSession>();
+
+export function addLostSession(session: LostSession): void {
+  lostSessions.add(session);
+}
+
+export function listLostSessions(keys: readonly string[]): readonly LostSession[] {
+  return [...lostSessions].filter((session) => session.keys.some((key) => keys.includes(key)));
+}
 
 /**
- * The number of unfenced connections for each export key. The map is global, so that a connection
+ * Asks the server at `uri` to end a session, and resolves once the session is fenced.
+ * @throws ConnectError if the server gives no confirmation. The reply code is ERR_NOT_YET if requests of the
+ *   session are still running after `retryMs`.
+ */
+export async function confirmFence(
+  uri: NbdUri,
+  session: LostSession,
+  retryMs = FENCE_RETRY_MS,
+): Promise<void> {
+  const request = { ...session.writer, activation: session.sessionId, intent: 'fence' } as const;
+  try {
+    const { socket, serverInfo } = await connectAsWriter(
+      { ...uri, timeoutMs: retryMs },
+      getConnectTimeoutMs(uri),
+      request,
+      session.serverId,
+    );
+    socket.destroy();
+    // A dmiod ignores the request of a client that may not write. Any other program has replaced the
+    // process that had the session.
+    if (serverInfo.owner !== undefined)
+      throw new ConnectError('the export has become read-only', false);
+  } catch (error) {
+    if (getReplyCode(error) !== REPLY.ERR_FENCED) throw error;
+  }
+  lostSessions.delete(session);
+}
+
+/**
+ * The number of unfenced connections without a session, for each export key. The map is global, so that a connection
  * still counts after its leg has been closed.
  */
 const unfenced = new Map<string, number>();
@@ -56,30 +110,9 @@ export type ObservedClose = 'closed by the server' | 'unobservable';
 export type ConnectionRemnant = Socket | ObservedClose;
 
 /**
- * Resolves when nothing that was sent on the connection can take effect anymore. Until then the
- * connection counts as unfenced under all `keys`, because the next user of the export may know it
- * by only one of them.
- * @param askServer asks the server to close the connection, and resolves to true if it is now fenced
+ * Counts one more unfenced connection until `fenced` resolves. It counts under all `keys`, because the next
+ * user of the export may know it by only one of them.
  */
-export function fenceConnection(
-  keys: readonly string[],
-  remnant: ConnectionRemnant,
-  askServer?: () => Promise<boolean>,
-): Promise<void> {
-  let hasEnded = false;
-  const ended = waitUntilFenced(remnant).finally(() => (hasEnded = true));
-  if (askServer === undefined) return markUnfencedUntil(keys, ended);
-  const keepAsking = async (): Promise<void> => {
-    for (let delayMs = ASK_DELAY_MS; ; delayMs += ASK_DELAY_MS) {
-      await sleep(Math.min(delayMs, MAX_ASK_DELAY_MS), undefined, { ref: false });
-      if (hasEnded || (await askServer())) break;
-    }
-    if (typeof remnant !== 'string') remnant.destroy();
-  };
-  return markUnfencedUntil(keys, Promise.race([ended, keepAsking()]));
-}
-
-/** Counts one more unfenced connection under each of `keys` until `fenced` resolves. */
 export async function markUnfencedUntil(
   keys: readonly string[],
   fenced: Promise<void>,
@@ -94,7 +127,7 @@ export async function markUnfencedUntil(
  * second if the server closed the connection, or a minute otherwise.
  * The wait does not keep the process alive.
  */
-async function waitUntilFenced(remnant: ConnectionRemnant): Promise<void> {
+export async function waitForClose(remnant: ConnectionRemnant): Promise<void> {
   const closedByServer =
     typeof remnant === 'string'
       ? remnant === 'closed by the server'

@@ -46,12 +46,22 @@ import { OpenError, takenOverError } from '../../host/files/open-error.ts';
 import { nextOpenId } from '../../host/files/open-id.ts';
 import { closeTls } from '../tls/channel.ts';
 import type { TlsSession } from '../tls/session.ts';
-import { connectAsWriter, ConnectError, isServerReachable, type NbdConnection } from './connect.ts';
-import { getConnectTimeoutMs, Dialer, type DialerListener } from './dialer.ts';
+import {
+  connectAsWriter,
+  ConnectError,
+  getConnectTimeoutMs,
+  getReplyCode,
+  isServerReachable,
+  type NbdConnection,
+} from './connect.ts';
+import { Dialer, type DialerListener } from './dialer.ts';
 import {
   drainUntilClosed,
+  confirmFence,
   countUnfenced,
+  listLostSessions,
   type ConnectionRemnant,
+  type LostSession,
   type ObservedClose,
 } from './fence.ts';
 import { getFenceWaitStartMs, wasUsedByPreviousDaemon } from './ledger.ts';
@@ -92,6 +102,7 @@ const POLL_MS = 5;
  * this map is what prevents opening an export twice.
  */
 const openExports = new Map<string, string>();
+const openLegs = new Set<RemoteLeg>();
 
 /**
  * Connects to the export that `legUri` names, reserves the export within this process, and returns
@@ -123,9 +134,12 @@ export async function openRemoteLeg(
     // Wait for fencing again, now under the key of the connected peer as well as the key of the
     // URI, because an earlier connection may have reached the export through a different URI.
     await waitForFence(keys);
+    await fenceLostSessions(legUri, uri, keys, connection.serverInfo);
     rejectIfInUse(legUri, keys);
+    rejectIfSameExport(legUri, connection.serverInfo);
     for (const each of keys) openExports.set(each, legUri);
     const leg = new RemoteLeg(legUri, uri, keys, connection, options);
+    openLegs.add(leg);
     await leg.waitForIdle();
     if (!leg.isStale) return leg;
     // The contents of the export changed while the leg was disconnected, so reopen the leg without
@@ -181,15 +195,22 @@ export function wasExportInUse(legUri: string): boolean {
 }
 
 /**
- * Returns true if all earlier connections under the URI's key are fenced and a server responds at
- * the URI's address. Does not check that the export exists or is free. Returns false for an invalid
+ * Returns true if a server responds at the URI's address, and is not known to be busy with an earlier
+ * connection under the URI's key. Does not check that the export exists or is free. Returns false for an invalid
  * URI.
  */
 export async function isExportAvailable(legUri: string, ignoresUnfenced = false): Promise<boolean> {
   const uri = parseNbdUri(legUri);
   if (typeof uri === 'string') return false;
-  if (!ignoresUnfenced && countUnfenced([toExportKey(uri)]) > 0) return false;
-  return isServerReachable(uri, getConnectTimeoutMs(uri));
+  const keys = [toExportKey(uri)];
+  if (!ignoresUnfenced && countUnfenced(keys) > 0) return false;
+  if (!(await isServerReachable(uri, getConnectTimeoutMs(uri)))) return false;
+  if (ignoresUnfenced) return true;
+  // Any other failure is left to the attempt to open the export, which reports it.
+  const replies = await Promise.all(
+    listLostSessions(keys).map((session) => confirmFence(uri, session).catch(getReplyCode)),
+  );
+  return !replies.includes(REPLY.ERR_NOT_YET);
 }
 
 /**
@@ -214,6 +235,37 @@ async function waitForFence(keys: readonly string[]): Promise<void> {
   while (countUnfenced(keys) > 0 && performance.now() < deadlineMs) await sleep(POLL_MS);
 }
 
+/**
+ * Has the server of a new connection confirm the end of the sessions that earlier legs have lost.
+ * @throws OpenError with code `unfenced`
+ */
+async function fenceLostSessions(
+  legUri: string,
+  uri: NbdUri,
+  keys: readonly string[],
+  { owner, serverId }: ServerInfo,
+): Promise<void> {
+  // If the server has been replaced, the sessions of its predecessor cannot write to this export.
+  const isOnOtherServer = (session: LostSession): boolean =>
+    session.serverId !== undefined &&
+    (owner === undefined || (serverId !== undefined && serverId !== session.serverId));
+  const sessions = listLostSessions(keys).filter((session) => !isOnOtherServer(session));
+  const results = await Promise.allSettled(
+    sessions.map((session) => confirmFence(uri, session, CLOSE_TIMEOUT_MS)),
+  );
+  rejectIfUnfenced(legUri, results.filter(({ status }) => status === 'rejected').length);
+}
+
+/**
+ * Recognizes an open export of a dmiod by its write verifier, which is random. Two addresses can lead to the
+ * same server by mistake, or because a relay redirects one of them.
+ */
+function rejectIfSameExport(legUri: string, { verifier }: ServerInfo): void {
+  const same = [...openLegs].find((leg) => leg.isConnected && leg.verifier === verifier);
+  if (verifier !== undefined && same !== undefined)
+    throw new OpenError('busy', `${legUri} is already in use by this daemon as ${same.name}`);
+}
+
 function rejectIfInUse(legUri: string, keys: readonly string[]): void {
   for (const key of keys) {
     const holder = openExports.get(key);
@@ -221,7 +273,10 @@ function rejectIfInUse(legUri: string, keys: readonly string[]): void {
     const as = holder === legUri ? '' : ` as ${holder}`;
     throw new OpenError('busy', `${legUri} is already in use by this daemon${as}`);
   }
-  const unfencedCount = countUnfenced(keys);
+  rejectIfUnfenced(legUri, countUnfenced(keys));
+}
+
+function rejectIfUnfenced(legUri: string, unfencedCount: number): void {
   if (unfencedCount === 0) return;
   const connections = `${unfencedCount} earlier connection${unfencedCount === 1 ? '' : 's'}`;
   throw new OpenError(
@@ -234,9 +289,10 @@ async function connectOrThrow(
   legUri: string,
   uri: NbdUri,
   writer?: WriterRequest,
+  serverId?: string,
 ): Promise<NbdConnection> {
   try {
-    return await connectAsWriter(uri, getConnectTimeoutMs(uri), writer);
+    return await connectAsWriter(uri, getConnectTimeoutMs(uri), writer, serverId);
   } catch (error) {
     if (!(error instanceof ConnectError)) throw error;
     if ([REPLY.ERR_TAKEN_OVER, REPLY.ERR_DUPLICATE_WRITER].includes(error.replyCode)) {
@@ -410,11 +466,16 @@ export class RemoteLeg implements BlockDevice {
    * @throws OpenError, as `claim` does
    */
   async sendWriterRequest(request: WriterRequest): Promise<void> {
-    (await connectOrThrow(this.name, this.uri, request)).socket.destroy();
+    (await connectOrThrow(this.name, this.uri, request, this.dialer.server.id)).socket.destroy();
   }
 
   onTakenOver(callback: (reason: string) => void): void {
     this.dialer.onTakenOver = callback;
+  }
+
+  /** The write verifier on the newest connection, if the server is a dmiod. */
+  get verifier(): string | undefined {
+    return this.dialer.verifier;
   }
 
   get exportKey(): string {
@@ -637,6 +698,7 @@ export class RemoteLeg implements BlockDevice {
     // The thread may be verifying a new link, and would send its READ to the next user of the descriptor.
     await this.handoffTarget?.onClosed();
     for (const key of this.keys) openExports.delete(key);
+    openLegs.delete(this);
     const disconnects: Promise<void>[] = [];
     for (const nodeLink of this.releaseLocalLinks()) {
       const socket = nodeLink.releaseSocket();

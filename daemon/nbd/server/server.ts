@@ -74,6 +74,8 @@ export interface NbdServerOptions {
   readonly ownerStore: OwnerStore;
   /** Passes the clients that can write on to the next daemon (client-registry.ts). */
   readonly writerStore: WriterStore;
+  /** See `ClientPolicy.serverId`. */
+  readonly serverId?: string;
   readonly getVerifier?: (name: string) => string | undefined;
   /** Returns true if the device admits only one writer at a time. */
   readonly isExclusive?: (name: string) => boolean;
@@ -230,6 +232,7 @@ export class NbdServer {
       authorizeWriter: ({ name }, writer, mayWrite) =>
         forwarding.refuseWriter(name, writer) ??
         this.owners.admitWriter(name, writer, mayWrite, client),
+      serverId: this.options.serverId,
       identifySession: ({ name }) => ({
         sessionId: randomBytes(8).toString('hex'),
         verifier: this.options.getVerifier?.(name),

@@ -35,6 +35,11 @@ type AtlasMode = 'calm' | 'anchor' | 'latent' | 'broken';
 export interface RemoteConfig {
   /** See `SimServer.isDmiod`. */
   readonly isDmiod?: boolean;
+  /**
+   * If set, a relay on the network path forges closes and misdirects connections. The value says how the
+   * mirror recognizes its servers, which must behave like dmiod.
+   */
+  readonly relay?: 'peer names' | 'server IDs';
   readonly legs: readonly boolean[];
   readonly links: number;
   readonly timeoutMs: number;
@@ -449,6 +454,20 @@ export function genRemoteOptions(
     renewsConnections: variant === 'renewals',
   };
   return { ...base, atlas, remote };
+}
+
+/** Returns options in which all legs are on dmiod servers, behind a hostile relay. */
+export function genRelayOptions(seed: number): SimOptions {
+  const base = genRemoteOptions(seed);
+  const prng = new Prng(seed + 2 ** 52 + 2 ** 25);
+  const remote = base.remote && {
+    ...base.remote,
+    legs: base.remote.legs.map(() => true),
+    faultEvery: prng.pick([10, 40]),
+    isDmiod: true,
+    relay: prng.pick(['peer names', 'server IDs'] as const),
+  };
+  return { ...base, atlas: 'anchor', remote };
 }
 
 /**

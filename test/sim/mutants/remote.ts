@@ -9,13 +9,19 @@
 // connections are periodically replaced.
 import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
+import { ClientHandshake } from '../../../core/nbd/client-handshake.ts';
 import { RemoteDevice } from '../../../core/remote/device.ts';
+import { KnownServer } from '../../../core/remote/known-server.ts';
 import type { RemoteLink } from '../../../core/remote/link.ts';
 import { RemoteRequest } from '../../../core/remote/request.ts';
 import { ContentFingerprints } from '../../../core/remote/fingerprints.ts';
-import { genRemoteOptions } from '../harness/options.ts';
+import { genRelayOptions, genRemoteOptions } from '../harness/options.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
-import { runLastLegOutage, runServerRestart } from '../scenarios/last-leg-outage.ts';
+import {
+  runForgedClose,
+  runLastLegOutage,
+  runServerRestart,
+} from '../scenarios/last-leg-outage.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { WriteVerifiers } from '../../../core/remote/write-verifiers.ts';
 import { Deadlines } from '../../../core/remote/deadlines.ts';
@@ -31,6 +37,12 @@ const serverFaultMutant = (variant?: 'swaps') =>
     const weights = { ...options.weights, flush: 4 };
     const calm = { faultEvery: 0, crashEvery: 0, stallEvery: 0 };
     return runSwarm({ ...options, ...calm, atlas: 'anchor', weights, remote });
+  });
+/** Also disables the content fingerprints, which notice these bugs only by chance, so that the data must show them. */
+const relayMutant = (bug: string, killingSeed: number, inject: () => void): Mutant =>
+  mutantFactory((seed) => runSwarm(genRelayOptions(seed)))(bug, killingSeed, () => {
+    patchMethod(ContentFingerprints.prototype, 'matches', () => true);
+    inject();
   });
 const outageMutant = mutantFactory(runLastLegOutage);
 const restartMutant = mutantFactory(runServerRestart);
@@ -48,6 +60,17 @@ interface RemoteDeviceInternals {
 }
 
 export const REMOTE_MUTANTS: readonly Mutant[] = [
+  mutantFactory(runForgedClose)('take the close of a connection for a fence', 1, () =>
+    patchMethod(KnownServer.prototype, 'findSession', () => undefined),
+  ),
+  relayMutant('accept any host as the peer', 55, () =>
+    patchMethod<{ announceWriter(): void }>(ClientHandshake.prototype, 'onPeerCheck', (handshake) =>
+      handshake.announceWriter(),
+    ),
+  ),
+  relayMutant('accept any server ID', 3, () =>
+    patchMethod(KnownServer.prototype, 'id', () => undefined),
+  ),
   restartMutant('accept any write verifier', 1, () =>
     patchMethod(RemoteDevice.prototype, 'hasKeptWrites', () => true),
   ),

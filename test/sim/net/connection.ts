@@ -120,6 +120,15 @@ export class SimConnection {
   }
 
   /**
+   * Simulates a relay that holds back the client's data for `holdUs`, and closes the connection toward the
+   * client after `closeUs`. The server notices nothing, and still receives the data.
+   */
+  forgeClose(closeUs: number, holdUs: number): void {
+    this.toServer.stall(holdUs);
+    this.clock.schedule(closeUs, () => this.toClient.end('closed by peer'));
+  }
+
+  /**
    * Closes the server's socket. Data already sent to the client still arrives, but data sent to the
    * server is lost.
    */

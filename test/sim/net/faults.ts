@@ -43,6 +43,13 @@ export class NetworkFaults {
       site?.renew();
       return;
     }
+    if (sim.options.remote?.relay !== undefined && prng.ratio(2, 3)) {
+      const other = prng.pick(sim.remoteSites.filter((each) => each !== null));
+      const attack = site?.injectRelayFault(prng, other.server);
+      disk.lastFaultStep = sim.step;
+      sim.log(() => `net: ${disk.name} ${attack}`);
+      return;
+    }
     // Let a server lose data only in `anchor` mode, where a fault-free leg (the anchor) has another
     // copy.
     const mayLoseData = sim.options.atlas === 'anchor' && !isAnchorOutOfSync(sim);

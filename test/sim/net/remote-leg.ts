@@ -13,9 +13,11 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { Prng } from '../../support/util/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
+import type { ServerInfo } from '../../../core/nbd/client-handshake.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { Loop, type Completion } from '../../../core/block/loop.ts';
 import { RemoteDevice } from '../../../core/remote/device.ts';
+import { KnownServer } from '../../../core/remote/known-server.ts';
 import { RemoteLink } from '../../../core/remote/link.ts';
 import type { SavedFingerprint } from '../../../core/remote/fingerprints.ts';
 import { reconnectWhenIdle } from '../../../core/remote/reconnect.ts';
@@ -25,11 +27,12 @@ import type { SimDisk } from '../devices/disk.ts';
 import { ZEROS } from '../model/content.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { RemoteConfig } from '../harness/options.ts';
+import { negotiate } from './handshake.ts';
 import { SimTransport } from './link.ts';
 import { SimServer } from './server.ts';
 
 /**
- * How long daemon/nbd/remote waits before it considers a lost connection fenced. The first delay
+ * How long daemon/nbd/remote waits for a server that cannot confirm a fence. The first delay
  * applies if the server closed the connection, and the second after a network partition.
  */
 const FENCE_AFTER_CLOSE_MS = 500;
@@ -119,6 +122,9 @@ export class RemoteSite {
   private losesPowerAtNextFlush = false;
   /** Increases each time the leg is opened, so that callbacks from an earlier open are ignored. */
   private openSerial = 0;
+  private known = new KnownServer(false);
+  /** The server to which a relay delivers the leg's new connections, and for how long. */
+  private misdirection: { readonly server: SimServer; readonly untilMs: number } | null = null;
 
   constructor(
     disk: SimDisk,
@@ -229,6 +235,9 @@ export class RemoteSite {
     });
     this.device = device;
     this.instrument(device);
+    this.known = new KnownServer(this.options.relay === 'server IDs');
+    // The simulator does not cover a misdirected first connection, which the leg's superblock reveals.
+    this.misdirection = null;
     this.establish(0);
     for (let slot = 1; slot < links; slot += 1) this.connect(openSerial, slot, INITIAL_BACKOFF_MS);
     return device;
@@ -296,10 +305,7 @@ export class RemoteSite {
     const latencyMs = 0.1 + prng.below(1000) / 1000;
     this.clock.schedule(latencyMs * 1000, () => {
       if (openSerial !== this.openSerial) return;
-      if (this.server.isUp && !prng.ratio(1, 5)) {
-        this.establish(slot);
-        return;
-      }
+      if (this.server.isUp && !prng.ratio(1, 5) && this.establish(slot)) return;
       // Sometimes leave a partitioned connection on the server, as if the server had accepted an
       // attempt that the client abandoned.
       if (this.server.isUp && prng.ratio(1, 2)) this.server.accept().partition();
@@ -310,24 +316,45 @@ export class RemoteSite {
   }
 
   /**
-   * Connects a slot to the server at once, without a handshake, and hands the connection to the
-   * device. Does nothing if the leg is not open.
+   * Returns the server that a new connection reaches, with the result of the handshake. Returns null if that
+   * server is down, or the client rejects it.
    */
-  private establish(slot: number): void {
-    const { device, server } = this;
-    if (device === null) return;
+  private dial(): { server: SimServer; serverInfo: ServerInfo } | null {
+    const { misdirection } = this;
+    const isMisdirected = misdirection !== null && this.clock.nowMs() < misdirection.untilMs;
+    const server = isMisdirected ? misdirection.server : this.server;
+    if (!server.isUp) return null;
+    const peerName = this.options.relay === 'peer names' ? this.name : undefined;
+    const serverInfo = server.isDmiod
+      ? negotiate(server, { peerName, serverId: this.known.id })
+      : server.info;
+    return serverInfo === undefined ? null : { server, serverInfo };
+  }
+
+  /**
+   * Connects a slot at once, and hands the connection to the device. Returns false if the attempt has to be
+   * repeated. Does nothing if the leg is not open.
+   */
+  private establish(slot: number): boolean {
+    const { device } = this;
+    if (device === null) return true;
+    const dialed = this.dial();
+    if (dialed === null) return false;
+    const { server, serverInfo } = dialed;
+    this.known.onConnected(slot, serverInfo);
     const connection = server.accept();
     const link = new RemoteLink(slot, device, server.info.isStructured, null, server.verifier);
     this.transports.set(slot, new SimTransport(link, connection, this.clock, this.prng));
     this.log(() => `net: ${this.name} connection ${slot}`);
     device.onConnected(link);
+    return true;
   }
 
   // --- Fencing
 
   /**
-   * Waits for the connection of the lost `link` to end and for the fencing delay, and then notifies
-   * the device, unless the leg has been reopened since. Fails the run if the device has rejected
+   * Asks the server to fence the lost `link`, or else waits for the connection to end and for the fencing
+   * delay. Then notifies the device, unless the leg has been reopened since. Fails the run if the device has rejected
    * the server for having different content although the content has not changed.
    */
   private fence(openSerial: number, link: RemoteLink): void {
@@ -343,6 +370,11 @@ export class RemoteSite {
     }
     this.transports.delete(link.slot);
     this.unfencedCount += 1;
+    const onFenced = (): void => {
+      this.unfencedCount -= 1;
+      this.log(() => `net: ${this.name} connection ${link.slot} is fenced`);
+      if (openSerial === this.openSerial) this.device?.onFenced(link.slot);
+    };
     const onConnectionEnd = (cause: string): void => {
       const waitMs = cause === 'closed by peer' ? FENCE_AFTER_CLOSE_MS : FENCE_AFTER_PARTITION_MS;
       const isDrained = this.server.disk.trackInFlight();
@@ -354,18 +386,16 @@ export class RemoteSite {
           this.clock.schedule(FENCE_AFTER_CLOSE_MS * 1000, completeFence);
           return;
         }
-        this.unfencedCount -= 1;
-        this.log(() => `net: ${this.name} connection ${link.slot} is fenced`);
-        if (openSerial === this.openSerial) this.device?.onFenced(link.slot);
+        onFenced();
       };
       this.clock.schedule(waitMs * 1000, completeFence);
     };
     const askServer = (): void => {
-      if (this.server.fence(transport.connection)) onConnectionEnd('closed by peer');
+      if (this.dial()?.server.fence(transport.connection) === true) onFenced();
       else this.clock.schedule(FENCE_AFTER_CLOSE_MS * 1000, askServer);
     };
-    if (transport.endCause !== null) onConnectionEnd(transport.endCause);
-    else if (this.server.isDmiod) askServer();
+    if (this.known.findSession(link.slot) !== undefined) this.clock.schedule(1000, askServer);
+    else if (transport.endCause !== null) onConnectionEnd(transport.endCause);
     else transport.onEnd = () => onConnectionEnd(transport.endCause ?? 'timed out');
   }
 
@@ -393,7 +423,8 @@ export class RemoteSite {
         const sessions = [...server.connections];
         if (sessions.length === 0) return 'nothing';
         const { latencyFactor, stallUs } = server.disk.faults;
-        const closesEarly = latencyFactor === 1 && prng.ratio(1, 2) && stallUs === 0;
+        const closesEarly =
+          latencyFactor === 1 && prng.ratio(1, 2) && stallUs === 0 && !server.isDmiod;
         const closeMode = closesEarly ? 'without draining' : 'after draining';
         prng.pick(sessions).close(closeMode);
         return `a connection closes ${closeMode}`;
@@ -422,6 +453,22 @@ export class RemoteSite {
         this.crashServer(false, prng.pick(DOWNTIMES_MS));
         return 'is killed';
     }
+  }
+
+  /**
+   * Lets a relay forge the close of some connections while it holds back their requests. In half of the
+   * cases, the relay also delivers new connections to `other` for a while. Returns a description for the trace.
+   */
+  injectRelayFault(prng: Prng, other: SimServer): string {
+    const holdMs = prng.pick([20, 700, 1500, 3000]);
+    const closeUs = prng.pick([100, 2000, 10_000]);
+    const closesAll = prng.ratio(2, 3);
+    for (const { connection } of this.server.connections)
+      if (closesAll || prng.ratio(1, 2)) connection.forgeClose(closeUs, holdMs * 1000);
+    const description = `gets forged closes, with requests held for ${holdMs} ms`;
+    if (prng.ratio(1, 2)) return description;
+    this.misdirection = { server: other, untilMs: this.clock.nowMs() + prng.pick([50, 2000]) };
+    return `${description}, and new connections go to ${other.disk.name}`;
   }
 
   /** Saves a copy of the disk's durable content, which a later content swap may restore. */
@@ -484,6 +531,7 @@ export class RemoteSite {
   /** Cancels a pending power cut and restarts the server if it is down. */
   clearFaults(): void {
     this.losesPowerAtNextFlush = false;
+    this.misdirection = null;
     if (!this.server.isUp) this.server.start(this.keepsCache);
   }
 

@@ -23,7 +23,11 @@ import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLateErrors, runPausedRebuild } from '../scenarios/hard-disks.ts';
 import { runShrink } from '../scenarios/shrink.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
-import { runLastLegOutage, runServerRestart } from '../scenarios/last-leg-outage.ts';
+import {
+  runForgedClose,
+  runLastLegOutage,
+  runServerRestart,
+} from '../scenarios/last-leg-outage.ts';
 import { runDoubleCrash } from '../scenarios/double-crash.ts';
 import { runInterruptedStarts } from '../scenarios/interrupted-starts.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
@@ -34,6 +38,7 @@ import {
   genThinOptions,
   genSingleLegOptions,
   genOptions,
+  genRelayOptions,
   genRemoteOptions,
   genSlowLegOptions,
   genChecksumOptions,
@@ -121,6 +126,7 @@ export const SCENARIO_KINDS = {
   remote: swarmKind(3, 250, (seed) => genRemoteOptions(seed)),
   'remote-swaps': swarmKind(1, 150, (seed) => genRemoteOptions(seed, 'swaps')),
   'remote-renewals': swarmKind(1, 150, (seed) => genRemoteOptions(seed, 'renewals')),
+  'remote-relay': swarmKind(1, 40, genRelayOptions),
   clients: swarmKind(3, 200, genClientOptions),
   'stuck-clients': swarmKind(0, 10, genStalledClientOptions),
   slow: swarmKind(1, 10, genSlowLegOptions),
@@ -162,6 +168,7 @@ export const SCENARIO_KINDS = {
   'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),
   outdating: scriptedKind(0, 100, runOutdating),
   'server-restart': scriptedKind(0, 50, runServerRestart),
+  'forged-close': scriptedKind(0, 20, runForgedClose),
   'live-copies': scriptedKind(0, 300, runLiveCopy),
   'slow-copies': scriptedKind(0, 4, runSlowResync),
   'sync-outage': scriptedKind(0, 100, runSyncOutage),

@@ -97,6 +97,32 @@ export function runServerRestart(seed: number, trace: Trace = null): SimResult {
   });
 }
 
+/**
+ * Lets a relay hold back a write to the only leg, and forge the close of its connection. The write arrives
+ * long after it has been resent and overwritten, and must then have no effect.
+ */
+export function runForgedClose(seed: number, trace: Trace = null): SimResult {
+  const prng = new Prng(seed + 2 ** 45);
+  return runScenario(genOptions(seed, prng, 1, true), trace, (sim) => {
+    sim.start();
+    const [site] = sim.remoteSites;
+    assert(site !== null && site !== undefined, 'the leg is not remote');
+    for (let region = 0; region < REGIONS; region += 1) writeBlock(sim, region);
+    sim.advanceTime(RECOVERY_MS);
+    // The region is then dirty, so that the held request is the data, and not an update of the bitmap.
+    writeBlock(sim, 0);
+    sim.advanceTime(100);
+    for (const { connection } of site.server.connections)
+      connection.forgeClose(prng.pick([1000, 100_000]), TCP_TIMEOUT_MS * 1000);
+    writeBlock(sim, 0);
+    sim.advanceTime(RECOVERY_MS);
+    writeBlock(sim, 0);
+    sim.submit(FLUSH);
+    sim.advanceTime(TCP_TIMEOUT_MS);
+    checkRecovered(sim);
+  });
+}
+
 function genOptions(seed: number, prng: Prng, legs: number, isDmiod: boolean): SimOptions {
   const remote = {
     legs: new Array<boolean>(legs).fill(true),

@@ -1,0 +1,111 @@
+// Tests what a machine on the network path can do to a leg without having the key, with real daemons.
+import { readFileSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { Relay } from '../support/nbd/relay.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost } from '../support/process/move-hosts.ts';
+import { getPeerAddress } from '../support/process/peers.ts';
+import { runAsync } from '../support/process/run.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+const PEER_PORT = 10810;
+const CLIENT_PORT = 10809;
+const OFFSET = 8 * 2 ** 20;
+const BLOCK_BYTES = 4096;
+const fixture = useMoveFixture();
+let relay: Relay;
+afterEach(() => relay.close());
+
+/** Starts two hosts that both export "disk". The connections from "a" to the second leg pass the relay. */
+async function startHosts(kind: 'peers' | 'a shared key') {
+  const port = kind === 'peers' ? PEER_PORT : CLIENT_PORT;
+  const options = { ...HOST_OPTIONS, clientPort: CLIENT_PORT };
+  const [a, b] = [
+    new MoveHost(join(fixture.dir, 'a'), options),
+    new MoveHost(join(fixture.dir, 'b'), options),
+  ];
+  relay = new Relay({ host: getPeerAddress('b'), port });
+  const address = await relay.listen();
+  const keys = join(fixture.dir, 'keys');
+  writeFileSync(keys, `pair:${'17'.repeat(32)}\n`, { mode: 0o600 });
+  for (const host of [a, b]) {
+    const file = join(host.dir, 'dmiod.toml');
+    const text = `${readFileSync(file, 'utf8')}[tls]\nmode = "selective"\npsk-file = "${keys}"\n`;
+    const isRelayed = host === a && kind === 'peers';
+    writeFileSync(
+      file,
+      isRelayed ? text.replace(`"${getPeerAddress('b')}"`, `"${address}"`) : text,
+    );
+  }
+  await Promise.all([a.start(), b.start()]);
+  const toUri = (server: string): string => `nbds://pair@${server}/disk?tls-psk-file=${keys}`;
+  const legs = kind === 'peers' ? [a.leg, b.leg] : [getPeerAddress('a'), address].map(toUri);
+  return {
+    a,
+    b,
+    create: `create data --mirror ${legs.join(' ')} --assume-clean --size 64M`,
+    reflect: () => (relay.target = { host: getPeerAddress('a'), port }),
+    restore: () => (relay.target = { host: getPeerAddress('b'), port }),
+  };
+}
+
+/** Writes a block of `byte` with FUA to the mirror. */
+async function write({ dir, socket }: MoveHost, byte: number, offset = OFFSET): Promise<void> {
+  const command = `write -f -P ${byte} ${offset} ${BLOCK_BYTES}`;
+  const uri = `nbd+unix:///data?socket=${socket}`;
+  expect(await runAsync(dir, 'qemu-io', '-f', 'raw', '-c', command, uri)).toMatchObject({
+    code: 0,
+  });
+}
+
+function readLeg({ dir }: MoveHost): number | undefined {
+  return readFileSync(join(dir, 'disk.img'))[OFFSET];
+}
+
+function waitForInSync(host: MoveHost): Promise<unknown> {
+  return pollUntil(async () => (await host.status()).state === 'in-sync');
+}
+
+describe.each(['peers', 'a shared key'] as const)('with %s', (kind) => {
+  it('discards a write that a relay delivers after a forged close and a newer write', async () => {
+    const { a, b, create } = await startHosts(kind);
+    await a.ok(create);
+    // The region is then dirty, so that the held request is the data, and not an update of the bitmap.
+    await write(a, 1);
+    relay.hold();
+    const older = write(a, 2);
+    await pollUntil(() => relay.heldBytes > BLOCK_BYTES);
+    relay.forgeClose();
+    await older;
+    await write(a, 3);
+    await waitForInSync(a);
+    await relay.release();
+    // A clean stop waits for any request that the old connections have started.
+    await a.kill();
+    await b.kill('SIGTERM');
+    expect([readLeg(a), readLeg(b)]).toEqual([3, 3]);
+  });
+
+  it('does not take its own host for the other one, and continues when the relay stops', async () => {
+    const { a, b, create, reflect, restore } = await startHosts(kind);
+    await a.ok(create);
+    await write(a, 1);
+    reflect();
+    relay.cut();
+    const reason = kind === 'peers' ? 'the host that answered is not b' : 'another server answers';
+    await pollUntil(() => a.daemon?.stderr.includes(reason) === true);
+    restore();
+    await write(a, 2);
+    await waitForInSync(a);
+    expect([readLeg(a), readLeg(b)]).toEqual([2, 2]);
+  });
+
+  it('refuses to create a mirror whose second leg is redirected to the first', async () => {
+    const { a, create, reflect } = await startHosts(kind);
+    reflect();
+    const { code, stderr } = await a.dmio(create);
+    expect(stderr).toContain(kind === 'peers' ? 'is not b' : 'already in use by this daemon as');
+    expect(code).not.toBe(0);
+  });
+});
