@@ -52,7 +52,6 @@ import {
   type SessionIds,
   type WriterRequest,
 } from './writer.ts';
-import { splitSnapshotName } from '../control/name.ts';
 import { isPowerOfTwo } from '../base/units.ts';
 
 /**
@@ -747,7 +746,8 @@ function encodeHandoverRequest(exportName: string, message: Uint8Array): Uint8Ar
  */
 function encodePeerCheck(exportName: string, peerName: string): Uint8Array {
   const message = JSON.stringify({ to: peerName, request: { action: 'volume' } });
-  const { device } = splitSnapshotName(exportName);
+  // A message is about a device, so omit the name of a snapshot.
+  const [device = ''] = exportName.split('@');
   return encodeHandoverRequest(device, encodeUtf8(message) ?? new Uint8Array(0));
 }
 
