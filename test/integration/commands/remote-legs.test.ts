@@ -243,10 +243,15 @@ describe('a mirror of a file and an export', () => {
     expect(readFileSync('far.img')[0]).toBe(2);
     await faulty.kill();
     if (isModified) overwrite('far.img', MIB + 8192, 'other data');
+    // On a busy machine, the timer has cleaned the bitmap by now. A leg that has since acknowledged data
+    // without storing a superblock may then get a full resync (invariant D1).
+    const { clearedGeneration = 0 } = (await examine('a.img')).superblock ?? {};
+    const { generation = Infinity } = (await examine('far.img')).superblock ?? {};
+    const mayBeTooOld = acknowledge !== '' && clearedGeneration > generation;
     await server.start();
     const { outOfSyncBytes } = await readd();
     expect((await ok('events --json')).includes('"leg-modified"')).toBe(isModified);
-    expect(outOfSyncBytes === SIZE).toBe(isModified);
+    expect(mayBeTooOld ? [false, true] : [isModified]).toContain(outOfSyncBytes === SIZE);
     await expectLegsEqual();
   });
 
