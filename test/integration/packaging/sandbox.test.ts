@@ -1,10 +1,10 @@
-// Rates the systemd units that run `dmio`. test/system/vm checks that the units work in their sandboxes.
+// Rates the systemd helper units. test/system/vm checks that the units work in their sandboxes.
 import { join } from 'node:path';
 
 import { runSync } from '../../support/process/run.ts';
 import { ROOT } from '../../support/root.ts';
 
-it.each(['monitor', 'scrub', 'snapshot@', 'backup@', 'replicate@', 'attach@', 'detach', 'peers'])(
+it.each(['monitor', 'scrub', 'snapshot@', 'backup@', 'replicate@', 'attach@', 'detach', 'peers', 'legs'])(
   'dmiod-%s.service has an exposure level of 4 or lower',
   (name) => {
     const unit = join(ROOT, `systemd/dmiod-${name}.service`);
