@@ -164,6 +164,11 @@ export interface ExportAccess {
   readonly needsTls?: boolean | undefined;
 }
 
+/** The server-wide rules. If `allowSnapshots` is present, a client must also match it to open a snapshot. */
+interface DefaultAccess extends ExportAccess {
+  readonly allowSnapshots?: readonly AccessRule[] | undefined;
+}
+
 /** The access keys of a `[device.NAME]` section, as they are stored and sent to peers. */
 export const accessRulesSchema = z.object({
   tls: z.literal('required').optional(),
@@ -174,12 +179,19 @@ export type AccessRules = z.infer<typeof accessRulesSchema>;
 
 /** Parses the rules. An invalid rule admits nobody. */
 export function toExportAccess(
-  input: Omit<AccessRules, 'tls'> & { readonly tls?: unknown },
-): ExportAccess {
+  input: Omit<AccessRules, 'tls'> & {
+    readonly tls?: unknown;
+    readonly 'allow-snapshots'?: readonly string[] | undefined;
+  },
+): DefaultAccess {
   const parse = (texts: readonly string[] | undefined) =>
     texts?.flatMap((text) => parseAccessRule(text) ?? []);
-  const needsTls = input.tls === 'required';
-  return { allow: parse(input.allow), allowRead: parse(input['allow-read']), needsTls };
+  return {
+    allow: parse(input.allow),
+    allowRead: parse(input['allow-read']),
+    allowSnapshots: parse(input['allow-snapshots']),
+    needsTls: input.tls === 'required',
+  };
 }
 
 /**
@@ -188,7 +200,7 @@ export function toExportAccess(
  */
 export class AccessPolicy {
   readonly tls: TlsMode;
-  private readonly defaultAccess: ExportAccess;
+  private readonly defaultAccess: DefaultAccess;
   private readonly byExport: Pick<ReadonlyMap<string, ExportAccess>, 'get'>;
   private readonly allowsPlainUnix: boolean;
 
@@ -199,7 +211,7 @@ export class AccessPolicy {
    */
   constructor(
     tls: TlsMode = TLS_MODE.OFF,
-    defaultAccess: ExportAccess = {},
+    defaultAccess: DefaultAccess = {},
     byExport: AccessPolicy['byExport'] = new Map(),
     allowsPlainUnix = false,
   ) {
@@ -212,12 +224,21 @@ export class AccessPolicy {
   rulesFor(client: ClientIdentity): ClientPolicy {
     return {
       tls: this.selectTlsMode(client),
-      getAccess: ({ name, parent }) =>
+      getAccess: ({ name, parent }) => {
         // A write by any other client would silently become part of the received snapshot.
-        client.kind !== 'internal' && name.endsWith(`@${INCOMING_NAME}`)
-          ? ACCESS.NONE
-          : this.accessTo(client, parent?.name ?? name),
+        if (client.kind !== 'internal' && name.endsWith(`@${INCOMING_NAME}`)) return ACCESS.NONE;
+        const access = this.accessTo(client, parent?.name ?? name);
+        const isSnapshot = parent !== undefined;
+        return isSnapshot && access >= ACCESS.READ ? this.limitSnapshot(client, access) : access;
+      },
     };
+  }
+
+  /** Returns the access to a snapshot for a client that has `access` to its device. */
+  private limitSnapshot(client: ClientIdentity, access: Access): Access {
+    const rules = this.defaultAccess.allowSnapshots;
+    if (rules === undefined || client.kind === 'internal' || isPeer(client)) return access;
+    return rules.some((rule) => matchesRule(rule, client)) ? access : this.refuse(client, rules);
   }
 
   /**
@@ -253,7 +274,11 @@ export class AccessPolicy {
     if (client.kind === 'internal') return ACCESS.WRITE;
     if (allow?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.WRITE;
     if (allowRead?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.READ;
-    const rules = [...(allow ?? []), ...(allowRead ?? [])];
+    return this.refuse(client, [...(allow ?? []), ...(allowRead ?? [])]);
+  }
+
+  /** Returns the answer for a client that matches none of `rules`. */
+  private refuse(client: ClientIdentity, rules: readonly AccessRule[]): Access {
     const tlsMayHelp = rules.some(({ kind }) => kind === 'subject' || kind === 'psk');
     const canStartTls = this.tls !== TLS_MODE.OFF && client.tls === null;
     return tlsMayHelp && canStartTls ? ACCESS.TLS_FIRST : ACCESS.NONE;

@@ -83,6 +83,7 @@ export const NETWORK_KEYS = {
   'allow-plain-tcp': boolean.optional(),
   allow: ruleList.optional(),
   'allow-read': ruleList.optional(),
+  'allow-snapshots': ruleList.optional(),
   tls: z
     .strictObject(
       {
@@ -177,12 +178,12 @@ export function findMissingTlsSetting(
  * file.
  */
 export function checkRulesCanMatch(
-  rules: AccessConfig,
+  rules: Pick<NetworkConfig, 'allow' | 'allow-read' | 'allow-snapshots'>,
   tls: NetworkConfig['tls'],
   path: readonly string[],
   context: z.RefinementCtx,
 ): void {
-  for (const key of ['allow', 'allow-read'] as const) {
+  for (const key of ['allow', 'allow-read', 'allow-snapshots'] as const) {
     for (const [i, rule] of (rules[key] ?? []).entries()) {
       const missing = findMissingTlsSetting(rule, tls);
       if (missing === undefined) continue;

@@ -50,6 +50,7 @@ beforeEach(async () => {
   await setUpPeers([a, b]);
   await followSection([a, b], 'Set up libvirt');
   await followSection([a, b], 'Create a volume');
+  await followSection([a, b], 'Give the volume to libvirt');
   await a.format('vm1');
 });
 

@@ -7,6 +7,7 @@
 // host. When nbdkit is killed, the mirror suspends I/O until `dmio confirm-fenced` declares the
 // other host fenced. `refused CODE COMMAND` requires that exit code, and `fails COMMAND` requires
 // any failure.
+import { findDocumented } from '../qemu/documented.ts';
 import { Guest } from '../vm/support/guest.ts';
 
 let guest: Guest;
@@ -149,5 +150,46 @@ END
   );
   expect(console).toMatch(/^PEER WROTE\s[^]*^VOLUME UNMOUNTED/m);
   expect(console).not.toMatch(/I\/O error|ordering cycle/);
+  expect(code).toBe(0);
+});
+
+it("gives libvirt's user only its volume after the documented setup", async () => {
+  const page = ['setup/two-hosts.md'];
+  const listCommands = (heading: string): string =>
+    [...findDocumented(new RegExp(`# ${heading}\n[^]*?\n#`), page).matchAll(/^both\$ +(.*)/gm)]
+      .map(([, command]) => command)
+      .join('\n');
+  guest = new Guest('pair-permissions');
+  const { code } = await guest.boot(`
+    other() { dmio --control /run/other/control.sock "$@"; }
+    as_qemu() { setpriv --reuid libvirt-qemu --regid libvirt-qemu --init-groups "$@"; }
+    uri() { echo "nbd+unix:///$1?socket=/run/dmiod/nbd.sock"; }
+    useradd --system --user-group libvirt-qemu
+    printf '[Service]\\nExecStart=true\\n' > /etc/systemd/system/libvirtd.service
+    (umask 077; openssl rand -hex 32 > /etc/dmiod/peers.key)
+    sed "s/node-a/$(uname -n)/; s/192.0.2/127.0.0/g" > /etc/dmiod/dmiod.toml <<END
+${findDocumented(/(?<=```toml\n)[^`]*/, page)}
+END
+    systemctl restart dmiod
+    mkdir /run/other
+    sed s,/srv/dmiod,/srv/other, /etc/dmiod/dmiod.toml > /run/other/dmiod.toml
+    systemd-run --unit=other dmiod --host-name node-b --config /run/other/dmiod.toml \\
+      --control /run/other/control.sock --listen unix:/run/other/nbd.sock --state-dir /run/other/state
+    until other ls; do sleep 1; done
+    ${listCommands('Set up libvirt')}
+    dmio create vm1 --on $(uname -n) node-b --size 32M --snapshot-space 16M
+    dmio create local --mirror /srv/a.img /srv/b.img --size 32M
+    dmio snapshot create vm1@old
+    ${listCommands('Give the volume to libvirt')}
+    until as_qemu nbdinfo --can write $(uri vm1); do sleep 1; done
+    for name in local vm1.leg vm1@old; do
+      nbdinfo --size $(uri $name)
+      fails as_qemu nbdinfo --size $(uri $name)
+    done
+    fails as_qemu dmio ls
+    for path in /run/dmiod/{control.sock,control.sock.peer,status.sock} /srv/dmiod/vm1.img /srv/a.img /etc/dmiod/peers.key; do
+      [ -e $path ]
+      fails as_qemu test -r $path -o -w $path
+    done`);
   expect(code).toBe(0);
 });
