@@ -48,12 +48,13 @@ import { MetricsServer } from '../devices/monitoring/metrics-server.ts';
 import { formatAddress } from '../nbd/server/address.ts';
 import type { ListenAddress } from '../nbd/server/address.ts';
 import { NbdServer } from '../nbd/server/server.ts';
-import { DEFAULT_SERVER_LIMITS, type ServerLimits } from '../nbd/server/limits.ts';
+import { DEFAULT_SERVER_LIMITS, reserveForPeers, type ServerLimits } from '../nbd/server/limits.ts';
 import { openConnectionLedger } from '../nbd/remote/ledger.ts';
 import { loadTlsCredentials } from '../nbd/tls/credentials.ts';
+import { loadPeerKeys, toPeerCredentials, type PeerKeys } from '../nbd/tls/peer-keys.ts';
 import { TlsTerminator } from '../nbd/tls/terminator.ts';
 import { setThreadLimits } from '../engine/worker/threads.ts';
-import { withReservedFds } from '../host/os/reserve-fds.ts';
+import { readFdLimit, withReservedFds } from '../host/os/reserve-fds.ts';
 import { removeStaleSocket } from '../nbd/server/unix-socket.ts';
 import { StateStore } from '../state/store.ts';
 import type { LoadedRecord } from '../state/store.ts';
@@ -129,6 +130,8 @@ export class Daemon {
   private readonly services: Services;
   private readonly store: StateStore;
   private readonly tls: TlsTerminator | undefined;
+  private readonly peerTls: TlsTerminator | undefined;
+  private peerKeys: PeerKeys | undefined;
   private network: NetworkSettings;
   /** The NBD addresses as actually bound. */
   readonly addresses: ListenAddress[] = [];
@@ -156,15 +159,18 @@ export class Daemon {
     const network = settings.network ?? DEFAULT_NETWORK;
     this.network = network;
     this.peerSocket = `${settings.control}.peer`;
-    const usesTls = getTlsModeName(network) !== 'off' || network.peers !== undefined;
+    const usesTls = getTlsModeName(network) !== 'off';
     this.tls = usesTls ? new TlsTerminator(loadTlsCredentials(getTlsFiles(network))) : undefined;
-    const limits = toServerLimits(network);
+    this.peerKeys = network.peers && loadPeerKeys(network.peers.keyFile);
+    this.peerTls = this.peerKeys && new TlsTerminator(toPeerCredentials(this.peerKeys));
+    const limits = toServerLimits(network, log);
     setThreadLimits(limits);
     this.server = new NbdServer({
       exports,
       log,
       policy: this.buildPolicy(),
       ...(this.tls !== undefined && { tls: this.tls }),
+      peerTls: this.peerTls,
       limits,
       getVerifier: (name) => this.manager.getVerifier(name),
       ownerStore: store.owners,
@@ -306,7 +312,8 @@ export class Daemon {
   /** Uses the configured peers from now on, and opens the listeners for them that are not open yet. */
   private async applyPeers(): Promise<void> {
     const { peers } = this.network;
-    setPeers(peers, this.peerSocket);
+    const keys = this.peerKeys;
+    setPeers(peers && keys && { ...peers, keys }, this.peerSocket);
     if (peers === undefined) return;
     const own = { kind: 'unix', path: this.peerSocket, mode: 0o600 } as const;
     for (const address of [own, getPeerListenAddress(peers)]) {
@@ -325,6 +332,7 @@ export class Daemon {
     await this.started;
     if (this.stopping !== undefined) return;
     this.reloadNetwork(config);
+    this.reloadPeerKeys();
     await this.applyPeers();
     const restartOnlyKeys =
       'control, state-dir, listen, allow-plain-tcp, socket-mode, metrics, engine, auto-re-add ' +
@@ -376,7 +384,24 @@ export class Daemon {
     }
     this.network = after;
     this.server.setPolicy(this.buildPolicy());
-    this.reloadLimits(toServerLimits(after));
+    this.reloadLimits(toServerLimits(after, this.log));
+  }
+
+  /**
+   * Reads the key file of `[peers]`. If the file is unusable, logs an error and keeps the previous keys.
+   * Connections stay open even if their key is gone, because a leg that loses them with unflushed writes fails.
+   */
+  private reloadPeerKeys(): void {
+    const { peers } = this.network;
+    if (peers === undefined) return;
+    try {
+      const keys = loadPeerKeys(peers.keyFile);
+      this.peerTls?.reload(toPeerCredentials(keys));
+      this.peerKeys = keys;
+    } catch (error) {
+      const reason = describeError(error);
+      this.log.error({ reason }, 'cannot reload the keys of [peers]; keeping the previous ones');
+    }
   }
 
   private reloadLimits(limits: ServerLimits): void {
@@ -595,10 +620,24 @@ export function toNetworkSettings(
   };
 }
 
-function toServerLimits({ config: { limits } }: NetworkSettings): ServerLimits {
+function toServerLimits(network: NetworkSettings, log: DaemonLog): ServerLimits {
+  const configured = toConfiguredLimits(network);
+  if (network.peers === undefined) return configured;
+  const limits = reserveForPeers(configured, readFdLimit());
+  if (limits.maxConnections < configured.maxConnections) {
+    log.warn(
+      { places: limits.maxConnections },
+      'clients get fewer connections than [limits] allows, to leave file descriptors for peers. Raise LimitNOFILE in dmiod.service, or ulimit -n',
+    );
+  }
+  return limits;
+}
+
+function toConfiguredLimits({ config: { limits } }: NetworkSettings): ServerLimits {
   const toMs = (seconds: number | undefined, defaultMs: number): number =>
     seconds === undefined ? defaultMs : seconds * 1000;
   return {
+    ...DEFAULT_SERVER_LIMITS,
     maxConnections: limits?.connections ?? DEFAULT_SERVER_LIMITS.maxConnections,
     maxConnectionsPerClient:
       limits?.['connections-per-client'] ?? DEFAULT_SERVER_LIMITS.maxConnectionsPerClient,

@@ -1,5 +1,5 @@
 // What belongs to a volume is the same on its serving host and on a forwarding host.
-import { appendFileSync, writeFileSync } from 'node:fs';
+import { appendFileSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
@@ -159,8 +159,10 @@ it('keeps the options in a failover, and lets the former server forward once its
 it('keeps a working connection to the serving host although new connections fail', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   const writer = await b.startWriter(new WriteOracle(2 ** 20));
-  // A daemon reads the key for each outgoing connection, but keeps the old key for incoming ones.
-  writeFileSync(join(fixture.dir, 'peers.key'), '17'.repeat(32));
+  // Only the forwarding host learns of the key that it presents from now on.
+  const keyFile = join(fixture.dir, 'peers.key');
+  writeFileSync(keyFile, `${'17'.repeat(32)}\n${readFileSync(keyFile, 'utf8')}`);
+  b.daemon?.signal('SIGHUP');
   await pollUntil(() => (a.daemon?.stderr.match(/"level":40.*TLS/g) ?? []).length >= 2);
   await waitForProgress(writer);
   await writer.stop();

@@ -43,7 +43,7 @@ process.once('exit', exitImmediately);
  * a stalled client may hold scarce memory, and the size of the memory for request payloads (the
  * arena).
  */
-export type ThreadLimits = Pick<ServerLimits, 'maxConnections' | 'stallTimeoutMs' | 'arenaBytes'>;
+export type ThreadLimits = Pick<ServerLimits, 'maxConnections' | 'peerConnections' | 'stallTimeoutMs' | 'arenaBytes'>;
 
 let limits: ThreadLimits = DEFAULT_SERVER_LIMITS;
 
@@ -51,7 +51,8 @@ let limits: ThreadLimits = DEFAULT_SERVER_LIMITS;
 export class DataPlaneThread {
   /**
    * The number of client connections that the thread can hold. Another `INTERNAL_CONNECTIONS` are
-   * reserved for clients that the daemon arranges itself, such as attached /dev/nbdN devices.
+   * reserved for clients that the daemon arranges itself, such as attached /dev/nbdN devices, and
+   * `peerConnections` for peers.
    */
   readonly connectionSlots = Math.max(limits.maxConnections, DEFAULT_SERVER_LIMITS.maxConnections);
   /** Whether the thread's ring is tuned for local files or for remote NBD exports. */
@@ -80,7 +81,7 @@ export class DataPlaneThread {
     const workerData: ThreadOptions = {
       wakeFd: this.wakeFd,
       arenaBytes: limits.arenaBytes,
-      maxConnections: this.connectionSlots + INTERNAL_CONNECTIONS,
+      maxConnections: this.connectionSlots + INTERNAL_CONNECTIONS + limits.peerConnections,
       stallTimeoutMs: limits.stallTimeoutMs,
       ringProfile,
     };

@@ -4,6 +4,8 @@
  */
 import { closeSync, openSync } from 'node:fs';
 
+import { tryReadFile } from './try-read.ts';
+
 /**
  * Enough for `dmio remove`: a descriptor for its connection, one for its previous connection, which
  * the daemon may not have closed yet, and one for the file in which the daemon saves the resulting
@@ -22,6 +24,12 @@ export async function withReservedFds(work: () => Promise<void>): Promise<void> 
   } finally {
     for (const fd of reserved) closeSync(fd);
   }
+}
+
+/** Returns the soft RLIMIT_NOFILE of this process, or Infinity if it is unknown. */
+export function readFdLimit(): number {
+  const [, limit] = /^Max open files +(\d+)/m.exec(tryReadFile('/proc/self/limits') ?? '') ?? [];
+  return Number(limit ?? Infinity);
 }
 
 function reserveFds(count: number): readonly number[] {

@@ -11,7 +11,7 @@ import { hostname } from 'node:os';
 import { ControlError } from '../../../core/control/error.ts';
 import type { NbdUri, SocketAddress } from '../../../core/nbd/uri.ts';
 import { loadClientTlsConfig, type ClientTlsConfig } from '../tls/client-config.ts';
-import { loadPeerKey } from '../tls/credentials.ts';
+import { selectPresentedKey, type PeerKeys } from '../tls/peer-keys.ts';
 
 export interface Peers {
   /** The name of this host, which is a key of `hosts`. */
@@ -22,11 +22,16 @@ export interface Peers {
   readonly directory: string;
 }
 
+export interface PeersWithKeys extends Peers {
+  /** The content of `keyFile` at the last start or reload. */
+  readonly keys: PeerKeys;
+}
+
 /** A process runs one daemon, so this is global, like the ledger of connections. */
-let current: (Peers & { readonly ownSocket: string }) | null = null;
+let current: (PeersWithKeys & { readonly ownSocket: string }) | null = null;
 
 /** Sets the peers for all future connections. This host reaches its own exports at `ownSocket`. */
-export function setPeers(peers: Peers | undefined, ownSocket: string): void {
+export function setPeers(peers: PeersWithKeys | undefined, ownSocket: string): void {
   current = peers === undefined ? null : { ...peers, ownSocket };
 }
 
@@ -78,8 +83,8 @@ export function resolveAddress(address: NbdUri['address']): SocketAddress {
  */
 export function resolveTlsConfig({ address, tls }: NbdUri): ClientTlsConfig | null {
   if (address.kind !== 'peer') return tls && loadClientTlsConfig(tls);
-  const { self, keyFile } = requirePeers(address.host);
+  const { self, keys } = requirePeers(address.host);
   if (address.host === self) return null;
-  const psk = loadPeerKey(keyFile);
+  const psk = selectPresentedKey(keys);
   return { serverName: address.host, cert: null, key: null, ca: null, crl: null, psk };
 }

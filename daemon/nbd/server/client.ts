@@ -4,8 +4,8 @@
  */
 import type { Socket } from 'node:net';
 import { systemCalls, type PeerCredentials } from '../../host/os/syscalls.ts';
-import { PEER_KEY_IDENTITY } from '../tls/credentials.ts';
 import type { TlsPeer } from '../tls/handshake.ts';
+import { isPeerIdentity } from '../tls/peer-keys.ts';
 import { getSocketFd } from './socket-handoff.ts';
 
 /** What the server knows about a client. For the kind `internal`, see `isInternalClient`. */
@@ -60,7 +60,7 @@ export function isInternalClient({ kind }: ClientIdentity): boolean {
 export function isPeer({ usesPeerListener, kind, credentials, tls }: ClientIdentity): boolean {
   // A TCP socket that was reset before the accept has no address, and then looks like a Unix socket.
   const isOwnUser = kind === 'unix' && credentials?.uid === process.geteuid?.();
-  return usesPeerListener === true && (isOwnUser || tls?.psk === PEER_KEY_IDENTITY);
+  return usesPeerListener === true && (isOwnUser || isPeerIdentity(tls?.psk ?? ''));
 }
 
 export function isNetworkClient({ address }: ClientIdentity): boolean {

@@ -11,10 +11,14 @@
  */
 
 export interface ServerLimits {
-  /** The maximum number of simultaneous connections on all listeners together. */
+  /** The maximum number of simultaneous connections on all listeners for clients together. */
   readonly maxConnections: number;
   /** The maximum number of connections from one IP address, or from one user on Unix sockets. */
   readonly maxConnectionsPerClient: number;
+  /** The number of connections that peers have in addition to `maxConnections`. */
+  readonly peerConnections: number;
+  /** The maximum number of connections to the port of `[peers]` that have not presented the key yet. */
+  readonly peerHandshakes: number;
   /** The server drops a client that has not reached the NBD transmission phase within this time. */
   readonly handshakeTimeoutMs: number;
   /**
@@ -49,11 +53,29 @@ export const MAX_ARENA_BYTES = 2 ** 30;
 export const DEFAULT_SERVER_LIMITS: ServerLimits = {
   maxConnections: 2048,
   maxConnectionsPerClient: 1536,
+  peerConnections: 0,
+  peerHandshakes: 0,
   handshakeTimeoutMs: 10_000,
   stallTimeoutMs: 30_000,
   maxHeldBytes: undefined,
   arenaBytes: MIN_ARENA_BYTES,
 };
+
+/** Allows 500 mirrors to have a leg here with two connections each, and their forwarders to connect too. */
+const PEER_CONNECTIONS = 2048;
+
+/**
+ * Adds the places for peers to the limits. A peer also needs a file descriptor, so clients get at most
+ * half of the `maxFds` of the process, and strangers on the port of `[peers]` an eighth.
+ */
+export function reserveForPeers(limits: ServerLimits, maxFds: number): ServerLimits {
+  return {
+    ...limits,
+    maxConnections: Math.min(limits.maxConnections, Math.floor(maxFds / 2)),
+    peerConnections: PEER_CONNECTIONS,
+    peerHandshakes: Math.min(PEER_CONNECTIONS, Math.floor(maxFds / 8)),
+  };
+}
 
 /**
  * The number of connections that are reserved, in addition to `maxConnections`, for clients that

@@ -81,8 +81,10 @@ export interface ConnectionContext {
    * promise, if any, has resolved.
    */
   onExportSelected(connection: NodeConnection, name: string): Promise<void> | undefined;
-  /** Performs the server side of TLS. If undefined, the server does not offer TLS. */
-  readonly tls: TlsTerminator | undefined;
+  /** Returns the server side of TLS for the client's listener, or undefined if that offers no TLS. */
+  getTls(client: ClientIdentity): TlsTerminator | undefined;
+  /** Called when TLS has established the connection's `identity`. May drop the connection. */
+  onSecured(connection: NodeConnection): void;
   /**
    * Called once, when the connection has closed. Requests of the connection may still be in flight
    * on the device. `byRequest` is true if the client sent NBD_CMD_DISC.
@@ -591,17 +593,19 @@ export class NodeConnection implements SessionStream, ByteSink {
    * man-in-the-middle could have injected the data to have it treated as authenticated.
    */
   private startTls(handshake: ServerHandshake<ServedExport>, excessBytes: number): void {
-    assert(this.context.tls !== undefined, 'TLS was offered without credentials');
+    const terminator = this.context.getTls(this.identity);
+    assert(terminator !== undefined, 'TLS was offered without credentials');
     if (excessBytes > 0 || this.socket.readableLength > 0) {
       this.reject('unencrypted data after STARTTLS');
       return;
     }
     this.tls = new TlsChannel(
       this.socket,
-      new TlsHandshake(this.context.tls.credentials),
+      new TlsHandshake(terminator.credentials),
       (peer) => {
         this.identity = { ...this.identity, tls: peer };
         handshake.onTlsEstablished(this.context.rulesFor(this));
+        this.context.onSecured(this);
       },
     );
   }
@@ -611,7 +615,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     const { tls } = this;
     const usesNoKey =
       tls?.isSecured === false && tls.hasReceived && tls.handshake.keyring.identity === null;
-    if (usesNoKey && this.context.tls?.credentials.cert !== null)
+    if (usesNoKey && this.context.getTls(this.identity)?.credentials.cert !== null)
       this.reject(
         'TLS: the client closed the connection during the TLS handshake: it may not trust our certificate',
       );

@@ -48,6 +48,7 @@ import { DEFAULT_SERVER_LIMITS, type ServerLimits } from './limits.ts';
 import { listen, type Listener } from './listener.ts';
 import { NodeConnection, type ConnectionContext } from './node-connection.ts';
 import { ExportOwners, type OwnerStore } from './owners.ts';
+import { PeerConnections } from './peer-connections.ts';
 import { ServerHandshake } from '../../../core/nbd/handshake.ts';
 
 export interface NbdServerOptions {
@@ -67,6 +68,8 @@ export interface NbdServerOptions {
   readonly policy?: AccessPolicy;
   /** Required if the policy enables TLS. */
   readonly tls?: TlsTerminator;
+  /** Required for a TCP listener for peers. */
+  readonly peerTls?: TlsTerminator | undefined;
   /**
    * Persists the owner of each export, which is the one dmiod mirror that may store a copy of its
    * data there (owners.ts).
@@ -118,11 +121,12 @@ export class NbdServer {
   private readonly options: ServerOptions;
   private policy: AccessPolicy;
   /**
-   * The number of connections per client (`getClientLimitKey`). Internal clients count neither here
-   * nor in `externalConnections`.
+   * The number of connections per client (`getClientLimitKey`). Internal clients and the
+   * connections in `peers` count neither here nor in `externalConnections`.
    */
   private readonly connectionsByClient = new Map<string, number>();
   private externalConnections = 0;
+  private readonly peers = new PeerConnections(() => this.limits);
   private readonly context: ConnectionContext;
   private readonly rejectedClients: RejectedClients;
   private readonly listeners: Listener[] = [];
@@ -136,7 +140,7 @@ export class NbdServer {
     this.options = { ...DEFAULTS, log: SILENT_LOG, loop: createNodeLoop(), ...options };
     const { exports, log, loop } = this.options;
     this.limits = { ...DEFAULT_SERVER_LIMITS, ...options.limits };
-    const { arenaBytes, maxConnections } = this.limits;
+    const { arenaBytes, maxConnections, peerConnections } = this.limits;
     this.policy = options.policy ?? new AccessPolicy();
     assert(
       this.policy.tls === TLS_MODE.OFF || options.tls !== undefined,
@@ -148,8 +152,9 @@ export class NbdServer {
       arenaBytes >= 2 * LIMIT.PAYLOAD_BYTES,
       'an arena below 64 MiB cannot serve all requests',
     );
-    const bytes = allocateHashableMemory(arenaBytes + maxConnections * SPARE_SLOT_BYTES);
-    const arena = new Arena(bytes, loop, arenaBytes, maxConnections);
+    const spareSlots = maxConnections + peerConnections;
+    const bytes = allocateHashableMemory(arenaBytes + spareSlots * SPARE_SLOT_BYTES);
+    const arena = new Arena(bytes, loop, arenaBytes, spareSlots);
     const arenaBuffer = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
     this.rejectedClients = new RejectedClients(exports);
     this.clients = new ClientRegistry({
@@ -186,15 +191,10 @@ export class NbdServer {
         this.forwarding.findDelay(connection) ??
         this.clients.findDeparture(name),
       onExportSelected: (connection, name) => this.clients.onConnected(connection, name),
-      tls: options.tls,
+      getTls: (client) => (client.usesPeerListener === true ? options.peerTls : options.tls),
+      onSecured: (connection) => this.admitIfPeer(connection),
       onErrorReply: (peer) => options.onErrorReply?.(peer),
-      onConnectionClosed: (connection, byRequest) => {
-        this.connections.delete(connection);
-        this.clients.onClosed(connection, byRequest);
-        this.adjustClientCount(connection.identity, -1);
-        this.stallStates.delete(connection);
-        this.forwarding.onClosed(connection);
-      },
+      onConnectionClosed: (connection, byRequest) => this.onClosed(connection, byRequest),
     };
     this.stallTimer = this.watchForStalls();
     const reason = options.tls?.certificateError;
@@ -203,6 +203,15 @@ export class NbdServer {
         { reason },
         'the server certificate is invalid; clients that verify it will refuse to connect',
       );
+  }
+
+  private onClosed(connection: NodeConnection, byRequest: boolean): void {
+    this.connections.delete(connection);
+    this.peers.delete(connection);
+    this.clients.onClosed(connection, byRequest);
+    this.adjustClientCount(connection.identity, -1);
+    this.stallStates.delete(connection);
+    this.forwarding.onClosed(connection);
   }
 
   private rulesFor(connection: NodeConnection): ClientPolicy {
@@ -481,7 +490,23 @@ export class NbdServer {
     const connection = new NodeConnection(socket, peer, identity, this.context);
     this.connections.add(connection);
     this.adjustClientCount(identity, 1);
+    if (isPeer(identity)) this.admitIfPeer(connection);
+    else if (identity.usesPeerListener === true) this.peers.add(connection);
     return connection;
+  }
+
+  /** Gives a peer one of the places for peers, or else a place that the clients have left. */
+  private admitIfPeer(connection: NodeConnection): void {
+    if (!isPeer(connection.identity) || !this.connections.has(connection)) return;
+    this.peers.promote(connection);
+    if (this.peers.excess === 0 || this.clientPlacesInUse <= this.limits.maxConnections) return;
+    const why = `peers use all of their ${this.limits.peerConnections} connections. To allow more, raise connections in [limits]`;
+    this.context.handshakeLog.warn({ peer: connection.peer, why }, 'connection rejected');
+    connection.drop('');
+  }
+
+  private get clientPlacesInUse(): number {
+    return this.externalConnections + this.peers.excess;
   }
 
   /**
@@ -500,13 +525,13 @@ export class NbdServer {
   private checkConnectionLimits(identity: ClientIdentity): string | undefined {
     const { maxConnections, maxConnectionsPerClient } = this.limits;
     if (this.closed !== undefined) return 'the server is shutting down';
-    if (isInternalClient(identity)) return undefined;
+    if (!countsAsClient(identity)) return undefined;
     const key = getClientLimitKey(identity);
     const clientConnections = this.connectionsByClient.get(key) ?? 0;
     if (clientConnections >= maxConnectionsPerClient && !this.evictNegotiatingClient(key)) {
       return `limit of ${String(maxConnectionsPerClient)} connections per client reached. To allow more, raise connections-per-client in [limits] of the server's dmiod.toml`;
     }
-    if (this.externalConnections < maxConnections || this.evictNegotiatingClient())
+    if (this.clientPlacesInUse < maxConnections || this.evictNegotiatingClient())
       return undefined;
     return `limit of ${String(maxConnections)} connections reached. To allow more, raise connections in [limits] of the server's dmiod.toml`;
   }
@@ -515,7 +540,7 @@ export class NbdServer {
     // A Set iterates in insertion order, so the oldest connection comes first.
     for (const connection of this.connections) {
       const { identity, isNegotiating } = connection;
-      if (!isNegotiating || isInternalClient(identity)) continue;
+      if (!isNegotiating || !countsAsClient(identity)) continue;
       if (key !== undefined && getClientLimitKey(identity) !== key) continue;
       connection.drop(
         'the connection limit was reached, and this client had not selected an export yet',
@@ -526,7 +551,7 @@ export class NbdServer {
   }
 
   private adjustClientCount(identity: ClientIdentity, delta: number): void {
-    if (isInternalClient(identity)) return;
+    if (!countsAsClient(identity)) return;
     this.externalConnections += delta;
     const key = getClientLimitKey(identity);
     const count = (this.connectionsByClient.get(key) ?? 0) + delta;
@@ -562,6 +587,10 @@ export class NbdServer {
       }
     }
   }
+}
+
+function countsAsClient(identity: ClientIdentity): boolean {
+  return !isInternalClient(identity) && identity.usesPeerListener !== true;
 }
 
 async function quiesceAll(connections: readonly NodeConnection[], drainMs: number): Promise<void> {

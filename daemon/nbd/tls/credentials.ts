@@ -19,8 +19,6 @@ export interface TlsFiles {
   readonly certificates: string | undefined;
   /** A file with lines of the form `IDENTITY:HEXKEY`, as created by GnuTLS's psktool. */
   readonly pskFile: string | undefined;
-  /** The `key-file` of `[peers]`. */
-  readonly peerKeyFile?: string | undefined;
   /**
    * If true, a client must present a certificate that was issued under ca-cert.pem, or use a key
    * from `pskFile`.
@@ -52,16 +50,13 @@ export interface TlsCredentials {
  *   problem.
  */
 export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
-  const { certificates: dir, pskFile, peerKeyFile, verifyClients } = files;
-  if (dir === undefined && pskFile === undefined && peerKeyFile === undefined) {
+  const { certificates: dir, pskFile, verifyClients } = files;
+  if (dir === undefined && pskFile === undefined) {
     throw tlsConfigError('TLS requires a certificate directory or a pre-shared key file');
   }
   return {
     ...(dir === undefined ? NO_CERTIFICATES : loadCertificates(dir, verifyClients)),
-    psk: [
-      ...(pskFile === undefined ? [] : loadPskFile(pskFile)),
-      ...(peerKeyFile === undefined ? [] : [loadPeerKey(peerKeyFile)]),
-    ],
+    psk: pskFile === undefined ? [] : loadPskFile(pskFile),
   };
 }
 
@@ -158,19 +153,6 @@ function formatTime(ms: number): string {
  */
 export function loadPskFile(file: string): TlsCredentials['psk'] {
   return parsePsk(file, readCredentialFile(file));
-}
-
-/** The name of the peers' key in the TLS handshake. Because of the colon, no `psk-file` can define it. */
-export const PEER_KEY_IDENTITY = 'dmiod:peer';
-
-/**
- * Reads the key of the peers, and returns its identity and hexadecimal value.
- * @throws ControlError with code `bad-config`
- */
-export function loadPeerKey(file: string): readonly [string, string] {
-  const key = readCredentialFile(file).trim();
-  if (/^(?:[0-9a-f]{2}){16,64}$/i.test(key)) return [PEER_KEY_IDENTITY, key];
-  throw tlsConfigError(`${file}: expected a hexadecimal key, as from: openssl rand -hex 32`);
 }
 
 function parsePsk(file: string, text: string): TlsCredentials['psk'] {

@@ -8,7 +8,7 @@ import { dirname, resolve } from 'node:path';
 import type * as z from 'zod';
 import { ControlError } from '../../../core/control/error.ts';
 import { getErrorCode, describeError } from '../../host/os/system-error.ts';
-import { loadPeerKey } from '../../nbd/tls/credentials.ts';
+import { loadPeerKeys } from '../../nbd/tls/peer-keys.ts';
 import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
 import { configSchema } from './schema.ts';
 import type { Config } from './schema.ts';
@@ -86,7 +86,7 @@ export function parseConfig(
     );
   }
   try {
-    if (tlsFiles !== 'none' && config.peers !== undefined) loadPeerKey(config.peers['key-file']);
+    if (tlsFiles !== 'none' && config.peers !== undefined) loadPeerKeys(config.peers['key-file']);
   } catch (error) {
     const line = document.findLine(['peers', 'key-file']);
     throw errorAt(file, line, `key "peers.key-file": ${describeError(error)}`);

@@ -203,10 +203,9 @@ export function getTlsModeName({ config }: NetworkSettings): TlsModeName {
  * Returns the locations of the server's TLS credentials, in the form that `loadTlsCredentials`
  * takes.
  */
-export function getTlsFiles({ config, peers }: NetworkSettings): TlsFiles {
+export function getTlsFiles({ config }: NetworkSettings): TlsFiles {
   const tls = config.tls?.mode === 'off' ? undefined : config.tls;
   return {
-    peerKeyFile: peers?.keyFile,
     certificates: tls?.certificates,
     pskFile: tls?.['psk-file'],
     verifyClients: tls?.['verify-clients'] === true,

@@ -5,6 +5,7 @@ import { join } from 'node:path';
 import { parseConfig } from '../../../daemon/service/config/load.ts';
 import { toPeers } from '../../../daemon/service/config/peers.ts';
 import { setPeers } from '../../../daemon/nbd/remote/peers.ts';
+import { loadPeerKeys } from '../../../daemon/nbd/tls/peer-keys.ts';
 
 const HOSTS = ['a', 'b', 'c', 'd'];
 
@@ -25,5 +26,5 @@ export function formatPeersSection(keyDir: string, directory = 'legs'): string {
 /** Lets this process send requests as the host "d", with `ask` of daemon/devices/peer-messages.ts. */
 export function joinPeers(keyDir: string): void {
   const { peers } = parseConfig(join(keyDir, 'dmiod.toml'), formatPeersSection(keyDir));
-  setPeers(peers && toPeers(peers, 'd'), '');
+  setPeers(peers && { ...toPeers(peers, 'd'), keys: loadPeerKeys(peers['key-file']) }, '');
 }

@@ -66,6 +66,9 @@ it('the page leads from two fresh hosts to a migrated guest, a reboot, growth an
   expect(await b.status()).toMatchObject({ role: 'serve', state: 'in-sync' });
   expect(await b.sh('virsh list --persistent --name')).toContain('vm1');
 
+  await followSection([a, b], 'Replace the key');
+  await waitForWrites(b);
+
   await followSection([a, b], 'Reboot or upgrade a host');
   await waitForWrites(b);
   // The guest can return only if the socket's group and the hook have survived the reboot.
