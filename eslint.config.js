@@ -1,7 +1,7 @@
-// The ESLint configuration. Besides the general rules and the rules for tests, it enforces three
+// The ESLint configuration. Besides the general rules and the rules for tests, it enforces four
 // architectural constraints: core/ must not depend on Node.js, hot files (the code that runs for
-// every I/O request) must not allocate, and the code for legs must not block. The rules for these
-// are in scripts/eslint-rules.js.
+// every I/O request) must not allocate, the code for legs must not block, and only one module opens
+// legs by path. The rules for these are in scripts/eslint-rules.js.
 import eslintComments from '@eslint-community/eslint-plugin-eslint-comments';
 import stylistic from '@stylistic/eslint-plugin';
 import jest from 'eslint-plugin-jest';
@@ -15,6 +15,7 @@ import {
   HOT_FILES,
   hotSyntax,
   LEG_FILES,
+  legPathConfig,
 } from './scripts/eslint-rules.js';
 
 export default defineConfig(
@@ -135,6 +136,7 @@ export default defineConfig(
     },
   },
   { files: ['core/**/*.ts'], rules: coreRules },
+  legPathConfig,
   { files: LEG_FILES, rules: { 'no-restricted-syntax': ['error', blockingSyntax] } },
   {
     files: HOT_FILES,

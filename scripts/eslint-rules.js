@@ -90,6 +90,55 @@ export const blockingSyntax = {
   message: 'A leg can hang: use an asynchronous call, or explain why this call cannot block.',
 };
 
+/** The functions of node:fs that open, create, change or delete a file by its path. */
+const PATH_CALLS = [
+  ...['open', 'createReadStream', 'createWriteStream', 'writeFile', 'appendFile', 'truncate'],
+  ...['copyFile', 'cp', 'link', 'rename', 'rm', 'unlink', 'chmod', 'chown', 'utimes'],
+].flatMap((name) => [name, `${name}Sync`]);
+const PATH_MESSAGE =
+  'A leg must go through daemon/host/files/leg-path.ts. For any other file, see legPathConfig.';
+
+/** Bans `PATH_CALLS`, except in the modules that are known to use them for files other than legs. */
+export const legPathConfig = {
+  files: ['{daemon,cli,kubernetes}/**/*.ts'],
+  ignores: [
+    'daemon/host/files/leg-path.ts',
+    // The library opens what its caller names, with the caller's privileges.
+    'daemon/library/open.ts',
+    // The state and runtime directories, sockets, /proc and /sys.
+    'daemon/{demo,main,serve}.ts',
+    'daemon/{state,nbd/attach}/*.ts',
+    'daemon/devices/{monitoring/event-log,startup/late-disks}.ts',
+    'daemon/host/{log/sink,os/mount-holders,os/reserve-fds,os/state-reader}.ts',
+    'daemon/{nbd/server/unix-socket,service/accepted-config}.ts',
+    'cli/{commands/persistent,local/tools/lvm-check,monitor/state}.ts',
+    'kubernetes/{runtime,agent/agent,agent/host,agent/service,csi/server}.ts',
+    // Overlays in a private directory, and backups, which have their own checks.
+    'cli/local/{mount/*,transfer/directory-handle}.ts',
+  ],
+  rules: {
+    'no-restricted-imports': [
+      'error',
+      ...['node:fs', 'fs'].flatMap((name) => [
+        { name, importNames: [...PATH_CALLS, 'promises'], message: PATH_MESSAGE },
+        {
+          name: `${name}/promises`,
+          importNames: [...PATH_CALLS, 'default'],
+          message: PATH_MESSAGE,
+        },
+      ]),
+    ],
+    'no-restricted-properties': [
+      'error',
+      ...[...PATH_CALLS, 'promises'].map((property) => ({
+        object: 'fs',
+        property,
+        message: PATH_MESSAGE,
+      })),
+    ],
+  },
+};
+
 // Selects every function except constructors. A constructor may allocate, because it runs only once
 // per pooled object or engine. A closure created in a constructor is still selected.
 const HOT = ':function:not(MethodDefinition[kind="constructor"] > FunctionExpression)';

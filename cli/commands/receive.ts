@@ -3,7 +3,6 @@
  * image, the other from a snapshot of another dmiod. The work is done in cli/local/transfer.
  */
 
-import { rm } from 'node:fs/promises';
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
 import { pickRetention } from '../../core/base/retention.ts';
@@ -20,6 +19,7 @@ import {
   type DeviceSettings,
   type ReplicationReport,
 } from '../../core/control/transfers.ts';
+import { deleteLegPath } from '../../daemon/host/files/leg-path.ts';
 import {
   collectLegsOption,
   CommandContext,
@@ -331,7 +331,7 @@ async function withNewDevice<T>(
     await context.call('remove', { name, force: true });
     // The daemon's files may be out of this user's reach.
     for (const leg of createdLegs)
-      await rm(leg).catch(() => context.printWarnings([`cannot delete ${leg}`]));
+      await deleteLegPath(leg).catch(() => context.printWarnings([`cannot delete ${leg}`]));
     throw new ControlError(
       'no-space',
       `cannot fill the new device ${name}: its legs ran out of space, so the device has been removed. ` +

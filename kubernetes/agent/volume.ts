@@ -4,7 +4,7 @@
  * The work is divided into lanes that never wait for each other. An unmount, a resize or a snapshot
  * can hang on a suspended mirror, and only the `record` and `role` lanes can end that suspension.
  */
-import { mkdir, open, rm } from 'node:fs/promises';
+import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 
 import type { DeviceStatus } from '../../core/control/status.ts';
@@ -26,6 +26,7 @@ import {
   type Daemon,
 } from './host.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
+import { deleteLegPath, extendLegPath } from '../../daemon/host/files/leg-path.ts';
 import { listMounts } from '../../daemon/host/os/mounts.ts';
 import { TEMPORARY_SUFFIX, writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 
@@ -390,14 +391,14 @@ export class LocalVolume implements protocol.Ports {
     log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
     if (action === 'delete') {
       await daemon.remove(name);
-      for (const file of [path, labelPath, labelPath + TEMPORARY_SUFFIX])
-        await rm(file, { force: true });
+      for (const file of [path, labelPath, labelPath + TEMPORARY_SUFFIX]) await deleteLegPath(file);
       this.context.labels.delete(leg.id);
       await ignoreCode('no-device', daemon.call('clear-owner', { name, resetEpoch: true }));
       await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
       return;
     }
-    const sizeBytes = await extendFile(path, action === 'create', computeLegBytes(view.volume));
+    await mkdir(dirname(path), { recursive: true, mode: 0o700 });
+    const sizeBytes = await extendLegPath(path, computeLegBytes(view.volume), action === 'create');
     if (action === 'grow') await daemon.call('resize', { name, sizeBytes });
     else await daemon.call('create', { name, linear: path, sizeBytes });
   }
@@ -498,19 +499,5 @@ export class LocalVolume implements protocol.Ports {
     await protocol.updateAsPrimary(this, mirror.epoch, (v) =>
       ifChanged(v.status, { snapshots: rules.reportSnapshots(volume, created, !mayFormat(v)) }),
     );
-  }
-}
-
-/** Durably gives a sparse file at least `minBytes`, and returns its size. */
-async function extendFile(path: string, mayCreate: boolean, minBytes: number): Promise<number> {
-  await mkdir(dirname(path), { recursive: true, mode: 0o700 });
-  const file = await open(path, mayCreate ? 'a' : 'r+', 0o600);
-  try {
-    const sizeBytes = Math.max(minBytes, (await file.stat()).size);
-    await file.truncate(sizeBytes);
-    await run('sync', path, dirname(path));
-    return sizeBytes;
-  } finally {
-    await file.close();
   }
 }

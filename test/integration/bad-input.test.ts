@@ -73,7 +73,7 @@ it('reports an unknown config key with the file, the line and the allowed keys',
     expectErrorLine(
       dmiod(sandbox.dir, '--config', 'bad.toml', ...extraArgs),
       1,
-      'bad.toml:4: key "colour": unknown key (allowed: control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, allow-plain-tcp, allow, allow-read, [tls], [limits], [peers], [device.NAME])',
+      'bad.toml:4: key "colour": unknown key (allowed: control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, allow-plain-tcp, allow, allow-read, allow-snapshots, [tls], [limits], [peers], [device.NAME])',
     );
   }
   writeFileSync(sandbox.path('good.toml'), 'engine = "auto"\n');

@@ -1,17 +1,22 @@
 // Tests the commands that manage a volume on all of its hosts, with real daemons.
 import {
+  chmodSync,
   existsSync,
+  lchownSync,
+  linkSync,
   mkdirSync,
   readdirSync,
   rmdirSync,
   rmSync,
+  statSync,
+  symlinkSync,
   truncateSync,
   writeFileSync,
 } from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
-import { needs } from '../support/capabilities.ts';
+import { needs, OTHER_UID } from '../support/capabilities.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost, waitForProgress } from '../support/process/move-hosts.ts';
@@ -201,5 +206,25 @@ describe('a full host', () => {
     rmSync(join(b.dir, 'legs/filler'));
     expect(await guest.run('write 8M 2M')).toMatch(/^wrote/);
     await guest.close();
+  });
+});
+
+describe('in a directory to which other users can write', () => {
+  needs('chown');
+
+  it("creates no leg file through another user's link", async () => {
+    const [a] = await startHosts();
+    const [legs, victim] = [join(a.dir, 'legs'), join(fixture.dir, 'victim')];
+    mkdirSync(legs);
+    chmodSync(legs, 0o777);
+    writeFileSync(victim, '');
+    symlinkSync(victim, join(legs, 'soft.img'));
+    lchownSync(join(legs, 'soft.img'), OTHER_UID, OTHER_UID);
+    linkSync(victim, join(legs, 'hard.img'));
+    for (const name of ['soft', 'hard']) {
+      const { stderr } = await a.dmio(`create ${name} --on a b --size 32M`);
+      expect(stderr.replace(/\s+/g, ' ')).toContain('cannot be opened safely');
+      expect(statSync(victim).size).toBe(0);
+    }
   });
 });

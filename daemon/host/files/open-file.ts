@@ -22,8 +22,15 @@ import { findMountPoint, parseMounts } from '../os/mounts.ts';
 import { POOL_LIMITS } from './call-limit.ts';
 import { FileDevice, type OpenedFile, type Zeroing } from './file-device.ts';
 import { createInUseError } from './holder.ts';
+import {
+  checkFileType,
+  deleteLegPath,
+  openLegPath,
+  reopenFd,
+  syncLegDirectory,
+} from './leg-path.ts';
 import { OpenError, toOpenError } from './open-error.ts';
-import { resolveTrustedPath, verifyOpenedPath } from './trusted-path.ts';
+import { resolveTrustedPath } from './trusted-path.ts';
 import { UnsupportedFallocModes, PROBE_MODE } from './zero-plan.ts';
 import { allocateAligned } from '../os/aligned-memory.ts';
 import { realpath } from 'node:fs/promises';
@@ -85,9 +92,7 @@ const lockedFiles = new Map<string, string>();
 
 const stat = promisify(fs.stat);
 const fstat = promisify(fs.fstat);
-const open = promisify(fs.open);
 const close = promisify(fs.close);
-const unlink = promisify(fs.unlink);
 const ftruncate = promisify(fs.ftruncate);
 const fsync = promisify(fs.fsync);
 
@@ -167,13 +172,12 @@ class FileOpener {
   /** Opens the file and returns its device. If this method throws, the caller must call `undo`. */
   async run(): Promise<FileDevice> {
     const { path, options, syscalls } = this;
-    const resolvedPath = await resolveTrustedPath(path);
+    // `openLegPath` checks this too, but an untrusted link must be reported even if its target is missing or busy.
+    await resolveTrustedPath(path);
     const existing = await statOrUndefined(path);
     if (existing !== undefined) checkFileType(path, existing);
     const fd = existing === undefined ? await this.createFile() : await this.openExisting(existing);
-    if (resolvedPath !== undefined) await verifyOpenedPath(path, resolvedPath, fd);
     const opened = await fstat(fd, { bigint: true });
-    checkFileType(path, opened);
     const identity = getFileIdentity(opened);
     const isBlockDevice = opened.isBlockDevice();
     if (options.exclusive) await this.lock(fd, opened);
@@ -255,7 +259,7 @@ class FileOpener {
     const fd = this.fds[0];
     try {
       if (fd === undefined || this.isOwnedElsewhere) return;
-      if (this.wasCreated) await unlink(this.path);
+      if (this.wasCreated) await deleteLegPath(this.path);
       else if (this.originalSizeBytes !== null) await ftruncate(fd, this.originalSizeBytes);
     } finally {
       this.wasCreated = false;
@@ -273,11 +277,9 @@ class FileOpener {
     if (problem !== undefined) {
       throw new OpenError('missing', `${path} does not exist, and ${problem}`);
     }
-    const { O_RDWR, O_CREAT, O_EXCL } = constants;
+    const { O_RDWR, O_CREAT } = constants;
     try {
-      // Create the file with access for its owner only, because the file will hold the content of a
-      // disk.
-      const fd = await open(path, O_RDWR | O_CREAT | O_EXCL, 0o600);
+      const fd = await openLegPath(path, O_RDWR | O_CREAT);
       this.fds.push(fd);
       this.wasCreated = true;
       return fd;
@@ -299,7 +301,7 @@ class FileOpener {
     const exclusiveFlag = existing.isBlockDevice() && exclusive ? O_EXCL : 0;
     for (let triesLeft = LOCK_TRIES; triesLeft > 0; triesLeft -= 1) {
       try {
-        const fd = await open(
+        const fd = await openLegPath(
           this.path,
           (readOnly || this.isDeferred ? O_RDONLY : O_RDWR) | exclusiveFlag,
         );
@@ -333,15 +335,9 @@ class FileOpener {
   private async reopen(fd: number, extraFlags = 0): Promise<number> {
     const { O_RDONLY, O_RDWR } = constants;
     const flags = (this.options.readOnly ? O_RDONLY : O_RDWR) | extraFlags;
-    try {
-      const newFd = await open(`/proc/self/fd/${fd}`, flags);
-      this.fds.push(newFd);
-      return newFd;
-    } catch (error) {
-      if (getErrorCode(error) !== 'ENOENT') throw error;
-      const message = `${this.path} cannot be opened a second time: /proc is not mounted`;
-      throw new OpenError('failed', message);
-    }
+    const newFd = await reopenFd(this.path, fd, flags);
+    this.fds.push(newFd);
+    return newFd;
   }
 
   private rejectIfLocked(identity: string): void {
@@ -402,8 +398,7 @@ class FileOpener {
     checkSize(path, sizeBytes);
     await this.extend(fd, sizeBytes);
     await fsync(fd);
-    const directory = await open(dirname(path), constants.O_RDONLY);
-    await fsync(directory).finally(() => close(directory));
+    await syncLegDirectory(path);
   }
 
   private async extend(fd: number, sizeBytes: number): Promise<void> {
@@ -450,15 +445,6 @@ async function probeFallocateModes(
   });
   await syscalls.setMtime(fd, mtimeNs);
   if (errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSYS) unsupported.add(PROBE_MODE);
-}
-
-function checkFileType(path: string, stats: BigIntStats): void {
-  if (stats.isFile() || stats.isBlockDevice()) return;
-  const expected = 'not a file or block device';
-  if (stats.isDirectory())
-    throw new OpenError('directory', `${path} is a directory, not a file or block device`);
-  const kind = stats.isFIFO() ? 'FIFO' : stats.isSocket() ? 'socket' : 'character device';
-  throw new OpenError('not-a-device', `${path} is a ${kind}, ${expected}`);
 }
 
 function checkSize(path: string, sizeBytes: number): void {

@@ -1,7 +1,7 @@
 /**
  * Protects against symbolic link attacks. Any user with write access to a directory in a path could
  * otherwise redirect the daemon to an arbitrary file. The caller resolves the path with
- * `resolveTrustedPath`, opens it, and then calls `verifyOpenedPath`.
+ * `resolveTrustedPath`, opens it, and then calls `verifyOpenedPath`. leg-path.ts does that for legs.
  */
 import { constants } from 'node:fs';
 import { lstat, readlink } from 'node:fs/promises';

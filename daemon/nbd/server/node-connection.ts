@@ -599,15 +599,11 @@ export class NodeConnection implements SessionStream, ByteSink {
       this.reject('unencrypted data after STARTTLS');
       return;
     }
-    this.tls = new TlsChannel(
-      this.socket,
-      new TlsHandshake(terminator.credentials),
-      (peer) => {
-        this.identity = { ...this.identity, tls: peer };
-        handshake.onTlsEstablished(this.context.rulesFor(this));
-        this.context.onSecured(this);
-      },
-    );
+    this.tls = new TlsChannel(this.socket, new TlsHandshake(terminator.credentials), (peer) => {
+      this.identity = { ...this.identity, tls: peer };
+      handshake.onTlsEstablished(this.context.rulesFor(this));
+      this.context.onSecured(this);
+    });
   }
 
   /** Drops a client that has left. That suggests a TLS problem if the client can have seen our certificate. */

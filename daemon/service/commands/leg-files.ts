@@ -2,7 +2,7 @@
  * Manages this host's leg files for the peers. The leg of the volume NAME is the file NAME.img in the
  * directory of `[peers]`, which the linear device NAME.leg exports. Every step can be repeated.
  */
-import { open, stat, statfs, unlink } from 'node:fs/promises';
+import { stat, statfs } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 
 import { formatBytes, sectorsFloor } from '../../../core/base/units.ts';
@@ -13,11 +13,13 @@ import type { DeviceManager } from '../../devices/manager.ts';
 import type { PeerAnswer, PeerRequest } from '../../devices/peer-messages.ts';
 import { hasData } from '../../legs/erase.ts';
 import { pathMayExist } from '../../legs/open-leg.ts';
+import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
+import { deleteLegPath, extendLegPath, syncLegDirectory } from '../../host/files/leg-path.ts';
+import { resolveTrustedPath } from '../../host/files/trusted-path.ts';
 import { getReserveBytes, makeDirectory } from '../../host/os/filesystem.ts';
 import { requirePeers } from '../../nbd/remote/peers.ts';
 import { MIN_SPARE_BYTES } from '../../devices/resize/peer-legs.ts';
 import { resizeDevice } from '../../devices/resize/resize.ts';
-import { syncDir } from '../../state/atomic-file.ts';
 import { create } from './create.ts';
 import type { Call } from './handler.ts';
 import { remove } from './remove.ts';
@@ -59,7 +61,7 @@ export async function createLegFile(
     throw new ControlError('no-space', `${reason}. Free some space there`);
   }
   if (manager.has(name)) await remove({ name, force }, call);
-  if (isCreated) await createSparseFile(path, sizeBytes);
+  if (isCreated) await extendLegPath(path, sizeBytes, true).catch(throwRefusal);
   const { sizeBytes: foundBytes } = await create({ name, linear: path }, call);
   const file = manager.devices.getRunning(name).currentLegs.getBlockDevice(path);
   const isBlank =
@@ -75,23 +77,13 @@ export async function createLegFile(
  */
 async function provideDirectory({ devices }: DeviceManager, isReplacement: boolean): Promise<void> {
   const { directory } = requirePeers();
+  await resolveTrustedPath(directory).catch(throwRefusal);
   if (await pathMayExist(directory)) return;
   if (isReplacement || [...devices.keys()].some(isLegDeviceName)) {
     const remedy = `Mount its disk. If the disk is new, run there: mkdir -m 700 ${shellQuote(directory)}`;
     throw new ControlError('io', `${directory} is missing. ${remedy}`);
   }
   makeDirectory(directory, 0o700);
-}
-
-async function createSparseFile(path: string, sizeBytes: number): Promise<void> {
-  const file = await open(path, 'a', 0o600);
-  try {
-    await file.truncate(sizeBytes);
-    await file.sync();
-  } finally {
-    await file.close();
-  }
-  await syncDir(dirname(path));
 }
 
 /** Extends the leg file and its export to at least `sizeBytes`. */
@@ -122,6 +114,10 @@ export async function deleteLegFile(volume: string, call: Call<'remove'>): Promi
 }
 
 export async function deleteFile(path: string): Promise<void> {
-  await unlink(path);
-  await syncDir(dirname(path));
+  await deleteLegPath(path).catch(throwRefusal);
+  await syncLegDirectory(path);
+}
+
+function throwRefusal(error: unknown): never {
+  throw openErrorToControlError(error);
 }

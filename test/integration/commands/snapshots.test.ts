@@ -549,6 +549,17 @@ describe('with the default engine', () => {
     expect(JSON.parse(await ok('resize data --json'))).toMatchObject({ warnings: [] });
   });
 
+  it('keeps a client of a device out of its snapshots unless allow-snapshots admits it', async () => {
+    await create();
+    await ok('snapshot create data@mon');
+    await restart('allow-snapshots = ["uid:54321"]\n');
+    expect((await nbdinfo('--size', uri('data'))).code).toBe(0);
+    expect((await nbdinfo('--size', uri('data@mon'))).code).toBe(1);
+    expect((await nbdinfo('--list', uri(''))).stdout).not.toContain('data@');
+    await restart(`allow-snapshots = ["uid:${process.getuid?.()}"]\n`);
+    expect((await nbdinfo('--size', uri('data@mon'))).code).toBe(0);
+  });
+
   it('drops all checkpoints only if it keeps a leg that another program wrote to', async () => {
     await createWithSnapshot();
     await stop();

@@ -16,6 +16,7 @@ import { ROOT } from '../../support/root.ts';
 interface EslintConfigModule {
   readonly HOT_FILES: readonly string[];
   readonly coreRules: Linter.RulesRecord;
+  readonly legPathConfig: { readonly rules: Linter.RulesRecord };
   /**
    * Returns the syntax that hot files must not use. `calls` replaces the list of banned method
    * names, which are separated by `|`.
@@ -108,4 +109,15 @@ describe('the rules for core/', () => {
   ])('reject %s', (code) => {
     expect(countLintErrors(code, eslintConfig.coreRules)).toBeGreaterThan(0);
   });
+});
+
+it.each([
+  "import { open } from 'node:fs/promises';",
+  "import { unlinkSync as remove } from 'fs';",
+  "import * as files from 'node:fs';",
+  "import files from 'node:fs/promises';",
+  'promisify(fs.open);',
+  'fs.promises.truncate(path);',
+])('the rules for the paths of legs reject %s', (code) => {
+  expect(countLintErrors(code, eslintConfig.legPathConfig.rules)).toBeGreaterThan(0);
 });

@@ -52,8 +52,9 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
  * The directories that may import koffi, the library through which the daemon makes system calls.
  */
 const KOFFI_DIRS = ['daemon/host/os/', 'daemon/host/data-path/', 'test/'];
-/** The modules of daemon/ that cli/ and kubernetes/ may import too. They import only Node.js. */
+/** The modules of daemon/ that cli/ and kubernetes/ may import too. They load no native code. */
 const SHARED_MODULES = [
+  'daemon/host/files/leg-path.ts',
   'daemon/host/os/mounts.ts',
   'daemon/host/os/programs.ts',
   'daemon/host/os/try-read.ts',

@@ -6,6 +6,7 @@
 import fs from 'node:fs';
 import { join } from 'node:path';
 import { openFileDevice, type OpenFileOptions } from '../../../../daemon/host/files/open-file.ts';
+import { deleteLegPath, openLegPath } from '../../../../daemon/host/files/leg-path.ts';
 import { OpenError } from '../../../../daemon/host/files/open-error.ts';
 import { resolveTrustedPath } from '../../../../daemon/host/files/trusted-path.ts';
 import { createNodeLoop } from '../../../../daemon/host/os/timing.ts';
@@ -91,7 +92,23 @@ describe('openFileDevice', () => {
         `another user (uid ${OTHER_UID}). Specify the target of the link instead`;
       await expectRefused('permission', message, path);
       expect(await resolveTrustedPath(path, OTHER_UID)).toBe(tempPath('real/leg.img'));
+      await expect(deleteLegPath(path)).rejects.toThrow('owned by another user');
+      expect(fs.existsSync(path)).toBe(true);
     });
+  });
+
+  it('refuses a hard link only in a directory to which others can write', async () => {
+    fs.mkdirSync(tempPath('shared'), 0o700);
+    const path = tempPath('shared/leg.img');
+    fs.linkSync(makeFile('victim'), path);
+    await (await openFileDevice(path, WRITE)).close();
+    fs.chmodSync(tempPath('shared'), 0o777);
+    await expect(openFileDevice(path, WRITE)).rejects.toThrow('it has 2 hard links');
+  });
+
+  it('is not blocked by a FIFO that has replaced the file after the first check', async () => {
+    runProgram('mkfifo', tempPath('fifo'));
+    await expect(openLegPath(tempPath('fifo'), fs.constants.O_RDONLY)).rejects.toThrow('is a FIFO');
   });
 
   it('refuses to create a file in read-only mode or through a dangling symbolic link', async () => {
