@@ -52,14 +52,15 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
  * The directories that may import koffi, the library through which the daemon makes system calls.
  */
 const KOFFI_DIRS = ['daemon/host/os/', 'daemon/host/data-path/', 'test/'];
-/** The modules of daemon/ that cli/ and kubernetes/ may import too. They load no native code. */
+/** The modules of daemon/ that cli/ and kubernetes/ may import too. They import only Node.js. */
 const SHARED_MODULES = [
-  'daemon/host/files/leg-path.ts',
   'daemon/host/os/mounts.ts',
   'daemon/host/os/programs.ts',
   'daemon/host/os/try-read.ts',
   'daemon/state/atomic-file.ts',
 ];
+/** The CLI and the CSI driver also handle leg files, and must use the same checks as the daemon. */
+const LEG_PATH_MODULE = 'daemon/host/files/leg-path.ts';
 /**
  * The other imports from cli/ to daemon/. These commands run daemon code in the CLI's own process,
  * and must import it dynamically so that other commands do not load it.
@@ -183,7 +184,7 @@ function findViolations(file: SourceFile): readonly string[] {
  * - Only tests may use a computed specifier or import the package `dmiod` by name.
  * - Only KOFFI_DIRS may import koffi.
  * - In the product, only daemon/host/os/programs.ts may import node:child_process.
- * - The CLI and the CSI driver may import SHARED_MODULES, which may import no other file.
+ * - The CLI and the CSI driver may import SHARED_MODULES, which may import no other file, and LEG_PATH_MODULE.
  * - The CSI driver may import the client of the control socket.
  * - The dynamic imports in DYNAMIC_IMPORT_EXCEPTIONS are allowed, as are those of cli/local by the CLI.
  */
@@ -207,7 +208,8 @@ function isAllowed(path: string, from: string, rule: LayerRule, imported: Import
   )
     return true;
   if (from === 'kubernetes' && target === 'cli/client/connection.ts') return true;
-  if (['cli', 'kubernetes'].includes(from) && SHARED_MODULES.includes(target)) return true;
+  const isShared = SHARED_MODULES.includes(target) || target === LEG_PATH_MODULE;
+  if (['cli', 'kubernetes'].includes(from) && isShared) return true;
   const to = getLayer(target);
   if (from === 'cli' && to === 'cli/local') return dynamic;
   return to === from || (to in LAYERS && matchesAny(rule.layers, to));
