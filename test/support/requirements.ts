@@ -74,7 +74,7 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'mkfs.xfs', debianPackage: 'xfsprogs', reason: 'creates XFS filesystems' },
   { command: 'blkid', debianPackage: 'util-linux', reason: 'recognizes existing data on a leg' },
   { command: 'setpriv', debianPackage: 'util-linux', reason: 'changes users and capabilities' },
-  { command: 'gcc', debianPackage: 'gcc', reason: 'builds the library that injects I/O errors' },
+  { command: 'gcc', debianPackage: 'gcc', reason: 'builds test libraries and checks prototypes' },
   { command: 'sfdisk', debianPackage: 'fdisk', reason: 'creates partition tables on legs' },
   { command: 'losetup', debianPackage: 'mount', reason: 'creates loop devices' },
   { command: 'ip', debianPackage: 'iproute2', reason: 'creates network namespaces' },

@@ -1,6 +1,6 @@
 /** Translates OpenSSL's errors into short explanations, for both the server and the client. */
 
-import { openssl } from '../../host/data-path/openssl.ts';
+import { OPENSSL, openssl } from '../../host/data-path/openssl.ts';
 import type { ClientTlsConfig } from './client-config.ts';
 import type { TlsSession } from './session.ts';
 
@@ -9,14 +9,34 @@ import type { TlsSession } from './session.ts';
  * expected server name.
  */
 const MESSAGES_BY_CODE: readonly (readonly [readonly number[], string])[] = [
-  [[2, 7, 18, 19, 20, 21, 27], "the PEER's certificate was issued by an untrusted authority"],
-  [[3], 'ca-crl.pem has no revocation list for the issuer of the certificate'],
-  [[9], "the PEER's certificate is not valid yet"],
-  [[10], "the PEER's certificate has expired"],
-  [[12], 'the certificate revocation list (ca-crl.pem) has expired'],
-  [[23], "the PEER's certificate is revoked"],
-  [[26], "the PEER's certificate is not valid for use by a PEER"],
-  [[62, 64], "the server's certificate is not valid for NAME"],
+  [
+    [
+      OPENSSL.X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT,
+      OPENSSL.X509_V_ERR_CERT_SIGNATURE_FAILURE,
+      OPENSSL.X509_V_ERR_DEPTH_ZERO_SELF_SIGNED_CERT,
+      OPENSSL.X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN,
+      OPENSSL.X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY,
+      OPENSSL.X509_V_ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE,
+      OPENSSL.X509_V_ERR_CERT_UNTRUSTED,
+    ],
+    "the PEER's certificate was issued by an untrusted authority",
+  ],
+  [
+    [OPENSSL.X509_V_ERR_UNABLE_TO_GET_CRL],
+    'ca-crl.pem has no revocation list for the issuer of the certificate',
+  ],
+  [[OPENSSL.X509_V_ERR_CERT_NOT_YET_VALID], "the PEER's certificate is not valid yet"],
+  [[OPENSSL.X509_V_ERR_CERT_HAS_EXPIRED], "the PEER's certificate has expired"],
+  [
+    [OPENSSL.X509_V_ERR_CRL_HAS_EXPIRED],
+    'the certificate revocation list (ca-crl.pem) has expired',
+  ],
+  [[OPENSSL.X509_V_ERR_CERT_REVOKED], "the PEER's certificate is revoked"],
+  [[OPENSSL.X509_V_ERR_INVALID_PURPOSE], "the PEER's certificate is not valid for use by a PEER"],
+  [
+    [OPENSSL.X509_V_ERR_HOSTNAME_MISMATCH, OPENSSL.X509_V_ERR_IP_ADDRESS_MISMATCH],
+    "the server's certificate is not valid for NAME",
+  ],
 ];
 /**
  * Messages by a part of the error code, for alerts that the peer sent (`ALERT_*`) and for errors
@@ -65,7 +85,8 @@ export function describeClientTlsError(session: TlsSession, isSecured: boolean):
 
 function describeTlsError({ handle, failure }: TlsSession, peer: 'server' | 'client'): string {
   const code = openssl().SSL_get_verify_result(handle.ssl);
-  const reason = (code === 0 ? failure : openssl().X509_verify_cert_error_string(code)) ?? '';
+  const reason =
+    (code === OPENSSL.X509_V_OK ? failure : openssl().X509_verify_cert_error_string(code)) ?? '';
   const name = reason.toUpperCase().replaceAll(' ', '_');
   const entry =
     MESSAGES_BY_CODE.find(([codes]) => codes.includes(code)) ??

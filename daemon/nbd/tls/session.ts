@@ -7,21 +7,19 @@
 
 import { assert } from '../../../core/base/assert.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
-import { openssl, type Pointer } from '../../host/data-path/openssl.ts';
+import { OPENSSL, openssl, type Pointer } from '../../host/data-path/openssl.ts';
 
 export const MAX_RECORD_BYTES = 16 * 1024;
 /** The plaintext that may be written before the ciphertext has to be drained. */
 export const MAX_BATCH_BYTES = 256 * 1024;
 /** The size of each buffer of the BIO pair. It holds a batch even in records of 512 bytes. */
 export const BIO_BYTES = MAX_BATCH_BYTES + 64 * 1024;
-const SSL_ERROR_WANT_READ = 2;
-const SSL_ERROR_ZERO_RETURN = 6;
 
 /** A session as plain data for another thread. The sender keeps its reference meanwhile. */
 export interface TlsHandle {
-  readonly ssl: Pointer;
+  readonly ssl: Pointer<'SSL'>;
   /** The network's half of the BIO pair. */
-  readonly bio: Pointer;
+  readonly bio: Pointer<'BIO'>;
 }
 
 /** One counted reference to a connection's state. */
@@ -82,8 +80,8 @@ export class TlsSession {
   private check(result: number): boolean {
     if (result > 0) return true;
     const error = this.c.SSL_get_error(this.handle.ssl, result);
-    if (error === SSL_ERROR_ZERO_RETURN) this.hasEnded = true;
-    else if (error !== SSL_ERROR_WANT_READ) this.failure = takeError();
+    if (error === OPENSSL.SSL_ERROR_ZERO_RETURN) this.hasEnded = true;
+    else if (error !== OPENSSL.SSL_ERROR_WANT_READ) this.failure = takeError();
     return false;
   }
 }
