@@ -20,6 +20,7 @@ const ENTRIES = {
   dmio: 'cli/main.js',
   demo: 'daemon/demo.js',
   'seek-main': 'daemon/host/os/seek-main.js',
+  'handshake-main': 'daemon/nbd/tls/handshake-main.js',
   'xattr-probe-main': 'daemon/nbd/attach/xattr-probe-main.js',
 };
 

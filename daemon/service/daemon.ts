@@ -51,6 +51,7 @@ import { NbdServer } from '../nbd/server/server.ts';
 import { DEFAULT_SERVER_LIMITS, type ServerLimits } from '../nbd/server/limits.ts';
 import { openConnectionLedger } from '../nbd/remote/ledger.ts';
 import { loadTlsCredentials } from '../nbd/tls/credentials.ts';
+import { HANDSHAKE_THREADS } from '../nbd/tls/handshake-threads.ts';
 import { TlsTerminator } from '../nbd/tls/terminator.ts';
 import { setThreadLimits } from '../engine/worker/threads.ts';
 import { withReservedFds } from '../host/os/reserve-fds.ts';
@@ -308,6 +309,8 @@ export class Daemon {
     const { peers } = this.network;
     setPeers(peers, this.peerSocket);
     if (peers === undefined) return;
+    // Guests wait for the connections of peers, so the first one must not have to start the thread.
+    HANDSHAKE_THREADS.peers.start();
     const own = { kind: 'unix', path: this.peerSocket, mode: 0o600 } as const;
     for (const address of [own, getPeerListenAddress(peers)]) {
       if (this.peerAddresses.has(formatAddress(address))) continue;

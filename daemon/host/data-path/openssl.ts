@@ -2,7 +2,7 @@
  * Binds the OpenSSL library that Node.js contains and exports for its addons. Node's own TLS sockets
  * belong to the event loop of one thread, whereas an SSL object can move to an I/O thread.
  *
- * The three tables below repeat OpenSSL's headers. The TypeScript types and the calling convention are
+ * The tables below repeat OpenSSL's headers. The TypeScript types and the calling convention are
  * both derived from them, and test/unit/net/openssl-headers.test.ts lets a C compiler compare them
  * with the headers of Node.js. Declare every function, callback and constant here for that reason.
  */
@@ -33,16 +33,20 @@ export const FUNCTIONS = {
   PEM_read_bio_X509_AUX: ['X509 *', 'BIO *', 'X509 **', 'pem_password_cb *', 'void *'],
   PEM_read_bio_X509_CRL: ['X509_CRL *', 'BIO *', 'X509_CRL **', 'pem_password_cb *', 'void *'],
   SSL_CIPHER_get_name: ['const char *', 'const SSL_CIPHER *'],
+  SSL_CTX_add_client_CA: ['int', 'SSL_CTX *', 'X509 *'],
+  SSL_CTX_ctrl: ['long', 'SSL_CTX *', 'int', 'long', 'void *'],
   SSL_CTX_free: ['void', 'SSL_CTX *'],
+  SSL_CTX_get0_param: ['X509_VERIFY_PARAM *', 'SSL_CTX *'],
   SSL_CTX_get_cert_store: ['X509_STORE *', 'const SSL_CTX *'],
   SSL_CTX_new: ['SSL_CTX *', 'const SSL_METHOD *'],
-  SSL_add_client_CA: ['int', 'SSL *', 'X509 *'],
+  SSL_CTX_set_security_level: ['void', 'SSL_CTX *', 'int'],
+  SSL_CTX_use_PrivateKey: ['int', 'SSL_CTX *', 'EVP_PKEY *'],
+  SSL_CTX_use_certificate: ['int', 'SSL_CTX *', 'X509 *'],
   SSL_ctrl: ['long', 'SSL *', 'int', 'long', 'void *'],
   SSL_do_handshake: ['int', 'SSL *'],
   SSL_free: ['void', 'SSL *'],
   SSL_get0_param: ['X509_VERIFY_PARAM *', 'SSL *'],
   SSL_get0_peer_certificate: ['X509 *', 'const SSL *'],
-  SSL_get_SSL_CTX: ['SSL_CTX *', 'const SSL *'],
   SSL_get_current_cipher: ['const SSL_CIPHER *', 'const SSL *'],
   SSL_get_error: ['int', 'const SSL *', 'int'],
   SSL_get_verify_result: ['long', 'const SSL *'],
@@ -61,10 +65,9 @@ export const FUNCTIONS = {
   SSL_set_psk_server_callback: ['void', 'SSL *', 'SSL_psk_server_cb_func'],
   SSL_set_session_id_context: ['int', 'SSL *', 'const unsigned char *', 'unsigned int'],
   SSL_set_verify: ['void', 'SSL *', 'int', 'SSL_verify_cb'],
+  SSL_set_verify_depth: ['void', 'SSL *', 'int'],
   SSL_shutdown: ['int', 'SSL *'],
   SSL_up_ref: ['int', 'SSL *'],
-  SSL_use_PrivateKey: ['int', 'SSL *', 'EVP_PKEY *'],
-  SSL_use_certificate: ['int', 'SSL *', 'X509 *'],
   SSL_write: ['int', 'SSL *', 'const void *', 'int'],
   TLS_method: ['const SSL_METHOD *'],
   X509_CRL_free: ['void', 'X509_CRL *'],
@@ -104,7 +107,9 @@ export const CALLBACKS = {
 export const OPENSSL = {
   SSL_CTRL_CHAIN_CERT: 89,
   SSL_CTRL_SET_DH_AUTO: 118,
+  SSL_CTRL_SET_MAX_CERT_LIST: 51,
   SSL_CTRL_SET_MIN_PROTO_VERSION: 123,
+  SSL_CTRL_SET_SESS_CACHE_MODE: 44,
   SSL_CTRL_SET_TLSEXT_HOSTNAME: 55,
   SSL_CTRL_SET_VERIFY_CERT_STORE: 106,
   SSL_ERROR_WANT_READ: 2,
@@ -112,9 +117,11 @@ export const OPENSSL = {
   SSL_OP_CIPHER_SERVER_PREFERENCE: 1 << 22,
   SSL_OP_NO_RENEGOTIATION: 1 << 30,
   SSL_OP_NO_TICKET: 1 << 14,
+  SSL_SESS_CACHE_OFF: 0,
   SSL_VERIFY_FAIL_IF_NO_PEER_CERT: 2,
   SSL_VERIFY_PEER: 1,
   TLS1_2_VERSION: 0x303,
+  TLS1_3_VERSION: 0x304,
   TLSEXT_NAMETYPE_host_name: 0,
   X509_V_ERR_CERT_HAS_EXPIRED: 10,
   X509_V_ERR_CERT_NOT_YET_VALID: 9,
@@ -135,6 +142,9 @@ export const OPENSSL = {
   X509_V_FLAG_CRL_CHECK_ALL: 8,
   X509_V_OK: 0,
 } as const;
+
+/** Options that were added in OpenSSL 3.2. Earlier versions ignore these bits. */
+export const OPENSSL_3_2 = { SSL_OP_NO_RX_CERTIFICATE_COMPRESSION: 2 ** 33 } as const;
 
 /** The address of a C object. For example, `Pointer<'SSL'>` is `SSL *`, and is not accepted as `BIO *`. */
 export type Pointer<Target extends string> = bigint & { readonly target: Target };

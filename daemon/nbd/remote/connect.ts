@@ -168,6 +168,7 @@ interface ConnectOptions {
 class Connector {
   private readonly socket: RemoteSocket;
   private readonly tlsConfig: ClientTlsConfig | null;
+  private readonly uri: NbdUri;
   private readonly handshake: ClientHandshake;
   private readonly timer: NodeJS.Timeout;
   private readonly resolve: (connected: NbdConnection) => void;
@@ -181,6 +182,7 @@ class Connector {
     reject: (error: ConnectError) => void,
   ) {
     this.tlsConfig = tlsConfig;
+    this.uri = uri;
     this.resolve = resolve;
     this.reject = reject;
     this.timer = setTimeout(() => {
@@ -261,8 +263,11 @@ class Connector {
 
   private startTls(): void {
     assert(this.tlsConfig !== null, 'STARTTLS was sent without credentials');
+    const { address } = this.uri;
+    const lane = address.kind === 'peer' ? 'peers' : 'local';
+    const origin = { lane, source: JSON.stringify(address) } as const;
     try {
-      this.socket.startTls(this.tlsConfig, () => this.handshake.onTlsEstablished());
+      this.socket.startTls(this.tlsConfig, origin, () => this.handshake.onTlsEstablished());
     } catch (error) {
       this.fail((error as Error).message, false);
     }

@@ -9,7 +9,7 @@ import type { SocketAddress } from '../../../core/nbd/uri.ts';
 import { TlsChannel } from '../tls/channel.ts';
 import type { ClientTlsConfig } from '../tls/client-config.ts';
 import { describeServerTlsError } from '../tls/error-messages.ts';
-import { TlsHandshake } from '../tls/handshake.ts';
+import { TlsHandshake, type HandshakeOrigin } from '../tls/handshake.ts';
 import { TlsSession } from '../tls/session.ts';
 import { traceSocket, type SocketTrace } from './socket-trace.ts';
 import { tryRealpath } from '../../host/os/try-read.ts';
@@ -74,11 +74,13 @@ export class RemoteSocket {
       },
     };
     this.socket = createConnection({ ...target, onread, ...socketOptions }, onConnect);
-    this.socket.on('error', (error: NodeJS.ErrnoException) =>
-      this.end(error.code ?? error.message),
-    );
-    this.socket.on('end', () => this.end(''));
-    this.socket.on('close', () => this.end(''));
+    const end = (code: string): void => {
+      if (this.tls === undefined) this.end(code);
+      else this.tls.afterInput(() => this.end(code));
+    };
+    this.socket.on('error', (error: NodeJS.ErrnoException) => end(error.code ?? error.message));
+    this.socket.on('end', () => end(''));
+    this.socket.on('close', () => end(''));
   }
 
   /**
@@ -100,8 +102,11 @@ export class RemoteSocket {
    * Starts the TLS handshake. A TLS error is reported through `onEnd`, and leaves the socket open for the fence.
    * @throws ControlError if TLS is unavailable or OpenSSL rejects a setting.
    */
-  startTls(config: ClientTlsConfig, onSecured: () => void): void {
-    const tls = new TlsChannel(this.socket, new TlsHandshake(config), onSecured);
+  startTls(config: ClientTlsConfig, origin: HandshakeOrigin, onSecured: () => void): void {
+    const tls = new TlsChannel(this.socket, new TlsHandshake(config, origin), {
+      onSecured,
+      onReceived: (ciphertext) => this.onRead(ciphertext, ciphertext.length),
+    });
     const { session } = tls;
     this.tls = tls;
     this.onRead = (bytes, count) => {
@@ -141,6 +146,7 @@ export class RemoteSocket {
   /** Closes the socket without notifying the listener. */
   destroy(): void {
     this.detach().destroy();
+    this.tls?.cancel();
   }
 
   private end(code: string): void {

@@ -5,7 +5,8 @@
 import type { Socket } from 'node:net';
 import { systemCalls, type PeerCredentials } from '../../host/os/syscalls.ts';
 import { PEER_KEY_IDENTITY } from '../tls/credentials.ts';
-import type { TlsPeer } from '../tls/handshake.ts';
+import type { TlsPeer } from '../tls/handshake-step.ts';
+import type { HandshakeOrigin } from '../tls/handshake.ts';
 import { getSocketFd } from './socket-handoff.ts';
 
 /** What the server knows about a client. For the kind `internal`, see `isInternalClient`. */
@@ -97,4 +98,9 @@ export function toClientLogFields({ credentials, tls }: ClientIdentity): object 
 
 export function getClientLimitKey({ kind, address, credentials }: ClientIdentity): string {
   return `${kind} ${address ?? String(credentials?.uid ?? '')}`;
+}
+
+export function getHandshakeOrigin(client: ClientIdentity): HandshakeOrigin {
+  const lane = client.credentials === null ? 'network' : 'local';
+  return { lane: client.usesPeerListener ? 'peers' : lane, source: getClientLimitKey(client) };
 }

@@ -33,7 +33,7 @@ import { describeClientTlsError } from '../tls/error-messages.ts';
 import { TlsHandshake } from '../tls/handshake.ts';
 import { TlsSession } from '../tls/session.ts';
 import type { TlsTerminator } from '../tls/terminator.ts';
-import type { ClientIdentity } from './client.ts';
+import { getHandshakeOrigin, type ClientIdentity } from './client.ts';
 import type { ServerLimits } from './limits.ts';
 import {
   countFlushedBytes,
@@ -180,15 +180,21 @@ export class NodeConnection implements SessionStream, ByteSink {
   /** Installs the event handlers. An error or an unexpected close of the socket drops the connection. */
   private attachSocket(): void {
     const { socket } = this;
-    socket.on('error', (error) => this.onHangUp(error.message));
-    socket.on('close', () => {
-      if (this.handoff === undefined) this.drop('closed by the client');
-    });
+    const afterInput = (action: () => void): void => {
+      if (this.tls === undefined) action();
+      else this.tls.afterInput(action);
+    };
+    socket.on('error', (error) => afterInput(() => this.onHangUp(error.message)));
+    socket.on('close', () =>
+      afterInput(() => {
+        if (this.handoff === undefined) this.drop('closed by the client');
+      }),
+    );
     socket.on('drain', () => {
       if (this.unconsumed === undefined) this.socket.resume();
     });
     socket.on('data', (chunk: Buffer) => this.onData(chunk));
-    socket.on('end', () => this.onInputEnd());
+    socket.on('end', () => afterInput(() => this.onInputEnd()));
   }
 
   get target(): ServedExport | undefined {
@@ -296,7 +302,8 @@ export class NodeConnection implements SessionStream, ByteSink {
       return;
     }
     this.socket.resume();
-    if (this.tls !== undefined) closeTls(this.tls.session, this.socket);
+    if (this.tls?.isSecured === true) closeTls(this.tls.session, this.socket);
+    else this.tls?.cancel();
     this.socket.end(() => this.drop(''));
   }
 
@@ -317,6 +324,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     clearTimeout(this.handshakeTimer);
     if (reason !== '') this.log.info({ peer: this.peer, why: reason }, 'client dropped');
     this.socket.destroy();
+    this.tls?.cancel();
     this.unconsumed = undefined;
     this.session?.abandon();
     const byRequest = this.session?.hasReceivedDisc === true;
@@ -596,21 +604,25 @@ export class NodeConnection implements SessionStream, ByteSink {
       this.reject('unencrypted data after STARTTLS');
       return;
     }
-    this.tls = new TlsChannel(
-      this.socket,
-      new TlsHandshake(this.context.tls.credentials),
-      (peer) => {
+    const origin = getHandshakeOrigin(this.identity);
+    this.tls = new TlsChannel(this.socket, new TlsHandshake(this.context.tls.credentials, origin), {
+      onSecured: (peer) => {
         this.identity = { ...this.identity, tls: peer };
-        handshake.onTlsEstablished(this.context.rulesFor(this));
+        try {
+          handshake.onTlsEstablished(this.context.rulesFor(this));
+        } catch (error) {
+          this.onInternalError(error);
+        }
       },
-    );
+      onReceived: (ciphertext) => this.onData(ciphertext),
+    });
   }
 
   /** Drops a client that has left. That suggests a TLS problem if the client can have seen our certificate. */
   private onHangUp(reason: string): void {
     const { tls } = this;
     const usesNoKey =
-      tls?.isSecured === false && tls.hasReceived && tls.handshake.keyring.identity === null;
+      tls?.isSecured === false && tls.hasReceived && !tls.handshake.result?.keyIdentity;
     if (usesNoKey && this.context.tls?.credentials.cert !== null)
       this.reject(
         'TLS: the client closed the connection during the TLS handshake: it may not trust our certificate',

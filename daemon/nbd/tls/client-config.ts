@@ -1,7 +1,9 @@
 /** Loads the TLS settings with which the daemon connects to an `nbds://` URI. */
+import { statSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { UriTls } from '../../../core/nbd/uri.ts';
+import { describeError } from '../../host/os/system-error.ts';
 import {
   tlsConfigError,
   validatePems,
@@ -36,15 +38,39 @@ export interface ClientTlsConfig {
  * key file takes precedence. The directory must contain ca-cert.pem, and may contain ca-crl.pem and
  * the pair client-cert.pem and client-key.pem. If the URI names neither, only `serverName` is set.
  * The daemon calls this function for every connection, so that replaced files take effect without a
- * restart.
+ * restart. It returns the same object until a file changes, so that the files are parsed only once.
  * @throws ControlError with code `bad-config` and a one-line message that names the file and the
  *   problem.
  */
-export function loadClientTlsConfig({
-  serverName,
-  certificates: dir,
-  psk,
-}: UriTls): ClientTlsConfig {
+export function loadClientTlsConfig(tls: UriTls): ClientTlsConfig {
+  const key = JSON.stringify(tls);
+  const version = listFiles(tls).map(describeVersion).join();
+  const known = loaded.get(key);
+  if (known?.version === version) return known.config;
+  const config = readConfig(tls);
+  loaded.set(key, { version, config });
+  return config;
+}
+
+const loaded = new Map<string, { readonly version: string; readonly config: ClientTlsConfig }>();
+
+function listFiles({ certificates: dir, psk }: UriTls): readonly string[] {
+  if (psk !== null) return [psk.file];
+  const names = ['ca-cert.pem', 'ca-crl.pem', 'client-cert.pem', 'client-key.pem'];
+  return dir === null ? [] : names.map((name) => join(dir, name));
+}
+
+/** Returns a text that changes with the content or the permissions of a file. */
+function describeVersion(file: string): string {
+  try {
+    const { dev, ino, mode, size, ctimeNs } = statSync(file, { bigint: true });
+    return [dev, ino, mode, size, ctimeNs].join(':');
+  } catch (error) {
+    return describeError(error);
+  }
+}
+
+function readConfig({ serverName, certificates: dir, psk }: UriTls): ClientTlsConfig {
   const empty = { serverName, cert: null, key: null, ca: null, crl: null, psk: null };
   if (psk !== null) {
     const pskEntry = loadPskFile(psk.file).find(([name]) => name === psk.identity);

@@ -65,7 +65,13 @@ export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
   };
 }
 
-const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
+/**
+ * OpenSSL's level for 112 bits of security: RSA and DH keys of 2048 bits, elliptic curves of 224 bits,
+ * and no SHA-1 signatures. The default is 1 in Node.js 20, and 2 in Node.js 24.
+ */
+export const SECURITY_LEVEL = 2;
+
+export const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
 
 /**
  * Reads and validates the server's certificate and key from `dir`. With `verifyClients`, also reads
@@ -117,7 +123,8 @@ export function validatePems(pems: Pems, dir: string, role: 'server' | 'client')
     parse('ca-crl.pem', 'certificate revocation list', () => createSecureContext({ crl }));
   }
   try {
-    createSecureContext({ cert: cert ?? undefined, key: key ?? undefined });
+    const ciphers = `DEFAULT:@SECLEVEL=${SECURITY_LEVEL}`;
+    createSecureContext({ cert: cert ?? undefined, key: key ?? undefined, ciphers });
   } catch (error) {
     throw tlsConfigError(`the certificates in ${dir} cannot be used: ${(error as Error).message}`);
   }

@@ -1,35 +1,23 @@
 /*
- * Configures OpenSSL for a connection, and reads the identity that the handshake has authenticated.
- * OpenSSL does all verification, and fails the handshake itself.
- *
- * Each connection has its own SSL_CTX, so it gets the current credentials and has no session to resume.
+ * Configures OpenSSL for a connection, and passes the steps of its handshake to a handshake thread.
+ * The versions, ciphers and limits are all set here, so that they do not depend on Node's defaults.
  */
-import { X509Certificate } from 'node:crypto';
 import { isIP } from 'node:net';
-import tls from 'node:tls';
 
+import { assert } from '../../../core/base/assert.ts';
 import {
   OPENSSL,
+  OPENSSL_3_2,
   openssl,
   readPointer,
-  registerCallback,
-  toPointer,
-  type CallbackArguments,
   type Pointer,
 } from '../../host/data-path/openssl.ts';
 import type { ClientTlsConfig } from './client-config.ts';
-import { readOptionalPem, tlsConfigError, type Pems, type TlsCredentials } from './credentials.ts';
+import { check, getContext, getDefaultStore, type TlsContext } from './context.ts';
+import { NO_CERTIFICATES, tlsConfigError, type TlsCredentials } from './credentials.ts';
+import type { StepResult, TlsPeer } from './handshake-step.ts';
+import { HANDSHAKE_THREADS, type Job, type Lane } from './handshake-threads.ts';
 import { BIO_BYTES, takeError, TlsSession } from './session.ts';
-
-/** The identity of the other side, as far as the TLS handshake authenticated it. */
-export interface TlsPeer {
-  /** The protocol version: "TLSv1.2" or "TLSv1.3". */
-  readonly protocol: string;
-  /** The values of each attribute in the subject of a verified certificate, or null without one. */
-  readonly subject: Readonly<Record<string, readonly string[]>> | null;
-  /** The identity of the pre-shared key that the handshake used, or null if it used none. */
-  readonly psk: string | null;
-}
 
 /**
  * Cipher suites for pre-shared keys with forward secrecy, in order of preference. The TLS 1.3
@@ -39,33 +27,57 @@ export interface TlsPeer {
 const PSK_CIPHERS =
   'TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256:ECDHE-PSK-CHACHA20-POLY1305:DHE-PSK-AES256-GCM-SHA384:DHE-PSK-AES128-GCM-SHA256';
 
-/** The pre-shared keys of a connection, and the identity of the last one that OpenSSL has received. */
-interface Keyring {
-  readonly keys: TlsCredentials['psk'];
-  identity: string | null;
+/** Cipher suites for certificates, in order of preference. All are AEAD, and have forward secrecy. */
+const CERTIFICATE_CIPHERS = [
+  'TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256:TLS_AES_128_GCM_SHA256',
+  'ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-ECDSA-AES256-GCM-SHA384:ECDHE-ECDSA-CHACHA20-POLY1305',
+  'ECDHE-RSA-AES128-GCM-SHA256:ECDHE-RSA-AES256-GCM-SHA384:ECDHE-RSA-CHACHA20-POLY1305',
+  'DHE-RSA-AES128-GCM-SHA256:DHE-RSA-AES256-GCM-SHA384:DHE-RSA-CHACHA20-POLY1305',
+].join(':');
+
+/** All that the other side may send before the handshake has succeeded. */
+export const MAX_HANDSHAKE_BYTES = 64 * 1024;
+/**
+ * The size of the other side's certificates, which OpenSSL checks before it parses any. A server gets
+ * more, because the limit also applies to the list of authorities from which it accepts clients.
+ */
+const MAX_CHAIN_BYTES = { fromClient: 16 * 1024, fromServer: 32 * 1024 };
+const MAX_INTERMEDIATE_CERTIFICATES = 8;
+
+/** Decides which thread runs a handshake, and when. See handshake-threads.ts. */
+export interface HandshakeOrigin {
+  /** The lane `peers` also restricts the connection to TLS 1.3 with a pre-shared key. */
+  readonly lane: Lane;
+  readonly source: string;
 }
 
-/** The keys of the handshake that is inside OpenSSL, for the callbacks. */
-let activeKeyring: Keyring | null = null;
-let serverCallback: Pointer<'SSL_psk_server_cb_func'> | undefined;
-let clientCallback: Pointer<'SSL_psk_client_cb_func'> | undefined;
-let defaultStore: Pointer<'X509_STORE'> | null = null;
-
-/** One side of a handshake. The caller must release `session`. */
+/** One side of a handshake. The caller must release `session`, but not while `isBusy`. */
 export class TlsHandshake {
   readonly session: TlsSession;
-  readonly keyring: Keyring;
+  readonly isClient: boolean;
+  /** The result of the last step. */
+  result: StepResult | undefined;
+  private readonly keys: TlsCredentials['psk'];
+  private readonly origin: HandshakeOrigin;
+  private receivedBytes = 0;
+  private job: Job | undefined;
 
   /** @throws ControlError with code `bad-config` if OpenSSL rejects a setting. */
-  constructor(config: TlsCredentials | ClientTlsConfig) {
+  constructor(settings: TlsCredentials | ClientTlsConfig, origin: HandshakeOrigin) {
+    const isForPeers = origin.lane === 'peers';
+    const config = isForPeers ? { ...settings, ...NO_CERTIFICATES } : settings;
     const isClient = 'serverName' in config;
-    const keys = isClient ? [config.psk].filter((key) => key !== null) : config.psk;
-    this.keyring = { keys, identity: null };
-    this.session = createSession();
+    this.isClient = isClient;
+    this.origin = origin;
+    this.keys = isClient ? [config.psk].filter((key) => key !== null) : config.psk;
+    this.session = createSession(getContext(config));
     try {
       const { ssl } = this.session.handle;
-      configureProtocol(ssl, keys.length > 0, isClient ? keys.length === 0 : config.cert !== null);
-      loadPems(ssl, config);
+      const usesKeys = this.keys.length > 0;
+      const usesCertificates = isClient ? !usesKeys : config.cert !== null;
+      configureProtocol(ssl, isForPeers, usesKeys, usesCertificates);
+      const maxChainBytes = isClient ? MAX_CHAIN_BYTES.fromServer : MAX_CHAIN_BYTES.fromClient;
+      limitCertificates(ssl, usesCertificates ? maxChainBytes : 0);
       if (isClient) configureClient(ssl, config);
       else configureServer(ssl, config);
     } catch (error) {
@@ -74,33 +86,49 @@ export class TlsHandshake {
     }
   }
 
-  /** Processes the received ciphertext. Returns the other side's identity once the handshake has succeeded. */
-  advance(): TlsPeer | null {
-    activeKeyring = this.keyring;
-    const isDone = this.session.handshake();
-    activeKeyring = null;
-    if (!isDone) return null;
-    const c = openssl();
-    const { ssl } = this.session.handle;
-    // A key lookup alone proves nothing, because TLS 1.3 falls back to certificates if the hash of the
-    // cipher suite differs from that of the key. In TLS 1.3, a handshake with a key looks like a
-    // resumed session. In TLS 1.2, the name of the cipher suite shows that a key was used.
-    const cipher = c.SSL_CIPHER_get_name(c.SSL_get_current_cipher(ssl)) ?? '';
-    const usesKey = c.SSL_session_reused(ssl) === 1 || cipher.includes('PSK');
-    const psk = usesKey ? this.keyring.identity : null;
-    return { protocol: c.SSL_get_version(ssl) ?? '', subject: readSubject(ssl), psk };
+  /** True while the session belongs to a handshake thread. */
+  get isBusy(): boolean {
+    return this.job !== undefined;
+  }
+
+  /**
+   * Starts to process `ciphertext`, and returns the number of bytes taken. `onDone` receives the other
+   * side's identity if the handshake has succeeded. Otherwise, check `session.failure` and `session.hasEnded`.
+   */
+  advance(ciphertext: Uint8Array, onDone: (peer: TlsPeer | null) => void): number {
+    assert(!this.isBusy, 'a TLS handshake has two steps at a time');
+    const { session, isClient, keys, origin } = this;
+    const bytes = Math.min(ciphertext.length, MAX_HANDSHAKE_BYTES - this.receivedBytes);
+    const taken = bytes > 0 ? openssl().BIO_write(session.handle.bio, ciphertext, bytes) : 0;
+    assert(taken === bytes, 'OpenSSL has not consumed its input');
+    this.receivedBytes += bytes;
+    this.job = {
+      step: { handle: session.handle, isClient, keys, keyIdentity: this.result?.keyIdentity ?? null },
+      source: origin.source,
+      receivedBytes: this.receivedBytes,
+      onDone: (result) => {
+        this.job = undefined;
+        this.result = result;
+        const isTooLarge = result.peer === null && this.receivedBytes === MAX_HANDSHAKE_BYTES;
+        session.failure = result.failure ?? (isTooLarge ? 'excessive message size' : null);
+        session.hasEnded = result.hasEnded;
+        onDone(result.peer);
+      },
+    };
+    HANDSHAKE_THREADS[origin.lane].submit(this.job);
+    return bytes;
+  }
+
+  /** Withdraws a step that has not started, whose `onDone` is then never called. */
+  cancel(): void {
+    if (this.job !== undefined && HANDSHAKE_THREADS[this.origin.lane].cancel(this.job))
+      this.job = undefined;
   }
 }
 
-function check(result: number): void {
-  if (result !== 1) throw tlsConfigError(`cannot set up TLS: ${takeError()}`);
-}
-
-function createSession(): TlsSession {
+function createSession(context: TlsContext): TlsSession {
   const c = openssl();
-  const context = c.SSL_CTX_new(c.TLS_method());
-  const ssl = c.SSL_new(context);
-  c.SSL_CTX_free(context);
+  const ssl = c.SSL_new(context.pointer);
   if (ssl === null) throw tlsConfigError(`cannot set up TLS: ${takeError()}`);
   const halves = new BigUint64Array(2);
   try {
@@ -115,36 +143,25 @@ function createSession(): TlsSession {
 
 function configureProtocol(
   ssl: Pointer<'SSL'>,
+  isForPeers: boolean,
   usesKeys: boolean,
   usesCertificates: boolean,
 ): void {
   const c = openssl();
-  check(c.SSL_ctrl(ssl, OPENSSL.SSL_CTRL_SET_MIN_PROTO_VERSION, OPENSSL.TLS1_2_VERSION, null));
+  const minVersion = isForPeers ? OPENSSL.TLS1_3_VERSION : OPENSSL.TLS1_2_VERSION;
+  check(c.SSL_ctrl(ssl, OPENSSL.SSL_CTRL_SET_MIN_PROTO_VERSION, minVersion, null));
   c.SSL_set_options(ssl, OPENSSL.SSL_OP_NO_TICKET | OPENSSL.SSL_OP_NO_RENEGOTIATION);
-  // Node's list bans all PSK suites of TLS 1.2. Ban only those without forward secrecy.
-  const defaults = tls.DEFAULT_CIPHERS.replace('!PSK', '!kPSK:!kRSAPSK');
-  const names = `${usesKeys ? PSK_CIPHERS : ''}:${usesCertificates ? defaults : ''}`.split(':');
+  const names = `${usesKeys ? PSK_CIPHERS : ''}:${usesCertificates ? CERTIFICATE_CIPHERS : ''}`.split(':');
   check(c.SSL_set_ciphersuites(ssl, names.filter((name) => name.startsWith('TLS_')).join(':')));
   check(c.SSL_set_cipher_list(ssl, names.filter((name) => !name.startsWith('TLS_')).join(':')));
 }
 
-function loadPems(ssl: Pointer<'SSL'>, { cert, key, ca, crl }: Pems): void {
+function limitCertificates(ssl: Pointer<'SSL'>, maxBytes: number): void {
   const c = openssl();
-  const store = c.SSL_CTX_get_cert_store(c.SSL_get_SSL_CTX(ssl));
-  forEachPem(cert, 'X509', (x509, i) =>
-    i === 0
-      ? c.SSL_use_certificate(ssl, x509)
-      : c.SSL_ctrl(ssl, OPENSSL.SSL_CTRL_CHAIN_CERT, 1, x509),
-  );
-  forEachPem(key, 'EVP_PKEY', (pkey) => c.SSL_use_PrivateKey(ssl, pkey));
-  forEachPem(
-    ca,
-    'X509',
-    (x509) => c.X509_STORE_add_cert(store, x509) && c.SSL_add_client_CA(ssl, x509),
-  );
-  forEachPem(crl, 'X509_CRL', (list) => c.X509_STORE_add_crl(store, list));
-  const flags = OPENSSL.X509_V_FLAG_CRL_CHECK | OPENSSL.X509_V_FLAG_CRL_CHECK_ALL;
-  if (crl !== null) check(c.X509_VERIFY_PARAM_set_flags(c.SSL_get0_param(ssl), flags));
+  c.SSL_ctrl(ssl, OPENSSL.SSL_CTRL_SET_MAX_CERT_LIST, maxBytes, null);
+  c.SSL_set_verify_depth(ssl, MAX_INTERMEDIATE_CERTIFICATES);
+  // With compression, the received bytes would not tell how much there is to parse.
+  c.SSL_set_options(ssl, OPENSSL_3_2.SSL_OP_NO_RX_CERTIFICATE_COMPRESSION);
 }
 
 function configureServer(ssl: Pointer<'SSL'>, { ca, psk }: TlsCredentials): void {
@@ -159,31 +176,21 @@ function configureServer(ssl: Pointer<'SSL'>, { ca, psk }: TlsCredentials): void
   // Without a context, a server that verifies certificates rejects the keys of TLS 1.3.
   check(c.SSL_set_session_id_context(ssl, Buffer.from('dmiod'), 'dmiod'.length));
   check(c.SSL_ctrl(ssl, OPENSSL.SSL_CTRL_SET_DH_AUTO, 1, null));
-  c.SSL_set_psk_server_callback(
-    ssl,
-    (serverCallback ??= registerCallback('SSL_psk_server_cb_func', provideKey)),
-  );
 }
 
 function configureClient(ssl: Pointer<'SSL'>, { serverName, ca, psk }: ClientTlsConfig): void {
   const c = openssl();
   c.SSL_set_connect_state(ssl);
   c.SSL_set_verify(ssl, OPENSSL.SSL_VERIFY_PEER, null);
-  if (psk !== null) {
-    // No authority is trusted, so a server without the key cannot use a certificate instead.
-    c.SSL_set_psk_client_callback(
-      ssl,
-      (clientCallback ??= registerCallback('SSL_psk_client_cb_func', offerKey)),
-    );
-    return;
-  }
+  // No authority is trusted, so a server without the key cannot use a certificate instead.
+  if (psk !== null) return;
   if (ca === null)
     check(
       c.SSL_ctrl(
         ssl,
         OPENSSL.SSL_CTRL_SET_VERIFY_CERT_STORE,
         1,
-        (defaultStore ??= loadDefaultStore()),
+        getDefaultStore(),
       ),
     );
   const parameters = c.SSL_get0_param(ssl);
@@ -205,100 +212,3 @@ function configureClient(ssl: Pointer<'SSL'>, { serverName, ca, psk }: ClientTls
   );
 }
 
-/** Returns the authorities that Node.js trusts. `getCACertificates` exists since Node.js 22.15. */
-function loadDefaultStore(): Pointer<'X509_STORE'> | null {
-  const extraFile = process.env['NODE_EXTRA_CA_CERTS'];
-  const pems = (tls as { getCACertificates?: () => string[] }).getCACertificates?.() ?? [
-    ...tls.rootCertificates,
-    extraFile && readOptionalPem(extraFile),
-  ];
-  const store = openssl().X509_STORE_new();
-  forEachPem(pems.join('\n'), 'X509', (x509) => openssl().X509_STORE_add_cert(store, x509));
-  return store;
-}
-
-type PemKind = 'X509' | 'X509_CRL' | 'EVP_PKEY';
-type PemFunctions = {
-  readonly [Kind in PemKind]: readonly [
-    read: (
-      bio: Pointer<'BIO'> | null,
-      into: null,
-      ask: null,
-      passphrase: Uint8Array,
-    ) => Pointer<Kind> | null,
-    free: (object: Pointer<Kind>) => void,
-  ];
-};
-
-/** Calls `use`, which returns 1 on success, for each object of one kind in `text`. */
-function forEachPem<Kind extends PemKind>(
-  text: string | null,
-  kind: Kind,
-  use: (object: Pointer<Kind>, index: number) => number,
-): void {
-  if (text === null) return;
-  const c = openssl();
-  const functions: PemFunctions = {
-    X509: [c.PEM_read_bio_X509_AUX, c.X509_free],
-    X509_CRL: [c.PEM_read_bio_X509_CRL, c.X509_CRL_free],
-    EVP_PKEY: [c.PEM_read_bio_PrivateKey, c.EVP_PKEY_free],
-  };
-  const [read, free] = functions[kind];
-  const bio = c.BIO_new(c.BIO_s_mem());
-  c.BIO_write(bio, Buffer.from(text), Buffer.byteLength(text));
-  let result = 1;
-  for (let i = 0; result === 1; i += 1) {
-    // The empty passphrase keeps OpenSSL from prompting for one.
-    const object = read(bio, null, null, Buffer.from('\0'));
-    if (object === null) break;
-    result = use(object, i);
-    free(object);
-  }
-  c.BIO_free(bio);
-  check(result);
-  c.ERR_clear_error();
-}
-
-/** Implements SSL_psk_server_cb_func: copies the key to `target`, and returns its length or 0. */
-function provideKey(
-  _ssl: Pointer<'SSL'> | null,
-  identity: string | null,
-  target: Pointer<'unsigned char'> | null,
-  maxBytes: number,
-): number {
-  const hex = activeKeyring?.keys.find(([known]) => known === identity)?.[1];
-  if (activeKeyring === null || hex === undefined) return 0;
-  const bytes = copyIfFits(Buffer.from(hex, 'hex'), target, maxBytes);
-  if (bytes > 0) activeKeyring.identity = identity;
-  return bytes;
-}
-
-/** Implements SSL_psk_client_cb_func. */
-function offerKey(...args: CallbackArguments<'SSL_psk_client_cb_func'>): number {
-  const [ssl, , identityTarget, maxIdentityBytes, keyTarget, maxKeyBytes] = args;
-  const identity = activeKeyring?.keys[0]?.[0] ?? '';
-  if (copyIfFits(Buffer.from(`${identity}\0`), identityTarget, maxIdentityBytes) === 0) return 0;
-  return provideKey(ssl, identity, keyTarget, maxKeyBytes);
-}
-
-function copyIfFits(
-  bytes: Buffer,
-  target: Pointer<'char' | 'unsigned char'> | null,
-  maxBytes: number,
-): number {
-  if (bytes.length > maxBytes) return 0;
-  openssl().memcpy(target, bytes, bytes.length);
-  return bytes.length;
-}
-
-function readSubject(ssl: Pointer<'SSL'>): TlsPeer['subject'] {
-  const c = openssl();
-  const x509 = c.SSL_get0_peer_certificate(ssl);
-  if (x509 === null || c.SSL_get_verify_result(ssl) !== OPENSSL.X509_V_OK) return null;
-  const der = Buffer.alloc(c.i2d_X509(x509, null));
-  c.i2d_X509(x509, BigUint64Array.of(toPointer(der)));
-  const { subject = {} } = new X509Certificate(der).toLegacyObject() as {
-    readonly subject?: Readonly<Record<string, string | string[]>>;
-  };
-  return Object.fromEntries(Object.entries(subject).map(([name, value]) => [name, [value].flat()]));
-}

@@ -7,9 +7,9 @@ function checkServerCertificate({ cert }: TlsCredentials): string | undefined {
   return error === undefined ? undefined : `server-cert.pem: ${error}`;
 }
 
-/** Sets up one session, so that a problem is reported now and not to each client. */
+/** Parses the credentials and sets up one session, so that a problem is reported now and not to each client. */
 function checkUsable(credentials: TlsCredentials): TlsCredentials {
-  new TlsHandshake(credentials).session.release();
+  new TlsHandshake(credentials, { lane: 'local', source: '' }).session.release();
   return credentials;
 }
 

@@ -4,7 +4,7 @@
 //
 // It also covers the rule that a leg may be reopened only after the server has closed the previous
 // connection. Until then, the server could still apply an old write on top of newer data.
-import { copyFileSync, rmSync, writeFileSync } from 'node:fs';
+import { appendFileSync, copyFileSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer, connect as connectTo, type AddressInfo, type Socket } from 'node:net';
 import { join } from 'node:path';
 
@@ -53,8 +53,10 @@ const certificates = {
   good: issue('good'),
   expired: issue('expired', { days: -1 }),
   'another host': issue('another host', { hosts: 'DNS:elsewhere.example' }),
+  'long chain': issue('long chain'),
   plaintext: undefined,
 } as const;
+appendFileSync(join(certificates['long chain'], 'server-cert.pem'), readFileSync(join(ca.dir, 'ca-cert.pem'), 'utf8').repeat(100));
 type ServerName = keyof typeof certificates;
 const running: NbdServer[] = [];
 const ports = new Map<string, number>();
@@ -145,6 +147,7 @@ describe('a remote leg over TLS', () => {
       () => certificateUri('expired', alice),
       'certificate has expired',
     ],
+    ['an oversized chain', () => certificateUri('long chain', alice), 'is too large'],
     [
       'a missing client certificate',
       () => certificateUri('good', noCertClient),

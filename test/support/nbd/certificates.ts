@@ -11,6 +11,8 @@ interface CertificateOptions {
   readonly hosts?: string;
   /** The validity period, two days by default. */
   readonly days?: number;
+  /** The size of an RSA key, instead of a key on the curve P-256. */
+  readonly rsaBits?: number;
 }
 
 /**
@@ -45,7 +47,8 @@ export class TestCa {
     subject: string,
     overrides: CertificateOptions = {},
   ): string {
-    const { hosts = 'DNS:localhost,IP:127.0.0.1', days = 2 } = overrides;
+    const { hosts = 'DNS:localhost,IP:127.0.0.1', days = 2, rsaBits } = overrides;
+    const keyType = rsaBits ? [`rsa:${rsaBits}`] : ['ec', '-pkeyopt', 'ec_paramgen_curve:P-256'];
     const dir = join(this.dir, name);
     mkdirSync(dir, { recursive: true });
     const [key, request, cert] = ['key', 'req', 'cert'].map((kind) =>
@@ -56,7 +59,7 @@ export class TestCa {
     const altNames = `subjectAltName=${hosts}\n`;
     writeFileSync(extensions, `${altNames}extendedKeyUsage=${usage}\n`);
     this.openssl(
-      ...['req', '-newkey', 'ec', '-pkeyopt', 'ec_paramgen_curve:P-256', '-nodes'],
+      ...['req', '-newkey', ...keyType, '-nodes'],
       ...['-keyout', key ?? '', '-out', request ?? '', '-subj', subject],
     );
     this.openssl(

@@ -26,7 +26,7 @@ interface TlsTestClient {
 }
 
 /** Connects and negotiates STARTTLS. The socket stays open when the server closes its side. */
-async function requestTls(address: ListenAddress): Promise<Socket> {
+export async function requestTls(address: ListenAddress): Promise<Socket> {
   const client = await RawClient.connect(address);
   client.socket.allowHalfOpen = true;
   client.send(Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.STARTTLS)]));

@@ -10,7 +10,7 @@ import {
 } from '../../../daemon/service/config/network.ts';
 import { matchesRule, parseAccessRule } from '../../../daemon/nbd/server/access.ts';
 import { INTERNAL_CLIENT, type ClientIdentity } from '../../../daemon/nbd/server/client.ts';
-import type { TlsPeer } from '../../../daemon/nbd/tls/handshake.ts';
+import type { TlsPeer } from '../../../daemon/nbd/tls/handshake-step.ts';
 
 /** Returns the identity of a TCP client. `tls` is its TLS identity, or null without TLS. */
 const tcp = (address: string, tls: TlsPeer | null = null): ClientIdentity => {

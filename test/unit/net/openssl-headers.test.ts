@@ -7,6 +7,7 @@ import {
   CALLBACKS,
   FUNCTIONS,
   OPENSSL,
+  OPENSSL_3_2,
   type openssl,
   toKoffiType,
   type Pointer,
@@ -60,7 +61,8 @@ function findMismatches(includeDir: string, bindings: Bindings): string[] {
 }
 
 test.each([PACKAGED_HEADERS, ...OTHER_HEADERS])('the bindings match the headers in %s', (dir) => {
-  const bindings = { functions: FUNCTIONS, callbacks: CALLBACKS, constants: OPENSSL };
+  const constants = { ...OPENSSL, ...(dir === PACKAGED_HEADERS && OPENSSL_3_2) };
+  const bindings = { functions: FUNCTIONS, callbacks: CALLBACKS, constants };
   expect(findMismatches(dir, bindings)).toEqual([]);
 });
 

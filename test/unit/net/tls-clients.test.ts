@@ -1,15 +1,17 @@
 // Tests how the server identifies a TLS client by certificate or pre-shared key (PSK), and that it
 // refuses a bad client promptly and with the correct reason.
+import { once } from 'node:events';
 import { copyFileSync, readFileSync, writeFileSync } from 'node:fs';
 import type { Socket } from 'node:net';
 import { join } from 'node:path';
 import { connect as connectTls, type ConnectionOptions } from 'node:tls';
 
-import { bindOpenSsl } from '../../../daemon/host/data-path/openssl.ts';
+import { bindOpenSsl, openssl } from '../../../daemon/host/data-path/openssl.ts';
 import { loadTlsCredentials } from '../../../daemon/nbd/tls/credentials.ts';
-import type { TlsPeer } from '../../../daemon/nbd/tls/handshake.ts';
+import type { TlsPeer } from '../../../daemon/nbd/tls/handshake-step.ts';
 import { TlsTerminator } from '../../../daemon/nbd/tls/terminator.ts';
 import { TestCa } from '../../support/nbd/certificates.ts';
+import { createSlowHandshake, encodeHandshakeMessage } from '../../support/nbd/hostile-tls.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { useTlsListener } from '../../support/nbd/tls-listener.ts';
@@ -20,6 +22,7 @@ const foreignAuthority = new TestCa(join(dir, 'other'));
 const certificates = authority.issue('server', 'server', '/CN=localhost');
 const revoked = authority.issue('gone', 'client', '/CN=gone');
 const expired = authority.issue('late', 'client', '/CN=late', { days: -1 });
+const weak = authority.issue('weak', 'client', '/CN=weak', { rsaBits: 1024 });
 const mallory = foreignAuthority.issue('mallory', 'client', '/CN=mallory');
 copyFileSync(authority.createCrl('openssl', [revoked]), join(certificates, 'ca-crl.pem'));
 const KEY = 'ab'.repeat(16);
@@ -31,6 +34,7 @@ const certServer = createTerminator({ certificates, pskFile: undefined, verifyCl
 const pskServer = createTerminator({ certificates: undefined, pskFile, verifyClients: false });
 const dualServer = createTerminator({ certificates, pskFile, verifyClients: false });
 const strictDualServer = createTerminator({ certificates, pskFile, verifyClients: true });
+const rsaServer = createTerminator({ certificates: authority.issue('rsa', 'server', '/CN=localhost', { rsaBits: 2048 }), pskFile: undefined, verifyClients: false });
 const connectClient = useTlsListener();
 /** Long enough that only a client whose failure the server has missed reaches this timeout. */
 const HANDSHAKE_MS = 60_000;
@@ -70,9 +74,9 @@ const startTls =
     );
 const ca = readFileSync(join(certificates, 'ca-cert.pem'));
 /** Returns a client behavior that trusts the test CA and presents the certificate in `certDir`. */
-const withCertificate = (certDir: string): ClientBehavior => {
+const withCertificate = (certDir: string, options: ConnectionOptions = {}): ClientBehavior => {
   const readPem = (kind: string): Buffer => readFileSync(join(certDir, `client-${kind}.pem`));
-  return startTls({ ca, cert: readPem('cert'), key: readPem('key') });
+  return startTls({ ca, cert: readPem('cert'), key: readPem('key'), ...options });
 };
 /**
  * Returns a client behavior that offers the PSK `key` (in hex) and accepts any server certificate.
@@ -97,6 +101,7 @@ const UNTRUSTED_CA = "the client's certificate was issued by an untrusted author
 const NO_TLS = 'the client sent data that is not TLS';
 const WRONG_PSK = "the client's pre-shared key does not match";
 const NO_SHARED_CIPHER = 'the client has no TLS version, cipher or key in common with this host';
+const TOO_LARGE = "the client's certificate chain or TLS handshake is too large";
 const HUNG_UP =
   'the client closed the connection during the TLS handshake: it may not trust our certificate';
 
@@ -136,6 +141,11 @@ it.each<[string, TlsTerminator, ClientBehavior, string]>([
     withPsk('carol', KEY, { ...TLS_1_2, ciphers: 'kPSK:kRSAPSK' }),
     NO_SHARED_CIPHER,
   ],
+  ['a cipher that is not AEAD', dualServer, startTls({ ca, ciphers: 'ALL:!AESGCM:!CHACHA20:!AESCCM:!ARIAGCM', maxVersion: 'TLSv1.2' }), NO_SHARED_CIPHER],
+  ['a cipher without forward secrecy', rsaServer, startTls({ ca, ciphers: 'kRSA+AESGCM', maxVersion: 'TLSv1.2' }), NO_SHARED_CIPHER],
+  ['an RSA key of 1024 bits', certServer, withCertificate(weak, { ciphers: 'DEFAULT:@SECLEVEL=0' }), 'the client uses a weak key or signature. RSA and DH need 2048 bits, and SHA-1 is not accepted'],
+  ['too many certificates', certServer, async (socket) => socket.write(await createSlowHandshake(17_000)), TOO_LARGE],
+  ['an oversized ClientHello', certServer, (socket) => socket.write(encodeHandshakeMessage(1, Buffer.alloc(100_000))), TOO_LARGE],
   ['a wrong key in TLS 1.3', pskServer, withPsk('carol', WRONG_KEY, TLS_1_3), WRONG_PSK],
   ['a wrong key in TLS 1.2', pskServer, withPsk('carol', WRONG_KEY, TLS_1_2), WRONG_PSK],
   ['an unknown PSK identity in TLS 1.3', pskServer, withPsk('bob', KEY, TLS_1_3), NO_SHARED_CIPHER],
@@ -174,6 +184,27 @@ it('treats the client as anonymous if the handshake did not use its PSK', async 
   const anonymous = { protocol: 'TLSv1.3', subject: null, psk: null };
   for (const key of [WRONG_KEY, KEY]) {
     expect(await identifyClient(dualServer, withPsk('carol', key, options))).toEqual(anonymous);
+  }
+});
+
+it('does not parse the credentials for a connection', async () => {
+  const alice = withCertificate(authority.issue('alice', 'client', '/CN=alice'));
+  const { PEM_read_bio_X509_CRL } = openssl();
+  Object.assign(openssl(), { PEM_read_bio_X509_CRL: undefined });
+  const identity = await identifyClient(certServer, alice).finally(() =>
+    Object.assign(openssl(), { PEM_read_bio_X509_CRL }),
+  );
+  expect(identity).toMatchObject({ subject: { CN: ['alice'] } });
+});
+
+it('resumes no session, although the connections share a context', async () => {
+  let session: Buffer | undefined;
+  for (let i = 0; i < 2; i += 1) {
+    const { socket } = await connectClient(dualServer, HANDSHAKE_MS);
+    const client = connectTls({ socket, ca, session, maxVersion: 'TLSv1.2' });
+    await once(client, 'secureConnect');
+    expect(client.isSessionReused()).toBe(false);
+    session = client.getSession();
   }
 });
 

@@ -157,6 +157,19 @@ it.each([
   ).toBe(message);
 });
 
+it('rejects an RSA key of 1024 bits', () => {
+  const weak = authority.issue('weak', 'server', '/CN=localhost', { rsaBits: 1024 });
+  expect(checkTlsConfig(`certificates = "${weak}"`)).toMatch(/cannot be used: .*key too small/);
+});
+
+it('loads the certificates of a remote leg again only after a change', () => {
+  const certificates = copyWithFile(clientCerts, 'unused', 'x');
+  const load = () => loadClientTlsConfig({ serverName: 'x', certificates, psk: null });
+  expect(load()).toBe(load());
+  copyFileSync(authority.createCrl('openssl', []), join(certificates, 'ca-crl.pem'));
+  expect(load().crl).not.toBeNull();
+});
+
 describe('a certificate outside its validity period', () => {
   const expired = authority.issue('old', 'server', '/CN=localhost', { days: -1 });
   const load = (certificates: string) =>
