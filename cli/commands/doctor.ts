@@ -6,6 +6,7 @@ import { CommandContext, withExample } from '../client/context.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { reflow } from '../../core/control/reflow.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
 import { formatColumns } from '../format/text.ts';
 
 /**
@@ -21,7 +22,8 @@ export function addDoctor(program: Command): void {
       reflow(`
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
         io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror,
-        the error recovery control (smartctl -l scterc) and kernel timeout of the disks below the legs, and
+        the error recovery control (smartctl -l scterc) and kernel timeout of the disks below the legs,
+        certificates that expire soon, and
         whether the daemon is reachable and protected against a shortage of memory. Each problem is
         printed with a suggested fix. This command also works when the daemon is not running.
       `),
@@ -39,11 +41,13 @@ export function addDoctor(program: Command): void {
     const { runHostChecks, checkMemoryProtection } = await import('../local/tools/doctor.ts');
     const { checkErrorRecovery } = await import('../local/tools/error-recovery.ts');
     const daemon = await checkDaemon(context);
+    const devices = await listDevices(context);
     const checks = [
       ...(await runHostChecks(options.installLvmFilter === true)),
       checkMemoryProtection(daemon.memory),
-      ...(await checkErrorRecovery(await listLocalLegs(context))),
+      ...(await checkErrorRecovery(devices && listLocalLegs(devices))),
       daemon.check,
+      ...checkCertificates(devices ?? []),
       ...(await checkContentCopies(context)),
     ];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
@@ -59,17 +63,37 @@ export function addDoctor(program: Command): void {
   });
 }
 
-/** Returns the paths of the legs on this host, or null if the daemon does not answer. */
-async function listLocalLegs(context: CommandContext): Promise<string[] | null> {
+/** Returns null if the daemon does not answer. */
+async function listDevices(context: CommandContext): Promise<readonly DeviceStatus[] | null> {
   try {
-    const { devices } = await context.call('status', {});
-    return devices
-      .flatMap(({ legs }) => legs)
-      .flatMap(({ leg, state }) => (state === 'missing' || isLegUri(leg) ? [] : [leg]));
+    return (await context.call('status', {})).devices;
   } catch (error) {
     if (error instanceof ControlError) return null;
     throw error;
   }
+}
+
+/** Returns the paths of the legs on this host. */
+function listLocalLegs(devices: readonly DeviceStatus[]): string[] {
+  return devices
+    .flatMap(({ legs }) => legs)
+    .flatMap(({ leg, state }) => (state === 'missing' || isLegUri(leg) ? [] : [leg]));
+}
+
+/** Every device reports the certificates of its host, but one check for each is enough. */
+function checkCertificates(devices: readonly DeviceStatus[]) {
+  const found = devices
+    .flatMap(({ conditions }) => conditions)
+    .filter(({ code }) => code === 'certificate-expiring' || code === 'certificate-expired');
+  return [...new Map(found.map((condition) => [condition.message, condition])).values()].map(
+    ({ code, message, action, command }) =>
+      ({
+        name: 'certificate',
+        verdict: code === 'certificate-expired' ? 'bad' : 'warn',
+        finding: message,
+        remedy: command && `${action}, run: ${command}`,
+      }) as const,
+  );
 }
 
 async function checkContentCopies(context: CommandContext) {

@@ -189,6 +189,7 @@ export interface Condition extends Advice {
     | ('starting' | 'suspended' | 'awaiting-fence' | 'resyncing' | 'resync-paused' | 'single-leg')
     | ('leg-down' | 'leg-slow' | 'last-copy-deleted' | 'no-space-for-checksums' | 'legs-grown')
     | 'zeroing-failed'
+    | ('certificate-expiring' | 'certificate-expired')
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
     | ('health-unknown' | 'access-rules-differ')
     | ('attachment-io-errors' | 'attachment-disconnected')
@@ -202,7 +203,7 @@ export interface Condition extends Advice {
   /** `critical` means that the device is unusable or has lost its redundancy. `info` needs no action. */
   readonly severity: 'critical' | 'warning' | 'info';
   readonly leg: string | null;
-  /** For a backup or replication, its `TransferStatus.peer`. */
+  /** For a backup or replication, its `TransferStatus.peer`. For a host's own certificate, that host. */
   readonly peer?: string | null;
   /** For a condition of a filesystem, the path of its block device. */
   readonly filesystem?: string;

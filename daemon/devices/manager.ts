@@ -28,6 +28,8 @@ import {
   sortWorstFirst,
   type AttachmentProblem,
 } from '../../core/control/conditions.ts';
+import type { Validity } from '../../core/control/certificates.ts';
+import { CertificateWatch } from './certificate-watch.ts';
 import { IncidentLog } from '../state/incident-log.ts';
 import { TransferLog } from '../state/transfer-log.ts';
 import type { NbdServer } from '../nbd/server/server.ts';
@@ -82,6 +84,8 @@ export interface ManagerOptions extends Pick<
    */
   getAttachedPath(name: string): string | undefined;
   listAttachmentProblems(name: string): Promise<readonly AttachmentProblem[]>;
+  /** Returns the certificates and revocation lists of the NBD server. */
+  listValidities(): readonly Validity[];
   /** Called when the I/O thread of a recorded device has crashed. `closed` awaits its legs. */
   onCrashed(record: DeviceRecord, closed: Promise<void>): void;
 }
@@ -98,6 +102,7 @@ export class DeviceManager {
   readonly server: NbdServer;
   readonly log: Log;
   readonly options: ManagerOptions;
+  private readonly certificates = new CertificateWatch();
   private readonly nameLock = new NameLock();
   private readonly notifier = new ChangeNotifier();
   private readonly events: EventLog;
@@ -332,6 +337,7 @@ export class DeviceManager {
     const conditions = sortWorstFirst([
       ...listConditions(status, history, Date.now()),
       ...problems.flatMap((problem) => checkAttachment(status, problem)),
+      ...this.certificates.listConditions(status, this.options.listValidities()),
     ]);
     if (this.options.getAttachedPath(status.name) === undefined) return { ...status, conditions };
     return { ...status, conditions: conditions.map((one) => withDetachStep(status.name, one)) };

@@ -189,6 +189,7 @@ export class Daemon {
       onSpaceRequest: (name) => void provideSpace(this.manager, name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
       listAttachmentProblems: (name) => this.attachments.listProblems(name),
+      listValidities: () => this.tls?.validities ?? [],
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
     this.handover = new Handover(this.manager, {

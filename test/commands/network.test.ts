@@ -162,7 +162,7 @@ describe('access', () => {
   });
 
   it('applies new rules immediately, although enabling TLS requires a restart', async () => {
-    writeFileSync('psk', `carol:${'ab'.repeat(16)}\n`);
+    writeFileSync('psk', `carol:${'ab'.repeat(16)}\n`, { mode: 0o600 });
     const tls = (mode: string): string => `[tls]\nmode = "${mode}"\npsk-file = "psk"\n${DISK}`;
     await startWithDisk(tls('off'));
     await reload(`allow-read = ["uid:${uid}"]\n${tls('required')}`);

@@ -32,7 +32,7 @@ async function send(uri: string, message: object): Promise<unknown> {
 it('treats only the holders of the key as peers, even if others may write', async () => {
   const a = new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS);
   const keys = join(fixture.dir, 'keys');
-  writeFileSync(keys, `guest:${'17'.repeat(32)}\n`);
+  writeFileSync(keys, `guest:${'17'.repeat(32)}\n`, { mode: 0o600 });
   appendFileSync(join(a.dir, 'dmiod.toml'), `[tls]\nmode = "selective"\npsk-file = "${keys}"\n`);
   await a.start();
   await a.ok(`create data --mirror ${a.leg}`);

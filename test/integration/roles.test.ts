@@ -160,7 +160,7 @@ it('keeps a working connection to the serving host although new connections fail
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   const writer = await b.startWriter(new WriteOracle(2 ** 20));
   // A daemon reads the key for each outgoing connection, but keeps the old key for incoming ones.
-  writeFileSync(join(fixture.dir, 'peers.key'), '17'.repeat(32));
+  writeFileSync(join(fixture.dir, 'peers.key'), '17'.repeat(32), { mode: 0o600 });
   await pollUntil(() => (a.daemon?.stderr.match(/"level":40.*TLS/g) ?? []).length >= 2);
   await waitForProgress(writer);
   await writer.stop();

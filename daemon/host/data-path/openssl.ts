@@ -14,6 +14,7 @@ import { ControlError, getErrorMessage } from '../../../core/control/error.ts';
 
 /** The C prototype of each function: its result, followed by its parameters. */
 export const FUNCTIONS = {
+  ASN1_TIME_print: ['int', 'BIO *', 'const ASN1_TIME *'],
   BIO_free: ['int', 'BIO *'],
   BIO_new: ['BIO *', 'const BIO_METHOD *'],
   BIO_new_bio_pair: ['int', 'BIO **', 'size_t', 'BIO **', 'size_t'],
@@ -29,6 +30,8 @@ export const FUNCTIONS = {
   ERR_get_error: ['unsigned long'],
   ERR_reason_error_string: ['const char *', 'unsigned long'],
   EVP_PKEY_free: ['void', 'EVP_PKEY *'],
+  OPENSSL_sk_num: ['int', 'const OPENSSL_STACK *'],
+  OPENSSL_sk_value: ['void *', 'const OPENSSL_STACK *', 'int'],
   PEM_read_bio_PrivateKey: ['EVP_PKEY *', 'BIO *', 'EVP_PKEY **', 'pem_password_cb *', 'void *'],
   PEM_read_bio_X509_AUX: ['X509 *', 'BIO *', 'X509 **', 'pem_password_cb *', 'void *'],
   PEM_read_bio_X509_CRL: ['X509_CRL *', 'BIO *', 'X509_CRL **', 'pem_password_cb *', 'void *'],
@@ -47,6 +50,7 @@ export const FUNCTIONS = {
   SSL_free: ['void', 'SSL *'],
   SSL_get0_param: ['X509_VERIFY_PARAM *', 'SSL *'],
   SSL_get0_peer_certificate: ['X509 *', 'const SSL *'],
+  SSL_get0_verified_chain: ['STACK_OF(X509) *', 'const SSL *'],
   SSL_get_current_cipher: ['const SSL_CIPHER *', 'const SSL *'],
   SSL_get_error: ['int', 'const SSL *', 'int'],
   SSL_get_verify_result: ['long', 'const SSL *'],
@@ -71,6 +75,8 @@ export const FUNCTIONS = {
   SSL_write: ['int', 'SSL *', 'const void *', 'int'],
   TLS_method: ['const SSL_METHOD *'],
   X509_CRL_free: ['void', 'X509_CRL *'],
+  X509_CRL_get0_lastUpdate: ['const ASN1_TIME *', 'const X509_CRL *'],
+  X509_CRL_get0_nextUpdate: ['const ASN1_TIME *', 'const X509_CRL *'],
   X509_STORE_add_cert: ['int', 'X509_STORE *', 'X509 *'],
   X509_STORE_add_crl: ['int', 'X509_STORE *', 'X509_CRL *'],
   X509_STORE_new: ['X509_STORE *'],

@@ -20,6 +20,7 @@ import type { WriterRequest } from '../../../core/nbd/writer.ts';
 import type { ClientTlsConfig } from '../tls/client-config.ts';
 import { isPeerName, resolveAddress, resolveTlsConfig } from './peers.ts';
 import { RemoteSocket } from './socket.ts';
+import { recordValidities } from './validities.ts';
 import { writeOption } from '../../../core/nbd/wire.ts';
 
 export interface NbdConnection {
@@ -267,7 +268,10 @@ class Connector {
     const lane = address.kind === 'peer' ? 'peers' : 'local';
     const origin = { lane, source: JSON.stringify(address) } as const;
     try {
-      this.socket.startTls(this.tlsConfig, origin, () => this.handshake.onTlsEstablished());
+      this.socket.startTls(this.tlsConfig, origin, () => {
+        recordValidities(this.uri, this.socket.tls?.handshake.validities ?? []);
+        this.handshake.onTlsEstablished();
+      });
     } catch (error) {
       this.fail((error as Error).message, false);
     }

@@ -10,6 +10,7 @@ import {
   loadPskFile,
   readOptionalPem,
   readCredentialFile,
+  readKeyFile,
 } from './credentials.ts';
 
 /**
@@ -79,12 +80,13 @@ function readConfig({ serverName, certificates: dir, psk }: UriTls): ClientTlsCo
     return { ...empty, psk: pskEntry };
   }
   if (dir === null) return empty;
+  const keyFile = join(dir, 'client-key.pem');
   const config = {
     ...empty,
     ca: readCredentialFile(join(dir, 'ca-cert.pem')),
     crl: readOptionalPem(join(dir, 'ca-crl.pem')),
     cert: readOptionalPem(join(dir, 'client-cert.pem')),
-    key: readOptionalPem(join(dir, 'client-key.pem')),
+    key: readOptionalPem(keyFile) === null ? null : readKeyFile(keyFile),
   };
   if ((config.cert === null) !== (config.key === null)) {
     const missing = config.cert === null ? 'client-cert.pem' : 'client-key.pem';

@@ -4,6 +4,7 @@
  */
 import tls from 'node:tls';
 
+import type { Validity } from '../../../core/control/certificates.ts';
 import { OPENSSL, openssl, type Pointer } from '../../host/data-path/openssl.ts';
 import {
   NO_CERTIFICATES,
@@ -13,9 +14,12 @@ import {
   type Pems,
 } from './credentials.ts';
 import { takeError } from './session.ts';
+import { readCertificateValidity, readCrlValidity } from './x509.ts';
 
 export interface TlsContext {
   readonly pointer: Pointer<'SSL_CTX'>;
+  /** A client's authorities are missing, because only the one that its server uses matters. */
+  readonly validities: readonly Validity[];
 }
 
 const contexts = new WeakMap<Pems, TlsContext>();
@@ -36,27 +40,33 @@ export function getContext(pems: Pems): TlsContext {
   return context;
 }
 
-function createContext({ cert, key, ca, crl }: Pems): TlsContext {
+function createContext(pems: Pems): TlsContext {
+  const { cert, key, ca, crl } = pems;
+  const role = 'serverName' in pems ? 'client' : 'server';
   const c = openssl();
   c.ERR_clear_error();
   const pointer = c.SSL_CTX_new(c.TLS_method());
   if (pointer === null) throw tlsConfigError(`cannot set up TLS: ${takeError()}`);
-  const context = { pointer };
+  const validities: Validity[] = [];
+  const context = { pointer, validities };
   finalizer.register(context, pointer);
   c.SSL_CTX_set_security_level(pointer, SECURITY_LEVEL);
   // A resumed session would skip the verification, and would look like the use of a pre-shared key.
   c.SSL_CTX_ctrl(pointer, OPENSSL.SSL_CTRL_SET_SESS_CACHE_MODE, OPENSSL.SSL_SESS_CACHE_OFF, null);
   const store = c.SSL_CTX_get_cert_store(pointer);
   forEachPem(cert, 'X509', (x509, i) => {
+    validities.push(readCertificateValidity(x509, `in ${role}-cert.pem`));
     return i === 0
       ? c.SSL_CTX_use_certificate(pointer, x509)
       : c.SSL_CTX_ctrl(pointer, OPENSSL.SSL_CTRL_CHAIN_CERT, 1, x509);
   });
   forEachPem(key, 'EVP_PKEY', (pkey) => c.SSL_CTX_use_PrivateKey(pointer, pkey));
   forEachPem(ca, 'X509', (x509) => {
+    if (role === 'server') validities.push(readCertificateValidity(x509, 'in ca-cert.pem'));
     return c.X509_STORE_add_cert(store, x509) && c.SSL_CTX_add_client_CA(pointer, x509);
   });
   forEachPem(crl, 'X509_CRL', (list) => {
+    validities.push(...readCrlValidity(list));
     return c.X509_STORE_add_crl(store, list);
   });
   const flags = OPENSSL.X509_V_FLAG_CRL_CHECK | OPENSSL.X509_V_FLAG_CRL_CHECK_ALL;

@@ -3,10 +3,11 @@
  * the authorities for client certificates. client-config.ts shares the helpers.
  */
 import { createPrivateKey, X509Certificate } from 'node:crypto';
-import { readFileSync, statSync } from 'node:fs';
+import { constants, readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 import { createSecureContext } from 'node:tls';
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { readState } from '../../host/os/state-reader.ts';
 import { getErrorCode, describeError } from '../../host/os/system-error.ts';
 
@@ -81,7 +82,7 @@ export const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: nul
 export function loadCertificates(dir: string, verifyClients: boolean): Pems {
   const pems = {
     cert: readCredentialFile(join(dir, 'server-cert.pem')),
-    key: readCredentialFile(join(dir, 'server-key.pem')),
+    key: readKeyFile(join(dir, 'server-key.pem')),
     ca: verifyClients ? readCredentialFile(join(dir, 'ca-cert.pem')) : null,
     crl: verifyClients ? readOptionalPem(join(dir, 'ca-crl.pem')) : null,
   };
@@ -164,7 +165,7 @@ function formatTime(ms: number): string {
  *   contains no key.
  */
 export function loadPskFile(file: string): TlsCredentials['psk'] {
-  return parsePsk(file, readCredentialFile(file));
+  return parsePsk(file, readKeyFile(file));
 }
 
 /** The name of the peers' key in the TLS handshake. Because of the colon, no `psk-file` can define it. */
@@ -175,7 +176,7 @@ export const PEER_KEY_IDENTITY = 'dmiod:peer';
  * @throws ControlError with code `bad-config`
  */
 export function loadPeerKey(file: string): readonly [string, string] {
-  const key = readCredentialFile(file).trim();
+  const key = readKeyFile(file).trim();
   if (/^(?:[0-9a-f]{2}){16,64}$/i.test(key)) return [PEER_KEY_IDENTITY, key];
   throw tlsConfigError(`${file}: expected a hexadecimal key, as from: openssl rand -hex 32`);
 }
@@ -210,6 +211,19 @@ export function readCredentialFile(file: string): string {
     const reason = getErrorCode(error) === 'ENOENT' ? 'no such file' : describeError(error);
     throw tlsConfigError(`${file}: ${reason}`);
   }
+}
+
+/**
+ * Returns the text of a file that contains a secret. Its group may have access, because a dedicated
+ * group, such as Debian's ssl-cert, is the usual way to share a key with another service.
+ * @throws ControlError with code `bad-config` if the file cannot be read, or is open to all users.
+ */
+export function readKeyFile(file: string): string {
+  const text = readCredentialFile(file);
+  if ((statSync(file).mode & (constants.S_IROTH | constants.S_IWOTH)) === 0) return text;
+  throw tlsConfigError(
+    `${file}: every user has access to this key. Replace the key if others may have read it, and run: chmod o= ${shellQuote(file)}`,
+  );
 }
 
 export function readOptionalPem(file: string): string | null {

@@ -4,19 +4,18 @@
  * OpenSSL does all verification, and fails the handshake itself. This module supplies the pre-shared
  * keys, and reads the identity that the handshake has authenticated.
  */
-import { X509Certificate } from 'node:crypto';
 import { parentPort } from 'node:worker_threads';
 
 import {
   OPENSSL,
   openssl,
   registerCallback,
-  toPointer,
   type CallbackArguments,
   type Pointer,
 } from '../../host/data-path/openssl.ts';
 import type { Step, StepResult, TlsPeer } from './handshake-step.ts';
 import { TlsSession } from './session.ts';
+import { readChainValidities, toCertificate } from './x509.ts';
 
 const serverCallback = registerCallback('SSL_psk_server_cb_func', provideKey);
 const clientCallback = registerCallback('SSL_psk_client_cb_func', offerKey);
@@ -38,10 +37,11 @@ function runStep(step: Step): StepResult {
   const session = new TlsSession(step.handle);
   c.ERR_clear_error();
   const peer = session.handshake() ? identifyPeer(ssl) : null;
+  const chain = peer !== null && step.isClient ? readChainValidities(ssl) : [];
   c.SSL_set_psk_client_callback(ssl, null);
   c.SSL_set_psk_server_callback(ssl, null);
   session.release();
-  return { peer, keyIdentity, failure: session.failure, hasEnded: session.hasEnded };
+  return { peer, chain, keyIdentity, failure: session.failure, hasEnded: session.hasEnded };
 }
 
 function identifyPeer(ssl: Pointer<'SSL'>): TlsPeer {
@@ -91,9 +91,7 @@ function readSubject(ssl: Pointer<'SSL'>): TlsPeer['subject'] {
   const c = openssl();
   const x509 = c.SSL_get0_peer_certificate(ssl);
   if (x509 === null || c.SSL_get_verify_result(ssl) !== OPENSSL.X509_V_OK) return null;
-  const der = Buffer.alloc(c.i2d_X509(x509, null));
-  c.i2d_X509(x509, BigUint64Array.of(toPointer(der)));
-  const { subject = {} } = new X509Certificate(der).toLegacyObject() as {
+  const { subject = {} } = toCertificate(x509).toLegacyObject() as {
     readonly subject?: Readonly<Record<string, string | string[]>>;
   };
   return Object.fromEntries(Object.entries(subject).map(([name, value]) => [name, [value].flat()]));

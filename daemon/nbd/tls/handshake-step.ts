@@ -1,4 +1,5 @@
 // The messages between the control thread (handshake-threads.ts) and a handshake thread (handshake-main.ts).
+import type { Validity } from '../../../core/control/certificates.ts';
 import type { TlsCredentials } from './credentials.ts';
 import type { TlsHandle } from './session.ts';
 
@@ -25,6 +26,8 @@ export interface Step {
 export interface StepResult {
   /** Null unless the handshake has succeeded. */
   readonly peer: TlsPeer | null;
+  /** For a client that has succeeded, the certificates that have authenticated the server. */
+  readonly chain?: readonly Validity[];
   /** The identity of the last pre-shared key that OpenSSL has received. */
   readonly keyIdentity: string | null;
   /** This and `hasEnded` are the new values for the `TlsSession`. */

@@ -5,6 +5,7 @@
 import { isIP } from 'node:net';
 
 import { assert } from '../../../core/base/assert.ts';
+import type { Validity } from '../../../core/control/certificates.ts';
 import {
   OPENSSL,
   OPENSSL_3_2,
@@ -57,6 +58,7 @@ export class TlsHandshake {
   readonly isClient: boolean;
   /** The result of the last step. */
   result: StepResult | undefined;
+  private readonly context: TlsContext;
   private readonly keys: TlsCredentials['psk'];
   private readonly origin: HandshakeOrigin;
   private receivedBytes = 0;
@@ -70,7 +72,8 @@ export class TlsHandshake {
     this.isClient = isClient;
     this.origin = origin;
     this.keys = isClient ? [config.psk].filter((key) => key !== null) : config.psk;
-    this.session = createSession(getContext(config));
+    this.context = getContext(config);
+    this.session = createSession(this.context);
     try {
       const { ssl } = this.session.handle;
       const usesKeys = this.keys.length > 0;
@@ -84,6 +87,11 @@ export class TlsHandshake {
       this.session.release();
       throw error;
     }
+  }
+
+  /** The certificates and revocation lists on which a client has relied, once it has succeeded. */
+  get validities(): readonly Validity[] {
+    return [...this.context.validities, ...(this.result?.chain ?? [])];
   }
 
   /** True while the session belongs to a handshake thread. */

@@ -1,4 +1,6 @@
 // The server side of TLS.
+import type { Validity } from '../../../core/control/certificates.ts';
+import { getContext } from './context.ts';
 import { tlsConfigError, checkCertificateDates, type TlsCredentials } from './credentials.ts';
 import { TlsHandshake } from './handshake.ts';
 
@@ -28,6 +30,10 @@ export class TlsTerminator {
    */
   get certificateError(): string | undefined {
     return checkServerCertificate(this.credentials);
+  }
+
+  get validities(): readonly Validity[] {
+    return getContext(this.credentials).validities;
   }
 
   /**

@@ -39,10 +39,10 @@ copyFileSync(join(alice, 'ca-cert.pem'), join(mallory, 'ca-cert.pem'));
 const noCertClient = ca.issue('nobody', 'client', '/CN=nobody');
 for (const half of ['cert', 'key']) rmSync(join(noCertClient, `client-${half}.pem`));
 const pskFile = join(dir, 'psk');
-writeFileSync(pskFile, `carol:${'a5'.repeat(16)}\n`);
+writeFileSync(pskFile, `carol:${'a5'.repeat(16)}\n`, { mode: 0o600 });
 /** Contains a wrong key for carol, and a key for bob, an identity that the servers do not know. */
 const badPsk = join(dir, 'bad-psk');
-writeFileSync(badPsk, `carol:${'ff'.repeat(16)}\nbob:${'a5'.repeat(16)}\n`);
+writeFileSync(badPsk, `carol:${'ff'.repeat(16)}\nbob:${'a5'.repeat(16)}\n`, { mode: 0o600 });
 
 const loop = createNodeLoop();
 /** Issues a server certificate for localhost, and returns the directory that contains it. */

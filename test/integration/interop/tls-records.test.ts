@@ -21,7 +21,7 @@ afterEach(() => cleanups.splice(0).forEach((cleanup) => cleanup()));
 /** Starts a daemon whose device `near` reaches its device `far` over TLS, through an attacker's proxy. */
 async function startPath(engine: string) {
   writeFileSync(sandbox.path('far.img'), Buffer.alloc(SIZE));
-  writeFileSync(sandbox.path('psk'), `carol:${'a5'.repeat(16)}\n`);
+  writeFileSync(sandbox.path('psk'), `carol:${'a5'.repeat(16)}\n`, { mode: 0o600 });
   writeFileSync(sandbox.path('dmiod.toml'), '[tls]\nmode = "selective"\npsk-file = "psk"\n');
   const daemon = await startDaemon(sandbox.dir, '--config', 'dmiod.toml', '--engine', engine);
   const wire = { seen: [] as Buffer[], corrupts: '' };

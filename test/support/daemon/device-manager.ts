@@ -54,6 +54,7 @@ export function createDeviceManager(
     onSpaceRequest: (name) => void provideSpace(manager, name),
     onCrashed: () => undefined,
     listAttachmentProblems,
+    listValidities: () => [],
     environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
     exports,
     store,

@@ -61,6 +61,7 @@ for host in a b; do
     "$dir/pair/peers.key" >"$dir/pair/$host/dmiod.toml"
 done
 printf '%064d\n' 0 >"$dir/pair/peers.key"
+chmod 600 "$dir/pair/peers.key"
 start pair/b --host-name b
 b=$!
 start pair/a --host-name a

@@ -11,6 +11,8 @@ interface CertificateOptions {
   readonly hosts?: string;
   /** The validity period, two days by default. */
   readonly days?: number;
+  /** How long ago the certificate became valid. `days` still counts from now. */
+  readonly ageDays?: number;
   /** The size of an RSA key, instead of a key on the curve P-256. */
   readonly rsaBits?: number;
 }
@@ -47,7 +49,7 @@ export class TestCa {
     subject: string,
     overrides: CertificateOptions = {},
   ): string {
-    const { hosts = 'DNS:localhost,IP:127.0.0.1', days = 2, rsaBits } = overrides;
+    const { hosts = 'DNS:localhost,IP:127.0.0.1', days = 2, ageDays, rsaBits } = overrides;
     const keyType = rsaBits ? [`rsa:${rsaBits}`] : ['ec', '-pkeyopt', 'ec_paramgen_curve:P-256'];
     const dir = join(this.dir, name);
     mkdirSync(dir, { recursive: true });
@@ -62,7 +64,14 @@ export class TestCa {
       ...['req', '-newkey', ...keyType, '-nodes'],
       ...['-keyout', key ?? '', '-out', request ?? '', '-subj', subject],
     );
-    this.openssl(
+    if (ageDays !== undefined) {
+      const toDate = (inDays: number): string =>
+        new Date(Date.now() + inDays * 86_400_000).toISOString().replace(/[-:T]|\.\d+/g, '');
+      this.openssl(
+        ...[...this.prepareCaCommand(), '-batch', '-notext', '-in', request ?? '', '-out', cert ?? ''],
+        ...['-startdate', toDate(-ageDays), '-enddate', toDate(days), '-extfile', extensions],
+      );
+    } else this.openssl(
       ...['x509', '-req', '-in', request ?? '', '-CA', 'ca-cert.pem', '-CAkey', 'ca-key.pem'],
       ...['-CAcreateserial', '-out', cert ?? '', '-days', String(days), '-extfile', extensions],
     );
@@ -84,12 +93,18 @@ export class TestCa {
     return file;
   }
 
+  /** Empties the database of `openssl ca`, and returns the first arguments of that command. */
+  private prepareCaCommand(): readonly string[] {
+    writeFileSync(join(this.dir, 'index'), '');
+    const settings =
+      'database = index\ndefault_md = sha256\ndefault_crl_days = 2\n' +
+      'rand_serial = yes\nnew_certs_dir = .\npolicy = names\n[names]\ncommonName = optional\n';
+    writeFileSync(join(this.dir, 'list.cnf'), `[ca]\ndefault_ca = ours\n[ours]\n${settings}`);
+    return ['ca', '-config', 'list.cnf', '-keyfile', 'ca-key.pem', '-cert', 'ca-cert.pem'];
+  }
+
   private createCrlWithOpenssl(file: string, certificates: readonly string[]): void {
-    const path = (name: string): string => join(this.dir, name);
-    writeFileSync(path('index'), '');
-    const settings = 'database = index\ndefault_md = sha256\ndefault_crl_days = 2\n';
-    writeFileSync(path('list.cnf'), `[ca]\ndefault_ca = ours\n[ours]\n${settings}`);
-    const caArgs = ['ca', '-config', 'list.cnf', '-keyfile', 'ca-key.pem', '-cert', 'ca-cert.pem'];
+    const caArgs = this.prepareCaCommand();
     for (const certificate of certificates) this.openssl(...caArgs, '-revoke', certificate);
     this.openssl(...caArgs, '-gencrl', '-out', file);
   }

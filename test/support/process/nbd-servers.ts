@@ -142,7 +142,7 @@ export const FILE_SERVERS: Readonly<Record<string, FileServerFactory>> = {
   },
   'qemu-nbd behind a pre-shared key': (dir, file) => {
     const keys = join(dir, 'keys.psk');
-    writeFileSync(keys, `carol:${'0123456789abcdef'.repeat(4)}\n`);
+    writeFileSync(keys, `carol:${'0123456789abcdef'.repeat(4)}\n`, { mode: 0o600 });
     const tls = [`--object=tls-creds-psk,id=tls,endpoint=server,dir=${dir}`, '--tls-creds=tls'];
     const argv = (socket: string) => qemuNbdArgv(socket, file, ...tls);
     return serveOnSocket(dir, 'qemu-tls', '', argv, `&tls-psk-file=${keys}`, 'carol@');

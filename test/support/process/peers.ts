@@ -17,7 +17,7 @@ export function getPeerAddress(host: string): string {
 /** Writes the key to `keyDir`, and returns the section. A relative `directory` is beside the config file. */
 export function formatPeersSection(keyDir: string, directory = 'legs'): string {
   const keyFile = join(keyDir, 'peers.key');
-  if (!existsSync(keyFile)) writeFileSync(keyFile, `${'5a'.repeat(32)}\n`);
+  if (!existsSync(keyFile)) writeFileSync(keyFile, `${'5a'.repeat(32)}\n`, { mode: 0o600 });
   const hosts = HOSTS.map((host) => `${host} = "${getPeerAddress(host)}"`).join(', ');
   return `[peers]\nhosts = { ${hosts} }\nkey-file = "${keyFile}"\ndirectory = "${directory}"\n`;
 }

@@ -68,7 +68,7 @@ it('keeps a filesystem mounted while its mirror moves to another daemon and back
   guest = new Guest('pair-move');
   const { code, console } = await guest.boot(`
     other() { dmio --control /run/other/control.sock "$@"; }
-    echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key
+    (umask 077; echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key)
     cat > /etc/dmiod/dmiod.toml <<END
 [peers]
 hosts = { $(uname -n) = "127.0.0.1", other = "127.0.0.2" }
@@ -106,7 +106,7 @@ it('leaves its peer before the network stops, although a device is attached at b
   const { code, console } = await guest.boot(
     `other() { dmio --control /run/other/control.sock "$@"; }
     if [ ! -e /host/rebooted ]; then
-      echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key
+      (umask 077; echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key)
       cat > /etc/dmiod/dmiod.toml <<END
 [peers]
 hosts = { $(uname -n) = "127.0.0.1", other = "127.0.0.2" }

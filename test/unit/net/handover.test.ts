@@ -32,7 +32,7 @@ import { NO_STORES } from '../../support/nbd/no-stores.ts';
 const dir = createTempDir();
 const servers: NbdServer[] = [];
 const pskFile = join(dir, 'psk');
-writeFileSync(pskFile, 'carol:00112233445566778899aabbccddeeff\n');
+writeFileSync(pskFile, 'carol:00112233445566778899aabbccddeeff\n', { mode: 0o600 });
 const KEYS = { certificates: undefined, pskFile, verifyClients: false };
 const listOpenFds = (): readonly string[] => readdirSync('/proc/self/fd');
 

@@ -28,7 +28,7 @@ copyFileSync(authority.createCrl('openssl', [revoked]), join(certificates, 'ca-c
 const KEY = 'ab'.repeat(16);
 const WRONG_KEY = '07'.repeat(16);
 const pskFile = join(dir, 'psk');
-writeFileSync(pskFile, `carol:${KEY}\n`);
+writeFileSync(pskFile, `carol:${KEY}\n`, { mode: 0o600 });
 
 const certServer = createTerminator({ certificates, pskFile: undefined, verifyClients: true });
 const pskServer = createTerminator({ certificates: undefined, pskFile, verifyClients: false });

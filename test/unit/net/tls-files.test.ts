@@ -1,10 +1,11 @@
 // Tests the errors for unusable TLS files. Each error names the file and the problem, and also the
 // config key if the path came from the config file.
-import { copyFileSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { chmodSync, copyFileSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { SILENT_LOG, type LogFields } from '../../../core/base/ports.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
+import type { UriTls } from '../../../core/nbd/uri.ts';
 import { loadConfig } from '../../../daemon/service/config/load.ts';
 import {
   findMissingTlsSetting,
@@ -117,7 +118,7 @@ it.each([
 ])('rejects a PSK file that is %s', (_, text, reason) => {
   const file = join(mkdtempSync(join(dir, 'keys-')), 'psk');
   if (text === '') mkdirSync(file);
-  else writeFileSync(file, text);
+  else writeFileSync(file, text, { mode: 0o600 });
   const reported = checkTlsConfig(`certificates = "${good}"\npsk-file = "${file}"`);
   expect(reported.replace(/:1: /, ': ')).toBe(`4: key "tls.psk-file": ${file}: ${reason}`);
   const leg = { serverName: 'x', certificates: null, psk: { file, identity: 'carol' } };
@@ -126,7 +127,7 @@ it.each([
 
 it('accepts verify-clients with only a PSK file', () => {
   const file = join(dir, 'keys');
-  writeFileSync(file, 'carol:00112233445566778899aabbccddeeff\n');
+  writeFileSync(file, 'carol:00112233445566778899aabbccddeeff\n', { mode: 0o600 });
   expect(checkTlsConfig(`psk-file = "${file}"\nverify-clients = true`)).toBe('OK');
   const files = { certificates: undefined, pskFile: file, verifyClients: true };
   expect(loadTlsCredentials(files)).toMatchObject({
@@ -155,6 +156,39 @@ it.each([
   expect(
     getErrorMessage(() => loadClientTlsConfig({ serverName: 'x', certificates, psk: null })),
   ).toBe(message);
+});
+
+describe('a key file', () => {
+  const server = copyWithFile(good, 'psk', `carol:${'a5'.repeat(16)}\n`);
+  const client = copyWithFile(clientCerts, 'peers.key', '5a'.repeat(32));
+  const checkLeg = (tls: Partial<UriTls>): string =>
+    getErrorMessage(() => loadClientTlsConfig({ serverName: 'x', certificates: null, psk: null, ...tls }));
+  const peers = `[peers]\nhosts = { a = "127.0.0.1", b = "127.0.0.2" }\ndirectory = "legs"\nkey-file = "${client}/peers.key"`;
+
+  it.each([
+    ['the server', `${server}/server-key.pem`, () => checkTlsConfig(`certificates = "${server}"`)],
+    ['the clients', `${server}/psk`, () => checkTlsConfig(`psk-file = "${server}/psk"`)],
+    ['the peers', `${client}/peers.key`, () => checkTlsConfig(`certificates = "${good}"\n${peers}`)],
+    ['a leg with a certificate', `${client}/client-key.pem`, () => checkLeg({ certificates: client })],
+    ['a leg with a pre-shared key', `${server}/psk`, () => checkLeg({ psk: { file: `${server}/psk`, identity: 'carol' } })],
+  ])('of %s may be readable by its group, but not by others', (_, file, check) => {
+    chmodSync(file, 0o640);
+    expect(check()).toBe('OK');
+    chmodSync(file, 0o644);
+    expect(check()).toContain(`run: chmod o= ${file}`);
+  });
+});
+
+it('knows when the certificate, the authority and the revocation list of the server end', () => {
+  const certificates = authority.issue('aged', 'server', '/CN=aged', { ageDays: 80, days: 10 });
+  copyFileSync(authority.createCrl('openssl', []), join(certificates, 'ca-crl.pem'));
+  const { validities } = new TlsTerminator(loadTlsCredentials({ certificates, pskFile: undefined, verifyClients: true }));
+  const toDays = (ms: number): number => Math.abs(Math.round((ms - Date.now()) / 86_400_000));
+  expect(validities.map((one) => [one.description, toDays(one.fromMs), toDays(one.untilMs)])).toEqual([
+    ['the certificate "CN=aged" in server-cert.pem', 80, 10],
+    ['the certificate "CN=test CA" in ca-cert.pem', 0, 2],
+    ['the revocation list in ca-crl.pem', 0, 2],
+  ]);
 });
 
 it('rejects an RSA key of 1024 bits', () => {

@@ -13,7 +13,7 @@ import { useTlsListener } from '../../support/nbd/tls-listener.ts';
 
 const KEY = '00112233445566778899aabbccddeeff';
 const pskFile = join(createTempDir(), 'psk');
-writeFileSync(pskFile, `carol:${KEY}\n`);
+writeFileSync(pskFile, `carol:${KEY}\n`, { mode: 0o600 });
 const terminator = new TlsTerminator(
   loadTlsCredentials({ certificates: undefined, pskFile, verifyClients: false }),
 );

@@ -33,7 +33,7 @@ export class InteropServer {
     const server = ca.issue('server', 'server', '/CN=localhost');
     this.certificates = ca.issue('alice', 'client', '/CN=alice');
     this.keys = join(dir, 'keys.psk');
-    writeFileSync(this.keys, `carol:${'a5'.repeat(16)}\n`);
+    writeFileSync(this.keys, `carol:${'a5'.repeat(16)}\n`, { mode: 0o600 });
     for (const name of ['odd', 'ro', 'secret', 'grow']) this.createFile(name, MIB);
     writeFileSync(join(dir, 'dmiod.toml'), buildConfig(server));
     const extraArgs = ['--config', 'dmiod.toml', '--listen', 'tcp:127.0.0.1:0'];

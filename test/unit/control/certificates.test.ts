@@ -1,0 +1,28 @@
+// Tests when the end of a certificate becomes a condition.
+import { checkValidities } from '../../../core/control/certificates.ts';
+
+const DAY_MS = 86_400_000;
+const createValidity = (periodDays: number, leftDays: number, description = 'it') => ({
+  description,
+  fromMs: (leftDays - periodDays) * DAY_MS,
+  untilMs: leftDays * DAY_MS,
+});
+
+it.each([
+  [365, 31, []],
+  [365, 29, ['certificate-expiring']],
+  [90, 29, []],
+  [90, 22, ['certificate-expiring']],
+  [1, 0.3, []],
+  [1, 0.2, ['certificate-expiring']],
+  [365, -1, ['certificate-expired']],
+])('reports a certificate for %d days with %d days left as %j', (periodDays, leftDays, codes) => {
+  const found = checkValidities([createValidity(periodDays, leftDays)], { host: 'a' }, 0);
+  expect(found.map(({ code }) => code)).toEqual(codes);
+});
+
+it('reports only the first to end, because alerts and metrics identify a condition by its code and leg', () => {
+  const validities = [createValidity(365, 20, 'later'), createValidity(365, 2, 'sooner')];
+  const messages = checkValidities(validities, { leg: 'x' }, 0).map(({ message }) => message);
+  expect(messages).toEqual([expect.stringMatching(/^sooner expires on 1970-01-03T00:00:00Z/)]);
+});
