@@ -59,7 +59,9 @@ async function open(uri: string): Promise<Socket> {
 
 /** Connects to the port for peers, and sends nothing. */
 async function connectStranger(localAddress: string): Promise<RawClient> {
-  const client = new RawClient(connect({ host: getPeerAddress('a'), port: PEER_PORT, localAddress }));
+  const client = new RawClient(
+    connect({ host: getPeerAddress('a'), port: PEER_PORT, localAddress }),
+  );
   cleanups.push(() => client.socket.destroy());
   await client.read(SIZE.GREETING);
   return client;
@@ -123,7 +125,9 @@ it('keeps the credentials of peers and clients apart, even if one of them is bro
   const clientKeys = join(fixture.dir, 'keys');
   writeFileSync(clientKeys, `guest:${'33'.repeat(32)}\n`, { mode: 0o600 });
   const a = await startHost(`[tls]\nmode = "selective"\npsk-file = "${clientKeys}"\n`);
-  const uri = parseNbdUri(`nbds://guest@${getPeerAddress('a')}:10810/disk?tls-psk-file=${clientKeys}`);
+  const uri = parseNbdUri(
+    `nbds://guest@${getPeerAddress('a')}:10810/disk?tls-psk-file=${clientKeys}`,
+  );
   await expect(connectNbd(uri as NbdUri, 60_000).connected).rejects.toThrow('pre-shared key');
   await reloadKeys(a, ['broken']);
   await open(a.leg);
@@ -141,7 +145,9 @@ it('replaces the key under load and broken connections, and then shuts out the o
   const cut = await startRelays(['a', 'b']);
   const create = (name: string, other: string): Promise<MoveHost> => {
     const host = new MoveHost(join(fixture.dir, name), HOST_OPTIONS);
-    editConfig(host, (text) => text.replace(getPeerAddress(other), `$&:${RELAY_PORT}`).replace('delay = 1', 'delay = 0.1'));
+    editConfig(host, (text) =>
+      text.replace(getPeerAddress(other), `$&:${RELAY_PORT}`).replace('delay = 1', 'delay = 0.1'),
+    );
     return host.start();
   };
   const [a, b] = await Promise.all([create('a', 'b'), create('b', 'a')]);

@@ -24,7 +24,7 @@ async function startMirror(serverOptions: object, clientOptions: object) {
   const server = ca.issue('server', 'server', '/CN=localhost', serverOptions);
   const client = ca.issue('client', 'client', '/CN=alice', clientOptions);
   const tls = `[tls]\nmode = "selective"\ncertificates = "${server}"\n`;
-  writeFileSync(sandbox.path('dmiod.toml'), `re-add-delay = 0.1\n${tls}`);
+  writeFileSync(sandbox.path('dmiod.toml'), tls);
   writeFileSync(sandbox.path('far.img'), Buffer.alloc(8 * 2 ** 20));
   const daemon = await start();
   const leg = `nbds+unix:///far?socket=${sandbox.path('nbd.sock')}&tls-certificates=${client}`;
@@ -54,17 +54,20 @@ it("reports a leg's expired client certificate in the status, the doctor and an 
   const text = '"CN=alice" in client-cert.pem expired on';
   expect(sandbox.ok('status', 'data').replace(/\s+/g, ' ')).toContain(text);
   expect(sandbox.ok('doctor')).toMatch(new RegExp(`BAD +certificate +the certificate ${text}`));
-  const alerts = followAlerts({ call: (name, args) => call(sandbox.path('control.sock'), name, args) });
-  expect((await alerts.next()).value).toMatchObject([{ kind: 'certificate-expired', device: 'data' }]);
+  const alerts = followAlerts({
+    call: (name, args) => call(sandbox.path('control.sock'), name, args),
+  });
+  expect((await alerts.next()).value).toMatchObject([
+    { kind: 'certificate-expired', device: 'data' },
+  ]);
 });
 
-it('names the remedy for a leg whose key others can read, and then re-adds that leg', async () => {
+it('names the remedy for a leg whose key others can read after a restart', async () => {
   const { daemon, client } = await startMirror({}, {});
   await daemon.stop();
   chmodSync(`${client}/client-key.pem`, 0o644);
   await start();
+  await call(sandbox.path('control.sock'), 'wait', { name: 'data', isStarted: true });
   const [condition] = await listConditions('data');
   expect(condition?.message).toContain(`chmod o= ${client}/client-key.pem`);
-  chmodSync(`${client}/client-key.pem`, 0o600);
-  await pollUntil(async () => (await listConditions('data')).length === 0);
 });

@@ -43,7 +43,10 @@ process.once('exit', exitImmediately);
  * a stalled client may hold scarce memory, and the size of the memory for request payloads (the
  * arena).
  */
-export type ThreadLimits = Pick<ServerLimits, 'maxConnections' | 'peerConnections' | 'stallTimeoutMs' | 'arenaBytes'>;
+export type ThreadLimits = Pick<
+  ServerLimits,
+  'maxConnections' | 'peerConnections' | 'stallTimeoutMs' | 'arenaBytes'
+>;
 
 let limits: ThreadLimits = DEFAULT_SERVER_LIMITS;
 

@@ -531,8 +531,7 @@ export class NbdServer {
     if (clientConnections >= maxConnectionsPerClient && !this.evictNegotiatingClient(key)) {
       return `limit of ${String(maxConnectionsPerClient)} connections per client reached. To allow more, raise connections-per-client in [limits] of the server's dmiod.toml`;
     }
-    if (this.clientPlacesInUse < maxConnections || this.evictNegotiatingClient())
-      return undefined;
+    if (this.clientPlacesInUse < maxConnections || this.evictNegotiatingClient()) return undefined;
     return `limit of ${String(maxConnections)} connections reached. To allow more, raise connections in [limits] of the server's dmiod.toml`;
   }
 

@@ -134,4 +134,3 @@ function forEachPem<Kind extends PemKind>(
   check(result);
   c.ERR_clear_error();
 }
-

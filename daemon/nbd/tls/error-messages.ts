@@ -60,7 +60,10 @@ const MESSAGES_BY_PATTERN: readonly (readonly [RegExp, string])[] = [
   ],
   [/PEER_DID_NOT_RETURN_A_CERTIFICATE/, 'the PEER did not present a certificate'],
   [/EXCESSIVE_MESSAGE_SIZE/, "the PEER's certificate chain or TLS handshake is too large"],
-  [/KEY_TOO_SMALL|KEY_TOO_WEAK|DIGEST_ALGORITHM_TOO_WEAK/, 'the PEER uses a weak key or signature. RSA and DH need 2048 bits, and SHA-1 is not accepted'],
+  [
+    /KEY_TOO_SMALL|KEY_TOO_WEAK|DIGEST_ALGORITHM_TOO_WEAK/,
+    'the PEER uses a weak key or signature. RSA and DH need 2048 bits, and SHA-1 is not accepted',
+  ],
   [/HTTP_REQUEST|WRONG_VERSION_NUMBER/, 'the PEER sent data that is not TLS'],
 ];
 
@@ -73,7 +76,12 @@ export function describeServerTlsError(
   // Servers answer a wrong key with different alerts (OpenSSL: illegal parameter, GnuTLS:
   // decryption error), or they present a certificate instead.
   const isRejection = /alert|certificate verify|excessive message size/.test(session.failure ?? '');
-  if (!isSecured && trust.psk !== null && isRejection && !session.failure?.includes('protocol version'))
+  if (
+    !isSecured &&
+    trust.psk !== null &&
+    isRejection &&
+    !session.failure?.includes('protocol version')
+  )
     return 'the server rejected our pre-shared key';
   return describeTlsError(session, 'server').replace('NAME', trust.serverName);
 }

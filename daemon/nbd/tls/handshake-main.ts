@@ -46,13 +46,13 @@ function runStep(step: Step): StepResult {
 
 function identifyPeer(ssl: Pointer<'SSL'>): TlsPeer {
   const c = openssl();
-    // A key lookup alone proves nothing, because TLS 1.3 falls back to certificates if the hash of the
-    // cipher suite differs from that of the key. In TLS 1.3, a handshake with a key looks like a
-    // resumed session. In TLS 1.2, the name of the cipher suite shows that a key was used.
-    const cipher = c.SSL_CIPHER_get_name(c.SSL_get_current_cipher(ssl)) ?? '';
-    const usesKey = c.SSL_session_reused(ssl) === 1 || cipher.includes('PSK');
-    const psk = usesKey ? keyIdentity : null;
-    return { protocol: c.SSL_get_version(ssl) ?? '', subject: readSubject(ssl), psk };
+  // A key lookup alone proves nothing, because TLS 1.3 falls back to certificates if the hash of the
+  // cipher suite differs from that of the key. In TLS 1.3, a handshake with a key looks like a
+  // resumed session. In TLS 1.2, the name of the cipher suite shows that a key was used.
+  const cipher = c.SSL_CIPHER_get_name(c.SSL_get_current_cipher(ssl)) ?? '';
+  const usesKey = c.SSL_session_reused(ssl) === 1 || cipher.includes('PSK');
+  const psk = usesKey ? keyIdentity : null;
+  return { protocol: c.SSL_get_version(ssl) ?? '', subject: readSubject(ssl), psk };
 }
 
 /** Implements SSL_psk_server_cb_func: copies the key to `target`, and returns its length or 0. */

@@ -111,7 +111,12 @@ export class TlsHandshake {
     assert(taken === bytes, 'OpenSSL has not consumed its input');
     this.receivedBytes += bytes;
     this.job = {
-      step: { handle: session.handle, isClient, keys, keyIdentity: this.result?.keyIdentity ?? null },
+      step: {
+        handle: session.handle,
+        isClient,
+        keys,
+        keyIdentity: this.result?.keyIdentity ?? null,
+      },
       source: origin.source,
       receivedBytes: this.receivedBytes,
       onDone: (result) => {
@@ -159,7 +164,8 @@ function configureProtocol(
   const minVersion = isForPeers ? OPENSSL.TLS1_3_VERSION : OPENSSL.TLS1_2_VERSION;
   check(c.SSL_ctrl(ssl, OPENSSL.SSL_CTRL_SET_MIN_PROTO_VERSION, minVersion, null));
   c.SSL_set_options(ssl, OPENSSL.SSL_OP_NO_TICKET | OPENSSL.SSL_OP_NO_RENEGOTIATION);
-  const names = `${usesKeys ? PSK_CIPHERS : ''}:${usesCertificates ? CERTIFICATE_CIPHERS : ''}`.split(':');
+  const names =
+    `${usesKeys ? PSK_CIPHERS : ''}:${usesCertificates ? CERTIFICATE_CIPHERS : ''}`.split(':');
   check(c.SSL_set_ciphersuites(ssl, names.filter((name) => name.startsWith('TLS_')).join(':')));
   check(c.SSL_set_cipher_list(ssl, names.filter((name) => !name.startsWith('TLS_')).join(':')));
 }
@@ -193,14 +199,7 @@ function configureClient(ssl: Pointer<'SSL'>, { serverName, ca, psk }: ClientTls
   // No authority is trusted, so a server without the key cannot use a certificate instead.
   if (psk !== null) return;
   if (ca === null)
-    check(
-      c.SSL_ctrl(
-        ssl,
-        OPENSSL.SSL_CTRL_SET_VERIFY_CERT_STORE,
-        1,
-        getDefaultStore(),
-      ),
-    );
+    check(c.SSL_ctrl(ssl, OPENSSL.SSL_CTRL_SET_VERIFY_CERT_STORE, 1, getDefaultStore()));
   const parameters = c.SSL_get0_param(ssl);
   const name = serverName.replace(/\.$/, '');
   if (isIP(name) !== 0) {
@@ -219,4 +218,3 @@ function configureClient(ssl: Pointer<'SSL'>, { serverName, ca, psk }: ClientTls
     ),
   );
 }
-

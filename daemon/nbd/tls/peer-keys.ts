@@ -23,7 +23,10 @@ const FIRST_KEY_IDENTITY = 'dmiod:peer';
  * @throws ControlError with code `bad-config`
  */
 export function loadPeerKeys(file: string): PeerKeys {
-  const [first = '', ...others] = readKeyFile(file).trim().toLowerCase().split(/\s*\n\s*/);
+  const [first = '', ...others] = readKeyFile(file)
+    .trim()
+    .toLowerCase()
+    .split(/\s*\n\s*/);
   const keys = [first, ...others] as const;
   if (keys.every((key) => /^(?:[0-9a-f]{2}){16,64}$/.test(key))) return keys;
   throw tlsConfigError(

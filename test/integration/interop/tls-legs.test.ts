@@ -56,7 +56,10 @@ const certificates = {
   'long chain': issue('long chain'),
   plaintext: undefined,
 } as const;
-appendFileSync(join(certificates['long chain'], 'server-cert.pem'), readFileSync(join(ca.dir, 'ca-cert.pem'), 'utf8').repeat(100));
+appendFileSync(
+  join(certificates['long chain'], 'server-cert.pem'),
+  readFileSync(join(ca.dir, 'ca-cert.pem'), 'utf8').repeat(100),
+);
 type ServerName = keyof typeof certificates;
 const running: NbdServer[] = [];
 const ports = new Map<string, number>();

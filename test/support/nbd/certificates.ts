@@ -68,13 +68,22 @@ export class TestCa {
       const toDate = (inDays: number): string =>
         new Date(Date.now() + inDays * 86_400_000).toISOString().replace(/[-:T]|\.\d+/g, '');
       this.openssl(
-        ...[...this.prepareCaCommand(), '-batch', '-notext', '-in', request ?? '', '-out', cert ?? ''],
+        ...[
+          ...this.prepareCaCommand(),
+          '-batch',
+          '-notext',
+          '-in',
+          request ?? '',
+          '-out',
+          cert ?? '',
+        ],
         ...['-startdate', toDate(-ageDays), '-enddate', toDate(days), '-extfile', extensions],
       );
-    } else this.openssl(
-      ...['x509', '-req', '-in', request ?? '', '-CA', 'ca-cert.pem', '-CAkey', 'ca-key.pem'],
-      ...['-CAcreateserial', '-out', cert ?? '', '-days', String(days), '-extfile', extensions],
-    );
+    } else
+      this.openssl(
+        ...['x509', '-req', '-in', request ?? '', '-CA', 'ca-cert.pem', '-CAkey', 'ca-key.pem'],
+        ...['-CAcreateserial', '-out', cert ?? '', '-days', String(days), '-extfile', extensions],
+      );
     this.openssl('x509', '-in', 'ca-cert.pem', '-out', join(dir, 'ca-cert.pem'));
     return dir;
   }

@@ -34,7 +34,11 @@ const certServer = createTerminator({ certificates, pskFile: undefined, verifyCl
 const pskServer = createTerminator({ certificates: undefined, pskFile, verifyClients: false });
 const dualServer = createTerminator({ certificates, pskFile, verifyClients: false });
 const strictDualServer = createTerminator({ certificates, pskFile, verifyClients: true });
-const rsaServer = createTerminator({ certificates: authority.issue('rsa', 'server', '/CN=localhost', { rsaBits: 2048 }), pskFile: undefined, verifyClients: false });
+const rsaServer = createTerminator({
+  certificates: authority.issue('rsa', 'server', '/CN=localhost', { rsaBits: 2048 }),
+  pskFile: undefined,
+  verifyClients: false,
+});
 const connectClient = useTlsListener();
 /** Long enough that only a client whose failure the server has missed reaches this timeout. */
 const HANDSHAKE_MS = 60_000;
@@ -141,11 +145,36 @@ it.each<[string, TlsTerminator, ClientBehavior, string]>([
     withPsk('carol', KEY, { ...TLS_1_2, ciphers: 'kPSK:kRSAPSK' }),
     NO_SHARED_CIPHER,
   ],
-  ['a cipher that is not AEAD', dualServer, startTls({ ca, ciphers: 'ALL:!AESGCM:!CHACHA20:!AESCCM:!ARIAGCM', maxVersion: 'TLSv1.2' }), NO_SHARED_CIPHER],
-  ['a cipher without forward secrecy', rsaServer, startTls({ ca, ciphers: 'kRSA+AESGCM', maxVersion: 'TLSv1.2' }), NO_SHARED_CIPHER],
-  ['an RSA key of 1024 bits', certServer, withCertificate(weak, { ciphers: 'DEFAULT:@SECLEVEL=0' }), 'the client uses a weak key or signature. RSA and DH need 2048 bits, and SHA-1 is not accepted'],
-  ['too many certificates', certServer, async (socket) => socket.write(await createSlowHandshake(17_000)), TOO_LARGE],
-  ['an oversized ClientHello', certServer, (socket) => socket.write(encodeHandshakeMessage(1, Buffer.alloc(100_000))), TOO_LARGE],
+  [
+    'a cipher that is not AEAD',
+    dualServer,
+    startTls({ ca, ciphers: 'ALL:!AESGCM:!CHACHA20:!AESCCM:!ARIAGCM', maxVersion: 'TLSv1.2' }),
+    NO_SHARED_CIPHER,
+  ],
+  [
+    'a cipher without forward secrecy',
+    rsaServer,
+    startTls({ ca, ciphers: 'kRSA+AESGCM', maxVersion: 'TLSv1.2' }),
+    NO_SHARED_CIPHER,
+  ],
+  [
+    'an RSA key of 1024 bits',
+    certServer,
+    withCertificate(weak, { ciphers: 'DEFAULT:@SECLEVEL=0' }),
+    'the client uses a weak key or signature. RSA and DH need 2048 bits, and SHA-1 is not accepted',
+  ],
+  [
+    'too many certificates',
+    certServer,
+    async (socket) => socket.write(await createSlowHandshake(17_000)),
+    TOO_LARGE,
+  ],
+  [
+    'an oversized ClientHello',
+    certServer,
+    (socket) => socket.write(encodeHandshakeMessage(1, Buffer.alloc(100_000))),
+    TOO_LARGE,
+  ],
   ['a wrong key in TLS 1.3', pskServer, withPsk('carol', WRONG_KEY, TLS_1_3), WRONG_PSK],
   ['a wrong key in TLS 1.2', pskServer, withPsk('carol', WRONG_KEY, TLS_1_2), WRONG_PSK],
   ['an unknown PSK identity in TLS 1.3', pskServer, withPsk('bob', KEY, TLS_1_3), NO_SHARED_CIPHER],

@@ -162,15 +162,29 @@ describe('a key file', () => {
   const server = copyWithFile(good, 'psk', `carol:${'a5'.repeat(16)}\n`);
   const client = copyWithFile(clientCerts, 'peers.key', '5a'.repeat(32));
   const checkLeg = (tls: Partial<UriTls>): string =>
-    getErrorMessage(() => loadClientTlsConfig({ serverName: 'x', certificates: null, psk: null, ...tls }));
+    getErrorMessage(() =>
+      loadClientTlsConfig({ serverName: 'x', certificates: null, psk: null, ...tls }),
+    );
   const peers = `[peers]\nhosts = { a = "127.0.0.1", b = "127.0.0.2" }\ndirectory = "legs"\nkey-file = "${client}/peers.key"`;
 
   it.each([
     ['the server', `${server}/server-key.pem`, () => checkTlsConfig(`certificates = "${server}"`)],
     ['the clients', `${server}/psk`, () => checkTlsConfig(`psk-file = "${server}/psk"`)],
-    ['the peers', `${client}/peers.key`, () => checkTlsConfig(`certificates = "${good}"\n${peers}`)],
-    ['a leg with a certificate', `${client}/client-key.pem`, () => checkLeg({ certificates: client })],
-    ['a leg with a pre-shared key', `${server}/psk`, () => checkLeg({ psk: { file: `${server}/psk`, identity: 'carol' } })],
+    [
+      'the peers',
+      `${client}/peers.key`,
+      () => checkTlsConfig(`certificates = "${good}"\n${peers}`),
+    ],
+    [
+      'a leg with a certificate',
+      `${client}/client-key.pem`,
+      () => checkLeg({ certificates: client }),
+    ],
+    [
+      'a leg with a pre-shared key',
+      `${server}/psk`,
+      () => checkLeg({ psk: { file: `${server}/psk`, identity: 'carol' } }),
+    ],
   ])('of %s may be readable by its group, but not by others', (_, file, check) => {
     chmodSync(file, 0o640);
     expect(check()).toBe('OK');
@@ -182,9 +196,13 @@ describe('a key file', () => {
 it('knows when the certificate, the authority and the revocation list of the server end', () => {
   const certificates = authority.issue('aged', 'server', '/CN=aged', { ageDays: 80, days: 10 });
   copyFileSync(authority.createCrl('openssl', []), join(certificates, 'ca-crl.pem'));
-  const { validities } = new TlsTerminator(loadTlsCredentials({ certificates, pskFile: undefined, verifyClients: true }));
+  const { validities } = new TlsTerminator(
+    loadTlsCredentials({ certificates, pskFile: undefined, verifyClients: true }),
+  );
   const toDays = (ms: number): number => Math.abs(Math.round((ms - Date.now()) / 86_400_000));
-  expect(validities.map((one) => [one.description, toDays(one.fromMs), toDays(one.untilMs)])).toEqual([
+  expect(
+    validities.map((one) => [one.description, toDays(one.fromMs), toDays(one.untilMs)]),
+  ).toEqual([
     ['the certificate "CN=aged" in server-cert.pem', 80, 10],
     ['the certificate "CN=test CA" in ca-cert.pem', 0, 2],
     ['the revocation list in ca-crl.pem', 0, 2],
