@@ -1,5 +1,8 @@
-// Finds the certificates and revocation lists that a device depends on, and that expire soon.
-import { checkValidities, type Validity } from '../../core/control/certificates.ts';
+/**
+ * Decides when the end of a certificate or revocation list is a condition of a device. TLS checks the
+ * dates only in a handshake, so nothing else would show a problem before the next restart or reconnect.
+ */
+import { advise } from '../../core/control/device-text.ts';
 import { isLegDeviceName } from '../../core/control/leg-name.ts';
 import type { Condition, DeviceStatus } from '../../core/control/status.ts';
 import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
@@ -7,9 +10,14 @@ import { connectNbd } from '../nbd/remote/connect.ts';
 import { getConnectTimeoutMs } from '../nbd/remote/dialer.ts';
 import { getHostName } from '../nbd/remote/peers.ts';
 import { getServerKey, listValidities } from '../nbd/remote/validities.ts';
+import type { Validity } from '../nbd/tls/x509.ts';
 
+const MAX_NOTICE_MS = 30 * 86_400_000;
+/** Automatic renewal usually happens with a third of the period left, and must not cause a warning. */
+const MAX_NOTICE_SHARE = 1 / 4;
 const PROBE_INTERVAL_MS = 60_000;
 
+/** Finds the certificates and revocation lists that a device depends on, and that expire soon. */
 export class CertificateWatch {
   private readonly probedAtMs = new Map<string, number>();
 
@@ -43,4 +51,38 @@ export class CertificateWatch {
       () => undefined,
     );
   }
+}
+
+/**
+ * Returns a condition for the first of `validities` to end, among those that end soon or have ended.
+ * `user` is the leg whose connections depend on them, or the host whose clients do.
+ */
+export function checkValidities(
+  validities: readonly Validity[],
+  user: { readonly leg: string } | { readonly host: string },
+  nowMs: number,
+): Condition[] {
+  const [first] = validities
+    .filter(
+      ({ fromMs, untilMs }) =>
+        untilMs - nowMs < Math.min(MAX_NOTICE_MS, (untilMs - fromMs) * MAX_NOTICE_SHARE),
+    )
+    .toSorted((a, b) => a.untilMs - b.untilMs);
+  if (first === undefined) return [];
+  const hasExpired = nowMs > first.untilMs;
+  const date = new Date(first.untilMs).toISOString().replace(/\.\d+/, '');
+  const event = `${first.description} ${hasExpired ? 'expired' : 'expires'} on ${date}`;
+  const cannot = hasExpired ? 'cannot' : 'will then be unable to';
+  const common = {
+    code: hasExpired ? 'certificate-expired' : 'certificate-expiring',
+    health: 'ATTENTION',
+    severity: hasExpired ? 'critical' : 'warning',
+  } as const;
+  if ('leg' in user) {
+    const message = `${event}. Leg ${user.leg} ${cannot} reconnect, for example after a restart. Renew it, and if it is the server's, make the server load the new one`;
+    return [{ ...common, leg: user.leg, ...advise(message) }];
+  }
+  const message = `${event}. TLS clients that depend on it ${cannot} connect to ${user.host}`;
+  const advice = advise(message, 'Renew it. Then', 'systemctl reload dmiod');
+  return [{ ...common, leg: null, peer: user.host, ...advice }];
 }

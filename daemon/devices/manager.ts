@@ -28,7 +28,6 @@ import {
   sortWorstFirst,
   type AttachmentProblem,
 } from '../../core/control/conditions.ts';
-import type { Validity } from '../../core/control/certificates.ts';
 import { CertificateWatch } from './certificate-watch.ts';
 import { IncidentLog } from '../state/incident-log.ts';
 import { TransferLog } from '../state/transfer-log.ts';
@@ -53,6 +52,7 @@ import { withTimeout } from '../host/os/timing.ts';
 import { fetchServedStatus } from './served-status.ts';
 import { WriteVerifiers } from '../../core/remote/write-verifiers.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
+import type { Validity } from '../nbd/tls/x509.ts';
 
 /** How long the clients of a removed device get to complete their requests in flight. */
 const REMOVE_DRAIN_MS = 5000;

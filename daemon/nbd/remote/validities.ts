@@ -1,6 +1,6 @@
 // Remembers the certificates and revocation lists on which the last TLS handshake with each server relied.
-import type { Validity } from '../../../core/control/certificates.ts';
 import type { NbdUri } from '../../../core/nbd/uri.ts';
+import type { Validity } from '../tls/x509.ts';
 
 const byServer = new Map<string, readonly Validity[]>();
 

@@ -16,7 +16,7 @@ const SCRATCH = Buffer.allocUnsafeSlow(BIO_BYTES);
 export interface ChannelOwner {
   /** Called before `decrypt` returns any plaintext. */
   onSecured(peer: TlsPeer): void;
-  /** Called when the handshake has succeeded or failed. The owner must treat `ciphertext` as just received, even if it is empty. */
+  /** Called when the handshake has ended in any way. Treat `ciphertext` as just received, even if it is empty. */
   onReceived(ciphertext: Buffer): void;
 }
 

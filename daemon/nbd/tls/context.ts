@@ -4,7 +4,6 @@
  */
 import tls from 'node:tls';
 
-import type { Validity } from '../../../core/control/certificates.ts';
 import { OPENSSL, openssl, type Pointer } from '../../host/data-path/openssl.ts';
 import {
   NO_CERTIFICATES,
@@ -14,7 +13,7 @@ import {
   type Pems,
 } from './credentials.ts';
 import { takeError } from './session.ts';
-import { readCertificateValidity, readCrlValidity } from './x509.ts';
+import { readCertificateValidity, readCrlValidity, type Validity } from './x509.ts';
 
 export interface TlsContext {
   readonly pointer: Pointer<'SSL_CTX'>;

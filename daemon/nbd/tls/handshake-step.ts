@@ -1,7 +1,7 @@
 // The messages between the control thread (handshake-threads.ts) and a handshake thread (handshake-main.ts).
-import type { Validity } from '../../../core/control/certificates.ts';
 import type { TlsCredentials } from './credentials.ts';
 import type { TlsHandle } from './session.ts';
+import type { Validity } from './x509.ts';
 
 /** The identity of the other side, as far as the TLS handshake authenticated it. */
 export interface TlsPeer {

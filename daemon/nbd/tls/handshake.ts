@@ -5,7 +5,6 @@
 import { isIP } from 'node:net';
 
 import { assert } from '../../../core/base/assert.ts';
-import type { Validity } from '../../../core/control/certificates.ts';
 import {
   OPENSSL,
   OPENSSL_3_2,
@@ -19,6 +18,7 @@ import { NO_CERTIFICATES, tlsConfigError, type TlsCredentials } from './credenti
 import type { StepResult, TlsPeer } from './handshake-step.ts';
 import { HANDSHAKE_THREADS, type Job, type Lane } from './handshake-threads.ts';
 import { BIO_BYTES, takeError, TlsSession } from './session.ts';
+import type { Validity } from './x509.ts';
 
 /**
  * Cipher suites for pre-shared keys with forward secrecy, in order of preference. The TLS 1.3

@@ -1,8 +1,8 @@
 // The server side of TLS.
-import type { Validity } from '../../../core/control/certificates.ts';
 import { getContext } from './context.ts';
 import { tlsConfigError, checkCertificateDates, type TlsCredentials } from './credentials.ts';
 import { TlsHandshake } from './handshake.ts';
+import type { Validity } from './x509.ts';
 
 function checkServerCertificate({ cert }: TlsCredentials): string | undefined {
   const error = checkCertificateDates(cert);

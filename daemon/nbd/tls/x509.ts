@@ -2,11 +2,19 @@
 import { X509Certificate } from 'node:crypto';
 
 import { escapeControlChars } from '../../../core/base/control-chars.ts';
-import type { Validity } from '../../../core/control/certificates.ts';
 import { openssl, toPointer, type Pointer } from '../../host/data-path/openssl.ts';
+
+/** The period in which a certificate or revocation list is valid, in milliseconds since the Unix epoch. */
+export interface Validity {
+  /** For example: the certificate "CN=store" in server-cert.pem. */
+  readonly description: string;
+  readonly fromMs: number;
+  readonly untilMs: number;
+}
 
 const MAX_SUBJECT_LENGTH = 100;
 
+/** Returns a copy of the certificate as an object of Node.js. */
 export function toCertificate(x509: Pointer<'X509'>): X509Certificate {
   const c = openssl();
   const der = Buffer.allocUnsafeSlow(c.i2d_X509(x509, null));

@@ -1,5 +1,5 @@
 // Tests when the end of a certificate becomes a condition.
-import { checkValidities } from '../../../core/control/certificates.ts';
+import { checkValidities } from '../../../daemon/devices/certificate-watch.ts';
 
 const DAY_MS = 86_400_000;
 const createValidity = (periodDays: number, leftDays: number, description = 'it') => ({
