@@ -164,23 +164,7 @@ export class Daemon {
     this.tls = usesTls ? new TlsTerminator(loadTlsCredentials(getTlsFiles(network))) : undefined;
     this.peerKeys = network.peers && loadPeerKeys(network.peers.keyFile);
     this.peerTls = this.peerKeys && new TlsTerminator(toPeerCredentials(this.peerKeys));
-    const limits = toServerLimits(network, log);
-    setThreadLimits(limits);
-    this.server = new NbdServer({
-      exports,
-      log,
-      policy: this.buildPolicy(),
-      ...(this.tls !== undefined && { tls: this.tls }),
-      peerTls: this.peerTls,
-      limits,
-      getVerifier: (name) => this.manager.getVerifier(name),
-      ownerStore: store.owners,
-      writerStore: store.clients,
-      isExclusive: (name) => this.manager.isExclusive(name),
-      findExportDelay: (name) => this.manager.starting.findExportDelay(name),
-      getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
-      onErrorReply: (peer) => this.attachments.onErrorReply(peer),
-    });
+    this.server = this.createServer(exports);
     this.manager = new DeviceManager({
       environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, ...NATIVE_MEMORY },
       exports,
@@ -221,6 +205,27 @@ export class Daemon {
     this.lateLegs = new LateLegWatcher({ ...retrying, manager: this.manager });
     this.attachments = this.createAttachments(settings, exports);
     this.services = this.createServices(settings);
+  }
+
+  private createServer(exports: ExportTable): NbdServer {
+    const { network, log, store } = this;
+    const limits = toServerLimits(network, log);
+    setThreadLimits(limits);
+    return new NbdServer({
+      exports,
+      log,
+      policy: this.buildPolicy(),
+      ...(this.tls !== undefined && { tls: this.tls }),
+      peerTls: this.peerTls,
+      limits,
+      getVerifier: (name) => this.manager.getVerifier(name),
+      ownerStore: store.owners,
+      writerStore: store.clients,
+      isExclusive: (name) => this.manager.isExclusive(name),
+      findExportDelay: (name) => this.manager.starting.findExportDelay(name),
+      getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
+      onErrorReply: (peer) => this.attachments.onErrorReply(peer),
+    });
   }
 
   private createServices(settings: DaemonSettings): Services {
