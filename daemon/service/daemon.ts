@@ -51,6 +51,7 @@ import { NbdServer } from '../nbd/server/server.ts';
 import { DEFAULT_SERVER_LIMITS, reserveForPeers, type ServerLimits } from '../nbd/server/limits.ts';
 import { openConnectionLedger } from '../nbd/remote/ledger.ts';
 import { loadTlsCredentials } from '../nbd/tls/credentials.ts';
+import { HANDSHAKE_THREADS } from '../nbd/tls/handshake-threads.ts';
 import { loadPeerKeys, toPeerCredentials, type PeerKeys } from '../nbd/tls/peer-keys.ts';
 import { TlsTerminator } from '../nbd/tls/terminator.ts';
 import { setThreadLimits } from '../engine/worker/threads.ts';
@@ -163,23 +164,7 @@ export class Daemon {
     this.tls = usesTls ? new TlsTerminator(loadTlsCredentials(getTlsFiles(network))) : undefined;
     this.peerKeys = network.peers && loadPeerKeys(network.peers.keyFile);
     this.peerTls = this.peerKeys && new TlsTerminator(toPeerCredentials(this.peerKeys));
-    const limits = toServerLimits(network, log);
-    setThreadLimits(limits);
-    this.server = new NbdServer({
-      exports,
-      log,
-      policy: this.buildPolicy(),
-      ...(this.tls !== undefined && { tls: this.tls }),
-      peerTls: this.peerTls,
-      limits,
-      getVerifier: (name) => this.manager.getVerifier(name),
-      ownerStore: store.owners,
-      writerStore: store.clients,
-      isExclusive: (name) => this.manager.isExclusive(name),
-      findExportDelay: (name) => this.manager.starting.findExportDelay(name),
-      getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
-      onErrorReply: (peer) => this.attachments.onErrorReply(peer),
-    });
+    this.server = this.createServer(exports);
     this.manager = new DeviceManager({
       environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, ...NATIVE_MEMORY },
       exports,
@@ -194,6 +179,7 @@ export class Daemon {
       onSpaceRequest: (name) => void provideSpace(this.manager, name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
       listAttachmentProblems: (name) => this.attachments.listProblems(name),
+      listValidities: () => this.tls?.validities ?? [],
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
     this.handover = new Handover(this.manager, {
@@ -219,6 +205,27 @@ export class Daemon {
     this.lateLegs = new LateLegWatcher({ ...retrying, manager: this.manager });
     this.attachments = this.createAttachments(settings, exports);
     this.services = this.createServices(settings);
+  }
+
+  private createServer(exports: ExportTable): NbdServer {
+    const { network, log, store } = this;
+    const limits = toServerLimits(network, log);
+    setThreadLimits(limits);
+    return new NbdServer({
+      exports,
+      log,
+      policy: this.buildPolicy(),
+      ...(this.tls !== undefined && { tls: this.tls }),
+      peerTls: this.peerTls,
+      limits,
+      getVerifier: (name) => this.manager.getVerifier(name),
+      ownerStore: store.owners,
+      writerStore: store.clients,
+      isExclusive: (name) => this.manager.isExclusive(name),
+      findExportDelay: (name) => this.manager.starting.findExportDelay(name),
+      getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
+      onErrorReply: (peer) => this.attachments.onErrorReply(peer),
+    });
   }
 
   private createServices(settings: DaemonSettings): Services {
@@ -315,6 +322,8 @@ export class Daemon {
     const keys = this.peerKeys;
     setPeers(peers && keys && { ...peers, keys }, this.peerSocket);
     if (peers === undefined) return;
+    // Guests wait for the connections of peers, so the first one must not have to start the thread.
+    HANDSHAKE_THREADS.peers.start();
     const own = { kind: 'unix', path: this.peerSocket, mode: 0o600 } as const;
     for (const address of [own, getPeerListenAddress(peers)]) {
       if (this.peerAddresses.has(formatAddress(address))) continue;

@@ -3,10 +3,11 @@
  * the authorities for client certificates. client-config.ts shares the helpers.
  */
 import { createPrivateKey, X509Certificate } from 'node:crypto';
-import { readFileSync, statSync } from 'node:fs';
+import { constants, readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 import { createSecureContext } from 'node:tls';
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { readState } from '../../host/os/state-reader.ts';
 import { getErrorCode, describeError } from '../../host/os/system-error.ts';
 
@@ -60,7 +61,13 @@ export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
   };
 }
 
-const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
+/**
+ * OpenSSL's level for 112 bits of security: RSA and DH keys of 2048 bits, elliptic curves of 224 bits,
+ * and no SHA-1 signatures. The default is 1 in Node.js 20, and 2 in Node.js 24.
+ */
+export const SECURITY_LEVEL = 2;
+
+export const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
 
 /**
  * Reads and validates the server's certificate and key from `dir`. With `verifyClients`, also reads
@@ -70,7 +77,7 @@ const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
 export function loadCertificates(dir: string, verifyClients: boolean): Pems {
   const pems = {
     cert: readCredentialFile(join(dir, 'server-cert.pem')),
-    key: readCredentialFile(join(dir, 'server-key.pem')),
+    key: readKeyFile(join(dir, 'server-key.pem')),
     ca: verifyClients ? readCredentialFile(join(dir, 'ca-cert.pem')) : null,
     crl: verifyClients ? readOptionalPem(join(dir, 'ca-crl.pem')) : null,
   };
@@ -112,7 +119,8 @@ export function validatePems(pems: Pems, dir: string, role: 'server' | 'client')
     parse('ca-crl.pem', 'certificate revocation list', () => createSecureContext({ crl }));
   }
   try {
-    createSecureContext({ cert: cert ?? undefined, key: key ?? undefined });
+    const ciphers = `DEFAULT:@SECLEVEL=${SECURITY_LEVEL}`;
+    createSecureContext({ cert: cert ?? undefined, key: key ?? undefined, ciphers });
   } catch (error) {
     throw tlsConfigError(`the certificates in ${dir} cannot be used: ${(error as Error).message}`);
   }
@@ -152,7 +160,7 @@ function formatTime(ms: number): string {
  *   contains no key.
  */
 export function loadPskFile(file: string): TlsCredentials['psk'] {
-  return parsePsk(file, readCredentialFile(file));
+  return parsePsk(file, readKeyFile(file));
 }
 
 function parsePsk(file: string, text: string): TlsCredentials['psk'] {
@@ -185,6 +193,19 @@ export function readCredentialFile(file: string): string {
     const reason = getErrorCode(error) === 'ENOENT' ? 'no such file' : describeError(error);
     throw tlsConfigError(`${file}: ${reason}`);
   }
+}
+
+/**
+ * Returns the text of a file that contains a secret. Its group may have access, because a dedicated
+ * group, such as Debian's ssl-cert, is the usual way to share a key with another service.
+ * @throws ControlError with code `bad-config` if the file cannot be read, or is open to all users.
+ */
+export function readKeyFile(file: string): string {
+  const text = readCredentialFile(file);
+  if ((statSync(file).mode & (constants.S_IROTH | constants.S_IWOTH)) === 0) return text;
+  throw tlsConfigError(
+    `${file}: every user has access to this key. Replace the key if others may have read it, and run: chmod o= ${shellQuote(file)}`,
+  );
 }
 
 export function readOptionalPem(file: string): string | null {

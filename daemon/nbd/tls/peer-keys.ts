@@ -10,7 +10,7 @@
  */
 import { createHmac } from 'node:crypto';
 
-import { readCredentialFile, tlsConfigError, type TlsCredentials } from './credentials.ts';
+import { readKeyFile, tlsConfigError, type TlsCredentials } from './credentials.ts';
 
 /** Hexadecimal keys in lowercase. */
 export type PeerKeys = readonly [string, ...string[]];
@@ -23,7 +23,7 @@ const FIRST_KEY_IDENTITY = 'dmiod:peer';
  * @throws ControlError with code `bad-config`
  */
 export function loadPeerKeys(file: string): PeerKeys {
-  const [first = '', ...others] = readCredentialFile(file)
+  const [first = '', ...others] = readKeyFile(file)
     .trim()
     .toLowerCase()
     .split(/\s*\n\s*/);
