@@ -20,6 +20,7 @@ import type { WriterRequest } from '../../../core/nbd/writer.ts';
 import type { ClientTlsConfig } from '../tls/client-config.ts';
 import { isPeerName, resolveAddress, resolveTlsConfig } from './peers.ts';
 import { RemoteSocket } from './socket.ts';
+import { recordValidities } from './validities.ts';
 import { writeOption } from '../../../core/nbd/wire.ts';
 
 export interface NbdConnection {
@@ -175,6 +176,7 @@ interface ConnectOptions {
 class Connector {
   private readonly socket: RemoteSocket;
   private readonly tlsConfig: ClientTlsConfig | null;
+  private readonly uri: NbdUri;
   private readonly handshake: ClientHandshake;
   private readonly timer: NodeJS.Timeout;
   private readonly resolve: (connected: NbdConnection) => void;
@@ -188,6 +190,7 @@ class Connector {
     reject: (error: ConnectError) => void,
   ) {
     this.tlsConfig = tlsConfig;
+    this.uri = uri;
     this.resolve = resolve;
     this.reject = reject;
     this.timer = setTimeout(() => {
@@ -269,8 +272,14 @@ class Connector {
 
   private startTls(): void {
     assert(this.tlsConfig !== null, 'STARTTLS was sent without credentials');
+    const { address } = this.uri;
+    const lane = address.kind === 'peer' ? 'peers' : 'local';
+    const origin = { lane, source: JSON.stringify(address) } as const;
     try {
-      this.socket.startTls(this.tlsConfig, () => this.handshake.onTlsEstablished());
+      this.socket.startTls(this.tlsConfig, origin, () => {
+        recordValidities(this.uri, this.socket.tls?.handshake.validities ?? []);
+        this.handshake.onTlsEstablished();
+      });
     } catch (error) {
       this.fail((error as Error).message, false);
     }

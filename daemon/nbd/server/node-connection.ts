@@ -33,7 +33,7 @@ import { describeClientTlsError } from '../tls/error-messages.ts';
 import { TlsHandshake } from '../tls/handshake.ts';
 import { TlsSession } from '../tls/session.ts';
 import type { TlsTerminator } from '../tls/terminator.ts';
-import type { ClientIdentity } from './client.ts';
+import { getHandshakeOrigin, type ClientIdentity } from './client.ts';
 import type { ServerLimits } from './limits.ts';
 import {
   countFlushedBytes,
@@ -81,8 +81,10 @@ export interface ConnectionContext {
    * promise, if any, has resolved.
    */
   onExportSelected(connection: NodeConnection, name: string): Promise<void> | undefined;
-  /** Performs the server side of TLS. If undefined, the server does not offer TLS. */
-  readonly tls: TlsTerminator | undefined;
+  /** Returns the server side of TLS for the client's listener, or undefined if that offers no TLS. */
+  getTls(client: ClientIdentity): TlsTerminator | undefined;
+  /** Called when TLS has established the connection's `identity`. May drop the connection. */
+  onSecured(connection: NodeConnection): void;
   /**
    * Called once, when the connection has closed. Requests of the connection may still be in flight
    * on the device. `byRequest` is true if the client sent NBD_CMD_DISC.
@@ -180,15 +182,21 @@ export class NodeConnection implements SessionStream, ByteSink {
   /** Installs the event handlers. An error or an unexpected close of the socket drops the connection. */
   private attachSocket(): void {
     const { socket } = this;
-    socket.on('error', (error) => this.onHangUp(error.message));
-    socket.on('close', () => {
-      if (this.handoff === undefined) this.drop('closed by the client');
-    });
+    const afterInput = (action: () => void): void => {
+      if (this.tls === undefined) action();
+      else this.tls.afterInput(action);
+    };
+    socket.on('error', (error) => afterInput(() => this.onHangUp(error.message)));
+    socket.on('close', () =>
+      afterInput(() => {
+        if (this.handoff === undefined) this.drop('closed by the client');
+      }),
+    );
     socket.on('drain', () => {
       if (this.unconsumed === undefined) this.socket.resume();
     });
     socket.on('data', (chunk: Buffer) => this.onData(chunk));
-    socket.on('end', () => this.onInputEnd());
+    socket.on('end', () => afterInput(() => this.onInputEnd()));
   }
 
   get target(): ServedExport | undefined {
@@ -296,7 +304,8 @@ export class NodeConnection implements SessionStream, ByteSink {
       return;
     }
     this.socket.resume();
-    if (this.tls !== undefined) closeTls(this.tls.session, this.socket);
+    if (this.tls?.isSecured === true) closeTls(this.tls.session, this.socket);
+    else this.tls?.cancel();
     this.socket.end(() => this.drop(''));
   }
 
@@ -317,6 +326,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     clearTimeout(this.handshakeTimer);
     if (reason !== '') this.log.info({ peer: this.peer, why: reason }, 'client dropped');
     this.socket.destroy();
+    this.tls?.cancel();
     this.unconsumed = undefined;
     this.session?.abandon();
     const byRequest = this.session?.hasReceivedDisc === true;
@@ -591,27 +601,33 @@ export class NodeConnection implements SessionStream, ByteSink {
    * man-in-the-middle could have injected the data to have it treated as authenticated.
    */
   private startTls(handshake: ServerHandshake<ServedExport>, excessBytes: number): void {
-    assert(this.context.tls !== undefined, 'TLS was offered without credentials');
+    const terminator = this.context.getTls(this.identity);
+    assert(terminator !== undefined, 'TLS was offered without credentials');
     if (excessBytes > 0 || this.socket.readableLength > 0) {
       this.reject('unencrypted data after STARTTLS');
       return;
     }
-    this.tls = new TlsChannel(
-      this.socket,
-      new TlsHandshake(this.context.tls.credentials),
-      (peer) => {
+    const origin = getHandshakeOrigin(this.identity);
+    this.tls = new TlsChannel(this.socket, new TlsHandshake(terminator.credentials, origin), {
+      onSecured: (peer) => {
         this.identity = { ...this.identity, tls: peer };
-        handshake.onTlsEstablished(this.context.rulesFor(this));
+        try {
+          handshake.onTlsEstablished(this.context.rulesFor(this));
+          this.context.onSecured(this);
+        } catch (error) {
+          this.onInternalError(error);
+        }
       },
-    );
+      onReceived: (ciphertext) => this.onData(ciphertext),
+    });
   }
 
   /** Drops a client that has left. That suggests a TLS problem if the client can have seen our certificate. */
   private onHangUp(reason: string): void {
     const { tls } = this;
     const usesNoKey =
-      tls?.isSecured === false && tls.hasReceived && tls.handshake.keyring.identity === null;
-    if (usesNoKey && this.context.tls?.credentials.cert !== null)
+      tls?.isSecured === false && tls.hasReceived && !tls.handshake.result?.keyIdentity;
+    if (usesNoKey && this.context.getTls(this.identity)?.credentials.cert !== null)
       this.reject(
         'TLS: the client closed the connection during the TLS handshake: it may not trust our certificate',
       );

@@ -3,10 +3,11 @@
  * the authorities for client certificates. client-config.ts shares the helpers.
  */
 import { createPrivateKey, X509Certificate } from 'node:crypto';
-import { readFileSync, statSync } from 'node:fs';
+import { constants, readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 import { createSecureContext } from 'node:tls';
 import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { readState } from '../../host/os/state-reader.ts';
 import { getErrorCode, describeError } from '../../host/os/system-error.ts';
 
@@ -19,8 +20,6 @@ export interface TlsFiles {
   readonly certificates: string | undefined;
   /** A file with lines of the form `IDENTITY:HEXKEY`, as created by GnuTLS's psktool. */
   readonly pskFile: string | undefined;
-  /** The `key-file` of `[peers]`. */
-  readonly peerKeyFile?: string | undefined;
   /**
    * If true, a client must present a certificate that was issued under ca-cert.pem, or use a key
    * from `pskFile`.
@@ -52,20 +51,23 @@ export interface TlsCredentials {
  *   problem.
  */
 export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
-  const { certificates: dir, pskFile, peerKeyFile, verifyClients } = files;
-  if (dir === undefined && pskFile === undefined && peerKeyFile === undefined) {
+  const { certificates: dir, pskFile, verifyClients } = files;
+  if (dir === undefined && pskFile === undefined) {
     throw tlsConfigError('TLS requires a certificate directory or a pre-shared key file');
   }
   return {
     ...(dir === undefined ? NO_CERTIFICATES : loadCertificates(dir, verifyClients)),
-    psk: [
-      ...(pskFile === undefined ? [] : loadPskFile(pskFile)),
-      ...(peerKeyFile === undefined ? [] : [loadPeerKey(peerKeyFile)]),
-    ],
+    psk: pskFile === undefined ? [] : loadPskFile(pskFile),
   };
 }
 
-const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
+/**
+ * OpenSSL's level for 112 bits of security: RSA and DH keys of 2048 bits, elliptic curves of 224 bits,
+ * and no SHA-1 signatures. The default is 1 in Node.js 20, and 2 in Node.js 24.
+ */
+export const SECURITY_LEVEL = 2;
+
+export const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
 
 /**
  * Reads and validates the server's certificate and key from `dir`. With `verifyClients`, also reads
@@ -75,7 +77,7 @@ const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
 export function loadCertificates(dir: string, verifyClients: boolean): Pems {
   const pems = {
     cert: readCredentialFile(join(dir, 'server-cert.pem')),
-    key: readCredentialFile(join(dir, 'server-key.pem')),
+    key: readKeyFile(join(dir, 'server-key.pem')),
     ca: verifyClients ? readCredentialFile(join(dir, 'ca-cert.pem')) : null,
     crl: verifyClients ? readOptionalPem(join(dir, 'ca-crl.pem')) : null,
   };
@@ -117,7 +119,8 @@ export function validatePems(pems: Pems, dir: string, role: 'server' | 'client')
     parse('ca-crl.pem', 'certificate revocation list', () => createSecureContext({ crl }));
   }
   try {
-    createSecureContext({ cert: cert ?? undefined, key: key ?? undefined });
+    const ciphers = `DEFAULT:@SECLEVEL=${SECURITY_LEVEL}`;
+    createSecureContext({ cert: cert ?? undefined, key: key ?? undefined, ciphers });
   } catch (error) {
     throw tlsConfigError(`the certificates in ${dir} cannot be used: ${(error as Error).message}`);
   }
@@ -157,20 +160,7 @@ function formatTime(ms: number): string {
  *   contains no key.
  */
 export function loadPskFile(file: string): TlsCredentials['psk'] {
-  return parsePsk(file, readCredentialFile(file));
-}
-
-/** The name of the peers' key in the TLS handshake. Because of the colon, no `psk-file` can define it. */
-export const PEER_KEY_IDENTITY = 'dmiod:peer';
-
-/**
- * Reads the key of the peers, and returns its identity and hexadecimal value.
- * @throws ControlError with code `bad-config`
- */
-export function loadPeerKey(file: string): readonly [string, string] {
-  const key = readCredentialFile(file).trim();
-  if (/^(?:[0-9a-f]{2}){16,64}$/i.test(key)) return [PEER_KEY_IDENTITY, key];
-  throw tlsConfigError(`${file}: expected a hexadecimal key, as from: openssl rand -hex 32`);
+  return parsePsk(file, readKeyFile(file));
 }
 
 function parsePsk(file: string, text: string): TlsCredentials['psk'] {
@@ -203,6 +193,19 @@ export function readCredentialFile(file: string): string {
     const reason = getErrorCode(error) === 'ENOENT' ? 'no such file' : describeError(error);
     throw tlsConfigError(`${file}: ${reason}`);
   }
+}
+
+/**
+ * Returns the text of a file that contains a secret. Its group may have access, because a dedicated
+ * group, such as Debian's ssl-cert, is the usual way to share a key with another service.
+ * @throws ControlError with code `bad-config` if the file cannot be read, or is open to all users.
+ */
+export function readKeyFile(file: string): string {
+  const text = readCredentialFile(file);
+  if ((statSync(file).mode & (constants.S_IROTH | constants.S_IWOTH)) === 0) return text;
+  throw tlsConfigError(
+    `${file}: every user has access to this key. Replace the key if others may have read it, and run: chmod o= ${shellQuote(file)}`,
+  );
 }
 
 export function readOptionalPem(file: string): string | null {

@@ -1,15 +1,17 @@
 // The server side of TLS.
+import { getContext } from './context.ts';
 import { tlsConfigError, checkCertificateDates, type TlsCredentials } from './credentials.ts';
 import { TlsHandshake } from './handshake.ts';
+import type { Validity } from './x509.ts';
 
 function checkServerCertificate({ cert }: TlsCredentials): string | undefined {
   const error = checkCertificateDates(cert);
   return error === undefined ? undefined : `server-cert.pem: ${error}`;
 }
 
-/** Sets up one session, so that a problem is reported now and not to each client. */
+/** Parses the credentials and sets up one session, so that a problem is reported now and not to each client. */
 function checkUsable(credentials: TlsCredentials): TlsCredentials {
-  new TlsHandshake(credentials).session.release();
+  new TlsHandshake(credentials, { lane: 'local', source: '' }).session.release();
   return credentials;
 }
 
@@ -28,6 +30,10 @@ export class TlsTerminator {
    */
   get certificateError(): string | undefined {
     return checkServerCertificate(this.credentials);
+  }
+
+  get validities(): readonly Validity[] {
+    return getContext(this.credentials).validities;
   }
 
   /**

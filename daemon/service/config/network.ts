@@ -83,6 +83,7 @@ export const NETWORK_KEYS = {
   'allow-plain-tcp': boolean.optional(),
   allow: ruleList.optional(),
   'allow-read': ruleList.optional(),
+  'allow-snapshots': ruleList.optional(),
   tls: z
     .strictObject(
       {
@@ -177,12 +178,12 @@ export function findMissingTlsSetting(
  * file.
  */
 export function checkRulesCanMatch(
-  rules: AccessConfig,
+  rules: Pick<NetworkConfig, 'allow' | 'allow-read' | 'allow-snapshots'>,
   tls: NetworkConfig['tls'],
   path: readonly string[],
   context: z.RefinementCtx,
 ): void {
-  for (const key of ['allow', 'allow-read'] as const) {
+  for (const key of ['allow', 'allow-read', 'allow-snapshots'] as const) {
     for (const [i, rule] of (rules[key] ?? []).entries()) {
       const missing = findMissingTlsSetting(rule, tls);
       if (missing === undefined) continue;
@@ -202,10 +203,9 @@ export function getTlsModeName({ config }: NetworkSettings): TlsModeName {
  * Returns the locations of the server's TLS credentials, in the form that `loadTlsCredentials`
  * takes.
  */
-export function getTlsFiles({ config, peers }: NetworkSettings): TlsFiles {
+export function getTlsFiles({ config }: NetworkSettings): TlsFiles {
   const tls = config.tls?.mode === 'off' ? undefined : config.tls;
   return {
-    peerKeyFile: peers?.keyFile,
     certificates: tls?.certificates,
     pskFile: tls?.['psk-file'],
     verifyClients: tls?.['verify-clients'] === true,

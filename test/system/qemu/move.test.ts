@@ -50,6 +50,7 @@ beforeEach(async () => {
   await setUpPeers([a, b]);
   await followSection([a, b], 'Set up libvirt');
   await followSection([a, b], 'Create a volume');
+  await followSection([a, b], 'Give the volume to libvirt');
   await a.format('vm1');
 });
 
@@ -64,6 +65,9 @@ it('the page leads from two fresh hosts to a migrated guest, a reboot, growth an
   await waitForWrites(b);
   expect(await b.status()).toMatchObject({ role: 'serve', state: 'in-sync' });
   expect(await b.sh('virsh list --persistent --name')).toContain('vm1');
+
+  await followSection([a, b], 'Replace the key');
+  await waitForWrites(b);
 
   await followSection([a, b], 'Reboot or upgrade a host');
   await waitForWrites(b);
