@@ -4,6 +4,7 @@ import { join } from 'node:path';
 
 import type { UriTls } from '../../../core/nbd/uri.ts';
 import { describeError } from '../../host/os/system-error.ts';
+import { releaseContext } from './context.ts';
 import {
   tlsConfigError,
   validatePems,
@@ -49,6 +50,7 @@ export function loadClientTlsConfig(tls: UriTls): ClientTlsConfig {
   const known = loaded.get(key);
   if (known?.version === version) return known.config;
   const config = readConfig(tls);
+  if (known !== undefined) releaseContext(known.config);
   loaded.set(key, { version, config });
   return config;
 }

@@ -39,6 +39,18 @@ export function getContext(pems: Pems): TlsContext {
   return context;
 }
 
+/**
+ * Frees the context of replaced credentials once its sessions have ended. The garbage collector would
+ * take long to do that, because it does not see OpenSSL's memory.
+ */
+export function releaseContext(pems: Pems): void {
+  const context = contexts.get(pems);
+  if (context === undefined) return;
+  contexts.delete(pems);
+  finalizer.unregister(context);
+  openssl().SSL_CTX_free(context.pointer);
+}
+
 function createContext(pems: Pems): TlsContext {
   const { cert, key, ca, crl } = pems;
   const role = 'serverName' in pems ? 'client' : 'server';
@@ -48,7 +60,7 @@ function createContext(pems: Pems): TlsContext {
   if (pointer === null) throw tlsConfigError(`cannot set up TLS: ${takeError()}`);
   const validities: Validity[] = [];
   const context = { pointer, validities };
-  finalizer.register(context, pointer);
+  finalizer.register(context, pointer, context);
   c.SSL_CTX_set_security_level(pointer, SECURITY_LEVEL);
   // A resumed session would skip the verification, and would look like the use of a pre-shared key.
   c.SSL_CTX_ctrl(pointer, OPENSSL.SSL_CTRL_SET_SESS_CACHE_MODE, OPENSSL.SSL_SESS_CACHE_OFF, null);

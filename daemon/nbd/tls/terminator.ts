@@ -1,5 +1,5 @@
 // The server side of TLS.
-import { getContext } from './context.ts';
+import { getContext, releaseContext } from './context.ts';
 import { tlsConfigError, checkCertificateDates, type TlsCredentials } from './credentials.ts';
 import { TlsHandshake } from './handshake.ts';
 import type { Validity } from './x509.ts';
@@ -47,6 +47,8 @@ export class TlsTerminator {
     const isNew = credentials.cert !== this.credentials.cert;
     const error = isNew ? checkServerCertificate(credentials) : undefined;
     if (error !== undefined) throw tlsConfigError(error);
+    const previous = this.credentials;
     this.credentials = checkUsable(credentials);
+    releaseContext(previous);
   }
 }
