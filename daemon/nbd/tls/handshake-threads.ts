@@ -15,6 +15,7 @@ import { Worker } from 'node:worker_threads';
 
 import { assert } from '../../../core/base/assert.ts';
 import { getErrorMessage } from '../../../core/control/error.ts';
+import { exitImmediately } from '../../host/data-path/syscall.ts';
 import type { Step, StepResult } from './handshake-step.ts';
 
 /**
@@ -95,7 +96,13 @@ class HandshakeThread {
     let reason = 'it has exited';
     worker.on('message', (result: StepResult) => this.finish(result));
     worker.on('error', (error) => (reason = getErrorMessage(error)));
+    // At exit, Node would terminate the thread, and koffi aborts the process if that interrupts a call.
+    const onProcessExit = (code: number): void => {
+      if (this.running !== undefined) exitImmediately(code);
+    };
+    process.once('exit', onProcessExit);
     worker.on('exit', () => {
+      process.off('exit', onProcessExit);
       this.worker = undefined;
       this.keys = undefined;
       if (this.running !== undefined) this.fail(reason);
