@@ -76,6 +76,7 @@ async function listDevices(context: CommandContext): Promise<readonly DeviceStat
 /** Returns the paths of the legs on this host. */
 function listLocalLegs(devices: readonly DeviceStatus[]): string[] {
   return devices
+    .filter(({ role }) => role !== 'forward')
     .flatMap(({ legs }) => legs)
     .flatMap(({ leg, state }) => (state === 'missing' || isLegUri(leg) ? [] : [leg]));
 }

@@ -114,7 +114,10 @@ export function addScrub(program: Command): void {
  * @throws ControlError with all errors, after the last mirror has had its turn
  */
 async function scrubAll(options: ScrubOptions, context: CommandContext): Promise<void> {
-  const listDevices = async () => (await context.call('status', { waitForStart: true })).devices;
+  const listDevices = async () =>
+    (await context.call('status', { waitForStart: true })).devices.filter(
+      ({ role }) => role !== 'forward',
+    );
   if (options.due === true) {
     // Let a scrub that has continued after a reboot finish first.
     for (const { name, scrub } of await listDevices()) await waitForScrub(context, { name, scrub });
@@ -133,7 +136,6 @@ async function scrubAll(options: ScrubOptions, context: CommandContext): Promise
 }
 
 function canScrub(device: DeviceStatus): boolean {
-  if (device.role === 'forward') return false;
   return getHealthyLegs(device).length > (device.checksumCoverage === null ? 1 : 0);
 }
 

@@ -29,6 +29,7 @@ import type {
 import { createForwardSpec } from '../state/spec/spec.ts';
 import type { DeviceContext, ForwardingHost } from './context.ts';
 import { ask, type HostState, type ServingState } from './peer-messages.ts';
+import { MAX_PEER_ITEMS } from './peer-status.ts';
 import { getHostName } from '../nbd/remote/peers.ts';
 import { buildOptions, parseOptions, type GivenOptions } from '../../core/control/options.ts';
 import { withTimeout } from '../host/os/timing.ts';
@@ -198,7 +199,7 @@ export class Forwarding {
     if (state.host !== record.host) return { action: 'wait' };
     // A source that has granted the mirror knows only its own writers.
     const others = state.role === 'serve' ? [] : this.writers.filter(({ id }) => id !== state.id);
-    this.writers = [...others, ...state.writers];
+    this.writers = [...others, ...state.writers].slice(-MAX_PEER_ITEMS);
     const decision = decideContact({ ...record, id: this.sender.id }, state);
     if (decision.action === 'wait' || decision.action === 'take') return decision;
     if (state.role === 'serve') {

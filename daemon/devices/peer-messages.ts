@@ -3,6 +3,9 @@
  * about one device, and its answer. A message names only hosts and devices, never a path or an address.
  * Unknown keys are ignored, so that the hosts can be upgraded one after the other. A request that an
  * older host must not misread needs a new action, which that host refuses.
+ *
+ * A peer has the key, but is trusted only with the device that a message is about. Each schema copies the
+ * keys that it names, and drops all others. Never spread a message over a local object.
  */
 import * as z from 'zod';
 
@@ -18,15 +21,14 @@ import { describeError } from '../host/os/system-error.ts';
 import { connectNbd, type NbdConnection } from '../nbd/remote/connect.ts';
 import { getConnectTimeoutMs } from '../nbd/remote/dialer.ts';
 import { getHostName, isPeerName, requirePeers } from '../nbd/remote/peers.ts';
-import type { DeviceStatus } from '../../core/control/status.ts';
 import { accessRulesSchema } from '../nbd/server/access.ts';
 import { historySchema } from '../state/incident-log.ts';
 import { entriesSchema } from '../state/transfer-log.ts';
 import { markSchema, VERSION_FIELDS } from '../state/outdated-marks.ts';
 import { LEG_STANDINGS } from '../../core/handover/outdating.ts';
+import { MAX_PEER_ITEMS, peerText as text, servedStatusSchema } from './peer-status.ts';
 
 const id = z.string().regex(/^[0-9a-f]{16}$/);
-const text = z.string();
 const host = text.refine(isPeerName);
 const legs = z.array(text.refine((leg) => parsePeerUri(leg) !== null)).max(64);
 const epoch = z.int().positive().lt(UNREACHABLE_WRITER_NUMBER);
@@ -81,7 +83,8 @@ export type PeerRequest<A extends PeerAction = PeerAction> = Extract<
 >;
 
 /** `writers` are the hosts whose clients can write, as far as the answering host knows. */
-const hostFields = { id, host, epoch, mirrorUuid: text, writers: z.array(z.object(sender)) };
+const writers = z.array(z.object(sender)).max(MAX_PEER_ITEMS);
+const hostFields = { id, host, epoch, mirrorUuid: text, writers };
 const hostStateSchema = z.discriminatedUnion('role', [
   z.object({
     role: z.literal('serve'),
@@ -99,17 +102,19 @@ const hostStateSchema = z.discriminatedUnion('role', [
     options: z.record(z.string(), z.unknown()),
     access: accessRulesSchema.optional(),
     // A new kind of entry in these logs must not keep an older forwarder from serving its clients.
-    transfers: entriesSchema.readonly().nullable().catch(null),
-    incidents: historySchema.nullable().catch(null),
+    transfers: entriesSchema.max(MAX_PEER_ITEMS).readonly().nullable().catch(null),
+    incidents: historySchema
+      .refine(
+        ({ incidents, failedSnapshots = [] }) =>
+          incidents.length + failedSnapshots.length <= MAX_PEER_ITEMS,
+      )
+      .nullable()
+      .catch(null),
   }),
   z.object({ role: z.literal('forward'), ...hostFields, holderId: id, holderHost: host }),
 ]);
 export type HostState = z.infer<typeof hostStateSchema>;
 export type ServingState = Extract<HostState, { role: 'serve' }>;
-
-/** A status is only displayed, so this checks just the lists through which the daemon itself iterates. */
-const list = z.array(z.object({}));
-const statusSchema = z.object({ name: text, conditions: list, legs: list, transfers: list });
 
 const stateSchema = z.object({ state: hostStateSchema });
 
@@ -119,16 +124,14 @@ const ANSWERS = {
   open: stateSchema,
   'admit-one': stateSchema,
   check: stateSchema,
-  status: z.object({
-    status: z.custom<DeviceStatus>((value) => statusSchema.safeParse(value).success),
-  }),
+  status: z.object({ status: servedStatusSchema }),
   give: stateSchema,
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
   stopping: z.object({}),
   volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
   forward: z.object({}),
-  remove: z.object({ warnings: z.array(text) }),
+  remove: z.object({ warnings: z.array(text).max(MAX_PEER_ITEMS) }),
   'leg-space': z.object({ spareBytes: z.number() }),
   'leg-create': z.object({ spareBytes: z.number(), isCreated: z.boolean(), isBlank: z.boolean() }),
   'leg-grow': z.object({}),
@@ -139,7 +142,7 @@ export type PeerAnswer<A extends PeerAction = PeerAction> = z.infer<(typeof ANSW
 /** A request names its recipient, so that a wrong address in `[peers]` has no effect on another host. */
 const envelopeSchema = z.object({ to: text, request: requestSchema });
 const actionSchema = z.object({ request: z.object({ action: text }) });
-const errorSchema = z.object({ error: z.object({ code: z.string(), message: z.string() }) });
+const errorSchema = z.object({ error: z.object({ code: text, message: text }) });
 const SAME_SETUP = 'Check that all hosts have the same [peers] and the same version of dmiod';
 
 /** The option of `ask` for a request that flushes or deletes a file. */
@@ -170,9 +173,9 @@ export function decodeRequest(name: string, bytes: Uint8Array): PeerRequest {
   throw new ControlError('bad-request', `it is not ${envelope.to}. Check the addresses in [peers]`);
 }
 
-/** Texts of a peer appear in logs and on terminals. */
+/** Texts of a peer appear in logs and on terminals. The conversion to UTF-8 replaces lone surrogates. */
 function escapeText(_key: string, value: unknown): unknown {
-  return typeof value === 'string' ? escapeControlChars(value) : value;
+  return typeof value === 'string' ? escapeControlChars(Buffer.from(value).toString()) : value;
 }
 
 function decode<T>(schema: z.ZodType<T>, bytes: Uint8Array): T | undefined {
@@ -192,7 +195,11 @@ export function decodeAnswer(
   const answer = decode(z.union([z.object({ result: ANSWERS[action] }), errorSchema]), bytes);
   if (answer === undefined)
     return new ControlError('io', `the answer of host ${from} is invalid. ${SAME_SETUP}`);
-  if ('result' in answer) return answer.result;
+  if ('result' in answer) {
+    // Otherwise a peer could make this host forward to, or publish events about, a third host.
+    if (!('state' in answer.result) || answer.result.state.host === from) return answer.result;
+    return new ControlError('io', `host ${from} has answered as another host. ${SAME_SETUP}`);
+  }
   const { code, message } = answer.error;
   return new ControlError(isErrorCode(code) ? code : 'io', message);
 }

@@ -6,10 +6,12 @@ import type { Advice, Condition, DeviceStatus } from '../../core/control/status.
 import { describeError } from '../host/os/system-error.ts';
 import type { Forwarding } from './forwarding.ts';
 import { ask } from './peer-messages.ts';
+import type { ServedStatus } from './peer-status.ts';
 
 /**
- * Returns the status of the serving host, with the role, the clients and the conditions of this host.
- * Never rejects, and never reports a volume as healthy without an answer.
+ * Adds the state of the mirror on the serving host to `local`. The name, the role, the clients and the
+ * conditions of this host stay as they are, so the other host can misreport nothing but its volume.
+ * Never rejects, and never reports a volume as healthy without a valid answer.
  */
 export async function fetchServedStatus(
   local: DeviceStatus,
@@ -24,7 +26,7 @@ export async function fetchServedStatus(
     own.push(warn('access-rules-differ', advise(message, 'Then', 'systemctl reload dmiod')));
   }
   const served = await ask({ host, name }, { action: 'status', cells }).then(
-    ({ status }) => (status.uuid === local.uuid && !status.forward ? status : 'it is moving'),
+    ({ status }) => checkServed(status, local.uuid) ?? status,
     describeError,
   );
   if (typeof served === 'string') {
@@ -32,14 +34,48 @@ export async function fetchServedStatus(
     const advice = advise(message, `On host ${host}`, `dmio status ${shellQuote(name)}`);
     return { ...local, conditions: [...own, warn('health-unknown', advice)] };
   }
-  const theirs = served.conditions.map(({ remedy: _, ...condition }) => ({
+  const theirs = served.conditions.map((condition) => ({
     ...condition,
-    action: condition.action && `${condition.action}, on host ${host}`,
+    action: condition.command === null ? null : `${condition.action ?? 'Then'}, on host ${host}`,
   }));
-  const { expectedClients: _, ...volume } = served;
-  const { target, uri, connections } = local;
-  const conditions = sortWorstFirst([...theirs, ...own]);
-  return { ...local, ...volume, target, uri, connections, role: 'forward', conditions };
+  const { reason, cause } = local.cause === null ? served : local;
+  return {
+    ...local,
+    conditions: sortWorstFirst([...theirs, ...own]),
+    reason,
+    cause,
+    sizeBytes: served.sizeBytes,
+    readOnly: served.readOnly,
+    metadata: served.metadata,
+    state: served.state,
+    onPeerLoss: served.onPeerLoss,
+    options: served.options,
+    waitsFor: served.waitsFor,
+    legStatesToken: served.legStatesToken,
+    epoch: served.epoch,
+    eventNr: served.eventNr,
+    regions: served.regions,
+    bitmap: served.bitmap,
+    resync: served.resync,
+    scrub: served.scrub,
+    checksumCoverage: served.checksumCoverage,
+    badBlocks: served.badBlocks,
+    snapshots: served.snapshots,
+    transfers: served.transfers,
+    regionMap: served.regionMap,
+    legs: served.legs,
+    ...(served.zeroing && { zeroing: served.zeroing }),
+    ...(served.grownLegs && { grownLegs: served.grownLegs }),
+    ...(served.spareBytes !== undefined && { spareBytes: served.spareBytes }),
+  };
+}
+
+/** Returns why an answer does not tell the health of the mirror with this UUID, or undefined if it does. */
+function checkServed(served: ServedStatus, uuid: string | null): string | undefined {
+  if (served.uuid !== uuid || served.forward !== undefined) return 'it is moving';
+  if (served.conditions.length > 0) return undefined;
+  const isWorking = served.legs.length > 0 && served.state !== 'failed';
+  return isWorking ? undefined : 'the serving host reports neither working legs nor a problem';
 }
 
 function warn(code: Condition['code'], advice: Advice): Condition {

@@ -19,7 +19,7 @@ export interface ContentCopy {
   readonly remedy: string;
 }
 
-type Mirror = Pick<DeviceStatus, 'name' | 'state' | 'attached'> & {
+type Mirror = Pick<DeviceStatus, 'name' | 'state' | 'attached' | 'role'> & {
   readonly legs: readonly { readonly leg: string }[];
 };
 
@@ -37,7 +37,10 @@ interface UdevDevice {
  */
 export function findContentCopies(mirrors: readonly Mirror[], root = '/'): readonly ContentCopy[] {
   const devices = listUdevDevices(root);
-  const legPaths = mirrors.map(({ legs }) => legs.map(({ leg }) => resolveDiskPath(leg)));
+  // The legs of a forwarder are names from another host, which must not hide a disk of this one.
+  const legPaths = mirrors.map(({ legs, role }) =>
+    role === 'forward' ? [] : legs.map(({ leg }) => resolveDiskPath(leg)),
+  );
   const allLegs = new Set(legPaths.flat());
   // Attached snapshots, the paths of a multipath device and the partitions of legs are no rivals.
   const others = devices.filter(

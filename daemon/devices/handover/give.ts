@@ -94,9 +94,10 @@ export function grantMirror(
     await checkMovable(device, context);
     if (listPeerLegs(device).join('\n') !== request.legs.join('\n'))
       throw new ControlError('busy', 'its legs have just changed. Try again');
+    const { id, host, epoch, legs } = request;
     const next = {
       ...device.definition,
-      ...defineForwarder(device.name, { ...state, ...request }),
+      ...defineForwarder(device.name, { ...state, id, host, epoch, legs }),
     };
     const previousLegs = recordWriter.current.mirror?.legs;
     try {

@@ -66,6 +66,7 @@ export async function collectMetricsPage(
 class Metric {
   private readonly header: string;
   private readonly name: string;
+  private readonly series = new Set<string>();
   private lines = '';
 
   constructor(name: string, type: string, help: string) {
@@ -75,9 +76,12 @@ class Metric {
 
   /**
    * Adds a sample. `labels` is the result of `formatLabels`. `suffix` selects a series of a summary
-   * or histogram, such as `_sum` or `_bucket`.
+   * or histogram, such as `_sum` or `_bucket`. A series keeps its first sample, because a duplicate makes
+   * the whole page invalid, and a peer chooses the labels of its volume.
    */
   add(labels: string, value: number, suffix = ''): void {
+    if (this.series.has(suffix + labels)) return;
+    this.series.add(suffix + labels);
     this.lines += `${this.name}${suffix}{${labels}} ${value}\n`;
   }
 

@@ -93,7 +93,7 @@ export class LateLegWatcher {
     const isCanceled = (): boolean => this.isStopped || !manager.has(name);
     try {
       for (let backoffMs = MIN_BACKOFF_MS; !isCanceled(); backoffMs = nextBackoff(backoffMs)) {
-        const [status] = await manager.status(name);
+        const [status] = await manager.getLocalStatus(name, 0);
         const found = status?.legs.find((item) => item.leg === leg);
         if (found?.state !== 'missing' || found.failedByHand) return;
         if (await isExportAvailable(leg)) {
