@@ -164,7 +164,7 @@ export class UringLink implements LinkTransport, SegmentSink {
   private networkErrno = 0;
 
   constructor(host: LinkHost, fd: number, link: RemoteLink, tls?: TlsHandle) {
-    this.tls = tls === undefined ? null : new TlsRecords(tls);
+    this.tls = tls === undefined ? null : new TlsRecords(tls, host.memory);
     this.host = host;
     this.fd = fd;
     this.link = link;
@@ -449,7 +449,7 @@ export class UringLink implements LinkTransport, SegmentSink {
     if (!this.link.isLost || this.isReleased) return;
     for (let i = 0; i < this.ops.length; i += 1) if (this.ops[i]!.inFlight) return;
     this.isReleased = true;
-    this.tls?.session.release();
+    this.tls?.release();
     this.host.linkCount -= 1;
     this.host.freeLinkBuffers.push(this.buffers);
     for (let i = 0; i < this.ops.length; i += 1) this.host.ring.unregister(this.ops[i]!);

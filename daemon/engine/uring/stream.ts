@@ -139,7 +139,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
   ) {
     this.host = host;
     this.fd = fd;
-    this.tls = tls === undefined ? null : new TlsRecords(tls);
+    this.tls = tls === undefined ? null : new TlsRecords(tls, host.memory);
     this.onClosed = onClosed;
     this.recvBufferOffset = buffers.recvBufferOffset;
     this.scratch = buffers.scratch;
@@ -666,7 +666,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     if (this.cancelRecv.inFlight) return;
     this.isClosed = true;
     this.session!.abandon();
-    this.tls?.session.release();
+    this.tls?.release();
     closeClient(this.fd);
     const ops = this.ops();
     for (let i = 0; i < ops.length; i += 1) this.host.ring.unregister(ops[i]!);

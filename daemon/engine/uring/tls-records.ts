@@ -1,14 +1,17 @@
 /*
- * Adds TLS to the sends and receives of a stream or link. The kernel transfers ciphertext directly
- * from and to the buffers of the session's BIO pair, and each result is translated to the one that a
+ * Adds TLS to the sends and receives of a stream or link. The kernel sends ciphertext directly from the
+ * session's BIO pair, and receives it for a `RecordReader`. Each result is translated to the one that a
  * plaintext socket would have given. EAGAIN stands for an incomplete record or message.
  */
 
 import { ERRNO } from '../../../core/base/errno.ts';
 import { IORING_OP } from '../../host/data-path/abi.ts';
+import type { RingMemory } from '../../host/data-path/memory.ts';
 import { openssl } from '../../host/data-path/openssl.ts';
 import { getBufferAddress, sendNow } from '../../host/data-path/syscall.ts';
+import { RecordReader } from '../../nbd/tls/record-reader.ts';
 import {
+  BIO_BYTES,
   MAX_BATCH_BYTES,
   MAX_RECORD_BYTES,
   TlsSession,
@@ -27,54 +30,61 @@ const POINTER = new Uint32Array(32);
 const STAGING = new Uint8Array(MAX_RECORD_BYTES);
 const STAGING_ADDRESS = getBufferAddress(STAGING);
 
+/** The receive buffers of closed connections. They are ring memory, which outlives a thread that fails. */
+const FREE_INPUTS = new WeakMap<RingMemory, Input[]>();
+type Input = ReturnType<RingMemory['allocatePages']>;
+
 /** The TLS state of a socket with at most one receive and one send in flight. */
 export class TlsRecords {
-  /** Release it only when no operation is in flight. */
   readonly session: TlsSession;
   /** True if the data of the last receive may have been waiting behind earlier data. */
   wasBacklogged = false;
   private readonly c = openssl();
-  /** True until OpenSSL has asked for more ciphertext. */
-  private mayHaveInput = true;
+  private readonly reader: RecordReader;
+  private readonly freeInputs: Input[];
+  private readonly input: Input;
   private wasSocketDrained = true;
-  private recvCapacity = 0;
   private targetAddress = 0;
   private targetBytes = 0;
   /** The plaintext whose ciphertext has not been sent completely. */
   private sealedBytes = 0;
 
-  constructor(handle: TlsHandle) {
+  constructor(handle: TlsHandle, memory: RingMemory) {
     this.session = new TlsSession(handle);
+    this.reader = new RecordReader(this.session);
+    this.freeInputs = FREE_INPUTS.get(memory) ?? [];
+    FREE_INPUTS.set(memory, this.freeInputs);
+    this.input = this.freeInputs.pop() ?? memory.allocatePages(BIO_BYTES);
+    const { bytes, address } = this.input;
+    this.reader.setInput(bytes, address, this.reader.takeLeftover(bytes));
   }
 
-  /** Queues `op`, whose result `finishReceive` turns into at most `bytes` of plaintext at `address`. */
+  /** No operation may be in flight. */
+  release(): void {
+    this.session.release();
+    this.freeInputs.push(this.input);
+  }
+
+  /**
+   * Queues `op`, whose result `finishReceive` turns into at most `bytes` of plaintext at `address`. While
+   * the reader has work, `op` is a NOP, so that the connection gets one turn per iteration of the loop.
+   */
   prepareReceive(ring: IoUring, op: RingOp, fd: number, address: number, bytes: number): void {
     this.targetAddress = address;
     this.targetBytes = bytes;
-    if (this.mayHaveInput) {
-      ring.prepare(op, IORING_OP.NOP, -1, 0, 0, 0, 0);
-      return;
-    }
-    this.recvCapacity = this.c.BIO_nwrite0(this.session.handle.bio, POINTER);
-    ring.prepare(op, IORING_OP.RECV, fd, 0, this.recvCapacity, 0, 0);
-    ring.setBuffer(POINTER);
+    if (this.reader.hasWork) ring.prepare(op, IORING_OP.NOP, -1, 0, 0, 0, 0);
+    else ring.prepare(op, IORING_OP.RECV, fd, this.input.address, BIO_BYTES, 0, 0);
   }
 
   finishReceive(result: number): number {
-    this.wasBacklogged = this.mayHaveInput || !this.wasSocketDrained;
-    if (!this.mayHaveInput) {
+    const { reader, input } = this;
+    this.wasBacklogged = reader.hasWork || !this.wasSocketDrained;
+    if (!reader.hasWork) {
       if (result <= 0) return result;
-      this.wasSocketDrained = result < this.recvCapacity;
-      this.c.BIO_nwrite(this.session.handle.bio, POINTER, result);
+      this.wasSocketDrained = result < BIO_BYTES;
+      reader.setInput(input.bytes, input.address, result);
     }
-    let total = 0;
-    let count: number;
-    do {
-      count = this.session.read(this.targetAddress + total, this.targetBytes - total);
-      if (count > 0) total += count;
-    } while (count > 0 && total < this.targetBytes);
-    this.mayHaveInput = count !== -ERRNO.EAGAIN;
-    return total > 0 ? total : count;
+    return reader.read(this.targetAddress, this.targetBytes);
   }
 
   /**

@@ -14,14 +14,14 @@ import { ControlError, getErrorMessage } from '../../../core/control/error.ts';
 
 /** The C prototype of each function: its result, followed by its parameters. */
 export const FUNCTIONS = {
+  BIO_ctrl_get_read_request: ['size_t', 'BIO *'],
+  BIO_ctrl_reset_read_request: ['int', 'BIO *'],
   ASN1_TIME_print: ['int', 'BIO *', 'const ASN1_TIME *'],
   BIO_free: ['int', 'BIO *'],
   BIO_new: ['BIO *', 'const BIO_METHOD *'],
   BIO_new_bio_pair: ['int', 'BIO **', 'size_t', 'BIO **', 'size_t'],
   BIO_nread: ['int', 'BIO *', 'char **', 'int'],
   BIO_nread0: ['int', 'BIO *', 'char **'],
-  BIO_nwrite: ['int', 'BIO *', 'char **', 'int'],
-  BIO_nwrite0: ['int', 'BIO *', 'char **'],
   BIO_read: ['int', 'BIO *', 'void *', 'int'],
   BIO_s_mem: ['const BIO_METHOD *'],
   BIO_up_ref: ['int', 'BIO *'],
@@ -53,9 +53,11 @@ export const FUNCTIONS = {
   SSL_get0_verified_chain: ['STACK_OF(X509) *', 'const SSL *'],
   SSL_get_current_cipher: ['const SSL_CIPHER *', 'const SSL *'],
   SSL_get_error: ['int', 'const SSL *', 'int'],
+  SSL_get_rbio: ['BIO *', 'const SSL *'],
   SSL_get_verify_result: ['long', 'const SSL *'],
   SSL_get_version: ['const char *', 'const SSL *'],
   SSL_new: ['SSL *', 'SSL_CTX *'],
+  SSL_pending: ['int', 'const SSL *'],
   SSL_read: ['int', 'SSL *', 'void *', 'int'],
   SSL_session_reused: ['int', 'const SSL *'],
   SSL_set_accept_state: ['void', 'SSL *'],
@@ -111,7 +113,9 @@ export const CALLBACKS = {
 } as const;
 
 export const OPENSSL = {
+  SSL3_RT_HEADER_LENGTH: 5,
   SSL_CTRL_CHAIN_CERT: 89,
+  SSL_CTRL_CLEAR_MODE: 78,
   SSL_CTRL_SET_DH_AUTO: 118,
   SSL_CTRL_SET_MAX_CERT_LIST: 51,
   SSL_CTRL_SET_MIN_PROTO_VERSION: 123,
@@ -120,6 +124,7 @@ export const OPENSSL = {
   SSL_CTRL_SET_VERIFY_CERT_STORE: 106,
   SSL_ERROR_WANT_READ: 2,
   SSL_ERROR_ZERO_RETURN: 6,
+  SSL_MODE_AUTO_RETRY: 4,
   SSL_OP_CIPHER_SERVER_PREFERENCE: 1 << 22,
   SSL_OP_NO_RENEGOTIATION: 1 << 30,
   SSL_OP_NO_TICKET: 1 << 14,
@@ -195,7 +200,9 @@ export type CallbackArguments<Name extends CallbackName> = Parameters<
 type OpenSsl = { readonly [Name in keyof typeof FUNCTIONS]: Imported<(typeof FUNCTIONS)[Name]> };
 
 let library: OpenSsl | undefined;
-const loadKoffi = (): typeof Koffi => createRequire(import.meta.url)('koffi') as typeof Koffi;
+let koffiModule: typeof Koffi | undefined;
+const loadKoffi = (): typeof Koffi =>
+  (koffiModule ??= createRequire(import.meta.url)('koffi') as typeof Koffi);
 
 /** Returns the type as which koffi passes a C type. Only the TypeScript types tell pointers apart. */
 export function toKoffiType(type: string): string {

@@ -385,7 +385,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     if (chunk === null) return;
     this.inputEnded ||= this.tls?.session.hasEnded === true;
     if (this.unconsumed === undefined) this.consumeChunk(chunk, 0);
-    else this.unconsumed = Buffer.concat([this.unconsumed, chunk]);
+    else {
+      this.unconsumed = Buffer.concat([this.unconsumed, chunk]);
+      this.socket.pause();
+    }
   }
 
   /** Returns the plaintext of received bytes. After a TLS error, refuses the client and returns null. */
@@ -551,6 +554,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.socket.pause();
     this.socket.removeAllListeners('data');
     this.socket.removeAllListeners('drain');
+    this.tls?.cancel();
   }
 
   /**

@@ -56,7 +56,7 @@ export class TlsSession {
   }
 
   /** Decrypts at most one record. Returns what recv(2) would: a byte count, 0, -EAGAIN or -EBADMSG. */
-  read(target: Uint8Array | number, bytes: number): number {
+  read(target: number, bytes: number): number {
     if (this.failure === null) {
       const result = this.c.SSL_read(this.handle.ssl, target, bytes);
       if (this.check(result)) return result;
