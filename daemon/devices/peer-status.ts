@@ -46,7 +46,7 @@ const list = <T extends z.ZodType>(item: T) => z.array(item).max(MAX_PEER_ITEMS)
 
 /** Returns a schema that copies exactly the keys of `T`. The compiler reports a key that `shape` lacks. */
 function fields<T>(shape: { readonly [K in keyof Required<T>]: z.ZodType<T[K]> }): z.ZodType<T> {
-  return z.object(shape as z.ZodRawShape) as z.ZodType<T>;
+  return z.object(shape) as z.ZodType<T>;
 }
 
 /** Accepts the codes in `T`, and those of newer versions. */

@@ -78,7 +78,8 @@ export class TlsChannel {
     reader.setInput(input, input.length === 0 ? 0 : Number(toPointer(input)), input.length);
     // The first record may have begun in an earlier call.
     const size = input.length + MAX_RECORD_BYTES;
-    if (plaintextPool.length < size) plaintextPool = Buffer.allocUnsafeSlow(size + MAX_RECORD_BYTES);
+    if (plaintextPool.length < size)
+      plaintextPool = Buffer.allocUnsafeSlow(size + MAX_RECORD_BYTES);
     const count = Math.max(0, reader.read(Number(toPointer(plaintextPool)), size));
     const plaintext = plaintextPool.subarray(0, count);
     plaintextPool = plaintextPool.subarray(count);

@@ -103,7 +103,8 @@ export class RecordReader {
     let wanted = this.wantedBytes;
     if (wanted === 0) return 0;
     if (wanted === NEXT_RECORD) {
-      const length = unreadBytes < HEADER_BYTES ? 0 : input[start + 3]! * 256 + input[start + 4]!;
+      const length =
+        unreadBytes < HEADER_BYTES ? 0 : (input[start + 3] ?? 0) * 256 + (input[start + 4] ?? 0);
       wanted = HEADER_BYTES + length;
     }
     const bytes = Math.min(wanted, unreadBytes);
