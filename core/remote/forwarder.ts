@@ -35,6 +35,8 @@ export interface ForwardListener {
 export class Forwarder implements LinkOwner {
   /** Set when the device stops. Bios without a connection then fail instead of being restarted. */
   isClosing = false;
+  /** The number of replies on all connections so far. */
+  replies = 0;
   private readonly loop: Loop;
   private readonly pool = new Pool<RemoteRequest>(4, MAX_REQUESTS, () => new RemoteRequest());
   /** The bios for which the link has no room yet. */
@@ -54,6 +56,10 @@ export class Forwarder implements LinkOwner {
     this.listener = listener;
   }
 
+  get isAwaitingReply(): boolean {
+    return this.link !== null && this.link.inFlight > 0;
+  }
+
   disconnect(): void {
     this.link?.disconnect('', false);
   }
@@ -68,6 +74,7 @@ export class Forwarder implements LinkOwner {
   }
 
   onRequestCompleted(link: RemoteLink, request: RemoteRequest, errno: number): void {
+    this.replies += 1;
     this.complete(this.freeRequest(request), errno);
     const next = this.waiting.shift();
     if (next !== undefined) this.send(link, next);

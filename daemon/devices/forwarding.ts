@@ -38,6 +38,8 @@ const MIN_RETRY_MS = 5;
 const MAX_RETRY_MS = 1000;
 /** The interval at which a working forwarder looks for a moved mirror and for clients that have exited. */
 const POLL_MS = 5000;
+/** The number of polls without a reply after which a connection is first replaced. */
+const SILENT_POLLS = 2;
 
 interface ForwardingDevice {
   readonly name: string;
@@ -105,6 +107,8 @@ export class Forwarding {
   private loggedProblem: string | null = null;
   /** The `performance.now()` of the last answer from the other host. */
   private lastAnswerMs = 0;
+  /** The forwarder's count of replies at the last poll, and the polls since then that have found it waiting. */
+  private progress = { replies: 0, silentPolls: 0, maxSilentPolls: SILENT_POLLS };
   private isWoken = false;
   private endSleep = (): void => undefined;
 
@@ -273,6 +277,7 @@ export class Forwarding {
     if (typeof answer !== 'string') {
       // The status reports a record that cannot be written.
       await this.learn(answer.state).catch(() => undefined);
+      await this.replaceIfSilent();
       return null;
     }
     const sectors = sectorsFloor(this.device.definition.blockBytes ?? SECTOR_SIZE);
@@ -281,6 +286,22 @@ export class Forwarding {
     if (await withTimeout(read, POLL_MS, false)) return null;
     await this.disconnect();
     return answer;
+  }
+
+  /**
+   * Replaces a connection on which no reply arrives although new connections work, as when a firewall has
+   * lost its state. The mirror may also be slow or suspended, so each further replacement waits twice as long.
+   */
+  private async replaceIfSilent(): Promise<void> {
+    const { runner, name, log } = this.device;
+    const { replies, isAwaitingReply } = await runner.call('forward-progress', null);
+    if (replies !== this.progress.replies || !isAwaitingReply)
+      this.progress = { replies, silentPolls: 0, maxSilentPolls: SILENT_POLLS };
+    else this.progress.silentPolls += 1;
+    if (this.progress.silentPolls < this.progress.maxSilentPolls) return;
+    this.progress = { replies, silentPolls: 0, maxSilentPolls: 2 * this.progress.maxSilentPolls };
+    log.info({ device: name }, 'reconnecting, because the serving host sends no replies');
+    await this.disconnect();
   }
 
   private async onContact(state: HostState, connection?: NbdConnection): Promise<string | null> {

@@ -3,8 +3,9 @@ import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { Relay } from '../support/nbd/relay.ts';
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
-import { MoveHost } from '../support/process/move-hosts.ts';
+import { MoveHost, waitForProgress } from '../support/process/move-hosts.ts';
 import { getPeerAddress } from '../support/process/peers.ts';
 import { runAsync } from '../support/process/run.ts';
 import { pollUntil } from '../support/util/poll.ts';
@@ -66,6 +67,17 @@ function readLeg({ dir }: MoveHost): number | undefined {
 function waitForInSync(host: MoveHost): Promise<unknown> {
   return pollUntil(async () => (await host.status()).state === 'in-sync');
 }
+
+it('replaces the connection of a forwarder if only that connection has gone silent', async () => {
+  const { a, b } = await startHosts('peers');
+  await b.ok(`create data --mirror ${b.leg} --assume-clean --size 64M`);
+  await a.ok('create data --forward b');
+  const writer = await a.startWriter(new WriteOracle(2 ** 20));
+  relay.hold();
+  await pollUntil(() => a.daemon?.stderr.includes('the serving host sends no replies') === true);
+  await waitForProgress(writer);
+  await writer.stop();
+});
 
 describe.each(['peers', 'a shared key'] as const)('with %s', (kind) => {
   it('discards a write that a relay delivers after a forged close and a newer write', async () => {

@@ -63,6 +63,12 @@ export const HANDOVER_CALLS = {
     resume(parts.suspendable);
     parts.top.close(() => mirror.lifecycle.stop(finish));
   }),
+  'forward-progress': defineCall<null, { replies: number; isAwaitingReply: boolean }>(
+    ({ forwarder }, _, reply) => {
+      assert(forwarder !== null, 'asked for the progress of a device that does not forward');
+      reply.done({ replies: forwarder.replies, isAwaitingReply: forwarder.isAwaitingReply });
+    },
+  ),
   /** Drops the connection of a forwarder, which ends `Runner.forward`. */
   'forward-disconnect': defineCall<null, null>(({ forwarder }, _, reply) => {
     forwarder?.disconnect();
