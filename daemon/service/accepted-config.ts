@@ -1,5 +1,5 @@
 /**
- * Keeps a mistake in the config file from costing the attached devices their daemon.
+ * Keeps a mistake in the config file, or in its keys and certificates, from costing the attached devices their daemon.
  *
  * The configuration that the daemon last accepted stays in the runtime directory. If a start fails while
  * devices are attached, the daemon still exits, so that `systemctl restart` reports the error. The start
@@ -10,28 +10,48 @@ import { join } from 'node:path';
 import { getAttachStatePath } from '../nbd/attach/attach-state.ts';
 import { writeVolatileJson } from '../host/os/state-reader.ts';
 import { tryReadFile } from '../host/os/try-read.ts';
+import { recordCredentials, substituteCredentials } from '../nbd/tls/credentials.ts';
 import { parseJson } from '../../core/control/reply.ts';
 
 /** The fallback configuration in the runtime directory. */
 export class AcceptedConfig {
   private readonly runtimeDir: string | undefined;
+  private credentials: ReadonlyMap<string, string> = new Map();
 
   /** Without a runtime directory, nothing is kept. */
   constructor(runtimeDir: string | undefined) {
     this.runtimeDir = runtimeDir;
   }
 
-  /** Returns the text to use in place of the config file if the previous start has failed. */
+  /**
+   * Returns the text to use in place of the config file if the previous start has failed. The accepted keys and
+   * certificates then also take the place of their files, until `endFallback`.
+   */
   takeFallback(): string | undefined {
     const { runtimeDir } = this;
     if (runtimeDir === undefined || !existsSync(join(runtimeDir, FAILURE_FILE))) return undefined;
     rmSync(join(runtimeDir, FAILURE_FILE));
-    const [text] = [parseJson(tryReadFile(join(runtimeDir, CONFIG_FILE)) ?? '')].flat();
-    return typeof text === 'string' ? text : undefined;
+    const [text, credentials = {}] = [
+      parseJson(tryReadFile(join(runtimeDir, CONFIG_FILE)) ?? ''),
+    ].flat();
+    if (typeof text !== 'string') return undefined;
+    substituteCredentials(new Map(Object.entries(credentials as Record<string, string>)));
+    return text;
   }
 
-  save(text: string): void {
-    this.tryWrite((dir) => writeVolatileJson(join(dir, CONFIG_FILE), [text]));
+  endFallback(): void {
+    substituteCredentials(new Map());
+  }
+
+  /** @param loadCredentials reads the keys and certificates that `text` names, and throws if one is unusable */
+  save(text: string, loadCredentials: () => void): void {
+    try {
+      this.credentials = recordCredentials(loadCredentials);
+    } catch {
+      // The daemon has logged the error, and has kept its previous credentials too.
+    }
+    const content = [text, Object.fromEntries(this.credentials)];
+    this.tryWrite((dir) => writeVolatileJson(join(dir, CONFIG_FILE), content));
   }
 
   onStartFailed(): void {

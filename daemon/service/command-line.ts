@@ -253,7 +253,11 @@ async function serve(options: Options, { runtimeDir, accepted, fallback }: Start
     { ...settings, runtimeDir, legWaitMs: await chooseLegWaitMs(runtimeDir) },
     log,
   );
-  accepted.save(text);
+  const accept = (acceptedText: string): void =>
+    accepted.save(acceptedText, () =>
+      parseConfig(file, acceptedText, options.allowPlainTcp, 'usable'),
+    );
+  accept(text);
   if (fallback !== undefined) {
     log.error(
       { file },
@@ -276,8 +280,9 @@ async function serve(options: Options, { runtimeDir, accepted, fallback }: Start
       const newText = readConfigText(options.config);
       const newConfig = parseConfig(file, newText, options.allowPlainTcp);
       log.setLevel(resolveLogLevel(options, newConfig));
+      accepted.endFallback();
       await daemon.reload(newConfig);
-      accepted.save(newText);
+      accept(newText);
     } catch (error) {
       const reason = getErrorMessage(error);
       log.error({ reason }, 'cannot reload the config file');

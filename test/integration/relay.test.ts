@@ -77,6 +77,7 @@ it('replaces the connection of a forwarder if only that connection has gone sile
   await pollUntil(() => a.daemon?.stderr.includes('the serving host sends no replies') === true);
   await waitForProgress(writer);
   await writer.stop();
+  expect(writer.errors).toEqual(new Map());
 });
 
 describe.each(['peers', 'a shared key'] as const)('with %s', (kind) => {

@@ -1,5 +1,5 @@
 // Tests what keeps the daemon available to its attached devices, and the monitor able to send alerts.
-import { mkdirSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { chmodSync, mkdirSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { needs } from '../support/capabilities.ts';
@@ -42,7 +42,9 @@ it('returns with its previous configuration after a failed start, if a device is
     expect(await daemon.stop()).toBe(0);
     return daemon.stderr;
   };
-  writeFileSync(sandbox.path('dmiod.toml'), '');
+  const config = '[tls]\nmode = "selective"\npsk-file = "keys"\n';
+  writeFileSync(sandbox.path('keys'), `guest:${'17'.repeat(32)}\n`, { mode: 0o600 });
+  writeFileSync(sandbox.path('dmiod.toml'), config);
   expect(await runOnce()).not.toContain('Debugger');
 
   writeFileSync(sandbox.path('dmiod.toml'), 'nonsense');
@@ -52,6 +54,14 @@ it('returns with its previous configuration after a failed start, if a device is
   writeFileSync(sandbox.path('run/attached.json'), JSON.stringify(attached));
   expect(await launch().exited).not.toBe(0);
   expect(await runOnce()).toContain('uses its previous configuration');
+
+  writeFileSync(sandbox.path('dmiod.toml'), config);
+  const keys = sandbox.path('keys');
+  for (const spoil of [() => chmodSync(keys, 0o644), () => writeFileSync(keys, '')]) {
+    spoil();
+    expect(await launch().exited).not.toBe(0);
+    expect(await runOnce()).toContain('uses its previous configuration');
+  }
 });
 
 describe('the monitor', () => {

@@ -202,6 +202,7 @@ export function readCredentialFile(file: string): string {
  */
 export function readKeyFile(file: string): string {
   const text = readCredentialFile(file);
+  if (substitutes.has(file)) return text;
   if ((statSync(file).mode & (constants.S_IROTH | constants.S_IWOTH)) === 0) return text;
   throw tlsConfigError(
     `${file}: every user has access to this key. Replace the key if others may have read it, and run: chmod o= ${shellQuote(file)}`,
@@ -215,8 +216,30 @@ export function readOptionalPem(file: string): string | null {
 
 /** Refuses a FIFO or a device node, because reading one could block the daemon or never end. */
 function readRegularFile(path: string): string {
-  if (!statSync(path).isFile()) throw new Error('not a regular file');
-  return readFileSync(path, 'utf8');
+  if (!substitutes.has(path) && !statSync(path).isFile()) throw new Error('not a regular file');
+  const text = substitutes.get(path) ?? readFileSync(path, 'utf8');
+  recorded?.set(path, text);
+  return text;
+}
+
+let substitutes: ReadonlyMap<string, string> = new Map();
+let recorded: Map<string, string> | undefined;
+
+/** Uses these texts in place of the credential files with their paths, until the next call (accepted-config.ts). */
+export function substituteCredentials(texts: ReadonlyMap<string, string>): void {
+  substitutes = texts;
+}
+
+/** Runs `load`, and returns the text of each credential file that it has read, by path. */
+export function recordCredentials(load: () => void): ReadonlyMap<string, string> {
+  const texts = new Map<string, string>();
+  recorded = texts;
+  try {
+    load();
+  } finally {
+    recorded = undefined;
+  }
+  return texts;
 }
 
 export function tlsConfigError(message: string): ControlError {
