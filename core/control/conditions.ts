@@ -25,7 +25,7 @@ import type {
   ScrubStatus,
 } from './status.ts';
 import { describeTransfer } from './transfers.ts';
-import { isLegDeviceName } from './leg-name.ts';
+import { isLegUri, isLegDeviceName } from './leg-name.ts';
 
 /** The exit code of `dmio status --check` for each health, worst first. */
 export const HEALTH_EXIT_CODES: Readonly<Record<Condition['health'], number>> = {
@@ -329,7 +329,12 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     recovery.code === 'gave-up'
       ? 'It could not be re-added'
       : 'If it returns, dmiod re-adds it automatically';
-  return adviseReplacing(name, leg, `${what}. ${outlook}`);
+  // A server can be up and still unusable, for example because of a wrong key, which no new disk would fix.
+  const obstacle =
+    error !== null && isLegUri(leg)
+      ? `. The last attempt to re-add it failed: ${error.message.replace(`leg ${leg}`, 'it')}`
+      : '';
+  return adviseReplacing(name, leg, `${what}${obstacle}. ${outlook}`);
 }
 
 function adviseReplacing(name: string, leg: string, message: string): Advice {

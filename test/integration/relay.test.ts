@@ -80,6 +80,17 @@ it('replaces the connection of a forwarder if only that connection has gone sile
   expect(writer.errors).toEqual(new Map());
 });
 
+it('says in the status why a leg whose server answers cannot be re-added', async () => {
+  const { a, b, create, reflect } = await startHosts('peers');
+  await a.ok(create);
+  reflect();
+  relay.cut();
+  await write(a, 1);
+  const readAdvice = async (): Promise<string> => (await a.status()).conditions[0]?.message ?? '';
+  await pollUntil(async () => (await readAdvice()).includes('The last attempt'));
+  expect(await readAdvice()).toContain(`the host that answered is not ${b.name}`);
+});
+
 describe.each(['peers', 'a shared key'] as const)('with %s', (kind) => {
   it('discards a write that a relay delivers after a forged close and a newer write', async () => {
     const { a, b, create } = await startHosts(kind);
