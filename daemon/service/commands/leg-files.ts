@@ -72,18 +72,26 @@ export async function createLegFile(
 }
 
 /**
- * Creates the directory for the first leg of this host. If it is missing later, its disk is probably not
- * mounted. A new leg would then fill another filesystem, and the old file would reappear as that leg.
+ * Creates the directory for the first leg of this host, or directly below the mount point of a new disk.
+ * If it is missing otherwise, its disk is probably not mounted. A new leg would then fill another
+ * filesystem, and the old file would reappear as that leg.
  */
 async function provideDirectory({ devices }: DeviceManager, isReplacement: boolean): Promise<void> {
   const { directory } = requirePeers();
   await resolveTrustedPath(directory).catch(throwRefusal);
   if (await pathMayExist(directory)) return;
-  if (isReplacement || [...devices.keys()].some(isLegDeviceName)) {
+  const hasHadLegs = isReplacement || [...devices.keys()].some(isLegDeviceName);
+  if (hasHadLegs && !(await isMountPoint(dirname(directory)))) {
     const remedy = `Mount its disk. If the disk is new, run there: mkdir -m 700 ${shellQuote(directory)}`;
     throw new ControlError('io', `${directory} is missing. ${remedy}`);
   }
   makeDirectory(directory, 0o700);
+}
+
+/** Returns true if `path` is on another filesystem than its parent, which is false for the root directory. */
+async function isMountPoint(path: string): Promise<boolean> {
+  const found = await Promise.all([stat(path), stat(`${path}/..`)]).catch(() => null);
+  return found !== null && found[0].dev !== found[1].dev;
 }
 
 /** Extends the leg file and its export to at least `sizeBytes`. */

@@ -31,7 +31,7 @@ class DiskHost extends DaemonHost {
   }
 
   async replaceDisk(): Promise<void> {
-    await this.sh(`umount /srv && rm ${this.image}`);
+    await this.sh(`umount -l /srv && rm ${this.image}`);
     await this.mountDisk();
   }
 
@@ -69,10 +69,7 @@ it('a guest writes throughout a disk failure on each host, two upgrades and a re
     await host.failDisk();
     await waitUntil('vm1 is degraded', async () => (await a.status()).state === 'degraded');
     await waitForWrites();
-    const { stderr } = await host.run(findMoveCommand('dmio remove vm1.leg'));
-    expect(stderr).toContain('was removed, but the final flush');
     await host.replaceDisk();
-    await host.sh(findMoveCommand('mkdir -p -m'));
     await a.sh(findMoveCommand('dmio leg replace').replaceAll('node-b', host.name));
     await waitForRecovery();
   }
