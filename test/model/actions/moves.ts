@@ -1,4 +1,4 @@
-// Forwarding devices. These mirrors have no legs on peers, so they cannot move. pair.ts covers moves.
+// Forwarding devices. These mirrors have no legs on peers, so they cannot move. ../pair covers moves.
 import type { Action } from '../action.ts';
 import { ABSENT } from '../device.ts';
 import { check } from '../violation.ts';

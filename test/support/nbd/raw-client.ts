@@ -3,7 +3,7 @@
 import { once } from 'node:events';
 import { connect, type Socket } from 'node:net';
 
-import { OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
+import { INFO, OPTION, REPLY, SIZE, TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
 import type { ListenAddress } from '../../../daemon/nbd/server/address.ts';
 import { encodeClientFlags, encodeInfoData, encodeOption } from './messages.ts';
 import { readSimpleReply, SimpleReplyHeader } from './simple-reply.ts';
@@ -19,6 +19,8 @@ export class RawClient {
   readonly socket: Socket;
   /** Resolves when either side has closed the connection. */
   readonly closed: Promise<unknown>;
+  /** True if `open` has received only read access. */
+  isReadOnly = false;
   /**
    * Received bytes that the test has not read yet. The chunks are concatenated only when a read can
    * complete, so that a large reply is not copied repeatedly.
@@ -69,6 +71,8 @@ export class RawClient {
       const type = header.readUInt32BE(12);
       const data = await client.read(header.readUInt32BE(16));
       if (type === REPLY.ACK) return client;
+      if (type === REPLY.INFO && data.readUInt16BE(0) === INFO.EXPORT)
+        client.isReadOnly = (data.readUInt16BE(10) & TRANSMISSION_FLAG.READ_ONLY) !== 0;
       if (type === REPLY.INFO) continue;
       client.socket.destroy();
       throw new Error(`${exportName} is refused: ${data.toString()}`);

@@ -1,0 +1,302 @@
+// The events that strike the pair, and the choice of those that strike together.
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { EXIT } from '../../../core/control/error.ts';
+import type { MoveHost } from '../../support/process/move-hosts.ts';
+import { pauseProcess } from '../../support/process/test-process.ts';
+import type { Prng } from '../../support/util/prng.ts';
+import { createTag } from '../client.ts';
+import { check } from '../violation.ts';
+import { ROLES, type Pair, type Role } from './pair.ts';
+
+export interface Context {
+  readonly pair: Pair;
+  /** The host that the event strikes, or on which its command runs. */
+  readonly host: MoveHost;
+  /** The host that served the volume when the step began. */
+  readonly server: MoveHost;
+  /** What else happens in the step. A command may fail during any other event, and I/O may wait during a fault. */
+  readonly beside: 'nothing' | 'command' | 'fault';
+  /** Replaces the command with which the operator ends the event. HOST stands for the affected host. */
+  readonly remedy?: string | undefined;
+}
+
+interface Event {
+  /**
+   * An `outage` ends by itself. A `loss` makes the volume give up a host, which only one event of a step may do.
+   * An `isolated` fault would lose data or be an operator's mistake during another fault.
+   */
+  readonly kind: 'command' | 'outage' | 'loss' | 'isolated';
+  run(context: Context): Promise<unknown>;
+}
+
+export const EVENTS = {
+  move: { kind: 'command', run: (context) => runCommand(context, 'dmio move data') },
+  'snapshot and resize': {
+    kind: 'command',
+    run: async (context) => {
+      await runCommand(context, `dmio snapshot create data@s${createTag()} --label auto --keep 2`);
+      await runCommand(context, 'dmio resize data +1M');
+    },
+  },
+  migration: { kind: 'command', run: migrate },
+  'restart of the guest': {
+    kind: 'command',
+    run: async ({ pair }) => {
+      await pair.clients.guests[0]?.stop();
+      pair.startClients();
+    },
+  },
+
+  crash: { kind: 'outage', run: (context) => restartDaemon(context, 'SIGKILL') },
+  upgrade: { kind: 'outage', run: (context) => restartDaemon(context, 'SIGTERM') },
+  shutdown: { kind: 'outage', run: shutDown },
+  'power cut': { kind: 'outage', run: (context) => interrupt(context, die) },
+  hang: { kind: 'outage', run: (context) => interrupt(context, hang) },
+  partition: { kind: 'outage', run: (context) => interrupt(context, cutOff) },
+
+  'death and failover': { kind: 'loss', run: (context) => lose(context, die) },
+  'hang and failover': { kind: 'loss', run: (context) => lose(context, hang) },
+  'partition and failover': { kind: 'loss', run: (context) => lose(context, cutOff) },
+  'wake-up during a failover': { kind: 'isolated', run: wakeDuringFailover },
+
+  'disk failure': { kind: 'isolated', run: failDisk },
+  'failover across a broken link': { kind: 'isolated', run: breakLink },
+  'upgrade of all hosts': {
+    kind: 'isolated',
+    run: async ({ pair }) => {
+      const hosts = [...pair.hosts];
+      await Promise.all(hosts.map((host) => host.kill('SIGTERM')));
+      pair.prng.shuffle(hosts);
+      for (const host of hosts) await pair.startDaemon(host);
+    },
+  },
+} satisfies Record<string, Event>;
+
+type Strike = readonly [event: keyof typeof EVENTS, on: Role];
+
+export interface Step {
+  readonly guestOn: Role;
+  readonly strikes: readonly [Strike] | readonly [Strike, Strike];
+  readonly followsAdvice?: boolean;
+  readonly remedy?: string | undefined;
+}
+
+/** Returns a random step. Two thirds of the steps have two events. */
+export function chooseStep(prng: Prng): Step {
+  const names = Object.keys(EVENTS) as Strike[0][];
+  const commands = names.filter((name) => EVENTS[name].kind === 'command');
+  const first: Strike = [prng.pick(names), prng.pick(ROLES)];
+  const second: Strike = [
+    prng.pick(prng.pick([names, commands, ['move'] as const])),
+    prng.pick(ROLES),
+  ];
+  const kinds = [first, second].map(([name]) => EVENTS[name].kind);
+  const areCompatible =
+    kinds.includes('command') ||
+    (kinds.includes('outage') && !kinds.includes('isolated') && first[1] !== second[1]);
+  return {
+    guestOn: prng.pick(ROLES),
+    strikes: areCompatible && prng.ratio(3, 4) ? [first, second] : [first],
+    followsAdvice: prng.ratio(1, 2),
+  };
+}
+
+/** Runs the events of a step concurrently. @throws Violation */
+export function runStep(pair: Pair, step: Step): Promise<void> {
+  const { guestOn, strikes, followsAdvice, remedy } = step;
+  const kinds = strikes.map(([name]) => EVENTS[name].kind);
+  pair.clients.usesFua = kinds.length > 1 && !kinds.includes('command');
+  const strike = ([name, role]: Strike, i: number, host: MoveHost, server: MoveHost) => {
+    const other = kinds[1 - i];
+    const beside = other === undefined ? 'nothing' : other === 'command' ? other : 'fault';
+    // A command needs some time to start, so a fault must often be late in order to interrupt it.
+    const delayMs = beside === 'nothing' ? 0 : pair.prng.below(kinds[i] === 'command' ? 300 : 1000);
+    return sleep(delayMs).then(() => {
+      pair.log(`${name} on host ${host.name} (${role})`);
+      return EVENTS[name].run({ pair, host, server, beside, remedy });
+    });
+  };
+  return pair.runStep(
+    guestOn,
+    (roles) => Promise.all(strikes.map((one, i) => strike(one, i, roles[one[1]], roles.server))),
+    followsAdvice,
+  );
+}
+
+async function runCommand({ pair, host, beside }: Context, command: string): Promise<void> {
+  await (beside === 'nothing' ? pair.succeed(host, command) : pair.run(host, command));
+}
+
+/** Admits one of the rivals, and then completes or cancels the migration. */
+async function migrate(context: Context): Promise<void> {
+  const { pair, beside } = context;
+  const { clients } = pair;
+  clients.admissions += 1;
+  await runCommand(context, 'dmio clients data --admit-one');
+  // A move or a restart may end the admission.
+  if (beside === 'nothing')
+    await pair.waitFor('a rival is admitted', () => clients.guests.length > 1);
+  await pair.waitForProgress();
+  if (clients.guests.length > 1) await pair.prng.pick(clients.guests).stop();
+  pair.startClients();
+}
+
+async function restartDaemon({ pair, host }: Context, signal: NodeJS.Signals): Promise<void> {
+  await host.kill(signal);
+  await pair.startDaemon(host);
+}
+
+/** Follows the order of the systemd units. The other hosts must continue without any command. */
+async function shutDown(context: Context): Promise<void> {
+  const { pair, host, beside } = context;
+  pair.stoppedHosts.add(host);
+  await pair.clients.find(host)?.stop();
+  await pair.run(host, 'dmio leave-peers');
+  await host.kill('SIGTERM');
+  const boot = await die(context);
+  if (beside !== 'fault') await pair.waitForProgress();
+  await boot();
+}
+
+/** Makes a host fall silent, and returns the function that brings it back. */
+type Silence = (context: Context) => Promise<() => unknown>;
+
+const die: Silence = async ({ pair, host }) => {
+  const repair = pair.network.cut(host.name);
+  await pair.cutPower(host);
+  return async () => {
+    repair();
+    await pair.startDaemon(host);
+    pair.stoppedHosts.delete(host);
+    pair.startClients();
+  };
+};
+
+const hang: Silence = ({ host: { daemon } }) => {
+  if (daemon !== undefined) pauseProcess(daemon.pid);
+  return Promise.resolve(() => daemon?.signal('SIGCONT'));
+};
+
+const cutOff: Silence = ({ pair, host }) => Promise.resolve(pair.network.cut(host.name));
+
+/** Waits until one of `hosts` advises a failover of the silent host, if that keeps a guest waiting. */
+async function waitForAdvice(context: Context, hosts: readonly MoveHost[]): Promise<MoveHost> {
+  const { pair, host, server, beside } = context;
+  const operator = pair.prng.pick(hosts);
+  const isNeeded =
+    beside !== 'fault' && (pair.hasLeg(host) || (host === server && beside === 'nothing'));
+  const command = `dmio failover ${host.name}`;
+  let advice: string[] = [];
+  await pair.waitFor(
+    () => `host ${operator.name} prints "${command}" instead of "${advice.join()}"`,
+    async () => {
+      if (!isNeeded || pair.clients.guests.every((guest) => guest.host === host)) return true;
+      advice = await pair.listAdvice(operator);
+      return advice.includes(command);
+    },
+  );
+  return operator;
+}
+
+/** The host returns before the operator acts, so the printed command must be refused. */
+async function interrupt(context: Context, silence: Silence): Promise<void> {
+  const { pair, host, beside } = context;
+  const bringBack = await silence(context);
+  const operator = await waitForAdvice(context, pair.listOthers(host));
+  if (beside !== 'nothing') await sleep(pair.prng.pick([0, 1000, 7000]));
+  pair.log(`host ${host.name} returns`);
+  await bringBack();
+  if (beside !== 'fault') await checkRefusal(context, operator);
+}
+
+/** Two hosts lose each other, but the remaining one still reaches both. */
+async function breakLink(context: Context): Promise<void> {
+  const { pair, host } = context;
+  const operator = pair.prng.pick(pair.listOthers(host));
+  const repair = pair.network.cut(host.name, operator.name);
+  await checkRefusal(context, operator);
+  repair();
+}
+
+async function checkRefusal({ pair, host }: Context, operator: MoveHost): Promise<void> {
+  const { code } = await pair.run(operator, `dmio failover ${host.name}`);
+  check(
+    code === EXIT.REFUSED,
+    `the failover of host ${host.name} was not refused, although it answers`,
+  );
+}
+
+/** Declares the host lost, and returns true if that has succeeded. */
+async function failOver(context: Context, operator: MoveHost): Promise<boolean> {
+  const { pair, host, remedy = 'dmio failover HOST' } = context;
+  const client = pair.clients.find(host);
+  if (client !== undefined) client.mayBeRevoked = true;
+  const { code } = await pair.run(operator, remedy.replaceAll('HOST', host.name));
+  if (code === 0) client?.revoke();
+  return code === 0;
+}
+
+async function lose(context: Context, silence: Silence): Promise<void> {
+  const { pair, host, beside } = context;
+  const bringBack = await silence(context);
+  const operator = await waitForAdvice(context, pair.listOthers(host));
+  // A second fault can leave only an outdated leg, or take the operator's host down.
+  let hasSucceeded = await failOver(context, operator);
+  if (beside !== 'nothing' && (!hasSucceeded || pair.prng.ratio(1, 3)))
+    hasSucceeded = await failOver(context, pair.prng.pick(pair.listOthers(host)));
+  check(hasSucceeded || beside === 'fault', `the failover of host ${host.name} has failed`);
+  if (beside !== 'fault') await pair.waitForProgress();
+  pair.log(`host ${host.name} returns`);
+  await bringBack();
+  await provokeRevoked(context);
+}
+
+/** Either the failover is refused and harms no guest, or it succeeds and the host's guest is revoked. */
+async function wakeDuringFailover(context: Context): Promise<void> {
+  const { pair, host } = context;
+  const bringBack = await pair.prng.pick([hang, cutOff])(context);
+  const operator = await waitForAdvice(context, pair.listOthers(host));
+  // The command gives up on the host after 5 seconds.
+  const woken = sleep(pair.prng.between(4500, 7500)).then(() => {
+    pair.log(`host ${host.name} returns`);
+    return bringBack();
+  });
+  const [hasSucceeded] = await Promise.all([failOver(context, operator), woken]);
+  const client = pair.clients.find(host);
+  if (hasSucceeded) return provokeRevoked(context);
+  check(client?.state !== 'revoked', 'a refused failover has revoked a guest');
+  if (client !== undefined) client.mayBeRevoked = false;
+}
+
+/** Gives a revoked client its chances to write, also after a restart of its daemon and a move to its host. */
+async function provokeRevoked(context: Context): Promise<void> {
+  const { pair, host, beside } = context;
+  const client = pair.clients.find(host);
+  if (client?.state !== 'revoked') return;
+  const waitForFailures = (): Promise<void> => {
+    const goal = client.failures + 5;
+    return pair.waitFor(`${client.name} gets errors`, () => client.failures >= goal);
+  };
+  await waitForFailures();
+  if (beside !== 'nothing' && pair.prng.ratio(1, 2)) await restartDaemon(context, 'SIGKILL');
+  await pair.run(host, 'dmio move data');
+  await waitForFailures();
+}
+
+async function failDisk({ pair, host: chosen, remedy }: Context): Promise<void> {
+  const host = pair.hasLeg(chosen) ? chosen : pair.hosts[0];
+  const operator = pair.prng.pick(pair.hosts);
+  await pair.failDisk(host);
+  let advice: string[] = [];
+  await pair.waitFor(
+    () => `host ${operator.name} advises replacing the leg instead of "${advice.join()}"`,
+    async () => {
+      advice = await pair.listAdvice(operator);
+      return advice[0]?.startsWith('dmio leg replace') === true;
+    },
+  );
+  await pair.waitForProgress();
+  await pair.swapDisk(host);
+  await pair.succeed(operator, remedy?.replaceAll('HOST', host.name) ?? advice[0] ?? '');
+}
