@@ -180,6 +180,8 @@ it('is not safe after repeated corruption until the automatic scrub has repaired
     await expectPattern(7, 0, 1);
     return (await status()).legs[0]?.needsScrub === true;
   });
+  // The mirror counts as resyncing until it has rewritten the regions that the reads found corrupt.
+  await waitForSync();
   expect(JSON.parse(await ok('--json status'))).toMatchObject({ safe: false });
   expect((await dmio('status --check')).code).toBe(13);
   await restart();
