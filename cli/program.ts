@@ -27,6 +27,7 @@ import { addExamine } from './commands/examine.ts';
 import { addEvents } from './commands/events.ts';
 import { addLeg } from './commands/leg.ts';
 import { addMonitor } from './commands/monitor.ts';
+import { addFailover } from './commands/failover.ts';
 import { addMove } from './commands/move.ts';
 import { addOwner } from './commands/owner.ts';
 import {
@@ -100,6 +101,7 @@ const COMMAND_GROUPS = {
     addResume,
     addZeroSuperblock,
     addMove,
+    addFailover,
     addConfirmFenced,
     addCompletion,
     addComplete,

@@ -31,6 +31,7 @@ import type {
   AttachReport,
   CreateReport,
   EventsReport,
+  FailoverReport,
   OverviewReport,
   DetachReport,
   LegAddReport,
@@ -226,6 +227,8 @@ const COMMANDS = {
     },
     result: returns<MoveReport>(),
   }),
+  /** Continues all volumes of the remaining peers without `host`. */
+  failover: command({ args: { host: z.string() }, result: returns<FailoverReport>() }),
   /**
    * If `flush` is false (`--noflush`), requests in flight complete, but the legs are not flushed and
    * background I/O continues.

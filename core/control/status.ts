@@ -191,7 +191,7 @@ export interface Condition extends Advice {
     | 'zeroing-failed'
     | ('certificate-expiring' | 'certificate-expired')
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
-    | ('health-unknown' | 'access-rules-differ')
+    | ('health-unknown' | 'access-rules-differ' | 'writers-revoked')
     | ('attachment-io-errors' | 'attachment-disconnected')
     | ('filesystem-failed' | 'filesystem-unchecked')
     | ('snapshot-dropped' | 'snapshot-failed')
@@ -379,6 +379,21 @@ export interface MoveReport {
   readonly from: string | null;
   /** The time from the request for the mirror until this host served I/O. */
   readonly pausedMs: number;
+}
+
+export interface FailoverReport {
+  /** The host that was declared lost. */
+  readonly host: string;
+  readonly volumes: readonly {
+    readonly name: string;
+    /** `unaffected` means that the lost host had no leg, role or writer in the volume. */
+    readonly outcome: 'continued' | 'unaffected' | 'refused';
+    /** The host that serves the volume now, or null after a refusal. */
+    readonly server: string | null;
+    readonly message: string;
+  }[];
+  /** Names the other hosts that do not answer, and whose volumes are therefore not listed. */
+  readonly warnings: readonly string[];
 }
 
 export interface ConfirmFencedReport {

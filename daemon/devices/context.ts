@@ -23,6 +23,8 @@ export interface ForwardingHost {
   hasClients(name: string): boolean;
   /** Returns true if the device has a connected or expected writer, or is attached for writing. */
   hasWriters(name: string): boolean;
+  /** Called when another host serves the mirror, and therefore has the list of writers. */
+  onServerFound(name: string): void;
   /** Begins to take the granted mirror, unless the device is busy. Returns why clients wait meanwhile. */
   startTake(name: string, epoch: number): string;
   onResized(name: string): void;

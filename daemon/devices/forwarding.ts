@@ -3,7 +3,8 @@
  *
  * One loop asks the host that the device points to, and acts on the answer (`decideContact`). The
  * same loop therefore finishes a move that a crash has interrupted, and follows the mirror to a third
- * host. The device is connected only while it has clients, so that the serving host can count the
+ * host. If that host no longer leads to the mirror, as after a failover, the loop asks the other
+ * peers. The device is connected only while it has clients, so that the serving host can count the
  * connection like any other client. Whether connected or idle, the device asks every few seconds.
  */
 import { isDeepStrictEqual } from 'node:util';
@@ -13,6 +14,7 @@ import type { Log } from '../../core/base/ports.ts';
 import { SECTOR_SIZE, sectorsFloor } from '../../core/base/units.ts';
 import { REQ_OP } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { decideLocalAccess } from '../../core/handover/rights.ts';
 import { decideContact } from '../../core/handover/rules.ts';
 import { TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
@@ -28,9 +30,15 @@ import type {
 } from '../state/device-record.ts';
 import { createForwardSpec } from '../state/spec/spec.ts';
 import type { DeviceContext, ForwardingHost } from './context.ts';
-import { ask, type HostState, type ServingState } from './peer-messages.ts';
+import {
+  ask,
+  identifyAll,
+  selectStates,
+  type HostState,
+  type ServingState,
+} from './peer-messages.ts';
 import { MAX_PEER_ITEMS } from './peer-status.ts';
-import { getHostName } from '../nbd/remote/peers.ts';
+import { getHostName, listOtherPeers } from '../nbd/remote/peers.ts';
 import { buildOptions, parseOptions, type GivenOptions } from '../../core/control/options.ts';
 import { withTimeout } from '../host/os/timing.ts';
 
@@ -68,6 +76,12 @@ export function defineForwarder(name: string, state: ServingState): DeviceDefini
   };
 }
 
+function withRevocation(definition: DeviceDefinition, isRevoked: boolean): DeviceDefinition {
+  assert(definition.forward !== undefined, 'a forwarder has no pointer');
+  const { isRevoked: _, ...forward } = definition.forward;
+  return { ...definition, forward: { ...forward, ...(isRevoked && { isRevoked }) } };
+}
+
 /** Returns the options that the superblocks do not carry to the next host, without those for one leg. */
 export function listPortableOptions(options: GivenOptions): GivenOptions {
   return buildOptions(({ key, superblockByte }) => {
@@ -91,19 +105,26 @@ export function openNoLegs(
 export class Forwarding {
   /** Why the clients have to wait, or null if the last contact found the serving host. */
   problem: string | null = null;
-  /** The hosts that had writers according to the last answers. */
+  /** The hosts with the right to write, according to the last answer of a serving host. */
   writers: HostState['writers'] = [];
+  /** The hosts with the right to write, according to the last grant to this host. */
+  grantedWriters: HostState['writers'] = [];
+  /** The hosts that were declared lost, and to which the serving host has not given a new right since. */
+  readonly lostHosts = new Set<string>();
+  /** The last `admission` of the serving host. */
+  private admission = '';
   private readonly device: ForwardingDevice;
   private readonly host: ForwardingHost;
   /** The spec that the I/O thread has, which can change only while there is no connection. */
   private liveSpec: DeviceDefinition['spec'];
-  private link: { readonly isReadOnly: boolean; readonly ended: Promise<void> } | null = null;
+  private link: { readonly access: 'write' | 'read'; readonly ended: Promise<void> } | null = null;
   /** The new clients that wait for a connection. They receive false if the loop stops. */
   private waiters: ((isReady: boolean) => void)[] = [];
   /** The number of commands that need the connection as a client would. */
   private pins = 0;
   private running = new AbortController();
   private loop: Promise<void> = Promise.resolve();
+  private search: Promise<void> | null = null;
   private loggedProblem: string | null = null;
   /** The `performance.now()` of the last answer from the other host. */
   private lastAnswerMs = 0;
@@ -142,8 +163,22 @@ export class Forwarding {
     return !isDeepStrictEqual(this.record.access, this.host.getAccessRules(this.device.name));
   }
 
-  get isReadOnly(): boolean {
-    return this.link?.isReadOnly === true;
+  get isStopped(): boolean {
+    return this.running.signal.aborted;
+  }
+
+  /** True while this host has writers whose right the serving host has ended. */
+  get isRevoked(): boolean {
+    return this.record.isRevoked === true && this.host.hasWriters(this.device.name);
+  }
+
+  /** The access that a new client gets (`decideLocalAccess`). */
+  get access(): ReturnType<typeof decideLocalAccess> {
+    return decideLocalAccess({
+      link: this.link?.access ?? null,
+      hasWriters: this.host.hasWriters(this.device.name),
+      isRevoked: this.record.isRevoked === true,
+    });
   }
 
   /** Starts the loop again after `stop`. */
@@ -156,7 +191,7 @@ export class Forwarding {
   async stop(): Promise<void> {
     this.running.abort();
     this.wake();
-    await this.loop;
+    await Promise.all([this.loop, this.search]);
     await this.disconnect();
     this.settleWaiters(false);
   }
@@ -171,11 +206,25 @@ export class Forwarding {
    * the loop has stopped. A device that already has writers keeps its access, and does not wait.
    */
   async prepareForClient(): Promise<boolean> {
-    if (this.running.signal.aborted) return false;
-    if (this.link?.isReadOnly === false) return true;
+    if (this.isStopped) return false;
+    if (this.link?.access === 'write') return true;
     this.wake();
     if (this.host.hasWriters(this.device.name)) return true;
     return new Promise((resolve) => this.waiters.push(resolve));
+  }
+
+  /** Stops using a host that was declared lost, and looks for the new serving host at once. */
+  async onHostLost(host: string): Promise<void> {
+    this.lostHosts.add(host);
+    this.writers = this.writers.filter((writer) => writer.host !== host);
+    if (host !== this.record.host) return;
+    await this.disconnect();
+    await this.findSuccessor(this.running.signal);
+  }
+
+  /** Tells the serving host that this host, whose loop has stopped, has no clients. Never rejects. */
+  async releaseRight(): Promise<void> {
+    await ask(this.target, { action: 'idle', ...this.sender }).catch(() => undefined);
   }
 
   async withClient<T>(action: () => Promise<T>): Promise<T> {
@@ -201,19 +250,41 @@ export class Forwarding {
         `${device.name} on host ${state.host} is now another mirror`,
       );
     if (state.host !== record.host) return { action: 'wait' };
-    // A source that has granted the mirror knows only its own writers.
-    const others = state.role === 'serve' ? [] : this.writers.filter(({ id }) => id !== state.id);
-    this.writers = [...others, ...state.writers].slice(-MAX_PEER_ITEMS);
     const decision = decideContact({ ...record, id: this.sender.id }, state);
-    if (decision.action === 'wait' || decision.action === 'take') return decision;
-    if (state.role === 'serve') {
-      await this.save({ ...device.definition, ...defineForwarder(device.name, state) });
-      await this.host.adoptLogs(device.name, state);
-    } else {
+    if (state.role === 'serve') await this.adoptServer(state);
+    else if (decision.action === 'take') {
+      const others = state.keepsWriters ? [] : this.writers.filter(({ id }) => id !== state.id);
+      this.grantedWriters = [...others, ...state.writers].slice(-MAX_PEER_ITEMS);
+    } else if (decision.action === 'follow') {
       const forward = { ...record, ...decision.pointer, host: state.holderHost };
       await this.save({ ...device.definition, forward });
     }
     return decision;
+  }
+
+  private async adoptServer(state: ServingState): Promise<void> {
+    const { name, definition } = this.device;
+    this.writers = state.writers;
+    this.admission = state.admission ?? '';
+    for (const { host } of state.writers) this.lostHosts.delete(host);
+    this.host.onServerFound(name);
+    const next = { ...definition, ...defineForwarder(name, state) };
+    await this.save(withRevocation(next, this.isRevoked));
+    await this.host.adoptLogs(name, state);
+  }
+
+  /** Points to another peer that serves the mirror with a higher epoch, if there is one. Never rejects. */
+  private async findSuccessor(signal: AbortSignal): Promise<void> {
+    const others = listOtherPeers().filter((host) => host !== this.record.host);
+    const answers = await identifyAll(others, this.device.name, signal);
+    const server = selectStates(answers, this.record.mirrorUuid).find(
+      (state): state is ServingState => state.role === 'serve' && state.epoch > this.record.epoch,
+    );
+    if (server === undefined || signal.aborted) return;
+    // The status reports a record that cannot be written.
+    await this.adoptServer(server).catch(() => undefined);
+    await this.disconnect();
+    this.wake();
   }
 
   /** Changes the definition, and writes the record if it differs. @throws ControlError with code `io` */
@@ -235,6 +306,9 @@ export class Forwarding {
       // A move causes a few short retries, which are not worth a warning.
       if (problem === null || retryMs === MAX_RETRY_MS) this.logProblem(problem);
       this.problem = problem;
+      // The search runs beside the loop, because a third host that is down must not delay the retries.
+      if (problem !== null && retryMs === MAX_RETRY_MS)
+        this.search ??= this.findSuccessor(signal).finally(() => (this.search = null));
       await this.sleep(problem === null ? POLL_MS : retryMs);
       retryMs = problem === null ? MIN_RETRY_MS : Math.min(2 * retryMs, MAX_RETRY_MS);
     }
@@ -247,21 +321,48 @@ export class Forwarding {
     const isNeeded = hasWriters || this.pins > 0 || this.host.hasClients(name);
     if (!isNeeded) this.settleWaiters(true);
     // For a new client, ask again whether the other writer of an exclusive device is still there.
-    if (!isNeeded || (this.isReadOnly && (hasWriters || this.waiters.length > 0)))
-      await this.disconnect();
+    const mayGetAccess = hasWriters ? !this.isRevoked : this.waiters.length > 0;
+    if (!isNeeded || (this.link?.access === 'read' && mayGetAccess)) await this.disconnect();
     if (signal.aborted) return null;
     if (this.link !== null) return this.probe(signal);
-    const request = isNeeded
-      ? ({ action: 'open', ...this.sender, hasWriters } as const)
-      : ({ action: 'idle', ...this.sender } as const);
+    if (!isNeeded) return this.reportIdle(signal);
+    const request = {
+      action: 'open',
+      ...this.sender,
+      hasWriters: this.host.hasWriters(name),
+    } as const;
     const contact = await ask(this.target, request, { signal });
     this.lastAnswerMs = performance.now();
     try {
+      if (contact.isRevoked !== undefined) await this.setRevoked(contact.isRevoked);
       return await this.onContact(contact.state, contact.connection);
     } catch (error) {
       contact.connection?.socket.destroy();
       throw error;
     }
+  }
+
+  private async reportIdle(signal: AbortSignal): Promise<string | null> {
+    const request = { action: 'idle', ...this.sender, admission: this.admission } as const;
+    const { state } = await ask(this.target, request, { signal });
+    this.lastAnswerMs = performance.now();
+    const problem = await this.onContact(state);
+    const isListed = state.role === 'serve' && state.writers.some(({ id }) => id === request.id);
+    if (isListed && this.admission !== request.admission) this.wake();
+    return problem;
+  }
+
+  /** Records a revocation, so that this host does not serve its old writers after a failover. */
+  private async setRevoked(isRevoked: boolean): Promise<void> {
+    const { name, definition, log } = this.device;
+    if (isRevoked === (this.record.isRevoked === true)) return;
+    if (isRevoked)
+      log.error(
+        { device: name },
+        'this host was declared lost, so its clients can no longer write',
+      );
+    // The status reports a record that cannot be written.
+    await this.save(withRevocation(definition, isRevoked)).catch(() => undefined);
   }
 
   /**
@@ -342,7 +443,8 @@ export class Forwarding {
         this.link = null;
         this.wake();
       });
-    this.link = { isReadOnly: hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.READ_ONLY), ended };
+    const isReadOnly = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.READ_ONLY);
+    this.link = { access: isReadOnly ? 'read' : 'write', ended };
     this.settleWaiters(true);
   }
 

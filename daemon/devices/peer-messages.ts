@@ -34,21 +34,28 @@ const epoch = z.int().positive().lt(UNREACHABLE_WRITER_NUMBER);
 
 const size = z.int().positive().multipleOf(SECTOR_SIZE);
 const sender = { id, host };
+const destination = { ...sender, hasWriters: z.boolean().optional() };
 const requestSchema = z.discriminatedUnion('action', [
   /** Only asks for the state of the host. */
   z.object({ action: z.literal('identify') }),
   /** Asks for `dmio status`. */
   z.object({ action: z.literal('status'), cells: z.int().min(0).max(4096) }),
-  /** Reports that the forwarder has no clients. */
-  z.object({ action: z.literal('idle'), ...sender }),
+  /** Reports that the forwarder has no clients. `admission` repeats the last answer (`mayRelease`). */
+  z.object({ action: z.literal('idle'), ...sender, admission: text.optional() }),
   /** Announces that the forwarder opens the export on this connection. */
   z.object({ action: z.literal('open'), ...sender, hasWriters: z.boolean() }),
   /** Runs `dmio clients --admit-one`. */
   z.object({ action: z.literal('admit-one') }),
   /** Asks whether a move would be granted. */
-  z.object({ action: z.literal('check'), ...sender }),
+  z.object({ action: z.literal('check'), ...destination }),
   /** Asks for the mirror. `legs` repeats the answer to `check`. */
-  z.object({ action: z.literal('give'), ...sender, epoch, legs }),
+  z.object({ action: z.literal('give'), ...destination, epoch, legs }),
+
+  // These carry out `dmio failover` (daemon/service/commands/failover.ts). `host` is the lost host.
+  /** Asks whether that host answers, and for the names of the volumes that sort behind `after`. */
+  z.object({ action: z.literal('failover-check'), host, after: text }),
+  /** Asks to continue the volume without that host. A forwarder becomes the server only with `take`. */
+  z.object({ action: z.literal('failover'), host, take: z.boolean() }),
 
   // These name the export of a leg (core/handover/outdating.ts).
   z.object({
@@ -81,7 +88,10 @@ export type PeerRequest<A extends PeerAction = PeerAction> = Extract<
   { action: A }
 >;
 
-/** `writers` are the hosts whose clients can write, as far as the answering host knows. */
+/**
+ * `writers` are the hosts with the right to write (core/handover/rights.ts). A forwarder names at most
+ * itself, except that the source of a move keeps the whole list until the destination serves.
+ */
 const writers = z.array(z.object(sender)).max(MAX_PEER_ITEMS);
 const hostFields = { id, host, epoch, mirrorUuid: text, writers };
 const hostStateSchema = z.discriminatedUnion('role', [
@@ -95,6 +105,8 @@ const hostStateSchema = z.discriminatedUnion('role', [
       .max(65536)
       .refine((bytes) => (bytes & (bytes - 1)) === 0),
     exclusive: z.boolean(),
+    /** Changes whenever a forwarder connects (`mayRelease`). */
+    admission: text.optional(),
     // A forwarder keeps a copy of the following, so that it has them after a move or a failover.
     legs,
     /** The options that the superblocks do not store, and that name no leg. */
@@ -110,7 +122,15 @@ const hostStateSchema = z.discriminatedUnion('role', [
       .nullable()
       .catch(null),
   }),
-  z.object({ role: z.literal('forward'), ...hostFields, holderId: id, holderHost: host }),
+  z.object({
+    role: z.literal('forward'),
+    ...hostFields,
+    holderId: id,
+    holderHost: host,
+    /** Absent in 1.0.0-rc.1, whose grant names no forwarders. */
+    keepsWriters: z.boolean().optional(),
+    isRevoked: z.boolean().optional(),
+  }),
 ]);
 export type HostState = z.infer<typeof hostStateSchema>;
 export type ServingState = Extract<HostState, { role: 'serve' }>;
@@ -120,11 +140,18 @@ const stateSchema = z.object({ state: hostStateSchema });
 const ANSWERS = {
   identify: stateSchema,
   idle: stateSchema,
-  open: stateSchema,
+  open: stateSchema.extend({ isRevoked: z.boolean().optional() }),
   'admit-one': stateSchema,
   check: stateSchema,
   status: z.object({ status: servedStatusSchema }),
   give: stateSchema,
+  'failover-check': z.object({
+    isAnswering: z.boolean(),
+    names: z
+      .array(text.refine((name) => validateDeviceName(name) === undefined))
+      .max(MAX_PEER_ITEMS),
+  }),
+  failover: z.object({ isAffected: z.boolean() }),
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
   stopping: z.object({}),
@@ -211,7 +238,10 @@ export function decodeAnswer(
 export async function ask<R extends PeerRequest>(
   { host: to, name }: { readonly host: string; readonly name: string },
   request: R,
-  { timeoutMs, signal }: { readonly timeoutMs?: number; readonly signal?: AbortSignal } = {},
+  {
+    timeoutMs,
+    signal,
+  }: { readonly timeoutMs?: number; readonly signal?: AbortSignal | undefined } = {},
 ): Promise<PeerAnswer<R['action']> & { readonly connection: NbdConnection | undefined }> {
   requirePeers(to);
   const uri = parseNbdUri(formatPeerUri(to, name));
@@ -241,4 +271,35 @@ export async function ask<R extends PeerRequest>(
   // `decodeAnswer` has applied the schema of this action.
   const result = answer as PeerAnswer<R['action']>;
   return { ...result, connection: outcome.status === 'fulfilled' ? outcome.value : undefined };
+}
+
+/**
+ * Asks `hosts` for the state of their device `name`. The value for a host is its error if it does not
+ * answer, or has no working mirror or forwarder with that name.
+ */
+export async function identifyAll(
+  hosts: readonly string[],
+  name: string,
+  signal?: AbortSignal,
+): Promise<Map<string, HostState | ControlError>> {
+  const identify = async (host: string): Promise<[string, HostState | ControlError]> => {
+    try {
+      return [host, (await ask({ host, name }, { action: 'identify' }, { signal })).state];
+    } catch (error) {
+      if (error instanceof ControlError) return [host, error];
+      throw error;
+    }
+  };
+  return new Map(await Promise.all(hosts.map(identify)));
+}
+
+/** Returns the states of the hosts that have the mirror with this UUID, with the highest epoch first. */
+export function selectStates(
+  answers: ReadonlyMap<string, HostState | ControlError>,
+  mirrorUuid: string,
+): HostState[] {
+  return [...answers.values()]
+    .filter((answer): answer is HostState => !(answer instanceof ControlError))
+    .filter((state) => state.mirrorUuid === mirrorUuid)
+    .sort((a, b) => b.epoch - a.epoch);
 }

@@ -25,6 +25,13 @@ export async function fetchServedStatus(
     const message = `[device.${name}] in dmiod.toml differs between this host and ${host}, so the mirror cannot move. Make the sections identical`;
     own.push(warn('access-rules-differ', advise(message, 'Then', 'systemctl reload dmiod')));
   }
+  if (forwarding.isRevoked) {
+    const message =
+      'this host was declared lost, so it has read-only access until you have stopped the clients that it had then';
+    own.push(
+      warn('writers-revoked', advise(message, 'To list them', `dmio clients ${shellQuote(name)}`)),
+    );
+  }
   const served = await ask({ host, name }, { action: 'status', cells }).then(
     ({ status }) => checkServed(status, local.uuid) ?? status,
     describeError,

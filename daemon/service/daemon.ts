@@ -326,6 +326,7 @@ export class Daemon {
     if (peers === undefined) return;
     // Guests wait for the connections of peers, so the first one must not have to start the thread.
     HANDSHAKE_THREADS.peers.start();
+    void this.manager.context.store.clients.reserveSpace();
     const own = { kind: 'unix', path: this.peerSocket, mode: 0o600 } as const;
     for (const address of [own, getPeerListenAddress(peers)]) {
       if (this.peerAddresses.has(formatAddress(address))) continue;

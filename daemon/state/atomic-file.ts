@@ -13,8 +13,8 @@ const SPARE_DIR = 'spare';
 /** A spare file is this much larger than the content last written, so that the content can grow. */
 const SPARE_HEADROOM_BYTES = 4096;
 
-function getSparePath(path: string, name = basename(path)): string {
-  return join(dirname(dirname(path)), SPARE_DIR, name);
+function getSparePath(path: string, name = basename(path), root = dirname(dirname(path))): string {
+  return join(root, SPARE_DIR, name);
 }
 
 /**
@@ -38,10 +38,11 @@ export class AtomicFile {
 
   /**
    * @param spareName the name of the spare file, which must be unique within the state directory
+   * @param root the state directory, unless the file is in one of its subdirectories
    */
-  constructor(path: string, spareName = basename(path)) {
+  constructor(path: string, spareName = basename(path), root?: string) {
     this.path = path;
-    this.sparePath = getSparePath(path, spareName);
+    this.sparePath = getSparePath(path, spareName, root);
   }
 
   /**
@@ -71,11 +72,13 @@ export class AtomicFile {
     await rename(temporary, this.path);
     onReplaced();
     await syncDir(dirname(this.path));
-    if (this.spareBytes < bytes.length)
-      await this.reserveSpare(bytes.length + SPARE_HEADROOM_BYTES);
+    await this.reserve(bytes.length);
   }
 
-  private async reserveSpare(bytes: number): Promise<void> {
+  /** Reserves space for a version of at least `contentBytes`, unless that has been done. Never rejects. */
+  async reserve(contentBytes: number): Promise<void> {
+    if (this.spareBytes >= contentBytes) return;
+    const bytes = contentBytes + SPARE_HEADROOM_BYTES;
     const spare = this.sparePath;
     try {
       await mkdir(dirname(spare), { recursive: true, mode: 0o700 });

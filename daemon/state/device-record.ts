@@ -87,6 +87,8 @@ const forwardSchema = z.strictObject({
   /** The legs and the access rules that the serving host has last reported. */
   legs: z.array(z.string()),
   access: accessRulesSchema.optional(),
+  /** Set while this host has writers from before it was declared lost (core/handover/rights.ts). */
+  isRevoked: z.literal(true).optional(),
 });
 export type ForwardRecord = Readonly<z.infer<typeof forwardSchema>>;
 

@@ -38,7 +38,13 @@ import {
   type LegIdentities,
 } from './device-record.ts';
 import { OwnerFiles } from './owner-files.ts';
-import { TEMPORARY_SUFFIX, hasLeftPath, makeDirDurably, syncDir } from './atomic-file.ts';
+import {
+  AtomicFile,
+  TEMPORARY_SUFFIX,
+  hasLeftPath,
+  makeDirDurably,
+  syncDir,
+} from './atomic-file.ts';
 import { isDiskError, StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
 import { makeDirectory } from '../host/os/filesystem.ts';
@@ -356,6 +362,9 @@ function lockStateDir(path: string, syscalls: SystemCalls): number {
 // Stores the clients that can write to a device (daemon/nbd/server/client-registry.ts) in clients.json.
 // The file is synced only if it lists a client that is not a local process, because no process survives a power cut.
 
+/** Enough for about 400 forwarders. */
+const RESERVED_CLIENT_BYTES = 64 * 1024;
+
 const fileSchema = z.strictObject({
   format: z.literal(1),
   writers: z.array(z.strictObject({ device: z.string(), client: clientKeySchema })),
@@ -367,10 +376,17 @@ class ClientFile implements WriterStore {
   private readonly copies: StateCopies;
   /** True if the disk may list a client that outlives a power cut. The removal of such a client is synced too. */
   private hasLastingClient = false;
+  private readonly file: AtomicFile;
 
   constructor(path: string, copies: StateCopies) {
     this.path = path;
     this.copies = copies;
+    this.file = new AtomicFile(path, 'clients.list', dirname(path));
+  }
+
+  /** Reserves space, so that a forwarder's right to write can be stored on a full filesystem. */
+  reserveSpace(): Promise<void> {
+    return this.file.reserve(RESERVED_CLIENT_BYTES);
   }
 
   read(): readonly StoredWriter[] {
@@ -393,11 +409,15 @@ class ClientFile implements WriterStore {
     this.hasLastingClient ||= flush;
     return this.copies.save(path, content, async () => {
       if (content === null) await rm(path, { force: true });
+      else if (flush) await this.file.replace(text, () => undefined);
       else {
-        await writeFile(`${path}.new`, content, { mode: 0o600, flush });
+        await writeFile(`${path}.new`, content, { mode: 0o600 });
         await rename(`${path}.new`, path);
       }
-      if (this.hasLastingClient) await syncDir(dirname(path));
+      if (this.hasLastingClient && !flush) {
+        await syncDir(dirname(path));
+        await this.reserveSpace();
+      }
       this.hasLastingClient = flush;
     });
   }

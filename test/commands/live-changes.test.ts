@@ -72,8 +72,10 @@ const COMMANDS: Record<
   | 'see replicate.test.ts'
   | 'see restore.test.ts'
   | 'see test/integration/move.test.ts'
+  | 'see test/integration/failover.test.ts'
 > = {
   move: 'see test/integration/move.test.ts',
+  failover: 'see test/integration/failover.test.ts',
   // options.test.ts checks the effect of every option.
   set: {
     'checksums on stores checksums for old and new data': async () => {

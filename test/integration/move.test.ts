@@ -121,9 +121,8 @@ it('keeps the clients of a forwarder through a crash of the serving daemon, and 
   await waitForProgress(writer);
   await a.ok('wait data --in-sync');
   await a.kill();
-  expect((await b.dmio('move data')).stderr).toContain('dmio assemble');
-  await b.ok(`assemble ${a.leg} ${b.leg}`);
-  await b.ok('confirm-fenced data');
+  expect((await b.dmio('move data')).stderr).toContain('dmio failover a');
+  await b.ok('failover a');
   await waitForProgress(writer);
   await a.start();
   await pollUntil(async () => (await a.status()).role === 'forward');

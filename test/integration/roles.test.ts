@@ -25,6 +25,7 @@ const ON_FORWARDER: { [C in CommandName]: [CommandArgs<C>, string] | `see ${stri
   create: [{ name, linear: '/x' }, 'exists'],
   assemble: 'see move.test.ts',
   move: 'see move.test.ts',
+  failover: 'see failover.test.ts',
   'zero-superblock': 'see volumes.test.ts',
   remove: 'see move.test.ts',
   attach: 'see test/system/vm-extra/pair.test.ts',
@@ -147,7 +148,9 @@ it('knows the writers of a host that has not reconnected since a move', async ()
 it('keeps the options in a failover, and lets the former server forward once its writer has gone', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, `${EXCLUSIVE} --max-read-errors 7`);
   const staleGuest = await QemuIo.open(a.socket, 'data');
-  await b.ok(`assemble ${a.leg} ${b.leg}`);
+  a.daemon?.signal('SIGSTOP');
+  await b.ok('failover a');
+  a.daemon?.signal('SIGCONT');
   expect((await b.status()).options).toMatchObject({ exclusive: true, maxReadErrors: 7 });
   await pollUntil(async () => (await a.status()).state === 'failed');
   expect(await staleGuest.run('write -P 9 0 4k')).not.toContain('wrote');

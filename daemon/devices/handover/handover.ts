@@ -8,13 +8,17 @@
  * stopped. A switch never waits for a message, which rules out a deadlock between two hosts.
  */
 
+import { randomBytes } from 'node:crypto';
+
 import { ControlError } from '../../../core/control/error.ts';
 import { validateDeviceName } from '../../../core/control/name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { MoveReport } from '../../../core/control/status.ts';
+import { mayRelease } from '../../../core/handover/rights.ts';
 import { chooseEpoch, mayGrant } from '../../../core/handover/rules.ts';
 import type { PeerSender, HandoverService } from '../../nbd/server/forwarding.ts';
 import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
+import type { ForwarderIdentity } from '../../nbd/server/client.ts';
 import type { AccessRules } from '../../nbd/server/access.ts';
 import { assembleDevice, type AssembleResult, type OpenedMirror } from '../startup/assemble.ts';
 import type { ForwardingHost } from '../context.ts';
@@ -23,7 +27,7 @@ import { listPortableOptions, type Forwarding } from '../forwarding.ts';
 import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.ts';
 import { ask, NoAnswerError } from '../peer-messages.ts';
 import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../peer-messages.ts';
-import { inspectLegs, startForwarder } from './take.ts';
+import { createRevokedError, inspectLegs, startForwarder } from './take.ts';
 import type { DeviceManager } from '../manager.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
@@ -50,6 +54,8 @@ export class Handover implements HandoverService, ForwardingHost {
   private readonly switches = new Map<string, Promise<unknown>>();
   /** Why a forwarder's last attempt to take a granted mirror has failed. */
   private readonly takeErrors = new WeakMap<Forwarding, string>();
+  /** For each mirror, a random value that changes whenever a forwarder connects (`mayRelease`). */
+  private readonly admissions = new WeakMap<Device, string>();
 
   constructor(manager: DeviceManager, options: HandoverOptions) {
     this.manager = manager;
@@ -151,7 +157,7 @@ export class Handover implements HandoverService, ForwardingHost {
   private async findSource(
     forwarding: Forwarding,
   ): Promise<{ readonly sourceEpoch: number } | { readonly grantedEpoch: number }> {
-    const request = { action: 'check', ...forwarding.sender } as const;
+    const request = { action: 'check', ...this.describeDestination(forwarding) } as const;
     for (let hops = 0; hops < MAX_HOPS; hops += 1) {
       const { target } = forwarding;
       const { state } = await ask(target, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
@@ -159,7 +165,7 @@ export class Handover implements HandoverService, ForwardingHost {
           if (!(error instanceof NoAnswerError)) throw error;
           throw new ControlError(
             'io',
-            `${error.message}. If that host has failed, power it off, and then run: dmio assemble ${forwarding.record.legs.map(shellQuote).join(' ')}`,
+            `${error.message}. If that host has failed, power it off, and then run: dmio failover ${shellQuote(target.host)}`,
           );
         },
       );
@@ -182,7 +188,12 @@ export class Handover implements HandoverService, ForwardingHost {
     epoch: number,
   ): Promise<void> {
     const { sender } = forwarding;
-    const request = { action: 'give', ...sender, epoch, legs } as const;
+    const request = {
+      action: 'give',
+      ...this.describeDestination(forwarding),
+      epoch,
+      legs,
+    } as const;
     const { state } = await ask(target, request, { timeoutMs: GIVE_TIMEOUT_MS }).catch(
       (error: unknown) => {
         if (!(error instanceof NoAnswerError)) throw error;
@@ -197,6 +208,10 @@ export class Handover implements HandoverService, ForwardingHost {
     await forwarding.learn(state);
   }
 
+  private describeDestination({ sender, target }: Forwarding): ForwarderIdentity {
+    return { ...sender, hasWriters: this.hasWriters(target.name) };
+  }
+
   /** Takes a mirror that was granted by an earlier `dmio move`. The caller holds the name lock. */
   private async takeGranted(device: Device, forwarding: Forwarding, epoch: number): Promise<void> {
     const options = listPortableOptions(device.definition.options);
@@ -206,29 +221,34 @@ export class Handover implements HandoverService, ForwardingHost {
 
   private async take(device: Device, forwarding: Forwarding, opened: OpenedMirror): Promise<void> {
     const { host } = forwarding.record;
-    // The other hosts reconnect only later, and an exclusive device must not admit a writer meanwhile.
-    const writers = forwarding.writers.filter(({ id }) => id !== forwarding.sender.id);
-    const { clients } = this.manager.server;
-    await clients.expectForwarders(device.name, writers);
-    await this.replaceForwarder(device, opened).catch((error: unknown) => {
-      clients.forgetForwarders(device.name);
-      throw error;
-    });
+    await this.replaceForwarder(device, opened, forwarding.grantedWriters);
     this.manager.publish(device.name, { kind: 'device-moved', leg: null, role: 'serve', host });
   }
 
   /**
    * Takes over the legs, and starts the mirror under the export of a forwarder. The caller holds the
    * name lock.
+   * @param writers the hosts that keep their right to write
    * @throws ControlError, in which case the legs are closed and the device still forwards
    */
-  replaceForwarder(device: Device, opened: OpenedMirror): Promise<AssembleResult> {
+  replaceForwarder(
+    device: Device,
+    opened: OpenedMirror,
+    writers: HostState['writers'],
+  ): Promise<AssembleResult> {
     const { name, forwarding, exported } = device;
+    const { clients } = this.manager.server;
     return this.switchRole(name, async () => {
       const { sizeBytes } = exported;
       await forwarding?.stop();
+      const previous = clients.listForwarders(name);
+      await clients.expectForwarders(
+        name,
+        writers.filter(({ host }) => host !== getHostName()),
+      );
       const result = await assembleDevice(name, opened, null, this.manager.context, device).catch(
-        (error: unknown) => {
+        async (error: unknown) => {
+          await clients.expectForwarders(name, previous);
           forwarding?.start();
           throw error;
         },
@@ -259,8 +279,10 @@ export class Handover implements HandoverService, ForwardingHost {
     name: string,
     request: PeerRequest<'identify' | 'idle' | 'open' | 'admit-one' | 'check' | 'give'>,
     sender: PeerSender,
-  ): Promise<PeerAnswer<'check'>> {
+  ): Promise<PeerAnswer<'open'>> {
     while (this.switches.has(name)) await this.waitForSwitch(name);
+    if (!this.manager.devices.has(name) && this.manager.has(name))
+      throw new ControlError('busy', `device ${name} is starting`);
     const device = this.manager.devices.getRunning(name);
     const { server } = this.manager;
     const state = this.describeState(device);
@@ -269,11 +291,16 @@ export class Handover implements HandoverService, ForwardingHost {
       case 'identify':
         return { state };
       case 'idle':
-        server.forwarding.forgetForwarders(name, request.id);
-        return { state };
+        if (mayRelease(this.getAdmission(device), request.admission))
+          server.forwarding.forgetForwarders(name, request.id);
+        return { state: this.describeState(device) };
       case 'open':
+        this.admissions.delete(device);
         sender.admit({ id: request.id, host: request.host, hasWriters: request.hasWriters });
-        return { state };
+        return {
+          state: this.describeState(device),
+          isRevoked: server.clients.isRevoked(name, request),
+        };
       case 'admit-one':
         server.clients.admitOne(name);
         return { state };
@@ -283,6 +310,7 @@ export class Handover implements HandoverService, ForwardingHost {
             'busy',
             'another operation is in progress. Try again when it has finished',
           );
+        this.checkNotRevoked(name, request);
         await offerMirror(device, request, this.manager.context);
         return { state };
       case 'give':
@@ -291,13 +319,27 @@ export class Handover implements HandoverService, ForwardingHost {
     }
   }
 
+  private checkNotRevoked(name: string, request: PeerRequest<'check' | 'give'>): void {
+    const { id, host, hasWriters = false } = request;
+    if (this.manager.server.clients.isRevoked(name, { id, host, hasWriters }))
+      throw createRevokedError(name, host);
+  }
+
+  private getAdmission(device: Device): string {
+    const admission = this.admissions.get(device) ?? randomBytes(8).toString('hex');
+    this.admissions.set(device, admission);
+    return admission;
+  }
+
   private give(device: Device, state: ServingState, request: PeerRequest<'give'>): Promise<Device> {
     const { name } = device;
     const { manager } = this;
     const becomeSource = async (): Promise<Device> => {
+      this.checkNotRevoked(name, request);
       const definition = await grantMirror(device, state, request, manager.context);
       // The forwarders resend their waiting requests to the destination, so these must never start.
-      manager.server.forwarding.forgetForwarders(name);
+      // Their rights stay on the list, because the grant includes them.
+      manager.server.forwarding.dropForwarders(name);
       const forwarder = await becomeForwarder(device, definition, manager.context);
       await manager.addRunning(forwarder);
       manager.publish(name, {
@@ -316,7 +358,9 @@ export class Handover implements HandoverService, ForwardingHost {
     const { name, forwarding, definition, exported, kind, state } = device;
     const { id, number: epoch } = device.currentLegs.writer;
     const host = getHostName();
-    const writers = this.manager.server.clients.listWriterHosts(name, { id, host });
+    const isRevoked = forwarding?.isRevoked === true;
+    const writers = this.manager.server.clients.listForwarders(name);
+    if (this.hasWriters(name) && !isRevoked) writers.push({ id, host });
     if (forwarding !== null) {
       const { host: holderHost, holderId, mirrorUuid, epoch: holderEpoch } = forwarding.record;
       return {
@@ -328,6 +372,8 @@ export class Handover implements HandoverService, ForwardingHost {
         holderId,
         holderHost,
         epoch: holderEpoch,
+        keepsWriters: true,
+        isRevoked,
       };
     }
     if (kind !== 'mirror' || definition.mirrorUuid === null)
@@ -344,6 +390,7 @@ export class Handover implements HandoverService, ForwardingHost {
       blockBytes: exported.logicalBlockBytes,
       writers,
       exclusive: definition.options.exclusive === true,
+      admission: this.getAdmission(device),
       legs: listPeerLegs(device),
       options: listPortableOptions(definition.options),
       access: this.getAccessRules(name),
@@ -394,8 +441,7 @@ export class Handover implements HandoverService, ForwardingHost {
 
   /** Tells the serving host that a removed forwarder has no clients. A failure leaves them expected there. */
   async onRemoved({ forwarding }: Device): Promise<void> {
-    if (forwarding === null) return;
-    await ask(forwarding.target, { action: 'idle', ...forwarding.sender }).catch(() => undefined);
+    await forwarding?.releaseRight();
   }
 
   async prepareForClient(name: string): Promise<void> {
@@ -411,7 +457,16 @@ export class Handover implements HandoverService, ForwardingHost {
   }
 
   isReadOnly(name: string): boolean {
-    return this.findForwarding(name)?.isReadOnly === true;
+    return (this.findForwarding(name)?.access ?? 'write') !== 'write';
+  }
+
+  knowsAccess(name: string): boolean {
+    const forwarding = this.findForwarding(name);
+    return !this.switches.has(name) && (forwarding?.access !== 'ask' || forwarding.isStopped);
+  }
+
+  onServerFound(name: string): void {
+    this.manager.server.clients.forgetForwarders(name);
   }
 
   onClientLeft(name: string): void {
@@ -432,7 +487,7 @@ export class Handover implements HandoverService, ForwardingHost {
   }
 
   hasWriters(name: string): boolean {
-    return this.manager.server.clients.describeWriters(name).length > 0;
+    return this.manager.server.clients.hasLocalWriters(name);
   }
 
   onResized(name: string): void {

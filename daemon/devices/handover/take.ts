@@ -1,6 +1,7 @@
 /** The destination's side of a move: starts a forwarder, and inspects the legs while the source still serves them. */
 import { ControlError } from '../../../core/control/error.ts';
 import type { GivenOptions } from '../../../core/control/options.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { listExcludedInputs } from '../start-plan/plan.ts';
@@ -10,6 +11,15 @@ import type { Device } from '../device.ts';
 import { defineForwarder, openNoLegs, type Forwarding } from '../forwarding.ts';
 import type { ServingState } from '../peer-messages.ts';
 import { activateDevice } from '../startup/activate.ts';
+
+/** Returns the reason why a host whose right to write has been revoked cannot serve the volume. */
+export function createRevokedError(name: string, host: string): ControlError {
+  return new ControlError(
+    'busy',
+    `host ${host} still has clients from before it was declared lost, and their writes would damage the data. ` +
+      `Stop them first. To list them, run on ${host}: dmio clients ${shellQuote(name)}`,
+  );
+}
 
 /** Starts a device that forwards to `server`. With `required`, its record replaces an existing one. */
 export async function startForwarder(

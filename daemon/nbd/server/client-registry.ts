@@ -7,7 +7,8 @@
  * the daemon closed, or lost in a crash, is *expected*. An expected writer counts like a connected one until it has
  * returned and left again, its process has exited, or the operator forgets it.
  *
- * A forwarder (forwarding.ts) stands for all its clients, and is expected until it reports that it has none.
+ * A forwarder (forwarding.ts) stands for all its clients, and is expected until it reports that it has none. Its entry
+ * is its right to write (core/handover/rights.ts).
  *
  * Two kinds of writers have their own records and are not stored here: an attached /dev/nbdN (daemon/nbd/attach), and a
  * mirror that uses the export as a leg (owners.ts).
@@ -18,6 +19,7 @@ import type { Log } from '../../../core/base/ports.ts';
 import type { ClientStatus } from '../../../core/control/clients.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { decideAccess } from '../../../core/handover/rights.ts';
 import { RateLimitedLog } from '../../host/log/rate-limit.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import {
@@ -27,7 +29,12 @@ import {
   isProbe,
   type ClientKey,
 } from './client-key.ts';
-import { isInternalClient, INTERNAL_CLIENT, type ClientIdentity } from './client.ts';
+import {
+  isInternalClient,
+  INTERNAL_CLIENT,
+  type ClientIdentity,
+  type ForwarderIdentity,
+} from './client.ts';
 import type { NodeConnection } from './node-connection.ts';
 import { SerialQueue, withTimeout } from '../../host/os/timing.ts';
 
@@ -35,6 +42,7 @@ import { SerialQueue, withTimeout } from '../../host/os/timing.ts';
 const ADMISSION_MS = 60_000;
 /** How long a new writer waits to be stored, so that a frozen state directory does not keep clients out. */
 const SAVE_WAIT_MS = 1000;
+const REQUIRED_SAVE_WAIT_MS = 30_000;
 
 export interface StoredWriter {
   readonly device: string;
@@ -76,6 +84,8 @@ export class ClientRegistry {
   private readonly attaching = new Set<{ readonly name: string }>();
   private readonly saves = new SerialQueue();
   private isSaveQueued = false;
+  /** False if the last write has failed. */
+  private isStored = true;
 
   constructor(options: ClientRegistryOptions) {
     this.options = options;
@@ -88,26 +98,41 @@ export class ClientRegistry {
     this.writers = stored.map((writer) => ({ ...writer, connections: new Set() }));
   }
 
-  /** Returns true if the device must be read-only for this client because of another writer. */
+  /** Returns true if the device must be read-only for this client because of another writer or a revoked right. */
   isLockedOut(name: string, identity: ClientIdentity): boolean {
-    if (isInternalClient(identity) || !this.options.isExclusive(name)) return false;
-    if (identity.forwarder?.hasWriters === true || this.isWriter(name, identity)) return false;
-    return this.listRivals(name).length > 0;
+    const isUnrestricted = identity.forwarder === undefined && !this.options.isExclusive(name);
+    if (isUnrestricted || isInternalClient(identity)) return false;
+    return this.getAccess(name, identity) !== 'write';
+  }
+
+  /** Returns true if a forwarder has writers, but no longer the right to write. */
+  isRevoked(name: string, forwarder: ForwarderIdentity): boolean {
+    return this.getAccess(name, { ...INTERNAL_CLIENT, forwarder }) === 'revoked';
+  }
+
+  private getAccess(name: string, identity: ClientIdentity): ReturnType<typeof decideAccess> {
+    return decideAccess({
+      isListed: this.isWriter(name, identity),
+      hasWriters: identity.forwarder?.hasWriters === true,
+      hasRival: this.options.isExclusive(name) && this.listRivals(name).length > 0,
+    });
   }
 
   isWriter(name: string, identity: ClientIdentity): boolean {
     return this.findWriter(name, createClientKey(identity)) !== undefined;
   }
 
-  /** Returns the forwarders that can write, and `self` if a client of this host can. */
-  listWriterHosts(name: string, self: Host): Host[] {
-    const forwarders = this.listWriters(name).flatMap(({ client }) => client.forwarder ?? []);
-    return this.describeWriters(name).length > forwarders.length
-      ? [...forwarders, self]
-      : forwarders;
+  /** Returns the forwarders that have the right to write. */
+  listForwarders(name: string): Host[] {
+    return this.listWriters(name).flatMap(({ client }) => client.forwarder ?? []);
   }
 
-  /** Counts these hosts as writers until they report that they have no clients. */
+  /** Returns true if the device has a connected or expected writer on this host, or is attached for writing. */
+  hasLocalWriters(name: string): boolean {
+    return this.describeWriters(name).length > this.listForwarders(name).length;
+  }
+
+  /** Gives exactly these hosts the right to write, until they report that they have no clients. */
   expectForwarders(name: string, hosts: readonly Host[]): Promise<void> {
     this.forgetForwarders(name);
     const added = hosts.map((host) => {
@@ -147,7 +172,8 @@ export class ClientRegistry {
     const { identity, negotiated, peer } = connection;
     if (isInternalClient(identity) || negotiated?.activation !== undefined) return undefined;
     if (negotiated?.readOnly === true) {
-      if (!this.isLockedOut(name, identity)) return undefined;
+      if (!this.isLockedOut(name, identity) || identity.forwarder?.hasWriters === true)
+        return undefined;
       const fields = { export: name, peer, writer: this.describeWriters(name).join(', ') };
       this.log.warn(
         fields,
@@ -272,15 +298,27 @@ export class ClientRegistry {
     );
   }
 
-  async forget(name: string): Promise<readonly ClientStatus[]> {
-    const expected = this.listExpected(name);
-    this.admissions.delete(name);
-    if (expected.length === 0) return [];
-    this.replaceWriters(
-      this.writers.filter(({ device, connections }) => device !== name || connections.size > 0),
+  /** Forgets the expected writers of this host and the forwarders in `lost`, and returns them. */
+  async forget(name: string, lost: readonly Host[]): Promise<readonly ClientStatus[]> {
+    const forgotten = this.listWriters(name).filter(({ client: { forwarder }, connections }) =>
+      forwarder === undefined ? connections.size === 0 : lost.some(({ id }) => id === forwarder.id),
     );
+    this.admissions.delete(name);
+    if (forgotten.length === 0) return [];
+    this.replaceWriters(this.writers.filter((writer) => !forgotten.includes(writer)));
     await this.waitForSave();
-    return expected;
+    return forgotten.map(({ client }) => ({ ...toStatus(name, client), state: 'expected' }));
+  }
+
+  /**
+   * Waits until all changes have been stored, and repeats a write that has failed.
+   * @throws ControlError with code `io`
+   */
+  async requireSaved(): Promise<void> {
+    const retry = async (): Promise<void> => (this.isStored ? undefined : this.write());
+    const saved = this.saves.run(retry).then(() => null, describeError);
+    const why = await withTimeout(saved, REQUIRED_SAVE_WAIT_MS, 'the write hangs');
+    if (why !== null) throw new ControlError('io', `cannot store the list of clients: ${why}`);
   }
 
   /** Resolves when all changes have been stored or could not be stored, and at the latest after `SAVE_WAIT_MS`. */
@@ -320,8 +358,7 @@ export class ClientRegistry {
     this.isSaveQueued = true;
     void this.saves.run(async () => {
       this.isSaveQueued = false;
-      const stored = this.writers.map(({ device, client }) => ({ device, client }));
-      await this.options.store.write(stored).catch((error: unknown) => {
+      await this.write().catch((error: unknown) => {
         const why = describeError(error);
         this.log.warn(
           { why },
@@ -329,6 +366,12 @@ export class ClientRegistry {
         );
       });
     });
+  }
+
+  private async write(): Promise<void> {
+    this.isStored = false;
+    await this.options.store.write(this.writers.map(({ device, client }) => ({ device, client })));
+    this.isStored = true;
   }
 }
 

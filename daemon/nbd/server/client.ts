@@ -33,7 +33,7 @@ export interface ClientIdentity {
 export interface ForwarderIdentity {
   readonly id: string;
   readonly host: string;
-  /** True if the forwarder has admitted writers earlier, which must not be locked out now. */
+  /** True if the forwarder has admitted writers earlier. It then needs the right that it had at that time. */
   readonly hasWriters: boolean;
 }
 

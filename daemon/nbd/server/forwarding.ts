@@ -21,7 +21,9 @@ export interface HandoverService {
   findServingHost(name: string): string | undefined;
   /** Returns true if the device forwards its clients, and the serving host lets them only read. */
   isReadOnly(name: string): boolean;
-  /** Resolves when a forwarder is ready for a new client. Never rejects. */
+  /** Returns false while a new client's access is unknown, because of a move or a missing connection. */
+  knowsAccess(name: string): boolean;
+  /** Resolves when the serving host has decided the access of a new client. Never rejects. */
   prepareForClient(name: string): Promise<void>;
   onClientLeft(name: string): void;
 }
@@ -69,14 +71,19 @@ export class ForwardingHandshakes {
     return undefined;
   }
 
-  /** Notes that a client with access may open the export, and delays that client on a forwarder. */
+  /**
+   * Notes that a client with access may open the export, and delays that client until its access is known.
+   * Call this for each option, because a move or a lost connection can come between two of them.
+   */
   onClientArrived(connection: NodeConnection, name: string): void {
     const { service } = this;
     const visit = this.getVisit(connection);
-    if (visit.name === name) return;
+    const isNew = visit.name !== name;
     visit.name = name;
-    if (service?.findServingHost(name) === undefined || isInternalClient(connection.identity))
-      return;
+    if (service === null || isInternalClient(connection.identity)) return;
+    // For a new client, a forwarder asks again whether the other writer is still there.
+    const mustAsk = isNew && service.findServingHost(name) !== undefined;
+    if (!mustAsk && service.knowsAccess(name)) return;
     visit.delay = service.prepareForClient(name).then(() => (visit.delay = undefined));
   }
 
@@ -110,7 +117,14 @@ export class ForwardingHandshakes {
     }
   }
 
-  /** Like `dropForwarders`, and no longer counts the forwarders as clients. */
+  /** Aborts the connections of all forwarders of a host, and ends their right to write. */
+  revoke(name: string, host: string): void {
+    const connected = [...this.connections].flatMap(({ identity }) => identity.forwarder ?? []);
+    for (const forwarder of [...connected, ...this.clients.listForwarders(name)])
+      if (forwarder.host === host) this.forgetForwarders(name, forwarder.id);
+  }
+
+  /** Like `dropForwarders`, and ends the right to write of those forwarders. */
   forgetForwarders(name: string, id?: string): void {
     this.dropForwarders(name, id);
     this.clients.forgetForwarders(name, id);

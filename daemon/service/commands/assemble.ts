@@ -1,7 +1,10 @@
 // Implements `dmio assemble`.
+import { assert } from '../../../core/base/assert.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { CommandArgs, CommandResults } from '../../../core/control/commands.ts';
 import { mergeOptions } from '../../../core/control/options.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import { Device } from '../../devices/device.ts';
 import type { DeviceManager } from '../../devices/manager.ts';
 import {
@@ -11,10 +14,18 @@ import {
   assembleDevice,
   type OpenedMirror,
 } from '../../devices/startup/assemble.ts';
-import type { Handover } from '../../devices/handover/handover.ts';
+import { createRevokedError } from '../../devices/handover/take.ts';
+import {
+  identifyAll,
+  NoAnswerError,
+  selectStates,
+  type HostState,
+} from '../../devices/peer-messages.ts';
+import { createWriter } from '../../legs/writer.ts';
+import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import { checkAbsolutePath } from './create.ts';
 import type { Call, Services } from './handler.ts';
-import { listPortableOptions } from '../../devices/forwarding.ts';
+import { listPortableOptions, type Forwarding } from '../../devices/forwarding.ts';
 
 /**
  * Starts an existing mirror from its metadata, as `mdadm --assemble` does. Reports the resulting
@@ -70,8 +81,13 @@ async function assembleAndList(
   const { mirrorName, mirrorUuid } = opened.plan.assembly.authoritative;
   try {
     const known = manager.devices.findByMirror(mirrorUuid);
-    if (known instanceof Device && known.kind === 'forward')
-      return await failOver(manager, handover, known, opened, requestedName);
+    const isVolume = paths.some(parsePeerUri) && options.readOnly !== true;
+    const forwarding = known instanceof Device ? known.forwarding : null;
+    const writers = isVolume
+      ? await surveyWriters(known?.name ?? mirrorName, mirrorUuid, forwarding)
+      : [];
+    if (known instanceof Device && forwarding !== null)
+      return await replaceForwarder({ manager, handover }, known, opened, requestedName, writers);
     await stopIfAllLegsLost(manager, mirrorUuid);
     const { name, record } = manager.devices.resolveAssembleTarget(
       mirrorUuid,
@@ -80,7 +96,19 @@ async function assembleAndList(
     );
     if (record === null) await manager.context.store.checkWritable(`assemble device ${name}`);
     return await manager.withNameLock(name, async () => {
-      const { device, leftOut } = await assembleDevice(name, opened, record, manager.context);
+      const { clients } = manager.server;
+      // A device that has only failed to start still has a valid list of writers.
+      if (isVolume && (record === null || record.takenOver !== undefined)) {
+        if (record !== null && clients.hasLocalWriters(name))
+          throw createRevokedError(name, getHostName());
+        await clients.expectForwarders(name, writers);
+      }
+      const { device, leftOut } = await assembleDevice(name, opened, record, manager.context).catch(
+        (error: unknown) => {
+          if (record === null) clients.forgetForwarders(name);
+          throw error;
+        },
+      );
       await manager.addRunning(device);
       manager.log.info({ device: name, mirrorUuid, legs: paths.join(' ') }, 'device assembled');
       manager.publish(name, { kind: 'device-created', leg: null, how: 'assembled' });
@@ -92,13 +120,79 @@ async function assembleAndList(
   }
 }
 
-/** Takes the mirror over without asking the serving host, and puts it in the place of a forwarder. */
-async function failOver(
-  manager: DeviceManager,
-  handover: Handover,
+/**
+ * Makes a forwarder the server of its volume, for `dmio failover`, and returns the new device.
+ * @throws ControlError as `dmio assemble`, in which case the device still forwards
+ */
+export async function takeFromLostHost(
+  services: Pick<Services, 'manager' | 'handover'>,
+  forwarder: Device,
+): Promise<Device> {
+  const { name, forwarding } = forwarder;
+  assert(forwarding !== null, 'only a forwarder can take over');
+  const { legs, mirrorUuid, epoch } = forwarding.record;
+  if (legs.length === 0) throw new ControlError('bad-leg', `its legs are not on peers`);
+  // The lost host may have claimed its own leg with a granted epoch that the other legs have not seen.
+  const created = createWriter();
+  const writer = { ...created, number: Math.max(created.number, epoch + 1) };
+  // Both steps wait for the lost host, so they run at the same time.
+  const survey = surveyWriters(name, mirrorUuid, forwarding);
+  survey.catch(() => undefined);
+  const opened = await openMirror(legs, { force: true, writer }, services.manager.context);
+  try {
+    if (opened.plan.assembly.authoritative.mirrorUuid !== mirrorUuid)
+      throw new ControlError('bad-leg', `${legs.join(' and ')} now belong to another mirror`);
+    return (await replaceForwarder(services, forwarder, opened, null, await survey)).device;
+  } catch (error) {
+    await opened.legs.close();
+    throw error;
+  }
+}
+
+/**
+ * Asks the other peers about a volume whose server has left no list of writers, and returns the hosts
+ * that keep their right to write: those that have writers now, and those that do not answer and had
+ * the right at this host's last contact with the server. A host that was declared lost is not among them.
+ * @throws ControlError with code `busy` if a peer serves the volume, or if this host must not serve it
+ */
+async function surveyWriters(
+  name: string,
+  mirrorUuid: string,
+  forwarding: Forwarding | null,
+): Promise<HostState['writers']> {
+  if (forwarding?.isRevoked === true) throw createRevokedError(name, getHostName());
+  const hosts = listOtherPeers();
+  const answers = await identifyAll(hosts, name);
+  const states = selectStates(answers, mirrorUuid);
+  const isStarting = (host: string): boolean => {
+    const answer = answers.get(host);
+    return answer instanceof ControlError && answer.code === 'busy';
+  };
+  const server = states.find(({ role }) => role === 'serve')?.host ?? hosts.find(isStarting);
+  if (server !== undefined) {
+    const remedy =
+      forwarding === null
+        ? `dmio create ${shellQuote(name)} --forward ${shellQuote(server)}, and then dmio move`
+        : 'dmio move';
+    throw new ControlError(
+      'busy',
+      `cannot take over ${name}: host ${server} answers, and serves it. To serve it here, run: ${remedy} ${shellQuote(name)}`,
+    );
+  }
+  const present = states.flatMap(({ id, writers }) => writers.filter((one) => one.id === id));
+  const silent = (forwarding?.writers ?? []).filter(
+    ({ host }) => host !== forwarding?.record.host && answers.get(host) instanceof NoAnswerError,
+  );
+  return [...present, ...silent].filter(({ host }) => forwarding?.lostHosts.has(host) !== true);
+}
+
+/** Takes the mirror over without the serving host, and puts it in the place of a forwarder. */
+async function replaceForwarder(
+  { manager, handover }: Pick<Services, 'manager' | 'handover'>,
   forwarder: Device,
   opened: OpenedMirror,
   requestedName: string | null,
+  writers: HostState['writers'],
 ): Promise<AssembleResult> {
   const { name } = forwarder;
   if ((requestedName ?? name) !== name || opened.options.readOnly === true) {
@@ -112,7 +206,11 @@ async function failOver(
     opened.options.options ?? {},
   );
   const result = await manager.withNameLock(name, () =>
-    handover.replaceForwarder(forwarder, { ...opened, options: { ...opened.options, options } }),
+    handover.replaceForwarder(
+      forwarder,
+      { ...opened, options: { ...opened.options, options } },
+      writers,
+    ),
   );
   manager.publish(name, { kind: 'device-created', leg: null, how: 'assembled' });
   return result;

@@ -4,6 +4,10 @@ import { splitSnapshotName, validateDeviceName } from '../../../core/control/nam
 import type { ExportOwnerStatus } from '../../../core/control/owner.ts';
 import { listSysfsDirs } from '../../nbd/attach/udev.ts';
 import type { ExportOwners } from '../../nbd/server/owners.ts';
+import type { ClientStatus } from '../../../core/control/clients.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import type { DeviceManager } from '../../devices/manager.ts';
+import { identifyAll } from '../../devices/peer-messages.ts';
 import type { Handlers } from './handler.ts';
 import { leavePeers } from '../../devices/handover/outdating.ts';
 
@@ -30,7 +34,7 @@ export const CLIENT_HANDLERS = {
       await handover.relayAdmission(name);
       registry.admitOne(name);
     }
-    const forgotten = action === 'forget' ? await registry.forget(name) : [];
+    const forgotten = action === 'forget' ? await forgetClients(manager, name) : [];
     handover.onClientLeft(name);
     const exclusive = manager.isExclusive(name);
     const admitsOneForMs = registry.getAdmissionMs(name);
@@ -55,6 +59,27 @@ export const CLIENT_HANDLERS = {
     return { exports: [describeOwner(name, owners)] };
   },
 } satisfies Partial<Handlers>;
+
+/**
+ * Forgets the expected clients, and the forwarders whose host no longer has them. The connection of a
+ * dead host looks alive for minutes, and a live host reconnects by itself, so each host is asked.
+ */
+async function forgetClients(
+  { server: { clients, forwarding } }: DeviceManager,
+  name: string,
+): Promise<readonly ClientStatus[]> {
+  const listed = clients.listForwarders(name);
+  const answers = await identifyAll(
+    listed.map(({ host }) => host),
+    name,
+  );
+  const lost = listed.filter(({ id, host }) => {
+    const answer = answers.get(host);
+    return answer instanceof ControlError || answer?.id !== id;
+  });
+  for (const { id } of lost) forwarding.dropForwarders(name, id);
+  return clients.forget(name, lost);
+}
 
 function describeOwner(name: string, owners: ExportOwners): ExportOwnerStatus {
   const owner = owners.getOwner(name);

@@ -12,6 +12,7 @@ import { assemble } from './assemble.ts';
 import { CLIENT_HANDLERS } from './clients.ts';
 import { create } from './create.ts';
 import { DEVICE_HANDLERS } from './devices.ts';
+import { failover } from './failover.ts';
 import type { Handlers, Services } from './handler.ts';
 import { LEG_HANDLERS } from './legs.ts';
 import { remove } from './remove.ts';
@@ -23,6 +24,7 @@ import { createVolume, removeWithLegs } from './volumes.ts';
 const HANDLERS: Handlers = {
   create: (args, call) => (args.on === undefined ? create : createVolume)(args, call),
   assemble,
+  failover,
   remove: (args, call) => (args.deleteLegs === true ? removeWithLegs : remove)(args, call),
   set,
   ...DEVICE_HANDLERS,

@@ -12,6 +12,7 @@ import { getHostName } from '../../nbd/remote/peers.ts';
 import type { Services } from './handler.ts';
 import { toLegDeviceName } from '../../../core/control/leg-name.ts';
 import { create } from './create.ts';
+import { checkForFailover, continueWithoutHost } from './failover.ts';
 import { createLegFile, deleteLegFile, growLegFile, measureSpareBytes } from './leg-files.ts';
 import { remove } from './remove.ts';
 import { describeVolume } from './volumes.ts';
@@ -56,6 +57,10 @@ async function dispatch(
     case 'stopping':
       await letLegLeave(services.manager, request.host, name);
       return {};
+    case 'failover-check':
+      return checkForFailover(services, request, call.signal);
+    case 'failover':
+      return continueWithoutHost(services, name, request);
     case 'volume':
       return describeVolume(services, name);
     case 'forward':

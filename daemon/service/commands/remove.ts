@@ -62,7 +62,7 @@ export async function remove(
     const removed = await (isFailed ? removeFailed(manager, entry) : removeRunning(manager, entry));
     if (!isFailed) await handover.onRemoved(entry);
     await owners.onExportRemoved(name);
-    await clients.forget(name);
+    await clients.forget(name, clients.listForwarders(name));
     attachments.forgetIoErrors(name);
     manager.devices.delete(name);
     manager.publish(name, { kind: 'device-removed', leg: null });

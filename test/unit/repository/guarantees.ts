@@ -106,6 +106,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     resize: ['commands/resize', 'under traffic, and keeps the size after a crash'],
     snapshot: ['integration/snapshots', 'contains every write acknowledged before it'],
     backup: ['integration/backup-generations', 'every copy is identical to its snapshot'],
+    failover: ['integration/failover', 'continues volumes of both roles without a host that hangs'],
     move: ['integration/move', 'moves a mirror there and back under the writes of both hosts'],
     set: ['integration/commands/options', 'takes effect and persists'],
     resume: ['commands/recreate', 'once the legs are available, and keeps its identity'],

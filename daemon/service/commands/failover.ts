@@ -1,0 +1,228 @@
+/**
+ * Implements `dmio failover`, which continues all volumes without a host that is powered off.
+ * core/handover/README.md gives the steps.
+ *
+ * The command keeps no state of its own. It asks the remaining hosts what they have, and lets one of
+ * them do what is left, so that it can be repeated on any host after an interruption.
+ */
+import type { CommandArgs } from '../../../core/control/commands.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import type { FailoverReport } from '../../../core/control/status.ts';
+import { parsePeerUri } from '../../../core/nbd/uri.ts';
+import type { Device } from '../../devices/device.ts';
+import {
+  ask,
+  CHANGE_TIMEOUT,
+  identifyAll,
+  NoAnswerError,
+  selectStates,
+  type HostState,
+  type PeerAnswer,
+  type PeerRequest,
+} from '../../devices/peer-messages.ts';
+import { MAX_PEER_ITEMS } from '../../devices/peer-status.ts';
+import { resumeFailedDevice } from '../../devices/startup/restart.ts';
+import { DeviceQueue } from '../../host/os/device-queue.ts';
+import { describeError } from '../../host/os/system-error.ts';
+import { getHostName, listOtherPeers, requirePeers } from '../../nbd/remote/peers.ts';
+import { takeFromLostHost } from './assemble.ts';
+import type { Services } from './handler.ts';
+import { describeVolume } from './volumes.ts';
+
+type VolumeResult = FailoverReport['volumes'][number];
+
+/** Every message names a device. Those about a whole host use this name, which need not exist. */
+const ANY_DEVICE = 'failover';
+
+/**
+ * Continues each volume of the remaining hosts without `host`, and returns a result for each.
+ * @throws ControlError with code `busy` if any peer gets an answer from `host`. Nothing has changed then.
+ */
+export async function failover({ host }: CommandArgs<'failover'>): Promise<FailoverReport> {
+  requirePeers(host);
+  if (host === getHostName())
+    throw new ControlError('busy', `cannot fail over: ${host} is this host. Name the lost host`);
+  const remaining = [getHostName(), ...listOtherPeers().filter((peer) => peer !== host)];
+  const surveys = await Promise.all(remaining.map((peer) => surveyPeer(peer, host)));
+  const reaching = surveys.find(({ isAnswering }) => isAnswering);
+  if (reaching !== undefined) {
+    throw new ControlError(
+      'busy',
+      `cannot fail over: ${host} still answers ${reaching.peer}, so nothing was changed. If ${host} must leave, shut it down`,
+    );
+  }
+  const names = [...new Set(surveys.flatMap((survey) => survey.names))].sort();
+  const results = new Map<string, VolumeResult>();
+  const queue = new DeviceQueue();
+  const run = async (name: string): Promise<void> => {
+    const members = surveys.filter((one) => one.names.includes(name)).map(({ peer }) => peer);
+    results.set(name, await failOverVolume(name, members, host));
+  };
+  await Promise.all(names.map((name) => queue.run(() => run(name))));
+  return {
+    host,
+    volumes: names.flatMap((name) => results.get(name) ?? []),
+    warnings: surveys.flatMap(({ warning }) => warning ?? []),
+  };
+}
+
+interface PeerSurvey extends PeerAnswer<'failover-check'> {
+  readonly peer: string;
+  readonly warning?: string;
+}
+
+/** @throws ControlError if `peer` answers, but cannot take part */
+async function surveyPeer(peer: string, host: string): Promise<PeerSurvey> {
+  const target = { host: peer, name: ANY_DEVICE };
+  // The real request waits for the peer's devices to start, so its timeout is too long for a dead peer.
+  if (!(await isAnswering(peer))) {
+    const warning = `${peer} does not answer either. If it is powered off too, run: dmio failover ${shellQuote(peer)}`;
+    return { peer, isAnswering: false, names: [], warning };
+  }
+  const names: string[] = [];
+  for (;;) {
+    const request = { action: 'failover-check', host, after: names.at(-1) ?? '' } as const;
+    const answer = await ask(target, request, CHANGE_TIMEOUT);
+    names.push(...answer.names.filter((name) => name > request.after));
+    const isComplete = answer.names.length < MAX_PEER_ITEMS || names.at(-1) === request.after;
+    if (answer.isAnswering || isComplete) return { peer, isAnswering: answer.isAnswering, names };
+  }
+}
+
+/** Returns true if the daemon of `host` answers, even with a refusal. */
+function isAnswering(host: string): Promise<boolean> {
+  return ask({ host, name: ANY_DEVICE }, { action: 'volume' }).then(
+    () => true,
+    (error: unknown) => !(error instanceof NoAnswerError),
+  );
+}
+
+/** Never rejects. `members` are the remaining hosts that have the volume. */
+async function failOverVolume(
+  name: string,
+  members: readonly string[],
+  host: string,
+): Promise<VolumeResult> {
+  const request = (peer: string, take: boolean) =>
+    ask({ host: peer, name }, { action: 'failover', host, take }, CHANGE_TIMEOUT);
+  const answers = await identifyAll(members, name);
+  const [first] = [...answers.values()].filter(
+    (answer): answer is HostState => !(answer instanceof ControlError),
+  );
+  const states = first === undefined ? [] : selectStates(answers, first.mirrorUuid);
+  let server: string | null = null;
+  try {
+    const chosen = chooseServer(states, members, host);
+    server = chosen;
+    const take = states.some((state) => state.host === chosen && state.role === 'forward');
+    const { isAffected } = await request(chosen, take);
+    return isAffected
+      ? { name, outcome: 'continued', server, message: `continues on ${server} without ${host}` }
+      : { name, outcome: 'unaffected', server, message: `does not depend on ${host}` };
+  } catch (error) {
+    return { name, outcome: 'refused', server: null, message: describeError(error) };
+  } finally {
+    const forwarders = states.filter((state) => state.role === 'forward' && state.host !== server);
+    // A forwarder that misses this message finds the new server later by itself.
+    await Promise.allSettled(forwarders.map((state) => request(state.host, false)));
+  }
+}
+
+/**
+ * Returns the host that is to serve a volume. That is its present server if there is one, and
+ * otherwise preferably this host.
+ * @param states the states of the `members` whose device works, with the highest epoch first
+ * @throws ControlError if the volume was last served by another host that does not answer
+ */
+function chooseServer(
+  states: readonly HostState[],
+  members: readonly string[],
+  lost: string,
+): string {
+  const [newest] = states;
+  if (newest === undefined) return members[0] ?? getHostName();
+  const holder = newest.role === 'serve' ? newest.host : newest.holderHost;
+  if (members.includes(holder)) return holder;
+  if (holder !== lost) {
+    throw new ControlError(
+      'io',
+      `it was last served by ${holder}, which does not answer or no longer has it. If that host is powered off, run: dmio failover ${shellQuote(holder)}`,
+    );
+  }
+  const isAble = (state: HostState): boolean => state.role === 'forward' && !state.isRevoked;
+  const able = members.find((host) => states.some((one) => one.host === host && isAble(one)));
+  return able ?? newest.host;
+}
+
+/** Answers `failover-check`. */
+export async function checkForFailover(
+  services: Services,
+  { host, after }: PeerRequest<'failover-check'>,
+  signal: AbortSignal,
+): Promise<PeerAnswer<'failover-check'>> {
+  const { devices, starting, server } = services.manager;
+  await starting.waitFor(() => true, signal);
+  const isVolume = (name: string): boolean => {
+    const { role, legs } = describeVolume(services, name);
+    return role === 'forward' || legs.length + server.clients.listForwarders(name).length > 0;
+  };
+  const names = [...devices.keys()].filter((name) => name > after && isVolume(name)).sort();
+  return { isAnswering: await isAnswering(host), names: names.slice(0, MAX_PEER_ITEMS) };
+}
+
+/**
+ * Answers `failover`: does this host's part for the volume `name`.
+ * @throws ControlError with the reason why the volume does not continue
+ */
+export async function continueWithoutHost(
+  services: Services,
+  name: string,
+  { host, take }: PeerRequest<'failover'>,
+): Promise<PeerAnswer<'failover'>> {
+  const { manager } = services;
+  await resumeFailedDevice(manager, name);
+  const device = manager.devices.getRunning(name);
+  if (device.forwarding === null) return { isAffected: await dropHost(services, device, host) };
+  await device.forwarding.onHostLost(host);
+  if (take) await dropHost(services, await takeFromLostHost(services, device), host);
+  return { isAffected: take };
+}
+
+/** Ends the right of `host` to write to a mirror, and stops waiting for its legs. Returns false if it had neither. */
+async function dropHost({ manager }: Services, device: Device, host: string): Promise<boolean> {
+  const { name, runner, legManager, standings } = device;
+  const { clients, forwarding } = manager.server;
+  if (device.state.kind === 'taken-over')
+    throw new ControlError('taken-over', `another host has taken over ${name}`);
+  const hadRight = clients.listForwarders(name).some((forwarder) => forwarder.host === host);
+  forwarding.revoke(name, host);
+  const { legs } = await runner.call('status', null);
+  const lost = legs.filter(({ leg }) => parsePeerUri(leg)?.host === host);
+  if (lost.length > 0) {
+    if (legs.every((leg) => lost.includes(leg) || (leg.state !== 'in-sync' && !leg.repairing))) {
+      throw new ControlError(
+        'would-lose-data',
+        `only ${host} has a leg that is in sync, and the other legs are outdated. Bring that host back`,
+      );
+    }
+    // This only saves the wait for the leg timeout, after which `confirmFenced` finds the same loss.
+    for (const { leg } of lost)
+      await runner.call('report-host-stopping', { leg }).catch(() => undefined);
+    const { waitsFor } = await legManager.confirmFenced(lost.map(({ leg }) => leg));
+    void standings.report();
+    if (waitsFor.length > 0) {
+      throw new ControlError(
+        'io',
+        `I/O still waits for leg ${waitsFor.join(' and leg ')}. To see why, run: dmio status ${shellQuote(name)}`,
+      );
+    }
+  }
+  await clients.requireSaved().catch((error: unknown) => {
+    throw new ControlError(
+      'io',
+      `I/O continues, but after a reboot of this host, the clients of ${host} could write again: ${describeError(error)}. Repeat the command when that is repaired`,
+    );
+  });
+  return hadRight || lost.length > 0;
+}

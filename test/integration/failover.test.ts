@@ -1,0 +1,187 @@
+// Tests `dmio failover` and the right to write (core/handover/rights.ts), with real daemons.
+import { join } from 'node:path';
+
+import { call } from '../../cli/client/connection.ts';
+import { COMMAND } from '../../core/nbd/proto.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import {
+  MoveHost,
+  startPair,
+  waitForProgress,
+  waitForServer,
+} from '../support/process/move-hosts.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+const EXCLUSIVE = '--size 16M --exclusive';
+const fixture = useMoveFixture();
+const guests: QemuIo[] = [];
+afterEach(() => Promise.all(guests.splice(0).map((guest) => guest.kill())));
+
+/** Starts a QEMU that fills the first block with `byte`. */
+async function startGuest({ socket }: MoveHost, byte: number, name = 'data'): Promise<QemuIo> {
+  const guest = await QemuIo.open(socket, name);
+  guests.push(guest);
+  expect(await guest.run(`write -P ${byte} 0 4k`)).toContain('wrote');
+  return guest;
+}
+
+async function addThirdHost(): Promise<MoveHost> {
+  const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
+  await c.ok('create data --forward a');
+  return c;
+}
+
+const listCodes = async (host: MoveHost): Promise<string[]> =>
+  (await host.status()).conditions.map(({ code }) => code);
+
+it('continues volumes of both roles without a host that hangs', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  await b.ok('create other --on a b --size 16M');
+  await b.ok('wait other --in-sync');
+  const oracle = new WriteOracle(2 ** 20);
+  const writer = await b.startWriter(oracle);
+  const staleGuest = await startGuest(a, 1, 'other');
+  a.daemon?.signal('SIGSTOP');
+  const expected = 'data: continues on b without a\nother: continues on b without a\n';
+  expect(await b.ok('failover a')).toContain(expected);
+  await waitForProgress(writer);
+  await (await startGuest(b, 2, 'other')).close();
+
+  // No other writer is left, and the list of writers must survive a crash.
+  await writer.stop();
+  await b.kill();
+  await b.start();
+  a.daemon?.signal('SIGCONT');
+  expect(await staleGuest.run('write -P 3 0 4k')).not.toContain('wrote');
+  expect((await b.read('other'))[0]).toBe(2);
+  await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');
+  await waitForServer([a, b]);
+  expect(oracle.findViolations(await a.read())).toEqual([]);
+});
+
+it('never lets the clients of a lost host write again, and admits new ones once they have left', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M');
+  const staleGuest = await startGuest(b, 1);
+  await b.kill();
+  const report = await a.ok('failover b');
+  expect(await a.ok('failover b')).toBe(report);
+  await (await startGuest(a, 2)).close();
+  await b.start();
+  await waitForServer([a, b]);
+  await pollUntil(async () => (await listCodes(b)).includes('writers-revoked'));
+  expect((await b.dmio('move data')).stderr).toContain('before it was declared lost');
+  await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
+
+  // The host must remember the revocation without the serving host.
+  await Promise.all([a.kill(), b.kill()]);
+  await b.start();
+  const refused = await b.dmio('failover a');
+  expect(refused).toMatchObject({
+    code: 5,
+    stdout: expect.stringContaining('before it was declared lost') as string,
+  });
+  await staleGuest.kill();
+  await b.ok('failover a');
+  expect((await b.read())[0]).toBe(2);
+  await startGuest(b, 3);
+});
+
+it('changes nothing while the named host answers, and assemble takes nothing from that host', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const writer = await b.startWriter(new WriteOracle(2 ** 20));
+  const before = await a.status();
+  for (const [host, line, code] of [
+    [b, 'failover a', 5],
+    [a, 'failover b', 5],
+    [a, 'failover a', 5],
+    [a, 'failover unknown', 2],
+    [b, `assemble ${a.leg} ${b.leg} --force`, 5],
+  ] as const)
+    expect({ line, code: (await host.dmio(line)).code }).toEqual({ line, code });
+  await waitForProgress(writer);
+  await writer.stop();
+  expect(await a.status()).toMatchObject({ state: 'in-sync', epoch: before.epoch });
+});
+
+it('refuses a volume whose remaining leg is outdated, and continues the others', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  for (const name of ['good', 'stale']) {
+    await b.ok(`create ${name} --on a b --size 16M`);
+    await b.ok(`wait ${name} --in-sync`);
+  }
+  await a.ok(`leg fail data ${b.leg}`);
+  await b.ok('leg fail stale peer://b/stale.leg');
+  await a.kill();
+  const { volumes } = await call(b.control, 'failover', { host: 'a' });
+  expect(volumes.map(({ name, outcome }) => `${name} ${outcome}`)).toEqual([
+    'data refused',
+    'good continued',
+    'stale refused',
+  ]);
+  await startGuest(b, 1, 'good');
+  expect((await b.status()).role).toBe('forward');
+});
+
+it('keeps the writer of a third host through a move and a failover', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const c = await addThirdHost();
+  const oracle = new WriteOracle(2 ** 20);
+  const writer = await c.startWriter(oracle);
+  await b.ok('move data');
+  await waitForProgress(writer);
+  await b.ok('wait data --in-sync');
+  await b.kill();
+  await a.ok('failover b');
+  await expect(QemuIo.open(a.socket, 'data')).rejects.toThrow('Permission denied');
+  await waitForProgress(writer);
+  await writer.stop();
+  expect(oracle.findViolations(await a.read())).toEqual([]);
+});
+
+it('lets a host that was down during a failover find the new server', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const c = await addThirdHost();
+  await Promise.all([a.kill(), c.kill()]);
+  expect(await b.ok('failover a')).toContain('c does not answer either');
+  await c.start();
+  await startGuest(c, 4);
+  expect((await b.read())[0]).toBe(4);
+});
+
+it('forgets a forwarder only if its host does not answer', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  await startGuest(b, 1);
+  const forget = async () =>
+    (await call(a.control, 'clients', { name: 'data', action: 'forget' })).forgotten;
+  expect(await forget()).toEqual([]);
+  b.daemon?.signal('SIGSTOP');
+  expect(await forget()).toMatchObject([{ description: 'the clients of host b' }]);
+  expect((await call(a.control, 'clients', { name: 'data', action: 'list' })).clients).toEqual([]);
+});
+
+it('gives no write access to clients that keep trying while the mirror moves', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const c = await addThirdHost();
+  const writer = await c.startWriter(new WriteOracle(2 ** 20));
+  const moving = new AbortController();
+  const countWritable = async ({ socket }: MoveHost): Promise<number> => {
+    let writable = 0;
+    while (!moving.signal.aborted) {
+      const client = await RawClient.open({ kind: 'unix', path: socket }, 'data');
+      client.send(encodeRequest({ type: COMMAND.WRITE_ZEROES, offset: 2 ** 21, length: 4096 }));
+      writable += Number((await client.readReply()).error === 0);
+      client.socket.destroy();
+    }
+    return writable;
+  };
+  const rivals = Promise.all([a, b].map(countWritable));
+  for (const { control } of [b, a, c, b, a]) await call(control, 'move', { name: 'data' });
+  moving.abort();
+  expect(await rivals).toEqual([0, 0]);
+  await waitForProgress(writer);
+  await writer.stop();
+});
