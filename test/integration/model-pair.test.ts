@@ -16,7 +16,7 @@ const STEPS_PER_SEED = 8;
 
 // prettier-ignore
 const FIXED_STEPS: readonly Step[] = [
-  { guestOn: 'server', strikes: [['move', 'second'], ['move', 'third']] },
+  { guestOn: 'second', strikes: [['move', 'second'], ['move', 'third']] },
   { guestOn: 'second', strikes: [['migration', 'third']] },
   { guestOn: 'third', strikes: [['move', 'second'], ['shutdown', 'server']], followsAdvice: true },
   { guestOn: 'server', strikes: [['hang and failover', 'server']] },

@@ -1,4 +1,4 @@
-// Forwarding devices. These mirrors have no legs on peers, so they cannot move. ../pair covers moves.
+// Forwarding devices. These mirrors have no legs on peers, so they cannot move. ../pair covers moves and lost hosts.
 import type { Action } from '../action.ts';
 import { ABSENT } from '../device.ts';
 import { check } from '../violation.ts';
@@ -53,5 +53,27 @@ export const MOVE_ACTIONS = {
           check(!hasMoved, `${name} has moved without its legs`);
         },
       },
+  },
+  failover: {
+    commands: ['failover'],
+    weight: 1,
+    needs: 'mirror',
+    isAlone: true,
+    // The other host answers, so it must be refused. Host c never runs, and no mirror depends on it.
+    plan: ({ world, device, prng }) => {
+      const host = prng.pick([world.getOtherHost(device.host).name, 'c']);
+      return {
+        text: host,
+        isAlone: true,
+        isFragile: true,
+        refusals: host === 'c' ? [] : ['busy'],
+        run: async () => {
+          const { volumes } = await device.host.call('failover', { host });
+          check(host === 'c', `host ${host} was declared lost, although it answers`);
+          const continued = volumes.filter(({ outcome }) => outcome === 'continued');
+          check(continued.length === 0, `the loss of host c has affected ${continued[0]?.name}`);
+        },
+      };
+    },
   },
 } satisfies Record<string, Action>;
