@@ -35,7 +35,7 @@ export function addClients(program: Command): void {
     .addOption(
       new Option(
         '--forget',
-        'forget the expected clients, and cancel --admit-one; use this only if those clients will not return',
+        'forget the expected clients and those of hosts that do not answer, and cancel --admit-one; use this only if those clients will not return',
       ).conflicts('admitOne'),
     );
   withExample(command, 'dmio clients vm1', 'dmio clients vm1 --admit-one');

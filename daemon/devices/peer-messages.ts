@@ -46,6 +46,8 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('open'), ...sender, hasWriters: z.boolean() }),
   /** Runs `dmio clients --admit-one`. */
   z.object({ action: z.literal('admit-one') }),
+  /** Uses up that admission for a second writer on the forwarder. */
+  z.object({ action: z.literal('use-admission') }),
   /** Asks whether a move would be granted. */
   z.object({ action: z.literal('check'), ...destination }),
   /** Asks for the mirror. `legs` repeats the answer to `check`. */
@@ -142,6 +144,7 @@ const ANSWERS = {
   idle: stateSchema,
   open: stateSchema.extend({ isRevoked: z.boolean().optional() }),
   'admit-one': stateSchema,
+  'use-admission': z.object({ isGranted: z.boolean() }),
   check: stateSchema,
   status: z.object({ status: servedStatusSchema }),
   give: stateSchema,

@@ -163,6 +163,20 @@ it('forgets a forwarder only if its host does not answer', async () => {
   expect((await call(a.control, 'clients', { name: 'data', action: 'list' })).clients).toEqual([]);
 });
 
+it('admits one further writer in total, on whichever host it comes', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  await startGuest(b, 1);
+  for (const [first, second] of [
+    [b, a],
+    [a, b],
+  ] as const) {
+    await b.ok('clients data --admit-one');
+    const admitted = await startGuest(first, 2);
+    await expect(QemuIo.open(second.socket, 'data')).rejects.toThrow('Permission denied');
+    await admitted.close();
+  }
+});
+
 it('gives no write access to clients that keep trying while the mirror moves', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
   const c = await addThirdHost();

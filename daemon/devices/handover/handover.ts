@@ -416,6 +416,7 @@ export class Handover implements HandoverService, ForwardingHost {
   async admitAttachment<T>(name: string, attach: () => Promise<T>): Promise<T> {
     const forwarding = this.findForwarding(name);
     if (forwarding === null) return attach();
+    if (forwarding.isRevoked) throw createRevokedError(name, getHostName());
     return forwarding.withClient(async () => {
       const prepared = this.prepareForClient(name).then(() => true);
       const isReady = await withTimeout(prepared, ATTACH_TIMEOUT_MS, false);
@@ -444,7 +445,23 @@ export class Handover implements HandoverService, ForwardingHost {
     await forwarding?.releaseRight();
   }
 
-  async prepareForClient(name: string): Promise<void> {
+  /**
+   * Keeps this host's copy of an admission only if the serving host gives up its own. Otherwise
+   * `--admit-one` would admit a writer on each of the two hosts.
+   */
+  private async claimAdmission(name: string): Promise<void> {
+    const forwarding = this.findForwarding(name);
+    if (forwarding === null) return;
+    const isGranted = await ask(forwarding.target, { action: 'use-admission' }).then(
+      (answer) => answer.isGranted,
+      // 1.0.0-rc.1 does not know the request.
+      (error: unknown) => toErrorInfo(error).code === 'unsupported',
+    );
+    if (!isGranted) this.manager.server.clients.endAdmission(name);
+  }
+
+  async prepareForClient(name: string, needsAdmission = false): Promise<void> {
+    if (needsAdmission) await this.claimAdmission(name);
     do await this.waitForSwitch(name);
     while (
       (await this.findForwarding(name)?.prepareForClient()) === false &&

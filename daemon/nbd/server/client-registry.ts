@@ -236,6 +236,19 @@ export class ClientRegistry {
     this.admissions.set(name, { writer: writers.join(), endsMs: performance.now() + ADMISSION_MS });
   }
 
+  /** Ends `admitOne`. Returns false if there was no unused admission. */
+  endAdmission(name: string): boolean {
+    const wasUnused = this.getAdmissionMs(name) > 0;
+    this.admissions.delete(name);
+    return wasUnused;
+  }
+
+  /** Returns true if this client would use up `admitOne` by becoming a second writer on this host. */
+  needsAdmission(name: string, identity: ClientIdentity): boolean {
+    if (this.getAdmissionMs(name) === 0 || !this.hasLocalWriters(name)) return false;
+    return !this.isWriter(name, identity) && !isProbe(createClientKey(identity));
+  }
+
   /** Returns the time that is left of an unused `admitOne`, or 0. */
   getAdmissionMs(name: string): number {
     const admission = this.admissions.get(name);

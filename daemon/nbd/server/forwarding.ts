@@ -24,7 +24,7 @@ export interface HandoverService {
   /** Returns false while a new client's access is unknown, because of a move or a missing connection. */
   knowsAccess(name: string): boolean;
   /** Resolves when the serving host has decided the access of a new client. Never rejects. */
-  prepareForClient(name: string): Promise<void>;
+  prepareForClient(name: string, needsAdmission: boolean): Promise<void>;
   onClientLeft(name: string): void;
 }
 
@@ -84,7 +84,10 @@ export class ForwardingHandshakes {
     // For a new client, a forwarder asks again whether the other writer is still there.
     const mustAsk = isNew && service.findServingHost(name) !== undefined;
     if (!mustAsk && service.knowsAccess(name)) return;
-    visit.delay = service.prepareForClient(name).then(() => (visit.delay = undefined));
+    const needsAdmission = mustAsk && this.clients.needsAdmission(name, connection.identity);
+    visit.delay = service
+      .prepareForClient(name, needsAdmission)
+      .then(() => (visit.delay = undefined));
   }
 
   /** Returns a promise while the connection's handshake must wait for the service. */

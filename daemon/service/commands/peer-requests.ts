@@ -61,6 +61,8 @@ async function dispatch(
       return checkForFailover(services, request, call.signal);
     case 'failover':
       return continueWithoutHost(services, name, request);
+    case 'use-admission':
+      return { isGranted: services.manager.server.clients.endAdmission(name) };
     case 'volume':
       return describeVolume(services, name);
     case 'forward':
