@@ -392,7 +392,7 @@ export interface FailoverReport {
     readonly server: string | null;
     readonly message: string;
   }[];
-  /** Names the other hosts that do not answer, and whose volumes are therefore not listed. */
+  /** Names the other hosts that have taken no part, and whose volumes are therefore not listed. */
   readonly warnings: readonly string[];
 }
 

@@ -124,6 +124,7 @@ export class Forwarding {
   private pins = 0;
   private running = new AbortController();
   private loop: Promise<void> = Promise.resolve();
+  private serverLoss = new AbortController();
   private search: Promise<void> | null = null;
   private loggedProblem: string | null = null;
   /** The `performance.now()` of the last answer from the other host. */
@@ -161,6 +162,11 @@ export class Forwarding {
 
   get hasOtherAccessRules(): boolean {
     return !isDeepStrictEqual(this.record.access, this.host.getAccessRules(this.device.name));
+  }
+
+  /** Cancels the requests of a move when the serving host is declared lost. */
+  get lossSignal(): AbortSignal {
+    return this.serverLoss.signal;
   }
 
   get isStopped(): boolean {
@@ -218,6 +224,8 @@ export class Forwarding {
     this.lostHosts.add(host);
     this.writers = this.writers.filter((writer) => writer.host !== host);
     if (host !== this.record.host) return;
+    this.serverLoss.abort();
+    this.serverLoss = new AbortController();
     await this.disconnect();
     await this.findSuccessor(this.running.signal);
   }
@@ -276,7 +284,7 @@ export class Forwarding {
   /** Points to another peer that serves the mirror with a higher epoch, if there is one. Never rejects. */
   private async findSuccessor(signal: AbortSignal): Promise<void> {
     const others = listOtherPeers().filter((host) => host !== this.record.host);
-    const answers = await identifyAll(others, this.device.name, signal);
+    const answers = await identifyAll(others, this.device.name, { signal });
     const server = selectStates(answers, this.record.mirrorUuid).find(
       (state): state is ServingState => state.role === 'serve' && state.epoch > this.record.epoch,
     );

@@ -154,7 +154,7 @@ const ANSWERS = {
       .array(text.refine((name) => validateDeviceName(name) === undefined))
       .max(MAX_PEER_ITEMS),
   }),
-  failover: z.object({ isAffected: z.boolean() }),
+  failover: z.object({ role: z.enum(['serve', 'forward']), isAffected: z.boolean() }),
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
   stopping: z.object({}),
@@ -233,6 +233,11 @@ export function decodeAnswer(
   return new ControlError(isErrorCode(code) ? code : 'io', message);
 }
 
+interface AskOptions {
+  readonly timeoutMs?: number;
+  readonly signal?: AbortSignal;
+}
+
 /**
  * Sends a request about the device `name` to a peer, which may be this host. The result has a
  * connection only if a serving host has accepted `open`.
@@ -241,10 +246,7 @@ export function decodeAnswer(
 export async function ask<R extends PeerRequest>(
   { host: to, name }: { readonly host: string; readonly name: string },
   request: R,
-  {
-    timeoutMs,
-    signal,
-  }: { readonly timeoutMs?: number; readonly signal?: AbortSignal | undefined } = {},
+  { timeoutMs, signal }: AskOptions = {},
 ): Promise<PeerAnswer<R['action']> & { readonly connection: NbdConnection | undefined }> {
   requirePeers(to);
   const uri = parseNbdUri(formatPeerUri(to, name));
@@ -283,11 +285,11 @@ export async function ask<R extends PeerRequest>(
 export async function identifyAll(
   hosts: readonly string[],
   name: string,
-  signal?: AbortSignal,
+  options?: AskOptions,
 ): Promise<Map<string, HostState | ControlError>> {
   const identify = async (host: string): Promise<[string, HostState | ControlError]> => {
     try {
-      return [host, (await ask({ host, name }, { action: 'identify' }, { signal })).state];
+      return [host, (await ask({ host, name }, { action: 'identify' }, options)).state];
     } catch (error) {
       if (error instanceof ControlError) return [host, error];
       throw error;

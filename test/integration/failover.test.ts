@@ -46,8 +46,11 @@ it('continues volumes of both roles without a host that hangs', async () => {
   const writer = await b.startWriter(oracle);
   const staleGuest = await startGuest(a, 1, 'other');
   a.daemon?.signal('SIGSTOP');
+  // The move waits for the host, and holds the lock of the device meanwhile.
+  const move = b.dmio('move data');
   const expected = 'data: continues on b without a\nother: continues on b without a\n';
   expect(await b.ok('failover a')).toContain(expected);
+  expect((await move).code).toBe(1);
   await waitForProgress(writer);
   await (await startGuest(b, 2, 'other')).close();
 

@@ -160,15 +160,16 @@ export class Handover implements HandoverService, ForwardingHost {
     const request = { action: 'check', ...this.describeDestination(forwarding) } as const;
     for (let hops = 0; hops < MAX_HOPS; hops += 1) {
       const { target } = forwarding;
-      const { state } = await ask(target, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
-        (error: unknown) => {
-          if (!(error instanceof NoAnswerError)) throw error;
-          throw new ControlError(
-            'io',
-            `${error.message}. If that host has failed, power it off, and then run: dmio failover ${shellQuote(target.host)}`,
-          );
-        },
-      );
+      const { state } = await ask(target, request, {
+        timeoutMs: CHECK_TIMEOUT_MS,
+        signal: forwarding.lossSignal,
+      }).catch((error: unknown) => {
+        if (!(error instanceof NoAnswerError)) throw error;
+        throw new ControlError(
+          'io',
+          `${error.message}. If that host has failed, power it off, and then run: dmio failover ${shellQuote(target.host)}`,
+        );
+      });
       const decision = await forwarding.learn(state);
       if (decision.action === 'take') return { grantedEpoch: decision.pointer.epoch };
       if (decision.action === 'connect') return { sourceEpoch: state.epoch };
@@ -194,15 +195,16 @@ export class Handover implements HandoverService, ForwardingHost {
       epoch,
       legs,
     } as const;
-    const { state } = await ask(target, request, { timeoutMs: GIVE_TIMEOUT_MS }).catch(
-      (error: unknown) => {
-        if (!(error instanceof NoAnswerError)) throw error;
-        throw new ControlError(
-          'io',
-          `${error.message}. If that host has already given up the mirror, the move completes when it is reachable again. To see the outcome, run: dmio status`,
-        );
-      },
-    );
+    const { state } = await ask(target, request, {
+      timeoutMs: GIVE_TIMEOUT_MS,
+      signal: forwarding.lossSignal,
+    }).catch((error: unknown) => {
+      if (!(error instanceof NoAnswerError)) throw error;
+      throw new ControlError(
+        'io',
+        `${error.message}. If that host has already given up the mirror, the move completes when it is reachable again. To see the outcome, run: dmio status`,
+      );
+    });
     if (state.role !== 'forward' || state.holderId !== sender.id || state.epoch !== epoch)
       throw new ControlError('busy', LOST_RACE);
     await forwarding.learn(state);

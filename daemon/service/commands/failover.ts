@@ -5,6 +5,8 @@
  * The command keeps no state of its own. It asks the remaining hosts what they have, and lets one of
  * them do what is left, so that it can be repeated on any host after an interruption.
  */
+import { setTimeout as sleep } from 'node:timers/promises';
+
 import type { CommandArgs } from '../../../core/control/commands.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
@@ -24,7 +26,7 @@ import {
 import { MAX_PEER_ITEMS } from '../../devices/peer-status.ts';
 import { resumeFailedDevice } from '../../devices/startup/restart.ts';
 import { DeviceQueue } from '../../host/os/device-queue.ts';
-import { describeError } from '../../host/os/system-error.ts';
+import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
 import { getHostName, listOtherPeers, requirePeers } from '../../nbd/remote/peers.ts';
 import { takeFromLostHost } from './assemble.ts';
 import type { Services } from './handler.ts';
@@ -34,6 +36,8 @@ type VolumeResult = FailoverReport['volumes'][number];
 
 /** Every message names a device. Those about a whole host use this name, which need not exist. */
 const ANY_DEVICE = 'failover';
+const MOVE_WAIT_MS = 60_000;
+const POLL_MS = 50;
 
 /**
  * Continues each volume of the remaining hosts without `host`, and returns a result for each.
@@ -83,7 +87,14 @@ async function surveyPeer(peer: string, host: string): Promise<PeerSurvey> {
   const names: string[] = [];
   for (;;) {
     const request = { action: 'failover-check', host, after: names.at(-1) ?? '' } as const;
-    const answer = await ask(target, request, CHANGE_TIMEOUT);
+    const answer = await ask(target, request, CHANGE_TIMEOUT).catch((error: unknown) => {
+      if (toErrorInfo(error).code === 'unsupported') return null;
+      throw error;
+    });
+    if (answer === null) {
+      const warning = `${peer} runs an older dmiod, and takes no part. Upgrade it, and repeat the command`;
+      return { peer, isAnswering: false, names: [], warning };
+    }
     names.push(...answer.names.filter((name) => name > request.after));
     const isComplete = answer.names.length < MAX_PEER_ITEMS || names.at(-1) === request.after;
     if (answer.isAnswering || isComplete) return { peer, isAnswering: answer.isAnswering, names };
@@ -106,7 +117,7 @@ async function failOverVolume(
 ): Promise<VolumeResult> {
   const request = (peer: string, take: boolean) =>
     ask({ host: peer, name }, { action: 'failover', host, take }, CHANGE_TIMEOUT);
-  const answers = await identifyAll(members, name);
+  const answers = await identifyAll(members, name, CHANGE_TIMEOUT);
   const [first] = [...answers.values()].filter(
     (answer): answer is HostState => !(answer instanceof ControlError),
   );
@@ -116,7 +127,8 @@ async function failOverVolume(
     const chosen = chooseServer(states, members, host);
     server = chosen;
     const take = states.some((state) => state.host === chosen && state.role === 'forward');
-    const { isAffected } = await request(chosen, take);
+    const { role, isAffected } = await request(chosen, take);
+    if (role !== 'serve') throw new ControlError('busy', 'it has just moved. Repeat the command');
     return isAffected
       ? { name, outcome: 'continued', server, message: `continues on ${server} without ${host}` }
       : { name, outcome: 'unaffected', server, message: `does not depend on ${host}` };
@@ -183,10 +195,20 @@ export async function continueWithoutHost(
   const { manager } = services;
   await resumeFailedDevice(manager, name);
   const device = manager.devices.getRunning(name);
-  if (device.forwarding === null) return { isAffected: await dropHost(services, device, host) };
+  if (device.forwarding === null)
+    return { role: 'serve', isAffected: await dropHost(services, device, host) };
   await device.forwarding.onHostLost(host);
-  if (take) await dropHost(services, await takeFromLostHost(services, device), host);
-  return { isAffected: take };
+  if (!take) return { role: 'forward', isAffected: false };
+  // A move that the loss has interrupted holds the lock until it has failed or succeeded.
+  const deadlineMs = performance.now() + MOVE_WAIT_MS;
+  while (manager.isLocked(name) && performance.now() < deadlineMs) await sleep(POLL_MS);
+  const current = manager.devices.getRunning(name);
+  await dropHost(
+    services,
+    current.forwarding ? await takeFromLostHost(services, current) : current,
+    host,
+  );
+  return { role: 'serve', isAffected: true };
 }
 
 /** Ends the right of `host` to write to a mirror, and stops waiting for its legs. Returns false if it had neither. */
