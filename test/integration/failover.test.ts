@@ -46,8 +46,11 @@ it('continues volumes of both roles without a host that hangs', async () => {
   const writer = await b.startWriter(oracle);
   const staleGuest = await startGuest(a, 1, 'other');
   a.daemon?.signal('SIGSTOP');
+  // The move waits for the host, and holds the lock of the device meanwhile.
+  const move = b.dmio('move data');
   const expected = 'data: continues on b without a\nother: continues on b without a\n';
   expect(await b.ok('failover a')).toContain(expected);
+  expect((await move).code).toBe(1);
   await waitForProgress(writer);
   await (await startGuest(b, 2, 'other')).close();
 
@@ -161,6 +164,20 @@ it('forgets a forwarder only if its host does not answer', async () => {
   b.daemon?.signal('SIGSTOP');
   expect(await forget()).toMatchObject([{ description: 'the clients of host b' }]);
   expect((await call(a.control, 'clients', { name: 'data', action: 'list' })).clients).toEqual([]);
+});
+
+it('admits one further writer in total, on whichever host it comes', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  await startGuest(b, 1);
+  for (const [first, second] of [
+    [b, a],
+    [a, b],
+  ] as const) {
+    await b.ok('clients data --admit-one');
+    const admitted = await startGuest(first, 2);
+    await expect(QemuIo.open(second.socket, 'data')).rejects.toThrow('Permission denied');
+    await admitted.close();
+  }
 });
 
 it('gives no write access to clients that keep trying while the mirror moves', async () => {

@@ -160,15 +160,16 @@ export class Handover implements HandoverService, ForwardingHost {
     const request = { action: 'check', ...this.describeDestination(forwarding) } as const;
     for (let hops = 0; hops < MAX_HOPS; hops += 1) {
       const { target } = forwarding;
-      const { state } = await ask(target, request, { timeoutMs: CHECK_TIMEOUT_MS }).catch(
-        (error: unknown) => {
-          if (!(error instanceof NoAnswerError)) throw error;
-          throw new ControlError(
-            'io',
-            `${error.message}. If that host has failed, power it off, and then run: dmio failover ${shellQuote(target.host)}`,
-          );
-        },
-      );
+      const { state } = await ask(target, request, {
+        timeoutMs: CHECK_TIMEOUT_MS,
+        signal: forwarding.lossSignal,
+      }).catch((error: unknown) => {
+        if (!(error instanceof NoAnswerError)) throw error;
+        throw new ControlError(
+          'io',
+          `${error.message}. If that host has failed, power it off, and then run: dmio failover ${shellQuote(target.host)}`,
+        );
+      });
       const decision = await forwarding.learn(state);
       if (decision.action === 'take') return { grantedEpoch: decision.pointer.epoch };
       if (decision.action === 'connect') return { sourceEpoch: state.epoch };
@@ -194,15 +195,16 @@ export class Handover implements HandoverService, ForwardingHost {
       epoch,
       legs,
     } as const;
-    const { state } = await ask(target, request, { timeoutMs: GIVE_TIMEOUT_MS }).catch(
-      (error: unknown) => {
-        if (!(error instanceof NoAnswerError)) throw error;
-        throw new ControlError(
-          'io',
-          `${error.message}. If that host has already given up the mirror, the move completes when it is reachable again. To see the outcome, run: dmio status`,
-        );
-      },
-    );
+    const { state } = await ask(target, request, {
+      timeoutMs: GIVE_TIMEOUT_MS,
+      signal: forwarding.lossSignal,
+    }).catch((error: unknown) => {
+      if (!(error instanceof NoAnswerError)) throw error;
+      throw new ControlError(
+        'io',
+        `${error.message}. If that host has already given up the mirror, the move completes when it is reachable again. To see the outcome, run: dmio status`,
+      );
+    });
     if (state.role !== 'forward' || state.holderId !== sender.id || state.epoch !== epoch)
       throw new ControlError('busy', LOST_RACE);
     await forwarding.learn(state);
@@ -416,6 +418,7 @@ export class Handover implements HandoverService, ForwardingHost {
   async admitAttachment<T>(name: string, attach: () => Promise<T>): Promise<T> {
     const forwarding = this.findForwarding(name);
     if (forwarding === null) return attach();
+    if (forwarding.isRevoked) throw createRevokedError(name, getHostName());
     return forwarding.withClient(async () => {
       const prepared = this.prepareForClient(name).then(() => true);
       const isReady = await withTimeout(prepared, ATTACH_TIMEOUT_MS, false);
@@ -444,7 +447,23 @@ export class Handover implements HandoverService, ForwardingHost {
     await forwarding?.releaseRight();
   }
 
-  async prepareForClient(name: string): Promise<void> {
+  /**
+   * Keeps this host's copy of an admission only if the serving host gives up its own. Otherwise
+   * `--admit-one` would admit a writer on each of the two hosts.
+   */
+  private async claimAdmission(name: string): Promise<void> {
+    const forwarding = this.findForwarding(name);
+    if (forwarding === null) return;
+    const isGranted = await ask(forwarding.target, { action: 'use-admission' }).then(
+      (answer) => answer.isGranted,
+      // 1.0.0-rc.1 does not know the request.
+      (error: unknown) => toErrorInfo(error).code === 'unsupported',
+    );
+    if (!isGranted) this.manager.server.clients.endAdmission(name);
+  }
+
+  async prepareForClient(name: string, needsAdmission = false): Promise<void> {
+    if (needsAdmission) await this.claimAdmission(name);
     do await this.waitForSwitch(name);
     while (
       (await this.findForwarding(name)?.prepareForClient()) === false &&
