@@ -36,17 +36,25 @@ export interface ForwarderFacts {
   readonly link: 'write' | 'read' | null;
   readonly hasWriters: boolean;
   readonly isRevoked: boolean;
+  /** True if a writer has left since the serving host last confirmed that the forwarder has no right. */
+  readonly hasWriterLeft: boolean;
+}
+
+/**
+ * Returns true if the forwarder must return its right before it admits another client. Suppose that a
+ * guest migrates from B to A. B is still on the list, and a new client there would be a second writer.
+ */
+export function isRightSpent({ hasWriterLeft, hasWriters }: ForwarderFacts): boolean {
+  return hasWriterLeft && !hasWriters;
 }
 
 /**
  * Returns the access that a forwarder can pass on to a new client, or `ask` if that client must wait
  * for the serving host. A forwarder with writers need not ask, because it cannot get a second right.
  */
-export function decideLocalAccess({
-  link,
-  hasWriters,
-  isRevoked,
-}: ForwarderFacts): 'write' | 'read' | 'ask' {
+export function decideLocalAccess(facts: ForwarderFacts): 'write' | 'read' | 'ask' {
+  const { link, hasWriters, isRevoked } = facts;
+  if (isRightSpent(facts)) return 'ask';
   if (link !== null) return link;
   if (!hasWriters) return 'ask';
   return isRevoked ? 'read' : 'write';

@@ -14,7 +14,11 @@ import type { Log } from '../../core/base/ports.ts';
 import { SECTOR_SIZE, sectorsFloor } from '../../core/base/units.ts';
 import { REQ_OP } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { decideLocalAccess } from '../../core/handover/rights.ts';
+import {
+  decideLocalAccess,
+  isRightSpent,
+  type ForwarderFacts,
+} from '../../core/handover/rights.ts';
 import { decideContact } from '../../core/handover/rules.ts';
 import { TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
@@ -113,6 +117,8 @@ export class Forwarding {
   readonly lostHosts = new Set<string>();
   /** The last `admission` of the serving host. */
   private admission = '';
+  /** See `ForwarderFacts`. The writer may also have left an earlier daemon, or the mirror on this host. */
+  private hasWriterLeft = true;
   private readonly device: ForwardingDevice;
   private readonly host: ForwardingHost;
   /** The spec that the I/O thread has, which can change only while there is no connection. */
@@ -180,11 +186,16 @@ export class Forwarding {
 
   /** The access that a new client gets (`decideLocalAccess`). */
   get access(): ReturnType<typeof decideLocalAccess> {
-    return decideLocalAccess({
+    return decideLocalAccess(this.facts);
+  }
+
+  private get facts(): ForwarderFacts {
+    return {
       link: this.link?.access ?? null,
       hasWriters: this.host.hasWriters(this.device.name),
       isRevoked: this.record.isRevoked === true,
-    });
+      hasWriterLeft: this.hasWriterLeft,
+    };
   }
 
   /** Starts the loop again after `stop`. */
@@ -203,7 +214,8 @@ export class Forwarding {
   }
 
   /** Makes the loop check whether the connection is still needed. */
-  onClientLeft(): void {
+  onClientLeft(couldWrite: boolean): void {
+    this.hasWriterLeft ||= couldWrite;
     if (this.link !== null || this.waiters.length > 0) this.wake();
   }
 
@@ -213,7 +225,7 @@ export class Forwarding {
    */
   async prepareForClient(): Promise<boolean> {
     if (this.isStopped) return false;
-    if (this.link?.access === 'write') return true;
+    if (this.link !== null && this.access === 'write') return true;
     this.wake();
     if (this.host.hasWriters(this.device.name)) return true;
     return new Promise((resolve) => this.waiters.push(resolve));
@@ -330,10 +342,11 @@ export class Forwarding {
     if (!isNeeded) this.settleWaiters(true);
     // For a new client, ask again whether the other writer of an exclusive device is still there.
     const mayGetAccess = hasWriters ? !this.isRevoked : this.waiters.length > 0;
-    if (!isNeeded || (this.link?.access === 'read' && mayGetAccess)) await this.disconnect();
+    const mustRelease = !isNeeded || isRightSpent(this.facts);
+    if (mustRelease || (this.link?.access === 'read' && mayGetAccess)) await this.disconnect();
     if (signal.aborted) return null;
     if (this.link !== null) return this.probe(signal);
-    if (!isNeeded) return this.reportIdle(signal);
+    if (mustRelease) return this.reportIdle(signal);
     const request = {
       action: 'open',
       ...this.sender,
@@ -355,9 +368,14 @@ export class Forwarding {
     const { state } = await ask(this.target, request, { signal });
     this.lastAnswerMs = performance.now();
     const problem = await this.onContact(state);
-    const isListed = state.role === 'serve' && state.writers.some(({ id }) => id === request.id);
-    if (isListed && this.admission !== request.admission) this.wake();
-    return problem;
+    if (state.role !== 'serve' || problem !== null) return problem;
+    // 1.0.0-rc.1 always ends the right, but answers with the list from before.
+    const isListed =
+      state.admission !== undefined && state.writers.some(({ id }) => id === request.id);
+    // Waiting clients need a connection next, and a report with an outdated admission must be repeated.
+    if (isListed ? this.admission !== request.admission : this.hasWriterLeft) this.wake();
+    this.hasWriterLeft &&= isListed;
+    return null;
   }
 
   /** Records a revocation, so that this host does not serve its old writers after a failover. */

@@ -180,6 +180,20 @@ it('admits one further writer in total, on whichever host it comes', async () =>
   }
 });
 
+it('does not pass the right of a migrated guest on to the next client of its former host', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  const open = () => RawClient.open({ kind: 'unix', path: b.socket }, 'data');
+  const source = await startGuest(b, 1);
+  // The reader keeps the forwarder connected.
+  const reader = await open();
+  await a.ok('clients data --admit-one');
+  await startGuest(a, 2);
+  await source.close();
+  const next = await open();
+  expect(next.isReadOnly).toBe(true);
+  for (const { socket } of [reader, next]) socket.destroy();
+});
+
 it('gives no write access to clients that keep trying while the mirror moves', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
   const c = await addThirdHost();

@@ -1,6 +1,6 @@
 // Simulates the clients of an exclusive volume on three hosts, under the rules of core/handover/rights.ts.
 // The volume moves, connections break, reports are delayed and repeated, and hosts are declared lost
-// although their clients live on. test/model/pair.ts does the same with real daemons.
+// although their clients live on. test/model/pair does the same with real daemons.
 import { decideAccess, decideLocalAccess, mayRelease } from '../../core/handover/rights.ts';
 import { Prng } from '../support/util/prng.ts';
 
@@ -8,7 +8,7 @@ const RULES = { decideAccess, decideLocalAccess, mayRelease };
 type Rules = typeof RULES;
 
 const SEEDS = 300;
-const STEPS = 400;
+const STEPS = 600;
 
 class Host {
   /** A host admits at most one writer. `isStale` is known only to the checker. */
@@ -18,6 +18,7 @@ class Host {
   /** What the forwarder believes. The serving host may have closed the connection. */
   link: { readonly access: 'write' | 'read'; isOpen: boolean } | null = null;
   isRevoked = false;
+  hasWriterLeft = false;
   admission = '';
 }
 
@@ -99,7 +100,8 @@ class World {
 
   private readonly startClient = (host: Host): void => {
     if (host.writer !== null) return;
-    const facts = { link: host.link?.access ?? null, hasWriters: false, isRevoked: host.isRevoked };
+    const { link, isRevoked, hasWriterLeft } = host;
+    const facts = { link: link?.access ?? null, hasWriters: false, isRevoked, hasWriterLeft };
     const access =
       host === this.server ? this.apply(host, host) : this.rules.decideLocalAccess(facts);
     if (access !== 'write') return;
@@ -108,6 +110,9 @@ class World {
   };
 
   private readonly stopClient = (host: Host): void => {
+    // A migration ends when either of its writers leaves.
+    if (host.writer?.isStale === false) this.limit = 1;
+    host.hasWriterLeft ||= host.writer !== null;
     host.writer = null;
     this.fenced.delete(host);
   };
@@ -115,6 +120,7 @@ class World {
   private readonly open = (host: Host): void => {
     const { server } = this;
     if (server === null || host === server || host.link !== null || this.fenced.has(host)) return;
+    if (host.hasWriterLeft && host.writer === null) return;
     this.admission += 1;
     const access = this.apply(server, host);
     host.isRevoked = access === 'revoked';
@@ -136,6 +142,7 @@ class World {
       if (server !== this.server) return;
       if (this.rules.mayRelease(String(this.admission), admission)) this.endRight(server, host);
       host.admission = String(this.admission);
+      if (host.link === null) host.hasWriterLeft &&= server.list.has(host);
     });
   };
 
@@ -252,6 +259,11 @@ const BUGS: readonly (readonly [string, Partial<Rules>, RegExp])[] = [
     'a forwarder without a connection admits a writer',
     { decideLocalAccess: (facts) => decideLocalAccess({ ...facts, hasWriters: true }) },
     /second writer|loses its right/,
+  ],
+  [
+    'a new client inherits the right of a guest that has migrated',
+    { decideLocalAccess: (facts) => decideLocalAccess({ ...facts, hasWriterLeft: false }) },
+    /second writer/,
   ],
   [
     'a delayed report ends a later right',

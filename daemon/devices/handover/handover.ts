@@ -488,8 +488,8 @@ export class Handover implements HandoverService, ForwardingHost {
     this.manager.server.clients.forgetForwarders(name);
   }
 
-  onClientLeft(name: string): void {
-    this.findForwarding(name)?.onClientLeft();
+  onClientLeft(name: string, couldWrite: boolean): void {
+    this.findForwarding(name)?.onClientLeft(couldWrite);
   }
 
   getAccessRules(name: string): AccessRules | undefined {

@@ -25,7 +25,7 @@ export interface HandoverService {
   knowsAccess(name: string): boolean;
   /** Resolves when the serving host has decided the access of a new client. Never rejects. */
   prepareForClient(name: string, needsAdmission: boolean): Promise<void>;
-  onClientLeft(name: string): void;
+  onClientLeft(name: string, couldWrite: boolean): void;
 }
 
 /** What this module knows about one connection. */
@@ -136,7 +136,8 @@ export class ForwardingHandshakes {
   onClosed(connection: NodeConnection): void {
     const name = this.getExportName(connection);
     this.visits.delete(connection);
-    if (name !== undefined) this.service?.onClientLeft(name);
+    if (name !== undefined)
+      this.service?.onClientLeft(name, connection.negotiated?.readOnly === false);
   }
 
   private getExportName(connection: NodeConnection): string | undefined {

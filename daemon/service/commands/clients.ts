@@ -35,7 +35,7 @@ export const CLIENT_HANDLERS = {
       registry.admitOne(name);
     }
     const forgotten = action === 'forget' ? await forgetClients(manager, name) : [];
-    handover.onClientLeft(name);
+    handover.onClientLeft(name, forgotten.length > 0);
     const exclusive = manager.isExclusive(name);
     const admitsOneForMs = registry.getAdmissionMs(name);
     return { name, exclusive, admitsOneForMs, clients: registry.list(name), forgotten };
