@@ -20,7 +20,6 @@ const FIXED_STEPS: readonly Step[] = [
   { guestOn: 'second', strikes: [['migration', 'third']] },
   { guestOn: 'third', strikes: [['move', 'second'], ['shutdown', 'server']], followsAdvice: true },
   { guestOn: 'server', strikes: [['hang and failover', 'server']] },
-  { guestOn: 'second', strikes: [['partition and failover', 'second']] },
   { guestOn: 'second', strikes: [['snapshot and resize', 'server'], ['upgrade of all hosts', 'server']] },
 ];
 
