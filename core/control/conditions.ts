@@ -20,12 +20,22 @@ import type {
   Advice,
   Condition,
   DeviceHistory,
+  DeviceReason,
   DeviceStatus,
   LegStatus,
   ScrubStatus,
 } from './status.ts';
 import { describeTransfer } from './transfers.ts';
-import { isLegUri, isLegDeviceName } from './leg-name.ts';
+import { findPeerHost, isLegUri, isLegDeviceName, isPeerLeg, listPeerHosts } from './leg-name.ts';
+import {
+  adviseOnAwaitedHosts,
+  adviseOnSilentLeg,
+  adviseOnSilentServer,
+  adviseOnTwoServers,
+  describeSilence,
+  NO_PEER_FACTS,
+  type PeerFacts,
+} from './peer-text.ts';
 
 /** The exit code of `dmio status --check` for each health, worst first. */
 export const HEALTH_EXIT_CODES: Readonly<Record<Condition['health'], number>> = {
@@ -56,16 +66,17 @@ export function listConditions(
   device: DeviceStatus,
   history: DeviceHistory,
   nowMs: number,
+  peers = NO_PEER_FACTS,
 ): Condition[] {
   const found = [
-    ...checkDevice(device),
+    ...checkDevice(device, peers),
     ...checkTransfers(device),
     ...checkSchedules(device, history),
   ];
   // The other remedies need a running mirror.
   if (device.state !== 'failed' && device.state !== 'starting' && device.legs.length > 0) {
     found.push(
-      ...checkRedundancy(device, history),
+      ...checkRedundancy(device, history, peers),
       ...checkIntegrity(device),
       ...checkActiveLegs(device),
       ...checkZeroing(device),
@@ -86,7 +97,7 @@ function createCondition(
   return { code, health, severity, leg: null, ...advice, ...fields };
 }
 
-function* checkDevice(device: DeviceStatus): Generator<Condition> {
+function* checkDevice(device: DeviceStatus, peers: PeerFacts): Generator<Condition> {
   const { state, cause, reason } = device;
   const name = shellQuote(device.name);
   if (state === 'starting') {
@@ -99,16 +110,26 @@ function* checkDevice(device: DeviceStatus): Generator<Condition> {
     const failure = cause ?? { code: 'all-legs-failed', canAssemble: false };
     const isSplit =
       failure.code === 'start-failed' && failure.error.refusal?.code === 'split-brain';
+    const advice = adviseOnDevice(failure, device.name);
+    const silent = [...peers.silentHosts.keys()];
+    const needsHosts = failure.code === 'start-failed' && failure.error.code !== 'taken-over';
+    const wait = `the mirror waits for host ${silent.join(' and host ')}${describeSilence(silent, peers)}`;
     yield createCondition(
       isSplit ? 'split-brain' : failure.code,
       'FAILED',
-      adviseOnDevice(failure, device.name),
+      needsHosts && silent.length > 0
+        ? { ...advice, message: `${wait}. The last start failed: ${advice.message}` }
+        : advice,
     );
     return;
   }
+  const waitsForHost = cause?.code === 'no-serving-host' || cause?.code === 'awaiting-last-leg';
   if (device.waitsFor.length > 0) {
-    yield createCondition('awaiting-fence', 'SUSPENDED', adviseOnPeerLoss(device));
-  } else if (state === 'suspended' && cause?.code !== 'no-serving-host') {
+    const advice = device.waitsFor.every(isPeerLeg)
+      ? adviseOnAwaitedHosts(device, peers)
+      : adviseOnPeerLoss(device);
+    yield createCondition('awaiting-fence', 'SUSPENDED', advice);
+  } else if (state === 'suspended' && !waitsForHost) {
     const advice = advise('client requests are queued', 'To resume I/O', `dmio resume ${name}`);
     yield createCondition('suspended', 'SUSPENDED', advice, { remedy: 'resume' });
   }
@@ -117,9 +138,20 @@ function* checkDevice(device: DeviceStatus): Generator<Condition> {
   const health = cause.code === 'transfer-unfinished' ? 'CLOSED' : 'ATTENTION';
   yield createCondition(
     cause.code,
-    cause.code === 'no-serving-host' ? 'SUSPENDED' : health,
-    adviseOnDevice(cause, device.name),
+    waitsForHost ? 'SUSPENDED' : health,
+    adviseOnCause(device, cause, peers),
   );
+}
+
+function adviseOnCause({ name, forward }: DeviceStatus, cause: DeviceReason, peers: PeerFacts): Advice {
+  const advice = adviseOnDevice(cause, name);
+  if (cause.code === 'awaiting-last-leg')
+    return advise(advice.message + describeSilence(listPeerHosts(cause.legs), peers));
+  if (cause.code !== 'no-serving-host' || forward === undefined) return advice;
+  if (peers.isServerBack) return advise(`clients wait while dmiod reconnects to host ${forward.host}`);
+  if (!peers.silentHosts.has(forward.host)) return advice;
+  const message = `clients wait for the serving host ${forward.host}${describeSilence([forward.host], peers)}`;
+  return adviseOnSilentServer(message, forward.host, peers);
 }
 
 const FILESYSTEM_FAULTS = {
@@ -221,6 +253,7 @@ export function checkAttachment(
 function* checkRedundancy(
   device: DeviceStatus,
   { incidents }: DeviceHistory,
+  peers: PeerFacts,
 ): Generator<Condition> {
   const { legs, resync, state } = device;
   const name = shellQuote(device.name);
@@ -231,15 +264,20 @@ function* checkRedundancy(
     const { leg } = status;
     if (healthy.includes(status) || targets.some((to) => to === status || to.replaces === leg))
       continue;
+    if (peers.split?.other === findPeerHost(leg)) {
+      const advice = adviseOnTwoServers(device, peers.split);
+      yield createCondition('split-brain', 'DEGRADED', advice, { leg, severity: 'critical' });
+      continue;
+    }
     const split = incidents.find((found) => found.kind === 'split-brain' && found.leg === leg);
     const overwrite = `dmio leg re-add ${name} ${shellQuote(leg)} --force`;
     const advice = split
       ? advise(
           `${split.message}. Copy what you need from that leg first`,
-          'To overwrite it',
+          peers.silentHosts.has(findPeerHost(leg) ?? '') ? 'To overwrite it once its host is back' : 'To overwrite it',
           overwrite,
         )
-      : adviseOnLeg(name, status);
+      : (adviseOnSilentLeg(device, status, peers) ?? adviseOnPeerLeg(name, status, peers) ?? adviseOnLeg(name, status));
     yield createCondition(split ? 'split-brain' : 'leg-down', 'DEGRADED', advice, {
       leg,
       severity,
@@ -265,6 +303,42 @@ function* checkRedundancy(
     );
     yield createCondition('single-leg', 'DEGRADED', advice, { severity, remedy: 'add-leg' });
   }
+}
+
+/** The causes that say only that the leg's host was away. */
+const ABSENCES = new Set(['unreachable', 'host-stopped', 'not-found', 'unavailable', undefined]);
+
+/**
+ * Returns the advice for a leg on a host that answers, or null if the advice for any other leg applies.
+ * A replacement is advised only if that host cannot provide the leg, or if the disk is to blame.
+ */
+function adviseOnPeerLeg(name: string, status: LegStatus, { exports }: PeerFacts): Advice | null {
+  const { leg, state, cause, reason, recovery } = status;
+  const host = findPeerHost(leg);
+  if (host === null || recovery?.code === 'read-only') return null;
+  const problem = exports.get(leg);
+  if (typeof problem === 'string') {
+    const message = `host ${host} answers, but cannot provide leg ${leg}: ${problem}`;
+    return state === 'in-sync' ? advise(message) : adviseReplacing(name, leg, message);
+  }
+  if (state === 'in-sync') return advise(`dmiod is reconnecting to leg ${leg}`);
+  const isRetried = recovery?.code === 'retrying' || recovery?.code === 'gave-up';
+  const error = isRetried ? recovery.lastError : null;
+  const wasAway = ABSENCES.has(cause?.code);
+  const isDiskSuspect = cause?.code === 'io-error' && cause.errno === 'EIO';
+  const isRefused = error?.refusal !== undefined || error?.code === 'would-lose-data';
+  if (isDiskSuspect || isRefused || error?.code === 'unsupported' || (recovery !== null && !isRetried))
+    return adviseOnLeg(name, wasAway ? { ...status, reason: null } : status);
+  if (recovery?.code === 'gave-up' && !wasAway) return null;
+  const what = wasAway ? `leg ${leg} has been away` : `leg ${leg} has failed (${reason})`;
+  // `no-leg` means that the export was absent, which is no longer so.
+  const obstacle =
+    error === null || error.code === 'no-leg'
+      ? ''
+      : `. The last attempt to re-add it failed: ${error.message.replace(`leg ${leg}`, 'it')}`;
+  if (recovery?.code !== 'gave-up') return advise(`${what}, and dmiod re-adds it automatically${obstacle}`);
+  const command = `dmio leg re-add ${name} ${shellQuote(leg)}`;
+  return { ...advise(what + obstacle, 'To re-add it', command), remedy: 're-add' };
 }
 
 /** Says what has happened to a leg that is out of service, and how to recover. `name` is quoted. */

@@ -8,7 +8,7 @@ import { formatBytes } from '../base/units.ts';
 import { shellQuote } from './shell-quote.ts';
 import { snapshotError } from './snapshots.ts';
 import type { Advice, DeviceReason, DeviceStatus } from './status.ts';
-import { isLegUri } from './leg-name.ts';
+import { isLegUri, isPeerLeg, listPeerHosts } from './leg-name.ts';
 
 /**
  * Returns two fields for the status of the device `name`: the typed `cause`, and its text as
@@ -73,12 +73,6 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
   }
   if (reason.code === 'all-legs-failed' && reason.canAssemble)
     return advise(message, 'If their paths have changed', 'dmio assemble LEG...');
-  if (reason.code === 'no-serving-host')
-    return advise(
-      message,
-      'If the serving host has failed and you have powered it off',
-      `dmio assemble ${reason.legs.map(shellQuote).join(' ') || 'LEG...'}`,
-    );
   if (reason.code === 'transfer-unfinished' && reason.snapshot !== null) {
     const command = `dmio snapshot rollback ${shellQuote(`${name}@${reason.snapshot}`)}`;
     return advise(message, 'To return to the last complete state instead', command);
@@ -124,6 +118,8 @@ function explainReason(reason: DeviceReason, name: string): string {
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
     case 'no-serving-host':
       return `clients wait, because ${reason.detail}`;
+    case 'awaiting-last-leg':
+      return `I/O waits for host ${listPeerHosts(reason.legs).join(' or host ')}, because no other host has a current leg. A failover is therefore not possible`;
     case 'snapshot-store-unusable':
       return snapshotError('open the snapshot store', name, reason.failure).message;
     case 'snapshot-store-loading':
@@ -251,10 +247,20 @@ export function adviseOnFullStore(
   return advise(message, `To enlarge the store${limit}`, command);
 }
 
+/** Continues `message` with the command for hosts that do not answer. */
+export function adviseFailover(message: string, hosts: readonly string[]): Advice {
+  const condition = `If host ${hosts.join(' and host ')} ${hosts.length === 1 ? 'is' : 'are'} powered off`;
+  return advise(message, condition, hosts.map((host) => `dmio failover ${host}`).join(' && '));
+}
+
 type AwaitingDevice = Pick<DeviceStatus, 'name' | 'waitsFor'>;
 
 /** Explains why the mirror has suspended I/O for lost legs, and how to resume I/O. */
 export function adviseOnPeerLoss({ name, waitsFor }: AwaitingDevice): Advice {
+  if (waitsFor.every(isPeerLeg)) {
+    const hosts = listPeerHosts(waitsFor);
+    return adviseFailover(`to prevent split brain, I/O waits for host ${hosts.join(' and host ')}`, hosts);
+  }
   const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} available again`;
   const message = `to prevent split brain, I/O is suspended until ${legs}. If the other host has served the mirror alone, continuing here loses its writes`;
   return advise(

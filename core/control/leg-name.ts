@@ -52,3 +52,17 @@ export function toLegDeviceName(volume: string): string {
 export function isLegDeviceName(name: string): boolean {
   return name.endsWith(LEG_DEVICE_SUFFIX);
 }
+
+/** Returns the host of the valid leg name `peer://HOST/DEVICE`, or null for any other kind of leg. */
+export function findPeerHost(leg: string): string | null {
+  return /^peer:\/\/([^/?]+)/.exec(leg)?.[1] ?? null;
+}
+
+export function isPeerLeg(leg: string): boolean {
+  return findPeerHost(leg) !== null;
+}
+
+/** Returns each peer that has one of the legs. */
+export function listPeerHosts(legs: readonly string[]): string[] {
+  return [...new Set(legs.flatMap((leg) => findPeerHost(leg) ?? []))];
+}

@@ -48,6 +48,8 @@ export function needsAttention({ conditions }: DeviceStatus): boolean {
 export function formatHeadline(device: DeviceStatus): string {
   const { name, legs } = device;
   const health = classifyHealth(device);
+  if (device.conditions.some(({ code }) => code === 'split-brain'))
+    return `${name} has a SPLIT BRAIN, and is ${health}`;
   const head = `${name} ${health === 'ATTENTION' ? 'needs' : 'is'} ${health}`;
   const inSync = getHealthyLegs(device).length;
   if (health === 'HEALTHY') return `${head}: all ${legs.length} legs are in sync`;

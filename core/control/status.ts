@@ -95,6 +95,8 @@ export type DeviceReason =
     }
   /** A forwarding device has no connection to a host that serves the mirror, so its clients wait. */
   | { readonly code: 'no-serving-host'; readonly detail: string; readonly legs: readonly string[] }
+  /** The only in-sync legs are on peers that are not connected, so clients wait for them. */
+  | { readonly code: 'awaiting-last-leg'; readonly legs: readonly string[] }
   /** The snapshot store cannot be opened, and no write may bypass it. */
   | { readonly code: 'snapshot-store-unusable'; readonly failure: SnapshotFailure }
   /** The device is starting, and its snapshots are not known yet. */

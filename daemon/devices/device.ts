@@ -1,7 +1,7 @@
 // A running device in the control thread, which ties together its export, runner, open legs and record.
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri } from '../../core/control/leg-name.ts';
+import { isLegUri, isPeerLeg } from '../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import type {
   DeviceReason,
@@ -243,7 +243,7 @@ export class Device {
       runtimeStatus;
     const noLegsMessage = {
       code: 'all-legs-failed',
-      canAssemble: this.kind === 'mirror',
+      canAssemble: this.kind === 'mirror' && !legs.every(({ leg }) => isPeerLeg(leg)),
     } as const;
     const failure = reason === null ? noLegsMessage : this.withConnectError(reason);
     const isExpected = reason?.code === 'transfer-unfinished' && this.isReceiving;

@@ -28,7 +28,7 @@ import type {
 } from '../state/device-record.ts';
 import { createForwardSpec } from '../state/spec/spec.ts';
 import type { DeviceContext, ForwardingHost } from './context.ts';
-import { ask, type HostState, type ServingState } from './peer-messages.ts';
+import { ask, NoAnswerError, type HostState, type ServingState } from './peer-messages.ts';
 import { MAX_PEER_ITEMS } from './peer-status.ts';
 import { getHostName } from '../nbd/remote/peers.ts';
 import { buildOptions, parseOptions, type GivenOptions } from '../../core/control/options.ts';
@@ -91,6 +91,8 @@ export function openNoLegs(
 export class Forwarding {
   /** Why the clients have to wait, or null if the last contact found the serving host. */
   problem: string | null = null;
+  /** The latest `problem` that was the lack of an answer. */
+  lastSilence: string | null = null;
   /** The hosts that had writers according to the last answers. */
   writers: HostState['writers'] = [];
   private readonly device: ForwardingDevice;
@@ -230,7 +232,10 @@ export class Forwarding {
     let retryMs = MIN_RETRY_MS;
     while (!signal.aborted) {
       this.isWoken = false;
-      const problem = await this.step(signal).catch(describeError);
+      const problem = await this.step(signal).catch((error: unknown) => {
+        if (error instanceof NoAnswerError) this.lastSilence = error.message;
+        return describeError(error);
+      });
       if (this.running.signal.aborted) return;
       // A move causes a few short retries, which are not worth a warning.
       if (problem === null || retryMs === MAX_RETRY_MS) this.logProblem(problem);

@@ -49,6 +49,8 @@ import type { Rule } from '../../core/control/commands.ts';
 import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { isSnapshot } from '../../core/snapshot/checkpoints.ts';
 import { withTimeout } from '../host/os/timing.ts';
+import type { PeerFacts } from '../../core/control/peer-text.ts';
+import { gatherPeerFacts } from './peer-facts.ts';
 import { fetchServedStatus } from './served-status.ts';
 import { WriteVerifiers } from '../../core/remote/write-verifiers.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
@@ -302,11 +304,14 @@ export class DeviceManager {
       const forwarding = this.devices.findRunning(local.name)?.forwarding;
       return forwarding && local.forward ? fetchServedStatus(local, forwarding, cells) : local;
     };
-    return Promise.all((await this.getLocalStatus(name, cells)).map(complete));
+    return Promise.all((await this.getLocalStatus(name, cells, true)).map(complete));
   }
 
-  /** Like `status`, but contacts no other host. */
-  async getLocalStatus(name: string | undefined, cells: number): Promise<readonly DeviceStatus[]> {
+  /**
+   * Like `status`, but a forwarder reports only on itself. Without `asksPeers`, no other host is
+   * contacted, and the advice for a leg on a peer is less specific.
+   */
+  async getLocalStatus(name: string | undefined, cells: number, asksPeers = false): Promise<readonly DeviceStatus[]> {
     const starting =
       name === undefined ? this.starting.list() : [this.starting.get(name) ?? []].flat();
     const unlisted = starting
@@ -322,9 +327,14 @@ export class DeviceManager {
     });
     // This is outside the query's time limit, because a slow check of a filesystem is no failure of the device.
     const listed = await Promise.all(
-      answers.map(async (status) =>
-        this.addConditions(status, await this.options.listAttachmentProblems(status.name)),
-      ),
+      answers.map(async (status) => {
+        const device = this.devices.findRunning(status.name);
+        const [problems, peers] = await Promise.all([
+          this.options.listAttachmentProblems(status.name),
+          asksPeers ? gatherPeerFacts(status, device) : undefined,
+        ]);
+        return this.addConditions(status, problems, peers);
+      }),
     );
     return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
   }
@@ -332,10 +342,11 @@ export class DeviceManager {
   private addConditions(
     status: DeviceStatus,
     problems: readonly AttachmentProblem[],
+    peers?: PeerFacts,
   ): DeviceStatus {
     const history = this.incidents.getHistory(status.name);
     const conditions = sortWorstFirst([
-      ...listConditions(status, history, Date.now()),
+      ...listConditions(status, history, Date.now(), peers),
       ...problems.flatMap((problem) => checkAttachment(status, problem)),
       ...this.certificates.listConditions(status, this.options.listValidities()),
     ]);

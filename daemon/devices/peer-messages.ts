@@ -37,8 +37,8 @@ const sender = { id, host };
 const requestSchema = z.discriminatedUnion('action', [
   /** Only asks for the state of the host. */
   z.object({ action: z.literal('identify') }),
-  /** Asks for `dmio status`. */
-  z.object({ action: z.literal('status'), cells: z.int().min(0).max(4096) }),
+  /** Asks for `dmio status`. With `isLocal`, the recipient does not ask other hosts in turn. */
+  z.object({ action: z.literal('status'), cells: z.int().min(0).max(4096), isLocal: z.boolean().optional() }),
   /** Reports that the forwarder has no clients. */
   z.object({ action: z.literal('idle'), ...sender }),
   /** Announces that the forwarder opens the export on this connection. */
@@ -58,6 +58,8 @@ const requestSchema = z.discriminatedUnion('action', [
     writer: z.object({ ...sender, activation: id, number: epoch }),
   }),
   z.object({ action: z.literal('mark') }),
+  /** Asks whether a mirror could start from the leg alone. */
+  z.object({ action: z.literal('usable') }),
   /** Asks the serving host to continue without the export of `host`. */
   z.object({ action: z.literal('stopping'), host }),
 
@@ -127,6 +129,7 @@ const ANSWERS = {
   give: stateSchema,
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
+  usable: z.object({ isUsable: z.boolean() }),
   stopping: z.object({}),
   volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
   forward: z.object({}),

@@ -124,6 +124,7 @@ const deviceReason = coded<DeviceReason>({
   'file-lost': { leg: text, loss: code() },
   'remote-leg-unavailable': { leg: text, detail: text, connectError: text.nullable() },
   'no-serving-host': { detail: text, legs: list(text) },
+  'awaiting-last-leg': { legs: list(text) },
   // The condition has the details of the failure as text.
   'snapshot-store-unusable': { failure: z.object({ code: code<'closed'>() }) },
   'transfer-unfinished': { snapshot: text.nullable() },

@@ -1,11 +1,13 @@
 // Shows the whole volume on a forwarding host, by asking the serving host for its status.
 import { sortWorstFirst } from '../../core/control/conditions.ts';
 import { advise } from '../../core/control/device-text.ts';
+import { adviseOnSilentServer } from '../../core/control/peer-text.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { Advice, Condition, DeviceStatus } from '../../core/control/status.ts';
 import { describeError } from '../host/os/system-error.ts';
 import type { Forwarding } from './forwarding.ts';
-import { ask } from './peer-messages.ts';
+import { describeSilentServer, findSilence } from './peer-facts.ts';
+import { ask, NoAnswerError } from './peer-messages.ts';
 import type { ServedStatus } from './peer-status.ts';
 
 /**
@@ -18,8 +20,10 @@ export async function fetchServedStatus(
   forwarding: Forwarding,
   cells: number,
 ): Promise<DeviceStatus> {
-  if (local.state !== 'in-sync') return local;
   const { host, name } = forwarding.target;
+  // If clients wait for a host that answers, the status of that host probably says why.
+  const isWaiting = local.cause?.code === 'no-serving-host';
+  if (isWaiting ? (await findSilence(host, name)) !== null : local.state !== 'in-sync') return local;
   const own = [...local.conditions];
   if (forwarding.hasOtherAccessRules) {
     const message = `[device.${name}] in dmiod.toml differs between this host and ${host}, so the mirror cannot move. Make the sections identical`;
@@ -27,11 +31,16 @@ export async function fetchServedStatus(
   }
   const served = await ask({ host, name }, { action: 'status', cells }).then(
     ({ status }) => checkServed(status, local.uuid) ?? status,
-    describeError,
+    (error: unknown) => (error instanceof NoAnswerError ? error : describeError(error)),
   );
-  if (typeof served === 'string') {
-    const message = `the health of the mirror is unknown: ${served}`;
-    const advice = advise(message, `On host ${host}`, `dmio status ${shellQuote(name)}`);
+  if (typeof served === 'string' || served instanceof NoAnswerError) {
+    if (isWaiting) return local;
+    const why = typeof served === 'string' ? served : served.message;
+    const message = `the health of the mirror is unknown: ${why}`;
+    const advice =
+      typeof served === 'string'
+        ? advise(message, `On host ${host}`, `dmio status ${shellQuote(name)}`)
+        : adviseOnSilentServer(message, host, await describeSilentServer(host, why, forwarding.record.legs));
     return { ...local, conditions: [...own, warn('health-unknown', advice)] };
   }
   const theirs = served.conditions.map((condition) => ({
@@ -47,7 +56,7 @@ export async function fetchServedStatus(
     sizeBytes: served.sizeBytes,
     readOnly: served.readOnly,
     metadata: served.metadata,
-    state: served.state,
+    state: isWaiting && served.state !== 'failed' ? local.state : served.state,
     onPeerLoss: served.onPeerLoss,
     options: served.options,
     waitsFor: served.waitsFor,

@@ -26,7 +26,8 @@ export class StandingReporter {
   private readonly device: ReportedDevice;
   /** The latest report about each leg, unless that report has failed. */
   private readonly reports = new Map<string, { key: string; done: Promise<void> }>();
-  private readonly lastErrors = new Map<string, string>();
+  /** Why the latest report about each leg has failed. */
+  readonly lastErrors = new Map<string, string>();
   private timer: NodeJS.Timeout | undefined;
   private isStopped = false;
 

@@ -6,6 +6,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { advise, formatAdvice } from '../../../core/control/device-text.ts';
 import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
+import { isPeerLeg } from '../../../core/control/leg-name.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
@@ -124,7 +125,7 @@ function requireOpenLegs({ spec }: MirrorRecord, legs: OpenLegs): ReadonlyMap<st
   const blocks = legs.getBlockDevices(spec.legs);
   if (blocks.size === 0) {
     const reasons = [...legs.missing.values()].join('; ');
-    const hint =
+    const hint = spec.legs.every(isPeerLeg) ? 'The mirror starts when the hosts provide its legs' :
       'The mirror starts when its disks are connected or their filesystems are mounted. ' +
       'If the legs have moved, run dmio assemble with their new paths';
     throw new ControlError('no-leg', `no leg is available: ${reasons}. ${hint}`);

@@ -10,6 +10,7 @@ import { findRemoteDevice, type BuiltDevice } from './build-device.ts';
 import { locateRanges } from './store-repair.ts';
 import { getSnapshotSummary } from './rpc-snapshots.ts';
 import { computeLegStatesToken, listAwaitedLegs } from './peer-loss.ts';
+import { isPeerLeg } from '../../../core/control/leg-name.ts';
 import { legReasonFields } from '../../../core/control/leg-text.ts';
 import { describeScrubFailure } from '../../../core/control/device-text.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
@@ -113,6 +114,10 @@ export function getRuntimeStatus(
       recovery: null,
     })),
   };
+  const lastLegs = mirror.peerLossGate.awaitedLastLegs.map(({ name }) => name);
+  // Only a mirror whose in-sync legs are all unreachable has such legs. Its clients get no errors.
+  if (lastLegs.length > 0 && lastLegs.every(isPeerLeg) && reason?.code !== 'taken-over')
+    return { ...all, state: 'suspended', reason: { code: 'awaiting-last-leg', legs: lastLegs } };
   const storeError = state === 'failed' ? null : findStoreError(parts);
   if (storeError !== null) return { ...all, state: suspendedState ?? 'failed', reason: storeError };
   if (parts.top.isLoading && suspendedState === null && state !== 'failed')

@@ -57,10 +57,10 @@ export class OpenError extends Error {
  * explanation.
  */
 export function takenOverError(leg: string, reason: string): OpenError {
-  const remedy =
-    'After a failover, leave the mirror on that host, which has the newest data. ' +
-    'To take it back, use dmio leg re-add --force if the mirror is running, or dmio assemble ' +
+  const takeBack =
+    '. To take it back, use dmio leg re-add --force if the mirror is running, or dmio assemble ' +
     'if it is not';
+  const remedy = `After a failover, leave the mirror on that host, which has the newest data${leg.startsWith('peer:') ? '' : takeBack}`;
   return new OpenError('taken-over', `${leg} is owned by another host (${reason}). ${remedy}`);
 }
 

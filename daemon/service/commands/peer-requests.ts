@@ -6,6 +6,7 @@ import {
   type PeerAnswer,
   type PeerRequest,
 } from '../../devices/peer-messages.ts';
+import { isLegUsable } from '../../devices/peer-facts.ts';
 import type { PeerSender } from '../../nbd/server/forwarding.ts';
 import { toErrorInfo } from '../../host/os/system-error.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
@@ -53,6 +54,10 @@ async function dispatch(
       return {};
     case 'mark':
       return { mark: await services.manager.context.store.outdated.read(name) };
+    case 'usable': {
+      const { devices, context } = services.manager;
+      return { isUsable: await isLegUsable(devices.findRunning(name), context.store.outdated) };
+    }
     case 'stopping':
       await letLegLeave(services.manager, request.host, name);
       return {};
@@ -78,7 +83,7 @@ async function dispatch(
     case 'leg-delete':
       return { isDeleted: await deleteLegFile(name, call) };
     case 'status': {
-      const [status] = await services.manager.getLocalStatus(name, request.cells);
+      const [status] = await services.manager.getLocalStatus(name, request.cells, request.isLocal !== true);
       if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);
       return { status };
     }
