@@ -1,5 +1,6 @@
 // Looks up a snapshot or bookmark for the commands that need more than its name.
 
+import { forwardedError } from '../../core/control/error.ts';
 import { snapshotError, type CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { CommandContext } from './context.ts';
 
@@ -24,4 +25,13 @@ export async function findCheckpoint(
     code: 'not-found',
     checkpoint: snapshot,
   });
+}
+
+/**
+ * Refuses `action` on a forwarding host, which can list the snapshots of a volume but cannot read them.
+ * @throws ControlError with code `forwarded`
+ */
+export async function checkServedHere(context: CommandContext, name: string, action: string): Promise<void> {
+  const [device] = (await context.call('status', { name, waitForStart: true })).devices;
+  if (device?.forward !== undefined) throw forwardedError(action, name, device.forward.host);
 }

@@ -137,6 +137,7 @@ async function runBackup(
   const { backUp } = await import('../local/transfer/backup.ts');
   const warnings: string[] = [];
   await trackTransfer(context, tracked, async (tracker) => {
+    await checkServedHere(context, name, `cannot back up ${name}`);
     const mountPoint = await checkMounted(context, name, directory);
     const daemon = context.connect();
     const onStart = async (): Promise<void> => {

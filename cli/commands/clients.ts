@@ -53,9 +53,15 @@ function formatClients({
   name,
   exclusive,
   admitsOneForMs,
-  clients,
-  forgotten,
+  server,
+  ...own
 }: ClientsReport): string[] {
+  const merge = (key: 'clients' | 'forgotten') => [
+    ...own[key],
+    ...(server?.[key] ?? []).map((client) => ({ ...client, description: `on host ${server?.host}: ${client.description}` })),
+  ];
+  const [clients, forgotten] = [merge('clients'), merge('forgotten')];
+  const unknown = server?.error ? [`The clients on host ${server.host} are unknown: ${server.error}.`] : [];
   // Escape control characters, because a client chooses its command name.
   const rows = clients.map(({ description, readOnly, state, connections, export: exported }) => [
     escapeControlChars(description),
@@ -68,8 +74,9 @@ function formatClients({
   return [
     ...forgotten.map(({ description }) => `Forgot ${escapeControlChars(description)}.`),
     ...(rows.length === 0
-      ? [`${name} has no clients.`]
+      ? [`${name} has no clients${unknown.length > 0 ? ' on this host' : ''}.`]
       : formatColumns([['CLIENT', 'EXPORT', 'ACCESS', 'STATE', 'CONNECTIONS'], ...rows])),
+    ...unknown,
     ...(exclusive ? [`${name} is exclusive${admitsOneForMs > 0 ? admission : ''}.`] : []),
   ];
 }

@@ -5,7 +5,7 @@ import { ControlError, getErrorMessage } from '../../core/control/error.ts';
 import { splitSnapshotName } from '../../core/control/name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { snapshotError } from '../../core/control/snapshots.ts';
-import { findCheckpoint, type Target } from '../client/checkpoints.ts';
+import { checkServedHere, findCheckpoint, type Target } from '../client/checkpoints.ts';
 import { CommandContext, withExample } from '../client/context.ts';
 
 /** The import is dynamic to keep the other commands fast to start. */
@@ -90,6 +90,7 @@ export async function explainMounted(
 }
 
 async function openSnapshot(context: CommandContext, device: string, ref: string) {
+  await checkServedHere(context, device, `cannot mount ${device}@${ref}`);
   const { id, name, kind, uri } = await findCheckpoint(
     context,
     { name: device, snapshot: ref },

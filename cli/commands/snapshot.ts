@@ -237,6 +237,7 @@ function addSnapshotLs(parent: Command): void {
     const context = new CommandContext(command);
     const report = await context.call('snapshot-ls', { name });
     context.print(report, formatSnapshotList(report, Date.now(), options.all === true));
+    context.printWarnings(report.warnings ?? []);
   });
 }
 

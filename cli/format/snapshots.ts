@@ -27,11 +27,11 @@ export function isInternalBookmark({ kind, label, dropCause }: CheckpointInfo): 
  * @param showsAll includes the internal bookmarks
  */
 export function formatSnapshotList(
-  { devices }: SnapshotListReport,
+  { devices, warnings }: SnapshotListReport,
   nowMs: number,
   showsAll: boolean,
 ): string[] {
-  if (devices.length === 0) return ['no snapshots'];
+  if (devices.length === 0) return warnings === undefined ? ['no snapshots'] : [];
   return devices.flatMap((device, index) => {
     const shown = device.checkpoints.filter((entry) => showsAll || !isInternalBookmark(entry));
     const hidden = device.checkpoints.length - shown.length;

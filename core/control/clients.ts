@@ -24,4 +24,10 @@ export interface ClientsReport {
   readonly admitsOneForMs: number;
   readonly clients: readonly ClientStatus[];
   readonly forgotten: readonly ClientStatus[];
+  /** On a forwarding host, the clients of the serving host, which counts each forwarding host as one. */
+  readonly server?: Pick<ClientsReport, 'clients' | 'forgotten'> & {
+    readonly host: string;
+    /** Why those clients are unknown, or null. */
+    readonly error: string | null;
+  };
 }

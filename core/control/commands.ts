@@ -11,6 +11,7 @@
 import * as z from 'zod';
 import type { ClientsReport } from './clients.ts';
 import { ControlError } from './error.ts';
+import { isPeerLeg } from './leg-name.ts';
 import type { OwnerReport } from './owner.ts';
 import type {
   IncomingReport,
@@ -110,6 +111,11 @@ interface Declaration<A, R> {
   readonly isImmediate?: PerArgs<A, boolean>;
   /** True if the status socket accepts the command, which must neither change nor open anything. */
   readonly isPublic?: boolean;
+  /**
+   * True if a forwarding host has the serving host run the command. The arguments must not name a path or
+   * a URI other than that of a peer, and the effect must not depend on the control connection.
+   */
+  readonly isRelayed?: PerArgs<A, boolean>;
 }
 
 type Parsed<S extends z.ZodRawShape> = z.infer<z.ZodObject<S, z.core.$strict>>;
@@ -121,11 +127,22 @@ function returns<R>(): readonly R[] {
 }
 
 function command<S extends z.ZodRawShape, R>(
+  declared: Declared<S, R> & { readonly requires: unknown; readonly isRelayed: unknown },
+): Declared<S, R> & { readonly requires: unknown; readonly isRelayed: unknown };
+function command<S extends z.ZodRawShape, R>(
+  declared: Declared<S, R> & { readonly isRelayed: unknown },
+): Declared<S, R> & { readonly isRelayed: unknown };
+function command<S extends z.ZodRawShape, R>(
   declared: Declared<S, R> & { readonly requires: unknown },
 ): Declared<S, R> & { readonly requires: unknown };
 function command<S extends z.ZodRawShape, R>(declared: Declared<S, R>): Declared<S, R>;
 function command(declared: object): object {
   return declared;
+}
+
+/** Returns true if each leg is omitted, or is named in a way that means the same on every host. */
+function arePortable(...legs: readonly (string | undefined)[]): boolean {
+  return legs.every((leg) => leg === undefined || isPeerLeg(leg) || /^\d+$/.test(leg));
 }
 
 const bytes = z.int().nonnegative();
@@ -234,9 +251,14 @@ const COMMANDS = {
     args: { name: z.string(), flush: z.boolean().optional() },
     result: returns<SuspendReport>(),
     requires: { ...rule('suspend', OWNED, ANY_KIND), lock: 'name-and-legs' },
+    isRelayed: true,
   }),
   /** Resumes I/O, or starts a device that has failed. */
-  resume: command({ args: { name: z.string() }, result: returns<SuspendReport>() }),
+  resume: command({
+    args: { name: z.string() },
+    result: returns<SuspendReport>(),
+    isRelayed: true,
+  }),
   /** Grows the device to `sizeBytes`, or by default to the largest size that the legs allow. */
   resize: command({
     args: {
@@ -248,6 +270,7 @@ const COMMANDS = {
     },
     result: returns<ResizeReport>(),
     requires: { ...rule('resize', ACTIVE, ['mirror', 'linear']), lock: 'name' },
+    isRelayed: true,
   }),
   set: command({
     args: { name: z.string(), options: optionsSchema },
@@ -258,6 +281,7 @@ const COMMANDS = {
         : rule('change the options of', ACTIVE, ['mirror', 'linear', 'read-only'])),
       lock: 'name-and-legs',
     }),
+    isRelayed: true,
   }),
 
   // Legs.
@@ -266,6 +290,7 @@ const COMMANDS = {
     args: { name: z.string(), leg: z.string(), ...newLegArgs },
     result: returns<LegAddReport>(),
     requires: rule('add a leg to', OWNED, MIRROR),
+    isRelayed: ({ leg }) => isPeerLeg(leg),
   }),
   /** Starts, stops or queries a scrub, which compares the in-sync legs of a mirror. */
   scrub: command({
@@ -289,6 +314,7 @@ const COMMANDS = {
       if (repair !== 'none') return rule('repair', ACTIVE, MIRROR);
       return rule('scrub', action === 'start' ? ACTIVE : RUNNING, ['mirror', 'read-only']);
     },
+    isRelayed: ({ from }) => arePortable(from),
   }),
   /**
    * Controls the resync, which starts automatically when a leg is out of sync. `start` resumes a
@@ -298,6 +324,7 @@ const COMMANDS = {
     args: { name: z.string(), action: z.enum(['start', 'pause']) },
     result: returns<ResyncReport>(),
     requires: rule('resync', OWNED, MIRROR),
+    isRelayed: true,
   }),
   /**
    * Resumes a mirror that suspended I/O after losing a remote leg. The operator thereby confirms
@@ -318,11 +345,13 @@ const COMMANDS = {
     args: { name: z.string(), leg: z.string() },
     result: returns<LegReport>(),
     requires: rule('fail a leg of', OWNED, MIRROR),
+    isRelayed: ({ leg }) => arePortable(leg),
   }),
   'leg-remove': command({
     args: { name: z.string(), leg: z.string() },
     result: returns<LegRemoveReport>(),
     requires: rule('remove a leg from', OWNED, MIRROR),
+    isRelayed: ({ leg }) => arePortable(leg),
   }),
   'leg-re-add': command({
     args: {
@@ -333,6 +362,7 @@ const COMMANDS = {
     },
     result: returns<LegReport>(),
     requires: MAY_RE_ADD,
+    isRelayed: ({ leg }) => arePortable(leg),
   }),
   'leg-replace': command({
     args: {
@@ -344,6 +374,7 @@ const COMMANDS = {
     },
     result: returns<LegAddReport>(),
     requires: rule('replace a leg of', OWNED, MIRROR),
+    isRelayed: ({ old, leg }) => arePortable(old) && isPeerLeg(leg),
   }),
 
   // Clients and other hosts.
@@ -373,6 +404,7 @@ const COMMANDS = {
       action: z.enum(['list', 'admit-one', 'forget']).optional(),
     },
     result: returns<ClientsReport>(),
+    isRelayed: ({ action }) => action !== 'admit-one',
   }),
   /** Connects the device to the kernel's nbd driver on this host. */
   attach: command({
@@ -429,6 +461,7 @@ const COMMANDS = {
     },
     result: returns<SnapshotCreateReport>(),
     requires: MAY_TAKE_SNAPSHOT,
+    isRelayed: ({ forBackup }) => forBackup !== true,
   }),
   /** Captures several devices at one point in time. After a failure, none of the snapshots remains. */
   'snapshot-create-group': command({
@@ -442,16 +475,19 @@ const COMMANDS = {
       ifChanged: z.boolean().optional(),
     },
     result: returns<{ readonly snapshots: readonly SnapshotCreateReport[] }>(),
+    isRelayed: true,
   }),
   'snapshot-hold': command({
     args: { name: z.string(), snapshot: z.string(), isHeld: z.boolean() },
     result: returns<SnapshotReport>(),
     requires: storeRule('hold or release a snapshot of'),
+    isRelayed: true,
   }),
   /** Removes the dropped snapshots from the status. Their bookmarks remain. */
   acknowledge: command({
     args: { name: z.string() },
     result: returns<{ readonly name: string; readonly acknowledged: readonly Condition[] }>(),
+    isRelayed: true,
   }),
   /** Records that a scheduled snapshot has failed. Does nothing unless the device belongs to this host. */
   'snapshot-failed': command({
@@ -469,6 +505,7 @@ const COMMANDS = {
     args: { name: z.string().optional() },
     result: returns<SnapshotListReport>(),
     isPublic: true,
+    isRelayed: true,
   }),
   'snapshot-remove': command({
     args: {
@@ -483,6 +520,7 @@ const COMMANDS = {
     },
     result: returns<SnapshotRemoveReport>(),
     requires: storeRule('remove a snapshot of'),
+    isRelayed: true,
   }),
   'snapshot-rollback': command({
     args: {
@@ -492,12 +530,14 @@ const COMMANDS = {
     },
     result: returns<SnapshotRollbackReport>(),
     requires: { ...storeRule('roll back'), lock: 'name' },
+    isRelayed: true,
   }),
   /** Gives up an unfinished rollback or incoming transfer. */
   'snapshot-abandon': command({
     args: { name: z.string() },
     result: returns<{ readonly name: string; readonly wasPending: boolean }>(),
     requires: { ...storeRule('reopen'), lock: 'name' },
+    isRelayed: true,
   }),
   /** Returns the page of changed ranges at `offsetBytes`. `to` defaults to the live device. */
   'snapshot-diff': command({
@@ -509,6 +549,7 @@ const COMMANDS = {
     },
     result: returns<SnapshotDiffReport>(),
     requires: rule('compare snapshots of', RUNNING, ['mirror', 'read-only']),
+    isRelayed: true,
   }),
   /** Records the outcome of a backup of the device, or of a replication into the device. */
   'transfer-report': command({
@@ -673,6 +714,10 @@ export type DeviceCommandName = {
   [C in CommandName]: Commands[C] extends { requires: unknown } ? C : never;
 }[CommandName];
 
+export type RelayedCommandName = {
+  [C in CommandName]: Commands[C] extends { isRelayed: unknown } ? C : never;
+}[CommandName];
+
 export const COMMAND_NAMES: readonly string[] = Object.keys(COMMANDS);
 
 export function isCommand(name: string): name is CommandName {
@@ -694,7 +739,7 @@ const schemas = new Map<CommandName, z.ZodType>();
 export function parseCommand<C extends CommandName>(
   name: C,
   input: Readonly<Record<string, unknown>>,
-): { args: CommandArgs<C>; requires: Rule | undefined; isImmediate: boolean } {
+): { args: CommandArgs<C>; requires: Rule | undefined; isImmediate: boolean; isRelayed: boolean } {
   // TypeScript cannot infer that one name selects both the schema and the functions.
   const declared = COMMANDS[name] as Declaration<unknown, unknown> & { args: z.ZodRawShape };
   const schema = schemas.get(name) ?? z.strictObject(declared.args);
@@ -703,10 +748,11 @@ export function parseCommand<C extends CommandName>(
   if (!parsed.success)
     throw new ControlError('bad-request', `${name}: ${formatZodError(parsed.error)}`);
   const args = parsed.data as CommandArgs<C>;
-  const { requires, isImmediate = false } = declared;
+  const { requires, isImmediate = false, isRelayed = false } = declared;
   return {
     args,
     requires: typeof requires === 'function' ? requires(args) : requires,
     isImmediate: typeof isImmediate === 'function' ? isImmediate(args) : isImmediate,
+    isRelayed: typeof isRelayed === 'function' ? isRelayed(args) : isRelayed,
   };
 }

@@ -6,6 +6,7 @@
 
 import { escapeControlChars } from '../base/control-chars.ts';
 import type { Refusal } from './refusal.ts';
+import { shellQuote } from './shell-quote.ts';
 
 /**
  * The exit codes of `dmio` and `dmiod`. Scripts depend on these values, which dmio(1) documents.
@@ -105,6 +106,14 @@ export class ControlError extends Error {
 }
 
 export { escapeControlChars };
+
+/** Refuses `action`, such as "cannot back up data", on a host that only forwards the device `name`. */
+export function forwardedError(action: string, name: string, host: string): ControlError {
+  return new ControlError(
+    'forwarded',
+    `${action}: it is served by host ${host}. Run the command there, or first run here: dmio move ${shellQuote(name)}`,
+  );
+}
 
 export function getErrorMessage(error: unknown): string {
   return error instanceof Error ? error.message : String(error);

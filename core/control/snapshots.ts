@@ -31,7 +31,7 @@ export interface CheckpointInfo {
   readonly isHeld: boolean;
   /** Set on a bookmark that was a snapshot until dmiod had to drop it, until that is acknowledged. */
   readonly dropCause: SnapshotDropCause | null;
-  /** The NBD URI of a snapshot. Null for a bookmark. */
+  /** The NBD URI of a snapshot. Null for a bookmark, and on a forwarding host. */
   readonly uri: string | null;
 }
 
@@ -69,6 +69,8 @@ export interface SnapshotListReport {
     readonly name: string;
     readonly checkpoints: readonly CheckpointInfo[];
   })[];
+  /** Present if volumes are left out, because their serving hosts have not listed them. */
+  readonly warnings?: readonly string[];
 }
 
 export interface SnapshotReport {

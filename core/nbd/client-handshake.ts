@@ -173,6 +173,8 @@ const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> =
 };
 
 const MAX_REPLIES = 64;
+/** An answer arrives in pieces of 4 KiB, and a page of `snapshot-diff` can exceed 1 MiB. */
+const MAX_HANDOVER_REPLIES = 1024;
 const MAX_LIST_REPLIES = 65536;
 const MAX_LIST_BYTES = 16 * 2 ** 20;
 const MAX_REPLY_BYTES = 2 * LIMIT.STRING_BYTES;
@@ -422,7 +424,7 @@ export class ClientHandshake {
     const pendingOption = OPTION_BY_STATE[this.currentState];
     const lengthBytes = readOptionReplyLength(view, 0);
     const isList = this.currentState === 'LIST' || this.currentState === 'LIST_CONTEXTS';
-    const maxReplies = isList ? MAX_LIST_REPLIES : MAX_REPLIES;
+    const maxReplies = isList ? MAX_LIST_REPLIES : this.currentState === 'HANDOVER' ? MAX_HANDOVER_REPLIES : MAX_REPLIES;
     this.replyCount += 1;
     this.totalReplyBytes += lengthBytes;
     if (!isOptionReply(view, 0)) this.fail('invalid option reply magic');

@@ -7,7 +7,10 @@ import { ControlError } from '../../core/control/error.ts';
 import type { WaitReport } from '../../core/control/status.ts';
 import type { Device } from './device.ts';
 import { FailedDevice } from './failed-device.ts';
+import { fetchServedStatus } from './served-status.ts';
 import type { StartingDevice } from './starting.ts';
+
+const SERVER_POLL_MS = 500;
 
 type Listener = (name: string) => void;
 
@@ -38,12 +41,14 @@ export class ChangeNotifier {
    * undefined, and returns the first non-null result. Returns null if `timeoutMs` (which may be
    * Infinity) passes or `signal` is aborted first. `check` runs at least once, and an error from
    * `check` ends the wait.
+   * @param getPollMs returns the time after which `check` runs again even without a change
    */
   async waitUntil<T>(
     name: string | undefined,
     check: () => T | null | Promise<T | null>,
     timeoutMs: number,
     signal: AbortSignal,
+    getPollMs = (): number => Infinity,
   ): Promise<T | null> {
     const deadlineMs = performance.now() + timeoutMs;
     let changes = 0;
@@ -67,7 +72,7 @@ export class ChangeNotifier {
         await new Promise<void>((resolve) => {
           wake = resolve;
           // setTimeout accepts at most 2^31 - 1 ms, so a longer wait rechecks about every 25 days.
-          timer = setTimeout(resolve, Math.min(remainingMs, 2 ** 31 - 1));
+          timer = setTimeout(resolve, Math.min(remainingMs, getPollMs(), 2 ** 31 - 1));
         });
         clearTimeout(timer);
       }
@@ -89,6 +94,8 @@ export interface WaitCondition {
 
 /**
  * Waits until a device satisfies the condition, and returns the device's state and event number.
+ * A forwarder polls the serving host instead of relaying the command, so that the wait outlasts a move
+ * and a restart of that host.
  * @param find looks up the device, and is called for every check, because the device can be
  *   replaced or removed.
  * @throws ControlError with code `timeout`; with code `unreachable` if `signal` is aborted; any
@@ -104,9 +111,20 @@ export async function waitForDevice(
   signal: AbortSignal,
 ): Promise<WaitReport> {
   let timeoutMessage = '';
+  let pollMs = Infinity;
   const check = async (): Promise<WaitReport | null> => {
     const entry = find();
-    const { state, eventNr: currentEventNr, readOnly, legs } = await entry.status(null, 0);
+    const forwarding = !isStarted && 'forwarding' in entry ? entry.forwarding : null;
+    pollMs = forwarding === null ? Infinity : SERVER_POLL_MS;
+    const local = await entry.status(null, 0);
+    const status = forwarding === null ? local : await fetchServedStatus(local, forwarding, 0);
+    const { state, eventNr: currentEventNr, readOnly, legs, cause } = status;
+    if (forwarding !== null && cause?.code === 'start-failed')
+      throw new ControlError('io', `device ${name} has failed: ${cause.error.message}`);
+    if (forwarding !== null && legs.length === 0) {
+      timeoutMessage = `timed out: ${forwarding.servingHost} has not reported the state of ${name}`;
+      return null;
+    }
     const isFailed = entry instanceof FailedDevice;
     const isSatisfied = eventNr === undefined ? state === 'in-sync' : currentEventNr > eventNr;
     if (isStarted ? !isFailed && state !== 'starting' : isSatisfied)
@@ -127,7 +145,7 @@ export async function waitForDevice(
     timeoutMessage = `timed out: device ${name} is ${state}${detail}`;
     return null;
   };
-  const found = await notifier.waitUntil(name, check, timeoutMs ?? Infinity, signal);
+  const found = await notifier.waitUntil(name, check, timeoutMs ?? Infinity, signal, () => pollMs);
   if (found === null && signal.aborted) {
     throw new ControlError('unreachable', 'the daemon is shutting down');
   }

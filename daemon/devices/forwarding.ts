@@ -371,7 +371,8 @@ export class Forwarding {
     else log.warn({ device: name, why: problem }, 'no serving host is reachable, so clients wait');
   }
 
-  private wake(): void {
+  /** Makes the loop take its next step now. */
+  wake(): void {
     this.isWoken = true;
     this.endSleep();
   }

@@ -1,7 +1,7 @@
 // Checks a running device against the rule of a command (core/control/commands.ts).
 import type { Rule, DeviceKind } from '../../core/control/commands.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, forwardedError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { Device } from './device.ts';
 
@@ -34,10 +34,7 @@ export function checkNotForwarded(
   action: string,
 ): void {
   if (!device?.forwarding) return;
-  throw new ControlError(
-    'forwarded',
-    `${action}: it is served by ${device.forwarding.servingHost}. Run the command there, or first run here: dmio move ${shellQuote(device.name)}`,
-  );
+  throw forwardedError(action, device.name, device.forwarding.record.host);
 }
 
 function wrongKindError(action: string, kind: DeviceKind): ControlError {

@@ -39,6 +39,8 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('identify') }),
   /** Asks for `dmio status`. With `isLocal`, the recipient does not ask other hosts in turn. */
   z.object({ action: z.literal('status'), cells: z.int().min(0).max(4096), isLocal: z.boolean().optional() }),
+  /** Runs a command of the control protocol (daemon/service/commands/relay.ts). */
+  z.object({ action: z.literal('command'), command: text, args: z.record(z.string(), z.unknown()) }),
   /** Reports that the forwarder has no clients. */
   z.object({ action: z.literal('idle'), ...sender }),
   /** Announces that the forwarder opens the export on this connection. */
@@ -126,6 +128,8 @@ const ANSWERS = {
   'admit-one': stateSchema,
   check: stateSchema,
   status: z.object({ status: servedStatusSchema }),
+  // The sender validates `value`, whose schema depends on the command (peer-results.ts).
+  command: z.object({ value: z.unknown().optional(), failure: z.object({ code: text, message: text }).optional() }),
   give: stateSchema,
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),

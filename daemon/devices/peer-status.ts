@@ -45,12 +45,12 @@ const time = z.number().min(-MAX_DATE_MS).max(MAX_DATE_MS);
 const list = <T extends z.ZodType>(item: T) => z.array(item).max(MAX_PEER_ITEMS);
 
 /** Returns a schema that copies exactly the keys of `T`. The compiler reports a key that `shape` lacks. */
-function fields<T>(shape: { readonly [K in keyof Required<T>]: z.ZodType<T[K]> }): z.ZodType<T> {
+export function fields<T>(shape: { readonly [K in keyof Required<T>]: z.ZodType<T[K]> }): z.ZodType<T> {
   return z.object(shape) as z.ZodType<T>;
 }
 
 /** Accepts the codes in `T`, and those of newer versions. */
-function code<T extends string>(): z.ZodType<T> {
+export function code<T extends string>(): z.ZodType<T> {
   return z.string().regex(/^[a-z0-9-]{1,64}$/) as z.ZodType as z.ZodType<T>;
 }
 
@@ -133,10 +133,12 @@ const deviceReason = coded<DeviceReason>({
 
 const attempts = { attempts: amount, lastError: errorInfo.nullable() };
 
+const legState = z.enum(['in-sync', 'resyncing', 'failed', 'missing', 'stale']);
+
 const leg = fields<LegStatus>({
   index: amount,
   leg: text,
-  state: z.enum(['in-sync', 'resyncing', 'failed', 'missing', 'stale']),
+  state: legState,
   repairing: mark,
   errors: fields<LegErrors>({
     read: amount,
@@ -222,7 +224,7 @@ const scrub = fields<ScrubStatus>({
   unreadable: z.array(z.object({ sector: amount, sectors: amount, leg: amount })),
 });
 
-const snapshots = fields<SnapshotSummary>({
+const storeUsage = {
   chunkBytes: amount,
   storeBytes: amount,
   limitBytes: amount,
@@ -234,6 +236,10 @@ const snapshots = fields<SnapshotSummary>({
     snapshotId: text.nullable(),
     progress: z.array(z.object({ endSector: amount, checkpointId: text })),
   }).nullable(),
+};
+
+const snapshots = fields<SnapshotSummary>({
+  ...storeUsage,
   count: amount,
   bookmarks: amount,
   newestTimeMs: time.nullable(),
@@ -258,6 +264,15 @@ const options = z
   .record(z.string(), z.unknown())
   .transform((given) => withDefaults(buildOptions(({ key, type }) => type.parse(given[key]))));
 
+const deviceState = z.enum(['starting', 'in-sync', 'degraded', 'resyncing', 'suspended', 'failed']);
+const resync = fields<ResyncStatus>({ ...progress, paused: flag });
+
+/** The parts of a status that the results of commands contain too (peer-results.ts). */
+export const PEER_SCHEMAS = {
+  ...{ text, flag, amount, time, deviceState, legState },
+  ...{ condition, options, resync, scrub, storeUsage },
+};
+
 /** The input is the `DeviceStatus` of the other host. */
 export const servedStatusSchema = fields<ServedStatus>({
   uuid: text.nullable(),
@@ -265,7 +280,7 @@ export const servedStatusSchema = fields<ServedStatus>({
   sizeBytes: amount.nullable(),
   readOnly: flag,
   metadata: text.nullable(),
-  state: z.enum(['starting', 'in-sync', 'degraded', 'resyncing', 'suspended', 'failed']),
+  state: deviceState,
   conditions: list(condition),
   onPeerLoss: code(),
   grownLegs: list(text).optional(),
@@ -279,7 +294,7 @@ export const servedStatusSchema = fields<ServedStatus>({
     .object({ sizeBytes: amount, total: amount, dirty: amount, outOfSync: amount })
     .nullable(),
   bitmap: z.object({ dirtyBytes: amount, areaBytes: amount, misses: amount }).nullable(),
-  resync: fields<ResyncStatus>({ ...progress, paused: flag }).nullable(),
+  resync: resync.nullable(),
   zeroing: fields<ZeroingStatus>({ ...progress, paused: flag, error: text.optional() }).optional(),
   scrub: scrub.nullable(),
   checksumCoverage: z.number().min(0).max(1).nullable(),

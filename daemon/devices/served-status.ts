@@ -47,7 +47,8 @@ export async function fetchServedStatus(
     ...condition,
     action: condition.command === null ? null : `${condition.action ?? 'Then'}, on host ${host}`,
   }));
-  const { reason, cause } = local.cause === null ? served : local;
+  const hasFailed = served.state === 'failed';
+  const { reason, cause } = local.cause === null || hasFailed ? served : local;
   return {
     ...local,
     conditions: sortWorstFirst([...theirs, ...own]),
@@ -56,7 +57,7 @@ export async function fetchServedStatus(
     sizeBytes: served.sizeBytes,
     readOnly: served.readOnly,
     metadata: served.metadata,
-    state: isWaiting && served.state !== 'failed' ? local.state : served.state,
+    state: isWaiting && !hasFailed ? local.state : served.state,
     onPeerLoss: served.onPeerLoss,
     options: served.options,
     waitsFor: served.waitsFor,

@@ -4,6 +4,7 @@ import { splitSnapshotName, validateDeviceName } from '../../../core/control/nam
 import type { ExportOwnerStatus } from '../../../core/control/owner.ts';
 import { listSysfsDirs } from '../../nbd/attach/udev.ts';
 import type { ExportOwners } from '../../nbd/server/owners.ts';
+import { checkNotForwarded } from '../../devices/gate.ts';
 import type { Handlers } from './handler.ts';
 import { leavePeers } from '../../devices/handover/outdating.ts';
 
@@ -11,7 +12,10 @@ export const CLIENT_HANDLERS = {
   attach: (args, { manager, handover, attachments }) => {
     const { name } = args;
     // Any running device can be attached, and so can its snapshots.
-    const { currentLegs, definition } = manager.devices.getRunning(splitSnapshotName(name).device);
+    const { device, snapshot } = splitSnapshotName(name);
+    const running = manager.devices.getRunning(device);
+    if (snapshot !== null) checkNotForwarded(running, `cannot attach ${name}`);
+    const { currentLegs, definition } = running;
     const disks = listSysfsDirs(currentLegs.devices.values());
     const attach = () => attachments.attach({ ...args, disks, mirrorUuid: definition.mirrorUuid });
     if (args.readOnly === true) return attach();

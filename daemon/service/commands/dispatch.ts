@@ -14,6 +14,7 @@ import { create } from './create.ts';
 import { DEVICE_HANDLERS } from './devices.ts';
 import type { Handlers, Services } from './handler.ts';
 import { LEG_HANDLERS } from './legs.ts';
+import { findServer, runOnServer } from './relay.ts';
 import { remove } from './remove.ts';
 import { REPORT_HANDLERS } from './reports.ts';
 import { set } from './set.ts';
@@ -35,19 +36,23 @@ const HANDLERS: Handlers = {
 /**
  * Returns the function that validates the arguments of a request, waits for the starting devices that
  * the command needs, applies the command's rule and lock, and runs its handler.
+ * @param relays false for the commands of peers, which must not be passed on again
  */
-export function createCommandHandler(services: Services): CommandHandler {
+export function createCommandHandler(services: Services, relays = true): CommandHandler {
   const { manager } = services;
   return async ({ command, args: input }, signal) => {
-    const { args, requires, isImmediate } = parseCommand(command, input);
+    const { args, requires, isImmediate, isRelayed } = parseCommand(command, input);
     // TypeScript cannot correlate the name of a command with its types.
     const handle = HANDLERS[command] as (args: unknown, call: unknown) => unknown;
     const references = args as DeviceReferences;
     if (!isImmediate) await manager.starting.waitFor(selectAwaited(command, references), signal);
     const run = (device?: Device): unknown => handle(args, { ...services, signal, device });
-    return requires === undefined
-      ? run()
-      : manager.withDevice(references.name ?? '', requires, run, signal);
+    const here = async (): Promise<unknown> =>
+      await (requires === undefined ? run() : manager.withDevice(references.name ?? '', requires, run, signal));
+    const forwarding = relays && isRelayed ? findServer(manager, references) : null;
+    if (forwarding === null) return here();
+    const relay = runOnServer as (...parameters: unknown[]) => Promise<unknown>;
+    return relay(command, args, { ...services, signal }, { forwarding, here });
   };
 }
 

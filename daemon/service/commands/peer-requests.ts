@@ -14,6 +14,8 @@ import type { Services } from './handler.ts';
 import { toLegDeviceName } from '../../../core/control/leg-name.ts';
 import { create } from './create.ts';
 import { createLegFile, deleteLegFile, growLegFile, measureSpareBytes } from './leg-files.ts';
+import { createCommandHandler } from './dispatch.ts';
+import { runRelayedCommand } from './relay.ts';
 import { remove } from './remove.ts';
 import { describeVolume } from './volumes.ts';
 import { letLegLeave, recordStanding } from '../../devices/handover/outdating.ts';
@@ -49,6 +51,8 @@ async function dispatch(
       call.signal,
     );
   switch (request.action) {
+    case 'command':
+      return runRelayedCommand(call, name, request, createCommandHandler(services, false));
     case 'standing':
       await recordStanding(services.manager, name, request);
       return {};

@@ -3,7 +3,6 @@ import type { CommandArgs, CommandResults } from '../../../core/control/commands
 import { isRedundant, withoutLegDevices } from '../../../core/control/redundancy.ts';
 import type { DeviceDetails } from '../../../core/control/status.ts';
 import { VERSION, PROTOCOL_VERSION } from '../../../core/control/version.ts';
-import { checkNotForwarded } from '../../devices/gate.ts';
 import { readMemoryProtection } from '../../host/os/memory-lock.ts';
 import type { Handlers, Call } from './handler.ts';
 import { listSnapshots } from './snapshots.ts';
@@ -34,11 +33,7 @@ export const REPORT_HANDLERS = {
     engine: manager.context.engine,
     memory: { ...readMemoryProtection(), isWritebackProtected: attachments.isWritebackProtected() },
   }),
-  wait: ({ name, ...condition }, { manager, signal }) => {
-    if (condition.isStarted !== true && condition.eventNr === undefined)
-      checkNotForwarded(manager.devices.findRunning(name), `cannot wait for the legs of ${name}`);
-    return manager.wait(name, condition, signal);
-  },
+  wait: ({ name, ...condition }, { manager, signal }) => manager.wait(name, condition, signal),
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   events: ({ name, after = 0, waitMs = 0 }, { manager, signal }) =>
     manager.eventsSince(after, name, waitMs, signal),
@@ -65,10 +60,10 @@ async function overview(
       manager.eventsSince(0, name, 0, signal),
       history.getReport(name).catch(() => null),
       // Listing the snapshots would wait until the store has been loaded.
-      status?.state === 'starting' ? null : listSnapshots(manager, name).catch(() => null),
+      status?.state === 'starting' ? null : listSnapshots(manager, name, signal).catch(() => null),
     ]);
     const map = status?.regionMap ?? null;
-    const checkpoints = stores === null ? null : (stores.devices[0]?.checkpoints ?? []);
+    const checkpoints = stores === null || stores.warnings !== undefined ? null : (stores.devices[0]?.checkpoints ?? []);
     return {
       name,
       map,

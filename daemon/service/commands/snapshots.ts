@@ -12,6 +12,7 @@ import {
 } from '../../devices/snapshots/create.ts';
 import { checkContentReplaceable } from '../../devices/snapshots/incoming.ts';
 import type { Handlers } from './handler.ts';
+import { relayCommand } from './relay.ts';
 import { growStore } from '../../devices/resize/auto-grow.ts';
 
 export const SNAPSHOT_HANDLERS = {
@@ -34,12 +35,12 @@ export const SNAPSHOT_HANDLERS = {
     const listed = (await device.getStoreStatus())?.checkpoints.find(({ id }) => id === changed.id);
     return { name, snapshot: describeCheckpoint(manager, name, { ...listed, ...changed }) };
   },
-  'snapshot-ls': ({ name }, { manager }) => {
+  'snapshot-ls': ({ name }, { manager, signal }) => {
     checkNotForwarded(
       manager.devices.findRunning(name ?? ''),
       `cannot list the snapshots of ${name}`,
     );
-    return listSnapshots(manager, name);
+    return listSnapshots(manager, name, signal);
   },
   'snapshot-remove': async (args, { device }) => {
     const { name, snapshot: ref, keepBookmark = true, force = false, onlySnapshot } = args;
@@ -99,14 +100,25 @@ export const SNAPSHOT_HANDLERS = {
   'incoming-close': ({ name }, { incoming, signal }) => incoming.close(name, signal),
 } satisfies Partial<Handlers>;
 
-/** Lists the checkpoints of one device, or of all running devices. */
+/** Lists the checkpoints of one device, or of all running devices, including those that other hosts serve. */
 export async function listSnapshots(
   manager: DeviceManager,
   name: string | undefined,
+  signal: AbortSignal,
 ): Promise<SnapshotListReport> {
   const devices =
     name === undefined ? manager.devices.listRunning() : [manager.devices.getRunning(name)];
+  const warnings: string[] = [];
   const found = devices.map(async (device) => {
+    const { forwarding } = device;
+    if (forwarding !== null) {
+      const args = { name: device.name };
+      const served = await relayCommand(forwarding, 'snapshot-ls', args, signal).catch(getErrorMessage);
+      if (served !== null && typeof served !== 'string') return served.devices;
+      const why = served ?? `it is served by ${forwarding.servingHost}. Run the command there`;
+      warnings.push(`cannot list the snapshots of ${device.name}: ${why}`);
+      return [];
+    }
     const status = await device.runner.call('snapshot-status', null);
     if (status === null) return [];
     const checkpoints = status.checkpoints.map((entry) =>
@@ -114,5 +126,5 @@ export async function listSnapshots(
     );
     return [{ name: device.name, ...toStoreUsage(status), checkpoints }];
   });
-  return { devices: (await Promise.all(found)).flat() };
+  return { devices: (await Promise.all(found)).flat(), ...(warnings.length > 0 && { warnings }) };
 }

@@ -1,0 +1,125 @@
+// Tests that the status of a volume names the present cause, and only commands that fit it.
+import { renameSync } from 'node:fs';
+import { join } from 'node:path';
+
+import type { Condition, DeviceStatus } from '../../core/control/status.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost, waitForServer } from '../support/process/move-hosts.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+const fixture = useMoveFixture();
+
+async function createVolume(): Promise<[MoveHost, MoveHost]> {
+  const start = (name: string) => new MoveHost(join(fixture.dir, name), HOST_OPTIONS).start();
+  const hosts = await Promise.all([start('a'), start('b')]);
+  await hosts[0].ok('create data --on a b --size 32M');
+  return hosts;
+}
+
+async function write(host: MoveHost, pattern: number, size = '4k'): Promise<void> {
+  const client = await QemuIo.open(host.socket, 'data');
+  expect(await client.run(`write -P ${pattern} 0 ${size}`)).toMatch(/^wrote/);
+  await client.close();
+}
+
+/** Returns the first status that has a condition with one of these codes. */
+async function waitForCondition(
+  host: MoveHost,
+  ...codes: readonly Condition['code'][]
+): Promise<DeviceStatus> {
+  let status = await host.status();
+  const isFound = async (): Promise<boolean> =>
+    (status = await host.status()).conditions.some(({ code }) => codes.includes(code));
+  await pollUntil(isFound, { intervalMs: 100, description: () => JSON.stringify(status) });
+  return status;
+}
+
+const listCommands = ({ conditions }: DeviceStatus): string[] =>
+  conditions.flatMap(({ command }) => command ?? []);
+
+/** Leaves a leg in a resync that takes much longer than the test. */
+async function startSlowResync(server: MoveHost, leg: number): Promise<void> {
+  await server.ok(`leg fail data ${leg}`);
+  await write(server, 7, '24M');
+  await server.ok('set data --resync-min-rate 64K --resync-max-rate 64K');
+  await server.ok(`leg re-add data ${leg}`);
+}
+
+it('names the lost host on either host, and advises only a failover', async () => {
+  const [a, b] = await createVolume();
+  await a.kill();
+  const forwarder = await waitForCondition(b, 'no-serving-host', 'health-unknown');
+  expect(forwarder.conditions).toMatchObject([
+    { action: 'If host a is powered off', command: 'dmio failover a' },
+  ]);
+  await b.kill();
+  await a.start();
+  const server = await waitForCondition(a, 'awaiting-fence');
+  expect(server.conditions[0]?.message).toContain('waits for host b');
+  expect(listCommands(server)).toEqual(['dmio failover b']);
+});
+
+it('waits for the host with the last current leg, and advises nothing', async () => {
+  const [a, b] = await createVolume();
+  await startSlowResync(a, 0);
+  await b.kill();
+  await pollUntil(async () => ['suspended', 'failed'].includes((await a.status()).state));
+  const status = await a.status();
+  expect(status.conditions[0]).toMatchObject({ code: 'awaiting-last-leg', health: 'SUSPENDED' });
+  expect(status.conditions[0]?.message).toContain('waits for host b');
+  expect(listCommands(status).filter((command) => !command.startsWith('dmio wait'))).toEqual([]);
+}, 60_000);
+
+it.each(['outdated', 'resyncing'])('advises no failover to a leg that is %s', async (state) => {
+  const [a, b] = await createVolume();
+  await (state === 'outdated' ? a.ok('leg fail data 1') : startSlowResync(a, 1));
+  await a.kill();
+  const { conditions } = await waitForCondition(b, 'no-serving-host', 'health-unknown');
+  expect(conditions).toMatchObject([{ command: null }]);
+  expect(conditions[0]?.message).toContain('a failover is not possible');
+});
+
+it('advises a replacement for a lost leg file, but not for a host that is switched off', async () => {
+  const [a, b] = await createVolume();
+  await b.kill('SIGTERM');
+  const { conditions } = await waitForCondition(a, 'leg-down');
+  expect(conditions).toMatchObject([{ command: null }]);
+  expect(conditions[0]?.message).toContain('until host b returns');
+  renameSync(join(b.dir, 'legs/data.img'), join(b.dir, 'lost.img'));
+  await b.start();
+  await pollUntil(async () => listCommands(await a.status()).length > 0);
+  const [condition] = (await a.status()).conditions;
+  expect(condition?.message).toContain('host b answers, but cannot provide');
+  await a.ok(condition?.command?.replace('dmio ', '') ?? '');
+  await waitForServer([a]);
+});
+
+it('shows why a serving host that answers does not serve', async () => {
+  const [a, b] = await createVolume();
+  await Promise.all([a.kill(), b.kill()]);
+  for (const { dir } of [a, b]) renameSync(join(dir, 'legs/data.img'), join(dir, 'lost.img'));
+  await Promise.all([a.start(), b.start()]);
+  const status = await waitForCondition(b, 'start-failed');
+  expect(JSON.stringify(status.conditions)).not.toMatch(/failover|assemble/);
+});
+
+it.each(['a', 'b'])('headlines a split brain, which the command on host %s ends', async (name) => {
+  const [a, b] = await createVolume();
+  await a.kill();
+  await b.ok('assemble peer://a/data.leg peer://b/data.leg');
+  await b.ok('confirm-fenced data');
+  await write(b, 2);
+  await b.kill();
+  await a.start();
+  await a.ok('confirm-fenced data');
+  await write(a, 1);
+  await b.start();
+  const [loser, winner] = name === 'a' ? [a, b] : [b, a];
+  await waitForCondition(winner, 'split-brain');
+  const [commands = ''] = listCommands(await waitForCondition(loser, 'split-brain'));
+  for (const host of [a, b]) expect(await host.ok('status data')).toMatch(/^data has a SPLIT BRAIN/);
+  for (const command of commands.split(' && ')) await loser.ok(command.replace('dmio ', ''));
+  expect(await waitForServer([a, b])).toBe(winner);
+  expect((await loser.read('data.leg'))[0]).toBe(winner === a ? 1 : 2);
+});
