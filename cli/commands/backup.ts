@@ -14,6 +14,7 @@ import {
   createForceAlias,
   withExample,
 } from '../client/context.ts';
+import { checkServedHere } from '../client/checkpoints.ts';
 import { formatBackup, formatBackupList } from '../format/transfers.ts';
 import { addRetentionOptions } from './snapshot-options.ts';
 import {

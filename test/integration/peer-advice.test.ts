@@ -107,12 +107,11 @@ it('shows why a serving host that answers does not serve', async () => {
 it.each(['a', 'b'])('headlines a split brain, which the command on host %s ends', async (name) => {
   const [a, b] = await createVolume();
   await a.kill();
-  await b.ok('assemble peer://a/data.leg peer://b/data.leg');
-  await b.ok('confirm-fenced data');
+  await b.ok('failover a');
   await write(b, 2);
   await b.kill();
   await a.start();
-  await a.ok('confirm-fenced data');
+  await a.ok('failover b');
   await write(a, 1);
   await b.start();
   const [loser, winner] = name === 'a' ? [a, b] : [b, a];
