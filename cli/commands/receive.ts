@@ -4,10 +4,11 @@
  */
 
 import { resolve } from 'node:path';
-import type { Command } from 'commander';
+import { Option, type Command } from 'commander';
 import { pickRetention } from '../../core/base/retention.ts';
 import { formatBytes } from '../../core/base/units.ts';
-import { ControlError } from '../../core/control/error.ts';
+import { ControlError, forwardedError } from '../../core/control/error.ts';
+import { toLegDeviceName } from '../../core/control/leg-name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import {
   chooseStoreBytes,
@@ -46,6 +47,7 @@ import { isServedHere } from './snapshot.ts';
 
 interface ReceiveOptions extends StoreFlags, TransferCliOptions {
   mirror?: string[];
+  on?: string[];
   force?: boolean;
   acceptDataLoss?: boolean;
   ifActive?: boolean;
@@ -145,19 +147,21 @@ export function addReplicate(program: Command): void {
 function addCreationFlags(command: Command): Command {
   const help = 'if the device does not exist, create it on these legs, like the source';
   command.option('--mirror <LEG...>', help, collectLegsOption);
+  const onHelp = 'if the device does not exist, create it as a volume on these peers, as "dmio create --on" does';
+  command.addOption(new Option('--on <HOST...>', onHelp).argParser(collectLegsOption).conflicts('mirror'));
   addStoreFlags(
     command,
-    'with --mirror, the size of the snapshot store (default: up to 20% of the size)',
+    'with --mirror or --on, the size of the snapshot store (default: up to 20% of the size)',
   );
   return command;
 }
 
 function checkCreationFlags(command: Command, options: ReceiveOptions): void {
   if (
-    options.mirror === undefined &&
+    (options.mirror ?? options.on) === undefined &&
     (options.snapshotSpace ?? options.snapshotLimit ?? options.chunkSize) !== undefined
   )
-    command.error('error: --snapshot-space, --snapshot-limit and --chunk-size require --mirror');
+    command.error('error: --snapshot-space, --snapshot-limit and --chunk-size require --mirror or --on');
 }
 
 async function runRestore(
@@ -222,7 +226,7 @@ async function runReplicate(
   const { replicate } = await import('../local/transfer/replicate.ts');
   const uri = parseSourceUri(uriText);
   await trackTransfer(context, tracked, async (tracker) => {
-    const source = await NbdSource.open(uri);
+    const source = await NbdSource.find(uri, await listSourceHosts(context, name, peer));
     const daemon = context.connect();
     try {
       const created = await mustCreateDevice(context, name, options);
@@ -236,7 +240,7 @@ async function runReplicate(
             ...pickRetention(options),
             compare: options.compare,
             bytesPerSecond: options.bandwidthLimit,
-            onAccepted: () => tracker.started(),
+            onAccepted: () => tracker.started(source.hosts),
             onProgress,
           }),
         );
@@ -259,6 +263,13 @@ async function runReplicate(
   });
 }
 
+/** Returns the hosts of the source that an earlier run has recorded. */
+async function listSourceHosts(context: CommandContext, name: string, peer: string): Promise<readonly string[]> {
+  // The device may not exist yet, and later steps report any other failure.
+  const report = await context.call('status', { name }).catch(() => null);
+  return report?.devices[0]?.transfers.find((one) => one.peer === peer)?.sourceHosts ?? [];
+}
+
 /**
  * Returns the URI without its snapshot and its connection options, so that the status shows one
  * transfer for each source device.
@@ -271,7 +282,7 @@ function toPeer(uri: string): string {
 }
 
 /**
- * Returns true if `--mirror` was given and the device does not exist. An existing device must have
+ * Returns true if `--mirror` or `--on` was given and the device does not exist. An existing device must have
  * those legs, so that the same command can resume a transfer but cannot overwrite another device
  * that happens to have the name.
  */
@@ -280,11 +291,22 @@ async function mustCreateDevice(
   name: string,
   options: ReceiveOptions,
 ): Promise<boolean> {
-  const mirror = options.mirror?.map(resolveLegPath);
+  const toPeerLeg = (place: string): string =>
+    `peer://${place.includes('/') ? place : `${place}/${toLegDeviceName(name)}`}`;
+  const mirror = options.on?.map(toPeerLeg) ?? options.mirror?.map(resolveLegPath);
   const existing = (await context.call('status', {})).devices.find((entry) => entry.name === name);
+  if (existing?.forward !== undefined)
+    throw forwardedError(`cannot overwrite ${name}`, name, existing.forward.host);
   if (existing !== undefined) {
-    if ((mirror ?? []).every((path) => existing.legs.some(({ leg }) => leg === path))) return false;
-    const remedy = 'Choose another name, or omit --mirror to overwrite that device';
+    if ((mirror ?? []).every((path) => existing.legs.some(({ leg }) => leg === path))) {
+      // An interrupted creation can leave a host without its forwarder. A host that is down is no obstacle.
+      if (options.on !== undefined)
+        await context
+          .call('create', { name, on: options.on, sizeBytes: existing.sizeBytes ?? undefined })
+          .catch(() => undefined);
+      return false;
+    }
+    const remedy = `Choose another name, or omit ${options.on ? '--on' : '--mirror'} to overwrite that device`;
     throw new ControlError('exists', `device ${name} already exists with other legs. ${remedy}`);
   }
   if (mirror !== undefined) return true;
@@ -304,9 +326,11 @@ async function withNewDevice<T>(
   receive: () => Promise<T>,
 ): Promise<T> {
   const { sizeBytes, settings } = source;
+  const { on } = options;
   const mirror = options.mirror?.map(resolveLegPath) ?? [];
   const { areLocalFiles, checkLegSpace } = await import('../local/transfer/leg-space.ts');
-  const snapshotSpace = (await areLocalFiles(mirror))
+  const areFiles = on?.every((place) => !place.includes('/')) ?? (await areLocalFiles(mirror));
+  const snapshotSpace = areFiles
     ? chooseThinStoreBytes(sizeBytes, 0)
     : chooseStoreBytes(sizeBytes);
   const defaults = { snapshotSpace, snapshotLimit: sizeBytes };
@@ -316,19 +340,23 @@ async function withNewDevice<T>(
   const storeBytes =
     store.snapshotSpaceBytes ?? chooseStoreBytes(sizeBytes, store.snapshotSpacePercent);
   await checkLegSpace(name, mirror, source, storeBytes);
-  const { createdLegs } = await context.call('create', {
+  // A volume with another policy could not move, whatever suited the source.
+  const safety = { ...settings.options, ...(on && ({ onPeerLoss: 'wait-for-fence' } as const)) };
+  const { createdLegs, warnings = [] } = await context.call('create', {
     name,
-    mirror,
+    ...(on === undefined ? { mirror } : { on }),
     sizeBytes,
     force: options.force,
     ...settings,
+    options: safety,
     ...store,
   });
+  context.printWarnings(warnings.map((warning) => warning.replace(/^warning: /, '')));
   try {
     return await receive();
   } catch (error) {
     if (!(error instanceof ControlError) || error.code !== 'no-space') throw error;
-    await context.call('remove', { name, force: true });
+    await context.call('remove', { name, force: true, deleteLegs: on !== undefined });
     // The daemon's files may be out of this user's reach.
     for (const leg of createdLegs)
       await deleteLegPath(leg).catch(() => context.printWarnings([`cannot delete ${leg}`]));

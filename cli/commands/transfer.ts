@@ -39,8 +39,11 @@ interface TrackedTransfer extends TransferKey {
 }
 
 interface Tracker {
-  /** From this call on, the transfer is listed in the status and can become overdue. */
-  started(): Promise<void>;
+  /**
+   * From this call on, the transfer is listed in the status and can become overdue.
+   * @param sourceHosts the hosts that the next replication tries if its source has gone
+   */
+  started(sourceHosts?: string[]): Promise<void>;
   /**
    * Records the result. An incomplete copy counts as a failure, so that it ends no alert.
    * @param mountPoint for a backup, where the filesystem of the directory is mounted
@@ -122,11 +125,11 @@ export async function trackTransfer<T>(
   const progress = { hasStarted: false };
   try {
     return await run({
-      started: async () => {
+      started: async (sourceHosts) => {
         progress.hasStarted = true;
         // A full state directory must not prevent the transfer. `finished` reports that problem.
         await daemon
-          .call('transfer-report', { ...key, maxAgeSeconds, outcome: { code: 'started' } })
+          .call('transfer-report', { ...key, maxAgeSeconds, sourceHosts, outcome: { code: 'started' } })
           .catch(() => undefined);
       },
       finished: ({ snapshot, unreadable }, mountPoint) => {

@@ -22,7 +22,7 @@ import type {
   SnapshotReport,
   SnapshotRollbackReport,
 } from './snapshots.ts';
-import { BLOCK_SIZES, TRANSFER_KINDS } from './transfers.ts';
+import { BLOCK_SIZES, MAX_SOURCE_HOSTS, TRANSFER_KINDS } from './transfers.ts';
 import { formatZodError } from './reply.ts';
 import type {
   Condition,
@@ -562,6 +562,8 @@ const COMMANDS = {
       peer: z.string(),
       /** Null means that the transfer is never overdue. If omitted, the limit stays as it is. */
       maxAgeSeconds: z.int().positive().nullable().optional(),
+      /** If omitted, the hosts stay as they are. */
+      sourceHosts: z.array(z.string()).max(MAX_SOURCE_HOSTS).optional(),
       outcome: z.discriminatedUnion('code', [
         z.strictObject({ code: z.enum(['started', 'forgotten']) }),
         z.strictObject({

@@ -54,6 +54,8 @@ export interface TransferStatus extends Omit<TransferKey, 'peer'> {
   readonly error: string | null;
   /** For a backup, the mount point of the filesystem that the last successful run wrote to. */
   readonly mountPoint?: string | undefined;
+  /** For the replication of a volume, the names and addresses under which its source may be found next. */
+  readonly sourceHosts?: readonly string[] | undefined;
 }
 
 export interface TransferEventData extends Pick<TransferKey, 'peer'> {
@@ -198,6 +200,19 @@ export function formatServer(aliases: readonly string[]): string {
 /** Reverses `formatServer` for an untrusted description. */
 export function parseServer(description: string): readonly string[] {
   return / server=([\w.:,-]+)/.exec(description)?.[1]?.split(',', 2) ?? [];
+}
+
+export const MAX_SOURCE_HOSTS = 16;
+
+/** Returns the field of a snapshot's description that lists the hosts which could take over its volume. */
+export function formatHosts(aliases: readonly string[]): string {
+  return aliases.length === 0 ? '' : ` hosts=${aliases.slice(0, MAX_SOURCE_HOSTS).join(',')}`;
+}
+
+/** Reverses `formatHosts` for an untrusted description. */
+export function parseHosts(description: string): string[] {
+  const hosts = / hosts=([\w.:,-]+)/.exec(description)?.[1]?.split(',', MAX_SOURCE_HOSTS) ?? [];
+  return hosts.filter((host) => host !== '');
 }
 
 /** Reverses `formatSettings` for an untrusted description. Ignores unknown fields and values. */

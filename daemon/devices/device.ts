@@ -1,7 +1,7 @@
 // A running device in the control thread, which ties together its export, runner, open legs and record.
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri, isPeerLeg } from '../../core/control/leg-name.ts';
+import { isLegUri, isPeerLeg, listPeerHosts } from '../../core/control/leg-name.ts';
 import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import type {
   DeviceReason,
@@ -9,7 +9,7 @@ import type {
   LegRecovery,
   LegStatus,
 } from '../../core/control/status.ts';
-import { formatSettings, formatServer, formatWriters } from '../../core/control/transfers.ts';
+import { formatHosts, formatSettings, formatServer, formatWriters } from '../../core/control/transfers.ts';
 import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
@@ -158,7 +158,7 @@ export class Device {
       formatSettings(
         this.exported.logicalBlockBytes,
         this.kind === 'mirror' ? this.definition.options : {},
-      ) + formatWriters(daemon.countWriters(this.name));
+      ) + formatWriters(daemon.countWriters(this.name)) + formatHosts(listPeerHosts(this.recordWriter.legPaths).flatMap(listPeerAliases));
     this.exported.describeServer = () =>
       formatServer(this.forwarding ? listPeerAliases(this.forwarding.record.host) : []);
   }

@@ -257,6 +257,7 @@ const transfer = fields<TransferStatus>({
   overdue: flag,
   error: text.nullable(),
   mountPoint: text.optional(),
+  sourceHosts: list(text).optional(),
 });
 
 /** An option that the peer lacks, or whose value this version does not know, appears with its default. */

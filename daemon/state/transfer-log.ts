@@ -16,6 +16,7 @@ import type { DeviceStatus } from '../../core/control/status.ts';
 import {
   DEFAULT_MAX_AGE_SECONDS,
   describeTransfer,
+  MAX_SOURCE_HOSTS,
   TRANSFER_KINDS,
   type TransferEventData,
   type TransferStatus,
@@ -37,6 +38,7 @@ export const entriesSchema = z.array(
     maxAgeSeconds: z.number().nullable(),
     error: z.string().nullable(),
     mountPoint: z.string().optional(),
+    sourceHosts: z.array(z.string().regex(/^[\w.:-]+$/)).max(MAX_SOURCE_HOSTS).optional(),
     /** Identifies a run that has started, until it reports its result. */
     runId: z.string().optional(),
   }),
@@ -85,7 +87,7 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
     report: CommandArgs<'transfer-report'>,
     connection: AbortSignal,
   ): Promise<void> {
-    const { name, kind, peer, outcome, maxAgeSeconds } = report;
+    const { name, kind, peer, outcome, maxAgeSeconds, sourceHosts } = report;
     const entries = this.load(name) ?? [];
     const known = entries.find((entry) => entry.kind === kind && entry.peer === peer);
     const others = entries.filter((entry) => entry !== known);
@@ -111,6 +113,7 @@ export class TransferLog extends DeviceFiles<readonly Entry[]> {
       error,
       runId: outcome.code === 'started' ? this.watchRun(connection, raise) : undefined,
       ...(maxAgeSeconds !== undefined && { maxAgeSeconds }),
+      ...(sourceHosts && { sourceHosts: sourceHosts.length > 0 ? sourceHosts : undefined }),
       ...(outcome.code === 'succeeded' && {
         dataTimeMs: outcome.dataTimeMs,
         mountPoint: outcome.mountPoint,

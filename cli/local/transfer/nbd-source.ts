@@ -6,6 +6,7 @@
  * bitmap are then named by ID, because names can be reused.
  */
 
+import { assert } from '../../../core/base/assert.ts';
 import type { CheckpointIdentity } from '../../../core/base/snapshots.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { splitSnapshotName } from '../../../core/control/name.ts';
@@ -15,6 +16,7 @@ import {
   BACKUP_LABEL,
   DISCARDED_LABELS,
   INCOMPLETE_LABEL,
+  parseHosts,
   parseServer,
   parseSettings,
   parseWriters,
@@ -43,6 +45,7 @@ const SKIPPED_LABELS: readonly string[] = [
 interface ListedSnapshot {
   readonly checkpoint: CheckpointIdentity;
   readonly settings: DeviceSettings;
+  readonly hosts: string[];
 }
 
 /**
@@ -61,6 +64,8 @@ export class NbdSource implements TransferSource {
   readonly checkpoint: CheckpointIdentity;
   readonly sizeBytes: number;
   readonly settings: DeviceSettings;
+  /** For a volume, the names and addresses of the hosts that have its legs. */
+  readonly hosts: string[];
   /** The IDs of all checkpoints of the source device, oldest first, including later ones. */
   readonly checkpointIds: readonly string[];
   readonly history: readonly string[];
@@ -111,14 +116,10 @@ export class NbdSource implements TransferSource {
     if (client !== null && found.snapshot !== undefined)
       return new NbdSource(uri, client, found.snapshot, checkpointIds);
     client?.close();
-    const { address, tls } = uri;
     const [name, alias] = found.servers ?? [];
-    if (mayFollow && name !== undefined && address.kind === 'tcp') {
+    if (mayFollow && name !== undefined && uri.address.kind === 'tcp') {
       const openAt = (host: string): Promise<NbdSource> =>
-        NbdSource.open(
-          { ...uri, address: { ...address, host }, tls: tls && { ...tls, serverName: host } },
-          false,
-        );
+ NbdSource.open(withHost(uri, host), false);
       return alias === undefined ? openAt(name) : openAt(alias).catch(() => openAt(name));
     }
     throw new ControlError(
@@ -128,10 +129,30 @@ export class NbdSource implements TransferSource {
     );
   }
 
+  /**
+   * Like `open`, but if that fails, tries the other `hosts` of a volume, one of which serves it after a
+   * failover. The checkpoints then show whether it is the same device, as they do for any source.
+   * @throws the error for `uri` itself
+   */
+  static async find(uri: NbdUri, hosts: readonly string[]): Promise<NbdSource> {
+    try {
+      return await NbdSource.open(uri);
+    } catch (error) {
+      const { address } = uri;
+      const others = address.kind === 'tcp' ? hosts.filter((host) => host !== address.host) : [];
+      const attempts = others.map((host) => NbdSource.open(withHost(uri, host)));
+      const source = await Promise.any(attempts).catch(() => null);
+      for (const attempt of attempts)
+        attempt.then((other) => other === source || other.close()).catch(() => undefined);
+      if (source === null) throw error;
+      return source;
+    }
+  }
+
   private constructor(
     uri: NbdUri,
     client: NbdClient,
-    { checkpoint, settings }: ListedSnapshot,
+    { checkpoint, settings, hosts }: ListedSnapshot,
     checkpointIds: readonly string[],
   ) {
     const { device, snapshot } = splitSnapshotName(uri.exportName);
@@ -140,6 +161,7 @@ export class NbdSource implements TransferSource {
     this.checkpoint = checkpoint;
     this.sizeBytes = client.sizeBytes;
     this.settings = settings;
+    this.hosts = hosts;
     this.checkpointIds = checkpointIds;
     this.history = [...checkpointIds.slice(0, earlierCount), checkpoint.id];
     this.exportName = `${device}@${checkpoint.name}`;
@@ -229,13 +251,20 @@ export class NbdSource implements TransferSource {
   }
 }
 
+/** Returns a TCP URI with the same port and credentials for another host. */
+function withHost(uri: NbdUri, host: string): NbdUri {
+  const { address, tls } = uri;
+  assert(address.kind === 'tcp', 'only a TCP address has a host');
+  return { ...uri, address: { ...address, host }, tls: tls && { ...tls, serverName: host } };
+}
+
 function listSnapshots(exports: ReadonlyMap<string, string>, device: string): ListedSnapshot[] {
   return [...exports].flatMap(([exportName, description]) => {
     const { device: listedDevice, snapshot: name } = splitSnapshotName(exportName);
     if (listedDevice !== device || name === null) return [];
     const checkpoint = parseSnapshotDescription(name, description);
     if (checkpoint === undefined || checkIdentity(checkpoint) !== null) return [];
-    return [{ checkpoint, settings: parseSettings(description) }];
+    return [{ checkpoint, settings: parseSettings(description), hosts: parseHosts(description) }];
   });
 }
 
