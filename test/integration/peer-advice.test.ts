@@ -1,10 +1,12 @@
 // Tests that the status of a volume names the present cause, and only commands that fit it.
-import { renameSync } from 'node:fs';
+import { readFileSync, renameSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { call } from '../../cli/client/connection.ts';
 import type { Condition, DeviceStatus } from '../../core/control/status.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost, waitForServer } from '../support/process/move-hosts.ts';
+import { getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
@@ -37,6 +39,14 @@ async function waitForCondition(
 
 const listCommands = ({ conditions }: DeviceStatus): string[] =>
   conditions.flatMap(({ command }) => command ?? []);
+
+async function reload(host: MoveHost, config: string): Promise<void> {
+  const countReloads = (): number => host.daemon?.stderr.split('reloaded').length ?? 0;
+  const before = countReloads();
+  writeFileSync(join(host.dir, 'dmiod.toml'), config);
+  host.daemon?.signal('SIGHUP');
+  await pollUntil(() => countReloads() > before);
+}
 
 /** Leaves a leg in a resync that takes much longer than the test. */
 async function startSlowResync(server: MoveHost, leg: number): Promise<void> {
@@ -106,19 +116,21 @@ it('shows why a serving host that answers does not serve', async () => {
 
 it.each(['a', 'b'])('headlines a split brain, which the command on host %s ends', async (name) => {
   const [a, b] = await createVolume();
-  await a.kill();
-  await b.ok('failover a');
-  await write(b, 2);
   await b.kill();
-  await a.start();
-  await a.ok('failover b');
-  await write(a, 1);
+  const config = readFileSync(join(a.dir, 'dmiod.toml'), 'utf8');
+  // Each host looks for the other at an address where nothing listens.
+  const withoutHost = (host: string): string => config.replace(getPeerAddress(host), getPeerAddress('d').replace(/\d+$/, '9'));
+  await reload(a, withoutHost('b'));
+  writeFileSync(join(b.dir, 'dmiod.toml'), withoutHost('a'));
   await b.start();
+  await Promise.all([call(a.control, 'failover', { host: 'b' }), call(b.control, 'failover', { host: 'a' })]);
+  await Promise.all([write(a, 1), write(b, 2)]);
+  await Promise.all([reload(a, config), reload(b, config)]);
   const [loser, winner] = name === 'a' ? [a, b] : [b, a];
   await waitForCondition(winner, 'split-brain');
   const [commands = ''] = listCommands(await waitForCondition(loser, 'split-brain'));
   for (const host of [a, b]) expect(await host.ok('status data')).toMatch(/^data has a SPLIT BRAIN/);
   for (const command of commands.split(' && ')) await loser.ok(command.replace('dmio ', ''));
-  expect(await waitForServer([a, b])).toBe(winner);
+  expect((await waitForServer([a, b])).name).toBe(winner.name);
   expect((await loser.read('data.leg'))[0]).toBe(winner === a ? 1 : 2);
 });
