@@ -31,7 +31,11 @@ export async function findCheckpoint(
  * Refuses `action` on a forwarding host, which can list the snapshots of a volume but cannot read them.
  * @throws ControlError with code `forwarded`
  */
-export async function checkServedHere(context: CommandContext, name: string, action: string): Promise<void> {
+export async function checkServedHere(
+  context: CommandContext,
+  name: string,
+  action: string,
+): Promise<void> {
   const [device] = (await context.call('status', { name, waitForStart: true })).devices;
   if (device?.forward !== undefined) throw forwardedError(action, name, device.forward.host);
 }

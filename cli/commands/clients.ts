@@ -58,10 +58,15 @@ function formatClients({
 }: ClientsReport): string[] {
   const merge = (key: 'clients' | 'forgotten') => [
     ...own[key],
-    ...(server?.[key] ?? []).map((client) => ({ ...client, description: `on host ${server?.host}: ${client.description}` })),
+    ...(server?.[key] ?? []).map((client) => ({
+      ...client,
+      description: `on host ${server?.host}: ${client.description}`,
+    })),
   ];
   const [clients, forgotten] = [merge('clients'), merge('forgotten')];
-  const unknown = server?.error ? [`The clients on host ${server.host} are unknown: ${server.error}.`] : [];
+  const unknown = server?.error
+    ? [`The clients on host ${server.host} are unknown: ${server.error}.`]
+    : [];
   // Escape control characters, because a client chooses its command name.
   const rows = clients.map(({ description, readOnly, state, connections, export: exported }) => [
     escapeControlChars(description),

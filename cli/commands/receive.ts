@@ -147,8 +147,11 @@ export function addReplicate(program: Command): void {
 function addCreationFlags(command: Command): Command {
   const help = 'if the device does not exist, create it on these legs, like the source';
   command.option('--mirror <LEG...>', help, collectLegsOption);
-  const onHelp = 'if the device does not exist, create it as a volume on these peers, as "dmio create --on" does';
-  command.addOption(new Option('--on <HOST...>', onHelp).argParser(collectLegsOption).conflicts('mirror'));
+  const onHelp =
+    'if the device does not exist, create it as a volume on these peers, as "dmio create --on" does';
+  command.addOption(
+    new Option('--on <HOST...>', onHelp).argParser(collectLegsOption).conflicts('mirror'),
+  );
   addStoreFlags(
     command,
     'with --mirror or --on, the size of the snapshot store (default: up to 20% of the size)',
@@ -161,7 +164,9 @@ function checkCreationFlags(command: Command, options: ReceiveOptions): void {
     (options.mirror ?? options.on) === undefined &&
     (options.snapshotSpace ?? options.snapshotLimit ?? options.chunkSize) !== undefined
   )
-    command.error('error: --snapshot-space, --snapshot-limit and --chunk-size require --mirror or --on');
+    command.error(
+      'error: --snapshot-space, --snapshot-limit and --chunk-size require --mirror or --on',
+    );
 }
 
 async function runRestore(
@@ -264,7 +269,11 @@ async function runReplicate(
 }
 
 /** Returns the hosts of the source that an earlier run has recorded. */
-async function listSourceHosts(context: CommandContext, name: string, peer: string): Promise<readonly string[]> {
+async function listSourceHosts(
+  context: CommandContext,
+  name: string,
+  peer: string,
+): Promise<readonly string[]> {
   // The device may not exist yet, and later steps report any other failure.
   const report = await context.call('status', { name }).catch(() => null);
   return report?.devices[0]?.transfers.find((one) => one.peer === peer)?.sourceHosts ?? [];
@@ -330,9 +339,7 @@ async function withNewDevice<T>(
   const mirror = options.mirror?.map(resolveLegPath) ?? [];
   const { areLocalFiles, checkLegSpace } = await import('../local/transfer/leg-space.ts');
   const areFiles = on?.every((place) => !place.includes('/')) ?? (await areLocalFiles(mirror));
-  const snapshotSpace = areFiles
-    ? chooseThinStoreBytes(sizeBytes, 0)
-    : chooseStoreBytes(sizeBytes);
+  const snapshotSpace = areFiles ? chooseThinStoreBytes(sizeBytes, 0) : chooseStoreBytes(sizeBytes);
   const defaults = { snapshotSpace, snapshotLimit: sizeBytes };
   const store = toStoreArgs(
     options.snapshotSpace === undefined ? { ...defaults, ...options } : options,

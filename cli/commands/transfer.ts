@@ -129,7 +129,12 @@ export async function trackTransfer<T>(
         progress.hasStarted = true;
         // A full state directory must not prevent the transfer. `finished` reports that problem.
         await daemon
-          .call('transfer-report', { ...key, maxAgeSeconds, sourceHosts, outcome: { code: 'started' } })
+          .call('transfer-report', {
+            ...key,
+            maxAgeSeconds,
+            sourceHosts,
+            outcome: { code: 'started' },
+          })
           .catch(() => undefined);
       },
       finished: ({ snapshot, unreadable }, mountPoint) => {

@@ -143,12 +143,17 @@ function* checkDevice(device: DeviceStatus, peers: PeerFacts): Generator<Conditi
   );
 }
 
-function adviseOnCause({ name, forward }: DeviceStatus, cause: DeviceReason, peers: PeerFacts): Advice {
+function adviseOnCause(
+  { name, forward }: DeviceStatus,
+  cause: DeviceReason,
+  peers: PeerFacts,
+): Advice {
   const advice = adviseOnDevice(cause, name);
   if (cause.code === 'awaiting-last-leg')
     return advise(advice.message + describeSilence(listPeerHosts(cause.legs), peers));
   if (cause.code !== 'no-serving-host' || forward === undefined) return advice;
-  if (peers.isServerBack) return advise(`clients wait while dmiod reconnects to host ${forward.host}`);
+  if (peers.isServerBack)
+    return advise(`clients wait while dmiod reconnects to host ${forward.host}`);
   if (!peers.silentHosts.has(forward.host)) return advice;
   const message = `clients wait for the serving host ${forward.host}${describeSilence([forward.host], peers)}`;
   return adviseOnSilentServer(message, forward.host, peers);
@@ -274,10 +279,14 @@ function* checkRedundancy(
     const advice = split
       ? advise(
           `${split.message}. Copy what you need from that leg first`,
-          peers.silentHosts.has(findPeerHost(leg) ?? '') ? 'To overwrite it once its host is back' : 'To overwrite it',
+          peers.silentHosts.has(findPeerHost(leg) ?? '')
+            ? 'To overwrite it once its host is back'
+            : 'To overwrite it',
           overwrite,
         )
-      : (adviseOnSilentLeg(device, status, peers) ?? adviseOnPeerLeg(name, status, peers) ?? adviseOnLeg(name, status));
+      : (adviseOnSilentLeg(device, status, peers) ??
+        adviseOnPeerLeg(name, status, peers) ??
+        adviseOnLeg(name, status));
     yield createCondition(split ? 'split-brain' : 'leg-down', 'DEGRADED', advice, {
       leg,
       severity,
@@ -327,7 +336,12 @@ function adviseOnPeerLeg(name: string, status: LegStatus, { exports }: PeerFacts
   const wasAway = ABSENCES.has(cause?.code);
   const isDiskSuspect = cause?.code === 'io-error' && cause.errno === 'EIO';
   const isRefused = error?.refusal !== undefined || error?.code === 'would-lose-data';
-  if (isDiskSuspect || isRefused || error?.code === 'unsupported' || (recovery !== null && !isRetried))
+  if (
+    isDiskSuspect ||
+    isRefused ||
+    error?.code === 'unsupported' ||
+    (recovery !== null && !isRetried)
+  )
     return adviseOnLeg(name, wasAway ? { ...status, reason: null } : status);
   if (recovery?.code === 'gave-up' && !wasAway) return null;
   const what = wasAway ? `leg ${leg} has been away` : `leg ${leg} has failed (${reason})`;
@@ -336,7 +350,8 @@ function adviseOnPeerLeg(name: string, status: LegStatus, { exports }: PeerFacts
     error === null || error.code === 'no-leg'
       ? ''
       : `. The last attempt to re-add it failed: ${error.message.replace(`leg ${leg}`, 'it')}`;
-  if (recovery?.code !== 'gave-up') return advise(`${what}, and dmiod re-adds it automatically${obstacle}`);
+  if (recovery?.code !== 'gave-up')
+    return advise(`${what}, and dmiod re-adds it automatically${obstacle}`);
   const command = `dmio leg re-add ${name} ${shellQuote(leg)}`;
   return { ...advise(what + obstacle, 'To re-add it', command), remedy: 're-add' };
 }

@@ -259,7 +259,10 @@ type AwaitingDevice = Pick<DeviceStatus, 'name' | 'waitsFor'>;
 export function adviseOnPeerLoss({ name, waitsFor }: AwaitingDevice): Advice {
   if (waitsFor.every(isPeerLeg)) {
     const hosts = listPeerHosts(waitsFor);
-    return adviseFailover(`to prevent split brain, I/O waits for host ${hosts.join(' and host ')}`, hosts);
+    return adviseFailover(
+      `to prevent split brain, I/O waits for host ${hosts.join(' and host ')}`,
+      hosts,
+    );
   }
   const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} available again`;
   const message = `to prevent split brain, I/O is suspended until ${legs}. If the other host has served the mirror alone, continuing here loses its writes`;

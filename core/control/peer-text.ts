@@ -38,12 +38,16 @@ const NO_FAILOVER = 'No other host has a current leg, so a failover is not possi
 
 /** Returns a sentence for each of the hosts that does not answer, each preceded by a period. */
 export function describeSilence(hosts: readonly string[], { silentHosts }: PeerFacts): string {
-  return hosts.map((host) => (silentHosts.has(host) ? `. dmiod ${silentHosts.get(host)}` : '')).join('');
+  return hosts
+    .map((host) => (silentHosts.has(host) ? `. dmiod ${silentHosts.get(host)}` : ''))
+    .join('');
 }
 
 /** Continues `message` for a forwarding host whose serving host does not answer. */
 export function adviseOnSilentServer(message: string, host: string, facts: PeerFacts): Advice {
-  return facts.hasUsableLeg ? adviseFailover(message, [host]) : advise(`${message}. ${NO_FAILOVER}`);
+  return facts.hasUsableLeg
+    ? adviseFailover(message, [host])
+    : advise(`${message}. ${NO_FAILOVER}`);
 }
 
 /** Explains why a mirror has suspended I/O for lost legs, all of which are on peers. */
@@ -99,7 +103,9 @@ export function adviseOnTwoServers(
   const steps = [
     `dmio remove ${name}`,
     `dmio create ${name} --forward ${other}`,
-    ...getHealthyLegs(device).map(({ leg }) => `dmio leg re-add ${name} ${shellQuote(leg)} --force`),
+    ...getHealthyLegs(device).map(
+      ({ leg }) => `dmio leg re-add ${name} ${shellQuote(leg)} --force`,
+    ),
   ];
   return advise(
     `host ${other} and host ${self} both serve the volume, and each may hold writes that the other does not have. ` +

@@ -48,9 +48,9 @@ export function needsAttention({ conditions }: DeviceStatus): boolean {
 export function formatHeadline(device: DeviceStatus): string {
   const { name, legs } = device;
   const health = classifyHealth(device);
-  if (device.conditions.some(({ code }) => code === 'split-brain'))
-    return `${name} has a SPLIT BRAIN, and is ${health}`;
   const head = `${name} ${health === 'ATTENTION' ? 'needs' : 'is'} ${health}`;
+  if (device.conditions.some(({ code }) => code === 'split-brain'))
+    return `${head}: it has a SPLIT BRAIN`;
   const inSync = getHealthyLegs(device).length;
   if (health === 'HEALTHY') return `${head}: all ${legs.length} legs are in sync`;
   if (health === 'ONLINE') return `${head}: it is not a mirror, so it has no redundancy`;

@@ -424,7 +424,11 @@ export class ClientHandshake {
     const pendingOption = OPTION_BY_STATE[this.currentState];
     const lengthBytes = readOptionReplyLength(view, 0);
     const isList = this.currentState === 'LIST' || this.currentState === 'LIST_CONTEXTS';
-    const maxReplies = isList ? MAX_LIST_REPLIES : this.currentState === 'HANDOVER' ? MAX_HANDOVER_REPLIES : MAX_REPLIES;
+    const maxReplies = isList
+      ? MAX_LIST_REPLIES
+      : this.currentState === 'HANDOVER'
+        ? MAX_HANDOVER_REPLIES
+        : MAX_REPLIES;
     this.replyCount += 1;
     this.totalReplyBytes += lengthBytes;
     if (!isOptionReply(view, 0)) this.fail('invalid option reply magic');

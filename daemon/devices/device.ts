@@ -9,7 +9,12 @@ import type {
   LegRecovery,
   LegStatus,
 } from '../../core/control/status.ts';
-import { formatHosts, formatSettings, formatServer, formatWriters } from '../../core/control/transfers.ts';
+import {
+  formatHosts,
+  formatSettings,
+  formatServer,
+  formatWriters,
+} from '../../core/control/transfers.ts';
 import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
@@ -158,7 +163,9 @@ export class Device {
       formatSettings(
         this.exported.logicalBlockBytes,
         this.kind === 'mirror' ? this.definition.options : {},
-      ) + formatWriters(daemon.countWriters(this.name)) + formatHosts(listPeerHosts(this.recordWriter.legPaths).flatMap(listPeerAliases));
+      ) +
+      formatWriters(daemon.countWriters(this.name)) +
+      formatHosts(listPeerHosts(this.recordWriter.legPaths).flatMap(listPeerAliases));
     this.exported.describeServer = () =>
       formatServer(this.forwarding ? listPeerAliases(this.forwarding.record.host) : []);
   }

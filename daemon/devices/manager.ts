@@ -311,7 +311,11 @@ export class DeviceManager {
    * Like `status`, but a forwarder reports only on itself. Without `asksPeers`, no other host is
    * contacted, and the advice for a leg on a peer is less specific.
    */
-  async getLocalStatus(name: string | undefined, cells: number, asksPeers = false): Promise<readonly DeviceStatus[]> {
+  async getLocalStatus(
+    name: string | undefined,
+    cells: number,
+    asksPeers = false,
+  ): Promise<readonly DeviceStatus[]> {
     const starting =
       name === undefined ? this.starting.list() : [this.starting.get(name) ?? []].flat();
     const unlisted = starting

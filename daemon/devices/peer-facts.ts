@@ -65,7 +65,10 @@ export async function gatherPeerFacts(
   const hosts = listPeerHosts(legs);
   if (hosts.length === 0 || status.state === 'starting') return NO_PEER_FACTS;
   const others = hosts.filter((host) => host !== getHostName());
-  const silentHosts = await collect(others, async (host) => (await findSilence(host, name)) ?? undefined);
+  const silentHosts = await collect(
+    others,
+    async (host) => (await findSilence(host, name)) ?? undefined,
+  );
   if (device === undefined) return { ...NO_PEER_FACTS, silentHosts };
   const answering = (host: string | null): boolean => host !== null && !silentHosts.has(host);
   const [exports, rivals] = await Promise.all([
@@ -73,7 +76,10 @@ export async function gatherPeerFacts(
       legs.filter((leg) => answering(findPeerHost(leg))),
       findExportProblem,
     ),
-    collect(others.filter(answering), async (host) => (await servesApart(host, status)) || undefined),
+    collect(
+      others.filter(answering),
+      async (host) => (await servesApart(host, status)) || undefined,
+    ),
   ]);
   const [other] = rivals.keys();
   const split = other === undefined ? null : { other, self: getHostName() };
@@ -86,7 +92,9 @@ export async function describeSilentServer(
   why: string,
   legs: readonly string[],
 ): Promise<PeerFacts> {
-  const remaining = legs.flatMap((leg) => parsePeerUri(leg) ?? []).filter((leg) => leg.host !== host);
+  const remaining = legs
+    .flatMap((leg) => parsePeerUri(leg) ?? [])
+    .filter((leg) => leg.host !== host);
   const verdicts = remaining.map((target) =>
     ask(target, { action: 'usable' }, QUICK).then(
       ({ isUsable }) => isUsable,
@@ -99,7 +107,10 @@ export async function describeSilentServer(
 }
 
 /** Returns false if no mirror could start from the leg that this device exports. Only advice depends on this. */
-export async function isLegUsable(device: Device | undefined, marks: OutdatedMarks): Promise<boolean> {
+export async function isLegUsable(
+  device: Device | undefined,
+  marks: OutdatedMarks,
+): Promise<boolean> {
   if (device?.kind !== 'linear') return false;
   const [path = ''] = device.definition.spec.legs;
   const found = await readOneLegMetadata(device.currentLegs.getBlockDeviceOrAbsent(path));
@@ -115,7 +126,9 @@ async function collect<T>(
   find: (key: string) => Promise<T | undefined>,
 ): Promise<Map<string, T>> {
   const values = await Promise.all(keys.map(find));
-  return new Map(keys.flatMap((key, i) => (values[i] === undefined ? [] : [[key, values[i]] as const])));
+  return new Map(
+    keys.flatMap((key, i) => (values[i] === undefined ? [] : [[key, values[i]] as const])),
+  );
 }
 
 async function fetchLocalStatus(target: { host: string; name: string }): Promise<ServedStatus> {

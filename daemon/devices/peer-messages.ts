@@ -39,9 +39,17 @@ const requestSchema = z.discriminatedUnion('action', [
   /** Only asks for the state of the host. */
   z.object({ action: z.literal('identify') }),
   /** Asks for `dmio status`. With `isLocal`, the recipient does not ask other hosts in turn. */
-  z.object({ action: z.literal('status'), cells: z.int().min(0).max(4096), isLocal: z.boolean().optional() }),
+  z.object({
+    action: z.literal('status'),
+    cells: z.int().min(0).max(4096),
+    isLocal: z.boolean().optional(),
+  }),
   /** Runs a command of the control protocol (daemon/service/commands/relay.ts). */
-  z.object({ action: z.literal('command'), command: text, args: z.record(z.string(), z.unknown()) }),
+  z.object({
+    action: z.literal('command'),
+    command: text,
+    args: z.record(z.string(), z.unknown()),
+  }),
   /** Reports that the forwarder has no clients. `admission` repeats the last answer (`mayRelease`). */
   z.object({ action: z.literal('idle'), ...sender, admission: text.optional() }),
   /** Announces that the forwarder opens the export on this connection. */
@@ -152,7 +160,10 @@ const ANSWERS = {
   check: stateSchema,
   status: z.object({ status: servedStatusSchema }),
   // The sender validates `value`, whose schema depends on the command (peer-results.ts).
-  command: z.object({ value: z.unknown().optional(), failure: z.object({ code: text, message: text }).optional() }),
+  command: z.object({
+    value: z.unknown().optional(),
+    failure: z.object({ code: text, message: text }).optional(),
+  }),
   give: stateSchema,
   'failover-check': z.object({
     isAnswering: z.boolean(),

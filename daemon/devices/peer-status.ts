@@ -45,7 +45,9 @@ const time = z.number().min(-MAX_DATE_MS).max(MAX_DATE_MS);
 const list = <T extends z.ZodType>(item: T) => z.array(item).max(MAX_PEER_ITEMS);
 
 /** Returns a schema that copies exactly the keys of `T`. The compiler reports a key that `shape` lacks. */
-export function fields<T>(shape: { readonly [K in keyof Required<T>]: z.ZodType<T[K]> }): z.ZodType<T> {
+export function fields<T>(shape: {
+  readonly [K in keyof Required<T>]: z.ZodType<T[K]>;
+}): z.ZodType<T> {
   return z.object(shape) as z.ZodType<T>;
 }
 

@@ -23,7 +23,8 @@ export async function fetchServedStatus(
   const { host, name } = forwarding.target;
   // If clients wait for a host that answers, the status of that host probably says why.
   const isWaiting = local.cause?.code === 'no-serving-host';
-  if (isWaiting ? (await findSilence(host, name)) !== null : local.state !== 'in-sync') return local;
+  if (isWaiting ? (await findSilence(host, name)) !== null : local.state !== 'in-sync')
+    return local;
   const own = [...local.conditions];
   if (forwarding.hasOtherAccessRules) {
     const message = `[device.${name}] in dmiod.toml differs between this host and ${host}, so the mirror cannot move. Make the sections identical`;
@@ -47,7 +48,11 @@ export async function fetchServedStatus(
     const advice =
       typeof served === 'string'
         ? advise(message, `On host ${host}`, `dmio status ${shellQuote(name)}`)
-        : adviseOnSilentServer(message, host, await describeSilentServer(host, why, forwarding.record.legs));
+        : adviseOnSilentServer(
+            message,
+            host,
+            await describeSilentServer(host, why, forwarding.record.legs),
+          );
     return { ...local, conditions: [...own, warn('health-unknown', advice)] };
   }
   const theirs = served.conditions.map((condition) => ({

@@ -38,7 +38,10 @@ export const entriesSchema = z.array(
     maxAgeSeconds: z.number().nullable(),
     error: z.string().nullable(),
     mountPoint: z.string().optional(),
-    sourceHosts: z.array(z.string().regex(/^[\w.:-]+$/)).max(MAX_SOURCE_HOSTS).optional(),
+    sourceHosts: z
+      .array(z.string().regex(/^[\w.:-]+$/))
+      .max(MAX_SOURCE_HOSTS)
+      .optional(),
     /** Identifies a run that has started, until it reports its result. */
     runId: z.string().optional(),
   }),

@@ -73,13 +73,14 @@ it('names the lost host on either host, and advises only a failover', async () =
 it('waits for the host with the last current leg, and advises nothing', async () => {
   const [a, b] = await createVolume();
   await startSlowResync(a, 0);
+  await a.ok('set data --leg-timeout peer://b/data.leg=2');
   await b.kill();
   await pollUntil(async () => ['suspended', 'failed'].includes((await a.status()).state));
   const status = await a.status();
   expect(status.conditions[0]).toMatchObject({ code: 'awaiting-last-leg', health: 'SUSPENDED' });
   expect(status.conditions[0]?.message).toContain('waits for host b');
   expect(listCommands(status).filter((command) => !command.startsWith('dmio wait'))).toEqual([]);
-}, 60_000);
+});
 
 it.each(['outdated', 'resyncing'])('advises no failover to a leg that is %s', async (state) => {
   const [a, b] = await createVolume();
@@ -119,17 +120,21 @@ it.each(['a', 'b'])('headlines a split brain, which the command on host %s ends'
   await b.kill();
   const config = readFileSync(join(a.dir, 'dmiod.toml'), 'utf8');
   // Each host looks for the other at an address where nothing listens.
-  const withoutHost = (host: string): string => config.replace(getPeerAddress(host), getPeerAddress('d').replace(/\d+$/, '9'));
+  const withoutHost = (host: string): string =>
+    config.replace(getPeerAddress(host), getPeerAddress('d').replace(/\d+$/, '9'));
   await reload(a, withoutHost('b'));
   writeFileSync(join(b.dir, 'dmiod.toml'), withoutHost('a'));
   await b.start();
-  await Promise.all([call(a.control, 'failover', { host: 'b' }), call(b.control, 'failover', { host: 'a' })]);
+  await Promise.all([
+    call(a.control, 'failover', { host: 'b' }),
+    call(b.control, 'failover', { host: 'a' }),
+  ]);
   await Promise.all([write(a, 1), write(b, 2)]);
   await Promise.all([reload(a, config), reload(b, config)]);
   const [loser, winner] = name === 'a' ? [a, b] : [b, a];
   await waitForCondition(winner, 'split-brain');
   const [commands = ''] = listCommands(await waitForCondition(loser, 'split-brain'));
-  for (const host of [a, b]) expect(await host.ok('status data')).toMatch(/^data has a SPLIT BRAIN/);
+  for (const host of [a, b]) expect(await host.ok('status data')).toMatch(/^data .* SPLIT BRAIN/);
   for (const command of commands.split(' && ')) await loser.ok(command.replace('dmio ', ''));
   expect((await waitForServer([a, b])).name).toBe(winner.name);
   expect((await loser.read('data.leg'))[0]).toBe(winner === a ? 1 : 2);

@@ -119,7 +119,7 @@ export class NbdSource implements TransferSource {
     const [name, alias] = found.servers ?? [];
     if (mayFollow && name !== undefined && uri.address.kind === 'tcp') {
       const openAt = (host: string): Promise<NbdSource> =>
- NbdSource.open(withHost(uri, host), false);
+        NbdSource.open(withHost(uri, host), false);
       return alias === undefined ? openAt(name) : openAt(alias).catch(() => openAt(name));
     }
     throw new ControlError(

@@ -125,9 +125,10 @@ function requireOpenLegs({ spec }: MirrorRecord, legs: OpenLegs): ReadonlyMap<st
   const blocks = legs.getBlockDevices(spec.legs);
   if (blocks.size === 0) {
     const reasons = [...legs.missing.values()].join('; ');
-    const hint = spec.legs.every(isPeerLeg) ? 'The mirror starts when the hosts provide its legs' :
-      'The mirror starts when its disks are connected or their filesystems are mounted. ' +
-      'If the legs have moved, run dmio assemble with their new paths';
+    const hint = spec.legs.every(isPeerLeg)
+      ? 'The mirror starts when the hosts provide its legs'
+      : 'The mirror starts when its disks are connected or their filesystems are mounted. ' +
+        'If the legs have moved, run dmio assemble with their new paths';
     throw new ControlError('no-leg', `no leg is available: ${reasons}. ${hint}`);
   }
   return blocks;

@@ -50,7 +50,9 @@ export function createCommandHandler(services: Services, relays = true): Command
     if (!isImmediate) await manager.starting.waitFor(selectAwaited(command, references), signal);
     const run = (device?: Device): unknown => handle(args, { ...services, signal, device });
     const here = async (): Promise<unknown> =>
-      await (requires === undefined ? run() : manager.withDevice(references.name ?? '', requires, run, signal));
+      await (requires === undefined
+        ? run()
+        : manager.withDevice(references.name ?? '', requires, run, signal));
     const forwarding = relays && isRelayed ? findServer(manager, references) : null;
     if (forwarding === null) return here();
     const relay = runOnServer as (...parameters: unknown[]) => Promise<unknown>;

@@ -94,7 +94,11 @@ async function dispatch(
     case 'leg-delete':
       return { isDeleted: await deleteLegFile(name, call) };
     case 'status': {
-      const [status] = await services.manager.getLocalStatus(name, request.cells, request.isLocal !== true);
+      const [status] = await services.manager.getLocalStatus(
+        name,
+        request.cells,
+        request.isLocal !== true,
+      );
       if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);
       return { status };
     }

@@ -182,10 +182,14 @@ const SHARED_HANDLERS: { readonly [C in RelayedCommandName]?: SharedHandler<C> }
     while (exported.sizeBytes < report.sizeBytes && performance.now() < deadlineMs)
       await sleep(RESIZE_POLL_MS);
     if (exported.sizeBytes < report.sizeBytes)
-      return { ...report, warnings: [...report.warnings, 'this host does not have the new size yet'] };
+      return {
+        ...report,
+        warnings: [...report.warnings, 'this host does not have the new size yet'],
+      };
     const { attached, warnings } = attachments.propagateSize(name, report.sizeBytes);
     const closed = reconnect === true && {
-      closedConnections: (report.closedConnections ?? 0) + (await manager.server.forceReconnect(name)),
+      closedConnections:
+        (report.closedConnections ?? 0) + (await manager.server.forceReconnect(name)),
     };
     return { ...report, attached, warnings: [...report.warnings, ...warnings], ...closed };
   },

@@ -63,7 +63,10 @@ async function overview(
       status?.state === 'starting' ? null : listSnapshots(manager, name, signal).catch(() => null),
     ]);
     const map = status?.regionMap ?? null;
-    const checkpoints = stores === null || stores.warnings !== undefined ? null : (stores.devices[0]?.checkpoints ?? []);
+    const checkpoints =
+      stores === null || stores.warnings !== undefined
+        ? null
+        : (stores.devices[0]?.checkpoints ?? []);
     return {
       name,
       map,

@@ -113,7 +113,9 @@ export async function listSnapshots(
     const { forwarding } = device;
     if (forwarding !== null) {
       const args = { name: device.name };
-      const served = await relayCommand(forwarding, 'snapshot-ls', args, signal).catch(getErrorMessage);
+      const served = await relayCommand(forwarding, 'snapshot-ls', args, signal).catch(
+        getErrorMessage,
+      );
       if (served !== null && typeof served !== 'string') return served.devices;
       const why = served ?? `it is served by ${forwarding.servingHost}. Run the command there`;
       warnings.push(`cannot list the snapshots of ${device.name}: ${why}`);
