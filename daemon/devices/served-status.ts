@@ -43,16 +43,7 @@ export async function fetchServedStatus(
   );
   if (typeof served === 'string' || served instanceof NoAnswerError) {
     if (isWaiting) return local;
-    const why = typeof served === 'string' ? served : served.message;
-    const message = `the health of the mirror is unknown: ${why}`;
-    const advice =
-      typeof served === 'string'
-        ? advise(message, `On host ${host}`, `dmio status ${shellQuote(name)}`)
-        : adviseOnSilentServer(
-            message,
-            host,
-            await describeSilentServer(host, why, forwarding.record.legs),
-          );
+    const advice = await adviseOnUnknownHealth(forwarding, served);
     return { ...local, conditions: [...own, warn('health-unknown', advice)] };
   }
   const theirs = served.conditions.map((condition) => ({
@@ -90,6 +81,17 @@ export async function fetchServedStatus(
     ...(served.grownLegs && { grownLegs: served.grownLegs }),
     ...(served.spareBytes !== undefined && { spareBytes: served.spareBytes }),
   };
+}
+
+async function adviseOnUnknownHealth(
+  { target: { host, name }, record }: Forwarding,
+  failure: string | NoAnswerError,
+): Promise<Advice> {
+  const why = typeof failure === 'string' ? failure : failure.message;
+  const message = `the health of the mirror is unknown: ${why}`;
+  return typeof failure === 'string'
+    ? advise(message, `On host ${host}`, `dmio status ${shellQuote(name)}`)
+    : adviseOnSilentServer(message, host, await describeSilentServer(host, why, record.legs));
 }
 
 /** Returns why an answer does not tell the health of the mirror with this UUID, or undefined if it does. */

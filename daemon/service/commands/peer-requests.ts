@@ -59,10 +59,8 @@ async function dispatch(
       return {};
     case 'mark':
       return { mark: await services.manager.context.store.outdated.read(name) };
-    case 'usable': {
-      const { devices, context } = services.manager;
-      return { isUsable: await isLegUsable(devices.findRunning(name), context.store.outdated) };
-    }
+    case 'usable':
+      return describeUsability(services, name);
     case 'stopping':
       await letLegLeave(services.manager, request.host, name);
       return {};
@@ -93,15 +91,8 @@ async function dispatch(
       return {};
     case 'leg-delete':
       return { isDeleted: await deleteLegFile(name, call) };
-    case 'status': {
-      const [status] = await services.manager.getLocalStatus(
-        name,
-        request.cells,
-        request.isLocal !== true,
-      );
-      if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);
-      return { status };
-    }
+    case 'status':
+      return reportStatus(services, name, request);
     case 'identify':
     case 'idle':
     case 'open':
@@ -110,4 +101,22 @@ async function dispatch(
     case 'give':
       return services.handover.answer(name, request, sender);
   }
+}
+
+async function describeUsability(
+  { manager }: Services,
+  name: string,
+): Promise<PeerAnswer<'usable'>> {
+  const device = manager.devices.findRunning(name);
+  return { isUsable: await isLegUsable(device, manager.context.store.outdated) };
+}
+
+async function reportStatus(
+  { manager }: Services,
+  name: string,
+  { cells, isLocal }: PeerRequest<'status'>,
+): Promise<PeerAnswer<'status'>> {
+  const [status] = await manager.getLocalStatus(name, cells, isLocal !== true);
+  if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);
+  return { status };
 }

@@ -119,7 +119,7 @@ export async function runRelayedCommand(
     .then(() => parseCommand(command, args))
     // A newer host can send an argument that this version does not know.
     .catch(() => null);
-  const names = parsed?.isRelayed === true ? listNames(parsed.args as Named) : [];
+  const names = parsed?.isRelayed === true ? listNames(parsed.args) : [];
   if (names[0] !== name) throw declined;
   await manager.starting.waitFor((one) => names.includes(one.name), signal);
   for (const definition of names.map((one) => manager.devices.findDefinition(one))) {
