@@ -46,6 +46,8 @@ it('declines paths, other devices and commands that are not relayed', async () =
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
   await a.ok('create local --mirror 0.img 1.img --size 8M');
   joinPeers(fixture.dir);
+  const accepted = { action: 'command', command: 'resume', args: { name } } as const;
+  expect(await ask({ host: 'a', name }, accepted)).toMatchObject({ value: { state: 'ACTIVE' } });
   const requests = [
     [name, 'leg-add', { name, leg: `${a.dir}/x.img`, create: true }],
     [name, 'leg-re-add', { name, leg: 'nbd://192.0.2.1/x' }],
