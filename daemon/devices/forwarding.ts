@@ -37,6 +37,7 @@ import type { DeviceContext, ForwardingHost } from './context.ts';
 import {
   ask,
   identifyAll,
+  NoAnswerError,
   selectStates,
   type HostState,
   type ServingState,
@@ -109,6 +110,8 @@ export function openNoLegs(
 export class Forwarding {
   /** Why the clients have to wait, or null if the last contact found the serving host. */
   problem: string | null = null;
+  /** The latest `problem` that was the lack of an answer. */
+  lastSilence: string | null = null;
   /** The hosts with the right to write, according to the last answer of a serving host. */
   writers: HostState['writers'] = [];
   /** The hosts with the right to write, according to the last grant to this host. */
@@ -321,7 +324,10 @@ export class Forwarding {
     let retryMs = MIN_RETRY_MS;
     while (!signal.aborted) {
       this.isWoken = false;
-      const problem = await this.step(signal).catch(describeError);
+      const problem = await this.step(signal).catch((error: unknown) => {
+        if (error instanceof NoAnswerError) this.lastSilence = error.message;
+        return describeError(error);
+      });
       if (this.running.signal.aborted) return;
       // A move causes a few short retries, which are not worth a warning.
       if (problem === null || retryMs === MAX_RETRY_MS) this.logProblem(problem);
@@ -494,7 +500,8 @@ export class Forwarding {
     else log.warn({ device: name, why: problem }, 'no serving host is reachable, so clients wait');
   }
 
-  private wake(): void {
+  /** Makes the loop take its next step now. */
+  wake(): void {
     this.isWoken = true;
     this.endSleep();
   }

@@ -8,6 +8,7 @@ import type { ClientStatus } from '../../../core/control/clients.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { DeviceManager } from '../../devices/manager.ts';
 import { identifyAll } from '../../devices/peer-messages.ts';
+import { checkNotForwarded } from '../../devices/gate.ts';
 import type { Handlers } from './handler.ts';
 import { leavePeers } from '../../devices/handover/outdating.ts';
 
@@ -15,7 +16,10 @@ export const CLIENT_HANDLERS = {
   attach: (args, { manager, handover, attachments }) => {
     const { name } = args;
     // Any running device can be attached, and so can its snapshots.
-    const { currentLegs, definition } = manager.devices.getRunning(splitSnapshotName(name).device);
+    const { device, snapshot } = splitSnapshotName(name);
+    const running = manager.devices.getRunning(device);
+    if (snapshot !== null) checkNotForwarded(running, `cannot attach ${name}`);
+    const { currentLegs, definition } = running;
     const disks = listSysfsDirs(currentLegs.devices.values());
     const attach = () => attachments.attach({ ...args, disks, mirrorUuid: definition.mirrorUuid });
     if (args.readOnly === true) return attach();

@@ -6,6 +6,7 @@ import {
   type PeerAnswer,
   type PeerRequest,
 } from '../../devices/peer-messages.ts';
+import { isLegUsable } from '../../devices/peer-facts.ts';
 import type { PeerSender } from '../../nbd/server/forwarding.ts';
 import { toErrorInfo } from '../../host/os/system-error.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
@@ -14,6 +15,8 @@ import { toLegDeviceName } from '../../../core/control/leg-name.ts';
 import { create } from './create.ts';
 import { checkForFailover, continueWithoutHost } from './failover.ts';
 import { createLegFile, deleteLegFile, growLegFile, measureSpareBytes } from './leg-files.ts';
+import { createCommandHandler } from './dispatch.ts';
+import { runRelayedCommand } from './relay.ts';
 import { remove } from './remove.ts';
 import { describeVolume } from './volumes.ts';
 import { letLegLeave, recordStanding } from '../../devices/handover/outdating.ts';
@@ -49,11 +52,15 @@ async function dispatch(
       call.signal,
     );
   switch (request.action) {
+    case 'command':
+      return runRelayedCommand(call, name, request, createCommandHandler(services, false));
     case 'standing':
       await recordStanding(services.manager, name, request);
       return {};
     case 'mark':
       return { mark: await services.manager.context.store.outdated.read(name) };
+    case 'usable':
+      return describeUsability(services, name);
     case 'stopping':
       await letLegLeave(services.manager, request.host, name);
       return {};
@@ -84,11 +91,8 @@ async function dispatch(
       return {};
     case 'leg-delete':
       return { isDeleted: await deleteLegFile(name, call) };
-    case 'status': {
-      const [status] = await services.manager.getLocalStatus(name, request.cells);
-      if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);
-      return { status };
-    }
+    case 'status':
+      return reportStatus(services, name, request);
     case 'identify':
     case 'idle':
     case 'open':
@@ -97,4 +101,22 @@ async function dispatch(
     case 'give':
       return services.handover.answer(name, request, sender);
   }
+}
+
+async function describeUsability(
+  { manager }: Services,
+  name: string,
+): Promise<PeerAnswer<'usable'>> {
+  const device = manager.devices.findRunning(name);
+  return { isUsable: await isLegUsable(device, manager.context.store.outdated) };
+}
+
+async function reportStatus(
+  { manager }: Services,
+  name: string,
+  { cells, isLocal }: PeerRequest<'status'>,
+): Promise<PeerAnswer<'status'>> {
+  const [status] = await manager.getLocalStatus(name, cells, isLocal !== true);
+  if (status === undefined) throw new ControlError('no-device', `it has no device ${name}`);
+  return { status };
 }
