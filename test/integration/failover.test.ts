@@ -178,6 +178,12 @@ it('admits one further writer in total, on whichever host it comes', async () =>
     await expect(QemuIo.open(second.socket, 'data')).rejects.toThrow('Permission denied');
     await admitted.close();
   }
+  // The forwarder's copy of a used admission must not count once that host serves.
+  await b.ok('clients data --admit-one');
+  await (await startGuest(a, 3)).close();
+  await b.ok('move data');
+  await pollUntil(async () => (await b.status()).expectedClients === undefined);
+  await expect(QemuIo.open(b.socket, 'data')).rejects.toThrow('Permission denied');
 });
 
 it('does not pass the right of a migrated guest on to the next client of its former host', async () => {

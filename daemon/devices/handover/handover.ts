@@ -255,6 +255,8 @@ export class Handover implements HandoverService, ForwardingHost {
           throw error;
         },
       );
+      // This host's copy of an admission may have been used on another host.
+      clients.endAdmission(name);
       await this.manager.addRunning(result.device);
       if (exported.sizeBytes !== sizeBytes) this.options.onResized(name);
       return result;
