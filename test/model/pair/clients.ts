@@ -169,7 +169,8 @@ export class Client {
     const count = prng.between(1, 16);
     if (this.state === 'rival' && !(await this.connect().catch(() => false))) {
       this.failures += 1;
-      return this.disconnect();
+      this.disconnect();
+      return;
     }
     if (this.state === 'guest') await this.read(sector, count);
     await this.write(sector, count);
@@ -243,13 +244,14 @@ export class Client {
         throw new Rejection(`command ${request.type} has failed with error ${error}`);
       return client.read(request.type === COMMAND.READ ? (request.length ?? 0) : 0);
     };
-    for (; ; await sleep(100)) {
+    for (;;) {
       try {
         return await attempt();
       } catch (error) {
         if (error instanceof Rejection || this.ending === 'kill') throw error;
         this.connection = undefined;
         this.failures += 1;
+        await sleep(100);
       }
     }
   }

@@ -185,7 +185,10 @@ export class Pair {
   ): Promise<void> {
     const describe = typeof description === 'string' ? () => description : description;
     this.waits.add(describe);
-    for (; !(await condition()); await sleep(100)) check(!this.isClosed, 'the test has ended');
+    while (!(await condition())) {
+      check(!this.isClosed, 'the test has ended');
+      await sleep(100);
+    }
     this.waits.delete(describe);
   }
 
@@ -280,11 +283,10 @@ export class Pair {
     // The status offers `remove` only for the case that no peer serves the volume.
     if (command === undefined || command.startsWith('dmio remove')) return;
     const { code } = await this.run(host, command);
-    if (command.startsWith('dmio failover'))
-      return check(
-        code === EXIT.REFUSED,
-        `"${command}" was not refused, although the host answers`,
-      );
+    if (command.startsWith('dmio failover')) {
+      check(code === EXIT.REFUSED, `"${command}" was not refused, although the host answers`);
+      return;
+    }
     const isObsolete = async (): Promise<boolean> =>
       !(await this.listAdvice(host)).includes(command);
     check(code === 0 || (await isObsolete()), `the printed command "${command}" does not work`);
