@@ -110,7 +110,7 @@ export function addDetach(program: Command): void {
 export function addLeavePeers(program: Command): void {
   const command = program
     .command('leave-peers', { hidden: true })
-    .description("detach and stop all volumes, and withdraw this host's legs");
+    .description("detach all volumes, hand them over or stop them, and withdraw this host's legs");
   command.action(async () => {
     const context = new CommandContext(command);
     try {

@@ -59,3 +59,12 @@ export function chooseEpoch(sourceEpoch: number, ownerEpochs: readonly number[])
 export function mayGrant(self: HostRole, request: Pointer): boolean {
   return self.role === 'serve' && request.holderId !== self.id && request.epoch > self.epoch;
 }
+
+/**
+ * Returns the `peers` to which a host that is shutting down offers a mirror, in order. A host with an
+ * in-sync leg comes first. If no peer has one, the mirror could not continue on any of them.
+ */
+export function listSuccessors(peers: readonly string[], inSyncHosts: readonly string[]): string[] {
+  const preferred = peers.filter((host) => inSyncHosts.includes(host));
+  return preferred.length === 0 ? [] : [...new Set([...preferred, ...peers])];
+}

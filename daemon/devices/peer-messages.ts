@@ -49,6 +49,8 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('check'), ...sender }),
   /** Asks for the mirror. `legs` repeats the answer to `check`. */
   z.object({ action: z.literal('give'), ...sender, epoch, legs }),
+  /** Asks a forwarder to run `dmio move`, because the serving host is shutting down. */
+  z.object({ action: z.literal('take') }),
 
   // These name the export of a leg (core/handover/outdating.ts).
   z.object({
@@ -125,6 +127,7 @@ const ANSWERS = {
   check: stateSchema,
   status: z.object({ status: servedStatusSchema }),
   give: stateSchema,
+  take: z.object({}),
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
   stopping: z.object({}),

@@ -46,7 +46,7 @@ export class StandingReporter {
   }
 
   /** Sends the reports that are due, and waits a limited time for the answers. Never rejects. */
-  async report(): Promise<void> {
+  async report(waitMs = COMMAND_WAIT_MS): Promise<void> {
     const { runner, currentLegs } = this.device;
     const paths = [...currentLegs.openPaths, ...currentLegs.keys.keys()];
     if (this.isStopped || paths.every((path) => parsePeerUri(path) === null)) return;
@@ -60,7 +60,7 @@ export class StandingReporter {
         this.reports.set(leg.name, { key, done: this.send(leg) });
     }
     const answers = [...this.reports.values()].map(({ done }) => done);
-    await withTimeout(Promise.all(answers), COMMAND_WAIT_MS);
+    await withTimeout(Promise.all(answers), waitMs);
   }
 
   private async send(leg: ReportedLeg): Promise<void> {

@@ -76,7 +76,7 @@ import { provideSpace } from '../devices/resize/auto-grow.ts';
 import { demoteFormerServers } from '../devices/handover/demotion.ts';
 import type { AccessPolicy } from '../nbd/server/access.ts';
 import { isLegDeviceName } from '../../core/control/leg-name.ts';
-import { withdrawLegs } from '../devices/handover/outdating.ts';
+import { Departure } from '../devices/handover/departure.ts';
 import { saveVerifiers, takeVerifiers } from '../state/verifier-file.ts';
 
 /** The time that in-flight NBD requests get to complete at shutdown. */
@@ -145,6 +145,8 @@ export class Daemon {
   /** Resolves when the first attempt to start each device has succeeded or failed. */
   started: Promise<void> = Promise.resolve();
   private stopping: Promise<readonly string[]> | undefined;
+  /** The number of answers that the shutdown has received from other hosts. */
+  private peerAnswers = 0;
   private isUnlocked = false;
   /** Aborted when the shutdown begins. */
   private readonly running = new AbortController();
@@ -428,9 +430,9 @@ export class Daemon {
     this.server.setLimits({ ...limits, maxConnections: connectionSlots });
   }
 
-  /** Returns a counter that changes when any leg makes writeback progress, or a device has stopped. */
+  /** Returns a counter that changes when any leg makes writeback progress, a peer has answered, or a device has stopped. */
   progress(): number {
-    return this.manager.progress();
+    return this.manager.progress() + this.peerAnswers;
   }
 
   /**
@@ -461,13 +463,15 @@ export class Daemon {
     // Wait for running control commands, so that a client whose command took effect receives its
     // reply.
     await Promise.all([this.manager.resumeAllForShutdown(), withChangeTimeout(controlClosed)]);
-    const waitForOwners = await withdrawLegs(this.manager);
+    // The volumes stay with this host, because the daemon may only be restarting.
+    const departure = new Departure(this.manager, () => (this.peerAnswers += 1));
+    await departure.withdrawLegs();
     this.attachments.stop();
     await this.server.close(drainMs, async () => {
       const ownClients = findOwnClients(this.manager.listOpenLegs(), this.addresses);
       for (const name of [...ownClients.keys()].reverse())
         await this.manager.stopEarly(name, drainMs);
-      await waitForOwners();
+      await departure.waitForOwners();
     });
     const unflushed = await this.manager.stopAll(0);
     if (!this.isUnlocked)

@@ -39,13 +39,14 @@ import {
 } from './device-record.ts';
 import { OwnerFiles } from './owner-files.ts';
 import { TEMPORARY_SUFFIX, hasLeftPath, makeDirDurably, syncDir } from './atomic-file.ts';
-import { isDiskError, StateCopies } from './copies.ts';
+import { HANG_MS, isDiskError, StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
 import { makeDirectory } from '../host/os/filesystem.ts';
 import { describeExitedLockOwner } from '../host/files/holder.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../host/os/syscalls.ts';
 import { readState, parseStateJson } from '../host/os/state-reader.ts';
 import { describeError } from '../host/os/system-error.ts';
+import { withTimeout } from '../host/os/timing.ts';
 import { access, rename, rm, utimes, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { clientKeySchema } from '../nbd/server/client-key.ts';
@@ -200,6 +201,13 @@ export class StateStore {
         `cannot ${action}: the state directory ${dirname(this.dir)} cannot be written (${describeError(error)})`,
       );
     }
+  }
+
+  /** Like `checkWritable`, but also refuses a frozen filesystem, for a caller that is about to pause I/O. */
+  async checkWritableInTime(action: string): Promise<void> {
+    if ((await withTimeout(this.checkWritable(action), HANG_MS, 'hung')) !== 'hung') return;
+    const reason = `writes to the state directory ${dirname(this.dir)} hang`;
+    throw new ControlError('io', `cannot ${action}: ${reason}`);
   }
 
   /**

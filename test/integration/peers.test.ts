@@ -87,6 +87,7 @@ it('answers random requests without an internal error, and keeps the volume inta
     'open',
     'admit-one',
     'check',
+    'take',
     'volume',
     'forward',
   ];

@@ -72,6 +72,7 @@ export async function offerMirror(
   context: DeviceContext,
 ): Promise<void> {
   await checkMovable(device, context);
+  await context.store.checkWritableInTime('record the move');
   await ask({ host, name: device.name }, { action: 'identify' }).catch((error: unknown) => {
     const reason = describeError(error);
     throw new ControlError('not-movable', `it could not forward its clients afterward: ${reason}`);

@@ -23,7 +23,8 @@ import { listPortableOptions, type Forwarding } from '../forwarding.ts';
 import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.ts';
 import { ask, NoAnswerError } from '../peer-messages.ts';
 import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../peer-messages.ts';
-import { inspectLegs, startForwarder } from './take.ts';
+import { Departure } from './departure.ts';
+import { inspectLegs, prepareStateDirectory, startForwarder } from './take.ts';
 import type { DeviceManager } from '../manager.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
@@ -50,6 +51,8 @@ export class Handover implements HandoverService, ForwardingHost {
   private readonly switches = new Map<string, Promise<unknown>>();
   /** Why a forwarder's last attempt to take a granted mirror has failed. */
   private readonly takeErrors = new WeakMap<Forwarding, string>();
+  /** Set once this host has begun to shut down. It then asks for no further mirror. */
+  private departure: Promise<void> | null = null;
 
   constructor(manager: DeviceManager, options: HandoverOptions) {
     this.manager = manager;
@@ -100,8 +103,16 @@ export class Handover implements HandoverService, ForwardingHost {
       this.describeState(device);
       return { name, host: getHostName(), from: null, pausedMs: 0 };
     }
+    if (this.departure !== null)
+      throw new ControlError('not-movable', `cannot move ${name}: this host is shutting down`);
     const moved = this.manager.withNameLock(name, () => this.fetchMirror(device, forwarding));
     return { name, host: getHostName(), ...(await withAction(`cannot move ${name}`, moved)) };
+  }
+
+  /** Performs `dmio leave-peers`, which only a restart of the daemon undoes. */
+  leave(): Promise<void> {
+    this.departure ??= new Departure(this.manager).leave();
+    return this.departure;
   }
 
   private async fetchMirror(
@@ -136,8 +147,10 @@ export class Handover implements HandoverService, ForwardingHost {
           : error;
       },
     );
-    const startMs = performance.now();
+    let startMs: number;
     try {
+      await prepareStateDirectory(device, opened, this.manager.context);
+      startMs = performance.now();
       await this.requestGrant(forwarding, target, legs, opened.legs.writer.number);
     } catch (error) {
       await opened.legs.close();

@@ -2,6 +2,7 @@
 import { ControlError } from '../../../core/control/error.ts';
 import type { GivenOptions } from '../../../core/control/options.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
+import { describeError } from '../../host/os/system-error.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { listExcludedInputs } from '../start-plan/plan.ts';
 import { openMirror, type OpenedMirror } from '../startup/assemble.ts';
@@ -65,5 +66,29 @@ export async function inspectLegs(
   } catch (error) {
     await legs.close();
     throw error;
+  }
+}
+
+/**
+ * Checks that this host could record the mirror, and reserves the space for that, so that a filesystem
+ * that fills up afterward cannot prevent the start. If the move does not happen, the next move replaces
+ * the mirror state file, and the next start of the daemon deletes it.
+ * @throws ControlError with code `not-movable`
+ */
+export async function prepareStateDirectory(
+  { recordWriter }: Device,
+  { plan }: OpenedMirror,
+  { store }: DeviceContext,
+): Promise<void> {
+  try {
+    await store.checkWritableInTime('record the mirror');
+    await store.stateFiles.create(plan.assembly.authoritative);
+    // This also renews the spare file of the record.
+    await recordWriter.save();
+  } catch (error) {
+    throw new ControlError(
+      'not-movable',
+      `${describeError(error)}. Repair the state directory of this host, or free some space there`,
+    );
   }
 }

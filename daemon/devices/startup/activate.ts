@@ -300,7 +300,7 @@ async function forgetStampsOnceLoaded(device: Device, paths: readonly string[]):
  * and opens the mirror state file. If the device is new, a rollback of `legs` deletes that file.
  */
 async function prepareMirrorLegs(
-  { definition, legs, persistMode, record = null, confirmedLegs = [] }: Activation,
+  { definition, legs, persistMode, record = null, confirmedLegs = [], predecessor }: Activation,
   plan: MirrorPlan,
   context: DeviceContext,
 ): Promise<void> {
@@ -318,7 +318,12 @@ async function prepareMirrorLegs(
       plan.approval.suspectLegs,
     );
   for (const event of listModifiedLegEvents(plan.legs)) context.publish(name, event);
-  await openStateFile(legs, plan, isNew, context);
+  // The previous host has stopped the mirror, so a full filesystem must not prevent the start. The file
+  // that was created ahead of a move then stays in use.
+  const isInherited = predecessor !== undefined;
+  if (isInherited)
+    await context.store.stateFiles.create(plan.assembly.authoritative).catch(() => undefined);
+  await openStateFile(legs, plan, isNew && !isInherited, context);
   if (isNew) legs.removeNewStateFile = async () => context.store.stateFiles.remove(mirrorUuid);
 }
 

@@ -398,6 +398,14 @@ export class NbdServer {
     if (exported !== undefined) await disconnectAll(this.listConnectionsTo(exported), drainMs);
   }
 
+  /** Like `disconnectAll`, but spares the clients of the device itself. */
+  async disconnectSnapshots(name: string, drainMs: number): Promise<void> {
+    const exported = this.options.exports.find(name);
+    if (exported === undefined) return;
+    const readers = this.listConnectionsTo(exported).filter(({ target }) => target?.name !== name);
+    await disconnectAll(readers, drainMs);
+  }
+
   /**
    * Closes connections in the same way so that their clients learn the export's new size, and returns their number.
    * Spares attachments and mirrors, which have their own ways to do that, and the clients of snapshots.

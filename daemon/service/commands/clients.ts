@@ -5,7 +5,6 @@ import type { ExportOwnerStatus } from '../../../core/control/owner.ts';
 import { listSysfsDirs } from '../../nbd/attach/udev.ts';
 import type { ExportOwners } from '../../nbd/server/owners.ts';
 import type { Handlers } from './handler.ts';
-import { leavePeers } from '../../devices/handover/outdating.ts';
 
 export const CLIENT_HANDLERS = {
   attach: (args, { manager, handover, attachments }) => {
@@ -20,7 +19,7 @@ export const CLIENT_HANDLERS = {
     );
   },
   detach: ({ target, force = false }, { attachments }) => attachments.detach(target, force),
-  'leave-peers': (_, { manager }) => leavePeers(manager).then(() => null),
+  'leave-peers': (_, { handover }) => handover.leave().then(() => null),
   attached: (_, { attachments }) => attachments.report(),
   clients: async ({ name, action }, { manager, handover }) => {
     // An admission needs a running device, and the other actions need a device that exists.

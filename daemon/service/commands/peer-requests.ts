@@ -56,6 +56,9 @@ async function dispatch(
     case 'stopping':
       await letLegLeave(services.manager, request.host, name);
       return {};
+    case 'take':
+      await services.handover.move(name);
+      return {};
     case 'volume':
       return describeVolume(services, name);
     case 'forward':

@@ -1,0 +1,115 @@
+// Tests that planned work on one host does not stop the I/O of another, with real daemons.
+import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { call } from '../../cli/client/connection.ts';
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost, waitForProgress, waitForServer } from '../support/process/move-hosts.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+const fixture = useMoveFixture();
+const start = (name: string): Promise<MoveHost> =>
+  new MoveHost(join(fixture.dir, name), HOST_OPTIONS).start();
+
+async function createVolume(): Promise<[MoveHost, MoveHost]> {
+  const hosts = await Promise.all([start('a'), start('b')]);
+  await hosts[0].ok('create data --on a b --size 32M');
+  return hosts;
+}
+
+/** Performs the steps of the systemd units. */
+async function shutDown(host: MoveHost): Promise<void> {
+  await host.ok('leave-peers');
+  await host.kill('SIGTERM');
+}
+
+/** Prevents new mirror state files, also for root. */
+function breakStateDirectory({ dir }: MoveHost): string {
+  const path = join(dir, 'state/sets');
+  rmSync(path, { recursive: true, force: true });
+  writeFileSync(path, '');
+  return path;
+}
+
+it('hands a volume over at a shutdown, although a snapshot is being read', async () => {
+  const [a, b] = await createVolume();
+  const c = await start('c');
+  await c.ok('create data --forward a');
+  await a.ok('snapshot create data@s');
+  const reader = await QemuIo.open(a.socket, 'data@s', '-r');
+  const oracle = new WriteOracle(2 ** 20);
+  const writer = await c.startWriter(oracle);
+  await shutDown(a);
+  reader.kill();
+  expect(await b.status()).toMatchObject({ role: 'serve', state: 'degraded' });
+  await waitForProgress(writer);
+  await a.start();
+  expect(await waitForServer([a, b, c])).toBe(b);
+  await writer.stop();
+  expect(oracle.findViolations(await a.read())).toEqual([]);
+});
+
+it('keeps a volume whose only in-sync leg is on the host that shuts down', async () => {
+  const [a, b] = await createVolume();
+  await a.ok('leg fail data 1');
+  const writer = await b.startWriter(new WriteOracle(2 ** 20));
+  await shutDown(a);
+  await a.start();
+  await waitForProgress(writer);
+  expect((await a.status()).role).toBe('serve');
+  await writer.stop();
+});
+
+it('gives no volume to a host that is shutting down, and starts again without a command', async () => {
+  const [a, b] = await createVolume();
+  await Promise.all([shutDown(a), shutDown(b)]);
+  await Promise.all([a.start(), b.start()]);
+  const server = await waitForServer([a, b]);
+  const forwarder = server === a ? b : a;
+  await forwarder.ok('leave-peers');
+  expect((await forwarder.dmio('move data')).stderr).toContain('this host is shutting down');
+});
+
+it('gives up a silent host once for all volumes', async () => {
+  const [a, b] = await createVolume();
+  for (const name of ['v1', 'v2', 'v3', 'v4', 'v5'])
+    await a.ok(`create ${name} --on a b --size 8M`);
+  b.daemon?.signal('SIGSTOP');
+  await a.ok('leave-peers');
+  expect(a.daemon?.stderr.match(/cannot hand the volume over/g)).toHaveLength(6);
+});
+
+it('has marked all its legs as outdated when it has left', async () => {
+  const [a, b] = await createVolume();
+  for (const name of ['v1', 'v2']) await a.ok(`create ${name} --on a b --size 8M`);
+  await b.ok('leave-peers');
+  await b.kill();
+  expect(readdirSync(join(b.dir, 'state/outdated'))).toHaveLength(3);
+  const { devices } = await call(a.control, 'status', {});
+  expect(devices.filter(({ state }) => state === 'degraded')).toHaveLength(3);
+});
+
+it('refuses a move before the grant if the destination cannot record the mirror', async () => {
+  const [a, b] = await createVolume();
+  const writer = await a.startWriter(new WriteOracle(2 ** 20));
+  const path = breakStateDirectory(b);
+  expect((await b.dmio('move data')).stderr).toContain('Repair the state directory');
+  expect((await a.status()).role).toBe('serve');
+  await waitForProgress(writer);
+  rmSync(path);
+  await b.ok('move data');
+  await writer.stop();
+});
+
+it('starts a mirror in place of a forwarder without a new mirror state file', async () => {
+  const [a, b] = await createVolume();
+  const { mirrorUuid } = JSON.parse(
+    readFileSync(join(a.dir, 'state/devices/data.json'), 'utf8'),
+  ) as { mirrorUuid: string };
+  mkdirSync(join(b.dir, `state/sets/${mirrorUuid}.tmp`), { recursive: true });
+  await a.kill();
+  await b.ok('assemble peer://a/data.leg peer://b/data.leg');
+  await pollUntil(async () => (await b.status()).role === 'serve');
+});
