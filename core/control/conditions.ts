@@ -11,6 +11,7 @@ import {
   advise,
   adviseOnDevice,
   adviseOnFullStore,
+  findStoreBlocker,
   adviseOnPeerLoss,
   describeCorruptRanges,
 } from './device-text.ts';
@@ -492,7 +493,7 @@ function* checkHistory(
 }
 
 function* checkSnapshots(device: DeviceStatus): Generator<Condition> {
-  const { name, snapshots, legs, spareBytes } = device;
+  const { name, snapshots, spareBytes } = device;
   if (snapshots === null) return;
   const { dropped, count, usedBytes, capacityBytes, storeBytes, limitBytes } = snapshots;
   if (dropped.length > 0) {
@@ -504,7 +505,7 @@ function* checkSnapshots(device: DeviceStatus): Generator<Condition> {
   }
   if (count === 0) return;
   const isNearlyFull = usedBytes >= capacityBytes * NEARLY_FULL;
-  const blocker = legs.find(({ state }) => state !== 'in-sync');
+  const blocker = findStoreBlocker(device);
   if (blocker !== undefined && (isNearlyFull || storeBytes < limitBytes)) {
     const advice = advise(
       `the device will lose snapshots when its store is full, and the store cannot grow while ${blocker.leg} is ${blocker.state}`,

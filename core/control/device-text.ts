@@ -227,22 +227,31 @@ type StoreDevice = Pick<DeviceStatus, 'name' | 'spareBytes'> & {
   readonly legs: readonly { readonly leg: string; readonly state: string }[];
 };
 
+/** Returns a leg that keeps the store from growing. Only a mirror on files, which has no `spareBytes`, grows while degraded. */
+export function findStoreBlocker({
+  legs,
+  spareBytes,
+}: StoreDevice): StoreDevice['legs'][number] | undefined {
+  return spareBytes === undefined ? undefined : legs.find(({ state }) => state !== 'in-sync');
+}
+
 /**
  * Continues `message` with a way to get space in the snapshot store that works on this device.
  * @param wanted the size for `--snapshot-space`, and the growth that it means, if they are known
  */
 export function adviseOnFullStore(
-  { name, legs, spareBytes = Infinity }: StoreDevice,
+  device: StoreDevice,
   message: string,
   wanted = { size: 'SIZE', growthBytes: MIN_STORE_GROWTH_BYTES },
 ): Advice {
+  const { name, spareBytes = Infinity } = device;
   const adviseRemoving = (why: string): Advice =>
     advise(
       `${message}. ${why}`,
       'To free space by removing a snapshot',
       `dmio snapshot remove ${shellQuote(name)}@SNAPSHOT`,
     );
-  const blocker = legs.find(({ state }) => state !== 'in-sync');
+  const blocker = findStoreBlocker(device);
   if (blocker !== undefined)
     return adviseRemoving(`The store cannot grow while leg ${blocker.leg} is ${blocker.state}`);
   if (spareBytes < wanted.growthBytes) return adviseRemoving('A larger store needs larger legs');

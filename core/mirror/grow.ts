@@ -57,7 +57,7 @@ export interface GrowRequest {
   readonly onGrown: () => void;
 }
 
-/** One growth of a mirror. It fails with a `ChangeError` unless all legs stay in sync. */
+/** One growth of a mirror. It covers the active legs, and fails with a `ChangeError` if a leg comes or goes. */
 export class Growth {
   private readonly mirror: ChangeableMirror;
   private readonly steps: ChangeSteps;
@@ -65,6 +65,8 @@ export class Growth {
   private readonly request: GrowRequest;
   /** The legs at the start, and how often each had been re-added by then. */
   private readonly reAddCounts: ReadonlyMap<Leg, number>;
+  /** The legs that were active at the start. The others get the added space from their resync. */
+  private readonly legs: readonly Leg[];
   private readonly errorSerial: number;
   /** The first of the added regions that are left to the background. */
   private firstUnzeroed = Infinity;
@@ -81,15 +83,16 @@ export class Growth {
     this.clients = clients;
     this.request = request;
     this.reAddCounts = new Map(mirror.legs.map((leg) => [leg, leg.reAddCount]));
+    this.legs = mirror.legs.filter((leg) => leg.isActive);
     this.errorSerial = mirror.writebackErrors.serial;
   }
 
   *run(): Task {
     const { mirror } = this;
     this.checkLegs();
-    const small = mirror.legs.find((leg) => this.getCapacity(leg) < this.request.sectors);
+    const small = this.legs.find((leg) => this.getCapacity(leg) < this.request.sectors);
     if (small !== undefined) throw new ChangeError({ code: 'leg-too-small', leg: small.name });
-    for (const leg of this.reAddCounts.keys()) {
+    for (const leg of this.legs) {
       // A crash may have interrupted an earlier move, and left the old superblocks.
       yield* this.wipeOldMetadata(leg, mirror.sectors);
       const deviceSectors = chooseMetadataEnd(measureLeg(leg), mirror);
@@ -115,8 +118,7 @@ export class Growth {
         throw error;
       }
     }
-    for (const error of yield* runParallel([...this.reAddCounts.keys()].map(attempt)))
-      if (error !== null) throw error;
+    for (const error of yield* runParallel(this.legs.map(attempt))) if (error !== null) throw error;
   }
 
   /** Zeroes the added space in steps that end at a region boundary, until the rest would take too long. */
@@ -145,15 +147,20 @@ export class Growth {
   }
 
   /**
-   * Throws unless every leg has been in sync since the start. A leg that has failed, or a flush that
+   * Throws if a leg has come or gone since the start. A leg that has failed, or a flush that
    * has failed on all legs, may have lost what the growth has written.
    */
   private checkLegs(): void {
     const { legs, removingLegs, writebackErrors } = this.mirror;
     if (this.steps.isStopping) throw new ChangeError({ code: 'stopping' });
-    const changed = [...this.reAddCounts.keys(), ...legs, ...removingLegs].find(
-      (leg) => leg.membership.phase !== 'in-sync' || leg.reAddCount !== this.reAddCounts.get(leg),
-    );
+    const changed =
+      removingLegs[0] ??
+      [...this.reAddCounts.keys(), ...legs].find(
+        (leg) =>
+          leg.isEvacuating ||
+          leg.isActive !== this.legs.includes(leg) ||
+          leg.reAddCount !== this.reAddCounts.get(leg),
+      );
     if (changed !== undefined) throw new ChangeError({ code: 'not-in-sync', leg: changed.name });
     if (writebackErrors.serial !== this.errorSerial) throwIfFailed(ERRNO.EIO, null);
   }
@@ -276,7 +283,7 @@ export class Growth {
     if (mirror.checksums?.hasPending === true) throwIfFailed(ERRNO.EIO, null);
     try {
       yield* this.writeBitmap(
-        new Map(mirror.legs.map((leg) => [leg, leg.deviceSectors])),
+        new Map(this.legs.map((leg) => [leg, leg.deviceSectors])),
         request.sectors,
       );
       this.checkLegs();
@@ -285,7 +292,7 @@ export class Growth {
       yield* awaitCallback<number>(mirror.loop, (done) => mirror.dirtyLog.rewriteAll(done));
       throw error;
     }
-    for (const { metadata } of mirror.legs) metadata.forgetOldMetadata();
+    for (const { metadata } of this.legs) metadata.forgetOldMetadata();
     mirror.switchSize(request.sectors, request.originSectors, this.firstUnzeroed);
     request.onGrown();
     throwIfFailed(yield* this.steps.waitForCommit(), null);
@@ -301,10 +308,20 @@ export class Growth {
   /**
    * Writes the bitmap for a mirror of `sectors` to the given device sizes of the legs.
    * Added space is dirty, so that a leg that has missed the growth gets it.
+   *
+   * The copy has no out-of-sync bits, so the regions that a leg has missed are made dirty first. The cleaner
+   * stores the bits again before it cleans those regions.
    */
   private *writeBitmap(ends: ReadonlyMap<Leg, number>, sectors: number): Task {
     const { mirror } = this;
     const { dirtyLog, regionSectors } = mirror;
+    if (mirror.legs.some(({ outOfSync }) => outOfSync.count > 0)) {
+      const marked = yield* this.steps.waitUnlessPeerLost<number>((done) =>
+        dirtyLog.markOutOfSyncRegions(done),
+      );
+      throwIfFailed(marked, null);
+      this.checkLegs();
+    }
     const firstAdded = sectors > mirror.sectors ? mirror.sectorToRegion(mirror.sectors) : Infinity;
     const source = {
       getRegionState: (region: number): number => {

@@ -577,6 +577,10 @@ export class MirrorDevice {
     const wasCovered = trust?.coveredSectors === this.sectors;
     const firstAdded = this.sectorToRegion(this.sectors);
     this.setSize(sectors, originSectors);
+    for (const leg of this.legs.filter(({ isActive }) => !isActive)) {
+      this.regionStates.onGrowthMissed(leg, firstAdded);
+      leg.metadata.onGrowthMissed();
+    }
     this.dirtyLog.resize(firstAdded);
     this.dirtyLog.unzeroed.resize(sectors, firstUnzeroed);
     if (firstUnzeroed < this.regions) this.zeroing.isRecorded = true;

@@ -141,7 +141,7 @@ export class RegionStates {
     for (const leg of others) edit(leg.outOfSync).addAll(dirty);
   }
 
-  /** Resizes all bitmaps. Added space must be durably zeroed on all legs. */
+  /** Resizes all bitmaps. Added space must be durably zeroed on all active legs. */
   onResized(regions: number): void {
     for (const bits of [this.inconsistent, this.unflushed, this.flushingRegions])
       edit(bits).resize(regions);
@@ -149,6 +149,11 @@ export class RegionStates {
       for (const bits of [outOfSync, lostWrites, corruptRegions, unreadableRegions])
         edit(bits).resize(regions);
     }
+  }
+
+  /** Records that an inactive leg lacks the added space, where it may even have its old metadata. */
+  onGrowthMissed(leg: TrackedLeg, firstAdded: number): void {
+    edit(leg.outOfSync).setRange(firstAdded, leg.outOfSync.total - 1);
   }
 
   // Writes and flushes.

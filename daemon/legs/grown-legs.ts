@@ -15,7 +15,7 @@ import { readDiskSectors } from '../host/files/block-device-info.ts';
 import { FileDevice } from '../host/files/file-device.ts';
 import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { StateStore } from '../state/store.ts';
-import { canExtend } from './extendable.ts';
+import { canExtend, isLegFile } from './extendable.ts';
 import { computeDefaultCapacity } from './margin.ts';
 import type { OpenLegs } from './open-legs.ts';
 import { withTimeout } from '../host/os/timing.ts';
@@ -117,7 +117,8 @@ export function computeSpareBytes(
     const recordedSectors = mirror?.legs.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
     return computeDefaultCapacity(currentLegs, path, { recordedSectors, sectors }, spec);
   });
-  if (capacities.length === 0) return undefined;
+  if (capacities.length === 0)
+    return spec.legs.every((path) => isLegFile(device, path)) ? undefined : 0;
   return sectorsToBytes(Math.max(0, Math.min(...capacities) - spec.sectors));
 }
 

@@ -264,11 +264,6 @@ export class OpenLegs {
     }
   }
 
-  /** Reads the size of each device again, because a file or export may have grown. */
-  async refreshSizes(): Promise<void> {
-    for (const device of this.devices.values()) await device.refreshSize();
-  }
-
   /**
    * Opens a new leg for writing, or reopens a closed or missing leg.
    * @param known what a returning remote leg must still contain

@@ -74,11 +74,11 @@ it('gives no volume to a host that is shutting down, and starts again without a 
 
 it('gives up a silent host once for all volumes', async () => {
   const [a, b] = await createVolume();
-  for (const name of ['v1', 'v2', 'v3', 'v4', 'v5'])
-    await a.ok(`create ${name} --on a b --size 8M`);
+  await a.ok('create other --on a b --size 8M');
   b.daemon?.signal('SIGSTOP');
-  await a.ok('leave-peers');
-  expect(a.daemon?.stderr.match(/cannot hand the volume over/g)).toHaveLength(6);
+  // The command continues with the final flushes, which wait for their leg timeouts.
+  void call(a.control, 'leave-peers', {}).catch(() => undefined);
+  await pollUntil(() => a.daemon?.stderr.match(/cannot hand the volume over/g)?.length === 2);
 });
 
 it('has marked all its legs as outdated when it has left', async () => {
@@ -112,4 +112,21 @@ it('starts a mirror in place of a forwarder without a new mirror state file', as
   await a.kill();
   await b.ok('assemble peer://a/data.leg peer://b/data.leg');
   await pollUntil(async () => (await b.status()).role === 'serve');
+});
+
+it('keeps snapshots while a host is down, and gives the returning leg only what it has missed', async () => {
+  const [a, b] = await createVolume();
+  const client = await QemuIo.open(b.socket, 'data');
+  await client.run('write -P 1 0 32M');
+  await shutDown(a);
+  await b.ok('snapshot create data@gold');
+  await b.ok('snapshot hold data@gold');
+  await client.run('write -P 2 0 12M');
+  await client.close();
+  await a.start();
+  await waitForServer([a, b]);
+  expect(b.daemon?.stderr).not.toContain('full resync');
+  await shutDown(b);
+  expect((await a.read('data@gold')).equals(Buffer.alloc(2 ** 20, 1))).toBe(true);
+  expect((await a.read()).equals(Buffer.alloc(2 ** 20, 2))).toBe(true);
 });

@@ -140,7 +140,7 @@
  */
 
 import { isActiveState, type LegState } from '../legs/leg.ts';
-import { canHoldMirror } from '../format/layout.ts';
+import { canHoldMirror, locateChecksums } from '../format/layout.ts';
 import {
   findLegEntry,
   knowsUpdate,
@@ -690,9 +690,17 @@ function chooseDeviceSectors(
 ): number {
   const { deviceSectors } = superblock;
   const currentSectors = Math.max(deviceSectors, input?.sectors ?? 0);
-  return (
-    [deviceSectors, currentSectors].find((sectors) => canHoldMirror(sectors, authoritative)) ?? 0
-  );
+  // A leg that was inactive during a growth has not been checked for the space for its checksums.
+  const state = findLegEntry(authoritative, superblock.legUuid)?.state;
+  const needsChecksumSpace =
+    superblock.dataSectors < authoritative.dataSectors &&
+    state !== undefined &&
+    !isActiveState(state);
+  const fits = (sectors: number): boolean =>
+    needsChecksumSpace
+      ? locateChecksums(sectors, authoritative) !== null
+      : canHoldMirror(sectors, authoritative);
+  return [deviceSectors, currentSectors].find(fits) ?? 0;
 }
 
 /**

@@ -137,7 +137,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     const usedSectors = locateOutOfSyncBitmap(layout, lastSlot) + layout.outOfSyncSectors;
     const totalSectors = Math.ceil(usedSectors / UNIT_SECTORS) * UNIT_SECTORS;
     const fill = (sector: Uint8Array, index: number): void => {
-      // See `mayHaveOldSuperblock`. A growth needs no such care, because all legs are in sync.
+      // See `mayHaveOldSuperblock`. A growth has made the out-of-sync regions dirty instead.
       sector.fill(regions < this.layout.regions ? 0xff : 0);
       const first = index * STATES_PER_SECTOR;
       for (let i = 0; i < STATES_PER_SECTOR && first + i < regions; i += 1)
@@ -152,6 +152,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     for (const leg of legs) leg.beginIo();
     const errnos = yield* writeBitmaps(this.attachedMirror.ioClient, locations, image);
     for (const leg of legs) leg.finishIo();
+    this.lastWrittenBits.clear();
     const failed = errnos.findIndex((errno) => errno !== ERRNO.OK);
     return { errno: errnos[failed] ?? ERRNO.OK, leg: legs[failed] ?? null };
   }

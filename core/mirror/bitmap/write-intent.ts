@@ -271,6 +271,18 @@ export class DirtyLog {
     this.queueRegionBlock(region);
   }
 
+  /** Durably marks the regions as dirty that any leg has missed, and calls `done` with 0 or an errno. */
+  markOutOfSyncRegions(done: (errno: number) => void): void {
+    for (const { outOfSync } of this.mirror.legs) {
+      for (let region = outOfSync.next(0); region >= 0; region = outOfSync.next(region + 1)) {
+        this.awaitingCommit.clear(region);
+        this.markRange(region, region);
+      }
+    }
+    this.idleTimer.arm();
+    this.rewriteAll(done);
+  }
+
   writeQueued(): void {
     this.idleTimer.arm();
     this.writeNext();

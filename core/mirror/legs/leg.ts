@@ -796,6 +796,8 @@ class LegMetadataState {
   clearedWhenLeft = 0;
   /** An earlier value of `Leg.deviceSectors`, at which old metadata still has to be wiped, or 0. */
   oldDeviceSectors = 0;
+  /** True if the mirror has grown since the leg became inactive, so that its trailer may lie in the data area. */
+  hasMissedGrowth = false;
   /** See `Superblock.oldMetadata`. */
   oldMetadata: SectorRange | null;
   /** Set while the checksums follow the trailer to the new end of the device (../grow.ts). */
@@ -832,12 +834,17 @@ class LegMetadataState {
     this.oldDeviceSectors ||= deviceSectors;
   }
 
+  onGrowthMissed(): void {
+    this.hasMissedGrowth = true;
+  }
+
   onOldTrailerWiped(): void {
     this.oldDeviceSectors = 0;
   }
 
   onEjected(clearedGeneration: number, outdatedChecksums: ReadonlyRegionBitset | null): void {
     this.clearedWhenLeft = clearedGeneration;
+    this.hasMissedGrowth = false;
     this.outdatedChecksums = outdatedChecksums;
   }
 

@@ -22,6 +22,7 @@ import { runTaskNow, type Task } from '../../block/task.ts';
 import { cleanRemovedLeg } from './removed-leg.ts';
 import { retireSuperblocks } from '../format/write.ts';
 import { Leg, MAX_LEGS } from './leg.ts';
+import { computeDataSectors } from '../format/layout.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import type { SuperblockUpdate } from '../superblock/update.ts';
 import type { MembershipContext } from '../state.ts';
@@ -245,11 +246,15 @@ export function reAddLeg(
   assert(validateLegDevice(mirror, device) === null, 'the device is not usable');
   leg.attachDevice(device);
   // Adopt the device's current size, unless the leg is unchanged. Such a leg keeps its metadata at the
-  // old position, even if the device has grown since.
+  // old position, even if the device has grown since, unless the mirror has outgrown that position.
   if (!isUnchanged) {
     if (leg.deviceSectors < device.sectors) leg.metadata.onTrailerAbandoned(leg.deviceSectors);
     leg.placeMetadata(device.sectors);
-  }
+  } else if (
+    leg.metadata.hasMissedGrowth &&
+    computeDataSectors(leg.deviceSectors, mirror.regionSectors) < mirror.sectors
+  )
+    leg.placeMetadata(device.sectors);
   for (const region of leg.health.unansweredRegions)
     mirror.regionStates.onRepairableReadError(leg, region, region);
   leg.reAdd(isUnchanged);

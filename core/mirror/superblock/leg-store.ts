@@ -711,8 +711,7 @@ export class LegSuperblockStore implements SuperblockStore {
     if (mirrorUuid !== this.identity.mirrorUuid)
       return `it belongs to another mirror (UUID ${mirrorUuid})`;
     if (legUuid !== leg.uuid) return `it is a different leg (UUID ${legUuid})`;
-    if (!this.hasSameGeometry(metadata.superblock))
-      return 'its superblock predates a resize of the mirror';
+    if (!this.hasCompatibleGeometry(metadata.superblock)) return 'the mirror has shrunk without it';
     const { lastUpdate } = tracked;
     const isExpected = this.isExpectedUpdate(metadata.superblock, lastUpdate);
     const lineage = this.getLineage(legUuid);
@@ -747,6 +746,8 @@ export class LegSuperblockStore implements SuperblockStore {
     tracked.copy = updatesAhead > 0 ? otherCopy(metadata.copy) : metadata.copy;
     if (updatesAhead > 1) leg.metadata.requireWipe();
     leg.placeMetadata(metadata.superblock.deviceSectors);
+    if (metadata.superblock.dataSectors < this.attachedMirror.sectors)
+      leg.metadata.onGrowthMissed();
   }
 
   /**
@@ -768,12 +769,12 @@ export class LegSuperblockStore implements SuperblockStore {
   }
 
   /**
-   * Returns true if the superblock has the mirror's current data size and region size. Otherwise
-   * the leg's metadata may lie in what is now the data area.
+   * Returns true if the superblock has the mirror's region size, and at most its data size. A growth
+   * records the added regions as out of sync, whereas a shrink forgets the regions that it cuts off.
    */
-  private hasSameGeometry({ dataSectors, regionSectors }: Superblock): boolean {
+  private hasCompatibleGeometry({ dataSectors, regionSectors }: Superblock): boolean {
     return (
-      dataSectors === this.attachedMirror.sectors &&
+      dataSectors <= this.attachedMirror.sectors &&
       regionSectors === this.attachedMirror.regionSectors
     );
   }

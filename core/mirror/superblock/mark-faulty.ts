@@ -276,6 +276,6 @@ export class FailureNotices implements Completion {
 function canReceiveNotice(leg: Leg): boolean {
   const isKnownStale = leg.state === 'stale' && leg.metadata.canResyncFromBitmap;
   if (leg.state !== 'failed' && !isKnownStale) return false;
-  if (leg.isRemoving || leg.metadata.needsWipe) return false;
+  if (leg.isRemoving || leg.metadata.needsWipe || leg.metadata.hasMissedGrowth) return false;
   return leg.device !== null && !UNREACHABLE_ERRNOS.includes(leg.health.lastErrno);
 }

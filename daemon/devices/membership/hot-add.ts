@@ -4,7 +4,7 @@
  *
  * 1. Open and lock the leg.
  * 2. Let `decideLeg` choose a bitmap resync, a full resync or a refusal (legs/inspect/added-leg.ts).
- * 3. Extend a leg file if the metadata needs space.
+ * 3. Extend a leg file if the metadata needs space, or if the snapshot store has grown without the leg.
  * 4. Take the leg from any previous user: make a remote leg's NBD server reject other hosts, and erase
  *    other mirrors' metadata.
  * 5. List the leg in this device's record, and pass the leg to the mirror.
@@ -40,6 +40,7 @@ import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import type { DetachedRemoteState, LegInfo } from '../../engine/running-device/rpc-legs.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
 import { type DetachedLeg, LegDetacher } from './detached-legs.ts';
+import { extendReturningLeg } from './missed-growth.ts';
 import type { ExternalWriteDetector } from './write-detector.ts';
 import { isDiskGone } from '../../host/files/block-device-info.ts';
 import { FileDevice } from '../../host/files/file-device.ts';
@@ -198,6 +199,8 @@ export class LegHotAdder {
     // as the data.
     const { spec } = await requireMirrorStatus(this.context);
     if (metadata.kind === 'none') await extendForMetadata(currentLegs, path, spec, false);
+    if (leg !== null && validated.isReplacement !== true)
+      await extendReturningLeg(this.context, path, spec, metadata);
     const block = currentLegs.getBlockDevice(path);
     assert(block !== undefined, 'the new leg is not open');
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };

@@ -13,6 +13,7 @@ import { findLegHost } from '../../legs/extendable.ts';
 import { fetchSpareBytes } from './peer-legs.ts';
 import { getReserveBytes } from '../../host/os/filesystem.ts';
 import type { Device } from '../device.ts';
+import { listActiveLegs } from './grow.ts';
 import { areLegsFiles, StoreGrowth, withStoreLock } from './store.ts';
 import type { DeviceManager } from '../manager.ts';
 
@@ -44,7 +45,7 @@ export async function growStore(
 /**
  * Enlarges the store by at least `neededBytes`. Returns the new size of the store in bytes, or null
  * if the legs are not files, the limit is reached or a filesystem has too little free space.
- * @throws ControlError as `resizeWithStore`, for example if a leg is not in sync
+ * @throws ControlError as `resizeWithStore`, for example if a leg fails meanwhile
  */
 function growStoreAutomatically(device: Device, neededBytes = 0): Promise<number | null> {
   return withStoreLock(device, async () => {
@@ -74,10 +75,12 @@ function growStoreAutomatically(device: Device, neededBytes = 0): Promise<number
   });
 }
 
-/** Returns by how many sectors all leg files can grow together without using any reserve. */
-async function measureSpareSectors({ name, currentLegs }: Device): Promise<number> {
-  const files = currentLegs.openPaths.flatMap((leg) => getExtendableFile(currentLegs, leg) ?? []);
-  const hosts = currentLegs.openPaths.flatMap((leg) => findLegHost(name, leg) ?? []);
+/** Returns by how many sectors the active leg files can grow together without using any reserve. */
+async function measureSpareSectors(device: Device): Promise<number> {
+  const { name, currentLegs } = device;
+  const legs = await listActiveLegs(device);
+  const files = legs.flatMap((leg) => getExtendableFile(currentLegs, leg) ?? []);
+  const hosts = legs.flatMap((leg) => findLegHost(name, leg) ?? []);
   const onPeers = await Promise.all(hosts.map((host) => fetchSpareBytes(name, host)));
   const found = await Promise.all(
     files.map(async (file) => {

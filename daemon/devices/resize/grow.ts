@@ -18,7 +18,9 @@ import type { Device } from '../device.ts';
 import type { FileGrowth } from '../../legs/allocate-store.ts';
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
 import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
-import { findLegHost } from '../../legs/extendable.ts';
+import { findLegHost, isLegFile } from '../../legs/extendable.ts';
+import type { LegDevice } from '../../legs/open-leg.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
 import { computeDefaultCapacity } from '../../legs/margin.ts';
 import { extendPeerLegs, MIN_SPARE_BYTES } from './peer-legs.ts';
 
@@ -62,20 +64,33 @@ export async function recordLiveSize(device: Device): Promise<void> {
  * Checks that the device can grow now, and returns its live spec. For each leg, also returns the
  * number of data sectors that the leg can hold, and the leg's size when its metadata was placed.
  * `defaultSectors` is the largest size that leaves each disk its margin.
+ * @param isStoreOnly true if only the snapshot store grows. A mirror on files may then be degraded, because
+ *   each file is extended when it returns (membership/missed-growth.ts). The result lists only the active legs.
  * @throws ControlError with code `busy`
  */
-export async function measureLegs(device: Device): Promise<{
+export async function measureLegs(
+  device: Device,
+  isStoreOnly = false,
+): Promise<{
   spec: DeviceSpec;
   capacities: number[];
   recordedSectors: number[];
   defaultSectors: number;
+  isStoreOnly: boolean;
 }> {
   const { runner, currentLegs } = device;
-  const { spec } = await runner.call('status', null);
+  const live = await runner.call('status', null);
   const states = (await runner.call('get-leg-states', null))?.legs ?? [];
-  checkAllInSync(device, states);
-  await reconnectGrownExports(device);
-  await currentLegs.refreshSizes();
+  if (!isStoreOnly || !states.every(({ path }) => isLegFile(device, path)))
+    checkAllInSync(device, states);
+  const inactive = states.filter(({ state }) => !isActiveState(state)).map(({ path }) => path);
+  const spec =
+    live.spec.kind === 'mirror'
+      ? { ...live.spec, legs: live.spec.legs.filter((path) => !inactive.includes(path)) }
+      : live.spec;
+  const open = spec.legs.flatMap((path) => currentLegs.devices.get(path) ?? []);
+  await reconnectGrownExports(device, open);
+  for (const leg of open) await leg.refreshSize();
   const legs = spec.legs.map((path) => {
     const sectors = currentLegs.getBlockDevice(path)?.sectors ?? 0;
     const recordedSectors = states.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
@@ -88,11 +103,20 @@ export async function measureLegs(device: Device): Promise<{
     spec.kind === 'mirror' ? computeDefaultCapacity(currentLegs, leg.path, leg, spec) : leg.sectors,
   );
   return {
+    isStoreOnly,
     spec,
     capacities,
     defaultSectors: Math.min(...defaults),
     recordedSectors: legs.map((leg) => leg.recordedSectors),
   };
+}
+
+/** Returns the open legs that a growth would extend. An inactive leg may not respond. */
+export async function listActiveLegs({ runner, currentLegs }: Device): Promise<readonly string[]> {
+  const states = (await runner.call('get-leg-states', null))?.legs ?? [];
+  return currentLegs.openPaths.filter((leg) =>
+    states.some(({ path, state }) => path === leg && isActiveState(state)),
+  );
 }
 
 type Measured = Awaited<ReturnType<typeof measureLegs>>;
@@ -132,13 +156,15 @@ export async function growPeerLegs(
   const legs = measured.spec.legs.flatMap((leg, i) => {
     const host = findLegHost(name, leg);
     const needed = planLegSectors(measured, i, sectors);
-    return host === undefined || needed === null ? [] : { i, host, sectors: needed };
+    return host === undefined || needed === null ? [] : { leg, host, sectors: needed };
   });
   if (legs.length === 0) return;
   const sparseBytes = Math.min(MIN_SPARE_BYTES, sectorsToBytes(sectors - measured.spec.sectors));
   await extendPeerLegs(name, legs, Math.max(sparseBytes, sectorsToBytes(storeSectors)));
-  const { capacities } = await measureLegs(device);
-  const lost = legs.find(({ i }) => (capacities[i] ?? 0) < sectors);
+  const { spec, capacities } = await measureLegs(device, measured.isStoreOnly);
+  const lost = legs.find(
+    ({ leg }) => (capacities[spec.legs.findIndex((path) => path === leg)] ?? 0) < sectors,
+  );
   if (lost !== undefined)
     throw new ControlError(
       'io',
@@ -161,8 +187,8 @@ export function checkRegionLimit({ name }: Device, spec: MirrorSpec, sectors: nu
  * handshake. Client I/O is suspended meanwhile.
  * @throws ControlError with code `busy` if a server does not respond
  */
-async function reconnectGrownExports(device: Device): Promise<void> {
-  const remote = [...device.currentLegs.devices.values()].filter((leg) => leg instanceof RemoteLeg);
+async function reconnectGrownExports(device: Device, legs: readonly LegDevice[]): Promise<void> {
+  const remote = legs.filter((leg) => leg instanceof RemoteLeg);
   const results = await Promise.all(remote.map((leg) => leg.probeGrowth()));
   const grown = results.filter((grownLeg) => grownLeg !== null);
   if (grown.length === 0) return;

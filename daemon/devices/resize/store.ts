@@ -43,6 +43,7 @@ import {
   checkRegionLimit,
   chooseSectors,
   growMirrorTo,
+  listActiveLegs,
   measureLegs,
   planFileGrowth,
   recordLiveSize,
@@ -191,7 +192,8 @@ export function areLegsFiles(device: Device): boolean {
 export async function chooseDefaultStoreBytes(device: Device, sizeBytes: number): Promise<number> {
   if (!areLegsFiles(device)) return chooseStoreBytes(sizeBytes);
   const { currentLegs, runner } = device;
-  const files = currentLegs.openPaths.flatMap((leg) => getExtendableFile(currentLegs, leg) ?? []);
+  const legs = await listActiveLegs(device);
+  const files = legs.flatMap((leg) => getExtendableFile(currentLegs, leg) ?? []);
   const stats = await Promise.all(files.map((file) => file.runCall((fd) => promisify(fstat)(fd))));
   const writtenBytes = await runner.call('count-written-bytes', null);
   return chooseThinStoreBytes(
@@ -289,7 +291,8 @@ export class StoreGrowth {
     const { device, action } = this;
     if (sectors <= device.definition.spec.sectors) return;
     await device.legManager.runExclusive(async () => {
-      const measured = await measureLegs(device);
+      const isStoreOnly = sectorsToBytes(storeSector) === device.exported.sizeBytes;
+      const measured = await measureLegs(device, isStoreOnly);
       const { spec, capacities } = measured;
       if (spec.kind !== 'mirror') return;
       checkRegionLimit(device, spec, sectors);

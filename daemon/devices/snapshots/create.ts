@@ -181,7 +181,7 @@ async function ensureStore(manager: DeviceManager, device: Device): Promise<numb
     if ((await device.getStoreStatus()) !== null) return;
     if (device.hasStoreSpace) await formatStore(device, {});
     else {
-      // The mirror can only grow when it is in sync, so let a short resync finish.
+      // A mirror on disks can only grow when it is in sync, so let a short resync finish.
       const { state } = await device.runner.call('status', null);
       if (state === 'resyncing') await manager.waitForSync(device.name, SYNC_WAIT_MS);
       await resizeWithStore(device, {}, action).catch(explainGrowth);

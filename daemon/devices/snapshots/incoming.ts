@@ -43,7 +43,7 @@ import { chooseDefaultStoreBytes } from '../resize/store.ts';
 const SOCKET_MODE = 0o660;
 /** How long to wait for the I/O thread to notice that clients have disconnected. */
 const DISCONNECT_WAIT = { TIMES: 300, INTERVAL_MS: 10 } as const;
-/** A mirror can only grow when it is in sync, which a new mirror of sparse files soon is. */
+/** A device can only grow when its mirror is in sync, which a new mirror of sparse files soon is. */
 const SYNC_WAIT_MS = 30_000;
 const MAX_NAME_LENGTH = 64;
 /** A command of a transfer runs to its end even if the client disconnects. */

@@ -92,7 +92,7 @@ function toControlError(
     case 'not-in-sync':
       return new ControlError(
         'busy',
-        `${action}: leg ${failure.leg} did not stay in sync. Try again when the mirror is in sync`,
+        `${action}: leg ${failure.leg} has failed or returned meanwhile. Try again`,
       );
     case 'leg-changed':
       return new ControlError(

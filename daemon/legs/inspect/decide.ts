@@ -583,7 +583,7 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
     verdict: BITMAP_RESYNC,
   },
   {
-    // The leg was restored from an old image of itself, or the mirror has grown without it.
+    // The leg was restored from an old image of itself, or the mirror has shrunk without it.
     name: 'older-than-the-bitmap',
     when: (is, { by }) => assessReturn(is, by) === 'unchanged',
     verdict: FULL_RESYNC,

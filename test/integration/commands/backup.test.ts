@@ -472,10 +472,10 @@ describe('a recurring transfer', () => {
     expect((await status()).transfers).toMatchObject([{ overdue: true }]);
   });
 
-  it('records the failure if a degraded mirror cannot get a snapshot store', async () => {
+  it('makes the first backup of a degraded mirror', async () => {
     await ok('leg fail data b.img');
-    await expectError({ code: 'busy' }, 'backup data bk');
-    expect((await status()).transfers[0]?.error).toMatch(/b.img is failed/);
+    await backUp();
+    await ok('verify bk');
   });
 
   it('remembers --max-age, records a failure, and can be forgotten', async () => {

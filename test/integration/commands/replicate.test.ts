@@ -178,7 +178,7 @@ describe('a store of 4 MiB', () => {
     expect((await status('copy')).snapshots?.usedBytes).toBe(MIB);
   });
 
-  it('names the failed leg that keeps it from growing', async () => {
+  it('grows while a leg has failed', async () => {
     await write(1, 0, 8);
     await ok('snapshot create data@full');
     await replicate(`${NEW_COPY} --snapshot-space 4M --snapshot-limit 16M`);
@@ -186,9 +186,6 @@ describe('a store of 4 MiB', () => {
     await ok('leg fail copy d.img');
     await write(2, 0, 8);
     await ok('snapshot create data@tue');
-    await expectRefused(1, /cannot grow while leg \S+d.img is/, 'replicate', uri('data'), 'copy');
-    await ok('leg re-add copy d.img');
-    await waitForSync('copy');
     await replicate();
     await expectSame('copy', 'data@tue');
   });

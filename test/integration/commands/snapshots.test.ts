@@ -10,6 +10,7 @@ import {
   closeSync,
   openSync,
   readFileSync,
+  renameSync,
   statSync,
   truncateSync,
   utimesSync,
@@ -337,11 +338,42 @@ describe('with the default engine', () => {
     await expectIo('data@mon', 'read -P 1 0 16M');
   });
 
-  it('warns in the status while a leg keeps the store from growing', async () => {
-    await createWithSnapshot();
-    expect(await ok('status')).not.toContain('will lose snapshots');
-    await ok('leg fail data b.img');
-    expect((await dmio('status')).stdout).toMatch(/will lose snapshots.*b\.img is failed/);
+  it.each(['failed', 'missing'])(
+    'adds and grows the store while a leg is %s, and extends that leg when it returns',
+    async (state) => {
+      await create();
+      await write(1, 0, 16);
+      if (state === 'failed') await ok('leg fail data b.img');
+      else {
+        await stop();
+        renameSync('b.img', 'b.away');
+        await start();
+      }
+      await ok('snapshot create data@mon');
+      await write(2, 0, 8);
+      expect((await dmio('status')).stdout).not.toContain('will lose snapshots');
+      await stop();
+      if (state === 'missing') renameSync('b.away', 'b.img');
+      await start();
+      if (state === 'failed') await ok('leg re-add data b.img');
+      await waitForSync();
+      expect(await ok('scrub data')).toContain('no mismatches');
+      await restart();
+      await ok('leg fail data a.img');
+      await expectIo('data@mon', 'read -P 1 0 16M');
+      await expectIo('data', 'read -P 2 0 8M', 'read -P 1 8M 8M');
+    },
+  );
+
+  it('warns in the status while a leg that is not a file keeps the store from growing', async () => {
+    const leg = await createLinear('disk', 32 * MIB);
+    await ok(
+      `create data --mirror a.img ${leg} --size 16M --snapshot-space 4M --snapshot-limit 8M`,
+    );
+    await ok('snapshot create data@mon');
+    await ok('leg fail data 1');
+    expect((await dmio('status')).stdout).toMatch(/will lose snapshots.* is failed/);
+    await expectError({ code: 'busy' }, 'resize data --snapshot-space 8M');
   });
 
   it('warns in the status while the store is nearly full', async () => {
@@ -828,11 +860,6 @@ describe('with the default engine', () => {
       ],
     ] as const)
       await expectError({ code, message }, line);
-    await ok('leg fail data b.img');
-    await expectError(
-      { code: 'busy', message: /needs a store.*b.img is failed/ },
-      'snapshot create data@mon',
-    );
     expect([statSync('a.img').size, (await status()).snapshots]).toEqual([size, null]);
   });
 

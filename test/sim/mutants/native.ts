@@ -31,6 +31,8 @@ import { runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { genGrowOptions } from '../harness/grow.ts';
 import { AREA_MUTANTS } from './dirty-areas.ts';
 import { SHRINK_MUTANTS } from './shrink.ts';
+import { runDegradedGrow } from '../scenarios/degraded-grow.ts';
+import { RegionStates } from '../../../core/mirror/region-states.ts';
 import { runGrow } from '../scenarios/grow.ts';
 import { runInterruptedStarts } from '../scenarios/interrupted-starts.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
@@ -246,6 +248,16 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   ),
   growMutant('expose the old metadata as data after a grow', 1, () =>
     patchMethod(Growth.prototype, 'zero', () => []),
+  ),
+  mutantFactory(runDegradedGrow)('grow without making the missed regions dirty', 1, () =>
+    patchMethod<DirtyLog, [(errno: number) => void]>(
+      DirtyLog.prototype,
+      'markOutOfSyncRegions',
+      (log, _, [done]) => log.rewriteAll(done),
+    ),
+  ),
+  mutantFactory(runDegradedGrow)('forget that an inactive leg lacks the added space', 2, () =>
+    patchMethod(RegionStates.prototype, 'onGrowthMissed', () => undefined),
   ),
   mutantFactory(runGrow)('switch to the new size before the new bitmap is written', 430, () =>
     patchMethod(Growth.prototype, 'writeBitmap', () => []),

@@ -19,6 +19,7 @@ import { runDegradedCrash } from '../scenarios/degraded-crash.ts';
 import { runDirtyAreas } from '../scenarios/dirty-areas.ts';
 import { runDroppedWrites, runForeignData } from '../scenarios/dropped-writes.ts';
 import { genGrowOptions } from '../harness/grow.ts';
+import { runDegradedGrow } from '../scenarios/degraded-grow.ts';
 import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLateErrors, runPausedRebuild } from '../scenarios/hard-disks.ts';
 import { runShrink } from '../scenarios/shrink.ts';
@@ -153,6 +154,7 @@ export const SCENARIO_KINDS = {
   'honest-crashes': scriptedKind(0, 300, runHonestCrashes),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),
+  'degraded-growth': scriptedKind(0, 20, runDegradedGrow),
   shrink: scriptedKind(0, 100, runShrink),
   departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
   'dirty-areas': scriptedKind(0, 50, runDirtyAreas),

@@ -109,13 +109,13 @@ it('tells an interrupted update after the fork point from a committed one', () =
   expect(decide(2, false)).toContain('foreign: is newer');
 });
 
-it('requires a full resync of a leg whose superblock predates a resize', () => {
+it('requires a full resync of a leg whose superblock predates a shrink', () => {
   const fixture = new NativeFixture(10);
   const metadata = readSuperblock(fixture, 1);
   const leg = at(fixture.mirror.legs, 1);
   expect(fixture.store?.findFullResyncReason(leg, metadata)).toBeNull();
-  const superblock = { ...metadata.superblock, dataSectors: metadata.superblock.dataSectors - 8 };
+  const superblock = { ...metadata.superblock, dataSectors: metadata.superblock.dataSectors + 8 };
   expect(fixture.store?.findFullResyncReason(leg, { ...metadata, superblock })).toContain(
-    'predates a resize',
+    'has shrunk',
   );
 });
