@@ -24,7 +24,7 @@ import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.
 import { ask, NoAnswerError } from '../peer-messages.ts';
 import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../peer-messages.ts';
 import { Departure } from './departure.ts';
-import { inspectLegs, prepareStateDirectory, startForwarder } from './take.ts';
+import { inspectLegs, reserveStateSpace, startForwarder } from './take.ts';
 import type { DeviceManager } from '../manager.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
@@ -134,6 +134,7 @@ export class Handover implements HandoverService, ForwardingHost {
         `${reason}. Make the sections identical, and reload dmiod`,
       );
     }
+    await this.manager.context.store.checkWritableInTime('record the mirror');
     const { legs } = forwarding.record;
     const getEpoch = (owners: readonly number[]): number => chooseEpoch(found.sourceEpoch, owners);
     const options = listPortableOptions(device.definition.options);
@@ -149,7 +150,7 @@ export class Handover implements HandoverService, ForwardingHost {
     );
     let startMs: number;
     try {
-      await prepareStateDirectory(device, opened, this.manager.context);
+      await reserveStateSpace(device, opened, this.manager.context);
       startMs = performance.now();
       await this.requestGrant(forwarding, target, legs, opened.legs.writer.number);
     } catch (error) {

@@ -70,18 +70,17 @@ export async function inspectLegs(
 }
 
 /**
- * Checks that this host could record the mirror, and reserves the space for that, so that a filesystem
+ * Reserves the space that this host needs to record the mirror, so that a filesystem
  * that fills up afterward cannot prevent the start. If the move does not happen, the next move replaces
  * the mirror state file, and the next start of the daemon deletes it.
  * @throws ControlError with code `not-movable`
  */
-export async function prepareStateDirectory(
+export async function reserveStateSpace(
   { recordWriter }: Device,
   { plan }: OpenedMirror,
   { store }: DeviceContext,
 ): Promise<void> {
   try {
-    await store.checkWritableInTime('record the mirror');
     await store.stateFiles.create(plan.assembly.authoritative);
     // This also renews the spare file of the record.
     await recordWriter.save();
