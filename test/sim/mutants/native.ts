@@ -259,7 +259,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   mutantFactory(runDegradedGrow)('forget that an inactive leg lacks the added space', 2, () =>
     patchMethod(RegionStates.prototype, 'onGrowthMissed', () => undefined),
   ),
-  mutantFactory(runGrow)('switch to the new size before the new bitmap is written', 430, () =>
+  mutantFactory(runGrow)('switch to the new size before the new bitmap is written', 428, () =>
     patchMethod(Growth.prototype, 'writeBitmap', () => []),
   ),
   mutantFactory(runLiveCopy)('never refresh the superblock under continuous writes', 1, () =>
