@@ -12,6 +12,7 @@ import { getHostName } from '../../nbd/remote/peers.ts';
 import type { Services } from './handler.ts';
 import { toLegDeviceName } from '../../../core/control/leg-name.ts';
 import { create } from './create.ts';
+import { checkForFailover, continueWithoutHost } from './failover.ts';
 import { createLegFile, deleteLegFile, growLegFile, measureSpareBytes } from './leg-files.ts';
 import { remove } from './remove.ts';
 import { describeVolume } from './volumes.ts';
@@ -59,6 +60,12 @@ async function dispatch(
     case 'take':
       await services.handover.move(name);
       return {};
+    case 'failover-check':
+      return checkForFailover(services, request, call.signal);
+    case 'failover':
+      return continueWithoutHost(services, name, request);
+    case 'use-admission':
+      return { isGranted: services.manager.server.clients.endAdmission(name) };
     case 'volume':
       return describeVolume(services, name);
     case 'forward':
