@@ -161,6 +161,8 @@ export class Handover implements HandoverService, ForwardingHost {
       await this.requestGrant(forwarding, target, legs, opened.legs.writer.number);
     } catch (error) {
       await opened.legs.close();
+      const { stateFiles } = this.manager.context.store;
+      await stateFiles.remove(forwarding.record.mirrorUuid).catch(() => undefined);
       throw error;
     }
     await withRetryNote(device, this.take(device, forwarding, opened));

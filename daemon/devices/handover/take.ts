@@ -81,8 +81,7 @@ export async function inspectLegs(
 
 /**
  * Reserves the space that this host needs to record the mirror, so that a filesystem
- * that fills up afterward cannot prevent the start. If the move does not happen, the next move replaces
- * the mirror state file, and the next start of the daemon deletes it.
+ * that fills up afterward cannot prevent the start. The caller deletes the mirror state file if the move fails.
  * @throws ControlError with code `not-movable`
  */
 export async function reserveStateSpace(

@@ -8,7 +8,7 @@ import { findLegHost } from '../../legs/extendable.ts';
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import type { MirrorSpec } from '../../state/spec/spec.ts';
-import { extendPeerLegs } from '../resize/peer-legs.ts';
+import { extendPeerLegs } from '../peer-legs.ts';
 import type { LegContext } from './context.ts';
 
 /**

@@ -18,7 +18,7 @@ import { deleteLegPath, extendLegPath, syncLegDirectory } from '../../host/files
 import { resolveTrustedPath } from '../../host/files/trusted-path.ts';
 import { getReserveBytes, makeDirectory } from '../../host/os/filesystem.ts';
 import { requirePeers } from '../../nbd/remote/peers.ts';
-import { MIN_SPARE_BYTES } from '../../devices/resize/peer-legs.ts';
+import { MIN_SPARE_BYTES } from '../../devices/peer-legs.ts';
 import { resizeDevice } from '../../devices/resize/resize.ts';
 import { create } from './create.ts';
 import type { Call } from './handler.ts';
