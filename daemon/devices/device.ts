@@ -17,6 +17,7 @@ import type { ServedExport } from '../../core/export/served-export.ts';
 import type { DeviceDefinition, DeviceRecordWriter } from '../state/device-record.ts';
 import { RemoteLeg } from '../nbd/remote/leg.ts';
 import { computeSpareBytes, listGrownLegs } from '../legs/grown-legs.ts';
+import { extendPeerLegs } from './peer-legs.ts';
 import { PersistedLegList } from './membership/context.ts';
 import { TruncationWatcher } from './membership/truncation-watch.ts';
 import { RemovedDiskWatcher } from './membership/removed-disks.ts';
@@ -119,6 +120,7 @@ export class Device {
       legList: new PersistedLegList(recordWriter, runner),
       publish: (event) => context.publish(name, event),
       saveRecord: () => recordWriter.save(),
+      extendPeerLeg: (host, sectors, bytes) => extendPeerLegs(name, [{ host, sectors }], bytes),
     });
     const isAutomatic = reAddPolicy.isAutomatic && this.kind === 'mirror';
     this.autoReAdd = new AutoReAdd(

@@ -28,6 +28,8 @@ export interface LegContext {
    * @throws ControlError with code `io`
    */
   readonly saveRecord: () => Promise<void>;
+  /** Has `host` extend its leg file to `sectors`, if it can spare `neededBytes`. @throws ControlError */
+  readonly extendPeerLeg: (host: string, sectors: number, neededBytes: number) => Promise<void>;
   readonly publish: (event: EventData) => void;
 }
 

@@ -8,7 +8,6 @@ import { findLegHost } from '../../legs/extendable.ts';
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
 import type { MirrorSpec } from '../../state/spec/spec.ts';
-import { extendPeerLegs } from '../peer-legs.ts';
 import type { LegContext } from './context.ts';
 
 /**
@@ -17,7 +16,7 @@ import type { LegContext } from './context.ts';
  * @throws ControlError with code `no-space` or `io`, in which case the re-add can be repeated
  */
 export async function extendReturningLeg(
-  { name, runner, currentLegs, legList, preallocates }: LegContext,
+  { name, runner, currentLegs, legList, preallocates, extendPeerLeg }: LegContext,
   path: string,
   { sectors, regionSectors }: MirrorSpec,
   metadata: LegMetadata,
@@ -43,7 +42,7 @@ export async function extendReturningLeg(
     if (preallocates) await extendFiles(files, true);
     else await allocateStore(files, range, `re-add leg ${path}`, 'replace the leg');
   } else if (host !== undefined && device instanceof RemoteLeg) {
-    await extendPeerLegs(name, [{ host, sectors: legSectors }], sectorsToBytes(sectors - capacity));
+    await extendPeerLeg(host, legSectors, sectorsToBytes(sectors - capacity));
     await adoptExportSize(device);
   }
 }

@@ -72,6 +72,7 @@ it.each([
     legList: { add: () => Promise.resolve(), refresh: () => Promise.resolve() },
     publish: () => undefined,
     saveRecord: () => Promise.resolve(),
+    extendPeerLeg: () => Promise.resolve(),
     preallocates: false,
     mirrorUuid: null,
   });
