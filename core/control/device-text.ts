@@ -227,7 +227,7 @@ type StoreDevice = Pick<DeviceStatus, 'name' | 'spareBytes'> & {
   readonly legs: readonly { readonly leg: string; readonly state: string }[];
 };
 
-/** Returns a leg that keeps the store from growing. Only a mirror on files, which has no `spareBytes`, grows while degraded. */
+/** Returns a leg that keeps the store from growing. A mirror on files has none, and no `spareBytes`. */
 export function findStoreBlocker({
   legs,
   spareBytes,

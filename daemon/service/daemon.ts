@@ -431,7 +431,7 @@ export class Daemon {
     this.server.setLimits({ ...limits, maxConnections: connectionSlots });
   }
 
-  /** Returns a counter that changes when any leg makes writeback progress, a peer has answered, or a device has stopped. */
+  /** Returns a counter that changes when a leg makes writeback progress, a peer answers, or a device stops. */
   progress(): number {
     return this.manager.progress() + this.peerAnswers;
   }

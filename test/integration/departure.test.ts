@@ -42,11 +42,12 @@ it('hands a volume over at a shutdown, although a snapshot is being read', async
   const oracle = new WriteOracle(2 ** 20);
   const writer = await c.startWriter(oracle);
   await shutDown(a);
-  reader.kill();
+  await reader.kill();
   expect(await b.status()).toMatchObject({ role: 'serve', state: 'degraded' });
   await waitForProgress(writer);
   await a.start();
   expect(await waitForServer([a, b, c])).toBe(b);
+  expect(b.daemon?.stderr).not.toContain('full resync');
   await writer.stop();
   expect(oracle.findViolations(await a.read())).toEqual([]);
 });
@@ -79,6 +80,7 @@ it('gives up a silent host once for all volumes', async () => {
   // The command continues with the final flushes, which wait for their leg timeouts.
   void call(a.control, 'leave-peers', {}).catch(() => undefined);
   await pollUntil(() => a.daemon?.stderr.match(/cannot hand the volume over/g)?.length === 2);
+  expect(a.daemon?.stderr).toContain('cannot reach host b');
 });
 
 it('has marked all its legs as outdated when it has left', async () => {
@@ -111,7 +113,7 @@ it('starts a mirror in place of a forwarder without a new mirror state file', as
   mkdirSync(join(b.dir, `state/sets/${mirrorUuid}.tmp`), { recursive: true });
   await a.kill();
   await b.ok('assemble peer://a/data.leg peer://b/data.leg');
-  await pollUntil(async () => (await b.status()).role === 'serve');
+  expect((await b.status()).role).toBe('serve');
 });
 
 it('keeps snapshots while a host is down, and gives the returning leg only what it has missed', async () => {

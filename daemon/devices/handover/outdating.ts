@@ -3,10 +3,12 @@ import { ControlError } from '../../../core/control/error.ts';
 import { decideMark, type StandingReport } from '../../../core/handover/outdating.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import type { DeviceManager } from '../manager.ts';
+import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
 
 /** How long the answer to `stopping` waits for the mark. The leg's host exits once it has the answer. */
 const MARK_WAIT_MS = 20_000;
+const COMMIT_WAIT_MS = 8000;
 
 function isExport(leg: string, host: string, name: string): boolean {
   const target = parsePeerUri(leg);
@@ -52,6 +54,12 @@ export async function letLegLeave(
   for (const { currentLegs, standings, legManager, runner } of manager.devices.listRunning()) {
     const leg = currentLegs.openPaths.find((path) => isExport(path, host, name));
     if (leg === undefined || !standings.outdatesLegs) continue;
+    // A mirror that has just moved here is still storing its first superblock. A leg that leaves without
+    // that superblock would need a full resync.
+    await withTimeout(
+      runner.call('wait-for-commit', null).catch(() => null),
+      COMMIT_WAIT_MS,
+    );
     // The request of another host must wait until I/O has resumed.
     await legManager.runExclusive(async () => {
       await runner.call('report-host-stopping', { leg });

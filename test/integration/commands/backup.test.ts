@@ -474,8 +474,8 @@ describe('a recurring transfer', () => {
 
   it('makes the first backup of a degraded mirror', async () => {
     await ok('leg fail data b.img');
-    await backUp();
-    await ok('verify bk');
+    const { snapshot } = await backUp();
+    expect((await status()).transfers).toMatchObject([{ dataTimeMs: snapshot.timeMs }]);
   });
 
   it('remembers --max-age, records a failure, and can be forgotten', async () => {
