@@ -62,6 +62,8 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('check'), ...destination }),
   /** Asks for the mirror. `legs` repeats the answer to `check`. */
   z.object({ action: z.literal('give'), ...destination, epoch, legs }),
+  /** Asks a forwarder to run `dmio move`, because the serving host is shutting down. */
+  z.object({ action: z.literal('take') }),
 
   // These carry out `dmio failover` (daemon/service/commands/failover.ts). `host` is the lost host.
   /** Asks whether that host answers, and for the names of the volumes that sort behind `after`. */
@@ -165,6 +167,7 @@ const ANSWERS = {
     failure: z.object({ code: text, message: text }).optional(),
   }),
   give: stateSchema,
+  take: z.object({}),
   'failover-check': z.object({
     isAnswering: z.boolean(),
     names: z

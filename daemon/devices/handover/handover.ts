@@ -27,7 +27,8 @@ import { listPortableOptions, type Forwarding } from '../forwarding.ts';
 import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.ts';
 import { ask, NoAnswerError } from '../peer-messages.ts';
 import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../peer-messages.ts';
-import { createRevokedError, inspectLegs, startForwarder } from './take.ts';
+import { Departure } from './departure.ts';
+import { createRevokedError, inspectLegs, reserveStateSpace, startForwarder } from './take.ts';
 import type { DeviceManager } from '../manager.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
@@ -54,6 +55,8 @@ export class Handover implements HandoverService, ForwardingHost {
   private readonly switches = new Map<string, Promise<unknown>>();
   /** Why a forwarder's last attempt to take a granted mirror has failed. */
   private readonly takeErrors = new WeakMap<Forwarding, string>();
+  /** Set once this host has begun to shut down. It then asks for no further mirror. */
+  private departure: Promise<void> | null = null;
   /** For each mirror, a random value that changes whenever a forwarder connects (`mayRelease`). */
   private readonly admissions = new WeakMap<Device, string>();
 
@@ -106,8 +109,16 @@ export class Handover implements HandoverService, ForwardingHost {
       this.describeState(device);
       return { name, host: getHostName(), from: null, pausedMs: 0 };
     }
+    if (this.departure !== null)
+      throw new ControlError('not-movable', `cannot move ${name}: this host is shutting down`);
     const moved = this.manager.withNameLock(name, () => this.fetchMirror(device, forwarding));
     return { name, host: getHostName(), ...(await withAction(`cannot move ${name}`, moved)) };
+  }
+
+  /** Performs `dmio leave-peers`, which only a restart of the daemon undoes. */
+  leave(): Promise<void> {
+    this.departure ??= new Departure(this.manager).leave();
+    return this.departure;
   }
 
   private async fetchMirror(
@@ -129,6 +140,7 @@ export class Handover implements HandoverService, ForwardingHost {
         `${reason}. Make the sections identical, and reload dmiod`,
       );
     }
+    await this.manager.context.store.checkWritableInTime('record the mirror');
     const { legs } = forwarding.record;
     const getEpoch = (owners: readonly number[]): number => chooseEpoch(found.sourceEpoch, owners);
     const options = listPortableOptions(device.definition.options);
@@ -142,11 +154,15 @@ export class Handover implements HandoverService, ForwardingHost {
           : error;
       },
     );
-    const startMs = performance.now();
+    let startMs: number;
     try {
+      await reserveStateSpace(device, opened, this.manager.context);
+      startMs = performance.now();
       await this.requestGrant(forwarding, target, legs, opened.legs.writer.number);
     } catch (error) {
       await opened.legs.close();
+      const { stateFiles } = this.manager.context.store;
+      await stateFiles.remove(forwarding.record.mirrorUuid).catch(() => undefined);
       throw error;
     }
     await withRetryNote(device, this.take(device, forwarding, opened));
