@@ -3,6 +3,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import type { GivenOptions } from '../../../core/control/options.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
+import { describeError } from '../../host/os/system-error.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { listExcludedInputs } from '../start-plan/plan.ts';
 import { openMirror, type OpenedMirror } from '../startup/assemble.ts';
@@ -75,5 +76,27 @@ export async function inspectLegs(
   } catch (error) {
     await legs.close();
     throw error;
+  }
+}
+
+/**
+ * Reserves the space that this host needs to record the mirror, so that a filesystem
+ * that fills up afterward cannot prevent the start. The caller deletes the mirror state file if the move fails.
+ * @throws ControlError with code `not-movable`
+ */
+export async function reserveStateSpace(
+  { recordWriter }: Device,
+  { plan }: OpenedMirror,
+  { store }: DeviceContext,
+): Promise<void> {
+  try {
+    await store.stateFiles.create(plan.assembly.authoritative);
+    // This also renews the spare file of the record.
+    await recordWriter.save();
+  } catch (error) {
+    throw new ControlError(
+      'not-movable',
+      `${describeError(error)}. Repair the state directory of this host, or free some space there`,
+    );
   }
 }

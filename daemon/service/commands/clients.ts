@@ -10,7 +10,6 @@ import type { DeviceManager } from '../../devices/manager.ts';
 import { identifyAll } from '../../devices/peer-messages.ts';
 import { checkNotForwarded } from '../../devices/gate.ts';
 import type { Handlers } from './handler.ts';
-import { leavePeers } from '../../devices/handover/outdating.ts';
 
 export const CLIENT_HANDLERS = {
   attach: (args, { manager, handover, attachments }) => {
@@ -28,7 +27,7 @@ export const CLIENT_HANDLERS = {
     );
   },
   detach: ({ target, force = false }, { attachments }) => attachments.detach(target, force),
-  'leave-peers': (_, { manager }) => leavePeers(manager).then(() => null),
+  'leave-peers': (_, { handover }) => handover.leave().then(() => null),
   attached: (_, { attachments }) => attachments.report(),
   clients: async ({ name, action }, { manager, handover }) => {
     // An admission needs a running device, and the other actions need a device that exists.

@@ -64,6 +64,9 @@ async function dispatch(
     case 'stopping':
       await letLegLeave(services.manager, request.host, name);
       return {};
+    case 'take':
+      await services.handover.move(name);
+      return {};
     case 'failover-check':
       return checkForFailover(services, request, call.signal);
     case 'failover':
