@@ -258,7 +258,7 @@ export class Pair {
     await this.waitFor(
       () => `the volume is healthy: ${found.join(' | ')}`,
       async () => {
-        if (followsAdvice) await this.followAdvice(prng.pick(hosts));
+        await this.followAdvice(prng.pick(hosts), followsAdvice);
         found = await Promise.all(hosts.map((host) => host.status().then(summarize, String)));
         return found.toSorted().join() === 'forward 0,forward 0,serve 0';
       },
@@ -278,8 +278,10 @@ export class Pair {
   }
 
   /** Runs the first printed command while all hosts are up. It must work, unless its cause has ended. */
-  private async followAdvice(host: MoveHost): Promise<void> {
+  private async followAdvice(host: MoveHost, isEager: boolean): Promise<void> {
     const [command] = await this.listAdvice(host);
+    // Only an interrupted resize, also that of the snapshot store, never ends without a command.
+    if (!isEager && command !== 'dmio resize data') return;
     // The status offers `remove` only for the case that no peer serves the volume.
     if (command === undefined || command.startsWith('dmio remove')) return;
     const { code } = await this.run(host, command);
