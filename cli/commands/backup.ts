@@ -14,6 +14,7 @@ import {
   createForceAlias,
   withExample,
 } from '../client/context.ts';
+import { checkServedHere } from '../client/checkpoints.ts';
 import { formatBackup, formatBackupList } from '../format/transfers.ts';
 import { addRetentionOptions } from './snapshot-options.ts';
 import {
@@ -137,6 +138,7 @@ async function runBackup(
   const { backUp } = await import('../local/transfer/backup.ts');
   const warnings: string[] = [];
   await trackTransfer(context, tracked, async (tracker) => {
+    await checkServedHere(context, name, `cannot back up ${name}`);
     const mountPoint = await checkMounted(context, name, directory);
     const daemon = context.connect();
     const onStart = async (): Promise<void> => {

@@ -38,8 +38,18 @@ const destination = { ...sender, hasWriters: z.boolean().optional() };
 const requestSchema = z.discriminatedUnion('action', [
   /** Only asks for the state of the host. */
   z.object({ action: z.literal('identify') }),
-  /** Asks for `dmio status`. */
-  z.object({ action: z.literal('status'), cells: z.int().min(0).max(4096) }),
+  /** Asks for `dmio status`. With `isLocal`, the recipient does not ask other hosts in turn. */
+  z.object({
+    action: z.literal('status'),
+    cells: z.int().min(0).max(4096),
+    isLocal: z.boolean().optional(),
+  }),
+  /** Runs a command of the control protocol (daemon/service/commands/relay.ts). */
+  z.object({
+    action: z.literal('command'),
+    command: text,
+    args: z.record(z.string(), z.unknown()),
+  }),
   /** Reports that the forwarder has no clients. `admission` repeats the last answer (`mayRelease`). */
   z.object({ action: z.literal('idle'), ...sender, admission: text.optional() }),
   /** Announces that the forwarder opens the export on this connection. */
@@ -69,6 +79,8 @@ const requestSchema = z.discriminatedUnion('action', [
     writer: z.object({ ...sender, activation: id, number: epoch }),
   }),
   z.object({ action: z.literal('mark') }),
+  /** Asks whether a mirror could start from the leg alone. */
+  z.object({ action: z.literal('usable') }),
   /** Asks the serving host to continue without the export of `host`. */
   z.object({ action: z.literal('stopping'), host }),
 
@@ -149,6 +161,11 @@ const ANSWERS = {
   'use-admission': z.object({ isGranted: z.boolean() }),
   check: stateSchema,
   status: z.object({ status: servedStatusSchema }),
+  // The sender validates `value`, whose schema depends on the command (peer-results.ts).
+  command: z.object({
+    value: z.unknown().optional(),
+    failure: z.object({ code: text, message: text }).optional(),
+  }),
   give: stateSchema,
   take: z.object({}),
   'failover-check': z.object({
@@ -160,6 +177,7 @@ const ANSWERS = {
   failover: z.object({ role: z.enum(['serve', 'forward']), isAffected: z.boolean() }),
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
+  usable: z.object({ isUsable: z.boolean() }),
   stopping: z.object({}),
   volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
   forward: z.object({}),

@@ -271,6 +271,8 @@ export class Handover implements HandoverService, ForwardingHost {
           throw error;
         },
       );
+      // This host's copy of an admission may have been used on another host.
+      clients.endAdmission(name);
       await this.manager.addRunning(result.device);
       if (exported.sizeBytes !== sizeBytes) this.options.onResized(name);
       return result;
@@ -504,8 +506,8 @@ export class Handover implements HandoverService, ForwardingHost {
     this.manager.server.clients.forgetForwarders(name);
   }
 
-  onClientLeft(name: string): void {
-    this.findForwarding(name)?.onClientLeft();
+  onClientLeft(name: string, couldWrite: boolean): void {
+    this.findForwarding(name)?.onClientLeft(couldWrite);
   }
 
   getAccessRules(name: string): AccessRules | undefined {
