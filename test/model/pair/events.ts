@@ -7,7 +7,7 @@ import { pauseProcess } from '../../support/process/test-process.ts';
 import type { Prng } from '../../support/util/prng.ts';
 import { createTag } from '../client.ts';
 import { check } from '../violation.ts';
-import { ROLES, type Pair, type Role } from './pair.ts';
+import { ROLES, type Pair, type Role, type Roles } from './pair.ts';
 
 export interface Context {
   readonly pair: Pair;
@@ -106,7 +106,8 @@ export function chooseStep(prng: Prng): Step {
 export function runStep(pair: Pair, step: Step): Promise<void> {
   const { guestOn, strikes, followsAdvice, remedy } = step;
   const kinds = strikes.map(([name]) => EVENTS[name].kind);
-  pair.clients.usesFua = kinds.length > 1 && !kinds.includes('command');
+  const hasTwoFaults = kinds.length > 1 && !kinds.includes('command');
+  pair.clients.usesFua = hasTwoFaults;
   const strike = ([name, role]: Strike, i: number, host: MoveHost, server: MoveHost) => {
     const other = kinds[1 - i];
     const beside = other === undefined ? 'nothing' : other === 'command' ? other : 'fault';
@@ -117,11 +118,14 @@ export function runStep(pair: Pair, step: Step): Promise<void> {
       return EVENTS[name].run({ pair, host, server, beside, remedy });
     });
   };
-  return pair.runStep(
-    guestOn,
-    (roles) => Promise.all(strikes.map((one, i) => strike(one, i, roles[one[1]], roles.server))),
-    followsAdvice,
-  );
+  const strikeAll = (roles: Roles): Promise<unknown> => {
+    // Requests may fail if a server loses all its legs at once (docs/reference/failures.md).
+    const losesAllLegs =
+      hasTwoFaults && !pair.hasLeg(roles.server) && strikes.every(([, role]) => role !== 'server');
+    const chosen = strikes.slice(0, losesAllLegs ? 1 : undefined);
+    return Promise.all(chosen.map((one, i) => strike(one, i, roles[one[1]], roles.server)));
+  };
+  return pair.runStep(guestOn, strikeAll, followsAdvice);
 }
 
 async function runCommand({ pair, host, beside }: Context, command: string): Promise<void> {
