@@ -120,7 +120,7 @@ export function addLeavePeers(program: Command): void {
         .flatMap((volume) => volume.attached);
       await detachAll(context, attached, { unmount: true, shutdown: true });
     } finally {
-      await context.call('leave-peers', {});
+      context.printWarnings((await context.call('leave-peers', {})).warnings);
     }
   });
 }

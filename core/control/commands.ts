@@ -436,7 +436,11 @@ const COMMANDS = {
     result: returns<string | null>(),
   }),
   /** Ends all work with other hosts until the daemon restarts, because the network is about to stop. */
-  'leave-peers': command({ args: {}, result: returns<null>(), isImmediate: true }),
+  'leave-peers': command({
+    args: {},
+    result: returns<{ readonly warnings: readonly string[] }>(),
+    isImmediate: true,
+  }),
   /** Lists each /dev/nbdN that is connected to one of the daemon's devices. */
   attached: command({
     args: {},

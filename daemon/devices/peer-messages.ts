@@ -54,6 +54,8 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('idle'), ...sender, admission: text.optional() }),
   /** Announces that the forwarder opens the export on this connection. */
   z.object({ action: z.literal('open'), ...sender, hasWriters: z.boolean() }),
+  /** Reports that the forwarder's host is shutting down, so that a new writer may replace its clients. */
+  z.object({ action: z.literal('yield'), ...sender }),
   /** Runs `dmio clients --admit-one`. */
   z.object({ action: z.literal('admit-one') }),
   /** Uses up that admission for a second writer on the forwarder. */
@@ -157,6 +159,7 @@ const ANSWERS = {
   identify: stateSchema,
   idle: stateSchema,
   open: stateSchema.extend({ isRevoked: z.boolean().optional() }),
+  yield: z.object({}),
   'admit-one': stateSchema,
   'use-admission': z.object({ isGranted: z.boolean() }),
   check: stateSchema,

@@ -474,6 +474,7 @@ export class Daemon {
         await this.manager.stopEarly(name, drainMs);
       await departure.waitForOwners();
     });
+    if (this.handover.isLeaving) await departure.yieldRights();
     const unflushed = await this.manager.stopAll(0);
     if (!this.isUnlocked)
       await saveVerifiers(this.store.verifiersPath, this.manager.verifiers, this.log);

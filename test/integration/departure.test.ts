@@ -19,10 +19,12 @@ async function createVolume(): Promise<[MoveHost, MoveHost]> {
   return hosts;
 }
 
-/** Performs the steps of the systemd units. */
-async function shutDown(host: MoveHost): Promise<void> {
-  await host.ok('leave-peers');
+/** Performs the steps of the systemd units, and returns the warnings. */
+async function shutDown(host: MoveHost): Promise<string> {
+  const { code, stderr } = await host.dmio('leave-peers');
+  expect(code).toBe(0);
   await host.kill('SIGTERM');
+  return stderr;
 }
 
 /** Prevents new mirror state files, also for root. */
@@ -52,11 +54,23 @@ it('hands a volume over at a shutdown, although a snapshot is being read', async
   expect(oracle.findViolations(await a.read())).toEqual([]);
 });
 
+it('lets a new writer replace one that was still connected at the shutdown', async () => {
+  const [a, b] = await createVolume();
+  const staleGuest = await QemuIo.open(a.socket, 'data');
+  expect(await shutDown(a)).toBe('');
+  await (await QemuIo.open(b.socket, 'data')).close();
+  await a.start();
+  await pollUntil(async () =>
+    (await a.status()).conditions.some(({ code }) => code === 'writers-revoked'),
+  );
+  await staleGuest.kill();
+});
+
 it('keeps a volume whose only in-sync leg is on the host that shuts down', async () => {
   const [a, b] = await createVolume();
   await a.ok('leg fail data 1');
   const writer = await b.startWriter(new WriteOracle(2 ** 20));
-  await shutDown(a);
+  expect(await shutDown(a)).toContain('clients of data on other hosts may wait');
   await a.start();
   await waitForProgress(writer);
   expect((await a.status()).role).toBe('serve');

@@ -21,7 +21,7 @@ const SILENCE_MS = 8000;
 /** How long a request waits before it checks that its host still answers. */
 const PROBE_INTERVAL_MS = 1000;
 /** The limits for a host that answers, but does not finish a request. A move includes a flush. */
-const REQUEST_TIMEOUT_MS = { take: 330_000, stopping: 30_000 } as const;
+const REQUEST_TIMEOUT_MS = { take: 330_000, stopping: 30_000, yield: 5000 } as const;
 /** A move is repeated after a refusal that may not last, such as another command in progress. */
 const MOVE_ATTEMPTS = 4;
 const MOVE_RETRY_MS = 1000;
@@ -45,7 +45,7 @@ class PeerWatch {
   }
 
   /** @throws as `ask` */
-  async send(target: Target, request: PeerRequest<'take' | 'stopping'>): Promise<void> {
+  async send(target: Target, request: PeerRequest<keyof typeof REQUEST_TIMEOUT_MS>): Promise<void> {
     if (this.silent.signal.aborted)
       throw new NoAnswerError('io', `host ${target.host} does not answer`);
     const answer = this.ask(target, request, REQUEST_TIMEOUT_MS[request.action]);
@@ -80,6 +80,8 @@ export class Departure {
   private readonly watches = new Map<string, PeerWatch>();
   /** The exports whose mirror has not answered. */
   private readonly unanswered: string[] = [];
+  /** Why the clients of other hosts may have to wait for this host, by device. */
+  private readonly failures = new Map<string, string>();
 
   /** @param onProgress called for each answer of another host */
   constructor(manager: DeviceManager, onProgress = (): void => undefined) {
@@ -90,8 +92,9 @@ export class Departure {
   /**
    * Prepares the shutdown of the host: hands over the volumes that can continue elsewhere, withdraws the
    * legs, and stops the remaining volumes. The caller has made this host refuse further volumes.
+   * @returns a warning for each volume or leg that could not be released
    */
-  async leave(): Promise<void> {
+  async leave(): Promise<string[]> {
     const { manager } = this;
     await this.forEachDevice((name) => this.handOver(name));
     await this.withdrawLegs();
@@ -100,6 +103,24 @@ export class Departure {
         await manager.stopEarly(name, DISCONNECT_TIMEOUT_MS);
     });
     await this.waitForOwners();
+    return [...this.failures]
+      .map(([name, why]) => `clients of ${name} on other hosts may wait for this host: ${why}`)
+      .sort();
+  }
+
+  /**
+   * Tells the serving hosts that the remaining writers of this host end with the host, so that another
+   * client may take their place. Call this after `leave`, once those writers are disconnected.
+   */
+  yieldRights(): Promise<void> {
+    const { devices, server } = this.manager;
+    return this.forEachDevice(async (name) => {
+      const forwarding = devices.findRunning(name)?.forwarding;
+      if (!forwarding || server.clients.hasRemoteWriters(name)) return;
+      const request = { action: 'yield', ...forwarding.sender } as const;
+      // The network may be down by now. The operator then needs `dmio failover`.
+      await this.send(forwarding.target, request).catch(() => undefined);
+    });
   }
 
   /** Asks the mirrors of other hosts to continue without this host's legs. */
@@ -147,6 +168,7 @@ export class Departure {
       if (manager.devices.findRunning(name) !== device) break;
     }
     const why = reasons.join('; ') || 'no other host has an in-sync leg';
+    this.failures.set(name, why);
     manager.log.warn({ device: name, why }, 'cannot hand the volume over, so its clients may wait');
   }
 
@@ -176,6 +198,7 @@ export class Departure {
       await this.send({ host: owner.host, name }, { action: 'stopping', host: getHostName() });
     } catch (error) {
       if (error instanceof NoAnswerError) this.unanswered.push(name);
+      else this.failures.set(name, describeError(error));
       log.warn(
         { export: name, why: describeError(error) },
         'cannot withdraw the leg from its mirror',
@@ -183,7 +206,10 @@ export class Departure {
     }
   }
 
-  private send(target: Target, request: PeerRequest<'take' | 'stopping'>): Promise<void> {
+  private send(
+    target: Target,
+    request: PeerRequest<keyof typeof REQUEST_TIMEOUT_MS>,
+  ): Promise<void> {
     const watch = this.watches.get(target.host) ?? new PeerWatch(this.onProgress);
     this.watches.set(target.host, watch);
     return watch.send(target, request);

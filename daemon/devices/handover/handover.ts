@@ -56,7 +56,7 @@ export class Handover implements HandoverService, ForwardingHost {
   /** Why a forwarder's last attempt to take a granted mirror has failed. */
   private readonly takeErrors = new WeakMap<Forwarding, string>();
   /** Set once this host has begun to shut down. It then asks for no further mirror. */
-  private departure: Promise<void> | null = null;
+  private departure: Promise<string[]> | null = null;
   /** For each mirror, a random value that changes whenever a forwarder connects (`mayRelease`). */
   private readonly admissions = new WeakMap<Device, string>();
 
@@ -116,9 +116,14 @@ export class Handover implements HandoverService, ForwardingHost {
   }
 
   /** Performs `dmio leave-peers`, which only a restart of the daemon undoes. */
-  leave(): Promise<void> {
+  leave(): Promise<string[]> {
     this.departure ??= new Departure(this.manager).leave();
     return this.departure;
+  }
+
+  /** True once `dmio leave-peers` has shown that the whole host is shutting down. */
+  get isLeaving(): boolean {
+    return this.departure !== null;
   }
 
   private async fetchMirror(

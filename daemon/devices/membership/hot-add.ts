@@ -248,7 +248,7 @@ export class LegHotAdder {
     // Refuse the leg if it was just taken over from another connected host. That host may have
     // written to the leg after the probe, so the validation is outdated.
     const message = `leg ${path} was just taken over from host ${owner.host}, which may have written to it`;
-    throw new ControlError('busy', `${message}. Run the command again`);
+    throw new ControlError('busy', `${message}. The next attempt examines it again`);
   }
 
   private async attachToMirror(

@@ -60,6 +60,8 @@ type Host = NonNullable<ClientKey['forwarder']>;
 
 interface Writer extends StoredWriter {
   readonly connections: Set<NodeConnection>;
+  /** True for a forwarder whose host has shut down. The next new writer takes its place. Not stored. */
+  hasYielded?: boolean;
 }
 
 export interface ClientRegistryOptions {
@@ -146,6 +148,24 @@ export class ClientRegistry {
     return this.waitForSave();
   }
 
+  /** Returns true if a writer of this host is not a local process, and can therefore outlive the host. */
+  hasRemoteWriters(name: string): boolean {
+    return this.listWriters(name).some(({ client }) => !client.process && !client.forwarder);
+  }
+
+  onYield(name: string, id: string): void {
+    const writer = this.listWriters(name).find(({ client }) => client.forwarder?.id === id);
+    if (writer !== undefined) writer.hasYielded = true;
+  }
+
+  private forgetYielded(name: string): void {
+    const remaining = this.writers.filter(
+      ({ device, hasYielded }) => device !== name || !hasYielded,
+    );
+    if (this.options.isExclusive(name) && remaining.length < this.writers.length)
+      this.replaceWriters(remaining);
+  }
+
   forgetForwarders(name: string, id?: string): void {
     const remaining = this.writers.filter(
       ({ device, client: { forwarder } }) =>
@@ -183,8 +203,12 @@ export class ClientRegistry {
     }
     const client = createClientKey(identity);
     const known = this.findWriter(name, client);
-    known?.connections.add(connection);
-    if (known !== undefined) return undefined;
+    if (known !== undefined) {
+      known.connections.add(connection);
+      known.hasYielded = false;
+      return undefined;
+    }
+    this.forgetYielded(name);
     if (!isProbe(client)) this.admissions.delete(name);
     this.replaceWriters([
       ...this.writers,
@@ -214,6 +238,7 @@ export class ClientRegistry {
     }
     const attempt = { name };
     if (isNew) this.admissions.delete(name);
+    this.forgetYielded(name);
     this.attaching.add(attempt);
     return attach().finally(() => this.attaching.delete(attempt));
   }
@@ -340,7 +365,9 @@ export class ClientRegistry {
   }
 
   private listRivals(name: string): readonly string[] {
-    const writers = this.describeWriters(name);
+    const yielded = this.listWriters(name).filter(({ hasYielded }) => hasYielded);
+    const absent = yielded.map(({ client }) => describeClient(client));
+    const writers = this.describeWriters(name).filter((writer) => !absent.includes(writer));
     return writers.length === 1 && this.getAdmissionMs(name) > 0 ? [] : writers;
   }
 

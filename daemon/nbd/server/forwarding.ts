@@ -120,6 +120,12 @@ export class ForwardingHandshakes {
     }
   }
 
+  /** Aborts the connections of a forwarder, whose right to write then lasts only until another writer comes. */
+  onYield(name: string, id: string): void {
+    this.dropForwarders(name, id);
+    this.clients.onYield(name, id);
+  }
+
   /** Aborts the connections of all forwarders of a host, and ends their right to write. */
   revoke(name: string, host: string): void {
     const connected = [...this.connections].flatMap(({ identity }) => identity.forwarder ?? []);

@@ -27,7 +27,7 @@ export const CLIENT_HANDLERS = {
     );
   },
   detach: ({ target, force = false }, { attachments }) => attachments.detach(target, force),
-  'leave-peers': (_, { handover }) => handover.leave().then(() => null),
+  'leave-peers': async (_, { handover }) => ({ warnings: await handover.leave() }),
   attached: (_, { attachments }) => attachments.report(),
   clients: async ({ name, action }, { manager, handover }) => {
     // An admission needs a running device, and the other actions need a device that exists.

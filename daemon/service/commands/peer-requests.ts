@@ -71,6 +71,9 @@ async function dispatch(
       return checkForFailover(services, request, call.signal);
     case 'failover':
       return continueWithoutHost(services, name, request);
+    case 'yield':
+      services.manager.server.forwarding.onYield(name, request.id);
+      return {};
     case 'use-admission':
       return { isGranted: services.manager.server.clients.endAdmission(name) };
     case 'volume':
