@@ -185,7 +185,10 @@ export class Pair {
   ): Promise<void> {
     const describe = typeof description === 'string' ? () => description : description;
     this.waits.add(describe);
-    for (; !(await condition()); await sleep(100)) check(!this.isClosed, 'the test has ended');
+    while (!(await condition())) {
+      check(!this.isClosed, 'the test has ended');
+      await sleep(100);
+    }
     this.waits.delete(describe);
   }
 
@@ -255,7 +258,7 @@ export class Pair {
     await this.waitFor(
       () => `the volume is healthy: ${found.join(' | ')}`,
       async () => {
-        if (followsAdvice) await this.followAdvice(prng.pick(hosts));
+        await this.followAdvice(prng.pick(hosts), followsAdvice);
         found = await Promise.all(hosts.map((host) => host.status().then(summarize, String)));
         return found.toSorted().join() === 'forward 0,forward 0,serve 0';
       },
@@ -275,16 +278,17 @@ export class Pair {
   }
 
   /** Runs the first printed command while all hosts are up. It must work, unless its cause has ended. */
-  private async followAdvice(host: MoveHost): Promise<void> {
+  private async followAdvice(host: MoveHost, isEager: boolean): Promise<void> {
     const [command] = await this.listAdvice(host);
+    // Only an interrupted resize, also that of the snapshot store, never ends without a command.
+    if (!isEager && command !== 'dmio resize data') return;
     // The status offers `remove` only for the case that no peer serves the volume.
     if (command === undefined || command.startsWith('dmio remove')) return;
     const { code } = await this.run(host, command);
-    if (command.startsWith('dmio failover'))
-      return check(
-        code === EXIT.REFUSED,
-        `"${command}" was not refused, although the host answers`,
-      );
+    if (command.startsWith('dmio failover')) {
+      check(code === EXIT.REFUSED, `"${command}" was not refused, although the host answers`);
+      return;
+    }
     const isObsolete = async (): Promise<boolean> =>
       !(await this.listAdvice(host)).includes(command);
     check(code === 0 || (await isObsolete()), `the printed command "${command}" does not work`);
