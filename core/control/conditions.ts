@@ -111,7 +111,7 @@ function* checkDevice(device: DeviceStatus, peers: PeerFacts): Generator<Conditi
     const failure = cause ?? { code: 'all-legs-failed', canAssemble: false };
     const isSplit =
       failure.code === 'start-failed' && failure.error.refusal?.code === 'split-brain';
-    const advice = adviseOnDevice(failure, device.name);
+    const advice = adviseOnFailure(device, failure);
     const silent = [...peers.silentHosts.keys()];
     const needsHosts = failure.code === 'start-failed' && failure.error.code !== 'taken-over';
     const wait = `the mirror waits for host ${silent.join(' and host ')}${describeSilence(silent, peers)}`;
@@ -142,6 +142,14 @@ function* checkDevice(device: DeviceStatus, peers: PeerFacts): Generator<Conditi
     waitsForHost ? 'SUSPENDED' : health,
     adviseOnCause(device, cause, peers),
   );
+}
+
+/** A volume that another host has taken over must not be removed, because it becomes a forwarder by itself. */
+function adviseOnFailure({ name, legs }: DeviceStatus, failure: DeviceReason): Advice {
+  const advice = adviseOnDevice(failure, name);
+  const code = failure.code === 'start-failed' ? failure.error.code : failure.code;
+  if (code !== 'taken-over' || !legs.some(({ leg }) => isPeerLeg(leg))) return advice;
+  return advise(advice.message, 'To list the clients', `dmio clients ${shellQuote(name)}`);
 }
 
 function adviseOnCause(

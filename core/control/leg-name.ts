@@ -49,6 +49,11 @@ export function toLegDeviceName(volume: string): string {
   return volume + LEG_DEVICE_SUFFIX;
 }
 
+/** The inverse of `toLegDeviceName`. */
+export function toVolumeName(legDevice: string): string {
+  return legDevice.slice(0, -LEG_DEVICE_SUFFIX.length);
+}
+
 export function isLegDeviceName(name: string): boolean {
   return name.endsWith(LEG_DEVICE_SUFFIX);
 }

@@ -129,6 +129,19 @@ it('refuses a volume whose remaining leg is outdated, and continues the others',
   expect((await b.status()).role).toBe('forward');
 });
 
+it('reports a volume of which only a leg remains, with the command that starts it', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+  await a.ok('create other --on a b --size 16M');
+  await a.ok('wait other --in-sync');
+  await b.ok('remove other');
+  await a.kill();
+  const { code, stdout } = await b.dmio('failover a');
+  expect(code).toBe(5);
+  await b.ok(/dmio (assemble [^,]*)/.exec(stdout.replaceAll(/\s+/g, ' '))?.[1] ?? stdout);
+  await b.ok('failover a');
+  await startGuest(b, 1, 'other');
+});
+
 it('keeps the writer of a third host through a move and a failover', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
   const c = await addThirdHost();

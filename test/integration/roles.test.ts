@@ -154,6 +154,7 @@ it('keeps the options in a failover, and lets the former server forward once its
   a.daemon?.signal('SIGCONT');
   expect((await b.status()).options).toMatchObject({ exclusive: true, maxReadErrors: 7 });
   await pollUntil(async () => (await a.status()).state === 'failed');
+  expect((await a.status()).conditions[0]?.command).toBe('dmio clients data');
   expect(await staleGuest.run('write -P 9 0 4k')).not.toContain('wrote');
   await staleGuest.kill();
   await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');

@@ -9,9 +9,11 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { CommandArgs } from '../../../core/control/commands.ts';
 import { ControlError } from '../../../core/control/error.ts';
+import { isLegDeviceName, toLegDeviceName, toVolumeName } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { FailoverReport } from '../../../core/control/status.ts';
-import { parsePeerUri } from '../../../core/nbd/uri.ts';
+import { formatPeerUri, parsePeerUri } from '../../../core/nbd/uri.ts';
+import { isOwned } from '../../../core/nbd/writer.ts';
 import type { Device } from '../../devices/device.ts';
 import {
   ask,
@@ -179,7 +181,19 @@ export async function checkForFailover(
     const { role, legs } = describeVolume(services, name);
     return role === 'forward' || legs.length + server.clients.listForwarders(name).length > 0;
   };
-  const names = [...devices.keys()].filter((name) => name > after && isVolume(name)).sort();
+  // A leg shows that a volume exists, even if this host has no device for that volume.
+  const isLegOfHost = (name: string): boolean => {
+    try {
+      const owner = isLegDeviceName(name) ? server.owners.getOwner(name) : null;
+      return isOwned(owner) && owner.isPeer === true && owner.host === host;
+    } catch {
+      // An unreadable owner must not stop the other volumes. The failover of this one reports the error.
+      return true;
+    }
+  };
+  const legs = [...devices.keys()].filter(isLegOfHost);
+  const volumes = [...[...devices.keys()].filter(isVolume), ...legs.map(toVolumeName)];
+  const names = [...new Set(volumes)].filter((name) => name > after).sort();
   return { isAnswering: await isAnswering(host), names: names.slice(0, MAX_PEER_ITEMS) };
 }
 
@@ -193,6 +207,15 @@ export async function continueWithoutHost(
   { host, take }: PeerRequest<'failover'>,
 ): Promise<PeerAnswer<'failover'>> {
   const { manager } = services;
+  if (!manager.has(name)) {
+    const legs = [host, getHostName()].map((one) =>
+      shellQuote(formatPeerUri(one, toLegDeviceName(name))),
+    );
+    throw new ControlError(
+      'no-device',
+      `it has a leg of ${name}, but not the volume. Run there: dmio assemble ${legs.join(' ')}, and repeat the failover`,
+    );
+  }
   await resumeFailedDevice(manager, name);
   const device = manager.devices.getRunning(name);
   if (device.forwarding === null)

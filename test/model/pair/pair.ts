@@ -282,8 +282,7 @@ export class Pair {
     const [command] = await this.listAdvice(host);
     // Only an interrupted resize, also that of the snapshot store, never ends without a command.
     if (!isEager && command !== 'dmio resize data') return;
-    // The status offers `remove` only for the case that no peer serves the volume.
-    if (command === undefined || command.startsWith('dmio remove')) return;
+    if (command === undefined) return;
     const { code } = await this.run(host, command);
     if (command.startsWith('dmio failover')) {
       check(code === EXIT.REFUSED, `"${command}" was not refused, although the host answers`);
