@@ -118,6 +118,8 @@ export class Forwarding {
   grantedWriters: HostState['writers'] = [];
   /** The hosts that were declared lost, and to which the serving host has not given a new right since. */
   readonly lostHosts = new Set<string>();
+  /** False until a serving host has answered. Until then, a grant of this host may not have been taken. */
+  hasSeenServer = false;
   /** The last `admission` of the serving host. */
   private admission = '';
   /** See `ForwarderFacts`. The writer may also have left an earlier daemon, or the mirror on this host. */
@@ -287,6 +289,7 @@ export class Forwarding {
 
   private async adoptServer(state: ServingState): Promise<void> {
     const { name, definition } = this.device;
+    this.hasSeenServer = true;
     this.writers = state.writers;
     this.admission = state.admission ?? '';
     for (const { host } of state.writers) this.lostHosts.delete(host);

@@ -181,7 +181,7 @@ const ANSWERS = {
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
   usable: z.object({ isUsable: z.boolean() }),
-  stopping: z.object({}),
+  stopping: z.object({ isMoving: z.boolean().optional() }),
   volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
   forward: z.object({}),
   remove: z.object({ warnings: z.array(text).max(MAX_PEER_ITEMS) }),

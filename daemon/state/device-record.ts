@@ -430,6 +430,10 @@ export class DeviceRecordWriter {
     return stored === null || written?.equals(stored) === false;
   }
 
+  get forward(): ForwardRecord | undefined {
+    return this.definition.forward;
+  }
+
   get legPaths(): readonly string[] {
     return this.legs.map(({ path }) => path);
   }

@@ -3,6 +3,7 @@ import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'nod
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
+import type { DeviceFile } from '../../daemon/state/device-record.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost, waitForProgress, waitForServer } from '../support/process/move-hosts.ts';
@@ -64,6 +65,27 @@ it('lets a new writer replace one that was still connected at the shutdown', asy
     (await a.status()).conditions.some(({ code }) => code === 'writers-revoked'),
   );
   await staleGuest.kill();
+});
+
+it('keeps its leg available until the destination of a move has taken the grant', async () => {
+  const [a, b] = await createVolume();
+  const c = await start('c');
+  await c.ok('create data --forward a');
+  await c.kill();
+  // This is what a move leaves if its destination stops right after the grant.
+  await a.kill('SIGTERM');
+  const read = ({ dir }: MoveHost) =>
+    JSON.parse(readFileSync(join(dir, 'state/devices/data.json'), 'utf8')) as DeviceFile;
+  const { forward, writer, ...record } = read(c);
+  const grant = { ...forward, host: 'c', holderId: writer?.id, epoch: (forward?.epoch ?? 0) + 1 };
+  const granted = { ...record, writer: read(a).writer, forward: grant };
+  writeFileSync(join(a.dir, 'state/devices/data.json'), JSON.stringify(granted));
+  await a.start();
+  const leaving = shutDown(a);
+  await pollUntil(() => a.daemon?.stderr.includes('waits for a move') === true);
+  await c.start();
+  expect(await leaving).toBe('');
+  await (await b.startWriter(new WriteOracle(2 ** 20))).stop();
 });
 
 it('keeps a volume whose only in-sync leg is on the host that shuts down', async () => {

@@ -151,7 +151,7 @@ it('keeps the writer of a third host through a move and a failover', async () =>
   await waitForProgress(writer);
   await b.ok('wait data --in-sync');
   await b.kill();
-  await a.ok('failover b');
+  expect(await c.ok('failover b')).toContain('continues on a');
   await expect(QemuIo.open(a.socket, 'data')).rejects.toThrow('Permission denied');
   await waitForProgress(writer);
   await writer.stop();

@@ -7,6 +7,7 @@
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { ControlError } from '../../../core/control/error.ts';
 import { listSuccessors } from '../../../core/handover/rules.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import { DeviceQueue } from '../../host/os/device-queue.ts';
@@ -14,7 +15,8 @@ import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import type { DeviceManager } from '../manager.ts';
-import { ask, NoAnswerError, type PeerRequest } from '../peer-messages.ts';
+import { ask, NoAnswerError, type PeerAnswer, type PeerRequest } from '../peer-messages.ts';
+import { isLegMoving } from './outdating.ts';
 
 /** A host is given up if it has answered nothing for this long. */
 const SILENCE_MS = 8000;
@@ -32,6 +34,7 @@ const DISCONNECT_TIMEOUT_MS = 3000;
 const POLL_MS = 20;
 
 type Target = Parameters<typeof ask>[0];
+type Request = PeerRequest<keyof typeof REQUEST_TIMEOUT_MS>;
 
 /** Sends the requests for one host, until that host falls silent. */
 class PeerWatch {
@@ -45,14 +48,14 @@ class PeerWatch {
   }
 
   /** @throws as `ask` */
-  async send(target: Target, request: PeerRequest<keyof typeof REQUEST_TIMEOUT_MS>): Promise<void> {
+  async send<R extends Request>(target: Target, request: R): Promise<PeerAnswer<R['action']>> {
     if (this.silent.signal.aborted)
       throw new NoAnswerError('io', `host ${target.host} does not answer`);
     const answer = this.ask(target, request, REQUEST_TIMEOUT_MS[request.action]);
     const settled = Promise.allSettled([answer]);
     while ((await withTimeout(settled, PROBE_INTERVAL_MS)) === undefined)
       this.probing ??= this.probe(target).finally(() => (this.probing = null));
-    await answer;
+    return answer;
   }
 
   private async probe(target: Target): Promise<void> {
@@ -61,7 +64,11 @@ class PeerWatch {
     if (this.lastAnswerMs < startMs) this.silent.abort();
   }
 
-  private async ask(target: Target, request: PeerRequest, timeoutMs: number): Promise<void> {
+  private async ask<R extends PeerRequest>(
+    target: Target,
+    request: R,
+    timeoutMs: number,
+  ): Promise<PeerAnswer<R['action']>> {
     // Each request gets its own signal, because Node warns about many listeners on one.
     const signal = AbortSignal.any([this.silent.signal]);
     const [outcome] = await Promise.allSettled([ask(target, request, { timeoutMs, signal })]);
@@ -70,6 +77,7 @@ class PeerWatch {
       this.onProgress();
     }
     if (outcome.status === 'rejected') throw outcome.reason;
+    return outcome.value;
   }
 }
 
@@ -97,7 +105,7 @@ export class Departure {
   async leave(): Promise<string[]> {
     const { manager } = this;
     await this.forEachDevice((name) => this.handOver(name));
-    await this.withdrawLegs();
+    await this.withdrawLegs(DEVICE_TIMEOUT_MS);
     await this.forEachDevice(async (name) => {
       if (manager.devices.findRunning(name)?.currentLegs.openPaths.some(parsePeerUri) === true)
         await manager.stopEarly(name, DISCONNECT_TIMEOUT_MS);
@@ -123,9 +131,12 @@ export class Departure {
     });
   }
 
-  /** Asks the mirrors of other hosts to continue without this host's legs. */
-  withdrawLegs(): Promise<void> {
-    return this.forEachDevice((name) => this.withdraw(name));
+  /**
+   * Asks the mirrors of other hosts to continue without this host's legs.
+   * @param moveWaitMs how long a leg stays for a mirror that is moving
+   */
+  withdrawLegs(moveWaitMs = 0): Promise<void> {
+    return this.forEachDevice((name) => this.withdraw(name, moveWaitMs));
   }
 
   /** Waits for the mirrors that have not answered. They may be stopping too, and need the leg for a final flush. */
@@ -188,14 +199,15 @@ export class Departure {
     }
   }
 
-  private async withdraw(name: string): Promise<void> {
+  private async withdraw(name: string, moveWaitMs: number): Promise<void> {
     const { server, log } = this.manager;
+    const deadlineMs = performance.now() + moveWaitMs;
     try {
-      const owner = server.owners.getOwner(name);
-      if (!owner?.isPeer || owner.isReleased || !listOtherPeers().includes(owner.host)) return;
-      if (server.owners.withdrawn.has(name)) return;
-      server.owners.withdrawn.add(name);
-      await this.send({ host: owner.host, name }, { action: 'stopping', host: getHostName() });
+      while (!server.owners.withdrawn.has(name) && !(await this.tryWithdraw(name))) {
+        if (performance.now() >= deadlineMs) throw new ControlError('busy', 'its mirror is moving');
+        log.info({ export: name }, 'the withdrawal of the leg waits for a move');
+        await sleep(MOVE_RETRY_MS);
+      }
     } catch (error) {
       if (error instanceof NoAnswerError) this.unanswered.push(name);
       else this.failures.set(name, describeError(error));
@@ -206,10 +218,23 @@ export class Departure {
     }
   }
 
-  private send(
-    target: Target,
-    request: PeerRequest<keyof typeof REQUEST_TIMEOUT_MS>,
-  ): Promise<void> {
+  /** Returns false if the export must stay until a move has ended, and its new owner can be asked. */
+  private async tryWithdraw(name: string): Promise<boolean> {
+    const { owners } = this.manager.server;
+    const owner = owners.getOwner(name);
+    const host = getHostName();
+    if (!owner?.isPeer || owner.isReleased) return true;
+    if (owner.host === host) return !isLegMoving(this.manager, host, name);
+    if (!listOtherPeers().includes(owner.host)) return true;
+    owners.withdrawn.add(name);
+    const answer = await this.send({ host: owner.host, name }, { action: 'stopping', host });
+    // The former owner knows of no move if the destination has just finished it.
+    if (answer.isMoving !== true && owners.getOwner(name)?.id === owner.id) return true;
+    owners.withdrawn.delete(name);
+    return false;
+  }
+
+  private send<R extends Request>(target: Target, request: R): Promise<PeerAnswer<R['action']>> {
     const watch = this.watches.get(target.host) ?? new PeerWatch(this.onProgress);
     this.watches.set(target.host, watch);
     return watch.send(target, request);

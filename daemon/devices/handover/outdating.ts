@@ -42,16 +42,29 @@ export async function recordStanding(
   });
 }
 
+/** Returns true if this host takes part in an unfinished move of a mirror with the export `name` of `host`. */
+export function isLegMoving(manager: DeviceManager, host: string, name: string): boolean {
+  return manager.devices.listRunning().some(({ forwarding, recordWriter, name: volume }) => {
+    // The record has the grant before the device has become a forwarder.
+    if (recordWriter.forward?.legs.some((leg) => isExport(leg, host, name)) !== true) return false;
+    if (forwarding === null) return true;
+    return !forwarding.hasSeenServer || forwarding.problem !== null || manager.isLocked(volume);
+  });
+}
+
 /**
- * Makes the mirror that uses the export `name` of `host` continue without that leg.
+ * Makes the mirror that uses the export `name` of `host` continue without that leg. Returns false if
+ * the mirror is moving, because the destination cannot start without an active leg.
  * @throws ControlError if the mirror needs the leg
  */
 export async function letLegLeave(
   manager: DeviceManager,
   host: string,
   name: string,
-): Promise<void> {
-  for (const { currentLegs, standings, legManager, runner } of manager.devices.listRunning()) {
+): Promise<boolean> {
+  if (isLegMoving(manager, host, name)) return false;
+  for (const device of manager.devices.listRunning()) {
+    const { currentLegs, standings, legManager, runner } = device;
     const leg = currentLegs.openPaths.find((path) => isExport(path, host, name));
     if (leg === undefined || !standings.outdatesLegs) continue;
     // A mirror that has just moved here is still storing its first superblock. A leg that leaves without
@@ -61,9 +74,17 @@ export async function letLegLeave(
       COMMIT_WAIT_MS,
     );
     // The request of another host must wait until I/O has resumed.
-    await legManager.runExclusive(async () => {
-      await runner.call('report-host-stopping', { leg });
-      await standings.report(MARK_WAIT_MS);
-    });
+    try {
+      await legManager.runExclusive(async () => {
+        await runner.call('report-host-stopping', { leg });
+        await standings.report(MARK_WAIT_MS);
+      });
+    } catch (error) {
+      // A grant refuses the leg changes that are queued behind it.
+      const isReplaced = manager.devices.findRunning(device.name) !== device;
+      if (isReplaced || manager.isLocked(device.name)) return false;
+      throw error;
+    }
   }
+  return true;
 }

@@ -9,7 +9,12 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { CommandArgs } from '../../../core/control/commands.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { isLegDeviceName, toLegDeviceName, toVolumeName } from '../../../core/control/leg-name.ts';
+import {
+  isLegDeviceName,
+  listPeerHosts,
+  toLegDeviceName,
+  toVolumeName,
+} from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { FailoverReport } from '../../../core/control/status.ts';
 import { formatPeerUri, parsePeerUri } from '../../../core/nbd/uri.ts';
@@ -126,7 +131,7 @@ async function failOverVolume(
   const states = first === undefined ? [] : selectStates(answers, first.mirrorUuid);
   let server: string | null = null;
   try {
-    const chosen = chooseServer(states, members, host);
+    const chosen = chooseServer(states, await sortByLegs(name, members), host);
     server = chosen;
     const take = states.some((state) => state.host === chosen && state.role === 'forward');
     const { role, isAffected } = await request(chosen, take);
@@ -143,9 +148,18 @@ async function failOverVolume(
   }
 }
 
+/** Puts the hosts with a leg first, because a server without one is a further point of failure. */
+async function sortByLegs(name: string, members: readonly string[]): Promise<string[]> {
+  const answers = await Promise.all(
+    members.map((host) => ask({ host, name }, { action: 'volume' })),
+  );
+  const legHosts = listPeerHosts(answers.flatMap(({ legs }) => legs));
+  return [...new Set([...members.filter((host) => legHosts.includes(host)), ...members])];
+}
+
 /**
  * Returns the host that is to serve a volume. That is its present server if there is one, and
- * otherwise preferably this host.
+ * otherwise the first of `members` that is able to.
  * @param states the states of the `members` whose device works, with the highest epoch first
  * @throws ControlError if the volume was last served by another host that does not answer
  */

@@ -62,8 +62,7 @@ async function dispatch(
     case 'usable':
       return describeUsability(services, name);
     case 'stopping':
-      await letLegLeave(services.manager, request.host, name);
-      return {};
+      return { isMoving: !(await letLegLeave(services.manager, request.host, name)) };
     case 'take':
       await services.handover.move(name);
       return {};
