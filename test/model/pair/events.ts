@@ -9,7 +9,7 @@ import { createTag } from '../client.ts';
 import { check } from '../violation.ts';
 import { ROLES, type Pair, type Role, type Roles } from './pair.ts';
 
-export interface Context {
+interface Context {
   readonly pair: Pair;
   /** The host that the event strikes, or on which its command runs. */
   readonly host: MoveHost;
@@ -30,7 +30,7 @@ interface Event {
   run(context: Context): Promise<unknown>;
 }
 
-export const EVENTS = {
+const EVENTS = {
   move: { kind: 'command', run: (context) => runCommand(context, 'dmio move data') },
   'snapshot and resize': {
     kind: 'command',
