@@ -50,11 +50,13 @@ export async function fetchServedStatus(
     ...condition,
     action: condition.command === null ? null : `${condition.action ?? 'Then'}, on host ${host}`,
   }));
+  // This host keeps a copy of the serving host's incidents, which would appear twice or too long.
+  const ours = own.filter(({ remedy }) => remedy !== 'acknowledge');
   const hasFailed = served.state === 'failed';
   const { reason, cause } = local.cause === null || hasFailed ? served : local;
   return {
     ...local,
-    conditions: sortWorstFirst([...theirs, ...own]),
+    conditions: sortWorstFirst([...theirs, ...ours]),
     reason,
     cause,
     sizeBytes: served.sizeBytes,

@@ -28,6 +28,16 @@ it('lists the snapshots and clients of the serving host, and says when it cannot
   expect(await b.ok('clients data')).toContain('The clients on host a are unknown');
 });
 
+it('shows a warning of the serving host once, and only until it is acknowledged', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS);
+  await call(a.control, 'snapshot-failed', { name, label: 'auto', error: 'no space' });
+  // A new client makes the forwarder fetch its copy of the incidents.
+  await b.read();
+  expect((await b.status()).conditions).toMatchObject([{ code: 'snapshot-failed' }]);
+  await b.ok('acknowledge data');
+  expect((await b.status()).conditions).toEqual([]);
+});
+
 it('has the new size when a resize returns, and waits for the legs of the serving host', async () => {
   const [, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 32M');
   const guest = await QemuIo.open(b.socket, name);

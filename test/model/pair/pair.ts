@@ -279,9 +279,9 @@ export class Pair {
 
   /** Runs the first printed command while all hosts are up. It must work, unless its cause has ended. */
   private async followAdvice(host: MoveHost, isEager: boolean): Promise<void> {
-    const [command] = await this.listAdvice(host);
-    // Only an interrupted resize, also that of the snapshot store, never ends without a command.
-    if (!isEager && command !== 'dmio resize data') return;
+    // An interrupted resize and a failed scheduled snapshot never end without a command.
+    const isRequired = (line: string): boolean => /^dmio (resize|acknowledge) data$/.test(line);
+    const command = (await this.listAdvice(host)).find((line) => isEager || isRequired(line));
     if (command === undefined) return;
     const { code } = await this.run(host, command);
     if (command.startsWith('dmio failover')) {
