@@ -354,9 +354,9 @@ function adviseOnPeerLeg(name: string, status: LegStatus, { exports }: PeerFacts
     return adviseOnLeg(name, wasAway ? { ...status, reason: null } : status);
   if (recovery?.code === 'gave-up' && !wasAway) return null;
   const what = wasAway ? `leg ${leg} has been away` : `leg ${leg} has failed (${reason})`;
-  // `no-leg` means that the export was absent, which is no longer so.
+  // `no-leg` means that the export could not be opened, which is obsolete if its host now provides it.
   const obstacle =
-    error === null || error.code === 'no-leg'
+    error === null || (error.code === 'no-leg' && problem === null)
       ? ''
       : `. The last attempt to re-add it failed: ${error.message.replace(`leg ${leg}`, 'it')}`;
   if (recovery?.code !== 'gave-up')
