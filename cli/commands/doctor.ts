@@ -23,7 +23,7 @@ export function addDoctor(program: Command): void {
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
         io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror,
         the error recovery control (smartctl -l scterc) and kernel timeout of the disks below the legs,
-        certificates that expire soon, and
+        certificates that expire soon, the witness, and
         whether the daemon is reachable and protected against a shortage of memory. Each problem is
         printed with a suggested fix. This command also works when the daemon is not running.
       `),
@@ -48,6 +48,7 @@ export function addDoctor(program: Command): void {
       ...(await checkErrorRecovery(devices && listLocalLegs(devices))),
       daemon.check,
       ...checkCertificates(devices ?? []),
+      ...(await checkWitness(context)),
       ...(await checkContentCopies(context)),
     ];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
@@ -93,6 +94,26 @@ function checkCertificates(devices: readonly DeviceStatus[]) {
         verdict: code === 'certificate-expired' ? 'bad' : 'warn',
         finding: message,
         remedy: command && `${action}, run: ${command}`,
+      }) as const,
+  );
+}
+
+const WITNESS_VERDICTS = { ok: 'ok', insecure: 'warn', down: 'bad', misconfigured: 'bad' } as const;
+
+/** Prefers the daemon's own attempt, which uses its configuration, its environment and its sandbox. */
+async function checkWitness(context: CommandContext) {
+  const { checks } = await context.call('check-witness', {}).catch(async (error: unknown) => {
+    if (!(error instanceof ControlError)) throw error;
+    const { checkDefaultWitness } = await import('../local/tools/doctor.ts');
+    return { checks: await checkDefaultWitness() };
+  });
+  return checks.map(
+    ({ result, message }) =>
+      ({
+        name: 'witness',
+        verdict: WITNESS_VERDICTS[result],
+        finding: message,
+        remedy: null,
       }) as const,
   );
 }

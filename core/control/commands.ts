@@ -49,6 +49,7 @@ import type {
   ResizeReport,
   SuspendReport,
   VersionReport,
+  WitnessCheck,
   WaitReport,
 } from './status.ts';
 import { optionsSchema } from './option-schema.ts';
@@ -666,6 +667,12 @@ const COMMANDS = {
     args: {},
     result: returns<VersionReport>(),
     isPublic: true,
+    isImmediate: true,
+  }),
+  /** Tries out each URL of the witness from inside the daemon's sandbox, for `dmio doctor`. */
+  'check-witness': command({
+    args: {},
+    result: returns<{ readonly checks: readonly WitnessCheck[] }>(),
     isImmediate: true,
   }),
   wait: command({

@@ -622,3 +622,10 @@ export interface EventsReport {
   /** True if the request named a device that no longer exists. */
   readonly isGone: boolean;
 }
+
+/** A finding of `dmiod --check-config` and `dmio doctor` about one URL of the witness. */
+export interface WitnessCheck {
+  /** `down` includes a wrong address, because that cannot be told from an outage. */
+  readonly result: 'ok' | 'insecure' | 'down' | 'misconfigured';
+  readonly message: string;
+}

@@ -17,6 +17,8 @@ import { validateMetricsHost } from './config/network.ts';
 import { toPeers } from './config/peers.ts';
 import { LOG_LEVELS, type LogLevel } from '../host/log/levels.ts';
 import type { Config } from './config/schema.ts';
+import type { WitnessCheck } from '../../core/control/status.ts';
+import { checkWitness } from '../witness/check.ts';
 import { AcceptedConfig } from './accepted-config.ts';
 import { Daemon, toNetworkSettings } from './daemon.ts';
 import type { DaemonSettings } from './daemon.ts';
@@ -216,7 +218,8 @@ async function run(options: Options): Promise<number> {
     // Only this checks the validity period of certificates, so that a wrong clock at boot cannot
     // prevent a start.
     const config = loadConfig(options.config, options.allowPlainTcp, 'valid');
-    if (config.peers !== undefined) toPeers(config.peers, options.hostName);
+    const witness = config.peers && toPeers(config.peers, options.hostName).witness;
+    if (!reportWitness(await checkWitness(witness ?? null))) return EXIT.FAILED;
     process.stdout.write('OK\n');
     return EXIT.DONE;
   }
@@ -229,6 +232,18 @@ async function run(options: Options): Promise<number> {
     if (fallback === undefined) accepted.onStartFailed();
     throw error;
   }
+}
+
+/**
+ * Prints the problems, and returns false if the configuration is certainly wrong. A witness that may just
+ * be down causes only a warning, because `systemctl reload` and package upgrades run this check.
+ */
+function reportWitness(checks: readonly WitnessCheck[]): boolean {
+  for (const { result, message } of checks) {
+    if (result === 'ok') continue;
+    process.stderr.write(`dmiod: ${result === 'misconfigured' ? '' : 'warning: '}${message}\n`);
+  }
+  return checks.every(({ result }) => result !== 'misconfigured');
 }
 
 interface Start {

@@ -335,6 +335,7 @@ const COMMANDS: Record<
   clients: 'changes no running device',
   stats: 'changes no running device',
   status: 'changes no running device',
+  'check-witness': 'changes no running device',
   version: 'changes no running device',
   wait: 'changes no running device',
 };

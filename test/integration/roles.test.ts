@@ -72,6 +72,7 @@ const ON_FORWARDER: { [C in CommandName]: [CommandArgs<C>, string] | `see ${stri
   events: [{ name }, 'done'],
   overview: [{ open: [name] }, 'done'],
   version: [{}, 'done'],
+  'check-witness': [{}, 'done'],
 };
 
 it('runs each command on a forwarding host, or names the serving host', async () => {

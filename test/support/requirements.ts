@@ -191,6 +191,8 @@ const INTEGRATION_REQUIREMENTS: readonly Requirement[] = [
   { command: 'fincore', debianPackage: 'util-linux-extra', reason: 'inspects the page cache' },
   { command: 'chromium', debianPackage: 'chromium', reason: 'displays the Cockpit page' },
   { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a mirror' },
+  { command: 'etcd', debianPackage: 'etcd-server', reason: 'acts as the witness of two hosts' },
+  { command: 'etcdctl', debianPackage: 'etcd-client', reason: 'restores a backup of the witness' },
   { command: 'sqlite3', debianPackage: 'sqlite3', reason: 'runs SQLite on a mirror' },
 ];
 

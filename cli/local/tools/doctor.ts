@@ -8,7 +8,7 @@ import { release } from 'node:os';
 import { dirname } from 'node:path';
 import { errnoName } from '../../../core/base/errno.ts';
 import { formatBytes } from '../../../core/base/units.ts';
-import type { MemoryProtection } from '../../../core/control/status.ts';
+import type { MemoryProtection, WitnessCheck } from '../../../core/control/status.ts';
 import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
 import { hasCapSysAdmin } from '../../../daemon/nbd/attach/nbd-client.ts';
 import { isUdevRunning } from '../../../daemon/nbd/attach/udev.ts';
@@ -16,6 +16,9 @@ import { probeUring } from '../../../daemon/engine/uring/select-engine.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { describeError } from '../../../daemon/host/os/system-error.ts';
 import { getLegSizesDir } from '../../../daemon/state/leg-sizes.ts';
+import { loadConfig } from '../../../daemon/service/config/load.ts';
+import { toWitness } from '../../../daemon/service/config/peers.ts';
+import { checkWitness } from '../../../daemon/witness/check.ts';
 import type { HostCheck } from './host-check.ts';
 import { checkLvm, installLvmFilter } from './lvm-check.ts';
 import { findProgram } from '../../../daemon/host/os/programs.ts';
@@ -65,6 +68,15 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
     ...(isUdevRunning() ? [checkUdevRules(), checkLegSizes()] : []),
     ...checkLvm(),
   ];
+}
+
+/** Tries out the witness of the default config file. `dmiod --check-config` reports an unusable file. */
+export async function checkDefaultWitness(): Promise<readonly WitnessCheck[]> {
+  try {
+    return await checkWitness(toWitness(loadConfig(undefined, true).peers));
+  } catch {
+    return [];
+  }
 }
 
 /** Warns if udev would not recognize a disk leg after an enlargement. */

@@ -20,6 +20,17 @@ export interface Peers {
   readonly keyFile: string;
   /** The directory for the leg files of `dmio create --on`. */
   readonly directory: string;
+  readonly witness?: WitnessConfig;
+}
+
+/** The etcd that decides which host continues when the hosts lose each other. */
+export interface WitnessConfig {
+  /** The client URLs of the members of one etcd cluster, as `SCHEME://HOST[:PORT]`. */
+  readonly urls: readonly string[];
+  /** Without this file, the authorities of the system and of Node.js are trusted. */
+  readonly caFile?: string | undefined;
+  readonly certFile?: string | undefined;
+  readonly keyFile?: string | undefined;
 }
 
 export interface PeersWithKeys extends Peers {
@@ -42,6 +53,11 @@ export function getHostName(): string {
 
 export function listOtherPeers(): readonly string[] {
   return [...(current?.hosts.keys() ?? [])].filter((host) => host !== current?.self);
+}
+
+/** Returns the same object until the config file is reloaded. */
+export function getWitness(): WitnessConfig | null {
+  return current?.witness ?? null;
 }
 
 /** Returns the name of a peer, and its IP address or DNS name. */

@@ -3,7 +3,7 @@
  * message.
  */
 
-import { isIPv6 } from 'node:net';
+import { isIP, isIPv6 } from 'node:net';
 
 /**
  * An address on which a server listens. `mode` holds the permission bits for the file of a Unix
@@ -65,4 +65,14 @@ export function formatAddress(address: ListenAddress): string {
 function formatUriAuthority(host: string, port: number): string {
   const bracketed = isIPv6(host) ? `[${host}]` : host;
   return port === DEFAULT_PORT ? bracketed : `${bracketed}:${String(port)}`;
+}
+
+/**
+ * Returns true for 127.0.0.0/8 (also in IPv4-mapped form), `::1` and "localhost". Other names are
+ * not resolved.
+ */
+export function isLoopback(host: string): boolean {
+  const address = host.replace(/^::ffff:/i, '');
+  if (isIP(address) === 4) return address.startsWith('127.');
+  return address === '::1' || address === 'localhost';
 }

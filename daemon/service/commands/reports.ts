@@ -4,6 +4,8 @@ import { isRedundant, withoutLegDevices } from '../../../core/control/redundancy
 import type { DeviceDetails } from '../../../core/control/status.ts';
 import { VERSION, PROTOCOL_VERSION } from '../../../core/control/version.ts';
 import { readMemoryProtection } from '../../host/os/memory-lock.ts';
+import { getWitness } from '../../nbd/remote/peers.ts';
+import { checkWitness } from '../../witness/check.ts';
 import type { Handlers, Call } from './handler.ts';
 import { listSnapshots } from './snapshots.ts';
 
@@ -33,6 +35,7 @@ export const REPORT_HANDLERS = {
     engine: manager.context.engine,
     memory: { ...readMemoryProtection(), isWritebackProtected: attachments.isWritebackProtected() },
   }),
+  'check-witness': async () => ({ checks: await checkWitness(getWitness()) }),
   wait: ({ name, ...condition }, { manager, signal }) => manager.wait(name, condition, signal),
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   events: ({ name, after = 0, waitMs = 0 }, { manager, signal }) =>

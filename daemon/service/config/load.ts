@@ -10,6 +10,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { getErrorCode, describeError } from '../../host/os/system-error.ts';
 import { loadPeerKeys } from '../../nbd/tls/peer-keys.ts';
 import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
+import { WITNESS_FILE_KEYS } from './peers.ts';
 import { configSchema } from './schema.ts';
 import type { Config } from './schema.ts';
 import { parseTomlText, TomlError } from './toml.ts';
@@ -207,6 +208,11 @@ function resolveConfigPaths(dir: string, config: Config): Config {
         ...peers,
         'key-file': absolute(peers['key-file']),
         directory: absolute(peers.directory),
+        ...Object.fromEntries(
+          WITNESS_FILE_KEYS.flatMap((key) =>
+            peers[key] === undefined ? [] : [[key, absolute(peers[key])] as const],
+          ),
+        ),
       },
     }),
     device: withoutPrototype(config.device),

@@ -7,7 +7,6 @@
  * pre-shared key (`psk:`). Rules under `allow` grant read-write access, and rules under
  * `allow-read` grant read-only access.
  */
-import { isIP } from 'node:net';
 import { join } from 'node:path';
 import * as z from 'zod';
 import { ControlError } from '../../../core/control/error.ts';
@@ -23,7 +22,7 @@ import {
   type ExportAccess,
 } from '../../nbd/server/access.ts';
 import { MIN_ARENA_BYTES, MAX_ARENA_BYTES, MAX_CONNECTIONS } from '../../nbd/server/limits.ts';
-import type { ListenAddress } from '../../nbd/server/address.ts';
+import { isLoopback, type ListenAddress } from '../../nbd/server/address.ts';
 import {
   tlsConfigError,
   checkCertificateDates,
@@ -320,14 +319,4 @@ export function validateMetricsHost(host: string): string | undefined {
 export function checkPlainTcpAllowed({ config }: NetworkSettings, address: ListenAddress): void {
   const errorText = validatePlainTcp(config, address);
   if (errorText !== undefined) throw new ControlError('bad-argument', errorText);
-}
-
-/**
- * Returns true for 127.0.0.0/8 (also in IPv4-mapped form), `::1` and "localhost". Other names are
- * not resolved.
- */
-export function isLoopback(host: string): boolean {
-  const address = host.replace(/^::ffff:/i, '');
-  if (isIP(address) === 4) return address.startsWith('127.');
-  return address === '::1' || address === 'localhost';
 }

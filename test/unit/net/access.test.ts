@@ -3,12 +3,9 @@
 // the client already uses it. The access level TLS_FIRST means that the client must start TLS
 // first.
 import { ACCESS, TLS_MODE, type NegotiableExport } from '../../../core/nbd/directory.ts';
-import {
-  isLoopback,
-  buildAccessPolicy,
-  checkPlainTcpAllowed,
-} from '../../../daemon/service/config/network.ts';
+import { buildAccessPolicy, checkPlainTcpAllowed } from '../../../daemon/service/config/network.ts';
 import { matchesRule, parseAccessRule } from '../../../daemon/nbd/server/access.ts';
+import { isLoopback } from '../../../daemon/nbd/server/address.ts';
 import { INTERNAL_CLIENT, type ClientIdentity } from '../../../daemon/nbd/server/client.ts';
 import type { TlsPeer } from '../../../daemon/nbd/tls/handshake-step.ts';
 

@@ -78,6 +78,7 @@ const DAEMON_LAYERS = Object.entries({
   library: ['.'],
   host: ['os', 'data-path', 'log', 'files'],
   nbd: ['tls', 'server', 'remote', 'attach'],
+  witness: ['.'],
   state: ['spec', '.'],
   legs: ['.', 'inspect'],
   engine: ['uring', 'running-device', 'worker'],
