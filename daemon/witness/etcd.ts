@@ -13,11 +13,22 @@ import { parseJson } from '../../core/control/reply.ts';
 import type { WitnessConfig } from '../nbd/remote/peers.ts';
 import { Endpoint } from './endpoint.ts';
 
+/** A key as etcd reports it. All numbers are 0 for a key that does not exist. */
+export interface StoredKey {
+  readonly value: string | null;
+  /** etcd's `mod_revision`. */
+  readonly version: number;
+  /** etcd's `create_revision`. */
+  readonly createRevision: number;
+  /** etcd's `version`: the number of writes since the key was created. */
+  readonly writeCount: number;
+}
+
 export interface WitnessMember {
   /** Changes whenever the etcd process restarts. It does not depend on the URL. */
   readonly run: string;
-  /** Linearizable. `version` is the key's mod_revision, or 0 if the key is absent. */
-  read(key: string): Promise<{ value: string | null; version: number }>;
+  /** Reads a key linearizably. */
+  read(key: string): Promise<StoredKey>;
   /**
    * Compare-and-swap on mod_revision. A null `value` deletes the key. Returns the new version, or null
    * if the comparison failed. It is never retried, and may still take effect after it has rejected.
@@ -68,7 +79,16 @@ export async function connectMember(config: WitnessConfig, url: string): Promise
 const revision = z.string().regex(/^\d+$/).transform(Number).pipe(z.int().positive());
 const rangeReply = z.object({
   header: z.object({ revision }),
-  kvs: z.tuple([z.object({ mod_revision: revision, value: z.base64().default('') })]).optional(),
+  kvs: z
+    .tuple([
+      z.object({
+        mod_revision: revision,
+        create_revision: revision,
+        version: revision,
+        value: z.base64().default(''),
+      }),
+    ])
+    .optional(),
 });
 const txnReply = z.object({
   header: z.object({ revision }),
@@ -119,10 +139,16 @@ class EtcdClient {
     throw this.endpoint.error('not-etcd', cause);
   }
 
-  private async read(key: string): Promise<{ value: string | null; version: number }> {
+  private async read(key: string): Promise<StoredKey> {
     const { kvs } = await this.call('/v3/kv/range', { key: toBase64(key) }, rangeReply);
-    if (kvs === undefined) return { value: null, version: 0 };
-    return { value: Buffer.from(kvs[0].value, 'base64').toString(), version: kvs[0].mod_revision };
+    if (kvs === undefined) return { value: null, version: 0, createRevision: 0, writeCount: 0 };
+    const [stored] = kvs;
+    return {
+      value: Buffer.from(stored.value, 'base64').toString(),
+      version: stored.mod_revision,
+      createRevision: stored.create_revision,
+      writeCount: stored.version,
+    };
   }
 
   private async swap(name: string, version: number, value: string | null): Promise<number | null> {

@@ -40,13 +40,18 @@ function checkConfig(lines: string, ...env: string[]) {
 describe('the etcd client', () => {
   it('swaps a value only at its current version', async () => {
     const member = await connectMember(etcd.config, url);
-    expect(await member.read('k')).toEqual({ value: null, version: 0 });
+    expect(await member.read('k')).toMatchObject({ value: null, version: 0 });
     const version = (await member.swap('k', 0, 'ä')) ?? -1;
     expect(await member.swap('k', 0, 'late')).toBeNull();
     expect(await member.swap('k', version + 1, null)).toBeNull();
-    expect(await member.read('k')).toEqual({ value: 'ä', version });
+    expect(await member.read('k')).toEqual({
+      value: 'ä',
+      version,
+      createRevision: version,
+      writeCount: 1,
+    });
     expect(await member.swap('k', version, null)).toBe(0);
-    expect(await member.read('k')).toEqual({ value: null, version: 0 });
+    expect(await member.read('k')).toMatchObject({ value: null, version: 0 });
   });
 
   it('returns the usable members, and a problem for each other URL', async () => {
