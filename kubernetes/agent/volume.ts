@@ -9,6 +9,7 @@ import { dirname, join } from 'node:path';
 
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { REPLICA_LABEL } from '../../core/control/transfers.ts';
+import { isPrimary } from '../../core/failover/protocol.ts';
 import type { Api } from '../api/client.ts';
 import type { Leg, Nodes, Volume } from '../api/resources.ts';
 import { DriverError } from '../rules/error.ts';
@@ -108,7 +109,7 @@ export class LocalVolume implements protocol.Ports {
     const view = this.toView(volume, nodes, mirror, this.isStaging());
     const tasks = this.listNodeTasks(view, devices);
     if (volume.status.primary === this.node) tasks.push(this.toFailureTask(view));
-    if (mirror !== undefined && protocol.isPrimary(volume, this.node, mirror.epoch))
+    if (mirror !== undefined && isPrimary(volume, this.node, mirror.epoch))
       tasks.push(...this.listPrimaryTasks({ ...view, mirror }, devices));
     for (const [lane, isNeeded, run] of tasks)
       if (isNeeded) this.context.scheduler.start(toLaneKey(this.name, lane), run);
@@ -222,7 +223,7 @@ export class LocalVolume implements protocol.Ports {
       const { epoch = null } = view.mirror ?? {};
       // A restart would fail the I/O of the pods that already use the mirror.
       const isKept = view.isAttached && view.mirror?.state !== 'failed';
-      if (isKept ? protocol.isPrimary(view.volume, this.node, epoch) : !rules.needsRestart(view))
+      if (isKept ? isPrimary(view.volume, this.node, epoch) : !rules.needsRestart(view))
         return protocol.updateAsPrimary(this, epoch, markStaged);
       if (rules.canStart(view.volume, view.nodes)) return this.takeOver(markStaged);
       const reason = describeMissingLegs(view.volume);
@@ -337,7 +338,7 @@ export class LocalVolume implements protocol.Ports {
   /** Runs `task` with freshly read objects, unless this node is no longer the primary. */
   private async runAsPrimary(task: (view: PrimaryView) => Promise<unknown>) {
     const { mirror, ...view } = await this.readView();
-    if (mirror === undefined || !protocol.isPrimary(view.volume, this.node, mirror.epoch)) return;
+    if (mirror === undefined || !isPrimary(view.volume, this.node, mirror.epoch)) return;
     await task({ ...view, mirror });
   }
 

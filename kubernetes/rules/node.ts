@@ -5,7 +5,8 @@
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import type { Leg, LegLabel, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
-import { isBlocked, isInSync, isPrimary, mayRetire } from './protocol.ts';
+import { isInSync, isPrimary } from '../../core/failover/protocol.ts';
+import { isBlocked, mayRetire } from './protocol.ts';
 import {
   computeLegBytes,
   computeStoreBytes,

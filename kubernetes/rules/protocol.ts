@@ -1,14 +1,9 @@
 /**
- * The steps of the failover protocol on which safety depends. ../README.md states the rules and
- * explains why no acknowledged write is lost.
- *
- * The functions reach the API and dmiod only through `Ports`, so that the simulator runs the same
- * code as the agent. Any call of a port can fail and still take effect later. After an error, the
- * caller must therefore start the function again, and never repeat a single step.
+ * The failover protocol (core/failover) with the Kubernetes API as its store, and the rule for retiring
+ * a leg, which only the driver has. ../README.md states the driver's own rules.
  */
-import type { CommandArgs } from '../../core/control/commands.ts';
-import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
-import type { Volume, VolumeStatus } from '../api/resources.ts';
+import * as core from '../../core/failover/protocol.ts';
+import type { Volume } from '../api/resources.ts';
 import { DriverError } from './error.ts';
 import {
   describeMissingLegs,
@@ -18,43 +13,37 @@ import {
   parseLegId,
 } from './volume.ts';
 
-export interface Mirror extends Pick<DeviceStatus, 'epoch' | 'waitsFor' | 'legStatesToken'> {
-  readonly legs: readonly Pick<LegStatus, 'leg' | 'state' | 'repairing'>[];
-}
+export type StatusChange = core.StatusChange<Volume>;
 
-/** Returns the fields of the status to write, or undefined to write nothing. Can throw to refuse. */
-export type StatusChange = (volume: Volume) => Partial<VolumeStatus> | undefined;
-
-export interface Ports {
-  readonly node: string;
-  /** Applies `change` to the freshly read volume by compare-and-swap, and returns the result. */
-  update(change: StatusChange): Promise<Volume>;
-  readMirror(): Promise<Mirror | undefined>;
-  /** Removes the local mirror with `force`, if there is one. */
-  removeMirror(): Promise<void>;
-  startMirror(volume: Volume, onPeerLoss: 'wait-for-fence' | 'continue'): Promise<void>;
-  confirmFenced(args: Omit<CommandArgs<'confirm-fenced'>, 'name'>): Promise<void>;
+export interface Ports extends core.Ports<Volume> {
   removeLeg(leg: string): Promise<void>;
 }
 
-/**
- * Makes this node the primary with a new epoch, and starts the mirror (rules 1 and 2).
- * @param prepare refuses by throwing, or returns further fields for the same write
- * @param minEpoch the time, which keeps takeovers working after a restore of etcd
- */
-export async function takeOver(
-  ports: Ports,
-  minEpoch: number,
-  prepare: StatusChange,
-): Promise<Volume> {
-  await ports.removeMirror();
-  const volume = await ports.update((current) => {
-    checkMayTakeOver(current, ports.node);
-    const epoch = Math.max(current.status.epoch + 1, minEpoch);
-    return { ...prepare(current), primary: ports.node, epoch };
+const PROTOCOL = new core.FailoverProtocol<Volume>({
+  toListable: ({ status }, legs) => legs.map(parseLegId).filter((id) => !isRetired(status, id)),
+  onListed({ status }, inSync) {
+    const legs = { ...status.legs };
+    // After an accepted data loss, the other legs may hold writes that this mirror will never have.
+    for (const [id, state] of Object.entries(legs))
+      if (status.lossAccepted && state === 'member') legs[id] = 'retired';
+    for (const id of inSync) legs[id] = 'member';
+    return { legs, lossAccepted: false };
+  },
+  createDeposedError: ({ metadata }) =>
+    new DriverError('ABORTED', `volume ${metadata.name} has been taken over`),
+  createBlockedError: (volume) => new DriverError('ABORTED', describeMissingLegs(volume)),
+});
+
+export const updateAsPrimary = PROTOCOL.updateAsPrimary.bind(PROTOCOL);
+export const isBlocked = PROTOCOL.isBlocked.bind(PROTOCOL);
+export const recordLegs = PROTOCOL.recordLegs.bind(PROTOCOL);
+
+/** Runs the protocol's `takeOver`, unless `checkMayTakeOver` refuses. */
+export function takeOver(ports: Ports, minEpoch: number, prepare: StatusChange): Promise<Volume> {
+  return PROTOCOL.takeOver(ports, minEpoch, (volume) => {
+    checkMayTakeOver(volume, ports.node);
+    return prepare(volume);
   });
-  await ports.startMirror(volume, 'wait-for-fence');
-  return volume;
 }
 
 /** Throws if the volume is staged on another node, or is about to lose its legs. */
@@ -69,71 +58,10 @@ export function checkMayTakeOver(volume: Volume, node: string): void {
   );
 }
 
-/** Applies `change` only if this node is still the primary with `epoch`. */
-export function updateAsPrimary(
-  ports: Ports,
-  epoch: number | null,
-  change: StatusChange,
-): Promise<Volume> {
-  return ports.update((volume) => {
-    if (isPrimary(volume, ports.node, epoch)) return change(volume);
-    throw new DriverError('ABORTED', `volume ${volume.metadata.name} has been taken over`);
-  });
-}
-
-/** Returns true if the record names this node, and the epoch with which its mirror was started. */
-export function isPrimary({ status }: Volume, node: string, epoch: number | null): boolean {
-  return status.primary === node && status.epoch === epoch;
-}
-
-/** Returns true if the mirror's superblocks list the leg as in sync, whichever state is displayed. */
-export function isInSync({ state, repairing }: Mirror['legs'][number]): boolean {
-  return state === 'in-sync' || repairing === true;
-}
-
-/** Returns the in-sync legs of the mirror that may be listed. */
-function getListableLegs({ status }: Volume, mirror: Mirror): string[] {
-  const ids = mirror.legs.filter(isInSync).map(({ leg }) => parseLegId(leg));
-  return ids.filter((id) => !isRetired(status, id)).sort();
-}
-
-/** Returns true if the mirror has no leg to list, or waits for a leg and has no listed one. */
-export function isBlocked(volume: Volume, mirror: Mirror): boolean {
-  const isListed = (id: string) => volume.status.inSync.includes(id);
-  return !getListableLegs(volume, mirror).some(
-    (id) => mirror.waitsFor.length === 0 || isListed(id),
-  );
-}
-
-export function needsRecord(volume: Volume, mirror: Mirror): boolean {
+export function needsRecord(volume: Volume, mirror: core.Mirror): boolean {
   if (mirror.legStatesToken === null || isBlocked(volume, mirror)) return false;
-  const isSame = String(getListableLegs(volume, mirror)) === String(volume.status.inSync);
+  const isSame = String(PROTOCOL.getListableLegs(volume, mirror)) === String(volume.status.inSync);
   return mirror.waitsFor.length > 0 || !isSame || volume.status.lossAccepted;
-}
-
-/**
- * Lists the mirror's in-sync legs, and only then lets the mirror continue without the legs that it
- * waits for (rule 3). The caller must not start a second run while one is in progress.
- *
- * The list is written even if it is unchanged, because that makes any abandoned write fail. For
- * example, a request that lists B after its resync times out, and B is lost again. If the agent
- * confirmed the loss without a write, the request could still arrive and list the stale leg.
- */
-export async function recordLegs(ports: Ports): Promise<void> {
-  const mirror = await ports.readMirror();
-  if (mirror === undefined || mirror.legStatesToken === null) return;
-  await updateAsPrimary(ports, mirror.epoch, (volume) => {
-    if (isBlocked(volume, mirror)) throw new DriverError('ABORTED', describeMissingLegs(volume));
-    const inSync = getListableLegs(volume, mirror);
-    const legs = { ...volume.status.legs };
-    // After an accepted data loss, the other legs may hold writes that this mirror will never have.
-    for (const [id, state] of Object.entries(legs))
-      if (volume.status.lossAccepted && state === 'member') legs[id] = 'retired';
-    for (const id of inSync) legs[id] = 'member';
-    return { inSync, legs, lossAccepted: false };
-  });
-  if (mirror.waitsFor.length === 0) return;
-  await ports.confirmFenced({ legs: [...mirror.waitsFor], ifToken: mirror.legStatesToken });
 }
 
 /** Returns true if a retiring leg has been replaced, or has never held the data. */

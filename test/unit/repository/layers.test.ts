@@ -34,6 +34,7 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
   'core/nbd': { layers: ['core/base'], packages: [] },
   'core/remote': { layers: ['core/base', 'core/block', 'core/nbd'], packages: [] },
   'core/handover': { layers: ['core/nbd'], packages: [] },
+  'core/failover': { layers: ['core/base', 'core/control'], packages: ['zod'] },
   'core/export': {
     layers: ['core/base', 'core/block', 'core/nbd', 'core/stats'],
     packages: [],
@@ -44,7 +45,7 @@ const LAYERS: Readonly<Record<string, LayerRule>> = {
   daemon: { layers: ['core', 'core/*'], packages: ['*'] },
   'cli/local': { layers: ['core/*', 'daemon'], packages: ['*'] },
   cli: { layers: ['core/base', 'core/control'], packages: ['*'] },
-  kubernetes: { layers: ['core/base', 'core/control'], packages: ['*'] },
+  kubernetes: { layers: ['core/base', 'core/control', 'core/failover'], packages: ['*'] },
   test: { layers: ['*'], packages: ['*'] },
 };
 

@@ -90,10 +90,11 @@ describe('the failover protocol', () => {
     async () => {
       let [failovers, removals] = [0, 0];
       for (let seed = 0; seed < RUNS; seed++) {
-        const { violation, trace, hasFailedOver, hasRemovedLeg } = await new Simulation(seed).run();
+        const simulation = new Simulation(seed);
+        const { violation, trace, hasFailedOver } = await simulation.run();
         if (violation) throw new Error(`seed ${seed}: ${violation}\n${trace.join('\n')}`);
         failovers += Number(hasFailedOver);
-        removals += Number(hasRemovedLeg);
+        removals += Number(simulation.hasRemovedLeg);
       }
       expect(failovers).toBeGreaterThan(RUNS / 20);
       expect(removals).toBeGreaterThan(RUNS / 20);
