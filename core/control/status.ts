@@ -193,7 +193,7 @@ export interface Condition extends Advice {
     | 'zeroing-failed'
     | ('certificate-expiring' | 'certificate-expired')
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
-    | ('health-unknown' | 'access-rules-differ' | 'writers-revoked')
+    | ('health-unknown' | 'access-rules-differ' | 'writers-revoked' | 'witness')
     | ('attachment-io-errors' | 'attachment-disconnected')
     | ('filesystem-failed' | 'filesystem-unchecked')
     | ('snapshot-dropped' | 'snapshot-failed')

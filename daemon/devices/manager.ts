@@ -12,6 +12,7 @@ import { randomBytes } from 'node:crypto';
 import { ControlError } from '../../core/control/error.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type {
+  Condition,
   DeviceStatus,
   EventsReport,
   LegStatus,
@@ -86,6 +87,7 @@ export interface ManagerOptions extends Pick<
    */
   getAttachedPath(name: string): string | undefined;
   listAttachmentProblems(name: string): Promise<readonly AttachmentProblem[]>;
+  listWitnessConditions(status: DeviceStatus): Promise<readonly Condition[]>;
   /** Returns the certificates and revocation lists of the NBD server. */
   listValidities(): readonly Validity[];
   /** Called when the I/O thread of a recorded device has crashed. `closed` awaits its legs. */
@@ -333,11 +335,12 @@ export class DeviceManager {
     const listed = await Promise.all(
       answers.map(async (status) => {
         const device = this.devices.findRunning(status.name);
-        const [problems, peers] = await Promise.all([
+        const [problems, peers, ofWitness] = await Promise.all([
           this.options.listAttachmentProblems(status.name),
           asksPeers ? gatherPeerFacts(status, device) : undefined,
+          asksPeers ? this.options.listWitnessConditions(status) : [],
         ]);
-        return this.addConditions(status, problems, peers);
+        return this.addConditions(status, problems, peers, ofWitness);
       }),
     );
     return [...listed, ...unlisted].sort((a, b) => (a.name < b.name ? -1 : 1));
@@ -347,12 +350,14 @@ export class DeviceManager {
     status: DeviceStatus,
     problems: readonly AttachmentProblem[],
     peers?: PeerFacts,
+    ofWitness: readonly Condition[] = [],
   ): DeviceStatus {
     const history = this.incidents.getHistory(status.name);
     const conditions = sortWorstFirst([
       ...listConditions(status, history, Date.now(), peers),
       ...problems.flatMap((problem) => checkAttachment(status, problem)),
       ...this.certificates.listConditions(status, this.options.listValidities()),
+      ...ofWitness,
     ]);
     if (this.options.getAttachedPath(status.name) === undefined) return { ...status, conditions };
     return { ...status, conditions: conditions.map((one) => withDetachStep(status.name, one)) };

@@ -73,6 +73,17 @@ const requestSchema = z.discriminatedUnion('action', [
   /** Asks to continue the volume without that host. A forwarder becomes the server only with `take`. */
   z.object({ action: z.literal('failover'), host, take: z.boolean() }),
 
+  // These serve the witness (daemon/witness).
+  /** Shows that the link carries large packets, and names the sender's run. */
+  z.object({ action: z.literal('heartbeat'), host, run: id, padding: z.string() }),
+  /** Names the export of a leg, and asks its host to agree on a record of the mirror with the writer ID `id`. */
+  z.object({
+    action: z.literal('agree'),
+    id,
+    mirrorUuid: text,
+    witnessRuns: z.array(text).max(MAX_PEER_ITEMS),
+  }),
+
   // These name the export of a leg (core/handover/outdating.ts).
   z.object({
     action: z.literal('standing'),
@@ -178,6 +189,8 @@ const ANSWERS = {
       .max(MAX_PEER_ITEMS),
   }),
   failover: z.object({ role: z.enum(['serve', 'forward']), isAffected: z.boolean() }),
+  heartbeat: z.object({ run: id, padding: z.string() }),
+  agree: z.object({ run: id, serial: z.int().nonnegative() }),
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
   usable: z.object({ isUsable: z.boolean() }),

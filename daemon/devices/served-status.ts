@@ -46,10 +46,15 @@ export async function fetchServedStatus(
     const advice = await adviseOnUnknownHealth(forwarding, served);
     return { ...local, conditions: [...own, warn('health-unknown', advice)] };
   }
-  const theirs = served.conditions.map((condition) => ({
-    ...condition,
-    action: condition.command === null ? null : `${condition.action ?? 'Then'}, on host ${host}`,
-  }));
+  // A witness that neither host can reach is one problem.
+  const isRepeated = ({ code }: Condition): boolean =>
+    code === 'witness' && own.some((one) => one.code === code);
+  const theirs = served.conditions
+    .filter((one) => !isRepeated(one))
+    .map((condition) => ({
+      ...condition,
+      action: condition.command === null ? null : `${condition.action ?? 'Then'}, on host ${host}`,
+    }));
   // This host keeps a copy of the serving host's incidents, which would appear twice or too long.
   const ours = own.filter(({ remedy }) => remedy !== 'acknowledge');
   const hasFailed = served.state === 'failed';

@@ -16,7 +16,7 @@ import type { Loop } from '../../core/block/loop.ts';
 import { resolveCacheMode } from '../../core/control/cache.ts';
 import type { StateFileUnwritable } from '../../core/base/reasons.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri } from '../../core/control/leg-name.ts';
+import { findPeerHost, isLegUri } from '../../core/control/leg-name.ts';
 import {
   arbitrateWriter,
   isOwned,
@@ -55,6 +55,8 @@ export interface OpenLegsOptions {
   readonly writer?: MirrorWriter | undefined;
   /** The writer epoch from `--epoch`. By default, `takeOver` chooses one that displaces any owner. */
   readonly epoch?: number | undefined;
+  /** A peer whose legs count as unreachable at first, without an attempt to open them. */
+  readonly lostHost?: string | undefined;
 }
 
 /** What is known about one path. The record outlives the open device. */
@@ -505,8 +507,13 @@ export class OpenLegs {
   };
 
   /** Opens a path of any kind for the original purpose. */
-  private openOne(path: string): Promise<void> {
-    const { purpose } = this.options;
+  private async openOne(path: string): Promise<void> {
+    const { purpose, lostHost } = this.options;
+    if (findPeerHost(path) === lostHost) {
+      const suspicion = new OpenError('failed', `cannot open ${path}: its host does not answer`);
+      this.getLeg(path).missing = { reason: suspicion.message, suspicion };
+      return;
+    }
     const intent = purpose.kind === 'restart' && !this.isReadOnly ? 'claim' : 'inspect';
     return this.openOrSkip(path, purpose, { writer: { ...this.writer, intent } });
   }

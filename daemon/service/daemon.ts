@@ -73,6 +73,8 @@ import type { Services } from './commands/handler.ts';
 import { getPeerListenAddress, toPeers } from './config/peers.ts';
 import { setPeers } from '../nbd/remote/peers.ts';
 import { provideSpace } from '../devices/resize/auto-grow.ts';
+import { Witness } from '../witness/witness.ts';
+import { takeWithWitness } from './commands/failover.ts';
 import { demoteFormerServers } from '../devices/handover/demotion.ts';
 import type { AccessPolicy } from '../nbd/server/access.ts';
 import { isLegDeviceName } from '../../core/control/leg-name.ts';
@@ -129,6 +131,7 @@ export class Daemon {
   private readonly log: DaemonLog;
   private readonly attachments: Attachments;
   private readonly handover: Handover;
+  private readonly witness: Witness;
   private readonly services: Services;
   private readonly store: StateStore;
   private readonly tls: TlsTerminator | undefined;
@@ -182,6 +185,7 @@ export class Daemon {
       onSpaceRequest: (name) => void provideSpace(this.manager, name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
       listAttachmentProblems: (name) => this.attachments.listProblems(name),
+      listWitnessConditions: (status) => this.witness.listConditions(status),
       listValidities: () => this.tls?.validities ?? [],
       onCrashed: (record, closed) => recovery.onCrashed(record, closed),
     });
@@ -189,6 +193,10 @@ export class Daemon {
       getAccessRules: (name) => this.network.devices[name],
       onResized: (name) =>
         void this.attachments.propagateSize(name, exports.find(name)?.sizeBytes ?? 0),
+    });
+    this.witness = new Witness(this.manager, {
+      takeOver: (forwarder, host, epoch) => takeWithWitness(this.services, forwarder, host, epoch),
+      isLeaving: () => this.handover.isLeaving,
     });
     demoteFormerServers(this.manager, this.running.signal);
     const retrying = {
@@ -233,9 +241,9 @@ export class Daemon {
   }
 
   private createServices(settings: DaemonSettings): Services {
-    const { manager, history, handover, attachments } = this;
+    const { manager, history, handover, witness, attachments } = this;
     const incoming = new IncomingTransfers(manager, getSocketDir(settings));
-    return { manager, history, handover, attachments, incoming };
+    return { manager, history, handover, witness, attachments, incoming };
   }
 
   private createAttachments(settings: DaemonSettings, exports: ExportTable): Attachments {
@@ -326,6 +334,7 @@ export class Daemon {
     const keys = this.peerKeys;
     setPeers(peers && keys && { ...peers, keys }, this.peerSocket);
     if (peers === undefined) return;
+    this.witness.configure();
     // Guests wait for the connections of peers, so the first one must not have to start the thread.
     HANDSHAKE_THREADS.peers.start();
     void this.manager.context.store.clients.reserveSpace();
@@ -463,7 +472,11 @@ export class Daemon {
     this.metrics?.close();
     // Wait for running control commands, so that a client whose command took effect receives its
     // reply.
-    await Promise.all([this.manager.resumeAllForShutdown(), withChangeTimeout(controlClosed)]);
+    await Promise.all([
+      this.witness.stop(),
+      this.manager.resumeAllForShutdown(),
+      withChangeTimeout(controlClosed),
+    ]);
     // The volumes stay with this host, because the daemon may only be restarting.
     const departure = new Departure(this.manager, () => (this.peerAnswers += 1));
     await departure.withdrawLegs();

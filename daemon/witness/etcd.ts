@@ -10,33 +10,9 @@ import * as z from 'zod';
 
 import { getErrorMessage } from '../../core/control/error.ts';
 import { parseJson } from '../../core/control/reply.ts';
+import type { StoredKey, WitnessMember } from '../../core/failover/witness.ts';
 import type { WitnessConfig } from '../nbd/remote/peers.ts';
 import { Endpoint } from './endpoint.ts';
-
-/** A key as etcd reports it. All numbers are 0 for a key that does not exist. */
-export interface StoredKey {
-  readonly value: string | null;
-  /** etcd's `mod_revision`. */
-  readonly version: number;
-  /** etcd's `create_revision`. */
-  readonly createRevision: number;
-  /** etcd's `version`: the number of writes since the key was created. */
-  readonly writeCount: number;
-}
-
-export interface WitnessMember {
-  /** Changes whenever the etcd process restarts. It does not depend on the URL. */
-  readonly run: string;
-  /** Reads a key linearizably. */
-  read(key: string): Promise<StoredKey>;
-  /**
-   * Compare-and-swap on mod_revision. A null `value` deletes the key. Returns the new version, or null
-   * if the comparison failed. It is never retried, and may still take effect after it has rejected.
-   */
-  swap(key: string, version: number, value: string | null): Promise<number | null>;
-  /** Asks for the run again, with a request that starts after this call, and rejects if it has changed. */
-  verifyRun(): Promise<void>;
-}
 
 /**
  * Asks all endpoints at once, and never rejects. `members` are in the order of the configuration.

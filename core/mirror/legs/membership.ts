@@ -170,6 +170,14 @@ export function ejectStoppingLeg(mirror: MembershipContext, leg: Leg): boolean {
   return true;
 }
 
+/** Ejects an active leg whose host no longer answers. Returns false if the leg holds a last copy. */
+export function ejectLostLeg(mirror: MembershipContext, leg: Leg): boolean {
+  if (holdsLastCopy(mirror, leg) || !mirror.transitions.ejectLeg(leg, { code: 'unreachable' }))
+    return false;
+  leg.device?.remote?.abort('its host does not answer');
+  return true;
+}
+
 /**
  * Ejects a leg whose file has been deleted or replaced, and returns true. The open file will vanish
  * when the daemon stops, and any new file at that path has none of the data, so the leg needs a

@@ -80,6 +80,8 @@ export interface AssembleOptions extends AssembleOverrides {
    * unreachable, so that it is re-added automatically, and not as a foreign device.
    */
   readonly isMove?: boolean;
+  /** See `OpenLegsOptions.lostHost`. */
+  readonly lostHost?: string | undefined;
 }
 
 /**
@@ -105,6 +107,7 @@ export async function openMirror(
     purpose: { kind: 'assemble', force: options.force },
     epoch: options.epoch,
     writer: options.writer,
+    lostHost: options.lostHost,
   });
   const [unreachable] = legs.suspects.values();
   try {

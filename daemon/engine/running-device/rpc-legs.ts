@@ -21,6 +21,7 @@ import {
   failLeg,
   hasFreeSlot,
   ejectDeletedLeg,
+  ejectLostLeg,
   ejectStoppingLeg,
   validateLegDevice,
   reAddLeg,
@@ -159,6 +160,18 @@ export const LEG_CALLS = {
     const leg = requireLeg(mirror, args.leg);
     whenRedundant(mirror, leg, reply, () => {
       if (leg.isActive && !ejectStoppingLeg(mirror, leg)) throw lastCopyError(mirror, leg);
+      reply.done(null);
+    });
+  }),
+  /**
+   * Ejects a leg whose host no longer answers, without waiting for the leg timeout. Rejects with code
+   * `would-lose-data` if the leg has the only up-to-date copy of some data.
+   */
+  'report-host-lost': defineCall<{ leg: string }, null>((parts, args, reply) => {
+    const mirror = requireMirror(parts);
+    const leg = requireLeg(mirror, args.leg);
+    whenRedundant(mirror, leg, reply, () => {
+      if (leg.isActive && !ejectLostLeg(mirror, leg)) throw lastCopyError(mirror, leg);
       reply.done(null);
     });
   }),

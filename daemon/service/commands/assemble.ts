@@ -121,12 +121,14 @@ async function assembleAndList(
 }
 
 /**
- * Makes a forwarder the server of its volume, for `dmio failover`, and returns the new device.
+ * Makes a forwarder the server of its volume in a failover, and returns the new device.
+ * @param ousted a host that must not be contacted, and the lowest epoch that outranks it
  * @throws ControlError as `dmio assemble`, in which case the device still forwards
  */
 export async function takeFromLostHost(
   services: Pick<Services, 'manager' | 'handover'>,
   forwarder: Device,
+  ousted?: { readonly host: string; readonly minEpoch: number },
 ): Promise<Device> {
   const { name, forwarding } = forwarder;
   assert(forwarding !== null, 'only a forwarder can take over');
@@ -134,11 +136,15 @@ export async function takeFromLostHost(
   if (legs.length === 0) throw new ControlError('bad-leg', `its legs are not on peers`);
   // The lost host may have claimed its own leg with a granted epoch that the other legs have not seen.
   const created = createWriter();
-  const writer = { ...created, number: Math.max(created.number, epoch + 1) };
+  const writer = { ...created, number: Math.max(created.number, epoch + 1, ousted?.minEpoch ?? 0) };
   // Both steps wait for the lost host, so they run at the same time.
-  const survey = surveyWriters(name, mirrorUuid, forwarding);
+  const survey = surveyWriters(name, mirrorUuid, forwarding, ousted?.host);
   survey.catch(() => undefined);
-  const opened = await openMirror(legs, { force: true, writer }, services.manager.context);
+  const opened = await openMirror(
+    legs,
+    { force: true, writer, lostHost: ousted?.host },
+    services.manager.context,
+  );
   try {
     if (opened.plan.assembly.authoritative.mirrorUuid !== mirrorUuid)
       throw new ControlError('bad-leg', `${legs.join(' and ')} now belong to another mirror`);
@@ -159,9 +165,10 @@ async function surveyWriters(
   name: string,
   mirrorUuid: string,
   forwarding: Forwarding | null,
+  oustedHost?: string,
 ): Promise<HostState['writers']> {
   if (forwarding?.isRevoked === true) throw createRevokedError(name, getHostName());
-  const hosts = listOtherPeers();
+  const hosts = listOtherPeers().filter((host) => host !== oustedHost);
   const answers = await identifyAll(hosts, name);
   const states = selectStates(answers, mirrorUuid);
   const isStarting = (host: string): boolean => {

@@ -232,6 +232,7 @@ export async function continueWithoutHost(
   }
   await resumeFailedDevice(manager, name);
   const device = manager.devices.getRunning(name);
+  if (device.forwarding === null || take) await services.witness.checkFailover(name, host);
   if (device.forwarding === null)
     return { role: 'serve', isAffected: await dropHost(services, device, host) };
   await device.forwarding.onHostLost(host);
@@ -246,6 +247,21 @@ export async function continueWithoutHost(
     host,
   );
   return { role: 'serve', isAffected: true };
+}
+
+/**
+ * Starts the mirror on a forwarding host to which the witness has given the volume. Unlike `dmio failover`,
+ * this never contacts `host`, which may still run and answer small packets.
+ * @throws ControlError, in which case the device still forwards
+ */
+export async function takeWithWitness(
+  services: Services,
+  forwarder: Device,
+  host: string,
+  minEpoch: number,
+): Promise<void> {
+  await forwarder.forwarding?.onHostLost(host);
+  await takeFromLostHost(services, forwarder, { host, minEpoch });
 }
 
 /** Ends the right of `host` to write to a mirror, and stops waiting for its legs. Returns false if it had neither. */
@@ -267,7 +283,7 @@ async function dropHost({ manager }: Services, device: Device, host: string): Pr
     }
     // This only saves the wait for the leg timeout, after which `confirmFenced` finds the same loss.
     for (const { leg } of lost)
-      await runner.call('report-host-stopping', { leg }).catch(() => undefined);
+      await runner.call('report-host-lost', { leg }).catch(() => undefined);
     const { waitsFor } = await legManager.confirmFenced(lost.map(({ leg }) => leg));
     void standings.report();
     if (waitsFor.length > 0) {

@@ -11,10 +11,12 @@ import type { DeviceManager } from '../../devices/manager.ts';
 import type { Handover } from '../../devices/handover/handover.ts';
 import type { StatsHistory } from '../../devices/monitoring/stats-history.ts';
 import type { IncomingTransfers } from '../../devices/snapshots/incoming.ts';
+import type { Witness } from '../../witness/witness.ts';
 
 export interface Services {
   readonly manager: DeviceManager;
   readonly handover: Handover;
+  readonly witness: Witness;
   /** The past I/O statistics of each device, for the dashboard. */
   readonly history: StatsHistory;
   readonly attachments: Attachments;

@@ -70,6 +70,10 @@ async function dispatch(
       return checkForFailover(services, request, call.signal);
     case 'failover':
       return continueWithoutHost(services, name, request);
+    case 'heartbeat':
+      return services.witness.heartbeats.answer(request);
+    case 'agree':
+      return services.witness.consent(name, request);
     case 'yield':
       services.manager.server.forwarding.onYield(name, request.id);
       return {};

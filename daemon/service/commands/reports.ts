@@ -36,7 +36,11 @@ export const REPORT_HANDLERS = {
     memory: { ...readMemoryProtection(), isWritebackProtected: attachments.isWritebackProtected() },
   }),
   'check-witness': async () => ({ checks: await checkWitness(getWitness()) }),
-  wait: ({ name, ...condition }, { manager, signal }) => manager.wait(name, condition, signal),
+  wait: async ({ name, ...condition }, { manager, witness, signal }) => {
+    const report = await manager.wait(name, condition, signal);
+    await witness.settle(name);
+    return report;
+  },
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   events: ({ name, after = 0, waitMs = 0 }, { manager, signal }) =>
     manager.eventsSince(after, name, waitMs, signal),

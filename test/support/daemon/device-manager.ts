@@ -26,6 +26,7 @@ import type { Attachments } from '../../../daemon/nbd/attach/attachments.ts';
 import { createAndList } from '../../../daemon/service/commands/create.ts';
 import { createCommandHandler } from '../../../daemon/service/commands/dispatch.ts';
 import { restoreDevice } from '../../../daemon/devices/startup/restart.ts';
+import { Witness } from '../../../daemon/witness/witness.ts';
 import { Handover } from '../../../daemon/devices/handover/handover.ts';
 import { StatsHistory } from '../../../daemon/devices/monitoring/stats-history.ts';
 import { provideSpace } from '../../../daemon/devices/resize/auto-grow.ts';
@@ -53,6 +54,7 @@ export function createDeviceManager(
     getForwardingHost: () => createHandover(manager),
     onSpaceRequest: (name) => void provideSpace(manager, name),
     onCrashed: () => undefined,
+    listWitnessConditions: () => Promise.resolve([]),
     listAttachmentProblems,
     listValidities: () => [],
     environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
@@ -92,6 +94,7 @@ export function runCommand<C extends CommandName>(
   const handle = createCommandHandler({
     manager,
     handover: createHandover(manager),
+    witness: new Witness(manager, { takeOver: () => Promise.resolve(), isLeaving: () => false }),
     history: new StatsHistory((name) => manager.stats(name)),
     attachments: attachments as Attachments,
     incoming: new IncomingTransfers(manager, '/nonexistent'),
