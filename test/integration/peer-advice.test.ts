@@ -6,7 +6,7 @@ import { call } from '../../cli/client/connection.ts';
 import type { Condition, DeviceStatus } from '../../core/control/status.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost, waitForServer } from '../support/process/move-hosts.ts';
-import { getPeerAddress } from '../support/process/peers.ts';
+import { formatPeersSection, getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
@@ -115,8 +115,8 @@ it('shows why a serving host that answers does not serve', async () => {
   expect(JSON.stringify(status.conditions)).not.toMatch(/failover|assemble/);
 });
 
-it.each(['a', 'b'])('headlines a split brain, which the command on host %s ends', async (name) => {
-  const [a, b] = await createVolume();
+/** Makes each host serve the volume alone and write to it, and then lets the hosts reach each other again. */
+async function splitBrain(a: MoveHost, b: MoveHost): Promise<void> {
   await b.kill();
   const config = readFileSync(join(a.dir, 'dmiod.toml'), 'utf8');
   // Each host looks for the other at an address where nothing listens.
@@ -131,6 +131,26 @@ it.each(['a', 'b'])('headlines a split brain, which the command on host %s ends'
   ]);
   await Promise.all([write(a, 1), write(b, 2)]);
   await Promise.all([reload(a, config), reload(b, config)]);
+}
+
+it('keeps serving when it learns that another host uses the leg that it has given up', async () => {
+  const [a, b] = await createVolume();
+  // A re-add would close the old connection, whose next attempt brings that news.
+  await a.kill('SIGTERM');
+  writeFileSync(
+    join(a.dir, 'dmiod.toml'),
+    `auto-re-add = false\n${formatPeersSection(fixture.dir)}`,
+  );
+  await waitForServer([await a.start()]);
+  await splitBrain(a, b);
+  await pollUntil(() => a.daemon?.stderr.includes('host b has taken it over') === true);
+  await write(a, 3);
+  expect(await a.status()).toMatchObject({ role: 'serve', state: 'degraded' });
+});
+
+it.each(['a', 'b'])('headlines a split brain, which the command on host %s ends', async (name) => {
+  const [a, b] = await createVolume();
+  await splitBrain(a, b);
   const [loser, winner] = name === 'a' ? [a, b] : [b, a];
   await waitForCondition(winner, 'split-brain');
   const [commands = ''] = listCommands(await waitForCondition(loser, 'split-brain'));

@@ -83,7 +83,7 @@ export const LEG_CALLS = {
   }),
   /**
    * Reports that another host has taken over a remote leg, which stops this mirror. Has no effect
-   * if the leg is unknown, stale or was failed by an operator.
+   * if the leg is unknown, stale, given up or was failed by an operator.
    */
   'report-leg-taken-over': defineCall<{ leg: string; why: string }, null>(
     ({ mirror }, args, reply) => {
@@ -92,7 +92,7 @@ export const LEG_CALLS = {
       // start, because another host may legitimately take such a leg.
       const belongsToMirror =
         leg !== undefined && !leg.membership.failedByHand && leg.state !== 'stale';
-      if (mirror !== null && belongsToMirror) {
+      if (mirror !== null && belongsToMirror && !hasGivenUp(mirror, leg)) {
         const legs = mirror.legs.map(({ name, state }) => ({ path: name, state }));
         if (!survivesTakeover(mirror.peerLossGate.policy, legs))
           mirror.stopAfterTakeover(leg, args.why);
@@ -477,6 +477,14 @@ function rejectOnError(reply: Rejecter, action: () => void): void {
     if (!(error instanceof ControlError)) throw error;
     reply.reject(error);
   }
+}
+
+/**
+ * Returns true if a mirror under `wait-for-fence` was told to continue without the leg. The mirror may then
+ * have writes that the leg lacks, so a host that starts from that leg has no right to replace it.
+ */
+function hasGivenUp({ peerLossGate }: MirrorDevice, leg: Leg): boolean {
+  return peerLossGate.policy !== 'continue' && peerLossGate.getStanding(leg) === 'abandoned';
 }
 
 /**
