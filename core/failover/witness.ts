@@ -70,6 +70,7 @@ const FORMAT = 1;
 const MAX_ATTEMPTS = 4;
 
 const text = z.string().refine((value) => !hasControlChars(value));
+const formatSchema = z.object({ format: z.number() });
 const recordSchema = z.object({
   format: z.literal(FORMAT),
   primary: text,
@@ -139,6 +140,8 @@ export class VolumeWitness {
       // A later primary may be running on the legs that its record lists.
       const legs = new Set([...inSync, ...(hasRival ? record.inSync : [])]);
       const serials = await Promise.all([...legs].map(ask));
+      // A host that has consented with a new run may have been declared lost after the first look at the mirror.
+      if ((await ports.readMirror())?.legStatesToken !== mirror.legStatesToken) continue;
       const content = { primary: ports.node, epoch: mirror.epoch, inSync, witnessRuns, hostRuns };
       const isWritten = await this.write(reading, content, Math.max(0, ...serials));
       // The write that creates the key has no valid seal, so a second one follows.
@@ -346,7 +349,7 @@ function parseRecord(value: string | null): WitnessRecord | null {
   } catch {
     return null;
   }
-  const format = z.object({ format: z.number() }).safeParse(json).data?.format ?? FORMAT;
+  const format = formatSchema.safeParse(json).data?.format ?? FORMAT;
   if (format <= FORMAT) return recordSchema.safeParse(json).data ?? null;
   throw new ControlError(
     'unsupported',

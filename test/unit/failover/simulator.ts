@@ -35,6 +35,16 @@ interface Daemon {
 }
 
 const ABSENT: StoredKey = { value: null, version: 0, createRevision: 0, writeCount: 0 };
+const MIXTURE = {
+  ...WEIGHTS,
+  abandon: 0.1,
+  takeover: 0.15,
+  retire: 0.1,
+  crash: 0.01,
+  restore: 0.02,
+};
+/** Only a recent backup can pass for the present state. */
+const RECENT_BACKUPS = 4;
 const URIS = NODES.map((node) => `peer://${node}/leg`);
 
 export class Simulation extends FailoverSimulation {
@@ -47,7 +57,7 @@ export class Simulation extends FailoverSimulation {
   private witnessRun = 'first';
 
   constructor(seed: number, bug?: Bug) {
-    super(seed, URIS, { ...WEIGHTS, progress: 8, takeover: 0.3, restore: 0.05, empty: 0.02 });
+    super(seed, URIS, MIXTURE);
     this.bug = bug;
     for (const node of NODES) this.startDaemon(node);
     this.devices.set('a', { epoch: 1, waits: true, mirror: undefined });
@@ -59,29 +69,31 @@ export class Simulation extends FailoverSimulation {
   }
 
   protected listStoreSteps(add: AddStep): void {
-    add('restore', 'etcd is restored from a backup', () => {
-      this.etcd = this.random.pick(this.backups);
+    // A restore is most dangerous while a leg is stale.
+    const hasStaleLeg = this.legs.some(({ bit }) => !(this.complete & bit));
+    add(hasStaleLeg ? 'loss' : 'restore', 'etcd is restored from a backup', () => {
+      this.etcd = this.pickBackup();
       this.witnessRun = String(this.tick());
     });
-    add('restore', 'an old value is put back', () =>
-      this.put(this.random.pick(this.backups).key.value),
-    );
+    add('crash', 'an old value is put back', () => this.put(this.pickBackup().key.value));
     add('empty', 'the key is deleted', () => this.put(null));
   }
 
   protected listAgentSteps(node: string, add: AddStep): void {
     const daemon = this.daemons.get(node);
-    if (daemon === undefined) return;
+    if (daemon === undefined || NODES.indexOf(node) >= this.legs.length) return;
     const { run, witness } = daemon;
     const addTask = (kind: Kind, name: string, task: () => Promise<unknown>): void =>
       this.offerTask(add, [kind, name, run], task);
     add('crash', 'restarts', () => this.startDaemon(node));
     if (daemon.witnessRun !== this.witnessRun)
-      add('return', 'finds a new etcd', () => (daemon.witnessRun = this.witnessRun));
+      add('loss', 'finds a new etcd', () => (daemon.witnessRun = this.witnessRun));
     const device = this.devices.get(node);
     if (device === undefined) {
       const lost = { host: this.random.pick(NODES), epoch: this.timeMs };
-      addTask('takeover', 'take over', () => witness.takeOver(lost));
+      // Both sides of a failed link ask the witness at about the same time.
+      const isRace = [...this.devices.values()].some((other) => getAwaited(other) !== 0);
+      addTask(isRace ? 'loss' : 'takeover', 'take over', () => witness.takeOver(lost));
       add('crash', 'assembles without the witness', () =>
         this.devices.set(node, { epoch: this.tick(), waits: true, mirror: undefined }),
       );
@@ -90,7 +102,7 @@ export class Simulation extends FailoverSimulation {
     if (this.legs.some(({ owner }) => owner > device.epoch))
       add('loss', 'becomes a forwarder', () => this.devices.delete(node));
     if (device.mirror === undefined) return;
-    if (getAwaited(device) === 0) addTask('return', 'agree', () => witness.agree());
+    if (getAwaited(device) === 0) addTask('agent', 'agree', () => witness.agree());
     else {
       addTask('agent', 'continue', () => witness.continueWithoutLegs());
       this.listFailovers(node, device, add);
@@ -112,6 +124,10 @@ export class Simulation extends FailoverSimulation {
         mirror.guarded &= ~leg.bit;
       });
     }
+  }
+
+  private pickBackup(): Etcd {
+    return this.random.pick(this.backups.slice(-RECENT_BACKUPS));
   }
 
   private tick(): number {
