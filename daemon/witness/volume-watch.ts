@@ -31,6 +31,8 @@ const DELAYS = {
 } as const;
 /** The heartbeats between two readings of the record while nothing is wrong. */
 const POLL_BEATS = 5;
+/** Each attempt to start writes to etcd, which keeps all old values by default, so the attempts slow down. */
+const MAX_RETRY_BEATS = 60;
 
 export interface WatchContext {
   readonly manager: DeviceManager;
@@ -68,8 +70,12 @@ export class VolumeWatch {
   private agreed: string | null = null;
   /** The beat since which the mirror has been waiting for a leg. */
   private waitingSince: number | null = null;
-  /** True if the witness has given the volume to this forwarder, whose mirror has not started yet. */
-  private hasWon = false;
+  /** Set if the witness has given the volume to this forwarder, but the mirror has not started. */
+  private failedStart: {
+    readonly error: unknown;
+    readonly beat: number;
+    readonly delay: number;
+  } | null = null;
   private beat = 0;
   private running: Promise<void> | null = null;
   private isDue = false;
@@ -152,7 +158,7 @@ export class VolumeWatch {
     const { manager, heartbeats } = this.context;
     const delay = DELAYS.server[this.hasWriters() ? 'withWriter' : 'idle'];
     const { legs, waitsFor } = await device.runner.call('status', null);
-    this.hasWon = false;
+    this.failedStart = null;
     this.waitingSince = waitsFor.length === 0 ? null : (this.waitingSince ?? this.beat);
     const isLost = (leg: string): boolean =>
       heartbeats.countUnanswered(findPeerHost(leg) ?? '') >= delay;
@@ -188,8 +194,11 @@ export class VolumeWatch {
       ? heartbeats.countUnanswered(host) >= DELAYS.forwarder.withWriter
       : heartbeats.countSilent(host) >= DELAYS.forwarder.idle;
     // A start that has failed may have fenced the server, so it is repeated although that host answers.
-    this.hasWon &&= isLost || forwarding.problem !== null;
-    if ((!isLost && !this.hasWon) || this.context.isLeaving()) {
+    if (!isLost && forwarding.problem === null) this.failedStart = null;
+    const { failedStart } = this;
+    if (failedStart !== null && this.beat < failedStart.beat + failedStart.delay)
+      throw failedStart.error;
+    if ((!isLost && failedStart === null) || this.context.isLeaving()) {
       await this.witness.peek();
       return;
     }
@@ -246,12 +255,15 @@ export class VolumeWatch {
         const device = this.requireDevice();
         if (device.forwarding === null) return;
         const { host } = device.forwarding.record;
-        this.hasWon = true;
         manager.log.warn(
           { device: name, host },
           'taking over from a lost host, as the witness allows',
         );
-        await context.takeOver(device, host, epoch);
+        await context.takeOver(device, host, epoch).catch((error: unknown) => {
+          const delay = Math.min(2 * (this.failedStart?.delay ?? 0.5), MAX_RETRY_BEATS);
+          this.failedStart = { error, beat: this.beat, delay };
+          throw error;
+        });
       },
       confirmFenced: async ({ legs = [], ifToken }) => {
         const { legManager, standings } = this.requireDevice();
