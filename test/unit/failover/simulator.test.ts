@@ -14,16 +14,16 @@ function changeMembers(change: (member: WitnessMember) => Partial<WitnessMember>
 }
 
 /** Each bug comes with a seed that catches it, where the search starts. */
-export const BUGS: readonly (readonly [string, number, Bug])[] = [
-  ['a record keeps its vote when etcd restarts', 0, changeMembers(() => ({ run: 'etcd' }))],
+const BUGS: readonly (readonly [string, number, Bug])[] = [
+  ['a record keeps its vote when etcd restarts', 5522, changeMembers(() => ({ run: 'etcd' }))],
   [
     'a vote is not followed by a check of the run',
-    0,
+    3602,
     changeMembers(() => ({ verifyRun: () => Promise.resolve() })),
   ],
   [
     'a copy of a record has a vote',
-    0,
+    12625,
     changeMembers((member) => ({
       async read(key) {
         const stored = await member.read(key);
@@ -36,7 +36,7 @@ export const BUGS: readonly (readonly [string, number, Bug])[] = [
   ],
   [
     'a write replaces a record that has changed',
-    0,
+    4474,
     changeMembers((member) => ({
       async swap(key, _, value) {
         const { version, createRevision, writeCount } = await member.read(key);
@@ -48,7 +48,7 @@ export const BUGS: readonly (readonly [string, number, Bug])[] = [
   ],
   [
     'a record keeps its vote when a host restarts',
-    0,
+    1261,
     (ports) => ({
       getRun: () => 'host',
       askConsent: async (...args) => ({ ...(await ports.askConsent(...args)), run: 'host' }),
@@ -56,7 +56,7 @@ export const BUGS: readonly (readonly [string, number, Bug])[] = [
   ],
   [
     'a server writes the record without consent',
-    0,
+    2556,
     (ports) => ({
       askConsent: (leg) =>
         Promise.resolve({ run: ports.getRun(findPeerHost(leg) ?? '') ?? '', serial: 0 }),
@@ -64,7 +64,7 @@ export const BUGS: readonly (readonly [string, number, Bug])[] = [
   ],
   [
     'an agreement ignores a leg that fails during the consent',
-    0,
+    14086,
     (ports) => {
       let last: Awaited<ReturnType<typeof ports.readMirror>>;
       let hasAsked = false;
@@ -80,7 +80,7 @@ export const BUGS: readonly (readonly [string, number, Bug])[] = [
   ],
   [
     'a host takes over with a leg that is not listed',
-    0,
+    61,
     changeMembers((member) => ({
       async read(key) {
         const stored = await member.read(key);
