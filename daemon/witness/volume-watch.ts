@@ -206,6 +206,8 @@ export class VolumeWatch {
     const answers = await Promise.all(ownLegs.map((leg) => ask(leg, { action: 'usable' })));
     if (!answers.some(({ isUsable }) => isUsable))
       throw new ControlError('would-lose-data', 'the leg on this host is not in sync');
+    // A host that wins the vote but cannot start the mirror would also stop a server that still runs.
+    await this.context.manager.context.store.checkWritableInTime('record the mirror');
     this.isTakingOver = true;
     try {
       await this.witness.takeOver({ host, epoch });
