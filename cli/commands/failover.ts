@@ -22,11 +22,12 @@ export function addFailover(program: Command): void {
         When HOST returns, its legs are resynced automatically.
       `),
     )
-    .argument('<HOST>', 'name of the lost host in [peers]');
+    .argument('<HOST>', 'name of the lost host in [peers]')
+    .argument('[NAME]', 'continue only this volume');
   withExample(command, 'dmio failover node-a');
-  command.action(async (host: string) => {
+  command.action(async (host: string, volume: string | undefined) => {
     const context = new CommandContext(command);
-    const report = await context.call('failover', { host });
+    const report = await context.call('failover', { host, volume });
     const { volumes, warnings } = report;
     const lines = volumes.map(
       ({ name, outcome, message }) =>

@@ -29,7 +29,7 @@ const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/^(umount|unmount|unmap|disconnect)\b/, 'detach'],
   [/^(?!(?:leg|snapshot) )(\S+) (status|scrub|resize|attach|detach|remove)\b/, '$2 $1'],
   [/^leg (\S+) (add|fail|remove|re-add|replace)\b/, 'leg $2 $1'],
-  [/^(add|fail|re-add|replace|remove (?=\S+ [^\s-]))/, 'leg $1'],
+  [/^(add|fail(?!over)|re-add|replace|remove (?=\S+ [^\s-]))/, 'leg $1'],
   // A word with a dot or a slash is probably the path of a leg, and a word without either is
   // probably a device name.
   [/^leg (\S+) (\S*[./]\S*) ([^\s./]+)$/, 'leg $1 $3 $2'],

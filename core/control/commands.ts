@@ -245,8 +245,11 @@ const COMMANDS = {
     },
     result: returns<MoveReport>(),
   }),
-  /** Continues all volumes of the remaining peers without `host`. */
-  failover: command({ args: { host: z.string() }, result: returns<FailoverReport>() }),
+  /** Continues all volumes of the remaining peers without `host`, or only the volume `volume`. */
+  failover: command({
+    args: { host: z.string(), volume: z.string().optional() },
+    result: returns<FailoverReport>(),
+  }),
   /**
    * If `flush` is false (`--noflush`), requests in flight complete, but the legs are not flushed and
    * background I/O continues.

@@ -47,10 +47,10 @@ const MOVE_WAIT_MS = 60_000;
 const POLL_MS = 50;
 
 /**
- * Continues each volume of the remaining hosts without `host`, and returns a result for each.
+ * Continues each volume of the remaining hosts without `host`, or only `volume`, and returns a result for each.
  * @throws ControlError with code `busy` if any peer gets an answer from `host`. Nothing has changed then.
  */
-export async function failover({ host }: CommandArgs<'failover'>): Promise<FailoverReport> {
+export async function failover({ host, volume }: CommandArgs<'failover'>): Promise<FailoverReport> {
   requirePeers(host);
   if (host === getHostName())
     throw new ControlError('busy', `cannot fail over: ${host} is this host. Name the lost host`);
@@ -63,7 +63,13 @@ export async function failover({ host }: CommandArgs<'failover'>): Promise<Failo
       `cannot fail over: ${host} still answers ${reaching.peer}, so nothing was changed. If ${host} must leave, shut it down`,
     );
   }
-  const names = [...new Set(surveys.flatMap((survey) => survey.names))].sort();
+  const known = [...new Set(surveys.flatMap((survey) => survey.names))].sort();
+  if (volume !== undefined && !known.includes(volume))
+    throw new ControlError(
+      'no-device',
+      `cannot fail over: no remaining host has a volume ${volume}`,
+    );
+  const names = volume === undefined ? known : [volume];
   const results = new Map<string, VolumeResult>();
   const queue = new DeviceQueue();
   const run = async (name: string): Promise<void> => {
