@@ -1,11 +1,11 @@
-<!-- Pacemaker configuration for fencing and for the dmiod device. Change the node names and the fence devices
-     to match your hosts, then load this file with:
+<!-- Pacemaker configuration for fencing. Change the node names and the fence devices to match your hosts, then
+     load this file with:
      cibadmin -M -c -o configuration -x cluster.xml -->
 <configuration>
   <crm_config>
     <cluster_property_set id="cib-bootstrap-options">
       <nvpair id="cib-bootstrap-options-stonith-enabled" name="stonith-enabled" value="true"/>
-      <!-- If the link fails, the node that serves the device fences the other node first. This delay must be
+      <!-- If the link fails, the node that runs the services fences the other node first. This delay must be
            longer than a fencing operation takes. -->
       <nvpair id="cib-bootstrap-options-priority-fencing-delay" name="priority-fencing-delay" value="5s"/>
       <!-- How long a starting node looks for an existing designated controller (DC) before it calls an election. -->
@@ -32,24 +32,6 @@
         <nvpair id="fence-b-password" name="password" value="CHANGE-ME"/>
         <nvpair id="fence-b-lanplus" name="lanplus" value="1"/>
       </instance_attributes>
-    </primitive>
-    <primitive id="data" class="ocf" provider="dmiod" type="device">
-      <instance_attributes id="data-parameters">
-        <nvpair id="data-name" name="name" value="data"/>
-        <nvpair id="data-legs" name="legs" value="nbds://pair@node-a/disk?tls-psk-file=/etc/dmiod/keys&amp;timeout=5 nbds://pair@node-b/disk?tls-psk-file=/etc/dmiod/keys&amp;timeout=5"/>
-      </instance_attributes>
-      <meta_attributes id="data-meta">
-        <nvpair id="data-priority" name="priority" value="1"/>
-        <nvpair id="data-stickiness" name="resource-stickiness" value="100"/>
-        <!-- Let failures expire, so that Pacemaker retries a start that was refused. -->
-        <nvpair id="data-failure-timeout" name="failure-timeout" value="10s"/>
-      </meta_attributes>
-      <operations>
-        <op id="data-start" name="start" interval="0" timeout="60s"/>
-        <op id="data-stop" name="stop" interval="0" timeout="60s"/>
-        <!-- Keep this interval short: after a leg is lost, I/O is suspended until at least the next monitor call. -->
-        <op id="data-monitor" name="monitor" interval="2s" timeout="60s"/>
-      </operations>
     </primitive>
   </resources>
 </configuration>

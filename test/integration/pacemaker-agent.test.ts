@@ -1,178 +1,195 @@
-// Tests the Pacemaker resource agent (systemd/pair/device) against a real daemon, without a
-// cluster. Pacemaker starts the mirror on the other host as soon as the agent reports it as
-// stopped. A wrong report would let two hosts serve the mirror, so the agent must fail whenever it
-// cannot determine the state. test/system/cluster covers the agent in a real cluster.
-//
-// Each test starts with a daemon that serves the RAID 1 mirror "data". The agent queries the daemon
-// with the `dmio` CLI, through the daemon's control socket.
-import { once } from 'node:events';
-import { existsSync, mkdirSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
-import { connect } from 'node:net';
+// Tests the Pacemaker resource agent (systemd/pair/device) against two real daemons, with a stand-in for
+// Pacemaker's fencing history. At the start of each test, host "a" serves the volume "data", and "b"
+// forwards. test/system/cluster covers the agent in a real cluster.
+import {
+  appendFileSync,
+  existsSync,
+  mkdirSync,
+  readFileSync,
+  rmSync,
+  writeFileSync,
+} from 'node:fs';
 import { join } from 'node:path';
 
-import { Sandbox } from '../support/process/sandbox.ts';
-import { dmio, startDaemon } from '../support/process/programs.ts';
-import { createSparseFile, createNbdkit } from '../support/process/nbd-servers.ts';
+import { call } from '../../cli/client/connection.ts';
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { startPair, waitForProgress, type MoveHost } from '../support/process/move-hosts.ts';
+import { runAsync, type RunResult } from '../support/process/run.ts';
+import { DMIO } from '../support/process/test-process.ts';
 import { ROOT } from '../support/root.ts';
-import { runSync, type RunResult } from '../support/process/run.ts';
-import { DMIO, type TestProcess } from '../support/process/test-process.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 /** The exit codes of an OCF resource agent. */
-const OCF = { SUCCESS: 0, ERR_GENERIC: 1, NOT_RUNNING: 7 } as const;
+const OCF = { SUCCESS: 0, ERR_GENERIC: 1, ERR_ARGS: 2, NOT_RUNNING: 7 } as const;
 
-const sandbox = new Sandbox();
-let daemon: TestProcess;
+const fixture = useMoveFixture();
+let a: MoveHost;
+let b: MoveHost;
 
 beforeEach(async () => {
-  mkdirSync(sandbox.path('bin'));
-  const wrapper = `#!/bin/sh\nexec '${process.execPath}' '${DMIO}' "$@"\n`;
-  writeFileSync(sandbox.path('bin/dmio'), wrapper, { mode: 0o755 });
-  daemon = await startDaemon(sandbox.dir);
-  sandbox.ok(...'create data --mirror a.img b.img --size 4M'.split(' '));
+  writeProgram('dmio', `echo "$*" >>calls; exec '${process.execPath}' '${DMIO}' "$@"`);
+  setHistory();
+  [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M --exclusive');
+  await pollUntil(async () => (await b.status()).legs.length > 0);
 });
 
-/**
- * Runs one OCF action of the resource agent for the device "data", and returns the exit code and
- * output. `controlPath` is the control socket that the agent queries.
- */
-function runAgent(action: string, controlPath = sandbox.path('control.sock')): RunResult {
+function writeProgram(name: string, script: string): void {
+  mkdirSync(join(fixture.dir, 'bin'), { recursive: true });
+  writeFileSync(join(fixture.dir, 'bin', name), `#!/bin/sh\n${script}\n`, { mode: 0o755 });
+}
+
+/** Makes `stonith_admin` list these fencings. The default is a successful reboot at this moment. */
+function setHistory(...events: { target: string; status?: string; atMs?: number }[]): void {
+  const lines = events.map(({ target, status = 'success', atMs = Date.now() }) => {
+    const completed = new Date(atMs).toISOString().replace('T', ' ');
+    return `echo '<fence_event action="reboot" target="${target}" status="${status}" completed="${completed}"/>'`;
+  });
+  writeProgram('stonith_admin', lines.join('\n'));
+}
+
+/** Runs one action for the volume "data". A timeout of 1 ms leaves the agent no time for retries. */
+function runAgent(host: MoveHost, action: string, ...variables: string[]): Promise<RunResult> {
+  mkdirSync(join(host.dir, 'run'), { recursive: true });
   const environment = [
-    `PATH=${sandbox.path('bin')}:/usr/sbin:/usr/bin:/sbin:/bin`,
-    `HA_RSCTMP=${sandbox.dir}`,
+    `PATH=${join(fixture.dir, 'bin')}:/usr/sbin:/usr/bin:/sbin:/bin`,
+    `HA_RSCTMP=${join(host.dir, 'run')}`,
     'OCF_ROOT=/usr/lib/ocf',
     'OCF_RESKEY_name=data',
-    `OCF_RESKEY_control=${controlPath}`,
-    'OCF_RESKEY_legs=nbd://here/disk nbd://there/disk',
-    'OCF_RESKEY_CRM_meta_on_node=here',
-    // A Pacemaker timeout of 1 ms leaves no time for retries, so the agent decides after its first
-    // query.
+    `OCF_RESKEY_control=${host.control}`,
+    `OCF_RESKEY_CRM_meta_on_node=${host.name}`,
+    'OCF_RESKEY_CRM_meta_interval=2000',
     'OCF_RESKEY_CRM_meta_timeout=1',
+    ...variables,
   ];
-  return runSync(
-    sandbox.dir,
-    'env',
-    ...environment,
-    'sh',
-    join(ROOT, 'systemd/pair/device'),
-    action,
-  );
+  return runAsync(host.dir, 'env', ...environment, 'sh', join(ROOT, 'systemd/pair/device'), action);
 }
 
-/**
- * Checks that "monitor" and "stop" both fail, because the agent cannot tell whether the device is
- * served.
- */
-function expectUnknownState(controlPath?: string): void {
-  for (const action of ['monitor', 'stop']) {
-    const { code, stderr } = runAgent(action, controlPath);
+async function expectCode(host: MoveHost, action: string, code: number): Promise<void> {
+  expect(await runAgent(host, action)).toMatchObject({ code });
+}
+
+/** Starts the resource with retries, because a daemon may not have noticed the latest event yet. */
+async function start(host: MoveHost, action = 'start'): Promise<void> {
+  const result = await runAgent(host, action, 'OCF_RESKEY_CRM_meta_timeout=600000');
+  expect(result).toMatchObject({ code: OCF.SUCCESS });
+}
+
+/** Monitors the stopped resource until the agent has seen the leg in sync. A busy server may answer too late. */
+function monitorStandby(host: MoveHost): Promise<void> {
+  return pollUntil(async () => {
+    await expectCode(host, 'monitor', OCF.NOT_RUNNING);
+    return existsSync(join(host.dir, 'run/dmiod-data.seen'));
+  });
+}
+
+async function expectWritable(host: MoveHost): Promise<void> {
+  await (await host.startWriter(new WriteOracle(2 ** 20))).stop();
+}
+
+it('moves the volume under a client that migrates, and leaves the volume running at a stop', async () => {
+  await start(a);
+  const writer = await a.startWriter(new WriteOracle(2 ** 20));
+  await expectCode(a, 'migrate_to', OCF.SUCCESS);
+  await start(b, 'migrate_from');
+  await expectCode(a, 'stop', OCF.SUCCESS);
+  await expectCode(a, 'monitor', OCF.NOT_RUNNING);
+  await expectCode(b, 'monitor', OCF.SUCCESS);
+  expect((await b.status()).role).toBe('serve');
+  await waitForProgress(writer);
+  await writer.stop();
+});
+
+it('continues without the standby only after a new and successful fencing', async () => {
+  await start(a);
+  await b.kill();
+  setHistory({ target: 'b', atMs: Date.now() - 3_600_000 }, { target: 'b', status: 'failed' });
+  await expectCode(a, 'monitor', OCF.SUCCESS);
+  expect(readFileSync(join(a.dir, 'calls'), 'utf8')).not.toContain('failover');
+  setHistory({ target: 'b' });
+  await expectCode(a, 'monitor', OCF.SUCCESS);
+  await expectWritable(a);
+});
+
+it('takes over only its own volume from a fenced node', async () => {
+  await a.ok('create other --on a b --size 16M');
+  await monitorStandby(b);
+  await a.kill();
+  await expectCode(b, 'start', OCF.ERR_GENERIC);
+  setHistory({ target: 'a' });
+  await start(b);
+  await expectWritable(b);
+  const { devices } = await call(b.control, 'status', { name: 'other' });
+  expect(devices[0]?.role).toBe('forward');
+  expect((await b.dmio('failover a typo')).stderr).toMatch(/has a volume typo(?!.*leg failover)/);
+});
+
+it('ends the right of a writer on the fenced node if this node serves already', async () => {
+  await monitorStandby(a);
+  const writer = await b.startWriter(new WriteOracle(2 ** 20));
+  await a.ok(`leg fail data ${b.leg}`);
+  await b.kill();
+  await writer.stop();
+  setHistory({ target: 'b' });
+  await start(a);
+  await expectWritable(a);
+});
+
+it('starts on a node to which the volume has failed over, and fails on the former node', async () => {
+  await start(a);
+  const writer = await a.startWriter(new WriteOracle(2 ** 20));
+  await a.kill();
+  await b.ok('failover a');
+  await start(b);
+  await a.start();
+  await pollUntil(async () => (await a.status()).state === 'failed');
+  await expectCode(a, 'monitor', OCF.ERR_GENERIC);
+  await writer.stop();
+});
+
+it.each(['serving', 'forwarding'])(
+  'does not fail over to a %s node that boots alone',
+  async (role) => {
+    const [stale, survivor] = role === 'serving' ? [a, b] : [b, a];
+    await stale.kill();
+    await survivor.ok(`failover ${stale.name}`);
+    await survivor.kill();
+    await stale.start();
+    await pollUntil(async () => (await stale.status()).state === 'suspended');
+    await expectCode(stale, 'monitor', OCF.NOT_RUNNING);
+    setHistory({ target: survivor.name });
+    const { code, stderr } = await runAgent(stale, 'start');
+    expect(stderr).toContain('the other node may have newer data');
     expect(code).toBe(OCF.ERR_GENERIC);
-    expect(stderr).toContain('data may still be served');
-  }
-}
+    expect((await stale.status()).state).toBe('suspended');
+  },
+);
 
-/** Checks that "monitor" reports the device as not running, and that "stop" succeeds. */
-function expectStopped(): void {
-  expect(runAgent('monitor').code).toBe(OCF.NOT_RUNNING);
-  expect(runAgent('stop').code).toBe(OCF.SUCCESS);
-}
-
-it('removes a running device, and then reports it as stopped', () => {
-  expect(runAgent('monitor').stderr).toContain('data was not started by the cluster');
-  expect(runAgent('stop').code).toBe(OCF.SUCCESS);
-  // Exit code 4 means that the device does not exist.
-  expect(dmio(sandbox.dir, 'status', 'data').code).toBe(4);
-  expectStopped();
+it('does not take over while the witness cannot tell whether the leg is current', async () => {
+  appendFileSync(join(b.dir, 'dmiod.toml'), 'witness = ["https://127.0.0.1:1"]\n');
+  b.daemon?.signal('SIGHUP');
+  await pollUntil(async () => (await b.status()).conditions.some(({ code }) => code === 'witness'));
+  await monitorStandby(b);
+  await a.kill();
+  setHistory({ target: 'a' });
+  expect((await runAgent(b, 'start')).stderr).toContain('the witness cannot tell');
+  expect((await b.status()).role).toBe('forward');
 });
 
-it('reports a stop as successful if only the final flush has failed, and logs that', async () => {
-  sandbox.ok('remove', 'data');
-  const script = ['get_size=echo 1M', 'pread=head -c $3 /dev/zero', 'pwrite=cat >/dev/null'];
-  const server = await createNbdkit(
-    sandbox.dir,
-    'remote',
-    'eval',
-    ...script,
-    'flush=exit 1',
-  ).start();
-  try {
-    sandbox.ok('create', 'data', '--linear', `nbd+unix:///?socket=${sandbox.path('remote.sock')}`);
-    const { code, stderr } = runAgent('stop');
-    expect(code).toBe(OCF.SUCCESS);
-    expect(stderr).toContain('data was removed, but the final flush');
-    expectStopped();
-  } finally {
-    await server.kill();
-  }
+it('fails to stop without a daemon, unless the resource was not started', async () => {
+  await start(a);
+  await a.kill();
+  await expectCode(a, 'monitor', OCF.ERR_GENERIC);
+  await expectCode(a, 'stop', OCF.ERR_GENERIC);
+  rmSync(join(a.dir, 'run'), { recursive: true });
+  await expectCode(a, 'monitor', OCF.NOT_RUNNING);
+  await expectCode(a, 'stop', OCF.SUCCESS);
 });
 
-it('fails while the control socket of a running daemon is deleted, under any spelling of its path', async () => {
-  rmSync(sandbox.path('control.sock'));
-  expectUnknownState();
-  symlinkSync('.', sandbox.path('alias'));
-  expectUnknownState(sandbox.path('alias/control.sock'));
-  await daemon.stop();
-  expectStopped();
-});
-
-it('fails while a second daemon answers on the control path of the first one', async () => {
-  rmSync(sandbox.path('control.sock'));
-  mkdirSync(sandbox.path('second'));
-  const second = await startDaemon(
-    sandbox.path('second'),
-    '--control',
-    sandbox.path('control.sock'),
-  );
-  expectUnknownState();
-  // The agent can remove a device of the same name from the second daemon, but must still fail,
-  // because the first daemon keeps serving the mirror.
-  sandbox.ok('create', 'data', '--linear', 'second.img', '--size', '1M');
-  expect(runAgent('stop').code).toBe(OCF.ERR_GENERIC);
-  await second.stop();
-  await daemon.stop();
-  expectStopped();
-});
-
-it('does not count a connected client as a second daemon', async () => {
-  const client = connect(sandbox.path('control.sock'));
-  await once(client, 'connect');
-  expect(runAgent('stop').code).toBe(OCF.SUCCESS);
-  client.destroy();
-});
-
-it('fails while the daemon is running and dmio is not usable', () => {
-  rmSync(sandbox.path('bin/dmio'));
-  expectUnknownState();
-});
-
-it('reports the device as stopped after the daemon was killed', async () => {
-  await daemon.stop('SIGKILL');
-  expect(existsSync(sandbox.path('control.sock'))).toBe(true);
-  expectStopped();
-});
-
-it('fails while a daemon that is shutting down is still flushing its legs', async () => {
-  createSparseFile(sandbox.path('remote.img'), 5 * 2 ** 20);
-  const server = await createNbdkit(
-    sandbox.dir,
-    'remote',
-    'file',
-    sandbox.path('remote.img'),
-  ).start();
-  try {
-    sandbox.ok(
-      'leg',
-      'add',
-      'data',
-      `nbd+unix:///?socket=${sandbox.path('remote.sock')}&timeout=200`,
-    );
-    sandbox.ok('wait', 'data', '--in-sync');
-    server.signal('SIGSTOP');
-    daemon.signal('SIGTERM');
-    await daemon.waitUntil(() => daemon.stderr.includes('"msg":"stopping"'));
-    const { code, stderr } = runAgent('stop');
-    expect(code).toBe(OCF.ERR_GENERIC);
-    expect(stderr).toContain('is shutting down');
-  } finally {
-    await server.kill();
-  }
+it('refuses a resource of 1.0.0-rc.1, and names the conversion', async () => {
+  const legs = 'OCF_RESKEY_legs=nbds://pair@a/disk nbds://pair@b/disk';
+  const { code, stderr } = await runAgent(a, 'start', legs);
+  expect(stderr).toContain('Convert a pair from 1.0.0-rc.1');
+  expect(code).toBe(OCF.ERR_ARGS);
+  expect((await runAgent(a, 'stop', legs)).code).toBe(OCF.SUCCESS);
 });

@@ -1,7 +1,8 @@
-// The NBD client of the cluster test (README.md). The client keeps trying to connect to both hosts,
-// and reads and writes random blocks on whichever host accepts. Each write fills a block with a
-// unique number, its tag. The client reports a violation if an acknowledged write is lost or if
-// both hosts serve at the same time.
+// The NBD client of the cluster test (README.md). The client keeps trying to connect to the service
+// on both hosts, and reads and writes random blocks on whichever host accepts. Each write fills a block
+// with a unique number, its tag. The client reports a violation if an acknowledged write is lost or
+// if both hosts serve at the same time.
+import { dirname, join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Prng } from '../../support/util/prng.ts';
@@ -204,11 +205,11 @@ export class FailoverClient {
 }
 
 /**
- * Connects to the export `data` on a host.
- * @throws Error if the host is off or does not serve the device.
+ * Connects to the export `data` through the service on a host (shims/Filesystem).
+ * @throws Error if the host is off or does not run the service.
  */
 function open({ socket }: HostEndpoint): Promise<RawClient> {
-  return RawClient.open({ kind: 'unix', path: socket }, 'data');
+  return RawClient.open({ kind: 'unix', path: join(dirname(socket), 'service.sock') }, 'data');
 }
 
 /**

@@ -1,7 +1,7 @@
 // Runs the rounds of the cluster test (README.md). Two hosts under Pacemaker share a mirror with
 // one leg on each host, while a client writes continuously. A round injects a fault (faults.ts),
 // waits for recovery, and checks the data. A violation is a message that describes a failed check.
-// "The agent" is the OCF resource agent through which Pacemaker starts and monitors the mirror.
+// "The agent" is the OCF resource agent through which Pacemaker moves and monitors the volume.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../support/util/prng.ts';
@@ -146,20 +146,27 @@ export class Cluster {
 
   /**
    * Boots any host that is off, and waits until either host could take over: both are online,
-   * Pacemaker shows no failed action, the agent has recorded in Pacemaker that both hosts have
-   * up-to-date data, and the mirror is in sync. Then waits for ten more acknowledged writes.
+   * Pacemaker shows no failed action, the mirror is in sync, and the agent on each host has
+   * seen that. Then waits for ten more acknowledged writes.
    */
   private async waitUntilHealthy(): Promise<void> {
     const { pair } = this;
     await Promise.all(pair.hosts.filter(({ isOn }) => !isOn).map((host) => pair.boot(host)));
     const isReady = async (): Promise<boolean> => {
-      const { stdout } = await this.activeHost.run('crm_mon -1 --show-node-attributes');
+      const { stdout } = await this.activeHost.run('crm_mon -1');
       const isStable =
         stdout.includes('Online: [ node-a node-b ]') && !stdout.includes('Failed Res');
-      if (!isStable || stdout.match(/dmiod-data-current\s*: yes/g)?.length !== 2) return false;
-      return (await pair.status(this.activeHost))?.state === 'in-sync';
+      const status = isStable ? await pair.status(this.activeHost) : null;
+      return (
+        status?.state === 'in-sync' && status.conditions.every(({ code }) => code !== 'witness')
+      );
     };
     await waitUntil('both hosts are online and their legs are in sync', isReady, 1000);
+    for (const host of pair.hosts) {
+      const hasSeen = async (): Promise<boolean> =>
+        (await host.run('test -e /run/resource-agents/dmiod-data.seen')).code === 0;
+      await waitUntil(`the agent on ${host.name} has seen its leg in sync`, hasSeen, 500);
+    }
     await this.waitForWrites(10);
   }
 
@@ -172,7 +179,10 @@ export class Cluster {
     const { pair, client, activeHost } = this;
     await client.verifyAll(activeHost);
     const standby = pair.peer(activeHost);
-    this.check((await pair.status(standby)) === null, `${standby.name} also runs the device`);
+    this.check(
+      (await pair.status(standby))?.role === 'forward',
+      `${standby.name} does not forward`,
+    );
     await client.whilePaused(() => {
       const readData = (host: ClusterHost): Buffer =>
         host.getFile('disk.img').subarray(0, SIZE_BYTES);

@@ -1,6 +1,6 @@
 // The fault scenarios of the cluster test (README.md). Two hosts under Pacemaker each hold one leg
-// of the mirror `data`, while a client writes continuously. The active host is the one that serves
-// the mirror, and the other host is the standby. To fence a host means that Pacemaker powers it
+// of the volume `data`, while a client writes continuously. The active host is the one that runs
+// the service, and the other host is the standby. To fence a host means that Pacemaker powers it
 // off.
 //
 // `measureOutage` runs an action, waits until writes succeed again, and verifies the data. A
@@ -41,13 +41,36 @@ async function expectNoService(cluster: Cluster, action: () => Promise<void>): P
   );
 }
 
+/** Stops Pacemaker and Corosync cleanly. dmiod keeps running. */
+async function leaveCluster(host: ClusterHost): Promise<void> {
+  await host.sh('pacemakerd --shutdown && while pgrep -x pacemakerd; do sleep 0.2; done');
+  await host.sh('corosync-cfgtool -H && while pgrep -x corosync; do sleep 0.2; done');
+}
+
+function confirmFencing(host: ClusterHost, lost: ClusterHost): Promise<string> {
+  return host.sh(`stonith_admin --confirm ${lost.name}`);
+}
+
+/** Waits until I/O is suspended, and records a violation if the next monitor calls change that. */
+async function waitForAgentToWait(cluster: Cluster, host: ClusterHost): Promise<void> {
+  const isSuspended = async (): Promise<boolean> =>
+    (await cluster.pair.status(host))?.state === 'suspended';
+  await waitUntil(`I/O on ${host.name} is suspended`, isSuspended, 1000);
+  const countCalls = (): number => host.getFile('log/dmio.log').toString().split('\n').length;
+  const goal = countCalls() + 3;
+  await waitUntil(`the agent on ${host.name} has noticed`, () => countCalls() >= goal);
+  cluster.check(await isSuspended(), `${host.name} continues although nothing was fenced`);
+}
+
 /**
  * One host fails, and the survivor accepts writes alone before it fails too. The first host then
  * boots with stale data and must not serve, even if Corosync is told to grant quorum without
  * waiting for the other host. Finally the survivor boots, and service must resume.
  */
-async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
-  const staleHost = pickHost(cluster);
+export async function bootStaleHostAlone(
+  cluster: Cluster,
+  staleHost = pickHost(cluster),
+): Promise<void> {
   const survivor = cluster.pair.peer(staleHost);
   await killHost(cluster, staleHost);
   await survivor.powerOff();
@@ -57,13 +80,10 @@ async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
       staleHost,
       new RegExp(`WITHOUT quorum[^]*${survivor.name}: UNCLEAN`),
     );
-    // An impatient administrator forces quorum. dmiod's Pacemaker resource agent must still refuse
-    // to start the mirror.
+    // An impatient administrator forces quorum, and Pacemaker fences the survivor. dmiod's resource
+    // agent must still refuse to fail over.
     await staleHost.sh('corosync-cmapctl -s quorum.cancel_wait_for_all u8 1');
-    await cluster.waitForCrmStatus(
-      staleHost,
-      new RegExp(`data is waiting for ${survivor.name}, which may have newer`),
-    );
+    await cluster.waitForCrmStatus(staleHost, /data is waiting: the other node may have newer/);
   });
   await cluster.measureOutage(() => cluster.pair.boot(survivor));
 }
@@ -76,6 +96,9 @@ async function bootStaleHostAlone(cluster: Cluster): Promise<void> {
  * - `planned move`: Pacemaker moves the mirror to the standby, and no host may be fenced.
  * - `both restarted`: both hosts lose power and boot again.
  * - `long shutdown`: a host shuts down cleanly, and no host may be fenced.
+ * - `host lost outside the cluster`: the standby leaves the cluster and then loses its link, so that
+ *   Pacemaker does not fence it. I/O must wait until the operator has confirmed that it is off.
+ * - `daemon killed`: dmiod stays down on the active host, which Pacemaker must fence.
  * - `link cut without fencing`: the hosts lose contact while fencing is disabled. Neither may serve
  *   until the operator has powered off the standby and confirmed that to the active host.
  */
@@ -123,12 +146,29 @@ export const CLUSTER_FAULTS = {
     expectNoFencing(cluster, async () => {
       const host = pickHost(cluster);
       const other = cluster.pair.peer(host);
-      const stop = 'pacemakerd --shutdown && while pgrep -x pacemakerd; do sleep 0.2; done';
-      await cluster.measureOutage(() => host.sh(stop), other);
-      await host.sh('corosync-cfgtool -H && while pgrep -x corosync; do sleep 0.2; done');
-      await cluster.measureOutage(() => host.powerOff(), other);
+      await cluster.measureOutage(() => leaveCluster(host), other);
+      await cluster.measureOutage(async () => {
+        await host.sh('dmio leave-peers');
+        await host.powerOff();
+      }, other);
       await cluster.waitForWrites(400);
     }),
+
+  'host lost outside the cluster': async (cluster) => {
+    const { activeHost } = cluster;
+    const standby = cluster.pair.peer(activeHost);
+    await leaveCluster(standby);
+    await standby.disconnectNetwork();
+    await waitForAgentToWait(cluster, activeHost);
+    await standby.powerOff();
+    await cluster.measureOutage(() => confirmFencing(activeHost, standby), activeHost);
+  },
+
+  'daemon killed': async (cluster) => {
+    const { activeHost } = cluster;
+    await activeHost.sh('kill -KILL $(cat /run/dmiod.pid)');
+    await cluster.waitForService(Date.now(), cluster.pair.peer(activeHost));
+  },
 
   'stale host boots alone': bootStaleHostAlone,
 
@@ -141,18 +181,11 @@ export const CLUSTER_FAULTS = {
     await waitUntil(`${standby.name} knows that fencing is off`, isPropagated);
     await standby.disconnectNetwork();
     await expectNoService(cluster, async () => {
-      await cluster.waitForCrmStatus(
-        activeHost,
-        new RegExp(`waiting for ${standby.name}: fencing is not configured`),
-      );
-      await cluster.waitForCrmStatus(
-        standby,
-        new RegExp(`waiting for ${activeHost.name}: fencing is not configured`),
-      );
+      await waitForAgentToWait(cluster, activeHost);
+      await cluster.waitForCrmStatus(standby, /data start on \S+ returned 'error'/);
     });
-    // Recover with the steps that dmiod's Pacemaker resource agent recommends in its error message.
     await standby.powerOff();
-    await activeHost.sh('dmio confirm-fenced data');
+    await activeHost.sh(`dmio failover ${standby.name}`);
     await cluster.waitForWrites(40);
     await pair.boot(standby);
     await cluster.waitForCrmStatus(activeHost, /Online: \[ node-a node-b \]/);
@@ -160,6 +193,9 @@ export const CLUSTER_FAULTS = {
     await activeHost.sh('crm_resource -r data --refresh');
   },
 } satisfies Record<string, FaultScenario>;
+
+/** The scenarios that expect I/O to wait for an operator, which a witness would make unnecessary. */
+export const WAITING_FAULTS = ['host lost outside the cluster', 'link cut without fencing'];
 
 /** Waits until the active host counts this number of Corosync votes. */
 function waitForVotes({ activeHost }: Cluster, votes: number): Promise<void> {
@@ -208,7 +244,7 @@ export const QDEVICE_FAULTS = {
       await cluster.pair.boot(staleHost);
       await cluster.waitForCrmStatus(
         staleHost,
-        new RegExp(`with quorum[^]*data is waiting for ${survivor.name}, which may have newer`),
+        /with quorum[^]*data is waiting: the other node may have newer/,
       );
     });
     await cluster.measureOutage(() => cluster.pair.boot(survivor));

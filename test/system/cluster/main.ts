@@ -17,7 +17,7 @@ import {
 } from '../../support/requirements.ts';
 import { Cluster, type Outage } from './cluster.ts';
 import { HostPair } from './pair.ts';
-import { CLUSTER_FAULTS, QDEVICE_FAULTS } from './faults.ts';
+import { CLUSTER_FAULTS, QDEVICE_FAULTS, WAITING_FAULTS } from './faults.ts';
 
 const { values } = parseArgs({
   options: {
@@ -26,6 +26,7 @@ const { values } = parseArgs({
     only: { type: 'string', multiple: true, default: [] },
     keep: { type: 'boolean', default: false },
     qdevice: { type: 'boolean', default: false },
+    witness: { type: 'boolean', default: false },
   },
 });
 
@@ -70,7 +71,9 @@ function formatOutages(outages: readonly Outage[]): string {
 }
 
 const faults = Object.entries(scenarios).filter(
-  ([name]) => values.only.length === 0 || values.only.includes(name),
+  ([name]) =>
+    (values.only.length === 0 || values.only.includes(name)) &&
+    !(values.witness && WAITING_FAULTS.includes(name)),
 );
 const [rounds, seed] = [Number(values.rounds), Number(values.seed)];
 const dir = mkdtempSync(join(tmpdir(), 'dmiod-cluster-'));
@@ -82,7 +85,7 @@ const outagesByFault = new Map<string, Outage[]>();
 const failures: string[] = [];
 const startMs = Date.now();
 try {
-  await pair.setUp(null);
+  await pair.setUp(null, { hasWitness: values.witness });
   await cluster.start();
   for (const [index, [name, fault]] of drawFaults(rounds, new Prng(seed)).entries()) {
     const { violations, outages } = await cluster.runRound(fault);

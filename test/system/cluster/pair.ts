@@ -1,8 +1,8 @@
 // Sets up the two simulated hosts of the cluster test (the "pair") as docs/tasks/pair.md describes, from
 // the configuration files that dmiod ships in systemd/pair. Each host exports its disk as one leg
-// of the mirror `data`. Pacemaker runs the mirror on one of the hosts through dmiod's resource
-// agent. This module also provides the power switch, a Unix socket through which the fence agent
-// powers off a host.
+// of the volume `data`. Pacemaker runs dmiod's resource agent and a service (shims/Filesystem) on one
+// of the hosts. This module also provides the power switch, a Unix socket through which the fence
+// agent powers off a host.
 import { randomBytes } from 'node:crypto';
 import { chmodSync, mkdirSync, readFileSync } from 'node:fs';
 import { createServer, type Server } from 'node:net';
@@ -11,6 +11,7 @@ import { join } from 'node:path';
 import type { DeviceStatus, StatusReport } from '../../../core/control/status.ts';
 import { ROOT } from '../../support/root.ts';
 import { DMIO, DMIOD } from '../../support/process/test-process.ts';
+import { findDocumented } from '../qemu/documented.ts';
 import { ClusterHost, NetworkSwitch, waitUntil } from './host.ts';
 
 /** The size of the mirror. */
@@ -28,6 +29,7 @@ const METADATA_BYTES = 4 * 2 ** 20;
 
 /** The path of the resource agent on each host. */
 export const AGENT = '/usr/lib/ocf/resource.d/dmiod/device';
+const SERVICE_AGENT = '/usr/lib/ocf/resource.d/heartbeat/Filesystem';
 
 function readShippedFile(file: string): string {
   return readFileSync(join(ROOT, 'systemd/pair', file), 'utf8');
@@ -44,12 +46,8 @@ function readQdeviceConfig(): string {
   );
 }
 
-/** The space-separated NBD URIs of the two legs, taken from cluster.xml. */
-export const LEGS =
-  /name="legs" value="(.*)"/.exec(readShippedFile('cluster.xml'))?.[1]?.replaceAll('&amp;', '&') ??
-  '';
-/** The URIs of LEGS, each in single quotes for a shell command. */
-export const QUOTED_LEGS = LEGS.replaceAll(/\S+/g, "'$&'");
+/** The configuration of docs/setup/two-hosts.md, with a short delay before a leg is re-added. */
+export const DMIOD_TOML = `re-add-delay = 2\n${findDocumented(/(?<=```toml\n)[^`]*/, ['setup/two-hosts.md'])}`;
 
 /**
  * A wrapper of `dmio` that logs the time, process group and arguments of each call. The process
@@ -71,6 +69,7 @@ export class HostPair {
   private readonly dir: string;
   private readonly network: NetworkSwitch;
   private readonly powerSwitch: Server;
+  private witness: ClusterHost | null = null;
 
   private constructor(dir: string, network: NetworkSwitch, hasArbiter: boolean) {
     this.dir = dir;
@@ -98,13 +97,14 @@ export class HostPair {
 
   /**
    * Installs the programs, keys, configuration and disk image of both hosts, and boots them with
-   * dmiod but without Pacemaker. Then creates the mirror, waits for its initial resync, and stops
-   * the mirror again. `tokenMs` overrides Corosync's token timeout, and null keeps the shipped
+   * dmiod but without Pacemaker. Then creates the volume, and waits for its initial
+   * resync. `tokenMs` overrides Corosync's token timeout, and null keeps the shipped
    * value.
    */
-  async setUp(tokenMs: number | null): Promise<void> {
+  async setUp(tokenMs: number | null, { hasWitness = false } = {}): Promise<void> {
     const [first] = this.hosts;
-    const key = `pair:${randomBytes(32).toString('hex')}\n`;
+    const witness = hasWitness ? `witness = ["${await this.bootWitness()}"]\n` : '';
+    const key = `${randomBytes(32).toString('hex')}\n`;
     const authkey = randomBytes(256);
     for (const host of this.hosts) {
       this.install(host);
@@ -113,8 +113,8 @@ export class HostPair {
       const token = (line: string): string => (tokenMs === null ? line : `token: ${tokenMs}`);
       host.putFile('etc/corosync/corosync.conf', corosync.replace(/token: \d+/, token));
       host.putFile('etc/corosync/authkey', authkey, 0o400);
-      host.putFile('etc/dmiod/keys', key, 0o600);
-      host.putFile('etc/dmiod/dmiod.toml', readShippedFile('dmiod.toml'));
+      host.putFile('etc/dmiod/peers.key', key, 0o600);
+      host.putFile('etc/dmiod/dmiod.toml', DMIOD_TOML + witness);
       const disk = Buffer.alloc(SIZE_BYTES + METADATA_BYTES);
       // Put data beyond UNTOUCHED_OFFSET. A resync skips holes, so a full resync would otherwise
       // not show in the disks' request logs.
@@ -123,19 +123,27 @@ export class HostPair {
     }
     await Promise.all(this.hosts.map((host) => this.startDaemon(host)));
     for (const host of this.hosts) await host.sh('dmio create disk --linear /run/disk/nbd');
-    const [source] = QUOTED_LEGS.split(' ');
     const sizeArgs = `--size ${SIZE_BYTES} --region-size ${REGION_BYTES}`;
-    await first.sh(`dmio create data --mirror ${QUOTED_LEGS} --from ${source} ${sizeArgs}`);
-    await first.sh('dmio wait data --in-sync && dmio remove data');
+    await first.sh(
+      `dmio create data --on node-a/disk node-b/disk --from peer://node-a/disk ${sizeArgs}`,
+    );
+    await first.sh('dmio wait data --in-sync');
   }
 
   /** Loads the cluster configuration and starts Corosync and Pacemaker on both hosts. */
   async startCluster(): Promise<void> {
     for (const host of this.hosts) {
-      // Load cluster.xml directly into Pacemaker's configuration file before Pacemaker starts.
+      // Load the resources directly into Pacemaker's configuration file before Pacemaker starts.
       // Loading it into a new running cluster would have to wait 20 s for the election of a leader.
-      const cib = '/var/lib/pacemaker/cib/cib.xml';
-      await host.sh(`cibadmin --empty >${cib} && CIB_file=${cib} ${cibLoadCommand('cluster.xml')}`);
+      const steps = [
+        'export CIB_file=/var/lib/pacemaker/cib/cib.xml',
+        'cibadmin --empty >$CIB_file',
+        cibLoadCommand('cluster.xml'),
+        cibLoadCommand('file-system.xml'),
+        // The hosts share the machine's kernel, so they cannot attach anything.
+        'crm_resource -r data --delete-parameter attach',
+      ];
+      await host.sh(steps.join(' && '));
       await host.sh('chown -R hacluster:haclient /var/lib/pacemaker /var/log/pacemaker');
     }
     await this.bootArbiter();
@@ -152,6 +160,21 @@ export class HostPair {
     arbiter.startInBackground(
       'mkdir /run/corosync-qnetd; corosync-qnetd -f -d -s off >>/var/log/qnetd.log 2>&1',
     );
+  }
+
+  /** Powers on a further machine, starts etcd there, and returns its URL. */
+  private async bootWitness(): Promise<string> {
+    const host = new ClusterHost(this.dir, 'witness', '192.0.2.4', this.network);
+    this.witness = host;
+    this.install(host);
+    host.putFile('disk.img', Buffer.alloc(4096));
+    host.putFile('etc/hosts', '127.0.0.1 localhost\n');
+    await host.powerOn();
+    const url = `http://${host.address}:2379`;
+    host.startInBackground(
+      `etcd --data-dir /run/etcd --listen-client-urls ${url} --advertise-client-urls ${url} 2>/var/log/etcd.log`,
+    );
+    return url;
   }
 
   /** Powers on a host and starts dmiod, Corosync and Pacemaker, as systemd would. */
@@ -180,8 +203,7 @@ export class HostPair {
   }
 
   /**
-   * Returns the mirror's status on the host, or null if `dmio status` fails there, as it does if
-   * the host does not run the mirror.
+   * Returns the volume's status on the host, or null if `dmio status` fails there.
    */
   async status(host: ClusterHost): Promise<DeviceStatus | null> {
     const { code, stdout } = await host.run('dmio --json status data');
@@ -190,9 +212,9 @@ export class HostPair {
 
   /**
    * Returns the number of data bytes beyond UNTOUCHED_OFFSET that were read, written or zeroed on
-   * both disks since the last call. Clears the disks' request logs.
+   * both disks since `takeCopiedBytes`.
    */
-  takeCopiedBytes(): number {
+  countCopiedBytes(): number {
     const requests = /(?:Read|Write|Zero) id=\d+ offset=(0x\w+) count=(0x\w+)/g;
     let bytes = 0;
     for (const host of this.hosts) {
@@ -200,14 +222,20 @@ export class HostPair {
         const end = Math.min(Number(offset) + Number(count), SIZE_BYTES);
         bytes += Math.max(0, end - Math.max(Number(offset), UNTOUCHED_OFFSET));
       }
-      host.putFile('log/disk.log', '');
     }
+    return bytes;
+  }
+
+  /** Returns `countCopiedBytes`, and clears the disks' request logs. */
+  takeCopiedBytes(): number {
+    const bytes = this.countCopiedBytes();
+    for (const host of this.hosts) host.putFile('log/disk.log', '');
     return bytes;
   }
 
   /**
    * Returns the start time of the last agent action between `fromMs` and `toMs` that ran `dmio
-   * assemble` or `dmio confirm-fenced`, or 0 if there was none.
+   * move` or `dmio failover`, or 0 if there was none.
    */
   findActionStartMs(host: ClusterHost, fromMs: number, toMs: number): number {
     const calls = host
@@ -217,7 +245,7 @@ export class HostPair {
       .map((line) => line.split(' '))
       .filter(([atMs]) => Number(atMs) <= toMs);
     const last = calls.findLast(
-      (message) => message.includes('assemble') || message.includes('confirm-fenced'),
+      (message) => message.includes('move') || message.includes('failover'),
     );
     const first = calls.find(([atMs, group]) => Number(atMs) >= fromMs && group === last?.[1]);
     return Number(first?.[0] ?? 0);
@@ -228,21 +256,24 @@ export class HostPair {
     this.powerSwitch.close();
     await Promise.all(this.hosts.map((host) => host.powerOff()));
     await this.arbiter?.powerOff();
+    await this.witness?.powerOff();
     this.network.close();
   }
 
   /** Powers on the host, starts dmiod, and waits until the daemon logs that it is ready. */
-  private async startDaemon(host: ClusterHost): Promise<void> {
+  async startDaemon(host: ClusterHost): Promise<void> {
     const countReadyLines = (): number =>
       host.getFile('log/dmiod.log').toString().split('"ready"').length;
     const before = countReadyLines();
     await host.powerOn();
-    host.startInBackground(`exec ${process.execPath} ${DMIOD} 2>>/var/log/dmiod.log`);
+    host.startInBackground(
+      `echo $$ >/run/dmiod.pid; exec ${process.execPath} ${DMIOD} 2>>/var/log/dmiod.log`,
+    );
     await waitUntil(`dmiod runs on ${host.name}`, () => countReadyLines() > before);
   }
 
   /**
-   * Writes the fence agent, `dmio`, the resource agent, /etc/hosts, an empty daemon log and the
+   * Writes the fence agent, `dmio`, the resource agents, /etc/hosts, an empty daemon log and the
    * directories of Corosync and Pacemaker into the host's directory.
    */
   private install(host: ClusterHost): void {
@@ -255,6 +286,8 @@ export class HostPair {
     host.putFile('usr/local/bin/dmio', DMIO_SCRIPT, 0o755);
     host.putFile('usr/bin/dmio', DMIO_SCRIPT, 0o755);
     host.putFile(AGENT, readShippedFile('device'), 0o755);
+    const service = readFileSync(join(ROOT, 'test/system/cluster/shims/Filesystem'), 'utf8');
+    host.putFile(SERVICE_AGENT, service.replace('NODE', process.execPath), 0o755);
     host.putFile(
       'etc/hosts',
       this.hosts.map(({ address, name }) => `${address} ${name}\n`).join(''),

@@ -1,12 +1,8 @@
-// Tests the OCF resource agent (systemd/pair/device) under a mounted filesystem, in a
-// user-mode-linux guest. The agent manages a mirror whose two legs are on two hosts. Only one of
-// the hosts serves the mirror at a time. test/system/cluster cannot cover a mounted filesystem because it
-// has no nbd driver.
+// Tests volumes under a mounted filesystem, in a user-mode-linux guest. A second daemon in the guest
+// stands in for the other host. test/system/cluster cannot cover a mounted filesystem because it has no
+// nbd driver.
 //
-// The guest's script calls the agent in place of Pacemaker, and nbdkit stands in for the other
-// host. When nbdkit is killed, the mirror suspends I/O until `dmio confirm-fenced` declares the
-// other host fenced. `refused CODE COMMAND` requires that exit code, and `fails COMMAND` requires
-// any failure.
+// `refused CODE COMMAND` requires that exit code, and `fails COMMAND` requires any failure.
 import { findDocumented } from '../qemu/documented.ts';
 import { Guest } from '../vm/support/guest.ts';
 
@@ -21,53 +17,11 @@ const SHELL_FUNCTIONS = `
 OCF_SUCCESS=0 OCF_ERR_GENERIC=1 OCF_ERR_INSTALLED=5 OCF_ERR_CONFIGURED=6 OCF_NOT_RUNNING=7 HA_RSCTMP=/run
 have_binary() { command -v "$1" >/dev/null; }
 ocf_exit_reason() { echo "$2" >&2; }
-ocf_is_probe() { true; }`;
+ocf_log() { echo "$2" >&2; }
+ocf_is_probe() { false; }`;
 
-it('attaches the device, and keeps the filesystem intact when I/O is suspended beyond the nbd timeout', async () => {
-  guest = new Guest('pair');
-  const { code, console } = await guest.boot(`
-    cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}
-END
-    remote_leg='nbd://127.0.0.1:10900/disk'
-    local_leg='nbd+unix:///disk?socket=/run/dmiod/nbd.sock'
-    agent() {
-      OCF_FUNCTIONS_DIR=/run OCF_RESKEY_name=data OCF_RESKEY_attach=/dev/nbd0 OCF_RESKEY_nodes='guest other' \\
-        OCF_RESKEY_legs="nbd://guest/disk $remote_leg" /usr/lib/ocf/resource.d/dmiod/device $1
-    }
-    systemctl start dmiod
-    dmio create disk --linear /dev/ubdb
-    nbdkit -P /run/nbdkit.pid -i 127.0.0.1 -p 10900 file /dev/ubdc
-    dmio create data --mirror "$local_leg" "$remote_leg" --size 64M --assume-clean
-    dmio remove data
-    agent start
-    agent monitor
-    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
-    kill -9 $(cat /run/nbdkit.pid)
-    { cp -r /usr/lib/udev /mnt; sync; } &
-    until COLUMNS=1000 dmio status data > /run/status; grep 'I/O is suspended until' /run/status; do sleep 1; done
-    timeouts() { dmesg | grep -c 'nbd0.*timed out' || true; }
-    before=$(timeouts)
-    while [ $(timeouts) = $before ]; do sleep 1; done
-    kill -0 $!
-    dmio confirm-fenced data
-    wait $!
-    umount /mnt; mount /dev/nbd0 /mnt
-    diff -r /usr/lib/udev /mnt/udev
-    refused 1 agent stop
-    umount /mnt
-    e2fsck -fn /dev/nbd0
-    dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
-    agent stop
-    [ ! -e /sys/block/nbd0/pid ]
-    refused 7 agent monitor`);
-  expect(console).toContain('I/O is suspended until nbd://127.0.0.1:10900/disk');
-  expect(code).toBe(0);
-});
-
-// A second daemon in the guest stands in for the other host.
-it('keeps a filesystem mounted while its mirror moves to another daemon and back', async () => {
-  guest = new Guest('pair-move');
-  const { code, console } = await guest.boot(`
+/** Starts the second daemon, and creates the volume "data" on two disks. */
+const CREATE_VOLUME = `
     other() { dmio --control /run/other/control.sock "$@"; }
     (umask 077; echo ${'5a'.repeat(32)} > /etc/dmiod/peers.key)
     cat > /etc/dmiod/dmiod.toml <<END
@@ -83,7 +37,51 @@ END
     until other ls; do sleep 1; done
     dmio create disk --linear /dev/ubdb
     other create disk --linear /dev/ubdc
-    dmio create data --on $(uname -n)/disk other/disk --size 64M
+    dmio create data --on $(uname -n)/disk other/disk --size 64M`;
+
+// The script calls the resource agent (systemd/pair/device) in place of Pacemaker.
+it('attaches the device, and keeps the filesystem intact when I/O is suspended beyond the nbd timeout', async () => {
+  guest = new Guest('pair');
+  const { code, console } = await guest.boot(`${CREATE_VOLUME}
+    cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}
+stonith_admin() { cat /run/fencings; }
+END
+    touch /run/fencings
+    agent() {
+      OCF_FUNCTIONS_DIR=/run OCF_RESKEY_name=data OCF_RESKEY_attach=/dev/nbd0 /usr/lib/ocf/resource.d/dmiod/device $1
+    }
+    dmio wait data --in-sync
+    other move data
+    agent start
+    agent monitor
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
+    systemctl kill --signal=KILL other
+    { cp -r /usr/lib/udev /mnt; sync; } &
+    until dmio --json status data | grep '"state":"suspended"'; do sleep 1; done
+    timeouts() { dmesg | grep -c 'nbd0.*timed out' || true; }
+    before=$(timeouts)
+    while [ $(timeouts) = $before ]; do sleep 1; done
+    agent monitor
+    kill -0 $!
+    echo "<fence_event action=\\"off\\" target=\\"other\\" status=\\"success\\" completed=\\"$(date -Iseconds)\\"/>" > /run/fencings
+    agent monitor
+    wait $!
+    umount /mnt; mount /dev/nbd0 /mnt
+    diff -r /usr/lib/udev /mnt/udev
+    refused 1 agent stop
+    umount /mnt
+    e2fsck -fn /dev/nbd0
+    dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
+    agent stop
+    [ ! -e /sys/block/nbd0/pid ]
+    refused 7 agent monitor`);
+  expect(console).toMatch(/data continues on \S+ without other/);
+  expect(code).toBe(0);
+});
+
+it('keeps a filesystem mounted while its mirror moves to another daemon and back', async () => {
+  guest = new Guest('pair-move');
+  const { code, console } = await guest.boot(`${CREATE_VOLUME}
     dmio attach data /dev/nbd0
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
     until [ -e /run/stop ]; do rm -rf /mnt/udev; cp -r /usr/lib/udev /mnt; sync; done &
