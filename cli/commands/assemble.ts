@@ -32,8 +32,6 @@ interface AssembleOptions extends LegFlags {
   force?: boolean;
   /** False with `--no-memory-limit`. */
   memoryLimit: boolean;
-  /** False with `--no-restart`: the daemon does not start the mirror again after a restart. */
-  restart: boolean;
   epoch?: number;
 }
 
@@ -84,11 +82,7 @@ export function addAssemble(program: Command): void {
       'keep the content of this leg, including changes made outside dmiod; overwrites the other legs, computes new checksums, and can drop all snapshots. Stop a running mirror first, with dmio remove',
       resolveLegPath,
     )
-    .option('--no-memory-limit', 'accept metadata that needs more than 256 MiB of memory')
-    .option(
-      '--no-restart',
-      'do not start the mirror again when the daemon restarts; for mirrors that a cluster manager controls',
-    );
+    .option('--no-memory-limit', 'accept metadata that needs more than 256 MiB of memory');
   addLegFlags(command);
   addOptionFlags(command);
   command.addOption(createEpochOption());
@@ -127,7 +121,6 @@ function assemble(
     force: options.force,
     adopt: options.adopt,
     limitsMemory: options.memoryLimit ? undefined : false,
-    restart: options.restart,
     epoch: options.epoch,
     ...toLegArgs(options),
     options: readOptionFlags(options),

@@ -78,7 +78,7 @@ export function addBackup(program: Command): void {
     )
     .option(
       '--if-active',
-      'do nothing if this host does not serve the device, as on a standby node',
+      'do nothing if this host does not serve the device, as on a forwarding host',
     );
   withExample(
     command,

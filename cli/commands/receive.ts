@@ -131,7 +131,7 @@ export function addReplicate(program: Command): void {
   addRetentionOptions(command, 'received snapshots');
   addTransferOptions(addCreationFlags(command)).option(
     '--if-active',
-    'do nothing if this host does not serve the device, as on a standby node',
+    'do nothing if this host does not serve the device, as on a forwarding host',
   );
   withExample(
     command,

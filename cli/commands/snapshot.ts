@@ -101,7 +101,7 @@ function addSnapshotCreate(parent: Command): void {
     .option('--bookmark', 'create only a bookmark, which tracks changes but keeps no data')
     .option(
       '--if-active',
-      'do nothing if this host does not serve the device, as on a standby node',
+      'do nothing if this host does not serve the device, as on a forwarding host',
     );
   addRetentionOptions(command, 'snapshots with this label');
   withExample(

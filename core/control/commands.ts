@@ -227,8 +227,6 @@ const COMMANDS = {
       adopt: z.string().optional(),
       /** If false, accepts metadata however much memory it needs. */
       limitsMemory: z.boolean().optional(),
-      /** If false, the daemon does not start this mirror again when the daemon restarts. */
-      restart: z.boolean().optional(),
       ...deviceArgs,
     },
     result: returns<AssembleReport>(),

@@ -38,7 +38,7 @@ export class StandingReporter {
   /** False for a mirror that never waits, or whose cluster manager keeps its own record of the legs. */
   get outdatesLegs(): boolean {
     const { definition, currentLegs } = this.device;
-    const isManaged = definition.restart === false || currentLegs.writer.isEpochFixed === true;
+    const isManaged = currentLegs.writer.isEpochFixed === true;
     return !isManaged && withDefaults(definition.options).onPeerLoss === 'wait-for-fence';
   }
 

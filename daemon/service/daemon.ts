@@ -520,7 +520,7 @@ export class Daemon {
     for (const { name } of all.filter((entry) => !restartable.includes(entry))) {
       this.log.info(
         { device: name },
-        'deleting the device record, because the device was assembled with --no-restart',
+        'deleting the device record, because 1.0.0-rc.1 assembled the device with --no-restart',
       );
       await this.store.removeRecord(name).catch((error: unknown) => {
         this.log.warn(

@@ -139,11 +139,6 @@ export interface DeviceDefinition {
    * failed just before the takeover was noticed, a local leg could start alone (split brain).
    */
   readonly takenOver?: Pick<TakenOver, 'leg' | 'detail'> | undefined;
-  /**
-   * False if the daemon must not restart the device, because a cluster manager or the user decides
-   * which host runs it. The next daemon start deletes such a record.
-   */
-  readonly restart?: false | undefined;
   /** Present if the device forwards its clients to another host. `writer.id` then identifies this host. */
   readonly forward?: ForwardRecord | undefined;
   /**
@@ -167,6 +162,11 @@ export interface DeviceFile extends DeviceDefinition {
    * programs when a leg returns.
    */
   readonly left?: Readonly<Record<string, WriteStamp>> | undefined;
+  /**
+   * Set by `dmio assemble --no-restart` of 1.0.0-rc.1. Pacemaker may have started that mirror on the
+   * other host since, so the daemon deletes such a record instead of starting the mirror.
+   */
+  readonly restart?: false | undefined;
   /** Set if 1.0.0-rc.1 has recorded a writable mirror without superblocks, which never starts. */
   readonly unsupported?: { readonly name: string; readonly stateFileDir?: string };
 }

@@ -13,6 +13,7 @@ import { hostname } from 'node:os';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
+import { markNoRestart } from '../support/formats/no-restart.ts';
 import { Prng } from '../support/util/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { readLegData } from '../support/process/sandbox.ts';
@@ -200,7 +201,7 @@ it('waits for an unreachable host, continues after fencing, and re-adds the leg 
   const [a, b] = await startTwoHosts();
   await create(a, a.leg, b.leg);
   await a.ok('remove data');
-  const assemble = `assemble ${a.leg} ${b.leg} --on-peer-loss wait-for-fence --no-restart`;
+  const assemble = `assemble ${a.leg} ${b.leg} --on-peer-loss wait-for-fence`;
   await a.ok(assemble);
   const oracle = new WriteOracle(MIB);
   const oldWriter = await a.startWriter(oracle);
@@ -210,12 +211,13 @@ it('waits for an unreachable host, continues after fencing, and re-adds the leg 
   // code 4), because the address may be a typo. It accepts such a leg with the policy that is stored
   // in the superblock, which suspends I/O until the other host returns or is fenced.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg} --on-peer-loss continue`)).code).toBe(4);
-  await b.ok(`assemble ${a.leg} ${b.leg} --no-restart`);
+  await b.ok(`assemble ${a.leg} ${b.leg}`);
   expect((await b.status()).waitsFor).toEqual([a.leg]);
   await b.ok('confirm-fenced data');
   await b.write(oracle);
   expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(32 * MIB);
 
+  markNoRestart(join(a.dir, 'state'), 'data');
   await a.start();
   expect((await a.dmio('status data')).code).toBe(4);
   await b.ok('wait data --in-sync');

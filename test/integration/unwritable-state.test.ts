@@ -17,6 +17,7 @@ import {
   waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
+import { markNoRestart } from '../support/formats/no-restart.ts';
 import { runOrThrow } from '../support/process/run.ts';
 
 needs('mounts');
@@ -58,9 +59,8 @@ describe.each<[string, () => unknown, () => unknown]>([
     await startDaemon();
     await create();
     await ok('create temporary --mirror c.img d.img --size 1M');
-    await ok('remove temporary');
-    await ok('assemble c.img d.img --no-restart');
     await stop();
+    markNoRestart(path('state'), 'temporary');
     await breakDir();
 
     await startDaemon();

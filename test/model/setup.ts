@@ -2,7 +2,7 @@
 
 export interface Setup {
   readonly engine: 'auto' | 'node';
-  /** True if the daemons reach each other over TCP with a pre-shared key, as in docs/tasks/pair.md. */
+  /** True if the daemons reach each other over TCP with a pre-shared key. */
   readonly hasTls: boolean;
 }
 

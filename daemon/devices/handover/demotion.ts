@@ -39,7 +39,7 @@ function findFailedRecord({ devices }: DeviceManager, name: string): DeviceRecor
   const device = devices.findRunning(name);
   const isTakenOver = device?.state.kind === 'taken-over';
   const record = isTakenOver ? device.recordWriter.current : devices.getFailed(name)?.record;
-  if (!record?.mirror || record.restart === false || record.writer?.isEpochFixed) return undefined;
+  if (!record?.mirror || record.writer?.isEpochFixed) return undefined;
   return record.spec.legs.some((leg) => parsePeerUri(leg) !== null) ? record : undefined;
 }
 

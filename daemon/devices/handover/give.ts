@@ -30,8 +30,8 @@ async function checkMovable(device: Device, { daemon }: DeviceContext): Promise<
   const active = legs.filter((leg) => isActiveState(leg.state)).map(({ leg }) => leg);
   const local = active.find((leg) => parsePeerUri(leg) === null);
   const permanent =
-    ((definition.restart === false || currentLegs.writer.isEpochFixed === true) &&
-      'it was assembled with --no-restart or --epoch, so a cluster manager must move it') ||
+    (currentLegs.writer.isEpochFixed === true &&
+      'it was assembled with --epoch, so a cluster manager must move it') ||
     (definition.readOnly && 'it is read-only') ||
     (local !== undefined &&
       `leg ${local} is not on a peer. Replace it with a leg of the form peer://HOST/NAME`) ||

@@ -69,8 +69,6 @@ export interface AssembleOptions extends AssembleOverrides {
   readonly adopt?: string | undefined;
   /** False to accept metadata however much memory it needs. */
   readonly limitsMemory?: boolean | undefined;
-  /** False if the daemon must not start the device again when the daemon itself restarts. */
-  readonly restart?: false | undefined;
   /** The writer epoch with which to claim the legs. See `OpenLegsOptions.epoch`. */
   readonly epoch?: number | undefined;
   /** The identity with which to claim the legs. The default is a new one. */
@@ -221,7 +219,7 @@ export async function assembleDevice(
   predecessor?: Device,
 ): Promise<AssembleResult> {
   const { legs, paths, options } = opened;
-  const { restart, writeMostly } = options;
+  const { writeMostly } = options;
   try {
     checkLegStatesKnown(record);
     if (legs.isReadOnly && record !== null) {
@@ -248,7 +246,6 @@ export async function assembleDevice(
       readOnly: legs.isReadOnly,
       options: resolveOptions(record?.options ?? {}, getOptionCodes(plan), overrides),
       blockBytes: record?.blockBytes,
-      restart,
       mirrorUuid: plan.assembly.authoritative.mirrorUuid,
     };
     const persistMode = record === null ? 'new' : isRecordCurrent ? 'optional' : 'required';

@@ -47,10 +47,9 @@ export class CrashRecovery {
     this.host = host;
   }
 
-  /** Schedules the restart of a device, unless it was assembled with `--no-restart`. */
+  /** Schedules the restart of a device. */
   onCrashed(record: DeviceRecord, closed: Promise<void>): void {
     const { name } = record;
-    if (record.restart === false) return;
     if ((this.restarts.get(name) ?? 0) >= MAX_RESTARTS) {
       this.host.log.error({ device: name }, 'not restarting the device, because it keeps crashing');
       return;

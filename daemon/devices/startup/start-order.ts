@@ -1,10 +1,9 @@
 /**
  * Orders the starts of many devices.
  *
- * A device can be an NBD client of its own daemon, as the mirror of a two-node pair is when it
- * addresses the local disk through the daemon's socket. Such a device must start after the device that
- * it uses, and stop before the server does. Otherwise that leg would be missing at every start and
- * fail at every shutdown.
+ * A device can be an NBD client of its own daemon, as a volume is through its leg on this host. Such a
+ * device must start after the device that it uses, and stop before the server does. Otherwise that leg
+ * would be missing at every start and fail at every shutdown.
  */
 import { basename, dirname, join, resolve } from 'node:path';
 

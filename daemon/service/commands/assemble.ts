@@ -33,7 +33,7 @@ import { listPortableOptions, type Forwarding } from '../../devices/forwarding.t
  * are reported in `leftOut`.
  */
 export async function assemble(
-  { legs: paths, name: requestedName, force, restart, ...overrides }: CommandArgs<'assemble'>,
+  { legs: paths, name: requestedName, force, ...overrides }: CommandArgs<'assemble'>,
   call: Call<'assemble'>,
 ): Promise<CommandResults['assemble']> {
   const { manager } = call;
@@ -41,7 +41,6 @@ export async function assemble(
   for (const leg of paths) checkAbsolutePath(leg);
   const { device, leftOut } = await assembleAndList(call, paths, requestedName ?? null, {
     force: force === true,
-    restart: restart === false ? false : undefined,
     ...overrides,
   });
   const { name } = device;

@@ -111,11 +111,7 @@ export class ControlServer {
     return control;
   }
 
-  /**
-   * Closes and removes the listening socket, but leaves existing connections open. Call this only
-   * after all devices have stopped, because the resource agent for the Pacemaker cluster manager
-   * takes the absence of a listener as proof that this daemon serves nothing.
-   */
+  /** Closes and removes the listening socket, but leaves existing connections open. */
   close(): void {
     this.server.close();
   }
