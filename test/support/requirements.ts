@@ -136,8 +136,14 @@ export const VM_REQUIREMENTS: readonly Requirement[] = [
   },
 ];
 
+const WITNESS_REQUIREMENTS: readonly Requirement[] = [
+  { command: 'etcd', debianPackage: 'etcd-server', reason: 'acts as the witness of two hosts' },
+  { command: 'etcdctl', debianPackage: 'etcd-client', reason: 'restores a backup of the witness' },
+];
+
 /** The additional programs that test/system/qemu requires. */
 const QEMU_REQUIREMENTS: readonly Requirement[] = [
+  ...WITNESS_REQUIREMENTS,
   { command: 'qemu-system-x86_64', debianPackage: 'qemu-system-x86', reason: 'runs the guest' },
   { command: 'depmod', debianPackage: 'kmod', reason: "orders the guest's kernel modules" },
   { command: 'cpio', debianPackage: 'cpio', reason: "packs the guest's initrd" },
@@ -161,6 +167,7 @@ export const KUBERNETES_REQUIREMENTS: readonly Requirement[] = [
 const INTEGRATION_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
   ...PACKAGE_REQUIREMENTS,
+  ...WITNESS_REQUIREMENTS,
   {
     command: 'nbd-client',
     debianPackage: 'nbd-client',
@@ -191,8 +198,6 @@ const INTEGRATION_REQUIREMENTS: readonly Requirement[] = [
   { command: 'fincore', debianPackage: 'util-linux-extra', reason: 'inspects the page cache' },
   { command: 'chromium', debianPackage: 'chromium', reason: 'displays the Cockpit page' },
   { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a mirror' },
-  { command: 'etcd', debianPackage: 'etcd-server', reason: 'acts as the witness of two hosts' },
-  { command: 'etcdctl', debianPackage: 'etcd-client', reason: 'restores a backup of the witness' },
   { command: 'sqlite3', debianPackage: 'sqlite3', reason: 'runs SQLite on a mirror' },
 ];
 
@@ -201,6 +206,7 @@ const SUITE_REQUIREMENTS: Readonly<Record<string, readonly Requirement[]>> = {
   long: INTEGRATION_REQUIREMENTS,
   'node-engine': INTEGRATION_REQUIREMENTS,
   cluster: CLUSTER_REQUIREMENTS,
+  move: WITNESS_REQUIREMENTS,
   qemu: QEMU_REQUIREMENTS,
   vm: VM_REQUIREMENTS,
   upgrade: VM_REQUIREMENTS,

@@ -30,7 +30,7 @@ interface Event {
   run(context: Context): Promise<unknown>;
 }
 
-const EVENTS = {
+const COMMON_EVENTS = {
   move: { kind: 'command', run: (context) => runCommand(context, 'dmio move data') },
   'snapshot and resize': {
     kind: 'command',
@@ -51,17 +51,8 @@ const EVENTS = {
   crash: { kind: 'outage', run: (context) => restartDaemon(context, 'SIGKILL') },
   upgrade: { kind: 'outage', run: (context) => restartDaemon(context, 'SIGTERM') },
   shutdown: { kind: 'outage', run: shutDown },
-  'power cut': { kind: 'outage', run: (context) => interrupt(context, die) },
-  hang: { kind: 'outage', run: (context) => interrupt(context, hang) },
-  partition: { kind: 'outage', run: (context) => interrupt(context, cutOff) },
-
-  'death and failover': { kind: 'loss', run: (context) => lose(context, die) },
-  'hang and failover': { kind: 'loss', run: (context) => lose(context, hang) },
-  'partition and failover': { kind: 'loss', run: (context) => lose(context, cutOff) },
-  'wake-up during a failover': { kind: 'isolated', run: wakeDuringFailover },
 
   'disk failure': { kind: 'isolated', run: failDisk },
-  'failover across a broken link': { kind: 'isolated', run: breakLink },
   'upgrade of all hosts': {
     kind: 'isolated',
     run: async ({ pair }) => {
@@ -73,6 +64,58 @@ const EVENTS = {
   },
 } satisfies Record<string, Event>;
 
+/** The events of a pair without a witness. */
+const OPERATOR_EVENTS = {
+  'power cut': { kind: 'outage', run: (context) => interrupt(context, die) },
+  hang: { kind: 'outage', run: (context) => interrupt(context, hang) },
+  partition: { kind: 'outage', run: (context) => interrupt(context, cutOff) },
+
+  'death and failover': { kind: 'loss', run: (context) => lose(context, die) },
+  'hang and failover': { kind: 'loss', run: (context) => lose(context, hang) },
+  'partition and failover': { kind: 'loss', run: (context) => lose(context, cutOff) },
+  'wake-up during a failover': { kind: 'isolated', run: wakeDuringFailover },
+  'failover across a broken link': { kind: 'isolated', run: breakLink },
+} satisfies Record<string, Event>;
+
+/** The events of a pair with a witness. Only the last one runs `dmio failover`. */
+const WITNESS_EVENTS = {
+  'brief power cut': { kind: 'outage', run: (context) => silenceBriefly(context, die) },
+  'brief hang': { kind: 'outage', run: (context) => silenceBriefly(context, hang) },
+  'brief partition': { kind: 'outage', run: (context) => silenceBriefly(context, cutOff) },
+  'broken link': { kind: 'outage', run: (context) => silenceBriefly(context, cutOneLink) },
+
+  death: { kind: 'loss', run: (context) => leaveToWitness(context, die) },
+  'long hang': { kind: 'loss', run: (context) => leaveToWitness(context, hang) },
+  'long partition': { kind: 'loss', run: (context) => leaveToWitness(context, cutOff) },
+
+  'witness dies': {
+    kind: 'outage',
+    run: ({ pair }) => stopWitness(pair, () => pair.etcd.start()),
+  },
+  'witness hangs': {
+    kind: 'outage',
+    run: async ({ pair }) => {
+      pair.etcd.signal('SIGSTOP');
+      await sleep(pair.prng.below(MAX_SILENCE_MS));
+      pair.etcd.signal('SIGCONT');
+    },
+  },
+  'witness is emptied': {
+    kind: 'outage',
+    run: ({ pair }) => stopWitness(pair, () => pair.etcd.wipe()),
+  },
+  'witness is restored': {
+    kind: 'outage',
+    run: ({ pair }) => stopWitness(pair, pair.backUpWitness()),
+  },
+  'death without a witness': { kind: 'isolated', run: loseHostAndWitness },
+} satisfies Record<string, Event>;
+
+const EVENTS = { ...COMMON_EVENTS, ...OPERATOR_EVENTS, ...WITNESS_EVENTS };
+
+/** A little more than the longest time for which the daemons tolerate a silent host. */
+const MAX_SILENCE_MS = 20_000;
+
 type Strike = readonly [event: keyof typeof EVENTS, on: Role];
 
 export interface Step {
@@ -83,8 +126,9 @@ export interface Step {
 }
 
 /** Returns a random step. Two thirds of the steps have two events. */
-export function chooseStep(prng: Prng): Step {
-  const names = Object.keys(EVENTS) as Strike[0][];
+export function chooseStep(prng: Prng, hasWitness = false): Step {
+  const events = { ...COMMON_EVENTS, ...(hasWitness ? WITNESS_EVENTS : OPERATOR_EVENTS) };
+  const names = Object.keys(events) as Strike[0][];
   const commands = names.filter((name) => EVENTS[name].kind === 'command');
   const first: Strike = [prng.pick(names), prng.pick(ROLES)];
   const second: Strike = [
@@ -92,13 +136,15 @@ export function chooseStep(prng: Prng): Step {
     prng.pick(ROLES),
   ];
   const kinds = [first, second].map(([name]) => EVENTS[name].kind);
+  const witnessFaults = [first, second].filter(([name]) => name.startsWith('witness')).length;
+  const haveSameTarget = witnessFaults === 0 ? first[1] === second[1] : witnessFaults === 2;
   const areCompatible =
     kinds.includes('command') ||
-    (kinds.includes('outage') && !kinds.includes('isolated') && first[1] !== second[1]);
+    (kinds.includes('outage') && !kinds.includes('isolated') && !haveSameTarget);
   return {
     guestOn: prng.pick(ROLES),
     strikes: areCompatible && prng.ratio(3, 4) ? [first, second] : [first],
-    followsAdvice: prng.ratio(1, 2),
+    followsAdvice: !hasWitness && prng.ratio(1, 2),
   };
 }
 
@@ -183,6 +229,9 @@ const hang: Silence = ({ host: { daemon } }) => {
 };
 
 const cutOff: Silence = ({ pair, host }) => Promise.resolve(pair.network.cut(host.name));
+
+const cutOneLink: Silence = ({ pair, host }) =>
+  Promise.resolve(pair.network.cut(host.name, pair.prng.pick(pair.listOthers(host)).name));
 
 /** Waits until one of `hosts` advises a failover of the silent host, if that keeps a guest waiting. */
 async function waitForAdvice(context: Context, hosts: readonly MoveHost[]): Promise<MoveHost> {
@@ -303,4 +352,57 @@ async function failDisk({ pair, host: chosen, remedy }: Context): Promise<void> 
   await pair.waitForProgress();
   await pair.swapDisk(host);
   await pair.succeed(operator, remedy?.replaceAll('HOST', host.name) ?? advice[0] ?? '');
+}
+
+/**
+ * Marks the clients that the witness may revoke. The guest on a host with a leg must survive a partition,
+ * because that host asks the witness first. After a second fault, either side can be the one that continues.
+ */
+function permitRevocation({ pair, host, server, beside }: Context, silence: Silence): void {
+  const isLinkFault = silence === cutOff || silence === cutOneLink;
+  const isSimple = beside === 'nothing' && pair.hasLeg(server);
+  for (const client of pair.clients.all) {
+    const isAtRisk = isLinkFault ? !isSimple || !pair.hasLeg(client.host) : client.host === host;
+    if (isAtRisk || beside === 'fault') client.mayBeRevoked = true;
+  }
+}
+
+/** The host returns before, during or after the failover. */
+async function silenceBriefly(context: Context, silence: Silence): Promise<void> {
+  const { pair, host } = context;
+  permitRevocation(context, silence);
+  const bringBack = await silence(context);
+  await sleep(pair.prng.below(MAX_SILENCE_MS));
+  pair.log(`host ${host.name} returns`);
+  await bringBack();
+}
+
+/** A guest must write again without any command, unless there is a second fault. */
+async function leaveToWitness(context: Context, silence: Silence): Promise<void> {
+  const { pair, host, beside } = context;
+  permitRevocation(context, silence);
+  const bringBack = await silence(context);
+  await (beside === 'fault' ? sleep(MAX_SILENCE_MS) : pair.waitForProgress());
+  pair.log(`host ${host.name} returns`);
+  await bringBack();
+  await provokeRevoked(context);
+}
+
+async function stopWitness(pair: Pair, restart: () => Promise<void>): Promise<void> {
+  // A loss in the same step is sometimes decided before the witness goes back in time.
+  await sleep(pair.prng.pick([0, pair.prng.below(MAX_SILENCE_MS)]));
+  pair.log('the witness stops');
+  await pair.etcd.kill();
+  await sleep(pair.prng.below(MAX_SILENCE_MS / 2));
+  pair.log('the witness returns');
+  await restart();
+}
+
+/** The double failure that needs an operator. The witness then returns with a record that misses the failover. */
+async function loseHostAndWitness(context: Context): Promise<void> {
+  await context.pair.etcd.kill();
+  await lose(context, async () => {
+    const boot = await die(context);
+    return () => Promise.all([boot(), context.pair.etcd.start()]);
+  });
 }

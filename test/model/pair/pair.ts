@@ -7,6 +7,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { EXIT } from '../../../core/control/error.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
+import { Network } from '../../support/nbd/peer-network.ts';
+import { Etcd } from '../../support/process/etcd.ts';
 import { MoveHost } from '../../support/process/move-hosts.ts';
 import { getPeerAddress } from '../../support/process/peers.ts';
 import { runAsync, runOrThrow, type RunResult } from '../../support/process/run.ts';
@@ -17,7 +19,6 @@ import { SECTOR_BYTES } from '../content.ts';
 import { Filesystem } from '../storage/filesystem.ts';
 import { check, Violation } from '../violation.ts';
 import { Clients, SECTORS } from './clients.ts';
-import { Network } from './network.ts';
 
 /** The `second` host has a leg. The `third` has one only while the host without a leg serves. */
 export const ROLES = ['server', 'second', 'third'] as const;
@@ -27,6 +28,7 @@ export type Roles = Readonly<Record<Role, MoveHost>>;
 export interface PairOptions {
   readonly seed: number;
   readonly engine: string;
+  readonly hasWitness?: boolean;
   /** The time after which a step counts as stuck. */
   readonly timeoutMs?: number;
 }
@@ -34,12 +36,15 @@ export interface PairOptions {
 export class Pair {
   readonly prng: Prng;
   readonly network = new Network();
+  /** Runs only with the option `hasWitness`. */
+  readonly etcd: Etcd;
   readonly clients: Clients;
   readonly hosts: readonly [MoveHost, MoveHost, MoveHost];
   /** The hosts on which no client can start. */
   readonly stoppedHosts = new Set<MoveHost>();
   private readonly options: PairOptions;
   private readonly filesystems = new Map<MoveHost, { state: Filesystem; disk: Filesystem }>();
+  private readonly witnessBackups: (() => Promise<void>)[] = [];
   private readonly history: string[] = [];
   private readonly waits = new Set<() => string>();
   private readonly startMs = performance.now();
@@ -50,6 +55,7 @@ export class Pair {
     const createHost = (name: string): MoveHost =>
       new MoveHost(join(dir, name), { ...options, wrapper: ['setpriv', '--pdeathsig', 'KILL'] });
     this.options = options;
+    this.etcd = new Etcd(join(dir, 'etcd'));
     this.prng = new Prng(options.seed);
     this.clients = new Clients(this.prng.u32(), (line) => this.log(line));
     this.hosts = [createHost('a'), createHost('b'), createHost('c')];
@@ -60,6 +66,7 @@ export class Pair {
   open(): Promise<void> {
     const [a, , c] = this.hosts;
     return this.supervise(async () => {
+      if (this.options.hasWitness === true) await this.etcd.create();
       await Promise.all(this.hosts.map((host) => this.install(host)));
       await this.succeed(a, 'dmio create data --on a b --size 16M --leg-timeout 5');
       await this.succeed(c, 'dmio create data --forward a');
@@ -102,7 +109,7 @@ export class Pair {
 
   async close(): Promise<void> {
     this.isClosed = true;
-    await Promise.all([...this.clients.all, ...this.hosts].map((one) => one.kill()));
+    await Promise.all([...this.clients.all, ...this.hosts, this.etcd].map((one) => one.kill()));
     this.network.close();
     for (const { state, disk } of this.filesystems.values())
       await Promise.all([state.close(), disk.close()]);
@@ -166,6 +173,12 @@ export class Pair {
     await runOrThrow('touch', ['--no-create', '--date=@0', `${state.path}/connections.json`]);
   }
 
+  /** Copies the data of the witness. Returns the function that restores this copy or an earlier one. */
+  backUpWitness(): () => Promise<void> {
+    this.witnessBackups.push(this.etcd.copyData());
+    return this.prng.pick(this.witnessBackups);
+  }
+
   async failDisk(host: MoveHost): Promise<void> {
     await runOrThrow('xfs_io', ['-x', '-c', 'shutdown', this.getFilesystems(host).disk.path]);
   }
@@ -219,10 +232,11 @@ export class Pair {
     const addresses = [`${host.name} = "${getPeerAddress(host.name)}"`];
     for (const { name } of this.listOthers(host))
       addresses.push(`${name} = "${await this.network.addLink(host.name, name)}"`);
+    const witness = this.options.hasWitness === true ? this.etcd.formatConfig() : '';
     const keyFile = join(dirname(host.dir), 'peers.key');
     writeFileSync(
       join(host.dir, 'dmiod.toml'),
-      `[peers]\nhosts = { ${addresses.join(', ')} }\nkey-file = "${keyFile}"\ndirectory = "srv/dmiod"\n`,
+      `[peers]\nhosts = { ${addresses.join(', ')} }\nkey-file = "${keyFile}"\ndirectory = "srv/dmiod"\n${witness}`,
     );
     await this.startDaemon(host);
   }

@@ -5,6 +5,8 @@
 // The oracle tracks which tags each slot may contain: the tag of the last acknowledged write, and
 // the tags of later writes that failed or were never answered. Such a write may be torn, so a slot
 // may contain a mixture of its allowed tags. Any other content is a violation.
+import { setTimeout as sleep } from 'node:timers/promises';
+
 import type { Prng } from '../util/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
 import { encodeRequest } from './messages.ts';
@@ -17,7 +19,7 @@ import { ConnectionClosedError, RawClient } from './raw-client.ts';
 const SLOT_BYTES = 1500;
 
 /** The number of requests that each writer keeps in flight. */
-const QUEUE_DEPTH = 16;
+export const QUEUE_DEPTH = 16;
 
 interface PendingWrite {
   readonly slot: number;
@@ -99,6 +101,8 @@ export class TaggedWriter {
   acknowledged = 0;
   /** The number of error replies for each NBD error number. */
   readonly errors = new Map<number, number>();
+  /** A pause after each reply, which limits the load. */
+  intervalMs = 0;
   private readonly client: RawClient;
   private readonly oracle: WriteOracle;
   private readonly prng: Prng;
@@ -161,6 +165,7 @@ export class TaggedWriter {
       while (this.inFlight.size > 0) {
         const { error, cookieLow } = await this.client.readReply();
         this.onReply(cookieLow, error);
+        if (this.intervalMs > 0) await sleep(this.intervalMs);
         if (!this.isStopping) this.sendOne();
       }
     } catch (error) {

@@ -8,9 +8,9 @@ import { DMIO, DMIOD } from '../../support/process/test-process.ts';
 import { ROOT } from '../../support/root.ts';
 import { ClusterHost, type NetworkSwitch } from './host.ts';
 
-const ADDRESSES = { 'node-a': '192.0.2.1', 'node-b': '192.0.2.2' } as const;
+const ADDRESSES = { 'node-a': '192.0.2.1', 'node-b': '192.0.2.2', witness: '192.0.2.3' } as const;
 /** The directories that the documented commands write to. The rest of /etc is read-only. */
-const WRITABLE_DIRS = ['etc/dmiod', 'etc/systemd/system', 'srv'];
+const WRITABLE_DIRS = ['etc/dmiod', 'etc/etcd', 'etc/systemd/system', 'srv'];
 export type HostName = keyof typeof ADDRESSES;
 
 export const readShipped = (file: string): string =>

@@ -6,7 +6,7 @@ import { join } from 'node:path';
 import { Prng } from '../../support/util/prng.ts';
 import { DaemonHost } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
-import { followSection, setUpPeers } from '../qemu/documented.ts';
+import { addWitness, followSection, setUpPeers } from '../qemu/documented.ts';
 import { TaggedWriter, WriteOracle } from '../../support/nbd/tagged-writer.ts';
 import { waitForProgress, waitForServer } from '../../support/process/move-hosts.ts';
 import { QemuIo } from '../../support/process/qemu-io.ts';
@@ -17,6 +17,7 @@ const LEG_FILE = 'srv/dmiod/vm1.img';
 let network: NetworkSwitch;
 let a: DaemonHost;
 let b: DaemonHost;
+let witness: DaemonHost;
 let oracle: WriteOracle;
 
 async function startWriter(host: DaemonHost, seed: number): Promise<TaggedWriter> {
@@ -62,6 +63,7 @@ beforeEach(async () => {
   network = await NetworkSwitch.start();
   const dir = createTempDir();
   [a, b] = [new DaemonHost(dir, 'node-a', network), new DaemonHost(dir, 'node-b', network)];
+  witness = new DaemonHost(dir, 'witness', network);
   oracle = new WriteOracle(MIB, 1536);
   await setUpPeers([a, b]);
   // Both hosts have a writer, which an exclusive device would not admit.
@@ -69,7 +71,7 @@ beforeEach(async () => {
 });
 
 afterEach(async () => {
-  await Promise.all([a.powerOff(), b.powerOff()]);
+  await Promise.all([a.powerOff(), b.powerOff(), witness.powerOff()]);
   network.close();
 });
 
@@ -122,4 +124,35 @@ it('fails over after a power cut of the serving host, which later returns as a f
   const writers = [writer, await startWriter(a, 2)];
   expect(await waitForServer([a, b])).toBe(b);
   expect(await findViolations(writers, [a, b])).toEqual([]);
+});
+
+it('needs no command after a power cut of the serving host, once the documented witness is set up', async () => {
+  const writer = await startWriter(b, 1);
+  await addWitness([a, b], witness);
+  await a.powerOff();
+  await waitForProgress(writer);
+  await a.boot();
+  await waitUntil('node-a forwards', async () => (await a.status()).role === 'forward');
+  expect(await waitForServer([a, b])).toBe(b);
+  expect(await findViolations([writer], [a, b])).toEqual([]);
+});
+
+it.each([
+  ['all packets in one direction', ''],
+  ['large packets', 'match u16 0x0400 0xfc00 at 2'],
+])('continues with the witness if the link loses %s', async (_, match) => {
+  const writer = await startWriter(b, 1);
+  await addWitness([a, b], witness);
+  // The filter sends the packets into a queue that has no space. Bit 10 of the IP length selects those of the MTU.
+  await b.sh(`set -e; ip link set eth0 gso_max_segs 1
+    tc qdisc add dev eth0 root handle 1: htb
+    tc class add dev eth0 parent 1: classid 1:4 htb rate 1gbit quantum 1500
+    tc qdisc add dev eth0 parent 1:4 pfifo limit 0
+    tc filter add dev eth0 parent 1: protocol ip u32 match ip dst ${a.address} ${match} flowid 1:4`);
+  await waitUntil('node-b serves', async () => (await b.status()).role === 'serve');
+  await waitForProgress(writer);
+  await b.sh('tc qdisc del dev eth0 root');
+  await waitUntil('node-a forwards', async () => (await a.status()).role === 'forward');
+  expect(await waitForServer([a, b])).toBe(b);
+  expect(await findViolations([writer], [a, b])).toEqual([]);
 });

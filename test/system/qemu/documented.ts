@@ -3,6 +3,7 @@ import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { DaemonHost } from '../cluster/daemon-host.ts';
+import { waitUntil } from '../cluster/host.ts';
 import { ROOT } from '../../support/root.ts';
 
 const VOLUME_PAGES = ['setup/two-hosts.md', 'tasks/volumes.md'];
@@ -23,15 +24,21 @@ export function findMoveCommand(start: string): string {
 type Hosts = readonly [DaemonHost, DaemonHost];
 
 /** Runs each command of a section of VOLUME_PAGES on the hosts that its prompt names. */
-export async function followSection(hosts: Hosts, heading: string): Promise<void> {
+export async function followSection(hosts: readonly DaemonHost[], heading: string): Promise<void> {
   const section = findDocumented(new RegExp(`# ${heading}\n[^]*?\n#`), VOLUME_PAGES);
   const steps = [...section.matchAll(/^(\S+)\$ +(.*)/gm)];
   if (steps.length === 0) throw new Error(`the section "${heading}" has no commands`);
+  const directories = new Map<string, string>();
   for (const [, prompt = '', command = ''] of steps) {
-    const targets = hosts.filter(({ name }) => prompt === name || prompt === 'both');
+    if (command.startsWith('cd ')) directories.set(prompt, command);
+    const targets = hosts.filter(
+      ({ name }) => prompt === name || (prompt === 'both' && name !== 'witness'),
+    );
     if (targets.length === 0) throw new Error(`the test has no host ${prompt}`);
     const run = (host: DaemonHost): Promise<unknown> =>
-      command === 'reboot' ? host.shutDown().then(() => host.boot()) : host.sh(command);
+      command === 'reboot'
+        ? host.shutDown().then(() => host.boot())
+        : host.sh(`${directories.get(prompt) ?? 'cd /'}; ${command}`);
     await Promise.all(targets.map(run));
   }
 }
@@ -41,4 +48,24 @@ export async function setUpPeers(hosts: Hosts): Promise<void> {
   await Promise.all(hosts.map((host) => host.boot()));
   hosts[0].putFile('etc/dmiod/dmiod.toml', findDocumented(/(?<=```toml\n)[^`]*/, VOLUME_PAGES));
   await followSection(hosts, 'Set up the hosts');
+}
+
+/** Powers on a third machine, makes it the witness as docs/setup/two-hosts.md describes, and waits until it is ready. */
+export async function addWitness(hosts: Hosts, witness: DaemonHost): Promise<void> {
+  witness.putFile('etc/default/etcd', findDocumented(/(?<=```ini\n)[^`]*/, VOLUME_PAGES));
+  // The machine of the test already has the package.
+  witness.putFile('usr/bin/apt-get', '#!/bin/sh\n', 0o755);
+  await witness.powerOn();
+  const lines = findDocumented(/(?<=```toml\n)witness = [^`]*/, VOLUME_PAGES);
+  for (const host of hosts) {
+    const text = host.getFile('etc/dmiod/dmiod.toml').toString();
+    host.putFile('etc/dmiod/dmiod.toml', text.replace('[peers]\n', `$&${lines}`));
+  }
+  await followSection([...hosts, witness], 'Add a witness');
+  for (const host of hosts) {
+    await waitUntil('the witness is ready', async () => {
+      const isReloaded = /^ok +witness /m.test(await host.sh('dmio doctor'));
+      return isReloaded && (await host.status()).conditions.length === 0;
+    });
+  }
 }

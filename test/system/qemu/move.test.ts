@@ -1,7 +1,14 @@
 // Follows docs/setup/two-hosts.md on two hosts with libvirt, its hook, and a guest that verifies its own writes.
+import { DaemonHost } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { findDocumented, findMoveCommand, followSection, setUpPeers } from './documented.ts';
+import {
+  addWitness,
+  findDocumented,
+  findMoveCommand,
+  followSection,
+  setUpPeers,
+} from './documented.ts';
 import { LibvirtHost } from './libvirt-host.ts';
 
 const MIGRATIONS = 10;
@@ -14,6 +21,7 @@ const STRICT_DISK = DISK.replace(/<reconnect .*/, '').replaceAll(
 let network: NetworkSwitch;
 let a: LibvirtHost;
 let b: LibvirtHost;
+let witness: DaemonHost;
 
 const getMigrateCommand = (to: LibvirtHost): string =>
   findMoveCommand('virsh migrate').replace('node-b', to.name);
@@ -47,6 +55,7 @@ beforeEach(async () => {
   network = await NetworkSwitch.start();
   const dir = createTempDir();
   [a, b] = [new LibvirtHost(dir, 'node-a', network), new LibvirtHost(dir, 'node-b', network)];
+  witness = new DaemonHost(dir, 'witness', network);
   await setUpPeers([a, b]);
   await followSection([a, b], 'Set up libvirt');
   await followSection([a, b], 'Create a volume');
@@ -55,7 +64,7 @@ beforeEach(async () => {
 });
 
 afterEach(async () => {
-  await Promise.all([a.powerOff(), b.powerOff()]);
+  await Promise.all([a.powerOff(), b.powerOff(), witness.powerOff()]);
   network.close();
 });
 
@@ -79,6 +88,21 @@ it('the page leads from two fresh hosts to a migrated guest, a reboot, growth an
 
   await followSection([a, b], 'Grow or delete a volume');
   for (const host of [a, b]) expect(await host.sh('ls /srv/dmiod')).toBe('');
+});
+
+it('the page leads from three fresh machines to a guest that survives the loss of the other host', async () => {
+  await a.define('vm1', STRICT_DISK);
+  await followSection([a, b], 'Migrate a guest');
+  await addWitness([a, b], witness);
+  await a.sh('dmio move vm1');
+  await waitForWrites(b);
+  await a.powerOff();
+  await waitUntil('node-b serves', async () => (await b.status()).role === 'serve');
+  await waitForWrites(b);
+  await a.boot();
+  await waitUntil('node-a has rejoined', async () => (await b.status()).state === 'in-sync');
+  await b.sh('virsh suspend vm1 && virsh destroy vm1');
+  expect(await a.hashLeg()).toBe(await b.hashLeg());
 });
 
 it('ten migrations with moves cause no error and no resync, and keep a snapshot', async () => {

@@ -13,7 +13,7 @@ interface SetupPage {
   readonly tests: readonly string[];
   /** Returns whether those tests run the whole block when they follow its section. */
   readonly isScript: (block: CodeBlock) => boolean;
-  /** The tests use the first block of each of these types as a file. */
+  /** The tests use the first block of each of these types as a file, or the first two if a type is listed twice. */
   readonly fileKinds: readonly string[];
   /** The lines that no test can run. */
   readonly untested: readonly unknown[];
@@ -38,8 +38,8 @@ const PAGES: readonly SetupPage[] = [
   {
     name: 'two-hosts.md',
     tests: ['qemu/move.test.ts', 'qemu/documented.ts'],
-    isScript: ({ text }) => /^((node-[ab]|both)\$ .*\n)+$/.test(text),
-    fileKinds: ['toml', 'xml'],
+    isScript: ({ text }) => /^((node-[ab]|both|witness)\$ .*\n)+$/.test(text),
+    fileKinds: ['toml', 'xml', 'ini', 'toml'],
     untested: [],
   },
 ];
@@ -49,7 +49,9 @@ const readText = (path: string): string => readFileSync(join(ROOT, path), 'utf8'
 function listUntestedLines(page: SetupPage, markdown: string): readonly string[] {
   const source = page.tests.map((file) => readText(`test/system/${file}`)).join('');
   const blocks = listCodeBlocks(markdown).filter(({ kind }) => kind !== 'text');
-  const files = page.fileKinds.map((kind) => blocks.find((block) => block.kind === kind));
+  const files: (CodeBlock | undefined)[] = [];
+  for (const kind of page.fileKinds)
+    files.push(blocks.find((block) => block.kind === kind && !files.includes(block)));
   const isTaken = (block: CodeBlock): boolean =>
     files.includes(block) || (page.isScript(block) && source.includes(`'${block.title}'`));
   return blocks.filter((block) => !isTaken(block)).flatMap(({ text }) => text.trim().split('\n'));
