@@ -18,8 +18,14 @@ import { ConnectionClosedError, RawClient } from './raw-client.ts';
  */
 const SLOT_BYTES = 1500;
 
-/** The number of requests that each writer keeps in flight. */
-export const QUEUE_DEPTH = 16;
+interface Load {
+  /** The number of requests that the writer keeps in flight. */
+  readonly queueDepth: number;
+  /** The pause after each reply. */
+  readonly intervalMs: number;
+}
+
+const FULL_LOAD: Load = { queueDepth: 16, intervalMs: 0 };
 
 interface PendingWrite {
   readonly slot: number;
@@ -101,8 +107,6 @@ export class TaggedWriter {
   acknowledged = 0;
   /** The number of error replies for each NBD error number. */
   readonly errors = new Map<number, number>();
-  /** A pause after each reply, which limits the load. */
-  intervalMs = 0;
   private readonly client: RawClient;
   private readonly oracle: WriteOracle;
   private readonly prng: Prng;
@@ -125,10 +129,11 @@ export class TaggedWriter {
     name: string,
     oracle: WriteOracle,
     prng: Prng,
+    load = FULL_LOAD,
   ): Promise<TaggedWriter> {
     const client = await RawClient.open({ kind: 'unix', path: socket }, name);
     const writer = new TaggedWriter(client, oracle, prng);
-    writer.runPromise = writer.run();
+    writer.runPromise = writer.run(load);
     return writer;
   }
 
@@ -155,17 +160,17 @@ export class TaggedWriter {
   }
 
   /**
-   * Keeps QUEUE_DEPTH writes in flight until `stop` is called, and then waits for the remaining
+   * Keeps `queueDepth` writes in flight until `stop` is called, and then waits for the remaining
    * replies. A closed connection ends the run without an error, because tests kill the daemon on
    * purpose. Any other error, such as an invalid reply, is saved for `stop` to throw.
    */
-  private async run(): Promise<void> {
+  private async run({ queueDepth, intervalMs }: Load): Promise<void> {
     try {
-      for (let i = 0; i < QUEUE_DEPTH; i += 1) this.sendOne();
+      for (let i = 0; i < queueDepth; i += 1) this.sendOne();
       while (this.inFlight.size > 0) {
         const { error, cookieLow } = await this.client.readReply();
         this.onReply(cookieLow, error);
-        if (this.intervalMs > 0) await sleep(this.intervalMs);
+        if (intervalMs > 0) await sleep(intervalMs);
         if (!this.isStopping) this.sendOne();
       }
     } catch (error) {

@@ -4,25 +4,31 @@ import assert from 'node:assert/strict';
 import { mkdtempSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { COMMAND } from '../../../core/nbd/proto.ts';
 import { IS_LONG_RUN } from '../long-run.ts';
+import { encodeRequest } from '../nbd/messages.ts';
 import { Network } from '../nbd/peer-network.ts';
 import { RawClient } from '../nbd/raw-client.ts';
-import { QUEUE_DEPTH, TaggedWriter, WriteOracle } from '../nbd/tagged-writer.ts';
+import { TaggedWriter, WriteOracle } from '../nbd/tagged-writer.ts';
 import { pollUntil } from '../util/poll.ts';
 import { Prng } from '../util/prng.ts';
 import { Etcd } from './etcd.ts';
 import { HOST_OPTIONS } from './move-fixture.ts';
-import { MoveHost, waitForProgress } from './move-hosts.ts';
+import { MoveHost } from './move-hosts.ts';
 import { getPeerAddress } from './peers.ts';
 import { pauseProcess } from './test-process.ts';
 
-const DATA_BYTES = 2 ** 20;
+/** Small enough that the slow writer overwrites its slots. */
+const DATA_BYTES = 2 ** 17;
+export const QUEUE_DEPTH = 2;
 /** CI shares its processors with other tests, so only the soak applies the documented time limits exactly. */
 const TIME_TOLERANCE = IS_LONG_RUN ? 1 : 4;
-/** Shorter than Jest's timeout, so that a failure includes the logs. */
-const TIMEOUT_MS = 220_000;
+/** Only catches hangs. Jest's timeout must be longer, so that a failure includes the logs. */
+const TIMEOUT_MS = 230_000;
 
 let nextPort = 11_000;
+/** Pairs are set up one at a time, because many starting daemons would delay the heartbeats of the others. */
+let lastSetup: Promise<unknown> = Promise.resolve();
 
 export type Loss = 'dies' | 'hangs';
 
@@ -45,7 +51,9 @@ export class WitnessPair {
   ): Promise<void> {
     const pair = new WitnessPair(mkdtempSync(join(root, 'p')), memberCount);
     const work = async (): Promise<void> => {
-      await pair.open();
+      const setup = lastSetup.then(() => pair.open());
+      lastSetup = setup.catch(() => undefined);
+      await setup;
       await test(pair);
       await pair.audit();
     };
@@ -84,12 +92,25 @@ export class WitnessPair {
       client?.socket.destroy();
       return client?.isReadOnly === false;
     });
+    const load = { queueDepth: QUEUE_DEPTH, intervalMs: 100 };
     const prng = new Prng(this.writers.length + 1);
-    const writer = await TaggedWriter.start(host.socket, 'data', this.oracle, prng);
-    writer.intervalMs = 20;
+    const writer = await TaggedWriter.start(host.socket, 'data', this.oracle, prng, load);
     this.writers.push(writer);
-    await waitForProgress(writer);
+    await waitForNewWrite(writer);
     return writer;
+  }
+
+  /** Sends one READ. The result tells whether the host has returned data so far. */
+  startRead(host: MoveHost): () => boolean {
+    let hasServed = false;
+    const read = async (): Promise<void> => {
+      const client = await RawClient.open({ kind: 'unix', path: host.socket }, 'data');
+      client.send(encodeRequest({ type: COMMAND.READ, offset: 0, length: 512 }));
+      hasServed = (await client.readReply()).error === 0;
+      client.socket.destroy();
+    };
+    read().catch(() => undefined);
+    return () => hasServed;
   }
 
   /** Makes a host fall silent, and returns the function that brings it back. */
@@ -154,6 +175,7 @@ export class WitnessPair {
   }
 
   private async open(): Promise<void> {
+    assert.ok(!this.isClosed, 'the test has ended');
     const { a, b, network, etcd } = this;
     for (const [host, other] of [
       [a, b],
