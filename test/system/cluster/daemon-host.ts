@@ -32,7 +32,7 @@ export class DaemonHost extends ClusterHost {
         0o755,
       );
     const hosts = Object.entries(ADDRESSES).map(([host, address]) => `${address} ${host}\n`);
-    this.putFile('etc/hosts', hosts.join(''));
+    this.putFile('etc/hosts', `127.0.0.1 localhost\n${hosts.join('')}`);
     this.putFile('etc/dmiod/dmiod.toml', readShipped('dmiod.toml'));
     this.putFile('usr/lib/systemd/system/dmiod.socket', readShipped('dmiod.socket'));
     this.putFile('log/dmiod.log', '');

@@ -25,7 +25,7 @@ type Hosts = readonly [DaemonHost, DaemonHost];
 
 /** Runs each command of a section of VOLUME_PAGES on the hosts that its prompt names. */
 export async function followSection(hosts: readonly DaemonHost[], heading: string): Promise<void> {
-  const section = findDocumented(new RegExp(`# ${heading}\n[^]*?\n#`), VOLUME_PAGES);
+  const section = findDocumented(new RegExp(`# ${heading}\n[^]*?\n##`), VOLUME_PAGES);
   const steps = [...section.matchAll(/^(\S+)\$ +(.*)/gm)];
   if (steps.length === 0) throw new Error(`the section "${heading}" has no commands`);
   const directories = new Map<string, string>();
