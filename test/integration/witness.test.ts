@@ -269,7 +269,7 @@ it.concurrent.each(
     await pair.etcd.kill();
     await pair.etcd.start();
     await bootStale();
-      const hasServed = pair.startRead(pair[stale]);
+    const hasServed = pair.startRead(pair[stale]);
     const { code, stdout } = await pair[stale].dmio(`failover ${fresh}`);
     expect(stdout).toContain('the witness has recorded');
     expect(code).toBe(EXIT.REFUSED);
