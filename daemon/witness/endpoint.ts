@@ -39,6 +39,7 @@ const REMEDIES = {
 
 type Failure = keyof typeof REMEDIES;
 
+/** A failed use of one member. The message names its URL, the cause and a remedy. */
 export class WitnessError extends ControlError {
   /** True if the configuration may be correct, because a witness that is down fails in the same way. */
   readonly mayBeOutage: boolean;
@@ -49,6 +50,7 @@ export class WitnessError extends ControlError {
   }
 }
 
+/** The connections to one URL, with the certificates as they were at its creation. */
 export class Endpoint {
   private readonly url: string;
   /** Keeps connections open. An idle connection does not keep the process running. */

@@ -80,6 +80,7 @@ export function toPeers(section: z.infer<typeof peersSchema>, hostName = hostnam
   return { self, hosts, keyFile: section['key-file'], directory, ...(witness && { witness }) };
 }
 
+/** Returns null if the section is absent or names no witness. */
 export function toWitness(section: z.infer<typeof peersSchema> | undefined): WitnessConfig | null {
   if (section?.witness === undefined) return null;
   return {

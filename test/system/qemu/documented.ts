@@ -50,7 +50,7 @@ export async function setUpPeers(hosts: Hosts): Promise<void> {
   await followSection(hosts, 'Set up the hosts');
 }
 
-/** Powers on a third machine, makes it the witness as docs/setup/two-hosts.md describes, and waits until it is ready. */
+/** Makes a third machine the witness as docs/setup/two-hosts.md describes, and waits until it is ready. */
 export async function addWitness(hosts: Hosts, witness: DaemonHost): Promise<void> {
   witness.putFile('etc/default/etcd', findDocumented(/(?<=```ini\n)[^`]*/, VOLUME_PAGES));
   // The machine of the test already has the package.
