@@ -18,7 +18,7 @@ import { Prng } from '../../support/util/prng.ts';
 import { SECTOR_BYTES } from '../content.ts';
 import { Filesystem } from '../storage/filesystem.ts';
 import { check, Violation } from '../violation.ts';
-import { Clients, SECTORS } from './clients.ts';
+import { Clients, SECTORS, type Client } from './clients.ts';
 
 /** The `second` host has a leg. The `third` has one only while the host without a leg serves. */
 export const ROLES = ['server', 'second', 'third'] as const;
@@ -205,15 +205,19 @@ export class Pair {
     this.waits.delete(describe);
   }
 
-  /** Waits until there is a guest, and each guest has had further writes acknowledged. */
+  /**
+   * Waits until the guests have had further writes acknowledged. A guest that may be revoked can instead
+   * be waiting for its host, provided that another guest writes.
+   */
   waitForProgress(): Promise<void> {
     const { clients } = this;
     const before = new Map(clients.guests.map((guest) => [guest, guest.writes]));
+    const hasWritten = (guest: Client): boolean => guest.writes >= (before.get(guest) ?? 0) + 5;
     return this.waitFor(
       'a guest writes',
       () =>
-        clients.guests.length > 0 &&
-        clients.guests.every((guest) => guest.writes >= (before.get(guest) ?? 0) + 5),
+        clients.guests.some(hasWritten) &&
+        clients.guests.every((guest) => guest.mayBeRevoked || hasWritten(guest)),
     );
   }
 
