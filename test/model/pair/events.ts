@@ -329,7 +329,9 @@ async function provokeRevoked(context: Context): Promise<void> {
   if (client?.state !== 'revoked') return;
   const waitForFailures = (): Promise<void> => {
     const goal = client.failures + 5;
-    return pair.waitFor(`${client.name} gets errors`, () => client.failures >= goal);
+    // Another event may be stopping the client.
+    const isDone = (): boolean => client.failures >= goal || !pair.clients.all.has(client);
+    return pair.waitFor(`${client.name} gets errors`, isDone);
   };
   await waitForFailures();
   if (beside !== 'nothing' && pair.prng.ratio(1, 2)) await restartDaemon(context, 'SIGKILL');
