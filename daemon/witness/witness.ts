@@ -2,6 +2,7 @@
  * Runs the automatic failover of all volumes, if `[peers]` has a `witness`. core/failover/README.md
  * explains the protocol. No request of a client and no start of a device waits for anything here.
  */
+import { setMaxListeners } from 'node:events';
 import { isDeepStrictEqual } from 'node:util';
 
 import { advise } from '../../core/control/device-text.ts';
@@ -51,6 +52,8 @@ export class Witness {
       waitForMembers: () => this.firstCheck,
       listMembers: () => this.listMembers(),
     };
+    // Each heartbeat in flight has a listener, and a silent peer has several.
+    setMaxListeners(0, this.running.signal);
     manager.subscribe((name) => void this.updateWatch(name)?.wake(), this.running.signal);
   }
 
