@@ -5,6 +5,8 @@
 // The oracle tracks which tags each slot may contain: the tag of the last acknowledged write, and
 // the tags of later writes that failed or were never answered. Such a write may be torn, so a slot
 // may contain a mixture of its allowed tags. Any other content is a violation.
+import { setTimeout as sleep } from 'node:timers/promises';
+
 import type { Prng } from '../util/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
 import { encodeRequest } from './messages.ts';
@@ -16,8 +18,14 @@ import { ConnectionClosedError, RawClient } from './raw-client.ts';
  */
 const SLOT_BYTES = 1500;
 
-/** The number of requests that each writer keeps in flight. */
-const QUEUE_DEPTH = 16;
+interface Load {
+  /** The number of requests that the writer keeps in flight. */
+  readonly queueDepth: number;
+  /** The pause after each reply. */
+  readonly intervalMs: number;
+}
+
+const FULL_LOAD: Load = { queueDepth: 16, intervalMs: 0 };
 
 interface PendingWrite {
   readonly slot: number;
@@ -121,10 +129,11 @@ export class TaggedWriter {
     name: string,
     oracle: WriteOracle,
     prng: Prng,
+    load = FULL_LOAD,
   ): Promise<TaggedWriter> {
     const client = await RawClient.open({ kind: 'unix', path: socket }, name);
     const writer = new TaggedWriter(client, oracle, prng);
-    writer.runPromise = writer.run();
+    writer.runPromise = writer.run(load);
     return writer;
   }
 
@@ -151,16 +160,17 @@ export class TaggedWriter {
   }
 
   /**
-   * Keeps QUEUE_DEPTH writes in flight until `stop` is called, and then waits for the remaining
+   * Keeps `queueDepth` writes in flight until `stop` is called, and then waits for the remaining
    * replies. A closed connection ends the run without an error, because tests kill the daemon on
    * purpose. Any other error, such as an invalid reply, is saved for `stop` to throw.
    */
-  private async run(): Promise<void> {
+  private async run({ queueDepth, intervalMs }: Load): Promise<void> {
     try {
-      for (let i = 0; i < QUEUE_DEPTH; i += 1) this.sendOne();
+      for (let i = 0; i < queueDepth; i += 1) this.sendOne();
       while (this.inFlight.size > 0) {
         const { error, cookieLow } = await this.client.readReply();
         this.onReply(cookieLow, error);
+        if (intervalMs > 0) await sleep(intervalMs);
         if (!this.isStopping) this.sendOne();
       }
     } catch (error) {
