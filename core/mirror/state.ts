@@ -264,6 +264,7 @@ export type ChecksumContext = RepairContext;
 interface LegTransitionOps {
   ejectLeg(leg: Leg, reason: LegReason): boolean;
   keepFailingLeg(leg: Leg, event: 'demote' | 'evacuate'): void;
+  beginDeparture(leg: Leg): void;
   promoteToInSync(leg: Leg): void;
   markRecovered(leg: Leg): void;
   onLegsChanged(): void;

@@ -25,6 +25,8 @@ export type LegPhase =
    * metadata writes, until the regions that only this leg can read have been copied (invariant I10).
    */
   | 'evacuating'
+  /** The leg's host is shutting down. The leg is recorded as resyncing, but is not promoted. */
+  | 'departing'
   /** The leg is failed, missing or stale, and may be re-added. */
   | 'inactive'
   /** The leg is being removed. If a superblock update fails, the leg becomes inactive again. */
@@ -42,6 +44,8 @@ export const LEG_EVENTS = {
   'commit-promotion': {},
   demote: { state: 'resyncing' },
   evacuate: { state: 'resyncing' },
+  depart: { state: 'resyncing' },
+  'cancel-departure': {},
   fail: {},
   'fail-manually': { failedByHand: true },
   'undo-manual-failure': { failedByHand: false },
@@ -55,6 +59,7 @@ export type LegEvent = keyof typeof LEG_EVENTS;
 
 const EJECTIONS = { fail: 'inactive', 'fail-manually': 'inactive' } as const;
 const FAILURES = { ...EJECTIONS, evacuate: 'evacuating' } as const;
+const EXITS = { ...FAILURES, depart: 'departing' } as const;
 
 /** Returns the transitions that only set or clear `failedByHand` on a leg that is not active. */
 function markIn(phase: LegPhase): Partial<Record<LegEvent, LegPhase>> {
@@ -62,10 +67,11 @@ function markIn(phase: LegPhase): Partial<Record<LegEvent, LegPhase>> {
 }
 
 export const TRANSITIONS: Readonly<Record<LegPhase, Partial<Record<LegEvent, LegPhase>>>> = {
-  resyncing: { ...FAILURES, promote: 'promoting' },
-  promoting: { ...FAILURES, 'commit-promotion': 'in-sync', demote: 'resyncing' },
-  'in-sync': { ...FAILURES, demote: 'resyncing' },
+  resyncing: { ...EXITS, promote: 'promoting' },
+  promoting: { ...EXITS, 'commit-promotion': 'in-sync', demote: 'resyncing' },
+  'in-sync': { ...EXITS, demote: 'resyncing' },
   evacuating: EJECTIONS,
+  departing: { ...FAILURES, 'cancel-departure': 'resyncing' },
   inactive: {
     ...markIn('inactive'),
     're-add': 'resyncing',

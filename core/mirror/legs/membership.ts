@@ -171,6 +171,37 @@ export function ejectStoppingLeg(mirror: MembershipContext, leg: Leg): boolean {
 }
 
 /**
+ * Like `ejectStoppingLeg`, for a host that cannot mark its leg as outdated. `done` receives the result,
+ * possibly synchronously.
+ *
+ * The leg first stores a superblock that lists it as resyncing. No mirror starts from such a leg alone, so
+ * the ejection then suspends no I/O (fencing.ts). If the leg misses that update, I/O waits as for any lost
+ * leg. A failure notice would not do, because it may be written only after the other legs have recorded the
+ * failure, and a crash in between would leave two legs that can each start alone.
+ */
+export function demoteAndEjectStoppingLeg(
+  mirror: MembershipContext,
+  leg: Leg,
+  done: (hasLeft: boolean) => void,
+): void {
+  const isDeparting = (): boolean => leg.membership.phase === 'departing';
+  if (holdsLastCopy(mirror, leg)) {
+    done(false);
+    return;
+  }
+  if (leg.storesMetadata && !isDeparting()) mirror.transitions.beginDeparture(leg);
+  waitForCommit(mirror, () => {
+    const hasLeft = !leg.isActive || ejectStoppingLeg(mirror, leg);
+    // A read error on another leg may have left this leg with a last copy in the meantime.
+    if (isDeparting()) {
+      leg.transition('cancel-departure');
+      mirror.resync.kick();
+    }
+    done(hasLeft);
+  });
+}
+
+/**
  * Ejects a leg whose file has been deleted or replaced, and returns true. The open file will vanish
  * when the daemon stops, and any new file at that path has none of the data, so the leg needs a
  * full resync. A leg that is already inactive is only marked for that resync.

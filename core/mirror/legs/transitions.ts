@@ -73,11 +73,19 @@ export class LegTransitions {
     mirror.resync.kick();
   }
 
+  /** Records an active leg as resyncing, and keeps it from being promoted (`demoteAndEjectStoppingLeg`). */
+  beginDeparture(leg: Leg): void {
+    this.downgradeLeg(leg, 'depart');
+  }
+
   /**
    * Stops trusting the leg. If the leg was in sync, reads wait for the update too, because a crash
    * could otherwise bring back that leg's data after a client has seen other data (invariant I6).
    */
-  private downgradeLeg(leg: Leg, event: 'fail' | 'fail-manually' | 'demote' | 'evacuate'): void {
+  private downgradeLeg(
+    leg: Leg,
+    event: 'fail' | 'fail-manually' | 'demote' | 'evacuate' | 'depart',
+  ): void {
     const { mirror } = this;
     const wasInSync = leg.state === 'in-sync';
     leg.transition(event);

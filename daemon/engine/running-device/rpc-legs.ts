@@ -21,6 +21,7 @@ import {
   failLeg,
   hasFreeSlot,
   ejectDeletedLeg,
+  demoteAndEjectStoppingLeg,
   ejectStoppingLeg,
   validateLegDevice,
   reAddLeg,
@@ -160,6 +161,17 @@ export const LEG_CALLS = {
     whenRedundant(mirror, leg, reply, () => {
       if (leg.isActive && !ejectStoppingLeg(mirror, leg)) throw lastCopyError(mirror, leg);
       reply.done(null);
+    });
+  }),
+  /** Like `report-host-stopping`, for a host that cannot mark its leg as outdated. */
+  'demote-stopping-leg': defineCall<{ leg: string }, null>((parts, args, reply) => {
+    const mirror = requireMirror(parts);
+    const leg = requireLeg(mirror, args.leg);
+    whenRedundant(mirror, leg, reply, () => {
+      demoteAndEjectStoppingLeg(mirror, leg, (hasLeft) => {
+        if (hasLeft) reply.done(null);
+        else reply.reject(lastCopyError(mirror, leg));
+      });
     });
   }),
   /** Submits one bio directly to a leg (legs/proxy-device.ts). */

@@ -12,14 +12,16 @@
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';
+import { LegTransitions } from '../../../core/mirror/legs/transitions.ts';
 import { LegServer } from '../net/leg-server.ts';
 import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
-import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
+import { runOutdating, runTwoHosts, runUnmarkedShutdown } from '../scenarios/two-hosts.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import type { StandingReport } from '../../../core/handover/outdating.ts';
 
 const twoHostMutant = mutantFactory(runTwoHosts);
 const outdatingMutant = mutantFactory(runOutdating);
+const shutdownMutant = mutantFactory(runUnmarkedShutdown);
 
 export const TWO_HOST_MUTANTS: readonly Mutant[] = [
   outdatingMutant('start from an outdated leg', 15, () =>
@@ -49,6 +51,17 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
   outdatingMutant('rely on a mark from before the leg returned', 349, () =>
     patchMethod<unknown, [Leg]>(PeerLossGate.prototype, 'onLegOutdated', (_, call, [leg]) =>
       call(leg, leg.transitionCount),
+    ),
+  ),
+  shutdownMutant('continue without a departing leg that has not stored its demotion', 1, () =>
+    patchMethod<unknown, [Leg]>(LegTransitions.prototype, 'beginDeparture', (_, call, [leg]) => {
+      leg.metadata.ruleOutStartAlone();
+      call();
+    }),
+  ),
+  shutdownMutant('let a leg depart without a demotion', 1, () =>
+    patchMethod<unknown, [Leg]>(LegTransitions.prototype, 'beginDeparture', (_, __, [leg]) =>
+      leg.metadata.ruleOutStartAlone(),
     ),
   ),
   twoHostMutant('continue without the peer instead of suspending I/O', 7, () =>

@@ -50,6 +50,8 @@ export class LegServer {
   isUp = true;
   /** While this is set, the host answers reports, but does not export the leg. */
   isDiskFailed = false;
+  /** While this is set, the host can store neither a mark nor a new owner. */
+  isStateReadOnly = false;
   mark: OutdatedMark | null = null;
   /** The ID of the writer that last ran on this server's host, if this was its only in-sync leg. */
   soleWriterId: string | null = null;
@@ -120,6 +122,7 @@ export class LegServer {
 
   /** Returns true if the host accepts the report. */
   recordStanding(report: StandingReport): boolean {
+    if (this.isStateReadOnly) return false;
     const { id, host } = report.writer;
     const owner = this.owner && { ...this.owner, isConnected: this.isOwnerAlive(host) };
     const hasServedAlone = (this.soleWriterId ?? id) !== id;
@@ -144,6 +147,7 @@ export class LegServer {
       reply(null);
       return;
     }
+    if (this.isStateReadOnly && writer.activation !== this.owner?.activation) return;
     this.checkArbitration(writer);
     this.owner = { ...writer, isReleased: false };
     this.closeConnections();

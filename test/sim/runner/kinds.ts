@@ -58,7 +58,7 @@ import { runSlowResync } from '../scenarios/slow-resync.ts';
 import { runStalledChecksums } from '../scenarios/stalled-checksums.ts';
 import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
-import { runOutdating, runTwoHosts } from '../scenarios/two-hosts.ts';
+import { runOutdating, runTwoHosts, runUnmarkedShutdown } from '../scenarios/two-hosts.ts';
 import { runSnapshotCorruption, runSnapshotDamage } from '../snapshots/corruption.ts';
 import {
   runSnapshotBursts,
@@ -169,6 +169,7 @@ export const SCENARIO_KINDS = {
   'last-copy': scriptedKind(0, 100, runLastCopy),
   'last-leg-outage': scriptedKind(0, 50, runLastLegOutage),
   outdating: scriptedKind(0, 100, runOutdating),
+  'unmarked-shutdown': scriptedKind(0, 100, runUnmarkedShutdown),
   'server-restart': scriptedKind(0, 50, runServerRestart),
   'forged-close': scriptedKind(0, 20, runForgedClose),
   'live-copies': scriptedKind(0, 300, runLiveCopy),

@@ -17,7 +17,8 @@
 // legs and may have newer data.
 //
 // With `hasPeers`, disks also fail, hosts shut down, every kill loses cached writes, and the mirrors
-// mark legs as outdated (core/handover/outdating.ts). The manager knows nothing of those marks.
+// mark legs as outdated (core/handover/outdating.ts). The manager knows nothing of those marks. In the
+// kind `unmarked-shutdown`, a host that shuts down can store neither a mark nor a grant.
 //
 // This scenario does not use the general `Simulation` class. Each write
 // stores an increasing number in its region.
@@ -36,7 +37,11 @@ import {
   loadMirrorBitmap,
 } from '../../../core/mirror/assemble/load.ts';
 import { isActiveState, type Leg } from '../../../core/mirror/legs/leg.ts';
-import { ejectStoppingLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
+import {
+  demoteAndEjectStoppingLeg,
+  ejectStoppingLeg,
+  reAddLeg,
+} from '../../../core/mirror/legs/membership.ts';
 import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
 import { locateAtDeviceEnd, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { toLegMetadata, probeSuperblocks } from '../../../core/mirror/format/read.ts';
@@ -69,12 +74,22 @@ const TURNS = 30;
 const makeIncarnationId = (n: number): string => n.toString(16).padStart(16, '0');
 
 export function runOutdating(seed: number, trace: Trace = null): SimResult {
-  return runTwoHosts(seed, trace, true);
+  return runTwoHosts(seed, trace, 'outdating');
 }
 
+export function runUnmarkedShutdown(seed: number, trace: Trace = null): SimResult {
+  return runTwoHosts(seed, trace, 'unmarked-shutdown');
+}
+
+type Variant = 'managed' | 'outdating' | 'unmarked-shutdown';
+
 /** Runs the scenario for one seed. */
-export function runTwoHosts(seed: number, trace: Trace = null, hasPeers = false): SimResult {
-  const cluster = new Cluster(seed, trace, hasPeers);
+export function runTwoHosts(
+  seed: number,
+  trace: Trace = null,
+  variant: Variant = 'managed',
+): SimResult {
+  const cluster = new Cluster(seed, trace, variant);
   try {
     cluster.run();
   } catch (error) {
@@ -111,8 +126,11 @@ class Cluster {
   private startCount = 0;
   private readonly hasIntruders: boolean;
   private readonly trace: Trace;
+  private readonly variant: Variant;
 
-  constructor(seed: number, trace: Trace, hasPeers: boolean) {
+  constructor(seed: number, trace: Trace, variant: Variant) {
+    const hasPeers = variant !== 'managed';
+    this.variant = variant;
     this.hasPeers = hasPeers;
     this.prng = new Prng(seed);
     this.trace = trace;
@@ -222,6 +240,7 @@ class Cluster {
     if (fault === 'repair') server.isDiskFailed = false;
     else if (fault === 'disk failure') server.failDisk();
     else if (fault === 'restart') this.startInstance(host, own?.writer).assemble();
+    else if (this.variant === 'unmarked-shutdown') this.shutDownUnmarked(host);
     else {
       const { mirror, isServing } = this.instances.get(at(HOSTS, 1 - slot)) ?? {};
       const leg = mirror?.legs[slot];
@@ -229,6 +248,29 @@ class Cluster {
       for (let left = this.prng.below(100); left > 0; left -= 1) this.clock.step();
       this.kill(host);
     }
+  }
+
+  /**
+   * Shuts down a host with a read-only state directory, in either role. The power fails at a random point.
+   * Because the grant is not stored, a later `restart` of the host runs the mirror with its old epoch.
+   */
+  private shutDownUnmarked(host: string): void {
+    const slot = HOSTS.indexOf(host);
+    const [server, other] = [at(this.servers, slot), at(HOSTS, 1 - slot)];
+    const instance = [...this.instances.values()].find(({ isServing }) => isServing);
+    const leg = instance?.mirror?.legs[slot];
+    const grant = (hasLeft: boolean): void => {
+      if (!hasLeft || instance?.host !== host || !at(this.servers, 1 - slot).isUp) return;
+      instance.terminate('granted');
+      this.startInstance(other).assemble();
+    };
+    server.isStateReadOnly = true;
+    if (instance?.mirror && leg?.isActive) demoteAndEjectStoppingLeg(instance.mirror, leg, grant);
+    for (let left = this.prng.below(this.prng.pick([30, 300])); left > 0; left -= 1)
+      this.clock.step();
+    this.kill(host);
+    server.isStateReadOnly = false;
+    if (this.prng.ratio(1, 4)) this.kill(other);
   }
 
   /** Overwrites the first sector of the leg repeatedly, for as long as the server allows that. */

@@ -11,7 +11,7 @@ import { ROOT } from '../../support/root.ts';
 
 const EVENTS = Object.keys(LEG_EVENTS) as LegEvent[];
 const STATES: readonly LegState[] = ['in-sync', 'resyncing', 'failed', 'missing', 'stale'];
-const ACTIVE_PHASES = ['resyncing', 'promoting', 'in-sync', 'evacuating'];
+const ACTIVE_PHASES = ['resyncing', 'promoting', 'in-sync', 'evacuating', 'departing'];
 const GENERATION = 7;
 
 /** Returns the arrows of the diagram, as a map from "PHASE EVENT" to the next phase. */
@@ -93,7 +93,7 @@ describe.each([...REACHABLE])('a leg that is %s', (_, history) => {
     apply(leg, event);
     const phase = DIAGRAM.get(`${before.phase} ${event}`) ?? '';
     const isActive = ACTIVE_PHASES.includes(phase);
-    const activeState = ['resyncing', 'evacuating'].includes(phase) ? 'resyncing' : 'in-sync';
+    const activeState = ['promoting', 'in-sync'].includes(phase) ? 'in-sync' : 'resyncing';
     const inactiveState = ACTIVE_PHASES.includes(before.phase) ? 'failed' : before.state;
     const keepsFlag = !isActive && event !== 'undo-manual-failure';
     expect(leg.membership).toEqual({
