@@ -318,7 +318,7 @@ export class Forwarding {
     const { device } = this;
     if (isDeepStrictEqual(definition, device.definition) && !device.recordWriter.writeError) return;
     device.definition = definition;
-    await device.recordWriter.replace(definition);
+    await device.recordWriter.waitUnlessHung(device.recordWriter.replace(definition));
   }
 
   private async run(signal: AbortSignal): Promise<void> {

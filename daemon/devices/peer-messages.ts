@@ -83,8 +83,8 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('mark') }),
   /** Asks whether a mirror could start from the leg alone. */
   z.object({ action: z.literal('usable') }),
-  /** Asks the serving host to continue without the export of `host`. */
-  z.object({ action: z.literal('stopping'), host }),
+  /** Asks the serving host to continue without the export of `host`, which may be unable to store a mark. */
+  z.object({ action: z.literal('stopping'), host, cannotMark: z.boolean().optional() }),
 
   // These manage the parts of a volume (daemon/service/commands/volumes.ts).
   z.object({ action: z.literal('volume') }),

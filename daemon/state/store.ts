@@ -216,6 +216,19 @@ export class StateStore {
     throw new ControlError('io', `cannot ${action}: ${reason}`);
   }
 
+  /** Returns false if the filesystem is read-only or frozen, or if its disk has failed, even unnoticed. */
+  canRecord(): Promise<boolean> {
+    const synced = this.checkWritable('record').then(() => syncDir(this.dir));
+    return withTimeout(
+      synced.then(
+        () => true,
+        () => false,
+      ),
+      HANG_MS,
+      false,
+    );
+  }
+
   /**
    * Deletes the state files that no device record refers to, which a crash during creation or
    * removal can leave. Deletes nothing if any record is unreadable, because that record may refer

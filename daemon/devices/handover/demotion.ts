@@ -1,5 +1,6 @@
 /**
- * Turns a failed mirror into a forwarder if a peer serves it with a higher epoch, as after a failover.
+ * Turns a failed mirror into a forwarder if a peer serves it with a higher epoch, as after a failover
+ * or a grant that this host could not record.
  *
  * The device stays failed while it has writers on this host. Their caches predate the failover, and a
  * guest may have been started again on the other host, so their writes would corrupt its filesystem.
@@ -62,6 +63,10 @@ async function tryDemotion(manager: DeviceManager, name: string): Promise<void> 
     if (manager.server.clients.describeWriters(name).length > 0) return;
     const entry = manager.devices.get(name);
     const record = findFailedRecord(manager, name);
+    // A grant that this host could not record lists the writers that it had. The forwarder gets a new ID.
+    const right = server.writers.find(({ id }) => id === record?.writer?.id);
+    if (right?.host === getHostName())
+      await ask({ host: server.host, name }, { action: 'idle', ...right });
     if (entry instanceof Device) {
       const failure = `${server.host} has taken over`;
       const stopped = manager.stop(entry, failure);

@@ -14,9 +14,10 @@ import { DeviceQueue } from '../../host/os/device-queue.ts';
 import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
+import type { Device } from '../device.ts';
 import type { DeviceManager } from '../manager.ts';
 import { ask, NoAnswerError, type PeerAnswer, type PeerRequest } from '../peer-messages.ts';
-import { isLegMoving } from './outdating.ts';
+import { isLegMoving, letLegLeave } from './outdating.ts';
 
 /** A host is given up if it has answered nothing for this long. */
 const SILENCE_MS = 8000;
@@ -90,6 +91,7 @@ export class Departure {
   private readonly unanswered: string[] = [];
   /** Why the clients of other hosts may have to wait for this host, by device. */
   private readonly failures = new Map<string, string>();
+  private stateCheck: Promise<boolean> | null = null;
 
   /** @param onProgress called for each answer of another host */
   constructor(manager: DeviceManager, onProgress = (): void => undefined) {
@@ -170,6 +172,7 @@ export class Departure {
     const reasons: string[] = [];
     for (const host of listSuccessors(listOtherPeers(), inSyncHosts)) {
       try {
+        if (!(await this.canRecord())) await this.dropOwnLegs(device);
         await this.requestMove({ host, name });
         return;
       } catch (error) {
@@ -181,6 +184,30 @@ export class Departure {
     const why = reasons.join('; ') || 'no other host has an in-sync leg';
     this.failures.set(name, why);
     manager.log.warn({ device: name, why }, 'cannot hand the volume over, so its clients may wait');
+  }
+
+  private canRecord(): Promise<boolean> {
+    return (this.stateCheck ??= this.manager.context.store.canRecord());
+  }
+
+  /**
+   * Makes a mirror of this host continue without this host's legs. The destination of a move must claim every
+   * active leg, which is impossible if this host cannot record a new owner.
+   * @throws ControlError if the mirror needs such a leg
+   */
+  private async dropOwnLegs({ currentLegs }: Device): Promise<void> {
+    const { withdrawn } = this.manager.server.owners;
+    for (const { host, name } of currentLegs.openPaths.flatMap((leg) => parsePeerUri(leg) ?? [])) {
+      if (host !== getHostName() || withdrawn.has(name)) continue;
+      withdrawn.add(name);
+      try {
+        if (!(await letLegLeave(this.manager, name, { host, cannotMark: true })))
+          throw new ControlError('busy', 'its mirror is moving');
+      } catch (error) {
+        withdrawn.delete(name);
+        throw error;
+      }
+    }
   }
 
   private async requestMove(target: Target): Promise<void> {
@@ -226,8 +253,9 @@ export class Departure {
     if (!owner?.isPeer || owner.isReleased) return true;
     if (owner.host === host) return !isLegMoving(this.manager, host, name);
     if (!listOtherPeers().includes(owner.host)) return true;
+    const request = { action: 'stopping', host, cannotMark: !(await this.canRecord()) } as const;
     owners.withdrawn.add(name);
-    const answer = await this.send({ host: owner.host, name }, { action: 'stopping', host });
+    const answer = await this.send({ host: owner.host, name }, request);
     // The former owner knows of no move if the destination has just finished it.
     if (answer.isMoving !== true && owners.getOwner(name)?.id === owner.id) return true;
     owners.withdrawn.delete(name);

@@ -3,6 +3,9 @@
  *
  * The only durable step is the replacement of the device record, which is the grant. A daemon that
  * is killed earlier starts the mirror again, and one that is killed later starts as a forwarder.
+ *
+ * A host that is shutting down grants the mirror even if it cannot replace the record. When it returns,
+ * the servers of the legs refuse its epoch, and it becomes a forwarder as after a failover (demotion.ts).
  */
 import { errnoName } from '../../../core/base/errno.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -69,10 +72,11 @@ export function listPeerLegs({ recordWriter, currentLegs }: Device): string[] {
 export async function offerMirror(
   device: Device,
   { host }: PeerRequest<'check'>,
+  isLeaving: boolean,
   context: DeviceContext,
 ): Promise<void> {
   await checkMovable(device, context);
-  await context.store.checkWritableInTime('record the move');
+  if (!isLeaving) await context.store.checkWritableInTime('record the move');
   await ask({ host, name: device.name }, { action: 'identify' }).catch((error: unknown) => {
     const reason = describeError(error);
     throw new ControlError('not-movable', `it could not forward its clients afterward: ${reason}`);
@@ -88,6 +92,7 @@ export function grantMirror(
   device: Device,
   state: ServingState,
   request: PeerRequest<'give'>,
+  isLeaving: boolean,
   context: DeviceContext,
 ): Promise<DeviceDefinition> {
   const { runner, recordWriter } = device;
@@ -104,11 +109,15 @@ export function grantMirror(
     try {
       await runner.call('hold-clients', null);
       await runner.call('suspend', { flush: true });
-      await recordWriter.replace(next, []).catch(async (error: unknown) => {
-        // If this fails too, a crash may complete the move, which is safe.
-        await recordWriter.replace(device.definition, previousLegs).catch(() => undefined);
-        throw error;
-      });
+      const recorded = recordWriter.replace(next, []);
+      await (isLeaving ? recordWriter.waitUnlessHung(recorded) : recorded).catch(
+        async (error: unknown) => {
+          if (isLeaving) return;
+          // If this fails too, a crash may complete the move, which is safe.
+          await recordWriter.replace(device.definition, previousLegs).catch(() => undefined);
+          throw error;
+        },
+      );
     } catch (error) {
       await runner.call('release-clients', null);
       throw error;
@@ -136,8 +145,11 @@ export async function becomeForwarder(
   const legs = await openNoLegs(name, context, currentLegs.writer);
   await runner.replace({ definition, legs, plan: null });
   // The next start of the daemon deletes a leftover state file, and the next move replaces it.
-  await context.store.stateFiles.remove(device.definition.mirrorUuid).catch((error: unknown) => {
-    log.warn({ device: name, why: describeError(error) }, 'cannot delete the mirror state file');
-  });
+  // A record that could not be replaced still needs the file.
+  if (recordWriter.writeError === null) {
+    await context.store.stateFiles.remove(device.definition.mirrorUuid).catch((error: unknown) => {
+      log.warn({ device: name, why: describeError(error) }, 'cannot delete the mirror state file');
+    });
+  }
   return new Device({ definition, exported, runner, legs, recordWriter }, context);
 }

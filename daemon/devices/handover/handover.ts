@@ -336,7 +336,7 @@ export class Handover implements HandoverService, ForwardingHost {
             'another operation is in progress. Try again when it has finished',
           );
         this.checkNotRevoked(name, request);
-        await offerMirror(device, request, this.manager.context);
+        await offerMirror(device, request, this.isLeaving, this.manager.context);
         return { state };
       case 'give':
         if (!mayGrant(state, { holderId: request.id, epoch: request.epoch })) return { state };
@@ -361,7 +361,7 @@ export class Handover implements HandoverService, ForwardingHost {
     const { manager } = this;
     const becomeSource = async (): Promise<Device> => {
       this.checkNotRevoked(name, request);
-      const definition = await grantMirror(device, state, request, manager.context);
+      const definition = await grantMirror(device, state, request, this.isLeaving, manager.context);
       // The forwarders resend their waiting requests to the destination, so these must never start.
       // Their rights stay on the list, because the grant includes them.
       manager.server.forwarding.dropForwarders(name);

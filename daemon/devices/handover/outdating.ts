@@ -3,6 +3,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { decideMark, type StandingReport } from '../../../core/handover/outdating.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import type { DeviceManager } from '../manager.ts';
+import type { PeerRequest } from '../peer-messages.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
 
@@ -59,8 +60,8 @@ export function isLegMoving(manager: DeviceManager, host: string, name: string):
  */
 export async function letLegLeave(
   manager: DeviceManager,
-  host: string,
   name: string,
+  { host, cannotMark = false }: Pick<PeerRequest<'stopping'>, 'host' | 'cannotMark'>,
 ): Promise<boolean> {
   if (isLegMoving(manager, host, name)) return false;
   for (const device of manager.devices.listRunning()) {
@@ -76,8 +77,8 @@ export async function letLegLeave(
     // The request of another host must wait until I/O has resumed.
     try {
       await legManager.runExclusive(async () => {
-        await runner.call('report-host-stopping', { leg });
-        await standings.report(MARK_WAIT_MS);
+        await runner.call(cannotMark ? 'demote-stopping-leg' : 'report-host-stopping', { leg });
+        if (!cannotMark) await standings.report(MARK_WAIT_MS);
       });
     } catch (error) {
       // A grant refuses the leg changes that are queued behind it.

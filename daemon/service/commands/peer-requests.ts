@@ -62,7 +62,7 @@ async function dispatch(
     case 'usable':
       return describeUsability(services, name);
     case 'stopping':
-      return { isMoving: !(await letLegLeave(services.manager, request.host, name)) };
+      return { isMoving: !(await letLegLeave(services.manager, name, request)) };
     case 'take':
       await services.handover.move(name);
       return {};

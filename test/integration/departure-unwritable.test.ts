@@ -1,0 +1,77 @@
+// Tests the clean shutdown of a host whose state directory can no longer be written, with real daemons.
+import { mkdirSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { needs } from '../support/capabilities.ts';
+import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
+import { MoveHost, waitForProgress, waitForServer } from '../support/process/move-hosts.ts';
+import { QemuIo } from '../support/process/qemu-io.ts';
+import { runProgram, runSync } from '../support/process/run.ts';
+import { pollUntil } from '../support/util/poll.ts';
+
+needs('mounts');
+
+const fixture = useMoveFixture();
+const getStateDir = (): string => join(fixture.dir, 'a/state');
+
+beforeEach(() => {
+  mkdirSync(getStateDir(), { recursive: true });
+  runProgram('mount', '-t', 'tmpfs', '-o', 'size=8M,mode=700', 'tmpfs', getStateDir());
+});
+afterEach(() => void runSync(fixture.dir, 'umount', '--lazy', '--recursive', getStateDir()));
+
+/** A read-only bind mount on top works although the daemon has files open for writing. */
+function makeReadOnly(): () => void {
+  runProgram('mount', '--bind', '-o', 'ro', getStateDir(), getStateDir());
+  return () => void runProgram('umount', getStateDir());
+}
+
+async function createVolume(server: 'a' | 'b'): Promise<readonly [MoveHost, MoveHost]> {
+  const start = (name: string) => new MoveHost(join(fixture.dir, name), HOST_OPTIONS).start();
+  const [a, b] = await Promise.all([start('a'), start('b')]);
+  await (server === 'a' ? a : b).ok('create data --on a b --size 32M');
+  await waitForServer([a, b]);
+  return [a, b];
+}
+
+it.each([
+  ['serving', 'a'],
+  ['forwarding', 'b'],
+] as const)(
+  'continues I/O when the %s host shuts down with a read-only state directory',
+  async (_, server) => {
+    const [a, b] = await createVolume(server);
+    const repair = makeReadOnly();
+    const oracle = new WriteOracle(2 ** 20);
+    const writer = await b.startWriter(oracle);
+    await a.ok('leave-peers');
+    await a.kill('SIGTERM');
+    repair();
+    expect(await b.status()).toMatchObject({ role: 'serve', state: 'degraded' });
+    await waitForProgress(writer);
+    await writer.stop();
+
+    await b.kill();
+    await a.start();
+    expect((await a.dmio('failover b')).stdout).toContain('no in-sync leg is available');
+    await b.start();
+    expect(await waitForServer([a, b])).toBe(b);
+    await pollUntil(async () => (await a.status()).role === 'forward');
+    expect(b.daemon?.stderr).not.toContain('full resync');
+    expect(oracle.findViolations(await a.read())).toEqual([]);
+  },
+);
+
+it('returns the right to write of its former clients after a grant that it could not record', async () => {
+  const [a, b] = await createVolume('a');
+  const guest = await QemuIo.open(a.socket, 'data');
+  const repair = makeReadOnly();
+  await a.ok('leave-peers');
+  await a.kill();
+  await guest.kill();
+  repair();
+  await a.start();
+  await pollUntil(async () => (await a.status()).role === 'forward');
+  await (await b.startWriter(new WriteOracle(2 ** 20))).stop();
+});
