@@ -66,6 +66,23 @@ export class StateCatchUp {
     clearTimeout(this.timer);
   }
 
+  /**
+   * Lets the mirror continue without its state file, because a hung write to that file would keep the mirror
+   * from stopping. Also finds out whether writes of the record hang, so that later ones do not wait.
+   */
+  abandonStateFile(): Promise<void> {
+    const { runner, currentLegs, recordWriter, legManager } = this.device;
+    return legManager.runExclusive(async () => {
+      const { stateFile } = currentLegs;
+      currentLegs.stateFile = null;
+      // The file is closed when its writes have ended. The call fails if the device has stopped.
+      const released = runner.call('release-state-file', null);
+      released.then(() => stateFile?.close()).catch(() => undefined);
+      // The status reports a failure.
+      await recordWriter.waitUnlessHung(recordWriter.save()).catch(() => undefined);
+    });
+  }
+
   /** Updates the copy of the state file. Returns the superblock that the file lacks, or null. */
   async updateCopy(): Promise<CommonSuperblock | null> {
     const { stateFiles } = this;

@@ -75,3 +75,21 @@ it('returns the right to write of its former clients after a grant that it could
   await pollUntil(async () => (await a.status()).role === 'forward');
   await (await b.startWriter(new WriteOracle(2 ** 20))).stop();
 });
+
+describe('a frozen state directory', () => {
+  needs('loop devices');
+  afterEach(() => void runSync(fixture.dir, 'fsfreeze', '--unfreeze', getStateDir()));
+
+  it('does not keep the serving host from handing its volume over', async () => {
+    const image = join(fixture.dir, 'state.img');
+    runProgram('mkfs.ext4', '-q', image, '32M');
+    runProgram('mount', '-o', 'loop', image, getStateDir());
+    const [a, b] = await createVolume('a');
+    const writer = await b.startWriter(new WriteOracle(2 ** 20));
+    runProgram('fsfreeze', '--freeze', getStateDir());
+    await a.ok('leave-peers');
+    expect(await b.status()).toMatchObject({ role: 'serve', state: 'degraded' });
+    await waitForProgress(writer);
+    await writer.stop();
+  });
+});

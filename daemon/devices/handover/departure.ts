@@ -172,7 +172,10 @@ export class Departure {
     const reasons: string[] = [];
     for (const host of listSuccessors(listOtherPeers(), inSyncHosts)) {
       try {
-        if (!(await this.canRecord())) await this.dropOwnLegs(device);
+        if (!(await this.canRecord())) {
+          await device.stateCatchUp.abandonStateFile();
+          await this.dropOwnLegs(device);
+        }
         await this.requestMove({ host, name });
         return;
       } catch (error) {
