@@ -18,7 +18,12 @@ import { validateDeviceName } from '../../core/control/name.ts';
 import { formatPeerUri, parseNbdUri, parsePeerUri } from '../../core/nbd/uri.ts';
 import { UNREACHABLE_WRITER_NUMBER } from '../../core/nbd/writer.ts';
 import { describeError } from '../host/os/system-error.ts';
-import { connectNbd, getConnectTimeoutMs, type NbdConnection } from '../nbd/remote/connect.ts';
+import {
+  connectNbd,
+  ConnectRefusedError,
+  getConnectTimeoutMs,
+  type NbdConnection,
+} from '../nbd/remote/connect.ts';
 import { getHostName, isPeerName, requirePeers } from '../nbd/remote/peers.ts';
 import { accessRulesSchema } from '../nbd/server/access.ts';
 import { historySchema } from '../state/incident-log.ts';
@@ -83,8 +88,15 @@ const requestSchema = z.discriminatedUnion('action', [
   z.object({ action: z.literal('mark') }),
   /** Asks whether a mirror could start from the leg alone. */
   z.object({ action: z.literal('usable') }),
-  /** Asks the serving host to continue without the export of `host`, which may be unable to store a mark. */
-  z.object({ action: z.literal('stopping'), host, cannotMark: z.boolean().optional() }),
+  /** Asks the serving host to continue without the export of `host`. */
+  z.object({
+    action: z.literal('stopping'),
+    host,
+    /** True if that host cannot store an outdated mark. */
+    cannotMark: z.boolean().optional(),
+    /** True if the whole host is shutting down, and not only its daemon. */
+    isShutdown: z.boolean().optional(),
+  }),
 
   // These manage the parts of a volume (daemon/service/commands/volumes.ts).
   z.object({ action: z.literal('volume') }),
@@ -203,6 +215,8 @@ export const CHANGE_TIMEOUT = { timeoutMs: 120_000 };
 
 /** No answer has arrived, so the other host may or may not have carried out the request. */
 export class NoAnswerError extends ControlError {}
+/** The other host is up, but its daemon has refused or closed the connection. */
+export class DaemonDownError extends NoAnswerError {}
 
 export function encodeMessage(message: object): Uint8Array {
   return Buffer.from(JSON.stringify(message));
@@ -294,7 +308,8 @@ export async function ask<R extends PeerRequest>(
   const { answer, isOpening } = received;
   if (answer === undefined || (outcome.status === 'rejected' && isOpening === true)) {
     const why = outcome.status === 'rejected' ? describeError(outcome.reason) : 'no answer';
-    throw new NoAnswerError('io', `cannot reach host ${to}: ${why}`);
+    const isDown = outcome.status === 'rejected' && outcome.reason instanceof ConnectRefusedError;
+    throw new (isDown ? DaemonDownError : NoAnswerError)('io', `cannot reach host ${to}: ${why}`);
   }
   if (answer instanceof ControlError) throw answer;
   // `decodeAnswer` has applied the schema of this action.

@@ -465,7 +465,7 @@ export class Daemon {
     // reply.
     await Promise.all([this.manager.resumeAllForShutdown(), withChangeTimeout(controlClosed)]);
     // The volumes stay with this host, because the daemon may only be restarting.
-    const departure = new Departure(this.manager, () => (this.peerAnswers += 1));
+    const departure = new Departure(this.manager, null, () => (this.peerAnswers += 1));
     await departure.withdrawLegs();
     this.attachments.stop();
     await this.server.close(drainMs, async () => {

@@ -19,7 +19,10 @@ beforeEach(() => {
   mkdirSync(getStateDir(), { recursive: true });
   runProgram('mount', '-t', 'tmpfs', '-o', 'size=8M,mode=700', 'tmpfs', getStateDir());
 });
-afterEach(() => void runSync(fixture.dir, 'umount', '--lazy', '--recursive', getStateDir()));
+afterEach(() => {
+  // A test can leave a second mount on top of the first.
+  for (let i = 0; i < 2; i += 1) runSync(fixture.dir, 'umount', '--lazy', getStateDir());
+});
 
 /** A read-only bind mount on top works although the daemon has files open for writing. */
 function makeReadOnly(): () => void {

@@ -109,6 +109,23 @@ it('gives no volume to a host that is shutting down, and starts again without a 
   expect((await forwarder.dmio('move data')).stderr).toContain('this host is shutting down');
 });
 
+it.each([
+  ['forwarding', 'SIGTERM'],
+  ['forwarding', 'SIGKILL'],
+  ['serving', 'SIGTERM'],
+] as const)('waits for the daemon of a %s host that restarts after %s', async (role, signal) => {
+  const [a, b] = await createVolume();
+  await waitForServer([a, b]);
+  const [leaving, staying] = role === 'serving' ? [b, a] : [a, b];
+  await staying.kill(signal);
+  const warnings = shutDown(leaving);
+  await pollUntil(() => leaving.daemon?.stderr.includes('waits for the daemon of a peer') === true);
+  await staying.start();
+  expect(await warnings).toBe('');
+  expect(await staying.status()).toMatchObject({ role: 'serve', state: 'degraded' });
+  await (await staying.startWriter(new WriteOracle(2 ** 20))).stop();
+});
+
 it('gives up a silent host once for all volumes', async () => {
   const [a, b] = await createVolume();
   await a.ok('create other --on a b --size 8M');
@@ -119,7 +136,7 @@ it('gives up a silent host once for all volumes', async () => {
   expect(a.daemon?.stderr).toContain('cannot reach host b');
 });
 
-it('has marked all its legs as outdated when it has left', async () => {
+it('has marked all its legs as outdated when it has left, and is not waited for afterward', async () => {
   const [a, b] = await createVolume();
   for (const name of ['v1', 'v2']) await a.ok(`create ${name} --on a b --size 8M`);
   await b.ok('leave-peers');
@@ -127,6 +144,8 @@ it('has marked all its legs as outdated when it has left', async () => {
   expect(readdirSync(join(b.dir, 'state/outdated'))).toHaveLength(3);
   const { devices } = await call(a.control, 'status', {});
   expect(devices.filter(({ state }) => state === 'degraded')).toHaveLength(3);
+  await shutDown(a);
+  expect(a.daemon?.stderr).not.toContain('waits for the daemon of a peer');
 });
 
 it('refuses a move before the grant if the destination cannot record the mirror', async () => {

@@ -3,7 +3,8 @@
  * legs from their mirrors. core/handover/README.md explains the steps.
  *
  * There is no limit for the whole, because its duration grows with the number of volumes. A request
- * waits as long as its host still answers, and a silent host is given up once for all volumes.
+ * waits as long as its host still answers, and a silent host is given up once for all volumes. A host
+ * that refuses connections may be restarting its daemon, and gets `RESTART_WAIT_MS` for that.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -16,15 +17,10 @@ import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import type { Device } from '../device.ts';
 import type { DeviceManager } from '../manager.ts';
-import { ask, NoAnswerError, type PeerAnswer, type PeerRequest } from '../peer-messages.ts';
+import { NoAnswerError } from '../peer-messages.ts';
 import { isLegMoving, letLegLeave } from './outdating.ts';
+import { PeerWatch, RESTART_WAIT_MS, type Target } from './peer-watch.ts';
 
-/** A host is given up if it has answered nothing for this long. */
-const SILENCE_MS = 8000;
-/** How long a request waits before it checks that its host still answers. */
-const PROBE_INTERVAL_MS = 1000;
-/** The limits for a host that answers, but does not finish a request. A move includes a flush. */
-const REQUEST_TIMEOUT_MS = { take: 330_000, stopping: 30_000, yield: 5000 } as const;
 /** A move is repeated after a refusal that may not last, such as another command in progress. */
 const MOVE_ATTEMPTS = 4;
 const MOVE_RETRY_MS = 1000;
@@ -32,60 +28,20 @@ const MOVE_RETRY_MS = 1000;
 const DEVICE_TIMEOUT_MS = 30_000;
 /** How long clients get to disconnect, including a mirror that has not answered. */
 const DISCONNECT_TIMEOUT_MS = 3000;
+const LEG_POLL_MS = 200;
 const POLL_MS = 20;
 
-type Target = Parameters<typeof ask>[0];
-type Request = PeerRequest<keyof typeof REQUEST_TIMEOUT_MS>;
-
-/** Sends the requests for one host, until that host falls silent. */
-class PeerWatch {
-  private readonly silent = new AbortController();
-  private readonly onProgress: () => void;
-  private lastAnswerMs = -Infinity;
-  private probing: Promise<void> | null = null;
-
-  constructor(onProgress: () => void) {
-    this.onProgress = onProgress;
-  }
-
-  /** @throws as `ask` */
-  async send<R extends Request>(target: Target, request: R): Promise<PeerAnswer<R['action']>> {
-    if (this.silent.signal.aborted)
-      throw new NoAnswerError('io', `host ${target.host} does not answer`);
-    const answer = this.ask(target, request, REQUEST_TIMEOUT_MS[request.action]);
-    const settled = Promise.allSettled([answer]);
-    while ((await withTimeout(settled, PROBE_INTERVAL_MS)) === undefined)
-      this.probing ??= this.probe(target).finally(() => (this.probing = null));
-    return answer;
-  }
-
-  private async probe(target: Target): Promise<void> {
-    const startMs = performance.now();
-    await this.ask(target, { action: 'volume' }, SILENCE_MS).catch(() => undefined);
-    if (this.lastAnswerMs < startMs) this.silent.abort();
-  }
-
-  private async ask<R extends PeerRequest>(
-    target: Target,
-    request: R,
-    timeoutMs: number,
-  ): Promise<PeerAnswer<R['action']>> {
-    // Each request gets its own signal, because Node warns about many listeners on one.
-    const signal = AbortSignal.any([this.silent.signal]);
-    const [outcome] = await Promise.allSettled([ask(target, request, { timeoutMs, signal })]);
-    if (outcome.status === 'fulfilled' || !(outcome.reason instanceof NoAnswerError)) {
-      this.lastAnswerMs = performance.now();
-      this.onProgress();
-    }
-    if (outcome.status === 'rejected') throw outcome.reason;
-    return outcome.value;
-  }
+interface HostShutdown {
+  /** Returns true for a peer that has recently announced its own shutdown, and is therefore not waited for. */
+  hasDeparted(host: string): boolean;
 }
 
 /** One attempt of this host to leave its peers. */
 export class Departure {
   private readonly manager: DeviceManager;
+  private readonly shutdown: HostShutdown | null;
   private readonly onProgress: () => void;
+  private readonly startMs = performance.now();
   private readonly watches = new Map<string, PeerWatch>();
   /** The exports whose mirror has not answered. */
   private readonly unanswered: string[] = [];
@@ -93,9 +49,17 @@ export class Departure {
   private readonly failures = new Map<string, string>();
   private stateCheck: Promise<boolean> | null = null;
 
-  /** @param onProgress called for each answer of another host */
-  constructor(manager: DeviceManager, onProgress = (): void => undefined) {
+  /**
+   * @param shutdown null if only the daemon stops, which waits for no restart of a peer
+   * @param onProgress called for each answer of another host
+   */
+  constructor(
+    manager: DeviceManager,
+    shutdown: HostShutdown | null,
+    onProgress = (): void => undefined,
+  ) {
     this.manager = manager;
+    this.shutdown = shutdown;
     this.onProgress = onProgress;
   }
 
@@ -129,7 +93,10 @@ export class Departure {
       if (!forwarding || server.clients.hasRemoteWriters(name)) return;
       const request = { action: 'yield', ...forwarding.sender } as const;
       // The network may be down by now. The operator then needs `dmio failover`.
-      await this.send(forwarding.target, request).catch(() => undefined);
+      const { target } = forwarding;
+      await this.getWatch(target.host)
+        .send(target, request)
+        .catch(() => undefined);
     });
   }
 
@@ -163,12 +130,7 @@ export class Departure {
     const device = manager.devices.findRunning(name);
     if (device?.kind !== 'mirror' || !device.standings.outdatesLegs) return;
     if (!device.currentLegs.openPaths.some(parsePeerUri)) return;
-    // The call fails if the device has stopped.
-    const query = device.runner.call('get-leg-states', null).catch(() => null);
-    const states = await withTimeout(query, DEVICE_TIMEOUT_MS);
-    const inSyncHosts = (states?.legs ?? []).flatMap(({ path, state }) =>
-      state === 'in-sync' ? (parsePeerUri(path)?.host ?? []) : [],
-    );
+    const inSyncHosts = await this.waitForRemoteLeg(device);
     const reasons: string[] = [];
     for (const host of listSuccessors(listOtherPeers(), inSyncHosts)) {
       try {
@@ -176,7 +138,7 @@ export class Departure {
           await device.stateCatchUp.abandonStateFile();
           await this.dropOwnLegs(device);
         }
-        await this.requestMove({ host, name });
+        await this.requestMove({ host, name }, inSyncHosts.includes(host));
         return;
       } catch (error) {
         reasons.push(describeError(error));
@@ -187,6 +149,30 @@ export class Departure {
     const why = reasons.join('; ') || 'no other host has an in-sync leg';
     this.failures.set(name, why);
     manager.log.warn({ device: name, why }, 'cannot hand the volume over, so its clients may wait');
+  }
+
+  /**
+   * Returns the other hosts that have an in-sync leg of a mirror. If there is none, first waits for a leg
+   * that may only have missed a restart of its daemon.
+   */
+  private async waitForRemoteLeg({ name, runner }: Device): Promise<string[]> {
+    for (;;) {
+      // The call fails if the device has stopped.
+      const query = runner.call('get-leg-states', null).catch(() => null);
+      const legs = ((await withTimeout(query, DEVICE_TIMEOUT_MS))?.legs ?? []).flatMap((leg) => {
+        const host = parsePeerUri(leg.path)?.host;
+        return host !== undefined && listOtherPeers().includes(host) ? [{ ...leg, host }] : [];
+      });
+      const hosts = legs.filter(({ state }) => state === 'in-sync').map(({ host }) => host);
+      if (hosts.length > 0 || performance.now() >= this.startMs + RESTART_WAIT_MS) return hosts;
+      const expected = legs.filter(
+        ({ host, state, failedByHand }) =>
+          state === 'resyncing' || !(failedByHand || this.shutdown?.hasDeparted(host)),
+      );
+      const answers = expected.map(({ host }) => this.getWatch(host).isAnswering({ host, name }));
+      if (!(await Promise.all(answers)).includes(true)) return [];
+      await sleep(LEG_POLL_MS);
+    }
   }
 
   private canRecord(): Promise<boolean> {
@@ -213,15 +199,19 @@ export class Departure {
     }
   }
 
-  private async requestMove(target: Target): Promise<void> {
+  /** @param hasLeg false for a host whose restart is not worth waiting for, because the mirror can do without it */
+  private async requestMove(target: Target, hasLeg: boolean): Promise<void> {
+    const watch = this.getWatch(target.host);
     for (let attempt = 1; ; attempt += 1) {
       try {
-        await this.send(target, { action: 'take' });
+        await watch.send(target, { action: 'take' });
         return;
       } catch (error) {
         const { code } = toErrorInfo(error);
         const mayPass = !(error instanceof NoAnswerError) && (code === 'busy' || code === 'io');
-        if (!mayPass || attempt === MOVE_ATTEMPTS) throw error;
+        const isRepeated =
+          (mayPass && attempt < MOVE_ATTEMPTS) || (hasLeg && (await watch.mayRecover(target)));
+        if (!isRepeated) throw error;
       }
       // The readers of snapshots prevent a move, and the shutdown would disconnect them anyway.
       await this.manager.server.disconnectSnapshots(target.name, DISCONNECT_TIMEOUT_MS);
@@ -248,7 +238,7 @@ export class Departure {
     }
   }
 
-  /** Returns false if the export must stay until a move has ended, and its new owner can be asked. */
+  /** Returns false if the export must stay until its mirror has moved or restarted, and can be asked again. */
   private async tryWithdraw(name: string): Promise<boolean> {
     const { owners } = this.manager.server;
     const owner = owners.getOwner(name);
@@ -256,18 +246,31 @@ export class Departure {
     if (!owner?.isPeer || owner.isReleased) return true;
     if (owner.host === host) return !isLegMoving(this.manager, host, name);
     if (!listOtherPeers().includes(owner.host)) return true;
-    const request = { action: 'stopping', host, cannotMark: !(await this.canRecord()) } as const;
+    const [target, watch] = [{ host: owner.host, name }, this.getWatch(owner.host)];
+    const facts = { cannotMark: !(await this.canRecord()), isShutdown: this.shutdown !== null };
     owners.withdrawn.add(name);
-    const answer = await this.send({ host: owner.host, name }, request);
+    const answer = await watch
+      .send(target, { action: 'stopping', host, ...facts })
+      .catch(async (error: unknown) => {
+        // The restarted mirror needs the leg in order to start.
+        owners.withdrawn.delete(name);
+        if (await watch.mayRecover(target)) return null;
+        owners.withdrawn.add(name);
+        throw error;
+      });
     // The former owner knows of no move if the destination has just finished it.
-    if (answer.isMoving !== true && owners.getOwner(name)?.id === owner.id) return true;
+    if (answer !== null && answer.isMoving !== true && owners.getOwner(name)?.id === owner.id)
+      return true;
     owners.withdrawn.delete(name);
     return false;
   }
 
-  private send<R extends Request>(target: Target, request: R): Promise<PeerAnswer<R['action']>> {
-    const watch = this.watches.get(target.host) ?? new PeerWatch(this.onProgress);
-    this.watches.set(target.host, watch);
-    return watch.send(target, request);
+  private getWatch(host: string): PeerWatch {
+    const { manager, shutdown, onProgress } = this;
+    const waitsForRestart = (): boolean => shutdown?.hasDeparted(host) === false;
+    const watch =
+      this.watches.get(host) ?? new PeerWatch({ log: manager.log, waitsForRestart, onProgress });
+    this.watches.set(host, watch);
+    return watch;
   }
 }

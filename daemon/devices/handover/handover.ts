@@ -38,6 +38,8 @@ const CHECK_TIMEOUT_MS = 30_000;
 const GIVE_TIMEOUT_MS = 300_000;
 /** How long `dmio attach` waits for the serving host. */
 const ATTACH_TIMEOUT_MS = 10_000;
+/** How long a peer counts as shutting down. After that it is off, or it is back. */
+const PEER_SHUTDOWN_MS = 60_000;
 /** The number of hosts through which `dmio move` follows the mirror. */
 const MAX_HOPS = 8;
 const LOST_RACE = 'another host has just moved the mirror. Try again';
@@ -57,6 +59,8 @@ export class Handover implements HandoverService, ForwardingHost {
   private readonly takeErrors = new WeakMap<Forwarding, string>();
   /** Set once this host has begun to shut down. It then asks for no further mirror. */
   private departure: Promise<string[]> | null = null;
+  /** The `performance.now()` at which each peer has last announced the shutdown of its host. */
+  private readonly peerShutdownsMs = new Map<string, number>();
   /** For each mirror, a random value that changes whenever a forwarder connects (`mayRelease`). */
   private readonly admissions = new WeakMap<Device, string>();
 
@@ -117,8 +121,23 @@ export class Handover implements HandoverService, ForwardingHost {
 
   /** Performs `dmio leave-peers`, which only a restart of the daemon undoes. */
   leave(): Promise<string[]> {
-    this.departure ??= new Departure(this.manager).leave();
+    this.departure ??= new Departure(this.manager, this).leave();
     return this.departure;
+  }
+
+  /** Answers `take`, which the serving host sends when it shuts down. @throws as `move` */
+  async takeFromLeavingHost(name: string): Promise<void> {
+    const host = this.findForwarding(name)?.record.host;
+    if (host !== undefined) this.onPeerShutdown(host);
+    await this.move(name);
+  }
+
+  onPeerShutdown(host: string): void {
+    this.peerShutdownsMs.set(host, performance.now());
+  }
+
+  hasDeparted(host: string): boolean {
+    return performance.now() - (this.peerShutdownsMs.get(host) ?? -Infinity) < PEER_SHUTDOWN_MS;
   }
 
   /** True once `dmio leave-peers` has shown that the whole host is shutting down. */

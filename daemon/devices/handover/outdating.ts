@@ -55,7 +55,7 @@ export function isLegMoving(manager: DeviceManager, host: string, name: string):
 
 /**
  * Makes the mirror that uses the export `name` of `host` continue without that leg. Returns false if
- * the mirror is moving, because the destination cannot start without an active leg.
+ * the mirror is moving or starting, because it cannot start without an active leg.
  * @throws ControlError if the mirror needs the leg
  */
 export async function letLegLeave(
@@ -63,11 +63,18 @@ export async function letLegLeave(
   name: string,
   { host, cannotMark = false }: Pick<PeerRequest<'stopping'>, 'host' | 'cannotMark'>,
 ): Promise<boolean> {
+  const isLeg = (path: string): boolean => isExport(path, host, name);
   if (isLegMoving(manager, host, name)) return false;
+  if (manager.starting.list().some(({ legs }) => legs.some(isLeg))) return false;
   for (const device of manager.devices.listRunning()) {
-    const { currentLegs, standings, legManager, runner } = device;
-    const leg = currentLegs.openPaths.find((path) => isExport(path, host, name));
-    if (leg === undefined || !standings.outdatesLegs) continue;
+    const { currentLegs, recordWriter, standings, legManager, runner } = device;
+    if (!recordWriter.legPaths.some(isLeg) || !standings.outdatesLegs) continue;
+    const leg = currentLegs.openPaths.find(isLeg);
+    if (leg === undefined) {
+      // A mirror that has started without the leg waits for the mark.
+      if (!cannotMark) await standings.report(MARK_WAIT_MS);
+      continue;
+    }
     // A mirror that has just moved here is still storing its first superblock. A leg that leaves without
     // that superblock would need a full resync.
     await withTimeout(

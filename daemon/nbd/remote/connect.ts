@@ -51,6 +51,9 @@ export class ConnectError extends Error {
   }
 }
 
+/** The server's host is up, but has refused or closed the connection, as while the server restarts. */
+export class ConnectRefusedError extends ConnectError {}
+
 const CONNECT_TIMEOUT_MS = 5000;
 
 export function getConnectTimeoutMs({ timeoutMs }: NbdUri): number {
@@ -221,7 +224,8 @@ class Connector {
         const { tls } = this.socket;
         const isHangup = ['', 'ECONNRESET', 'EPIPE'].includes(code);
         const why = isHangup ? this.describeHangup() : describeSocketError(code);
-        this.fail(why, tls === undefined || (tls.isSecured && isHangup));
+        const type = isHangup || code === 'ECONNREFUSED' ? ConnectRefusedError : ConnectError;
+        this.fail(why, tls === undefined || (tls.isSecured && isHangup), type);
       },
     });
   }
@@ -248,10 +252,10 @@ class Connector {
     return `the server closed the connection after the TLS handshake: it may ${reason}`;
   }
 
-  fail(why: string, isUnreachable: boolean): void {
+  fail(why: string, isUnreachable: boolean, type = ConnectError): void {
     clearTimeout(this.timer);
     this.socket.destroy();
-    this.reject(new ConnectError(why, isUnreachable, this.handshake.errorReply));
+    this.reject(new type(why, isUnreachable, this.handshake.errorReply));
   }
 
   private onData(bytes: Uint8Array, count: number): void {

@@ -62,9 +62,11 @@ async function dispatch(
     case 'usable':
       return describeUsability(services, name);
     case 'stopping':
+      if (request.isShutdown === true) services.handover.onPeerShutdown(request.host);
       return { isMoving: !(await letLegLeave(services.manager, name, request)) };
     case 'take':
-      await services.handover.move(name);
+      await services.manager.starting.waitFor((one) => one.name === name, call.signal);
+      await services.handover.takeFromLeavingHost(name);
       return {};
     case 'failover-check':
       return checkForFailover(services, request, call.signal);
