@@ -120,8 +120,8 @@ export class Forwarding {
   readonly lostHosts = new Set<string>();
   /** False until a serving host has answered. Until then, a grant of this host may not have been taken. */
   hasSeenServer = false;
-  /** The last `admission` of the serving host. */
-  private admission = '';
+  /** The last `idleToken` of the serving host. */
+  private idleToken = '';
   /** See `ForwarderFacts`. The writer may also have left an earlier daemon, or the mirror on this host. */
   private hasWriterLeft = true;
   private readonly device: ForwardingDevice;
@@ -291,7 +291,7 @@ export class Forwarding {
     const { name, definition } = this.device;
     this.hasSeenServer = true;
     this.writers = state.writers;
-    this.admission = state.admission ?? '';
+    this.idleToken = state.idleToken ?? '';
     for (const { host } of state.writers) this.lostHosts.delete(host);
     this.host.onServerFound(name);
     const next = { ...definition, ...defineForwarder(name, state) };
@@ -373,16 +373,16 @@ export class Forwarding {
   }
 
   private async reportIdle(signal: AbortSignal): Promise<string | null> {
-    const request = { action: 'idle', ...this.sender, admission: this.admission } as const;
+    const request = { action: 'idle', ...this.sender, idleToken: this.idleToken } as const;
     const { state } = await ask(this.target, request, { signal });
     this.lastAnswerMs = performance.now();
     const problem = await this.onContact(state);
     if (state.role !== 'serve' || problem !== null) return problem;
     // 1.0.0-rc.1 always ends the right, but answers with the list from before.
     const isListed =
-      state.admission !== undefined && state.writers.some(({ id }) => id === request.id);
-    // Waiting clients need a connection next, and a report with an outdated admission must be repeated.
-    if (isListed ? this.admission !== request.admission : this.hasWriterLeft) this.wake();
+      state.idleToken !== undefined && state.writers.some(({ id }) => id === request.id);
+    // Waiting clients need a connection next, and a report with an outdated token must be repeated.
+    if (isListed ? this.idleToken !== request.idleToken : this.hasWriterLeft) this.wake();
     this.hasWriterLeft &&= isListed;
     return null;
   }

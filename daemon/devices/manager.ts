@@ -399,6 +399,10 @@ export class DeviceManager {
     return this.nameLock.has(name);
   }
 
+  waitUntilUnlocked(name: string, timeoutMs: number): Promise<void> {
+    return this.nameLock.waitUntilFree(name, timeoutMs);
+  }
+
   /**
    * Begins the shutdown: rejects new changes and waits a limited time for those in progress. Also
    * resumes suspended devices, because queued client requests could otherwise never complete.

@@ -1,4 +1,8 @@
+import { setTimeout as sleep } from 'node:timers/promises';
+
 import { ControlError } from '../../core/control/error.ts';
+
+const POLL_MS = 20;
 
 /** The operation did not begin, because another one holds the name. */
 export class NameLockedError extends ControlError {}
@@ -14,6 +18,12 @@ export class NameLock {
 
   has(name: string): boolean {
     return this.names.has(name);
+  }
+
+  /** Resolves when `name` is not locked, and at the latest after `timeoutMs`. */
+  async waitUntilFree(name: string, timeoutMs: number): Promise<void> {
+    const deadlineMs = performance.now() + timeoutMs;
+    while (this.names.has(name) && performance.now() < deadlineMs) await sleep(POLL_MS);
   }
 
   /**

@@ -55,8 +55,8 @@ const requestSchema = z.discriminatedUnion('action', [
     command: text,
     args: z.record(z.string(), z.unknown()),
   }),
-  /** Reports that the forwarder has no clients. `admission` repeats the last answer (`mayRelease`). */
-  z.object({ action: z.literal('idle'), ...sender, admission: text.optional() }),
+  /** Reports that the forwarder has no clients. `idleToken` repeats the last answer (`mayRelease`). */
+  z.object({ action: z.literal('idle'), ...sender, idleToken: text.optional() }),
   /** Announces that the forwarder opens the export on this connection. */
   z.object({ action: z.literal('open'), ...sender, hasWriters: z.boolean() }),
   /** Reports that the forwarder's host is shutting down, so that a new writer may replace its clients. */
@@ -136,7 +136,7 @@ const hostStateSchema = z.discriminatedUnion('role', [
       .refine((bytes) => (bytes & (bytes - 1)) === 0),
     exclusive: z.boolean(),
     /** Changes whenever a forwarder connects (`mayRelease`). */
-    admission: text.optional(),
+    idleToken: text.optional(),
     // A forwarder keeps a copy of the following, so that it has them after a move or a failover.
     legs,
     /** The options that the superblocks do not store, and that name no leg. */

@@ -19,7 +19,7 @@ class Host {
   link: { readonly access: 'write' | 'read'; isOpen: boolean } | null = null;
   isRevoked = false;
   hasWriterLeft = false;
-  admission = '';
+  idleToken = '';
 }
 
 class World {
@@ -31,7 +31,7 @@ class World {
   private readonly fenced = new Set<Host>();
   /** The connections of hosts that were declared lost. */
   private readonly lostLinks = new WeakSet();
-  private admission = 0;
+  private idleToken = 0;
   private admitsOne = false;
   /** The number of writers that may exist at once. */
   private limit = 1;
@@ -121,7 +121,7 @@ class World {
     const { server } = this;
     if (server === null || host === server || host.link !== null || this.fenced.has(host)) return;
     if (host.hasWriterLeft && host.writer === null) return;
-    this.admission += 1;
+    this.idleToken += 1;
     const access = this.apply(server, host);
     host.isRevoked = access === 'revoked';
     if (host.isRevoked && host.writer?.isStale === false)
@@ -137,11 +137,11 @@ class World {
   private readonly reportIdle = (host: Host): void => {
     const { server } = this;
     if (server === null || host === server || host.writer !== null || host.link !== null) return;
-    const { admission } = host;
+    const { idleToken } = host;
     this.reports.push(() => {
       if (server !== this.server) return;
-      if (this.rules.mayRelease(String(this.admission), admission)) this.endRight(server, host);
-      host.admission = String(this.admission);
+      if (this.rules.mayRelease(String(this.idleToken), idleToken)) this.endRight(server, host);
+      host.idleToken = String(this.idleToken);
       if (host.link === null) host.hasWriterLeft &&= server.list.has(host);
     });
   };
@@ -188,7 +188,7 @@ class World {
   private startServing(host: Host, writers: readonly Host[]): void {
     this.server = host;
     this.grant = null;
-    this.admission += 1;
+    this.idleToken += 1;
     host.link = null;
     host.list = new Set(writers.filter((writer) => writer !== host));
   }

@@ -125,8 +125,7 @@ export class Departure {
   private async handOver(name: string): Promise<void> {
     const { manager } = this;
     // A move to this host may have begun before the shutdown.
-    const deadlineMs = performance.now() + DEVICE_TIMEOUT_MS;
-    while (manager.isLocked(name) && performance.now() < deadlineMs) await sleep(POLL_MS);
+    await manager.waitUntilUnlocked(name, DEVICE_TIMEOUT_MS);
     const device = manager.devices.findRunning(name);
     if (device?.kind !== 'mirror' || !device.standings.outdatesLegs) return;
     if (!device.currentLegs.openPaths.some(parsePeerUri)) return;

@@ -62,7 +62,7 @@ export class Handover implements HandoverService, ForwardingHost {
   /** The `performance.now()` at which each peer has last announced the shutdown of its host. */
   private readonly peerShutdownsMs = new Map<string, number>();
   /** For each mirror, a random value that changes whenever a forwarder connects (`mayRelease`). */
-  private readonly admissions = new WeakMap<Device, string>();
+  private readonly idleTokens = new WeakMap<Device, string>();
 
   constructor(manager: DeviceManager, options: HandoverOptions) {
     this.manager = manager;
@@ -335,11 +335,11 @@ export class Handover implements HandoverService, ForwardingHost {
       case 'identify':
         return { state };
       case 'idle':
-        if (mayRelease(this.getAdmission(device), request.admission))
+        if (mayRelease(this.getIdleToken(device), request.idleToken))
           server.forwarding.forgetForwarders(name, request.id);
         return { state: this.describeState(device) };
       case 'open':
-        this.admissions.delete(device);
+        this.idleTokens.delete(device);
         sender.admit({ id: request.id, host: request.host, hasWriters: request.hasWriters });
         return {
           state: this.describeState(device),
@@ -369,10 +369,10 @@ export class Handover implements HandoverService, ForwardingHost {
       throw createRevokedError(name, host);
   }
 
-  private getAdmission(device: Device): string {
-    const admission = this.admissions.get(device) ?? randomBytes(8).toString('hex');
-    this.admissions.set(device, admission);
-    return admission;
+  private getIdleToken(device: Device): string {
+    const token = this.idleTokens.get(device) ?? randomBytes(8).toString('hex');
+    this.idleTokens.set(device, token);
+    return token;
   }
 
   private give(device: Device, state: ServingState, request: PeerRequest<'give'>): Promise<Device> {
@@ -434,7 +434,7 @@ export class Handover implements HandoverService, ForwardingHost {
       blockBytes: exported.logicalBlockBytes,
       writers,
       exclusive: definition.options.exclusive === true,
-      admission: this.getAdmission(device),
+      idleToken: this.getIdleToken(device),
       legs: listPeerLegs(device),
       options: listPortableOptions(definition.options),
       access: this.getAccessRules(name),
