@@ -193,7 +193,7 @@ export interface Condition extends Advice {
     | 'zeroing-failed'
     | ('certificate-expiring' | 'certificate-expired')
     | ('legs-differ' | 'leg-needs-scrub' | 'scrub-overdue' | 'transfer-failed' | 'transfer-overdue')
-    | ('health-unknown' | 'access-rules-differ' | 'writers-revoked')
+    | ('health-unknown' | 'access-rules-differ' | 'writers-revoked' | 'witness')
     | ('attachment-io-errors' | 'attachment-disconnected')
     | ('filesystem-failed' | 'filesystem-unchecked')
     | ('snapshot-dropped' | 'snapshot-failed')
@@ -621,4 +621,11 @@ export interface EventsReport {
   readonly lost: number;
   /** True if the request named a device that no longer exists. */
   readonly isGone: boolean;
+}
+
+/** A finding of `dmiod --check-config` and `dmio doctor` about one URL of the witness. */
+export interface WitnessCheck {
+  /** `down` includes a wrong address, because that cannot be told from an outage. */
+  readonly result: 'ok' | 'insecure' | 'down' | 'misconfigured';
+  readonly message: string;
 }

@@ -170,6 +170,14 @@ export function ejectStoppingLeg(mirror: MembershipContext, leg: Leg): boolean {
   return true;
 }
 
+/** Ejects an active leg whose host no longer answers. Returns false if the leg holds a last copy. */
+export function ejectLostLeg(mirror: MembershipContext, leg: Leg): boolean {
+  if (holdsLastCopy(mirror, leg) || !mirror.transitions.ejectLeg(leg, { code: 'unreachable' }))
+    return false;
+  leg.device?.remote?.abort('its host does not answer');
+  return true;
+}
+
 /**
  * Like `ejectStoppingLeg`, for a host that cannot mark its leg as outdated. `done` receives the result,
  * possibly synchronously.

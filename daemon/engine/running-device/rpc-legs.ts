@@ -22,6 +22,7 @@ import {
   hasFreeSlot,
   ejectDeletedLeg,
   demoteAndEjectStoppingLeg,
+  ejectLostLeg,
   ejectStoppingLeg,
   validateLegDevice,
   reAddLeg,
@@ -83,7 +84,7 @@ export const LEG_CALLS = {
   }),
   /**
    * Reports that another host has taken over a remote leg, which stops this mirror. Has no effect
-   * if the leg is unknown, stale or was failed by an operator.
+   * if the leg is unknown, stale, given up or was failed by an operator.
    */
   'report-leg-taken-over': defineCall<{ leg: string; why: string }, null>(
     ({ mirror }, args, reply) => {
@@ -92,7 +93,7 @@ export const LEG_CALLS = {
       // start, because another host may legitimately take such a leg.
       const belongsToMirror =
         leg !== undefined && !leg.membership.failedByHand && leg.state !== 'stale';
-      if (mirror !== null && belongsToMirror) {
+      if (mirror !== null && belongsToMirror && !hasGivenUp(mirror, leg)) {
         const legs = mirror.legs.map(({ name, state }) => ({ path: name, state }));
         if (!survivesTakeover(mirror.peerLossGate.policy, legs))
           mirror.stopAfterTakeover(leg, args.why);
@@ -172,6 +173,18 @@ export const LEG_CALLS = {
         if (hasLeft) reply.done(null);
         else reply.reject(lastCopyError(mirror, leg));
       });
+    });
+  }),
+  /**
+   * Ejects a leg whose host no longer answers, without waiting for the leg timeout. Rejects with code
+   * `would-lose-data` if the leg has the only up-to-date copy of some data.
+   */
+  'report-host-lost': defineCall<{ leg: string }, null>((parts, args, reply) => {
+    const mirror = requireMirror(parts);
+    const leg = requireLeg(mirror, args.leg);
+    whenRedundant(mirror, leg, reply, () => {
+      if (leg.isActive && !ejectLostLeg(mirror, leg)) throw lastCopyError(mirror, leg);
+      reply.done(null);
     });
   }),
   /** Submits one bio directly to a leg (legs/proxy-device.ts). */
@@ -476,6 +489,14 @@ function rejectOnError(reply: Rejecter, action: () => void): void {
     if (!(error instanceof ControlError)) throw error;
     reply.reject(error);
   }
+}
+
+/**
+ * Returns true if a mirror under `wait-for-fence` was told to continue without the leg. The mirror may then
+ * have writes that the leg lacks, so a host that starts from that leg has no right to replace it.
+ */
+function hasGivenUp({ peerLossGate }: MirrorDevice, leg: Leg): boolean {
+  return peerLossGate.policy !== 'continue' && peerLossGate.getStanding(leg) === 'abandoned';
 }
 
 /**

@@ -4,6 +4,8 @@ import { isRedundant, withoutLegDevices } from '../../../core/control/redundancy
 import type { DeviceDetails } from '../../../core/control/status.ts';
 import { VERSION, PROTOCOL_VERSION } from '../../../core/control/version.ts';
 import { readMemoryProtection } from '../../host/os/memory-lock.ts';
+import { getWitness } from '../../nbd/remote/peers.ts';
+import { checkWitness } from '../../witness/check.ts';
 import type { Handlers, Call } from './handler.ts';
 import { listSnapshots } from './snapshots.ts';
 
@@ -33,7 +35,12 @@ export const REPORT_HANDLERS = {
     engine: manager.context.engine,
     memory: { ...readMemoryProtection(), isWritebackProtected: attachments.isWritebackProtected() },
   }),
-  wait: ({ name, ...condition }, { manager, signal }) => manager.wait(name, condition, signal),
+  'check-witness': async () => ({ checks: await checkWitness(getWitness()) }),
+  wait: async ({ name, ...condition }, { manager, witness, signal }) => {
+    const report = await manager.wait(name, condition, signal);
+    await witness.settle(name);
+    return report;
+  },
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
   events: ({ name, after = 0, waitMs = 0 }, { manager, signal }) =>
     manager.eventsSince(after, name, waitMs, signal),
