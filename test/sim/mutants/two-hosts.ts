@@ -53,13 +53,13 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
       call(leg, leg.transitionCount),
     ),
   ),
-  shutdownMutant('continue without a departing leg that has not stored its demotion', 1, () =>
+  shutdownMutant('continue without a departing leg that has not stored its demotion', 592, () =>
     patchMethod<unknown, [Leg]>(LegTransitions.prototype, 'beginDeparture', (_, call, [leg]) => {
       leg.metadata.ruleOutStartAlone();
       call();
     }),
   ),
-  shutdownMutant('let a leg depart without a demotion', 1, () =>
+  shutdownMutant('let a leg depart without a demotion', 100, () =>
     patchMethod<unknown, [Leg]>(LegTransitions.prototype, 'beginDeparture', (_, __, [leg]) =>
       leg.metadata.ruleOutStartAlone(),
     ),
