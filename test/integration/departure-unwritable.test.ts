@@ -76,6 +76,7 @@ it('returns the right to write of its former clients after a grant that it could
   repair();
   await a.start();
   await pollUntil(async () => (await a.status()).role === 'forward');
+  expect((await b.status()).expectedClients).toBeUndefined();
   await (await b.startWriter(new WriteOracle(2 ** 20))).stop();
 });
 

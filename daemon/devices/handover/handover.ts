@@ -28,6 +28,7 @@ import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.
 import { ask, NoAnswerError } from '../peer-messages.ts';
 import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../peer-messages.ts';
 import { Departure } from './departure.ts';
+import { letLegLeave } from './outdating.ts';
 import { createRevokedError, inspectLegs, reserveStateSpace, startForwarder } from './take.ts';
 import type { DeviceManager } from '../manager.ts';
 import { withTimeout } from '../../host/os/timing.ts';
@@ -126,14 +127,20 @@ export class Handover implements HandoverService, ForwardingHost {
   }
 
   /** Answers `take`, which the serving host sends when it shuts down. @throws as `move` */
-  async takeFromLeavingHost(name: string): Promise<void> {
+  async answerTake(name: string): Promise<PeerAnswer<'take'>> {
     const host = this.findForwarding(name)?.record.host;
-    if (host !== undefined) this.onPeerShutdown(host);
+    if (host !== undefined) this.peerShutdownsMs.set(host, performance.now());
     await this.move(name);
+    return {};
   }
 
-  onPeerShutdown(host: string): void {
-    this.peerShutdownsMs.set(host, performance.now());
+  /** Answers `stopping` about the export `name` of the sender. @throws as `letLegLeave` */
+  async answerStopping(
+    name: string,
+    request: PeerRequest<'stopping'>,
+  ): Promise<PeerAnswer<'stopping'>> {
+    if (request.isShutdown === true) this.peerShutdownsMs.set(request.host, performance.now());
+    return { isMoving: !(await letLegLeave(this.manager, name, request)) };
   }
 
   hasDeparted(host: string): boolean {

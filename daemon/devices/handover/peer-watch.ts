@@ -31,6 +31,7 @@ interface PeerWatchOptions {
   readonly onProgress: () => void;
 }
 
+/** Tracks whether one host answers. All volumes share it, so that a silent host is given up only once. */
 export class PeerWatch {
   private readonly silent = new AbortController();
   private readonly options: PeerWatchOptions;

@@ -19,7 +19,7 @@ import { createCommandHandler } from './dispatch.ts';
 import { runRelayedCommand } from './relay.ts';
 import { remove } from './remove.ts';
 import { describeVolume } from './volumes.ts';
-import { letLegLeave, recordStanding } from '../../devices/handover/outdating.ts';
+import { recordStanding } from '../../devices/handover/outdating.ts';
 
 /** Returns the encoded answer to a message about the device `name`, which need not exist. Never rejects. */
 export async function answerPeer(
@@ -46,11 +46,9 @@ async function dispatch(
 ): Promise<PeerAnswer> {
   // A request runs to its end, even if the peer no longer waits for the answer.
   const call = { ...services, signal: new AbortController().signal };
-  if (request.action.startsWith('leg-'))
-    await services.manager.starting.waitFor(
-      (one) => one.name === toLegDeviceName(name),
-      call.signal,
-    );
+  const needed = findNeededDevice(name, request);
+  if (needed !== null)
+    await services.manager.starting.waitFor((one) => one.name === needed, call.signal);
   switch (request.action) {
     case 'command':
       return runRelayedCommand(call, name, request, createCommandHandler(services, false));
@@ -62,12 +60,9 @@ async function dispatch(
     case 'usable':
       return describeUsability(services, name);
     case 'stopping':
-      if (request.isShutdown === true) services.handover.onPeerShutdown(request.host);
-      return { isMoving: !(await letLegLeave(services.manager, name, request)) };
+      return services.handover.answerStopping(name, request);
     case 'take':
-      await services.manager.starting.waitFor((one) => one.name === name, call.signal);
-      await services.handover.takeFromLeavingHost(name);
-      return {};
+      return services.handover.answerTake(name);
     case 'failover-check':
       return checkForFailover(services, request, call.signal);
     case 'failover':
@@ -112,6 +107,12 @@ async function dispatch(
     case 'give':
       return services.handover.answer(name, request, sender);
   }
+}
+
+/** Returns the device for whose start a request waits, if any. */
+function findNeededDevice(name: string, { action }: PeerRequest): string | null {
+  if (action.startsWith('leg-')) return toLegDeviceName(name);
+  return action === 'take' ? name : null;
 }
 
 async function describeUsability(
