@@ -18,7 +18,12 @@ import { validateDeviceName } from '../../core/control/name.ts';
 import { formatPeerUri, parseNbdUri, parsePeerUri } from '../../core/nbd/uri.ts';
 import { UNREACHABLE_WRITER_NUMBER } from '../../core/nbd/writer.ts';
 import { describeError } from '../host/os/system-error.ts';
-import { connectNbd, getConnectTimeoutMs, type NbdConnection } from '../nbd/remote/connect.ts';
+import {
+  connectNbd,
+  ConnectRefusedError,
+  getConnectTimeoutMs,
+  type NbdConnection,
+} from '../nbd/remote/connect.ts';
 import { getHostName, isPeerName, requirePeers } from '../nbd/remote/peers.ts';
 import { accessRulesSchema } from '../nbd/server/access.ts';
 import { historySchema } from '../state/incident-log.ts';
@@ -50,8 +55,8 @@ const requestSchema = z.discriminatedUnion('action', [
     command: text,
     args: z.record(z.string(), z.unknown()),
   }),
-  /** Reports that the forwarder has no clients. `admission` repeats the last answer (`mayRelease`). */
-  z.object({ action: z.literal('idle'), ...sender, admission: text.optional() }),
+  /** Reports that the forwarder has no clients. `idleToken` repeats the last answer (`mayRelease`). */
+  z.object({ action: z.literal('idle'), ...sender, idleToken: text.optional() }),
   /** Announces that the forwarder opens the export on this connection. */
   z.object({ action: z.literal('open'), ...sender, hasWriters: z.boolean() }),
   /** Reports that the forwarder's host is shutting down, so that a new writer may replace its clients. */
@@ -95,7 +100,14 @@ const requestSchema = z.discriminatedUnion('action', [
   /** Asks whether a mirror could start from the leg alone. */
   z.object({ action: z.literal('usable') }),
   /** Asks the serving host to continue without the export of `host`. */
-  z.object({ action: z.literal('stopping'), host }),
+  z.object({
+    action: z.literal('stopping'),
+    host,
+    /** True if that host cannot store an outdated mark. */
+    cannotMark: z.boolean().optional(),
+    /** True if the whole host is shutting down, and not only its daemon. */
+    isShutdown: z.boolean().optional(),
+  }),
 
   // These manage the parts of a volume (daemon/service/commands/volumes.ts).
   z.object({ action: z.literal('volume') }),
@@ -135,7 +147,7 @@ const hostStateSchema = z.discriminatedUnion('role', [
       .refine((bytes) => (bytes & (bytes - 1)) === 0),
     exclusive: z.boolean(),
     /** Changes whenever a forwarder connects (`mayRelease`). */
-    admission: text.optional(),
+    idleToken: text.optional(),
     // A forwarder keeps a copy of the following, so that it has them after a move or a failover.
     legs,
     /** The options that the superblocks do not store, and that name no leg. */
@@ -216,6 +228,8 @@ export const CHANGE_TIMEOUT = { timeoutMs: 120_000 };
 
 /** No answer has arrived, so the other host may or may not have carried out the request. */
 export class NoAnswerError extends ControlError {}
+/** The other host is up, but its daemon has refused or closed the connection. */
+export class DaemonDownError extends NoAnswerError {}
 
 export function encodeMessage(message: object): Uint8Array {
   return Buffer.from(JSON.stringify(message));
@@ -307,7 +321,8 @@ export async function ask<R extends PeerRequest>(
   const { answer, isOpening } = received;
   if (answer === undefined || (outcome.status === 'rejected' && isOpening === true)) {
     const why = outcome.status === 'rejected' ? describeError(outcome.reason) : 'no answer';
-    throw new NoAnswerError('io', `cannot reach host ${to}: ${why}`);
+    const isDown = outcome.status === 'rejected' && outcome.reason instanceof ConnectRefusedError;
+    throw new (isDown ? DaemonDownError : NoAnswerError)('io', `cannot reach host ${to}: ${why}`);
   }
   if (answer instanceof ControlError) throw answer;
   // `decodeAnswer` has applied the schema of this action.

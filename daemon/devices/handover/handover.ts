@@ -28,6 +28,7 @@ import { becomeForwarder, grantMirror, listPeerLegs, offerMirror } from './give.
 import { ask, NoAnswerError } from '../peer-messages.ts';
 import type { HostState, ServingState, PeerAnswer, PeerRequest } from '../peer-messages.ts';
 import { Departure } from './departure.ts';
+import { letLegLeave } from './outdating.ts';
 import { createRevokedError, inspectLegs, reserveStateSpace, startForwarder } from './take.ts';
 import type { DeviceManager } from '../manager.ts';
 import { withTimeout } from '../../host/os/timing.ts';
@@ -38,6 +39,8 @@ const CHECK_TIMEOUT_MS = 30_000;
 const GIVE_TIMEOUT_MS = 300_000;
 /** How long `dmio attach` waits for the serving host. */
 const ATTACH_TIMEOUT_MS = 10_000;
+/** How long a peer counts as shutting down. After that it is off, or it is back. */
+const PEER_SHUTDOWN_MS = 60_000;
 /** The number of hosts through which `dmio move` follows the mirror. */
 const MAX_HOPS = 8;
 const LOST_RACE = 'another host has just moved the mirror. Try again';
@@ -57,8 +60,10 @@ export class Handover implements HandoverService, ForwardingHost {
   private readonly takeErrors = new WeakMap<Forwarding, string>();
   /** Set once this host has begun to shut down. It then asks for no further mirror. */
   private departure: Promise<string[]> | null = null;
+  /** The `performance.now()` at which each peer has last announced the shutdown of its host. */
+  private readonly peerShutdownsMs = new Map<string, number>();
   /** For each mirror, a random value that changes whenever a forwarder connects (`mayRelease`). */
-  private readonly admissions = new WeakMap<Device, string>();
+  private readonly idleTokens = new WeakMap<Device, string>();
 
   constructor(manager: DeviceManager, options: HandoverOptions) {
     this.manager = manager;
@@ -117,8 +122,29 @@ export class Handover implements HandoverService, ForwardingHost {
 
   /** Performs `dmio leave-peers`, which only a restart of the daemon undoes. */
   leave(): Promise<string[]> {
-    this.departure ??= new Departure(this.manager).leave();
+    this.departure ??= new Departure(this.manager, this).leave();
     return this.departure;
+  }
+
+  /** Answers `take`, which the serving host sends when it shuts down. @throws as `move` */
+  async answerTake(name: string): Promise<PeerAnswer<'take'>> {
+    const host = this.findForwarding(name)?.record.host;
+    if (host !== undefined) this.peerShutdownsMs.set(host, performance.now());
+    await this.move(name);
+    return {};
+  }
+
+  /** Answers `stopping` about the export `name` of the sender. @throws as `letLegLeave` */
+  async answerStopping(
+    name: string,
+    request: PeerRequest<'stopping'>,
+  ): Promise<PeerAnswer<'stopping'>> {
+    if (request.isShutdown === true) this.peerShutdownsMs.set(request.host, performance.now());
+    return { isMoving: !(await letLegLeave(this.manager, name, request)) };
+  }
+
+  hasDeparted(host: string): boolean {
+    return performance.now() - (this.peerShutdownsMs.get(host) ?? -Infinity) < PEER_SHUTDOWN_MS;
   }
 
   /** True once `dmio leave-peers` has shown that the whole host is shutting down. */
@@ -316,11 +342,11 @@ export class Handover implements HandoverService, ForwardingHost {
       case 'identify':
         return { state };
       case 'idle':
-        if (mayRelease(this.getAdmission(device), request.admission))
+        if (mayRelease(this.getIdleToken(device), request.idleToken))
           server.forwarding.forgetForwarders(name, request.id);
         return { state: this.describeState(device) };
       case 'open':
-        this.admissions.delete(device);
+        this.idleTokens.delete(device);
         sender.admit({ id: request.id, host: request.host, hasWriters: request.hasWriters });
         return {
           state: this.describeState(device),
@@ -336,7 +362,7 @@ export class Handover implements HandoverService, ForwardingHost {
             'another operation is in progress. Try again when it has finished',
           );
         this.checkNotRevoked(name, request);
-        await offerMirror(device, request, this.manager.context);
+        await offerMirror(device, request, this.isLeaving, this.manager.context);
         return { state };
       case 'give':
         if (!mayGrant(state, { holderId: request.id, epoch: request.epoch })) return { state };
@@ -350,10 +376,10 @@ export class Handover implements HandoverService, ForwardingHost {
       throw createRevokedError(name, host);
   }
 
-  private getAdmission(device: Device): string {
-    const admission = this.admissions.get(device) ?? randomBytes(8).toString('hex');
-    this.admissions.set(device, admission);
-    return admission;
+  private getIdleToken(device: Device): string {
+    const token = this.idleTokens.get(device) ?? randomBytes(8).toString('hex');
+    this.idleTokens.set(device, token);
+    return token;
   }
 
   private give(device: Device, state: ServingState, request: PeerRequest<'give'>): Promise<Device> {
@@ -361,7 +387,7 @@ export class Handover implements HandoverService, ForwardingHost {
     const { manager } = this;
     const becomeSource = async (): Promise<Device> => {
       this.checkNotRevoked(name, request);
-      const definition = await grantMirror(device, state, request, manager.context);
+      const definition = await grantMirror(device, state, request, this.isLeaving, manager.context);
       // The forwarders resend their waiting requests to the destination, so these must never start.
       // Their rights stay on the list, because the grant includes them.
       manager.server.forwarding.dropForwarders(name);
@@ -415,7 +441,7 @@ export class Handover implements HandoverService, ForwardingHost {
       blockBytes: exported.logicalBlockBytes,
       writers,
       exclusive: definition.options.exclusive === true,
-      admission: this.getAdmission(device),
+      idleToken: this.getIdleToken(device),
       legs: listPeerLegs(device),
       options: listPortableOptions(definition.options),
       access: this.getAccessRules(name),

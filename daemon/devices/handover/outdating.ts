@@ -3,6 +3,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { decideMark, type StandingReport } from '../../../core/handover/outdating.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import type { DeviceManager } from '../manager.ts';
+import type { PeerRequest } from '../peer-messages.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
 
@@ -54,19 +55,26 @@ export function isLegMoving(manager: DeviceManager, host: string, name: string):
 
 /**
  * Makes the mirror that uses the export `name` of `host` continue without that leg. Returns false if
- * the mirror is moving, because the destination cannot start without an active leg.
+ * the mirror is moving or starting, because it cannot start without an active leg.
  * @throws ControlError if the mirror needs the leg
  */
 export async function letLegLeave(
   manager: DeviceManager,
-  host: string,
   name: string,
+  { host, cannotMark = false }: Pick<PeerRequest<'stopping'>, 'host' | 'cannotMark'>,
 ): Promise<boolean> {
+  const isLeg = (path: string): boolean => isExport(path, host, name);
   if (isLegMoving(manager, host, name)) return false;
+  if (manager.starting.list().some(({ legs }) => legs.some(isLeg))) return false;
   for (const device of manager.devices.listRunning()) {
-    const { currentLegs, standings, legManager, runner } = device;
-    const leg = currentLegs.openPaths.find((path) => isExport(path, host, name));
-    if (leg === undefined || !standings.outdatesLegs) continue;
+    const { currentLegs, recordWriter, standings, legManager, runner } = device;
+    if (!recordWriter.legPaths.some(isLeg) || !standings.outdatesLegs) continue;
+    const leg = currentLegs.openPaths.find(isLeg);
+    if (leg === undefined) {
+      // A mirror that has started without the leg waits for the mark.
+      if (!cannotMark) await standings.report(MARK_WAIT_MS);
+      continue;
+    }
     // A mirror that has just moved here is still storing its first superblock. A leg that leaves without
     // that superblock would need a full resync.
     await withTimeout(
@@ -76,8 +84,8 @@ export async function letLegLeave(
     // The request of another host must wait until I/O has resumed.
     try {
       await legManager.runExclusive(async () => {
-        await runner.call('report-host-stopping', { leg });
-        await standings.report(MARK_WAIT_MS);
+        await runner.call(cannotMark ? 'demote-stopping-leg' : 'report-host-stopping', { leg });
+        if (!cannotMark) await standings.report(MARK_WAIT_MS);
       });
     } catch (error) {
       // A grant refuses the leg changes that are queued behind it.
