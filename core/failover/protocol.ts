@@ -11,7 +11,7 @@ import type { CommandArgs } from '../control/commands.ts';
 import type { DeviceStatus, LegStatus } from '../control/status.ts';
 
 /** The fields that every store keeps for a volume. */
-export interface FailoverRecord {
+interface FailoverRecord {
   /** The host that may run the mirror. */
   readonly primary: string;
   /** The writer epoch with which `primary` claims the legs. */

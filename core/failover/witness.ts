@@ -49,7 +49,7 @@ export interface WitnessMember {
 }
 
 /** What the host of a leg answers when it agrees on a record. */
-export interface Consent {
+interface Consent {
   readonly run: string;
   /** The highest `serial` that the host has seen. */
   readonly serial: number;

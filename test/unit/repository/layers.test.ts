@@ -79,7 +79,6 @@ const DAEMON_LAYERS = Object.entries({
   library: ['.'],
   host: ['os', 'data-path', 'log', 'files'],
   nbd: ['tls', 'server', 'remote', 'attach'],
-  witness: ['.'],
   state: ['spec', '.'],
   legs: ['.', 'inspect'],
   engine: ['uring', 'running-device', 'worker'],
@@ -94,6 +93,7 @@ const DAEMON_LAYERS = Object.entries({
     'snapshots',
     'handover',
   ],
+  witness: ['.'],
   service: ['config', 'control', 'commands', '.'],
 }).flatMap(([group, parts]) => parts.map((part) => posix.join(group, part)));
 
