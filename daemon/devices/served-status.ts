@@ -46,15 +46,7 @@ export async function fetchServedStatus(
     const advice = await adviseOnUnknownHealth(forwarding, served);
     return { ...local, conditions: [...own, warn('health-unknown', advice)] };
   }
-  // A witness that neither host can reach is one problem.
-  const isRepeated = ({ code }: Condition): boolean =>
-    code === 'witness' && own.some((one) => one.code === code);
-  const theirs = served.conditions
-    .filter((one) => !isRepeated(one))
-    .map((condition) => ({
-      ...condition,
-      action: condition.command === null ? null : `${condition.action ?? 'Then'}, on host ${host}`,
-    }));
+  const theirs = toRelayedConditions(served.conditions, host, own);
   // This host keeps a copy of the serving host's incidents, which would appear twice or too long.
   const ours = own.filter(({ remedy }) => remedy !== 'acknowledge');
   const hasFailed = served.state === 'failed';
@@ -88,6 +80,22 @@ export async function fetchServedStatus(
     ...(served.grownLegs && { grownLegs: served.grownLegs }),
     ...(served.spareBytes !== undefined && { spareBytes: served.spareBytes }),
   };
+}
+
+/** Returns the conditions of the serving `host` as this host shows them beside its `own`. */
+function toRelayedConditions(
+  conditions: readonly Condition[],
+  host: string,
+  own: readonly Condition[],
+): Condition[] {
+  // A witness that neither host can reach is one problem.
+  const hasWitnessProblem = own.some(({ code }) => code === 'witness');
+  return conditions
+    .filter(({ code }) => code !== 'witness' || !hasWitnessProblem)
+    .map((condition) => ({
+      ...condition,
+      action: condition.command === null ? null : `${condition.action ?? 'Then'}, on host ${host}`,
+    }));
 }
 
 async function adviseOnUnknownHealth(

@@ -23,6 +23,7 @@ interface PeerState {
   run?: string;
 }
 
+/** This host's view of each peer. The caller invokes `send` once per second. */
 export class Heartbeats {
   /** Identifies this daemon's run (core/failover/witness.ts). */
   private run = createRun();

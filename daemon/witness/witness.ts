@@ -27,6 +27,7 @@ const NO_ANSWER = 'the witness has not answered yet';
 
 type WitnessOptions = Pick<WatchContext, 'takeOver' | 'isLeaving'>;
 
+/** The connection of one daemon to its witness, and the watches of its volumes. */
 export class Witness {
   readonly heartbeats = new Heartbeats(() => this.wakeAll());
   private readonly manager: DeviceManager;
