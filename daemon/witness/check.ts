@@ -6,9 +6,7 @@ import type { WitnessConfig } from '../nbd/remote/peers.ts';
 import { WitnessError } from './endpoint.ts';
 import { connectMember } from './etcd.ts';
 
-const PROBE_KEY = 'dmiod/volumes/probe';
-
-/** Reads from and writes to each endpoint, without changing anything. Never rejects. */
+/** Tries a write on a new connection to each endpoint, without changing anything. Never rejects. */
 export async function checkWitness(config: WitnessConfig | null): Promise<WitnessCheck[]> {
   if (config === null) return [];
   const checks = await Promise.all(config.urls.map((url) => checkMember(config, url)));
@@ -17,10 +15,7 @@ export async function checkWitness(config: WitnessConfig | null): Promise<Witnes
 
 async function checkMember(config: WitnessConfig, url: string): Promise<WitnessCheck> {
   try {
-    const member = await connectMember(config, url);
-    await member.read(PROBE_KEY);
-    // The comparison never holds, but etcd first checks the permission, the quota and the quorum.
-    await member.swap(PROBE_KEY, Number.MAX_SAFE_INTEGER, 'probe');
+    await connectMember(config, url, 0);
     return { result: 'ok', message: `${url} accepts reads and writes` };
   } catch (error) {
     const mayBeOutage = error instanceof WitnessError && error.mayBeOutage;

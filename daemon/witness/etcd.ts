@@ -14,10 +14,12 @@ import type { StoredKey, WitnessMember } from '../../core/failover/witness.ts';
 import type { WitnessConfig } from '../nbd/remote/peers.ts';
 import { Endpoint } from './endpoint.ts';
 
+const CLIENT_MAX_AGE_MS = 10_000;
+const PROBE_KEY = 'dmiod/volumes/probe';
+
 /**
  * Asks all endpoints at once, and never rejects. `members` are in the order of the configuration.
- * `problems` has a message for each endpoint that is unusable. A member may still lack a quorum, in which
- * case its requests fail.
+ * `problems` has a message for each endpoint that is unusable.
  */
 export async function connectWitness(
   config: WitnessConfig,
@@ -35,20 +37,27 @@ export async function connectWitness(
 const clients = new WeakMap<WitnessConfig, Map<string, EtcdClient>>();
 
 /**
- * Returns the current run of the etcd member at `url`.
+ * Returns the current run of the etcd member at `url`, which has recently accepted a new connection and a write.
+ * Reads on an open connection would hide an expired certificate, a full quota and a hung disk until a failover.
  * @throws WitnessError
  */
-export async function connectMember(config: WitnessConfig, url: string): Promise<WitnessMember> {
+export async function connectMember(
+  config: WitnessConfig,
+  url: string,
+  maxAgeMs = CLIENT_MAX_AGE_MS,
+): Promise<WitnessMember> {
   const byUrl = clients.get(config) ?? new Map<string, EtcdClient>();
-  const client = byUrl.get(url) ?? new EtcdClient(new Endpoint(url, config));
-  clients.set(config, byUrl.set(url, client));
-  try {
-    return client.toMember(await client.fetchRun());
-  } catch (error) {
-    // The next attempt reads the certificates again, and does not inherit dead connections.
-    if (byUrl.get(url) === client) byUrl.delete(url);
-    throw error;
-  }
+  clients.set(config, byUrl);
+  const known = byUrl.get(url);
+  const isRecent = known !== undefined && performance.now() - known.createdMs < maxAgeMs;
+  // After a failure, the next attempt reads the certificates again, and does not inherit dead connections.
+  byUrl.delete(url);
+  const client = isRecent ? known : new EtcdClient(new Endpoint(url, config));
+  const member = client.toMember(await client.fetchRun());
+  // The comparison never holds, but etcd first checks the permission and the quota, and writes its log.
+  if (!isRecent) await member.swap(PROBE_KEY, Number.MAX_SAFE_INTEGER, 'probe');
+  byUrl.set(url, client);
+  return member;
 }
 
 /** The gateway writes 64-bit integers as strings, and omits every field that has its default value. */
@@ -72,6 +81,7 @@ const txnReply = z.object({
 });
 
 class EtcdClient {
+  readonly createdMs = performance.now();
   private readonly endpoint: Endpoint;
   /** Settles when the last request for the run has ended. */
   private lastRun: Promise<unknown> = Promise.resolve();

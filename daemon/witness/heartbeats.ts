@@ -12,6 +12,8 @@ import { ask, NoAnswerError, type PeerAnswer, type PeerRequest } from '../device
 
 /** Fills a jumbo frame, so that a link which drops only large packets counts as failed. */
 const PADDING = ' '.repeat(9000);
+/** The late answers of an overloaded host must still count, so this is longer than for other messages. */
+const TIMEOUT_MS = 15_000;
 /** Every message names a device, which need not exist. */
 const ANY_DEVICE = 'heartbeat';
 
@@ -62,7 +64,7 @@ export class Heartbeats {
       peer.unanswered += 1;
       peer.unheard += 1;
       const request = { action: 'heartbeat', host: getHostName(), ...this.describe() } as const;
-      ask({ host, name: ANY_DEVICE }, request, { signal }).then(
+      ask({ host, name: ANY_DEVICE }, request, { signal, timeoutMs: TIMEOUT_MS }).then(
         ({ run }) => {
           peer.unanswered = 0;
           this.setRun(host, run);

@@ -7,6 +7,7 @@ import { join } from 'node:path';
 
 import type { WitnessConfig } from '../../daemon/nbd/remote/peers.ts';
 import { checkWitness } from '../../daemon/witness/check.ts';
+import { Endpoint } from '../../daemon/witness/endpoint.ts';
 import { connectMember, connectWitness } from '../../daemon/witness/etcd.ts';
 import { createCertificate, Etcd } from '../support/process/etcd.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
@@ -60,6 +61,24 @@ describe('the etcd client', () => {
     expect(problems).toEqual([expect.stringContaining(`${DEAD_URL}: connection refused`)]);
   });
 
+  it('finds a member unusable that still answers reads, but has no space for a write', async () => {
+    const config = { ...etcd.config };
+    const setAlarm = (action: string): Promise<string> =>
+      new Endpoint(url, config).request(
+        '/v3/maintenance/alarm',
+        JSON.stringify({ action, alarm: 'NOSPACE', memberID: '1' }),
+      );
+    await connectMember(config, url);
+    await setAlarm('ACTIVATE');
+    try {
+      const hasNoSpace = async (): Promise<boolean> =>
+        String((await connectWitness(config)).problems).includes('database space exceeded');
+      await pollUntil(hasNoSpace, { intervalMs: 500 });
+    } finally {
+      await setAlarm('DEACTIVATE');
+    }
+  });
+
   it('notices a restart from a copy of the data directory', async () => {
     const member = await connectMember(etcd.config, url);
     await Promise.all([member.verifyRun(), member.verifyRun()]);
@@ -100,7 +119,7 @@ describe('the etcd client', () => {
   it.each<[string, RequestListener]>([
     ['/metrics lacks etcd_server_id', (_, reply) => reply.end('hello')],
     ['/metrics returned HTTP 404', (_, reply) => reply.writeHead(404).end()],
-    ['the reply to /v3/kv/range is invalid', (_, reply) => reply.end(metrics)],
+    ['the reply to /v3/kv/txn is invalid', (_, reply) => reply.end(metrics)],
     ['the reply is too large', (_, reply) => reply.end(Buffer.alloc(9 * 2 ** 20))],
   ])('rejects another server with "%s"', async (cause, listener) => {
     const server = createServer(listener).listen(0, '127.0.0.1');

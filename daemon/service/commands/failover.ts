@@ -5,8 +5,6 @@
  * The command keeps no state of its own. It asks the remaining hosts what they have, and lets one of
  * them do what is left, so that it can be repeated on any host after an interruption.
  */
-import { setTimeout as sleep } from 'node:timers/promises';
-
 import type { CommandArgs } from '../../../core/control/commands.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import {
@@ -44,7 +42,6 @@ type VolumeResult = FailoverReport['volumes'][number];
 /** Every message names a device. Those about a whole host use this name, which need not exist. */
 const ANY_DEVICE = 'failover';
 const MOVE_WAIT_MS = 60_000;
-const POLL_MS = 50;
 
 /**
  * Continues each volume of the remaining hosts without `host`, or only `volume`, and returns a result for each.
@@ -244,8 +241,7 @@ export async function continueWithoutHost(
   await device.forwarding.onHostLost(host);
   if (!take) return { role: 'forward', isAffected: false };
   // A move that the loss has interrupted holds the lock until it has failed or succeeded.
-  const deadlineMs = performance.now() + MOVE_WAIT_MS;
-  while (manager.isLocked(name) && performance.now() < deadlineMs) await sleep(POLL_MS);
+  await manager.waitUntilUnlocked(name, MOVE_WAIT_MS);
   const current = manager.devices.getRunning(name);
   await dropHost(
     services,
