@@ -43,7 +43,7 @@ export function adviseOnDevice(reason: DeviceReason, name: string): Advice {
   // Do not suggest a retry after a takeover, because a retry would take the legs back.
   if (reason.code === 'taken-over' || error?.code === 'taken-over') {
     const hint =
-      'Stop the clients on this host. If a peer serves the mirror, the device then forwards to it';
+      'Stop the clients on this host, and run "dmio detach" if the device is attached. If a peer serves the mirror, the device then forwards to it';
     return advise(`${message}. ${hint}`, 'Otherwise', `dmio remove ${device}`);
   }
   if (error?.refusal?.code === 'split-brain')

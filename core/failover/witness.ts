@@ -108,6 +108,8 @@ export class VolumeWitness {
   seenSerial = 0;
   readonly key: string;
   private readonly ports: WitnessPorts;
+  /** The epoch of the local mirror at its last agreement. */
+  private agreedEpoch: number | null = null;
 
   constructor(mirrorUuid: string, ports: WitnessPorts) {
     this.key = `dmiod/volumes/${mirrorUuid}`;
@@ -127,7 +129,8 @@ export class VolumeWitness {
       const mirror = await ports.readMirror();
       if (!mirror?.epoch || mirror.legStatesToken === null || mirror.waitsFor.length > 0) return;
       const inSync = listInSyncLegs(mirror);
-      if (this.isCurrent(reading, mirror.epoch, inSync)) return mirror;
+      if (this.agreedEpoch === mirror.epoch && this.isCurrent(reading, mirror.epoch, inSync))
+        return mirror;
       const witnessRuns = ports.listMembers().map(({ run }) => run);
       const hostRuns = { [ports.node]: ports.getRun(ports.node) ?? '' };
       const { record } = reading;
@@ -145,7 +148,9 @@ export class VolumeWitness {
       const content = { primary: ports.node, epoch: mirror.epoch, inSync, witnessRuns, hostRuns };
       const isWritten = await this.write(reading, content, Math.max(0, ...serials));
       // The write that creates the key has no valid seal, so a second one follows.
-      if (isWritten && reading.stored.version !== 0) return mirror;
+      if (!isWritten || reading.stored.version === 0) continue;
+      this.agreedEpoch = mirror.epoch;
+      return mirror;
     }
     throw createConflictError();
   }
@@ -216,7 +221,7 @@ export class VolumeWitness {
   }
 
   private checkHasListedLeg(entry: Entry): void {
-    if (!entry.status.inSync.some((leg) => this.isOwnLeg(leg))) throw createStaleError(entry);
+    if (!entry.status.inSync.some((leg) => this.isOwnLeg(leg))) throw createStaleError();
   }
 
   private isOwnLeg(leg: string): boolean {
@@ -259,11 +264,12 @@ export class VolumeWitness {
     const doubt = this.findDoubt(reading);
     if (record === null || doubt !== null) {
       const isStale = record !== null && !reading.isSuperseded && ownLegs.length === 0;
-      if (isStale && record.primary !== this.ports.node) throw createStaleError({ status: record });
+      if (isStale && record.primary !== this.ports.node) throw createStaleError();
       throw new ControlError('io', `the witness has no vote, because ${doubt}`);
     }
-    // A host knows only its own run for certain, so it relies on no other leg if it has one.
-    return { record, status: { ...record, inSync: ownLegs.length > 0 ? ownLegs : record.inSync } };
+    // Only the mirror that has agreed on the list would know of a `dmio failover` for the host of another leg.
+    const knowsAllLegs = isPrimary({ status: record }, this.ports.node, this.agreedEpoch);
+    return { record, status: { ...record, inSync: knowsAllLegs ? record.inSync : ownLegs } };
   }
 
   private createProtocolPorts(): Ports<Entry> {
@@ -361,10 +367,10 @@ function createDeposedError({ status }: Entry): ControlError {
   return new ControlError('taken-over', `the witness has given the volume to ${status.primary}`);
 }
 
-function createStaleError({ status }: Entry): ControlError {
+function createStaleError(): ControlError {
   return new ControlError(
     'would-lose-data',
-    `according to the witness, only ${status.inSync.join(' and ')} can have the latest writes`,
+    'the witness cannot confirm that a leg which this host can use has the latest writes',
   );
 }
 

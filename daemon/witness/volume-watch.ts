@@ -43,6 +43,8 @@ export interface WatchContext {
   listMembers(): readonly WitnessMember[];
   /** Makes a forwarder the server in place of `lostHost`, with a writer epoch of at least `epoch`. */
   takeOver(forwarder: Device, lostHost: string, epoch: number): Promise<void>;
+  /** Throws if this host could not record a mirror. Callers share a recent result. */
+  checkStateDir(): Promise<void>;
   /** Returns true once this host has begun to shut down. */
   isLeaving(): boolean;
 }
@@ -189,6 +191,8 @@ export class VolumeWatch {
     const { host, epoch, legs } = forwarding.record;
     const ownLegs = legs.flatMap((leg) => parsePeerUri(leg) ?? []).filter(isOnThisHost);
     if (ownLegs.length === 0) return;
+    // A host that won the vote but could not start the mirror would also stop a server that still runs.
+    await this.context.checkStateDir();
     // A server that still reaches this host can serve its own writer, so only a writer here is a reason to replace it.
     const isLost = this.hasWriters()
       ? heartbeats.countUnanswered(host) >= DELAYS.forwarder.withWriter
@@ -206,8 +210,6 @@ export class VolumeWatch {
     const answers = await Promise.all(ownLegs.map((leg) => ask(leg, { action: 'usable' })));
     if (!answers.some(({ isUsable }) => isUsable))
       throw new ControlError('would-lose-data', 'the leg on this host is not in sync');
-    // A host that wins the vote but cannot start the mirror would also stop a server that still runs.
-    await this.context.manager.context.store.checkWritableInTime('record the mirror');
     this.isTakingOver = true;
     try {
       await this.witness.takeOver({ host, epoch });

@@ -21,6 +21,9 @@ import { findWatchedUuid, VolumeWatch, type WatchContext } from './volume-watch.
 const BEAT_MS = 1000;
 /** The heartbeats between two checks of the members, each of which can find a restart. */
 const CONNECT_BEATS = 2;
+/** The heartbeats for which a check of the state directory is valid, and the time after which it counts as failed. */
+const STATE_BEATS = 5;
+const STATE_HANG_MS = 5000;
 /** How long a status or a shutdown waits for the witness. */
 const SETTLE_MS = 3000;
 const NO_ANSWER = 'the witness has not answered yet';
@@ -40,6 +43,7 @@ export class Witness {
   private problems: readonly string[] = [];
   private connecting: Promise<void> | null = null;
   private firstCheck: Promise<void> = Promise.resolve();
+  private stateCheck: { readonly result: Promise<void>; expiryBeat: number } | null = null;
   private timer: NodeJS.Timeout | undefined;
   private beat = 0;
 
@@ -50,6 +54,7 @@ export class Witness {
       ...options,
       manager,
       heartbeats,
+      checkStateDir: () => this.checkStateDir(),
       waitForMembers: () => this.firstCheck,
       listMembers: () => this.listMembers(),
     };
@@ -196,6 +201,18 @@ export class Witness {
       if (hasChanged) this.wakeAll();
     });
     return this.connecting;
+  }
+
+  private async checkStateDir(): Promise<void> {
+    if (this.stateCheck === null || this.beat >= this.stateCheck.expiryBeat) {
+      // A check that hangs occupies a thread, so it does not expire.
+      const result = this.manager.context.store.checkWritable('record a mirror');
+      const check = { result, expiryBeat: Infinity };
+      void Promise.allSettled([result]).then(() => (check.expiryBeat = this.beat + STATE_BEATS));
+      this.stateCheck = check;
+    }
+    if ((await withTimeout(this.stateCheck.result, STATE_HANG_MS, 'hung')) === 'hung')
+      throw new ControlError('io', 'writes to its state directory hang');
   }
 
   private listMembers(): readonly WitnessMember[] {

@@ -1,9 +1,10 @@
 // Tests the clean shutdown of a host whose state directory can no longer be written, with real daemons.
-import { mkdirSync } from 'node:fs';
+import { appendFileSync, mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { needs } from '../support/capabilities.ts';
 import { WriteOracle } from '../support/nbd/tagged-writer.ts';
+import { Etcd } from '../support/process/etcd.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost, waitForProgress, waitForServer } from '../support/process/move-hosts.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
@@ -96,4 +97,26 @@ describe('a frozen state directory', () => {
     await waitForProgress(writer);
     await writer.stop();
   });
+});
+
+it('warns beforehand that a forwarder with a read-only state directory could not take over', async () => {
+  const etcd = await new Etcd(join(fixture.dir, 'etcd')).create();
+  try {
+    const [a, b] = await createVolume('b');
+    const waitForConditions = (pattern: RegExp) =>
+      pollUntil(async () => pattern.test(JSON.stringify((await a.status()).conditions)), {
+        intervalMs: 200,
+      });
+    for (const host of [a, b]) {
+      appendFileSync(join(host.dir, 'dmiod.toml'), etcd.formatConfig());
+      host.daemon?.signal('SIGHUP');
+    }
+    const repair = makeReadOnly();
+    await waitForConditions(/host a cannot fail over automatically: cannot record a mirror/);
+    repair();
+    await waitForConditions(/^\[\]$/);
+    expect(await a.ok('status data')).toContain('HEALTHY');
+  } finally {
+    await etcd.kill();
+  }
 });

@@ -85,14 +85,21 @@ it('continues after a move that it has not learned of', async () => {
   cluster.setMirror('b', 2, 'b', 'a');
   await b.continueWithoutLegs();
   expect(cluster.confirmed).toEqual(['b']);
-  await expect(a.takeOver({ host: 'b', epoch: 2 })).rejects.toThrow('only peer://b/data.leg');
+  await expect(a.takeOver({ host: 'b', epoch: 2 })).rejects.toThrow('cannot confirm');
 });
 
 it('does not let a host that has taken over rely on the leg of a third host', async () => {
   const { cluster, b } = await createAgreed('abc');
   await b.takeOver(SERVER);
   cluster.setMirror('b', 2, 'c', 'ab');
-  await expect(b.continueWithoutLegs()).rejects.toThrow('only peer://b/data.leg');
+  await expect(b.continueWithoutLegs()).rejects.toThrow('cannot confirm');
+});
+
+it('lets a server continue without its own leg', async () => {
+  const { cluster, a } = await createAgreed('ab');
+  cluster.setMirror('a', 1, 'b', 'a');
+  await a.continueWithoutLegs();
+  expect(cluster.confirmed).toEqual(['a']);
 });
 
 it('lets only one of two forwarders take over', async () => {
