@@ -18,13 +18,20 @@ import { startForwarder } from './take.ts';
 
 const RETRY_MS = 2000;
 
+/** Makes the I/O on the /dev/nbdN of a device fail. */
+type FailAttachment = (name: string) => Promise<void>;
+
 /** Watches the devices until `signal` is aborted. */
-export function demoteFormerServers(manager: DeviceManager, signal: AbortSignal): void {
+export function demoteFormerServers(
+  manager: DeviceManager,
+  failAttachment: FailAttachment,
+  signal: AbortSignal,
+): void {
   const watched = new Set<string>();
   const watch = async (name: string): Promise<void> => {
     watched.add(name);
     while (!signal.aborted && findFailedRecord(manager, name) !== undefined) {
-      await tryDemotion(manager, name).catch((error: unknown) => {
+      await tryDemotion(manager, name, failAttachment).catch((error: unknown) => {
         const why = describeError(error);
         manager.log.warn({ device: name, why }, 'cannot forward to the host that has taken over');
       });
@@ -44,7 +51,11 @@ function findFailedRecord({ devices }: DeviceManager, name: string): DeviceRecor
   return record.spec.legs.some((leg) => parsePeerUri(leg) !== null) ? record : undefined;
 }
 
-async function tryDemotion(manager: DeviceManager, name: string): Promise<void> {
+async function tryDemotion(
+  manager: DeviceManager,
+  name: string,
+  failAttachment: FailAttachment,
+): Promise<void> {
   const isSuccessor = ({ mirrorUuid, epoch }: ServingState): boolean => {
     const record = findFailedRecord(manager, name);
     return record?.mirrorUuid === mirrorUuid && epoch > (record.writer?.number ?? Infinity);
@@ -60,6 +71,8 @@ async function tryDemotion(manager: DeviceManager, name: string): Promise<void> 
   await manager.withNameLock(name, async () => {
     if (!isSuccessor(server)) return;
     manager.server.forwarding.forgetForwarders(name);
+    // The kernel waits for a device that has not started, so its filesystem could not even be unmounted.
+    if (manager.isFailed(name)) await failAttachment(name);
     if (manager.server.clients.describeWriters(name).length > 0) return;
     const entry = manager.devices.get(name);
     const record = findFailedRecord(manager, name);

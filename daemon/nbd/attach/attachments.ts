@@ -507,6 +507,14 @@ export class Attachments {
     for (const { path: _, ...attached } of this.listUsers(name)) await this.cutOff(attached);
   }
 
+  /** Like `forceDetach`, for a device that can never serve its attachment again. The status then reports the failure. */
+  async failIo(name: string): Promise<void> {
+    for (const attached of this.pruneAndListManaged(name)) {
+      this.ioErrors.recordFailure(attached);
+      await this.cutOff(attached);
+    }
+  }
+
   private async cutOff(attached: AttachedDevice): Promise<void> {
     await this.disconnect(attached);
     await withdrawAttachment(attached);

@@ -15,7 +15,7 @@ function changeMembers(change: (member: WitnessMember) => Partial<WitnessMember>
 
 /** Each bug comes with a seed that catches it, where the search starts. */
 const BUGS: readonly (readonly [string, number, Bug])[] = [
-  ['a record keeps its vote when etcd restarts', 5522, changeMembers(() => ({ run: 'etcd' }))],
+  ['a record keeps its vote when etcd restarts', 10009, changeMembers(() => ({ run: 'etcd' }))],
   [
     'a vote is not followed by a check of the run',
     3602,
@@ -23,7 +23,7 @@ const BUGS: readonly (readonly [string, number, Bug])[] = [
   ],
   [
     'a copy of a record has a vote',
-    12625,
+    13085,
     changeMembers((member) => ({
       async read(key) {
         const stored = await member.read(key);
@@ -36,7 +36,7 @@ const BUGS: readonly (readonly [string, number, Bug])[] = [
   ],
   [
     'a write replaces a record that has changed',
-    4474,
+    5554,
     changeMembers((member) => ({
       async swap(key, _, value) {
         const { version, createRevision, writeCount } = await member.read(key);
@@ -80,7 +80,7 @@ const BUGS: readonly (readonly [string, number, Bug])[] = [
   ],
   [
     'a host takes over with a leg that is not listed',
-    61,
+    103,
     changeMembers((member) => ({
       async read(key) {
         const stored = await member.read(key);
