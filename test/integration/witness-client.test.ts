@@ -74,6 +74,7 @@ describe('the etcd client', () => {
       const hasNoSpace = async (): Promise<boolean> =>
         String((await connectWitness(config)).problems).includes('database space exceeded');
       await pollUntil(hasNoSpace, { intervalMs: 500 });
+      expect((await connectWitness(config)).members).toEqual([]);
     } finally {
       await setAlarm('DEACTIVATE');
     }

@@ -507,7 +507,7 @@ export class Attachments {
     for (const { path: _, ...attached } of this.listUsers(name)) await this.cutOff(attached);
   }
 
-  /** Like `forceDetach`, for a device that can never serve its attachment again. The status then reports the failure. */
+  /** Like `forceDetach`, for a device that will never start again. The status then reports the failed I/O. */
   async failIo(name: string): Promise<void> {
     for (const attached of this.pruneAndListManaged(name)) {
       this.ioErrors.recordFailure(attached);

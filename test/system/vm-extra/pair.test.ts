@@ -98,6 +98,26 @@ it('keeps a filesystem mounted while its mirror moves to another daemon and back
   expect(code).toBe(0);
 });
 
+it('fails the I/O of a mounted filesystem whose volume was taken over while its daemon was down', async () => {
+  guest = new Guest('pair-taken-over');
+  const { code, console } = await guest.boot(`${CREATE_VOLUME}
+    dmio wait data --in-sync
+    dmio attach data /dev/nbd0
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
+    mkdir -p /run/systemd/system/dmiod.service.d
+    printf '[Service]\\nExecStartPre=sh -c "until [ -e /run/go ]; do sleep 1; done"\\nTimeoutStartSec=infinity\\n' > /run/systemd/system/dmiod.service.d/slow.conf
+    systemctl daemon-reload
+    systemctl kill --signal=KILL dmiod
+    other failover $(uname -n)
+    touch /run/go
+    until dmio --json status data | grep '"role":"forward"'; do sleep 1; done
+    fails dd if=/dev/zero of=/mnt/file count=1 conv=fsync
+    umount /mnt
+    dmio status data`);
+  expect(console).toContain('I/O on the attached device has failed');
+  expect(code).toBe(0);
+});
+
 // The other host outlives the guest's shutdown. network.service cuts the link, and then acts as the
 // other host's guest. A device that is attached at boot makes dmiod stop after that.
 it('leaves its peer before the network stops, although a device is attached at boot', async () => {
