@@ -251,7 +251,10 @@ export class LegManager {
   runExclusive<T>(change: () => Promise<T>, signal?: AbortSignal): Promise<T> {
     return this.changes.run(async () => {
       if (this.stopped)
-        throw new ControlError('busy', `device ${this.context.name} is being stopped`);
+        throw new ControlError(
+          'busy',
+          `device ${this.context.name} is being stopped or moved. After a move, try again`,
+        );
       if (signal?.aborted === true) {
         throw new ControlError(
           'busy',

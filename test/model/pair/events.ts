@@ -339,7 +339,7 @@ async function provokeRevoked(context: Context): Promise<void> {
   await waitForFailures();
 }
 
-async function failDisk({ pair, host: chosen, remedy }: Context): Promise<void> {
+async function failDisk({ pair, host: chosen, beside, remedy }: Context): Promise<void> {
   const host = pair.hasLeg(chosen) ? chosen : pair.hosts[0];
   const operator = pair.prng.pick(pair.hosts);
   await pair.failDisk(host);
@@ -353,7 +353,14 @@ async function failDisk({ pair, host: chosen, remedy }: Context): Promise<void> 
   );
   await pair.waitForProgress();
   await pair.swapDisk(host);
-  await pair.succeed(operator, remedy?.replaceAll('HOST', host.name) ?? advice[0] ?? '');
+  const command = remedy?.replaceAll('HOST', host.name) ?? advice[0] ?? '';
+  // A move refuses the leg commands that arrive during it, and tells the operator to try again.
+  for (let attempt = 0; beside === 'command' && attempt < 3; attempt += 1) {
+    const { code, stderr } = await pair.run(operator, command);
+    if (code === 0) return;
+    check(/try again/i.test(stderr), `"${command}" has failed on host ${operator.name}`);
+  }
+  await pair.succeed(operator, command);
 }
 
 /**
