@@ -20,14 +20,19 @@ export function addFailover(program: Command): void {
         The command changes nothing if HOST answers any peer. It refuses a volume whose remaining legs
         are outdated, continues with the others, and then exits with status 5. You can repeat it.
         When HOST returns, its legs are resynced automatically.
+
+        After a boot, a volume that has not been connected to HOST since then is refused too, because HOST
+        may have continued alone meanwhile.
       `),
     )
     .argument('<HOST>', 'name of the lost host in [peers]')
-    .argument('[NAME]', 'continue only this volume');
+    .argument('[NAME]', 'continue only this volume')
+    .option('--accept-data-loss', 'continue after a boot, although HOST may have newer data');
   withExample(command, 'dmio failover node-a');
   command.action(async (host: string, volume: string | undefined) => {
+    const { acceptDataLoss } = command.opts<{ acceptDataLoss?: boolean }>();
     const context = new CommandContext(command);
-    const report = await context.call('failover', { host, volume });
+    const report = await context.call('failover', { host, volume, acceptDataLoss });
     const { volumes, warnings } = report;
     const lines = volumes.map(
       ({ name, outcome, message }) =>

@@ -245,7 +245,11 @@ const COMMANDS = {
   }),
   /** Continues all volumes of the remaining peers without `host`, or only the volume `volume`. */
   failover: command({
-    args: { host: z.string(), volume: z.string().optional() },
+    args: {
+      host: z.string(),
+      volume: z.string().optional(),
+      acceptDataLoss: z.boolean().optional(),
+    },
     result: returns<FailoverReport>(),
   }),
   /**

@@ -21,6 +21,8 @@ export interface PeerFacts {
   readonly split: { readonly other: string; readonly self: string } | null;
   /** On a forwarding host, false if no remaining host has a leg from which the mirror could start. */
   readonly hasUsableLeg: boolean;
+  /** The name of the volume, if the remaining hosts have booted since they last reached the silent ones. */
+  readonly doubtedVolume: string | null;
   /** On a forwarding host, true if the serving host answers now, but did not at the last attempt to connect. */
   readonly isServerBack: boolean;
 }
@@ -31,6 +33,7 @@ export const NO_PEER_FACTS: PeerFacts = {
   markErrors: new Map(),
   split: null,
   hasUsableLeg: true,
+  doubtedVolume: null,
   isServerBack: false,
 };
 
@@ -43,10 +46,28 @@ export function describeSilence(hosts: readonly string[], { silentHosts }: PeerF
     .join('');
 }
 
+/** Explains why the volume `name` cannot continue without `hosts` unless the operator accepts a loss. */
+export function adviseOnDoubt(name: string, hosts: readonly string[]): Advice {
+  const lost = `host ${hosts.join(' and host ')}`;
+  return advise(
+    `${lost} may have newer data, because ${name} has not been connected to it since the boot. Bring it back`,
+    'If it is permanently lost, and you accept the loss of any writes that only it has',
+    hosts
+      .map((host) => `dmio failover ${host} ${shellQuote(name)} --accept-data-loss`)
+      .join(' && '),
+  );
+}
+
+function adviseOnLostHosts(message: string, hosts: readonly string[], facts: PeerFacts): Advice {
+  if (facts.doubtedVolume === null) return adviseFailover(message, hosts);
+  const advice = adviseOnDoubt(facts.doubtedVolume, hosts);
+  return { ...advice, message: `${message}. The ${advice.message}` };
+}
+
 /** Continues `message` for a forwarding host whose serving host does not answer. */
 export function adviseOnSilentServer(message: string, host: string, facts: PeerFacts): Advice {
   return facts.hasUsableLeg
-    ? adviseFailover(message, [host])
+    ? adviseOnLostHosts(message, [host], facts)
     : advise(`${message}. ${NO_FAILOVER}`);
 }
 
@@ -62,7 +83,7 @@ export function adviseOnAwaitedHosts(device: DeviceStatus, facts: PeerFacts): Ad
   }
   const message = wait + describeSilence(silent, facts);
   return getHealthyLegs(device).length > 0
-    ? adviseFailover(message, silent)
+    ? adviseOnLostHosts(message, silent, facts)
     : advise(`${message}. ${NO_FAILOVER}`);
 }
 
@@ -87,7 +108,7 @@ export function adviseOnSilentLeg(
   // The mirror has not ejected the leg yet, and will wait for its host afterward.
   const willWait = !isAwaited && state === 'in-sync' && device.onPeerLoss === 'wait-for-fence';
   return willWait && getHealthyLegs(device).length > 0
-    ? adviseFailover(message, [host])
+    ? adviseOnLostHosts(message, [host], facts)
     : advise(message);
 }
 

@@ -11,6 +11,7 @@ import { isOutdated } from '../../core/handover/outdating.ts';
 import { parsePeerUri } from '../../core/nbd/uri.ts';
 import { withTimeout } from '../host/os/timing.ts';
 import { readOneLegMetadata } from '../legs/inspect/superblocks.ts';
+import { hasContact } from '../nbd/remote/contacts.ts';
 import { getHostName } from '../nbd/remote/peers.ts';
 import type { OutdatedMarks } from '../state/outdated-marks.ts';
 import type { Device } from './device.ts';
@@ -55,7 +56,7 @@ export async function gatherPeerFacts(
   if (forward !== undefined) {
     if (cause?.code !== 'no-serving-host') return NO_PEER_FACTS;
     const why = await findSilence(forward.host, name);
-    if (why !== null) return describeSilentServer(forward.host, why, cause.legs);
+    if (why !== null) return describeSilentServer(name, forward.host, why, cause.legs);
     return { ...NO_PEER_FACTS, isServerBack: cause.detail === device?.forwarding?.lastSilence };
   }
   const healthy = getHealthyLegs(status);
@@ -69,7 +70,11 @@ export async function gatherPeerFacts(
     others,
     async (host) => (await findSilence(host, name)) ?? undefined,
   );
-  if (device === undefined) return { ...NO_PEER_FACTS, silentHosts };
+  const allLegs = status.legs.map(({ leg }) => leg);
+  const mayBeStale =
+    silentHosts.size > 0 && !(await hasMetSinceBoot(allLegs, [...silentHosts.keys()]));
+  const silence = { ...NO_PEER_FACTS, silentHosts, doubtedVolume: mayBeStale ? name : null };
+  if (device === undefined) return silence;
   const answering = (host: string | null): boolean => host !== null && !silentHosts.has(host);
   const [exports, rivals] = await Promise.all([
     collect(
@@ -83,11 +88,12 @@ export async function gatherPeerFacts(
   ]);
   const [other] = rivals.keys();
   const split = other === undefined ? null : { other, self: getHostName() };
-  return { ...NO_PEER_FACTS, silentHosts, exports, split, markErrors: device.standings.lastErrors };
+  return { ...silence, exports, split, markErrors: device.standings.lastErrors };
 }
 
 /** Returns the facts for a forwarding host whose serving host has not answered. */
 export async function describeSilentServer(
+  name: string,
   host: string,
   why: string,
   legs: readonly string[],
@@ -102,8 +108,31 @@ export async function describeSilentServer(
       () => true,
     ),
   );
-  const hasUsableLeg = (await Promise.all(verdicts)).includes(true);
-  return { ...NO_PEER_FACTS, silentHosts: new Map([[host, why]]), hasUsableLeg };
+  const [hasMet, ...usable] = await Promise.all([hasMetSinceBoot(legs, [host]), ...verdicts]);
+  return {
+    ...NO_PEER_FACTS,
+    silentHosts: new Map([[host, why]]),
+    hasUsableLeg: usable.includes(true),
+    doubtedVolume: hasMet ? null : name,
+  };
+}
+
+/**
+ * Returns true if this host, or a remaining host with a leg, would know of an earlier failover that has left
+ * the volume to `lostHosts` (daemon/nbd/remote/contacts.ts). Never rejects.
+ */
+export async function hasMetSinceBoot(
+  legs: readonly string[],
+  lostHosts: readonly string[],
+): Promise<boolean> {
+  const targets = legs.flatMap((leg) => parsePeerUri(leg) ?? []);
+  if (targets.some(({ host, name }) => hasContact(host, name))) return true;
+  const answers = await Promise.all(
+    targets
+      .filter(({ host }) => !lostHosts.includes(host))
+      .map((target) => ask(target, { action: 'usable' }, QUICK).catch(() => null)),
+  );
+  return answers.some((answer) => answer?.hasContact === true);
 }
 
 /** Returns false if no mirror could start from the leg that this device exports. Only advice depends on this. */

@@ -76,7 +76,12 @@ const requestSchema = z.discriminatedUnion('action', [
   /** Asks whether that host answers, and for the names of the volumes that sort behind `after`. */
   z.object({ action: z.literal('failover-check'), host, after: text }),
   /** Asks to continue the volume without that host. A forwarder becomes the server only with `take`. */
-  z.object({ action: z.literal('failover'), host, take: z.boolean() }),
+  z.object({
+    action: z.literal('failover'),
+    host,
+    take: z.boolean(),
+    acceptDataLoss: z.boolean().optional(),
+  }),
 
   // These serve the witness (daemon/witness).
   /** Shows that the link carries large packets, and names the sender's run. */
@@ -205,7 +210,7 @@ const ANSWERS = {
   agree: z.object({ run: id, serial: z.int().nonnegative() }),
   standing: z.object({}),
   mark: z.object({ mark: markSchema }),
-  usable: z.object({ isUsable: z.boolean() }),
+  usable: z.object({ isUsable: z.boolean(), hasContact: z.boolean().optional() }),
   stopping: z.object({ isMoving: z.boolean().optional() }),
   volume: z.object({ role: z.enum(['none', 'serve', 'forward']), legs }),
   forward: z.object({}),

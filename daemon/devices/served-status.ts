@@ -106,7 +106,7 @@ async function adviseOnUnknownHealth(
   const message = `the health of the mirror is unknown: ${why}`;
   return typeof failure === 'string'
     ? advise(message, `On host ${host}`, `dmio status ${shellQuote(name)}`)
-    : adviseOnSilentServer(message, host, await describeSilentServer(host, why, record.legs));
+    : adviseOnSilentServer(message, host, await describeSilentServer(name, host, why, record.legs));
 }
 
 /** Returns why an answer does not tell the health of the mirror with this UUID, or undefined if it does. */

@@ -49,6 +49,7 @@ import { formatAddress } from '../nbd/server/address.ts';
 import type { ListenAddress } from '../nbd/server/address.ts';
 import { NbdServer } from '../nbd/server/server.ts';
 import { DEFAULT_SERVER_LIMITS, reserveForPeers, type ServerLimits } from '../nbd/server/limits.ts';
+import { openContacts, recordContact } from '../nbd/remote/contacts.ts';
 import { openConnectionLedger } from '../nbd/remote/ledger.ts';
 import { loadTlsCredentials } from '../nbd/tls/credentials.ts';
 import { HANDSHAKE_THREADS } from '../nbd/tls/handshake-threads.ts';
@@ -71,7 +72,7 @@ import { computeServerId } from '../nbd/server/server-id.ts';
 import { answerPeer } from './commands/peer-requests.ts';
 import type { Services } from './commands/handler.ts';
 import { getPeerListenAddress, toPeers } from './config/peers.ts';
-import { setPeers } from '../nbd/remote/peers.ts';
+import { getHostName, setPeers } from '../nbd/remote/peers.ts';
 import { provideSpace } from '../devices/resize/auto-grow.ts';
 import { Witness } from '../witness/witness.ts';
 import { takeWithWitness } from './commands/failover.ts';
@@ -232,6 +233,7 @@ export class Daemon {
       serverId,
       getVerifier: (name) => this.manager.getVerifier(name),
       ownerStore: store.owners,
+      onPeerAdmitted: (name, writer) => recordContact(getHostName(), name, writer),
       writerStore: store.clients,
       isExclusive: (name) => this.manager.isExclusive(name),
       findExportDelay: (name) => this.manager.starting.findExportDelay(name),
@@ -280,6 +282,7 @@ export class Daemon {
     if (control !== null) await removeStaleSocket(control, 'control socket');
     const store = StateStore.open(stateDir, undefined, settings.runtimeDir);
     openConnectionLedger(stateDir, log, store.copies);
+    openContacts(stateDir, log);
     const daemon = new Daemon(settings, store, engine.name, log);
     try {
       daemon.attachments.loadState();

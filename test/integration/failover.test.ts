@@ -1,4 +1,5 @@
 // Tests `dmio failover` and the right to write (core/handover/rights.ts), with real daemons.
+import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { call } from '../../cli/client/connection.ts';
@@ -128,6 +129,53 @@ it('refuses a volume whose remaining leg is outdated, and continues the others',
   await startGuest(b, 1, 'good');
   expect((await b.status()).role).toBe('forward');
 });
+
+/** Starts the daemon of a host that is down as after a boot. */
+async function boot(host: MoveHost): Promise<void> {
+  const path = join(host.dir, 'state/contacts.json');
+  writeFileSync(path, readFileSync(path, 'utf8').replace('"bootId":"', '"bootId":"earlier-'));
+  await host.start();
+}
+
+it.each(['serving', 'forwarding'])(
+  'refuses a second failover to the former %s host, which has missed writes without knowing that',
+  async (role) => {
+    const pair = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+    const [stale, fresh] = role === 'serving' ? pair : [pair[1], pair[0]];
+    await (await startGuest(stale, 1)).close();
+    await stale.kill();
+    await fresh.ok(`failover ${stale.name}`);
+    await (await startGuest(fresh, 2)).close();
+    await fresh.kill();
+    await boot(stale);
+
+    const remedy = `failover ${fresh.name} data --accept-data-loss`;
+    const refusal = await stale.dmio(`failover ${fresh.name}`);
+    expect(refusal.stdout).toContain(remedy);
+    expect(refusal.code).toBe(5);
+    const { conditions } = await stale.status();
+    expect(conditions.flatMap(({ command }) => command ?? [])).toEqual([`dmio ${remedy}`]);
+    await stale.ok(remedy);
+    expect((await stale.read())[0]).toBe(1);
+    await stale.ok(`failover ${fresh.name}`);
+  },
+);
+
+it.each(['serving', 'forwarding'])(
+  'accepts a failover on a %s host that has met the lost one since its boot, also after a restart of its daemon',
+  async (role) => {
+    const pair = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
+    const [survivor, lost] = role === 'serving' ? pair : [pair[1], pair[0]];
+    await survivor.kill();
+    await boot(survivor);
+    await waitForServer(pair);
+    await (await startGuest(survivor, 1)).close();
+    await Promise.all([lost.kill(), survivor.kill()]);
+    await survivor.start();
+    await survivor.ok(`failover ${lost.name}`);
+    expect((await survivor.read())[0]).toBe(1);
+  },
+);
 
 it('reports a volume of which only a leg remains, with the command that starts it', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);

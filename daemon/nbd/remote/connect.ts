@@ -18,7 +18,8 @@ import { OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
 import type { NbdUri } from '../../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../../core/nbd/writer.ts';
 import type { ClientTlsConfig } from '../tls/client-config.ts';
-import { isPeerName, resolveAddress, resolveTlsConfig } from './peers.ts';
+import { recordContact } from './contacts.ts';
+import { getHostName, isPeerName, resolveAddress, resolveTlsConfig } from './peers.ts';
 import { RemoteSocket } from './socket.ts';
 import { recordValidities } from './validities.ts';
 import { writeOption } from '../../../core/nbd/wire.ts';
@@ -88,9 +89,15 @@ export function connectNbd(
       reject(new ConnectError((error as Error).message, false));
       return;
     }
+    const { address, exportName } = uri;
+    const onConnected = (connection: NbdConnection): void => {
+      if (writer !== undefined && address.kind === 'peer' && address.host !== getHostName())
+        recordContact(address.host, exportName, writer);
+      resolve(connection);
+    };
     const connector = new Connector(
       { uri, tlsConfig, timeoutMs, writer, discovery },
-      resolve,
+      onConnected,
       reject,
     );
     cancel = () => connector.fail('the connection attempt was canceled', true);

@@ -92,6 +92,8 @@ export interface ExportOwnersOptions {
   findExclusiveWriter(name: string): string | undefined;
   /** Returns the /dev/nbdN at which an export is attached for writing, if any. */
   getAttachedPath(name: string): string | undefined;
+  /** Called for each connection that a mirror on another host of `[peers]` is granted to an export. */
+  readonly onPeerAdmitted?: ((name: string, writer: WriterRequest) => void) | undefined;
 }
 
 export interface ClearOwnerOptions {
@@ -167,7 +169,10 @@ export class ExportOwners {
     // Make even an inspecting mirror wait, because the takeover would otherwise wait forever for
     // that mirror's connection to close.
     if (ownership.change !== null) return NOT_YET;
-    if (decision === 'proceeds') return { kind: 'admitted', owner };
+    if (decision === 'proceeds') {
+      if (isPeer(client) && client.kind !== 'unix') this.options.onPeerAdmitted?.(name, candidate);
+      return { kind: 'admitted', owner };
+    }
     const outcome = ownership.outcomes.find(({ request }) => isSameRequest(request, candidate));
     if (outcome !== undefined) {
       ownership.outcomes = ownership.outcomes.filter((other) => other !== outcome);

@@ -47,7 +47,7 @@ import { ForwardingHandshakes } from './forwarding.ts';
 import { DEFAULT_SERVER_LIMITS, type ServerLimits } from './limits.ts';
 import { listen, type Listener } from './listener.ts';
 import { NodeConnection, type ConnectionContext } from './node-connection.ts';
-import { ExportOwners, type OwnerStore } from './owners.ts';
+import { ExportOwners, type ExportOwnersOptions, type OwnerStore } from './owners.ts';
 import { PeerConnections } from './peer-connections.ts';
 import { ServerHandshake } from '../../../core/nbd/handshake.ts';
 
@@ -75,6 +75,7 @@ export interface NbdServerOptions {
    * data there (owners.ts).
    */
   readonly ownerStore: OwnerStore;
+  readonly onPeerAdmitted?: ExportOwnersOptions['onPeerAdmitted'];
   /** Passes the clients that can write on to the next daemon (client-registry.ts). */
   readonly writerStore: WriterStore;
   /** See `ClientPolicy.serverId`. */
@@ -172,6 +173,7 @@ export class NbdServer {
       connections: this.connections,
       log,
       store: options.ownerStore,
+      onPeerAdmitted: options.onPeerAdmitted,
       findExclusiveWriter: (name) =>
         options.isExclusive?.(name) === true ? this.clients.describeWriters(name)[0] : undefined,
       getAttachedPath: (name) =>

@@ -6,6 +6,7 @@
  * them do what is left, so that it can be repeated on any host after an interruption.
  */
 import type { CommandArgs } from '../../../core/control/commands.ts';
+import { formatAdvice } from '../../../core/control/device-text.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import {
   isLegDeviceName,
@@ -13,11 +14,13 @@ import {
   toLegDeviceName,
   toVolumeName,
 } from '../../../core/control/leg-name.ts';
+import { adviseOnDoubt } from '../../../core/control/peer-text.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { FailoverReport } from '../../../core/control/status.ts';
 import { formatPeerUri, parsePeerUri } from '../../../core/nbd/uri.ts';
 import { isOwned } from '../../../core/nbd/writer.ts';
 import type { Device } from '../../devices/device.ts';
+import { hasMetSinceBoot } from '../../devices/peer-facts.ts';
 import {
   ask,
   CHANGE_TIMEOUT,
@@ -47,7 +50,8 @@ const MOVE_WAIT_MS = 60_000;
  * Continues each volume of the remaining hosts without `host`, or only `volume`, and returns a result for each.
  * @throws ControlError with code `busy` if any peer gets an answer from `host`. Nothing has changed then.
  */
-export async function failover({ host, volume }: CommandArgs<'failover'>): Promise<FailoverReport> {
+export async function failover(args: CommandArgs<'failover'>): Promise<FailoverReport> {
+  const { host, volume } = args;
   requirePeers(host);
   if (host === getHostName())
     throw new ControlError('busy', `cannot fail over: ${host} is this host. Name the lost host`);
@@ -71,7 +75,7 @@ export async function failover({ host, volume }: CommandArgs<'failover'>): Promi
   const queue = new DeviceQueue();
   const run = async (name: string): Promise<void> => {
     const members = surveys.filter((one) => one.names.includes(name)).map(({ peer }) => peer);
-    results.set(name, await failOverVolume(name, members, host));
+    results.set(name, await failOverVolume(name, members, args));
   };
   await Promise.all(names.map((name) => queue.run(() => run(name))));
   return {
@@ -123,10 +127,10 @@ function isAnswering(host: string): Promise<boolean> {
 async function failOverVolume(
   name: string,
   members: readonly string[],
-  host: string,
+  { host, acceptDataLoss }: CommandArgs<'failover'>,
 ): Promise<VolumeResult> {
   const request = (peer: string, take: boolean) =>
-    ask({ host: peer, name }, { action: 'failover', host, take }, CHANGE_TIMEOUT);
+    ask({ host: peer, name }, { action: 'failover', host, take, acceptDataLoss }, CHANGE_TIMEOUT);
   const answers = await identifyAll(members, name, CHANGE_TIMEOUT);
   const [first] = [...answers.values()].filter(
     (answer): answer is HostState => !(answer instanceof ControlError),
@@ -221,7 +225,7 @@ export async function checkForFailover(
 export async function continueWithoutHost(
   services: Services,
   name: string,
-  { host, take }: PeerRequest<'failover'>,
+  { host, take, acceptDataLoss = false }: PeerRequest<'failover'>,
 ): Promise<PeerAnswer<'failover'>> {
   const { manager } = services;
   if (!manager.has(name)) {
@@ -235,7 +239,10 @@ export async function continueWithoutHost(
   }
   await resumeFailedDevice(manager, name);
   const device = manager.devices.getRunning(name);
-  if (device.forwarding === null || take) await services.witness.checkFailover(name, host);
+  if (device.forwarding === null || take) {
+    await services.witness.checkFailover(name, host);
+    if (!acceptDataLoss) await requireContact(device, describeVolume(services, name).legs, host);
+  }
   if (device.forwarding === null)
     return { role: 'serve', isAffected: await dropHost(services, device, host) };
   await device.forwarding.onHostLost(host);
@@ -249,6 +256,24 @@ export async function continueWithoutHost(
     host,
   );
   return { role: 'serve', isAffected: true };
+}
+
+/**
+ * Refuses a volume that `host` may have continued alone while the remaining hosts were off.
+ * @throws ControlError with code `would-lose-data`
+ */
+async function requireContact(
+  device: Device,
+  legs: readonly string[],
+  host: string,
+): Promise<void> {
+  if (await hasMetSinceBoot(legs, [host])) return;
+  if (device.forwarding === null) {
+    // A mirror that was already running without that host loses nothing now.
+    const { waitsFor } = await device.runner.call('status', null);
+    if (!listPeerHosts(waitsFor).includes(host)) return;
+  }
+  throw new ControlError('would-lose-data', formatAdvice(adviseOnDoubt(device.name, [host])));
 }
 
 /**

@@ -9,6 +9,7 @@ import {
 import { isLegUsable } from '../../devices/peer-facts.ts';
 import type { PeerSender } from '../../nbd/server/forwarding.ts';
 import { toErrorInfo } from '../../host/os/system-error.ts';
+import { hasContact } from '../../nbd/remote/contacts.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
 import type { Services } from './handler.ts';
 import { toLegDeviceName } from '../../../core/control/leg-name.ts';
@@ -120,7 +121,10 @@ async function describeUsability(
   name: string,
 ): Promise<PeerAnswer<'usable'>> {
   const device = manager.devices.findRunning(name);
-  return { isUsable: await isLegUsable(device, manager.context.store.outdated) };
+  return {
+    isUsable: await isLegUsable(device, manager.context.store.outdated),
+    hasContact: hasContact(getHostName(), name),
+  };
 }
 
 async function reportStatus(
