@@ -1,5 +1,5 @@
 // The log and the scheduling that the controller and the agent share.
-import { utimes } from 'node:fs/promises';
+import { utimesSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { destination, pino } from 'pino';
@@ -71,7 +71,8 @@ export class Scheduler {
       this.wanted = new Map();
       try {
         await pass();
-        await utimes(socket, new Date(), new Date());
+        // An asynchronous call could wait behind those that hang on a failed disk.
+        utimesSync(socket, new Date(), new Date());
       } catch (error) {
         log.warn(getErrorMessage(error));
       }

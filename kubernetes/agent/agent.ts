@@ -4,7 +4,8 @@
  * Each pass compares all cached volumes with one status of dmiod, and starts a task for each
  * difference (volume.ts). Events only wake the loop, so a missed event merely delays the work.
  */
-import { mkdir, readdir, stat, statfs, writeFile } from 'node:fs/promises';
+import { randomBytes } from 'node:crypto';
+import { writeFile } from 'node:fs/promises';
 import { isIPv6 } from 'node:net';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -15,9 +16,12 @@ import { DRIVER, nodeStatusSchema, type DmiodNode, type Volume } from '../api/re
 import { defineMethod, IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
+import { Disk, MAX_REPORTED_NAMES, type DiskReport } from './disk.ts';
 import { Daemon, type Attacher } from './host.ts';
+import { Prober } from './reachability.ts';
 import { createNodeService } from './service.ts';
-import { getLegDir, LocalVolume, toLaneKey } from './volume.ts';
+import { sweepStrayFiles } from './stray-files.ts';
+import { LocalVolume, toLaneKey } from './volume.ts';
 import type { AgentContext, AgentOptions, Devices } from './volume.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
@@ -26,17 +30,13 @@ const IDLE_MS = 5000;
 const EVENT_WAIT_MS = 60_000;
 const MODULE_RETRY_MS = 30_000;
 const DAEMON_RETRY_MS = 500;
-/** The space is reported after it has changed by this fraction, because each report reaches all nodes. */
-const SPACE_STEP = 0.01;
-/** Placement leaves this fraction free. By default, the kubelet evicts pods below the same limit. */
-const RESERVE = 0.1;
-const FULL_BELOW_BYTES = 8 * rules.MIB;
-const MAX_REPORTED_NAMES = 20;
 
 /** The `agent` mode of dmiod-csi. */
 export class Agent {
   private readonly context: AgentContext;
-  private space = { freeBytes: -Infinity, usableBytes: 0 };
+  private readonly disk: Disk;
+  private readonly prober = new Prober();
+  private runId = createRunId();
   private renewedMs = -Infinity;
   private isReady = false;
   private attachProblem = '';
@@ -46,12 +46,12 @@ export class Agent {
     const attacher = createAttacher(daemon);
     const scheduler = new Scheduler();
     this.context = { options, daemon, attacher, scheduler, api: new Api(), labels: new Map() };
+    this.disk = new Disk(options, scheduler.wake);
   }
 
   /** Fills the caches, serves the kubelet, and runs passes until the process ends. */
   async run(): Promise<never> {
     const { api, scheduler, options } = this.context;
-    await mkdir(getLegDir(options), { recursive: true, mode: 0o700 });
     await api.watch(scheduler.wake);
     const endpoint = join(options.kubeletDir, 'plugins', DRIVER, 'csi.sock');
     const node = createNodeService(this.context);
@@ -59,6 +59,8 @@ export class Agent {
     await this.register(endpoint);
     log.info('ready');
     void this.followEvents();
+    void this.prober.run(api, options.nodeName, scheduler.wake);
+    void sweepStrayFiles(this.context);
     return scheduler.loop(() => this.runPass(), IDLE_MS, endpoint);
   }
 
@@ -110,29 +112,29 @@ export class Agent {
     // Copy the volumes first. A leg that is a member in the copy then had its export before the query.
     const volumes = new Map(api.volumes);
     const nodes = api.getNodes();
-    const report = (fields: Partial<DmiodNode['status']>): void => {
-      const status = api.dmiodNodes.get(options.nodeName)?.status ?? nodeStatusSchema.parse({});
-      if (ifChanged(status, fields) !== undefined)
-        scheduler.start('node', () => api.reportNode(options.nodeName, { ...status, ...fields }));
-    };
     let devices: Devices;
     try {
       devices = new Map((await daemon.call('status', {})).devices.map((d) => [d.name, d]));
     } catch (error) {
-      report({ conditions: this.describeConditions(getErrorMessage(error)) });
+      this.runId = createRunId();
+      this.report({ conditions: this.describeConditions(getErrorMessage(error)) });
       return;
     }
+    const recorded = this.getRecordedStatus();
+    const disk = this.disk.check({ volumes: [...volumes.values()], devices, recorded });
     for (const [name, volume] of volumes)
-      new LocalVolume(this.context, name).schedule(volume, nodes, devices);
+      new LocalVolume(this.context, name).schedule(volume, nodes, devices, disk?.problem === '');
     for (const { name, epoch } of devices.values()) {
       if (epoch !== null && !volumes.has(name))
         scheduler.start(toLaneKey(name, 'role'), () =>
           new LocalVolume(this.context, name).removeOrphan(),
         );
     }
-    report(await this.describeNode([...volumes.values()], devices));
-    // Only a complete pass renews the Lease, so the Lease also expires if dmiod or the disk hangs.
     const node = api.dmiodNodes.get(options.nodeName);
+    // The controller would expire a report that arrives before the first renewal.
+    if (disk !== undefined && (node === undefined || this.renewedMs > -Infinity))
+      this.report(this.describeNode([...volumes.values()], disk));
+    // Only a complete pass renews the Lease, so the Lease also expires if dmiod hangs.
     if (node !== undefined && performance.now() >= this.renewedMs + IDLE_MS)
       scheduler.start('lease', async () => {
         await api.renewLease(node);
@@ -142,6 +144,18 @@ export class Agent {
       await writeFile(options.readyFile, '');
       this.isReady = true;
     }
+  }
+
+  private getRecordedStatus(): DmiodNode['status'] {
+    const { api, options } = this.context;
+    return api.dmiodNodes.get(options.nodeName)?.status ?? nodeStatusSchema.parse({});
+  }
+
+  private report(fields: Partial<DmiodNode['status']>): void {
+    const { api, scheduler, options } = this.context;
+    const status = this.getRecordedStatus();
+    if (ifChanged(status, fields) !== undefined)
+      scheduler.start('node', () => api.reportNode(options.nodeName, { ...status, ...fields }));
   }
 
   /** Keeps a rolling update from stopping the next node while a volume still depends on it alone. */
@@ -159,70 +173,43 @@ export class Agent {
     );
   }
 
-  private async describeNode(volumes: Volume[], devices: Devices): Promise<DmiodNode['status']> {
-    const { options } = this.context;
-    const { nodeName, host, port } = options;
-    const files = new Set(await readdir(getLegDir(options)).catch(() => []));
-    const legs = volumes.flatMap((volume) =>
-      volume.spec.legs
-        .filter(({ node }) => node === nodeName)
-        .map((leg) => ({
-          id: leg.id,
-          sizeBytes: volume.spec.sizeBytes,
-          name: rules.toExportName(volume, leg),
-          isNeeded: volume.status.legs[leg.id] === 'member' && !rules.isDisposable(volume),
-        })),
-    );
-    const known = new Set(legs.map(({ name }) => name));
-    const lost = legs.filter((l) => l.isNeeded && !(files.has(l.name) && devices.has(l.name)));
+  private describeNode(volumes: Volume[], disk: DiskReport): Partial<DmiodNode['status']> {
+    const { nodeName, host, port } = this.context.options;
     return {
       address: `${isIPv6(host) ? `[${host}]` : host}:${port}`,
-      ...(await this.measureSpace(legs)),
+      runId: this.runId,
+      unreachableNodes: this.prober.unreachableNodes,
+      ...disk.fields,
       provisioned: rules.formatQuantity(rules.sumProvisionedBytes(volumes, nodeName)),
-      legs: legs.length,
-      lostLegs: lost.map(({ id }) => id).sort(),
-      unknownFiles: [...files].filter((name) => !known.has(name)).slice(0, MAX_REPORTED_NAMES),
-      conditions: this.describeConditions(''),
+      legs: volumes.flatMap(({ spec }) => spec.legs).filter(({ node }) => node === nodeName).length,
+      conditions: this.describeConditions('', disk.problem),
     };
   }
 
-  /** Counts what the legs have allocated as usable, because the controller subtracts their full sizes. */
-  private async measureSpace(legs: readonly { name: string; sizeBytes: number }[]) {
-    const { options } = this.context;
-    const { bsize, blocks, bfree, bavail } = await statfs(options.dataDir);
-    // The blocks that are reserved for root do not count.
-    const capacityBytes = (blocks - bfree + bavail) * bsize;
-    const freeBytes = bavail * bsize;
-    let usableBytes = freeBytes - RESERVE * capacityBytes;
-    for (const { name, sizeBytes } of legs) {
-      const file = await stat(join(getLegDir(options), name)).catch(() => undefined);
-      usableBytes += Math.min(sizeBytes, (file?.blocks ?? 0) * 512);
-    }
-    const changes = [freeBytes - this.space.freeBytes, usableBytes - this.space.usableBytes];
-    if (changes.some((bytes) => Math.abs(bytes) > SPACE_STEP * capacityBytes))
-      this.space = { freeBytes, usableBytes };
-    return {
-      usableBytes: Math.max(0, Math.floor(this.space.usableBytes / rules.MIB) * rules.MIB),
-      full: freeBytes < FULL_BELOW_BYTES,
-      capacity: rules.formatQuantity(capacityBytes),
-      used: rules.formatQuantity(Math.max(0, capacityBytes - this.space.freeBytes)),
-    };
-  }
-
-  private describeConditions(daemonError: string): DmiodNode['status']['conditions'] {
+  private describeConditions(
+    daemonError: string,
+    diskProblem = daemonError,
+  ): DmiodNode['status']['conditions'] {
     const { api, options } = this.context;
     const nodes = api.getNodes();
     const dependent = [...api.volumes.values()]
       .filter((volume) => rules.dependsOnNode(volume, nodes, options.nodeName))
       .map(({ metadata }) => metadata.name);
     const names = dependent.sort().slice(0, MAX_REPORTED_NAMES).join(', ');
+    const unreachable = `The other nodes cannot connect to port ${options.port}. Check the firewall`;
     const problems = {
       Ready: daemonError,
       SafeToStop: names === '' ? '' : `This node has the only in-sync leg of ${names}`,
       CanAttach: this.attachProblem,
+      CanStore: diskProblem,
+      Reachable: nodes.get(options.nodeName)?.isReachable === false ? unreachable : '',
     };
     return Object.entries(problems).map(([type, message]) => {
       return { type, status: message === '' ? 'True' : 'False', message };
     });
   }
+}
+
+function createRunId(): string {
+  return randomBytes(4).toString('hex');
 }

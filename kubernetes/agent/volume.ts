@@ -91,6 +91,22 @@ export function getLegDir({ dataDir }: AgentOptions): string {
   return join(dataDir, 'legs');
 }
 
+function getLabelPath({ dataDir }: AgentOptions, exportName: string): string {
+  return join(dataDir, 'labels', `${exportName}.json`);
+}
+
+/** Deletes the export, the label, the file and the owner of a leg. */
+export async function deleteLegFile(
+  { daemon, options }: AgentContext,
+  name: string,
+): Promise<void> {
+  await daemon.remove(name);
+  const label = getLabelPath(options, name);
+  for (const file of [label, label + TEMPORARY_SUFFIX, join(getLegDir(options), name)])
+    await deleteLegPath(file);
+  await ignoreCode('no-device', daemon.call('clear-owner', { name, resetEpoch: true }));
+}
+
 /** This node's part of a volume. The object has no state, so that the agent can crash at any time. */
 export class LocalVolume implements protocol.Ports {
   readonly node: string;
@@ -103,11 +119,15 @@ export class LocalVolume implements protocol.Ports {
     this.node = context.options.nodeName;
   }
 
-  /** Starts the tasks that the cached volume and the daemon's devices call for. */
-  schedule(volume: Volume, nodes: Nodes, devices: Devices): void {
+  /**
+   * Starts the tasks that the cached volume and the daemon's devices call for.
+   * @param canStore false if the data directory has failed, or may be on the wrong disk
+   */
+  schedule(volume: Volume, nodes: Nodes, devices: Devices, canStore: boolean): void {
     const mirror = devices.get(this.name);
     const view = this.toView(volume, nodes, mirror, this.isStaging());
-    const tasks = this.listNodeTasks(view, devices);
+    const tasks = canStore ? this.listFileTasks(view, devices) : [];
+    tasks.push(['role', rules.planRole(view) !== undefined, () => this.updateRole()]);
     if (volume.status.primary === this.node) tasks.push(this.toFailureTask(view));
     if (mirror !== undefined && isPrimary(volume, this.node, mirror.epoch))
       tasks.push(...this.listPrimaryTasks({ ...view, mirror }, devices));
@@ -115,7 +135,7 @@ export class LocalVolume implements protocol.Ports {
       if (isNeeded) this.context.scheduler.start(toLaneKey(this.name, lane), run);
   }
 
-  private listNodeTasks(view: rules.View, devices: Devices): LaneTask[] {
+  private listFileTasks(view: rules.View, devices: Devices): LaneTask[] {
     const { volume } = view;
     const toFileTask = (leg: Leg): LaneTask => {
       const device = devices.get(toExportName(volume, leg));
@@ -123,10 +143,7 @@ export class LocalVolume implements protocol.Ports {
         rules.planLegFile(view, leg, device) ?? (device && this.planLabel(volume, leg));
       return [`file ${leg.id}`, change !== undefined, () => this.updateLegFile(leg)];
     };
-    return [
-      ...volume.spec.legs.filter(({ node }) => node === this.node).map(toFileTask),
-      ['role', rules.planRole(view) !== undefined, () => this.updateRole()],
-    ];
+    return volume.spec.legs.filter(({ node }) => node === this.node).map(toFileTask);
   }
 
   private toFailureTask(view: rules.View): LaneTask {
@@ -376,10 +393,10 @@ export class LocalVolume implements protocol.Ports {
   private async updateLegFile(leg: Leg): Promise<void> {
     const { daemon, options } = this.context;
     const view = await this.readView();
-    if (!view.volume.spec.legs.some(({ id }) => id === leg.id)) return;
+    if (!view.volume.spec.legs.some(({ id, node }) => id === leg.id && node === this.node)) return;
     const name = toExportName(view.volume, leg);
     const path = join(getLegDir(options), name);
-    const labelPath = join(options.dataDir, 'labels', `${name}.json`);
+    const labelPath = getLabelPath(options, name);
     const device = await daemon.find(name);
     const action = rules.planLegFile(view, leg, device);
     const label = device && this.planLabel(view.volume, leg);
@@ -391,10 +408,8 @@ export class LocalVolume implements protocol.Ports {
     if (action === undefined) return;
     log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
     if (action === 'delete') {
-      await daemon.remove(name);
-      for (const file of [path, labelPath, labelPath + TEMPORARY_SUFFIX]) await deleteLegPath(file);
+      await deleteLegFile(this.context, name);
       this.context.labels.delete(leg.id);
-      await ignoreCode('no-device', daemon.call('clear-owner', { name, resetEpoch: true }));
       await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
       return;
     }

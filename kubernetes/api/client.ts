@@ -8,10 +8,11 @@ import * as k8s from '@kubernetes/client-node';
 
 import { DriverError } from '../rules/error.ts';
 import type { StatusChange } from '../rules/protocol.ts';
+import { findUnreachableNodes } from '../rules/nodes.ts';
 import { fillMissingStatus, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
 import { API_VERSION, DRIVER, GROUP, nodeSchema, volumeSchema } from './resources.ts';
-import type { DmiodNode, NodeInfo, Nodes, Volume, VolumeSpec } from './resources.ts';
+import type { DmiodNode, KubeletState, NodeInfo, Nodes, Volume, VolumeSpec } from './resources.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 
 const REQUEST_TIMEOUT_MS = 10_000;
@@ -24,6 +25,15 @@ const HTTP_CONFLICT = 409;
 const FINALIZER = `${GROUP}/legs`;
 const VOLUMES = { group: GROUP, version: API_VERSION, plural: 'dmiodvolumes' };
 const NODES = { ...VOLUMES, plural: 'dmiodnodes' };
+/** The name of the chart's ConfigMap, and the number of entries that fit well within its limit of 1 MiB. */
+const DROPPED_LEGS = 'dmiod-dropped-legs';
+const MAX_DROPPED_LEGS = 5000;
+const ABSENT_NODE: ReturnType<typeof parseNode> = {
+  kubelet: 'Absent',
+  isCordoned: false,
+  taints: [],
+  labels: {},
+};
 
 /** The options of every request. The client has no timeout of its own. */
 export const TIMEOUT: k8s.ConfigurationOptions = {
@@ -107,15 +117,41 @@ export class Api {
     });
   }
 
-  /** Returns the cached nodes that have both a Node and a DmiodNode. */
+  /** Returns the cached nodes that have a DmiodNode. */
   getNodes(): Nodes {
     const nodes = new Map<string, NodeInfo>();
+    const unreachable = findUnreachableNodes(this.getNodeStatuses());
     for (const [name, { spec, status }] of this.dmiodNodes) {
-      const node = this.kubeNodes.get(name);
-      const isReady = node?.isKubeletReady === true && isDriverReady(status);
-      if (node !== undefined) nodes.set(name, { name, ...node, ...spec, status, isReady });
+      const node = this.kubeNodes.get(name) ?? ABSENT_NODE;
+      const health = { isReady: isDriverReady(status), isReachable: !unreachable.has(name) };
+      nodes.set(name, { name, ...node, ...spec, status, ...health });
     }
     return nodes;
+  }
+
+  getNodeStatuses(): Map<string, DmiodNode['status']> {
+    return new Map([...this.dmiodNodes].map(([name, { status }]) => [name, status]));
+  }
+
+  getKubeletState(name: string): KubeletState {
+    return (this.kubeNodes.get(name) ?? ABSENT_NODE).kubelet;
+  }
+
+  /** Returns the files of the legs that were replaced or deleted after their node had left the cluster. */
+  async readDroppedLegs(): Promise<string[]> {
+    const id = { name: DROPPED_LEGS, namespace: this.namespace };
+    const { data = {} } = await this.core.readNamespacedConfigMap(id, TIMEOUT);
+    return Object.keys(data);
+  }
+
+  /** Adds to the list of `readDroppedLegs`, which forgets its oldest entries. Rejects after a conflict. */
+  async recordDroppedLegs(files: readonly string[]): Promise<void> {
+    const id = { name: DROPPED_LEGS, namespace: this.namespace };
+    const old = await this.core.readNamespacedConfigMap(id, TIMEOUT);
+    const added = files.map((file) => [file, new Date().toISOString()] as const);
+    const entries = Object.entries(old.data ?? {}).sort((a, b) => a[1].localeCompare(b[1]));
+    const data = Object.fromEntries([...entries, ...added].slice(-MAX_DROPPED_LEGS));
+    await this.core.replaceNamespacedConfigMap({ ...id, body: { ...old, data } }, TIMEOUT);
   }
 
   /** Reads a volume from the server, and never from the cache. */
@@ -263,8 +299,10 @@ function parseVolume(object: unknown): Volume {
 
 function parseNode({ metadata, spec, status }: k8s.V1Node) {
   const taints = spec?.taints?.filter(({ effect }) => effect !== 'PreferNoSchedule') ?? [];
+  // A new Node has no condition until its kubelet reports, which is no sign of a long silence.
+  const ready = status?.conditions?.find(({ type }) => type === 'Ready')?.status ?? 'False';
   return {
-    isKubeletReady: status?.conditions?.find(({ type }) => type === 'Ready')?.status === 'True',
+    kubelet: ready as KubeletState,
     isCordoned: spec?.unschedulable === true || metadata?.deletionTimestamp !== undefined,
     // These two taints only follow the Ready condition, with a delay.
     taints: taints.map(({ key }) => key).filter((key) => !/\/(not-ready|unreachable)$/.test(key)),

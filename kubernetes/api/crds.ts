@@ -22,6 +22,8 @@ const NODE_COLUMNS = {
   Used: '.status.used',
   Legs: '.status.legs',
   'Can-Attach': '.status.conditions[?(@.type=="CanAttach")].status',
+  'Can-Store': '.status.conditions[?(@.type=="CanStore")].status',
+  Reachable: '.status.conditions[?(@.type=="Reachable")].status',
   'Safe-To-Stop': '.status.conditions[?(@.type=="SafeToStop")].status',
 };
 

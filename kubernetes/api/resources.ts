@@ -127,7 +127,15 @@ export const nodeStatusSchema = z.object({
   used: z.string().default(''),
   legs: count.default(0),
   lostLegs: names.describe('The IDs of the legs whose file or export has disappeared.'),
-  unknownFiles: names.describe('The leg files of no volume. The driver never deletes them.'),
+  legFiles: names.describe('The legs that dmiod exports here, as VOLUME.LEG_ID.'),
+  unknownFiles: names.describe('The leg files that no volume expects here.'),
+  diskId: z.string().default('').describe('Identifies the disk on which this node stores legs.'),
+  filesystemId: z.string().default('').describe('Recognizes that disk if it has been emptied.'),
+  runId: z.string().default('').describe('Changes when dmiod or the agent restarts.'),
+  unreachableNodes: z
+    .record(z.string(), z.string())
+    .default({})
+    .describe('The nodes to which this node cannot connect, each with its runId.'),
   conditions: z
     .array(
       z.object({
@@ -172,13 +180,17 @@ export type VolumeSpec = Volume['spec'];
 export type VolumeStatus = Volume['status'];
 export type DmiodNode = z.infer<typeof nodeSchema>;
 
-/** What the rules know about a node that has both a Node and a DmiodNode. */
+/** The status of a Node's Ready condition, or `Absent` if there is no such Node. */
+export type KubeletState = 'True' | 'False' | 'Unknown' | 'Absent';
+
+/** What the rules know about a node that has a DmiodNode. */
 export interface NodeInfo {
   readonly name: string;
-  /** The Ready condition of the Node. */
-  readonly isKubeletReady: boolean;
-  /** True if both the Node and the DmiodNode are Ready. */
+  readonly kubelet: KubeletState;
+  /** True if the DmiodNode is Ready. The driver keeps working while the kubelet is down. */
   readonly isReady: boolean;
+  /** False if the other nodes cannot connect to dmiod. */
+  readonly isReachable: boolean;
   /** True if the Node is unschedulable or being deleted. */
   readonly isCordoned: boolean;
   /** The keys of the taints that keep pods away. */

@@ -7,10 +7,12 @@ import type { V1PersistentVolume, V1Pod } from '@kubernetes/client-node';
 
 import { Api, TIMEOUT } from '../api/client.ts';
 import { ACCEPT_DATA_LOSS, DRIVER, persistentVolumeSchema } from '../api/resources.ts';
-import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
+import type { Leg, Nodes, Volume, VolumeSpec } from '../api/resources.ts';
 import { IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/cluster.ts';
-import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk } from '../rules/volume.ts';
+import * as moves from '../rules/moves.ts';
+import { hasNodeLeft, isNodeLost } from '../rules/nodes.ts';
+import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk, toExportName } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
 import { NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
@@ -18,8 +20,6 @@ import { getErrorMessage } from '../../core/control/error.ts';
 
 /** A leg becomes overdue without a change of any object, so passes also run at this interval. */
 const IDLE_MS = 5000;
-/** A driver on a Ready node gets this many Lease durations to return, for example from an upgrade. */
-const FAILOVER_LEASES = 10;
 
 export interface ControllerOptions {
   readonly endpoint: string;
@@ -33,9 +33,9 @@ export class Controller {
   private readonly options: ControllerOptions;
   private readonly api = new Api();
   private readonly scheduler = new Scheduler();
-  private readonly monitor = new NodeMonitor(this.api);
-  /** When each leg stopped being in sync. A restart of the controller only delays the replacement. */
-  private downSinceMs = new Map<string, number>();
+  private readonly monitor = new NodeMonitor(this.api, this.scheduler.wake);
+  /** When each state of `listTimedStates` began. A restart of the controller only delays what follows. */
+  private sinceMs = new Map<string, number>();
   /** The last reason for not deleting the pods of each volume, so that the event is not repeated. */
   private readonly obstacles = new Map<string, string>();
 
@@ -59,12 +59,14 @@ export class Controller {
 
   private getCluster(): rules.Cluster {
     const volumes = [...this.api.volumes.values()];
-    return { nodes: this.api.getNodes(), volumes, selector: this.options.storageNodeSelector };
+    const hasLeft = (node: string) => hasNodeLeft(this.monitor.observe(node));
+    const selector = this.options.storageNodeSelector;
+    return { nodes: this.api.getNodes(), volumes, selector, hasLeft };
   }
 
   private runPass(): void {
     const cluster = this.getCluster();
-    this.trackDownLegs(cluster);
+    this.trackStates(cluster);
     for (const volume of cluster.volumes) {
       const { metadata, spec, status } = volume;
       const { name } = metadata;
@@ -76,6 +78,8 @@ export class Controller {
       }
       if (this.planSpec(cluster, volume) !== undefined)
         start('spec', () => this.api.updateSpec(name, (v) => this.planSpec(this.getCluster(), v)));
+      const dropped = moves.listDroppedLegs(cluster, volume);
+      if (dropped.length > 0) start('drop', () => this.dropLegs(volume, dropped));
       if (needsPodRestart(volume)) start('restart', () => this.restartPods(volume));
       if (this.needsFailover(volume)) start('failover', () => this.failOver(name));
       else this.obstacles.delete(name);
@@ -89,24 +93,48 @@ export class Controller {
       }
     }
     for (const name of this.api.dmiodNodes.keys()) {
-      if (!cluster.nodes.has(name))
+      if (cluster.hasLeft(name))
         this.scheduler.start(`node ${name}`, () => this.api.deleteDmiodNode(name));
     }
   }
 
-  private trackDownLegs({ volumes, nodes }: rules.Cluster): void {
-    const down = volumes.flatMap((volume) => rules.listAwaitedLegs(volume, nodes));
+  private trackStates({ volumes, nodes }: rules.Cluster): void {
+    const states = volumes.flatMap((volume) => listTimedStates(volume, nodes));
     const nowMs = performance.now();
-    this.downSinceMs = new Map(down.map(({ id }) => [id, this.downSinceMs.get(id) ?? nowMs]));
+    this.sinceMs = new Map(states.map((state) => [state, this.sinceMs.get(state) ?? nowMs]));
+  }
+
+  private hasLasted(state: string | undefined, seconds: number): boolean {
+    return (this.sinceMs.get(state ?? '') ?? Infinity) < performance.now() - 1000 * seconds;
+  }
+
+  private planLegs(cluster: rules.Cluster, volume: Volume): Leg[] {
+    const id = createLegId();
+    const isOverdue = (leg: Leg): boolean =>
+      this.hasLasted(leg.id, this.options.replaceLegAfter) &&
+      rules.isLegDown(volume, cluster.nodes, leg);
+    const legs =
+      moves.planAdoption(cluster.nodes, volume) ??
+      rules.planSpecLegs(cluster, volume, isOverdue, id);
+    if (!isDeepStrictEqual(legs, volume.spec.legs)) return legs;
+    if (this.hasLasted(toCreationState(volume), moves.CREATION_SECONDS))
+      return moves.planStuckCreation(cluster, volume, id) ?? legs;
+    if (this.hasLasted(toStayState(volume), moves.computeStaySeconds(volume)))
+      return moves.planLocalLeg(cluster, volume, id) ?? legs;
+    return legs;
+  }
+
+  /** Records the legs first, so that their files are deleted if their disk returns. */
+  private async dropLegs(volume: Volume, dropped: readonly Leg[]): Promise<void> {
+    await this.api.recordDroppedLegs(dropped.map((leg) => toExportName(volume, leg)));
+    await this.api.updateSpec(volume.metadata.name, ({ spec }) => ({
+      legs: spec.legs.filter(({ id }) => !dropped.some((leg) => leg.id === id)),
+    }));
   }
 
   private planSpec(cluster: rules.Cluster, volume: Volume): Partial<VolumeSpec> | undefined {
     const { spec, status } = volume;
-    const deadlineMs = performance.now() - 1000 * this.options.replaceLegAfter;
-    const isOverdue = (leg: Leg): boolean =>
-      (this.downSinceMs.get(leg.id) ?? Infinity) < deadlineMs &&
-      rules.isLegDown(volume, cluster.nodes, leg);
-    const legs = rules.planSpecLegs(cluster, volume, isOverdue, createLegId());
+    const legs = this.planLegs(cluster, volume);
     const isCreated = isNew(volume) && status.provisioned;
     const binding = describeBinding(spec, this.api.persistentVolumes.get(volume.metadata.name));
     return ifChanged(spec, { legs, ...binding, ...(isCreated && { createMarker: '' }) });
@@ -121,8 +149,7 @@ export class Controller {
   }
 
   private needsFailover({ status: { staged, primary } }: Volume): boolean {
-    const isAlive = this.api.getNodes().get(primary)?.isKubeletReady === true;
-    return staged && (!isAlive || this.monitor.measureSilence(primary) >= FAILOVER_LEASES);
+    return staged && isNodeLost(this.monitor.observe(primary));
   }
 
   /** Returns the unfinished pods that use the volume on its primary. */
@@ -249,6 +276,21 @@ export class Controller {
       log.warn(`cannot add an event to claim ${namespace}/${name}: ${getErrorMessage(error)}`);
     }
   }
+}
+
+/** Returns a key for each state whose duration matters: a leg that is not in sync, a creation or a stay. */
+function listTimedStates(volume: Volume, nodes: Nodes): string[] {
+  const legs = rules.listAwaitedLegs(volume, nodes).map(({ id }) => id);
+  return [...legs, toCreationState(volume), toStayState(volume)].filter((key) => key !== undefined);
+}
+
+/** The key changes with each new leg, which thus gets the full time. */
+function toCreationState(volume: Volume): string | undefined {
+  return moves.awaitsFirstStart(volume) ? `creation ${volume.spec.legs.at(-1)?.id}` : undefined;
+}
+
+function toStayState({ metadata, status }: Volume): string | undefined {
+  return status.staged ? `stay ${metadata.name} ${status.primary}` : undefined;
 }
 
 function needsPodRestart({ spec, status }: Volume): boolean {

@@ -5,11 +5,12 @@
  * API server makes a Lease expire.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
-import type { V1Pod } from '@kubernetes/client-node';
+import type { V1Lease, V1Pod } from '@kubernetes/client-node';
 
 import { getErrorMessage } from '../../core/control/error.ts';
 import { TIMEOUT, toLeaseName, type Api } from '../api/client.ts';
 import type { NodeInfo } from '../api/resources.ts';
+import type { Observation } from '../rules/nodes.ts';
 import { dependsOnNode, isDriverReady, LEASE_SECONDS } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
 
@@ -21,14 +22,18 @@ const GUARD_SELECTOR = 'app.kubernetes.io/name=dmiod,app.kubernetes.io/component
 /** Polls the Leases of the nodes, and manages their guard pods. */
 export class NodeMonitor {
   private readonly api: Api;
+  private readonly onPoll: () => void;
   private poll = 0;
   /** The last renewal of each node's Lease, and the poll that first saw it. */
   private readonly renewals = new Map<string, { version: string; seconds: number; poll: number }>();
+  /** The poll that first saw each Node in a state other than Ready. */
+  private readonly notReadySince = new Map<string, number>();
   /** The poll since which no volume has depended on each cordoned node. */
   private readonly safeSince = new Map<string, number>();
 
-  constructor(api: Api) {
+  constructor(api: Api, onPoll: () => void) {
     this.api = api;
+    this.onPoll = onPoll;
   }
 
   async run(): Promise<never> {
@@ -44,23 +49,47 @@ export class NodeMonitor {
     }
   }
 
-  /** Returns the time since a node renewed its Lease, as a multiple of the Lease's duration. */
-  measureSilence(name: string): number {
+  /** Returns what the polls have shown of a node, which need not have any object. */
+  observe(name: string): Observation {
     const { poll = this.poll, seconds = LEASE_SECONDS } = this.renewals.get(name) ?? {};
-    return ((this.poll - poll) * POLL_SECONDS) / seconds;
+    const kubelet = this.api.getKubeletState(name);
+    const since = kubelet === 'True' ? undefined : this.notReadySince.get(name);
+    return {
+      kubelet,
+      notReadySeconds: (this.poll - (since ?? this.poll)) * POLL_SECONDS,
+      silentLeases: ((this.poll - poll) * POLL_SECONDS) / seconds,
+    };
+  }
+
+  private recordPoll(leases: readonly V1Lease[]): void {
+    const { dmiodNodes, volumes } = this.api;
+    const used = [...volumes.values()].flatMap(({ spec, status }) => [
+      status.primary,
+      ...spec.legs.map(({ node }) => node),
+    ]);
+    const names = new Set([...dmiodNodes.keys(), ...used]);
+    this.poll += 1;
+    for (const name of names) {
+      const lease = leases.find(({ metadata }) => metadata?.name === toLeaseName(name));
+      const last = this.renewals.get(name);
+      // The deletion of a Lease is not a renewal.
+      const version = lease?.metadata?.resourceVersion ?? last?.version ?? '';
+      const seconds = lease?.spec?.leaseDurationSeconds ?? LEASE_SECONDS;
+      if (last?.version !== version) this.renewals.set(name, { version, seconds, poll: this.poll });
+      if (this.api.getKubeletState(name) === 'True') this.notReadySince.delete(name);
+      else if (!this.notReadySince.has(name)) this.notReadySince.set(name, this.poll);
+    }
+    for (const map of [this.renewals, this.notReadySince])
+      for (const name of map.keys()) if (!names.has(name)) map.delete(name);
   }
 
   private async expireReports(): Promise<void> {
     const { leases, namespace, dmiodNodes } = this.api;
     const { items } = await leases.listNamespacedLease({ namespace }, TIMEOUT);
-    this.poll += 1;
+    this.recordPoll(items);
+    this.onPoll();
     for (const [name, { status }] of dmiodNodes) {
-      const lease = items.find(({ metadata }) => metadata?.name === toLeaseName(name));
-      const version = lease?.metadata?.resourceVersion ?? '';
-      const seconds = lease?.spec?.leaseDurationSeconds ?? LEASE_SECONDS;
-      if (this.renewals.get(name)?.version !== version)
-        this.renewals.set(name, { version, seconds, poll: this.poll });
-      if (this.measureSilence(name) < 1 || !isDriverReady(status)) continue;
+      if (this.observe(name).silentLeases < 1 || !isDriverReady(status)) continue;
       const unknown = { status: 'Unknown', message: "The driver's pod is not reporting" } as const;
       const conditions = status.conditions.map(({ type }) => ({ type, ...unknown }));
       await this.api.reportNode(name, { ...status, conditions });
@@ -79,6 +108,7 @@ export class NodeMonitor {
     const reference = { apiVersion: 'v1', kind: 'PodTemplate', name: GUARD, controller: true };
     const ownerReferences = [{ ...reference, uid: owner?.uid ?? '' }];
     for (const node of this.api.getNodes().values()) {
+      if (node.kubelet === 'Absent') continue;
       const name = `${GUARD}-${node.name}`;
       const spec = { containers: [], ...template?.spec, nodeName: node.name };
       const guard = guards.get(node.name);

@@ -5,6 +5,7 @@ import {
   dependsOnNode,
   describeMissingLegs,
   FILESYSTEM_FAILED,
+  findDiskProblem,
   formatQuantity,
   getAvailableListedLegs,
   getHealthyLegs,
@@ -13,6 +14,7 @@ import {
   isDisposable,
   isLegAvailable,
   isLegLost,
+  isLegReachable,
   isNodeReady,
   isOnFullDisk,
   isRetired,
@@ -28,6 +30,8 @@ export interface Cluster {
   readonly volumes: readonly Volume[];
   /** The labels that a node must have to store legs. */
   readonly selector: Readonly<Record<string, string>>;
+  /** Returns true if the node has no Node, and its driver has stopped reporting. */
+  readonly hasLeft: (node: string) => boolean;
 }
 
 /** Returns the space that a node has left once all its legs have been written completely. */
@@ -41,7 +45,9 @@ export function findObstacle(
   node: NodeInfo,
   sizeBytes: number,
 ): string | undefined {
-  if (!node.isReady) return 'is not ready';
+  if (!node.isReady || node.kubelet !== 'True') return 'is not ready';
+  if (findDiskProblem(cluster.nodes, node.name) !== undefined) return 'cannot use its disk';
+  if (!node.isReachable) return 'cannot be reached by the other nodes';
   if (node.evacuate) return 'is being evacuated';
   if (node.isCordoned) return 'is cordoned';
   const labels = Object.entries(cluster.selector);
@@ -95,7 +101,12 @@ export function listAwaitedLegs(volume: Volume, nodes: Nodes): Leg[] {
 /** Returns true if the leg is neither in sync nor on its way there. */
 export function isLegDown({ status }: Volume, nodes: Nodes, leg: Leg): boolean {
   const isResyncing = status.resyncing.includes(leg.id) && !isOnFullDisk(nodes, leg);
-  return !(status.inSync.includes(leg.id) || isResyncing) || !isLegAvailable(nodes, leg);
+  return !(status.inSync.includes(leg.id) || isResyncing) || !isLegReachable(nodes, leg);
+}
+
+/** Returns `legs` with `old` marked as retiring, and with its replacement if there is one. */
+export function replaceLeg(legs: readonly Leg[], old: Leg | undefined, ...added: Leg[]): Leg[] {
+  return [...legs.map((leg) => (leg === old ? { ...leg, retiring: true } : leg)), ...added];
 }
 
 /**
@@ -110,34 +121,33 @@ export function planSpecLegs(
 ): Leg[] {
   const { nodes } = cluster;
   const { spec, status } = volume;
-  const isGone = ({ id, node }: Leg): boolean =>
-    status.legs[id] === 'deleted' ||
-    (!nodes.has(node) && (status.legs[id] === 'removed' || isDisposable(volume)));
-  const legs = spec.legs.filter((leg) => !isGone(leg));
+  const legs = spec.legs.filter(({ id }) => status.legs[id] !== 'deleted');
   const hasSource = !status.provisioned || getAvailableListedLegs(volume, nodes).length > 0;
   if (isDisposable(volume) || !hasSource || status.lossAccepted) return legs;
   const current = legs.filter(({ retiring }) => retiring !== true);
-  const retire = (old?: Leg) => legs.map((leg) => (leg === old ? { ...leg, retiring: true } : leg));
   if (status.provisioned && current.length > spec.legCount) {
     const healthy = getHealthyLegs(volume, nodes);
     const rank = (leg: Leg) =>
       healthy.includes(leg) ? 1 + Number(leg.node === status.primary) : 0;
-    return retire(current.toSorted((a, b) => rank(a) - rank(b))[0]);
+    return replaceLeg(legs, current.toSorted((a, b) => rank(a) - rank(b))[0]);
   }
   // No resync would ever let the drains of these nodes finish.
   const isDrained = current.every(({ node }) => nodes.get(node)?.isCordoned);
   const unwanted = current.filter((old) => {
-    const isLeaving = nodes.get(old.node)?.evacuate !== false || isRetired(status, old.id);
+    const isLeaving = nodes.get(old.node)?.evacuate === true || cluster.hasLeft(old.node);
+    // An adopted leg can land on a node that already has one.
+    const isSecond = current.find(({ node }) => node === old.node) !== old;
     // A new volume cannot start without all its legs, and has no data that is worth waiting for.
     const isBlocking =
-      !status.provisioned && (!isNodeReady(nodes, old.node) || isOnFullDisk(nodes, old));
-    return isDrained || isLeaving || isBlocking || isLegLost(nodes, old) || isOverdue(old);
+      !status.provisioned && (!isLegReachable(nodes, old) || isOnFullDisk(nodes, old));
+    const isGone = isRetired(status, old.id) || isLegLost(nodes, old);
+    return isDrained || isLeaving || isSecond || isBlocking || isGone || isOverdue(old);
   });
   const needsMore = status.provisioned && current.length < spec.legCount;
   for (const old of needsMore ? [...unwanted, undefined] : unwanted) {
     const taken = current.filter((leg) => leg !== old).map(({ node }) => node);
     const node = chooseNode(cluster, spec.sizeBytes, taken, (name) => -Number(name === old?.node));
-    if (node !== undefined) return [...retire(old), { id: newId, node }];
+    if (node !== undefined) return replaceLeg(legs, old, { id: newId, node });
   }
   return legs;
 }
@@ -176,7 +186,7 @@ export function findFailoverObstacle(
   nodes: Nodes,
   pod: PodInfo,
 ): string | undefined {
-  const readyCount = [...nodes.values()].filter(({ isReady }) => isReady).length;
+  const readyCount = [...nodes.values()].filter((n) => n.isReady && n.kubelet === 'True').length;
   if (volume.spec.failover === 'manual') return 'the failover policy is manual';
   if (getAvailableListedLegs(volume, nodes).length === 0) return 'no up-to-date leg is available';
   if (2 * readyCount < nodes.size) return 'most nodes are not ready';
@@ -198,6 +208,7 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
   );
   const sentences = [
     text,
+    ...describeSickNodes(volume, nodes),
     full.length > 0 ? `The data directory on ${join(full)} is full. Free some space there` : '',
     drained.length > 0
       ? `A drain of ${join(drained)} waits until an uncordoned node has an in-sync leg. To accept an ` +
@@ -219,6 +230,16 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
     size: formatQuantity(spec.sizeBytes),
     inSync: `${getHealthyLegs(volume, nodes).length}/${spec.legCount}`,
   };
+}
+
+/** Returns a sentence for each leg whose node is Ready, but cannot serve that leg. */
+function describeSickNodes(volume: Volume, nodes: Nodes): string[] {
+  return volume.spec.legs.flatMap(({ node }) => {
+    const problem = findDiskProblem(nodes, node);
+    if (problem !== undefined) return [`Node ${node} reports: ${problem}`];
+    const { isReachable = true, status } = nodes.get(node) ?? {};
+    return isReachable ? [] : [`The other nodes cannot connect to ${node} at ${status?.address}`];
+  });
 }
 
 function join(legs: readonly Leg[]): string {

@@ -10,11 +10,13 @@ import { isBlocked, mayRetire } from './protocol.ts';
 import {
   computeLegBytes,
   computeStoreBytes,
+  findDiskProblem,
   getAvailableListedLegs,
   getListedLegs,
   isDisposable,
   isLegAvailable,
   isLegLost,
+  isLegReachable,
   isNodeReady,
   isOnFullDisk,
   isRetired,
@@ -50,23 +52,53 @@ export type RoleAction = 'step-down' | 'release' | 'take-over' | 'mark-staged' |
 /** Decides whether this node starts or stops the mirror, or corrects `staged`. */
 export function planRole(view: View): RoleAction | undefined {
   const { node, nodes, volume, mirror, isAttached, isStaging } = view;
-  const { spec, status } = volume;
+  const { status } = volume;
   if (status.primary !== node) {
     if (mirror !== undefined) return 'step-down';
-    if (status.staged || isDisposable(volume) || isNodeReady(nodes, status.primary)) return;
-    const candidates = status.inSync.length > 0 ? getAvailableListedLegs(volume, nodes) : spec.legs;
-    const first = candidates.find((l) => isLegAvailable(nodes, l) && !isRetired(status, l.id));
-    return first?.node === node ? 'take-over' : undefined;
+    // A primary whose disk has failed may be unable to release the volume.
+    const hasPrimary =
+      isNodeReady(nodes, status.primary) && findDiskProblem(nodes, status.primary) === undefined;
+    if (status.staged || isDisposable(volume) || hasPrimary) return;
+    return chooseIdleLeg(volume, nodes)?.node === node ? 'take-over' : undefined;
   }
   if (isAttached || isStaging) {
     if (status.staged || !isAttached) return;
-    // The controller has cleared `staged` while this node was away.
-    return isDisposable(volume) ? 'release' : 'mark-staged';
+    // The controller has cleared `staged`, and would do so again while the kubelet is down.
+    if (isDisposable(volume)) return 'release';
+    return nodes.get(node)?.kubelet === 'True' ? 'mark-staged' : undefined;
   }
   if (status.staged) return 'mark-unstaged';
-  const hasLeg = spec.legs.some((leg) => leg.node === node && !isRetired(status, leg.id));
-  if (isDisposable(volume) || !hasLeg) return 'release';
+  if (isDisposable(volume) || !mayKeepIdleVolume(view)) return 'release';
   return needsRestart(view) && canStart(volume, nodes) ? 'take-over' : undefined;
+}
+
+/** Returns the legs that have the data or are going to get it. */
+function listLiveLegs({ spec, status }: Volume): Leg[] {
+  return spec.legs.filter(({ id, retiring }) =>
+    status.legs[id] === undefined ? retiring !== true : !isRetired(status, id),
+  );
+}
+
+/** Returns the leg whose node starts a volume that has no primary. */
+function chooseIdleLeg(volume: Volume, nodes: Nodes): Leg | undefined {
+  const legs = volume.status.inSync.length > 0 ? getListedLegs(volume) : listLiveLegs(volume);
+  return (
+    legs.find((leg) => isLegReachable(nodes, leg)) ?? legs.find((leg) => isLegAvailable(nodes, leg))
+  );
+}
+
+/** Returns false if the primary of an unstaged volume has no usable leg, or another node would do better. */
+function mayKeepIdleVolume(view: View): boolean {
+  const { node, nodes, volume } = view;
+  const own = listLiveLegs(volume).filter((leg) => leg.node === node);
+  if (own.length === 0 || findDiskProblem(nodes, node) !== undefined) return false;
+  const best = chooseIdleLeg(volume, nodes);
+  if (best === undefined || best.node === node) return true;
+  // An unreachable node can still run the mirror itself, and copy its leg to the others.
+  const isOnlySource =
+    !isLegReachable(nodes, best) && !own.some((l) => volume.status.inSync.includes(l.id));
+  if (isOnlySource) return !needsRestart(view);
+  return nodes.get(node)?.isReachable !== false || !isLegReachable(nodes, best);
 }
 
 /** Returns false if an assembly could only find stale legs. */

@@ -87,7 +87,7 @@ export function isDriverReady({ conditions }: DmiodNode['status']): boolean {
   return conditions.some(({ type, status }) => type === 'Ready' && status === 'True');
 }
 
-/** Returns true if a node and its driver are Ready, and false for an unknown or empty name. */
+/** Returns true if a node's driver is Ready, and false for an unknown or empty name. */
 export function isNodeReady(nodes: Nodes, name: string): boolean {
   return nodes.get(name)?.isReady === true;
 }
@@ -97,9 +97,21 @@ export function isLegLost(nodes: Nodes, leg: Leg): boolean {
   return nodes.get(leg.node)?.status.lostLegs.includes(leg.id) === true;
 }
 
-/** Returns true if the leg can probably be reached. Safety never depends on the answer. */
+/** Returns why a Ready node cannot use its disk, or undefined if the node reports no such problem. */
+export function findDiskProblem(nodes: Nodes, name: string): string | undefined {
+  const conditions = isNodeReady(nodes, name) ? nodes.get(name)?.status.conditions : [];
+  return conditions?.find(({ type, status }) => type === 'CanStore' && status === 'False')?.message;
+}
+
+/** Returns true if the leg's node and disk seem to work. Safety never depends on the answer. */
 export function isLegAvailable(nodes: Nodes, leg: Leg): boolean {
-  return isNodeReady(nodes, leg.node) && !isLegLost(nodes, leg);
+  const hasDisk = findDiskProblem(nodes, leg.node) === undefined;
+  return isNodeReady(nodes, leg.node) && hasDisk && !isLegLost(nodes, leg);
+}
+
+/** Returns true if the leg is available, and not only to a mirror on its own node. */
+export function isLegReachable(nodes: Nodes, leg: Leg): boolean {
+  return isLegAvailable(nodes, leg) && nodes.get(leg.node)?.isReachable === true;
 }
 
 /** Returns the legs that `status.inSync` names, from which a new primary may continue. */
@@ -116,9 +128,11 @@ export function isLegComplete({ inSync, resyncing }: VolumeStatus, id: string): 
   return inSync.includes(id) && !resyncing.includes(id);
 }
 
-/** Returns the available legs that could each serve the volume alone. */
+/** Returns the reachable legs that could each serve the volume alone. */
 export function getHealthyLegs(volume: Volume, nodes: Nodes): Leg[] {
-  return getAvailableListedLegs(volume, nodes).filter(({ id }) => isLegComplete(volume.status, id));
+  return volume.spec.legs.filter(
+    (leg) => isLegReachable(nodes, leg) && isLegComplete(volume.status, leg.id),
+  );
 }
 
 /** Returns true if `name` has a listed leg, and no other healthy leg is going to stay. */

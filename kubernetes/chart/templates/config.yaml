@@ -12,6 +12,14 @@ data:
     mode = "required"
     psk-file = "/etc/dmiod/keys"
     plain-unix = true
+---
+# The controller lists here the legs that it has given up after their node left the cluster. If the disk returns, its
+# agent deletes their files.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: dmiod-dropped-legs
+  namespace: {{ .Release.Namespace }}
 {{- if not .Values.existingSecret }}
 {{- /* A new key at every upgrade would separate the updated nodes from the others, so reuse the existing one. */}}
 {{- if not (lookup "v1" "Namespace" "" "kube-system") }}

@@ -297,6 +297,12 @@ spec:
         - jsonPath: .status.conditions[?(@.type=="CanAttach")].status
           name: Can-Attach
           type: string
+        - jsonPath: .status.conditions[?(@.type=="CanStore")].status
+          name: Can-Store
+          type: string
+        - jsonPath: .status.conditions[?(@.type=="Reachable")].status
+          name: Reachable
+          type: string
         - jsonPath: .status.conditions[?(@.type=="SafeToStop")].status
           name: Safe-To-Stop
           type: string
@@ -339,11 +345,32 @@ spec:
                   items:
                     type: string
                   type: array
-                unknownFiles:
-                  description: The leg files of no volume. The driver never deletes them.
+                legFiles:
+                  description: The legs that dmiod exports here, as VOLUME.LEG_ID.
                   items:
                     type: string
                   type: array
+                unknownFiles:
+                  description: The leg files that no volume expects here.
+                  items:
+                    type: string
+                  type: array
+                diskId:
+                  description: Identifies the disk on which this node stores legs.
+                  type: string
+                filesystemId:
+                  description: Recognizes that disk if it has been emptied.
+                  type: string
+                runId:
+                  description: Changes when dmiod or the agent restarts.
+                  type: string
+                unreachableNodes:
+                  additionalProperties:
+                    type: string
+                  description: >-
+                    The nodes to which this node cannot connect, each with its
+                    runId.
+                  type: object
                 conditions:
                   items:
                     type: object

@@ -66,6 +66,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, update, delete]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [dmiod-dropped-legs], verbs: [get, update]}
   # The guard pods, and the provisioner's capacity objects, which belong to its Deployment.
   - {apiGroups: [""], resources: [podtemplates], verbs: [get]}
   - {apiGroups: [""], resources: [pods], verbs: [get, create]}
@@ -79,3 +80,4 @@ metadata:
   namespace: {{ .Release.Namespace }}
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [dmiod-dropped-legs], verbs: [get]}

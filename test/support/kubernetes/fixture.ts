@@ -105,7 +105,23 @@ export class TestNode {
 
   async powerOff(): Promise<void> {
     await this.kill();
+    await this.skipSilence();
+  }
+
+  /** Gives a silent node the objects that it would have a minute later: all its reports have expired. */
+  async skipSilence(): Promise<void> {
+    const { cluster, name } = this;
+    await this.shortenLease(3);
+    const { status } = (await cluster.readNode(name)) ?? {};
+    const conditions = status?.conditions.map((one) => ({ ...one, status: 'Unknown' }));
+    await cluster.send('PATCH', `${CUSTOM}/dmiodnodes/${name}/status`, { status: { conditions } });
     await this.setReady(false);
+  }
+
+  /** Lets the Lease expire early, unless the agent renews it. */
+  async shortenLease(leaseDurationSeconds: number): Promise<void> {
+    const path = `/apis/coordination.k8s.io/v1/namespaces/default/leases/dmiod-node-${this.name}`;
+    await this.cluster.send('PATCH', path, { spec: { leaseDurationSeconds } });
   }
 
   async killDaemon(): Promise<void> {
@@ -279,7 +295,14 @@ export class TestCluster {
     for (const { name, port } of this.nodes) {
       await this.waitUntil(`node ${name} is ready`, async () => {
         const { status } = (await this.readNode(name)) ?? {};
-        return status?.address === `127.0.0.1:${port}` && status.conditions[0]?.status === 'True';
+        const isSick = status?.conditions.some(
+          (c) => c.type === 'Reachable' && c.status !== 'True',
+        );
+        return (
+          status?.address === `127.0.0.1:${port}` &&
+          status.conditions[0]?.status === 'True' &&
+          !isSick
+        );
       });
     }
   }

@@ -46,7 +46,7 @@ describe('a volume', () => {
   it('fences a primary that keeps running, which cleans up when it returns', async () => {
     const { cluster, first, third, path } = await createInUse('fence');
     await first.killAgent();
-    await first.setReady(false);
+    await first.skipSilence();
     await fill(await failOverTo(third, 'fence'), 2);
     const refused = expect(fill(path, 3)).rejects.toThrow(/error/);
     await first.startAgent();
@@ -269,7 +269,7 @@ describe('a volume', () => {
       const write = await held;
       pauseProcess(third.agentProcess?.pid ?? NaN);
       expect(await write.answer()).toBe(200);
-      await third.setReady(false);
+      await third.skipSilence();
       const path = await failOverTo(second, 'stop');
       await fill(path, 2);
       // The agent now assembles with its old epoch.

@@ -16,7 +16,6 @@ import type { TestNode } from '../../support/kubernetes/fixture.ts';
 import { describeWorkload, PODS } from '../../support/kubernetes/workload.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 
-const LEASES = '/apis/coordination.k8s.io/v1/namespaces/default/leases';
 const RUNNING = { status: { phase: 'Running' } };
 
 describe('an unattended volume', () => {
@@ -26,8 +25,6 @@ describe('an unattended volume', () => {
 
   const waitForMessage = (name: string, pattern: RegExp) =>
     getCluster().waitForVolume(name, ({ status }) => pattern.test(status.summary?.message ?? ''));
-  const shortenLease = ({ name }: TestNode, leaseDurationSeconds: number) =>
-    getCluster().send('PATCH', `${LEASES}/dmiod-node-${name}`, { spec: { leaseDurationSeconds } });
   const cordon = ({ name }: TestNode, unschedulable = true) =>
     getCluster().send('PATCH', `/api/v1/nodes/${name}`, { spec: { unschedulable } });
 
@@ -43,7 +40,7 @@ describe('an unattended volume', () => {
     const [first, second] = await cluster.getNodesByLeg('dead');
     await fill(await first.use('dead'), 1);
     await first.kill();
-    await shortenLease(first, 1);
+    await first.shortenLease(1);
     await waitForMessage('dead', /in use on ., which is not ready/);
     const readConditions = async ({ name }: TestNode) =>
       (await cluster.readNode(name))?.status.conditions.slice(0, 2).map(({ status }) => status);
@@ -71,7 +68,7 @@ describe('an unattended volume', () => {
     const guard = `${PODS}/dmiod-guard-${second.name}`;
     const before = await cluster.send('GET', guard);
     await first.kill();
-    await shortenLease(first, 15);
+    await first.shortenLease(15);
     const drain = cluster.api.kubectl('drain', second.name);
     await waitForMessage('drain', /A drain of . waits/);
     expect(await cluster.send('GET', guard)).toEqual(before);

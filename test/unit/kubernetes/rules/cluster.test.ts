@@ -9,7 +9,13 @@ const GIB = 2 ** 30;
 function createNode(name: string, fields: Partial<NodeInfo> = {}, capacityGib = 10): NodeInfo {
   const conditions = [{ type: 'Ready', status: 'True', message: '' }];
   const status = nodeStatusSchema.parse({ usableBytes: capacityGib * GIB, conditions });
-  const health = { isReady: true, isKubeletReady: true, isCordoned: false, taints: [] };
+  const health = {
+    isReady: true,
+    isReachable: true,
+    kubelet: 'True' as const,
+    isCordoned: false,
+    taints: [],
+  };
   return { name, ...health, labels: {}, evacuate: false, status, ...fields };
 }
 
@@ -25,7 +31,8 @@ function createVolume(inSync = ['A', 'B']): Volume {
 
 function createCluster(...nodes: readonly NodeInfo[]): rules.Cluster {
   const volumes = [createVolume()];
-  return { nodes: new Map(nodes.map((node) => [node.name, node])), volumes, selector: {} };
+  const byName = new Map(nodes.map((node) => [node.name, node]));
+  return { nodes: byName, volumes, selector: {}, hasLeft: (name) => !byName.has(name) };
 }
 
 const inZone = (zone: string) => ({ labels: { 'topology.kubernetes.io/zone': zone } });

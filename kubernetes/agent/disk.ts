@@ -1,0 +1,193 @@
+/**
+ * Checks that the data directory is on the node's own disk and accepts a synced write, and measures it.
+ *
+ * The disk may hang, so the agent's pass never waits for it. The pass starts an inspection unless one is
+ * running, and reports the result of the last one.
+ */
+import { randomBytes } from 'node:crypto';
+import { constants } from 'node:fs';
+import { mkdir, readdir, readFile, stat, statfs, writeFile } from 'node:fs/promises';
+import { join } from 'node:path';
+import { isDeepStrictEqual } from 'node:util';
+
+import { getErrorMessage } from '../../core/control/error.ts';
+import { writeFileAtomic } from '../../daemon/state/atomic-file.ts';
+import type { DmiodNode, Volume } from '../api/resources.ts';
+import * as rules from '../rules/volume.ts';
+import { getLegDir, type AgentOptions, type Devices } from './volume.ts';
+
+const PROBE_INTERVAL_MS = 4000;
+const PROBE_BYTES = 4096;
+/** The space is reported after it has changed by this fraction, because each report reaches all nodes. */
+const SPACE_STEP = 0.01;
+/** Placement leaves this fraction free. By default, the kubelet evicts pods below the same limit. */
+const RESERVE = 0.1;
+const FULL_BELOW_BYTES = 8 * rules.MIB;
+export const MAX_REPORTED_NAMES = 20;
+
+type NodeStatus = DmiodNode['status'];
+
+export interface DiskReport {
+  /** Why the node cannot store legs, or an empty string. */
+  readonly problem: string;
+  readonly fields: Partial<NodeStatus>;
+}
+
+export interface DiskView {
+  /** Copied before `devices` was read, so that each member among their legs already had its export. */
+  readonly volumes: readonly Volume[];
+  readonly devices: Devices;
+  /** The status of the DmiodNode, which names the node's disk. */
+  readonly recorded: NodeStatus;
+}
+
+/** The data directory of this node. */
+export class Disk {
+  private readonly options: AgentOptions;
+  private readonly onChange: () => void;
+  private report: DiskReport | undefined;
+  /** When the running inspection began. */
+  private startedMs: number | undefined;
+  private probedMs = -Infinity;
+  private space = { freeBytes: -Infinity, usableBytes: 0 };
+
+  constructor(options: AgentOptions, onChange: () => void) {
+    this.options = options;
+    this.onChange = onChange;
+  }
+
+  /** Starts an inspection unless one is running, and returns the latest result, if there is one. */
+  check(view: DiskView): DiskReport | undefined {
+    if (this.startedMs === undefined) void this.update(view);
+    else if (performance.now() > this.startedMs + 1000 * rules.LEASE_SECONDS)
+      this.report = this.describeFailure(`it has not answered for ${rules.LEASE_SECONDS} seconds`);
+    return this.report;
+  }
+
+  private async update(view: DiskView): Promise<void> {
+    this.startedMs = performance.now();
+    const previous = this.report;
+    this.report = await this.inspect(view).catch((error: unknown) =>
+      this.describeFailure(getErrorMessage(error)),
+    );
+    this.startedMs = undefined;
+    if (!isDeepStrictEqual(previous, this.report)) this.onChange();
+  }
+
+  private describeFailure(why: string): DiskReport {
+    const remedy = "Repair or replace the disk, mount it, and delete the driver's pod on this node";
+    return toProblem(`The disk of ${this.options.dataDir} has failed: ${why}. ${remedy}`);
+  }
+
+  private async inspect(view: DiskView): Promise<DiskReport> {
+    const { dataDir, nodeName } = this.options;
+    await mkdir(getLegDir(this.options), { recursive: true, mode: 0o700 });
+    const files = (await readdir(getLegDir(this.options))).sort();
+    const identity = await this.identify(view, files);
+    if (identity === undefined)
+      return toProblem(
+        `${dataDir} is not on this node's disk. Mount that disk, and delete the driver's pod on this ` +
+          `node. If you have replaced the disk, run: kubectl delete dmiodnode ${nodeName}`,
+      );
+    await this.probe();
+    const legs = view.volumes.flatMap((volume) =>
+      volume.spec.legs
+        .filter(({ node }) => node === nodeName)
+        .map((leg) => ({
+          id: leg.id,
+          sizeBytes: volume.spec.sizeBytes,
+          name: rules.toExportName(volume, leg),
+          isNeeded: volume.status.legs[leg.id] === 'member' && !rules.isDisposable(volume),
+        })),
+    );
+    const known = new Set(legs.map(({ name }) => name));
+    const exists = (name: string) => files.includes(name) && view.devices.has(name);
+    const lost = legs.filter(({ isNeeded, name }) => isNeeded && !exists(name));
+    const fields = {
+      ...identity,
+      ...(await this.measureSpace(legs)),
+      legFiles: files.filter(exists),
+      lostLegs: lost.map(({ id }) => id).sort(),
+      unknownFiles: files.filter((name) => !known.has(name)).slice(0, MAX_REPORTED_NAMES),
+    };
+    return { problem: '', fields };
+  }
+
+  /**
+   * Returns the IDs of the disk and of its filesystem, or undefined if the node must not use this disk.
+   * A directory on the root filesystem may be hidden under the mount point, with an ID from earlier
+   * times, so a different ID is accepted only for a disk that brings a leg from another node.
+   */
+  private async identify({ recorded, volumes }: DiskView, files: readonly string[]) {
+    const { dataDir, nodeName } = this.options;
+    const path = join(dataDir, 'disk-id');
+    const filesystemId = `${(await stat(dataDir)).dev}-${(await statfs(dataDir)).blocks}`;
+    const diskId = await readDiskId(path);
+    const hasMovedLeg = volumes.some((volume) =>
+      volume.spec.legs.some(
+        (leg) => leg.node !== nodeName && files.includes(rules.toExportName(volume, leg)),
+      ),
+    );
+    // On the same filesystem, the disk is present, and someone has only emptied the directory.
+    const isOwn = diskId === recorded.diskId || filesystemId === recorded.filesystemId;
+    if (recorded.diskId !== '' && !isOwn && !hasMovedLeg) return undefined;
+    if (diskId !== '') return { diskId, filesystemId };
+    await ignoreFullDisk(writeFileAtomic(path, Buffer.from(`${randomBytes(8).toString('hex')}\n`)));
+    return { diskId: await readDiskId(path), filesystemId };
+  }
+
+  /** Overwrites one block in place, which also works on a full filesystem. */
+  private async probe(): Promise<void> {
+    if (this.report?.problem === '' && performance.now() < this.probedMs + PROBE_INTERVAL_MS)
+      return;
+    const flag = constants.O_WRONLY | constants.O_CREAT | constants.O_DSYNC;
+    const path = join(this.options.dataDir, 'probe');
+    await ignoreFullDisk(writeFile(path, randomBytes(PROBE_BYTES), { flag, mode: 0o600 }));
+    this.probedMs = performance.now();
+  }
+
+  /** Counts what the legs have allocated as usable, because the controller subtracts their full sizes. */
+  private async measureSpace(legs: readonly { name: string; sizeBytes: number }[]) {
+    const { options } = this;
+    const { bsize, blocks, bfree, bavail } = await statfs(options.dataDir);
+    // The blocks that are reserved for root do not count.
+    const capacityBytes = (blocks - bfree + bavail) * bsize;
+    const freeBytes = bavail * bsize;
+    let usableBytes = freeBytes - RESERVE * capacityBytes;
+    for (const { name, sizeBytes } of legs) {
+      const file = await stat(join(getLegDir(options), name)).catch(() => undefined);
+      usableBytes += Math.min(sizeBytes, (file?.blocks ?? 0) * 512);
+    }
+    const changes = [freeBytes - this.space.freeBytes, usableBytes - this.space.usableBytes];
+    if (changes.some((bytes) => Math.abs(bytes) > SPACE_STEP * capacityBytes))
+      this.space = { freeBytes, usableBytes };
+    return {
+      usableBytes: Math.max(0, Math.floor(this.space.usableBytes / rules.MIB) * rules.MIB),
+      full: freeBytes < FULL_BELOW_BYTES,
+      capacity: rules.formatQuantity(capacityBytes),
+      used: rules.formatQuantity(Math.max(0, capacityBytes - this.space.freeBytes)),
+    };
+  }
+}
+
+/** The legs on a failed or absent disk may return, so they do not count as lost. */
+function toProblem(problem: string): DiskReport {
+  return { problem, fields: { legFiles: [], lostLegs: [], unknownFiles: [], full: false } };
+}
+
+/** Returns an empty string if there is no ID. The ID includes the inode number, so that a copy gets another one. */
+async function readDiskId(path: string): Promise<string> {
+  try {
+    return `${(await readFile(path, 'utf8')).trim()}-${(await stat(path)).ino}`;
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === 'ENOENT') return '';
+    throw error;
+  }
+}
+
+/** A full disk still serves its legs, and `status.full` reports it. */
+async function ignoreFullDisk(write: Promise<void>): Promise<void> {
+  await write.catch((error: unknown) => {
+    if ((error as NodeJS.ErrnoException).code !== 'ENOSPC') throw error;
+  });
+}
