@@ -9,9 +9,10 @@ import type { Attacher, Daemon } from './agent/host.ts';
 import type { AgentOptions } from './agent/volume.ts';
 import { formatCrds } from './api/crds.ts';
 import { Controller, type ControllerOptions } from './controller/controller.ts';
-import { recover } from './controller/recover.ts';
+import { recover, type RecoverOptions } from './controller/recover.ts';
 
 const DEFAULT_REPLACE_LEG_AFTER_SECONDS = 1800;
+const DEFAULT_RECOVER_TIMEOUT_SECONDS = 60;
 const DEFAULT_PORT = 10810;
 
 /** Runs the command that the process was started with. */
@@ -49,9 +50,17 @@ export async function runProgram(createAttacher: (daemon: Daemon) => Attacher): 
     .command('recover')
     .description('create volumes from the labels that recover.sh sends to stdin')
     .option('--accept-missing-legs', 'start without legs that may have newer data', false)
-    .action(async ({ acceptMissingLegs }: { acceptMissingLegs: boolean }) =>
-      recover(await readText(process.stdin), acceptMissingLegs),
-    );
+    .option(
+      '--timeout <SECONDS>',
+      'give up if no further volume starts',
+      parseCount,
+      DEFAULT_RECOVER_TIMEOUT_SECONDS,
+    )
+    .action(async (options: RecoverOptions) => {
+      const isComplete = await recover(await readText(process.stdin), options);
+      // The watches would keep the process alive.
+      process.stdout.write('', () => process.exit(isComplete ? 0 : 1));
+    });
   program
     .command('crds')
     .description('print the custom resource definitions')

@@ -58,6 +58,9 @@ export class Api {
   readonly volumes = new Map<string, Volume>();
   readonly dmiodNodes = new Map<string, DmiodNode>();
   readonly persistentVolumes = new Map<string, k8s.V1PersistentVolume>();
+  /** The key is NAMESPACE/NAME. */
+  readonly claims = new Map<string, k8s.V1PersistentVolumeClaim>();
+  readonly namespaces = new Map<string, k8s.V1Namespace>();
   private readonly kubeNodes = new Map<string, ReturnType<typeof parseNode>>();
   private readonly config = new k8s.KubeConfig();
   private readonly custom: k8s.CustomObjectsApi;
@@ -105,6 +108,28 @@ export class Api {
       else this.persistentVolumes.set(csi.volumeHandle, object as k8s.V1PersistentVolume);
       onChange();
     });
+  }
+
+  /** Like `watch`, for `claims` and `namespaces`, which only the controller may read. */
+  async watchClaims(onChange: () => void): Promise<void> {
+    const follow = (plural: string, list: () => Promise<unknown>, cache: Map<string, object>) =>
+      this.inform(`/api/v1/${plural}`, list, ({ metadata, spec }, isDeleted) => {
+        const key = [metadata?.namespace, metadata?.name].filter(Boolean).join('/');
+        if (isDeleted) cache.delete(key);
+        else cache.set(key, { metadata: { ...metadata, managedFields: [] }, spec });
+        onChange();
+      });
+    const listClaims = () => this.core.listPersistentVolumeClaimForAllNamespaces({}, TIMEOUT);
+    await Promise.all([
+      follow('persistentvolumeclaims', listClaims, this.claims),
+      follow('namespaces', () => this.core.listNamespace({}, TIMEOUT), this.namespaces),
+    ]);
+  }
+
+  async hasVolumeSnapshot(id: { namespace: string; name: string }): Promise<boolean> {
+    const type = { group: 'snapshot.storage.k8s.io', version: 'v1', plural: 'volumesnapshots' };
+    const request = this.custom.getNamespacedCustomObject({ ...type, ...id }, TIMEOUT);
+    return (await ignoreStatus(HTTP_NOT_FOUND, request)) !== undefined;
   }
 
   /** Returns the cached nodes that have both a Node and a DmiodNode. */

@@ -33,6 +33,16 @@ export const persistentVolumeSchema = z.object({
   fsType: z.string().default(''),
 });
 
+const metadataCopySchema = z.object({
+  labels: z.record(z.string(), z.string()),
+  annotations: z.record(z.string(), z.string()),
+});
+
+const claimCopySchema = metadataCopySchema.extend({
+  storage: z.string().describe('The request, as the claim spells it.'),
+  dataSourceRef: z.record(z.string(), z.string()).optional(),
+});
+
 export const volumeSpecSchema = z.object({
   sizeBytes: count,
   legCount: z.int().min(1).max(3).describe('Change this to add or remove legs.'),
@@ -41,6 +51,15 @@ export const volumeSpecSchema = z.object({
   verifyReads: z.boolean(),
   claim: z.string().optional().describe('NAMESPACE/NAME of the claim that receives the events.'),
   persistentVolume: persistentVolumeSchema.optional().describe('A copy for the recovery.'),
+  copies: z
+    .object({
+      persistentVolume: metadataCopySchema,
+      claim: claimCopySchema,
+      namespace: metadataCopySchema,
+    })
+    .partial()
+    .optional()
+    .describe('What else the recovery restores of these objects.'),
   volumeSnapshots: z
     .record(z.string(), z.string())
     .optional()

@@ -6,12 +6,13 @@ import { isDeepStrictEqual } from 'node:util';
 import type { V1PersistentVolume, V1Pod } from '@kubernetes/client-node';
 
 import { Api, TIMEOUT } from '../api/client.ts';
-import { ACCEPT_DATA_LOSS, DRIVER, persistentVolumeSchema } from '../api/resources.ts';
+import { ACCEPT_DATA_LOSS, DRIVER } from '../api/resources.ts';
 import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
 import { IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/cluster.ts';
 import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
+import { describeBinding } from './binding.ts';
 import { NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
@@ -47,6 +48,7 @@ export class Controller {
   async run(): Promise<never> {
     const { api, scheduler } = this;
     await Promise.all([api.watch(scheduler.wake), api.watchPersistentVolumes(scheduler.wake)]);
+    await api.watchClaims(scheduler.wake);
     const { methods } = new ControllerService(api, scheduler, () => this.getCluster());
     await serve(this.options.endpoint, {
       'csi.v1.Identity': IDENTITY,
@@ -108,7 +110,7 @@ export class Controller {
       rules.isLegDown(volume, cluster.nodes, leg);
     const legs = rules.planSpecLegs(cluster, volume, isOverdue, createLegId());
     const isCreated = isNew(volume) && status.provisioned;
-    const binding = describeBinding(spec, this.api.persistentVolumes.get(volume.metadata.name));
+    const binding = describeBinding(this.api, volume);
     return ifChanged(spec, { legs, ...binding, ...(isCreated && { createMarker: '' }) });
   }
 
@@ -261,25 +263,12 @@ function hasStarted({ metadata, status }: V1Pod): boolean {
   return (status?.phase === 'Running' || hasInitRun) && metadata?.deletionTimestamp === undefined;
 }
 
-/** Returns the fields from which a recovery can create the PersistentVolume and its claim again. */
-function describeBinding({ claim }: VolumeSpec, { spec, status }: V1PersistentVolume = {}) {
-  return (
-    spec && {
-      persistentVolume: persistentVolumeSchema.parse({ ...spec, ...spec.csi }),
-      ...(status?.phase === 'Bound' && {
-        claim: `${spec.claimRef?.namespace}/${spec.claimRef?.name}`,
-      }),
-      ...(status?.phase === 'Released' && claim !== undefined && { claim: undefined }),
-    }
-  );
-}
-
 function isCloneDone(clone: Volume | undefined): boolean {
   return clone === undefined || clone.status.provisioned || clone.spec.deleted;
 }
 
 /** Returns the PersistentVolumes of a pod's claims, including generic ephemeral volumes. */
-function findPodVolumes(
+export function findPodVolumes(
   { metadata, spec }: V1Pod,
   pvs: readonly V1PersistentVolume[],
 ): V1PersistentVolume[] {

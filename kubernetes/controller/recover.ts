@@ -2,50 +2,52 @@
  * Implements `dmiod-csi recover`, which ../recover.sh runs after the loss of the cluster's objects.
  *
  * A label can be outdated, so it never lists a leg. The volume is created without a status, and starts
- * only if the superblocks show that no absent leg can be newer, or after `accept-data-loss`.
+ * only if the superblocks show that no absent leg can be newer, or after `accept-data-loss`. For the
+ * same reason, the labels cannot tell that a volume will start, so the command waits until it has.
+ *
+ * Objects that exist are never changed, because they are newer than any copy.
  */
+import { setTimeout as sleep } from 'node:timers/promises';
+
 import { checkFormat } from '../../core/control/formats.ts';
-import { Api } from '../api/client.ts';
-import { ACCEPT_DATA_LOSS, DRIVER, GROUP, SHARED_TOPOLOGY } from '../api/resources.ts';
+import { Api, TIMEOUT } from '../api/client.ts';
+import { ACCEPT_DATA_LOSS, GROUP } from '../api/resources.ts';
 import { legLabelSchema, type LegLabel, type Volume } from '../api/resources.ts';
-
-/** This annotation lets a second run print the objects again, and spares all other volumes. */
-const RECOVERED = `${GROUP}/recovered`;
-
-type FoundLeg = LegLabel & { readonly node: string };
+import { summarize } from '../rules/cluster.ts';
+import { isDisposable, isNodeReady } from '../rules/volume.ts';
+import * as binding from './binding.ts';
+import { findPodVolumes } from './controller.ts';
 
 /**
- * Creates the missing DmiodVolumes, and prints their other objects for `kubectl apply`. Sets the
- * exit code if a file is skipped or a volume has to wait.
+ * This annotation lets a second run print the missing objects again, and spares all other volumes.
+ * Its value is EPOCH.GENERATION of the label from which the volume was created.
+ */
+const RECOVERED = `${GROUP}/recovered`;
+const POLL_MS = 200;
+
+export interface RecoverOptions {
+  readonly acceptMissingLegs: boolean;
+  /** In seconds. */
+  readonly timeout: number;
+}
+
+type FoundLeg = LegLabel & { readonly node: string };
+type Version = Pick<LegLabel, 'epoch' | 'generation'>;
+
+/**
+ * Creates the missing DmiodVolumes, and prints their missing objects for `kubectl apply`. Returns true
+ * if no file was skipped, and every volume of the cluster has started and has its claim.
  * @param input one line for each leg file, with the node's present name, a space and the label,
  *   or NODE:FILE if the label is missing
  */
-export async function recover(input: string, acceptsMissingLegs: boolean): Promise<void> {
-  const api = new Api();
-  for (const file of input.match(/^\S+$/gm) ?? []) {
-    console.error(`Skipping ${file}, which has no label`);
-    process.exitCode = 1;
-  }
-  const all = [...input.matchAll(/^(\S+) (.*)$/gm)]
+export async function recover(input: string, options: RecoverOptions): Promise<boolean> {
+  const unlabeled = input.match(/^\S+$/gm) ?? [];
+  for (const file of unlabeled) console.error(`Skipping ${file}, which has no label`);
+  const labels = [...input.matchAll(/^(\S+) (.*)$/gm)]
     .map(([, node = '', json = '']) => parseLabel(node, json))
-    .sort((a, b) => b.epoch - a.epoch || b.generation - a.generation);
-  if (all.length === 0) throw new Error("no node has a leg. Check the chart's value dataDir");
-  for (const newest of all) {
-    const { volume: name, spec } = newest;
-    const found = all.filter(({ volume }) => volume === name);
-    if (newest !== found[0]) continue;
-    const legs = spec.legs.map((leg) => {
-      return { ...leg, node: found.find(({ id }) => id === leg.id)?.node ?? leg.node };
-    });
-    await api.createVolume(name, { ...spec, legs }, { [RECOVERED]: 'true' });
-    const volume = await api.readVolume(name);
-    if (volume.metadata.annotations?.[RECOVERED] === undefined) continue;
-    const hasStarted = volume.status.inSync.length > 0;
-    const outcome = hasStarted ? 'exists' : await checkLegs(api, newest, found, acceptsMissingLegs);
-    console.error(`${name} (${spec.claim ?? 'no claim'}) ${outcome}`);
-    for (const object of [...buildClaim(volume), ...buildSnapshots(volume)])
-      console.log(JSON.stringify(object));
-  }
+    .sort((a, b) => compareVersions(b, a));
+  if (labels.length === 0) throw new Error("no node has a leg. Check the chart's value dataDir");
+  return (await new Recovery(options).run(labels)) && unlabeled.length === 0;
 }
 
 function parseLabel(node: string, json: string): FoundLeg {
@@ -54,68 +56,185 @@ function parseLabel(node: string, json: string): FoundLeg {
   return { ...legLabelSchema.parse(value), node };
 }
 
-/** Says whether the volume can start, after choosing a leg if that is needed and permitted. */
-async function checkLegs(api: Api, newest: FoundLeg, found: FoundLeg[], mayChoose: boolean) {
-  const { volume, spec, inSync, epoch } = newest;
-  const missing = spec.legs.filter(
-    ({ id }) => inSync.includes(id) && !found.some((l) => l.id === id),
-  );
-  if (missing.length === 0) return 'has all legs that were last known to be in sync';
-  const lack = `the legs from ${missing.map(({ node }) => node).join(', ')}`;
-  const chosen = found.find(({ id }) =>
-    found.every((l) => l.epoch < epoch || l.inSync.includes(id)),
-  );
-  if (chosen === undefined || !mayChoose) process.exitCode = 1;
-  if (chosen === undefined)
-    return `WAITS for ${lack}, because the others are STALE. See: kubectl describe dmiodvolume ${volume}`;
-  if (!mayChoose)
-    return `WAITS for ${lack}, which may have newer data. If they are lost, add --accept-missing-legs`;
-  await api.updateSpec(volume, ({ metadata }) => {
-    metadata.annotations = { ...metadata.annotations, [ACCEPT_DATA_LOSS]: chosen.id };
-    return {};
-  });
-  return `is going to start from the leg on ${chosen.node}, without any writes that only ${lack} had`;
+function compareVersions(a: Version, b: Version): number {
+  return a.epoch - b.epoch || a.generation - b.generation;
 }
 
-/** Returns the PersistentVolume, and the claim if the volume had one. */
-function buildClaim({ metadata: { name }, spec }: Volume): object[] {
-  if (spec.deleted || spec.persistentVolume === undefined) return [];
-  const { fsType, ...settings } = spec.persistentVolume;
-  const { accessModes, storageClassName, volumeMode } = settings;
-  const capacity = { storage: String(spec.sizeBytes) };
-  // Without a reference, Kubernetes would give a retained volume to any new claim.
-  const claimRef = parseReference(spec.claim ?? `kube-system/${name}`);
-  const matchExpressions = Object.keys(SHARED_TOPOLOGY).map((key) => ({ key, operator: 'Exists' }));
-  const nodeAffinity = { required: { nodeSelectorTerms: [{ matchExpressions }] } };
-  const csi = { driver: DRIVER, volumeHandle: name, fsType };
-  const metadata = { name, annotations: { 'pv.kubernetes.io/provisioned-by': DRIVER } };
-  const claim = { accessModes, storageClassName, volumeMode, resources: { requests: capacity } };
-  return [
-    build('PersistentVolume', metadata, { ...settings, capacity, claimRef, nodeAffinity, csi }),
-    build('Namespace', { name: claimRef.namespace }),
-    build('PersistentVolumeClaim', claimRef, { ...claim, volumeName: name }),
-  ].slice(0, spec.claim === undefined ? 1 : undefined);
+/** Returns true if an earlier run has created the volume from an older label, and nothing uses it yet. */
+function isSuperseded({ metadata, status }: Volume, label: LegLabel): boolean {
+  const version = metadata.annotations?.[RECOVERED];
+  if (version === undefined || status.inSync.length > 0 || status.staged) return false;
+  const [epoch = 0, generation = 0] = version.split('.').map(Number);
+  return compareVersions(label, { epoch, generation }) > 0;
 }
 
-function buildSnapshots({ metadata, spec }: Volume): object[] {
-  return Object.entries(spec.volumeSnapshots ?? {}).flatMap(([name, reference]) => {
-    const volumeSnapshotRef = parseReference(reference);
-    const source = { snapshotHandle: `${metadata.name}@${name}` };
-    const content = { driver: DRIVER, deletionPolicy: 'Delete', source, volumeSnapshotRef };
-    return [
-      build('VolumeSnapshotContent', { name }, content),
-      build('Namespace', { name: volumeSnapshotRef.namespace }),
-      build('VolumeSnapshot', volumeSnapshotRef, { source: { volumeSnapshotContentName: name } }),
-    ];
-  });
-}
+class Recovery {
+  private readonly api = new Api();
+  private readonly options: RecoverOptions;
+  /** The volumes that this run or an earlier one has created, starting with the newest label. */
+  private readonly recovered: Volume[] = [];
+  /** The volumes that need the administrator, so that waiting for them would not help. */
+  private readonly failed = new Set<string>();
 
-function build(kind: string, metadata: object, spec?: object): object {
-  const apiVersion = kind.includes('Snapshot') ? 'snapshot.storage.k8s.io/v1' : 'v1';
-  return { apiVersion, kind, metadata, spec };
-}
+  constructor(options: RecoverOptions) {
+    this.options = options;
+  }
 
-function parseReference(text: string) {
-  const [namespace, name] = text.split('/');
-  return { namespace, name };
+  /** @param labels starting with the newest */
+  async run(labels: readonly FoundLeg[]): Promise<boolean> {
+    const { api } = this;
+    const ignore = () => undefined;
+    await Promise.all([
+      api.watch(ignore),
+      api.watchPersistentVolumes(ignore),
+      api.watchClaims(ignore),
+    ]);
+    for (const newest of labels) {
+      const found = labels.filter(({ volume }) => volume === newest.volume);
+      if (newest === found[0]) await this.recoverVolume(newest, found);
+    }
+    for (const object of await this.buildMissingObjects()) console.log(JSON.stringify(object));
+    await this.waitForVolumes();
+    return this.failed.size === 0;
+  }
+
+  private async recoverVolume(newest: FoundLeg, found: readonly FoundLeg[]): Promise<void> {
+    const { api } = this;
+    const { volume: name, spec, epoch, generation } = newest;
+    const existing = await api.findVolume(name);
+    if (existing === undefined) {
+      const pods = await this.listRunningPods(name);
+      // The new record would depose the mirror that still serves these pods.
+      if (pods.length > 0)
+        return this.fail(name, `is IN USE. Stop these pods, and try again: ${pods.join(', ')}`);
+    } else if (isSuperseded(existing, newest)) {
+      await api.deleteVolume(existing);
+    }
+    const legs = spec.legs.map((leg) => {
+      return { ...leg, node: found.find(({ id }) => id === leg.id)?.node ?? leg.node };
+    });
+    await api.createVolume(name, { ...spec, legs }, { [RECOVERED]: `${epoch}.${generation}` });
+    const volume = await api.findVolume(name);
+    if (volume === undefined || isDisposable(volume))
+      return console.error(`${name} had been deleted, so the driver deletes its legs`);
+    if (volume.metadata.annotations?.[RECOVERED] === undefined) return;
+    this.recovered.push(volume);
+    if (volume.status.inSync.length === 0) await this.checkLegs(newest, found);
+  }
+
+  private async listRunningPods(name: string): Promise<string[]> {
+    const pv = this.api.persistentVolumes.get(name);
+    const namespace = pv?.spec?.claimRef?.namespace;
+    if (pv === undefined || namespace === undefined) return [];
+    const request = { namespace, fieldSelector: 'status.phase=Running' };
+    const { items } = await this.api.core.listNamespacedPod(request, TIMEOUT);
+    return items
+      .filter((pod) => findPodVolumes(pod, [pv]).length > 0)
+      .map(({ metadata }) => `${namespace}/${metadata?.name}`);
+  }
+
+  /** Fails a volume that lacks an in-sync leg, or chooses another leg if that is permitted. */
+  private async checkLegs(newest: FoundLeg, found: readonly FoundLeg[]): Promise<void> {
+    const { volume, spec, inSync, epoch } = newest;
+    const missing = spec.legs.filter(
+      ({ id }) => inSync.includes(id) && !found.some((l) => l.id === id),
+    );
+    if (missing.length === 0) return;
+    const lack = `the legs from ${missing.map(({ node }) => node).join(', ')}`;
+    const chosen = found.find(({ id }) =>
+      found.every((l) => l.epoch < epoch || l.inSync.includes(id)),
+    );
+    if (chosen === undefined) {
+      const reason = `because the others are STALE. See: kubectl describe dmiodvolume ${volume}`;
+      return this.fail(volume, `WAITS for ${lack}, ${reason}`);
+    }
+    if (!this.options.acceptMissingLegs) {
+      const reason = 'which may have newer data. If they are lost, add --accept-missing-legs';
+      return this.fail(volume, `WAITS for ${lack}, ${reason}`);
+    }
+    await this.api.updateSpec(volume, ({ metadata }) => {
+      metadata.annotations = { ...metadata.annotations, [ACCEPT_DATA_LOSS]: chosen.id };
+      return {};
+    });
+    const loss = `without any writes that only ${lack} had`;
+    this.report(volume, `is going to start from the leg on ${chosen.node}, ${loss}`);
+  }
+
+  private async buildMissingObjects(): Promise<object[]> {
+    const { api, recovered } = this;
+    const objects: object[] = [];
+    const namespaces = new Set<string>();
+    const owners = new Map([...api.claims].map(([key, { spec }]) => [key, spec?.volumeName]));
+    for (const volume of recovered) {
+      const { name } = volume.metadata;
+      const { claim, deleted, volumeSnapshots = {} } = volume.spec;
+      for (const [snapshot, reference] of Object.entries(volumeSnapshots)) {
+        const id = binding.parseReference(reference);
+        if (await api.hasVolumeSnapshot(id)) continue;
+        namespaces.add(id.namespace);
+        objects.push(...binding.buildSnapshot(volume, snapshot, reference));
+      }
+      const pv = api.persistentVolumes.get(name);
+      // A PersistentVolume with a claim's UID has been bound, so a missing claim has been deleted.
+      if (deleted || pv?.spec?.claimRef?.uid !== undefined) continue;
+      if (pv === undefined) objects.push(...binding.buildPersistentVolume(volume));
+      if (claim === undefined) continue;
+      if (!owners.has(claim)) {
+        owners.set(claim, name);
+        namespaces.add(binding.parseReference(claim).namespace);
+        objects.push(...binding.buildClaim(volume));
+      }
+      const owner = owners.get(claim) ?? name;
+      if (owner !== name)
+        this.fail(name, `has NO CLAIM, because that name belongs to ${owner}. Delete the volume that you do not need, and try again`);
+    }
+    const missing = [...namespaces].filter((name) => !api.namespaces.has(name));
+    return [...missing.map((name) => binding.buildNamespace(name, recovered)), ...objects];
+  }
+
+  /** Waits for all volumes that the cluster knows of, for as long as further ones start. */
+  private async waitForVolumes(): Promise<void> {
+    const { api, failed } = this;
+    const recovered = this.recovered.map(({ metadata }) => metadata.name);
+    const waiting = new Set([...recovered, ...api.persistentVolumes.keys()]);
+    for (const [name, volume] of api.volumes)
+      if (volume.status.provisioned && !isDisposable(volume)) waiting.add(name);
+    for (const name of failed) waiting.delete(name);
+    for (let progressMs = performance.now(); waiting.size > 0; await sleep(POLL_MS)) {
+      for (const name of waiting) {
+        const problem = this.findProblem(name);
+        if (problem === undefined) {
+          this.report(name, 'has started');
+          progressMs = performance.now();
+        } else if (performance.now() > progressMs + 1000 * this.options.timeout) {
+          this.fail(name, `has NOT STARTED. ${problem}`);
+        } else continue;
+        waiting.delete(name);
+      }
+    }
+  }
+
+  /** Returns why the volume has no running mirror, or undefined if it has one or needs none. */
+  private findProblem(name: string): string | undefined {
+    const volume = this.api.volumes.get(name);
+    if (volume === undefined) return 'No node has one of its legs. Bring back the missing nodes';
+    const nodes = this.api.getNodes();
+    const { state, message } = summarize(volume, nodes);
+    if (state === 'Unavailable') return message;
+    // Only a mirror that serves I/O reports its size.
+    const isRunning = volume.status.sizeBytes > 0 && isNodeReady(nodes, volume.status.primary);
+    if (isRunning || state === 'Deleting') return undefined;
+    return `No node runs its mirror. See: kubectl describe dmiodvolume ${name}`;
+  }
+
+  private fail(name: string, text: string): void {
+    this.failed.add(name);
+    this.report(name, text);
+  }
+
+  private report(name: string, text: string): void {
+    const volume = this.recovered.find(({ metadata }) => metadata.name === name);
+    const { claim } = (volume ?? this.api.volumes.get(name))?.spec ?? {};
+    console.error(`${name}${claim === undefined ? '' : ` (${claim})`} ${text}`);
+  }
 }

@@ -95,6 +95,60 @@ spec:
                     - persistentVolumeReclaimPolicy
                     - volumeMode
                   type: object
+                copies:
+                  description: What else the recovery restores of these objects.
+                  properties:
+                    persistentVolume:
+                      properties:
+                        labels:
+                          additionalProperties:
+                            type: string
+                          type: object
+                        annotations:
+                          additionalProperties:
+                            type: string
+                          type: object
+                      required:
+                        - labels
+                        - annotations
+                      type: object
+                    claim:
+                      properties:
+                        labels:
+                          additionalProperties:
+                            type: string
+                          type: object
+                        annotations:
+                          additionalProperties:
+                            type: string
+                          type: object
+                        storage:
+                          description: The request, as the claim spells it.
+                          type: string
+                        dataSourceRef:
+                          additionalProperties:
+                            type: string
+                          type: object
+                      required:
+                        - labels
+                        - annotations
+                        - storage
+                      type: object
+                    namespace:
+                      properties:
+                        labels:
+                          additionalProperties:
+                            type: string
+                          type: object
+                        annotations:
+                          additionalProperties:
+                            type: string
+                          type: object
+                      required:
+                        - labels
+                        - annotations
+                      type: object
+                  type: object
                 volumeSnapshots:
                   additionalProperties:
                     type: string

@@ -43,6 +43,8 @@ rules:
   - {apiGroups: [dmiod.io], resources: [dmiodvolumes], verbs: [get, list, watch, create, update, delete]}
   - {apiGroups: [dmiod.io], resources: [dmiodvolumes/status, dmiodnodes/status], verbs: [update]}
   - {apiGroups: [dmiod.io], resources: [dmiodnodes], verbs: [get, list, watch, delete]}
+  # It copies the labels and annotations of a claim's namespace for the recovery.
+  - {apiGroups: [""], resources: [namespaces], verbs: [list, watch]}
   # The provisioner. The driver and the other sidecars also use these permissions.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}

@@ -150,6 +150,27 @@ describe('a DmiodVolume without a valid marker', () => {
     await cluster.deleteVolumes('stale');
   });
 
+  it('stays deleted if a later run finds a label that says so', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('late');
+    const [first, second] = await cluster.getNodesByLeg('late');
+    const oldLabel = await readLabel(second, 'late', /inSync/);
+    await cluster.createSnapshot('late', 'kept');
+    await retry(() => cluster.call('DeleteVolume', { volumeId: 'late' }));
+    const label = await readLabel(first, 'late', /"deleted":true/);
+    await first.killAgent();
+    await cluster.send('DELETE', `${CUSTOM}/dmiodvolumes/late`);
+    await second.killAgent();
+    await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/late`, { metadata: { finalizers: null } });
+
+    await expect(recover(oldLabel)).rejects.toThrow('WAITS');
+    await expect(recover(oldLabel + label, '--timeout=0')).rejects.toThrow('NOT STARTED');
+    const { spec } = await cluster.readVolume('late');
+    expect(spec).toMatchObject({ deleted: true, snapshots: ['kept'] });
+    await cluster.recover();
+    await cluster.deleteVolumes('late');
+  });
+
   it('waits if a leg is lost, and copies the survivor after the suggested command', async () => {
     const cluster = getCluster();
     await cluster.createVolume('lost');
