@@ -81,7 +81,9 @@ export function buildClaim({ metadata: { name }, spec }: Volume): object[] {
 
 /** Returns a namespace, with the metadata that the first volume with a claim there has copied. */
 export function buildNamespace(name: string, volumes: readonly Volume[]): object {
-  const source = volumes.find(({ spec }) => spec.claim?.startsWith(`${name}/`) && spec.copies?.namespace);
+  const source = volumes.find(
+    ({ spec }) => spec.claim?.startsWith(`${name}/`) && spec.copies?.namespace,
+  );
   return build('Namespace', { name, ...source?.spec.copies?.namespace });
 }
 

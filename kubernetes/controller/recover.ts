@@ -186,7 +186,10 @@ class Recovery {
       }
       const owner = owners.get(claim) ?? name;
       if (owner !== name)
-        this.fail(name, `has NO CLAIM, because that name belongs to ${owner}. Delete the volume that you do not need, and try again`);
+        this.fail(
+          name,
+          `has NO CLAIM, because that name belongs to ${owner}. Delete the volume that you do not need, and try again`,
+        );
     }
     const missing = [...namespaces].filter((name) => !api.namespaces.has(name));
     return [...missing.map((name) => binding.buildNamespace(name, recovered)), ...objects];

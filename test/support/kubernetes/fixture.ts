@@ -2,8 +2,10 @@
 // so the tests make the CSI calls and set the nodes' Ready conditions themselves.
 import { randomBytes } from 'node:crypto';
 import { mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
+import { unlinkSync } from 'node:fs';
 import { request } from 'node:https';
 import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Daemon } from '../../../kubernetes/agent/host.ts';
 import {
@@ -23,6 +25,7 @@ import { createTempDir } from '../util/temp-dir.ts';
 import { ApiServer } from './api-server.ts';
 import { callCsi, CsiError } from './csi-client.ts';
 import { ApiProxy } from './proxy.ts';
+import { TcpRelay, type PortRule } from './relay.ts';
 import { listMounts } from '../../../daemon/host/os/mounts.ts';
 
 export const MIB = 2 ** 20;
@@ -60,7 +63,7 @@ async function start(dir: string, args: string[], kubeconfig = ''): Promise<Test
 }
 
 export class TestNode {
-  readonly name: string;
+  name: string;
   readonly dir: string;
   readonly daemon: Daemon;
   /** The agent reaches the API server through this proxy. */
@@ -69,6 +72,8 @@ export class TestNode {
   daemonProcess: TestProcess | undefined;
   agentProcess: TestProcess | undefined;
   port = 0;
+  private relay: TcpRelay | undefined;
+  private readonly diskFaults = new Set<'failed' | 'missing'>();
   private readonly cluster: TestCluster;
 
   constructor(cluster: TestCluster, name: string) {
@@ -146,7 +151,7 @@ export class TestNode {
   private async startDaemon(): Promise<void> {
     if (this.daemonProcess !== undefined) return;
     const config = `
-      listen = ["unix:${this.dir}/nbd.sock", "tcp:127.0.0.1:${this.port}"]
+      listen = ["unix:${this.dir}/nbd.sock", "tcp:127.0.0.1:${this.relay?.targetPort ?? this.port}"]
       allow = ["uid:0", "psk:dmiod"]
       re-add-delay = 2
       [tls]
@@ -172,6 +177,90 @@ export class TestNode {
   async setDiskFull(isFull: boolean): Promise<void> {
     const fillUp = 'sync -f .; fallocate -l 9G filler; cat /dev/zero >> filler2';
     await runAsync(`${this.dir}-disk`, 'sh', '-c', `${isFull ? fillUp : 'rm filler*'}; sync -f .`);
+  }
+
+  /** Makes the kernel give up the filesystem from `createDisk`, as after errors of the disk. */
+  async failDisk(): Promise<void> {
+    this.diskFaults.add('failed');
+    const script = 'mount -o remount,abort "$0"; ! touch "$0/canary"';
+    await runOrThrow('sh', ['-c', script, `${this.dir}-disk`]);
+  }
+
+  /** Reboots without the disk from `createDisk`, so that `rootDataDir` becomes the data directory. */
+  async bootWithoutDisk(): Promise<void> {
+    await this.kill();
+    this.diskFaults.add('missing');
+    mkdirSync(this.rootDataDir, { recursive: true });
+    this.linkDataDir(this.rootDataDir);
+    await this.powerOn();
+  }
+
+  /** The directory on the root filesystem that the disk normally hides. */
+  get rootDataDir(): string {
+    return `${this.dir}-root`;
+  }
+
+  /** Shuts a node with a failed or missing disk down, and mounts the disk again. Call `powerOn` next. */
+  async repairDisk(): Promise<void> {
+    if (this.diskFaults.size === 0) return;
+    const disk = `${this.dir}-disk`;
+    await this.kill();
+    // The kernel closes the files of a killed daemon with a delay.
+    await pollUntil(async () => (await runAsync('/', 'umount', disk)).code === 0);
+    await runAsync('/', 'e2fsck', '-p', `${disk}.img`);
+    await runOrThrow('mount', ['-o', 'loop', `${disk}.img`, disk]);
+    this.linkDataDir(disk);
+    this.diskFaults.clear();
+  }
+
+  private linkDataDir(target: string): void {
+    unlinkSync(join(this.dir, 'data'));
+    symlinkSync(target, join(this.dir, 'data'));
+  }
+
+  /** Lets the other nodes connect through a relay. Call this before the first `powerOn`. */
+  async createRelay(): Promise<void> {
+    this.relay = new TcpRelay(await findFreePort());
+    this.port = await this.relay.listen();
+  }
+
+  /** Blocks or opens the daemon's port for incoming connections. Requires `createRelay`. */
+  setPortRule(rule: PortRule): void {
+    if (this.relay === undefined) throw new Error(`node ${this.name} has no relay`);
+    this.relay.setRule(rule);
+  }
+
+  /** True if the daemon runs, has its disk, and can be reached. */
+  get canServeLegs(): boolean {
+    const isOpen = (this.relay?.rule ?? 'accept') === 'accept';
+    return this.daemonProcess !== undefined && this.diskFaults.size === 0 && isOpen;
+  }
+
+  /** Lets only the Node lose its readiness for a while, as when the kubelet stalls or restarts. */
+  async flap(status: 'False' | 'Unknown', durationMs: number): Promise<void> {
+    const path = `/api/v1/nodes/${this.name}/status`;
+    await this.cluster.send('PATCH', path, { status: { conditions: [{ type: 'Ready', status }] } });
+    await sleep(durationMs);
+    await this.setReady(true);
+  }
+
+  /** Switches the machine off, and deletes its Node. */
+  async leave(): Promise<void> {
+    await this.powerOff();
+    await this.cluster.send('DELETE', `/api/v1/nodes/${this.name}`);
+  }
+
+  /** Lets a machine that has left join again with its disk, under any name. */
+  async join(name: string): Promise<void> {
+    this.name = name;
+    await this.cluster.send('POST', '/api/v1/nodes', { metadata: { name } });
+    await this.powerOn();
+  }
+
+  /** Closes the servers that run in the test's process. */
+  close(): void {
+    this.proxy.close();
+    this.relay?.close();
   }
 
   async setReady(isReady: boolean): Promise<void> {
@@ -288,7 +377,7 @@ export class TestCluster {
     const logDir = process.env['DMIOD_TEST_LOG_DIR'];
     if (logDir !== undefined) writeFileSync(join(logDir, 'driver.log'), this.formatLogs(Infinity));
     await Promise.all([this.controller?.stop('SIGKILL'), ...this.nodes.map((node) => node.kill())]);
-    for (const { proxy } of this.nodes) proxy.close();
+    for (const node of this.nodes) node.close();
     for (const { mountPoint: path } of listMounts())
       if (this.nodes.some(({ dir }) => path === `${dir}-disk`))
         await runAsync('/', 'umount', '--lazy', path);
@@ -427,11 +516,12 @@ export class TestCluster {
 }
 
 /** Starts a cluster before the tests of a file, and returns a function that gives access to it. */
-export function useCluster({ diskMib = 0 } = {}): () => TestCluster {
+export function useCluster({ diskMib = 0, hasRelays = false } = {}): () => TestCluster {
   let cluster: TestCluster;
   beforeAll(async () => {
     cluster = await TestCluster.create();
     if (diskMib > 0) for (const node of cluster.nodes) await node.createDisk(diskMib);
+    if (hasRelays) for (const node of cluster.nodes) await node.createRelay();
     await cluster.start();
   });
   afterEach(() => cluster.recover());
