@@ -105,8 +105,10 @@ class Recovery {
     if (existing === undefined) {
       const pods = await this.listRunningPods(name);
       // The new record would depose the mirror that still serves these pods.
-      if (pods.length > 0)
-        return this.fail(name, `is IN USE. Stop these pods, and try again: ${pods.join(', ')}`);
+      if (pods.length > 0) {
+        this.fail(name, `is IN USE. Stop these pods, and try again: ${pods.join(', ')}`);
+        return;
+      }
     } else if (isSuperseded(existing, newest)) {
       await api.deleteVolume(existing);
     }
@@ -115,8 +117,10 @@ class Recovery {
     });
     await api.createVolume(name, { ...spec, legs }, { [RECOVERED]: `${epoch}.${generation}` });
     const volume = await api.findVolume(name);
-    if (volume === undefined || isDisposable(volume))
-      return console.error(`${name} had been deleted, so the driver deletes its legs`);
+    if (volume === undefined || isDisposable(volume)) {
+      console.error(`${name} had been deleted, so the driver deletes its legs`);
+      return;
+    }
     if (volume.metadata.annotations?.[RECOVERED] === undefined) return;
     this.recovered.push(volume);
     if (volume.status.inSync.length === 0) await this.checkLegs(newest, found);
@@ -146,11 +150,13 @@ class Recovery {
     );
     if (chosen === undefined) {
       const reason = `because the others are STALE. See: kubectl describe dmiodvolume ${volume}`;
-      return this.fail(volume, `WAITS for ${lack}, ${reason}`);
+      this.fail(volume, `WAITS for ${lack}, ${reason}`);
+      return;
     }
     if (!this.options.acceptMissingLegs) {
       const reason = 'which may have newer data. If they are lost, add --accept-missing-legs';
-      return this.fail(volume, `WAITS for ${lack}, ${reason}`);
+      this.fail(volume, `WAITS for ${lack}, ${reason}`);
+      return;
     }
     await this.api.updateSpec(volume, ({ metadata }) => {
       metadata.annotations = { ...metadata.annotations, [ACCEPT_DATA_LOSS]: chosen.id };
@@ -203,16 +209,19 @@ class Recovery {
     for (const [name, volume] of api.volumes)
       if (volume.status.provisioned && !isDisposable(volume)) waiting.add(name);
     for (const name of failed) waiting.delete(name);
-    for (let progressMs = performance.now(); waiting.size > 0; await sleep(POLL_MS)) {
+    let progressMs = performance.now();
+    while (waiting.size > 0) {
+      await sleep(POLL_MS);
       for (const name of waiting) {
         const problem = this.findProblem(name);
         if (problem === undefined) {
+          waiting.delete(name);
           this.report(name, 'has started');
           progressMs = performance.now();
         } else if (performance.now() > progressMs + 1000 * this.options.timeout) {
+          waiting.delete(name);
           this.fail(name, `has NOT STARTED. ${problem}`);
-        } else continue;
-        waiting.delete(name);
+        }
       }
     }
   }

@@ -12,6 +12,10 @@ const ENTER_MOUNT = 'cd "$0" && [ "$(stat -c %d .)" != "$(stat -c %d ..)" ] && e
 const PVS = '/api/v1/persistentvolumes';
 const CLAIMS = '/api/v1/namespaces/default/persistentvolumeclaims';
 
+interface Manifest {
+  readonly metadata: object;
+}
+
 export interface PodOptions {
   readonly cluster: TestCluster;
   readonly faults: FaultInjector;
@@ -43,7 +47,11 @@ export class Pod {
   async start(): Promise<void> {
     const { cluster, name, volume } = this.options;
     if (this.phase === 'New') {
-      const [pv, claim, pod] = describeWorkload(volume, this.nodeName) as [object, object, V1Pod];
+      const [pv, claim, pod] = describeWorkload(volume, this.nodeName) as [
+        Manifest,
+        Manifest,
+        Manifest,
+      ];
       await this.create(PVS, pv);
       await this.create(CLAIMS, claim);
       await this.create(PODS, { ...pod, metadata: { ...pod.metadata, name } });
