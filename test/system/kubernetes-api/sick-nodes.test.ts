@@ -1,0 +1,159 @@
+// Nodes that stay Ready while their disk, their port or their objects fail, and legs that move.
+import { existsSync, readdirSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { needs } from '../../support/capabilities.ts';
+import { CUSTOM, expectFilled, fill, useCluster } from '../../support/kubernetes/fixture.ts';
+import type { TestNode } from '../../support/kubernetes/fixture.ts';
+import { describeWorkload, PODS } from '../../support/kubernetes/workload.ts';
+import { runOrThrow } from '../../support/process/run.ts';
+
+describe('a sick node', () => {
+  needs('mounts', 'loop devices', 'FUSE');
+
+  const getCluster = useCluster({ diskMib: 256, hasRelays: true });
+
+  /** Creates an unstaged volume whose first MiB is filled with 1. */
+  async function createIdle(name: string, options = {}) {
+    const cluster = getCluster();
+    await cluster.createVolume(name, options);
+    const [first, second, third] = await cluster.getNodesByLeg(name);
+    await fill(await first.use(name), 1);
+    await first.release(name);
+    return { cluster, first, second, third };
+  }
+
+  function waitForCondition(node: TestNode, type: string, status: string): Promise<void> {
+    return getCluster().waitUntil(`${node.name} has ${type}=${status}`, async () => {
+      const conditions = (await getCluster().readNode(node.name))?.status.conditions ?? [];
+      return conditions.some((one) => one.type === type && one.status === status);
+    });
+  }
+
+  const waitForMessage = (name: string, pattern: RegExp) =>
+    getCluster().waitForVolume(name, ({ status }) => pattern.test(status.summary?.message ?? ''));
+  const listLegNodes = async (name: string) =>
+    (await getCluster().readVolume(name)).spec.legs.map(({ node }) => node);
+
+  it('reports the failed disk of an idle volume, which starts without it and replaces its leg', async () => {
+    const { cluster, first, second, third } = await createIdle('failed');
+    await first.failDisk();
+    const { status } = await waitForMessage('failed', /reports: The disk of .* has failed/);
+    expect(status.summary?.state).toBe('Degraded');
+    await waitForCondition(second, 'SafeToStop', 'False');
+    await expectFilled(await second.use('failed'), 1);
+    await cluster.restartController('--replace-leg-after=1');
+    await cluster.waitForVolume('failed', (volume) => volume.status.summary?.state === 'Healthy');
+    await expectFilled(third.listLegFiles('failed')[0] ?? '', 1);
+    await Promise.all([cluster.restartController(), first.repairDisk(), second.release('failed')]);
+    await first.powerOn();
+    await cluster.deleteVolumes('failed');
+  });
+
+  it('keeps reporting while its disk hangs', async () => {
+    const { cluster, first, second } = await createIdle('frozen');
+    await runOrThrow('fsfreeze', ['--freeze', `${second.dir}-disk`]);
+    try {
+      await waitForMessage('frozen', /has not answered for 30 seconds/);
+      await fill(await first.use('frozen'), 2);
+    } finally {
+      await runOrThrow('fsfreeze', ['--unfreeze', `${second.dir}-disk`]);
+    }
+    await cluster.waitUntilHealthy('frozen');
+    await expectFilled(second.listLegFiles('frozen')[0] ?? '', 2);
+    await first.release('frozen');
+    await cluster.deleteVolumes('frozen');
+  });
+
+  it('stores nothing on another filesystem, until the printed command accepts that', async () => {
+    const { cluster, first } = await createIdle('earlier', { legs: 1 });
+    const command = `delete dmiodnode ${first.name}`;
+    await first.bootWithoutDisk();
+    await waitForMessage('earlier', new RegExp(`run: kubectl ${command}`));
+    await cluster.createVolume('later', { legs: 1, node: first });
+    expect(readdirSync(join(first.rootDataDir, 'legs'))).toEqual([]);
+    await cluster.api.kubectl(...command.split(' '));
+    await waitForCondition(first, 'CanStore', 'True');
+
+    // The old disk is now the foreign one, although it has an ID.
+    await first.repairDisk();
+    await first.powerOn();
+    await waitForCondition(first, 'CanStore', 'False');
+    await cluster.api.kubectl(...command.split(' '));
+    await cluster.waitUntilHealthy('earlier');
+    await expectFilled(await first.use('earlier'), 1);
+    await first.release('earlier');
+    await cluster.deleteVolumes('earlier', 'later');
+  });
+
+  it('gives up the leg of a new volume if its port is blocked', async () => {
+    const cluster = getCluster();
+    const [other, blocked, spare] = cluster.nodes;
+    // The placement has no other choice, and does not know of the fault yet.
+    await spare.setReady(false);
+    await cluster.waitUntil('the controller knows that', async () => {
+      const answer = await cluster.call<object>('GetCapacity', { parameters: { legs: '3' } });
+      return Object.values(answer).includes(0);
+    });
+    blocked.setPortRule('drop');
+    const created = cluster.createVolume('blocked', { node: other });
+    await waitForCondition(blocked, 'Reachable', 'False');
+    expect(await listLegNodes('blocked')).toContain(blocked.name);
+    await Promise.all([spare.setReady(true), created]);
+    await cluster.createVolume('second', { node: blocked });
+    for (const name of ['blocked', 'second']) {
+      await cluster.waitUntilHealthy(name);
+      expect(await listLegNodes(name)).not.toContain(blocked.name);
+    }
+    blocked.setPortRule('accept');
+    await cluster.deleteVolumes('blocked', 'second');
+  });
+
+  it('keeps its pods and legs while its Node is not Ready or its objects are missing', async () => {
+    const { cluster, first, second } = await createIdle('blip');
+    const path = await first.use('blip');
+    const legs = await listLegNodes('blip');
+    await cluster.api.apply(...describeWorkload('blip', first.name));
+    /** The controller has seen the earlier changes once it has reacted to a later one. */
+    const waitForController = async (name: string) => {
+      await cluster.createVolume(name, { legs: 1, node: second });
+      await cluster.deleteVolumes(name);
+    };
+    await first.setReady(false);
+    await waitForController('after-blip');
+    await cluster.send('DELETE', `/api/v1/nodes/${first.name}`);
+    await cluster.send('DELETE', `${CUSTOM}/dmiodnodes/${first.name}`);
+    await waitForController('after-deletion');
+    await first.join(first.name);
+    expect(await cluster.send('GET', `${PODS}/blip`)).toBeDefined();
+    expect(await listLegNodes('blip')).toEqual(legs);
+    await fill(path, 2);
+    await cluster.send('DELETE', `${PODS}/blip?gracePeriodSeconds=0`);
+    await first.release('blip');
+    await cluster.deleteVolumes('blip');
+  });
+
+  it('brings its legs back under a new name, and deletes those of a deleted volume', async () => {
+    const { cluster, first } = await createIdle('kept', { legs: 1 });
+    await cluster.createVolume('deleted', { node: first });
+    const [file = ''] = first.listLegFiles('deleted');
+    await first.leave();
+    await cluster.deleteVolumes('deleted');
+    await first.join('renamed');
+    await cluster.waitUntil('the leg is deleted', () => !existsSync(file));
+    await cluster.waitUntilHealthy('kept');
+    expect(await listLegNodes('kept')).toEqual(['renamed']);
+    await expectFilled(await first.use('kept'), 1);
+    await first.release('kept');
+    await cluster.deleteVolumes('kept');
+  });
+
+  it('gets the only leg of a volume that stays on it', async () => {
+    const { cluster, first, second } = await createIdle('follows', { legs: 1 });
+    await second.use('follows');
+    await cluster.waitUntil('the leg has moved', () => first.listLegFiles('follows').length === 0);
+    await expectFilled(second.listLegFiles('follows')[0] ?? '', 1);
+    await second.release('follows');
+    await cluster.deleteVolumes('follows');
+  });
+});
