@@ -59,14 +59,26 @@ export interface OpenLegsOptions {
   readonly lostHost?: string | undefined;
 }
 
+/** Why the device runs without a leg. */
+interface Absence {
+  readonly reason: string;
+  /** See `classifyOpenFailure`. */
+  readonly suspicion?: OpenError | undefined;
+  /** The owner that the leg's server reported before the leg failed. Its epoch still counts. */
+  readonly owner?: Owner | null | undefined;
+}
+
+const REQUIRE_ALL: RequireAll = { kind: 'require-all' };
+
 /** What is known about one path. The record outlives the open device. */
 interface Leg {
   /** Unset while the leg is closed. */
   open?: LegDevice | undefined;
   /** The control thread's view of `open`, if that is a file or disk. */
   timed?: TimedFile;
-  /** Why the device runs without the leg. For `suspicion`, see `classifyOpenFailure`. */
-  missing?: { readonly reason: string; readonly suspicion?: OpenError | undefined } | undefined;
+  missing?: Absence | undefined;
+  /** An error that `readFromUsableLegs` has yet to act on. */
+  readError?: OpenError | undefined;
   /** Identifies the file or disk across reboots, for example by its serial number (identity.ts). */
   key?: LegKey | undefined;
   /** Reveals writes by other programs to an inactive leg (inspect/write-stamps.ts). */
@@ -246,25 +258,27 @@ export class OpenLegs {
 
   /**
    * Returns the result of `read`, which reads metadata through `getBlockDevice`. If a local leg times
-   * out, the leg becomes missing and `read` runs again, so that no result rests on a leg that was read
-   * only in part. The leg stays locked until its abandoned requests have completed.
+   * out or `read` calls `onUnreadable`, the leg becomes missing and `read` runs again, so that no result
+   * rests on a leg that was read only in part.
    * @throws any error of `read`
    */
-  async readWithTimeouts<T>(read: () => Promise<T>): Promise<T> {
+  async readFromUsableLegs<T>(read: () => Promise<T>): Promise<T> {
     for (;;) {
       const result = read();
       await Promise.allSettled([result]);
-      const hung = [...this.devices].flatMap(([path, device]) => {
-        const error = this.timeouts.findError(path);
-        return error === undefined ? [] : [{ path, device, error }];
+      const failed = this.openPaths.flatMap((path) => {
+        const error = this.timeouts.findError(path) ?? this.getLeg(path).readError;
+        return error === undefined ? [] : [{ path, error }];
       });
-      if (hung.length === 0) return result;
-      for (const { path, device, error } of hung) {
-        Object.assign(this.getLeg(path), { open: undefined, missing: { reason: error.message } });
-        void device.close();
-      }
+      if (failed.length === 0) return result;
+      for (const { path, error } of failed) await this.skipOrThrow(path, error);
     }
   }
+
+  /** Tells `readFromUsableLegs` that the superblocks of a leg cannot be read. */
+  readonly onUnreadable = (path: string, reason: string): void => {
+    this.getLeg(path).readError = new OpenError('broken', `${path} ${reason}`);
+  };
 
   /**
    * Opens a new leg for writing, or reopens a closed or missing leg.
@@ -292,32 +306,36 @@ export class OpenLegs {
   async reopenBuffered(path: string): Promise<void> {
     const { key } = this.getLeg(path);
     await this.closeOne(path);
-    await this.openOrSkip(path, { kind: 'require-all' }, { cache: 'writeback' });
+    await this.openOrSkip(path, REQUIRE_ALL, { cache: 'writeback' });
     if (this.getLeg(path).key !== key)
       throw new ControlError('busy', `leg ${path} was replaced while it was being opened`);
   }
 
   /**
-   * Claims all legs for a new mirror. Unless the caller has chosen the epoch, first raises the
-   * epoch of `writer` above that of every other writer that owns one of the legs.
+   * Claims all legs for a new mirror.
+   * @throws ControlError as `prepareTakeover`, or if a claim fails
+   */
+  async takeOver(): Promise<void> {
+    await this.prepareTakeover();
+    for (const path of this.openPaths) await this.claim(path, false);
+  }
+
+  /**
+   * Fixes the epoch for the claims, without disturbing the owners. Unless the caller has chosen the
+   * epoch, it is above that of every other writer that owns one of the legs. A leg that could not be
+   * claimed becomes missing, if the purpose allows that.
    * @throws ControlError with code `taken-over` if the chosen epoch is too low, or another host
    *   claimed a leg in the meantime; with code `bad-argument` if no leg can enforce a chosen epoch
    */
-  async takeOver(): Promise<void> {
-    if (this.isTakeoverChecked) {
-      await settleAll(this.openPaths.map((path) => this.claim(path, false)));
-      return;
-    }
-    const owners = this.openPaths.map((path) => this.getOwner(path));
+  async prepareTakeover(): Promise<void> {
+    if (this.isTakeoverChecked) return;
+    const owners = [...this.legs.keys()].map((path) => this.getOwner(path));
     const { epoch } = this.options;
     if (epoch === undefined) this.writer = withHigherEpoch(this.writer, owners);
     else this.useEpoch(epoch);
     // Ask every server before the first claim, because a takeover that fails halfway would have
     // stopped the previous host without starting this one.
-    if (owners.length > 1 && owners.some(isOwned)) {
-      for (const path of this.openPaths) await this.send(path, { ...this.writer, intent: 'check' });
-    }
-    for (const path of this.openPaths) await this.claim(path, false);
+    if (this.openPaths.length > 1 && owners.some(isOwned)) await this.checkClaims();
   }
 
   /** The epochs of the writers that owned the open legs when they were opened. */
@@ -327,23 +345,29 @@ export class OpenLegs {
 
   /**
    * Asks the servers whether they would accept a claim with `epoch`, without disturbing the owner.
-   * A later `takeOver` uses that epoch, and asks no more.
+   * A later takeover uses that epoch, and asks no more. A leg that could not be claimed becomes missing.
    * @throws ControlError with code `taken-over` if a server would refuse
    */
   async checkTakeover(epoch: number): Promise<void> {
     this.writer = { ...this.writer, number: epoch };
-    const request = { ...this.writer, intent: 'check' } as const;
-    await settleAll(this.openPaths.map((path) => this.send(path, request)));
+    await this.checkClaims();
     this.isTakeoverChecked = true;
   }
 
   /**
-   * Claims all legs of an existing mirror like `takeOver`, and then reopens the legs that a dmiod
+   * Claims all legs of an existing mirror after `prepareTakeover`, and then reopens the legs that a dmiod
    * exports. The previous host may have written until the claim, so the caller must read all
-   * metadata from the legs again.
+   * metadata from the legs again. A leg that fails becomes missing.
+   * @param checkMissing throws to prevent further claims after a leg has become missing
    */
-  async takeOverAndReopen(): Promise<void> {
-    await this.takeOver();
+  async takeOverAndReopen(checkMissing: () => void): Promise<void> {
+    const { purpose } = this.options;
+    const claim = async (path: string): Promise<void> => {
+      await this.claim(path, false, purpose);
+      if (!this.isOpen(path)) checkMissing();
+    };
+    if (this.isTakeoverChecked) await settleAll(this.openPaths.map(claim));
+    else for (const path of this.openPaths) await claim(path);
     const reopen = async ([path, device]: readonly [string, LegDevice]): Promise<void> => {
       // In a move, the source has also written to the exports of other servers since they were opened.
       if (!(device instanceof RemoteLeg) || (device.owner === undefined && !this.isTakeoverChecked))
@@ -351,7 +375,7 @@ export class OpenLegs {
       // Bypass `closeOne`, so that a rollback still releases the leg.
       await this.closeDevice(path);
       const writer = { ...this.writer, intent: 'claim' } as const;
-      await this.openOrSkip(path, { kind: 'require-all' }, { writer });
+      await this.openOrSkip(path, purpose, { writer });
     };
     await settleAll([...this.devices].map(reopen));
   }
@@ -364,14 +388,14 @@ export class OpenLegs {
    *   too. Ignored if a cluster manager has chosen the epoch.
    * @throws ControlError with code `taken-over` if a writer with a higher epoch owns the leg
    */
-  async claim(path: string, force: boolean): Promise<void> {
+  async claim(path: string, force: boolean, purpose: OpenPurpose = REQUIRE_ALL): Promise<void> {
     const owner = this.getOwner(path);
     const { isEpochFixed = false } = this.writer;
     const remedy = 'Use another export, or assemble the mirror with a higher --epoch';
     if (isEpochFixed) this.checkEpoch(path, remedy);
     const writer = force && !isEpochFixed ? withHigherEpoch(this.writer, [owner]) : this.writer;
-    await this.send(path, { ...writer, intent: 'claim' });
-    if (owner === undefined) return;
+    await this.send(path, { ...writer, intent: 'claim' }, purpose);
+    if (owner === undefined || !this.isOpen(path)) return;
     const leg = this.getLeg(path);
     leg.claim = isOwned(owner) ? (leg.claim ?? 'held') : 'was-unowned';
   }
@@ -489,7 +513,7 @@ export class OpenLegs {
   }
 
   private register(path: string, device: LegDevice): void {
-    Object.assign(this.getLeg(path), { open: device, missing: undefined });
+    Object.assign(this.getLeg(path), { open: device, missing: undefined, readError: undefined });
     if (device instanceof FileDevice) device.timeouts = this.timeouts;
     if (device instanceof RemoteLeg) device.onTakenOver((reason) => this.onTakenOver(path, reason));
   }
@@ -510,7 +534,7 @@ export class OpenLegs {
   private async openOne(path: string): Promise<void> {
     const { purpose, lostHost } = this.options;
     if (findPeerHost(path) === lostHost) {
-      const suspicion = new OpenError('failed', `cannot open ${path}: its host does not answer`);
+      const suspicion = new OpenError('missing', `cannot open ${path}: its host does not answer`);
       this.getLeg(path).missing = { reason: suspicion.message, suspicion };
       return;
     }
@@ -541,12 +565,26 @@ export class OpenLegs {
         const stamp = this.getLeg(path).writeStamp;
         this.setWriteStamp(path, { key: '', written: '', ...stamp, wasInUse: true });
       }
-      const verdict = classifyOpenFailure(path, error, { purpose, readOnly: this.isReadOnly });
-      if (verdict === 'fatal')
-        throw openErrorToControlError(await addOpenHint(path, error, purpose));
-      const suspicion = verdict === 'suspect' ? error : undefined;
-      this.getLeg(path).missing = { reason: error.message, suspicion };
+      await this.skipOrThrow(path, error, purpose);
     }
+  }
+
+  /**
+   * Closes a leg that has failed at any step of the start, and records it as missing.
+   * @throws ControlError if `purpose` does not allow that
+   */
+  private async skipOrThrow(
+    path: string,
+    error: OpenError,
+    purpose = this.options.purpose,
+  ): Promise<void> {
+    const verdict = classifyOpenFailure(path, error, { purpose, readOnly: this.isReadOnly });
+    if (verdict === 'fatal') throw openErrorToControlError(await addOpenHint(path, error, purpose));
+    const suspicion = verdict === 'suspect' ? error : undefined;
+    this.getLeg(path).missing = { reason: error.message, suspicion, owner: this.getOwner(path) };
+    const closed = this.closeDevice(path).catch(() => undefined);
+    // A hung leg stays locked until its abandoned requests have completed.
+    if (this.timeouts.findError(path) === undefined) await closed;
   }
 
   /** Opens a file, block device or remote leg, and fills in its record. */
@@ -569,11 +607,11 @@ export class OpenLegs {
     leg.isCreated = !existed && (await this.timeouts.run(path, () => lstat(path))).blocks === 0;
   }
 
-  /** Gives `writer` the epoch that the caller has chosen, or throws as described at `takeOver`. */
+  /** Gives `writer` the epoch that the caller has chosen, or throws as described at `prepareTakeover`. */
   private useEpoch(epoch: number): void {
     if (this.openPaths.every((path) => this.getOwner(path) === undefined)) throw unusedEpochError();
     this.writer = { ...this.writer, number: epoch, isEpochFixed: true };
-    for (const path of this.openPaths)
+    for (const path of this.legs.keys())
       this.checkEpoch(path, 'If this host is meant to take over, use a higher --epoch');
   }
 
@@ -589,18 +627,24 @@ export class OpenLegs {
     );
   }
 
+  private checkClaims(): Promise<void> {
+    const request = { ...this.writer, intent: 'check' } as const;
+    return settleAll(this.openPaths.map((path) => this.send(path, request, this.options.purpose)));
+  }
+
   /**
    * Sends a claim or a check to the server of a leg, if the leg has one.
-   * @throws ControlError with code `taken-over` if the server refuses the writer
+   * @throws ControlError with code `taken-over` if the server refuses the writer, or as `skipOrThrow`
    */
-  private async send(path: string, request: WriterRequest): Promise<void> {
+  private async send(path: string, request: WriterRequest, purpose: OpenPurpose): Promise<void> {
     const device = this.devices.get(path);
     if (!(device instanceof RemoteLeg)) return;
     try {
       if (request.intent === 'claim') await device.claim(request);
       else if (device.owner !== undefined) await device.sendWriterRequest(request);
     } catch (error) {
-      throw openErrorToControlError(error);
+      if (!(error instanceof OpenError)) throw error;
+      await this.skipOrThrow(path, error, purpose);
     }
   }
 
@@ -609,8 +653,8 @@ export class OpenLegs {
    * not track owners.
    */
   private getOwner(path: string): Owner | null | undefined {
-    const device = this.devices.get(path);
-    return device instanceof RemoteLeg ? device.owner : undefined;
+    const { open, missing } = this.legs.get(path) ?? {};
+    return open instanceof RemoteLeg ? open.owner : missing?.owner;
   }
 }
 

@@ -1,10 +1,12 @@
-/** Decides what it means if a leg cannot be opened, which depends on why the leg is being opened. */
+/**
+ * Decides what it means if a leg fails while a device starts, which depends on why the leg is being opened.
+ *
+ * An unusable leg is treated exactly like an absent one. It makes no difference whether the leg fails when it
+ * is opened, when its superblock is read, or when it is claimed. A leg that another writer uses or has taken
+ * over is not unusable, because that writer may be running the mirror.
+ */
 import { isLegUri } from '../../core/control/leg-name.ts';
-import {
-  isLegUnavailable,
-  isLegUnreachable,
-  isLegUnusable,
-} from '../host/files/classify-open-error.ts';
+import { isLegUnavailable } from '../host/files/classify-open-error.ts';
 import { validateNewLegPath } from '../host/files/open-file.ts';
 import { OpenError } from '../host/files/open-error.ts';
 
@@ -21,8 +23,8 @@ export interface RequireAll {
 
 export type OpenPurpose =
   | RequireAll
-  /** An operator has listed the legs of an existing mirror. `force` skips unusable legs. */
-  | { readonly kind: 'assemble'; readonly force: boolean }
+  /** An operator has listed the legs of an existing mirror. */
+  | { readonly kind: 'assemble' }
   /** A mirror starts from its device record, degraded if necessary. Its legs are claimed at once. */
   | {
       readonly kind: 'restart';
@@ -33,9 +35,9 @@ export type OpenPurpose =
     };
 
 /**
- * Decides whether the device may start without a leg that failed to open with `error`. A `suspect`
- * leg is missing too, but the caller must still check that its absence is harmless: an unreachable
- * server may be a mistyped address, and a contested leg may be in use by another dmiod.
+ * Decides whether the device may start without a leg that has failed with `error`. A `suspect`
+ * leg is missing too, but the caller must still check that its absence is harmless: a leg that
+ * an operator has named may be the only current one, and a contested leg may be in use by another dmiod.
  */
 export function classifyOpenFailure(
   path: string,
@@ -46,8 +48,7 @@ export function classifyOpenFailure(
     case 'require-all':
       return 'fatal';
     case 'assemble':
-      if (purpose.force && isLegUnusable(error)) return 'missing';
-      return !readOnly && isLegUri(path) && isLegUnreachable(error) ? 'suspect' : 'fatal';
+      return isLegUnavailable(error) ? 'suspect' : 'fatal';
     case 'restart': {
       const { code } = error;
       if (isDispensable(path, code, purpose) || isLegUnavailable(error)) return 'missing';
@@ -65,7 +66,7 @@ function isDispensable(
   return inactiveLegs.includes(path) || (survivesTakeover && errorCode === 'taken-over');
 }
 
-/** Returns `error`, with advice on using `--force` or on creating the file if such advice applies. */
+/** Returns `error`, with advice on creating the file if such advice applies. */
 export async function addOpenHint(
   path: string,
   error: OpenError,
@@ -73,8 +74,6 @@ export async function addOpenHint(
 ): Promise<OpenError> {
   const { code, message } = error;
   if (isLegUri(path)) return error;
-  if (purpose.kind === 'assemble' && isLegUnusable(error))
-    return new OpenError(code, `${message}. To assemble without it, use --force`);
   if (purpose.kind !== 'require-all' || code !== 'missing') return error;
   const { createBytes, createLike, createHint = '' } = purpose;
   if (createBytes !== undefined || createLike !== undefined || createHint === '') return error;

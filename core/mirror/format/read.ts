@@ -101,7 +101,8 @@ export function* readSuperblocks(
         : yield* readSectors(client, device, sector, SUPERBLOCK_SECTORS);
     if (errno === ERRNO.OK) return decode(bytes, 0, deviceSectors);
     const isUnreachable = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
-    return { kind: 'invalid', reason: `cannot be read: ${errnoName(errno)}`, isUnreachable };
+    const reason = `cannot be read: ${errnoName(errno)}`;
+    return { kind: 'invalid', reason, isUnreadable: true, isUnreachable };
   }
   return { a: yield* readCopy(a), b: yield* readCopy(b) };
 }

@@ -581,6 +581,8 @@ export type DecodedSuperblock =
 interface InvalidSuperblock {
   readonly kind: 'invalid';
   readonly reason: string;
+  /** True if the read has failed. */
+  readonly isUnreadable?: boolean;
   /** True if the device did not respond, so that nothing is known about the superblock. */
   readonly isUnreachable?: boolean;
   /** True if a later version has written the superblock. `reason` then names its version or features. */

@@ -4,9 +4,11 @@ import type { GivenOptions } from '../../../core/control/options.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
 import { describeError } from '../../host/os/system-error.ts';
+import type { ProposedPlan } from '../../engine/running-device/mirror-plan.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { listExcludedInputs } from '../start-plan/plan.ts';
-import { openMirror, type OpenedMirror } from '../startup/assemble.ts';
+import { openMirror, planPresentLegs, type OpenedMirror } from '../startup/assemble.ts';
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
 import { defineForwarder, openNoLegs, type Forwarding } from '../forwarding.ts';
@@ -37,7 +39,7 @@ export async function startForwarder(
 /**
  * Opens the legs of a forwarder's mirror, and checks that their servers would accept a claim.
  *
- * Every leg that the source uses must be reachable. A takeover could start without such a leg, but
+ * Every leg that the source uses must be usable. A takeover could start without such a leg, but
  * would suspend I/O until an operator has confirmed the fencing.
  * @param getEpoch returns the epoch of the claim, given the epochs of the legs' owners
  * @throws ControlError, in which case the legs are closed and their owner is undisturbed
@@ -54,29 +56,33 @@ export async function inspectLegs(
   const opened = await openMirror(paths, { force: true, options, writer, isMove: true }, context);
   const { legs, plan } = opened;
   try {
-    const { authoritative } = plan.assembly;
-    if (authoritative.mirrorUuid !== record.mirrorUuid)
+    if (plan.assembly.authoritative.mirrorUuid !== record.mirrorUuid)
       throw new ControlError(
         'bad-leg',
         `on this host, ${paths.join(' and ')} belong to another mirror`,
       );
-    const absent = authoritative.legs.find(
-      ({ uuid, state }) =>
-        isActiveState(state) && plan.legs.find((leg) => leg.uuid === uuid)?.state === 'missing',
-    );
-    if (absent !== undefined) {
-      const excluded = listExcludedInputs(plan).map(({ reason }) => reason);
-      const reasons = [...legs.missing.values(), ...excluded]
-        .map((reason) => ` (${reason})`)
-        .join('');
-      throw new ControlError('not-movable', `this host cannot use leg ${absent.name}${reasons}`);
-    }
+    requireActiveLegs(plan, legs);
+    const absentCount = legs.suspects.size;
     await legs.checkTakeover(getEpoch(legs.ownerEpochs));
-    return opened;
+    if (legs.suspects.size === absentCount) return opened;
+    requireActiveLegs(plan, legs);
+    return { ...opened, plan: await planPresentLegs(opened, null) };
   } catch (error) {
     await legs.close();
     throw error;
   }
+}
+
+/** @throws ControlError with code `not-movable` if a leg that the source uses is absent or unusable */
+function requireActiveLegs(plan: ProposedPlan, legs: OpenLegs): void {
+  const absent = plan.legs.find(
+    ({ entry, state, path }) =>
+      isActiveState(entry.state) && (state === 'missing' || !legs.isOpen(path)),
+  );
+  if (absent === undefined) return;
+  const excluded = listExcludedInputs(plan).map(({ reason }) => reason);
+  const reasons = [...legs.missing.values(), ...excluded].map((reason) => ` (${reason})`).join('');
+  throw new ControlError('not-movable', `this host cannot use leg ${absent.entry.name}${reasons}`);
 }
 
 /**

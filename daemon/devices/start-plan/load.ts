@@ -108,6 +108,7 @@ async function planReadOnlyRestart(
   const plan = await planNativeMirror(requireOpenLegs(record, legs), {
     mirrorUuid: null,
     record: null,
+    onUnreadable: legs.onUnreadable,
   });
   const sources = recorded.filter(({ state }) => state === 'in-sync');
   const isKnownSource = ({ state, uuid }: PlannedLeg): boolean =>
@@ -142,11 +143,10 @@ async function planFromRecordedLegs(
 ): Promise<ProposedPlan> {
   const { name: device, mirrorUuid, mirror } = record;
   const blocks = requireOpenLegs(record, legs);
-  const plan = await planRecordedMirror(blocks, { mirrorUuid, record: mirror, device }).catch(
-    async (error: unknown) => {
-      throw (await explainLostSuperblocks(record, legs, error)) ?? error;
-    },
-  );
+  const known = { mirrorUuid, record: mirror, device, onUnreadable: legs.onUnreadable };
+  const plan = await planRecordedMirror(blocks, known).catch(async (error: unknown) => {
+    throw (await explainLostSuperblocks(record, legs, error)) ?? error;
+  });
   for (const { path, reason } of listExcludedInputs(plan))
     log.warn({ device, leg: path, reason }, 'ignoring a leg that does not belong to the mirror');
   return plan;
@@ -230,7 +230,7 @@ async function planFromRecord(
 
 /**
  * Plans the start of a mirror from the metadata of the legs that an operator has named, without the
- * verdicts of `planTrustedLegs`.
+ * verdicts of `planTrustedLegs`. Call this through `OpenLegs.readFromUsableLegs`.
  * @param force exclude a leg that does not belong to the mirror, instead of refusing that leg
  * @param limitsMemory refuse metadata that needs too much memory. As in 1.0.0-rc.1, `force` lifts that limit too.
  * @param record the mirror's device record, against which superblocks on the legs are checked, or null
@@ -262,6 +262,7 @@ export async function planNamedLegs(
     limitsMemory,
     isAdoption: adopt !== undefined,
     searchesFormerEnds: true,
+    onUnreadable: legs.onUnreadable,
   };
   const plan = await planNativeMirror(blocks, known).catch(async (error: unknown) => {
     if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;

@@ -10,6 +10,7 @@
  * An "input" is a device that was opened as a possible leg, and is referred to by its index in `paths`.
  */
 import { randomBytes, randomUUID } from 'node:crypto';
+import { getItem } from '../../../core/base/assert.ts';
 import type { LegReason } from '../../../core/base/reasons.ts';
 import { formatBytes } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -62,6 +63,8 @@ interface KnownMirrorState {
   readonly searchesFormerEnds?: boolean;
   /** True if the operator adopts a leg, and thereby accepts that all legs have lost writes. */
   readonly isAdoption?: boolean;
+  /** If set, called for each leg whose superblocks cannot be read, after which the planning fails. */
+  readonly onUnreadable?: (path: string, reason: string) => void;
   /** The name of the recorded device, for error messages. */
   readonly device?: string;
 }
@@ -113,7 +116,7 @@ export async function planRecordedMirror(
  */
 async function readLegInputs(
   devices: LegDevices,
-  { record, searchesFormerEnds = false }: Omit<KnownMirrorState, 'mirrorUuid'>,
+  { record, searchesFormerEnds = false, onUnreadable }: Omit<KnownMirrorState, 'mirrorUuid'>,
 ): Promise<readonly NativeLegInput[]> {
   const lengths = new Map(record?.legs.map((leg) => [leg.path, leg.deviceSectors]));
   const otherSectors = [...new Set(lengths.values())].filter((sectors) => sectors !== undefined);
@@ -123,6 +126,17 @@ async function readLegInputs(
     otherSectors,
   }));
   const atEnds = await readLegsMetadata(candidates);
+  if (onUnreadable !== undefined) {
+    const unreadable = [...devices.keys()].flatMap((path, i) => {
+      const metadata = getItem(atEnds, i);
+      return metadata.kind === 'invalid' && metadata.isUnreadable === true
+        ? [{ path, ...metadata }]
+        : [];
+    });
+    for (const { path, reason } of unreadable) onUnreadable(path, reason);
+    const [first] = unreadable;
+    if (first !== undefined) throw new ControlError('io', `leg ${first.path} ${first.reason}`);
+  }
   const found = searchesFormerEnds ? await findAtFormerEnds([...devices.values()], atEnds) : atEnds;
   return [...devices].map(([name, { sectors }], i) => {
     return { name, metadata: found[i] ?? { kind: 'none' }, sectors };

@@ -114,7 +114,7 @@ export async function startRecordedDevice(
     await legs.markMissing(path, `${path} is now the name of another disk`);
   try {
     const plan = isMirror
-      ? await legs.readWithTimeouts(() =>
+      ? await legs.readFromUsableLegs(() =>
           loadRecordedMirror({ ...record, spec, mirror }, legs, context),
         )
       : null;

@@ -11,6 +11,7 @@ import { isDeepStrictEqual } from 'node:util';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
+import type { OnPeerLoss } from '../../../core/control/on-peer-loss.ts';
 import {
   checkOptions,
   type GivenOptions,
@@ -20,9 +21,10 @@ import {
 } from '../../../core/control/options.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { matchesLegName } from '../../../core/mirror/format/superblock.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
 import type { Writer } from '../../../core/nbd/writer.ts';
 import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
-import type { OpenError } from '../../host/files/open-error.ts';
+import { OpenError } from '../../host/files/open-error.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
 import { LegTimeouts } from '../../legs/timeouts.ts';
@@ -74,8 +76,8 @@ export interface AssembleOptions extends AssembleOverrides {
   /** The identity with which to claim the legs. The default is a new one. */
   readonly writer?: Writer | undefined;
   /**
-   * True if the previous host has vouched for the legs. A leg that cannot be used then counts as
-   * unreachable, so that it is re-added automatically, and not as a foreign device.
+   * True if the previous host has vouched for the legs. A leg without the mirror's superblock then counts
+   * as absent, so that it is re-added automatically, and not as a foreign device.
    */
   readonly isMove?: boolean;
   /** See `OpenLegsOptions.lostHost`. */
@@ -102,24 +104,14 @@ export async function openMirror(
     readOnly,
     cache: options.options?.cache ?? [],
     timeouts,
-    purpose: { kind: 'assemble', force: options.force },
+    purpose: { kind: 'assemble' },
     epoch: options.epoch,
     writer: options.writer,
     lostHost: options.lostHost,
   });
-  const [unreachable] = legs.suspects.values();
   try {
-    const plan = await planNamedLegs(paths, legs, options, null).catch((error: unknown) => {
-      throw unreachable === undefined ? error : explainMissingLeg(unreachable, error);
-    });
-    // An unreachable leg may be a mistyped address. Tolerate such a leg only if the peer-loss
-    // policy suspends writes until the leg is reachable.
-    const { onPeerLoss } = withDefaults(resolveOptions({}, getOptionCodes(plan), options.options));
-    if (onPeerLoss === 'continue' && unreachable !== undefined)
-      throw openErrorToControlError(unreachable);
-    checkOverrides(options, matchUnreachableLegs(plan, listUnreachableLegs(paths, legs)));
-    // A move requires all active legs anyway, and must not advise overriding a mark.
-    if (!readOnly && options.isMove !== true) await checkNotOutdated(plan);
+    const plan = await planPresentLegs({ legs, paths, options }, null);
+    checkOverrides(options, matchAbsentLegs(plan, [...legs.suspects.keys()]));
     return { legs, plan, paths, options };
   } catch (error) {
     await legs.close();
@@ -128,22 +120,73 @@ export async function openMirror(
 }
 
 /**
- * Returns the error for an assembly that has failed with `error` while a leg was unreachable. That leg
- * is the likely cause, but stale legs are named too, because no correction of an address helps them.
+ * Plans the assembly from the legs that are neither absent nor unusable, and checks that the mirror may
+ * start without the others. Call this again after a further leg has failed.
+ * @throws ControlError as `openMirror`
  */
-function explainMissingLeg(unreachable: OpenError, error: unknown): unknown {
-  const openError = openErrorToControlError(unreachable);
+export async function planPresentLegs(
+  named: Omit<OpenedMirror, 'plan'>,
+  record: DeviceRecord | null,
+): Promise<ProposedPlan> {
+  const { legs, paths, options } = named;
+  const plan = await legs
+    .readFromUsableLegs(() => planNamedLegs(paths, legs, options, record))
+    .catch((error: unknown) => {
+      const [absent] = listUnexcusedLegs(named);
+      throw absent === undefined ? error : explainAbsentLeg(absent[1], error);
+    });
+  checkAbsentLegs({ ...named, plan });
+  // A move requires all active legs anyway, and must not advise overriding a mark.
+  if (!legs.isReadOnly && options.isMove !== true) await checkNotOutdated(plan);
+  return plan;
+}
+
+/** Returns the absent and unusable legs, except those that `force` skips. A mistyped name is never skipped. */
+function listUnexcusedLegs({
+  legs,
+  options,
+}: Pick<OpenedMirror, 'legs' | 'options'>): readonly (readonly [string, OpenError])[] {
+  return [...legs.suspects].filter(([, { code }]) => !options.force || code === 'missing');
+}
+
+/**
+ * Checks that the mirror may start without each named leg that is absent or unusable, and that may have
+ * newer data than the others. That is harmless if the superblocks already list the leg as inactive, or
+ * if the mirror suspends I/O until the leg returns or is confirmed as fenced.
+ * @throws ControlError with the error of the first other leg
+ */
+function checkAbsentLegs(opened: OpenedMirror): void {
+  const { legs, plan } = opened;
+  const inactive = plan.legs.filter(
+    ({ state, entry }) => state === 'missing' && !isActiveState(entry.state),
+  );
+  for (const [path, error] of listUnexcusedLegs(opened)) {
+    if (inactive.some(({ entry }) => matchesLegName(entry.name, path))) continue;
+    if (isLegUri(path) && !legs.isReadOnly && resolvePeerLossPolicy(opened) !== 'continue')
+      continue;
+    const hint = error.code === 'missing' ? '' : '. To assemble without it, use --force';
+    throw openErrorToControlError(new OpenError(error.code, error.message + hint));
+  }
+}
+
+/** Returns the value of `--on-peer-loss` with which the mirror would start. */
+export function resolvePeerLossPolicy({ plan, options }: OpenedMirror): OnPeerLoss {
+  return withDefaults(resolveOptions({}, getOptionCodes(plan), options.options)).onPeerLoss;
+}
+
+/**
+ * Returns the error for an assembly that has failed with `error` while a leg was absent or unusable. That
+ * leg is the likely cause, but stale legs are named too, because no correction of an address helps them.
+ */
+function explainAbsentLeg(absent: OpenError, error: unknown): unknown {
+  const openError = openErrorToControlError(absent);
   const isStale = error instanceof ControlError && error.refusal?.code === 'only-stale-legs';
   if (!isStale || !(openError instanceof ControlError)) return openError;
   const message = `${openError.message}. The mirror cannot start without that leg: ${error.message}`;
   return new ControlError(openError.code, message, openError.refusal);
 }
 
-function listUnreachableLegs(paths: readonly string[], legs: OpenLegs): readonly string[] {
-  return paths.filter((path) => isLegUri(path) && legs.missing.has(path));
-}
-
-function listUnusableLegs(
+function listUnusedLegs(
   paths: readonly string[],
   legs: OpenLegs,
   plan: MirrorPlan,
@@ -163,31 +206,32 @@ async function takeOver(opened: OpenedMirror, record: DeviceRecord | null): Prom
   const { legs, plan, paths, options } = opened;
   if (paths.some(isLegUri) && !legs.isReadOnly) {
     for (const { path, reason } of listExcludedInputs(plan)) await legs.markMissing(path, reason);
-    await legs.takeOverAndReopen();
+    const absentCount = legs.suspects.size;
+    await legs.prepareTakeover();
+    // A refusal must come before the first claim, which stops the previous host.
+    if (legs.suspects.size > absentCount) await planPresentLegs(opened, record);
+    await legs.takeOverAndReopen(() => checkAbsentLegs(opened));
   }
   const unused = record === null && !paths.some(isLegUri) ? [plan] : [];
-  const read = async (): Promise<ProposedPlan> =>
-    unused.pop() ?? planNamedLegs(paths, legs, options, record);
+  const read = async (): Promise<ProposedPlan> => unused.pop() ?? planPresentLegs(opened, record);
   return planTrustedLegs('assemble', legs, record, read, options.adopt);
 }
 
 /**
- * Matches the URIs that the user specified but that could not be reached to the plan's missing
+ * Matches the URIs that the user specified but that are absent or unusable to the plan's missing
  * legs, and returns a plan in which those legs have the URIs as their paths. URIs are first matched
  * by name. If exactly one URI and one leg then remain, they are matched too, because hosts may use
  * different names for the same export. The export's superblock is verified when the leg is
  * re-added.
  */
-function matchUnreachableLegs<Plan extends ProposedPlan>(
-  plan: Plan,
-  unreachable: readonly string[],
-): Plan {
+function matchAbsentLegs<Plan extends ProposedPlan>(plan: Plan, absent: readonly string[]): Plan {
+  const uris = absent.filter(isLegUri);
   const missing = plan.legs.filter(({ state }) => state === 'missing');
   const uriByLeg = new Map(
-    missing.map((leg) => [leg, unreachable.find((uri) => matchesLegName(leg.path, uri))]),
+    missing.map((leg) => [leg, uris.find((uri) => matchesLegName(leg.path, uri))]),
   );
   const [leg, ...moreLegs] = missing.filter((item) => uriByLeg.get(item) === undefined);
-  const [uri, ...moreUris] = unreachable.filter((item) => ![...uriByLeg.values()].includes(item));
+  const [uri, ...moreUris] = uris.filter((item) => ![...uriByLeg.values()].includes(item));
   if (leg !== undefined && moreLegs.length + moreUris.length === 0) uriByLeg.set(leg, uri);
   return {
     ...plan,
@@ -226,11 +270,10 @@ export async function assembleDevice(
       const hint = `To assemble it read-only, first run: dmio remove ${shellQuote(name)}`;
       throw new ControlError('exists', `the mirror is the failed device ${name}. ${hint}`);
     }
-    const unreachable = listUnreachableLegs(paths, legs);
     const found = await takeOver(opened, record);
-    const lost = options.isMove === true ? listUnusableLegs(paths, legs, found) : [];
-    const absent = [...new Set([...unreachable, ...lost])];
-    const plan = withWriteMostly(matchUnreachableLegs(found, absent), writeMostly);
+    const lost = options.isMove === true ? listUnusedLegs(paths, legs, found) : [];
+    const absent = [...new Set([...legs.suspects.keys(), ...lost])];
+    const plan = withWriteMostly(matchAbsentLegs(found, absent), writeMostly);
     const leftOut = listExcludedLegs(legs, plan);
     const spec = planToSpec(plan);
     // The record must be rewritten if legs have moved, an option is overridden, the record is marked

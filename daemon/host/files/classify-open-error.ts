@@ -75,20 +75,3 @@ export function isLegUnavailable(error: unknown): error is OpenError {
   if (!(error instanceof OpenError)) return false;
   return UNAVAILABLE_CODES.includes(error.code);
 }
-
-/**
- * Returns true if the NBD server of a remote leg does not respond, or may still execute writes from
- * earlier connections. The caller must check that the leg is remote, because a local path that does
- * not exist also yields true.
- */
-export function isLegUnreachable(error: unknown): error is OpenError {
-  return error instanceof OpenError && (error.code === 'missing' || error.code === 'unfenced');
-}
-
-/**
- * Returns true if the leg exists but cannot serve as a leg, for example because of its size or
- * permissions.
- */
-export function isLegUnusable(error: unknown): error is OpenError {
-  return isLegUnavailable(error) && error.code !== 'missing';
-}

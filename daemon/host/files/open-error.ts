@@ -3,7 +3,7 @@
  * data.
  */
 
-import { getErrorCode } from '../os/system-error.ts';
+import { getErrorCode, isDiskError } from '../os/system-error.ts';
 import { getErrorMessage } from '../../../core/control/error.ts';
 
 export type OpenErrorCode =
@@ -94,5 +94,6 @@ export function toOpenError(path: string, error: unknown): OpenError {
   const known = ERRORS_BY_CODE[getErrorCode(error) ?? ''];
   if (known !== undefined) return new OpenError(known[0], `${path} ${known[1]}`);
   const reason = getErrorMessage(error);
-  return new OpenError('failed', `${path} cannot be opened: ${reason}`);
+  const code = isDiskError(error) ? 'broken' : 'failed';
+  return new OpenError(code, `${path} cannot be opened: ${reason}`);
 }

@@ -34,7 +34,7 @@ const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
  * Returns a field of a thrown value, or undefined. The check avoids `instanceof`, which fails for
  * errors from another JavaScript realm, as under Jest.
  */
-function getErrorField(error: unknown, field: 'code' | 'message'): unknown {
+function getErrorField(error: unknown, field: 'code' | 'errno' | 'message'): unknown {
   return typeof error === 'object' && error !== null && field in error
     ? (error as Record<string, unknown>)[field]
     : undefined;
@@ -43,6 +43,15 @@ function getErrorField(error: unknown, field: 'code' | 'message'): unknown {
 export function getErrorCode(error: unknown): string | undefined {
   const code = getErrorField(error, 'code');
   return typeof code === 'string' ? code : undefined;
+}
+
+/** EIO, and the errors of a corrupt filesystem (EBADMSG, EUCLEAN) or a dead FUSE server (ENOTCONN). */
+const DISK_ERRNOS = [5, 74, 117, 107];
+
+/** Returns true if a system error means that the filesystem or its disk is broken. */
+export function isDiskError(error: unknown): boolean {
+  const errno = getErrorField(error, 'errno');
+  return typeof errno === 'number' && DISK_ERRNOS.includes(Math.abs(errno));
 }
 
 /**
