@@ -19,7 +19,11 @@ import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
 import { isActiveState } from '../../core/mirror/legs/leg-state.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
-import type { DeviceDefinition, DeviceRecordWriter } from '../state/device-record.ts';
+import {
+  isManagedExternally,
+  type DeviceDefinition,
+  type DeviceRecordWriter,
+} from '../state/device-record.ts';
 import { RemoteLeg } from '../nbd/remote/leg.ts';
 import { computeSpareBytes, listGrownLegs } from '../legs/grown-legs.ts';
 import { extendPeerLegs } from './peer-legs.ts';
@@ -84,6 +88,7 @@ export class Device {
   private readonly autoReAdd: AutoReAdd;
   private readonly removedDisks: RemovedDiskWatcher;
   private readonly truncationWatcher: TruncationWatcher;
+  private readonly store: DeviceContext['store'];
 
   /**
    * Also starts the automatic re-adding of inactive legs and the polling of leg files for
@@ -102,6 +107,7 @@ export class Device {
     this.runner = runner;
     this.currentLegs = currentLegs;
     this.recordWriter = recordWriter;
+    this.store = context.store;
     const stateFiles = this.kind === 'mirror' ? context.store.stateFiles : null;
     this.stateCatchUp = new StateCatchUp(this, stateFiles);
     recordWriter.onDeviceStarted();
@@ -436,6 +442,9 @@ export class Device {
    */
   async shutDown(): Promise<string | undefined> {
     await this.stopLegChanges();
+    // A hung write to the state file would keep the mirror from stopping.
+    if (isManagedExternally(this.definition) && !(await this.store.canRecord()))
+      this.stateCatchUp.releaseStateFile();
     await this.exported.beginShutdown();
     const errno = await this.runner.drainAndStop();
     // The call fails if the I/O thread has died.

@@ -71,16 +71,22 @@ export class StateCatchUp {
    * from stopping. Also finds out whether writes of the record hang, so that later ones do not wait.
    */
   abandonStateFile(): Promise<void> {
-    const { runner, currentLegs, recordWriter, legManager } = this.device;
+    const { recordWriter, legManager } = this.device;
     return legManager.runExclusive(async () => {
-      const { stateFile } = currentLegs;
-      currentLegs.stateFile = null;
-      // The file is closed when its writes have ended. The call fails if the device has stopped.
-      const released = runner.call('release-state-file', null);
-      released.then(() => stateFile?.close()).catch(() => undefined);
+      this.releaseStateFile();
       // The status reports a failure.
       await recordWriter.waitUnlessHung(recordWriter.save()).catch(() => undefined);
     });
+  }
+
+  /** Makes the mirror stop using its state file, without waiting. No change of legs may be in progress. */
+  releaseStateFile(): void {
+    const { runner, currentLegs } = this.device;
+    const { stateFile } = currentLegs;
+    currentLegs.stateFile = null;
+    // The file is closed when its writes have ended. The call fails if the device has stopped.
+    const released = runner.call('release-state-file', null);
+    released.then(() => stateFile?.close()).catch(() => undefined);
   }
 
   /** Updates the copy of the state file. Returns the superblock that the file lacks, or null. */
@@ -112,7 +118,7 @@ export class StateCatchUp {
   private async catchUp(): Promise<void> {
     const { runner, currentLegs, recordWriter, isSuspended } = this.device;
     // This also tests the directory, so that the legs are not written for a hopeless attempt.
-    if (!(await recordWriter.waitUnlessHung(recordWriter.save()))) return;
+    if (!(await recordWriter.waitUnlessHung(recordWriter.saveOrThrow()))) return;
     if (await this.isStateFileLost()) await this.closeStateFile();
     const latest = await this.updateCopy();
     if (latest === null || this.stateFiles === null) return;

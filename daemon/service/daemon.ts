@@ -5,7 +5,7 @@
  * socket for `dmio`, and monitoring. A device is defined by its record in the state directory.
  */
 import { dirname } from 'node:path';
-import { createNodeLoop, NODE_CLOCK } from '../host/os/timing.ts';
+import { createNodeLoop, NODE_CLOCK, withTimeout } from '../host/os/timing.ts';
 import { NATIVE_MEMORY } from '../host/os/aligned-memory.ts';
 import type { ControlRequest } from '../../core/control/messages.ts';
 import { ExportTable } from '../../core/export/export-table.ts';
@@ -492,6 +492,7 @@ export class Daemon {
     });
     if (this.handover.isLeaving) await departure.yieldRights();
     const unflushed = await this.manager.stopAll(0);
+    await withTimeout(this.store.copies.flush(), this.store.hangTimeoutMs);
     if (!this.isUnlocked)
       await saveVerifiers(this.store.verifiersPath, this.manager.verifiers, this.log);
     this.unlock();

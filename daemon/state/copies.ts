@@ -7,18 +7,18 @@
  *
  * 1. The disk returns an I/O error for the file.
  * 2. The copy is *pending*: it has content that could not be written, and the file has not changed since.
- *    The deleted files of an attached device count as such (`undelete`).
+ *    The deleted files of an attached device count as such (`undelete`). A copy from `saveBehind`
+ *    is pending until the file has been written.
  */
 import { createHash } from 'node:crypto';
 import { existsSync, readdirSync, readFileSync, rmSync } from 'node:fs';
-import { rm } from 'node:fs/promises';
+import { rename, rm, writeFile } from 'node:fs/promises';
 import { basename, dirname, join, relative } from 'node:path';
 import * as z from 'zod';
-import { toErrno } from '../../core/base/errno.ts';
 import { parseJson } from '../../core/control/reply.ts';
 import { makeDirectory } from '../host/os/filesystem.ts';
 import { writeVolatileJson } from '../host/os/state-reader.ts';
-import { getErrorCode } from '../host/os/system-error.ts';
+import { getErrorCode, isDiskError } from '../host/os/system-error.ts';
 import { SerialQueue } from '../host/os/timing.ts';
 import { tryReadDir, tryReadFile } from '../host/os/try-read.ts';
 import { makeDirDurably, writeFileAtomic } from './atomic-file.ts';
@@ -27,9 +27,6 @@ import { makeDirDurably, writeFileAtomic } from './atomic-file.ts';
 export const CATCH_UP_MS = 2000;
 /** How long a start or a change of legs waits for a write that it can do without. */
 export const HANG_MS = 5000;
-
-/** EIO, and the errors of a corrupt filesystem (EBADMSG, EUCLEAN) or a dead FUSE server (ENOTCONN). */
-const DISK_ERRNOS = [5, 74, 117, 107];
 
 /** Stands for the version of a file that could not be read. */
 const ANY_VERSION = 'any';
@@ -46,17 +43,15 @@ type Copy = z.infer<typeof copySchema>;
 /** The content of a file, or null if there is no such file. */
 type Content = Buffer | null;
 
-/** Returns true if a system error means that the filesystem or its disk is broken. */
-export function isDiskError(error: unknown): boolean {
-  return DISK_ERRNOS.includes(toErrno(error));
-}
-
 /** The copies of one state directory. All paths are those of the original files. */
 export class StateCopies {
   private readonly dirs: { readonly state: string; readonly copies: string } | null;
   /** The content that `save` still has to write, by path. */
   private readonly unsaved = new Map<string, Content>();
   private readonly writes = new SerialQueue();
+  /** The latest content that `saveBehind` has been given, until its write begins. */
+  private readonly behind = new Map<string, Content>();
+  private readonly writesBehind = new SerialQueue();
   private timer: NodeJS.Timeout | undefined;
   private isClosed = false;
 
@@ -98,16 +93,61 @@ export class StateCopies {
   /** Returns the names in a directory. @throws the error from the filesystem */
   list(dir: string): readonly string[] {
     try {
-      return readdirSync(dir);
+      const names = readdirSync(dir);
+      // This shows a later daemon that the copies are complete, even if there are none.
+      this.keep(dir, Buffer.alloc(0));
+      return names;
     } catch (error) {
       if (getErrorCode(error) === 'ENOENT') return [];
-      if (this.dirs === null || !isDiskError(error)) throw error;
-      const { state, copies } = this.dirs;
-      const paths = tryReadDir(copies).map((name) => join(state, decodeURIComponent(name)));
-      const names = paths.filter((path) => dirname(path) === dir).map((path) => basename(path));
-      if (names.length === 0) throw error;
+      if (!isDiskError(error)) throw error;
+      const names = this.listCopies(dir);
+      if (names.length === 0 && this.findCopy(dir) === undefined) throw error;
       return names;
     }
+  }
+
+  /** Returns the names of the files in a directory that have a copy. */
+  listCopies(dir: string): readonly string[] {
+    if (this.dirs === null) return [];
+    const { state, copies } = this.dirs;
+    const paths = tryReadDir(copies).map((name) => join(state, decodeURIComponent(name)));
+    return paths.filter((path) => dirname(path) === dir).map((path) => basename(path));
+  }
+
+  /** Returns the content that was last given to `keep`, without looking at the state directory. */
+  readCopy(path: string): Content {
+    const copy = this.findCopy(path);
+    return copy === undefined ? null : decode(copy);
+  }
+
+  /**
+   * Stores `content` for the next daemon at once, and writes the file in the background without a sync, so
+   * that a frozen filesystem cannot block the caller. Returns false, and does nothing, if no copy can be kept.
+   */
+  saveBehind(path: string, content: Content): boolean {
+    if (!this.writeCopy({ path, content: encode(content), supersedes: ANY_VERSION })) return false;
+    const isQueued = this.behind.has(path);
+    this.behind.set(path, content);
+    if (isQueued) return true;
+    const write = async (): Promise<void> => {
+      const latest = this.behind.get(path) ?? null;
+      this.behind.delete(path);
+      if (this.isClosed) return;
+      if (latest === null) await rm(path, { force: true });
+      else {
+        await writeFile(`${path}.new`, latest, { mode: 0o600 });
+        await rename(`${path}.new`, path);
+      }
+      if (!this.behind.has(path)) this.keep(path, latest);
+    };
+    // After a failure, the copy stays pending.
+    this.writesBehind.run(write).catch(() => undefined);
+    return true;
+  }
+
+  /** Resolves when the writes of `saveBehind` have ended. */
+  flush(): Promise<void> {
+    return this.writesBehind.drain();
   }
 
   /**
@@ -191,18 +231,21 @@ export class StateCopies {
     return data?.path === path ? data : undefined;
   }
 
-  private writeCopy(copy: Copy): void {
+  /** Returns true if the copy has been stored. */
+  private writeCopy(copy: Copy): boolean {
     const copyPath = this.getCopyPath(copy.path);
-    if (copyPath === null) return;
+    if (copyPath === null) return false;
     // The absence of a device's file is not remembered, because such copies would accumulate.
     const isNeeded =
       copy.content !== null || copy.supersedes !== null || dirname(copy.path) === this.dirs?.state;
     try {
       makeDirectory(dirname(copyPath), 0o700);
       writeVolatileJson(copyPath, isNeeded ? copy : null);
+      return true;
     } catch {
       // Having no copy is safer than having an outdated one.
       removeQuietly(copyPath);
+      return false;
     }
   }
 

@@ -15,7 +15,7 @@ import { NO_LEG_ERRORS } from '../../core/control/status.ts';
 import type { DeviceReason } from '../../core/control/status.ts';
 import { type DeviceSpec, withLegs } from './spec/spec.ts';
 import { removeFileDurably, AtomicFile } from './atomic-file.ts';
-import { HANG_MS, type StateCopies } from './copies.ts';
+import type { StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
 import { parseStateJson } from '../host/os/state-reader.ts';
 import { getErrorCode, describeError } from '../host/os/system-error.ts';
@@ -201,6 +201,16 @@ export function recordToDefinition(record: DeviceRecord): DeviceDefinition {
   return definition;
 }
 
+/**
+ * Returns true for a mirror whose cluster manager decides where it runs and which legs are current. Such a
+ * mirror runs even if its record and its state file cannot be written, because outdated files are harmless:
+ * the servers of the legs refuse an old epoch, and a mirror that restarts from a stale leg waits for the
+ * absent ones until the manager confirms that they are fenced.
+ */
+export function isManagedExternally({ writer, options }: DeviceDefinition): boolean {
+  return writer?.isEpochFixed === true && options.onPeerLoss === 'wait-for-fence';
+}
+
 /** Parses the record of the device `name`. @throws an error that says what is invalid */
 export function parseDeviceFile(text: string, name: string): DeviceFile {
   const file = parseStateJson(text, deviceRecordSchema, FORMAT);
@@ -293,6 +303,15 @@ export async function removeDeviceFile(path: string): Promise<void> {
   }
 }
 
+/** The parts of the state store (store.ts) that a `DeviceRecordWriter` uses. */
+interface RecordStore {
+  readonly stateFiles: StateFileDir;
+  readonly copies: StateCopies;
+  readonly hangTimeoutMs: number;
+  runInOrder(name: string, change: () => Promise<void>): Promise<void>;
+  removeRecord(name: string, definition: DeviceDefinition): Promise<void>;
+}
+
 type RecordProblem = Extract<DeviceReason, { code: 'record-unwritable' }>;
 
 /**
@@ -309,9 +328,8 @@ export class DeviceRecordWriter {
   /** The error of the last write, or null if that write succeeded. */
   writeError: RecordProblem | null = null;
   private readonly path: string;
-  private readonly stateFiles: StateFileDir;
-  private readonly copies: StateCopies;
-  private readonly onFileChange: (file: DeviceFile | null) => void;
+  private readonly store: RecordStore;
+  private readonly onFileChange: (file: DeviceFile) => void;
   private readonly file: AtomicFile;
   private definition: DeviceDefinition;
   private legs: readonly ListedLeg[];
@@ -326,20 +344,18 @@ export class DeviceRecordWriter {
 
   /**
    * Creates a writer without writing anything.
-   * @param onFileChange called with the new content whenever the file is replaced, and with null
-   *   when it is deleted
+   * @param onFileChange called with the new content whenever the file is replaced
    */
   constructor(
     path: string,
-    { stateFiles, copies }: { readonly stateFiles: StateFileDir; readonly copies: StateCopies },
-    onFileChange: (file: DeviceFile | null) => void,
+    store: RecordStore,
+    onFileChange: (file: DeviceFile) => void,
     definition: DeviceDefinition,
     legs: readonly KnownLeg[],
     identities: LegIdentities,
   ) {
     this.path = path;
-    this.stateFiles = stateFiles;
-    this.copies = copies;
+    this.store = store;
     this.onFileChange = onFileChange;
     this.file = new AtomicFile(path);
     this.definition = definition;
@@ -353,7 +369,8 @@ export class DeviceRecordWriter {
    */
   onDeviceStarted(): void {
     this.isRunning = true;
-    if (this.writeError !== null) this.copies.keepPending(this.path, serialize(this.fileContent));
+    if (this.writeError !== null)
+      this.store.copies.keepPending(this.path, serialize(this.fileContent));
   }
 
   /**
@@ -376,9 +393,16 @@ export class DeviceRecordWriter {
   /**
    * Durably writes the current content. A new device must be saved before its creation is reported
    * to the user.
-   * @throws ControlError with code `io`
+   * @throws ControlError with code `io`, unless the device is managed externally
    */
   async save(): Promise<void> {
+    if (!isManagedExternally(this.definition)) return this.saveOrThrow();
+    // The status reports a failure, and the write is repeated.
+    await this.waitUnlessHung(this.saveOrThrow()).catch(() => undefined);
+  }
+
+  /** Like `save`, but for any device. @throws ControlError with code `io` */
+  async saveOrThrow(): Promise<void> {
     const errno = await new Promise<number>((resolve) => {
       this.waiters.push(resolve);
       if (!this.writing) void this.writeAll();
@@ -395,7 +419,7 @@ export class DeviceRecordWriter {
    * @throws the error of `write`
    */
   async waitUnlessHung(write: Promise<void>): Promise<boolean> {
-    const timeoutMs = this.writeError?.detail === HUNG ? 0 : HANG_MS;
+    const timeoutMs = this.writeError?.detail === HUNG ? 0 : this.store.hangTimeoutMs;
     if ((await withTimeout(write, timeoutMs, HUNG)) !== HUNG) return true;
     this.onWriteFailed(serialize(this.fileContent), HUNG);
     return false;
@@ -418,7 +442,7 @@ export class DeviceRecordWriter {
    * file.
    */
   get current(): DeviceRecord {
-    return loadDeviceRecord(this.fileContent, this.stateFiles);
+    return loadDeviceRecord(this.fileContent, this.store.stateFiles);
   }
 
   /** Returns true if the file cannot be read, or if another program has deleted or changed it. */
@@ -488,12 +512,7 @@ export class DeviceRecordWriter {
    */
   async remove(): Promise<void> {
     this.isRetired = true;
-    await this.save();
-    await removeDeviceFile(this.path);
-    this.copies.keep(this.path, null);
-    this.onFileChange(null);
-    // The device is gone with its record. The next start of the daemon deletes a leftover state file.
-    await this.stateFiles.remove(this.definition.mirrorUuid).catch(() => undefined);
+    await this.store.removeRecord(this.definition.name, this.definition);
   }
 
   /**
@@ -518,11 +537,12 @@ export class DeviceRecordWriter {
     const file = this.fileContent;
     const bytes = serialize(file);
     try {
-      await this.file.replace(bytes.toString(), () => {
+      const onReplaced = (): void => {
         this.written = bytes;
-        this.copies.keep(this.path, bytes);
+        this.store.copies.keep(this.path, bytes);
         this.onFileChange(file);
-      });
+      };
+      await this.store.runInOrder(file.name, () => this.file.replace(bytes.toString(), onReplaced));
       // The mirror runs without the list, and `dmio doctor` reports a list that cannot be written.
       const disks = file.legs.filter(({ path }) => this.identities.isOpenDisk?.(path) === true);
       await addLegSizes(disks.map(({ deviceSectors }) => deviceSectors)).catch(() => undefined);
@@ -535,7 +555,7 @@ export class DeviceRecordWriter {
   }
 
   private onWriteFailed(content: Buffer, detail: string): void {
-    if (this.isRunning) this.copies.keepPending(this.path, content);
+    if (this.isRunning && !this.isRetired) this.store.copies.keepPending(this.path, content);
     this.setHealth({ code: 'record-unwritable', path: this.path, detail });
   }
 

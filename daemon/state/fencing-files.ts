@@ -22,7 +22,7 @@ interface FileType<T> {
 
 /** Reads and writes the files by export name. */
 export class FencingFiles<T> {
-  private readonly dir: string;
+  protected readonly dir: string;
   private readonly type: FileType<T>;
   /** The content that was last read or written, which stays valid if another program deletes the file. */
   private readonly known = new Map<string, T>();
@@ -84,7 +84,7 @@ export class FencingFiles<T> {
     return file.replace(`${JSON.stringify(content)}\n`, () => this.known.set(name, content));
   }
 
-  private getPath(name: string): string {
+  protected getPath(name: string): string {
     return join(this.dir, `${name}.json`);
   }
 

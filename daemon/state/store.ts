@@ -31,6 +31,7 @@ import {
   checkLegStatesKnown,
   parseDeviceFile,
   loadDeviceRecord,
+  isManagedExternally,
   removeDeviceFile,
   type DeviceFile,
   type DeviceDefinition,
@@ -45,14 +46,14 @@ import {
   makeDirDurably,
   syncDir,
 } from './atomic-file.ts';
-import { HANG_MS, isDiskError, StateCopies } from './copies.ts';
+import { HANG_MS, StateCopies } from './copies.ts';
 import { StateFileDir } from './mirror-state-files.ts';
 import { makeDirectory } from '../host/os/filesystem.ts';
 import { describeExitedLockOwner } from '../host/files/holder.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../host/os/syscalls.ts';
 import { readState, parseStateJson } from '../host/os/state-reader.ts';
-import { describeError } from '../host/os/system-error.ts';
-import { withTimeout } from '../host/os/timing.ts';
+import { describeError, isDiskError } from '../host/os/system-error.ts';
+import { SerialQueue, withTimeout } from '../host/os/timing.ts';
 import { access, rename, rm, utimes, writeFile } from 'node:fs/promises';
 import * as z from 'zod';
 import { clientKeySchema } from '../nbd/server/client-key.ts';
@@ -84,6 +85,11 @@ export class StateStore {
   private readonly syscalls: SystemCalls;
   private lockFd: number | null = null;
   private isClosed = false;
+  /** The write of `canRecord` that is in flight, so that a frozen filesystem occupies only one thread. */
+  private probe: Promise<boolean> | null = null;
+  private isProbeHung = false;
+  /** Keeps a hung write or removal of a record from overtaking that of a later device with the same name. */
+  private readonly recordQueues = new Map<string, { readonly queue: SerialQueue; users: number }>();
   /**
    * The content of each device record by name. The cache stays current because no other process
    * writes the records.
@@ -94,7 +100,7 @@ export class StateStore {
     this.copies = copies;
     this.stateFiles = new StateFileDir(join(path, 'sets'), copies);
     this.dir = join(path, 'devices');
-    this.owners = new OwnerFiles(join(path, 'owners'));
+    this.owners = new OwnerFiles(join(path, 'owners'), copies);
     this.outdated = new OutdatedMarks(join(path, 'outdated'));
     this.clients = new ClientFile(join(path, 'clients.json'), copies);
     this.verifiersPath = join(path, 'verifiers.json');
@@ -132,6 +138,7 @@ export class StateStore {
       if (!isStorageFault(error))
         throw new ControlError('io', `state directory ${path}: ${describeError(error)}`);
     }
+    store.owners.loadNames();
     try {
       removeTempFiles(store.dir);
       store.removeOrphanStateFiles();
@@ -218,15 +225,27 @@ export class StateStore {
 
   /** Returns false if the filesystem is read-only or frozen, or if its disk has failed, even unnoticed. */
   canRecord(): Promise<boolean> {
-    const synced = this.checkWritable('record').then(() => syncDir(this.dir));
-    return withTimeout(
-      synced.then(
+    if (this.probe !== null) return this.probe;
+    const synced = this.checkWritable('record')
+      .then(() => syncDir(this.dir))
+      .then(
         () => true,
         () => false,
-      ),
-      HANG_MS,
-      false,
-    );
+      )
+      .finally(() => {
+        this.probe = null;
+        this.isProbeHung = false;
+      });
+    this.probe = withTimeout(synced, HANG_MS, 'hung' as const).then((result) => {
+      this.isProbeHung = result === 'hung';
+      return result === true;
+    });
+    return this.probe;
+  }
+
+  /** How long to wait for a write that the caller can do without, which is 0 while writes are known to hang. */
+  get hangTimeoutMs(): number {
+    return this.isProbeHung ? 0 : HANG_MS;
   }
 
   /**
@@ -246,11 +265,26 @@ export class StateStore {
    */
   loadAll(): readonly LoadedRecord[] {
     // No device name begins with a hyphen. 1.0.0-rc.1 has used such files for removed devices.
-    return this.copies
-      .list(this.dir)
-      .toSorted()
-      .filter((file) => file.endsWith(SUFFIX) && !file.startsWith('-'))
-      .flatMap((file) => this.find(file.slice(0, -SUFFIX.length)) ?? []);
+    const toNames = (files: readonly string[]): readonly string[] =>
+      files
+        .filter((file) => file.endsWith(SUFFIX) && !file.startsWith('-'))
+        .map((file) => file.slice(0, -SUFFIX.length));
+    const stored = toNames(this.copies.list(this.dir));
+    // The record of a managed mirror may never have reached the disk.
+    const unwritten = toNames(this.copies.listCopies(this.dir)).filter(
+      (name) => !stored.includes(name) && this.hasManagedCopy(name),
+    );
+    const byFileName = (a: string, b: string): number => (a + SUFFIX < b + SUFFIX ? -1 : 1);
+    return [...stored, ...unwritten].sort(byFileName).flatMap((name) => this.find(name) ?? []);
+  }
+
+  private hasManagedCopy(name: string): boolean {
+    try {
+      const text = this.copies.readCopy(this.getPath(name))?.toString() ?? '';
+      return isManagedExternally(parseDeviceFile(text, name));
+    } catch {
+      return false;
+    }
   }
 
   /**
@@ -299,7 +333,7 @@ export class StateStore {
     identities: LegIdentities = { keys: new Map(), writeStamps: new Map() },
   ): DeviceRecordWriter {
     const { name } = definition;
-    const onFileChange = (file: DeviceFile | null): void => this.updateCache(name, file);
+    const onFileChange = (file: DeviceFile): void => this.updateCache(name, file);
     return new DeviceRecordWriter(
       this.getPath(name),
       this,
@@ -311,17 +345,40 @@ export class StateStore {
   }
 
   /**
-   * Deletes the record and the mirror state file of a device that has no `DeviceRecordWriter`, such
-   * as a failed device.
-   * @throws ControlError with code `io`
+   * Deletes the record and the mirror state file of a device. No `DeviceRecordWriter` may write them any more.
+   * @throws ControlError with code `io`, unless the device is managed externally
    */
-  async removeRecord(name: string): Promise<void> {
-    const mirrorUuid = this.find(name)?.record?.mirrorUuid ?? null;
-    await removeDeviceFile(this.getPath(name));
-    this.copies.keep(this.getPath(name), null);
+  async removeRecord(
+    name: string,
+    definition: DeviceDefinition | null = this.find(name)?.record ?? null,
+  ): Promise<void> {
+    const path = this.getPath(name);
+    const removal = this.runInOrder(name, async () => {
+      await removeDeviceFile(path);
+      this.copies.keep(path, null);
+      this.updateCache(name, null);
+      // The device is gone with its record. The next start of the daemon deletes a leftover state file.
+      await this.stateFiles.remove(definition?.mirrorUuid ?? null).catch(() => undefined);
+    });
+    if (definition === null || !isManagedExternally(definition)) return removal;
+    const removed = removal.then(
+      () => true,
+      () => false,
+    );
+    if (await withTimeout(removed, this.hangTimeoutMs, false)) return;
+    this.copies.keepPending(path, null);
     this.updateCache(name, null);
-    // The device is gone with its record. The next start of the daemon deletes a leftover state file.
-    await this.stateFiles.remove(mirrorUuid).catch(() => undefined);
+  }
+
+  /** Runs `change` after all earlier changes of the record `name` have ended. */
+  runInOrder(name: string, change: () => Promise<void>): Promise<void> {
+    const entry = this.recordQueues.get(name) ?? { queue: new SerialQueue(), users: 0 };
+    this.recordQueues.set(name, entry);
+    entry.users += 1;
+    return entry.queue.run(change).finally(() => {
+      entry.users -= 1;
+      if (entry.users === 0) this.recordQueues.delete(name);
+    });
   }
 
   /** Releases the lock, so that another daemon can use the directory. */

@@ -32,6 +32,7 @@ import { withLegs, type DeviceSpec } from '../../state/spec/spec.ts';
 import {
   type DeviceRecord,
   checkLegStatesKnown,
+  isManagedExternally,
   recordToDefinition,
   type DeviceDefinition,
   type DeviceRecordWriter,
@@ -58,6 +59,8 @@ import { checkRecordSupported } from './unsupported-record.ts';
  *   leg. If the write fails, the start fails.
  * - `optional`: The existing record is good enough to restart the device. If the write fails, the
  *   device starts with a warning.
+ *
+ * A mirror that is managed externally (`isManagedExternally`) starts in every mode.
  */
 type PersistMode = 'new' | 'required' | 'optional';
 
@@ -323,7 +326,8 @@ async function prepareMirrorLegs(
   const isInherited = predecessor !== undefined;
   if (isInherited)
     await context.store.stateFiles.create(plan.assembly.authoritative).catch(() => undefined);
-  await openStateFile(legs, plan, isNew && !isInherited, context);
+  const isOptional = isManagedExternally({ ...definition, writer: legs.writer });
+  await openStateFile(legs, plan, { isNew: isNew && !isInherited, isOptional }, context);
   if (isNew) legs.removeNewStateFile = async () => context.store.stateFiles.remove(mirrorUuid);
 }
 

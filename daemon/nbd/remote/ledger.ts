@@ -52,11 +52,10 @@ function createLedgerSchema() {
 /** One connection in the ledger. `trace` identifies its socket in the kernel's tables. */
 export type LedgerEntry = z.infer<ReturnType<typeof createLedgerSchema>>['connections'][number];
 
-/** Passes the ledger to the next daemon if the state directory fails (state/copies.ts). */
+/** Passes the ledger to the next daemon if the state directory fails or hangs (state/copies.ts). */
 interface LedgerCopies {
   read(path: string): Buffer;
-  keep(path: string, content: Buffer | null): void;
-  keepPending(path: string, content: Buffer | null): void;
+  saveBehind(path: string, content: Buffer | null): boolean;
 }
 
 let ledger: ConnectionLedger | null = null;
@@ -203,11 +202,10 @@ class ConnectionLedger {
     const connections = [...this.connections];
     const content = connections.length === 0 ? null : { format: 1, bootId, network, connections };
     const bytes = content && Buffer.from(`${JSON.stringify(content)}\n`);
+    if (this.copies?.saveBehind(path, bytes) === true) return;
     try {
       writeVolatileJson(path, content);
-      this.copies?.keep(path, bytes);
     } catch (error) {
-      this.copies?.keepPending(path, bytes);
       const why = describeError(error);
       this.log.warn(
         { path, why },

@@ -12,6 +12,7 @@ import {
   type AssembleResult,
   openMirror,
   assembleDevice,
+  resolvePeerLossPolicy,
   type OpenedMirror,
 } from '../../devices/startup/assemble.ts';
 import { createRevokedError } from '../../devices/handover/take.ts';
@@ -21,6 +22,7 @@ import {
   selectStates,
   type HostState,
 } from '../../devices/peer-messages.ts';
+import { withTimeout } from '../../host/os/timing.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import { checkAbsolutePath } from './create.ts';
@@ -44,7 +46,7 @@ export async function assemble(
     ...overrides,
   });
   const { name } = device;
-  await manager.incidents.flush();
+  await withTimeout(manager.incidents.flush(), manager.context.store.hangTimeoutMs);
   const [status] = await manager.status(name);
   if (status === undefined) throw new ControlError('no-device', `device ${name} does not exist`);
   const { sizeBytes } = device.exported;
@@ -93,7 +95,10 @@ async function assembleAndList(
       mirrorName,
       requestedName,
     );
-    if (record === null) await manager.context.store.checkWritable(`assemble device ${name}`);
+    const isManaged =
+      options.epoch !== undefined && resolvePeerLossPolicy(opened) === 'wait-for-fence';
+    if (record === null && !isManaged)
+      await manager.context.store.checkWritable(`assemble device ${name}`);
     return await manager.withNameLock(name, async () => {
       const { clients } = manager.server;
       // A device that has only failed to start still has a valid list of writers.

@@ -9,7 +9,8 @@ import { FailedDevice } from '../../devices/failed-device.ts';
 import type { DeviceManager } from '../../devices/manager.ts';
 import { tagReleasedDisk } from '../../legs/content-tag.ts';
 import { releaseLegs, createWriter } from '../../legs/writer.ts';
-import type { DeviceRecord } from '../../state/device-record.ts';
+import { withTimeout } from '../../host/os/timing.ts';
+import { isManagedExternally, type DeviceRecord } from '../../state/device-record.ts';
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import type { Call } from './handler.ts';
 import { checkNoGrownLegs, listGrowthWarnings } from '../../legs/grown-legs.ts';
@@ -45,7 +46,9 @@ export async function remove(
   if (isFailed ? entry.isTakenOver : entry.state.kind === 'taken-over')
     forwarding.forgetForwarders(name);
   if (!force) clients.checkNoneExpected(name, `remove device ${name} without --force`);
-  if (!force) await manager.context.store.checkWritable(`remove device ${name}`);
+  const definition = isFailed ? entry.record : entry.definition;
+  if (!force && (definition === null || !isManagedExternally(definition)))
+    await manager.context.store.checkWritable(`remove device ${name}`);
   // A command that waits for an unreachable leg would otherwise hold the lock indefinitely.
   if (force && !isFailed && manager.isLocked(name))
     await entry.runner.call('abort-wait-for-last-legs', null);
@@ -68,7 +71,11 @@ export async function remove(
     manager.publish(name, { kind: 'device-removed', leg: null });
     return removed;
   });
-  await Promise.all([manager.transfers.remove(name), manager.incidents.remove(name)]);
+  const logs = [manager.transfers, manager.incidents];
+  await withTimeout(
+    Promise.all(logs.map((log) => log.remove(name))),
+    manager.context.store.hangTimeoutMs,
+  );
   const warnings = [...legWarnings, ...growthWarnings, ...clientWarnings];
   return {
     name,

@@ -28,18 +28,22 @@ spec:
         # The daemon has its own container, so that a crash of the agent does not pause I/O.
         - name: dmiod
           {{- include "dmiod.image" . | nindent 10 }}
-          # The daemon listens on the node's address, which needs brackets if it is an IPv6 address.
+          # The daemon listens on the node's address, which needs brackets if it is an IPv6 address. The file
+          # `started` keeps the daemon from waiting for absent leg files after a boot, because the disk is mounted already.
           command:
             - sh
             - -c
             - |
               case $NODE_IP in *:*) NODE_IP=[$NODE_IP] ;; esac
+              : > /run/dmiod/started
               exec run-dmiod --listen unix:/run/dmiod/nbd.sock --listen "tcp:$NODE_IP:$0" --state-dir "$1"
               {{- with .Values.metricsPort }} --metrics "$NODE_IP:{{ . }}" --allow-remote-metrics{{ end }}
             - {{ .Values.port | quote }}
             - {{ printf "%s/state" .Values.dataDir | quote }}
           env:
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            # Keeps the attachments and copies of the state off the data disk, so that pods outlive that disk.
+            - {name: RUNTIME_DIRECTORY, value: /run/dmiod}
             # glibc would otherwise raise this threshold, and then allocate the unused parts of large tables too.
             - {name: MALLOC_MMAP_THRESHOLD_, value: "131072"}
           ports:

@@ -56,8 +56,13 @@ export async function retry<T>(call: () => Promise<T>): Promise<T> {
 }
 
 /** Starts a program that the kernel kills if the test process dies, and waits for its "ready". */
-async function start(dir: string, args: string[], kubeconfig = ''): Promise<TestProcess> {
-  const wrapper = ['setpriv', '--pdeathsig', 'KILL', 'env', `KUBECONFIG=${kubeconfig}`];
+async function start(
+  dir: string,
+  args: string[],
+  kubeconfig = '',
+  ...env: string[]
+): Promise<TestProcess> {
+  const wrapper = ['setpriv', '--pdeathsig', 'KILL', 'env', `KUBECONFIG=${kubeconfig}`, ...env];
   const child = new TestProcess(dir, args, wrapper);
   return child.waitUntil(() => /"msg":"ready|"ready"/.test(child.stderr + child.stdout), WAIT_MS);
 }
@@ -176,7 +181,10 @@ export class TestNode {
       plain-unix = true`;
     writeFileSync(join(this.dir, 'dmiod.toml'), config, { mode: 0o600 });
     const flags = ['--config=dmiod.toml', '--control=control.sock', '--state-dir=data/state'];
-    this.daemonProcess = await start(this.dir, [DMIOD, ...flags]);
+    const run = join(this.dir, 'run');
+    mkdirSync(run, { recursive: true });
+    writeFileSync(join(run, 'started'), '');
+    this.daemonProcess = await start(this.dir, [DMIOD, ...flags], '', `RUNTIME_DIRECTORY=${run}`);
     this.processes.push(this.daemonProcess);
   }
 
