@@ -28,8 +28,8 @@ const MODULE_RETRY_MS = 30_000;
 const DAEMON_RETRY_MS = 500;
 /** The space is reported after it has changed by this fraction, because each report reaches all nodes. */
 const SPACE_STEP = 0.01;
-/** Placement leaves this fraction free. By default, the kubelet evicts pods below the same limit. */
-const RESERVE = 0.1;
+/** This fraction is never promised. By default, the kubelet evicts pods if less than 15% is free. */
+const RESERVE = 0.2;
 const FULL_BELOW_BYTES = 8 * rules.MIB;
 const MAX_REPORTED_NAMES = 20;
 
@@ -168,7 +168,7 @@ export class Agent {
         .filter(({ node }) => node === nodeName)
         .map((leg) => ({
           id: leg.id,
-          sizeBytes: volume.spec.sizeBytes,
+          sizeBytes: rules.computePromisedBytes(volume),
           name: rules.toExportName(volume, leg),
           isNeeded: volume.status.legs[leg.id] === 'member' && !rules.isDisposable(volume),
         })),

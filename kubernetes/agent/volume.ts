@@ -7,16 +7,18 @@
 import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 
+import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { REPLICA_LABEL } from '../../core/control/transfers.ts';
 import { isPrimary } from '../../core/failover/protocol.ts';
 import type { Api } from '../api/client.ts';
 import type { Leg, Nodes, Volume } from '../api/resources.ts';
+import { findShortage } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
 import * as rules from '../rules/node.ts';
 import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
-import { isNew, mayFormat, toExportName } from '../rules/volume.ts';
+import { computeMinStoreBytes, isNew, mayFormat, toExportName, usesStore } from '../rules/volume.ts';
 import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
 import {
   hasCode,
@@ -68,7 +70,7 @@ export interface AgentContext {
  *     failure   reports that the mirror or its filesystem has failed
  *     leg ID    adds, re-adds and retires a leg of the mirror
  *     content   copies the source of a new volume, and later creates and removes snapshots
- *     resize    grows the mirror and its snapshot store
+ *     resize    grows the mirror, and grows or shrinks its snapshot store
  *     scrub     starts the monthly scrub
  *     report    copies the mirror's status into that of the volume
  */
@@ -165,7 +167,8 @@ export class LocalVolume implements protocol.Ports {
     const needsContent = !volume.status.provisioned || rules.needsSnapshotUpdate(volume, mirror);
     // A mirror with a single leg is always `degraded`.
     const isInSync = mirror.resync === null && mirror.legs.every((leg) => leg.state === 'in-sync');
-    const needsResize = rules.needsResize(volume, mirror) && isInSync;
+    const needsResize =
+      (rules.needsResize(volume, mirror) || rules.needsShrink(volume, mirror)) && isInSync;
     const isScrubbing = [...devices.values()].some(({ scrub }) => scrub?.state === 'running');
     const needsScrub = rules.needsScrub(volume, mirror, Date.now()) && !isScrubbing;
     const cleared = !hasLegChanges && !needsContent && !needsResize && { error: '' };
@@ -234,6 +237,9 @@ export class LocalVolume implements protocol.Ports {
       () =>
         `volume ${this.name} waits: ${describeMissingLegs(api.volumes.get(this.name) ?? volume)}`,
     );
+    // No space has been promised to the snapshot that a restore has received.
+    if (volume.spec.source !== undefined && (mirror.snapshots?.count ?? 0) > 0)
+      await this.removeSnapshots(({ label }) => label === REPLICA_LABEL);
     return { volume, mirror };
   }
 
@@ -420,12 +426,20 @@ export class LocalVolume implements protocol.Ports {
 
   /** Fails until the agents of all legs have grown their files. */
   private async resize({ volume, mirror }: PrimaryView): Promise<void> {
+    if (rules.needsShrink(volume, mirror)) return this.shrinkStore(volume, mirror);
     if (!rules.needsResize(volume, mirror)) return;
     const sizes = {
       sizeBytes: volume.spec.sizeBytes,
       snapshotSpaceBytes: computeStoreBytes(volume),
     };
     await this.context.daemon.call('resize', { name: this.name, ...sizes });
+  }
+
+  /** Lowers `status.storeBytes` last, because a new leg must be large enough for the mirror. */
+  private async shrinkStore(volume: Volume, { epoch }: DeviceStatus): Promise<void> {
+    const storeBytes = computeMinStoreBytes(volume);
+    await this.context.daemon.call('resize', { name: this.name, snapshotSpaceBytes: storeBytes });
+    await protocol.updateAsPrimary(this, epoch, (v) => (usesStore(v) ? undefined : { storeBytes }));
   }
 
   private async scrub({ volume, mirror }: PrimaryView): Promise<void> {
@@ -468,37 +482,55 @@ export class LocalVolume implements protocol.Ports {
     return snapshot.formatted;
   }
 
-  private async updateSnapshots({ volume, mirror }: PrimaryView): Promise<void> {
+  private async listCheckpoints(): Promise<readonly CheckpointInfo[]> {
+    const [store] = (await this.context.daemon.call('snapshot-ls', { name: this.name })).devices;
+    // A store that is still loading is not listed, which does not mean that snapshots are lost.
+    if (store === undefined) throw new DriverError('ABORTED', 'the snapshot store is loading');
+    return store.checkpoints;
+  }
+
+  private async removeSnapshots(isUnwanted: (checkpoint: CheckpointInfo) => boolean) {
+    for (const { id } of (await this.listCheckpoints()).filter(isUnwanted)) {
+      const args = { name: this.name, snapshot: id, keepBookmark: false, force: true };
+      await ignoreCode('no-snapshot', this.context.daemon.call('snapshot-remove', args));
+    }
+  }
+
+  /** dmiod does not ask the controller before it takes an administrator's snapshot, so check here. */
+  private async removeUnadmittedSnapshots({ volume, nodes }: PrimaryView): Promise<void> {
+    if (volume.spec.snapshots.length > 0) return;
+    const wanted = { ...volume, status: { ...volume.status, hasOtherSnapshots: true } };
+    const shortage = findShortage({ nodes, volumes: [...this.context.api.volumes.values()] }, wanted);
+    if (shortage === undefined) return;
+    await this.removeSnapshots((checkpoint) => {
+      if (!rules.isOtherSnapshot(checkpoint) || checkpoint.isHeld) return false;
+      log.warn({ volume: this.name }, `removing snapshot ${checkpoint.name}, because ${shortage}`);
+      return true;
+    });
+  }
+
+  private async updateSnapshots(view: PrimaryView): Promise<void> {
+    const { volume, mirror } = view;
     const { daemon, attacher } = this.context;
     const { name } = this;
-    const list = async () => {
-      const [store] = (await daemon.call('snapshot-ls', { name })).devices;
-      // A store that is still loading is not listed, which does not mean that snapshots are lost.
-      if (store === undefined) throw new DriverError('ABORTED', 'the snapshot store is loading');
-      return store.checkpoints;
-    };
-    const existing = await list();
     const { snapshots: wanted } = volume.spec;
-    for (const { id, name: snapshot, label } of existing) {
-      // Other labels belong to an administrator's `dmio backup` or schedule.
-      if (label === REPLICA_LABEL || (label === null && !wanted.includes(snapshot)))
-        await daemon.call('snapshot-remove', {
-          name,
-          snapshot: id,
-          keepBookmark: false,
-          force: true,
-        });
-    }
+    await this.removeSnapshots(
+      ({ name: snapshot, label }) =>
+        label === REPLICA_LABEL || (label === null && !wanted.includes(snapshot)),
+    );
+    await this.removeUnadmittedSnapshots(view);
+    const existing = await this.listCheckpoints();
     const known = rules.reportSnapshots(volume, existing, false);
     for (const snapshot of wanted.filter((item) => !Object.hasOwn(known, item))) {
       const mount = listMounts().find(({ source }) => source === attacher.find(mirror));
       if (mount !== undefined) await run('sync', '--file-system', mount.mountPoint);
       await daemon.call('snapshot-create', { name, snapshot });
     }
-    const created = await list();
+    const created = await this.listCheckpoints();
+    const hasOtherSnapshots = created.some(rules.isOtherSnapshot);
     // Only a marker that has outlived the snapshot proves that the snapshot has no data of a pod.
     await protocol.updateAsPrimary(this, mirror.epoch, (v) =>
-      ifChanged(v.status, { snapshots: rules.reportSnapshots(volume, created, !mayFormat(v)) }),
+      ifChanged(v.status, { snapshots: rules.reportSnapshots(volume, created, !mayFormat(v)), hasOtherSnapshots }),
     );
   }
 }

@@ -135,6 +135,12 @@ export class Api {
     return volume;
   }
 
+  /** Reads all volumes from the server, and never from the cache. */
+  async listVolumes(): Promise<Volume[]> {
+    const list: unknown = await this.custom.listClusterCustomObject(VOLUMES, TIMEOUT);
+    return (list as { items: unknown[] }).items.map(parseVolume);
+  }
+
   /** Creates a volume, unless one with this name exists. */
   async createVolume(name: string, spec: VolumeSpec, annotations = {}): Promise<void> {
     await this.create(VOLUMES, 'DmiodVolume', { name, annotations, finalizers: [FINALIZER] }, spec);
@@ -191,6 +197,23 @@ export class Api {
     const renewTime = new k8s.V1MicroTime();
     const spec = { holderIdentity: node, leaseDurationSeconds: LEASE_SECONDS, renewTime };
     await this.leases.replaceNamespacedLease({ ...id, body: { metadata, spec } }, TIMEOUT);
+  }
+
+  /** Creates a Lease unless it exists, and describes the Lease. `uid` is empty if it has just been deleted. */
+  async createLease(name: string, holderIdentity: string) {
+    const { leases, namespace } = this;
+    const request = { namespace, body: { metadata: { name }, spec: { holderIdentity } } };
+    const read = () => leases.readNamespacedLease({ namespace, name }, TIMEOUT);
+    const own = await ignoreStatus(HTTP_CONFLICT, leases.createNamespacedLease(request, TIMEOUT));
+    const { metadata, spec } = own ?? (await ignoreStatus(HTTP_NOT_FOUND, read())) ?? {};
+    return { isCreated: own !== undefined, uid: metadata?.uid ?? '', holder: spec?.holderIdentity };
+  }
+
+  /** Deletes this Lease, and never a later one with the same name. */
+  async deleteLease(name: string, uid: string): Promise<void> {
+    const request = { name, namespace: this.namespace, body: { preconditions: { uid } } };
+    const deletion = this.leases.deleteNamespacedLease(request, TIMEOUT);
+    await ignoreStatus(HTTP_CONFLICT, ignoreStatus(HTTP_NOT_FOUND, deletion));
   }
 
   /** Deletes this pod, and never a later one with the same name. */

@@ -12,6 +12,7 @@ import { IDENTITY, serve } from '../csi/server.ts';
 import * as rules from '../rules/cluster.ts';
 import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
+import { Admission } from './admission.ts';
 import { NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
@@ -33,6 +34,7 @@ export class Controller {
   private readonly options: ControllerOptions;
   private readonly api = new Api();
   private readonly scheduler = new Scheduler();
+  private readonly admission = new Admission(this.api, this.scheduler, () => this.getCluster());
   private readonly monitor = new NodeMonitor(this.api);
   /** When each leg stopped being in sync. A restart of the controller only delays the replacement. */
   private downSinceMs = new Map<string, number>();
@@ -47,7 +49,7 @@ export class Controller {
   async run(): Promise<never> {
     const { api, scheduler } = this;
     await Promise.all([api.watch(scheduler.wake), api.watchPersistentVolumes(scheduler.wake)]);
-    const { methods } = new ControllerService(api, scheduler, () => this.getCluster());
+    const { methods } = new ControllerService(api, this.admission, () => this.getCluster());
     await serve(this.options.endpoint, {
       'csi.v1.Identity': IDENTITY,
       'csi.v1.Controller': methods,
@@ -74,8 +76,9 @@ export class Controller {
         start('delete', () => this.api.deleteVolume(volume));
         continue;
       }
-      if (this.planSpec(cluster, volume) !== undefined)
-        start('spec', () => this.api.updateSpec(name, (v) => this.planSpec(this.getCluster(), v)));
+      const change = this.planSpec(cluster, volume);
+      if (change !== undefined) start('spec', () => this.updateSpec(name, addsLeg(volume, change)));
+      if (rules.planStoreGrowth(cluster, volume)) start('store', () => this.growStore(name));
       if (needsPodRestart(volume)) start('restart', () => this.restartPods(volume));
       if (this.needsFailover(volume)) start('failover', () => this.failOver(name));
       else this.obstacles.delete(name);
@@ -110,6 +113,22 @@ export class Controller {
     const isCreated = isNew(volume) && status.provisioned;
     const binding = describeBinding(spec, this.api.persistentVolumes.get(volume.metadata.name));
     return ifChanged(spec, { legs, ...binding, ...(isCreated && { createMarker: '' }) });
+  }
+
+  /** Adds a leg only under the lock for promises, so that no other change has to wait for that lock. */
+  private updateSpec(name: string, mayAddLeg: boolean): Promise<Volume> {
+    const update = (getCluster: () => rules.Cluster) =>
+      this.api.updateSpec(name, (volume) => {
+        const change = this.planSpec(getCluster(), volume);
+        return mayAddLeg || !addsLeg(volume, change) ? change : undefined;
+      });
+    return mayAddLeg ? this.admission.run(update) : update(() => this.getCluster());
+  }
+
+  private growStore(name: string): Promise<Volume> {
+    return this.admission.run((getCluster) =>
+      this.api.updateStatus(name, (volume) => rules.planStoreGrowth(getCluster(), volume)),
+    );
   }
 
   /** Reads the clone from the server first, because the cache may not have a new clone yet. */
@@ -249,6 +268,10 @@ export class Controller {
       log.warn(`cannot add an event to claim ${namespace}/${name}: ${getErrorMessage(error)}`);
     }
   }
+}
+
+function addsLeg({ spec }: Volume, { legs = [] }: Partial<VolumeSpec> = {}): boolean {
+  return legs.some(({ id }) => spec.legs.every((leg) => leg.id !== id));
 }
 
 function needsPodRestart({ spec, status }: Volume): boolean {

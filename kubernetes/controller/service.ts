@@ -11,10 +11,13 @@ import type { Leg, Volume, VolumeSpec } from '../api/resources.ts';
 import { capability, capacityRange, defineMethod, objectName, required } from '../csi/server.ts';
 import { toObjectName, type Service } from '../csi/server.ts';
 import { chooseNode, findObstacle, getUnprovisionedBytes, mayDelete } from '../rules/cluster.ts';
+import { findShortage, replaceVolume } from '../rules/cluster.ts';
 import type { Cluster } from '../rules/cluster.ts';
 import { DriverError } from '../rules/error.ts';
 import { CLONE_PREFIX, formatQuantity, isDisposable, isNew, MIB } from '../rules/volume.ts';
-import { waitFor, type Scheduler } from '../runtime.ts';
+import { computeStoreBytes, usesStore } from '../rules/volume.ts';
+import { waitFor } from '../runtime.ts';
+import type { Admission } from './admission.ts';
 
 /** The size of a volume whose request names none. */
 const DEFAULT_BYTES = 2 ** 30;
@@ -87,12 +90,12 @@ export function createLegId(): string {
 /** Answers the calls of the provisioner, the resizer and the snapshotter. */
 export class ControllerService {
   private readonly api: Api;
-  private readonly scheduler: Scheduler;
+  private readonly admission: Admission;
   private readonly getCluster: () => Cluster;
 
-  constructor(api: Api, scheduler: Scheduler, getCluster: () => Cluster) {
+  constructor(api: Api, admission: Admission, getCluster: () => Cluster) {
     this.api = api;
-    this.scheduler = scheduler;
+    this.admission = admission;
     this.getCluster = getCluster;
   }
 
@@ -145,8 +148,7 @@ export class ControllerService {
         () => this.api.volumes.get(name)?.metadata.uid !== earlier.metadata.uid || undefined,
         () => `an earlier ${name} is still being deleted`,
       );
-    // One placement at a time, so that each one sees the space that the previous one has taken.
-    const volume = await this.scheduler.enqueue('placement', () => this.place(request, source));
+    const volume = await this.place(request, source);
     const { spec } = volume;
     if (spec.deleted) throw new DriverError('ABORTED', `an earlier ${name} is still being deleted`);
     if (spec.createMarker !== '' && !isNew(volume)) {
@@ -177,36 +179,16 @@ export class ControllerService {
     const isPlaced = ({ spec }: Volume) => spec.legs.length > 0 || spec.deleted;
     const existing = await this.api.findVolume(name);
     if (existing !== undefined && isPlaced(existing)) return existing;
-    const spec = await this.buildSpec(request, source);
-    await this.api.createVolume(name, { ...spec, legs: [], source: undefined, claim: undefined });
-    await this.api.updateSpec(name, (volume) =>
-      isPlaced(volume) ? undefined : { ...spec, createMarker: volume.metadata.uid ?? '' },
-    );
-    return this.waitForVolume(name, isPlaced);
-  }
-
-  private async buildSpec(request: CreateRequest, source?: Source): Promise<VolumeSpec> {
-    const { parameters, capacityRange: range, volumeCapabilities } = request;
     const sourceBytes = source === undefined ? 0 : await this.measureSource(source);
-    const isXfs = volumeCapabilities.some(({ mount }) => mount?.fsType === 'xfs');
-    const sizeBytes = chooseSize(
-      { ...range, requiredBytes: range.requiredBytes || sourceBytes },
-      Math.max(sourceBytes, isXfs ? MIN_XFS_BYTES : MIN_BYTES),
-    );
-    const selected = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
-    const legCount = Number(parameters.legs);
-    return {
-      sizeBytes,
-      legCount,
-      legs: placeLegs(this.getCluster(), legCount, sizeBytes, selected),
-      failover: parameters.failover,
-      verifyReads: parameters.verifyReads === 'true',
-      claim: findReference(parameters, 'pvc'),
-      source,
-      createMarker: '',
-      snapshots: [],
-      deleted: false,
-    };
+    await this.admission.run(async (getCluster) => {
+      if (getCluster().volumes.some((v) => v.metadata.name === name && isPlaced(v))) return;
+      const build = () => buildSpec(getCluster(), request, sourceBytes);
+      await this.api.createVolume(name, { ...build(), legs: [], source: undefined, claim: undefined });
+      await this.api.updateSpec(name, (volume) =>
+        isPlaced(volume) ? undefined : { ...build(), createMarker: volume.metadata.uid ?? '' },
+      );
+    });
+    return this.waitForVolume(name, isPlaced);
   }
 
   /** Returns the size of a source. Throws NOT_FOUND if the source cannot be copied. */
@@ -243,18 +225,13 @@ export class ControllerService {
 
   private async expandVolume(name: string, range: Range): Promise<object> {
     const sizeBytes = chooseSize({ ...range, requiredBytes: range.requiredBytes || 1 }, MIN_BYTES);
-    await this.api.updateSpec(name, (volume) => {
+    await this.promiseSpace(name, (cluster, volume) => {
       checkNotDeleted(volume);
-      const addedBytes = sizeBytes - volume.spec.sizeBytes;
-      if (addedBytes <= 0) return undefined;
-      const cluster = this.getCluster();
-      for (const { node } of volume.spec.legs) {
-        const info = cluster.nodes.get(node);
-        if (info === undefined || getUnprovisionedBytes(cluster, info) >= addedBytes) continue;
-        const reason = `node ${node} has no space for another ${formatQuantity(addedBytes)}`;
-        throw new DriverError('OUT_OF_RANGE', `cannot expand volume ${name}: ${reason}`);
-      }
-      return { sizeBytes };
+      if (sizeBytes <= volume.spec.sizeBytes) return undefined;
+      const shortage = findShortage(cluster, { ...volume, spec: { ...volume.spec, sizeBytes } });
+      if (shortage === undefined) return { sizeBytes };
+      const remedy = "Enlarge that node's data directory, or delete volumes or snapshots there";
+      throw new DriverError('OUT_OF_RANGE', `cannot expand volume ${name}: ${shortage}. ${remedy}`);
     });
     const { status } = await this.waitForVolume(name, (v) => v.status.sizeBytes >= sizeBytes);
     return { capacityBytes: status.sizeBytes, nodeExpansionRequired: true };
@@ -271,7 +248,7 @@ export class ControllerService {
   }
 
   private async addSnapshot(name: string, snapshot: string, reference?: string): Promise<void> {
-    await this.api.updateSpec(name, (volume) => {
+    await this.promiseSpace(name, (cluster, volume) => {
       const { snapshots } = volume.spec;
       if (snapshots.includes(snapshot)) return undefined;
       checkNotDeleted(volume);
@@ -280,7 +257,7 @@ export class ControllerService {
       const volumeSnapshots = { ...volume.spec.volumeSnapshots };
       if (reference !== undefined) volumeSnapshots[snapshot] = reference;
       if (snapshots.length < MAX_SNAPSHOTS)
-        return { snapshots: [...snapshots, snapshot], volumeSnapshots };
+        return { ...admitSnapshot(cluster, volume, snapshot).spec, volumeSnapshots };
       const message = `volume ${name} already has ${MAX_SNAPSHOTS} snapshots. Delete some first`;
       throw new DriverError('RESOURCE_EXHAUSTED', message);
     });
@@ -317,6 +294,19 @@ export class ControllerService {
     return { entries, nextToken: end < all.length ? String(end) : '' };
   }
 
+  /** Changes the spec under the lock for promises. A repeated call that changes nothing needs no lock. */
+  private async promiseSpace(
+    name: string,
+    change: (cluster: Cluster, volume: Volume) => Partial<VolumeSpec> | undefined,
+  ): Promise<void> {
+    // Without nodes, `change` finds no shortage, for which the cache may be too old.
+    const unlimited = { ...this.getCluster(), nodes: new Map() };
+    if (change(unlimited, await this.api.readVolume(name)) === undefined) return;
+    await this.admission.run((getCluster) =>
+      this.api.updateSpec(name, (volume) => change(getCluster(), volume)),
+    );
+  }
+
   private async updateIfPresent(name: string, change: (volume: Volume) => Partial<VolumeSpec>) {
     await this.api.updateSpec(name, change).catch((error: unknown) => {
       if (!(error instanceof DriverError && error.code === 'NOT_FOUND')) throw error;
@@ -351,6 +341,54 @@ function toSource({ name, volumeContentSource: content }: CreateRequest): Source
   if (content?.snapshot !== undefined) return parseSnapshotId(content.snapshot.snapshotId);
   if (content?.volume === undefined) return undefined;
   return { volume: toObjectName(content.volume.volumeId), snapshot: CLONE_PREFIX + name };
+}
+
+  function buildSpec(cluster: Cluster, request: CreateRequest, sourceBytes: number): VolumeSpec {
+    const { parameters, capacityRange: range, volumeCapabilities } = request;
+const source = toSource(request);
+    const isXfs = volumeCapabilities.some(({ mount }) => mount?.fsType === 'xfs');
+    const sizeBytes = chooseSize(
+      { ...range, requiredBytes: range.requiredBytes || sourceBytes },
+      Math.max(sourceBytes, isXfs ? MIN_XFS_BYTES : MIN_BYTES),
+    );
+    const selected = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
+    const legCount = Number(parameters.legs);
+    return {
+      sizeBytes,
+      legCount,
+      legs: placeLegs(includeCloneSnapshot(cluster, source), legCount, sizeBytes, selected),
+      failover: parameters.failover,
+      verifyReads: parameters.verifyReads === 'true',
+      claim: findReference(parameters, 'pvc'),
+      source,
+      createMarker: '',
+      snapshots: [],
+      deleted: false,
+    };
+  }
+
+/** Counts the snapshot that a clone is going to need, so that the clone's legs do not take its space. */
+function includeCloneSnapshot(cluster: Cluster, source?: Source): Cluster {
+  const volume = cluster.volumes.find(({ metadata }) => metadata.name === source?.volume);
+  if (volume === undefined || source?.snapshot.startsWith(CLONE_PREFIX) !== true) return cluster;
+  return replaceVolume(cluster, admitSnapshot(cluster, volume, source.snapshot));
+}
+
+/**
+ * Returns the volume with another snapshot.
+ * @throws DriverError with code RESOURCE_EXHAUSTED if the store of a first snapshot does not fit
+ */
+function admitSnapshot(cluster: Cluster, volume: Volume, snapshot: string): Volume {
+  const { metadata, spec } = volume;
+  const wanted = { ...volume, spec: { ...spec, snapshots: [...spec.snapshots, snapshot] } };
+  const shortage = usesStore(volume) ? undefined : findShortage(cluster, wanted);
+  if (shortage === undefined) return wanted;
+  throw new DriverError(
+    'RESOURCE_EXHAUSTED',
+    `a snapshot or clone of volume ${metadata.name} needs ${formatQuantity(computeStoreBytes(volume))} ` +
+      `beside each leg, but ${shortage}. Enlarge that node's data directory, or delete volumes or ` +
+      'snapshots there. To see the promised space, run: kubectl get dmiodnodes',
+  );
 }
 
 /** Returns the smallest possible size within the range, in whole MiB. */

@@ -2,6 +2,8 @@
 import type { Leg, NodeInfo, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
 import { ACCEPT_DATA_LOSS } from '../api/resources.ts';
 import {
+  computePromisedBytes,
+  computeStoreBytes,
   dependsOnNode,
   describeMissingLegs,
   FILESYSTEM_FAILED,
@@ -17,6 +19,7 @@ import {
   isOnFullDisk,
   isRetired,
   sumProvisionedBytes,
+  usesStore,
 } from './volume.ts';
 
 /** The taints of a node that has a problem or is about to be removed. */
@@ -33,6 +36,46 @@ export interface Cluster {
 /** Returns the space that a node has left once all its legs have been written completely. */
 export function getUnprovisionedBytes({ volumes }: Cluster, node: NodeInfo): number {
   return Math.max(0, node.status.usableBytes - sumProvisionedBytes(volumes, node.name));
+}
+
+/** Returns the cluster as it would be after a change of one volume. */
+export function replaceVolume<T extends Pick<Cluster, 'volumes'>>(cluster: T, volume: Volume): T {
+  const others = cluster.volumes.filter(({ metadata }) => metadata.name !== volume.metadata.name);
+  return { ...cluster, volumes: [...others, volume] };
+}
+
+/**
+ * Says which node could not keep its promises if the volume were changed to `wanted`, or returns
+ * undefined if all nodes of its legs could. A lost or retired leg receives no writes.
+ */
+export function findShortage(
+  cluster: Pick<Cluster, 'nodes' | 'volumes'>,
+  wanted: Volume,
+): string | undefined {
+  const { nodes, volumes } = replaceVolume(cluster, wanted);
+  for (const leg of wanted.spec.legs) {
+    if (isLegLost(nodes, leg) || isRetired(wanted.status, leg.id)) continue;
+    const usableBytes = nodes.get(leg.node)?.status.usableBytes ?? Infinity;
+    const missingBytes = sumProvisionedBytes(volumes, leg.node) - usableBytes;
+    if (missingBytes > 0) return `node ${leg.node} lacks ${formatQuantity(missingBytes)}`;
+  }
+  return undefined;
+}
+
+/** Returns true if the primary has asked for a larger store, and that space has not been promised. */
+export function wantsLargerStore(volume: Volume): boolean {
+  return usesStore(volume) && volume.status.wantedStoreBytes > computeStoreBytes(volume);
+}
+
+/** Returns the change that lets a nearly full store grow, if the nodes of all legs have the space. */
+export function planStoreGrowth(
+  cluster: Cluster,
+  volume: Volume,
+): Partial<VolumeStatus> | undefined {
+  if (!wantsLargerStore(volume)) return undefined;
+  const fields = { storeBytes: volume.status.wantedStoreBytes };
+  const wanted = { ...volume, status: { ...volume.status, ...fields } };
+  return findShortage(cluster, wanted) === undefined ? fields : undefined;
 }
 
 /** Returns why a node cannot take another leg of this size, or undefined if it can. */
@@ -136,7 +179,8 @@ export function planSpecLegs(
   const needsMore = status.provisioned && current.length < spec.legCount;
   for (const old of needsMore ? [...unwanted, undefined] : unwanted) {
     const taken = current.filter((leg) => leg !== old).map(({ node }) => node);
-    const node = chooseNode(cluster, spec.sizeBytes, taken, (name) => -Number(name === old?.node));
+    const legBytes = computePromisedBytes(volume);
+    const node = chooseNode(cluster, legBytes, taken, (name) => -Number(name === old?.node));
     if (node !== undefined) return [...retire(old), { id: newId, node }];
   }
   return legs;

@@ -4,11 +4,13 @@
  */
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
+import { REPLICA_LABEL } from '../../core/control/transfers.ts';
 import type { Leg, LegLabel, Nodes, Volume, VolumeStatus } from '../api/resources.ts';
 import { isInSync, isPrimary } from '../../core/failover/protocol.ts';
 import { isBlocked, mayRetire } from './protocol.ts';
 import {
   computeLegBytes,
+  computeMinStoreBytes,
   computeStoreBytes,
   getAvailableListedLegs,
   getListedLegs,
@@ -20,6 +22,7 @@ import {
   isRetired,
   MIB,
   parseLegId,
+  usesStore,
 } from './volume.ts';
 
 const FRESH_SCRUB_MS = 60_000;
@@ -204,19 +207,18 @@ export function reportMirror(volume: Volume, mirror: DeviceStatus): Partial<Volu
   const percent =
     resync &&
     (100 / RESYNC_STEPS) * Math.floor((RESYNC_STEPS * resync.doneBytes) / (resync.totalBytes || 1));
-  let storeBytes = Math.max(computeStoreBytes(volume), store?.storeBytes ?? 0);
+  const storeBytes = store?.storeBytes ?? 0;
   const isNearlyFull =
     store !== null && store.usedBytes > STORE_GROW_FRACTION * store.capacityBytes;
   const mayGrow = storeBytes < MAX_STORE_FACTOR * volume.spec.sizeBytes;
-  if (isNearlyFull && mayGrow && storeBytes === store.storeBytes)
-    storeBytes += volume.spec.sizeBytes;
   return {
     resyncing: resyncing.map(({ leg }) => parseLegId(leg)).sort(),
     resync: percent === null ? '' : `${percent}%`,
     sizeBytes: mirror.sizeBytes ?? 0,
     // A running scrub would change the count with every region.
     ...(mirror.scrub?.state === 'done' && { corruptBytes: mirror.scrub.mismatchedBytes }),
-    storeBytes: Math.max(volume.status.storeBytes, storeBytes),
+    storeBytes: Math.max(computeStoreBytes(volume), storeBytes),
+    wantedStoreBytes: isNearlyFull && mayGrow ? storeBytes + volume.spec.sizeBytes : 0,
   };
 }
 
@@ -228,14 +230,29 @@ export function needsResize(volume: Volume, mirror: DeviceStatus): boolean {
   );
 }
 
+/** Returns true if an empty store has grown, so that the next snapshot would need too large a promise. */
+export function needsShrink(volume: Volume, mirror: DeviceStatus): boolean {
+  const { sizeBytes } = volume.spec;
+  // An expansion also leaves the store slightly larger than it has asked for.
+  const hasGrown = volume.status.storeBytes > computeMinStoreBytes(volume) + sizeBytes / 2;
+  const isEmpty = !usesStore(volume) && mirror.snapshots?.count === 0;
+  return hasGrown && isEmpty && mirror.sizeBytes === sizeBytes;
+}
+
 /** Returns true if the spec, the status and the mirror may disagree about the snapshots. */
 export function needsSnapshotUpdate({ spec, status }: Volume, mirror: DeviceStatus): boolean {
   const intact = Object.values(status.snapshots).filter(({ lost }) => !lost);
   return (
     String(spec.snapshots.toSorted()) !== String(Object.keys(status.snapshots).sort()) ||
     intact.some(({ id }) => id === '') ||
+    status.hasOtherSnapshots ||
     mirror.snapshots?.count !== intact.length
   );
+}
+
+/** Returns true for a snapshot of an administrator's `dmio backup` or schedule. */
+export function isOtherSnapshot({ kind, label }: CheckpointInfo): boolean {
+  return kind === 'snapshot' && label !== null && label !== REPLICA_LABEL;
 }
 
 /**

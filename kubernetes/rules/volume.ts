@@ -23,8 +23,24 @@ export function parseLegId(uri: string): string {
 }
 
 /** Returns a store size that holds one snapshot even if the whole volume is overwritten. */
-export function computeStoreBytes({ spec, status }: Volume): number {
-  return Math.max(status.storeBytes, addMargin(spec.sizeBytes, STORE_MARGIN_MIB));
+export function computeMinStoreBytes({ spec }: Volume): number {
+  return addMargin(spec.sizeBytes, STORE_MARGIN_MIB);
+}
+
+/** Returns the size that the store has or is going to have. */
+export function computeStoreBytes(volume: Volume): number {
+  return Math.max(volume.status.storeBytes, computeMinStoreBytes(volume));
+}
+
+/** Returns true from the request for a first snapshot until the primary has removed the last one. */
+export function usesStore({ spec, status }: Volume): boolean {
+  const count = spec.snapshots.length + Object.keys(status.snapshots).length;
+  return count > 0 || status.hasOtherSnapshots;
+}
+
+/** Returns the space that each leg may fill. A store without snapshots is a hole in the leg file. */
+export function computePromisedBytes(volume: Volume): number {
+  return volume.spec.sizeBytes + (usesStore(volume) ? computeStoreBytes(volume) : 0);
 }
 
 /** Returns the apparent size of a leg file: the data, the store, and room for dmiod's metadata. */
@@ -138,9 +154,10 @@ export function getZone(nodes: Nodes, name: string): string | undefined {
   return nodes.get(name)?.labels[ZONE_LABEL];
 }
 
+/** Returns the space that has been promised to the legs on a node. */
 export function sumProvisionedBytes(volumes: readonly Volume[], node: string): number {
   const countLegs = ({ spec }: Volume) => spec.legs.filter((leg) => leg.node === node).length;
-  return volumes.reduce((sum, volume) => sum + countLegs(volume) * volume.spec.sizeBytes, 0);
+  return volumes.reduce((sum, volume) => sum + countLegs(volume) * computePromisedBytes(volume), 0);
 }
 
 /** Says which nodes must return before the volume can start, and what else can be done. */

@@ -7,6 +7,8 @@ metadata:
 spec:
   attachRequired: false
   fsGroupPolicy: File
+  # The scheduler then uses the CSIStorageCapacity objects that the provisioner publishes.
+  storageCapacity: true
 {{- with .Values.storageClass }}
 {{- if .create }}
 ---

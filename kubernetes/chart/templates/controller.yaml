@@ -1,7 +1,7 @@
 {{- /* Each sidecar's flags. With --strict-topology, the provisioner names only the scheduler's node. */}}
 {{- $sidecars := dict
   "provisioner" (list "--extra-create-metadata" "--strict-topology" "--default-fstype=ext4"
-    "--enable-capacity" "--capacity-ownerref-level=2")
+    "--enable-capacity" "--capacity-ownerref-level=2" "--capacity-poll-interval=15s")
   "resizer" (list "--handle-volume-inuse-error=false") }}
 {{- if include "dmiod.hasSnapshots" . }}
 {{- $_ := set $sidecars "snapshotter" (list "--extra-create-metadata" "--feature-gates=CSIVolumeGroupSnapshot=false") }}

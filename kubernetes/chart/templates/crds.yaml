@@ -192,6 +192,11 @@ spec:
                   maximum: 9007199254740991
                   minimum: 0
                   type: integer
+                wantedStoreBytes:
+                  description: The size that a nearly full store asks for.
+                  maximum: 9007199254740991
+                  minimum: 0
+                  type: integer
                 snapshots:
                   additionalProperties:
                     type: object
@@ -218,6 +223,9 @@ spec:
                       - formatted
                       - lost
                   type: object
+                hasOtherSnapshots:
+                  description: Snapshots have been taken with dmio.
+                  type: boolean
                 scrubTimeMs:
                   description: When the last scrub began, or the volume was created.
                   maximum: 9007199254740991
@@ -326,7 +334,7 @@ spec:
                 capacity:
                   type: string
                 provisioned:
-                  description: The total size of the volumes with a leg here.
+                  description: The space promised to legs and their snapshots.
                   type: string
                 used:
                   type: string

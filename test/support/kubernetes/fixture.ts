@@ -259,6 +259,13 @@ export class TestCluster {
     this.controller = await start(this.dir, args, kubeconfig);
   }
 
+  /** Starts a second replica of the controller, which the caller has to stop. */
+  async startOtherController(...flags: readonly string[]) {
+    const socket = join(this.dir, 'other.sock');
+    const args = [PROGRAM, 'controller', `--endpoint=${socket}`, ...flags];
+    return { socket, process: await start(this.dir, args, join(this.dir, 'controller.conf')) };
+  }
+
   async killController(): Promise<void> {
     await this.controller?.stop('SIGKILL');
   }

@@ -6,6 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { CoreV1Api, KubeConfig, StorageV1Api } from '@kubernetes/client-node';
 import type { V1PersistentVolume, V1PersistentVolumeClaim } from '@kubernetes/client-node';
+import type { V1StorageClass } from '@kubernetes/client-node';
 
 import { DRIVER, NODE_TOPOLOGY_KEY, SHARED_TOPOLOGY } from '../../../kubernetes/api/resources.ts';
 import { callCsi } from '../../support/kubernetes/csi-client.ts';
@@ -103,12 +104,32 @@ async function expand({ metadata, spec, status }: V1PersistentVolumeClaim): Prom
   });
 }
 
+/** Publishes the capacity of a class, without which the scheduler places no pod with a new claim. */
+async function publishCapacity({ metadata, parameters }: V1StorageClass): Promise<void> {
+  const { availableCapacity, maximumVolumeSize } = (await call('GetCapacity', { parameters })) as {
+    availableCapacity: number;
+    maximumVolumeSize: { value: number };
+  };
+  const sizes = {
+    capacity: String(availableCapacity),
+    maximumVolumeSize: String(maximumVolumeSize.value),
+  };
+  const [name, namespace] = [metadata?.name ?? '', process.env['NAMESPACE'] ?? ''];
+  const patch = Object.entries(sizes).map(([key, value]) => ({ op: 'add', path: `/${key}`, value }));
+  const nodeTopology = { matchLabels: SHARED_TOPOLOGY };
+  const body = { metadata: { name }, storageClassName: name, nodeTopology, ...sizes };
+  await storage
+    .patchNamespacedCSIStorageCapacity({ name, namespace, body: patch })
+    .catch(() => storage.createNamespacedCSIStorageCapacity({ namespace, body }));
+}
+
 /** Starts the next step for every object that needs one. */
 async function startSteps(): Promise<Promise<void>[]> {
   const claims = (await core.listPersistentVolumeClaimForAllNamespaces()).items;
   if (!process.argv.includes('--extra-create-metadata')) return claims.map(expand);
   const volumes = (await core.listPersistentVolume()).items;
-  return [...claims.map(provision), ...volumes.map(reclaim)];
+  const classes = (await storage.listStorageClass()).items.filter((c) => c.provisioner === DRIVER);
+  return [...claims.map(provision), ...volumes.map(reclaim), ...classes.map(publishCapacity)];
 }
 
 function logError(error: unknown): never[] {

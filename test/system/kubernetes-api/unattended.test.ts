@@ -1,14 +1,16 @@
 // What the driver does without an administrator: expired reports, drains, full disks and failed filesystems.
-import { readFileSync, writeFileSync } from 'node:fs';
+import { readFileSync, statSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { needs } from '../../support/capabilities.ts';
+import { callCsi } from '../../support/kubernetes/csi-client.ts';
 import {
   CUSTOM,
   expectFilled,
   EXT4,
   fill,
   MIB,
+  retry,
   useCluster,
   XFS,
 } from '../../support/kubernetes/fixture.ts';
@@ -116,6 +118,73 @@ describe('an unattended volume', () => {
       first.release('full'),
     ]);
     await cluster.deleteVolumes('full');
+  });
+
+  it('shares the space of a node with snapshots only by promise', async () => {
+    const cluster = getCluster();
+    const [node] = cluster.nodes;
+    const measure = async () => {
+      const request = { parameters: { legs: '3' } };
+      return (await cluster.call<{ availableCapacity: number }>('GetCapacity', request))
+        .availableCapacity;
+    };
+    const countAllocatedMib = () =>
+      Math.max(...cluster.nodes.map((n) => statSync(n.listLegFiles('one')[0] ?? '').blocks / 2048));
+    const countSnapshots = async () => (await node.daemon.find('one'))?.snapshots?.count;
+    for (const name of ['one', 'two']) await cluster.createVolume(name, { legs: 3, node });
+    // This leaves space for one store of 37 MiB, but not for its growth or for a second store.
+    const sizeBytes = (await measure()) - 53 * MIB;
+    await cluster.createVolume('rest', { legs: 3, sizeBytes });
+    const path = await node.use('one');
+    await fill(path, 1, 0, 32);
+    await cluster.createSnapshot('one', 'first');
+    expect(await measure()).toBeLessThan(32 * MIB);
+    const refusal = /RESOURCE_EXHAUSTED: a snapshot or clone of volume two needs 37Mi.*node . lacks/;
+    await expect(cluster.createSnapshot('two', 'second')).rejects.toThrow(refusal);
+    await expect(cluster.createVolume('clone', { cloneOf: 'two' })).rejects.toThrow(refusal);
+    await expect(cluster.expand('two', 64 * MIB)).rejects.toThrow(/OUT_OF_RANGE.*lacks/);
+    await node.daemon.call('snapshot-create', { name: 'two', label: 'manual' });
+    await cluster.waitUntil("the administrator's snapshot is gone", async () => {
+      return (await node.daemon.find('two'))?.snapshots?.count === 0;
+    });
+
+    await fill(path, 2, 0, 32);
+    const { status } = await cluster.waitForVolume('one', (v) => v.status.wantedStoreBytes > 0);
+    expect(status.storeBytes).toBe(37 * MIB);
+    await cluster.deleteVolumes('rest');
+    await cluster.waitUntil('the store has grown', async () => {
+      return ((await node.daemon.find('one'))?.snapshots?.capacityBytes ?? 0) > 64 * MIB;
+    });
+
+    await cluster.call('DeleteSnapshot', { snapshotId: 'one@first' });
+    await cluster.waitForVolume('one', (v) => v.status.storeBytes === 37 * MIB);
+    expect(countAllocatedMib()).toBeLessThan(40);
+    await node.daemon.call('snapshot-create', { name: 'one', label: 'manual' });
+    await cluster.waitForVolume('one', (v) => v.status.hasOtherSnapshots);
+    expect(await countSnapshots()).toBe(1);
+
+    // The shrunken mirror accepts a new leg, and starts on another node.
+    await node.release('one');
+    for (const legCount of [2, 3]) {
+      await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/one`, { spec: { legCount } });
+      await cluster.waitUntilHealthy('one');
+    }
+    await expectFilled(await cluster.nodes[1].use('one'), 2, 0, 32);
+    await cluster.nodes[1].release('one');
+    await cluster.deleteVolumes('one', 'two');
+  });
+
+  it('is not promised the same space as another volume by a second controller', async () => {
+    const cluster = getCluster();
+    const other = await cluster.startOtherController();
+    const creations = [cluster.socket, other.socket].map((socket, index) => {
+      const request = cluster.toCreateRequest(`rival${index}`, { legs: 3, sizeBytes: 200 * MIB });
+      return retry(() => callCsi(socket, 'Controller', 'CreateVolume', request));
+    });
+    const results = await Promise.allSettled(creations);
+    await other.process.stop('SIGKILL');
+    expect(results.map(({ status }) => status).sort()).toEqual(['fulfilled', 'rejected']);
+    await cluster.deleteVolumes(`rival${results.findIndex((r) => r.status === 'fulfilled')}`);
   });
 
   it('follows changes of legCount, and grows with a single leg', async () => {
