@@ -1,6 +1,6 @@
 // The command line of dmiod-csi, the CSI driver. README.md explains the design.
 import { text as readText } from 'node:stream/consumers';
-import { Command, InvalidArgumentError } from 'commander';
+import { Command, InvalidArgumentError, Option } from 'commander';
 
 import { getErrorMessage } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
@@ -30,6 +30,11 @@ export async function runProgram(createAttacher: (daemon: Daemon) => Attacher): 
       DEFAULT_REPLACE_LEG_AFTER_SECONDS,
     )
     .option('--storage-node-selector <LABELS>', 'KEY=VALUE,... of storage nodes', parseLabels, {})
+    .addOption(
+      new Option('--metrics-port <PORT>', 'serve Prometheus metrics')
+        .env('METRICS_PORT')
+        .argParser(parseCount),
+    )
     .action((options: ControllerOptions) => new Controller(options).run());
   program
     .command('agent')

@@ -18,7 +18,13 @@ import { DriverError } from '../rules/error.ts';
 import * as rules from '../rules/node.ts';
 import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
-import { computeMinStoreBytes, isNew, mayFormat, toExportName, usesStore } from '../rules/volume.ts';
+import {
+  computeMinStoreBytes,
+  isNew,
+  mayFormat,
+  toExportName,
+  usesStore,
+} from '../rules/volume.ts';
 import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
 import {
   hasCode,
@@ -459,7 +465,12 @@ export class LocalVolume implements protocol.Ports {
     // Without a member, a takeover would still require all legs.
     if (volume.status.inSync.length === 0) return;
     const formatMarker = (await this.copySource(volume)) ? '' : volume.spec.createMarker;
-    const fields = { provisioned: true, formatMarker, scrubTimeMs: Date.now() };
+    const fields = {
+      provisioned: true,
+      formatMarker,
+      scrubTimeMs: Date.now(),
+      hasOtherSnapshots: false,
+    };
     await protocol.updateAsPrimary(this, mirror.epoch, () => fields);
   }
 
@@ -498,9 +509,13 @@ export class LocalVolume implements protocol.Ports {
 
   /** dmiod does not ask the controller before it takes an administrator's snapshot, so check here. */
   private async removeUnadmittedSnapshots({ volume, nodes }: PrimaryView): Promise<void> {
-    if (volume.spec.snapshots.length > 0) return;
+    // Without the field, the snapshots predate an upgrade or a recovery, and are kept.
+    if (usesStore(volume) || volume.status.hasOtherSnapshots === undefined) return;
     const wanted = { ...volume, status: { ...volume.status, hasOtherSnapshots: true } };
-    const shortage = findShortage({ nodes, volumes: [...this.context.api.volumes.values()] }, wanted);
+    const shortage = findShortage(
+      { nodes, volumes: [...this.context.api.volumes.values()] },
+      wanted,
+    );
     if (shortage === undefined) return;
     await this.removeSnapshots((checkpoint) => {
       if (!rules.isOtherSnapshot(checkpoint) || checkpoint.isHeld) return false;
@@ -530,7 +545,10 @@ export class LocalVolume implements protocol.Ports {
     const hasOtherSnapshots = created.some(rules.isOtherSnapshot);
     // Only a marker that has outlived the snapshot proves that the snapshot has no data of a pod.
     await protocol.updateAsPrimary(this, mirror.epoch, (v) =>
-      ifChanged(v.status, { snapshots: rules.reportSnapshots(volume, created, !mayFormat(v)), hasOtherSnapshots }),
+      ifChanged(v.status, {
+        snapshots: rules.reportSnapshots(volume, created, !mayFormat(v)),
+        hasOtherSnapshots,
+      }),
     );
   }
 }

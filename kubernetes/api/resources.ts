@@ -97,7 +97,7 @@ export const volumeStatusSchema = z.object({
   storeBytes: count.default(0).describe('The size that the snapshot store should have at least.'),
   wantedStoreBytes: count.default(0).describe('The size that a nearly full store asks for.'),
   snapshots: z.record(z.string(), snapshotSchema).default({}),
-  hasOtherSnapshots: z.boolean().default(false).describe('Snapshots have been taken with dmio.'),
+  hasOtherSnapshots: z.boolean().optional().describe('Snapshots have been taken with dmio.'),
   scrubTimeMs: count.default(0).describe('When the last scrub began, or the volume was created.'),
   corruptBytes: count.default(0).describe('The corruption that the last scrub could not repair.'),
   failure: z.string().default('').describe('Why the mirror serves no I/O.'),

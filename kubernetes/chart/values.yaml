@@ -14,8 +14,11 @@ kubeletDir: /var/lib/kubelet
 modulesDir: /lib/modules
 # The TCP port on which each node serves its legs to the other nodes.
 port: 10810
-# The TCP port on which each node serves Prometheus metrics, without authentication. 0 turns the metrics off.
+# The TCP port on which each node serves dmiod's own metrics, without authentication. 0 turns them off.
 metricsPort: 0
+# Labels for the PodMonitor and the PrometheusRule, which the chart creates if the cluster has the Prometheus Operator.
+# By default, kube-prometheus-stack selects only objects with the label `release: NAME_OF_ITS_RELEASE`.
+monitoringLabels: {}
 # The name of a Secret whose entry `keys` is the line `dmiod:` followed by 64 hexadecimal digits. By default, the chart
 # generates this pre-shared key. Tools that render the chart without a cluster, such as Argo CD, must set this value.
 existingSecret: ""
@@ -49,6 +52,9 @@ sidecars:
 controller:
   # Failover needs a running controller, so a single replica delays failover when its own node dies.
   replicas: 2
+  # The port in the pod network on which the state of volumes and nodes is served as Prometheus metrics, without
+  # authentication. 0 turns these metrics off.
+  metricsPort: 10812
   nodeSelector: {}
   tolerations: []
   resources:

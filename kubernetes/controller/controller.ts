@@ -13,6 +13,7 @@ import * as rules from '../rules/cluster.ts';
 import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
 import { Admission } from './admission.ts';
+import { serveMetrics } from './metrics.ts';
 import { NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
@@ -24,6 +25,7 @@ const FAILOVER_LEASES = 10;
 
 export interface ControllerOptions {
   readonly endpoint: string;
+  readonly metricsPort?: number;
   /** In seconds. */
   readonly replaceLegAfter: number;
   readonly storageNodeSelector: Readonly<Record<string, string>>;
@@ -54,6 +56,9 @@ export class Controller {
       'csi.v1.Identity': IDENTITY,
       'csi.v1.Controller': methods,
     });
+    const { metricsPort } = this.options;
+    const getCurrentCluster = () => (this.monitor.isCurrent() ? this.getCluster() : undefined);
+    if (metricsPort !== undefined) await serveMetrics(metricsPort, getCurrentCluster);
     log.info('ready');
     void this.monitor.run();
     return scheduler.loop(() => this.runPass(), IDLE_MS, this.options.endpoint);

@@ -22,6 +22,7 @@ const GUARD_SELECTOR = 'app.kubernetes.io/name=dmiod,app.kubernetes.io/component
 export class NodeMonitor {
   private readonly api: Api;
   private poll = 0;
+  private polledMs = -Infinity;
   /** The last renewal of each node's Lease, and the poll that first saw it. */
   private readonly renewals = new Map<string, { version: string; seconds: number; poll: number }>();
   /** The poll since which no volume has depended on each cordoned node. */
@@ -44,6 +45,11 @@ export class NodeMonitor {
     }
   }
 
+  /** Returns true if the API server has answered within the duration of a Lease. */
+  isCurrent(): boolean {
+    return performance.now() < this.polledMs + 1000 * LEASE_SECONDS;
+  }
+
   /** Returns the time since a node renewed its Lease, as a multiple of the Lease's duration. */
   measureSilence(name: string): number {
     const { poll = this.poll, seconds = LEASE_SECONDS } = this.renewals.get(name) ?? {};
@@ -54,6 +60,7 @@ export class NodeMonitor {
     const { leases, namespace, dmiodNodes } = this.api;
     const { items } = await leases.listNamespacedLease({ namespace }, TIMEOUT);
     this.poll += 1;
+    this.polledMs = performance.now();
     for (const [name, { status }] of dmiodNodes) {
       const lease = items.find(({ metadata }) => metadata?.name === toLeaseName(name));
       const version = lease?.metadata?.resourceVersion ?? '';

@@ -183,7 +183,12 @@ export class ControllerService {
     await this.admission.run(async (getCluster) => {
       if (getCluster().volumes.some((v) => v.metadata.name === name && isPlaced(v))) return;
       const build = () => buildSpec(getCluster(), request, sourceBytes);
-      await this.api.createVolume(name, { ...build(), legs: [], source: undefined, claim: undefined });
+      await this.api.createVolume(name, {
+        ...build(),
+        legs: [],
+        source: undefined,
+        claim: undefined,
+      });
       await this.api.updateSpec(name, (volume) =>
         isPlaced(volume) ? undefined : { ...build(), createMarker: volume.metadata.uid ?? '' },
       );
@@ -343,29 +348,29 @@ function toSource({ name, volumeContentSource: content }: CreateRequest): Source
   return { volume: toObjectName(content.volume.volumeId), snapshot: CLONE_PREFIX + name };
 }
 
-  function buildSpec(cluster: Cluster, request: CreateRequest, sourceBytes: number): VolumeSpec {
-    const { parameters, capacityRange: range, volumeCapabilities } = request;
-const source = toSource(request);
-    const isXfs = volumeCapabilities.some(({ mount }) => mount?.fsType === 'xfs');
-    const sizeBytes = chooseSize(
-      { ...range, requiredBytes: range.requiredBytes || sourceBytes },
-      Math.max(sourceBytes, isXfs ? MIN_XFS_BYTES : MIN_BYTES),
-    );
-    const selected = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
-    const legCount = Number(parameters.legs);
-    return {
-      sizeBytes,
-      legCount,
-      legs: placeLegs(includeCloneSnapshot(cluster, source), legCount, sizeBytes, selected),
-      failover: parameters.failover,
-      verifyReads: parameters.verifyReads === 'true',
-      claim: findReference(parameters, 'pvc'),
-      source,
-      createMarker: '',
-      snapshots: [],
-      deleted: false,
-    };
-  }
+function buildSpec(cluster: Cluster, request: CreateRequest, sourceBytes: number): VolumeSpec {
+  const { parameters, capacityRange: range, volumeCapabilities } = request;
+  const source = toSource(request);
+  const isXfs = volumeCapabilities.some(({ mount }) => mount?.fsType === 'xfs');
+  const sizeBytes = chooseSize(
+    { ...range, requiredBytes: range.requiredBytes || sourceBytes },
+    Math.max(sourceBytes, isXfs ? MIN_XFS_BYTES : MIN_BYTES),
+  );
+  const selected = request.accessibilityRequirements?.preferred?.[0]?.segments[NODE_TOPOLOGY_KEY];
+  const legCount = Number(parameters.legs);
+  return {
+    sizeBytes,
+    legCount,
+    legs: placeLegs(includeCloneSnapshot(cluster, source), legCount, sizeBytes, selected),
+    failover: parameters.failover,
+    verifyReads: parameters.verifyReads === 'true',
+    claim: findReference(parameters, 'pvc'),
+    source,
+    createMarker: '',
+    snapshots: [],
+    deleted: false,
+  };
+}
 
 /** Counts the snapshot that a clone is going to need, so that the clone's legs do not take its space. */
 function includeCloneSnapshot(cluster: Cluster, source?: Source): Cluster {

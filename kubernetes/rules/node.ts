@@ -245,7 +245,7 @@ export function needsSnapshotUpdate({ spec, status }: Volume, mirror: DeviceStat
   return (
     String(spec.snapshots.toSorted()) !== String(Object.keys(status.snapshots).sort()) ||
     intact.some(({ id }) => id === '') ||
-    status.hasOtherSnapshots ||
+    status.hasOtherSnapshots !== false ||
     mirror.snapshots?.count !== intact.length
   );
 }

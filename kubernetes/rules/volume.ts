@@ -35,7 +35,7 @@ export function computeStoreBytes(volume: Volume): number {
 /** Returns true from the request for a first snapshot until the primary has removed the last one. */
 export function usesStore({ spec, status }: Volume): boolean {
   const count = spec.snapshots.length + Object.keys(status.snapshots).length;
-  return count > 0 || status.hasOtherSnapshots;
+  return count > 0 || status.hasOtherSnapshots === true;
 }
 
 /** Returns the space that each leg may fill. A store without snapshots is a hole in the leg file. */

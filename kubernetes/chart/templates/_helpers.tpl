@@ -32,3 +32,8 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- define "dmiod.liveness" -}}
 {exec: {command: [sh, -c, '! find "$0" -mmin +2 | grep .', {{ quote . }}]}, periodSeconds: 30, timeoutSeconds: 30, failureThreshold: 4}
 {{- end }}
+
+{{/* The port of the controller's metrics, or nothing if they are off. The values of an older release lack the key. */}}
+{{- define "dmiod.metricsPort" -}}
+{{- with dig "metricsPort" 10812 .Values.controller | int }}{{ . }}{{ end }}
+{{- end }}

@@ -25,6 +25,9 @@ spec:
   template:
     metadata:
       labels: {{ include "dmiod.labels" "controller" }}
+      {{- with include "dmiod.metricsPort" . }}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: {{ quote . }}}
+      {{- end }}
     spec:
       serviceAccountName: dmiod-controller
       priorityClassName: system-cluster-critical
@@ -51,6 +54,11 @@ spec:
             - --endpoint=/csi/csi.sock
             - --replace-leg-after={{ int64 .Values.replaceLegAfter }}
             - --storage-node-selector={{ join "," $labels }}
+          {{- with include "dmiod.metricsPort" . }}
+          # An older image ignores this variable, but would refuse a flag.
+          env: [{name: METRICS_PORT, value: {{ quote . }}}]
+          ports: [{name: metrics, containerPort: {{ . }}}]
+          {{- end }}
           livenessProbe: {{ include "dmiod.liveness" "/csi/csi.sock" }}
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext: {{ include "dmiod.unprivileged" . }}

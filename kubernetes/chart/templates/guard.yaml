@@ -29,7 +29,8 @@ metadata:
   name: dmiod-guard
   namespace: {{ .Release.Namespace }}
 spec:
-  # `maxUnavailable: 0` would require an owner with a scale subresource.
-  minAvailable: 100000
+  # A budget with neither minAvailable nor maxUnavailable expects no pods, and Kubernetes then allows no disruption.
+  # `maxUnavailable: 0` would require an owner with a scale subresource, and a high minAvailable would fire the common
+  # alert KubePdbNotEnoughHealthyPods.
   selector:
     matchLabels: {{ include "dmiod.labels" "guard" }}

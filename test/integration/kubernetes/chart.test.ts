@@ -1,11 +1,15 @@
 // Checks the Helm chart against a real API server. test/system/kubelets runs its pods.
-import { join } from 'node:path';
+import { readFileSync, writeFileSync } from 'node:fs';
+import { dirname, join } from 'node:path';
 
 import { VERSION } from '../../../core/control/version.ts';
 import { DRIVER } from '../../../kubernetes/api/resources.ts';
 import { ROOT } from '../../support/root.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { ApiServer } from '../../support/kubernetes/api-server.ts';
+import { ensureTool } from '../../support/kubernetes/tools.ts';
+import { runOrThrow } from '../../support/process/run.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const CHART = join(ROOT, 'kubernetes/chart');
 const IMAGE = '--set=image.repository=example.com/dmiod';
@@ -49,6 +53,16 @@ it('runs the snapshotter only if the cluster has the snapshot CRDs', async () =>
   expect(await render(SNAPSHOT_API, '--set=snapshots=false')).not.toContain('csi-snapshotter');
 });
 
+it('creates the objects of the Prometheus Operator only if the cluster has their CRDs', async () => {
+  const apis = ['PodMonitor', 'PrometheusRule'].map(
+    (kind) => `--api-versions=monitoring.coreos.com/v1/${kind}`,
+  );
+  expect(await render()).not.toContain('monitoring.coreos.com');
+  expect(await render(...apis)).toMatch(/kind: PodMonitor.*alert: DmiodMetricsAbsent/s);
+  expect(await render(...apis, '--set=controller.metricsPort=0')).not.toMatch(/metrics/i);
+  expect(await render('--set=controller.metricsPort=null')).toContain('containerPort: 10812');
+});
+
 it('keeps the key across an upgrade, and the CRDs across an uninstallation', async () => {
   const readKey = (): Promise<string> =>
     api.kubectl('get', 'secret', 'dmiod-keys', '-o=go-template={{.data.keys | base64decode}}');
@@ -63,4 +77,60 @@ it('keeps the key across an upgrade, and the CRDs across an uninstallation', asy
     'dmiodnodes dmiodvolumes',
   );
   await expect(api.helm('install', 'dmiod', CHART, IMAGE)).resolves.toContain('STATUS: deployed');
+});
+
+it('has a budget that refuses every eviction without asking for more pods', async () => {
+  await api.helm('upgrade', '--install', 'dmiod', CHART, IMAGE);
+  const labels = { 'app.kubernetes.io/name': 'dmiod', 'app.kubernetes.io/component': 'guard' };
+  const pods = { ready: 'True', unready: 'False' };
+  for (const [name, ready] of Object.entries(pods)) {
+    const spec = { containers: [{ name, image: 'x' }] };
+    await api.apply({ apiVersion: 'v1', kind: 'Pod', metadata: { name, labels }, spec });
+    const status = { phase: 'Running', conditions: [{ type: 'Ready', status: ready }] };
+    await api.kubectl(
+      'patch',
+      'pod',
+      name,
+      '--subresource=status',
+      '-p',
+      JSON.stringify({ status }),
+    );
+  }
+  const controller = api.startController('disruption');
+  const read = (field: string) =>
+    api.kubectl('get', 'pdb/dmiod-guard', `-o=jsonpath={.status.${field}}`);
+  await pollUntil(async () => (await read('currentHealthy')) === '1', {
+    description: 'the budget has a status',
+  }).finally(() => controller.stop('SIGKILL'));
+  // KubePdbNotEnoughHealthyPods fires if this exceeds currentHealthy.
+  expect(await read('desiredHealthy')).toBe('0');
+  for (const name of Object.keys(pods)) {
+    const file = join(createTempDir(), 'eviction.json');
+    const eviction = { apiVersion: 'policy/v1', kind: 'Eviction', metadata: { name } };
+    writeFileSync(file, JSON.stringify(eviction));
+    const path = `/api/v1/namespaces/default/pods/${name}/eviction`;
+    await expect(api.kubectl('create', '--raw', path, '-f', file)).rejects.toThrow('budget');
+  }
+});
+
+it("starts the guide's backup with the size of an expanded claim", async () => {
+  const dir = createTempDir();
+  const guide = readFileSync(join(ROOT, 'docs/tasks/kubernetes.md'), 'utf8');
+  const example = guide.split(/```\w*/).find((block) => block.includes('\nkind: CronJob\n'));
+  writeFileSync(join(dir, 'backup.yaml'), example ?? '');
+  await api.kubectl('apply', '-f', join(dir, 'backup.yaml'));
+  const spec = { accessModes: ['ReadWriteOnce'], resources: { requests: { storage: '2Gi' } } };
+  await api.apply({
+    apiVersion: 'v1',
+    kind: 'PersistentVolumeClaim',
+    metadata: { name: 'data' },
+    spec,
+  });
+  const token = (await api.kubectl('create', 'token', 'backup')).trim();
+  api.writeKubeconfig(join(dir, 'config'), { token });
+  const script = await api.kubectl('get', 'cronjob/backup-data', '-o=jsonpath={..args[0]}');
+  const path = `${dirname(ensureTool('kubectl'))}:/usr/bin:/bin`;
+  const settings = [`HOME=${dir}`, `KUBECONFIG=${dir}/config`, `PATH=${path}`];
+  await runOrThrow('env', [...settings, 'sh', '-ec', script]);
+  expect(await api.kubectl('get', 'jobs', '-l=backup=data', '-o=jsonpath={..storage}')).toBe('2Gi');
 });

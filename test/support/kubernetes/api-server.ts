@@ -86,6 +86,13 @@ export class ApiServer {
     await this.kubectl('apply', '-f', path);
   }
 
+  /** Starts one of Kubernetes' own controllers, which the caller has to stop. */
+  startController(name: string): TestProcess {
+    const flags = [`--kubeconfig=${this.kubeconfig}`, '--leader-elect=false', '--secure-port=0'];
+    const program = ensureTool('kube-controller-manager');
+    return this.startProcess(program, [...flags, `--controllers=${name}`]);
+  }
+
   /** Stops the server's process, so that requests hang until `resume`. */
   pause(): void {
     if (this.server !== undefined) pauseProcess(this.server.pid);

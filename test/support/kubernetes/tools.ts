@@ -33,7 +33,7 @@ const MICROMAMBA_HINT =
  * @throws Error with instructions if micromamba is missing.
  */
 export function ensureTool(
-  name: 'etcd' | 'helm' | 'kube-apiserver' | 'kubectl' | 'kubelet',
+  name: 'etcd' | 'helm' | 'kube-apiserver' | 'kube-controller-manager' | 'kubectl' | 'kubelet',
 ): string {
   if (!existsSync(join(TOOLS_DIR, 'conda.done'))) {
     if (findExecutable('micromamba', buildSearchPath(process.env['PATH'])) === undefined) {

@@ -1,7 +1,8 @@
-// Runs the backup and the restore of docs/tasks/kubernetes.md, with the host's restic instead of its image.
+// Runs the backup and the restore of docs/tasks/kubernetes.md. The host's restic and kubectl replace their images.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
+import { ensureTool } from '../../support/kubernetes/tools.ts';
 import { ROOT } from '../../support/root.ts';
 import type { Cluster } from './cluster.ts';
 import { withCluster } from './scenario.ts';
@@ -15,7 +16,7 @@ async function applyExample(cluster: Cluster, kind: string): Promise<void> {
   const example = GUIDE.split(/```\w*/).find((block) => block.includes(`\nkind: ${kind}\n`)) ?? '';
   const text = example
     .replace(/image: restic.*/, 'image: localhost/dmiod:loop')
-    .replace(/(claimName|PersistentVolumeClaim, name): data/, '$&-0')
+    .replace(/(claimName:|PersistentVolumeClaim, name:|get pvc) data/g, '$&-0')
     .replace(
       'volumeMounts: [',
       '$&{name: restic, mountPath: /bin/restic}, {name: out, mountPath: /out}, ',
@@ -23,6 +24,14 @@ async function applyExample(cluster: Cluster, kind: string): Promise<void> {
     .replace(
       /volumes:(\n *- )/,
       '$&{name: restic, hostPath: {path: /usr/bin/restic}}$1{name: out, hostPath: {path: /run/acks}}$1',
+    )
+    .replace(
+      /image: alpine.*(\n *)/,
+      'image: localhost/dmiod:loop$1volumeMounts: [{name: kubectl, mountPath: /bin/kubectl}]$1',
+    )
+    .replace(
+      /serviceAccountName: backup(\n *)/,
+      `$&volumes: [{name: kubectl, hostPath: {path: ${ensureTool('kubectl')}}}]$1`,
     );
   writeFileSync(join(cluster.dir, 'example.yaml'), text);
   await cluster.kubectl('apply', '-f', join(cluster.dir, 'example.yaml'));
@@ -47,8 +56,11 @@ it('backs up a volume in use on a single node, and restores it after its deletio
     await applyExample(cluster, 'CronJob');
     await cluster.kubectl('create', 'job', 'first', '--from=cronjob/backup-data');
     await waitForJob('first');
+    const list = ['get', 'jobs', '--selector=backup=data', '-o=jsonpath={.items[0].metadata.name}'];
+    const backup = (await cluster.kubectl(...list)).trim();
+    await waitForJob(backup);
 
-    await cluster.kubectl('delete', 'statefulset/data', 'job/first', 'pvc/data-0');
+    await cluster.kubectl('delete', 'statefulset/data', `job/${backup}`, 'pvc/data-0');
     await cluster.waitUntil(
       'no volume is left',
       async () => (await cluster.listVolumes()).length === 0,

@@ -115,7 +115,11 @@ async function publishCapacity({ metadata, parameters }: V1StorageClass): Promis
     maximumVolumeSize: String(maximumVolumeSize.value),
   };
   const [name, namespace] = [metadata?.name ?? '', process.env['NAMESPACE'] ?? ''];
-  const patch = Object.entries(sizes).map(([key, value]) => ({ op: 'add', path: `/${key}`, value }));
+  const patch = Object.entries(sizes).map(([key, value]) => ({
+    op: 'add',
+    path: `/${key}`,
+    value,
+  }));
   const nodeTopology = { matchLabels: SHARED_TOPOLOGY };
   const body = { metadata: { name }, storageClassName: name, nodeTopology, ...sizes };
   await storage

@@ -16,6 +16,7 @@ import {
 } from '../../support/kubernetes/fixture.ts';
 import type { TestNode } from '../../support/kubernetes/fixture.ts';
 import { describeWorkload, PODS } from '../../support/kubernetes/workload.ts';
+import { findFreePort } from '../../support/process/nbd-servers.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 
 const LEASES = '/apis/coordination.k8s.io/v1/namespaces/default/leases';
@@ -139,7 +140,8 @@ describe('an unattended volume', () => {
     await fill(path, 1, 0, 32);
     await cluster.createSnapshot('one', 'first');
     expect(await measure()).toBeLessThan(32 * MIB);
-    const refusal = /RESOURCE_EXHAUSTED: a snapshot or clone of volume two needs 37Mi.*node . lacks/;
+    const refusal =
+      /RESOURCE_EXHAUSTED: a snapshot or clone of volume two needs 37Mi.*node . lacks/;
     await expect(cluster.createSnapshot('two', 'second')).rejects.toThrow(refusal);
     await expect(cluster.createVolume('clone', { cloneOf: 'two' })).rejects.toThrow(refusal);
     await expect(cluster.expand('two', 64 * MIB)).rejects.toThrow(/OUT_OF_RANGE.*lacks/);
@@ -160,7 +162,7 @@ describe('an unattended volume', () => {
     await cluster.waitForVolume('one', (v) => v.status.storeBytes === 37 * MIB);
     expect(countAllocatedMib()).toBeLessThan(40);
     await node.daemon.call('snapshot-create', { name: 'one', label: 'manual' });
-    await cluster.waitForVolume('one', (v) => v.status.hasOtherSnapshots);
+    await cluster.waitForVolume('one', (v) => v.status.hasOtherSnapshots === true);
     expect(await countSnapshots()).toBe(1);
 
     // The shrunken mirror accepts a new leg, and starts on another node.
@@ -185,6 +187,22 @@ describe('an unattended volume', () => {
     await other.process.stop('SIGKILL');
     expect(results.map(({ status }) => status).sort()).toEqual(['fulfilled', 'rejected']);
     await cluster.deleteVolumes(`rival${results.findIndex((r) => r.status === 'fulfilled')}`);
+  });
+
+  it('appears in the metrics, as does each node', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('seen');
+    const port = await findFreePort();
+    const other = await cluster.startOtherController(`--metrics-port=${port}`);
+    let page = '';
+    await cluster.waitUntil('the volume is healthy', async () => {
+      page = await (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
+      return page.includes('dmiod_csi_volume_state{volume="seen",claim="",state="Healthy"} 1\n');
+    });
+    await other.process.stop('SIGKILL');
+    expect(page).toContain('dmiod_csi_node_condition{node="a",condition="Ready"} 1\n');
+    await runOrThrow('sh', ['-c', 'printf %s "$0" | promtool check metrics', page]);
+    await cluster.deleteVolumes('seen');
   });
 
   it('follows changes of legCount, and grows with a single leg', async () => {

@@ -45,6 +45,15 @@ describe('placement', () => {
     expect(rules.findObstacle(cluster, a, 7 * GIB)).toBe('has only 6Gi left');
   });
 
+  it('counts the store of a volume with snapshots, also for a new leg', () => {
+    const volume = createVolume();
+    volume.spec.snapshots = ['monday'];
+    volume.spec.legCount = 3;
+    const cluster = { ...createCluster(a, b, createNode('c', {}, 6)), volumes: [volume] };
+    expect(rules.findObstacle(cluster, a, 2 * GIB)).toBe('has only 2Gi left');
+    expect(rules.planSpecLegs(cluster, volume, () => false, 'C')).toHaveLength(2);
+  });
+
   it('avoids cordoned and tainted nodes, unless the selector names a dedicated node', () => {
     const labels = { disk: 'ssd' };
     const find = (fields: Partial<NodeInfo>, selector = {}) =>
