@@ -33,6 +33,16 @@ export const persistentVolumeSchema = z.object({
   fsType: z.string().default(''),
 });
 
+const metadataCopySchema = z.object({
+  labels: z.record(z.string(), z.string()),
+  annotations: z.record(z.string(), z.string()),
+});
+
+const claimCopySchema = metadataCopySchema.extend({
+  storage: z.string().describe('The request, as the claim spells it.'),
+  dataSourceRef: z.record(z.string(), z.string()).optional(),
+});
+
 export const volumeSpecSchema = z.object({
   sizeBytes: count,
   legCount: z.int().min(1).max(3).describe('Change this to add or remove legs.'),
@@ -41,6 +51,15 @@ export const volumeSpecSchema = z.object({
   verifyReads: z.boolean(),
   claim: z.string().optional().describe('NAMESPACE/NAME of the claim that receives the events.'),
   persistentVolume: persistentVolumeSchema.optional().describe('A copy for the recovery.'),
+  copies: z
+    .object({
+      persistentVolume: metadataCopySchema,
+      claim: claimCopySchema,
+      namespace: metadataCopySchema,
+    })
+    .partial()
+    .optional()
+    .describe('What else the recovery restores of these objects.'),
   volumeSnapshots: z
     .record(z.string(), z.string())
     .optional()
@@ -129,7 +148,15 @@ export const nodeStatusSchema = z.object({
   used: z.string().default(''),
   legs: count.default(0),
   lostLegs: names.describe('The IDs of the legs whose file or export has disappeared.'),
-  unknownFiles: names.describe('The leg files of no volume. The driver never deletes them.'),
+  legFiles: names.describe('The legs that dmiod exports here, as VOLUME.LEG_ID.'),
+  unknownFiles: names.describe('The leg files that no volume expects here.'),
+  diskId: z.string().default('').describe('Identifies the disk on which this node stores legs.'),
+  filesystemId: z.string().default('').describe('Recognizes that disk if it has been emptied.'),
+  runId: z.string().default('').describe('Changes when dmiod or the agent restarts.'),
+  unreachableNodes: z
+    .record(z.string(), z.string())
+    .default({})
+    .describe('The nodes to which this node cannot connect, each with its runId.'),
   conditions: z
     .array(
       z.object({
@@ -174,13 +201,17 @@ export type VolumeSpec = Volume['spec'];
 export type VolumeStatus = Volume['status'];
 export type DmiodNode = z.infer<typeof nodeSchema>;
 
-/** What the rules know about a node that has both a Node and a DmiodNode. */
+/** The status of a Node's Ready condition, or `Absent` if there is no such Node. */
+export type KubeletState = 'True' | 'False' | 'Unknown' | 'Absent';
+
+/** What the rules know about a node that has a DmiodNode. */
 export interface NodeInfo {
   readonly name: string;
-  /** The Ready condition of the Node. */
-  readonly isKubeletReady: boolean;
-  /** True if both the Node and the DmiodNode are Ready. */
+  readonly kubelet: KubeletState;
+  /** True if the DmiodNode is Ready. The driver keeps working while the kubelet is down. */
   readonly isReady: boolean;
+  /** False if the other nodes cannot connect to dmiod. */
+  readonly isReachable: boolean;
   /** True if the Node is unschedulable or being deleted. */
   readonly isCordoned: boolean;
   /** The keys of the taints that keep pods away. */

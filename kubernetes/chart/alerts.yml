@@ -65,7 +65,8 @@ groups:
 
       - alert: DmiodNodeUnhealthy
         # Every node with a single-leg volume is unsafe to stop, and a node that only stores legs need not attach volumes.
-        expr: min by (node, condition) (dmiod_csi_node_condition{condition!~"SafeToStop|CanAttach"}) == 0
+        # Reachable has its own alert.
+        expr: min by (node, condition) (dmiod_csi_node_condition{condition!~"SafeToStop|CanAttach|Reachable"}) == 0
         for: 5m
         labels: { severity: warning }
         annotations:

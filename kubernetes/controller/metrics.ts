@@ -62,6 +62,7 @@ const NODE_GAUGES: readonly Gauge<NodeInfo>[] = [
     '1 if the condition of the DmiodNode is True, and 0 if it is False or Unknown.',
     ({ status }) => status.conditions.map((c) => [{ condition: c.type }, c.status === 'True']),
   ],
+  ['reachable', "1 if the other nodes can connect to the node's port.", (node) => node.isReachable],
   ['full', '1 if the data directory has no free space.', ({ status }) => status.full],
   ['legs', 'The number of legs on the node.', ({ status }) => status.legs],
   ['usable_bytes', 'The space that can be promised in total.', ({ status }) => status.usableBytes],

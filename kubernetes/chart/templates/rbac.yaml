@@ -43,6 +43,8 @@ rules:
   - {apiGroups: [dmiod.io], resources: [dmiodvolumes], verbs: [get, list, watch, create, update, delete]}
   - {apiGroups: [dmiod.io], resources: [dmiodvolumes/status, dmiodnodes/status], verbs: [update]}
   - {apiGroups: [dmiod.io], resources: [dmiodnodes], verbs: [get, list, watch, delete]}
+  # It copies the labels and annotations of a claim's namespace for the recovery.
+  - {apiGroups: [""], resources: [namespaces], verbs: [list, watch]}
   # The provisioner. The driver and the other sidecars also use these permissions.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
@@ -66,6 +68,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, update, delete]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [dmiod-dropped-legs], verbs: [get, update]}
   # The guard pods, and the provisioner's capacity objects, which belong to its Deployment.
   - {apiGroups: [""], resources: [podtemplates], verbs: [get]}
   - {apiGroups: [""], resources: [pods], verbs: [get, create]}
@@ -79,3 +82,4 @@ metadata:
   namespace: {{ .Release.Namespace }}
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [dmiod-dropped-legs], verbs: [get]}

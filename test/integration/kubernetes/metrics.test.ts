@@ -6,7 +6,7 @@ import { formatMetrics } from '../../../kubernetes/controller/metrics.ts';
 import { runOrThrow } from '../../support/process/run.ts';
 import { ROOT } from '../../support/root.ts';
 
-const page = formatMetrics({ nodes: new Map(), volumes: [], selector: {} });
+const page = formatMetrics({ nodes: new Map(), volumes: [], selector: {}, hasLeft: () => false });
 
 it('fires each alert at the right time', async () => {
   const tests = join(ROOT, 'test/integration/kubernetes/alerts.test.yml');
