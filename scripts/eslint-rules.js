@@ -112,7 +112,7 @@ export const legPathConfig = {
     'daemon/host/{log/sink,os/mount-holders,os/reserve-fds,os/state-reader}.ts',
     'daemon/{nbd/server/unix-socket,service/accepted-config}.ts',
     'cli/{commands/persistent,local/tools/lvm-check,monitor/state}.ts',
-    'kubernetes/{runtime,agent/agent,agent/host,agent/service,csi/server}.ts',
+    'kubernetes/{runtime,agent/agent,agent/disk,agent/host,agent/service,csi/server}.ts',
     // Overlays in a private directory, and backups, which have their own checks.
     'cli/local/{mount/*,transfer/directory-handle}.ts',
   ],

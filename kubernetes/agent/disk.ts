@@ -140,7 +140,7 @@ export class Disk {
   private async probe(): Promise<void> {
     if (this.report?.problem === '' && performance.now() < this.probedMs + PROBE_INTERVAL_MS)
       return;
-    const flag = constants.O_WRONLY | constants.O_CREAT | constants.O_DSYNC;
+    const flag = constants.O_WRONLY | constants.O_CREAT | constants.O_DSYNC | constants.O_NOFOLLOW;
     const path = join(this.options.dataDir, 'probe');
     await ignoreFullDisk(writeFile(path, randomBytes(PROBE_BYTES), { flag, mode: 0o600 }));
     this.probedMs = performance.now();

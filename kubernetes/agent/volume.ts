@@ -103,16 +103,18 @@ function getLabelPath({ dataDir }: AgentOptions, exportName: string): string {
   return join(dataDir, 'labels', `${exportName}.json`);
 }
 
-/** Deletes the export, the label, the file and the owner of a leg. */
-export async function deleteLegFile(
-  { daemon, options }: AgentContext,
-  name: string,
-): Promise<void> {
-  await daemon.remove(name);
+/** Deletes the export and the label of a leg, so that neither an adoption nor a recovery uses its file. */
+export async function withdrawLeg({ daemon, options }: AgentContext, name: string): Promise<void> {
   const label = getLabelPath(options, name);
-  for (const file of [label, label + TEMPORARY_SUFFIX, join(getLegDir(options), name)])
-    await deleteLegPath(file);
-  await ignoreCode('no-device', daemon.call('clear-owner', { name, resetEpoch: true }));
+  for (const file of [label, label + TEMPORARY_SUFFIX]) await deleteLegPath(file);
+  await daemon.remove(name);
+}
+
+/** Deletes everything that this node has of a leg. */
+export async function deleteLegFile(context: AgentContext, name: string): Promise<void> {
+  await withdrawLeg(context, name);
+  await deleteLegPath(join(getLegDir(context.options), name));
+  await ignoreCode('no-device', context.daemon.call('clear-owner', { name, resetEpoch: true }));
 }
 
 /** This node's part of a volume. The object has no state, so that the agent can crash at any time. */
