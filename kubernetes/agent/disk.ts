@@ -20,8 +20,8 @@ const PROBE_INTERVAL_MS = 4000;
 const PROBE_BYTES = 4096;
 /** The space is reported after it has changed by this fraction, because each report reaches all nodes. */
 const SPACE_STEP = 0.01;
-/** Placement leaves this fraction free. By default, the kubelet evicts pods below the same limit. */
-const RESERVE = 0.1;
+/** This fraction is never promised. By default, the kubelet evicts pods if less than 15% is free. */
+const RESERVE = 0.2;
 const FULL_BELOW_BYTES = 8 * rules.MIB;
 export const MAX_REPORTED_NAMES = 20;
 
@@ -95,7 +95,7 @@ export class Disk {
         .filter(({ node }) => node === nodeName)
         .map((leg) => ({
           id: leg.id,
-          sizeBytes: volume.spec.sizeBytes,
+          sizeBytes: rules.computePromisedBytes(volume),
           name: rules.toExportName(volume, leg),
           isNeeded: volume.status.legs[leg.id] === 'member' && !rules.isDisposable(volume),
         })),
@@ -140,13 +140,13 @@ export class Disk {
   private async probe(): Promise<void> {
     if (this.report?.problem === '' && performance.now() < this.probedMs + PROBE_INTERVAL_MS)
       return;
-    const flag = constants.O_WRONLY | constants.O_CREAT | constants.O_DSYNC;
+    const flag = constants.O_WRONLY | constants.O_CREAT | constants.O_DSYNC | constants.O_NOFOLLOW;
     const path = join(this.options.dataDir, 'probe');
     await ignoreFullDisk(writeFile(path, randomBytes(PROBE_BYTES), { flag, mode: 0o600 }));
     this.probedMs = performance.now();
   }
 
-  /** Counts what the legs have allocated as usable, because the controller subtracts their full sizes. */
+  /** Counts what the legs have allocated as usable, because the controller subtracts their promises. */
   private async measureSpace(legs: readonly { name: string; sizeBytes: number }[]) {
     const { options } = this;
     const { bsize, blocks, bfree, bavail } = await statfs(options.dataDir);

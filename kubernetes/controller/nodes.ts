@@ -24,6 +24,7 @@ export class NodeMonitor {
   private readonly api: Api;
   private readonly onPoll: () => void;
   private poll = 0;
+  private polledMs = -Infinity;
   /** The last renewal of each node's Lease, and the poll that first saw it. */
   private readonly renewals = new Map<string, { version: string; seconds: number; poll: number }>();
   /** The poll that first saw each Node in a state other than Ready. */
@@ -47,6 +48,11 @@ export class NodeMonitor {
       }
       await sleep(1000 * POLL_SECONDS);
     }
+  }
+
+  /** Returns true if the API server has answered within the duration of a Lease. */
+  isCurrent(): boolean {
+    return performance.now() < this.polledMs + 1000 * LEASE_SECONDS;
   }
 
   /** Returns what the polls have shown of a node, which need not have any object. */
@@ -86,6 +92,7 @@ export class NodeMonitor {
   private async expireReports(): Promise<void> {
     const { leases, namespace, dmiodNodes } = this.api;
     const { items } = await leases.listNamespacedLease({ namespace }, TIMEOUT);
+    this.polledMs = performance.now();
     this.recordPoll(items);
     this.onPoll();
     for (const [name, { status }] of dmiodNodes) {
