@@ -168,11 +168,12 @@ it.each(['serving', 'forwarding'])(
     const [survivor, lost] = role === 'serving' ? pair : [pair[1], pair[0]];
     await survivor.kill();
     await boot(survivor);
-    await waitForServer(pair);
     await (await startGuest(survivor, 1)).close();
+    // An idle mirror may not have noticed the boot, so only the write makes its status meaningful.
+    await (await waitForServer(pair)).ok('wait data --in-sync');
     await Promise.all([lost.kill(), survivor.kill()]);
     await survivor.start();
-    await survivor.ok(`failover ${lost.name}`);
+    expect((await survivor.dmio(`failover ${lost.name}`)).stdout).toContain('data: continues');
     expect((await survivor.read())[0]).toBe(1);
   },
 );
