@@ -89,8 +89,11 @@ class Recovery {
       api.watchPersistentVolumes(ignore),
       api.watchClaims(ignore),
     ]);
-    for (const newest of labels) {
-      const found = labels.filter(({ volume }) => volume === newest.volume);
+    // These legs were replaced or deleted while their nodes were away, which their labels cannot know.
+    const dropped = new Set(await api.readDroppedLegs());
+    const current = labels.filter(({ volume, id }) => !dropped.has(`${volume}.${id}`));
+    for (const newest of current) {
+      const found = current.filter(({ volume }) => volume === newest.volume);
       if (newest === found[0]) await this.recoverVolume(newest, found);
     }
     for (const object of await this.buildMissingObjects()) console.log(JSON.stringify(object));

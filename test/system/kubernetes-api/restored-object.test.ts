@@ -171,6 +171,20 @@ describe('a DmiodVolume without a valid marker', () => {
     await cluster.deleteVolumes('late');
   });
 
+  it('is not recovered from a leg that the controller has dropped', async () => {
+    const cluster = getCluster();
+    await cluster.createVolume('dropped', { legs: 1 });
+    const [node] = await cluster.getNodesByLeg('dropped');
+    const label = await readLabel(node, 'dropped', /inSync/);
+    const data = { [basename(node.listLegFiles('dropped')[0] ?? '')]: new Date().toISOString() };
+    await cluster.deleteVolumes('dropped');
+    const list = '/api/v1/namespaces/default/configmaps/dmiod-dropped-legs';
+    await cluster.send('PATCH', list, { data });
+
+    await recover(label, '--timeout=0');
+    expect(await cluster.send('GET', `${CUSTOM}/dmiodvolumes/dropped`)).toBeUndefined();
+  });
+
   it('waits if a leg is lost, and copies the survivor after the suggested command', async () => {
     const cluster = getCluster();
     await cluster.createVolume('lost');
