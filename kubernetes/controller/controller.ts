@@ -14,7 +14,9 @@ import * as moves from '../rules/moves.ts';
 import { hasNodeLeft, isNodeLost } from '../rules/nodes.ts';
 import { CLONE_PREFIX, isDisposable, isNew, isOnFullDisk, toExportName } from '../rules/volume.ts';
 import { ifChanged, log, Scheduler } from '../runtime.ts';
+import { Admission } from './admission.ts';
 import { describeBinding } from './binding.ts';
+import { serveMetrics } from './metrics.ts';
 import { NodeMonitor } from './nodes.ts';
 import { ControllerService, createLegId } from './service.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
@@ -24,6 +26,7 @@ const IDLE_MS = 5000;
 
 export interface ControllerOptions {
   readonly endpoint: string;
+  readonly metricsPort?: number;
   /** In seconds. */
   readonly replaceLegAfter: number;
   readonly storageNodeSelector: Readonly<Record<string, string>>;
@@ -34,6 +37,7 @@ export class Controller {
   private readonly options: ControllerOptions;
   private readonly api = new Api();
   private readonly scheduler = new Scheduler();
+  private readonly admission = new Admission(this.api, this.scheduler, () => this.getCluster());
   private readonly monitor = new NodeMonitor(this.api, this.scheduler.wake);
   /** When each state of `listTimedStates` began. A restart of the controller only delays what follows. */
   private sinceMs = new Map<string, number>();
@@ -49,11 +53,14 @@ export class Controller {
     const { api, scheduler } = this;
     await Promise.all([api.watch(scheduler.wake), api.watchPersistentVolumes(scheduler.wake)]);
     await api.watchClaims(scheduler.wake);
-    const { methods } = new ControllerService(api, scheduler, () => this.getCluster());
+    const { methods } = new ControllerService(api, this.admission, () => this.getCluster());
     await serve(this.options.endpoint, {
       'csi.v1.Identity': IDENTITY,
       'csi.v1.Controller': methods,
     });
+    const { metricsPort } = this.options;
+    const getCurrentCluster = () => (this.monitor.isCurrent() ? this.getCluster() : undefined);
+    if (metricsPort !== undefined) await serveMetrics(metricsPort, getCurrentCluster);
     log.info('ready');
     void this.monitor.run();
     return scheduler.loop(() => this.runPass(), IDLE_MS, this.options.endpoint);
@@ -78,8 +85,9 @@ export class Controller {
         start('delete', () => this.api.deleteVolume(volume));
         continue;
       }
-      if (this.planSpec(cluster, volume) !== undefined)
-        start('spec', () => this.api.updateSpec(name, (v) => this.planSpec(this.getCluster(), v)));
+      const change = this.planSpec(cluster, volume);
+      if (change !== undefined) start('spec', () => this.updateSpec(name, addsLeg(volume, change)));
+      if (rules.planStoreGrowth(cluster, volume)) start('store', () => this.growStore(name));
       const dropped = moves.listDroppedLegs(cluster, volume);
       if (dropped.length > 0) start('drop', () => this.dropLegs(volume, dropped));
       if (needsPodRestart(volume)) start('restart', () => this.restartPods(volume));
@@ -140,6 +148,22 @@ export class Controller {
     const isCreated = isNew(volume) && status.provisioned;
     const binding = describeBinding(this.api, volume);
     return ifChanged(spec, { legs, ...binding, ...(isCreated && { createMarker: '' }) });
+  }
+
+  /** Adds a leg only under the lock for promises, so that no other change has to wait for that lock. */
+  private updateSpec(name: string, mayAddLeg: boolean): Promise<Volume> {
+    const update = (getCluster: () => rules.Cluster) =>
+      this.api.updateSpec(name, (volume) => {
+        const change = this.planSpec(getCluster(), volume);
+        return mayAddLeg || !addsLeg(volume, change) ? change : undefined;
+      });
+    return mayAddLeg ? this.admission.run(update) : update(() => this.getCluster());
+  }
+
+  private growStore(name: string): Promise<Volume> {
+    return this.admission.run((getCluster) =>
+      this.api.updateStatus(name, (volume) => rules.planStoreGrowth(getCluster(), volume)),
+    );
   }
 
   /** Reads the clone from the server first, because the cache may not have a new clone yet. */
@@ -278,6 +302,10 @@ export class Controller {
       log.warn(`cannot add an event to claim ${namespace}/${name}: ${getErrorMessage(error)}`);
     }
   }
+}
+
+function addsLeg({ spec }: Volume, { legs = [] }: Partial<VolumeSpec> = {}): boolean {
+  return legs.some(({ id }) => spec.legs.every((leg) => leg.id !== id));
 }
 
 /** Returns a key for each state whose duration matters: a leg that is not in sync, a creation or a stay. */

@@ -6,7 +6,7 @@ import type { Leg, Nodes, Volume } from '../api/resources.ts';
 import { chooseNode, findObstacle, getUnprovisionedBytes, replaceLeg } from './cluster.ts';
 import type { Cluster } from './cluster.ts';
 import { getHealthyLegs, getZone, isDisposable, isLegAvailable, isNew } from './volume.ts';
-import { MIB, toExportName } from './volume.ts';
+import { computePromisedBytes, MIB, toExportName } from './volume.ts';
 
 /** How long a new volume may lack its mirror before one of its legs is replaced. */
 export const CREATION_SECONDS = 60;
@@ -58,14 +58,14 @@ export function computeStaySeconds({ spec }: Volume): number {
 /** Moves a leg of a healthy volume to its primary: one from the same zone, or else from the fullest node. */
 export function planLocalLeg(cluster: Cluster, volume: Volume, id: string): Leg[] | undefined {
   const { nodes } = cluster;
-  const { legs, legCount, sizeBytes } = volume.spec;
+  const { legs, legCount } = volume.spec;
   const primary = nodes.get(volume.status.primary);
   const isSettled =
     legs.length === legCount &&
     getHealthyLegs(volume, nodes).filter(({ retiring }) => retiring !== true).length === legCount;
   if (primary === undefined || !isSettled || volume.spec.deleted) return undefined;
   if (legs.some(({ node }) => node === primary.name)) return undefined;
-  if (findObstacle(cluster, primary, sizeBytes) !== undefined) return undefined;
+  if (findObstacle(cluster, primary, computePromisedBytes(volume)) !== undefined) return undefined;
   const isNear = ({ node }: Leg) => Number(getZone(nodes, node) === getZone(nodes, primary.name));
   const getSpace = ({ node }: Leg) => getUnprovisionedBytes(cluster, nodes.get(node) ?? primary);
   const [old] = legs.toSorted((a, b) => isNear(b) - isNear(a) || getSpace(a) - getSpace(b));
