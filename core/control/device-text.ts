@@ -98,7 +98,7 @@ function explainReason(reason: DeviceReason, name: string): string {
     case 'state-file-unwritable':
       return `cannot write the mirror state file ${reason.path} (${reason.errno}), so after a crash, dmiod might start the mirror from a stale leg without noticing`;
     case 'record-unwritable':
-      return `cannot write the device record ${reason.path} (${reason.detail}), so legs cannot be added, and options cannot be changed`;
+      return `cannot write the device record ${reason.path} (${reason.detail}), so no new leg or option can be recorded`;
     case 'no-space':
       return 'recent writes failed because the storage under the legs is full';
     case 'unrecoverable-corruption':

@@ -75,7 +75,7 @@ export type LegRecovery =
 /** Why a device has failed or needs attention. See core/base/reasons.ts for the conventions. */
 export type DeviceReason =
   | MirrorReason
-  /** The daemon cannot write the file that defines the device, so legs cannot be added. */
+  /** The daemon cannot write the file that defines the device, so no new leg or option can be recorded. */
   | { readonly code: 'record-unwritable'; readonly path: string; readonly detail: string }
   /**
    * Writes fail on every leg. `canAssemble` is true if the mirror is writable, so that `dmio

@@ -173,7 +173,7 @@ describe('a leg command is refused with a one-line error and changes nothing', (
     await expectRefused(1, message, 'leg replace data b.img d.img --create');
     expect(await legStates()).toEqual(before);
     await write(5, 0, 1);
-    const writeWarning = 'data.json (is a directory), so legs cannot be added';
+    const writeWarning = 'data.json (is a directory), so no new leg or option can be recorded';
     expect(await ok('status data')).toContain(writeWarning);
     expect(log.lines).toContain(writeWarning);
     rmdirSync(blockingDir);
