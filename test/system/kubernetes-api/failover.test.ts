@@ -297,7 +297,6 @@ describe('a volume', () => {
     await second.powerOn();
     await cluster.waitForVolume('legs', (v) => v.spec.legs.every((l) => l.id !== spec.legs[0]?.id));
     await cluster.waitUntilHealthy('legs');
-    await setEvacuate(false);
 
     await third.kill();
     rmSync(join(third.dir, 'ready'));
@@ -307,6 +306,8 @@ describe('a volume', () => {
     await cluster.waitUntil('the node is ready', () => existsSync(join(third.dir, 'ready')));
     expect((await cluster.readVolume('legs')).status.inSync).toHaveLength(2);
     await first.release('legs');
+    // Any earlier, a leg would follow the pod back to this node.
+    await setEvacuate(false);
 
     await cluster.createVolume('early', { snapshotId });
     await expectFilled(await second.use('early'), 1);
