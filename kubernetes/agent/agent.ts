@@ -46,7 +46,7 @@ export class Agent {
     const attacher = createAttacher(daemon);
     const scheduler = new Scheduler();
     this.context = { options, daemon, attacher, scheduler, api: new Api(), labels: new Map() };
-    this.disk = new Disk(options, scheduler.wake);
+    this.disk = new Disk(this.context);
   }
 
   /** Fills the caches, serves the kubelet, and runs passes until the process ends. */
@@ -137,7 +137,7 @@ export class Agent {
     // Only a complete pass renews the Lease, so the Lease also expires if dmiod hangs.
     if (node !== undefined && performance.now() >= this.renewedMs + IDLE_MS)
       scheduler.start('lease', async () => {
-        await api.renewLease(node);
+        await api.renewLease(node, this.disk.leaseAnnotations);
         this.renewedMs = performance.now();
       });
     if (!this.isReady && nodes.has(options.nodeName) && !this.hasLegsToResync()) {

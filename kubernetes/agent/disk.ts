@@ -3,6 +3,11 @@
  *
  * The disk may hang, so the agent's pass never waits for it. The pass starts an inspection unless one is
  * running, and reports the result of the last one.
+ *
+ * A copy of a disk has all the IDs of the original, but misses its later writes. Each probe therefore
+ * increments a counter in the file `probe.NODE`, which the agent then publishes in its Lease. For example,
+ * node a's disk is cloned at count 100, and node a dies at count 130. Node b boots with the clone, finds 100
+ * in `probe.a` and 130 in the Lease of node a, and so does not offer those legs for adoption.
  */
 import { randomBytes } from 'node:crypto';
 import { constants } from 'node:fs';
@@ -12,12 +17,21 @@ import { isDeepStrictEqual } from 'node:util';
 
 import { getErrorMessage } from '../../core/control/error.ts';
 import { writeFileAtomic } from '../../daemon/state/atomic-file.ts';
-import type { DmiodNode, Volume } from '../api/resources.ts';
+import { GROUP, type DmiodNode, type Volume } from '../api/resources.ts';
 import * as rules from '../rules/volume.ts';
-import { getLegDir, type AgentOptions, type Devices } from './volume.ts';
+import { log } from '../runtime.ts';
+import {
+  getLegDir,
+  withdrawLeg,
+  type AgentContext,
+  type AgentOptions,
+  type Devices,
+} from './volume.ts';
 
 const PROBE_INTERVAL_MS = 4000;
 const PROBE_BYTES = 4096;
+/** The random part of the disk's ID follows, so that a Lease also remembers a disk that has moved on. */
+const COUNT_ANNOTATION = `${GROUP}/probes-`;
 /** The space is reported after it has changed by this fraction, because each report reaches all nodes. */
 const SPACE_STEP = 0.01;
 /** This fraction is never promised. By default, the kubelet evicts pods if less than 15% is free. */
@@ -41,19 +55,24 @@ export interface DiskView {
   readonly recorded: NodeStatus;
 }
 
+/** The API server has failed, which says nothing about the disk. */
+class LeaseError extends Error {}
+
 /** The data directory of this node. */
 export class Disk {
+  /** The count of the last probe that has reached the disk. */
+  leaseAnnotations: Readonly<Record<string, string>> = {};
   private readonly options: AgentOptions;
-  private readonly onChange: () => void;
+  private readonly context: AgentContext;
   private report: DiskReport | undefined;
   /** When the running inspection began. */
   private startedMs: number | undefined;
   private probedMs = -Infinity;
   private space = { freeBytes: -Infinity, usableBytes: 0 };
 
-  constructor(options: AgentOptions, onChange: () => void) {
-    this.options = options;
-    this.onChange = onChange;
+  constructor(context: AgentContext) {
+    this.context = context;
+    this.options = context.options;
   }
 
   /** Starts an inspection unless one is running, and returns the latest result, if there is one. */
@@ -68,10 +87,10 @@ export class Disk {
     this.startedMs = performance.now();
     const previous = this.report;
     this.report = await this.inspect(view).catch((error: unknown) =>
-      this.describeFailure(getErrorMessage(error)),
+      error instanceof LeaseError ? previous : this.describeFailure(getErrorMessage(error)),
     );
     this.startedMs = undefined;
-    if (!isDeepStrictEqual(previous, this.report)) this.onChange();
+    if (!isDeepStrictEqual(previous, this.report)) this.context.scheduler.wake();
   }
 
   private describeFailure(why: string): DiskReport {
@@ -89,7 +108,13 @@ export class Disk {
         `${dataDir} is not on this node's disk. Mount that disk, and delete the driver's pod on this ` +
           `node. If you have replaced the disk, run: kubectl delete dmiodnode ${nodeName}`,
       );
-    await this.probe();
+    const { diskId } = identity;
+    if (!(await this.probe(diskId, diskId === view.recorded.diskId)))
+      return toProblem(
+        `${dataDir} has been rolled back to an earlier state, so its legs have missed writes. Wait until ` +
+          `the driver has replaced them. To accept the older data of any remaining legs, run: kubectl delete dmiodnode ${nodeName}`,
+      );
+    const withdrawn = await this.withdrawOutdatedCopies(view, diskId);
     const legs = view.volumes.flatMap((volume) =>
       volume.spec.legs
         .filter(({ node }) => node === nodeName)
@@ -106,7 +131,7 @@ export class Disk {
     const fields = {
       ...identity,
       ...(await this.measureSpace(legs)),
-      legFiles: files.filter(exists),
+      legFiles: files.filter((name) => exists(name) && !withdrawn.includes(name)),
       lostLegs: lost.map(({ id }) => id).sort(),
       unknownFiles: files.filter((name) => !known.has(name)).slice(0, MAX_REPORTED_NAMES),
     };
@@ -136,14 +161,65 @@ export class Disk {
     return { diskId: await readDiskId(path), filesystemId };
   }
 
-  /** Overwrites one block in place, which also works on a full filesystem. */
-  private async probe(): Promise<void> {
-    if (this.report?.problem === '' && performance.now() < this.probedMs + PROBE_INTERVAL_MS)
-      return;
+  /**
+   * Increments the counter by overwriting one block in place, which also works on a full filesystem.
+   * Returns false if the disk has been rolled back.
+   * @param isRecorded false if an administrator has made the node forget its disk
+   */
+  private async probe(diskId: string, isRecorded: boolean): Promise<boolean> {
+    const { nodeName } = this.options;
+    const isWorking = this.report?.problem === '';
+    if (isWorking && performance.now() < this.probedMs + PROBE_INTERVAL_MS) return true;
+    const stored = await this.readCount(nodeName);
+    // A disk cannot be exchanged while it keeps working.
+    const published = isWorking ? 0 : ((await this.readPublished(nodeName))[toKey(diskId)] ?? 0);
+    if (isRecorded && stored < Number(published)) return false;
+    const count = String(Math.max(stored, Number(published)) + 1);
     const flag = constants.O_WRONLY | constants.O_CREAT | constants.O_DSYNC | constants.O_NOFOLLOW;
-    const path = join(this.options.dataDir, 'probe');
-    await ignoreFullDisk(writeFile(path, randomBytes(PROBE_BYTES), { flag, mode: 0o600 }));
+    const path = this.getProbePath(nodeName);
+    await ignoreFullDisk(
+      writeFile(path, count.padEnd(PROBE_BYTES), { flag, mode: 0o600 }).then(() => {
+        this.leaseAnnotations = { [toKey(diskId)]: count };
+      }),
+    );
     this.probedMs = performance.now();
+    return true;
+  }
+
+  /** Withdraws the exports of other nodes' legs, unless this is the very disk that those nodes used last. */
+  private async withdrawOutdatedCopies({ volumes, devices }: DiskView, diskId: string) {
+    const withdrawn: string[] = [];
+    // A volume without listed legs is being recovered, and its node names may be those of a lost cluster.
+    for (const volume of volumes.filter(({ status }) => status.inSync.length > 0)) {
+      for (const leg of volume.spec.legs) {
+        const file = rules.toExportName(volume, leg);
+        if (leg.node === this.options.nodeName || !devices.has(file)) continue;
+        const published = await this.readPublished(leg.node);
+        // An administrator has deleted that DmiodNode, or its agent was of version 1.0.0-rc.1.
+        if (!Object.keys(published).some((key) => key.startsWith(COUNT_ANNOTATION))) continue;
+        if ((await this.readCount(leg.node)) >= Number(published[toKey(diskId)] ?? Infinity))
+          continue;
+        log.warn({ file }, `this is an outdated copy of a leg of ${leg.node}, and is never used`);
+        await withdrawLeg(this.context, file);
+        withdrawn.push(file);
+      }
+    }
+    return withdrawn;
+  }
+
+  private getProbePath(node: string): string {
+    return join(this.options.dataDir, `probe.${node}`);
+  }
+
+  private async readCount(node: string): Promise<number> {
+    return Number(await readIfPresent(this.getProbePath(node))) || 0;
+  }
+
+  private readPublished(node: string): Promise<Record<string, string>> {
+    return this.context.api.readLeaseAnnotations(node).catch((error: unknown) => {
+      log.warn(`cannot read the Lease of ${node}: ${getErrorMessage(error)}`);
+      throw new LeaseError();
+    });
   }
 
   /** Counts what the legs have allocated as usable, because the controller subtracts their promises. */
@@ -177,8 +253,17 @@ function toProblem(problem: string): DiskReport {
 
 /** Returns an empty string if there is no ID. The ID includes the inode number, so that a copy gets another one. */
 async function readDiskId(path: string): Promise<string> {
+  const text = await readIfPresent(path);
+  return text === '' ? '' : `${text}-${(await stat(path)).ino}`;
+}
+
+function toKey(diskId: string): string {
+  return `${COUNT_ANNOTATION}${diskId.split('-')[0] || 'unknown'}`;
+}
+
+async function readIfPresent(path: string): Promise<string> {
   try {
-    return `${(await readFile(path, 'utf8')).trim()}-${(await stat(path)).ino}`;
+    return (await readFile(path, 'utf8')).trim();
   } catch (error) {
     if ((error as NodeJS.ErrnoException).code === 'ENOENT') return '';
     throw error;

@@ -9,8 +9,13 @@ const INTERVAL_MS = 3000;
 const TIMEOUT_MS = 4000;
 /** A node is reported after this many failed probes in a row. */
 const MIN_FAILURES = 2;
-/** The client's flags and NBD_OPT_ABORT, without which dmiod would log each probe. */
-const ABORT = Buffer.from('\0\0\0\x01IHAVEOPT\0\0\0\x02\0\0\0\0', 'latin1');
+/** Fills a jumbo frame, so that a link which drops only large packets counts as failed. */
+const PADDING_BYTES = 0x2400;
+/** The client's flags, and NBD_OPT_ABORT with the padding as its data, which a server reads and ignores. */
+const ABORT = Buffer.concat([
+  Buffer.from('\0\0\0\x01IHAVEOPT\0\0\0\x02\0\0\x24\0', 'latin1'),
+  Buffer.alloc(PADDING_BYTES),
+]);
 
 /** Finds out which of its neighbors this node cannot reach. */
 export class Prober {
@@ -42,14 +47,14 @@ export class Prober {
   }
 }
 
-/** Returns true if an NBD server at HOST:PORT sends its greeting in time. Never rejects. */
+/** Returns true if an NBD server at HOST:PORT answers a large request in time. Never rejects. */
 function isListening(address: string): Promise<boolean> {
   const [, host, port] = /^\[?(.+?)\]?:(\d+)$/.exec(address) ?? [];
   if (host === undefined) return Promise.resolve(false);
   return new Promise((resolve) => {
     const socket = connect({ host, port: Number(port), timeout: TIMEOUT_MS });
     socket.once('data', (greeting) => {
-      resolve(greeting.includes('NBDMAGIC'));
+      socket.once('data', () => resolve(greeting.includes('NBDMAGIC')));
       socket.write(ABORT);
     });
     socket.on('timeout', () => socket.destroy());

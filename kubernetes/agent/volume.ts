@@ -103,17 +103,26 @@ function getLabelPath({ dataDir }: AgentOptions, exportName: string): string {
   return join(dataDir, 'labels', `${exportName}.json`);
 }
 
+/**
+ * Runs the accesses to the data directory one at a time. If the disk hangs, they would otherwise occupy all
+ * threads of Node.js, and no pod could mount or unmount anything.
+ */
+function accessDisk<T>({ scheduler }: AgentContext, access: () => Promise<T>): Promise<T> {
+  return scheduler.enqueue('disk', access);
+}
+
 /** Deletes the export and the label of a leg, so that neither an adoption nor a recovery uses its file. */
-export async function withdrawLeg({ daemon, options }: AgentContext, name: string): Promise<void> {
-  const label = getLabelPath(options, name);
-  for (const file of [label, label + TEMPORARY_SUFFIX]) await deleteLegPath(file);
-  await daemon.remove(name);
+export async function withdrawLeg(context: AgentContext, name: string): Promise<void> {
+  const label = getLabelPath(context.options, name);
+  for (const file of [label, label + TEMPORARY_SUFFIX])
+    await accessDisk(context, () => deleteLegPath(file));
+  await context.daemon.remove(name);
 }
 
 /** Deletes everything that this node has of a leg. */
 export async function deleteLegFile(context: AgentContext, name: string): Promise<void> {
   await withdrawLeg(context, name);
-  await deleteLegPath(join(getLegDir(context.options), name));
+  await accessDisk(context, () => deleteLegPath(join(getLegDir(context.options), name)));
   await ignoreCode('no-device', context.daemon.call('clear-owner', { name, resetEpoch: true }));
 }
 
@@ -415,8 +424,10 @@ export class LocalVolume implements protocol.Ports {
     const action = rules.planLegFile(view, leg, device);
     const label = device && this.planLabel(view.volume, leg);
     if (action === undefined && label !== undefined) {
-      await mkdir(dirname(labelPath), { recursive: true });
-      await writeFileAtomic(labelPath, Buffer.from(label));
+      await accessDisk(this.context, async () => {
+        await mkdir(dirname(labelPath), { recursive: true });
+        await writeFileAtomic(labelPath, Buffer.from(label));
+      });
       this.context.labels.set(leg.id, label);
     }
     if (action === undefined) return;
@@ -427,8 +438,9 @@ export class LocalVolume implements protocol.Ports {
       await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
       return;
     }
-    await mkdir(dirname(path), { recursive: true, mode: 0o700 });
-    const sizeBytes = await extendLegPath(path, computeLegBytes(view.volume), action === 'create');
+    const sizeBytes = await accessDisk(this.context, () =>
+      extendLegPath(path, computeLegBytes(view.volume), action === 'create'),
+    );
     if (action === 'grow') await daemon.call('resize', { name, sizeBytes });
     else await daemon.call('create', { name, linear: path, sizeBytes });
   }

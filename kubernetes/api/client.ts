@@ -249,12 +249,26 @@ export class Api {
     await this.custom.replaceClusterCustomObjectStatus({ ...NODES, name, body }, TIMEOUT);
   }
 
-  /** Renews or creates the Lease of a DmiodNode, with which Kubernetes also deletes the Lease. */
-  async renewLease({ metadata: { name: node, uid = '' } }: DmiodNode): Promise<void> {
+  /** Returns the annotations of a node's Lease, which are empty if there is no Lease. */
+  async readLeaseAnnotations(node: string): Promise<Record<string, string>> {
+    const id = { name: toLeaseName(node), namespace: this.namespace };
+    const lease = await ignoreStatus(HTTP_NOT_FOUND, this.leases.readNamespacedLease(id, TIMEOUT));
+    return lease?.metadata?.annotations ?? {};
+  }
+
+  /**
+   * Renews or creates the Lease of a DmiodNode, with which Kubernetes also deletes the Lease.
+   * @param added annotations that are merged into the existing ones
+   */
+  async renewLease(
+    { metadata: { name: node, uid = '' } }: DmiodNode,
+    added: object,
+  ): Promise<void> {
     const id = { name: toLeaseName(node), namespace: this.namespace };
     const old = await ignoreStatus(HTTP_NOT_FOUND, this.leases.readNamespacedLease(id, TIMEOUT));
     const owner = { apiVersion: `${GROUP}/${API_VERSION}`, kind: 'DmiodNode', name: node, uid };
-    const metadata = { ...old?.metadata, ...id, ownerReferences: [owner] };
+    const annotations = { ...old?.metadata?.annotations, ...added };
+    const metadata = { ...old?.metadata, ...id, annotations, ownerReferences: [owner] };
     const renewTime = new k8s.V1MicroTime();
     const spec = { holderIdentity: node, leaseDurationSeconds: LEASE_SECONDS, renewTime };
     await this.leases.replaceNamespacedLease({ ...id, body: { metadata, spec } }, TIMEOUT);

@@ -103,7 +103,9 @@ export class Controller {
       }
     }
     for (const name of this.api.dmiodNodes.keys()) {
-      if (cluster.hasLeft(name))
+      // The Lease goes with the DmiodNode, and is needed to tell a moved disk from a copy (agent/disk.ts).
+      const hasLegs = cluster.volumes.some(({ spec }) => spec.legs.some((l) => l.node === name));
+      if (cluster.hasLeft(name) && !hasLegs)
         this.scheduler.start(`node ${name}`, () => this.api.deleteDmiodNode(name));
     }
   }

@@ -233,7 +233,8 @@ export function findFailoverObstacle(
   const readyCount = [...nodes.values()].filter((n) => n.isReady && n.kubelet === 'True').length;
   if (volume.spec.failover === 'manual') return 'the failover policy is manual';
   if (getAvailableListedLegs(volume, nodes).length === 0) return 'no up-to-date leg is available';
-  if (2 * readyCount < nodes.size) return 'most nodes are not ready';
+  const nodeCount = [...nodes.values()].filter(({ kubelet }) => kubelet !== 'Absent').length;
+  if (2 * readyCount < nodeCount) return 'most nodes are not ready';
   if (!pod.hasController) return 'no controller would create the pod again';
   return pod.hasForeignVolume ? "the pod also uses another driver's volume" : undefined;
 }

@@ -81,24 +81,17 @@ export function listDroppedLegs({ hasLeft }: Cluster, volume: Volume): Leg[] {
 }
 
 /**
- * Classifies a leg file on `node`, whose name is `VOLUME.LEG_ID`. It is `obsolete` if its leg has been
- * replaced or deleted, and a `duplicate` if the leg is available on another node. A missing volume proves
- * nothing, because the cluster may be waiting for a recovery.
+ * Returns true if the leg of a file, whose name is `VOLUME.LEG_ID`, has been replaced or deleted. A missing
+ * volume proves nothing, because the cluster may be waiting for a recovery.
  * @param dropped the names of the files of `listDroppedLegs`
  */
-export function classifyFile(
-  { nodes, volumes }: Pick<Cluster, 'nodes' | 'volumes'>,
-  node: string,
+export function isObsoleteFile(
+  volumes: ReadonlyMap<string, Volume>,
   file: string,
   dropped: readonly string[],
-): 'obsolete' | 'duplicate' | undefined {
-  const [, name, id = ''] = /^(.+)\.([0-9a-f]{8})$/.exec(file) ?? [];
-  const volume = volumes.find(({ metadata }) => metadata.name === name);
-  const leg = volume?.spec.legs.find((one) => one.id === id);
-  if (volume !== undefined && leg !== undefined) {
-    const isElsewhere = leg.node !== node && isLegAvailable(nodes, leg);
-    return isElsewhere && hasFile(nodes, volume, leg) ? 'duplicate' : undefined;
-  }
-  const isReplaced = ['removed', 'deleted'].includes(volume?.status.legs[id] ?? '');
-  return isReplaced || dropped.includes(file) ? 'obsolete' : undefined;
+): boolean {
+  const [, name = '', id = ''] = /^(.+)\.([0-9a-f]{8})$/.exec(file) ?? [];
+  const { spec, status } = volumes.get(name) ?? {};
+  if (spec?.legs.some((leg) => leg.id === id) === true) return false;
+  return ['removed', 'deleted'].includes(status?.legs[id] ?? '') || dropped.includes(file);
 }

@@ -1,5 +1,5 @@
 // Nodes that stay Ready while their disk, their port or their objects fail, and legs that move.
-import { existsSync, readdirSync } from 'node:fs';
+import { existsSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { needs } from '../../support/capabilities.ts';
@@ -50,19 +50,26 @@ describe('a sick node', () => {
     await cluster.deleteVolumes('failed');
   });
 
-  it('keeps reporting while its disk hangs', async () => {
-    const { cluster, first, second } = await createIdle('frozen');
+  it('keeps reporting, and lets pods come and go, while its disk hangs', async () => {
+    const { cluster, second } = await createIdle('frozen');
+    const others = ['w', 'x', 'y', 'z'];
+    for (const name of others) await cluster.createVolume(name, { legs: 1, node: second });
     await runOrThrow('fsfreeze', ['--freeze', `${second.dir}-disk`]);
     try {
+      // Each change needs a new label, whose write hangs.
+      for (const name of others)
+        await cluster.send('PATCH', `${CUSTOM}/dmiodvolumes/${name}`, {
+          spec: { failover: 'manual' },
+        });
       await waitForMessage('frozen', /has not answered for 30 seconds/);
-      await fill(await first.use('frozen'), 2);
+      await fill(await second.use('frozen'), 2);
+      await second.release('frozen');
     } finally {
       await runOrThrow('fsfreeze', ['--unfreeze', `${second.dir}-disk`]);
     }
     await cluster.waitUntilHealthy('frozen');
     await expectFilled(second.listLegFiles('frozen')[0] ?? '', 2);
-    await first.release('frozen');
-    await cluster.deleteVolumes('frozen');
+    await cluster.deleteVolumes('frozen', ...others);
   });
 
   it('stores nothing on another filesystem, until the printed command accepts that', async () => {
@@ -146,6 +153,34 @@ describe('a sick node', () => {
     await expectFilled(await first.use('kept'), 1);
     await first.release('kept');
     await cluster.deleteVolumes('kept');
+  });
+
+  it('does not use an older copy of a disk, under its old name or under a new one', async () => {
+    const { cluster, first } = await createIdle('copied', { legs: 1 });
+    const { name } = first;
+    const path = join(first.dir, `data/probe.${name}`);
+    const early = readFileSync(path, 'utf8');
+    const lease = `/apis/coordination.k8s.io/v1/namespaces/default/leases/dmiod-node-${name}`;
+    await cluster.waitUntil('a later probe is published', async () => {
+      const found = await cluster.send<{ metadata: { annotations: object } }>('GET', lease);
+      const counts = Object.values(found?.metadata.annotations ?? {});
+      return (
+        counts.includes(String(Number(readFileSync(path, 'utf8')))) &&
+        readFileSync(path, 'utf8') !== early
+      );
+    });
+    await first.powerOff();
+    writeFileSync(path, early);
+    await first.powerOn();
+    await waitForMessage('copied', /has been rolled back/);
+
+    await first.leave();
+    await first.join('clone');
+    await waitForCondition(first, 'CanStore', 'True');
+    expect((await cluster.readNode('clone'))?.status.legFiles).toEqual([]);
+    expect(await listLegNodes('copied')).toEqual([name]);
+    expect(first.listLegFiles('copied')).toHaveLength(1);
+    await cluster.deleteVolumes('copied');
   });
 
   it('gets the only leg of a volume that stays on it', async () => {

@@ -145,21 +145,17 @@ describe('a leg file on another node', () => {
     expect(listNodes(moves.planAdoption(nodes, createVolume()))).toEqual(['c', 'b']);
   });
 
-  it('is a duplicate while its node still has it', () => {
-    const cluster = createCluster(original, b, holder);
-    expect(moves.planAdoption(cluster.nodes, createVolume())).toBeUndefined();
-    expect(moves.classifyFile(cluster, 'c', file, [])).toBe('duplicate');
-    expect(moves.classifyFile(cluster, 'a', file, [])).toBeUndefined();
+  it('is not adopted while its node still has it', () => {
+    const { nodes } = createCluster(original, b, holder);
+    expect(moves.planAdoption(nodes, createVolume())).toBeUndefined();
   });
 
   it('is obsolete only with a record of its removal', () => {
     const replaced = createVolume({ legs: { [A]: 'removed' } }, { legs: [] });
-    const classify = (volumes: Volume[], dropped: string[]) =>
-      moves.classifyFile({ ...createCluster(holder), volumes }, 'c', file, dropped);
-    expect(classify([replaced], [])).toBe('obsolete');
-    expect(classify([], [file])).toBe('obsolete');
-    expect(classify([], [])).toBeUndefined();
-    expect(classify([createVolume()], [file])).toBeUndefined();
+    expect(moves.isObsoleteFile(new Map([['data', replaced]]), file, [])).toBe(true);
+    expect(moves.isObsoleteFile(new Map(), file, [file])).toBe(true);
+    expect(moves.isObsoleteFile(new Map(), file, [])).toBe(false);
+    expect(moves.isObsoleteFile(new Map([['data', createVolume()]]), file, [file])).toBe(false);
   });
 });
 
