@@ -122,8 +122,10 @@ export class Agent {
     }
     const recorded = this.getRecordedStatus();
     const disk = this.disk.check({ volumes: [...volumes.values()], devices, recorded });
+    // dmiod restarts its mirrors by itself, and none may continue before the disk has been checked.
+    if (disk === undefined) return;
     for (const [name, volume] of volumes)
-      new LocalVolume(this.context, name).schedule(volume, nodes, devices, disk?.problem === '');
+      new LocalVolume(this.context, name).schedule(volume, nodes, devices, disk);
     for (const { name, epoch } of devices.values()) {
       if (epoch !== null && !volumes.has(name))
         scheduler.start(toLaneKey(name, 'role'), () =>
@@ -132,7 +134,7 @@ export class Agent {
     }
     const node = api.dmiodNodes.get(options.nodeName);
     // The controller would expire a report that arrives before the first renewal.
-    if (disk !== undefined && (node === undefined || this.renewedMs > -Infinity))
+    if (node === undefined || this.renewedMs > -Infinity)
       this.report(this.describeNode([...volumes.values()], disk));
     // Only a complete pass renews the Lease, so the Lease also expires if dmiod hangs.
     if (node !== undefined && performance.now() >= this.renewedMs + IDLE_MS)

@@ -26,6 +26,7 @@ import {
   type AgentContext,
   type AgentOptions,
   type Devices,
+  type DiskHealth,
 } from './volume.ts';
 
 const PROBE_INTERVAL_MS = 4000;
@@ -41,9 +42,7 @@ export const MAX_REPORTED_NAMES = 20;
 
 type NodeStatus = DmiodNode['status'];
 
-export interface DiskReport {
-  /** Why the node cannot store legs, or an empty string. */
-  readonly problem: string;
+export interface DiskReport extends DiskHealth {
   readonly fields: Partial<NodeStatus>;
 }
 
@@ -109,11 +108,12 @@ export class Disk {
           `node. If you have replaced the disk, run: kubectl delete dmiodnode ${nodeName}`,
       );
     const { diskId } = identity;
-    if (!(await this.probe(diskId, diskId === view.recorded.diskId)))
-      return toProblem(
+    if (!(await this.probe(diskId, diskId === view.recorded.diskId))) {
+      const problem =
         `${dataDir} has been rolled back to an earlier state, so its legs have missed writes. Wait until ` +
-          `the driver has replaced them. To accept the older data of any remaining legs, run: kubectl delete dmiodnode ${nodeName}`,
-      );
+        `the driver has replaced them. To accept the older data of any remaining legs, run: kubectl delete dmiodnode ${nodeName}`;
+      return { ...toProblem(problem), isRolledBack: true };
+    }
     const withdrawn = await this.withdrawOutdatedCopies(view, diskId);
     const legs = view.volumes.flatMap((volume) =>
       volume.spec.legs

@@ -88,6 +88,12 @@ type Lane =
 /** One row of the tables in `LocalVolume`. `isNeeded` is judged from cached objects. */
 type LaneTask = readonly [lane: Lane, isNeeded: boolean, run: () => Promise<unknown>];
 type PrimaryView = rules.View & { readonly mirror: DeviceStatus };
+export interface DiskHealth {
+  /** Why the node cannot store legs, or an empty string. */
+  readonly problem: string;
+  /** True if the legs work, but have missed writes without knowing that. */
+  readonly isRolledBack?: true;
+}
 export type Devices = ReadonlyMap<string, DeviceStatus>;
 
 /** Returns a lane's key for the scheduler. All volumes share `scrub`, so that a node runs one scrub at a time. */
@@ -138,20 +144,29 @@ export class LocalVolume implements protocol.Ports {
     this.node = context.options.nodeName;
   }
 
-  /**
-   * Starts the tasks that the cached volume and the daemon's devices call for.
-   * @param canStore false if the data directory has failed, or may be on the wrong disk
-   */
-  schedule(volume: Volume, nodes: Nodes, devices: Devices, canStore: boolean): void {
+  /** Starts the tasks that the cached volume and the daemon's devices call for. */
+  schedule(volume: Volume, nodes: Nodes, devices: Devices, disk: DiskHealth): void {
     const mirror = devices.get(this.name);
+    // A new assembly leaves out the legs of this node.
+    if (
+      disk.isRolledBack === true &&
+      mirror?.legs.some((leg) => this.isOwnActiveLeg(leg)) === true
+    ) {
+      this.context.scheduler.start(toLaneKey(this.name, 'role'), () => this.removeMirror());
+      return;
+    }
     const view = this.toView(volume, nodes, mirror, this.isStaging());
-    const tasks = canStore ? this.listFileTasks(view, devices) : [];
+    const tasks = disk.problem === '' ? this.listFileTasks(view, devices) : [];
     tasks.push(['role', rules.planRole(view) !== undefined, () => this.updateRole()]);
     if (volume.status.primary === this.node) tasks.push(this.toFailureTask(view));
     if (mirror !== undefined && isPrimary(volume, this.node, mirror.epoch))
       tasks.push(...this.listPrimaryTasks({ ...view, mirror }, devices));
     for (const [lane, isNeeded, run] of tasks)
       if (isNeeded) this.context.scheduler.start(toLaneKey(this.name, lane), run);
+  }
+
+  private isOwnActiveLeg({ leg, state }: DeviceStatus['legs'][number]): boolean {
+    return state === 'in-sync' && leg.startsWith('nbd+unix:');
   }
 
   private listFileTasks(view: rules.View, devices: Devices): LaneTask[] {
@@ -182,9 +197,9 @@ export class LocalVolume implements protocol.Ports {
 
   private listPrimaryTasks(view: PrimaryView, devices: Devices): LaneTask[] {
     const { volume, mirror } = view;
-    const tasks: LaneTask[] = [
-      ['record', protocol.needsRecord(volume, mirror), () => protocol.recordLegs(this)],
-    ];
+    const needsRecord =
+      protocol.needsRecord(volume, mirror) && !rules.hasOnlySickLegs(view, mirror);
+    const tasks: LaneTask[] = [['record', needsRecord, () => protocol.recordLegs(this)]];
     if (mirror.legStatesToken === null) return tasks;
     const legActions = rules.planLegs(view, mirror);
     for (const { leg } of legActions)

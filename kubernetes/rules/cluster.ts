@@ -333,7 +333,12 @@ function describeLegs(volume: Volume, nodes: Nodes, current: Leg[]): [Summary['s
   const down = behind.filter((leg) => isLegDown(volume, nodes, leg));
   const good = `The legs on ${join(inSync) || 'no node'} are in sync`;
   if (down.length > 0 && inSync.length < spec.legCount)
-    return ['Degraded', `${good}, but not those on ${join(down)}`];
+    return [
+      'Degraded',
+      inSync.length > 0
+        ? `${good}, but not those on ${join(down)}`
+        : `The legs on ${join(down)} are down`,
+    ];
   if (behind.length > 0) return ['Resyncing', `${good}. Resyncing the legs on ${join(behind)}`];
   if (current.length < spec.legCount)
     return ['Degraded', `${good}. Another leg needs a schedulable node with enough space`];

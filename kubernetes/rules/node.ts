@@ -117,7 +117,19 @@ export function needsRestart(view: View): boolean {
   const { node, volume, mirror } = view;
   if (mirror === undefined || !isPrimary(volume, node, mirror.epoch)) return true;
   if (mirror.state === 'starting' && mirror.legStatesToken === null) return false;
-  return mirror.state === 'failed' || isBlocked(volume, mirror) || haveLegsMoved(view, mirror);
+  if (mirror.state === 'failed' || isBlocked(volume, mirror)) return true;
+  return haveLegsMoved(view, mirror) || hasOnlySickLegs(view, mirror);
+}
+
+/**
+ * Returns true if each in-sync leg of the mirror is on a disk that has failed or was rolled back. The other
+ * legs then stay listed, because the volume is going to need them.
+ */
+export function hasOnlySickLegs({ nodes, volume }: View, mirror: DeviceStatus): boolean {
+  return mirror.legs.filter(isInSync).every(({ leg: uri }) => {
+    const host = volume.spec.legs.find(({ id }) => id === parseLegId(uri))?.node ?? '';
+    return findDiskProblem(nodes, host) !== undefined;
+  });
 }
 
 /** Returns true if the mirror has an outdated address for each of its in-sync legs. */

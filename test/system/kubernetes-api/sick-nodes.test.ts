@@ -156,7 +156,8 @@ describe('a sick node', () => {
   });
 
   it('does not use an older copy of a disk, under its old name or under a new one', async () => {
-    const { cluster, first } = await createIdle('copied', { legs: 1 });
+    const { cluster, first, second } = await createIdle('copied');
+    await first.use('copied');
     const { name } = first;
     const path = join(first.dir, `data/probe.${name}`);
     const early = readFileSync(path, 'utf8');
@@ -169,17 +170,22 @@ describe('a sick node', () => {
         readFileSync(path, 'utf8') !== early
       );
     });
-    await first.powerOff();
+    await Promise.all([first.powerOff(), second.powerOff()]);
     writeFileSync(path, early);
     await first.powerOn();
     await waitForMessage('copied', /has been rolled back/);
+    await expect(first.use('copied')).rejects.toThrow(/no up-to-date leg is available/);
+    expect((await cluster.readVolume('copied')).status.inSync).toHaveLength(2);
 
     await first.leave();
     await first.join('clone');
     await waitForCondition(first, 'CanStore', 'True');
     expect((await cluster.readNode('clone'))?.status.legFiles).toEqual([]);
-    expect(await listLegNodes('copied')).toEqual([name]);
+    expect(await listLegNodes('copied')).toEqual([name, second.name]);
     expect(first.listLegFiles('copied')).toHaveLength(1);
+    await second.powerOn();
+    await expectFilled(await second.use('copied'), 1);
+    await second.release('copied');
     await cluster.deleteVolumes('copied');
   });
 

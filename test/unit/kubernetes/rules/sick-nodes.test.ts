@@ -1,10 +1,11 @@
 // The rules for nodes that run but are sick, and for legs that move.
+import type { DeviceStatus } from '../../../../core/control/status.ts';
 import { nodeStatusSchema, volumeSchema } from '../../../../kubernetes/api/resources.ts';
 import type { DmiodNode, NodeInfo, Volume } from '../../../../kubernetes/api/resources.ts';
 import { findObstacle, planSpecLegs, summarize } from '../../../../kubernetes/rules/cluster.ts';
 import type { Cluster } from '../../../../kubernetes/rules/cluster.ts';
 import * as moves from '../../../../kubernetes/rules/moves.ts';
-import { chooseStartLegs, planRole } from '../../../../kubernetes/rules/node.ts';
+import { chooseStartLegs, hasOnlySickLegs, planRole } from '../../../../kubernetes/rules/node.ts';
 import * as health from '../../../../kubernetes/rules/nodes.ts';
 import { dependsOnNode } from '../../../../kubernetes/rules/volume.ts';
 
@@ -78,6 +79,20 @@ it('leaves a leg on a failed disk out of an assembly', () => {
   const { nodes } = createCluster(createNode('a', {}, NO_DISK), b);
   expect(listNodes(chooseStartLegs(createVolume(), nodes))).toEqual(['b']);
 });
+
+it.each([
+  [A, true],
+  [B, false],
+])(
+  'with only leg %s in sync and the disk of a failed, keeps the other leg listed: %s',
+  (id, isKept) => {
+    const { nodes } = createCluster(createNode('a', {}, NO_DISK), b, c);
+    const legs = [{ leg: `nbds://host/data.${id}?key`, state: 'in-sync' }];
+    const mirror = { legs } as unknown as DeviceStatus;
+    const view = { node: 'c', nodes, volume: createVolume(), mirror };
+    expect(hasOnlySickLegs({ ...view, isAttached: true, isStaging: false }, mirror)).toBe(isKept);
+  },
+);
 
 it('runs an unstaged volume on an unreachable node that has the only listed leg', () => {
   const cluster = createCluster(a, createNode('b', { isReachable: false }));
