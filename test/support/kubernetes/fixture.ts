@@ -95,6 +95,10 @@ export class TestNode {
     mkdirSync(join(this.dir, 'data/state'), { recursive: true });
     await this.startDaemon();
     await this.startAgent();
+    await this.cluster.waitUntil(`the agent of ${this.name} has reported`, async () => {
+      const node = await this.cluster.readNode(this.name);
+      return node?.status.conditions[0]?.status !== 'Unknown';
+    });
     await this.setReady(true);
   }
 

@@ -1,6 +1,7 @@
 // Nodes that stay Ready while their disk, their port or their objects fail, and legs that move.
 import { existsSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
+import type { V1Lease } from '@kubernetes/client-node';
 
 import { needs } from '../../support/capabilities.ts';
 import { CUSTOM, expectFilled, fill, useCluster } from '../../support/kubernetes/fixture.ts';
@@ -161,14 +162,11 @@ describe('a sick node', () => {
     const { name } = first;
     const path = join(first.dir, `data/probe.${name}`);
     const early = readFileSync(path, 'utf8');
+    const diskId = readFileSync(join(first.dir, 'data/disk-id'), 'utf8').trim();
     const lease = `/apis/coordination.k8s.io/v1/namespaces/default/leases/dmiod-node-${name}`;
     await cluster.waitUntil('a later probe is published', async () => {
-      const found = await cluster.send<{ metadata: { annotations: object } }>('GET', lease);
-      const counts = Object.values(found?.metadata.annotations ?? {});
-      return (
-        counts.includes(String(Number(readFileSync(path, 'utf8')))) &&
-        readFileSync(path, 'utf8') !== early
-      );
+      const found = await cluster.send<V1Lease>('GET', lease);
+      return Number(found?.metadata?.annotations?.[`dmiod.io/probes-${diskId}`]) > Number(early);
     });
     await Promise.all([first.powerOff(), second.powerOff()]);
     writeFileSync(path, early);
