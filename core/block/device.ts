@@ -73,6 +73,11 @@ export interface RemoteControl {
   isLastLeg?: () => boolean;
   /** True while the device completes every bio with an error. */
   readonly isFailed: boolean;
+  /**
+   * The server's errno if the latest failure of the device was an error reply to a FLUSH that no bio had asked
+   * for, or 0. The device drops its connections then, so its bios fail only with ENOTCONN.
+   */
+  readonly flushErrno?: number;
   /** Makes all requests in flight fail promptly. */
   abort(reason: string): void;
 }

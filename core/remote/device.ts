@@ -87,6 +87,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   isTimeoutDeferred = false;
   mustWait = (): boolean => false;
   isLastLeg = (): boolean => false;
+  flushErrno = 0;
   /** The write verifier under which the unflushed writes were acknowledged. */
   private writeVerifier: string | undefined;
   private readonly options: RemoteDeviceOptions;
@@ -647,7 +648,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     // the existing links is running. Otherwise fail the device, because the failure may have
     // affected writes.
     if (errno === 0 || (!this.hasUnflushedWrites && this.links.isIdle)) this.releaseWaitingLinks();
-    else this.failDevice('a flush failed, so the server may have lost cached writes');
+    else this.failDevice('a flush failed, so the server may have lost cached writes', errno);
   }
 
   /**
@@ -655,10 +656,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
    * requests. Any unflushed writes become a loss that must be reported (rule 6), and their
    * fingerprints are dropped. If the device has already failed, only updates the reason.
    */
-  private failDevice(reason: string): void {
+  private failDevice(reason: string, flushErrno = 0): void {
     this.failureReason = reason;
     if (this.failed) return;
     this.failed = true;
+    this.flushErrno = flushErrno;
     this.postponedFailure = null;
     this.hasUnreportedLoss = this.hasUnflushedWrites;
     this.fingerprints.onDeviceFailed(this.flushedWrites);

@@ -31,6 +31,12 @@ const MAX_READ_ERRORS_PER_HOUR = 20;
 /** The number of `leg-corruption` events for one leg until a scrub has checked the whole leg. */
 const MAX_CORRUPTION_EVENTS = 20;
 
+/** Returns the reason for ejecting a leg. A disk that has failed a flush must not look like a network problem. */
+function describeIoError(leg: Leg, kind: LegErrorKind, errno: number): LegReason {
+  const flushErrno = errno === ERRNO.ENOTCONN ? (leg.device?.remote?.flushErrno ?? 0) : 0;
+  return flushErrno === 0 ? ioErrorReason(kind, errno) : ioErrorReason('flush', flushErrno);
+}
+
 /** Applies the error policy to the legs of one mirror. */
 export class LegErrorHandler {
   private readonly mirror: LegErrorContext;
@@ -41,7 +47,7 @@ export class LegErrorHandler {
 
   private failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
     leg.health.recordError(kind, errno);
-    if (this.mirror.transitions.ejectLeg(leg, ioErrorReason(kind, errno))) return true;
+    if (this.mirror.transitions.ejectLeg(leg, describeIoError(leg, kind, errno))) return true;
     if (!isEnospcWithoutLoss(leg.device?.limits, errno)) handleLostWrites(this.mirror, errno);
     return false;
   }
@@ -273,7 +279,7 @@ export class LegErrorHandler {
     for (const leg of mirror.legs) {
       if (!leg.health.isUnreachable || !leg.isActive) continue;
       if (this.hasOtherCompleteLeg(leg))
-        mirror.transitions.ejectLeg(leg, ioErrorReason('read', ERRNO.ENOTCONN));
+        mirror.transitions.ejectLeg(leg, describeIoError(leg, 'read', ERRNO.ENOTCONN));
       else if (leg.canRead(first, last)) this.scheduleRewrite(leg, first, last);
     }
   }

@@ -23,6 +23,7 @@ const BUFFER = new Uint8Array(512);
 class FakeRemote implements RemoteControl {
   isTimeoutDeferred = false;
   readonly isFailed = false;
+  flushErrno = 0;
   private readonly device: MemoryDevice;
 
   constructor(device: MemoryDevice) {
@@ -49,6 +50,17 @@ function createFixture() {
     fixture.mirror.legs.map(({ reportedState: state }) => state);
   return { ...fixture, servers, states };
 }
+
+it('blames the disk if a leg has disconnected because its server failed a flush', () => {
+  const { submit, advanceSeconds, events, servers } = createFixture();
+  Object.assign(servers[1] ?? {}, { flushErrno: ERRNO.EIO });
+  servers[1]?.abort();
+  submit(REQ_OP.WRITE, 0, BUFFER);
+  advanceSeconds(1);
+  expect(events.find(({ kind }) => kind === 'leg-failed')).toMatchObject({
+    cause: { code: 'io-error', operation: 'flush', errno: 'EIO' },
+  });
+});
 
 it('keeps requests waiting while both legs hang, and completes them when the legs recover', () => {
   const { a, b, submit, advanceSeconds, states, mirror, events, servers } = createFixture();

@@ -50,6 +50,14 @@ describe('the writeback limiter', () => {
     expect(fixture.transport().takeRequestTypes()).toEqual([COMMAND.WRITE, COMMAND.FLUSH]);
   });
 
+  it("keeps the server's errno if its own FLUSH fails", () => {
+    const fixture = new RemoteFixture({ sizeBytes: 2 ** 26 });
+    writeZeroes(fixture, 0);
+    fixture.transport().reply(fixture.transport().takeRequest(), ERRNO.EIO);
+    fixture.run();
+    expect(fixture.device).toMatchObject({ isFailed: true, flushErrno: ERRNO.EIO });
+  });
+
   it('times out throttled writes if the FLUSH is not answered', () => {
     const fixture = new RemoteFixture({ sizeBytes: 2 ** 26 });
     writeZeroes(fixture, 0);
