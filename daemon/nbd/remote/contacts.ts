@@ -16,6 +16,7 @@ import * as z from 'zod';
 import type { Log } from '../../../core/base/ports.ts';
 import { formatPeerUri } from '../../../core/nbd/uri.ts';
 import type { WriterRequest } from '../../../core/nbd/writer.ts';
+import { readBootId } from '../../host/os/boot-id.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import { writeVolatileJson } from '../../host/os/state-reader.ts';
 
@@ -26,7 +27,7 @@ let save = (): void => undefined;
 /** Loads the contacts that an earlier daemon has stored in the state directory `dir` since this boot. */
 export function openContacts(dir: string, log: Log): void {
   const path = join(dir, 'contacts.json');
-  const bootId = readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
+  const bootId = readBootId();
   // A schema at the top level would pull its library into the bundle of the worker thread.
   const schema = z.object({ format: z.literal(1), bootId: z.string(), legs: z.array(z.string()) });
   try {

@@ -14,13 +14,14 @@
  * An export is identified by keys: strings made from its URI and from the server's actual address.
  * Two lists of keys mean the same export if they have any key in common.
  */
-import { readFileSync, readlinkSync } from 'node:fs';
+import { readlinkSync } from 'node:fs';
 import { uptime } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import * as z from 'zod';
 
 import type { Log } from '../../../core/base/ports.ts';
+import { readBootId } from '../../host/os/boot-id.ts';
 import { readVolatileJson, writeVolatileJson } from '../../host/os/state-reader.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import { FENCE_GRACE_MS, markUnfencedUntil } from './fence.ts';
@@ -97,7 +98,7 @@ class ConnectionLedger {
   private readonly path: string;
   private readonly log: Log;
   private readonly copies: LedgerCopies | undefined;
-  private readonly bootId = readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
+  private readonly bootId = readBootId();
   private readonly network = readlinkSync('/proc/self/ns/net');
   private readonly connections = new Set<LedgerEntry>();
   /** The keys of all exports to which the previous daemon left connections. */
