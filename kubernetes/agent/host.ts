@@ -64,6 +64,8 @@ export interface Attacher {
   prepare(): Promise<void>;
   /** Returns the block device that is connected to this run of the mirror, if there is one. */
   find(mirror: DeviceStatus): string | undefined;
+  /** Returns true if the block device has failed a request since it was attached. */
+  hasFailedIo(mirror: DeviceStatus): boolean;
   attach(name: string): Promise<string>;
   /** Does nothing if the mirror is not attached, or does not exist. */
   detach(name: string): Promise<void>;
@@ -73,6 +75,7 @@ export interface Attacher {
 export function createNbdAttacher(daemon: Daemon): Attacher {
   return {
     find: (mirror) => mirror.attached[0],
+    hasFailedIo: (mirror) => mirror.conditions.some(({ code }) => code === 'attachment-io-errors'),
     async prepare() {
       if (!existsSync('/sys/module/nbd')) await run('modprobe', 'nbd');
     },
@@ -115,6 +118,18 @@ export function hasFilesystemFailed(device: string | undefined): boolean {
   // The mount remains writable, while the superblock has one of these options, depending on the kernel.
   const line = `^${mount.id} (\\S+ ){4}rw.* - .*[ ,](ro|emergency_ro|shutdown)(,|$)`;
   return new RegExp(line, 'm').test(readFileSync('/proc/self/mountinfo', 'utf8'));
+}
+
+/**
+ * Updates the ctime of the root directory, if `device` has a mounted ext4. After an I/O error has aborted its
+ * journal, ext4 shows no sign of that until the next change (`ext4_journal_check_start`).
+ */
+export async function probeExt4(device: string | undefined): Promise<void> {
+  const mount = listMounts().find(({ source }) => source === device);
+  if (mount?.type !== 'ext4' || mount.isMountReadOnly) return;
+  // The change can wait for a suspended mirror, so it must not occupy a thread of this process.
+  // `hasFilesystemFailed` reads the result.
+  await runProgram('touch', ['--no-create', `--reference=${mount.mountPoint}`, mount.mountPoint]);
 }
 
 /** Removes all mounts that are stacked on `path`, if there are any. */

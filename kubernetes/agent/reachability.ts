@@ -48,7 +48,7 @@ export class Prober {
 }
 
 /** Returns true if an NBD server at HOST:PORT answers a large request in time. Never rejects. */
-function isListening(address: string): Promise<boolean> {
+export function isListening(address: string): Promise<boolean> {
   const [, host, port] = /^\[?(.+?)\]?:(\d+)$/.exec(address) ?? [];
   if (host === undefined) return Promise.resolve(false);
   return new Promise((resolve) => {

@@ -20,7 +20,9 @@ import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
 import {
   computeMinStoreBytes,
+  isDisposable,
   isNew,
+  isOnFullDisk,
   mayFormat,
   toExportName,
   usesStore,
@@ -30,6 +32,7 @@ import {
   hasCode,
   hasFilesystemFailed,
   ignoreCode,
+  probeExt4,
   run,
   type Attacher,
   type Daemon,
@@ -74,6 +77,7 @@ export interface AgentContext {
  *     file ID   creates, labels, grows and deletes a leg file of this node
  *     record    lists the in-sync legs, and then confirms the loss of the others
  *     failure   reports that the mirror or its filesystem has failed
+ *     probe     makes a filesystem notice that its journal has aborted
  *     leg ID    adds, re-adds and retires a leg of the mirror
  *     content   copies the source of a new volume, and later creates and removes snapshots
  *     resize    grows the mirror, and grows or shrinks its snapshot store
@@ -82,7 +86,7 @@ export interface AgentContext {
  */
 type Lane =
   | ('stage' | 'role' | `file ${string}`)
-  | ('record' | 'failure' | `leg ${string}`)
+  | ('record' | 'failure' | 'probe' | `leg ${string}`)
   | ('content' | 'resize' | 'scrub' | 'report');
 
 /** One row of the tables in `LocalVolume`. `isNeeded` is judged from cached objects. */
@@ -209,7 +213,7 @@ export class LocalVolume implements protocol.Ports {
   }
 
   private listServingTasks(
-    { volume, mirror }: PrimaryView,
+    { volume, mirror, nodes }: PrimaryView,
     devices: Devices,
     hasLegChanges: boolean,
   ): LaneTask[] {
@@ -225,7 +229,11 @@ export class LocalVolume implements protocol.Ports {
       ifChanged(now.status, { ...rules.reportMirror(now, mirror), ...cleared });
     // dmiod has no event for the progress of a resync.
     const needsReport = report(volume) !== undefined || mirror.resync !== null;
+    // On a full disk, the probe's own write could abort the journal.
+    const hasSpace = !volume.spec.legs.some((leg) => isOnFullDisk(nodes, leg));
+    const { attacher } = this.context;
     return [
+      ['probe', hasSpace && attacher.hasFailedIo(mirror), () => probeExt4(attacher.find(mirror))],
       this.toReportedTask('content', needsContent, (v) => this.updateContent(v)),
       this.toReportedTask('resize', needsResize, (v) => this.resize(v)),
       ['scrub', needsScrub, () => this.runAsPrimary((v) => this.scrub(v))],
@@ -448,7 +456,8 @@ export class LocalVolume implements protocol.Ports {
     if (action === undefined) return;
     log.info({ volume: this.name, leg: leg.id }, `${action} the leg file`);
     if (action === 'delete') {
-      await deleteLegFile(this.context, name);
+      const isKept = view.volume.status.diverged.includes(leg.id) && !isDisposable(view.volume);
+      await (isKept ? withdrawLeg : deleteLegFile)(this.context, name);
       this.context.labels.delete(leg.id);
       await this.update(({ status }) => ({ legs: { ...status.legs, [leg.id]: 'deleted' } }));
       return;
@@ -464,6 +473,11 @@ export class LocalVolume implements protocol.Ports {
     const action = rules.planLegs(view, view.mirror).find(({ leg }) => leg.id === id);
     if (action === undefined) return;
     const { kind, leg } = action;
+    if (kind === 'mark-diverged') {
+      await protocol.updateAsPrimary(this, view.mirror.epoch, (v) => protocol.markDiverged(v, id));
+      log.warn({ volume: this.name, leg: id }, 'replacing a diverged leg, whose file is kept');
+      return;
+    }
     if (kind === 'retire' && rules.mayHaveOnlyGoodCopy(view.mirror, id, Date.now())) {
       if (view.mirror.scrub?.state !== 'running') await this.startScrub(view.mirror);
       return;

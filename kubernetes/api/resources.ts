@@ -104,6 +104,7 @@ export const volumeStatusSchema = z.object({
       'A leg without an entry has never been in sync. A retired leg is never listed again, ' +
         'a removed leg has left the mirror, and a deleted leg has no file.',
     ),
+  diverged: names.describe('The legs with writes that the volume lacks. Their files are kept.'),
   lossAccepted: z
     .boolean()
     .default(false)

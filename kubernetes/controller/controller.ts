@@ -272,6 +272,7 @@ export class Controller {
     const isWarning =
       ['Degraded', 'Unavailable'].includes(summary.state) ||
       volume.spec.legs.some((leg) => isOnFullDisk(this.api.getNodes(), leg)) ||
+      rules.describeDivergedFiles(volume, this.api.getNodes()).length > 0 ||
       error !== '' ||
       corruptBytes > 0 ||
       Object.values(snapshots).some(({ lost }) => lost);

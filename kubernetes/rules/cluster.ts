@@ -254,6 +254,7 @@ export function summarize(volume: Volume, nodes: Nodes): Summary {
   const sentences = [
     text,
     ...describeSickNodes(volume, nodes),
+    ...describeDivergedFiles(volume, nodes),
     full.length > 0 ? `The data directory on ${join(full)} is full. Free some space there` : '',
     drained.length > 0
       ? `A drain of ${join(drained)} waits until an uncordoned node has an in-sync leg. To accept an ` +
@@ -285,6 +286,20 @@ function describeSickNodes(volume: Volume, nodes: Nodes): string[] {
     const { isReachable = true, status } = nodes.get(node) ?? {};
     return isReachable ? [] : [`The other nodes cannot connect to ${node} at ${status?.address}`];
   });
+}
+
+/** Returns a sentence for each kept file of a diverged leg, until an administrator has deleted that file. */
+export function describeDivergedFiles({ metadata, status }: Volume, nodes: Nodes): string[] {
+  const files = status.diverged.map((id) => `${metadata.name}.${id}`);
+  return [...nodes.values()].flatMap((node) =>
+    files
+      .filter((file) => node.status.unknownFiles.includes(file))
+      .map(
+        (file) =>
+          `The file legs/${file} in the data directory on ${node.name} has writes that the volume ` +
+          'lacks (split brain). Copy what you need from that file, and then delete it',
+      ),
+  );
 }
 
 function join(legs: readonly Leg[]): string {

@@ -93,5 +93,6 @@ export function isObsoleteFile(
   const [, name = '', id = ''] = /^(.+)\.([0-9a-f]{8})$/.exec(file) ?? [];
   const { spec, status } = volumes.get(name) ?? {};
   if (spec?.legs.some((leg) => leg.id === id) === true) return false;
+  if (status?.diverged.includes(id) === true) return false;
   return ['removed', 'deleted'].includes(status?.legs[id] ?? '') || dropped.includes(file);
 }

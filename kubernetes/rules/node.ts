@@ -126,16 +126,19 @@ export function needsRestart(view: View): boolean {
  * legs then stay listed, because the volume is going to need them.
  */
 export function hasOnlySickLegs({ nodes, volume }: View, mirror: DeviceStatus): boolean {
-  return mirror.legs.filter(isInSync).every(({ leg: uri }) => {
-    const host = volume.spec.legs.find(({ id }) => id === parseLegId(uri))?.node ?? '';
-    return findDiskProblem(nodes, host) !== undefined;
-  });
+  return mirror.legs
+    .filter(isInSync)
+    .every(({ leg }) => findDiskProblem(nodes, findLegNode(volume, leg) ?? '') !== undefined);
+}
+
+function findLegNode({ spec }: Volume, uri: string): string | undefined {
+  return spec.legs.find(({ id }) => id === parseLegId(uri))?.node;
 }
 
 /** Returns true if the mirror has an outdated address for each of its in-sync legs. */
 function haveLegsMoved({ node, nodes, volume }: View, mirror: DeviceStatus): boolean {
   return mirror.legs.filter(isInSync).every(({ leg: uri }) => {
-    const host = volume.spec.legs.find(({ id }) => id === parseLegId(uri))?.node ?? node;
+    const host = findLegNode(volume, uri) ?? node;
     const address = nodes.get(host)?.status.address ?? '';
     return host !== node && !uri.includes(address);
   });
@@ -211,14 +214,27 @@ export function formatLabel({ metadata, spec, status }: Volume, { id }: Leg): st
 }
 
 export interface LegAction {
-  readonly kind: 'leg-add' | 'leg-re-add' | 'retire';
+  readonly kind: 'leg-add' | 'leg-re-add' | 'retire' | 'mark-diverged';
   readonly leg: Leg;
+}
+
+/**
+ * Returns true if dmiod refuses an unlisted member as a split brain. The protocol prevents that, unless a disk
+ * or etcd was rolled back unnoticed, so the leg may hold the only copy of acknowledged writes.
+ */
+function hasDiverged({ status }: Volume, mirror: DeviceStatus, id: string): boolean {
+  if (!isServing(mirror) || status.legs[id] !== 'member' || status.inSync.includes(id))
+    return false;
+  return mirror.conditions.some(
+    ({ code, leg }) => code === 'split-brain' && parseLegId(leg ?? '') === id,
+  );
 }
 
 /** Returns the changes that bring the legs of the primary's mirror in line with the spec. */
 export function planLegs({ volume, nodes }: View, mirror: DeviceStatus): LegAction[] {
   return volume.spec.legs.flatMap((leg): LegAction[] => {
     const { status } = volume;
+    if (hasDiverged(volume, mirror, leg.id)) return [{ kind: 'mark-diverged', leg }];
     if (leg.retiring === true && status.legs[leg.id] !== 'removed' && mayRetire(volume, leg.id))
       return isServing(mirror) ? [{ kind: 'retire', leg }] : [];
     if (isRetired(status, leg.id) || !isLegAvailable(nodes, leg)) return [];

@@ -3,7 +3,7 @@
  * a leg, which only the driver has. ../README.md states the driver's own rules.
  */
 import * as core from '../../core/failover/protocol.ts';
-import type { Volume } from '../api/resources.ts';
+import type { Volume, VolumeStatus } from '../api/resources.ts';
 import { DriverError } from './error.ts';
 import {
   describeMissingLegs,
@@ -69,6 +69,12 @@ export function mayRetire({ spec, status }: Volume, id: string): boolean {
   if (status.legs[id] !== 'member') return status.legs[id] !== 'deleted';
   const others = spec.legs.filter((leg) => leg.retiring !== true && leg.id !== id);
   return others.length > 0 && others.every((leg) => isLegComplete(status, leg.id));
+}
+
+/** Returns the change that has an unlisted leg replaced at once, while its file is kept. */
+export function markDiverged({ status }: Volume, id: string): Partial<VolumeStatus> | undefined {
+  if (status.legs[id] !== 'member' || status.inSync.includes(id)) return undefined;
+  return { legs: { ...status.legs, [id]: 'retired' }, diverged: [...status.diverged, id] };
 }
 
 /** Unlists a leg permanently, and only then removes it from the mirror (rule 5). */

@@ -218,6 +218,13 @@ spec:
                     is never listed again, a removed leg has left the mirror,
                     and a deleted leg has no file.
                   type: object
+                diverged:
+                  description: >-
+                    The legs with writes that the volume lacks. Their files are
+                    kept.
+                  items:
+                    type: string
+                  type: array
                 lossAccepted:
                   description: >-
                     An administrator has listed an outdated leg, and no mirror

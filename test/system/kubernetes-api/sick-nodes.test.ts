@@ -1,13 +1,16 @@
 // Nodes that stay Ready while their disk, their port or their objects fail, and legs that move.
-import { existsSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { existsSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { V1Lease } from '@kubernetes/client-node';
 
+import { call } from '../../../cli/client/connection.ts';
 import { needs } from '../../support/capabilities.ts';
-import { CUSTOM, expectFilled, fill, useCluster } from '../../support/kubernetes/fixture.ts';
+import { CUSTOM, expectFilled, EXT4, fill, useCluster } from '../../support/kubernetes/fixture.ts';
 import type { TestNode } from '../../support/kubernetes/fixture.ts';
 import { describeWorkload, PODS } from '../../support/kubernetes/workload.ts';
+import { startDaemon } from '../../support/process/programs.ts';
 import { runOrThrow } from '../../support/process/run.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
 describe('a sick node', () => {
   needs('mounts', 'loop devices', 'FUSE');
@@ -185,6 +188,45 @@ describe('a sick node', () => {
     await expectFilled(await second.use('copied'), 1);
     await second.release('copied');
     await cluster.deleteVolumes('copied');
+  });
+
+  it('reports an ext4 whose journal has aborted on a full disk, without a further write', async () => {
+    const cluster = getCluster();
+    // The lazy initialization of a new ext4 would be a further write.
+    const capability = { ...EXT4, mount: { fsType: 'ext4', mountFlags: ['noinit_itable'] } };
+    await cluster.createVolume('journal', { capability, legs: 1 });
+    const [node] = await cluster.getNodesByLeg('journal');
+    const path = await node.use('journal', capability);
+    await node.setDiskFull(true);
+    // Each commit needs blocks of the journal that the sparse leg has not allocated yet.
+    await runOrThrow('sh', ['-c', 'while touch "$0" && sync "$0"; do :; done', path]);
+    await node.setDiskFull(false);
+    await waitForMessage('journal', /filesystem has failed/);
+    await node.release('journal');
+    await cluster.deleteVolumes('journal');
+  });
+
+  it('keeps the file of a leg that has diverged, and replaces that leg', async () => {
+    const { cluster, first, second } = await createIdle('split');
+    const [file = ''] = second.listLegFiles('split');
+    await second.powerOff();
+    await fill(await first.use('split'), 2);
+    // Only an administrator can start a mirror from an outdated leg, here with a daemon of their own.
+    const dir = createTempDir();
+    const daemon = await startDaemon(dir);
+    const options = { onPeerLoss: 'continue' } as const;
+    await call(join(dir, 'control.sock'), 'assemble', { legs: [file], options });
+    const uri = `nbd+unix:///split?socket=${dir}/nbd.sock`;
+    await runOrThrow('qemu-io', ['-f', 'raw', '-c', 'write -P 3 0 1M', uri]);
+    await daemon.stop('SIGTERM');
+    await second.powerOn();
+    const { status } = await waitForMessage('split', /has writes that the volume lacks/);
+    expect(status.summary?.state).toBe('Healthy');
+    await expectFilled(file, 3);
+    rmSync(file);
+    await waitForMessage('split', /^The legs on .* are in sync$/);
+    await first.release('split');
+    await cluster.deleteVolumes('split');
   });
 
   it('gets the only leg of a volume that stays on it', async () => {

@@ -1,7 +1,7 @@
 // The CSI driver for kernels without the nbd driver, which attaches a mirror through nbdfuse and a
 // loop device. Such a device survives neither a restart of dmiod nor an online expansion.
 import { spawn } from 'node:child_process';
-import { existsSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { closeSync, existsSync, openSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
 import { findMount, run, type Attacher, type Daemon } from '../../../../kubernetes/agent/host.ts';
@@ -25,14 +25,22 @@ function createFuseAttacher(daemon: Daemon): Attacher {
       const attachment = connections > 0 ? read(name) : undefined;
       return attachment?.epoch === epoch ? attachment.device : undefined;
     },
+    // nbdfuse prints a line for each failed request.
+    hasFailedIo: ({ name }) =>
+      read(name) !== undefined && readFileSync(toPath(name, '.errors')).length > 0,
     async attach(name) {
       const [file, pidFile] = [toPath(name, '.fuse'), toPath(name, '.pid')];
       const epoch = (await daemon.find(name))?.epoch ?? null;
       rmSync(pidFile, { force: true });
       writeFileSync(file, '');
       const uri = `nbd+unix:///${name}?socket=${toPath('nbd', '.sock')}`;
+      const errors = openSync(toPath(name, '.errors'), 'w');
       // nbdfuse must outlive the agent, as a /dev/nbdN does.
-      spawn('nbdfuse', ['-C', '1', '-P', pidFile, file, uri], { stdio: 'ignore', detached: true });
+      spawn('nbdfuse', ['-C', '1', '-P', pidFile, file, uri], {
+        stdio: ['ignore', 'ignore', errors],
+        detached: true,
+      });
+      closeSync(errors);
       await waitFor(
         () => existsSync(pidFile) || undefined,
         () => `nbdfuse has not opened ${name}`,
@@ -50,7 +58,8 @@ function createFuseAttacher(daemon: Daemon): Attacher {
         await run('losetup', '--detach', attachment.device);
       }
       if (findMount(toPath(name, '.fuse'))) await run('umount', '--lazy', toPath(name, '.fuse'));
-      for (const suffix of ['.fuse', '.pid']) rmSync(toPath(name, suffix), { force: true });
+      for (const suffix of ['.fuse', '.pid', '.errors'])
+        rmSync(toPath(name, suffix), { force: true });
     },
   };
 }

@@ -172,6 +172,11 @@ describe('a leg file on another node', () => {
     expect(moves.isObsoleteFile(new Map(), file, [])).toBe(false);
     expect(moves.isObsoleteFile(new Map([['data', createVolume()]]), file, [file])).toBe(false);
   });
+
+  it('is never obsolete if its leg has diverged', () => {
+    const volume = createVolume({ legs: { [A]: 'deleted' }, diverged: [A] }, { legs: [] });
+    expect(moves.isObsoleteFile(new Map([['data', volume]]), file, [file])).toBe(false);
+  });
 });
 
 it('lets a stuck creation try the other nodes, a limited number of times', () => {
