@@ -201,7 +201,8 @@ describe('a sick node', () => {
     // Each commit needs blocks of the journal that the sparse leg has not allocated yet.
     await runOrThrow('sh', ['-c', 'while touch "$0" && sync "$0"; do :; done', path]);
     await node.setDiskFull(false);
-    await waitForMessage('journal', /filesystem has failed/);
+    const { status } = await waitForMessage('journal', /filesystem has failed/);
+    expect(status.summary?.state).toBe('Unavailable');
     await node.release('journal');
     await cluster.deleteVolumes('journal');
   });
