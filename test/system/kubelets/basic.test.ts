@@ -42,6 +42,8 @@ it('restarts the pod elsewhere when the primary loses power, and resyncs the old
   await writer.start();
   await writer.waitForWrites();
   const oldPrimary = writer.node;
+  // On the third node, the pod would get a new leg, which might replace the old one.
+  await cluster.scheduleOn(...listLegNodes(await writer.readVolume()));
 
   await writer.restartBy(() => cluster.control('power-off', oldPrimary));
   expect(writer.node).not.toBe(oldPrimary);
