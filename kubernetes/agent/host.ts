@@ -105,9 +105,14 @@ export function findMount(path: string): Mount | undefined {
   return listMounts().findLast((mount) => mount.mountPoint === realPath);
 }
 
+/** Returns the first mount of the filesystem on `device`, if there is one. */
+export function findDeviceMount(device: string | undefined): Mount | undefined {
+  return listMounts().find(({ source }) => source === device);
+}
+
 /** Returns true if the kernel has shut down the filesystem on `device`, or made it read-only. */
 export function hasFilesystemFailed(device: string | undefined): boolean {
-  const mount = device === undefined ? undefined : listMounts().find((m) => m.source === device);
+  const mount = device === undefined ? undefined : findDeviceMount(device);
   if (mount === undefined) return false;
   try {
     // XFS fails this call after a shutdown. The root inode is in memory, so the call cannot hang.
@@ -125,7 +130,7 @@ export function hasFilesystemFailed(device: string | undefined): boolean {
  * journal, ext4 shows no sign of that until the next change (`ext4_journal_check_start`).
  */
 export async function probeExt4(device: string | undefined): Promise<void> {
-  const mount = listMounts().find(({ source }) => source === device);
+  const mount = findDeviceMount(device);
   if (mount?.type !== 'ext4' || mount.isMountReadOnly) return;
   // The change can wait for a suspended mirror, so it must not occupy a thread of this process.
   // `hasFilesystemFailed` reads the result.

@@ -17,7 +17,7 @@ import { DriverError } from '../rules/error.ts';
 import { updateAsPrimary } from '../rules/protocol.ts';
 import { FILESYSTEM_FAILED, mayFormat } from '../rules/volume.ts';
 import { log } from '../runtime.ts';
-import { findMount, formatIfBlank, growFilesystem, run, unmount } from './host.ts';
+import { findDeviceMount, findMount, formatIfBlank, growFilesystem, run, unmount } from './host.ts';
 import { checkExt4, hasFilesystemFailed, hasSignature, readDeviceBytes } from './host.ts';
 import { LocalVolume, toLaneKey, type AgentContext } from './volume.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
@@ -134,7 +134,7 @@ async function checkAndMount(
 ): Promise<void> {
   // A restored volume has the UUID of its source, which XFS would refuse.
   const flags = ['defaults', ...mountFlags, ...(fsType === 'xfs' ? ['nouuid'] : [])];
-  const isMounted = listMounts().some(({ source }) => source === device);
+  const isMounted = findDeviceMount(device) !== undefined;
   await mkdir(path, { recursive: true });
   try {
     // XFS checks itself during the mount.
@@ -236,6 +236,6 @@ async function expand(path: string, requiredBytes: number): Promise<object> {
   if (capacityBytes < requiredBytes)
     throw new DriverError('ABORTED', `the device at ${path} still has ${capacityBytes} bytes`);
   // The first mount of the device is the staging mount, which is writable even if `path` is not.
-  if (!isBlock) await growFilesystem(listMounts().find((m) => m.source === mount.source) ?? mount);
+  if (!isBlock) await growFilesystem(findDeviceMount(mount.source) ?? mount);
   return { capacityBytes };
 }

@@ -20,6 +20,7 @@ import * as protocol from '../rules/protocol.ts';
 import { computeLegBytes, computeStoreBytes, describeMissingLegs } from '../rules/volume.ts';
 import {
   computeMinStoreBytes,
+  getAvailableListedLegs,
   isDisposable,
   isNew,
   isOnFullDisk,
@@ -29,6 +30,7 @@ import {
 } from '../rules/volume.ts';
 import { ifChanged, log, waitFor, type Scheduler } from '../runtime.ts';
 import {
+  findDeviceMount,
   hasCode,
   hasFilesystemFailed,
   ignoreCode,
@@ -39,7 +41,6 @@ import {
 } from './host.ts';
 import { getErrorMessage } from '../../core/control/error.ts';
 import { deleteLegPath, extendLegPath } from '../../daemon/host/files/leg-path.ts';
-import { listMounts } from '../../daemon/host/os/mounts.ts';
 import { TEMPORARY_SUFFIX, writeFileAtomic } from '../../daemon/state/atomic-file.ts';
 
 /** The memory of a store grows with its number of chunks. */
@@ -229,8 +230,8 @@ export class LocalVolume implements protocol.Ports {
       ifChanged(now.status, { ...rules.reportMirror(now, mirror), ...cleared });
     // dmiod has no event for the progress of a resync.
     const needsReport = report(volume) !== undefined || mirror.resync !== null;
-    // On a full disk, the probe's own write could abort the journal.
-    const hasSpace = !volume.spec.legs.some((leg) => isOnFullDisk(nodes, leg));
+    // If all legs are on full disks, the probe could itself abort the journal. Such a volume is not Healthy.
+    const hasSpace = getAvailableListedLegs(volume, nodes).some((leg) => !isOnFullDisk(nodes, leg));
     const { attacher } = this.context;
     return [
       ['probe', hasSpace && attacher.hasFailedIo(mirror), () => probeExt4(attacher.find(mirror))],
@@ -595,7 +596,7 @@ export class LocalVolume implements protocol.Ports {
     const existing = await this.listCheckpoints();
     const known = rules.reportSnapshots(volume, existing, false);
     for (const snapshot of wanted.filter((item) => !Object.hasOwn(known, item))) {
-      const mount = listMounts().find(({ source }) => source === attacher.find(mirror));
+      const mount = findDeviceMount(attacher.find(mirror));
       if (mount !== undefined) await run('sync', '--file-system', mount.mountPoint);
       await daemon.call('snapshot-create', { name, snapshot });
     }

@@ -16,9 +16,11 @@ import {
   isDisposable,
   isLegAvailable,
   isLegLost,
-  isLegReachable,
+  isLegWritable,
   isNodeReady,
   isOnFullDisk,
+  isUnlistedMember,
+  toExportName,
   isRetired,
   sumProvisionedBytes,
   usesStore,
@@ -141,10 +143,10 @@ export function listAwaitedLegs(volume: Volume, nodes: Nodes): Leg[] {
   return spec.legs.filter((leg) => !getHealthyLegs(volume, nodes).includes(leg));
 }
 
-/** Returns true if the leg is neither in sync nor on its way there. */
+/** Returns true if the leg is neither healthy nor on its way there. */
 export function isLegDown({ status }: Volume, nodes: Nodes, leg: Leg): boolean {
-  const isResyncing = status.resyncing.includes(leg.id) && !isOnFullDisk(nodes, leg);
-  return !(status.inSync.includes(leg.id) || isResyncing) || !isLegReachable(nodes, leg);
+  const isActive = status.inSync.includes(leg.id) || status.resyncing.includes(leg.id);
+  return !isActive || !isLegWritable(nodes, leg);
 }
 
 /** Returns `legs` with `old` marked as retiring, and with its replacement if there is one. */
@@ -181,8 +183,7 @@ export function planSpecLegs(
     // An adopted leg can land on a node that already has one.
     const isSecond = current.find(({ node }) => node === old.node) !== old;
     // A new volume cannot start without all its legs, and has no data that is worth waiting for.
-    const isBlocking =
-      !status.provisioned && (!isLegReachable(nodes, old) || isOnFullDisk(nodes, old));
+    const isBlocking = !status.provisioned && !isLegWritable(nodes, old);
     const isGone = isRetired(status, old.id) || isLegLost(nodes, old);
     return isDrained || isLeaving || isSecond || isBlocking || isGone || isOverdue(old);
   });
@@ -207,7 +208,7 @@ export function acceptDataLoss(
   id: string,
 ): Partial<VolumeStatus> | undefined {
   const { status } = volume;
-  if (status.legs[id] !== 'member' || status.inSync.includes(id)) return undefined;
+  if (!isUnlistedMember(status, id)) return undefined;
   if (getAvailableListedLegs(volume, nodes).length > 0 && !status.lossAccepted) return undefined;
   return { inSync: [id], lossAccepted: true, primary: '', staged: false };
 }
@@ -289,8 +290,8 @@ function describeSickNodes(volume: Volume, nodes: Nodes): string[] {
 }
 
 /** Returns a sentence for each kept file of a diverged leg, until an administrator has deleted that file. */
-export function describeDivergedFiles({ metadata, status }: Volume, nodes: Nodes): string[] {
-  const files = status.diverged.map((id) => `${metadata.name}.${id}`);
+export function describeDivergedFiles(volume: Volume, nodes: Nodes): string[] {
+  const files = volume.status.diverged.map((id) => toExportName(volume, { id }));
   return [...nodes.values()].flatMap((node) =>
     files
       .filter((file) => node.status.unknownFiles.includes(file))
@@ -309,9 +310,7 @@ function join(legs: readonly Leg[]): string {
 /** Says what an administrator can do for a volume that has only outdated legs. */
 function describeOutdatedLegs(volume: Volume, nodes: Nodes): string {
   const { metadata, spec, status } = volume;
-  const unlisted = spec.legs.filter(
-    ({ id }) => status.legs[id] === 'member' && !status.inSync.includes(id),
-  );
+  const unlisted = spec.legs.filter(({ id }) => isUnlistedMember(status, id));
   const problem = status.lossAccepted
     ? `The volume tries to start from the outdated leg on ${join(getListedLegs(volume))}. ` +
       'That fails if a resync of the leg was interrupted, or if another leg is newer. ' +

@@ -21,6 +21,7 @@ import {
   isLegReachable,
   isNodeReady,
   isOnFullDisk,
+  isUnlistedMember,
   isRetired,
   MIB,
   parseLegId,
@@ -223,8 +224,7 @@ export interface LegAction {
  * or etcd was rolled back unnoticed, so the leg may hold the only copy of acknowledged writes.
  */
 function hasDiverged({ status }: Volume, mirror: DeviceStatus, id: string): boolean {
-  if (!isServing(mirror) || status.legs[id] !== 'member' || status.inSync.includes(id))
-    return false;
+  if (!isServing(mirror) || !isUnlistedMember(status, id)) return false;
   return mirror.conditions.some(
     ({ code, leg }) => code === 'split-brain' && parseLegId(leg ?? '') === id,
   );

@@ -10,6 +10,7 @@ import {
   isDisposable,
   isLegComplete,
   isRetired,
+  isUnlistedMember,
   parseLegId,
 } from './volume.ts';
 
@@ -73,7 +74,7 @@ export function mayRetire({ spec, status }: Volume, id: string): boolean {
 
 /** Returns the change that has an unlisted leg replaced at once, while its file is kept. */
 export function markDiverged({ status }: Volume, id: string): Partial<VolumeStatus> | undefined {
-  if (status.legs[id] !== 'member' || status.inSync.includes(id)) return undefined;
+  if (!isUnlistedMember(status, id)) return undefined;
   return { legs: { ...status.legs, [id]: 'retired' }, diverged: [...status.diverged, id] };
 }
 

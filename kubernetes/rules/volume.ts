@@ -13,7 +13,7 @@ const STORE_MARGIN_MIB = 4;
 const LEG_MARGIN_MIB = 16;
 const ZONE_LABEL = 'topology.kubernetes.io/zone';
 
-export function toExportName({ metadata }: Volume, leg: Leg): string {
+export function toExportName({ metadata }: Volume, leg: Pick<Leg, 'id'>): string {
   return `${metadata.name}.${leg.id}`;
 }
 
@@ -130,6 +130,11 @@ export function isLegReachable(nodes: Nodes, leg: Leg): boolean {
   return isLegAvailable(nodes, leg) && nodes.get(leg.node)?.isReachable === true;
 }
 
+/** Returns true if the leg is reachable, and its disk has the space that a write to a sparse file needs. */
+export function isLegWritable(nodes: Nodes, leg: Leg): boolean {
+  return isLegReachable(nodes, leg) && !isOnFullDisk(nodes, leg);
+}
+
 /** Returns the legs that `status.inSync` names, from which a new primary may continue. */
 export function getListedLegs({ spec, status }: Volume): Leg[] {
   return spec.legs.filter(({ id }) => status.inSync.includes(id));
@@ -139,15 +144,20 @@ export function getAvailableListedLegs(volume: Volume, nodes: Nodes): Leg[] {
   return getListedLegs(volume).filter((leg) => isLegAvailable(nodes, leg));
 }
 
+/** Returns true if the leg belongs to the mirror, but has missed writes or has never been in sync. */
+export function isUnlistedMember({ legs, inSync }: VolumeStatus, id: string): boolean {
+  return legs[id] === 'member' && !inSync.includes(id);
+}
+
 /** Returns true if the leg is listed, and needs no data from another leg. */
 export function isLegComplete({ inSync, resyncing }: VolumeStatus, id: string): boolean {
   return inSync.includes(id) && !resyncing.includes(id);
 }
 
-/** Returns the reachable legs that could each serve the volume alone. */
+/** Returns the legs that could each serve the volume alone. */
 export function getHealthyLegs(volume: Volume, nodes: Nodes): Leg[] {
   return volume.spec.legs.filter(
-    (leg) => isLegReachable(nodes, leg) && isLegComplete(volume.status, leg.id),
+    (leg) => isLegWritable(nodes, leg) && isLegComplete(volume.status, leg.id),
   );
 }
 

@@ -200,11 +200,26 @@ describe('a sick node', () => {
     await node.setDiskFull(true);
     // Each commit needs blocks of the journal that the sparse leg has not allocated yet.
     await runOrThrow('sh', ['-c', 'while touch "$0" && sync "$0"; do :; done', path]);
+    const whileFull = await waitForMessage('journal', /directory on .* is full/);
+    expect(whileFull.status.summary?.state).not.toBe('Healthy');
     await node.setDiskFull(false);
     const { status } = await waitForMessage('journal', /filesystem has failed/);
     expect(status.summary?.state).toBe('Unavailable');
     await node.release('journal');
     await cluster.deleteVolumes('journal');
+  });
+
+  it('moves the only leg of an idle volume away from a full disk', async () => {
+    const { cluster, first } = await createIdle('cramped', { legs: 1 });
+    await first.setDiskFull(true);
+    const { status } = await waitForMessage('cramped', /directory on .* is full/);
+    expect(status.summary?.state).toBe('Degraded');
+    await cluster.restartController('--replace-leg-after=5');
+    await cluster.waitUntil('the leg has moved', () => first.listLegFiles('cramped').length === 0);
+    const [file = ''] = cluster.nodes.flatMap((node) => node.listLegFiles('cramped'));
+    await expectFilled(file, 1);
+    await Promise.all([first.setDiskFull(false), cluster.restartController()]);
+    await cluster.deleteVolumes('cramped');
   });
 
   it('keeps the file of a leg that has diverged, and replaces that leg', async () => {

@@ -2,7 +2,12 @@
 import type { DeviceStatus } from '../../../../core/control/status.ts';
 import { nodeStatusSchema, volumeSchema } from '../../../../kubernetes/api/resources.ts';
 import type { DmiodNode, NodeInfo, Volume } from '../../../../kubernetes/api/resources.ts';
-import { findObstacle, planSpecLegs, summarize } from '../../../../kubernetes/rules/cluster.ts';
+import {
+  findObstacle,
+  isLegDown,
+  planSpecLegs,
+  summarize,
+} from '../../../../kubernetes/rules/cluster.ts';
 import type { Cluster } from '../../../../kubernetes/rules/cluster.ts';
 import * as moves from '../../../../kubernetes/rules/moves.ts';
 import { chooseStartLegs, hasOnlySickLegs, planRole } from '../../../../kubernetes/rules/node.ts';
@@ -73,6 +78,14 @@ describe.each([
     const volume = createVolume({ provisioned: false, inSync: [], legs: {} });
     expect(listNodes(planSpecLegs(cluster, volume, () => false, 'new'))).toEqual(['b', 'c']);
   });
+});
+
+it('does not count an in-sync leg on a full disk as healthy', () => {
+  const { nodes } = createCluster(createNode('a', {}, { full: true }), b);
+  const volume = createVolume();
+  expect(summarize(volume, nodes)).toMatchObject({ state: 'Degraded', inSync: '1/2' });
+  expect(volume.spec.legs.map((leg) => isLegDown(volume, nodes, leg))).toEqual([true, false]);
+  expect(dependsOnNode(volume, nodes, 'b')).toBe(true);
 });
 
 it('leaves a leg on a failed disk out of an assembly', () => {
