@@ -55,7 +55,7 @@ export function addMonitor(program: Command): void {
     .description(
       reflow(`
         Watch all devices and send an alert when "dmio status" reports a new problem, when a device
-        vanishes or recovers, or when the daemon stops.
+        vanishes or recovers, or when the daemon stops. A lasting problem is reported again every day.
         This is the equivalent of mdadm --monitor. Alerts are also printed to standard
         output. A failed delivery is retried every 30 seconds, and does not delay the other destinations.
         A webhook or program is given up after about 10 minutes, and mail never.

@@ -5,6 +5,7 @@
  * Alerts have four sources: important entries in the daemon's event log, such as the failure of a
  * leg; each new condition of a device (core/control/conditions.ts), and the end of the last one; a
  * device that has vanished without being removed; and the daemon becoming unreachable or returning.
+ * Lasting conditions are reported again every day, because any single alert can get lost on its way.
  */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { escapeControlChars } from '../../core/base/control-chars.ts';
@@ -34,6 +35,8 @@ export interface Alert {
 /** Leaves space for a path in /dev/disk/by-id and what has happened to that disk. */
 const MAX_SUMMARY_LENGTH = 160;
 const RETRY_MS = 1000;
+/** mdadm's mdmonitor-oneshot.timer has the same period. */
+const REMINDER_MS = 24 * 3600 * 1000;
 /**
  * How long a request to the daemon is retried before an alert is raised. The delay gives the daemon
  * time to restart.
@@ -93,9 +96,12 @@ export async function* followAlerts(
     );
   let report = yield* retry(() => daemon.call('events', {}, ANSWER_TIMEOUT_MS));
   let newEvents = known.listUnseen(report.events);
+  let remindedMs = clock.nowMs();
   for (;;) {
     const devices = yield* retry(() => statuses.refresh(newEvents));
-    const changes = devices.flatMap((device) => findConditionAlerts(device, reported));
+    const isReminder = clock.nowMs() >= remindedMs + REMINDER_MS;
+    if (isReminder) remindedMs = clock.nowMs();
+    const changes = devices.flatMap((device) => findConditionAlerts(device, reported, isReminder));
     const isCovered = ({ kind, device, leg }: EventStatus): boolean =>
       changes.some((alert) => alert.kind === kind && alert.device === device && alert.leg === leg);
     const events = newEvents.filter((event) => needsAlert(event) && !isCovered(event));
@@ -124,10 +130,14 @@ export async function* followAlerts(
   }
 }
 
-/** Returns an alert for each new condition, or `safe` after the last one. Updates `reported`. */
+/**
+ * Returns an alert for each new condition, or `safe` after the last one. Updates `reported`.
+ * @param isReminder true to include the conditions that have already been reported
+ */
 function findConditionAlerts(
   device: DeviceStatus,
   reported: Map<string, readonly string[]>,
+  isReminder: boolean,
 ): Alert[] {
   const { name, conditions } = device;
   const toKey = ({ code, leg, peer, filesystem }: Condition): string =>
@@ -143,7 +153,7 @@ function findConditionAlerts(
     return [
       { kind: 'safe', device: name, subject: headline, leg: null, message: formatHealth(device) },
     ];
-  return added.map((condition) => ({
+  return (isReminder ? current : added).map((condition) => ({
     kind: getAlertKind(condition),
     device: name,
     subject: `${headline}${headline.includes(':') ? ';' : ':'} ${summarize(condition.message)}`,

@@ -122,3 +122,28 @@ it('alerts again when a second filesystem on a device fails', async () => {
     expect(value.map(({ message }) => message)).toEqual([expect.stringContaining(path)]);
   }
 });
+
+it('repeats the alert for a lasting condition every day', async () => {
+  const HOUR_MS = 3600 * 1000;
+  const device = makeDeviceStatus();
+  const conditions = checkAttachment(device, {
+    kind: 'filesystem-failed',
+    fault: 'shut-down',
+    holder: null,
+    onHost: null,
+    filesystem: '/dev/nbd0',
+  });
+  let nowMs = 0;
+  const call = (command: string, { waitMs = 0 }: { waitMs?: number }): Promise<unknown> => {
+    nowMs += waitMs;
+    if (nowMs > 72 * HOUR_MS) return Promise.reject(END_OF_SIMULATION);
+    const devices = [{ ...device, conditions }];
+    return Promise.resolve(command === 'events' ? { lastSeq: 0, events: [] } : { devices });
+  };
+  const clock = { nowMs: () => nowMs, sleep: () => Promise.resolve() };
+  const alerts = followAlerts({ call: call as CommandContext['call'] }, { clock });
+  for (const hours of [0, 24, 48]) {
+    const { value } = await alerts.next();
+    expect([nowMs / HOUR_MS, value.length]).toEqual([hours, 1]);
+  }
+});
