@@ -21,7 +21,7 @@ export function addDoctor(program: Command): void {
     .description(
       reflow(`
         Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
-        io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror,
+        io_uring, privileges, resource limits, udev and LVM, disks with the same UUID as a mirror, /etc/fstab,
         the error recovery control (smartctl -l scterc) and kernel timeout of the disks below the legs,
         certificates that expire soon, the witness, and
         whether the daemon is reachable and protected against a shortage of memory. Each problem is
@@ -40,6 +40,7 @@ export function addDoctor(program: Command): void {
     // The import is dynamic to keep the other commands fast to start.
     const { runHostChecks, checkMemoryProtection } = await import('../local/tools/doctor.ts');
     const { checkErrorRecovery } = await import('../local/tools/error-recovery.ts');
+    const { checkFstab } = await import('../local/tools/fstab-check.ts');
     const daemon = await checkDaemon(context);
     const devices = await listDevices(context);
     const checks = [
@@ -50,6 +51,7 @@ export function addDoctor(program: Command): void {
       ...checkCertificates(devices ?? []),
       ...(await checkWitness(context)),
       ...(await checkContentCopies(context)),
+      ...checkFstab(devices ?? []),
     ];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
       VERDICT_LABELS[verdict],

@@ -202,7 +202,7 @@ class World {
       return;
     }
     const others = this.hosts.filter((host) => host !== lost && !this.fenced.has(host));
-    // docs/reference/limits.md describes a second loss before the first host has learned of its own.
+    // The model excludes a second loss before the first host has learned of its own.
     const isUnaware = ({ writer, isRevoked, link }: Host): boolean =>
       (writer?.isStale === true && !isRevoked) || (link !== null && this.lostLinks.has(link));
     const taker = others.find(({ writer, isRevoked }) => writer === null || !isRevoked);
