@@ -1,5 +1,7 @@
 // tsc compiles the tests, and Jest runs them from dist/ without a transformer, so the tested code is the shipped code.
 // Start Jest with `npm test` (scripts/test.js), which sets the flags that ES modules need and selects the suite.
+import { subscribe } from 'node:diagnostics_channel';
+
 import {
   hasSetup,
   ON_BOTH_ENGINES,
@@ -22,6 +24,14 @@ if (Number.parseInt(process.versions.node) >= 24) {
     '--no-allocation-site-pretenuring',
   );
 }
+
+// For `workerIdleMemoryLimit`, Jest asks even a worker that has just exited for its memory usage, unless Node has already
+// noticed the end of the worker's channel. The question then fails, and Jest prints "Unable to check memory usage".
+subscribe('child_process', ({ process: child }) =>
+  child.once('exit', () => {
+    if (child.connected && child.spawnargs.at(-1).includes('/jest-worker/')) child.disconnect();
+  }),
+);
 
 const DIST = `${import.meta.dirname}/dist/test`;
 const matchSuites = (...names) =>

@@ -53,6 +53,7 @@ interface TestNode {
 export default class Environment extends TestEnvironment {
   private readonly tempDirs: string[] = [];
   private readonly skipReasons = new Map<TestNode, string>();
+  private readonly earlierExitListeners = REAL_PROCESS.listeners('exit');
 
   /** Gives the test file its own `process` object, which inherits from the real one. */
   constructor(...args: ConstructorParameters<typeof TestEnvironment>) {
@@ -100,12 +101,16 @@ export default class Environment extends TestEnvironment {
 
   /**
    * Restores the real `process` object with its stdout and stderr, which a test may have replaced,
-   * and removes the temporary directories.
+   * and removes the file's exit listeners and temporary directories.
    */
   override async teardown(): Promise<void> {
     await super.teardown();
     globalThis.process = REAL_PROCESS;
     Object.defineProperties(REAL_PROCESS, { stdout: stdout ?? {}, stderr: stderr ?? {} });
+    // Each file loads the daemon's modules again, and some of them listen for the exit. Such a
+    // listener would keep all modules of its file in memory for the rest of the worker's life.
+    for (const listener of REAL_PROCESS.listeners('exit'))
+      if (!this.earlierExitListeners.includes(listener)) REAL_PROCESS.off('exit', listener);
     for (const dir of this.tempDirs) rmSync(dir, RM_OPTIONS);
   }
 }

@@ -144,7 +144,8 @@ export function getDaemon(): Daemon {
  * `serve('--mirror a b --create --size 4M')`.
  */
 export async function serve(...[line = '', ...extraArgs]: readonly string[]): Promise<void> {
-  writeFileSync('serve.toml', 'engine = "node"');
+  // The server logs to the real file descriptor 2, which would end up in Jest's report.
+  writeFileSync('serve.toml', 'engine = "node"\nlog-level = "silent"');
   const command = `serve --socket nbd.sock --config serve.toml ${line}`;
   let failure: RunResult | undefined;
   serving = dmio(command, ...extraArgs).then((result) => (failure = result));

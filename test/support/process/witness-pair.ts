@@ -221,7 +221,7 @@ export async function waitForNewWrite(writer: TaggedWriter): Promise<void> {
   );
 }
 
-/** Prints how long `pause` takes, and checks that against a limit. */
+/** Checks the duration of `pause` against a limit. The long run also prints the duration. */
 export async function measurePause<T>(
   label: string,
   limitSeconds: number,
@@ -230,7 +230,8 @@ export async function measurePause<T>(
   const startMs = performance.now();
   const result = await pause;
   const seconds = (performance.now() - startMs) / 1000;
-  process.stderr.write(`pause of ${seconds.toFixed(1)} s: ${label}\n`);
-  assert.ok(seconds < limitSeconds * TIME_TOLERANCE, `the limit is ${limitSeconds} s`);
+  const text = `pause of ${seconds.toFixed(1)} s: ${label}`;
+  if (IS_LONG_RUN) process.stderr.write(`${text}\n`);
+  assert.ok(seconds < limitSeconds * TIME_TOLERANCE, `${text}; the limit is ${limitSeconds} s`);
   return result;
 }
