@@ -348,7 +348,7 @@ export function listInSyncLegs({ legs }: Pick<Mirror, 'legs'>): string[] {
  * Returns null for an absent or damaged record, which the next agreement replaces.
  * @throws ControlError for the record of a newer version
  */
-function parseRecord(value: string | null): WitnessRecord | null {
+export function parseRecord(value: string | null): WitnessRecord | null {
   let json: unknown = null;
   try {
     json = JSON.parse(value ?? 'null');

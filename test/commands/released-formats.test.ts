@@ -24,6 +24,7 @@ import {
   start,
   status,
   waitForSync,
+  waitUntil,
 } from '../support/daemon/in-process.ts';
 import { FIXTURES, unpackFixture } from '../support/formats/fixture.ts';
 import { getPeerAddress } from '../support/process/peers.ts';
@@ -46,6 +47,14 @@ async function expectIdenticalLegs(): Promise<void> {
   await waitForSync();
   expect(readLegData('a.img', 4 * MIB).equals(readLegData('b.img', 4 * MIB))).toBe(true);
   await ok('scrub data');
+}
+
+function startHost(host: string) {
+  const config = readFileSync(`${host}/dmiod.toml`, 'utf8')
+    .replace('127.0.79.1', getPeerAddress('a'))
+    .replace('127.0.79.2', getPeerAddress('b'));
+  writeFileSync(`${host}/dmiod.toml`, config);
+  return startDaemon(path(host), '--config', 'dmiod.toml', '--host-name', host);
 }
 
 describe.each(Object.keys(FIXTURES))('the data of version %s', (version) => {
@@ -122,13 +131,6 @@ describe.each(Object.keys(FIXTURES))('the data of version %s', (version) => {
 
   it('refuses a failover to the outdated host of a pair, and resyncs that host', async () => {
     unpack('pair');
-    const startHost = (host: string) => {
-      const config = readFileSync(`${host}/dmiod.toml`, 'utf8')
-        .replace('127.0.79.1', getPeerAddress('a'))
-        .replace('127.0.79.2', getPeerAddress('b'));
-      writeFileSync(`${host}/dmiod.toml`, config);
-      return startDaemon(path(host), '--config', 'dmiod.toml', '--host-name', host);
-    };
     await startHost('b');
     expect(dmio(path('b'), 'assemble', 'peer://a/data.leg', 'peer://b/data.leg').stderr).toContain(
       'outdated',
@@ -139,6 +141,41 @@ describe.each(Object.keys(FIXTURES))('the data of version %s', (version) => {
     const reads = ['-r', '-f', 'raw', ...CONTENT.flatMap((read) => ['-c', read])];
     for (const image of ['nbd+unix:///data?socket=nbd.sock', 'legs/data.img'])
       expect(runSync(path('b'), 'qemu-io', '-U', ...reads, image).code).toBe(0);
+  });
+});
+
+describe('the formats that 1.0.0-rc.2 has extended', () => {
+  it('hides the former content of the unzeroed space, and finishes the zeroing', async () => {
+    unpackFixture('1.0.0-rc.2', 'zeroing', path(''));
+    const content = ['read -P 0 300M 100k', 'read -P 7 307300k 4k', 'read -P 0 307304k 1944k'];
+    const hasContent = (leg: string, reads: readonly string[]): boolean => {
+      const args = ['-U', '-r', '-f', 'raw', ...reads.flatMap((read) => ['-c', read]), leg];
+      return runSync(path(''), 'qemu-io', ...args).code === 0;
+    };
+    expect(hasContent('a.img', ['read -P 170 301M 1M'])).toBe(true);
+    await start();
+    await ok('assemble a.img b.img --read-only');
+    await expectIo('data', ...content);
+    await ok('remove data');
+    await ok('assemble a.img b.img');
+    await waitForSync();
+    await waitUntil(async () => (await status()).zeroing === undefined);
+    expect(['a.img', 'b.img'].map((leg) => hasContent(leg, content))).toEqual([true, true]);
+  });
+
+  it('remembers a scheduled snapshot that has failed', async () => {
+    unpackFixture('1.0.0-rc.2', 'failed-schedule', path(''));
+    await start();
+    expect((await status()).conditions.map(({ code }) => code)).toEqual(['snapshot-failed']);
+  });
+
+  it('starts a forwarder whose writers were revoked', async () => {
+    unpackFixture('1.0.0-rc.2', 'revoked', path(''));
+    expect(readFileSync('b/state/devices/data.json', 'utf8')).toContain('"isRevoked"');
+    await startHost('b');
+    expect(JSON.parse(dmio(path('b'), 'status', 'data', '--json').stdout)).toMatchObject({
+      devices: [{ role: 'forward', sizeBytes: 4 * MIB, forward: { host: 'a' } }],
+    });
   });
 });
 

@@ -10,9 +10,18 @@ import { ROOT } from '../root.ts';
 /** The SHA-256 of each version's archive. Never change or remove an entry. */
 export const FIXTURES: Readonly<Record<string, string>> = {
   '1.0.0-rc.1': '1b4bd4a003ac0bbb10944167781aeb2321fc6e1d7efc6b0fac66a827c97b0933',
+  '1.0.0-rc.2': '58f5aa86a5346f8b3d04d0e41b4702295842c1d3d8789c5415cd98431b1af2bd',
 };
 
-type Scenario = 'clean' | 'degraded' | 'crashed' | 'external' | 'pair';
+type Scenario =
+  | 'clean'
+  | 'degraded'
+  | 'crashed'
+  | 'external'
+  | 'pair'
+  | 'failed-schedule'
+  | 'zeroing'
+  | 'revoked';
 
 export function hashBytes(bytes: Uint8Array): string {
   return createHash('sha256').update(bytes).digest('hex');

@@ -1,6 +1,7 @@
 // Freezes what the fixtures of test/commands/released-formats.test.ts cannot contain: rare fields, and
-// the messages between hosts. The expected values come from version 1.0.0-rc.1, and never change.
+// the messages between hosts. The expected values come from version 1.0.0-rc.1 unless stated otherwise, and never change.
 import { parseServer, parseSettings, parseWriters } from '../../../core/control/transfers.ts';
+import { parseRecord } from '../../../core/failover/witness.ts';
 import { encodeSuperblock } from '../../../core/mirror/format/superblock.ts';
 import { CHECKPOINTS_QUERY, INFO, OPTION, REPLY } from '../../../core/nbd/proto.ts';
 import { encodeOwner, encodeWriter } from '../../../core/nbd/writer.ts';
@@ -10,7 +11,7 @@ import {
   decodeRequest,
   encodeMessage,
 } from '../../../daemon/devices/peer-messages.ts';
-import { volumeSchema } from '../../../kubernetes/api/resources.ts';
+import { legLabelSchema, volumeSchema } from '../../../kubernetes/api/resources.ts';
 import { hashBytes } from '../../support/formats/fixture.ts';
 import { makeLegEntry, makeSuperblock, makeUpdateId } from '../mirror/superblock-builders.ts';
 import { joinPeers } from '../../support/process/peers.ts';
@@ -95,6 +96,41 @@ it('understands the description of a snapshot that it replicates', () => {
   expect(CHECKPOINTS_QUERY).toBe('x-dmiod:checkpoints');
   expect(parseSettings(fields)).toEqual({ blockBytes: 4096, options: { verifyReads: false } });
   expect([parseWriters(fields), parseServer(fields)]).toEqual([2, ['a', 'b']]);
+});
+
+describe('the extensions of 1.0.0-rc.2', () => {
+  it('marks a leg that may hold former content with the flag 32', () => {
+    const legs = [makeLegEntry(0, 'in-sync'), makeLegEntry(1, 'resyncing')];
+    const encode = (extra: object): Uint8Array => {
+      const bytes = new Uint8Array(8192);
+      const changed = legs.map((leg) => (leg.slot === 1 ? { ...leg, ...extra } : leg));
+      encodeSuperblock(makeSuperblock(1, { legs: changed }), bytes, 0);
+      return bytes;
+    };
+    const flagsOffset = 512 + 120 + 18;
+    expect([encode({})[flagsOffset], encode({ hasForeignData: true })[flagsOffset]]).toEqual([
+      0, 32,
+    ]);
+  });
+
+  it('reads the record of a volume at the witness', () => {
+    const record = {
+      ...{ format: 1, primary: 'a', epoch: 2, inSync: ['peer://a/data.leg'], serial: 3 },
+      ...{ seal: '4/5', witnessRuns: ['w'], hostRuns: { a: 'r' } },
+    };
+    expect(parseRecord(JSON.stringify(record))).toEqual(record);
+  });
+
+  it('reads the copies of Kubernetes objects in the label of a leg', () => {
+    const metadata = { labels: { app: 'db' }, annotations: { note: 'n' } };
+    const claim = { ...metadata, storage: '1Gi', dataSourceRef: { name: 's' } };
+    const spec = {
+      ...{ sizeBytes: 1, legCount: 1, legs: [], failover: 'manual', verifyReads: true },
+      copies: { persistentVolume: metadata, claim, namespace: metadata },
+    };
+    const label = { volume: 'v', id: 'l', epoch: 1, generation: 2, inSync: ['l'], spec };
+    expect(legLabelSchema.parse(label)).toMatchObject(label);
+  });
 });
 
 describe('next to a later version', () => {
