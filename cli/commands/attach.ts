@@ -38,7 +38,8 @@ export function addAttach(program: Command): void {
         Connect a device to the kernel's NBD driver and print the resulting /dev/nbdN, which you can
         format and mount like any disk. Refer to it by its stable name, /dev/dmiod/NAME, and to its
         partitions as /dev/dmiod/NAME-partN. This requires the nbd kernel module and nbd-client; "dmio
-        doctor" checks both. The command succeeds if the device is already attached.
+        doctor" checks both. Without the module, the command fails, and prints how to mount the device
+        through nbdfuse. The command succeeds if the device is already attached.
 
         The device stays attached when the daemon restarts, and I/O waits in the meantime. With
         --persistent, it is also attached at every boot, so that /etc/fstab can list it like any disk.

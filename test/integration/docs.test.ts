@@ -3,7 +3,7 @@
 // directory. README.md needs the nbd kernel driver, so test/system/vm/readme.test.ts runs that file.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { chmodSync, mkdirSync, readdirSync, readFileSync, writeFileSync } from 'node:fs';
+import { readdirSync, readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
 import { join } from 'node:path';
@@ -16,8 +16,8 @@ import {
 } from '../support/repository/console-blocks.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { CHILD_ENV, runAsync, runOrThrow } from '../support/process/run.ts';
-import { DMIO, DMIOD } from '../support/process/test-process.ts';
+import { CHILD_ENV, runOrThrow } from '../support/process/run.ts';
+import { DocShell } from '../support/repository/doc-shell.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
 
 const VM_PAGE = readFileSync(join(ROOT, 'docs/tasks/virtual-machines.md'), 'utf8');
@@ -52,28 +52,15 @@ afterAll(() => server.close());
 
 it.each(PAGES)('the commands in $path print the documented output', async ({ commands }) => {
   const dir = createTempDir();
-  mkdirSync(join(dir, 'srv'));
-  mkdirSync(join(dir, 'bin'));
-  for (const [name, program] of [
-    ['dmio', DMIO],
-    ['dmiod', DMIOD],
-  ] as const) {
-    const start = `#!/bin/sh\nexec ${process.execPath} ${program} "$@"\n`;
-    writeFileSync(join(dir, 'bin', name), start);
-    chmodSync(join(dir, 'bin', name), 0o755);
-  }
+  const shell = new DocShell(dir);
   await startDaemon(dir);
   // The documentation assumes that the reader already has this image.
   await runOrThrow('qemu-img', ['create', '-q', '-f', 'qcow2', join(dir, 'srv/old.qcow2'), '32M']);
-  const script = commandsToScript(commands)
-    .replaceAll(/https:\/\/[^/]+/g, `http://127.0.0.1:${(server.address() as AddressInfo).port}`)
-    .replaceAll('/srv/', `${dir}/srv/`)
-    .replaceAll('/run/dmiod/', `${dir}/`);
-  const prelude = `exec 2>&1\nexport COLUMNS=1000 PATH=${dir}/bin:$PATH DMIO_CONTROL=${dir}/control.sock\n`;
-  const { stdout } = await runAsync(dir, 'bash', '-c', `${prelude}${script}`);
-  const outputs = splitOutputs(
-    stdout.replaceAll(`${dir}/srv/`, '/srv/').replaceAll(`${dir}/`, '/run/dmiod/'),
+  const host = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  const { stdout } = await shell.run(
+    commandsToScript(commands).replaceAll(/https:\/\/[^/]+/g, host),
   );
+  const outputs = splitOutputs(stdout);
   expect(outputs).toHaveLength(commands.length);
   expect(commands.flatMap((command, i) => diffOutput(command, outputs[i] ?? []) ?? [])).toEqual([]);
 });

@@ -150,7 +150,7 @@ function checkNbdModule(): HostCheck {
     name,
     'bad',
     finding,
-    'use a kernel with CONFIG_BLK_DEV_NBD; user-space NBD clients do not need it',
+    'use a kernel with CONFIG_BLK_DEV_NBD, or mount through nbdfuse (package libnbd-bin). To print that command, run: dmio attach NAME',
   );
 }
 

@@ -35,11 +35,11 @@ import {
   buildConnectArgs,
   hasCapSysAdmin,
   runNbdClient,
-  NO_NBD_MODULE,
   NO_NBD_CLIENT,
   NO_CAP_SYS_ADMIN,
 } from './nbd-client.ts';
 import type { NbdReconfigure } from './netlink.ts';
+import { describeMissingDriver } from './no-driver.ts';
 import { takeEarlierError } from './earlier-error.ts';
 import { IoErrors } from './io-errors.ts';
 import { FilesystemChecker } from './filesystems.ts';
@@ -375,7 +375,7 @@ export class Attachments {
       return this.confirmAttached(existing, requestedIndex, isReadOnly);
     }
     this.rejectIfManuallyAttached((entry) => entry.name === name);
-    const attached = this.checkHostSupport()
+    const attached = this.checkHostSupport(request)
       .then(() => this.attachAs(this.reserve(requestedIndex), exported, request))
       .finally(() => this.attaching.delete(name));
     this.attaching.set(name, attached);
@@ -584,16 +584,18 @@ export class Attachments {
     return null;
   }
 
-  private async checkHostSupport(): Promise<void> {
+  private async checkHostSupport({ name, uri = null, readOnly }: AttachRequest): Promise<void> {
     const { sysfs } = this.options;
-    if (findProgram('nbd-client') === undefined) {
-      throw new ControlError('unsupported', NO_NBD_CLIENT);
-    }
+    // The driver comes first, because installing nbd-client does not help without it.
     if (!sysfs.isLoaded) {
       const modprobe = findProgram('modprobe');
       if (modprobe !== undefined)
         await runProgram(modprobe, ['nbd'], { timeoutMs: CLIENT_TIMEOUT_MS });
-      if (!sysfs.isLoaded) throw new ControlError('unsupported', NO_NBD_MODULE);
+      if (!sysfs.isLoaded)
+        throw new ControlError('unsupported', describeMissingDriver(name, uri, readOnly === true));
+    }
+    if (findProgram('nbd-client') === undefined) {
+      throw new ControlError('unsupported', NO_NBD_CLIENT);
     }
     if (!hasCapSysAdmin()) throw new ControlError('unsupported', NO_CAP_SYS_ADMIN);
   }
@@ -829,6 +831,8 @@ const MAX_CONNECTIONS = 16;
 interface AttachRequest {
   readonly name: string;
   readonly mirrorUuid?: string | null;
+  /** The URI for NBD clients in user space, which the error for a missing driver suggests. */
+  readonly uri?: string | null;
   /** The sysfs directories of the legs that are disks. */
   readonly disks?: readonly string[];
   /** The /dev/nbdN to use. If undefined, the first free one from `FIRST_INDEX` on is used. */

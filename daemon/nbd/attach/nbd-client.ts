@@ -12,8 +12,6 @@ const CAP_SYS_ADMIN = 21;
 
 export const NO_NBD_CLIENT =
   'nbd-client is not installed. To install it, run: apt-get install nbd-client';
-export const NO_NBD_MODULE =
-  'the nbd kernel module is not loaded. If this kernel provides it, run: modprobe nbd';
 export const NO_CAP_SYS_ADMIN = 'attach and detach require CAP_SYS_ADMIN. Run dmiod as root';
 
 export interface ConnectOptions {

@@ -20,7 +20,9 @@ export const CLIENT_HANDLERS = {
     if (snapshot !== null) checkNotForwarded(running, `cannot attach ${name}`);
     const { currentLegs, definition } = running;
     const disks = listSysfsDirs(currentLegs.devices.values());
-    const attach = () => attachments.attach({ ...args, disks, mirrorUuid: definition.mirrorUuid });
+    const { mirrorUuid } = definition;
+    const uri = manager.options.getUri(name);
+    const attach = () => attachments.attach({ ...args, disks, mirrorUuid, uri });
     if (args.readOnly === true) return attach();
     return handover.admitAttachment(name, () =>
       manager.server.clients.admitAttachment(name, attach),

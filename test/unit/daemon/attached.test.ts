@@ -4,6 +4,7 @@ import { mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { dirname, join, basename } from 'node:path';
 
 import { call } from '../../../cli/client/connection.ts';
+import { describeMissingDriver } from '../../../daemon/nbd/attach/no-driver.ts';
 import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
 import { readAttachState, writeAttachState } from '../../../daemon/nbd/attach/attach-state.ts';
 import { createAndList } from '../../../daemon/service/commands/create.ts';
@@ -14,7 +15,6 @@ import { toDeviceRequest } from '../../support/daemon/device-manager.ts';
 import { needs } from '../../support/capabilities.ts';
 import { installSlowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
-import { NO_NBD_MODULE } from '../../../daemon/nbd/attach/nbd-client.ts';
 
 const PID = 812;
 /** An nbd device index that no machine has, so that the tests cannot affect a real device. */
@@ -27,26 +27,30 @@ function writeFakeFile(path: string, text: string): void {
   writeFileSync(path, text);
 }
 
+// Each log listens for the exit of the process, so all daemons share one.
+const log = openLog('silent');
+
 /**
- * Starts a daemon with the device `data` and no NBD listeners. `root` holds its state directory and its fake /sys and
+ * Starts a daemon with the device `data`. `root` holds its state directory and its fake /sys and
  * /proc. `control` is the path of the control socket, or null for none.
  */
 async function startDaemon(
   root: string,
   control: string | null,
   runtimeDir?: string,
+  listen: DaemonSettings['listen'] = [],
 ): Promise<Daemon> {
   const settings: DaemonSettings = {
     control,
     stateDir: join(root, 'state'),
     runtimeDir,
-    listen: [],
+    listen,
     metrics: null,
     engine: 'node',
     autoReAdd: DEFAULT_RE_ADD_POLICY,
     nbdBlocks: new NbdSysfs(root),
   };
-  const daemon = await Daemon.start(settings, openLog('silent'));
+  const daemon = await Daemon.start(settings, log);
   await daemon.started;
   const linear = join(dir, `${basename(root)}.img`);
   if (!daemon.manager.has('data'))
@@ -54,16 +58,17 @@ async function startDaemon(
   return daemon;
 }
 
-it('refuses to attach if the nbd driver cannot be loaded', async () => {
+it('refuses to attach if the nbd driver cannot be loaded, and suggests nbdfuse', async () => {
   const root = join(dir, 'no-driver');
   const control = join(root, 'control');
   const client = installSlowNbdClient(root, INDEX, PID);
   // The fake programs come first on PATH, so that the test cannot load the real driver.
   writeFileSync(join(root, 'bin/modprobe'), '#!/bin/sh\nexit 1\n', { mode: 0o755 });
-  const daemon = await startDaemon(root, control);
+  const path = join(root, 'nbd.sock');
+  const daemon = await startDaemon(root, control, undefined, [{ kind: 'unix', path }]);
   await expect(call(control, 'attach', { name: 'data', connections: 1 })).rejects.toMatchObject({
     code: 'unsupported',
-    message: NO_NBD_MODULE,
+    message: describeMissingDriver('data', `nbd+unix:///data?socket=${path}`, false),
   });
   await daemon.stop(0);
   client.remove();
