@@ -5,9 +5,9 @@ import { join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
 
-/** The last commit before the formats were frozen. After a release, pin the commit of that release. */
-const COMMIT = '99e9b636bb1da087bdb8c1f3978b779c8d6c70a8';
-export const EARLIER_VERSION = '0.1.0';
+/** The commit of the previous release. After a release, pin the commit of that release. */
+const COMMIT = '7adf16775c43d1096fd9246cff64914cb8465fb5';
+export const EARLIER_VERSION = '1.0.0-rc.1';
 
 const DIR = join(ROOT, 'var/upgrade', COMMIT);
 export const EARLIER_BIN = join(DIR, 'dist/bin');

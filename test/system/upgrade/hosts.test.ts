@@ -15,16 +15,20 @@ let client: QemuIo;
 let writes = 0;
 afterEach(() => client.kill());
 
-async function install(host: MoveHost, version: string): Promise<MoveHost> {
+// Until the next release, both builds have the same version.
+const EARLIER = { binDir: EARLIER_BIN, version: EARLIER_VERSION };
+const CURRENT = { binDir: dirname(DMIOD), version: VERSION };
+
+async function install(host: MoveHost, { binDir, version }: typeof EARLIER): Promise<MoveHost> {
   await host.kill('SIGTERM');
-  host.binDir = version === EARLIER_VERSION ? EARLIER_BIN : dirname(DMIOD);
+  host.binDir = binDir;
   await host.start();
   expect(await call(host.control, 'version', {})).toMatchObject({ version });
   return host;
 }
 
 const startEarlier = (name: string): Promise<MoveHost> =>
-  install(new MoveHost(join(fixture.dir, name), HOST_OPTIONS), EARLIER_VERSION);
+  install(new MoveHost(join(fixture.dir, name), HOST_OPTIONS), EARLIER);
 
 async function connect(host: MoveHost): Promise<void> {
   client = await QemuIo.open(host.socket, 'data');
@@ -53,14 +57,14 @@ it('upgrades and downgrades one host, with its snapshots, its backups and an old
   await a.ok('snapshot create data@before');
   const before = await a.read('data@before');
   const steps = [
-    [a, EARLIER_VERSION],
-    [a, VERSION],
-    [replica, VERSION],
-    [a, EARLIER_VERSION],
-    [a, VERSION],
+    [a, EARLIER],
+    [a, CURRENT],
+    [replica, CURRENT],
+    [a, EARLIER],
+    [a, CURRENT],
   ] as const;
-  for (const [i, [host, version]] of steps.entries()) {
-    await underLoad(install(host, version));
+  for (const [i, [host, build]] of steps.entries()) {
+    await underLoad(install(host, build));
     expect((await a.status()).state).toBe('in-sync');
     await a.ok(`snapshot create data@step${i}`);
     const replicated = await replica.dmio(`replicate nbd+unix:///data?socket=${a.socket} data`);
@@ -78,7 +82,7 @@ it.each(['serving', 'forwarding'])('upgrades a pair, starting with the %s host',
   await a.ok('create data --on a b --size 64M');
   await connect(a);
   const [first, second] = role === 'serving' ? [a, b] : [b, a];
-  await underLoad(install(first, VERSION));
+  await underLoad(install(first, CURRENT));
   // Each version must be able to serve, forward to and manage the other.
   for (const host of [b, a]) {
     await waitForServer([a, b]);
@@ -89,6 +93,6 @@ it.each(['serving', 'forwarding'])('upgrades a pair, starting with the %s host',
     await host.ok('resize more 16M');
     await host.ok('remove more --delete-legs');
   }
-  await underLoad(install(second, VERSION));
+  await underLoad(install(second, CURRENT));
   await (await waitForServer([a, b])).ok('scrub data');
 });
