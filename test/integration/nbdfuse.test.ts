@@ -1,4 +1,4 @@
-// Follows the instructions for a kernel without the nbd driver: those of README.md, and those that `dmio attach` prints.
+// Follows what README.md and `dmio attach` advise for a kernel without the nbd driver.
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
