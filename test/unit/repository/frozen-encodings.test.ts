@@ -1,5 +1,6 @@
-// Freezes what the fixtures of test/commands/released-formats.test.ts cannot contain: rare fields, and
-// the messages between hosts. The expected values come from version 1.0.0-rc.1 unless stated otherwise, and never change.
+// Freezes what the fixtures of test/integration/commands/released-formats.test.ts cannot contain: rare
+// fields, and the messages between hosts. The expected values come from version 1.0.0-rc.1 unless stated
+// otherwise, and never change.
 import { parseServer, parseSettings, parseWriters } from '../../../core/control/transfers.ts';
 import { parseRecord } from '../../../core/failover/witness.ts';
 import { encodeSuperblock } from '../../../core/mirror/format/superblock.ts';

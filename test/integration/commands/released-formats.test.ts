@@ -25,15 +25,15 @@ import {
   status,
   waitForSync,
   waitUntil,
-} from '../support/daemon/in-process.ts';
-import { FIXTURES, unpackFixture } from '../support/formats/fixture.ts';
-import { getPeerAddress } from '../support/process/peers.ts';
-import { dmio, startDaemon } from '../support/process/programs.ts';
-import { runSync } from '../support/process/run.ts';
-import { runMigration } from '../support/daemon/migration.ts';
-import { readPersistentKey } from '../../daemon/legs/identity.ts';
-import { openLegReadOnly } from '../../daemon/legs/open-leg.ts';
-import { createNodeLoop } from '../../daemon/host/os/timing.ts';
+} from '../../support/daemon/in-process.ts';
+import { FIXTURES, unpackFixture } from '../../support/formats/fixture.ts';
+import { getPeerAddress } from '../../support/process/peers.ts';
+import { dmio, startDaemon } from '../../support/process/programs.ts';
+import { runSync } from '../../support/process/run.ts';
+import { runMigration } from '../../support/daemon/migration.ts';
+import { readPersistentKey } from '../../../daemon/legs/identity.ts';
+import { openLegReadOnly } from '../../../daemon/legs/open-leg.ts';
+import { createNodeLoop } from '../../../daemon/host/os/timing.ts';
 
 const readJson = async (line: string): Promise<unknown> => JSON.parse(await ok(line, '--json'));
 const CONTENT = ['read -P 2 0 1M', 'read -P 0 1M 1M', 'read -P 3 2M 32K'];
