@@ -88,7 +88,7 @@ describe('if every leg was changed', () => {
     await runPrintedCommand();
     await stop();
     renameSync('away', 'b.img');
-    await start();
+    await start('re-add-delay = 0.1');
     await expectHealthy();
     await expectContentOfA();
   });

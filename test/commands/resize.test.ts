@@ -28,6 +28,7 @@ import {
   restart,
   blockRecordWrites,
 } from '../support/daemon/in-process.ts';
+import { IS_LONG_RUN } from '../support/long-run.ts';
 import { serveWithBadSector } from '../support/process/bad-sector.ts';
 
 /** Sets the size of each file to `mib` MiB, and creates missing files. */
@@ -146,10 +147,12 @@ it('grows the bitmap together with the mirror', async () => {
 });
 
 it('refuses a size that would need too many regions', async () => {
+  // A mirror close to the limit has 50 million regions, and takes half a minute to start and stop.
+  const sizeBytes = IS_LONG_RUN ? 3 * 2 ** 40 : 4 * MIB;
   await start();
-  await ok('create d --mirror a b --size 3T --region-size 64K --assume-clean');
+  await ok(`create d --mirror a b --size ${sizeBytes} --region-size 64K --assume-clean`);
   await expectRefused(1, /its region size is too small .* create it again/, 'resize d 5T');
-  expect((await status('d')).sizeBytes).toBe(3 * 2 ** 40);
+  expect((await status('d')).sizeBytes).toBe(sizeBytes);
 });
 
 it('keeps the old mirror, even across a crash, if the device record cannot be written', async () => {
