@@ -29,13 +29,6 @@ export const PEERS: readonly CandidateSpec[] = [
   { label: 'qemu-nbd', server: QEMU_NBD, copies: 1 },
 ];
 
-/** The headline configurations. Each is a section that compares the two mirrors. */
-export const DEPLOYMENTS = [
-  { layout: 'disks', title: 'Two disks' },
-  { layout: 'filesystems', title: 'Two filesystems' },
-  { layout: 'pair', title: 'Two hosts over TLS' },
-] as const;
-
 export const NO_CHECKSUMS: CandidateSpec = {
   ...DMIOD,
   label: '--checksums off',

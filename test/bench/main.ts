@@ -1,32 +1,28 @@
 // The entry point of `npm run bench`. README.md in this directory describes its use.
-import { existsSync, readFileSync, writeFileSync } from 'node:fs';
-import { loadavg } from 'node:os';
 import { resolve } from 'node:path';
-import { isDeepStrictEqual } from 'node:util';
 import { Argument, Command, Option } from 'commander';
 
 import { parseCountOption, parseSizeOption } from '../../cli/client/context.ts';
 import { ensureRequirements } from '../support/requirements.ts';
 import { PEERS } from './candidates.ts';
-import { renderChart } from './chart.ts';
 import { compareBuilds, renderBuildComparison } from './compare-builds.ts';
 import { measureDiskModels } from './disk-models/measure.ts';
-import { describeCommit, describeEnvironment } from './environment.ts';
 import { formatError } from './format.ts';
-import { measureGuest } from './guest/measure.ts';
-import { renderGuestBlocks, writeGuestResults } from './guest/results.ts';
+import { measureKernelPath } from './kernel-path/measure.ts';
 import { measureManyMirrors } from './many.ts';
 import { measureMoves } from './move.ts';
-import { PUBLISHED, readResults, SECTION_IDS, writeResults } from './results.ts';
-import type { Results, SectionId } from './results.ts';
+import { renderDiskBlocks, renderKernelPathBlocks, renderPublished } from './published/page.ts';
+import { describeRun, publishResults } from './published/results.ts';
+import { SECTION_IDS, type SectionId } from './results.ts';
 import { withRunContext } from './run-context.ts';
 import { SECTIONS, type SectionContext } from './sections.ts';
-import { renderSection, updateTables } from './tables.ts';
+import { renderSection } from './tables.ts';
 
 const MIB = 2 ** 20;
 const SIZE_UNIT_BYTES = 4 * MIB;
 const DEFAULT_ROUNDS = 3;
 const DEFAULT_AB_ROUNDS = 12;
+const PUBLISHED_SCENARIOS = ['kernel-path', 'disk-models'];
 
 const REQUIREMENTS = [
   { command: 'fio', debianPackage: 'fio', reason: 'generates the load' },
@@ -40,12 +36,16 @@ const REQUIREMENTS = [
 const SCENARIOS = {
   many: () => withRunContext(options.dir, (run) => measureManyMirrors(run, options.mirrors)),
   move: () => withRunContext(options.dir, (run) => measureMoves(run, rounds)),
-  guest: async () => {
-    const results = await measureGuest(rounds);
-    for (const [name, text] of renderGuestBlocks(results)) console.log(`\n${name}\n\n${text}`);
-    if (options.publish) writeGuestResults(results);
+  'kernel-path': async () => {
+    const kernelPath = { ...describeRun(), ...(await measureKernelPath(options)) };
+    printBlocks(renderKernelPathBlocks(kernelPath));
+    if (options.publish) publishResults({ kernelPath });
   },
-  'disk-models': () => measureDiskModels(rounds),
+  'disk-models': async () => {
+    const diskModels = { ...describeRun(), ...(await measureDiskModels(options)) };
+    printBlocks(renderDiskBlocks(diskModels));
+    if (options.publish) publishResults({ diskModels });
+  },
   kubernetes: async () => {
     // The Kubernetes client is slow to load, so only this scenario imports it.
     const { measureKubernetes } = await import('../system/kubelets/bench.ts');
@@ -77,21 +77,20 @@ const command = new Command('npm run bench --')
   .addOption(
     new Option(
       '--workloads <LIST>',
-      'for disks, filesystems, pair, peers and options: run only these workloads',
+      'for disks, filesystems, pair, peers, options, kernel-path and disk-models: run only these workloads',
     )
       .argParser((text) => text.split(','))
-      .conflicts(['publish', 'json']),
+      .conflicts('publish'),
   )
   .addOption(
-    new Option('--before <DIST>', 'compare this build with the build in DIST').conflicts([
-      'publish',
-      'json',
-    ]),
+    new Option('--stacks <LIST>', 'for kernel-path and disk-models: run only these stacks')
+      .argParser((text) => text.split(','))
+      .conflicts('publish'),
   )
-  .addOption(new Option('--json <FILE>', 'store the results in FILE').conflicts('publish'))
+  .option('--before <DIST>', 'compare this build with the build in DIST')
   .option(
     '--publish',
-    'store the results in docs/, and update the page (default: all sections and guest)',
+    'store the results in docs/, and update the page (default: kernel-path and disk-models)',
   )
   .option('--render', 'measure nothing, and update the page from the results in docs/')
   .parse();
@@ -102,74 +101,31 @@ const options = command.opts<{
   dir?: string;
   mirrors: readonly number[];
   workloads?: readonly string[];
+  stacks?: readonly string[];
   before?: string;
-  json?: string;
   publish?: true;
   render?: true;
 }>();
-const names =
-  options.publish && command.args.length === 0 ? [...SECTION_IDS, 'guest'] : command.args;
+const defaultNames = options.publish ? PUBLISHED_SCENARIOS : ['peers'];
+const names = command.args.length === 0 ? defaultNames : command.args;
 const rounds =
   options.rounds ?? (options.before === undefined ? DEFAULT_ROUNDS : DEFAULT_AB_ROUNDS);
-const resultsPath = options.publish ? PUBLISHED.results : options.json;
 
-/** Returns the sections to measure, and the workloads to which they are limited, if any. */
-function selectSections(): { ids: readonly SectionId[]; only: SectionContext['only'] } {
-  const only = options.workloads;
-  if (names.length > 0) return { ids: SECTION_IDS.filter((id) => names.includes(id)), only };
-  if (resultsPath !== undefined) return { ids: SECTION_IDS, only };
-  return { ids: ['peers'], only };
+function printBlocks(blocks: Readonly<Record<string, string>>): void {
+  for (const text of Object.values(blocks)) console.log(`\n${text}`);
 }
 
 /**
- * Returns the results to which this run adds the sections `ids`. They contain the other sections
- * that are stored in `path`.
- * @throws Error if those sections come from a different environment.
- */
-async function prepareResults(
-  context: SectionContext,
-  path: string,
-  ids: readonly SectionId[],
-): Promise<Results> {
-  const environment = await describeEnvironment(context);
-  if (ids.length === SECTION_IDS.length || !existsSync(path)) return { environment, sections: {} };
-  const stored = readResults(path);
-  if (!isDeepStrictEqual(stored.environment, environment))
-    throw new Error(
-      `${path} comes from another machine or other program versions. Name no section to measure all of them, or use --json to write another file`,
-    );
-  const kept = Object.entries(stored.sections).filter(([id]) => !ids.includes(id as SectionId));
-  return { environment, sections: Object.fromEntries(kept) };
-}
-
-/**
- * Measures and prints the sections, and stores the results after each one if the user asked for
- * that. If a section fails, none of its measurements are stored, and the other sections still run.
+ * Measures and prints the sections. If a section fails, the others still run.
  * @throws Error at the end if a section failed or was interrupted.
  */
 async function measureSections(context: SectionContext, ids: readonly SectionId[]): Promise<void> {
-  const { seconds, sizeBytes, signal } = context;
-  const [loadAverage = NaN] = loadavg();
-  const settings = { commit: describeCommit(), rounds, seconds, sizeBytes, loadAverage };
-  const file =
-    resultsPath === undefined
-      ? null
-      : { path: resultsPath, results: await prepareResults(context, resultsPath, ids) };
   const missing = new Set(ids);
   for (const id of ids) {
-    if (signal.aborted) break;
+    if (context.signal.aborted) break;
     console.error(`section ${id}`);
-    const start = new Date();
     try {
-      const workloads = await SECTIONS[id](context);
-      const durationSeconds = Math.round((Date.now() - start.getTime()) / 1000);
-      const section = { date: start.toISOString(), ...settings, durationSeconds, workloads };
-      console.log(`\n${renderSection({ sections: { [id]: section } }, id)}\n`);
-      if (file !== null) {
-        const sections = { ...file.results.sections, [id]: section };
-        writeResults(file.path, { ...file.results, sections });
-        file.results.sections = sections;
-      }
+      console.log(`\n${renderSection(await SECTIONS[id](context), id)}\n`);
       missing.delete(id);
     } catch (error) {
       console.error(`section ${id} failed: ${formatError(error)}`);
@@ -191,8 +147,8 @@ async function compareSections(
 }
 
 async function measure(): Promise<void> {
-  const { seconds, size: sizeBytes, before } = options;
-  const { ids, only } = selectSections();
+  const { seconds, size: sizeBytes, before, workloads: only } = options;
+  const ids = SECTION_IDS.filter((id) => names.includes(id));
   if (ids.length > 0) {
     const wording = { subject: 'The benchmark needs', retryHint: 'run the benchmark again' };
     if (!ensureRequirements(REQUIREMENTS, wording)) process.exit(1);
@@ -206,31 +162,23 @@ async function measure(): Promise<void> {
   for (const [name, run] of Object.entries(SCENARIOS)) if (names.includes(name)) await run();
 }
 
-function render(): void {
-  const results = readResults(PUBLISHED.results);
-  const page = updateTables(readFileSync(PUBLISHED.page, 'utf8'), results);
-  writeFileSync(PUBLISHED.chart, renderChart(results));
-  writeFileSync(PUBLISHED.page, page);
-  console.log(`updated ${PUBLISHED.page} and ${PUBLISHED.chart}`);
-}
-
 /** Exits with a usage error if an option is out of range or would be ignored. */
 function checkOptions(): void {
-  const { seconds, size, before, json, publish } = options;
+  const { seconds, size, before, publish } = options;
   if (rounds < 1 || !(seconds > 0)) command.error('--rounds and --seconds must be above 0');
   if (size === 0 || size % SIZE_UNIT_BYTES !== 0) command.error('--size must be a multiple of 4M');
-  for (const name of names.filter((one) => one in SCENARIOS)) {
-    if ((before ?? json) !== undefined)
-      command.error(`${name} supports neither --before nor --json`);
-    if (publish && name !== 'guest')
-      command.error(`${name} does not support --publish. Copy its figures to the page manually`);
+  for (const name of names) {
+    if (before !== undefined && name in SCENARIOS)
+      command.error(`${name} does not support --before`);
+    if (publish && !PUBLISHED_SCENARIOS.includes(name))
+      command.error(`${name} does not support --publish, because the page does not show it`);
   }
 }
 
 checkOptions();
 try {
   if (!options.render) await measure();
-  if (options.render ?? options.publish) render();
+  if (options.render ?? options.publish) renderPublished();
 } catch (error) {
   console.error(`bench: ${formatError(error)}`);
   process.exitCode ??= 1;

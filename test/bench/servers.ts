@@ -35,8 +35,6 @@ export interface BenchServer {
   readonly exportName: string;
   /** The external program that must be installed, or null. */
   readonly requirement: Requirement | null;
-  /** The command that prints the version. */
-  readonly version: readonly string[];
   readonly buildArgv: (target: ServeTarget) => readonly string[];
 }
 
@@ -52,7 +50,6 @@ export function dmiodDaemon(...extraArgs: readonly string[]): BenchServer {
     isDmiod: true,
     exportName: DEVICE,
     requirement: null,
-    version: [process.execPath, join(DIST, 'bin/dmio.js'), '--version'],
     buildArgv: ({ socket, control, dir, pair, dist = DIST }) => [
       process.execPath,
       join(dist, 'bin/dmiod.js'),
@@ -72,7 +69,6 @@ export const NBDKIT: BenchServer = {
   isDmiod: false,
   exportName: '',
   requirement: { command: 'nbdkit', debianPackage: 'nbdkit', reason: REASON },
-  version: ['nbdkit', '--version'],
   buildArgv: ({ legs, socket }) => [
     'nbdkit',
     '--foreground',
@@ -98,7 +94,6 @@ export const QEMU_NBD: BenchServer = {
   isDmiod: false,
   exportName: '',
   requirement: { command: 'qemu-nbd', debianPackage: 'qemu-utils', reason: REASON },
-  version: ['qemu-nbd', '--version'],
   buildArgv: ({ legs, socket }) => [...QEMU_NBD_ARGV, `--socket=${socket}`, ...legs],
 };
 
@@ -121,7 +116,6 @@ export const QEMU_QUORUM: BenchServer = {
     debianPackage: 'qemu-system-common',
     reason: REASON,
   },
-  version: ['qemu-storage-daemon', '--version'],
   buildArgv: ({ legs: [first = '', second = ''], socket, pair }) => {
     if (pair?.self === 'far') {
       const flags = [

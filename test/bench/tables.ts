@@ -1,19 +1,15 @@
-// Generates the tables that a run prints, and those of docs/reference/performance.md. In that page, each table
-// replaces the text between the comments `<!-- generated: NAME -->` and `<!-- end -->`.
-import { formatBytes } from '../../core/base/units.ts';
-import { DD_LABEL, DEPLOYMENTS, DMIOD, MIRRORS, PEERS, WITH_SNAPSHOT } from './candidates.ts';
+// Generates the table that a section prints.
+import { DD_LABEL, DMIOD, MIRRORS, PEERS, WITH_SNAPSHOT } from './candidates.ts';
 import { formatMedianRatio, formatRounds, renderTable, UNITS } from './format.ts';
-import { readGuestResults, renderGuestBlocks } from './guest/results.ts';
-import { getValues, SECTION_IDS } from './results.ts';
-import type { Figure, Measurements, Results, SectionId } from './results.ts';
+import { getValues, type Figure, type SectionId, type WorkloadResults } from './results.ts';
 import { MEMORY_CASES, OPTION_STEPS } from './sections.ts';
 import * as workloads from './workloads.ts';
 import { getFigure, type Workload } from './workloads.ts';
 
 /** Returns the figures of the workloads. A latency has two: the median and the 99th percentile. */
-function listFigures(section: SectionId, list: readonly Workload[]): Figure[] {
+function listFigures(list: readonly Workload[]): Figure[] {
   return list.flatMap((workload): Figure[] => {
-    const figure = getFigure(section, workload);
+    const figure = getFigure(workload);
     return figure.metric === 'p50Us' ? [figure, { ...figure, metric: 'p99Us' }] : [figure];
   });
 }
@@ -30,18 +26,18 @@ interface Variant {
 const OPTION_VARIANTS: readonly Variant[] = OPTION_STEPS.flatMap(([workload, specs]) =>
   specs
     .filter((spec) => spec !== DMIOD)
-    .map(({ label }) => ({ label, figure: getFigure('options', workload) })),
+    .map(({ label }) => ({ label, figure: getFigure(workload) })),
 );
 
 /** Returns the cells for a variant: its own rounds, and their ratio to the default configuration. */
-function formatVariant(results: Measurements, { label, figure }: Variant): string[] {
+function formatVariant(results: WorkloadResults, { label, figure }: Variant): string[] {
   const values = getValues(results, figure, label);
   return [formatRounds(values), formatMedianRatio(values, getValues(results, figure, DMIOD.label))];
 }
 
 /** Renders one row per figure and one column per candidate, and compares the first two candidates. */
 function renderComparison(
-  results: Measurements,
+  results: WorkloadResults,
   figures: readonly Figure[],
   labels: readonly string[],
 ): string {
@@ -54,38 +50,7 @@ function renderComparison(
   return renderTable(['Workload', 'Unit', ...labels, labels.slice(0, 2).join(' / ')], rows, 2);
 }
 
-function renderEnvironment({ environment }: Results): string {
-  const { cpu, cpuCount, memoryGib, isVirtual, kernel, fileSystem, versions, defaults } =
-    environment;
-  const list = (record: Readonly<Record<string, string>>, separator: string): string =>
-    Object.entries(record)
-      .map((entry) => entry.join(separator))
-      .join(', ');
-  const kind = isVirtual ? 'virtual machine' : 'physical machine';
-  return [
-    `- **Machine:** ${kind} with ${cpuCount} CPUs (${cpu}) and ${memoryGib} GiB of memory`,
-    `- **Kernel and filesystem:** Linux ${kernel}, ${fileSystem}`,
-    `- **Versions:** ${list(versions, ' ')}`,
-    `- **dmiod's defaults for a small mirror:** ${list(defaults, ' ')}`,
-  ].join('\n');
-}
-
-function renderRuns({ sections }: Results): string {
-  const rows = Object.entries(sections).map(([id, section]) => [
-    `\`${id}\``,
-    section.date.slice(0, 10),
-    `\`${section.commit}\``,
-    `${section.rounds}`,
-    `${section.seconds} s`,
-    formatBytes(section.sizeBytes),
-    section.loadAverage.toFixed(2),
-    `${section.durationSeconds} s`,
-  ]);
-  const header = ['Section', 'Date', 'Commit', '`--rounds`', '`--seconds`', '`--size`'];
-  return renderTable([...header, 'Load average before the run', 'Duration'], rows, 3);
-}
-
-function renderOptions(results: Measurements, variants: readonly Variant[]): string {
+function renderOptions(results: WorkloadResults, variants: readonly Variant[]): string {
   const labels = variants.map(({ label }) => label);
   const rows = variants
     .toSorted((a, b) => labels.indexOf(a.label) - labels.indexOf(b.label))
@@ -100,24 +65,8 @@ function renderOptions(results: Measurements, variants: readonly Variant[]): str
   return renderTable(header, rows, 3);
 }
 
-/** Renders the ratio to the quorum driver for each headline workload, so that above 1 is always better. */
-function renderSummary(results: Measurements): string {
-  const rows = workloads.HEADLINE.map((workload) => [
-    workload.title,
-    ...DEPLOYMENTS.map(({ layout }) => {
-      const [own = [], other = []] = MIRROR_LABELS.map((label) =>
-        getValues(results, getFigure(layout, workload), label),
-      );
-      const ratio =
-        workload.metric === 'p50Us' ? formatMedianRatio(other, own) : formatMedianRatio(own, other);
-      return parseFloat(ratio) < 1 ? `**${ratio}**` : ratio;
-    }),
-  ]);
-  return renderTable(['Workload', ...DEPLOYMENTS.map(({ title }) => title)], rows, 1);
-}
-
-function renderMemory(results: Measurements): string {
-  const figure = getFigure('memory', workloads.PEAK_MEMORY);
+function renderMemory(results: WorkloadResults): string {
+  const figure = getFigure(workloads.PEAK_MEMORY);
   const rows = MEMORY_CASES.map(({ label }) => [
     label,
     formatRounds(getValues(results, figure, label)),
@@ -126,11 +75,10 @@ function renderMemory(results: Measurements): string {
 }
 
 /** Returns the table of one section, without the workloads that `--workloads` has left out. */
-export function renderSection(results: Measurements, id: SectionId): string {
-  const isMeasured = ({ workload }: Figure): boolean =>
-    results.sections[id] === undefined || workload.id in results.sections[id].workloads;
+export function renderSection(results: WorkloadResults, id: SectionId): string {
+  const isMeasured = ({ workload }: Figure): boolean => workload.id in results;
   const compare = (list: readonly Workload[], labels: readonly string[]): string =>
-    renderComparison(results, listFigures(id, list).filter(isMeasured), labels);
+    renderComparison(results, listFigures(list).filter(isMeasured), labels);
   switch (id) {
     case 'disks':
     case 'filesystems':
@@ -158,32 +106,4 @@ export function renderSection(results: Measurements, id: SectionId): string {
     case 'memory':
       return renderMemory(results);
   }
-}
-
-/** Returns the text of every generated block of the page, by name. */
-function renderBlocks(results: Results): Map<string, string> {
-  return new Map([
-    ['environment', renderEnvironment(results)],
-    ['summary', renderSummary(results)],
-    ...SECTION_IDS.map((id) => [id, renderSection(results, id)] as const),
-    ['runs', renderRuns(results)],
-    ...renderGuestBlocks(readGuestResults()),
-  ]);
-}
-
-/**
- * Returns `page` with every generated block replaced by the current one.
- * @throws Error if a figure is missing from the results, or unless the page has each block exactly once.
- */
-export function updateTables(page: string, results: Results): string {
-  const blocks = renderBlocks(results);
-  const updated = page.replace(/<!-- generated: (\S+) -->[^]*?<!-- end -->/g, (_, name: string) => {
-    const text = blocks.get(name);
-    if (text === undefined) throw new Error(`the page has an unknown or repeated block "${name}"`);
-    blocks.delete(name);
-    return `<!-- generated: ${name} -->\n\n${text}\n\n<!-- end -->`;
-  });
-  if (blocks.size > 0)
-    throw new Error(`the page is missing the blocks: ${[...blocks.keys()].join(', ')}`);
-  return updated;
 }

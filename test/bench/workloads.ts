@@ -1,12 +1,12 @@
-// Defines the workloads of the benchmark. docs/reference/performance.md describes them for users, so
-// update that page when a parameter changes.
+// Defines the workloads of the benchmark. README.md describes them, so update that page when
+// a parameter changes.
 import { rmSync } from 'node:fs';
 
 import { pollUntil } from '../support/util/poll.ts';
 import { BLOCK_BYTES, DEPTH, shuffleOffsets, timeCommits, writeBlocks } from './block-writer.ts';
 import type { Load, LoadResult } from './fio.ts';
 import type { FolioSize } from './page-cache.ts';
-import type { Figure, Metric, Metrics, SectionId } from './results.ts';
+import type { Figure, Metric, Metrics } from './results.ts';
 import { DEVICE } from './servers.ts';
 import { percentile } from './stats.ts';
 import { TIMEOUT_MS, type Subject } from './subject.ts';
@@ -35,9 +35,9 @@ export interface Workload {
   readonly run: (subject: Subject, seconds: number) => Promise<Metrics>;
 }
 
-/** Returns the main figure of a workload in a section. */
-export function getFigure(section: SectionId, workload: Workload): Figure {
-  return { section, workload, metric: workload.metric };
+/** Returns the main figure of a workload. */
+export function getFigure(workload: Workload): Figure {
+  return { workload, metric: workload.metric };
 }
 
 const LARGE = { blockBytes: MIB, depth: 4 };
@@ -107,12 +107,12 @@ const READ_LATENCY = defineSteadyLoad('read-latency', 'Read latency', {
   ...SINGLE,
   pattern: 'randread',
 });
-export const WRITE_LATENCY = defineSteadyLoad('write-latency', 'Write latency', {
+const WRITE_LATENCY = defineSteadyLoad('write-latency', 'Write latency', {
   ...SINGLE,
   pattern: 'randwrite',
 });
 
-export const COMMIT: Workload = {
+const COMMIT: Workload = {
   id: 'commit',
   title: 'Write and flush latency',
   metric: 'p50Us',

@@ -4,7 +4,6 @@
 import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { PUBLISHED, readResults, writeResults } from '../bench/results.ts';
 import { ROOT } from '../support/root.ts';
 import { runAsync, type RunResult } from '../support/process/run.ts';
 
@@ -69,30 +68,9 @@ describe('--before', () => {
   });
 });
 
-describe('--json', () => {
-  it('adds a section to the stored results', async () => {
-    const json = join(dir, 'out.json');
-    expect(await runBench('--json', json, 'resync')).toMatchObject({ code: 0 });
-    const { resync } = readResults(json).sections;
-    expect(resync?.workloads['scrub']?.['dmiod']).toEqual({ mibPerSecond: [expect.any(Number)] });
-
-    expect(await runBench('--json', json, 'cold')).toMatchObject({ code: 0 });
-    const { sections } = readResults(json);
-    expect(sections.resync).toEqual(resync);
-    expect(Object.keys(sections.cold?.workloads['cold-write'] ?? {})).toEqual([
-      'dmiod',
-      'qemu quorum',
-    ]);
-  });
-
-  it('refuses to add a section to the results of another machine', async () => {
-    const json = join(dir, 'out.json');
-    const { environment, sections } = readResults(PUBLISHED.results);
-    const foreign = { environment: { ...environment, cpu: 'another CPU' }, sections };
-    writeResults(json, foreign);
-    const { code, stderr } = await runBench('--json', json, 'resync');
-    expect(stderr).toContain('comes from another machine');
-    expect(code).toBe(1);
-    expect(readResults(json)).toEqual(foreign);
-  });
+it('prints one table for each named section', async () => {
+  const { code, stdout, stderr } = await runBench('resync', 'cold');
+  expect({ code, stderr }).toMatchObject({ code: 0 });
+  expect(stdout).toMatch(/\| Scrub +\| MiB\/s +\|( +[\d,.]+ ±0% \|){2} +[\d.]+x \|/);
+  expect(stdout).toMatch(/cold 1 TiB device \| IOPS \|( +[\d,.]+ ±0% \|){2} +[\d.]+x \|/);
 });

@@ -38,6 +38,8 @@ export const SATA_SSD: DiskKind = {
   discardMs: 1,
 };
 
+export const DISK_KINDS = [HARD_DISK, SATA_SSD];
+
 /** The number of requests among which a SATA disk can choose. */
 const NCQ_DEPTH = 32;
 /** With these three figures, a random access at 7,200 rpm takes 13 ms on average. */
@@ -66,6 +68,7 @@ export class DiskModel {
   readonly kind: DiskKind;
   seeks = 0;
   flushes = 0;
+  readBytes = 0;
   private queue: DiskRequest[] = [];
   private cache: Extent[] = [];
   private headBytes = 0;
@@ -152,6 +155,7 @@ export class DiskModel {
   private take(request: DiskRequest, durationMs: number): Step {
     this.queue = this.queue.filter((other) => other !== request);
     if (request.op === 'write') this.hasUnflushedWrites = true;
+    if (request.op === 'read') this.readBytes += request.lengthBytes;
     return { durationMs, request };
   }
 }

@@ -1,4 +1,4 @@
-// `npm run bench -- disk-models` compares dmiod with md on models of a hard disk and a SATA SSD. The
+// `npm run bench -- disk-models` compares dmiod with md and LVM on models of a hard disk and a SATA SSD. The
 // measurement itself (main.ts) runs in the guest of the system tests, whose kernel has md and NBD.
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -6,51 +6,27 @@ import { join } from 'node:path';
 import { ensureRequirements, VM_REQUIREMENTS } from '../../support/requirements.ts';
 import { BOOT_TIMEOUT_MS, Guest } from '../../system/vm/support/guest.ts';
 import { buildImage } from '../../system/vm/support/image.ts';
-import { formatMedianRatio, formatRounds, renderTable } from '../format.ts';
-import { median } from '../stats.ts';
-import { HARD_DISK, SATA_SSD, type DiskKind } from './disk-model.ts';
-import { listWorkloads, type Trial } from './workloads.ts';
+import type { DiskResults, DiskTrial, Selection } from '../published/results.ts';
 
-const STACKS = ['dmiod', 'md'];
-
-function buildScript(rounds: number): string {
+function buildScript({ stacks, workloads }: Selection): string {
   return `
-    modprobe -a nbd raid1 loop
+    modprobe -a nbd raid1 loop dm-thin-pool
     mkdir -p /etc/mdadm; echo 'AUTO -all' > /etc/mdadm/mdadm.conf
-    mount -t tmpfs tmpfs /mnt
+    # The guest does not have thin_check.
+    echo 'global { thin_check_executable = "" } devices { global_filter = ["a|^/dev/md0$|", "r|.|"] }' >> /etc/lvm/lvmlocal.conf
+    { echo "Linux $(uname -r)"; dpkg-query -Wf '\${Package} \${Version}\\n' lvm2 mdadm; } > versions
+    mount -t tmpfs -o size=2G tmpfs /mnt
     cd /mnt
-    /host/node /host/tree/dist/test/bench/disk-models/main.js ${rounds} /host/trials.json`;
-}
-
-/** Renders the table of one kind of disk. Seeks and flushes are given per request and disk. */
-function renderDisk(kind: DiskKind, trials: readonly Trial[]): string {
-  const rows = listWorkloads(kind).map(({ title, pattern, requests, blockBytes }) => {
-    const byStack = STACKS.map((stack) =>
-      trials.filter(
-        (one) => one.disk === kind.label && one.workload === title && one.stack === stack,
-      ),
-    );
-    const [unit, amount] = pattern.startsWith('rand')
-      ? ['IOPS', requests]
-      : ['MB/s', (requests * blockBytes) / 1e6];
-    const [dmiod = [], md = []] = byStack.map((rounds) =>
-      rounds.map(({ virtualMs }) => (1000 * amount) / virtualMs),
-    );
-    const formatCounts = (key: 'seeks' | 'flushes'): string =>
-      byStack
-        .map((rounds) => (median(rounds.map((one) => one[key])) / requests / 2).toFixed(2))
-        .join(' : ');
-    const rates = [formatRounds(dmiod), formatRounds(md), formatMedianRatio(dmiod, md)];
-    return [title, unit, ...rates, formatCounts('seeks'), formatCounts('flushes')];
-  });
-  return renderTable([kind.label, 'Unit', ...STACKS, 'Ratio', 'Seeks', 'Flushes'], rows, 2);
+    /host/node /host/tree/dist/test/bench/disk-models/main.js '${JSON.stringify({ stacks, workloads })}' /host/trials.json`;
 }
 
 /**
- * Boots the guest, and prints a table for each kind of disk.
+ * Boots the guest, and returns the results of the selected trials.
  * @throws Error if the guest does not finish.
  */
-export async function measureDiskModels(rounds: number): Promise<void> {
+export async function measureDiskModels(
+  selection: Selection,
+): Promise<Pick<DiskResults, 'versions' | 'trials'>> {
   const wording = { subject: 'The benchmark needs', retryHint: 'run the benchmark again' };
   if (!ensureRequirements(VM_REQUIREMENTS, wording)) process.exit(1);
   buildImage();
@@ -60,11 +36,14 @@ export async function measureDiskModels(rounds: number): Promise<void> {
   try {
     guest.shareTree();
     console.error(`measuring in the guest, whose console is in ${guest.logPath}`);
-    const options = { memory: '2G', timeoutMs: rounds * BOOT_TIMEOUT_MS };
-    const { code } = await guest.boot(buildScript(rounds), options);
+    const options = { memory: '2816M', timeoutMs: 3 * BOOT_TIMEOUT_MS };
+    const { code } = await guest.boot(buildScript(selection), options);
     if (code !== 0) throw new Error(`the guest did not finish. See ${guest.logPath}`);
-    const trials = JSON.parse(readFileSync(join(guest.shareDir, 'trials.json'), 'utf8')) as Trial[];
-    for (const kind of [HARD_DISK, SATA_SSD]) console.log(`\n${renderDisk(kind, trials)}`);
+    const read = (name: string): string => readFileSync(join(guest.shareDir, name), 'utf8').trim();
+    return {
+      versions: read('versions').split('\n'),
+      trials: JSON.parse(read('trials.json')) as DiskTrial[],
+    };
   } finally {
     await guest.destroy();
   }

@@ -7,10 +7,10 @@ import { createServer, type Socket } from 'node:net';
 import { assert } from '../../../core/base/assert.ts';
 import { COMMAND, HANDSHAKE_FLAG, MAGIC, OPTION, OPTION_MAGIC } from '../../../core/nbd/proto.ts';
 import { OPTION_REPLY_MAGIC, REPLY, SIMPLE_REPLY_MAGIC } from '../../../core/nbd/proto.ts';
-import { INFO, TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
+import { INFO, SIZE, TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
+import { readRequest, RequestHeader } from '../../../core/nbd/wire.ts';
 import { FALLOC_FL, systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { encodeUint32s } from '../../support/nbd/messages.ts';
-import { RequestReader, type ReceivedRequest } from '../../support/nbd/request-reader.ts';
 import type { DiskKind, DiskModel, DiskRequest } from './disk-model.ts';
 
 const OPS = new Map<number, DiskRequest['op']>([
@@ -19,6 +19,10 @@ const OPS = new Map<number, DiskRequest['op']>([
   [COMMAND.FLUSH, 'flush'],
   [COMMAND.TRIM, 'discard'],
 ]);
+
+/** Both are larger than any piece that a socket delivers. */
+const ZEROS = Buffer.alloc(2 ** 20);
+const SCRATCH = Buffer.alloc(2 ** 20);
 
 /** The server for one connection. */
 export class NbdDisk {
@@ -53,14 +57,43 @@ export class NbdDisk {
     await once(server.listen(path), 'listening');
   }
 
+  /** Stores a payload piece by piece, because collecting it in memory is slow in the guest. */
   private async serve(socket: Socket): Promise<void> {
     await this.negotiate(socket);
-    const reader = new RequestReader();
-    for await (const bytes of socket) {
+    const header = new RequestHeader();
+    const headerBytes = Buffer.alloc(SIZE.REQUEST);
+    /** The received bytes of the current request, including its header. */
+    let position = 0;
+    let payloadBytes = 0;
+    for await (const received of socket) {
       this.isHandling = true;
-      for (const request of reader.feed(bytes as Buffer)) await this.handle(socket, request);
+      for (let rest = received as Buffer; rest.length > 0;) {
+        const isHeader = position < SIZE.REQUEST;
+        const piece = rest.subarray(0, SIZE.REQUEST + (isHeader ? 0 : payloadBytes) - position);
+        if (isHeader) piece.copy(headerBytes, position);
+        else this.store(piece, header.offset + position - SIZE.REQUEST);
+        rest = rest.subarray(piece.length);
+        position += piece.length;
+        if (position === SIZE.REQUEST) {
+          assert(readRequest(new DataView(headerBytes.buffer), 0, header), 'wrong magic number');
+          payloadBytes = header.type === COMMAND.WRITE ? header.lengthBytes : 0;
+        }
+        if (position === SIZE.REQUEST + payloadBytes) {
+          await this.handle(socket, header);
+          position = 0;
+        }
+      }
       this.isHandling = false;
     }
+  }
+
+  /** Writes to the file. Zeros do not fill its holes, because the file is in the guest's memory. */
+  private store(data: Buffer, offsetBytes: number): void {
+    if (data.equals(ZEROS.subarray(0, data.length))) {
+      readSync(this.fd, SCRATCH, 0, data.length, offsetBytes);
+      if (data.equals(SCRATCH.subarray(0, data.length))) return;
+    }
+    writeSync(this.fd, data, 0, data.length, offsetBytes);
   }
 
   /** Performs the fixed newstyle handshake with nbd-client, whose only option is NBD_OPT_GO. */
@@ -78,17 +111,21 @@ export class NbdDisk {
     socket.write(encodeUint32s(...prefix, REPLY.ACK, 0));
   }
 
-  private async handle(socket: Socket, { header, payload }: ReceivedRequest): Promise<void> {
+  private async handle(socket: Socket, header: RequestHeader): Promise<void> {
     const { type, offset: offsetBytes, lengthBytes, cookieHigh, cookieLow } = header;
     if (type === COMMAND.DISC) return void socket.end();
     const op = OPS.get(type);
     assert(op !== undefined, 'the kernel sent a command that the disk does not offer');
     const data = Buffer.allocUnsafe(op === 'read' ? lengthBytes : 0);
     if (op === 'read') readSync(this.fd, data, 0, lengthBytes, offsetBytes);
-    else if (op === 'write') writeSync(this.fd, payload, 0, lengthBytes, offsetBytes);
     else if (op === 'discard') await punchHole(this.fd, offsetBytes, lengthBytes);
     const reply = encodeUint32s(SIMPLE_REPLY_MAGIC, 0, cookieHigh, cookieLow);
-    const onDone = (): void => void socket.write(Buffer.concat([reply, data]));
+    const onDone = (): void => {
+      socket.cork();
+      socket.write(reply);
+      socket.write(data);
+      socket.uncork();
+    };
     if (this.model === null) onDone();
     else this.model.enqueue({ op, offsetBytes, lengthBytes, onDone });
   }

@@ -1,6 +1,6 @@
 /*
- * Loaded into the unbundled daemon with `node --import`. The I/O threads then take their time from the
- * file `clock` in the working directory, which main.ts writes as one float64 of milliseconds.
+ * Loaded into the unbundled daemon with `node --import`. The daemon then takes its time from the file
+ * `clock` in the working directory, which main.ts writes as one float64 of milliseconds.
  *
  * The guest can need a minute for one second of the disks' time. On the real clock, dmiod would clean its
  * bitmap and write its checksums that much more often, and would take every disk for a slow one.
@@ -11,10 +11,17 @@ import { isMainThread } from 'node:worker_threads';
 import { WorkerWaker } from '../../../daemon/engine/uring/kernel-workers.ts';
 import { DataPlaneClock } from '../../../daemon/engine/uring/timers.ts';
 
-if (!isMainThread) {
-  const fd = openSync('clock', 'r');
-  const time = new Float64Array(1);
-  const tick = (): void => void readSync(fd, time, 0, time.byteLength, 0);
+const fd = openSync('clock', 'r');
+const time = new Float64Array(1);
+const tick = (): void => void readSync(fd, time, 0, time.byteLength, 0);
+
+if (isMainThread) {
+  // `dmio create` decides by this clock how much of the disks it zeroes before it returns.
+  performance.now = () => {
+    tick();
+    return time[0] ?? NaN;
+  };
+} else {
   tick();
   Object.assign(DataPlaneClock.prototype, { tick, nowMs: () => time[0] });
 
