@@ -11,7 +11,7 @@ export const DISKS = ['nbd0', 'nbd1'];
 const DEVICES = '/dev/nbd0 /dev/nbd1';
 
 /** The part of a rebuild that is timed, as bytes read from the source. dmiod flushes more often before it. */
-export const REBUILD_WINDOW = { startBytes: 256 * MIB, endBytes: 768 * MIB };
+export const REBUILD_WINDOW = { startBytes: 256 * MIB, endBytes: 512 * MIB };
 
 export interface Workload {
   readonly id: string;
@@ -222,6 +222,8 @@ function defineCreation({ name, fio }: Stack, create: string, after: string): Ex
 export function listExperiments(kind: DiskKind): readonly Experiment[] {
   const dmiodStop = `${DMIO} remove data`;
   return [
+    defineLoads(DMIOD, kind),
+    defineLoads(MD, kind),
     {
       stack: 'dmiod',
       // The data reaches beyond the window, because several regions are in flight. The metadata enlarges the first file.
@@ -266,7 +268,5 @@ export function listExperiments(kind: DiskKind): readonly Experiment[] {
       'lvcreate --snapshot --name snap vg/data',
       'lvremove --yes vg/snap',
     ),
-    defineLoads(DMIOD, kind),
-    defineLoads(MD, kind),
   ];
 }

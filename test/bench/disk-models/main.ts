@@ -167,14 +167,16 @@ await pollUntil(() => existsSync('control.sock') && existsSync('nbd.sock'), {
   timeoutMs: COMMAND_TIMEOUT_MS,
 });
 const trials: DiskTrial[] = [];
-for (const kind of DISK_KINDS) {
-  for (const experiment of listExperiments(kind)) {
-    const steps = experiment.steps.filter(({ workload }) =>
-      isSelected(selection.workloads, workload),
-    );
-    if (steps.length > 0 && isSelected(selection.stacks, experiment.stack))
-      trials.push(...(await runExperiment({ ...experiment, steps }, kind)));
-  }
+// Each experiment runs on both kinds of disk before the next one starts.
+const runs = DISK_KINDS.flatMap((kind) =>
+  listExperiments(kind).map((experiment, index) => ({ kind, experiment, index })),
+).toSorted((a, b) => a.index - b.index);
+for (const { kind, experiment } of runs) {
+  const steps = experiment.steps.filter(({ workload }) =>
+    isSelected(selection.workloads, workload),
+  );
+  if (steps.length > 0 && isSelected(selection.stacks, experiment.stack))
+    trials.push(...(await runExperiment({ ...experiment, steps }, kind)));
 }
 writeFileSync(resultsFile, JSON.stringify(trials));
 await processes.stopAll();
