@@ -226,7 +226,8 @@ export function listExperiments(kind: DiskKind): readonly Experiment[] {
     defineLoads(MD, kind),
     {
       stack: 'dmiod',
-      // The data reaches beyond the window, because several regions are in flight. The metadata enlarges the first file.
+      // The data reaches beyond the window, because several regions are in flight.
+      // The metadata enlarges the first file, so the second one has to follow.
       format: `${DMIO} create data --mirror nbd0 --snapshot-space 0
         ${DMIOD.fio} --rw=write --bs=1M --iodepth=4 --size=${REBUILD_WINDOW.endBytes + 32 * MIB}; ${dmiodStop}
         truncate --reference nbd0 nbd1`,
