@@ -108,18 +108,30 @@ power_on() {
 # Prints the loop devices that the FUSE driver has created on a node, which would outlive the node's namespaces.
 list_loop_devices() { run_on_node "$1" sh -c 'grep -oh "/dev/loop[0-9]*" /run/dmiod-csi/*.loop' 2> /dev/null || true; }
 
+# Keeps the mounts of a running node until this script exits. The last process of a mount namespace unmounts its filesystems.
+# If that is nbdfuse, the unmount waits forever for a flush that only this same process could answer.
+hold_mounts() {
+  local init fd
+  init=$(find_node_init "$1" 2> /dev/null) || return 0
+  exec {fd}< "/proc/$(pgrep -P "$(cat "$CLUSTER/pid")")/root/proc/$init/ns/mnt"
+}
+
 # Removes the link before killing the node, so that its peers see silence instead of closed connections. The host's page
 # cache survives, so this does not lose unflushed writes as a real power failure would.
 power_off() {
-  local devices; devices=$(list_loop_devices "$1")
+  local devices init
+  devices=$(list_loop_devices "$1") init=$(find_node_init "$1")
+  hold_mounts "$1"
   run_on_control_plane ip link del "n$1"
-  run_on_control_plane kill -9 "$(find_node_init "$1")"
+  run_on_control_plane kill -9 "$init"
+  wait_for run_on_control_plane test ! -e "/proc/$init"
   [ -z "$devices" ] || losetup --detach $devices
 }
 
 stop_cluster() {
   local init devices
   devices=$(for disk in "$CLUSTER"/n*/; do list_loop_devices "$(basename "$disk" | cut -c2-)"; done)
+  for disk in "$CLUSTER"/n*/; do hold_mounts "$(basename "$disk" | cut -c2-)"; done
   init=$(pgrep -P "$(cat "$CLUSTER/pid")") && kill -9 "$init"
   wait_for test ! -e "/proc/${init:-none}/ns/pid"
   while read -r directory _; do
