@@ -107,12 +107,12 @@ export function findMount(path: string): Mount | undefined {
 
 /** Returns the first mount of the filesystem on `device`, if there is one. */
 export function findDeviceMount(device: string | undefined): Mount | undefined {
-  return listMounts().find(({ source }) => source === device);
+  return device === undefined ? undefined : listMounts().find(({ source }) => source === device);
 }
 
 /** Returns true if the kernel has shut down the filesystem on `device`, or made it read-only. */
 export function hasFilesystemFailed(device: string | undefined): boolean {
-  const mount = device === undefined ? undefined : findDeviceMount(device);
+  const mount = findDeviceMount(device);
   if (mount === undefined) return false;
   try {
     // XFS fails this call after a shutdown. The root inode is in memory, so the call cannot hang.

@@ -350,8 +350,8 @@ function describeLegs(volume: Volume, nodes: Nodes, current: Leg[]): [Summary['s
     return [
       'Degraded',
       inSync.length > 0
-        ? `${good}, but not those on ${join(down)}`
-        : `The legs on ${join(down)} are down`,
+        ? `${good}, but those on ${join(down)} are not healthy`
+        : `The legs on ${join(down)} are not healthy`,
     ];
   if (behind.length > 0) return ['Resyncing', `${good}. Resyncing the legs on ${join(behind)}`];
   if (current.length < spec.legCount)

@@ -84,6 +84,7 @@ it('does not count an in-sync leg on a full disk as healthy', () => {
   const { nodes } = createCluster(createNode('a', {}, { full: true }), b);
   const volume = createVolume();
   expect(summarize(volume, nodes)).toMatchObject({ state: 'Degraded', inSync: '1/2' });
+  expect(summarize(volume, nodes).message).toMatch(/those on a are not healthy\. .* on a is full/);
   expect(volume.spec.legs.map((leg) => isLegDown(volume, nodes, leg))).toEqual([true, false]);
   expect(dependsOnNode(volume, nodes, 'b')).toBe(true);
 });
