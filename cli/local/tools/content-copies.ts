@@ -42,14 +42,18 @@ export function findContentCopies(mirrors: readonly Mirror[], root = '/'): reado
     role === 'forward' ? [] : legs.map(({ leg }) => resolveDiskPath(leg)),
   );
   const allLegs = new Set(legPaths.flat());
-  // Attached snapshots, the paths of a multipath device and the partitions of legs are no rivals.
-  const others = devices.filter(
-    ({ path, disk, properties }) =>
-      !allLegs.has(path) &&
-      !allLegs.has(disk) &&
-      !properties.has('DMIOD_SNAPSHOT') &&
-      properties.get('DM_MULTIPATH_DEVICE_PATH') !== '1',
+  // Legs, attached snapshots and the paths of a multipath device are no rivals, nor are their partitions.
+  const ignored = new Set(
+    devices
+      .filter(
+        ({ properties }) =>
+          properties.has('DMIOD_SNAPSHOT') || properties.get('DM_MULTIPATH_DEVICE_PATH') === '1',
+      )
+      .map(({ path }) => path)
+      .concat([...allLegs]),
   );
+  const others = devices.filter(({ path, disk }) => !ignored.has(path) && !ignored.has(disk));
+  const legDisks = devices.filter(({ path }) => allLegs.has(path));
   return mirrors.flatMap((mirror, i) => {
     // Prefer the attached device, because udev does not notice when the content of a leg changes.
     const own = devices.filter(({ path, disk }) =>
@@ -61,17 +65,26 @@ export function findContentCopies(mirrors: readonly Mirror[], root = '/'): reado
     );
     return copies
       .filter(({ path, disk }) => path === disk || !copies.some((copy) => copy.path === disk))
-      .flatMap((copy) => describeCopy(mirror, copy, root) ?? []);
+      .flatMap((copy) => describeCopy(mirror, copy, findTwin(copy, legDisks), root) ?? []);
   });
+}
+
+/** Returns the path of the leg that has the same superblock as `copy`, if there is one. */
+function findTwin(copy: UdevDevice, legs: readonly UdevDevice[]): string | undefined {
+  const uuid = copy.properties.get('DMIOD_LEG_UUID');
+  if (uuid === undefined) return undefined;
+  return legs.find(({ properties }) => properties.get('DMIOD_LEG_UUID') === uuid)?.path;
 }
 
 /**
  * Returns the report for one copy. Erasing a copy is suggested only while the mirror is in sync,
- * because the copy may otherwise be one of its legs under a new name, or the only good data.
+ * because the copy may otherwise be one of its legs under a new name, or the only good data. It is
+ * never suggested for a copy with a `twin`, because a clone looks like a second path to the leg itself.
  */
 function describeCopy(
   { name, state }: Mirror,
   { path, sysfsDir, properties }: UdevDevice,
+  twin: string | undefined,
   root: string,
 ): ContentCopy | null {
   const isHidden = properties.has('DMIOD_LEG_UUID');
@@ -79,6 +92,11 @@ function describeCopy(
   const erase = `wipefs -a ${disk}${isHidden ? ` && dmio zero-superblock ${disk}` : ''}`;
   if (isHidden) {
     if (state !== 'in-sync') return null;
+    if (twin !== undefined) {
+      const finding = `${path} is either a clone of leg ${twin} of ${name}, or a second path to that disk`;
+      const remedy = 'Disconnect it. Do not erase it while both are connected';
+      return { name, path, isHidden, finding, remedy };
+    }
     const finding = `${path} is not a leg of ${name}, but holds a copy of its data, which udev hides`;
     return { name, path, isHidden, finding, remedy: `To erase the copy, run: ${erase}` };
   }

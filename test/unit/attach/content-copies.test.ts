@@ -58,3 +58,20 @@ it('never suggests erasing a disk while the mirror is not in sync', () => {
     '/dev/clone': 'Disconnect it, but do not erase it until data is in sync',
   });
 });
+
+it('never suggests erasing a disk that may be a second path to a leg', () => {
+  addDevice('leg', 'DMIOD_LEG_UUID=x', 'DMIOD_CONTENT_ID=one');
+  addDevice('alias', 'DMIOD_LEG_UUID=x', 'DMIOD_CONTENT_ID=one');
+  expect(listRemedies('in-sync', [])).toEqual({
+    '/dev/alias': 'Disconnect it. Do not erase it while both are connected',
+  });
+});
+
+// A kernel with CONFIG_ACORN_PARTITION_POWERTEC takes one in 256 XFS superblocks for a partition table,
+// because that format has only an 8-bit checksum. Some of its partitions then cover the whole disk.
+it('ignores the partitions on a path of a multipath device', () => {
+  addDevice('leg', 'DMIOD_LEG_UUID=x', 'DMIOD_CONTENT_ID=one');
+  addDevice('path', 'DM_MULTIPATH_DEVICE_PATH=1');
+  addDevice('path/path1', 'DMIOD_LEG_UUID=x', 'DMIOD_CONTENT_ID=one');
+  expect(listRemedies('in-sync', [])).toEqual({});
+});
