@@ -409,6 +409,12 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     const message = `leg ${leg} cannot be checked for other data. If its disk works, run: ${formatReAdd(leg)}`;
     return adviseReplacing(name, leg, message);
   }
+  if (why === 'in-fstab')
+    return reAdd(
+      `leg ${leg} was changed outside dmiod, and /etc/fstab can mount it in place of the mirror, so it may have ` +
+        `newer files. Mount the leg read-only to copy them, and use /dev/dmiod/${name} in /etc/fstab`,
+      'To overwrite the leg afterward',
+    );
   if (why === 'not-the-leg')
     return advise(
       `leg ${leg} may be another file or disk`,

@@ -86,6 +86,7 @@ export type LegRefusalReason =
   | 'has-data'
   | 'newer-writes'
   | 'not-the-leg'
+  | 'in-fstab'
   // A new disk has the leg's name. Only an operator can say that it is meant for the mirror.
   | 'blank'
   // The leg cannot be part of a new mirror.

@@ -60,13 +60,15 @@ export type ContentDigests = Readonly<z.infer<typeof contentDigestsSchema>>;
  * A "write stamp": the identity (`key`) and the mtime or write counters (`written`) of a leg after
  * the mirror's last write to it. A leg that was active when the mirror stopped also has `content`.
  * If such a disk has no usable counters, `key` and `written` are empty. `wasInUse` means that another
- * program has been seen to hold the leg since, for example by mounting it.
+ * program has been seen to hold the leg since, for example by mounting it. `wasInFstab` means that
+ * /etc/fstab may have mounted the leg in place of the mirror (legs/inspect/fstab-entry.ts).
  */
 const writeStampSchema = z.strictObject({
   key: z.string(),
   written: z.string(),
   content: contentDigestsSchema.optional(),
   wasInUse: z.literal(true).optional(),
+  wasInFstab: z.literal(true).optional(),
 });
 export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
 

@@ -5,10 +5,9 @@
  */
 import { basename, join } from 'node:path';
 import type { DeviceStatus } from '../../../core/control/status.ts';
+import { parseFstab } from '../../../daemon/host/os/fstab.ts';
 import { tryReadFile, tryRealpath } from '../../../daemon/host/os/try-read.ts';
 import type { HostCheck } from './host-check.ts';
-
-const TAGGED_ENTRY = /^[ \t]*(UUID|LABEL|PARTUUID|PARTLABEL)="?([^\s"]+)"?[ \t]+(\S+)/gm;
 
 /**
  * Returns a warning for each entry of /etc/fstab that finds an attached device, or one of its partitions, by a tag.
@@ -18,8 +17,10 @@ export function checkFstab(
   devices: readonly Pick<DeviceStatus, 'name' | 'attached'>[],
   root = '/',
 ): HostCheck[] {
-  const entries = (tryReadFile(join(root, 'etc/fstab')) ?? '').matchAll(TAGGED_ENTRY);
-  return [...entries].flatMap(([, tag = '', value = '', mountPoint]): HostCheck[] => {
+  const entries = parseFstab(tryReadFile(join(root, 'etc/fstab')) ?? '');
+  return entries.flatMap(({ source, mountPoint }): HostCheck[] => {
+    const [, tag, value = ''] = /^(UUID|LABEL|PARTUUID|PARTLABEL)=(.+)$/.exec(source) ?? [];
+    if (tag === undefined) return [];
     const node = basename(tryRealpath(join(root, `dev/disk/by-${tag.toLowerCase()}`, value)));
     const [, disk, partition] = /^(nbd\d+)(?:p(\d+))?$/.exec(node) ?? [];
     const device = devices.find(({ attached }) => attached.includes(`/dev/${disk}`));
@@ -30,7 +31,7 @@ export function checkFstab(
         name: 'fstab',
         verdict: 'warn',
         finding: `while ${device.name} is stopped, "mount ${mountPoint}" can mount one of its legs`,
-        remedy: `in /etc/fstab, replace ${tag}=${value} with ${path}`,
+        remedy: `in /etc/fstab, replace ${source} with ${path}`,
       },
     ];
   });

@@ -328,6 +328,7 @@ function describeMirror(context: LegContext, isAwaited: () => boolean): RunningM
     legs,
     isAwaited,
     onSplitBrain: (leg) => context.publish({ kind: 'split-brain', leg }),
+    saveRecord: context.saveRecord,
     async openReference() {
       const [leg] = await listInSyncLegs();
       if (leg === undefined) throw new Error(`device ${name} currently has no in-sync leg`);

@@ -88,7 +88,10 @@ export async function planTrustedLegs(
         isReadOnly: legs.isReadOnly,
         recordedUuid: record?.mirrorUuid,
       });
-    for (const [path, { note }] of leftOut) await legs.markMissing(path, note);
+    for (const [path, verdict] of leftOut) {
+      if ('reason' in verdict && verdict.reason === 'in-fstab') legs.markAsInFstab(path);
+      await legs.markMissing(path, verdict.note);
+    }
   }
 }
 

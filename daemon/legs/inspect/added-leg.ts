@@ -17,6 +17,7 @@ import type { ReadError } from '../patched-device.ts';
 import { createPatchedImage } from './bad-sectors.ts';
 import { currentLegError, listCurrentLegs } from './current-leg.ts';
 import type { AddInitiator, LegVerdict, Suspicion } from './decide.ts';
+import { probeFstab } from './fstab-entry.ts';
 import {
   createContentProbes,
   existingDataError,
@@ -40,6 +41,8 @@ export interface RunningMirror {
   /** Returns true if another command waits for the decision, so that the leg gets no extra time. */
   isAwaited(): boolean;
   onSplitBrain(leg: string): void;
+  /** Stores the write stamps of `legs`. */
+  saveRecord(): Promise<void>;
   /** Returns a view of an in-sync leg. Rejects if no leg is in sync. */
   openReference(): Promise<BlockDevice>;
   /** Returns true if the bitmaps list every write that the inactive `leg` has missed since it stored `found`. */
@@ -131,6 +134,10 @@ export async function decideReturningLeg(
   if ('reason' in verdict) {
     if (current.length > 0) throw currentLegError(current, mirror.name, former.leg);
     if (isSameLeg && verdict.reason === 'foreign-superblock') mirror.onSplitBrain(former.leg);
+    if (verdict.reason === 'in-fstab' && legs.writeStamps.get(path)?.wasInFstab !== true) {
+      legs.markAsInFstab(path);
+      await mirror.saveRecord();
+    }
     throw toError(mirror.name, leg, verdict.reason);
   }
   const hasLostData = device instanceof RemoteLeg && !device.isContentUnchanged;
@@ -198,6 +205,7 @@ function createReturnProbes(
         ? 'as-left'
         : 'none';
     },
+    fstab: () => probeFstab(legs, path, device, stamp),
     exportData: () => (open instanceof RemoteLeg && !open.isContentUnchanged ? 'lost' : 'kept'),
     // If the mirror was started from a clone of another leg, this leg may have received writes after the
     // clone was made but before the next superblock update. The superblocks are then equal, and only the
@@ -221,6 +229,7 @@ function toError(name: string, leg: LegInspection, reason: LegRefusalReason): Co
   const messages: Partial<Record<LegRefusalReason, string>> = {
     'has-data': `contains ${notes.partitionMatch ?? notes.signature} that does not match the mirror's data; ${OVERWRITE_HINT}`,
     'newer-writes': `holds writes that the mirror does not have, so the mirror may be running on an older clone; ${OVERWRITE_HINT}`,
+    'in-fstab': `may have newer files, because /etc/fstab can mount it. To overwrite it, run: dmio leg re-add ${names}`,
     blank: `is blank. To use it, run: dmio leg replace ${names} ${shellQuote(path)}`,
     'not-the-leg':
       `${facts.key === 'other' ? 'is not' : 'may not be'} the file or disk that was previously at this path. To ` +

@@ -378,6 +378,13 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     verdict: { kind: 'bitmap-resync', suspicion: 'behind' },
   },
   {
+    // `mount -a` has found this leg in place of the stopped mirror, so the leg may have the newest files.
+    name: 'mounted-by-mistake',
+    when: (is, { isReadOnly }) =>
+      !isReadOnly && !isSource(is) && assessDoubt(is) === 'modified' && !is('fstab', 'none'),
+    verdict: leaveOut('in-fstab'),
+  },
+  {
     // The leg was mounted, repaired by fsck or rolled back, and another leg was not.
     name: 'doubtful-target',
     when: (is) => !isSource(is),
@@ -635,6 +642,12 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
     verdict: overwriteReturningLeg,
   },
   {
+    // As at a start, the leg may have the newest files, which only an operator can give up.
+    name: 'mounted-by-mistake',
+    when: (is) => isIdentifiedBySuperblock(is) && showsMount(is) && !is('fstab', 'none'),
+    verdict: refuse('in-fstab'),
+  },
+  {
     // The same disk returns after someone has mounted it, or the same file after a truncation.
     name: 'same-device',
     when: (is) => isIdentifiedBySuperblock(is) || is('key', 'same'),
@@ -682,6 +695,12 @@ function isIdentifiedBySuperblock(is: Is): boolean {
  */
 function wasWrittenWhileInactive(is: Is): boolean {
   return is('stamp', 'changed') || (is('superblock', 'own') && cannotRuleOutWrite(is));
+}
+
+/** Returns true if a write to an inactive leg is likely, and not merely impossible to rule out. */
+function showsMount(is: Is): boolean {
+  if (is('stamp', 'same')) return false;
+  return is('stamp', 'changed', 'held') || is('head', 'modified') || is('crashEvidence', 'found');
 }
 
 /** Returns what a full resync would destroy: no signature, a `copy` of the mirror, or `other` data. */

@@ -73,6 +73,8 @@ export const FACT_VALUES = {
    * An unchanged stamp or digest also proves `as-left`.
    */
   tag: ['as-left', 'none', 'reused'],
+  /** Whether an entry of /etc/fstab mounts the leg while the mirror is stopped (fstab-entry.ts). */
+  fstab: ['none', 'listed', 'unknown'],
 
   // For a new mirror.
 

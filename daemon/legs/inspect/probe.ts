@@ -26,6 +26,7 @@ export interface Content {
   readonly description: string;
   /** The UUID or serial number, which all copies of the content share; undefined if the format has none. */
   readonly id: string | undefined;
+  readonly label?: string | undefined;
   /** Where the content ends on the device, or undefined if that cannot be determined. */
   readonly extent: Extent | undefined;
 }
@@ -158,6 +159,8 @@ function describeTags(tags: BlkidTags, head: Buffer, logicalBlockBytes: number):
   return {
     description: `${kind ?? 'a volume'} (${format})`,
     id: tags.get('UUID') ?? tags.get('PTUUID'),
+    // blkid puts a backslash before each space and shell character.
+    label: tags.get('LABEL')?.replace(/\\(.)/g, '$1'),
     extent: isHybrid ? undefined : readExtent(format, head, logicalBlockBytes),
   };
 }

@@ -30,6 +30,7 @@ import {
   type StartPurpose,
 } from './decide.ts';
 import type { FactValue } from './facts.ts';
+import { probeFstab } from './fstab-entry.ts';
 import {
   compareSignatures,
   haveEqualHeads,
@@ -142,6 +143,8 @@ class StartInspector {
         note =
           this.mirror.legs.timeouts.findError(path)?.message ??
           `${path} cannot be checked for existing data: ${notes.error}`;
+      else if (verdict.kind === 'leave-out' && verdict.reason === 'in-fstab')
+        note = `${path} may have newer files, because /etc/fstab can mount it`;
       else if (verdict.kind === 'leave-out') {
         const kept = decided.flatMap(([other, { kind }]) => (kind === 'leave-out' ? [] : [other]));
         note = `${await describeLeg(leg, kept)} that does not match the mirror's data`;
@@ -404,6 +407,7 @@ function createWriteProbes(
       return stamp === undefined ? classifyStamp(record?.left?.[path]) : 'same';
     },
     head: async () => (await getHead()).state,
+    fstab: () => probeFstab(legs, path, device, record?.left?.[path]),
     async hasRunElsewhere() {
       const isNewer =
         record?.mirror?.seen !== undefined && authoritative.generation > record.mirror.generation;

@@ -6,7 +6,8 @@ import { existsSync, readFileSync } from 'node:fs';
 import { join, resolve } from 'node:path';
 
 import { createMountFilter, listDiskMounts, listDiskUsers } from '../../host/os/disk-users.ts';
-import { parseMounts, unescapeOctal, type Mount } from '../../host/os/mounts.ts';
+import { parseFstab } from '../../host/os/fstab.ts';
+import { parseMounts, type Mount } from '../../host/os/mounts.ts';
 import { getErrorCode } from '../../host/os/system-error.ts';
 import { tryReadDir, tryReadFile } from '../../host/os/try-read.ts';
 
@@ -87,10 +88,8 @@ export class NbdSysfs {
 
   /** Returns the mount points in /etc/fstab. */
   listFstabPaths(): readonly string[] {
-    const lines = (tryReadFile(this.path('etc/fstab')) ?? '').matchAll(
-      /^[ \t]*[^#\s]\S*[ \t]+(\S+)/gm,
-    );
-    return [...lines].map(([, path = '']) => resolve(unescapeOctal(path)));
+    const entries = parseFstab(tryReadFile(this.path('etc/fstab')) ?? '');
+    return entries.map(({ mountPoint }) => resolve(mountPoint));
   }
 
   listMounts(index: number): ReturnType<typeof listDiskMounts> {
