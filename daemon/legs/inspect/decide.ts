@@ -381,8 +381,12 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     // `mount -a` has found this leg in place of the stopped mirror, so the leg may have the newest files.
     name: 'mounted-by-mistake',
     when: (is, { isReadOnly }) =>
-      !isReadOnly && !isSource(is) && assessDoubt(is) === 'modified' && !is('fstab', 'none'),
-    verdict: leaveOut('in-fstab'),
+      !isReadOnly &&
+      !isSource(is) &&
+      !is('state', 'inactive') &&
+      mayHaveOutsideChanges(is) &&
+      !is('fstab', 'none'),
+    verdict: (is) => leaveOut(is('fstab', 'listed') ? 'in-fstab' : 'unchecked'),
   },
   {
     // The leg was mounted, repaired by fsck or rolled back, and another leg was not.
@@ -466,6 +470,12 @@ function wasChanged(is: Is): boolean {
   // For raw data, a head that differs from the digest of a clean stop is the only sign that a write leaves.
   if (is('mount', 'no-content') && is('stamp', 'unusable')) return true;
   return is('head', 'modified') && !is('peer', 'none');
+}
+
+/** Returns true if the leg's content shows a write by another program, or cannot be checked for one. */
+function mayHaveOutsideChanges(is: Is): boolean {
+  if (!wasWrittenWhileStopped(is) || wasWrittenByAnotherDaemon(is)) return false;
+  return classifyWrite(is) === 'modified' || classifyWrite(is) === 'unchecked';
 }
 
 function findSuspicion(is: Is): Suspicion | undefined {
@@ -644,8 +654,8 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
   {
     // As at a start, the leg may have the newest files, which only an operator can give up.
     name: 'mounted-by-mistake',
-    when: (is) => isIdentifiedBySuperblock(is) && showsMount(is) && !is('fstab', 'none'),
-    verdict: refuse('in-fstab'),
+    when: (is) => is('superblock', 'own') && showsMount(is) && !is('fstab', 'none'),
+    verdict: (is) => refuse(is('fstab', 'listed') ? 'in-fstab' : 'unchecked'),
   },
   {
     // The same disk returns after someone has mounted it, or the same file after a truncation.
