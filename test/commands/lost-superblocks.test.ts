@@ -4,7 +4,6 @@ import { execFileSync } from 'node:child_process';
 import {
   createSparseFile,
   DEVICE_BYTES,
-  dmio,
   expectEqualData,
   expectPattern,
   exportUri,
@@ -32,12 +31,10 @@ it('prints the commands that make a new mirror with the content of one leg', asy
   for (const leg of ['a.img', 'b.img']) sfdisk(['--relocate', 'gpt-bak-std', path(leg)]);
   await start();
 
-  const [remove = '', create = ''] = (await status()).conditions[0]?.command?.split(' && ') ?? [];
-  await ok(remove.replace(/^dmio /, ''));
-  const { stderr } = await dmio(create.replace(/^dmio /, ''));
-  expect(stderr).toContain(`sfdisk --relocate gpt-bak-mini ${path('a.img')}`);
-  sfdisk(['--relocate', 'gpt-bak-mini', path('a.img')]);
-  await ok(create.replace(/^dmio /, ''));
+  for (const command of (await status()).conditions[0]?.command?.split(' && ') ?? []) {
+    if (command.startsWith('dmio ')) await ok(command.slice('dmio '.length));
+    else await runOrThrow('sh', ['-c', command]);
+  }
   await waitForSync();
   await expectPattern(7, 1, 4);
   expectEqualData('a.img', 'b.img');

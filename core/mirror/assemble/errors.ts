@@ -128,5 +128,13 @@ export function describeNoInSyncLeg(
   const inSyncLegs = selected.superblock.legs.filter(({ state }) => state === 'in-sync');
   const missingLegs = inSyncLegs.map(({ name, uuid }) => `${name} (leg ${uuid})`);
   const selectedLabel = `${getInputName(inputs, selected.input)} (generation ${selected.superblock.generation})`;
-  return `no in-sync leg is available: ${selectedLabel} may be missing writes that are on ${missingLegs.join(' and ')}`;
+  // The operator sees a disk under the familiar name, and would otherwise take it for the leg.
+  const replaced = inputs
+    .filter(({ metadata }) => metadata.kind === 'none')
+    .filter((input) => inSyncLegs.some(({ name }) => name === input.name))
+    .map(
+      ({ name }) =>
+        `. The disk that is now at ${name} has no dmiod superblock, so connect the original`,
+    );
+  return `no in-sync leg is available: ${selectedLabel} may be missing writes that are on ${missingLegs.join(' and ')}${replaced.join('')}`;
 }

@@ -14,6 +14,7 @@ import { openErrorToControlError } from '../../host/files/classify-open-error.ts
 import type { StartPurpose } from '../../legs/inspect/decide.ts';
 import { decideStartingLegs } from '../../legs/inspect/starting-legs.ts';
 import { probeLeg } from '../../legs/inspect/inspect.ts';
+import { formatGptRelocation } from '../../legs/inspect/size-rule.ts';
 import { findLegsWithMetadata } from '../../legs/inspect/superblocks.ts';
 import { readRemovedSuperblock } from '../../legs/metadata-io.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
@@ -189,11 +190,16 @@ async function explainLostSuperblocks(
     '--size',
     String(sizeBytes),
   ];
+  const commands = [
+    `dmio remove ${shellQuote(name)}`,
+    content.extent && formatGptRelocation(content.extent, shellQuote(source), sizeBytes),
+    `dmio ${create.map(shellQuote).join(' ')} --force`,
+  ];
   const advice = advise(
     `${error.message}. Another program, such as parted, has overwritten the superblocks. A new mirror ` +
       'can keep the content of one leg, but overwrites the other legs, and has no snapshots and default options',
     `To keep ${source}`,
-    `dmio remove ${shellQuote(name)} && dmio ${create.map(shellQuote).join(' ')} --force`,
+    commands.filter((command) => command !== undefined).join(' && '),
   );
   return new ControlError(error.code, formatAdvice(advice), {
     code: 'all-legs-modified',

@@ -194,15 +194,28 @@ function describeAlternatives(
 }
 
 /**
+ * Returns the command that moves a backup GPT, if nothing else extends beyond `sizeBytes`. `leg` is quoted
+ * for the shell.
+ */
+export function formatGptRelocation(
+  { endBytes, minBytes = Infinity }: Extent,
+  leg: string,
+  sizeBytes: number,
+): string | undefined {
+  const helps = minBytes <= sizeBytes && sizeBytes < endBytes;
+  return helps ? `sfdisk --relocate gpt-bak-mini ${leg}` : undefined;
+}
+
+/**
  * Returns the steps that make the content end within `sizeBytes`, or undefined if no tool reduces
  * the size that the content records. `leg` is quoted for the shell.
  */
 function describeShrinking(extent: Extent, leg: string, sizeBytes: number): string | undefined {
   const size = `${Math.floor(sizeBytes / 1024)}K`;
-  const { shrinkWith, minBytes = Infinity } = extent;
+  const { shrinkWith } = extent;
   if (shrinkWith === undefined) return undefined;
-  if (shrinkWith === 'sfdisk' && minBytes <= sizeBytes)
-    return `move the backup partition table with: sfdisk --relocate gpt-bak-mini ${leg}`;
+  const relocate = formatGptRelocation(extent, leg, sizeBytes);
+  if (relocate !== undefined) return `move the backup partition table with: ${relocate}`;
   switch (shrinkWith) {
     case 'resize2fs':
       return `shrink the filesystem with: e2fsck -f ${leg} && resize2fs ${leg} ${size}`;

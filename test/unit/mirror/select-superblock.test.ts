@@ -293,6 +293,15 @@ describe('assembly scenarios', () => {
     });
   });
 
+  it('says so if a blank disk has the name of the leg that is needed', () => {
+    const legs = [changedEntry(0, 'in-sync', 1), changedEntry(1, 'failed', 5)];
+    const blank: NativeLegInput = { name: 'leg0', metadata: { kind: 'none' } };
+    const result = planAssembly([blank, toInput(makeSuperblock(1, { legs }))]);
+    expect(result.kind === 'refused' && result.reason).toContain(
+      'The disk that is now at leg0 has no dmiod superblock',
+    );
+  });
+
   it('refuses legs of different mirrors, duplicate legs, and inputs without any superblock', () => {
     const other = makeSuperblock(1, { mirrorUuid: makeUuid(0xeee) });
     expect(summarize(assemble(makeSuperblock(0), other))).toMatch(/belong to different mirrors/);
