@@ -3,6 +3,7 @@
 import { join } from 'node:path';
 
 import { needs } from '../support/capabilities.ts';
+import { IS_LONG_RUN } from '../support/long-run.ts';
 import { runAsync } from '../support/process/run.ts';
 import { ROOT } from '../support/root.ts';
 
@@ -11,7 +12,7 @@ const STEPS = '60';
 describe('real daemons under random commands and faults', () => {
   needs('mounts', 'loop devices', 'FUSE', 'immutable files');
 
-  it.each(['1', '2', '3'])(
+  it.each(IS_LONG_RUN ? ['1', '2', '3'] : ['1'])(
     'behave as the reference model requires (seed %s)',
     async (seed) => {
       const main = join(ROOT, 'dist/test/model/main.js');

@@ -2,7 +2,7 @@
 // scenarios. A seed selects one reproducible run, which passes if none of the simulator's invariant
 // checks fails. All seeds run in one process, because V8 needs several seconds to optimize the
 // simulator.
-import { isSampled } from '../../support/long-run.ts';
+import { IS_LONG_RUN } from '../../support/long-run.ts';
 import { SIM_TIMEOUT_MS } from '../../sim/runner/spawn.ts';
 import type { ZeroReporting } from '../../sim/devices/disk.ts';
 import {
@@ -16,13 +16,16 @@ import { runSwarm } from '../../sim/scenarios/swarm.ts';
 
 /** CI runs a sample of the seeds if a kind has at least this many, and otherwise all of them. */
 const MIN_SEEDS_TO_SAMPLE = 100;
+/** A prime, because scenarios derive some of their parameters from small divisors of the seed. */
+const SAMPLE_INTERVAL = 13;
 
 describe('the simulated mirror', () => {
   it.each(KIND_NAMES)(
     'keeps its invariants in %s scenarios',
     (kind) => {
       const { run, seeds } = SCENARIO_KINDS[kind];
-      const isSelected = (seed: number): boolean => seeds < MIN_SEEDS_TO_SAMPLE || isSampled(seed);
+      const isSelected = (seed: number): boolean =>
+        IS_LONG_RUN || seeds < MIN_SEEDS_TO_SAMPLE || seed % SAMPLE_INTERVAL === 0;
       expect(collectFailures(run, seeds, isSelected)).toEqual([]);
     },
     SIM_TIMEOUT_MS,
