@@ -13,6 +13,8 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../client/context.ts';
 import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
 import { unmountSnapshotsOn } from './snapshot-mount.ts';
+import { listDiskMounts } from '../../daemon/host/os/disk-users.ts';
+import { tryReadDir, tryReadFile } from '../../daemon/host/os/try-read.ts';
 import { runProgramSync } from '../../daemon/host/os/programs.ts';
 
 /**
@@ -201,6 +203,7 @@ async function unmountAndDetach(
       const { device, name, mounts } = attachment;
       if (await isDead(attachment))
         forced = await context.call('detach', { target: device, force: true });
+      if (shutdown) stopLoopDevices(device, mounts);
       // Unmount in reverse order, because a later mount can cover an earlier one. If umount fails,
       // the detach below reports that the device is busy.
       for (const path of [...mounts].reverse()) runProgramSync('umount', [path]);
@@ -277,5 +280,21 @@ function stopStackedDevices(device: string): void {
     run('umount', '--all-targets', path);
     if (name.startsWith('md')) run('mdadm', '--stop', path);
     else run('dmsetup', 'remove', path);
+  }
+}
+
+/**
+ * Unmounts and detaches the loop devices on `device`, or on a file below one of its `mounts`. systemd
+ * detaches loop devices only after the daemon has stopped. Errors are ignored.
+ */
+function stopLoopDevices(device: string, mounts: readonly string[]): void {
+  for (const name of tryReadDir('/sys/block')) {
+    const file = tryReadFile(`/sys/block/${name}/loop/backing_file`) ?? '';
+    const isOnDevice = file.replace(/p\d+$/, '') === device;
+    if (!isOnDevice && !mounts.some((path) => file.startsWith(`${path}/`))) continue;
+    for (const { path } of listDiskMounts(`/sys/block/${name}`).toReversed())
+      runProgramSync('umount', [path]);
+    stopStackedDevices(`/dev/${name}`);
+    runProgramSync('losetup', ['--detach', `/dev/${name}`]);
   }
 }

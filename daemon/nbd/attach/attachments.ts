@@ -59,6 +59,7 @@ import {
   unmarkConnecting,
   withdrawAttachment,
 } from './udev.ts';
+import { setExemptFromFinalKill } from '../../host/os/final-kill.ts';
 import { findProgram, runProgram } from '../../host/os/programs.ts';
 import type { MountPoint } from '../../../core/control/status.ts';
 
@@ -563,14 +564,25 @@ export class Attachments {
       onGone: () => void this.pruneAndListManaged(),
     });
     this.reconnectors.set(attached.index, reconnector);
+    this.updateFinalKillExemption();
     if (this.isStopped) reconnector.stop();
     return reconnector;
+  }
+
+  /** Without attachments, the daemon must get the signal, so that it stops its mirrors cleanly. */
+  private updateFinalKillExemption(): void {
+    try {
+      setExemptFromFinalKill(this.reconnectors.size > 0);
+    } catch (error) {
+      this.options.log.warn({ why: describeError(error) }, 'cannot prepare for a forced shutdown');
+    }
   }
 
   /** Writes the state file, and later its copy. Logs and returns a failure of the former, or returns null. */
   private saveState(): string | null {
     const { statePath, copyPath, sysfs, log } = this.options;
     const attached = [...this.reconnectors.values()].map((reconnector) => reconnector.attached);
+    this.updateFinalKillExemption();
     try {
       writeAttachState(statePath, sysfs.bootId, attached);
     } catch (error) {
