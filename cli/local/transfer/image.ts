@@ -16,6 +16,7 @@ import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { formatRanges, RANGES_IN_ERROR, type ByteRange } from '../../../core/control/snapshots.ts';
 import type { DeviceSettings } from '../../../core/control/transfers.ts';
 import { CHECKSUM } from '../../../core/mirror/checksums/block-checksum.ts';
+import { seekData } from '../../../daemon/host/os/seek-data.ts';
 import { FALLOC_FL, SEEK, systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { describeError, getErrorCode } from '../../../daemon/host/os/system-error.ts';
 import { DirectoryHandle, ignore, resolveLinks } from './directory-handle.ts';
@@ -445,10 +446,11 @@ function listAllocated({ fd }: FileHandle, range: ByteRange): ByteRange[] {
   const calls = systemCalls();
   const extents: ByteRange[] = [];
   for (let at = range.offsetBytes; at < getEnd(range);) {
-    const data = calls.lseek(fd, at, SEEK.DATA);
-    if (data === -ERRNO.ENXIO) break;
-    const start = Math.max(at, data);
+    const start = Math.max(at, seekData(fd, at));
+    if (start >= getEnd(range)) break;
     const hole = calls.lseek(fd, start, SEEK.HOLE);
+    // The rest of the range is beyond the end of the file.
+    if (hole === -ERRNO.ENXIO) break;
     at = hole > start ? Math.min(hole, getEnd(range)) : getEnd(range);
     addRange(extents, start, at);
   }

@@ -4,7 +4,7 @@ import { existsSync, readlinkSync } from 'node:fs';
 import { basename } from 'node:path';
 import { workerData } from 'node:worker_threads';
 
-import { ERRNO } from '../../../core/base/errno.ts';
+import { seekData } from './seek-data.ts';
 import { SEEK_STATE, SEEK_WORD, type SeekMemory } from './seek-protocol.ts';
 import { SEEK, systemCalls } from './syscalls.ts';
 
@@ -13,9 +13,7 @@ const { words, offset } = workerData as SeekMemory;
 const calls = systemCalls();
 
 function findExtent(fd: number, start: number): void {
-  let data = calls.lseek(fd, start, SEEK.DATA);
-  // ENXIO means that only a hole follows, or that `start` is beyond the end of the file.
-  if (data === -ERRNO.ENXIO) data = calls.lseek(fd, 0, SEEK.END);
+  const data = seekData(fd, start);
   const end = data === start ? calls.lseek(fd, start, SEEK.HOLE) : data;
   words[SEEK_WORD.IS_HOLE] = data > start ? 1 : 0;
   offset[0] = end > start ? end : 0;

@@ -59,6 +59,8 @@ export interface SystemCalls {
   getXattrSize(path: string, name: string): number;
   /** Calls lseek(2) and returns the new offset. `whence` is a `SEEK` value. */
   lseek(fd: number, offsetBytes: number, whence: number): number;
+  /** Fills a struct fiemap with the FS_IOC_FIEMAP ioctl. `map` must be aligned to 4 bytes. */
+  fiemap(fd: number, map: Uint8Array): number;
   /**
    * Returns the SO_PEERCRED and SO_PEERGROUPS of a Unix socket, or undefined for any other
    * descriptor.
@@ -148,6 +150,7 @@ const MADV_HUGEPAGE = 14;
 const POSIX_FADV_DONTNEED = 4;
 const FICLONE = 0x40049409;
 const BLKDISCARD = 0x1277;
+const FS_IOC_FIEMAP = 0xc020660b;
 
 let loaded: SystemCalls | undefined;
 
@@ -336,6 +339,8 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
     setMtime: (fd, mtimeNs) => callAsync(c.futimens, fd, encodeMtime(mtimeNs)),
     getXattrSize: (path, name) => result(c.getxattr(path, name, null, 0)),
     lseek: (...args) => result(c.lseek(...args)),
+    fiemap: (fd, map) =>
+      result(c.ioctlPointer(fd, FS_IOC_FIEMAP, new Int32Array(map.buffer, map.byteOffset))),
     peerCredentials: (fd) => peerCredentials(c.getsockopt, fd),
     peerPath: (fd) => peerPath(c.getpeername, fd),
     setKeepIdle: (fd, seconds) =>
