@@ -202,7 +202,7 @@ export class LegErrorHandler {
       return;
     }
     if (errno === ERRNO.EILSEQ) mirror.regionStates.onCorruption(leg, first, last);
-    if (isNew && !isLeftToScrub) leg.health.awaitRepair(first);
+    if (isNew && !isLeftToScrub) leg.health.awaitRepair(first, errno);
     const { maxReadErrors = MAX_READ_ERRORS_PER_HOUR } = mirror.settings;
     const exceedsLimit =
       isNew &&
@@ -226,7 +226,7 @@ export class LegErrorHandler {
     if (sector + sectors > mirror.sectors || !mirror.legs.includes(leg)) return;
     const first = mirror.sectorToRegion(sector);
     const last = mirror.sectorToRegion(sector + sectors - 1);
-    if (isMediaErrno(errno)) leg.health.awaitRepair(first);
+    if (isMediaErrno(errno)) leg.health.awaitRepair(first, errno);
     if (isMediaErrno(errno) || leg.device?.remote === undefined) {
       mirror.regionStates.onRepairableReadError(leg, first, last);
       mirror.dirtyLog.scheduleCleaner();

@@ -600,8 +600,9 @@ class LegHealth {
   }
 
   /** Remembers a region with a read error, so that its repair can be reported. */
-  awaitRepair(region: number): void {
-    this.damagedRegion = region;
+  awaitRepair(region: number, errno: number): void {
+    // A disconnected disk fails every read, which says nothing about its sectors.
+    if (errno !== ERRNO.ENODEV) this.damagedRegion = region;
   }
 
   onRepaired(): void {

@@ -305,7 +305,7 @@ export class RegionCopy {
     for (const [i, leg] of inSyncLegs.entries()) {
       const errno = getItem(comparison.errors, i);
       if (isTruncatedErrno(errno)) mirror.legErrors.handleReadError(leg, sector, sectors, errno);
-      else if (isMediaErrno(errno)) leg.health.awaitRepair(this.region);
+      else if (isMediaErrno(errno)) leg.health.awaitRepair(this.region, errno);
     }
     const isBadBlock = sectors <= CHECKSUM_BLOCK_SECTORS && mirror.badBlocks.overlaps(sector, 1);
     if (isBadBlock && mirror.checksums?.isUndecidable(sector) === true) {

@@ -465,7 +465,7 @@ function repairReadErrors(mirror: MirrorDevice, leg: Leg, readErrors: readonly R
       const region = mirror.sectorToRegion(sector);
       mirror.legErrors.handleReadError(leg, sector, sectors, errno);
       // Report the repair even if the region needed a resync anyway.
-      if (leg.outOfSync.test(region)) leg.health.awaitRepair(region);
+      if (leg.outOfSync.test(region)) leg.health.awaitRepair(region, errno);
     } else if (offset >= 0 && offset < (area?.sectors ?? 0) && leg.hasChecksums)
       mirror.checksums?.onUnreadable(leg, { firstSector: offset, sectors: UNIT_SECTORS }, errno);
   }

@@ -56,3 +56,21 @@ it('repairs two legs that report different sectors of one scrub request late', (
     rewrittenSectors: 2,
   });
 });
+
+it.each(['before', 'after'])(
+  'reports no bad sector if a read fails on a disconnected disk %s the leg has failed',
+  (when) => {
+    const { a, mirror, submit, events, states, advanceSeconds } = startFaultyFixture();
+    const leg = at(mirror.legs, 0);
+    const complete = interceptNext(a, REQ_OP.READ);
+    submit(REQ_OP.READ, REGION_SECTORS);
+    if (when === 'before') complete(ERRNO.ENODEV);
+    ejectLegManually(mirror, leg);
+    if (when === 'after') complete(ERRNO.ENODEV);
+    advanceSeconds(1);
+    reAddLeg(mirror, leg, a, true, () => undefined);
+    advanceSeconds(5);
+    expect(states()).toBe('in-sync in-sync');
+    expect(events.map(({ kind }) => kind)).not.toContain('leg-repaired');
+  },
+);
