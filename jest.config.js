@@ -7,6 +7,8 @@ import {
   ON_BOTH_ENGINES,
   SUITE_DIRS,
   SYSTEM_SUITES,
+  TOO_SLOW_FOR_CI,
+  TOO_SLOW_FOR_QUICK,
 } from './dist/test/support/suites.js';
 
 // Node parses these certificates at every start, which doubles the run time of a short `dmio` command (from 50 to
@@ -36,6 +38,8 @@ subscribe('child_process', ({ process: child }) =>
 const DIST = `${import.meta.dirname}/dist/test`;
 const matchSuites = (...names) =>
   names.flatMap((name) => SUITE_DIRS[name]).map((dir) => `${DIST}/${dir}/**/*.test.js`);
+const matchFiles = (names) => names.map((name) => `${DIST}/${name}.test.js`);
+const excludeFiles = (names) => matchFiles(names).map((pattern) => `!${pattern}`);
 
 /** Defines a Jest project. Test daemons use `engine`; see test/support/process/programs.ts. */
 const defineProject = (testMatch, engine = 'auto') => ({
@@ -47,17 +51,23 @@ const defineProject = (testMatch, engine = 'auto') => ({
   globals: { TEST_ENGINE: engine },
 });
 
-/** The projects of each suite: those of test/support/suites.ts, and three other selections of the same files. */
+/** The projects of each suite: those of test/support/suites.ts, and other selections of the same files. */
 const PROJECTS = {
-  ...Object.fromEntries(
-    Object.keys(SUITE_DIRS).map((name) => [name, [defineProject(matchSuites(name))]]),
-  ),
+  ...Object.fromEntries(SYSTEM_SUITES.map((name) => [name, [defineProject(matchSuites(name))]])),
+  quick: [defineProject([...matchSuites('quick'), ...excludeFiles(TOO_SLOW_FOR_QUICK)])],
+  integration: [
+    defineProject([
+      ...matchSuites('integration'),
+      ...matchFiles(TOO_SLOW_FOR_QUICK),
+      ...excludeFiles(TOO_SLOW_FOR_CI),
+    ]),
+    defineProject(matchFiles(ON_BOTH_ENGINES.map((name) => `integration/${name}`)), 'node'),
+  ],
+  slow: [defineProject(matchFiles(TOO_SLOW_FOR_CI))],
   all: [defineProject(matchSuites(...Object.keys(SUITE_DIRS).filter((name) => !hasSetup(name))))],
   long: [defineProject(matchSuites('quick', 'integration'))],
   'node-engine': [defineProject(matchSuites('integration'), 'node')],
 };
-const repeated = ON_BOTH_ENGINES.map((name) => `${DIST}/integration/${name}.test.js`);
-PROJECTS.integration.push(defineProject(repeated, 'node'));
 
 const suite = process.env.DMIOD_TEST_SUITE ?? 'all';
 if (!Object.hasOwn(PROJECTS, suite)) {

@@ -1,4 +1,5 @@
-// Divides the test files into suites by their directories. jest.config.js runs one suite at a time.
+// Divides the test files into suites by their directories, with exceptions for slow files. jest.config.js
+// runs one suite at a time.
 import { existsSync, readdirSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -13,6 +14,77 @@ export const SUITE_DIRS: Readonly<Record<string, readonly string[]>> = {
   integration: ['integration'],
   ...Object.fromEntries(SYSTEM_SUITES.map((name) => [name, [`system/${name}`]])),
 };
+
+/** The files of `quick` that run in `integration` instead, so that `npm test` stays below four minutes. */
+export const TOO_SLOW_FOR_QUICK = [
+  'commands/adopt',
+  'commands/assemble',
+  'commands/bad-blocks',
+  'commands/checksums',
+  'commands/conditions',
+  'commands/corrupt-source',
+  'commands/current-legs',
+  'commands/daemon-process',
+  'commands/deleted-state',
+  'commands/disk-legs',
+  'commands/dropped-writes',
+  'commands/enlarged-legs',
+  'commands/existing-data',
+  'commands/failing-state-dir',
+  'commands/foreign-metadata',
+  'commands/live-changes',
+  'commands/maintenance',
+  'commands/migrate',
+  'commands/native-legs',
+  'commands/network',
+  'commands/newer-formats',
+  'commands/on-peer-loss',
+  'commands/read-only',
+  'commands/read-only-trust',
+  'commands/remote-holes',
+  'commands/resize',
+  'commands/restart',
+  'commands/restored-state',
+  'commands/scrub-repair',
+  'commands/serve',
+  'commands/smaller-legs',
+  'commands/unreadable-head',
+  'commands/usage-errors',
+  'commands/used-disks',
+  'unit/mirror/diverged-legs',
+  'unit/repository/jest-run',
+];
+
+/** The files of `integration` that form the soak's suite `slow` instead, because CI has half an hour. */
+export const TOO_SLOW_FOR_CI = [
+  'integration/backup',
+  'integration/bench',
+  'integration/commands/hot-plug',
+  'integration/departure',
+  'integration/departure-unwritable',
+  'integration/failed-disk',
+  'integration/failover',
+  'integration/frozen-filesystem',
+  'integration/fstab-legs',
+  'integration/kubernetes/contract',
+  'integration/lazy-zeroing',
+  'integration/model-witness',
+  'integration/mounted-legs',
+  'integration/move',
+  'integration/outdating',
+  'integration/pacemaker-agent',
+  'integration/page/page',
+  'integration/peer-advice',
+  'integration/proportional-work',
+  'integration/recovery-page',
+  'integration/relay',
+  'integration/replication',
+  'integration/roles',
+  'integration/sim/exhaustive',
+  'integration/slow-bad-sector',
+  'integration/takeover',
+  'integration/witness',
+];
 
 /** Returns whether the suite has a setup.ts, which builds the images of its guests or containers. */
 export function hasSetup(suite: string): boolean {

@@ -2,7 +2,7 @@
 // without the timings of an earlier run, Jest starts small files last, however long they take.
 
 /** Files that would run alone at the end if they started in alphabetical order. */
-const STARTS_FIRST = /\/integration\/(model|sim\/swarm|takeover)\.test\.js$/;
+const STARTS_FIRST = /\/integration\/(model|sim\/swarm)\.test\.js$/;
 
 /** Implements the required methods of Jest's `testSequencer` interface. */
 export default class LongestFirstSequencer {
