@@ -5,7 +5,6 @@
  * starts in a hole inside that reservation, Debian 12's Linux 6.1 takes the whole reservation for a hole,
  * except for its cached pages. FIEMAP does not list reservations, so it can confirm a hole.
  */
-/* eslint-disable no-restricted-syntax -- the callers block in lseek(2) on the same file */
 import { statfsSync } from 'node:fs';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { XFS_SUPER_MAGIC } from './filesystem.ts';
@@ -26,14 +25,14 @@ export function seekData(fd: number, start: number): number {
   let end = calls.lseek(fd, start, SEEK.DATA);
   // ENXIO means that only a hole follows, or that `start` is beyond the end of the file.
   if (end === -ERRNO.ENXIO) end = calls.lseek(fd, 0, SEEK.END);
-  return end > start && isOnXfs(fd) ? findWrittenExtent(fd, start, end) : end;
+  return end > start && mayBeOnXfs(fd) ? findWrittenExtent(fd, start, end) : end;
 }
 
-function isOnXfs(fd: number): boolean {
+function mayBeOnXfs(fd: number): boolean {
   try {
     return statfsSync(`/proc/self/fd/${fd}`).type === XFS_SUPER_MAGIC;
   } catch {
-    return false;
+    return true;
   }
 }
 
