@@ -13,7 +13,6 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../client/context.ts';
 import { checkCanPersist, disableAtBoot, isEnabledAtBoot } from './persistent.ts';
 import { unmountSnapshotsOn } from './snapshot-mount.ts';
-import { listDiskMounts } from '../../daemon/host/os/disk-users.ts';
 import { tryReadDir, tryReadFile } from '../../daemon/host/os/try-read.ts';
 import { runProgramSync } from '../../daemon/host/os/programs.ts';
 
@@ -269,17 +268,19 @@ async function hasFailed(context: CommandContext, name: string): Promise<boolean
 
 /**
  * Unmounts and stops the device-mapper and md devices that are stacked on `device`, such as logical
- * volumes, from the top down. Nothing else stops those at shutdown. Errors are ignored.
+ * volumes, from the top down. Nothing else stops those at shutdown. If `device` is a loop device, it is
+ * stopped too. Errors are ignored.
  */
 function stopStackedDevices(device: string): void {
   const run = (program: string, ...args: string[]): string => runProgramSync(program, args).stdout;
   // lsblk lists each device before the devices that are stacked on it.
   const lines = run('lsblk', '--raw', '--noheadings', '--output=KNAME', device).split('\n');
-  for (const name of lines.filter((line) => /^(dm-|md)\d+$/.test(line)).reverse()) {
+  for (const name of lines.filter((line) => /^(dm-\d+|md\d+|loop.+)$/.test(line)).reverse()) {
     const path = `/dev/${name}`;
     run('umount', '--all-targets', path);
     if (name.startsWith('md')) run('mdadm', '--stop', path);
-    else run('dmsetup', 'remove', path);
+    else if (name.startsWith('dm-')) run('dmsetup', 'remove', path);
+    else if (/^loop\d+$/.test(name)) run('losetup', '--detach', path);
   }
 }
 
@@ -291,10 +292,7 @@ function stopLoopDevices(device: string, mounts: readonly string[]): void {
   for (const name of tryReadDir('/sys/block')) {
     const file = tryReadFile(`/sys/block/${name}/loop/backing_file`) ?? '';
     const isOnDevice = file.replace(/p\d+$/, '') === device;
-    if (!isOnDevice && !mounts.some((path) => file.startsWith(`${path}/`))) continue;
-    for (const { path } of listDiskMounts(`/sys/block/${name}`).toReversed())
-      runProgramSync('umount', [path]);
-    stopStackedDevices(`/dev/${name}`);
-    runProgramSync('losetup', ['--detach', `/dev/${name}`]);
+    if (isOnDevice || mounts.some((path) => file.startsWith(`${path}/`)))
+      stopStackedDevices(`/dev/${name}`);
   }
 }
