@@ -411,8 +411,8 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
   }
   if (why === 'in-fstab')
     return reAdd(
-      `leg ${leg} was changed outside dmiod, and /etc/fstab can mount it in place of the mirror, so it may have ` +
-        `newer files. Mount the leg read-only to copy them, and use /dev/dmiod/${name} in /etc/fstab`,
+      `leg ${leg} was changed outside dmiod, and may have newer files if /etc/fstab has mounted it in place of the ` +
+        `mirror. Mount the leg read-only to copy them, and use /dev/dmiod/${name} in /etc/fstab`,
       'To overwrite the leg afterward',
     );
   if (why === 'not-the-leg')

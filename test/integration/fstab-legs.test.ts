@@ -86,6 +86,21 @@ it('keeps the files on a leg that is unmounted only after the mirror has started
   expect(await listFiles()).toContain('newest');
 });
 
+it.each([
+  'before the daemon starts',
+  'while the mirror runs without the mounted leg',
+  'between two starts',
+])('keeps the files on a leg whose line is corrected %s', async (when) => {
+  setFstab(`UUID=${UUID}`);
+  if (when !== 'before the daemon starts') await host.start();
+  if (when === 'between two starts') await host.kill('SIGTERM');
+  setFstab('/dev/dmiod/data');
+  await sh('umount mnt');
+  if (!when.startsWith('while')) await host.start();
+  await waitForRefusal();
+  expect(await listFiles()).toContain('newest');
+});
+
 it('overwrites a mounted leg that fstab cannot find', async () => {
   await sh('umount mnt');
   await host.start();

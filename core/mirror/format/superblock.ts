@@ -117,8 +117,8 @@ export interface Superblock {
   /** Set while the bitmap may list space that is not zeroed yet (../zeroing/README.md). */
   readonly isZeroing?: true | undefined;
   /**
-   * The time of writing in milliseconds since 1970. It is only displayed, and never used for
-   * decisions.
+   * The time of writing in milliseconds since 1970. It is never used to order superblocks, because
+   * clocks can be wrong.
    */
   readonly writtenAtMs: number;
   readonly dataSectors: number;

@@ -205,7 +205,7 @@ function createReturnProbes(
         ? 'as-left'
         : 'none';
     },
-    fstab: () => probeFstab(legs, path, device, stamp),
+    fstab: () => probeFstab(legs, path, device, stamp, superblock),
     exportData: () => (open instanceof RemoteLeg && !open.isContentUnchanged ? 'lost' : 'kept'),
     // If the mirror was started from a clone of another leg, this leg may have received writes after the
     // clone was made but before the next superblock update. The superblocks are then equal, and only the
@@ -229,7 +229,7 @@ function toError(name: string, leg: LegInspection, reason: LegRefusalReason): Co
   const messages: Partial<Record<LegRefusalReason, string>> = {
     'has-data': `contains ${notes.partitionMatch ?? notes.signature} that does not match the mirror's data; ${OVERWRITE_HINT}`,
     'newer-writes': `holds writes that the mirror does not have, so the mirror may be running on an older clone; ${OVERWRITE_HINT}`,
-    'in-fstab': `may have newer files, because /etc/fstab can mount it. To overwrite it, run: dmio leg re-add ${names}`,
+    'in-fstab': `may have newer files, because /etc/fstab may have mounted it. To overwrite it, run: dmio leg re-add ${names}`,
     blank: `is blank. To use it, run: dmio leg replace ${names} ${shellQuote(path)}`,
     'not-the-leg':
       `${facts.key === 'other' ? 'is not' : 'may not be'} the file or disk that was previously at this path. To ` +

@@ -73,7 +73,7 @@ export const FACT_VALUES = {
    * An unchanged stamp or digest also proves `as-left`.
    */
   tag: ['as-left', 'none', 'reused'],
-  /** Whether an entry of /etc/fstab mounts the leg while the mirror is stopped (fstab-entry.ts). */
+  /** Whether an entry of /etc/fstab may have mounted the leg while the mirror was stopped (fstab-entry.ts). */
   fstab: ['none', 'listed', 'unknown'],
 
   // For a new mirror.

@@ -6,9 +6,14 @@
  * An entry finds a leg if it still has the path that the disk had before it became a leg, or if it has the
  * filesystem's UUID or label. udev hides those tags, but mount(8) scans all disks if udev has no link
  * (EVALUATE in blkid(8)), which is the case while the mirror is stopped.
+ *
+ * The operator may correct the entry before the daemon sees it. An fstab that has been edited since the
+ * mirror last used the leg therefore counts as having had such an entry.
  */
-import { readFile, realpath } from 'node:fs/promises';
+import { readFile, realpath, stat } from 'node:fs/promises';
 import type { BlockDevice } from '../../../core/block/device.ts';
+import { isLegUri } from '../../../core/control/leg-name.ts';
+import type { Superblock } from '../../../core/mirror/format/superblock.ts';
 import { parseFstab } from '../../host/os/fstab.ts';
 import { getErrorCode } from '../../host/os/system-error.ts';
 import type { WriteStamp } from '../../state/device-record.ts';
@@ -19,7 +24,8 @@ import { probeLeg } from './inspect.ts';
 /**
  * Returns the fact `fstab` for an open leg.
  * @param device the view of the leg through which to read
- * @param stamp the leg's write stamp, which remembers an entry that the operator has corrected since
+ * @param stamp the leg's write stamp, which remembers an earlier `listed` even if the clock is set back
+ * @param superblock the leg's superblock, which was written no later than the mirror's last use of the leg
  * @throws Error if /etc/fstab or the leg cannot be read
  */
 export async function probeFstab(
@@ -27,10 +33,13 @@ export async function probeFstab(
   path: string,
   device: BlockDevice,
   stamp: WriteStamp | undefined,
+  superblock: Superblock | undefined,
 ): Promise<FactValue<'fstab'>> {
   if (stamp?.wasInFstab === true) return 'listed';
-  const sources = await listSources();
+  if (isLegUri(path)) return 'none';
+  const { sources, editedAtMs } = await readFstab();
   if (sources.includes(path)) return 'listed';
+  if (superblock !== undefined && editedAtMs > superblock.writtenAtMs) return 'listed';
   if (!legs.isOpenDisk(path)) return 'none';
   const names = [await realpath(path)];
   const content = await probeLeg(legs, path, device);
@@ -40,13 +49,15 @@ export async function probeFstab(
   return resolved.some((source) => names.includes(source)) ? 'listed' : 'none';
 }
 
-async function listSources(): Promise<readonly string[]> {
+async function readFstab(): Promise<{ sources: readonly string[]; editedAtMs: number }> {
   // mount(8) obeys this variable too.
   const file = process.env['LIBMOUNT_FSTAB'] ?? '/etc/fstab';
   try {
-    return parseFstab(await readFile(file, 'utf8')).map(({ source }) => source);
+    const sources = parseFstab(await readFile(file, 'utf8')).map(({ source }) => source);
+    // Unlike the mtime, the ctime also advances when an older copy of the file is moved back.
+    return { sources, editedAtMs: (await stat(file)).ctimeMs };
   } catch (error) {
-    if (getErrorCode(error) === 'ENOENT') return [];
+    if (getErrorCode(error) === 'ENOENT') return { sources: [], editedAtMs: 0 };
     throw error;
   }
 }

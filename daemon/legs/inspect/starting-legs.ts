@@ -144,7 +144,7 @@ class StartInspector {
           this.mirror.legs.timeouts.findError(path)?.message ??
           `${path} cannot be checked for existing data: ${notes.error}`;
       else if (verdict.kind === 'leave-out' && verdict.reason === 'in-fstab')
-        note = `${path} may have newer files, because /etc/fstab can mount it`;
+        note = `${path} may have newer files, because /etc/fstab may have mounted it`;
       else if (verdict.kind === 'leave-out') {
         const kept = decided.flatMap(([other, { kind }]) => (kind === 'leave-out' ? [] : [other]));
         note = `${await describeLeg(leg, kept)} that does not match the mirror's data`;
@@ -189,7 +189,7 @@ class StartInspector {
       return list(device, authoritative.blockBytes ?? legs.blockBytes);
     });
     const inspection = inspectLeg(path, {
-      ...createWriteProbes(this.mirror, path, image),
+      ...createWriteProbes(this.mirror, planned, image),
       body: async () =>
         (await image.hasModifiedBody(listImages(this.inSync))) ? 'modified' : 'intact',
       crashEvidence: () => this.findCrashEvidence(leg),
@@ -386,7 +386,7 @@ function listImages(legs: readonly StartingLeg[]): LegImage[] {
 /** Returns the probes that compare a leg with what the mirror left there. */
 function createWriteProbes(
   { legs, record, authoritative }: StartingMirror,
-  path: string,
+  { path, onDisk }: ProposedLeg,
   image: LegImage,
 ): Probes {
   const stamps = Object.values(record?.left ?? {});
@@ -407,7 +407,7 @@ function createWriteProbes(
       return stamp === undefined ? classifyStamp(record?.left?.[path]) : 'same';
     },
     head: async () => (await getHead()).state,
-    fstab: () => probeFstab(legs, path, device, record?.left?.[path]),
+    fstab: () => probeFstab(legs, path, device, record?.left?.[path], onDisk?.superblock),
     async hasRunElsewhere() {
       const isNewer =
         record?.mirror?.seen !== undefined && authoritative.generation > record.mirror.generation;
