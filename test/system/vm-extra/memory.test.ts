@@ -190,7 +190,9 @@ it("does not deadlock Debian 12's kernel when memory runs out suddenly", async (
     dmio doctor | grep -E 'warn +memory protection'
     systemctl restart dmiod
     dmio doctor | grep -E 'ok +memory protection'`;
-  const { code, console } = await guest.boot(script, { memory: '512M', timeoutMs: 600_000 });
+  // The script limits each round to a minute, and the boot must allow for all of them.
+  const timeoutMs = (2 * ROUNDS + 2) * 60_000;
+  const { code, console } = await guest.boot(script, { memory: '512M', timeoutMs });
   expect(code).toBe(0);
   expect(console.match(/Killed process/g)?.length).toBeGreaterThanOrEqual(ROUNDS);
   expect(console).not.toMatch(/I\/O error|EXT4-fs error/);
