@@ -20,7 +20,7 @@ import { openFileDevice } from '../host/files/open-file.ts';
 import { describeError } from '../host/os/system-error.ts';
 import { runBlkid } from './blkid.ts';
 import { findMetadataEnd } from './metadata-io.ts';
-import { readSectors, submitOneRequest } from './sector-io.ts';
+import { readRange, submitOneRequest } from './sector-io.ts';
 import { withTimeout } from '../host/os/timing.ts';
 
 /** The longest time that a command waits for a tag, because a disk that is given up may be hung. */
@@ -47,7 +47,7 @@ async function writeTag(path: string, loop: Loop): Promise<void> {
     const deviceSectors = await findMetadataEnd(device);
     // Flush each copy before the next one is written, so that a power failure tears at most one.
     for (const sector of Object.values(locateSuperblocks(deviceSectors))) {
-      const bytes = await readSectors(device, sector, SUPERBLOCK_SECTORS);
+      const bytes = await readRange(device, sector, sector + SUPERBLOCK_SECTORS);
       if (!setContentTag(bytes, deviceSectors, tag)) continue;
       const errno =
         (await submitOneRequest(device, REQ_OP.WRITE, sector, bytes)) ||
@@ -72,7 +72,7 @@ export async function checkContentTag(
   const deviceSectors = await findMetadataEnd(reader);
   const { a } = locateSuperblocks(deviceSectors);
   if (a < 0) return 'untagged';
-  const tag = getContentTag(await readSectors(reader, a, SUPERBLOCK_SECTORS), deviceSectors);
+  const tag = getContentTag(await readRange(reader, a, a + SUPERBLOCK_SECTORS), deviceSectors);
   if (tag === 0) return 'untagged';
   return tag === (await computeContentTag(device)) ? 'same' : 'other';
 }

@@ -6,7 +6,7 @@
  * because the data of a mirror can contain the superblock of another mirror. A superblock records the size of its
  * device, so a block that is found at the wrong place is rejected.
  */
-import { sectorsFloor, sectorsToBytes } from '../../core/base/units.ts';
+import { sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { MAX_QUERY_SECTORS } from '../../core/block/extent.ts';
 import { isHole } from './holes.ts';
@@ -73,18 +73,31 @@ async function findEndOfData(device: BlockDevice): Promise<number> {
       step = Math.min(2 * step, MAX_QUERY_SECTORS);
     } else if (step > chunkSectors) step /= 2;
     else {
-      const bytes = await readRange(device, start, end);
-      if (isZero(bytes, bytes.length)) end = start;
-      for (; end > start; end -= UNIT_SECTORS) {
-        const block = bytes.subarray(
-          sectorsToBytes(end - start - UNIT_SECTORS),
-          sectorsToBytes(end - start),
-        );
-        if (!isZero(block, block.length)) return end;
-      }
+      const found = await findEndOfDataInRange(device, start, end);
+      if (found > 0) return found;
+      end = start;
       readSectors += step;
       step = chunkSectors = Math.min(readSectors, MAX_CHUNK_SECTORS);
     }
   }
   return 0;
+}
+
+/**
+ * Like `findEndOfData`, for the sector range [from, to). It reads forward, so that a hard disk seeks once, and in
+ * small pieces, because large buffers would pile up until the next full garbage collection.
+ */
+async function findEndOfDataInRange(
+  device: BlockDevice,
+  from: number,
+  to: number,
+): Promise<number> {
+  let end = 0;
+  for (let first = from; first < to; first += CHUNK_SECTORS) {
+    const bytes = await readRange(device, first, Math.min(first + CHUNK_SECTORS, to));
+    if (isZero(bytes, bytes.length)) continue;
+    const sector = first + sectorsFloor(bytes.findLastIndex((byte) => byte !== 0));
+    end = sector - (sector % UNIT_SECTORS) + UNIT_SECTORS;
+  }
+  return end;
 }

@@ -51,25 +51,13 @@ export async function readRange(device: BlockDevice, from: number, to: number): 
   const end = Math.ceil(to / block) * block;
   const bytes = Buffer.alloc(sectorsToBytes(end - first));
   for (let at = first; at < end; at += device.limits.maxSectors) {
-    const sectors = Math.min(device.limits.maxSectors, end - at);
-    bytes.set(await readSectors(device, at, sectors), sectorsToBytes(at - first));
+    const offset = sectorsToBytes(at - first);
+    const piece = bytes.subarray(offset, offset + sectorsToBytes(device.limits.maxSectors));
+    const errno = await submitOneRequest(device, REQ_OP.READ, at, piece);
+    if (errno !== ERRNO.OK)
+      throw new ControlError('io', `leg ${device.name} cannot be read: ${errnoName(errno)}`);
   }
   return bytes.subarray(sectorsToBytes(from - first), sectorsToBytes(to - first));
-}
-
-/**
- * Reads sectors with one request, which must satisfy the queue limits of the device.
- * @throws ControlError with code `io`
- */
-export async function readSectors(
-  device: BlockDevice,
-  sector: number,
-  sectors: number,
-): Promise<Buffer> {
-  const bytes = Buffer.alloc(sectorsToBytes(sectors));
-  const errno = await submitOneRequest(device, REQ_OP.READ, sector, bytes);
-  if (errno === ERRNO.OK) return bytes;
-  throw new ControlError('io', `leg ${device.name} cannot be read: ${errnoName(errno)}`);
 }
 
 /**

@@ -4,9 +4,11 @@ import { readdirSync, readFileSync, rmSync } from 'node:fs';
 
 import { call } from '../../cli/client/connection.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
+import { needs } from '../support/capabilities.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { DAEMON_ARGS, isReady, startProgram } from '../support/process/programs.ts';
+import { runProgram } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
 
 const MIB = 2 ** 20;
@@ -73,4 +75,27 @@ it('uses no more memory, descriptors or threads after many mirrors and clients',
   expect(getGrowth('threads')).toBeLessThan(CYCLES / 10);
   // A leak of one client's write in each cycle would add 40 MiB.
   expect(getGrowth('memoryMib')).toBeLessThan(25);
+});
+
+describe('on blank disks', () => {
+  needs('loop devices');
+  const disks: string[] = [];
+  afterEach(() => {
+    for (const disk of disks.splice(0)) runProgram('losetup', '--detach', disk);
+  });
+
+  it('needs little memory for the 500 MiB of zeros that a create reads from each disk', async () => {
+    for (const file of [sandbox.path('a.img'), sandbox.path('b.img')]) {
+      runProgram('truncate', '--size=600M', file);
+      disks.push(runProgram('losetup', '--find', '--show', file).trim());
+    }
+    const daemon = startProgram(sandbox.dir, ...DAEMON_ARGS);
+    const { pid } = await daemon.waitUntil(() => isReady(daemon));
+    const readPeakMib = (): number =>
+      Number(/^VmHWM:\s+(\d+)/m.exec(readFileSync(`/proc/${pid}/status`, 'utf8'))?.[1]) / 1024;
+    const idleMib = readPeakMib();
+    sandbox.ok('create', 'data', '--mirror', ...disks);
+    // The peak grows by about 90 MiB. Buffers of 16 MiB would make that 170 MiB.
+    expect(readPeakMib() - idleMib).toBeLessThan(130);
+  });
 });

@@ -3,7 +3,7 @@
 import { readFileSync, renameSync } from 'node:fs';
 
 import { REQ_OP } from '../../../core/block/op.ts';
-import { readSectors, submitOneRequest } from '../../../daemon/legs/sector-io.ts';
+import { readRange, submitOneRequest } from '../../../daemon/legs/sector-io.ts';
 import type { DeviceManager } from '../../../daemon/devices/manager.ts';
 import {
   getBlockDevice,
@@ -34,7 +34,7 @@ async function expectRead(
   const device = manager.devices.getRunning('ro');
   expect(device.exported.readOnly).toBe(true);
   for (let i = 0; i < 4; i += 1) {
-    expect(await readSectors(getBlockDevice(device), 0, 8)).toEqual(expected);
+    expect(await readRange(getBlockDevice(device), 0, 8)).toEqual(expected);
   }
   expect(await submitOneRequest(getBlockDevice(device), REQ_OP.FLUSH, 0, null)).toBe(0);
   const [ro] = await manager.status('ro');

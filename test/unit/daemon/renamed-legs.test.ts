@@ -6,7 +6,7 @@ import { copyFileSync } from 'node:fs';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
-import { readSectors, submitOneRequest } from '../../../daemon/legs/sector-io.ts';
+import { readRange, submitOneRequest } from '../../../daemon/legs/sector-io.ts';
 import { getBlockDevice, TestHost, runCommand } from '../../support/daemon/device-manager.ts';
 
 const DATA = Buffer.alloc(4096, 7);
@@ -64,7 +64,7 @@ it('suggests dmio assemble if all legs were renamed, and assembles from the new 
   expect(await host.manager.status('m')).toMatchObject([failedStatus]);
   const reassembled = await runCommand(host.manager, 'assemble', { legs: [newB, newA] });
   expect(
-    await readSectors(getBlockDevice(host.manager.devices.getRunning(reassembled.name)), 0, 8),
+    await readRange(getBlockDevice(host.manager.devices.getRunning(reassembled.name)), 0, 8),
   ).toEqual(DATA);
   expect(await host.manager.status()).toMatchObject([
     { name: 'm', legs: [{ leg: newA }, { leg: newB }] },
