@@ -334,7 +334,8 @@ export class Device {
 
   private checkKnownCorruption(status: DeviceStatus): void {
     const isReported =
-      status.cause?.code === 'unrecoverable-corruption' || (status.scrub?.mismatchedBytes ?? 0) > 0;
+      status.conditions.some(({ code }) => code === 'unrecoverable-corruption') ||
+      (status.scrub?.mismatchedBytes ?? 0) > 0;
     const isLost = this.lostBlock?.isDetectable === true;
     check(
       isReported || !isLost || !this.isLossReported,
