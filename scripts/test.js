@@ -6,7 +6,11 @@
 import { spawn } from 'node:child_process';
 import { join } from 'node:path';
 
-import { ensureRequirements, listRequirements } from '../dist/test/support/requirements.js';
+import {
+  buildSearchPath,
+  ensureRequirements,
+  listRequirements,
+} from '../dist/test/support/requirements.js';
 
 const args = process.argv.slice(2);
 const defaultSuite = args.length === 0 ? 'quick' : 'all';
@@ -19,6 +23,8 @@ const jest = spawn(process.execPath, [join(root, 'node_modules/jest/bin/jest.js'
   stdio: 'inherit',
   env: {
     ...process.env,
+    // The directories in which the check above has found the programs.
+    PATH: buildSearchPath(process.env.PATH).join(':'),
     DMIOD_TEST_SUITE: suite,
     NODE_OPTIONS: '--experimental-vm-modules --disable-warning=ExperimentalWarning',
   },
