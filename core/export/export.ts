@@ -134,6 +134,8 @@ export class Export implements ServedExport {
    * Called when the shutdown begins, so that the device can stop delaying the requests in flight.
    */
   onShutdown: (() => void) | null = null;
+  /** Returns true if another host has taken over the device, which then fails every request. */
+  isTakenOver = (): boolean => false;
 
   private readonly ownDescription: string;
   private readonly forcedReadOnly: boolean;

@@ -569,6 +569,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   private queueReply(request: ExportRequest): void {
+    // A forwarder would pass EIO on to its client. After ESHUTDOWN, it resends the request to the
+    // host that has taken over.
+    if (request.error !== 0 && this.negotiated.isForwarder === true && this.target.isTakenOver())
+      request.reject(REJECTION.SHUTTING_DOWN);
     // If the input has closed, a request that was cut short gets no error reply. When the daemon is
     // restarting, the Linux nbd driver then resends the request on its next connection, and the
     // application sees no error.

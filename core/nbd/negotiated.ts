@@ -42,6 +42,8 @@ export interface NegotiatedOptions {
    * fail until then.
    */
   readonly needsTakeover?: boolean;
+  /** True if the client is a peer that forwards the requests of its own clients (core/handover). */
+  readonly isForwarder?: boolean;
 }
 
 /** The settings of a client that has selected an export without negotiating any other option. */

@@ -207,6 +207,25 @@ it('keeps the writer of a third host through a move and a failover', async () =>
   expect(oracle.findViolations(await a.read())).toEqual([]);
 });
 
+it('resends a request to the new server if the lost host returns and cannot execute it', async () => {
+  const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, '--size 16M');
+  const c = await addThirdHost();
+  const guest = await startGuest(c, 1);
+  // With this contact, b learns that c has the right to write, and will keep it although c is silent.
+  expect((await b.read())[0]).toBe(1);
+  a.daemon?.signal('SIGSTOP');
+  const write = guest.run('write -P 2 0 4k');
+  await c.status();
+  // Host c must still use its connection to a when that host returns and answers the write.
+  c.daemon?.signal('SIGSTOP');
+  await b.ok('failover a');
+  a.daemon?.signal('SIGCONT');
+  await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');
+  c.daemon?.signal('SIGCONT');
+  expect(await write).toContain('wrote');
+  expect((await b.read())[0]).toBe(2);
+});
+
 it('lets a host that was down during a failover find the new server', async () => {
   const [a, b] = await startPair(fixture.dir, HOST_OPTIONS, EXCLUSIVE);
   const c = await addThirdHost();

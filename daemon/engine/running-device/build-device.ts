@@ -158,6 +158,7 @@ export function buildDevice(
   const fixed = { suspendable, top, exported, clientStats, attach, onExportChange };
   const parts: BuiltDevice = { ...built, ...fixed, spec };
   exported.onWritersGone = () => findRemoteDevice(parts)?.onWritersGone();
+  exported.isTakenOver = () => parts.mirror !== null && parts.mirror.takeoverMessage !== null;
   exported.onShutdown = () => {
     parts.mirror?.stopWaitingForLegs();
     if (parts.forwarder === null) return;

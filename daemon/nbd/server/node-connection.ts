@@ -496,7 +496,7 @@ export class NodeConnection implements SessionStream, ByteSink {
       if (isHandoffTarget(selectedExport)) {
         this.handOff(
           selectedExport,
-          this.applyLimits(handshake),
+          this.buildSessionOptions(handshake),
           chunk.subarray(offset + consumed),
         );
         return chunk.length - offset;
@@ -509,7 +509,7 @@ export class NodeConnection implements SessionStream, ByteSink {
         selectedExport,
         this.context.arena,
         this,
-        this.applyLimits(handshake),
+        this.buildSessionOptions(handshake),
         () => this.context.onErrorReply(this.peer),
       );
     } else if (handshake.state === 'TLS') {
@@ -539,9 +539,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.consumeChunk(rest, this.negotiate(rest, 0));
   }
 
-  private applyLimits({ negotiated }: ServerHandshake<ServedExport>): NegotiatedOptions {
+  private buildSessionOptions({ negotiated }: ServerHandshake<ServedExport>): NegotiatedOptions {
     const { maxHeldBytes } = this.context.getLimits();
-    return maxHeldBytes === undefined ? negotiated : { ...negotiated, maxHeldBytes };
+    const isForwarder = this.identity.forwarder !== undefined;
+    return { ...negotiated, isForwarder, ...(maxHeldBytes !== undefined && { maxHeldBytes }) };
   }
 
   /**
