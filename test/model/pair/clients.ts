@@ -204,7 +204,12 @@ export class Client {
     if (!isRevoked) for (const at of sectors) content.allow(at, [tag]);
     const flags = usesFua ? COMMAND_FLAG.FUA : 0;
     const request = { type: COMMAND.WRITE, flags, ...toRange(sector, count) };
+    const earlierGuests = this.clients.guests;
     await this.send(request, encodeSectors(tag, sector, count));
+    // A host can fall silent before it has passed on the reply to a rival's first write, and lose its right meanwhile.
+    const hasSuccessor = this.clients.guests.some((guest) => !earlierGuests.includes(guest));
+    const isOusted = this.mayBeRevoked && hasSuccessor && this.clients.admissions === 0;
+    if (this.state === 'rival' && isOusted) this.state = 'revoked';
     check(!isRevoked, 'a write has succeeded after the host was declared lost');
     if (this.state !== 'revoked') {
       for (const at of sectors) content.onAcknowledged(at, [tag], usesFua);
