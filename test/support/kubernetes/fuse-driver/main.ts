@@ -13,6 +13,27 @@ interface Attachment {
   readonly epoch: number | null;
 }
 
+/** These numbers lie above those that `losetup --find` gives to other tests. */
+const LOOP_NUMBERS = Array.from({ length: 64 }, (_, i) => 100 + i);
+
+/**
+ * Returns a new loop device for `file`. The kernel syncs the file during the setup, which takes as long as the mirror
+ * is suspended. `losetup --find` would meanwhile wait for that same device on all nodes, because they share one kernel.
+ */
+async function attachLoopDevice(file: string): Promise<string> {
+  let failure: unknown = 'all are in use';
+  for (const name of LOOP_NUMBERS.map((number) => `loop${number}`)) {
+    if (existsSync(`/sys/block/${name}/loop`)) continue;
+    try {
+      await run('flock', '--nonblock', `/dev/shm/dmiod-${name}`, 'losetup', `/dev/${name}`, file);
+      return `/dev/${name}`;
+    } catch (error) {
+      failure = error;
+    }
+  }
+  throw new Error(`cannot set up a loop device for ${file}: ${String(failure)}`);
+}
+
 function createFuseAttacher(daemon: Daemon): Attacher {
   const toPath = (name: string, suffix: string) => join(dirname(daemon.socket), name + suffix);
   const read = (name: string): Attachment | undefined =>
@@ -45,7 +66,7 @@ function createFuseAttacher(daemon: Daemon): Attacher {
         () => existsSync(pidFile) || undefined,
         () => `nbdfuse has not opened ${name}`,
       );
-      const device = await run('losetup', '--find', '--show', file);
+      const device = await attachLoopDevice(file);
       writeFileSync(toPath(name, '.loop'), JSON.stringify({ device, epoch }));
       return device;
     },
