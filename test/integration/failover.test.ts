@@ -14,7 +14,9 @@ import {
   waitForProgress,
   waitForServer,
 } from '../support/process/move-hosts.ts';
+import { getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
+import { runOrThrow } from '../support/process/run.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const EXCLUSIVE = '--size 16M --exclusive';
@@ -34,6 +36,13 @@ async function addThirdHost(): Promise<MoveHost> {
   const c = await new MoveHost(join(fixture.dir, 'c'), HOST_OPTIONS).start();
   await c.ok('create data --forward a');
   return c;
+}
+
+/** Returns the length of the receive queue for each connection that the host has accepted from a peer. */
+async function listUnreadBytes({ name }: MoveHost): Promise<number[]> {
+  const filter = ['state', 'established', 'src', getPeerAddress(name)];
+  const lines = await runOrThrow('ss', ['--no-header', '--tcp', '--numeric', ...filter]);
+  return lines.split('\n').map((line) => parseInt(line, 10));
 }
 
 const listCodes = async (host: MoveHost): Promise<string[]> =>
@@ -215,7 +224,7 @@ it('resends a request to the new server if the lost host returns and cannot exec
   expect((await b.read())[0]).toBe(1);
   a.daemon?.signal('SIGSTOP');
   const write = guest.run('write -P 2 0 4k');
-  await c.status();
+  await pollUntil(async () => (await listUnreadBytes(a)).some((bytes) => bytes > 4096));
   // Host c must still use its connection to a when that host returns and answers the write.
   c.daemon?.signal('SIGSTOP');
   await b.ok('failover a');
