@@ -2,7 +2,7 @@
 // so the tests make the CSI calls and set the nodes' Ready conditions themselves.
 import { randomBytes } from 'node:crypto';
 import { mkdirSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
-import { unlinkSync } from 'node:fs';
+import { rmdirSync, unlinkSync } from 'node:fs';
 import { request } from 'node:https';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -235,8 +235,10 @@ export class TestNode {
     await this.kill();
     // The kernel closes the files of a killed daemon with a delay.
     await pollUntil(async () => (await runAsync('/', 'umount', disk)).code === 0);
+    // This detaches the copies in other mount namespaces, which would keep the aborted filesystem alive.
+    rmdirSync(disk);
     await runAsync('/', 'e2fsck', '-p', `${disk}.img`);
-    await runOrThrow('mount', ['-o', 'loop', `${disk}.img`, disk]);
+    await runOrThrow('mount', ['--mkdir', '-o', 'loop', `${disk}.img`, disk]);
     this.linkDataDir(disk);
     this.diskFaults.clear();
   }
