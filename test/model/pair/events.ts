@@ -55,12 +55,7 @@ const COMMON_EVENTS = {
   'disk failure': { kind: 'isolated', run: failDisk },
   'upgrade of all hosts': {
     kind: 'isolated',
-    run: async ({ pair }) => {
-      const hosts = [...pair.hosts];
-      await Promise.all(hosts.map((host) => host.kill('SIGTERM')));
-      pair.prng.shuffle(hosts);
-      for (const host of hosts) await pair.startDaemon(host);
-    },
+    run: (context) => restartDaemons(context, [...context.pair.hosts], 'SIGTERM'),
   },
 } satisfies Record<string, Event>;
 
@@ -115,6 +110,8 @@ const EVENTS = { ...COMMON_EVENTS, ...OPERATOR_EVENTS, ...WITNESS_EVENTS };
 
 /** A little more than the longest time for which the daemons tolerate a silent host. */
 const MAX_SILENCE_MS = 20_000;
+/** A little less than the shortest time after which a host asks the witness, which is 8 heartbeats. */
+const TOLERATED_SILENCE_MS = 6000;
 
 type Strike = readonly [event: keyof typeof EVENTS, on: Role];
 
@@ -192,9 +189,35 @@ async function migrate(context: Context): Promise<void> {
   pair.startClients();
 }
 
-async function restartDaemon({ pair, host }: Context, signal: NodeJS.Signals): Promise<void> {
-  await host.kill(signal);
-  await pair.startDaemon(host);
+function restartDaemon(context: Context, signal: NodeJS.Signals): Promise<void> {
+  return restartDaemons(context, [context.host], signal);
+}
+
+/**
+ * Stops the daemons together, and starts them in a random order. On a busy machine, that can take so long that
+ * the witness rightly counts a host as lost. Only a server that has stopped cleanly keeps its guests in any case.
+ */
+async function restartDaemons(
+  { pair, server, beside }: Context,
+  hosts: MoveHost[],
+  signal: NodeJS.Signals,
+): Promise<void> {
+  const down = new Set(hosts);
+  if (signal === 'SIGTERM' && beside === 'nothing') down.delete(server);
+  const timer = setTimeout(() => {
+    for (const client of pair.clients.all)
+      if (pair.options.hasWitness === true && down.has(client.host)) client.mayBeRevoked = true;
+  }, TOLERATED_SILENCE_MS);
+  try {
+    await Promise.all(hosts.map((host) => host.kill(signal)));
+    pair.prng.shuffle(hosts);
+    for (const host of hosts) {
+      await pair.startDaemon(host);
+      down.delete(host);
+    }
+  } finally {
+    clearTimeout(timer);
+  }
 }
 
 /** Follows the order of the systemd units. The other hosts must continue without any command. */

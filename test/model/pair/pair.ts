@@ -34,6 +34,7 @@ export interface PairOptions {
 }
 
 export class Pair {
+  readonly options: PairOptions;
   readonly prng: Prng;
   readonly network = new Network();
   /** Runs only with the option `hasWitness`. */
@@ -42,7 +43,6 @@ export class Pair {
   readonly hosts: readonly [MoveHost, MoveHost, MoveHost];
   /** The hosts on which no client can start. */
   readonly stoppedHosts = new Set<MoveHost>();
-  private readonly options: PairOptions;
   private readonly filesystems = new Map<MoveHost, { state: Filesystem; disk: Filesystem }>();
   private readonly witnessBackups: (() => Promise<void>)[] = [];
   private readonly history: string[] = [];
