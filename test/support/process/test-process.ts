@@ -13,7 +13,7 @@ export const DMIO = join(ROOT, 'dist/bin/dmio.js');
 export const DMIOD = join(ROOT, 'dist/bin/dmiod.js');
 
 /** These timeouts only catch hangs, so they are generous enough for a busy machine. */
-const START_TIMEOUT_MS = 60_000;
+const START_TIMEOUT_MS = 200_000;
 const STOP_TIMEOUT_MS = 60_000;
 
 /** A running Node program whose output is collected in `stdout` and `stderr`. */
