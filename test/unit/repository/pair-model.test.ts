@@ -6,7 +6,7 @@ import { join } from 'node:path';
 import { COMMAND } from '../../../core/nbd/proto.ts';
 import { Clients, type Client } from '../../model/pair/clients.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
-import type { MoveHost } from '../../support/process/move-hosts.ts';
+import { MoveHost } from '../../support/process/move-hosts.ts';
 import { createNbdkit, type ServerProcess } from '../../support/process/nbd-servers.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
@@ -52,7 +52,7 @@ async function startRival(name: string, delayed?: 'request' | 'reply') {
           else to.write(bytes);
         });
   });
-  const host = { name, dir, socket: join(dir, `${name}.sock`) } as MoveHost;
+  const host = new MoveHost(join(dir, name), { engine: 'node' });
   listeners.push(listener.listen(host.socket));
   clients.start(host);
   const client = clients.find(host) as Client;
