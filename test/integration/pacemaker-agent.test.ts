@@ -111,6 +111,24 @@ it('continues without the standby only after a new and successful fencing', asyn
   await expectWritable(a);
 });
 
+it('fails over once for each fencing that is not older than its timestamp', async () => {
+  const countFailovers = (): number =>
+    readFileSync(join(a.dir, 'calls'), 'utf8').split('failover').length - 1;
+  await start(a);
+  await b.kill();
+  // A time in the future has the same effect as one within the second of the timestamp.
+  const first = { target: 'b', atMs: Date.now() + 3_600_000 };
+  setHistory(first);
+  await start(a);
+  const count = countFailovers();
+  expect(count).toBeGreaterThan(0);
+  await expectCode(a, 'monitor', OCF.SUCCESS);
+  expect(countFailovers()).toBe(count);
+  setHistory(first, { target: 'b', atMs: first.atMs + 1000 });
+  await expectCode(a, 'monitor', OCF.SUCCESS);
+  expect(countFailovers()).toBe(count + 1);
+});
+
 it('takes over only its own volume from a fenced node', async () => {
   await a.ok('create other --on a b --size 16M');
   await monitorStandby(b);
