@@ -358,7 +358,9 @@ describe('on a separate filesystem', () => {
 
   it('keeps every image if the target is full or read-only, and continues afterward', async () => {
     await createMirror();
-    const mount = mountSmallTmpfs(sandbox.dir, 14);
+    // Two images take 12 MiB, and the reserve is a tenth. Each write of 1 MiB needs that much beyond the reserve even
+    // if it only overwrites data, and such a write can come last.
+    const mount = mountSmallTmpfs(sandbox.dir, 15);
     const directory = join(mount, 'data');
     await backUpHere(sandbox, directory, { keep: 1 });
     const { image } = await backUpHere(sandbox, directory, { keep: 1 });
