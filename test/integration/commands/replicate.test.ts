@@ -54,12 +54,17 @@ async function expectSame(copy: string, source: string): Promise<void> {
   expect(await hashExport(copy)).toBe(await hashExport(source));
 }
 
-/** Starts a slow run, and makes it fail after some progress by removing the source's snapshot. */
+/**
+ * Starts a slow run, and makes it fail after some progress by removing the source's snapshot. The run should have
+ * 8 MiB to copy, so that it lasts long enough on a busy machine.
+ */
 async function interrupt(source: string, target: string, flags = '') {
   const running = dmio(`replicate ${uri(source)} ${target} --bandwidth-limit 512K ${flags}`);
   await waitForProgress(target, PARTLY_DONE);
   await ok('snapshot remove --force', source);
-  return running;
+  const { code, stderr } = await running;
+  expect(code).toBe(1);
+  return stderr;
 }
 
 beforeEach(async () => {
@@ -139,7 +144,10 @@ describe('the first run', () => {
 
   it('starts again if it was interrupted and the source has forgotten its snapshot', async () => {
     await ok('create copy --mirror c.img d.img --size 16M --snapshot-space 4M');
-    await interrupt('data@mon', 'copy');
+    await write(2, 0, 8);
+    await ok('snapshot create data@large');
+    await interrupt('data@large', 'copy');
+    await ok('snapshot remove data@large --no-bookmark');
     await ok('snapshot remove data@mon --no-bookmark');
     await write(0, 0, 1);
     await ok('snapshot create data@tue');
@@ -404,7 +412,7 @@ describe('a later run', () => {
   });
 
   it('does not pin the snapshot of a backup of the replica', async () => {
-    await write(2, 0, 1);
+    await write(2, 0, 8);
     await ok('snapshot create data@tue');
     const backup = new ControlConnection(path('control.sock'));
     await backup.call('snapshot-create', { name: 'copy', forBackup: true });
@@ -521,8 +529,7 @@ describe('a later run', () => {
     });
 
     it('keeps the earlier snapshot, and resumes even from a later snapshot', async () => {
-      const { code, stderr } = await interrupt('data@tue', 'copy');
-      expect([code, stderr]).toEqual([1, expect.stringContaining('rollback copy@mon')]);
+      expect(await interrupt('data@tue', 'copy')).toContain('rollback copy@mon');
       expect((await status('copy')).transfers[0]?.error).toContain('EIO');
       await restart();
       expect(await runIo('copy', 'read -P 2 0 4k')).toHaveLength(1);
