@@ -89,9 +89,11 @@ function generateLies(prng: Prng): Lies {
 
 it('copies from a lying source, or fails with a proper error', async () => {
   const blank = { listData: () => Promise.resolve([]), read: () => Promise.resolve([]) };
-  const copy = async (uri: string): Promise<void> => {
+  const copy = async (uri: string, { sizeBytes = 0 }: Lies): Promise<void> => {
     const source = await NbdSource.open(parseSourceUri(uri));
     checkStrings([source.checkpoint, source.settings, source.exportName]);
+    // The work rightly grows with the size, which a mutation can raise to petabytes.
+    if (source.sizeBytes > Math.max(sizeBytes, 2 ** 24)) return source.close();
     const dryRun = toDryRun(source, blank, ({ offsetBytes, lengthBytes }) => {
       assertThat(offsetBytes + lengthBytes <= source.sizeBytes, 'wrote beyond the end');
     });
@@ -102,7 +104,8 @@ it('copies from a lying source, or fails with a proper error', async () => {
     await copying.finally(() => source.close());
   };
   const reached = await fuzz(150, async (prng, stats) => {
-    const outcome = await withHostileSource(path('evil.sock'), generateLies(prng), copy).then(
+    const lies = generateLies(prng);
+    const outcome = await withHostileSource(path('evil.sock'), lies, (uri) => copy(uri, lies)).then(
       () => 'copied',
       (error: unknown) => {
         if (!(error instanceof ControlError)) throw error;
