@@ -368,8 +368,10 @@ export function withoutServices<T>(install: () => T, root = '/'): T {
  */
 function aptGet(args: readonly string[]): boolean {
   const env = { ...process.env, DEBIAN_FRONTEND: 'noninteractive', DMIOD_NO_SERVICES: '1' };
+  // Another suite, or unattended-upgrades on a new machine, may hold dpkg's lock.
+  const argv = [...args, '-o', 'DPkg::Lock::Timeout=600'];
   // Send apt-get's stdout to stderr, because stdout is reserved for the test results.
-  const { status, error } = spawnSync('apt-get', args, { stdio: ['ignore', 2, 2], env });
+  const { status, error } = spawnSync('apt-get', argv, { stdio: ['ignore', 2, 2], env });
   if (status === 0) return true;
   console.error(`apt-get ${args.join(' ')} failed: ${error?.message ?? `exit ${String(status)}`}`);
   return false;
