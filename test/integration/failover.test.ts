@@ -222,11 +222,11 @@ it('resends a request to the new server if the lost host returns and cannot exec
   const guest = await startGuest(c, 1);
   // With this contact, b learns that c has the right to write, and will keep it although c is silent.
   expect((await b.read())[0]).toBe(1);
-  a.daemon?.signal('SIGSTOP');
+  await a.daemon?.suspend();
   const write = guest.run('write -P 2 0 4k');
   await pollUntil(async () => (await listUnreadBytes(a)).some((bytes) => bytes > 4096));
   // Host c must still use its connection to a when that host returns and answers the write.
-  c.daemon?.signal('SIGSTOP');
+  await c.daemon?.suspend();
   await b.ok('failover a');
   a.daemon?.signal('SIGCONT');
   await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');
