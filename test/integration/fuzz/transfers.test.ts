@@ -93,7 +93,10 @@ it('copies from a lying source, or fails with a proper error', async () => {
     const source = await NbdSource.open(parseSourceUri(uri));
     checkStrings([source.checkpoint, source.settings, source.exportName]);
     // The work rightly grows with the size, which a mutation can raise to petabytes.
-    if (source.sizeBytes > Math.max(sizeBytes, 2 ** 24)) return source.close();
+    if (source.sizeBytes > Math.max(sizeBytes, 2 ** 24)) {
+      source.close();
+      return;
+    }
     const dryRun = toDryRun(source, blank, ({ offsetBytes, lengthBytes }) => {
       assertThat(offsetBytes + lengthBytes <= source.sizeBytes, 'wrote beyond the end');
     });
