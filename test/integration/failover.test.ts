@@ -1,4 +1,5 @@
 // Tests `dmio failover` and the right to write (core/handover/rights.ts), with real daemons.
+import assert from 'node:assert/strict';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -17,6 +18,7 @@ import {
 import { getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
 import { runOrThrow } from '../support/process/run.ts';
+import { pauseProcess } from '../support/process/test-process.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const EXCLUSIVE = '--size 16M --exclusive';
@@ -222,11 +224,11 @@ it('resends a request to the new server if the lost host returns and cannot exec
   const guest = await startGuest(c, 1);
   // With this contact, b learns that c has the right to write, and will keep it although c is silent.
   expect((await b.read())[0]).toBe(1);
-  await a.daemon?.suspend();
+  pauseProcess(a.daemon?.pid ?? assert.fail());
   const write = guest.run('write -P 2 0 4k');
   await pollUntil(async () => (await listUnreadBytes(a)).some((bytes) => bytes > 4096));
   // Host c must still use its connection to a when that host returns and answers the write.
-  await c.daemon?.suspend();
+  pauseProcess(c.daemon?.pid ?? assert.fail());
   await b.ok('failover a');
   a.daemon?.signal('SIGCONT');
   await pollUntil(async () => (await a.status().catch(() => null))?.role === 'forward');

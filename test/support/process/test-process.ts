@@ -2,7 +2,6 @@
 // depend on Jest, so the benchmarks and the model-based test can use it.
 import { spawn, type ChildProcess } from 'node:child_process';
 import { readdirSync, readFileSync } from 'node:fs';
-import { readFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -60,21 +59,6 @@ export class TestProcess {
 
   signal(signal: NodeJS.Signals): void {
     this.child.kill(signal);
-  }
-
-  /** Sends SIGSTOP and waits until every thread has stopped. On a busy machine, threads keep running for a while. */
-  async suspend(): Promise<void> {
-    this.signal('SIGSTOP');
-    const tasks = `/proc/${this.child.pid}/task`;
-    const isStopped = (id: string): Promise<boolean> =>
-      readFile(join(tasks, id, 'status'), 'utf8').then(
-        (status) => /^State:\s+T/m.test(status),
-        // The thread has exited, and the next listing omits it.
-        () => false,
-      );
-    await this.waitUntil(async () =>
-      (await Promise.all(readdirSync(tasks).map(isStopped))).every(Boolean),
-    );
   }
 
   /**
