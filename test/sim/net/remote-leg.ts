@@ -10,7 +10,7 @@
 //   export after a reconnect.
 // - content swap: a fault in which the server restarts with an empty or older disk image.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { SILENT_LOG } from '../../../core/base/ports.ts';
+import { SILENT_LOG, type Clock } from '../../../core/base/ports.ts';
 import type { Prng } from '../../support/util/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import type { ServerInfo } from '../../../core/nbd/client-handshake.ts';
@@ -98,6 +98,15 @@ export class RemoteSite {
   onSubmit: ((bio: Bio) => void) | null = null;
   private readonly options: RemoteConfig;
   private readonly clock: SimClock;
+  // The device's timers are scheduled as plain simulation events, so that the check for leaked
+  // timers does not count them as timers of the mirror. They cannot be canceled.
+  private readonly deviceClock: Clock = {
+    nowMs: () => this.clock.nowMs(),
+    after: (ms, fire) => {
+      this.clock.schedule(ms * 1000, fire);
+      return { cancel: () => undefined };
+    },
+  };
   private readonly prng: Prng;
   /** Adds a line to the simulation's trace. */
   private readonly log: (line: () => string) => void;
@@ -180,7 +189,7 @@ export class RemoteSite {
    * Replaces the connections once the device is idle. The daemon does this before growing a mirror.
    */
   renew(): void {
-    if (this.device !== null) reconnectWhenIdle(this.device, this.clock);
+    if (this.device !== null) reconnectWhenIdle(this.device, this.deviceClock);
   }
 
   /** Whether the leg may be opened again: the server is up and all lost connections are fenced. */
@@ -214,15 +223,7 @@ export class RemoteSite {
       timeoutMs,
       links,
       loop: observedLoop,
-      // The device's timers are scheduled as plain simulation events, so that the check for leaked
-      // timers does not count them as timers of the mirror. They cannot be canceled.
-      clock: {
-        nowMs: () => this.clock.nowMs(),
-        after: (ms, fire) => {
-          this.clock.schedule(ms * 1000, fire);
-          return { cancel: () => undefined };
-        },
-      },
+      clock: this.deviceClock,
       logger: new RemoteLegLogger(this.name, SILENT_LOG),
       savedFingerprints,
       // On legs that test automatic flushing, set a small limit on unflushed bytes, so that they
