@@ -2,6 +2,8 @@
 // `WitnessPair.run` finally checks that both hosts are healthy again, and that both legs have every write.
 // The daemons' timers are real, so the tests run concurrently. `npm run soak -- long witness.test` adds variants.
 import assert from 'node:assert/strict';
+import { readFileSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
 
 import { EXIT } from '../../core/control/error.ts';
 import { IS_LONG_RUN } from '../support/long-run.ts';
@@ -117,6 +119,43 @@ it.concurrent.each(
     expect(listWinners().map((host) => host.name)).toEqual([server]);
     if (isPreferred) await waitForNewWrite(writer);
   }),
+);
+
+it.concurrent(
+  'completes a takeover during which the server returns and reports the leg as outdated',
+  () =>
+    WitnessPair.run(root, async (pair) => {
+      const { a, b, network } = pair;
+      // A silent third peer delays the takeover, because b asks every peer about the volume.
+      const config = join(b.dir, 'dmiod.toml');
+      const hosts = `hosts = { c = "${await network.addLink('b', 'c')}", `;
+      network.cut('c');
+      writeFileSync(config, readFileSync(config, 'utf8').replace('hosts = { ', hosts));
+      b.daemon?.signal('SIGHUP');
+      await a.ok('set data --leg-timeout 5');
+      const writer = await pair.startWriter(b);
+      // The link fails during a write, so that a ejects the leg of b and tries to mark it as outdated.
+      let isCut = false;
+      const repair = network.cutIf(
+        ({ sender, lengthBytes }) => (isCut ||= sender === 'a' && lengthBytes > 1400),
+      );
+      const hasOpenedLeg = (): boolean =>
+        /taking over from a lost[^]*"data.leg","msg":"client connected"/.test(
+          b.daemon?.stderr ?? '',
+        );
+      await pair.waitUntil('a host acts', () => hasOpenedLeg() || pair.hasContinued(a));
+      // On a busy machine, host a can get to the witness first.
+      const winner = hasOpenedLeg() ? 'b' : 'a';
+      assert.ok(winner === 'b' || !IS_LONG_RUN, 'the host without the writer has continued');
+      // Small packets carry the report, but do not let a re-add the leg, which would delete the mark.
+      const repairFully = network.cutIf(({ lengthBytes }) => lengthBytes > 1400);
+      repair();
+      const hasClaimed = (): boolean => b.daemon?.stderr.includes('"from":"a"') === true;
+      if (winner === 'b') await pair.waitUntil('host b has claimed its leg', hasClaimed);
+      repairFully();
+      expect(await pair.waitForHealth()).toBe(winner);
+      if (winner === 'b') await waitForNewWrite(writer);
+    }),
 );
 
 it.concurrent('takes over when the serving host dies together with the leader of etcd', () =>

@@ -144,6 +144,8 @@ export async function takeFromLostHost(
   // Both steps wait for the lost host, so they run at the same time.
   const survey = surveyWriters(name, mirrorUuid, forwarding, ousted?.host);
   survey.catch(() => undefined);
+  // An ousted host may return and make the leg stale, so the claim must follow the inspection without a wait.
+  if (ousted !== undefined) await survey;
   const opened = await openMirror(
     legs,
     { force: true, writer, lostHost: ousted?.host },
