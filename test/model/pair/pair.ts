@@ -301,7 +301,12 @@ export class Pair {
     const isRequired = (line: string): boolean => /^dmio (resize|acknowledge) data$/.test(line);
     const command = (await this.listAdvice(host)).find((line) => isEager || isRequired(line));
     if (command === undefined) return;
-    const { code } = await this.run(host, command);
+    const { code, stdout } = await this.run(host, command);
+    // The printed resize applies only once all legs have grown. For an earlier interruption, the advice is to repeat.
+    if (stdout.includes('size unchanged') && (await this.listAdvice(host)).includes(command)) {
+      await this.succeed(host, `${command} +1M`);
+      return;
+    }
     if (command.startsWith('dmio failover')) {
       check(code === EXIT.REFUSED, `"${command}" was not refused, although the host answers`);
       return;
