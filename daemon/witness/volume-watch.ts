@@ -66,8 +66,6 @@ export class VolumeWatch {
   problem: string | null = null;
   /** True from a forwarder's request for the volume until the mirror has started. */
   isTakingOver = false;
-  /** True during the last part of `isTakingOver`, after the witness has given the volume to this host. */
-  isStarting = false;
   private readonly name: string;
   private readonly context: WatchContext;
   /** The mirror that the record described at the last agreement, as `toSummary` returns it. */
@@ -265,16 +263,11 @@ export class VolumeWatch {
           { device: name, host },
           'taking over from a lost host, as the witness allows',
         );
-        this.isStarting = true;
-        try {
-          await context.takeOver(device, host, epoch);
-        } catch (error) {
+        await context.takeOver(device, host, epoch).catch((error: unknown) => {
           const delay = Math.min(2 * (this.failedStart?.delay ?? 0.5), MAX_RETRY_BEATS);
           this.failedStart = { error, beat: this.beat, delay };
           throw error;
-        } finally {
-          this.isStarting = false;
-        }
+        });
       },
       confirmFenced: async ({ legs = [], ifToken }) => {
         const { legManager, standings } = this.requireDevice();

@@ -150,7 +150,7 @@ export class Witness {
     // With two witnesses, each host could get a vote of its own.
     if (!isShared())
       throw new ControlError('io', this.problems[0] ?? 'its [peers] names another witness');
-    const watch = this.findWatch(request.mirrorUuid);
+    const watch = [...this.watches.values()].find((one) => one.mirrorUuid === request.mirrorUuid);
     if (
       watch?.isTakingOver === true ||
       this.manager.server.owners.getOwner(name)?.id !== request.id
@@ -158,21 +158,6 @@ export class Witness {
       throw new ControlError('taken-over', `another host has claimed ${name}`);
     const run = this.heartbeats.getRun(getHostName()) ?? '';
     return { run, serial: watch?.witness.seenSerial ?? 0 };
-  }
-
-  /**
-   * Refuses a report about the leg `name` while this host starts the mirror in place of a lost server. The start
-   * has already found the leg current. If the returning server marked it as outdated now, the start would fail
-   * only after its claim, and that claim would keep the server from ever re-adding the leg.
-   * @throws ControlError with code `busy`. The sender repeats its report.
-   */
-  checkStanding(name: string, { mirrorUuid }: PeerRequest<'standing'>): void {
-    if (this.findWatch(mirrorUuid)?.isStarting === true)
-      throw new ControlError('busy', `it is taking over the volume of ${name}`);
-  }
-
-  private findWatch(mirrorUuid: string): VolumeWatch | undefined {
-    return [...this.watches.values()].find((one) => one.mirrorUuid === mirrorUuid);
   }
 
   /**

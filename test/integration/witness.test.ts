@@ -121,9 +121,9 @@ it.concurrent.each(
   }),
 );
 
-it.concurrent(
-  'completes a takeover during which the server returns and reports the leg as outdated',
-  () =>
+it.concurrent.each(['mark the leg as outdated', 'resync the leg'] as const)(
+  'completes a takeover during which the server returns and tries to %s',
+  (attempt) =>
     WitnessPair.run(root, async (pair) => {
       const { a, b, network } = pair;
       // A silent third peer delays the takeover, because b asks every peer about the volume.
@@ -132,9 +132,10 @@ it.concurrent(
       network.cut('c');
       writeFileSync(config, readFileSync(config, 'utf8').replace('hosts = { ', hosts));
       b.daemon?.signal('SIGHUP');
-      await a.ok('set data --leg-timeout 5');
+      // At this rate, a leg that host a re-adds would still be resyncing when host b claims it.
+      await a.ok('set data --leg-timeout 5 --resync-min-rate 1K --resync-max-rate 1K');
       const writer = await pair.startWriter(b);
-      // The link fails during a write, so that a ejects the leg of b and tries to mark it as outdated.
+      // The link fails during a write, so that host a ejects the leg of host b.
       let isCut = false;
       const repair = network.cutIf(
         ({ sender, lengthBytes }) => (isCut ||= sender === 'a' && lengthBytes > 1400),
@@ -147,14 +148,17 @@ it.concurrent(
       // On a busy machine, host a can get to the witness first.
       const winner = hasOpenedLeg() ? 'b' : 'a';
       assert.ok(winner === 'b' || !IS_LONG_RUN, 'the host without the writer has continued');
-      // Small packets carry the report, but do not let a re-add the leg, which would delete the mark.
-      const repairFully = network.cutIf(({ lengthBytes }) => lengthBytes > 1400);
+      // Small packets carry the report, but do not let host a re-add the leg, which would delete the mark.
+      const repairFully = network.cutIf(
+        ({ lengthBytes }) => attempt === 'mark the leg as outdated' && lengthBytes > 1400,
+      );
       repair();
       const hasClaimed = (): boolean => b.daemon?.stderr.includes('"from":"a"') === true;
       if (winner === 'b') await pair.waitUntil('host b has claimed its leg', hasClaimed);
       repairFully();
-      expect(await pair.waitForHealth()).toBe(winner);
       if (winner === 'b') await waitForNewWrite(writer);
+      await pair[winner].ok('set data --resync-min-rate 4M --resync-max-rate 0');
+      expect(await pair.waitForHealth()).toBe(winner);
     }),
 );
 

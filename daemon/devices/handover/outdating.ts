@@ -26,6 +26,8 @@ export async function recordStanding(
   report: StandingReport,
 ): Promise<void> {
   await store.outdated.update(name, (mark) => {
+    if (server.owners.isLockedOut(name, report.writer.host))
+      throw new ControlError('busy', `it is taking over the volume of ${name}`);
     const hasServedAlone = store.listDeviceFiles().some((file) => {
       if (file.mirrorUuid !== report.mirrorUuid || file.writer?.id === report.writer.id)
         return false;

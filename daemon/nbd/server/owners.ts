@@ -48,6 +48,8 @@ const POLL_MS = 5;
 /** With only one outcome per export, two hosts that ask in turn would erase each other's answers. */
 const MAX_OUTCOMES = 8;
 const MAX_FENCED_SESSIONS = 1024;
+/** Differs from the activation of every writer. */
+const NO_ACTIVATION = '';
 
 const NOT_YET = {
   kind: 'not-yet',
@@ -113,6 +115,11 @@ export class ExportOwners {
   /** The sessions that were last found to have ended, for the clients that ask again. */
   private fencedSessions: readonly string[] = [];
   private readonly byExport = new Map<string, Ownership>();
+  /** One entry for each call of `withHostLockedOut` that is in progress. */
+  private readonly lockouts = new Set<{
+    readonly names: readonly string[];
+    readonly host: string;
+  }>();
 
   constructor(options: ExportOwnersOptions) {
     this.options = options;
@@ -154,6 +161,8 @@ export class ExportOwners {
     client: ClientIdentity,
   ): WriterDecision {
     if (this.withdrawn.has(name)) return { kind: 'failed', reason: 'the server is shutting down' };
+    if (this.isLockedOut(name, candidate.host))
+      return { kind: 'failed', reason: 'the server is taking over the mirror' };
     if (candidate.intent === 'fence' && mayWrite)
       return this.fenceSession(name, candidate.activation);
     const loadError = this.findLoadError(name);
@@ -195,6 +204,31 @@ export class ExportOwners {
       if (decision.kind !== 'not-yet') return decision;
       await this.load(name).change;
     }
+  }
+
+  /**
+   * Runs `work` while no mirror of `host` can use the exports `names`. Such a mirror is disconnected, and other
+   * mirrors are answered with `not-yet` until its requests have completed. The owner does not change, so
+   * the mirror sees only an outage, and can reconnect afterward unless `work` has claimed the export.
+   */
+  async withHostLockedOut<T>(
+    names: readonly string[],
+    host: string,
+    work: () => Promise<T>,
+  ): Promise<T> {
+    const lockout = { names, host };
+    this.lockouts.add(lockout);
+    // This does not wait, so that the lockout of a hung disk ends when `work` times out.
+    for (const name of names) void this.disconnectHost(name, host);
+    try {
+      return await work();
+    } finally {
+      this.lockouts.delete(lockout);
+    }
+  }
+
+  isLockedOut(name: string, host: string): boolean {
+    return [...this.lockouts].some((one) => one.host === host && one.names.includes(name));
   }
 
   /**
@@ -243,6 +277,16 @@ export class ExportOwners {
   async onExportRemoved(name: string): Promise<void> {
     const owner = this.findLoadError(name) === null ? this.getOwner(name) : null;
     if (isOwned(owner)) await this.request(name, { ...owner, intent: 'release' });
+  }
+
+  /** Disconnects the owner if it runs on `host`, as the export's next change. Never rejects. */
+  private async disconnectHost(name: string, host: string): Promise<void> {
+    if (this.findLoadError(name) !== null) return;
+    const ownership = this.load(name);
+    while (ownership.change !== null) await ownership.change;
+    if (!isOwned(ownership.owner) || ownership.owner.host !== host) return;
+    const reason = 'this host is taking over the mirror';
+    await this.runExclusive(name, () => this.disconnectWriters(name, NO_ACTIVATION, reason));
   }
 
   /** Aborts a connection that its client has lost, and answers `not-yet` until its requests have ended. */
@@ -395,15 +439,24 @@ export class ExportOwners {
   /** Performs steps 2 and 3 of a takeover. `reason` is logged for each aborted connection. */
   private async replaceOwner(name: string, owner: StoredOwner, reason: string): Promise<void> {
     this.load(name).owner = owner;
+    await this.disconnectWriters(name, owner.activation, reason);
+  }
+
+  /** Aborts the writable connections, except those of `keptActivation`, and waits for their requests. */
+  private async disconnectWriters(
+    name: string,
+    keptActivation: string,
+    reason: string,
+  ): Promise<void> {
     for (const connection of this.listWritableConnections(name)) {
-      if (connection.negotiated?.activation !== owner.activation) connection.abort(reason);
+      if (connection.negotiated?.activation !== keptActivation) connection.abort(reason);
     }
     // The call fails if the device is stopping. The next attempt then finds no export, or the
     // export of a restarted device, which has no earlier requests.
     const handOver = (): Promise<boolean> | undefined =>
       this.options.exports
         .find(name)
-        ?.handOver(owner.activation)
+        ?.handOver(keptActivation)
         .catch(() => false);
     while ((await handOver()) === false) await sleep(POLL_MS, undefined, { ref: false });
   }

@@ -126,26 +126,47 @@ async function assembleAndList(
 
 /**
  * Makes a forwarder the server of its volume in a failover, and returns the new device.
- * @param ousted a host that must not be contacted, and the lowest epoch that outranks it
+ *
+ * The lost host is locked out of this host's legs from their inspection until their claim. If that host returned
+ * and made a leg stale in between, the start would be refused only after the claim, whose epoch would
+ * then keep the lost host from using the leg too.
+ * @param minEpoch the epoch that the witness has given to this host, if any. The lost host is then not contacted.
  * @throws ControlError as `dmio assemble`, in which case the device still forwards
  */
-export async function takeFromLostHost(
+export function takeFromLostHost(
   services: Pick<Services, 'manager' | 'handover'>,
   forwarder: Device,
-  ousted?: { readonly host: string; readonly minEpoch: number },
+  host: string,
+  minEpoch?: number,
 ): Promise<Device> {
-  const { name, forwarding } = forwarder;
+  const { forwarding } = forwarder;
   assert(forwarding !== null, 'only a forwarder can take over');
+  const ownLegs = forwarding.record.legs
+    .flatMap((leg) => parsePeerUri(leg) ?? [])
+    .filter((leg) => leg.host === getHostName())
+    .map(({ name }) => name);
+  const ousted = minEpoch === undefined ? undefined : { host, minEpoch };
+  return services.manager.server.owners.withHostLockedOut(ownLegs, host, () =>
+    inspectAndTake(services, forwarder, forwarding, ousted),
+  );
+}
+
+/** @param ousted a host that must not be contacted, and the lowest epoch that outranks it */
+async function inspectAndTake(
+  services: Pick<Services, 'manager' | 'handover'>,
+  forwarder: Device,
+  forwarding: Forwarding,
+  ousted: { readonly host: string; readonly minEpoch: number } | undefined,
+): Promise<Device> {
+  const { name } = forwarder;
   const { legs, mirrorUuid, epoch } = forwarding.record;
   if (legs.length === 0) throw new ControlError('bad-leg', `its legs are not on peers`);
   // The lost host may have claimed its own leg with a granted epoch that the other legs have not seen.
   const created = createWriter();
   const writer = { ...created, number: Math.max(created.number, epoch + 1, ousted?.minEpoch ?? 0) };
-  // Both steps wait for the lost host, so they run at the same time.
+  // Both steps can wait for a silent host, so they run at the same time.
   const survey = surveyWriters(name, mirrorUuid, forwarding, ousted?.host);
   survey.catch(() => undefined);
-  // An ousted host may return and make the leg stale, so the claim must follow the inspection without a wait.
-  if (ousted !== undefined) await survey;
   const opened = await openMirror(
     legs,
     { force: true, writer, lostHost: ousted?.host },

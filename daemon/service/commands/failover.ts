@@ -252,7 +252,7 @@ export async function continueWithoutHost(
   const current = manager.devices.getRunning(name);
   await dropHost(
     services,
-    current.forwarding ? await takeFromLostHost(services, current) : current,
+    current.forwarding ? await takeFromLostHost(services, current, host) : current,
     host,
   );
   return { role: 'serve', isAffected: true };
@@ -288,7 +288,7 @@ export async function takeWithWitness(
   minEpoch: number,
 ): Promise<void> {
   await forwarder.forwarding?.onHostLost(host);
-  await takeFromLostHost(services, forwarder, { host, minEpoch });
+  await takeFromLostHost(services, forwarder, host, minEpoch);
 }
 
 /** Ends the right of `host` to write to a mirror, and stops waiting for its legs. Returns false if it had neither. */

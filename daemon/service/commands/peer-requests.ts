@@ -54,7 +54,6 @@ async function dispatch(
     case 'command':
       return runRelayedCommand(call, name, request, createCommandHandler(services, false));
     case 'standing':
-      services.witness.checkStanding(name, request);
       await recordStanding(services.manager, name, request);
       return {};
     case 'mark':

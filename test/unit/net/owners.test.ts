@@ -138,6 +138,37 @@ it('hangs up on the older writer, and admits the new one after the last old writ
   expect(await takeover).toBe(7);
 });
 
+it('locks out a host from its last write until the work has failed, and then readmits it as the owner', async () => {
+  const { disk, server, uri, connectWriter } = await serve();
+  const old = await connectWriter(A);
+  disk.stall();
+  old.socket.socket.write(
+    encodeRequest({ type: COMMAND.WRITE, length: 512 }, Buffer.alloc(512, 7)),
+  );
+  await pollUntil(() => disk.stalledCount > 0);
+  const expectRefusal = (): Promise<void> =>
+    expect(connectWriter(A, 'reconnect')).rejects.toThrow('the server is taking over the mirror');
+  const lockout = server.owners.withHostLockedOut(['disk'], 'a', async () => {
+    await waitForHangUp(old);
+    await expectRefusal();
+    const early = connectNbd(uri, NEVER_MS, { ...B, intent: 'inspect' }).connected;
+    await expect(early).rejects.toMatchObject({ replyCode: REPLY.ERR_NOT_YET });
+    disk.release();
+    await connectWriter(B, 'inspect');
+    expect(disk.bytes[0]).toBe(7);
+    await expectRefusal();
+    throw new Error('the leg is stale');
+  });
+  await expect(lockout).rejects.toThrow('the leg is stale');
+  expect(await write(await connectWriter(A, 'reconnect'), 8)).toBe(0);
+});
+
+it('does not disturb an owner on another host than the one that is locked out', async () => {
+  const { server, connectWriter } = await serve();
+  const owner = await connectWriter(B);
+  expect(await server.owners.withHostLockedOut(['disk'], 'a', () => write(owner, 8))).toBe(0);
+});
+
 it('remembers the owner across a restart, and refuses another writer with the same epoch', async () => {
   const dir = join(createTempDir(), 'owners');
   await (await serve(new OwnerFiles(dir))).connectWriter(B);
