@@ -301,9 +301,12 @@ export class Pair {
     const isRequired = (line: string): boolean => /^dmio (resize|acknowledge) data$/.test(line);
     const command = (await this.listAdvice(host)).find((line) => isEager || isRequired(line));
     if (command === undefined) return;
-    const { code, stdout } = await this.run(host, command);
+    const oldSize = command === 'dmio resize data' ? (await host.status()).sizeBytes : undefined;
+    const { code } = await this.run(host, command);
     // The printed resize applies only once all legs have grown. For an earlier interruption, the advice is to repeat.
-    if (stdout.includes('size unchanged') && (await this.listAdvice(host)).includes(command)) {
+    const hadNoSpace =
+      oldSize !== undefined && code === 0 && (await host.status()).sizeBytes === oldSize;
+    if (hadNoSpace && (await this.listAdvice(host)).includes(command)) {
       await this.succeed(host, `${command} +1M`);
       return;
     }
