@@ -132,8 +132,9 @@ it.concurrent.each(['mark the leg as outdated', 'resync the leg'] as const)(
       network.cut('c');
       writeFileSync(config, readFileSync(config, 'utf8').replace('hosts = { ', hosts));
       b.daemon?.signal('SIGHUP');
-      // At this rate, a leg that host a re-adds would still be resyncing when host b claims it.
       await a.ok('set data --leg-timeout 5 --resync-min-rate 1K --resync-max-rate 1K');
+      // With these dirty regions and that rate, a re-added leg would still be resyncing when host b claims it.
+      await pair.writeUnusedSectors(a);
       const writer = await pair.startWriter(b);
       // The link fails during a write, so that host a ejects the leg of host b.
       let isCut = false;

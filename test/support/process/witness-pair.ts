@@ -100,6 +100,18 @@ export class WitnessPair {
     return writer;
   }
 
+  /** Writes one sector in each MiB that the writers do not use, without a flush. */
+  async writeUnusedSectors(host: MoveHost): Promise<void> {
+    const client = await RawClient.open({ kind: 'unix', path: host.socket }, 'data');
+    for (let offset = 2 ** 20; offset < 16 * 2 ** 20; offset += 2 ** 20) {
+      client.send(
+        encodeRequest({ type: COMMAND.WRITE, offset, length: 512 }, Buffer.alloc(512, 1)),
+      );
+      assert.equal((await client.readReply()).error, 0);
+    }
+    client.socket.destroy();
+  }
+
   /** Sends one READ. The result tells whether the host has returned data so far. */
   startRead(host: MoveHost): () => boolean {
     let hasServed = false;
