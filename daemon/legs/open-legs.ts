@@ -543,7 +543,7 @@ export class OpenLegs {
   private async openOne(path: string): Promise<void> {
     const { purpose, lostHost } = this.options;
     if (findPeerHost(path) === lostHost) {
-      const suspicion = new OpenError('missing', `cannot open ${path}: its host does not answer`);
+      const suspicion = new OpenError('missing', `${path} is on a host that does not answer`);
       this.getLeg(path).missing = { reason: suspicion.message, suspicion };
       return;
     }
