@@ -76,6 +76,10 @@ describe('after a sync has failed on a full store', () => {
 
   it('a mirror reports the lost write and recovers by itself', async () => {
     sandbox.ok('create', 'data', '--mirror', ...disks, '--cache', 'writeback', '--assume-clean');
+    // Allocate the metadata. Otherwise the delayed checksums of the first write could hit the full store, and a
+    // write that coincides with that failure would get the error instead of the FLUSH.
+    for (const name of ['a', 'b'])
+      runProgram('fallocate', '-o', '15M', '-l', '1M', sandbox.path(`store/${name}`));
     expect(qemuIo('write -P 1 0 1M', 'flush').code).toBe(0);
     fillStore();
     const lost = qemuIo('write -P 2 4M 64k', 'flush');
