@@ -10,6 +10,7 @@ import type { DeviceStatus } from '../../core/control/status.ts';
 import { isOutdated } from '../../core/handover/outdating.ts';
 import { parsePeerUri } from '../../core/nbd/uri.ts';
 import { withTimeout } from '../host/os/timing.ts';
+import { findAtFormerEnds } from '../legs/former-end.ts';
 import { readOneLegMetadata } from '../legs/inspect/superblocks.ts';
 import { hasContact } from '../nbd/remote/contacts.ts';
 import { getHostName } from '../nbd/remote/peers.ts';
@@ -135,15 +136,19 @@ export async function hasMetSinceBoot(
   return answers.some((answer) => answer?.hasContact === true);
 }
 
-/** Returns false if no mirror could start from the leg that this device exports. Only advice depends on this. */
+/**
+ * Returns false if no mirror could start from the leg that this device exports. The advice and the takeover with a
+ * witness depend on this, so the superblock is searched as in a takeover: a resize may have enlarged the leg.
+ */
 export async function isLegUsable(
   device: Device | undefined,
   marks: OutdatedMarks,
 ): Promise<boolean> {
   if (device?.kind !== 'linear') return false;
   const [path = ''] = device.definition.spec.legs;
-  const found = await readOneLegMetadata(device.currentLegs.getBlockDeviceOrAbsent(path));
-  if (found.kind !== 'superblock') return false;
+  const leg = device.currentLegs.getBlockDeviceOrAbsent(path);
+  const [found] = await findAtFormerEnds([leg], [await readOneLegMetadata(leg)]);
+  if (found?.kind !== 'superblock') return false;
   const { superblock } = found;
   const own = superblock.legs.find(({ uuid }) => uuid === superblock.legUuid);
   return own?.state === 'in-sync' && !isOutdated(await marks.read(device.name), superblock);

@@ -91,6 +91,16 @@ it.each(['outdated', 'resyncing'])('advises no failover to a leg that is %s', as
   expect(conditions[0]?.message).toContain('a failover is not possible');
 });
 
+it('advises a failover to a leg that an interrupted resize has enlarged', async () => {
+  const [a, b] = await createVolume();
+  await b.ok('resize data.leg +4M');
+  await a.kill();
+  const status = await waitForCondition(b, 'no-serving-host', 'health-unknown');
+  expect(listCommands(status)).toEqual(['dmio failover a']);
+  await b.ok('failover a');
+  await write(b, 1);
+});
+
 it('advises a replacement for a lost leg file, but not for a host that is switched off', async () => {
   const [a, b] = await createVolume();
   await b.kill('SIGTERM');

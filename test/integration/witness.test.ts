@@ -163,6 +163,19 @@ it.concurrent.each(['mark the leg as outdated', 'resync the leg'] as const)(
     }),
 );
 
+it.concurrent('takes over with a leg that an interrupted resize has enlarged', () =>
+  WitnessPair.run(root, async (pair) => {
+    const writer = await pair.startWriter(pair.b);
+    await pair.b.ok('resize data.leg +4M');
+    const bringBack = await pair.lose(pair.a, 'dies');
+    await waitForNewWrite(writer);
+    await bringBack();
+    await pair.b.ok('wait data --in-sync');
+    await pair.b.ok('resize data +8M');
+    expect(await pair.waitForHealth()).toBe('b');
+  }),
+);
+
 it.concurrent('takes over when the serving host dies together with the leader of etcd', () =>
   WitnessPair.run(
     root,
