@@ -1,7 +1,7 @@
 // The list of files in a dmiod installation. install-system.js installs them, both for the Debian
 // package (see debian/rules) and under /usr/local, and uninstall-system.js removes them.
 import { execFileSync } from 'node:child_process';
-import { existsSync, readdirSync, readFileSync, realpathSync } from 'node:fs';
+import { existsSync, readdirSync, readFileSync } from 'node:fs';
 import { basename, dirname, join } from 'node:path';
 
 export const ROOT = join(import.meta.dirname, '../..');
@@ -77,13 +77,14 @@ function listDocumentation(dir) {
 }
 
 /**
- * Lists the bundled programs, the npm packages that they load at run time, and the running Node.js
- * binary, which is included because the distribution's version may be too old.
+ * Lists the bundled programs, and the npm packages that they load at run time. The programs name
+ * their Node.js by its path, so that the caller's PATH cannot select another one. The package uses
+ * that of its dependency `nodejs`, and /usr/local uses the one that runs the installation.
  */
 function listPrograms(prefix) {
   const lib = `${prefix}/lib/dmiod`;
+  const node = prefix === 'usr' ? '/usr/bin/node' : process.execPath;
   return [
-    { path: `${lib}/node`, copy: realpathSync(process.execPath) },
     { path: `${lib}/package.json`, copy: 'package.json' },
     { path: `${lib}/dist/bin`, copy: 'dist/bin' },
     { path: `${lib}/left-attached`, copy: 'scripts/system/left-attached' },
@@ -93,10 +94,10 @@ function listPrograms(prefix) {
     ...['dmio', 'dmiod'].flatMap((name) => [
       {
         path: `${prefix}/bin/${name}`,
-        generate: () => `#!/bin/sh\nexec /${lib}/node /${lib}/dist/bin/${name}.js "$@"\n`,
+        generate: () => `#!/bin/sh\nexec '${node}' /${lib}/dist/bin/${name}.js "$@"\n`,
         mode: 0o755,
       },
-      // Drop the "#!" line, which selects the system's Node.js.
+      // Drop the "#!" line, which searches PATH for Node.js.
       {
         path: `${lib}/dist/bin/${name}.js`,
         generate: () => readText(`dist/bin/${name}.js`).replace(/^#!.*\n/, ''),
