@@ -22,9 +22,8 @@ export const REJECTION = {
   READ_PAST_END: 8,
   NO_CONTEXT: 9,
   NO_RANGE: 10,
-  NO_PAYLOAD: 11,
-  BAD_CONTEXTS: 12,
-  NOT_FAST: 13,
+  BAD_CONTEXTS: 11,
+  NOT_FAST: 12,
 } as const;
 export type Rejection = (typeof REJECTION)[keyof typeof REJECTION];
 
@@ -60,10 +59,6 @@ export const REJECTIONS: Readonly<Record<Rejection, RejectionInfo>> = {
   [REJECTION.NO_RANGE]: {
     errno: ERRNO.EINVAL,
     message: 'the length of a block status request must not be 0',
-  },
-  [REJECTION.NO_PAYLOAD]: {
-    errno: ERRNO.EINVAL,
-    message: 'the WRITE request does not have the PAYLOAD_LEN flag',
   },
   [REJECTION.BAD_CONTEXTS]: {
     errno: ERRNO.EINVAL,

@@ -5,7 +5,6 @@
 
 import { assert } from '../base/assert.ts';
 import type { NegotiatedOptions } from '../nbd/negotiated.ts';
-import { REPLY_STYLE } from '../nbd/chunk.ts';
 import { COMMAND, COMMAND_FLAG, LIMIT } from '../nbd/proto.ts';
 import { getAllowedFlags } from '../nbd/transmission.ts';
 import type { RequestHeader } from '../nbd/wire.ts';
@@ -58,7 +57,6 @@ export function validateRequest(
       return header.lengthBytes > MAX_STATUS_PAYLOAD ? REJECTION.BAD_CONTEXTS : REJECTION.NONE;
     }
   }
-  if (isPayloadFlagMissing(header, negotiated)) return REJECTION.NO_PAYLOAD;
   if (hasPayload(header.type) && header.lengthBytes > LIMIT.PAYLOAD_BYTES)
     return REJECTION.TOO_LONG;
   return isWithinExport(target, header.offset, header.lengthBytes)
@@ -76,15 +74,6 @@ export function isWithinExport(target: Export, offset: number, lengthBytes: numb
   if (offset > sizeBytes || lengthBytes > sizeBytes - offset) return false;
   assert(Number.isSafeInteger(offset + lengthBytes), 'a valid range above 2^53 - 1');
   return true;
-}
-
-/**
- * Returns true for a WRITE with extended headers that omits PAYLOAD_LEN. Only that flag tells the
- * server that a payload follows the header.
- */
-function isPayloadFlagMissing(header: RequestHeader, negotiated: NegotiatedOptions): boolean {
-  if (header.type !== COMMAND.WRITE || negotiated.style !== REPLY_STYLE.EXTENDED) return false;
-  return (header.flags & COMMAND_FLAG.PAYLOAD_LEN) === 0;
 }
 
 function changesData(type: number): boolean {

@@ -50,11 +50,10 @@ export class RequestFramer {
    */
   get payloadBytes(): number {
     const { type, flags, lengthBytes } = this.header;
-    // With extended headers, the PAYLOAD_LEN flag announces a payload ("Request message"). With
-    // compact headers, only WRITE has one.
-    const hasPayload = this.isExtended
-      ? (flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0
-      : type === COMMAND.WRITE;
+    // A WRITE always has a payload. With extended headers, "Request message" requires the client to
+    // announce it with PAYLOAD_LEN, but QEMU does not set the flag.
+    const hasPayload =
+      type === COMMAND.WRITE || (this.isExtended && (flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0);
     return hasPayload ? lengthBytes : 0;
   }
 

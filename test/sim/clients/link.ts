@@ -325,7 +325,9 @@ export class ClientLink implements Peer {
         if (style !== REPLY_STYLE.SIMPLE && prng.ratio(1, 3)) flags |= COMMAND_FLAG.DF;
         return { type: COMMAND.READ, flags };
       case REQ_OP.WRITE:
-        if (style === REPLY_STYLE.EXTENDED) flags |= COMMAND_FLAG.PAYLOAD_LEN;
+        // libnbd sets PAYLOAD_LEN, and QEMU does not.
+        if (style === REPLY_STYLE.EXTENDED && op.sector % 2 === 0)
+          flags |= COMMAND_FLAG.PAYLOAD_LEN;
         return { type: COMMAND.WRITE, flags };
       case REQ_OP.WRITE_ZEROES:
         if (prng.ratio(1, 3)) flags |= COMMAND_FLAG.NO_HOLE;

@@ -184,7 +184,9 @@ function genRequest(
   if (prng.ratio(1, 40)) flags |= 1 << prng.between(6, 15);
   const offset = genOffset(prng, sizeBytes);
   const payload = genPayload(prng, type, style, isWellBehaved);
-  if (style === REPLY_STYLE.EXTENDED && payload.length > 0) flags |= PAYLOAD_LEN;
+  // libnbd sets PAYLOAD_LEN on a WRITE, and QEMU does not.
+  if (style === REPLY_STYLE.EXTENDED && payload.length > 0 && (type !== WRITE || cookie % 2 === 0))
+    flags |= PAYLOAD_LEN;
   // A misbehaving WRITE may announce more data than it sends, so that the following requests are
   // read as payload.
   const isPayloadTruncated = type === WRITE && !isWellBehaved && prng.ratio(1, 30);

@@ -1,5 +1,4 @@
-// Conformance checks for the extended headers (64-bit lengths) of the NBD specification. No client
-// in Debian 12 supports extended headers, so tests with real clients cannot cover them. Each `must`
+// Conformance checks for the extended headers (64-bit lengths) of the NBD specification. Each `must`
 // or `should` entry gives the section of the specification, the required behavior and a test.
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../../core/nbd/proto.ts';
 import { encodeUint32s } from '../nbd/messages.ts';
@@ -8,6 +7,7 @@ import {
   expectReply,
   type ProbeClient,
   expectThat,
+  isFilledWith,
   requireFlag,
   openInTransmission,
   NotSupported,
@@ -44,10 +44,12 @@ function blockStatusPayload(lengthBytes: number, ids: readonly number[]): Uint8A
 }
 
 export const EXTENDED_CHECKS: readonly ProtocolCheck[] = [
-  should('Extended headers', 'returns EINVAL for a WRITE without PAYLOAD_LEN', async (endpoint) => {
+  // The specification requires the flag of the client, but QEMU does not set it.
+  should('Extended headers', 'accepts a WRITE without PAYLOAD_LEN', async (endpoint) => {
     const client = await openExtended(endpoint);
-    expectReply(await client.transact({ type: WRITE, length: 512 }), 'EINVAL');
-    await expectStillServing(client);
+    expectReply(await client.transact({ type: WRITE }, new Uint8Array(512).fill(7)), 'OK');
+    const { data } = await client.transact({ type: READ, length: 512 });
+    expectThat(isFilledWith(data, 7), 'wrong data');
   }),
   should(
     'Extended headers',

@@ -197,9 +197,8 @@ class ProxyConnection {
     const size = isExtended ? SIZE.EXTENDED_REQUEST : SIZE.REQUEST;
     const request = fromClient.take(size, (header) => {
       const { flags, type, length } = read(header);
-      const hasPayload = isExtended
-        ? (flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0
-        : type === COMMAND.WRITE;
+      const hasPayload =
+        type === COMMAND.WRITE || (isExtended && (flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0);
       return hasPayload ? length : 0;
     });
     if (request !== undefined) this.requests.set(request.toString('hex', 8, 16), read(request));

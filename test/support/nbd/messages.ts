@@ -57,8 +57,8 @@ export function encodeRequest(
 }
 
 /**
- * Like `encodeRequest`, with an extended header. The caller must set NBD_CMD_FLAG_PAYLOAD_LEN if
- * needed.
+ * Like `encodeRequest`, with an extended header. The payload of a command other than WRITE needs
+ * NBD_CMD_FLAG_PAYLOAD_LEN, which the caller sets.
  */
 export function encodeExtendedRequest(
   fields: RequestFields,
