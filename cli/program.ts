@@ -13,6 +13,7 @@ import {
 } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
 import { reflow } from '../core/control/reflow.ts';
+import { checkPlatform } from '../daemon/library/platform.ts';
 import { suggestNextStep } from './help/suggestions.ts';
 import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
@@ -132,6 +133,7 @@ export function makeProgram(): Command {
     )
     .option('--json', 'print machine-readable JSON')
     .exitOverride()
+    .hook('preAction', checkPlatform)
     .configureHelp({ showGlobalOptions: true, subcommandTerm: (command) => command.name() })
     // Suppress commander's own error output, because `runCommandLine` prints the error.
     .configureOutput({ outputError: () => undefined });

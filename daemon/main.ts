@@ -8,8 +8,10 @@
 import { writeFileSync } from 'node:fs';
 import { reexecAsIoFlusher } from './host/os/io-flusher.ts';
 import { describeError } from './host/os/system-error.ts';
+import { checkPlatform } from './library/platform.ts';
 
 try {
+  checkPlatform();
   reexecAsIoFlusher();
 } catch (error) {
   process.stderr.write(`dmiod: ${describeError(error)}\n`);

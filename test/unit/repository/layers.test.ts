@@ -62,6 +62,8 @@ const SHARED_MODULES = [
 ];
 /** The CLI and the CSI driver also handle leg files, and must use the same checks as the daemon. */
 const LEG_PATH_MODULE = 'daemon/host/files/leg-path.ts';
+/** The CLI makes the same check of the platform as the daemon and the library. */
+const PLATFORM_MODULE = 'daemon/library/platform.ts';
 /**
  * The other imports from cli/ to daemon/. These commands run daemon code in the CLI's own process,
  * and must import it dynamically so that other commands do not load it.
@@ -186,7 +188,8 @@ function findViolations(file: SourceFile): readonly string[] {
  * - Only tests may use a computed specifier or import the package `dmiod` by name.
  * - Only KOFFI_DIRS may import koffi.
  * - In the product, only daemon/host/os/programs.ts may import node:child_process.
- * - The CLI and the CSI driver may import SHARED_MODULES, which may import no other file, and LEG_PATH_MODULE.
+ * - The CLI and the CSI driver may import SHARED_MODULES, which may import no other file, and also
+ *   LEG_PATH_MODULE and PLATFORM_MODULE.
  * - The CSI driver may import the client of the control socket.
  * - The dynamic imports in DYNAMIC_IMPORT_EXCEPTIONS are allowed, as are those of cli/local by the CLI.
  */
@@ -210,7 +213,7 @@ function isAllowed(path: string, from: string, rule: LayerRule, imported: Import
   )
     return true;
   if (from === 'kubernetes' && target === 'cli/client/connection.ts') return true;
-  const isShared = SHARED_MODULES.includes(target) || target === LEG_PATH_MODULE;
+  const isShared = [...SHARED_MODULES, LEG_PATH_MODULE, PLATFORM_MODULE].includes(target);
   if (['cli', 'kubernetes'].includes(from) && isShared) return true;
   const to = getLayer(target);
   if (from === 'cli' && to === 'cli/local') return dynamic;
