@@ -13,6 +13,7 @@ import { NbdSysfs } from '../../../daemon/nbd/attach/nbd-sysfs.ts';
 import { hasCapSysAdmin } from '../../../daemon/nbd/attach/nbd-client.ts';
 import { isUdevRunning } from '../../../daemon/nbd/attach/udev.ts';
 import { probeUring } from '../../../daemon/engine/uring/select-engine.ts';
+import { openssl } from '../../../daemon/host/data-path/openssl.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { describeError } from '../../../daemon/host/os/system-error.ts';
 import { getLegSizesDir } from '../../../daemon/state/leg-sizes.ts';
@@ -42,7 +43,7 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
   if (installsLvmFilter) installLvmFilter();
   const native = checkNativeCalls();
   return [
-    checkNodeVersion(),
+    checkNode(),
     native,
     checkKernelVersion(release()),
     checkNbdModule(),
@@ -92,11 +93,15 @@ function checkLegSizes(): HostCheck {
   return makeCheck(name, 'ok', dir, null);
 }
 
-function checkNodeVersion(): HostCheck {
-  const [major = 0, minor = 0] = process.versions.node.split('.').map(Number);
-  const isSufficient = major > 20 || (major === 20 && minor >= 19);
-  const finding = `Node ${process.version}`;
-  return makeCheck('node', isSufficient ? 'ok' : 'bad', finding, 'install Node 20.19 or later');
+/** Warns if this Node.js cannot be used for TLS. `checkPlatform` has already accepted its version. */
+function checkNode(): HostCheck {
+  const finding = `Node ${process.version} with OpenSSL ${process.versions.openssl}`;
+  try {
+    openssl();
+    return makeCheck('node', 'ok', finding, null);
+  } catch (error) {
+    return makeCheck('node', 'warn', finding, describeError(error));
+  }
 }
 
 function checkNativeCalls(): HostCheck {

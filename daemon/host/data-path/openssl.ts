@@ -1,5 +1,5 @@
 /*
- * Binds the OpenSSL library that Node.js contains and exports for its addons. Node's own TLS sockets
+ * Binds the OpenSSL that Node.js uses, which is built in or the system's libssl. Node's own TLS sockets
  * belong to the event loop of one thread, whereas an SSL object can move to an I/O thread.
  *
  * The tables below repeat OpenSSL's headers. The TypeScript types and the calling convention are
@@ -11,6 +11,12 @@ import { createRequire } from 'node:module';
 import type Koffi from 'koffi';
 
 import { ControlError, getErrorMessage } from '../../../core/control/error.ts';
+
+/**
+ * The major version of OpenSSL against whose headers the tables have been checked. OpenSSL keeps its
+ * ABI within a major version. With another one, a call could corrupt memory or skip a verification.
+ */
+export const CHECKED_MAJOR_VERSION = 3;
 
 /** The C prototype of each function: its result, followed by its parameters. */
 export const FUNCTIONS = {
@@ -219,7 +225,8 @@ function toKoffiPrototype([result, ...parameters]: readonly [string, ...string[]
 
 /**
  * Returns the functions, which are bound on first use.
- * @throws ControlError with code `bad-config` if this build of Node.js does not export all of them.
+ * @throws ControlError with code `bad-config` if this build of Node.js has another major version of
+ *   OpenSSL, or does not export all of the functions.
  */
 export function openssl(): OpenSsl {
   return (library ??= bindOpenSsl(null));
@@ -227,6 +234,11 @@ export function openssl(): OpenSsl {
 
 /** Binds the functions of the shared library `path`, or of the running program if `path` is null. */
 export function bindOpenSsl(path: string | null): OpenSsl {
+  const version = process.versions.openssl;
+  if (Number.parseInt(version) !== CHECKED_MAJOR_VERSION)
+    throw tlsUnavailable(
+      `uses OpenSSL ${version}, whose interface dmiod has not been checked against`,
+    );
   try {
     const program = loadKoffi().load(path);
     const functions = Object.entries(FUNCTIONS).map(([name, prototype]) => [
@@ -235,11 +247,15 @@ export function bindOpenSsl(path: string | null): OpenSsl {
     ]);
     return Object.fromEntries(functions) as OpenSsl;
   } catch (error) {
-    throw new ControlError(
-      'bad-config',
-      `TLS is unavailable, because ${process.execPath} does not export OpenSSL 3 (${getErrorMessage(error)}). Use a build of Node.js from nodejs.org`,
-    );
+    throw tlsUnavailable(`does not export OpenSSL (${getErrorMessage(error)})`);
   }
+}
+
+function tlsUnavailable(reason: string): ControlError {
+  return new ControlError(
+    'bad-config',
+    `TLS is unavailable, because ${process.execPath} ${reason}. Use a build of Node.js with OpenSSL ${CHECKED_MAJOR_VERSION}`,
+  );
 }
 
 /** Returns a C function pointer, which is never freed and may be called only in this thread. */

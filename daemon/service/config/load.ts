@@ -7,6 +7,7 @@ import { readFileSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import type * as z from 'zod';
 import { ControlError } from '../../../core/control/error.ts';
+import { openssl } from '../../host/data-path/openssl.ts';
 import { getErrorCode, describeError } from '../../host/os/system-error.ts';
 import { loadPeerKeys } from '../../nbd/tls/peer-keys.ts';
 import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
@@ -92,6 +93,9 @@ export function parseConfig(
     const line = document.findLine(['peers', 'key-file']);
     throw errorAt(file, line, `key "peers.key-file": ${describeError(error)}`);
   }
+  // Bind OpenSSL now, so that --check-config also fails if the daemon could not use it.
+  const usesTls = (config.tls?.mode ?? 'off') !== 'off' || config.peers !== undefined;
+  if (tlsFiles !== 'none' && usesTls) openssl();
   return config;
 }
 

@@ -1,10 +1,11 @@
 // Lets the C compiler compare the hand-written bindings of OpenSSL with the headers of Node.js.
-import { existsSync, writeFileSync } from 'node:fs';
+import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import koffi from 'koffi';
 
 import {
   CALLBACKS,
+  CHECKED_MAJOR_VERSION,
   FUNCTIONS,
   OPENSSL,
   OPENSSL_3_2,
@@ -13,7 +14,6 @@ import {
   type Pointer,
 } from '../../../daemon/host/data-path/openssl.ts';
 import { runSync } from '../../support/process/run.ts';
-import { ROOT } from '../../support/root.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 type Prototypes = Readonly<Record<string, readonly [string, ...string[]]>>;
@@ -24,15 +24,16 @@ interface Bindings {
   readonly constants?: Readonly<Record<string, number>>;
 }
 
-/** The headers of the Node.js that the packages contain. */
-const PACKAGED_HEADERS = join(ROOT, `node_modules/node-linux-${process.arch}/include/node`);
-/** The Node.js that runs the tests may be older. Distributions package its headers separately. */
-const OTHER_HEADERS = [join(process.execPath, '../../include/node')].filter((dir) =>
-  existsSync(join(dir, 'openssl/ssl.h')),
+/**
+ * Where the running Node.js has the headers of its OpenSSL: in the builds of nodejs.org, and in those
+ * of conda-forge. Debian's Node.js uses the system's library, whose headers the compiler finds itself.
+ */
+const INCLUDE_FLAGS = ['include/node', 'include'].map(
+  (dir) => `-I${join(process.execPath, '../..', dir)}`,
 );
 
-/** Returns the names of the bindings that differ from the headers in `includeDir`. */
-function findMismatches(includeDir: string, bindings: Bindings): string[] {
+/** Returns the names of the bindings that differ from the headers. */
+function findMismatches(bindings: Bindings): string[] {
   const { functions = {}, callbacks = {}, constants = {} } = bindings;
   const matches = (type: string, [result, ...parameters]: Prototypes[string]): string =>
     [
@@ -47,23 +48,25 @@ function findMismatches(includeDir: string, bindings: Bindings): string[] {
     ...Object.entries(constants).map(([name, value]) => [name, `${name} == ${value}`]),
   ];
   const dir = createTempDir();
-  // Full paths, so that the headers of the system's OpenSSL cannot stand in for missing ones.
   const source = [
-    '#include <string.h>',
-    ...['ssl', 'err'].map((name) => `#include "${includeDir}/openssl/${name}.h"`),
+    ...['string', 'openssl/ssl', 'openssl/err'].map((name) => `#include <${name}.h>`),
     ...conditions.map(([name, condition]) => `_Static_assert(${condition}, "${name}");`),
   ];
   writeFileSync(join(dir, 'check.c'), source.join('\n'));
-  const { code, stderr } = runSync(dir, 'gcc', '-fsyntax-only', '-I', includeDir, 'check.c');
+  const { code, stderr } = runSync(dir, 'gcc', '-fsyntax-only', ...INCLUDE_FLAGS, 'check.c');
   const errors = stderr.split('\n').filter((line) => line.includes('error:'));
   if (code !== 0 && errors.length === 0) throw new Error(`gcc failed: ${stderr}`);
   return errors.map((line) => /static assertion failed: "(\w+)"/.exec(line)?.[1] ?? line);
 }
 
-test.each([PACKAGED_HEADERS, ...OTHER_HEADERS])('the bindings match the headers in %s', (dir) => {
-  const constants = { ...OPENSSL, ...(dir === PACKAGED_HEADERS && OPENSSL_3_2) };
-  const bindings = { functions: FUNCTIONS, callbacks: CALLBACKS, constants };
-  expect(findMismatches(dir, bindings)).toEqual([]);
+test('the bindings match the headers of the OpenSSL that Node.js uses', () => {
+  const minor = Number(process.versions.openssl.split('.')[1]);
+  const constants = {
+    OPENSSL_VERSION_MAJOR: CHECKED_MAJOR_VERSION,
+    ...OPENSSL,
+    ...(minor >= 2 && OPENSSL_3_2),
+  };
+  expect(findMismatches({ functions: FUNCTIONS, callbacks: CALLBACKS, constants })).toEqual([]);
 });
 
 test('detects a wrong width, sign, pointer type, arity, result, callback and constant', () => {
@@ -77,7 +80,7 @@ test('detects a wrong width, sign, pointer type, arity, result, callback and con
   };
   const callbacks: Prototypes = { SSL_verify_cb: ['int', 'int', 'X509_STORE *'] };
   const constants = { SSL_VERIFY_PEER: 2 };
-  expect(findMismatches(PACKAGED_HEADERS, { functions, callbacks, constants })).toEqual(
+  expect(findMismatches({ functions, callbacks, constants })).toEqual(
     Object.keys({ ...functions, ...callbacks, ...constants }),
   );
 });
