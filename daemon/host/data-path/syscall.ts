@@ -54,23 +54,22 @@ const rawExit = libc.func('void _exit(int code)');
 const rawYield = libc.func('int sched_yield()');
 const rawShutdown = libc.func('int shutdown(int fd, int how)');
 
-const rawMmapFixed = libc.func(
-  'int64_t mmap(int64_t address, size_t length, int protection, int flags, int fd, int64_t offset)',
+const rawMmapAddress = libc.func(
+  'int64_t mmap(void *address, size_t length, int protection, int flags, int fd, int64_t offset)',
 );
 const rawMadvise = libc.func('int madvise(int64_t address, size_t length, int advice)');
 
-const PROT_NONE = 0;
 const PROT_READ = 1;
 const PROT_READ_WRITE = 3;
+const MAP_SHARED = 1;
 const MAP_SHARED_POPULATE = 0x8001;
 const MAP_PRIVATE_ANONYMOUS_NORESERVE = 0x4022;
-const MAP_SHARED_FIXED = 0x11;
-const MAP_PRIVATE_ANONYMOUS_FIXED = 0x32;
 const MADV_RANDOM = 1;
 const MADV_DONTFORK = 10;
 const MADV_COLD = 20;
 const MADV_POPULATE_READ = 22;
-const PAGE_BYTES = 4096;
+/** The kernel's page size, which is 4, 16 or 64 KiB on arm64. */
+const PAGE_BYTES = libc.func('int getpagesize()')() as number;
 const EFD_CLOEXEC_NONBLOCK = 0x80800;
 
 /** Converts a libc return value to the kernel's convention: the result, or a negative errno. */
@@ -147,12 +146,6 @@ export function unmap({ address, buffer }: Mapping): void {
 }
 
 /**
- * The address of a reserved page where `splitCachedFolio` temporarily maps files, or -1 if none is
- * reserved.
- */
-let pageWindow = -1;
-
-/**
  * Makes the kernel split the page cache folio that contains byte `offset`, if that folio is cached,
  * large and clean. The split is a side effect of MADV_COLD on part of a mapped folio. The function
  * skips a page that is uncached, dirty or under writeback, because mapping such a page can wait for
@@ -162,19 +155,13 @@ export function splitCachedFolio(fd: number, offset: number): void {
   const page = offset - (offset % PAGE_BYTES);
   if (!isCached(fd, page, PAGE_BYTES)) return;
   if (cachestatResult[NR_DIRTY] !== 0 || cachestatResult[NR_WRITEBACK] !== 0) return;
-  if (pageWindow < 0) pageWindow = mapAnonymous(PAGE_BYTES).address;
-  const at = rawMmapFixed(pageWindow, PAGE_BYTES, PROT_READ, MAP_SHARED_FIXED, fd, page) as number;
-  // A failed MAP_FIXED leaves the reservation in an unknown state, so reserve a new page next time.
-  if (at !== pageWindow) {
-    pageWindow = -1;
-    return;
-  }
+  const address = rawMmapAddress(null, PAGE_BYTES, PROT_READ, MAP_SHARED, fd, page) as number;
+  if (address === -1) return;
   // Keep the page fault from starting readahead.
-  rawMadvise(pageWindow, PAGE_BYTES, MADV_RANDOM);
-  if (rawMadvise(pageWindow, PAGE_BYTES, MADV_POPULATE_READ) === 0)
-    rawMadvise(pageWindow, PAGE_BYTES, MADV_COLD);
-  // Replace the file mapping, because it would prevent unmounting the filesystem.
-  rawMmapFixed(pageWindow, PAGE_BYTES, PROT_NONE, MAP_PRIVATE_ANONYMOUS_FIXED, -1, 0);
+  rawMadvise(address, PAGE_BYTES, MADV_RANDOM);
+  if (rawMadvise(address, PAGE_BYTES, MADV_POPULATE_READ) === 0)
+    rawMadvise(address, PAGE_BYTES, MADV_COLD);
+  rawMunmap(address, PAGE_BYTES);
 }
 
 /**

@@ -1,9 +1,10 @@
-// Allocates page-aligned buffers, as O_DIRECT requires.
+// Allocates aligned buffers, as O_DIRECT requires.
 
 import type { AllocateBytes, CompareBytes } from '../../../core/base/ports.ts';
 import { systemCalls } from './syscalls.ts';
 
-const PAGE_BYTES = 4096;
+/** O_DIRECT needs the alignment of the logical block size, whatever the kernel's page size is. */
+const ALIGNMENT_BYTES = 4096;
 const HUGE_PAGE_BYTES = 2 ** 21;
 /** Smaller buffers would leave most of a huge page unused. */
 const MIN_BULK_BYTES = 2 ** 18;
@@ -12,14 +13,15 @@ const MIN_BULK_BYTES = 2 ** 18;
 let hugePageRest: Uint8Array = new Uint8Array(0);
 
 /**
- * Returns a zeroed, page-aligned buffer of `lengthBytes`. The buffer is garbage-collected normally.
+ * Returns a zeroed buffer of `lengthBytes`, aligned to 4 KiB. The buffer is garbage-collected normally.
  *
  * Bulk buffers share transparent huge pages, where the kernel allows that. O_DIRECT then gives the
  * disk one segment instead of one for every 4 KiB, which made reads from a virtio disk two to six
  * times as fast. A huge page is freed only together with all of its buffers.
  */
 export const allocateAligned: AllocateBytes = (lengthBytes, use) => {
-  if (use !== 'bulk' || lengthBytes < MIN_BULK_BYTES) return allocateAt(PAGE_BYTES, lengthBytes);
+  if (use !== 'bulk' || lengthBytes < MIN_BULK_BYTES)
+    return allocateAt(ALIGNMENT_BYTES, lengthBytes);
   if (hugePageRest.length < lengthBytes) {
     hugePageRest = allocateAt(
       HUGE_PAGE_BYTES,
@@ -28,7 +30,7 @@ export const allocateAligned: AllocateBytes = (lengthBytes, use) => {
     systemCalls().adviseHugePages(hugePageRest);
   }
   const bytes = hugePageRest.subarray(0, lengthBytes);
-  hugePageRest = hugePageRest.subarray(Math.ceil(lengthBytes / PAGE_BYTES) * PAGE_BYTES);
+  hugePageRest = hugePageRest.subarray(Math.ceil(lengthBytes / ALIGNMENT_BYTES) * ALIGNMENT_BYTES);
   return bytes;
 };
 

@@ -28,8 +28,8 @@ export interface SystemCalls {
    * O_DIRECT.
    */
   setDirect(fd: number): number;
-  /** Returns the address of the buffer modulo `pageBytes`, by default 4096. */
-  readonly offsetInPage: (bytes: Uint8Array, pageBytes?: number) => number;
+  /** Returns the address of the buffer modulo `pageBytes`. */
+  readonly offsetInPage: (bytes: Uint8Array, pageBytes: number) => number;
   /** Calls madvise(2) with MADV_HUGEPAGE on a page-aligned buffer. */
   adviseHugePages(bytes: Uint8Array): void;
   /** Calls mlock(2), which reads the range into memory and keeps it there. */
@@ -145,7 +145,6 @@ interface NativeFunction {
  */
 type AsyncDone = (error: Error | null, result: number) => void;
 
-const PAGE_BYTES = 4096;
 const MADV_HUGEPAGE = 14;
 const POSIX_FADV_DONTNEED = 4;
 const FICLONE = 0x40049409;
@@ -322,8 +321,7 @@ function createSystemCalls(koffi: Koffi): SystemCalls {
       const flags = c.fcntl(fd, F_GETFL, 0);
       return errno(flags < 0 ? flags : c.fcntl(fd, F_SETFL, flags | constants.O_DIRECT));
     },
-    offsetInPage: (bytes, pageBytes = PAGE_BYTES) =>
-      Number(koffi.address(bytes) % BigInt(pageBytes)),
+    offsetInPage: (bytes, pageBytes) => Number(koffi.address(bytes) % BigInt(pageBytes)),
     adviseHugePages: (bytes) => void c.madvise(bytes, bytes.length, MADV_HUGEPAGE),
     mlock: (...args) => result(c.mlock(...args)),
     munlockAll: () => void c.munlockall(),

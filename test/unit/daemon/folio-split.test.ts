@@ -11,6 +11,8 @@ import { FolioSplitter } from '../../../daemon/host/data-path/folio-split.ts';
 import { PageCache } from '../../../daemon/host/data-path/page-cache.ts';
 import { isKernelAtLeast } from '../../../daemon/host/os/kernel-version.ts';
 import { splitCachedFolio } from '../../../daemon/host/data-path/syscall.ts';
+import { runSync } from '../../support/process/run.ts';
+import { ROOT } from '../../support/root.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const KIB = 1024;
@@ -43,6 +45,20 @@ describe('splitCachedFolio', () => {
     expect(readFileSync(join(directory, 'leg')).equals(contents)).toBe(true);
     expect(readFileSync('/proc/self/maps', 'utf8')).not.toContain(directory);
     closeSync(fd);
+  });
+
+  it('uses the page size of the kernel', () => {
+    closeSync(open());
+    const source = join(ROOT, 'test/support/process/large-pages.c');
+    expect(runSync(directory, 'gcc', '-shared', '-fPIC', '-o', 'pages.so', source).code).toBe(0);
+    const script = `const { isCached, splitCachedFolio } = await import(process.argv[1]);
+      const fd = fs.openSync('leg');
+      splitCachedFolio(fd, 20480);
+      console.log(isCached(fd, 4096, 65536));`;
+    const module = join(ROOT, 'dist/daemon/host/data-path/syscall.js');
+    const node = [process.execPath, '--input-type=module', '-e', script, module];
+    const { stdout } = runSync(directory, 'env', 'LD_PRELOAD=./pages.so', ...node);
+    expect(stdout).toBe('16384 bytes at 16384\ntrue\n');
   });
 
   it('does nothing past the end of a truncated file or with an invalid descriptor', () => {

@@ -12,7 +12,7 @@ it.each([512, 4096, 65_536, 2 ** 19, 2 ** 26])(
   (length) => {
     const bytes = allocateAligned(length);
     expect(bytes).toHaveLength(length);
-    expect(calls.offsetInPage(bytes)).toBe(0);
+    expect(calls.offsetInPage(bytes, 4096)).toBe(0);
     expect(Buffer.compare(bytes, new Uint8Array(length))).toBe(0);
   },
 );
