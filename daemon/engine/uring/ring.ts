@@ -418,9 +418,10 @@ export class IoUring {
       const result = this.results[base + CQE.result]!;
       const flags = words[base + CQE.flags]!;
       head = (head + 1) >>> 0;
-      // Return the CQE slot to the kernel before the callback can submit more operations.
+      // Return the CQE slot to the kernel before the callback can submit more operations. The store is
+      // atomic, because arm64 could otherwise make it visible before the entry has been read.
       this.cqHead = head;
-      words[this.cqHeadIndex] = head;
+      Atomics.store(words, this.cqHeadIndex, head);
       const op = this.ops[index]!;
       assert(
         op.inFlight && op.generation === generation,
