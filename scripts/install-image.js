@@ -8,10 +8,8 @@ import { join, resolve } from 'node:path';
 import { ROOT } from './system/files.js';
 
 const root = resolve(process.argv[2]);
-// The image includes the Node.js binary that runs the installation script, so use the pinned one.
-const nodePackage = join(ROOT, `node_modules/node-linux-${process.arch}`);
 const runScript = (name, args, env = {}) =>
-  execFileSync(join(nodePackage, 'bin/node'), [join(ROOT, 'scripts', name), ...args], {
+  execFileSync(process.execPath, [join(ROOT, 'scripts', name), ...args], {
     encoding: 'utf8',
     env: { ...process.env, ...env },
   });
@@ -20,16 +18,15 @@ runScript('install-system.js', ['--package'], { DESTDIR: root });
 cpSync(join(ROOT, 'dist/csi'), join(root, 'usr/lib/dmiod/csi'), { recursive: true });
 writeFileSync(
   join(root, 'usr/bin/dmiod-csi'),
-  '#!/bin/sh\nexec /usr/lib/dmiod/node /usr/lib/dmiod/csi/dmiod-csi.js "$@"\n',
+  '#!/bin/sh\nexec /usr/bin/node /usr/lib/dmiod/csi/dmiod-csi.js "$@"\n',
   { mode: 0o755 },
 );
 cpSync(join(ROOT, 'kubernetes/run-dmiod'), join(root, 'usr/bin/run-dmiod'));
 const doc = join(root, 'usr/share/doc/dmiod');
 mkdirSync(doc, { recursive: true });
-cpSync(join(nodePackage, 'LICENSE'), join(doc, 'node-licenses'));
 writeFileSync(
   join(doc, 'copyright'),
-  readFileSync(join(ROOT, 'debian/copyright'), 'utf8').replace('licenses.gz', 'licenses') +
+  readFileSync(join(ROOT, 'debian/copyright'), 'utf8') +
     runScript('list-licenses.js', ['dist/csi/packages.json']),
 );
 // The controller does not run as root, and the checkout may be readable only by its owner.

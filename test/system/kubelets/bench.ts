@@ -41,7 +41,7 @@ async function measureFailover(cluster: Cluster, writer: Writer): Promise<void> 
 
 /** Returns the resident memory of a process on a node, and the CPU time that it has used. */
 async function readUsage(cluster: Cluster, node: string, pattern: string) {
-  const script = `cd /proc/$(pgrep -f '^/usr/lib/dmiod/node .*${pattern}'); cat stat status`;
+  const script = `cd /proc/$(pgrep -f '^/usr/bin/node .*${pattern}'); cat stat status`;
   const text = await cluster.runOnNode(node, script);
   const [userTicks, systemTicks] = text.slice(text.indexOf(') ')).split(' ').slice(12, 14);
   return {

@@ -19,21 +19,19 @@ export CONTAINERS_STORAGE_CONF=$PWD/storage.conf BUILDAH_ISOLATION=chroot BUILDA
 # Concurrent runs would replace each other's tags.
 exec 9> "$cache/images.lock" && flock 9
 
-# The base image comes from the host's Debian mirror. It includes nbdfuse, which only the tests need.
-if ! buildah inspect --type image localhost/base > /dev/null 2>&1; then
-  mirror=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE) $(COMPONENT)' 'Created-By: Packages' |
-    sed -n 's/ bookworm main$//p' | sed q)
+# The base image is Debian 13. It includes nbdfuse, which only the tests need.
+if ! buildah inspect --type image localhost/trixie > /dev/null 2>&1; then
   mmdebstrap --quiet --variant=apt --include=libnbd-bin,fuse3 --aptopt='Acquire::Languages "none"' \
     --aptopt='Acquire::Retries "5"' --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/doc/*' \
     --dpkgopt='path-exclude=/usr/share/man/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
-    bookworm base.tar "deb ${mirror:-http://deb.debian.org/debian} bookworm main"
-  buildah tag "$(buildah pull -q tarball:base.tar)" localhost/base
+    trixie base.tar 'deb http://deb.debian.org/debian trixie main'
+  buildah tag "$(buildah pull -q tarball:base.tar)" localhost/trixie
   rm base.tar
 fi
 # The host's build replaces the first stage, which would download and compile everything again.
 node "$root/scripts/install-image.js" context/image
 sed '/ AS build$/,/^$/d; s/--from=build //' "$root/kubernetes/Containerfile" > context/Containerfile
-buildah build --build-arg BASE=localhost/base --tag localhost/dmiod:test context
+buildah build --build-arg BASE=localhost/trixie --tag localhost/dmiod:test context
 
 # Usage: add_files DIRECTORY FILE... Replaces files without changing their other hard links.
 add_files() { install -m 644 -t "$@"; }

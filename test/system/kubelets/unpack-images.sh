@@ -40,7 +40,7 @@ cp "$(find "$TOOLS/debian" -path '*bin/busybox')" busybox/bin/
 for name in $(busybox/bin/busybox --list); do [ "$name" = busybox ] || ln -s busybox "busybox/bin/$name"; done
 import_directory busybox localhost/busybox:test '["sleep", "infinity"]'
 # The chart overrides the entry point in the driver's containers, so one image serves for the sidecars too.
-sidecar='["/usr/lib/dmiod/node", "/usr/lib/dmiod/csi/sidecar.js"]'
+sidecar='["/usr/bin/node", "/usr/lib/dmiod/csi/sidecar.js"]'
 import_directory loop localhost/dmiod:loop "$sidecar"
 # Node.js needs a small thread pool in the guest. test/system/vm/guest/build.sh explains why.
 [ ! -d guest ] || import_directory guest localhost/dmiod:guest "$sidecar" UV_THREADPOOL_SIZE=4
