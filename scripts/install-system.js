@@ -15,6 +15,14 @@ if (root === '/' && process.getuid?.() !== 0) {
   );
   process.exit(1);
 }
+// The installed programs use this Node.js, and the sandboxes of most units hide the home directories.
+if (root === '/' && /^\/(home|root)\//.test(process.execPath)) {
+  console.error(
+    `install:system: the services could not run ${process.execPath}, because it is in a home directory. ` +
+      'Install Node.js for the whole system, as systemd/README.md describes, and use its npm.',
+  );
+  process.exit(1);
+}
 // Root may have a restrictive umask, but every user must be able to run dmio.
 process.umask(0o022);
 const files = listInstalledFiles(process.argv.includes('--package') ? 'usr' : 'usr/local');

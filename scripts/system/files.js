@@ -5,6 +5,8 @@ import { existsSync, readdirSync, readFileSync } from 'node:fs';
 import { basename, dirname, join } from 'node:path';
 
 export const ROOT = join(import.meta.dirname, '../..');
+/** Maps Debian's name of each supported architecture to that of Node.js. */
+export const NODE_ARCHS = { amd64: 'x64', arm64: 'arm64' };
 
 /**
  * Returns the installed files and directories for `prefix`, which is `usr` for the Debian package
@@ -157,7 +159,15 @@ function listSystemFiles(prefix) {
  * `fonts` are the bundled font files.
  */
 export function readPackageLists(file = 'dist/packages.json') {
-  return JSON.parse(readText(file));
+  const { external = [], ...others } = JSON.parse(readText(file));
+  // dpkg-buildpackage sets this variable to the architecture of the package.
+  const arch = NODE_ARCHS[process.env.DEB_HOST_ARCH] ?? process.arch;
+  return { ...others, external: [...external, getKoffiBinaryDir(arch)] };
+}
+
+/** Returns the directory of the npm package with koffi's binary, the only native code that dmiod ships. */
+export function getKoffiBinaryDir(nodeArch) {
+  return `node_modules/@koromix/koffi-linux-${nodeArch}`;
 }
 
 /**

@@ -25,7 +25,7 @@ export async function build(options) {
 
 /**
  * Writes dist/packages.json. Its keys `bundled` and `fonts` list what `build` has recorded, and
- * `external` lists the packages named in `externalNames` and all their dependencies. Each entry is
+ * `external` lists the packages named in `externalNames` and their required dependencies. Each entry is
  * a path relative to the project root.
  */
 export function writePackageLists(externalNames) {
@@ -33,20 +33,14 @@ export function writePackageLists(externalNames) {
   // The loop also visits the entries that it adds.
   for (const dir of external) {
     const manifest = JSON.parse(readFileSync(join(ROOT, dir, 'package.json'), 'utf8'));
-    for (const name of Object.keys({
-      ...manifest.dependencies,
-      ...manifest.optionalDependencies,
-    })) {
-      const dependency = findPackage(name, dir);
-      // npm does not install the optional dependencies for other platforms.
-      if (dependency !== undefined) external.add(dependency);
-    }
+    for (const name of Object.keys(manifest.dependencies ?? {}))
+      external.add(findPackage(name, dir));
   }
   const lists = { bundled: [...bundled], external: [...external], fonts: [...fonts] };
   writeFileSync(join(ROOT, 'dist/packages.json'), JSON.stringify(lists));
 }
 
-/** Returns the directory from which the code in `dir` loads the package `name`, if there is one. */
+/** Returns the directory from which the code in `dir` loads the package `name`. */
 function findPackage(name, dir) {
   return createRequire(join(ROOT, dir, 'package.json'))
     .resolve.paths(name)

@@ -4,9 +4,10 @@
 import { spawnSync } from 'node:child_process';
 import { accessSync, constants, existsSync, mkdirSync } from 'node:fs';
 import { rmSync, statSync, writeFileSync } from 'node:fs';
-import { dirname, join } from 'node:path';
+import { dirname, isAbsolute, join } from 'node:path';
 
 export interface Requirement {
+  /** The name of a program, or the absolute path of a file in a package that has no program. */
   readonly command: string;
   readonly debianPackage: string;
   /** What the tests use the program for. The text is shown if the program is missing. */
@@ -75,6 +76,17 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'blkid', debianPackage: 'util-linux', reason: 'recognizes existing data on a leg' },
   { command: 'setpriv', debianPackage: 'util-linux', reason: 'changes users and capabilities' },
   { command: 'gcc', debianPackage: 'gcc', reason: 'builds test libraries and checks prototypes' },
+  { command: '/usr/include/stdio.h', debianPackage: 'libc6-dev', reason: 'is needed by gcc' },
+  {
+    command: '/usr/include/openssl/ssl.h',
+    debianPackage: 'libssl-dev',
+    reason: "has the prototypes of the distribution's OpenSSL",
+  },
+  {
+    command: 'mkfs.minix',
+    debianPackage: 'util-linux-extra',
+    reason: 'creates a foreign filesystem',
+  },
   { command: 'sfdisk', debianPackage: 'fdisk', reason: 'creates partition tables on legs' },
   { command: 'losetup', debianPackage: 'mount', reason: 'creates loop devices' },
   { command: 'ip', debianPackage: 'iproute2', reason: 'creates network namespaces' },
@@ -134,6 +146,13 @@ export const VM_REQUIREMENTS: readonly Requirement[] = [
     debianPackage: 'gcc',
     reason: 'compiles a small preload library for the guest',
   },
+];
+
+/** The additional programs that test/system/arm requires. */
+const ARM_REQUIREMENTS: readonly Requirement[] = [
+  ...PACKAGE_REQUIREMENTS,
+  { command: 'mmdebstrap', debianPackage: 'mmdebstrap', reason: 'downloads Node.js for ARM' },
+  { command: 'qemu-aarch64-static', debianPackage: 'qemu-user-static', reason: 'emulates ARM' },
 ];
 
 const WITNESS_REQUIREMENTS: readonly Requirement[] = [
@@ -206,6 +225,7 @@ const SUITE_REQUIREMENTS: Readonly<Record<string, readonly Requirement[]>> = {
   long: INTEGRATION_REQUIREMENTS,
   slow: INTEGRATION_REQUIREMENTS,
   'node-engine': INTEGRATION_REQUIREMENTS,
+  arm: ARM_REQUIREMENTS,
   cluster: CLUSTER_REQUIREMENTS,
   move: WITNESS_REQUIREMENTS,
   qemu: QEMU_REQUIREMENTS,
@@ -258,7 +278,9 @@ export function findMissing(
   requirements: readonly Requirement[],
   dirs: readonly string[],
 ): readonly Requirement[] {
-  return requirements.filter(({ command }) => findExecutable(command, dirs) === undefined);
+  return requirements.filter(({ command }) =>
+    isAbsolute(command) ? !existsSync(command) : findExecutable(command, dirs) === undefined,
+  );
 }
 
 /**

@@ -64,7 +64,9 @@ it('installs working links and the npm packages that are loaded on demand, and u
   expect(listBrokenLinks(join(root, 'usr/local/share/doc/dmiod'))).toEqual([]);
   const load = 'require("koffi").load("libc.so.6"); require("pino-pretty")()';
   const lib = join(root, 'usr/local/lib/dmiod');
-  expect(runSync(lib, './node', '--input-type=commonjs', '-e', load)).toMatchObject({ code: 0 });
+  expect(runSync(lib, process.execPath, '--input-type=commonjs', '-e', load)).toMatchObject({
+    code: 0,
+  });
   expect(runScript('uninstall-system.js', '--purge')).toMatchObject({ code: 0, stderr: '' });
   expect(runSync(root, 'find', '.', '!', '-type', 'd').stdout).toBe('');
 });
