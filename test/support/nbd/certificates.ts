@@ -49,7 +49,9 @@ export class TestCa {
     subject: string,
     overrides: CertificateOptions = {},
   ): string {
-    const { hosts = 'DNS:localhost,IP:127.0.0.1', days = 2, ageDays, rsaBits } = overrides;
+    const { hosts = 'DNS:localhost,IP:127.0.0.1', days = 2, rsaBits } = overrides;
+    // The validity must begin before it ends, or OpenSSL 3.5 refuses to issue the certificate.
+    const ageDays = overrides.ageDays ?? (days < 0 ? 1 - days : undefined);
     const keyType = rsaBits ? [`rsa:${rsaBits}`] : ['ec', '-pkeyopt', 'ec_paramgen_curve:P-256'];
     const dir = join(this.dir, name);
     mkdirSync(dir, { recursive: true });
