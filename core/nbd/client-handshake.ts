@@ -13,7 +13,7 @@
  * 4. STRUCTURED_REPLY, and if the server agrees, SET_META_CONTEXT for base:allocation.
  *    A caller that passes a `Discovery` first receives the results of LIST and LIST_META_CONTEXT,
  *    and then chooses the export and the context.
- * 5. GO, or EXPORT_NAME if the server is too old to support GO.
+ * 5. GO.
  *
  * An invalid reply never throws. The handshake enters the CLOSED state and describes the reason in
  * `failure`.
@@ -141,9 +141,7 @@ const CLIENT_HANDSHAKE_STATES = {
   /** SET_META_CONTEXT for base:allocation was sent; a refusal is not fatal. */
   CONTEXT: ['GO', 'CLOSED'],
   /** GO was sent; INFO replies arrive until the ACK. */
-  GO: ['TRANSMISSION', 'EXPORT_NAME', 'CLOSED'],
-  /** EXPORT_NAME was sent because GO is unsupported; the server replies or disconnects. */
-  EXPORT_NAME: ['TRANSMISSION', 'CLOSED'],
+  GO: ['TRANSMISSION', 'CLOSED'],
   /** The handshake succeeded; further input belongs to the caller. */
   TRANSMISSION: [],
   /** The handshake failed; further input is discarded. */
@@ -225,7 +223,6 @@ export class ClientHandshake {
   private replyType = 0;
   private replyCount = 0;
   private totalReplyBytes = 0;
-  private noZeroes = false;
   private isStructured = false;
   private allocationId: number | null = null;
   private canonicalName: string;
@@ -295,7 +292,6 @@ export class ClientHandshake {
   private step(): void {
     this.receivedBytes = 0;
     if (this.currentState === 'GREETING') this.onGreeting();
-    else if (this.currentState === 'EXPORT_NAME') this.onExportName();
     else if (this.replyBytes < 0) this.onReplyHeader();
     else this.onReply();
   }
@@ -325,10 +321,8 @@ export class ClientHandshake {
       this.fail('the server does not support fixed newstyle negotiation');
       return;
     }
-    this.noZeroes = (flags & HANDSHAKE_FLAG.NO_ZEROES) !== 0;
     const clientFlags = new Uint8Array(SIZE.CLIENT_FLAGS);
-    const zeroes = this.noZeroes ? CLIENT_FLAG.NO_ZEROES : 0;
-    new DataView(clientFlags.buffer).setUint32(0, CLIENT_FLAG.FIXED_NEWSTYLE | zeroes);
+    new DataView(clientFlags.buffer).setUint32(0, CLIENT_FLAG.FIXED_NEWSTYLE);
     this.sink.write(clientFlags);
     if (!this.wantsTls) {
       this.sendFirstOption();
@@ -579,13 +573,7 @@ export class ClientHandshake {
         this.fail('the server acknowledged GO without sending the export size');
       else this.finish();
     } else if (this.replyType === REPLY.ERR_UNSUP) {
-      // The server does not support GO, so fall back to EXPORT_NAME. This client uses metadata
-      // contexts only together with GO.
-      this.allocationId = null;
-      const name = encodeUtf8(this.exportName) ?? new Uint8Array(0);
-      this.sendOption(OPTION.EXPORT_NAME, name);
-      const zeroes = this.noZeroes ? 0 : SIZE.EXPORT_NAME_ZEROES;
-      this.transition('EXPORT_NAME', SIZE.EXPORT_NAME_REPLY + zeroes);
+      this.fail('the server does not support NBD_OPT_GO. Upgrade the server');
     } else if (isErrorReply(this.replyType)) this.refuseExport(lengthBytes);
     else this.fail(`unexpected reply ${getConstantName(REPLY, this.replyType)} to GO`);
   }
@@ -611,7 +599,7 @@ export class ClientHandshake {
     switch (this.view.getUint16(0)) {
       case INFO.EXPORT:
         if (lengthBytes !== SIZE.INFO_EXPORT) this.fail('INFO_EXPORT reply has an invalid length');
-        else this.onExport(2);
+        else this.onExport();
         return;
       case INFO.BLOCK_SIZE:
         this.onBlockSize(lengthBytes);
@@ -646,9 +634,9 @@ export class ClientHandshake {
     else this.owner = owner;
   }
 
-  private onExport(at: number): void {
-    this.sizeBytes = readU64(this.view, at);
-    this.transmissionFlags = this.view.getUint16(at + 8);
+  private onExport(): void {
+    this.sizeBytes = readU64(this.view, 2);
+    this.transmissionFlags = this.view.getUint16(10);
     if (this.sizeBytes === U64_OVERFLOW) this.fail('the export is too large (2^53 bytes or more)');
     else if ((this.transmissionFlags & TRANSMISSION_FLAG.HAS_FLAGS) === 0) {
       this.fail('the transmission flags do not include HAS_FLAGS');
@@ -670,11 +658,6 @@ export class ClientHandshake {
         `invalid block sizes (minimum ${minimum}, preferred ${preferred}, maximum ${maximum})`,
       );
     } else this.blockSizes = { minimum, preferred, maximum };
-  }
-
-  private onExportName(): void {
-    this.onExport(0);
-    if (this.isParsing) this.finish();
   }
 
   private finish(): void {

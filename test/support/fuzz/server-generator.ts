@@ -171,7 +171,7 @@ function genFuzzedOptionReply(prng: Prng, offer: ExportOffer): Uint8Array {
     case 5:
       return encodeOptionReply(option, prng.below(6), randomBytes(prng, prng.below(3)));
     case 6:
-      // Generate a reply to NBD_OPT_EXPORT_NAME, in case the client has fallen back to that option.
+      // Generate a reply to NBD_OPT_EXPORT_NAME, which the client never sends.
       return concatBytes(
         encodeInfoExport(offer.sizeBytes, offer.flags).subarray(2),
         new Uint8Array(124),

@@ -98,18 +98,9 @@ describe('ClientHandshake', () => {
     expect(feedClient(wrong).failure).toContain('was not requested');
   });
 
-  it('falls back to EXPORT_NAME if the server does not support GO', () => {
-    const exportNameReply = buildBytes(10, (view) => {
-      view.setUint32(4, 4096);
-      view.setUint16(8, 1);
-    });
-    const client = feedClient([
-      greeting(),
-      NO_STRUCTURED,
-      reply(OPTION.GO, REPLY.ERR_UNSUP),
-      exportNameReply,
-    ]);
-    expect(client.serverInfo).toMatchObject({ sizeBytes: 4096, isStructured: false });
+  it('fails if the server does not support GO', () => {
+    const client = feedClient([greeting(), NO_STRUCTURED, reply(OPTION.GO, REPLY.ERR_UNSUP)]);
+    expect(client.failure).toContain('does not support NBD_OPT_GO');
   });
 
   it('sends STARTTLS first, and continues once the caller has established TLS', () => {
