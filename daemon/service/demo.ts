@@ -36,7 +36,7 @@ const DEMO_DEVICE: ServedDevice = {
  */
 export async function runDemo(): Promise<number> {
   makeDirectory(DEMO_DIR);
-  const socketDir = makeShortPathToDemoDir();
+  const socketDir = makeSocketDir();
   const nbdSocket = join(socketDir, 'nbd.sock');
   const log = openLog('warn');
   const signals = new SignalHandlers();
@@ -60,12 +60,14 @@ export async function runDemo(): Promise<number> {
 }
 
 /**
- * Returns an absolute path of ./var that is short enough for the paths of Unix sockets. If the real
- * path is too long, creates a symbolic link that lasts until the process exits. The link is in /tmp,
- * because TMPDIR may be too long as well.
+ * Returns an absolute path of ./var that suits Unix sockets and their URIs. The real path may be too
+ * long, or contain `%` or `&`, which QEMU 10 cannot parse because it decodes the query of a URI twice.
+ * The result is then a symbolic link that lasts until the process exits. The link is in /tmp, because
+ * TMPDIR may have the same problems.
  */
-function makeShortPathToDemoDir(): string {
-  if (validateSocketPath(join(DEMO_DIR, CONTROL_SOCKET)) === undefined) return DEMO_DIR;
+function makeSocketDir(): string {
+  const isShort = validateSocketPath(join(DEMO_DIR, CONTROL_SOCKET)) === undefined;
+  if (isShort && !/[%&]/.test(DEMO_DIR)) return DEMO_DIR;
   const parent = mkdtempSync('/tmp/dmiod-demo-');
   // This listener must come first, because the one in worker/threads.ts ends the process.
   process.prependOnceListener('exit', () => rmSync(parent, { recursive: true, force: true }));

@@ -82,7 +82,8 @@ it('the demo serves unmodified clients, and keeps its data across a restart', as
 }, 600_000);
 
 it.each([
-  ['special characters', "Zoë's 100% & more", true, 2],
+  ['special characters', "Zoë's #1; why?", true, 2],
+  ['characters that QEMU cannot read from a URI', '100% & more', false, 1],
   ['more bytes than the path of a socket may have', 'a long name '.repeat(10), false, 1],
 ])(
   'prints commands that repair and resync a leg, and spare the demo device, in a directory whose name has %s',
