@@ -21,6 +21,9 @@ export const FEATURES = [
   'GO with INFO_EXPORT',
   'EXPORT_NAME',
   'LIST',
+  'INFO, ABORT',
+  'NAME, DESCRIPTION',
+  'LIST_META_CONTEXT',
   'Unicode export name with spaces',
   'unknown export name, up to 4096 bytes',
   'Unix socket and TCP',
@@ -35,11 +38,13 @@ export const FEATURES = [
   'WRITE_ZEROES, NO_HOLE',
   'FAST_ZERO',
   'CACHE',
+  'simple replies',
   'structured replies, holes in READ',
   'DF',
   'error messages',
   'base:allocation',
   'x-dmiod:mirror',
+  'qemu:dirty-bitmap',
   'read-only',
   'TLS with a certificate',
   'TLS with a pre-shared key',
@@ -47,6 +52,6 @@ export const FEATURES = [
   'resized device',
   'socket activation',
 ] as const;
-type Feature = (typeof FEATURES)[number];
+export type Feature = (typeof FEATURES)[number];
 
 export type Column = Readonly<Record<Feature, Cell>>;

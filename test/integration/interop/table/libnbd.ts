@@ -13,7 +13,7 @@ import { call } from '../../../../cli/client/connection.ts';
 import { isReady } from '../../../support/process/programs.ts';
 import { TestProcess, DMIO, DMIOD } from '../../../support/process/test-process.ts';
 import type { Column } from './cell.ts';
-import { MIB, UNICODE_NAME, SIZE, type InteropServer } from './server.ts';
+import { LISTED_EXPORTS, MIB, UNICODE_NAME, SIZE, type InteropServer } from './server.ts';
 
 /**
  * Defines the Python function `name(f, *args)`, which calls `f` and returns "ok" or the errno's
@@ -74,9 +74,24 @@ print(size(0), size(2))`;
     ) as {
       exports: { 'export-name': string }[];
     };
-    // The export `secret` requires TLS, so it is not listed on a plaintext connection.
     const names = exports.map((entry) => entry['export-name']).sort();
-    expect(names).toEqual(['disk', 'grow', 'ro', UNICODE_NAME].sort());
+    expect(names).toEqual(LISTED_EXPORTS);
+  },
+  'INFO, ABORT': async (server) => {
+    const code = `h.set_opt_mode(True); h.connect_uri("${server.uri()}")
+h.opt_info(); size = h.get_size(); h.opt_abort()
+print(size, h.aio_is_closed())`;
+    expect((await server.sh('nbdsh', '-c', code)).trim()).toBe(`${SIZE} True`);
+  },
+  'NAME, DESCRIPTION': async (server) => {
+    const code = `h.set_full_info(True); h.connect_uri("${server.uri('tracked@mon')}")
+print(h.get_canonical_export_name(), h.get_export_description())`;
+    expect(await server.sh('nbdsh', '-c', code)).toMatch(/^tracked@mon snapshot id=/);
+  },
+  LIST_META_CONTEXT: async (server) => {
+    expect(await exportInfo(server, server.uri('tracked'))).toMatchObject({
+      contexts: ['base:allocation', 'x-dmiod:mirror', 'qemu:dirty-bitmap:mon'],
+    });
   },
   'Unicode export name with spaces': async (server) => {
     expect(await exportInfo(server, server.uri(UNICODE_NAME))).toMatchObject({
@@ -183,6 +198,14 @@ print(h.pread(${MIB}, ${MIB}) == bytes(${MIB}), h.pread(200, ${3 * MIB}) == b"3"
     const code = `print(h.can_cache(), name(h.cache, ${SIZE}, 0), name(h.cache, 3, 5))`;
     expect(await nbdsh(server, server.uri(), code)).toBe('True ok ok');
   },
+  'simple replies': async (server) => {
+    const code = `h.set_request_structured_replies(False)
+if hasattr(h, "set_request_extended_headers"): h.set_request_extended_headers(False)
+h.connect_uri("${server.uri()}")
+h.pwrite(b"simple", 7)
+print(h.get_structured_replies_negotiated(), h.pread(6, 7).decode())`;
+    expect((await server.sh('nbdsh', '-c', code)).trim()).toBe('False simple');
+  },
   'structured replies, holes in READ': async (server) => {
     await server.writeStripes();
     const code = `seen = []
@@ -236,6 +259,14 @@ print(any("beyond the end" in text for text in messages))`;
     server.dmio('wait', 'disk', '--in-sync', '--timeout', '60');
     expect(ranges.some(([from, to]) => from <= 2 * MIB && 2 * MIB < to)).toBe(true);
     expect(await outOfSyncRanges()).toEqual([]);
+  },
+  'qemu:dirty-bitmap': async (server) => {
+    const map = await server.sh('nbdinfo', '--map=qemu:dirty-bitmap:mon', server.uri('tracked'));
+    expect(parseMap(map)).toEqual([
+      `0 ${MIB} 0`,
+      `${MIB} ${MIB} 1`,
+      `${2 * MIB} ${SIZE - 2 * MIB} 0`,
+    ]);
   },
   'read-only': async (server) => {
     await server.sh('nbdinfo', '--is', 'readonly', server.uri('ro'));

@@ -6,11 +6,13 @@
 // the export: `disk` has 64 MiB, and `ro`, `secret` (requires TLS), `grow` and UNICODE_NAME have 1
 // MiB. The option `-g` makes nbd-client use EXPORT_NAME instead of GO.
 import type { Column } from './cell.ts';
-import { UNICODE_NAME, type InteropServer } from './server.ts';
+import { LISTED_EXPORTS, UNICODE_NAME, type InteropServer } from './server.ts';
 
 const TESTED_IN_VM = 'needs the kernel: see test/system/vm';
 const NOT_IN_KERNEL = 'the Linux 6.1 driver does not send it';
 const SIMPLE_REPLIES_ONLY = 'the kernel supports only simple replies';
+/** The closing quote is absent because nbd-client 3.26 drops the last character of every server's message. */
+const UNKNOWN_EXPORT = 'there is no export named "unknown';
 
 /**
  * Runs nbd-client for at most 20 seconds, and returns its stdout and stderr regardless of the exit
@@ -34,8 +36,15 @@ const connectTcp = (
 
 /**
  * Returns the sorted export names in the output of `nbd-client -l`, which start on its second line.
+ * A colon separates a name from its description.
  */
-const parseExportNames = (text: string): string[] => text.trim().split('\n').slice(1).sort();
+const parseExportNames = (text: string): string[] =>
+  text
+    .trim()
+    .split('\n')
+    .slice(1)
+    .map((line) => line.replace(/: .*/, ''))
+    .sort();
 
 export const NBD_CLIENT: Column = {
   'GO with INFO_EXPORT': async (server) => {
@@ -45,23 +54,25 @@ export const NBD_CLIENT: Column = {
     expect(await connectTcp(server, 'disk', '-g')).toContain('size = 64MB');
   },
   LIST: async (server) => {
-    const all = ['disk', 'grow', 'ro', UNICODE_NAME].sort();
     const overTcp = await server.combinedOutput(
       'nbd-client',
       '-l',
       '127.0.0.1',
       String(server.port),
     );
-    expect(parseExportNames(overTcp)).toEqual(all);
+    expect(parseExportNames(overTcp)).toEqual(LISTED_EXPORTS);
     expect(
       parseExportNames(await server.combinedOutput('nbd-client', '-l', '-unix', server.socket)),
-    ).toEqual(all);
+    ).toEqual(LISTED_EXPORTS);
   },
+  'INFO, ABORT': 'nbd-client does not send INFO',
+  'NAME, DESCRIPTION': 'nbd-client does not request them',
+  LIST_META_CONTEXT: SIMPLE_REPLIES_ONLY,
   'Unicode export name with spaces': async (server) => {
     expect(await connectUnix(server, UNICODE_NAME)).toContain('size = 1MB');
   },
   'unknown export name, up to 4096 bytes': async (server) => {
-    expect(await connectUnix(server, 'unknown')).toContain('there is no export named "unknown"');
+    expect(await connectUnix(server, 'unknown')).toContain(UNKNOWN_EXPORT);
     // The name exceeds nbd-client's buffer, so check only that the handshake fails and no size is
     // printed.
     expect(await connectUnix(server, 'x'.repeat(4096))).not.toContain('size =');
@@ -82,15 +93,15 @@ export const NBD_CLIENT: Column = {
   'WRITE_ZEROES, NO_HOLE': NOT_IN_KERNEL,
   FAST_ZERO: NOT_IN_KERNEL,
   CACHE: NOT_IN_KERNEL,
+  'simple replies': TESTED_IN_VM,
   'structured replies, holes in READ': SIMPLE_REPLIES_ONLY,
   DF: SIMPLE_REPLIES_ONLY,
   'error messages': async (server) => {
-    expect(await connectUnix(server, 'unknown')).toContain(
-      'Server said: there is no export named "unknown"',
-    );
+    expect(await connectUnix(server, 'unknown')).toContain(`Server said: ${UNKNOWN_EXPORT}`);
   },
   'base:allocation': SIMPLE_REPLIES_ONLY,
   'x-dmiod:mirror': SIMPLE_REPLIES_ONLY,
+  'qemu:dirty-bitmap': SIMPLE_REPLIES_ONLY,
   'read-only': TESTED_IN_VM,
   'TLS with a certificate': async (server) => {
     const pem = (name: string): string => `${server.certificates}/${name}.pem`;

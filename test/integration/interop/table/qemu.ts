@@ -10,7 +10,7 @@ import { randomBytes } from 'node:crypto';
 import { writeFileSync } from 'node:fs';
 
 import type { Column } from './cell.ts';
-import { MIB, UNICODE_NAME, SIZE, type InteropServer } from './server.ts';
+import { LISTED_EXPORTS, MIB, UNICODE_NAME, SIZE, type InteropServer } from './server.ts';
 
 interface Extent {
   readonly start: number;
@@ -62,11 +62,11 @@ const readSize = async (server: InteropServer, uri: string): Promise<number> => 
 const listExports = (server: InteropServer): Promise<string> =>
   server.sh('qemu-nbd', '--list', '-k', server.socket);
 
-/** Returns the part of the `qemu-nbd --list` output that describes the export `disk`. */
-async function describeDiskExport(server: InteropServer): Promise<string> {
+/** Returns the part of the `qemu-nbd --list` output that describes one export. */
+async function describeExport(server: InteropServer, name = 'disk'): Promise<string> {
   const part = (await listExports(server))
     .split("export: '")
-    .find((text) => text.startsWith("disk'"));
+    .find((text) => text.startsWith(`${name}'`));
   return part ?? '';
 }
 
@@ -93,8 +93,17 @@ export const QEMU: Column = {
   EXPORT_NAME: 'qemu always uses GO if the server supports it',
   LIST: async (server) => {
     const names = (await listExports(server)).match(/export: '.*'/g)?.sort();
-    expect(names).toEqual(
-      ['disk', 'grow', 'ro', UNICODE_NAME].map((name) => `export: '${name}'`).sort(),
+    expect(names).toEqual(LISTED_EXPORTS.map((name) => `export: '${name}'`).sort());
+  },
+  'INFO, ABORT': async (server) => {
+    expect(await describeExport(server)).toMatch(new RegExp(`size: +${SIZE}\n`));
+  },
+  'NAME, DESCRIPTION': async (server) => {
+    expect(await describeExport(server, 'tracked@mon')).toContain('description: snapshot id=');
+  },
+  LIST_META_CONTEXT: async (server) => {
+    expect(await describeExport(server, 'tracked')).toMatch(
+      /contexts: 3\n +base:allocation\n +x-dmiod:mirror\n +qemu:dirty-bitmap:mon/,
     );
   },
   'Unicode export name with spaces': async (server) => {
@@ -112,7 +121,7 @@ export const QEMU: Column = {
     expect(await readSize(server, server.tcpUri())).toBe(SIZE);
   },
   BLOCK_SIZE: async (server) => {
-    expect(await describeDiskExport(server)).toMatch(
+    expect(await describeExport(server)).toMatch(
       /min block: 1\n +opt block: 4096\n +max block: 33554432/,
     );
   },
@@ -138,9 +147,7 @@ export const QEMU: Column = {
     );
     await expectIoSuccess(server, 'read -P 3 0 16M');
   },
-  'several connections (CAN_MULTI_CONN)': async (server) => {
-    expect(await describeDiskExport(server)).toMatch(/flags: .*\bmulti\b/);
-  },
+  'several connections (CAN_MULTI_CONN)': 'qemu opens one connection',
   FLUSH: async (server) => {
     const before = server.requestCount('flush');
     await expectIoSuccess(server, 'write -P 1 0 4k', 'flush');
@@ -176,25 +183,22 @@ export const QEMU: Column = {
     expect(await server.diskUsageKib('a.img')).toBeLessThan(2048);
   },
   FAST_ZERO: async (server) => {
-    expect(await describeDiskExport(server)).toMatch(/flags: .*fast-zero/);
+    expect(await describeExport(server)).toMatch(/flags: .*fast-zero/);
     const data = randomBytes(2 * MIB);
     writeFileSync(server.path('image'), Buffer.concat([Buffer.alloc(9 * MIB), data], SIZE));
     // qemu-img first zeroes the whole target if the server can do that quickly.
     await server.sh('qemu-img', 'convert', '-n', '-f', 'raw', '-O', 'raw', 'image', server.uri());
     await server.sh('qemu-img', 'compare', '-f', 'raw', '-F', 'raw', 'image', server.uri());
   },
-  CACHE: async (server) => {
-    expect(await describeDiskExport(server)).toMatch(/flags: .*\bcache\b/);
-  },
+  CACHE: 'qemu does not send it',
+  'simple replies': 'qemu always asks for structured replies',
   'structured replies, holes in READ': async (server) => {
     await server.writeStripes();
     await server.sh('qemu-img', 'convert', '-f', 'raw', '-O', 'raw', server.uri(), 'sparse');
     await server.sh('cmp', '-n', String(SIZE), 'sparse', 'a.img');
     expect(await server.diskUsageKib('sparse')).toBeLessThan(3072);
   },
-  DF: async (server) => {
-    expect(await describeDiskExport(server)).toMatch(/flags: .*\bdf\b/);
-  },
+  DF: 'qemu does not send it',
   'error messages': async (server) => {
     expect(await server.combinedOutput('qemu-img', 'info', server.uri('unknown'))).toContain(
       'there is no export named "unknown"',
@@ -208,13 +212,15 @@ export const QEMU: Column = {
     expect(extents).toEqual(['0 1 true', '1 1 false', '2 1 true', '3 1 false', '4 60 true']);
   },
   'x-dmiod:mirror': async (server) => {
-    expect(await describeDiskExport(server)).toMatch(
-      /contexts: 2\n +base:allocation\n +x-dmiod:mirror/,
-    );
     // x-dmiod:mirror is dmiod's own metadata context. qemu reports its bit 0 (writes in flight) as
     // "no data". This test checks only that the extents cover the whole export.
     const extents = await readMap(server, 'export=disk', 'x-dirty-bitmap=x-dmiod:mirror');
     expect(extents.reduce((sum, { length }) => sum + length, 0)).toBe(SIZE);
+  },
+  'qemu:dirty-bitmap': async (server) => {
+    // qemu reports a changed range as "no data".
+    const extents = await readMap(server, 'export=tracked', 'x-dirty-bitmap=qemu:dirty-bitmap:mon');
+    expect(extents.filter(({ data }) => !data)).toMatchObject([{ start: MIB, length: MIB }]);
   },
   'read-only': async (server) => {
     expect(await runQemuIo(server, server.uri('ro'), 'write 0 512')).toMatch(

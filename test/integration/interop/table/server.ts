@@ -1,6 +1,7 @@
 // The fixture of the interoperability table, which tests each NBD feature with several clients: one
 // real daemon that all tests share. Its exports are `disk` (a 64 MiB mirror of a.img and b.img) and
 // four of 1 MiB: `ro` (read-only), `secret` (requires TLS), `grow` (for resizing) and UNICODE_NAME.
+// The mirror `tracked` has the snapshot `tracked@mon`, since which only its second MiB has changed.
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -14,6 +15,8 @@ export const MIB = 2 ** 20;
 export const SIZE = 64 * MIB;
 /** An export name with spaces and non-ASCII characters. */
 export const UNICODE_NAME = 'Größe ☂ 1';
+/** The sorted names of the exports that a client without TLS can list, which excludes `secret`. */
+export const LISTED_EXPORTS = ['disk', 'grow', 'ro', 'tracked', 'tracked@mon', UNICODE_NAME].sort();
 
 export class InteropServer {
   readonly dir: string;
@@ -27,7 +30,7 @@ export class InteropServer {
    * Creates the certificates, the key, the 1 MiB files and the configuration, and spawns the
    * daemon.
    */
-  private constructor(dir: string) {
+  private constructor(dir: string, daemonArgs: readonly string[]) {
     this.dir = dir;
     const ca = new TestCa(join(dir, 'pki'));
     const server = ca.issue('server', 'server', '/CN=localhost');
@@ -37,21 +40,24 @@ export class InteropServer {
     for (const name of ['odd', 'ro', 'secret', 'grow']) this.createFile(name, MIB);
     writeFileSync(join(dir, 'dmiod.toml'), buildConfig(server));
     const extraArgs = ['--config', 'dmiod.toml', '--listen', 'tcp:127.0.0.1:0'];
-    this.daemon = new TestProcess(dir, [...DAEMON_ARGS, ...extraArgs]);
+    this.daemon = new TestProcess(dir, [...DAEMON_ARGS, ...extraArgs, ...daemonArgs]);
   }
 
   /**
    * Starts the daemon in a new subdirectory of `root`, waits until it is ready, and creates the devices.
    */
-  static async start(root: string): Promise<InteropServer> {
+  static async start(root: string, ...daemonArgs: readonly string[]): Promise<InteropServer> {
     const dir = join(root, 'table');
     mkdirSync(dir);
-    const server = new InteropServer(dir);
+    const server = new InteropServer(dir, daemonArgs);
     await server.daemon.waitUntil(() => isReady(server.daemon));
     server.dmio('create', 'disk', '--mirror', 'a.img', 'b.img', '--size', String(SIZE));
     server.dmio('create', UNICODE_NAME, '--linear', 'odd');
     server.dmio('create', 'ro', '--linear', 'ro', '--read-only');
     for (const name of ['secret', 'grow']) server.dmio('create', name, '--linear', name);
+    server.dmio('create', 'tracked', '--mirror', 'c.img', 'd.img', '--size', String(SIZE));
+    server.dmio('snapshot', 'create', 'tracked@mon');
+    await server.sh('nbdsh', '-u', server.uri('tracked'), '-c', `h.pwrite(b"t" * ${MIB}, ${MIB})`);
     return server;
   }
 
