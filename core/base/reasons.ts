@@ -118,3 +118,7 @@ export interface StateFileUnwritable {
  * the leg that a repair copies from is no longer in sync.
  */
 export type ScrubFailure = 'too-few-legs' | 'source-not-in-sync';
+
+/** The violations of the NBD protocol after which the server cannot find the client's next request. */
+export const PROTOCOL_ERRORS = ['invalid-magic', 'payload-too-large'] as const;
+export type ProtocolError = (typeof PROTOCOL_ERRORS)[number];

@@ -12,7 +12,7 @@ import type {
 import { formatBytes, sectorsToBytes } from '../base/units.ts';
 import { describeDeviceReason, describeScrubFailure } from './device-text.ts';
 import { describeLegReason, describeSlowdown } from './leg-text.ts';
-import type { LegReason } from '../base/reasons.ts';
+import type { LegReason, ProtocolError } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import type { SnapshotEventData } from './snapshots.ts';
 import type { ErrorInfo, LegState } from './status.ts';
@@ -36,6 +36,13 @@ type DaemonEventData =
   | { readonly kind: 'device-disconnected'; readonly leg: null; readonly nbd: string }
   /** The kernel has failed I/O on `nbd`, the /dev/nbdN as which the device is attached. */
   | { readonly kind: 'attachment-io-errors'; readonly leg: null; readonly nbd: string }
+  /** The server has closed the connection of `client`, because that client violated the NBD protocol. */
+  | {
+      readonly kind: 'client-dropped';
+      readonly leg: null;
+      readonly client: string;
+      readonly cause: ProtocolError;
+    }
   /**
    * Another program has written to the leg, and a resync is about to discard those writes.
    * `hasIntactLeg` is false if that happened to all in-sync legs, so that the first leg wins.
@@ -171,6 +178,13 @@ export const EVENT_TYPES: {
     'alert',
     ({ nbd }) => `I/O on ${nbd} has failed, so a filesystem on it may be read-only or shut down`,
   ),
+  'client-dropped': define(
+    0xb0,
+    'warn',
+    'alert',
+    ({ client, cause }) =>
+      `the connection of ${client} was closed because of an NBD protocol error: ${PROTOCOL_ERROR_TEXTS[cause]}. Check that client for I/O errors`,
+  ),
   'device-io-suspended': define(
     0x20,
     'warn',
@@ -276,6 +290,11 @@ export function describeEvent(event: EventData, device: string): string {
   // The compiler cannot see that the row for `event.kind` accepts `event`.
   return (EVENT_TYPES[event.kind] as EventType<EventData>).describe(event, device);
 }
+
+const PROTOCOL_ERROR_TEXTS: Readonly<Record<ProtocolError, string>> = {
+  'invalid-magic': 'a request has a wrong magic number',
+  'payload-too-large': 'a request announces far more data than the protocol allows',
+};
 
 const DROP_CAUSES = {
   'store-full': 'the snapshot store is full',

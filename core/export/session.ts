@@ -34,6 +34,7 @@
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { Pool } from '../base/pool.ts';
+import type { ProtocolError } from '../base/reasons.ts';
 import { IoOrigin } from '../block/buffer-ref.ts';
 import {
   NO_SLOT,
@@ -291,7 +292,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   private onHeaderBytes(): void {
-    if (this.framer.state === FRAME.DEAD) this.fail('invalid request magic');
+    if (this.framer.state === FRAME.DEAD) this.fail('invalid-magic' satisfies ProtocolError);
     else if (this.framer.state === FRAME.REQUEST) this.beginRequest();
   }
 
@@ -303,7 +304,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
       return;
     }
     if (this.framer.payloadBytes > LIMIT.REFUSED_PAYLOAD_BYTES) {
-      this.fail('the payload of an oversized WRITE is too large to skip');
+      this.fail('payload-too-large' satisfies ProtocolError);
       return;
     }
     const request = this.requestPool.get();
@@ -728,8 +729,8 @@ export interface SessionStream {
   /** Called when a blocked session can consume input again. */
   onInputResumed(): void;
   /**
-   * Called once, when the session ends. `failure` describes the error, or is empty if there is none
-   * to report, as after DISC or the end of the input.
+   * Called once, when the session ends. `failure` is a `ProtocolError` or describes another error.
+   * It is empty if there is none to report, as after DISC or the end of the input.
    */
   onSessionEnded(failure: string): void;
   /**

@@ -239,6 +239,8 @@ export class Daemon {
       findExportDelay: (name) => this.manager.starting.findExportDelay(name),
       getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
       onErrorReply: (peer) => this.attachments.onErrorReply(peer),
+      onProtocolError: (name, client, cause) =>
+        this.manager.publish(name, { kind: 'client-dropped', leg: null, client, cause }),
     });
   }
 

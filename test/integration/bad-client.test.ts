@@ -6,10 +6,10 @@
 import { randomBytes } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import type { DeviceStatus } from '../../core/control/status.ts';
+import type { DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { encodeRequest } from '../support/nbd/messages.ts';
-import { startDaemon } from '../support/process/programs.ts';
+import { describeOnEachEngine, startDaemon } from '../support/process/programs.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { runAsync, type RunResult } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -137,4 +137,39 @@ it('stops cleanly although a connected client has requests that would run for mi
   await sleep(100);
   expect(await daemon.stop()).toBe(0);
   await client.closed;
+});
+
+describeOnEachEngine((engine) => {
+  it('raises an event that names a client with a protocol error, and none for other disconnects', async () => {
+    await startDaemon(sandbox.dir, '--engine', engine);
+    for (const name of ['data', 'other'])
+      sandbox.ok('create', name, '--mirror', `${name}.0`, `${name}.1`, '--size', '32M');
+    const listEvents = async (): Promise<readonly EventStatus[]> => {
+      await pollUntil(() =>
+        ['data', 'other'].every((name) => sandbox.getStatus(name).connections === 0),
+      );
+      const lines = sandbox.ok('events', '--json').trim().split('\n');
+      const events = lines.map((line) => JSON.parse(line) as EventStatus);
+      return events.filter(({ kind }) => kind === 'client-dropped');
+    };
+
+    (await connect()).socket.destroy();
+    const polite = await open();
+    polite.send(encodeRequest({ type: COMMAND.DISC }));
+    await polite.closed;
+    await MISBEHAVIORS['sends garbage for a handshake']!();
+    await MISBEHAVIORS['disconnects in the middle of a payload']!();
+    await MISBEHAVIORS['disconnects with requests in flight']!();
+    expect(await listEvents()).toEqual([]);
+
+    for (let i = 0; i < 20; i += 1) await MISBEHAVIORS['sends garbage for requests']!();
+    const greedy = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'other');
+    greedy.send(encodeRequest({ type: COMMAND.WRITE, length: 2 ** 30 }));
+    await greedy.closed;
+    const client: unknown = expect.stringContaining(`(PID ${process.pid}, UID `);
+    expect(await listEvents()).toMatchObject([
+      { device: 'data', message: client, details: { client, cause: 'invalid-magic' } },
+      { device: 'other', message: client, details: { client, cause: 'payload-too-large' } },
+    ]);
+  });
 });

@@ -87,9 +87,10 @@ export interface ConnectionContext {
   onSecured(connection: NodeConnection): void;
   /**
    * Called once, when the connection has closed. Requests of the connection may still be in flight
-   * on the device. `byRequest` is true if the client sent NBD_CMD_DISC.
+   * on the device. `byRequest` is true if the client sent NBD_CMD_DISC. `reason` is empty unless
+   * the connection was dropped.
    */
-  onConnectionClosed(connection: NodeConnection, byRequest: boolean): void;
+  onConnectionClosed(connection: NodeConnection, byRequest: boolean, reason: string): void;
   /** Called when the client named `peer` is sent an error. */
   onErrorReply(peer: string): void;
 }
@@ -330,7 +331,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.unconsumed = undefined;
     this.session?.abandon();
     const byRequest = this.session?.hasReceivedDisc === true;
-    this.context.onConnectionClosed(this, byRequest);
+    this.context.onConnectionClosed(this, byRequest, reason);
     this.resolveClosed(byRequest);
   }
 
@@ -643,7 +644,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.isClosed = true;
     if (reason !== '') this.context.log.info({ peer: this.peer, why: reason }, 'client dropped');
     this.isEndedByServer ||= reason === THREAD_FAILED_REASON;
-    this.context.onConnectionClosed(this, byRequest);
+    this.context.onConnectionClosed(this, byRequest, reason);
     this.resolveClosed(byRequest);
   }
 
@@ -678,7 +679,7 @@ export class NodeConnection implements SessionStream, ByteSink {
 
   onSessionEnded(failure: string): void {
     if (failure === '') this.close();
-    else this.reject(failure);
+    else this.drop(failure);
   }
 
   /**

@@ -49,6 +49,7 @@ import { listen, type Listener } from './listener.ts';
 import { NodeConnection, type ConnectionContext } from './node-connection.ts';
 import { ExportOwners, type ExportOwnersOptions, type OwnerStore } from './owners.ts';
 import { PeerConnections } from './peer-connections.ts';
+import { ProtocolErrorReporter, type ProtocolErrorListener } from './protocol-errors.ts';
 import { ServerHandshake } from '../../../core/nbd/handshake.ts';
 
 export interface NbdServerOptions {
@@ -95,6 +96,8 @@ export interface NbdServerOptions {
   readonly findExportDelay?: (exportName: string) => Promise<void> | undefined;
   /** Called when the client named `peer`, such as "/dev/nbd0", is sent an error. */
   readonly onErrorReply?: (peer: string) => void;
+  /** Called when a client is dropped for a protocol error, within the limits of protocol-errors.ts. */
+  readonly onProtocolError?: ProtocolErrorListener;
 }
 
 const DEFAULTS = {
@@ -182,6 +185,7 @@ export class NbdServer {
           ({ target, negotiated }) => target?.name === name && negotiated?.readOnly === false,
         )?.peer,
     });
+    const protocolErrors = new ProtocolErrorReporter(options.onProtocolError);
     this.context = {
       exports,
       arena,
@@ -194,11 +198,17 @@ export class NbdServer {
         options.findExportDelay?.(name) ??
         this.forwarding.findDelay(connection) ??
         this.clients.findDeparture(name),
-      onExportSelected: (connection, name) => this.clients.onConnected(connection, name),
+      onExportSelected: (connection, name) => {
+        protocolErrors.onConnected(connection);
+        return this.clients.onConnected(connection, name);
+      },
       getTls: (client) => (client.usesPeerListener === true ? options.peerTls : options.tls),
       onSecured: (connection) => this.admitIfPeer(connection),
       onErrorReply: (peer) => options.onErrorReply?.(peer),
-      onConnectionClosed: (connection, byRequest) => this.onClosed(connection, byRequest),
+      onConnectionClosed: (connection, byRequest, reason) => {
+        protocolErrors.onClosed(connection, reason);
+        this.onClosed(connection, byRequest);
+      },
     };
     this.stallTimer = this.watchForStalls();
     const reason = options.tls?.certificateError;

@@ -21,7 +21,7 @@ const REQUIRED_COVERAGE: Readonly<Record<FuzzTarget, readonly string[]>> = {
     'TLS',
     'contexts',
     'refused in the handshake',
-    'invalid request magic',
+    'invalid-magic',
     'transmission, simple',
     'transmission, structured',
     'transmission, extended',
