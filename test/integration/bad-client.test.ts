@@ -48,7 +48,7 @@ const offset = HALF_SIZE_MIB * 2 ** 20;
  * Each function misbehaves once on a new connection. It returns the client if the connection stays
  * open, so that the test can close the connection after fio has finished.
  */
-const MISBEHAVIORS: Readonly<Record<string, () => Promise<RawClient | undefined>>> = {
+const MISBEHAVIORS = {
   'disconnects in the middle of a payload': async () => {
     const client = await open();
     const length = 2 ** 20;
@@ -93,7 +93,7 @@ const MISBEHAVIORS: Readonly<Record<string, () => Promise<RawClient | undefined>
     client.socket.destroy();
     return undefined;
   },
-};
+} satisfies Record<string, () => Promise<RawClient | undefined>>;
 
 it('clients that disconnect, stall, send garbage or ignore replies do not disturb other clients', async () => {
   const daemon = await startDaemon(sandbox.dir);
@@ -157,12 +157,12 @@ describeOnEachEngine((engine) => {
     const polite = await open();
     polite.send(encodeRequest({ type: COMMAND.DISC }));
     await polite.closed;
-    await MISBEHAVIORS['sends garbage for a handshake']!();
-    await MISBEHAVIORS['disconnects in the middle of a payload']!();
-    await MISBEHAVIORS['disconnects with requests in flight']!();
+    await MISBEHAVIORS['sends garbage for a handshake']();
+    await MISBEHAVIORS['disconnects in the middle of a payload']();
+    await MISBEHAVIORS['disconnects with requests in flight']();
     expect(await listEvents()).toEqual([]);
 
-    for (let i = 0; i < 20; i += 1) await MISBEHAVIORS['sends garbage for requests']!();
+    for (let i = 0; i < 20; i += 1) await MISBEHAVIORS['sends garbage for requests']();
     const greedy = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'other');
     greedy.send(encodeRequest({ type: COMMAND.WRITE, length: 2 ** 30 }));
     await greedy.closed;

@@ -19,14 +19,15 @@ export type ProtocolErrorListener = (device: string, client: string, cause: Prot
 
 type Connection = Pick<NodeConnection, 'identity' | 'peer' | 'target'>;
 
+/** Watches the connections of one server. */
 export class ProtocolErrorReporter {
-  private readonly report: ProtocolErrorListener | undefined;
+  private readonly report: ProtocolErrorListener;
   private readonly clientNames = new WeakMap<Connection, string>();
   /** The clients that each device has reported in the current window. */
   private readonly reported = new Map<string, readonly string[]>();
   private windowEndMs = 0;
 
-  constructor(report: ProtocolErrorListener | undefined) {
+  constructor(report: ProtocolErrorListener) {
     this.report = report;
   }
 
@@ -55,6 +56,6 @@ export class ProtocolErrorReporter {
     const clients = this.reported.get(device) ?? [];
     if (clients.includes(client) || clients.length === MAX_CLIENTS) return;
     this.reported.set(device, [...clients, client]);
-    this.report?.(device, client, cause);
+    this.report(device, client, cause);
   }
 }

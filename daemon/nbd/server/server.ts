@@ -135,6 +135,9 @@ export class NbdServer {
   private readonly peers = new PeerConnections(() => this.limits);
   private readonly context: ConnectionContext;
   private readonly rejectedClients: RejectedClients;
+  private readonly protocolErrors = new ProtocolErrorReporter((...event) =>
+    this.options.onProtocolError?.(...event),
+  );
   private readonly listeners: Listener[] = [];
   private readonly connections = new Set<NodeConnection>();
   private limits: ServerLimits;
@@ -185,7 +188,6 @@ export class NbdServer {
           ({ target, negotiated }) => target?.name === name && negotiated?.readOnly === false,
         )?.peer,
     });
-    const protocolErrors = new ProtocolErrorReporter(options.onProtocolError);
     this.context = {
       exports,
       arena,
@@ -198,17 +200,11 @@ export class NbdServer {
         options.findExportDelay?.(name) ??
         this.forwarding.findDelay(connection) ??
         this.clients.findDeparture(name),
-      onExportSelected: (connection, name) => {
-        protocolErrors.onConnected(connection);
-        return this.clients.onConnected(connection, name);
-      },
+      onExportSelected: (connection, name) => this.onConnected(connection, name),
       getTls: (client) => (client.usesPeerListener === true ? options.peerTls : options.tls),
       onSecured: (connection) => this.admitIfPeer(connection),
       onErrorReply: (peer) => options.onErrorReply?.(peer),
-      onConnectionClosed: (connection, byRequest, reason) => {
-        protocolErrors.onClosed(connection, reason);
-        this.onClosed(connection, byRequest);
-      },
+      onConnectionClosed: (connection, byRequest, why) => this.onClosed(connection, byRequest, why),
     };
     this.stallTimer = this.watchForStalls();
     const reason = options.tls?.certificateError;
@@ -219,7 +215,13 @@ export class NbdServer {
       );
   }
 
-  private onClosed(connection: NodeConnection, byRequest: boolean): void {
+  private onConnected(connection: NodeConnection, name: string): Promise<void> | undefined {
+    this.protocolErrors.onConnected(connection);
+    return this.clients.onConnected(connection, name);
+  }
+
+  private onClosed(connection: NodeConnection, byRequest: boolean, reason: string): void {
+    this.protocolErrors.onClosed(connection, reason);
     this.connections.delete(connection);
     this.peers.delete(connection);
     this.clients.onClosed(connection, byRequest);

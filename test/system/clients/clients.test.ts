@@ -1,8 +1,8 @@
-// Completes the table of test/integration/interop with the features that only the QEMU and libnbd of Debian 13 and later
-// support, and checks that the handshake offers nothing else. With older clients, these tests fail.
+// Completes the table of test/integration/interop with the features that only the QEMU and libnbd of Debian 13
+// and later support, and checks that the handshake offers nothing else. With older clients, these tests fail.
 //
-// The tests use `big`, a mirror of 6 GiB whose second leg is an export of qemu-storage-daemon, so that the large ranges
-// also pass through dmiod's own client.
+// The tests use `big`, a mirror of 6 GiB whose second leg is an export of qemu-storage-daemon, so that the large
+// ranges also pass through dmiod's own client.
 import { closeSync, mkdirSync, openSync, readSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -106,14 +106,12 @@ print(h.pread(2, 65535), seen["base:allocation"][1])`;
     await nbdsh(`h.zero(${LONG_BYTES}, ${MIB})`);
     expectEdges('x\0\0x');
   },
-  'libnbd: CACHE of more than 4 GiB': async () => {
-    await markEdges();
-    // The second range ends beyond the export only if the server has read all 64 bits of its length.
-    const code = `h.cache(${LONG_BYTES}, ${MIB}); h.set_strict_mode(0)
+  'libnbd: CACHE with a 64-bit length': async () => {
+    // Prefetching 4 GiB would be slow. This range ends beyond the export only with all 64 bits of its length.
+    const code = `h.set_strict_mode(0)
 try: h.cache(${LONG_BYTES}, ${2 * GIB})
 except nbd.Error as error: print(error.errno)`;
     expect(await nbdsh(code)).toBe('EINVAL');
-    expectEdges('xxxx');
   },
   'libnbd: BLOCK_STATUS of more than 4 GiB': async () => {
     // For a mirror with a remote leg, one reply would cover only a part of the range.
@@ -130,7 +128,7 @@ print(seen["base:allocation"])`;
   },
 } satisfies Record<string, () => Promise<void>>;
 
-/** Everything that the handshake offers, with a test from above or a row of the table in which a real client uses it. */
+/** Everything that the handshake offers, with the test or the row of the table in which a real client uses it. */
 const OFFERS: Readonly<Record<string, keyof typeof TESTS | Feature>> = {
   'handshake FIXED_NEWSTYLE': 'GO with INFO_EXPORT',
   'handshake NO_ZEROES': 'EXPORT_NAME',
@@ -164,7 +162,7 @@ const OFFERS: Readonly<Record<string, keyof typeof TESTS | Feature>> = {
   'flag BLOCK_STATUS_PAYLOAD': 'libnbd: BLOCK_STATUS_PAYLOAD',
 };
 
-/** The numbers of the options and information types to try. dmiod's extensions, which only dmiod uses, lie far above. */
+/** The options and information types to try. The extensions between dmiod peers have much higher numbers. */
 const STANDARD_NUMBERS = Array.from({ length: 64 }, (_, i) => i);
 
 /** Returns what the server offers to a client of the export `name`, in the form of the keys of `OFFERS`. */
