@@ -1,12 +1,12 @@
 // Starts NBD servers (nbdkit, qemu-nbd, nbd-server and dmiod) that tests use as remote legs.
-import { spawn, type ChildProcess } from 'node:child_process';
+import { execFileSync, spawn, type ChildProcess } from 'node:child_process';
 import { existsSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
 import { join } from 'node:path';
 
 import { TestCa } from '../nbd/certificates.ts';
 import { pollUntil } from '../util/poll.ts';
-import { CHILD_ENV, runSync, runOrThrow } from './run.ts';
+import { CHILD_ENV, runOrThrow } from './run.ts';
 import { DMIO, pauseProcess } from './test-process.ts';
 
 const START_TIMEOUT_MS = 60_000;
@@ -201,7 +201,12 @@ async function startNbdServer(
     ...features.map((feature) => `${feature} = true`),
   ];
   writeFileSync(config, [...generic, ...device, ''].join('\n'));
-  runSync(dir, 'nbd-server', '-C', config, '-p', pid);
+  // With pipes, this call would never return, because nbd-server 3.27 keeps its output open in the background.
+  execFileSync('nbd-server', ['-C', config, '-p', pid], {
+    cwd: dir,
+    env: CHILD_ENV,
+    stdio: 'ignore',
+  });
   await pollUntil(() => existsSync(pid) && readFileSync(pid, 'utf8').trim() !== '', {
     description: 'nbd-server writes its PID file',
     timeoutMs: START_TIMEOUT_MS,
