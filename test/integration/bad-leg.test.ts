@@ -4,7 +4,7 @@
 //
 // The programs run as real processes. `Sandbox` gives each test a new directory, and `sandbox.ok`
 // runs a `dmio` command that must succeed.
-import { rmSync } from 'node:fs';
+import { rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { NO_LEG_ERRORS, type DeviceStatus } from '../../core/control/status.ts';
@@ -23,7 +23,9 @@ const status = (): DeviceStatus => sandbox.getStatus('data');
 
 it('fails a leg with write errors under traffic without client errors, and shows it in the status', async () => {
   const leg = await createFaultyLeg(sandbox.dir, 'bad', 'pwrite', 32);
-  const daemon = await startDaemon(sandbox.dir);
+  // On a busy machine, an automatic re-add would begin before the test has seen the failed leg.
+  writeFileSync(sandbox.path('dmiod.toml'), 'auto-re-add = false\n');
+  const daemon = await startDaemon(sandbox.dir, '--config', 'dmiod.toml');
   ok('create', 'data', '--mirror', 'good.img', leg.path, '--size', '32M', '--assume-clean');
   const clients = startFioTraffic(
     sandbox.dir,
