@@ -109,7 +109,7 @@ describe('oversized requests', () => {
     expect(fixture.arena.usedBytes).toBe(0);
 
     client.send(encodeRequest({ type: WRITE, length: LIMIT.REFUSED_PAYLOAD_BYTES + 1 }));
-    expect(client.endReason).toContain('oversized WRITE');
+    expect(client.endReason).toBe('payload-too-large');
     client.session.abandon();
     expectResourcesInUse(fixture);
   });
