@@ -21,20 +21,20 @@ export function checkPlatform(): void {
   if (platform !== 'linux' || (arch !== 'x64' && arch !== 'arm64')) {
     throw new ControlError(
       'unsupported',
-      `dmiod runs only on 64-bit Linux for x86-64 or arm64, but ${execPath} is built for ${platform} on ${arch}. Use a 64-bit system of either kind`,
+      `only 64-bit Linux on x86-64 or arm64 is supported, but ${execPath} is built for ${platform} on ${arch}. Use a 64-bit system of either kind`,
     );
   }
   const [major = 0, minor = 0] = versions.node.split('.').map(Number);
   if (major < 20 || (major === 20 && minor < 19)) {
     throw new ControlError(
       'unsupported',
-      `dmiod needs Node.js 20.19 or later, but ${execPath} is version ${versions.node}. Install a newer Node.js`,
+      `Node.js 20.19 or later is required, but ${execPath} is version ${versions.node}. Install a newer Node.js`,
     );
   }
   if (!WebAssembly.validate(Buffer.from(SIMD_MODULE_HEX, 'hex'))) {
     throw new ControlError(
       'unsupported',
-      'dmiod needs a CPU with SSE4.1 for its checksums, and this CPU lacks it. In a virtual machine, select the CPU model "host" or x86-64-v2 instead of qemu64 or kvm64',
+      'this CPU lacks SSE4.1, which dmiod needs for its checksums. In a virtual machine, select the CPU model "host" or x86-64-v2 instead of qemu64 or kvm64',
     );
   }
 }

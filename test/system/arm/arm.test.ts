@@ -74,7 +74,7 @@ it('32-bit ARM is refused by the daemon, dmio and the library', async () => {
   const library = join(ROOT, 'dist/daemon/library/index.js');
   for (const args of [DMIOD_ARGS, [join(BIN, 'dmio.js'), 'doctor'], [library]]) {
     const { code, stderr } = await runAsync(dir, ...node, ...args);
-    expect(stderr).toContain('dmiod runs only on 64-bit Linux');
+    expect(stderr).toContain('only 64-bit Linux on x86-64 or arm64 is supported');
     expect(code).toBe(1);
   }
 });
