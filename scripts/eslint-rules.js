@@ -106,7 +106,7 @@ export const legPathConfig = {
     // The library opens what its caller names, with the caller's privileges.
     'daemon/library/open.ts',
     // The state and runtime directories, sockets, /proc and /sys.
-    'daemon/{demo,main,serve}.ts',
+    'daemon/{main,serve,service/demo}.ts',
     'daemon/{state,nbd/attach}/*.ts',
     'daemon/devices/{monitoring/event-log,startup/late-disks}.ts',
     'daemon/host/{log/sink,os/final-kill,os/mount-holders,os/reserve-fds,os/state-reader}.ts',
