@@ -166,6 +166,7 @@ const QEMU_REQUIREMENTS: readonly Requirement[] = [
   { command: 'qemu-system-x86_64', debianPackage: 'qemu-system-x86', reason: 'runs the guest' },
   { command: 'depmod', debianPackage: 'kmod', reason: "orders the guest's kernel modules" },
   { command: 'cpio', debianPackage: 'cpio', reason: "packs the guest's initrd" },
+  { command: 'syslinux', debianPackage: 'syslinux', reason: "makes the guest's disk bootable" },
   { command: 'libvirtd', debianPackage: 'libvirt-daemon-system', reason: 'manages the guest' },
   { command: 'virsh', debianPackage: 'libvirt-clients', reason: 'sends commands to libvirtd' },
   { command: 'jq', debianPackage: 'jq', reason: 'finds the ID of a snapshot in the clone recipe' },

@@ -9,7 +9,6 @@ import { createInterface } from 'node:readline';
 import { CHILD_ENV } from '../../support/process/run.ts';
 import { pollUntil } from '../../support/util/poll.ts';
 import { GuestConsole } from './console.ts';
-import { buildImage, KERNEL_ARGS } from './image.ts';
 
 let processCount = 0;
 
@@ -62,7 +61,7 @@ export class QemuGuest {
 
   /**
    * Starts QEMU, and resolves when QEMU has opened its disk. The guest then takes some seconds to boot.
-   * @param diskArgs QEMU's arguments for a virtio disk that `formatDisk` has prepared
+   * @param diskArgs QEMU's arguments for the virtio disk to boot from, which `installGuest` has prepared
    * @param wrapper a command that runs QEMU on a simulated host. QEMU then ends with that host instead of `kill`.
    * @throws Error with QEMU's message if QEMU exits
    */
@@ -71,16 +70,7 @@ export class QemuGuest {
     diskArgs: readonly string[],
     wrapper: readonly string[] = [],
   ): Promise<QemuGuest> {
-    const { kernel, initrd } = await buildImage();
-    const guest = new QemuGuest(dir, wrapper, [
-      '-kernel',
-      kernel,
-      '-initrd',
-      initrd,
-      '-append',
-      KERNEL_ARGS,
-      ...diskArgs,
-    ]);
+    const guest = new QemuGuest(dir, wrapper, diskArgs);
     await pollUntil(async () => {
       guest.checkRunning();
       return (

@@ -5,6 +5,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <glob.h>
+#include <linux/module.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -31,7 +32,8 @@ int main(void) {
   glob_t modules;
   check(glob("/*.ko", 0, NULL, &modules) == 0, "find the modules");
   for (size_t i = 0; i < modules.gl_pathc; i++)
-    check(syscall(SYS_finit_module, open(modules.gl_pathv[i], O_RDONLY), "", 0) == 0, modules.gl_pathv[i]);
+    check(syscall(SYS_finit_module, open(modules.gl_pathv[i], O_RDONLY), "", MODULE_INIT_COMPRESSED_FILE) == 0,
+          modules.gl_pathv[i]);
   int disk;
   while ((disk = open("/dev/vda", O_RDONLY)) < 0) usleep(10000);
   check(mount("/dev/vda", "/mnt", "ext4", 0, "errors=remount-ro") == 0, "mount /dev/vda");

@@ -7,7 +7,7 @@ import { DaemonHost, readShipped, type HostName } from '../cluster/daemon-host.t
 import type { NetworkSwitch } from '../cluster/host.ts';
 import { GuestConsole } from './console.ts';
 import { findDocumented } from './documented.ts';
-import { buildImage, KERNEL_ARGS } from './image.ts';
+import { buildImage } from './image.ts';
 
 export class LibvirtHost extends DaemonHost {
   constructor(dir: string, name: HostName, network: NetworkSwitch) {
@@ -24,35 +24,30 @@ export class LibvirtHost extends DaemonHost {
 
   /** Powers the host on, and starts dmiod and libvirtd. */
   override async boot(): Promise<void> {
-    const { kernel, initrd } = await buildImage();
     await this.powerOn();
-    // Copy the guest's image, because libvirt changes the owner of the files.
     await this.sh(`set -e; cd ${this.dir}
       mount --bind libvirt /etc/libvirt; mount --bind cache /var/cache/libvirt
-      mount -t tmpfs cgroup /sys/fs/cgroup; cp ${kernel} ${initrd} /srv`);
+      mount -t tmpfs cgroup /sys/fs/cgroup`);
     this.startInBackground('virtlogd');
     await Promise.all([this.sh('systemctl start libvirtd'), this.startDaemon()]);
   }
 
-  /** Runs the documented command that lets libvirt's user open the socket. */
+  /** Runs the documented commands that let libvirt's user open the socket, also after a restart. */
   async grantSocket(): Promise<void> {
-    await this.sh(findDocumented(/chgrp libvirt-qemu .*/));
+    await this.sh(`set -e; ${findDocumented(/chgrp libvirt-qemu [^`]*/)}`);
   }
 
-  /** Puts the filesystem that the guest expects on the first 32 MiB of a device. */
-  async format(device: string): Promise<void> {
-    await this.sh(`mke2fs -q -F -t ext4 -b 4096 /srv/fs.img 32M &&
+  /** Copies the boot disk to /srv/fs.img, and from there to the first 32 MiB of a device. */
+  async installGuest(device: string): Promise<void> {
+    await this.sh(`cp ${await buildImage()} /srv/fs.img &&
       qemu-img convert -n -f raw -O raw /srv/fs.img 'nbd+unix:///${device}?socket=/run/dmiod/nbd.sock'`);
   }
 
-  /** Defines a guest that runs init.c. `disk` is a <disk> element, and `extra` holds further children of <domain>. */
+  /** Defines a guest that boots from `disk`, which is a <disk> element, and `extra` holds further children of <domain>. */
   async define(guest: string, disk: string, extra = ''): Promise<void> {
     const xml = `<domain type='qemu'>
       <name>${guest}</name><memory unit='MiB'>128</memory><on_reboot>destroy</on_reboot>${extra}
-      <os>
-        <type arch='x86_64'>hvm</type><cmdline>${KERNEL_ARGS}</cmdline>
-        <kernel>/srv/vmlinuz</kernel><initrd>/srv/initrd</initrd>
-      </os>
+      <os><type arch='x86_64'>hvm</type></os>
       <devices>
         ${disk}
         <serial type='file'><source path='/var/log/${guest}.console'/></serial>

@@ -1,5 +1,5 @@
 // Follows the libvirt recipes of docs/tasks/virtual-machines.md on one host, with a real libvirtd and booted guests.
-import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
+import { NetworkSwitch } from '../cluster/host.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { findDocumented } from './documented.ts';
 import { LibvirtHost } from './libvirt-host.ts';
@@ -12,22 +12,12 @@ let host: LibvirtHost;
 const createFileDisk = (path: string, format: string): string =>
   `<disk type='file'><driver type='${format}'/><source file='${path}'/><target dev='vda' bus='virtio'/></disk>`;
 
-/** Repeats `virsh resume` until the guest writes, as documented for a libvirt that drops <reconnect>. */
-async function resumeGuest(): Promise<void> {
-  const guest = host.getConsole('vm1');
-  const goal = guest.syncedWrites + 20;
-  await waitUntil('the guest writes again', async () => {
-    await host.run('virsh resume vm1');
-    return guest.syncedWrites >= goal;
-  });
-}
-
 beforeEach(async () => {
   network = await NetworkSwitch.start();
   host = new LibvirtHost(createTempDir(), 'node-a', network);
   await host.boot();
   await host.sh(findDocumented(/dmio create vm1 .*/));
-  await host.format('vm1');
+  await host.installGuest('vm1');
 });
 
 afterEach(async () => {
@@ -35,7 +25,7 @@ afterEach(async () => {
   network.close();
 });
 
-it('an unprivileged guest starts from the documented XML, and survives a restart and growth', async () => {
+it('an unprivileged guest boots from the documented XML, and survives a restart and growth', async () => {
   await host.define('vm1', DISK);
   await expect(host.sh('virsh start vm1')).rejects.toThrow('Permission denied');
   await host.grantSocket();
@@ -49,17 +39,12 @@ it('an unprivileged guest starts from the documented XML, and survives a restart
   await expect(host.sh('virsh start second')).rejects.toThrow(/read-only|Permission denied/);
 
   await host.stopDaemon();
-  if (!(await host.sh('virsh dumpxml vm1')).includes('<reconnect'))
-    await waitUntil('the guest is paused', async () =>
-      (await host.sh('virsh domstate vm1')).includes('paused'),
-    );
   await host.startDaemon();
-  await host.grantSocket();
-  await resumeGuest();
+  await guest.waitForWrites(20);
 
   await host.sh('dmio wait vm1 --in-sync');
   const output = await host.sh(findDocumented(/dmio resize vm1 .*/));
-  await resumeGuest();
+  await guest.waitForWrites(20);
   await host.sh(
     /virsh blockresize .*/.exec(output)?.[0].replace('GUEST DISK', 'vm1 vda') ?? 'false',
   );

@@ -1,5 +1,4 @@
 // A guest writes to a volume of docs/setup/two-hosts.md while its hosts go through disk failures and maintenance.
-// The guest runs in plain QEMU, because Debian 12's libvirt cannot make it reconnect.
 // Every failed request reaches the guest.
 import { DaemonHost } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
@@ -7,7 +6,7 @@ import { waitForServer } from '../../support/process/move-hosts.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { findDocumented, findMoveCommand, setUpPeers } from './documented.ts';
 import { QemuGuest } from './guest.ts';
-import { formatDisk } from './image.ts';
+import { installGuest } from './image.ts';
 
 const DRIVE = findDocumented(/-drive \S+/).replaceAll('error=stop', 'error=report');
 const dir = createTempDir();
@@ -47,7 +46,7 @@ beforeAll(async () => {
   await setUpPeers([a, b]);
   // A full resync visits every region, even an empty one, so the documented size would take minutes.
   await a.sh(findMoveCommand('dmio create').replace('20G', '64M'));
-  await formatDisk(dir, `nbd+unix:///vm1?socket=${a.socket}`);
+  await installGuest(`nbd+unix:///vm1?socket=${a.socket}`);
 });
 
 afterAll(async () => {

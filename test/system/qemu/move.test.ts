@@ -1,6 +1,7 @@
 // Follows docs/setup/two-hosts.md on two hosts with libvirt, its hook, and a guest that verifies its own writes.
 import { DaemonHost } from '../cluster/daemon-host.ts';
 import { NetworkSwitch, waitUntil } from '../cluster/host.ts';
+import { IS_LONG_RUN } from '../../support/long-run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import {
   addWitness,
@@ -11,7 +12,7 @@ import {
 } from './documented.ts';
 import { LibvirtHost } from './libvirt-host.ts';
 
-const MIGRATIONS = 10;
+const MIGRATIONS = IS_LONG_RUN ? 10 : 2;
 const DISK = findDocumented(/<disk type=[^]*?<\/disk>/, ['setup/two-hosts.md']);
 /** With this disk, every failed request or lost connection reaches the guest. */
 const STRICT_DISK = DISK.replace(/<reconnect .*/, '').replaceAll(
@@ -60,7 +61,7 @@ beforeEach(async () => {
   await followSection([a, b], 'Set up libvirt');
   await followSection([a, b], 'Create a volume');
   await followSection([a, b], 'Give the volume to libvirt');
-  await a.format('vm1');
+  await a.installGuest('vm1');
 });
 
 afterEach(async () => {
@@ -68,12 +69,19 @@ afterEach(async () => {
   network.close();
 });
 
-it('the page leads from two fresh hosts to a migrated guest, a reboot, growth and deletion', async () => {
+it('the page leads from two fresh hosts to a migrated guest, restarts, a reboot, growth and deletion', async () => {
   await a.define('vm1', DISK);
   await followSection([a, b], 'Migrate a guest');
   await waitForWrites(b);
   expect(await b.status()).toMatchObject({ role: 'serve', state: 'in-sync' });
   expect(await b.sh('virsh list --persistent --name')).toContain('vm1');
+
+  // An upgrade restarts the daemons, and needs no migration.
+  for (const host of [a, b]) {
+    await host.sh('systemctl restart dmiod');
+    await waitForWrites(b);
+    await b.sh('dmio wait vm1 --in-sync');
+  }
 
   await followSection([a, b], 'Replace the key');
   await waitForWrites(b);
@@ -105,7 +113,7 @@ it('the page leads from three fresh machines to a guest that survives the loss o
   expect(await a.hashLeg()).toBe(await b.hashLeg());
 });
 
-it('ten migrations with moves cause no error and no resync, and keep a snapshot', async () => {
+it('repeated migrations with moves cause no error and no resync, and keep a snapshot', async () => {
   await a.sh('dmio snapshot create vm1@before');
   await startStrictGuest();
   const resyncLines = countResyncLines();

@@ -9,7 +9,7 @@ import { pollUntil } from '../../support/util/poll.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { findDocumented } from './documented.ts';
 import { QemuGuest } from './guest.ts';
-import { formatDisk } from './image.ts';
+import { installGuest } from './image.ts';
 
 const RESTARTS = 20;
 const READ_ONLY = /read-only|Permission denied/;
@@ -29,7 +29,7 @@ function ok(line: string): void {
 it('a guest survives restarts on both engines, migrations and growth, and excludes a second guest', async () => {
   let daemon = await startDaemon(dir);
   ok('create vm1 --mirror a.img b.img --size 32M --snapshot-space 16M --exclusive');
-  await formatDisk(dir, uri);
+  await installGuest(uri);
   guest = await QemuGuest.start(dir, DRIVE);
   await guest.console.waitForWrites(20);
 
@@ -74,7 +74,7 @@ it('a guest on the documented vhost-user bridge survives a restart', async () =>
   const daemon = await startDaemon(dir);
   dmio(dir, 'remove', 'vm1');
   ok('create vm1 --mirror c.img d.img --size 32M --exclusive');
-  await formatDisk(dir, uri);
+  await installGuest(uri);
   const [command = '', ...args] = findArgs(/^qemu-storage-daemon .*/m);
   const bridge = spawn(command, args, { stdio: 'inherit' });
   try {
