@@ -7,8 +7,8 @@ import {
   ON_BOTH_ENGINES,
   SUITE_DIRS,
   SYSTEM_SUITES,
-  TOO_SLOW_FOR_CI,
   TOO_SLOW_FOR_QUICK,
+  WITH_CURRENT_CLIENTS,
 } from './dist/test/support/suites.js';
 
 // Node parses these certificates at every start, which doubles the run time of a short `dmio` command (from 50 to
@@ -56,14 +56,10 @@ const PROJECTS = {
   ...Object.fromEntries(SYSTEM_SUITES.map((name) => [name, [defineProject(matchSuites(name))]])),
   quick: [defineProject([...matchSuites('quick'), ...excludeFiles(TOO_SLOW_FOR_QUICK)])],
   integration: [
-    defineProject([
-      ...matchSuites('integration'),
-      ...matchFiles(TOO_SLOW_FOR_QUICK),
-      ...excludeFiles(TOO_SLOW_FOR_CI),
-    ]),
+    defineProject([...matchSuites('integration'), ...matchFiles(TOO_SLOW_FOR_QUICK)]),
     defineProject(matchFiles(ON_BOTH_ENGINES.map((name) => `integration/${name}`)), 'node'),
   ],
-  slow: [defineProject(matchFiles(TOO_SLOW_FOR_CI))],
+  clients: [defineProject([...matchSuites('clients'), ...matchFiles(WITH_CURRENT_CLIENTS)])],
   all: [defineProject(matchSuites(...Object.keys(SUITE_DIRS).filter((name) => !hasSetup(name))))],
   long: [defineProject(matchSuites('quick', 'integration'))],
   'node-engine': [defineProject(matchSuites('integration'), 'node')],

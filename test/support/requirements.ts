@@ -183,17 +183,22 @@ export const KUBERNETES_REQUIREMENTS: readonly Requirement[] = [
   { command: 'pg_ctlcluster', debianPackage: 'postgresql', reason: 'runs PostgreSQL on a volume' },
 ];
 
-/** The additional programs that test/integration requires. */
-const INTEGRATION_REQUIREMENTS: readonly Requirement[] = [
-  ...CLUSTER_REQUIREMENTS,
-  ...PACKAGE_REQUIREMENTS,
-  ...WITNESS_REQUIREMENTS,
+/** The additional programs that the suite `clients` requires. */
+const CLIENT_REQUIREMENTS: readonly Requirement[] = [
   {
     command: 'nbd-client',
     debianPackage: 'nbd-client',
     reason: 'performs the handshake for /dev/nbdN',
   },
   { command: 'nbd-server', debianPackage: 'nbd-server', reason: 'serves remote legs' },
+];
+
+/** The additional programs that test/integration requires. */
+const INTEGRATION_REQUIREMENTS: readonly Requirement[] = [
+  ...CLUSTER_REQUIREMENTS,
+  ...PACKAGE_REQUIREMENTS,
+  ...WITNESS_REQUIREMENTS,
+  ...CLIENT_REQUIREMENTS,
   {
     command: 'promtool',
     debianPackage: 'prometheus',
@@ -224,9 +229,9 @@ const INTEGRATION_REQUIREMENTS: readonly Requirement[] = [
 const SUITE_REQUIREMENTS: Readonly<Record<string, readonly Requirement[]>> = {
   integration: INTEGRATION_REQUIREMENTS,
   long: INTEGRATION_REQUIREMENTS,
-  slow: INTEGRATION_REQUIREMENTS,
   'node-engine': INTEGRATION_REQUIREMENTS,
   arm: ARM_REQUIREMENTS,
+  clients: CLIENT_REQUIREMENTS,
   cluster: CLUSTER_REQUIREMENTS,
   move: WITNESS_REQUIREMENTS,
   qemu: QEMU_REQUIREMENTS,

@@ -5,7 +5,7 @@ import { join } from 'node:path';
 
 import { ROOT } from './root.ts';
 
-/** Each directory in test/system is a suite. `.ci/run` runs `vm`, and the soak runs all of them. */
+/** Each directory in test/system is a suite. `.ci/run` runs `vm`, `clients` and a part of `qemu`, and the soak runs all of them. */
 export const SYSTEM_SUITES = readdirSync(join(ROOT, 'test/system'));
 
 /** The directories of each suite, relative to test/. */
@@ -55,35 +55,12 @@ export const TOO_SLOW_FOR_QUICK = [
   'unit/repository/jest-run',
 ];
 
-/** The files of `integration` that form the soak's suite `slow` instead, because CI has half an hour. */
-export const TOO_SLOW_FOR_CI = [
-  'integration/backup',
-  'integration/bench',
-  'integration/commands/hot-plug',
-  'integration/departure',
-  'integration/departure-unwritable',
-  'integration/failed-disk',
-  'integration/failover',
-  'integration/frozen-filesystem',
-  'integration/fstab-legs',
-  'integration/kubernetes/contract',
-  'integration/lazy-zeroing',
-  'integration/model-witness',
-  'integration/mounted-legs',
-  'integration/move',
-  'integration/outdating',
-  'integration/pacemaker-agent',
-  'integration/page/page',
-  'integration/peer-advice',
-  'integration/proportional-work',
-  'integration/recovery-page',
-  'integration/relay',
-  'integration/replication',
-  'integration/roles',
-  'integration/sim/exhaustive',
-  'integration/slow-bad-sector',
-  'integration/takeover',
-  'integration/witness',
+/** The files of other suites that the suite `clients` repeats, because they run the distribution's NBD programs. */
+export const WITH_CURRENT_CLIENTS = [
+  'integration/interop/*',
+  'integration/remote-conformance',
+  'integration/commands/clients',
+  'integration/commands/remote-legs',
 ];
 
 /** Returns whether the suite has a setup.ts, which builds the images of its guests or containers. */

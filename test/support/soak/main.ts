@@ -21,15 +21,22 @@ const SUITES: Readonly<Record<string, Command>> = {
   sim: ['dist/test/sim/main.js', `--hours 0.1 --seed ${SEED}`],
   fuzz: ['dist/test/support/fuzz/main.js', `--bytes 24M --seed ${SEED}`],
   long: ['scripts/test.js --suite long', '--findRelatedTests dist/test/support/long-run.js'],
-  slow: ['scripts/test.js --suite slow'],
   // Only programs.ts applies the choice of the engine, so other files would merely repeat CI.
   'node-engine': [
     'scripts/test.js --suite node-engine',
     '--findRelatedTests dist/test/support/process/programs.js',
   ],
   ...Object.fromEntries(SYSTEM_SUITES.map((name) => [name, [`scripts/test.js --suite ${name}`]])),
+  'clients-testing': ['scripts/test.js --suite clients'],
   'cluster-faults': [CLUSTER, `--rounds 20 --seed ${SEED}`],
   'cluster-qdevice': [`${CLUSTER} --qdevice`, `--rounds 5 --seed ${SEED}`],
+};
+
+/** The suites that run in a new root of a Debian release, because they test that release's programs. */
+const DEBIAN_RELEASES: Readonly<Record<string, string>> = {
+  clients: 'trixie',
+  'clients-testing': 'testing',
+  qemu: 'trixie',
 };
 
 function exitWithUsage(): never {
@@ -50,12 +57,17 @@ function runSuite(name: string, args: readonly string[] = []) {
   const [program, defaults] = SUITES[name] ?? exitWithUsage();
   const isComplete = args.length === 0;
   const argv = [...program.split(' '), ...(isComplete ? (defaults?.split(' ') ?? []) : args)];
+  const release = DEBIAN_RELEASES[name];
+  const [command, commandArgs] =
+    release === undefined
+      ? [process.execPath, argv]
+      : ['.ci/in-debian', [release, 'node', ...argv]];
   const env = {
     DMIOD_TEST_LONG: '1',
     DMIOD_TEST_SEED: SEED,
     ...(isComplete ? { DMIOD_TEST_NO_SKIPS: '1' } : {}),
   };
-  console.error(`soak: ${name} (DMIOD_TEST_SEED=${SEED}): node ${argv.join(' ')}`);
+  console.error(`soak: ${name} (DMIOD_TEST_SEED=${SEED}): ${command} ${commandArgs.join(' ')}`);
   const git = spawnSync('git', ['describe', '--always', '--dirty'], {
     cwd: ROOT,
     encoding: 'utf8',
@@ -64,7 +76,7 @@ function runSuite(name: string, args: readonly string[] = []) {
   const options = { cwd: ROOT, env: { ...process.env, ...env }, stdio: 'inherit' } as const;
   // The other suites check their own requirements.
   const isReady = name !== 'model' || ensureRequirements(REQUIREMENTS);
-  const hasPassed = isReady && spawnSync(process.execPath, argv, options).status === 0;
+  const hasPassed = isReady && spawnSync(command, commandArgs, options).status === 0;
   const minutes = Math.round((performance.now() - startMs) / 6000) / 10;
   if (hasPassed && isComplete) {
     const commit = git.status === 0 ? git.stdout.trim() : 'an unknown commit';

@@ -6,8 +6,8 @@ import { ROOT } from '../../support/root.ts';
 import {
   ON_BOTH_ENGINES,
   SUITE_DIRS,
-  TOO_SLOW_FOR_CI,
   TOO_SLOW_FOR_QUICK,
+  WITH_CURRENT_CLIENTS,
 } from '../../support/suites.ts';
 
 const files = readdirSync(join(ROOT, 'test'), { recursive: true, encoding: 'utf8' }).filter(
@@ -27,5 +27,10 @@ it('repeats only existing files on the node engine', () => {
 
 it('lists only existing files as too slow', () => {
   const isMissing = (name: string) => !files.includes(`${name}.test.ts`);
-  expect([...TOO_SLOW_FOR_QUICK, ...TOO_SLOW_FOR_CI].filter(isMissing)).toEqual([]);
+  expect(TOO_SLOW_FOR_QUICK.filter(isMissing)).toEqual([]);
+});
+
+it('repeats only existing files with the current clients', () => {
+  const isMissing = (name: string) => !files.some((file) => file.startsWith(name.replace('*', '')));
+  expect(WITH_CURRENT_CLIENTS.filter(isMissing)).toEqual([]);
 });
