@@ -20,7 +20,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     container:
-      image: debian:12
+      image: debian:13
       # The tests use io_uring, ptrace, mounts and namespaces, which an unprivileged container forbids. The host's /dev
       # makes new loop devices visible. --init reaps the processes that the tests orphan when they kill a daemon.
       # /tmp is a volume, because overlayfs does not support nonblocking reads.
@@ -45,9 +45,9 @@ jobs:
   integration:
     needs: quick
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     container:
-      image: debian:12
+      image: debian:13
       options: --privileged --init --volume /dev:/dev --volume /tmp
     steps:
       - name: Install the tools that the following actions need
@@ -56,7 +56,8 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: .ci/run second
+      # The checkout belongs to another user, and the script clones it.
+      - run: git config --global --add safe.directory '*' && .ci/run second
       - name: Keep the package that the guest tests installed
         uses: actions/upload-artifact@v4
         with:

@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 240
     # ci.yml explains the options of the container.
     container:
-      image: debian:12
+      image: debian:13
       options: --privileged --init --volume /dev:/dev --volume /tmp
     steps:
       - name: Install the tools that the following actions need
