@@ -5,7 +5,10 @@ import { join } from 'node:path';
 
 import { ROOT } from './root.ts';
 
-/** Each directory in test/system is a suite. `.ci/run` runs `vm`, `clients` and a part of `qemu`, and the soak runs all of them. */
+/**
+ * Each directory in test/system is a suite. `.ci/run` runs `vm`, `clients` and a part of `qemu`, and the soak runs
+ * all of them.
+ */
 export const SYSTEM_SUITES = readdirSync(join(ROOT, 'test/system'));
 
 /** The directories of each suite, relative to test/. */

@@ -92,8 +92,8 @@ export class QemuGuest {
   async migrate(diskArgs: readonly string[]): Promise<QemuGuest> {
     const destination = await this.startMigration(diskArgs, 2 ** 30);
     const isSent = (await this.waitForMigration()) === 'completed';
-    // The destination notices only at the very end that its disk is read-only, and then stays paused.
-    if (isSent) await pollUntil(async () => (await destination.getStatus()) !== 'inmigrate');
+    // The destination notices only at the very end that its disk is read-only, and then does not start the guest.
+    if (isSent) await destination.waitForMigration();
     if (isSent && (await destination.getStatus()) === 'running') {
       await this.kill();
       return destination;

@@ -43,7 +43,7 @@ export class LibvirtHost extends DaemonHost {
       qemu-img convert -n -f raw -O raw /srv/fs.img 'nbd+unix:///${device}?socket=/run/dmiod/nbd.sock'`);
   }
 
-  /** Defines a guest that boots from `disk`, which is a <disk> element, and `extra` holds further children of <domain>. */
+  /** Defines a guest that boots from the <disk> element `disk`. `extra` holds further children of <domain>. */
   async define(guest: string, disk: string, extra = ''): Promise<void> {
     const xml = `<domain type='qemu'>
       <name>${guest}</name><memory unit='MiB'>128</memory><on_reboot>destroy</on_reboot>${extra}

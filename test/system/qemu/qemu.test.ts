@@ -9,7 +9,7 @@ import { pollUntil } from '../../support/util/poll.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { findDocumented } from './documented.ts';
 import { QemuGuest } from './guest.ts';
-import { installGuest } from './image.ts';
+import { buildImage, installGuest } from './image.ts';
 
 const RESTARTS = 20;
 const READ_ONLY = /read-only|Permission denied/;
@@ -80,6 +80,9 @@ it('a guest on the documented vhost-user bridge survives a restart', async () =>
   try {
     await pollUntil(() => existsSync(join(dir, 'vm1.vhost')));
     guest = await QemuGuest.start(dir, [
+      // Under emulation, SYSLINUX fails to load from the bridge, even if the bridge serves a plain file.
+      ...['-drive', `file=${await buildImage()},format=raw,if=none,id=boot,snapshot=on`],
+      ...['-device', 'ide-hd,drive=boot,bootindex=0'],
       ...[
         '-object',
         'memory-backend-memfd,id=ram,size=128M,share=on',
