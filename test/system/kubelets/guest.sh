@@ -10,7 +10,7 @@ cat > "$share/job.sh" <<END
 set -e
 export TOOLS=/run/tools
 export PATH=\$PATH:\$TOOLS/conda/bin:\$TOOLS/debian/usr/bin:\$TOOLS/debian/usr/sbin:\$TOOLS/debian/bin
-share() { mkdir -p "\$2" && mount -t hostfs none "\$2" -o "\$1"; }
+share() { mkdir -p "\$2" && LIBMOUNT_FORCE_MOUNT2=always mount -t hostfs none "\$2" -o "\$1"; }
 share '$TOOLS' /run/tools
 share '$CLUSTER/acks' /run/acks
 share '$share/log' /var/log

@@ -20,6 +20,9 @@ export function buildEarlierVersion(): void {
   mkdirSync(DIR, { recursive: true });
   const script = `set -o pipefail
     git -C "$0" archive ${COMMIT} | tar -x || { echo 'This suite needs the history: git fetch --unshallow'; exit 1; }
-    npm ci && npm run package:deb && mv var/dmiod_*.deb earlier.deb`;
+    npm ci || exit
+    # That commit packages the Node.js behind this link, which npm 9 and 10 fail to keep.
+    ln -sf ../node-linux-${process.arch}/bin/node node_modules/.bin/node
+    npm run package:deb && mv var/dmiod_*.deb earlier.deb`;
   execFileSync('bash', ['-c', script, ROOT], { cwd: DIR, stdio: 'inherit' });
 }

@@ -17,11 +17,6 @@ it('upgrades and downgrades under a mounted filesystem', async () => {
   const { code, console } = await guest.boot(`${LOAD_SCRIPT}
     export DEBIAN_FRONTEND=noninteractive
     install() { dpkg -i /host/$1.deb; dmio version | grep "^dmiod  *$2 "; }
-    written() { awk '{ print $7 }' /sys/block/nbd0/stat; }
-    wait_for_writes() {
-      local goal=$(($(written) + 2048))
-      until [ $(written) -gt $goal ]; do kill -0 $fio; sleep 0.1; done
-    }
     dpkg --purge dmiod
     install earlier ${EARLIER_VERSION}
     dmio create data --mirror /dev/ubdb /dev/ubdc --snapshot-space 40%
@@ -35,6 +30,8 @@ it('upgrades and downgrades under a mounted filesystem', async () => {
     wait_for_writes
     install dmiod ${VERSION}; wait_for_writes
     dmio status --check
+    [ ! -e /usr/lib/dmiod/node ]
+    [ /proc/$(systemctl show -P MainPID dmiod)/exe -ef /usr/bin/node ]
     install earlier ${EARLIER_VERSION}; wait_for_writes
     install dmiod ${VERSION}; wait_for_writes
     touch /run/stop; wait $fio

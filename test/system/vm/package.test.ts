@@ -35,10 +35,6 @@ function buildNextPackage(dir: string): void {
  */
 const UPGRADE_SCRIPT = `${LOAD_SCRIPT}
     invocations() { systemctl show -P InvocationID "$@" | grep .; }
-    wait_for_writes() {
-      local before=$(awk '{ print $7 }' /sys/block/nbd0/stat)
-      until [ $(awk '{ print $7 }' /sys/block/nbd0/stat) -gt $((before + 2048)) ]; do kill -0 $fio; sleep 0.1; done
-    }
     untouched='dmiod-attach@data.service dmiod-detach.service dmiod.socket'
     [ $(invocations $untouched | tee /run/untouched | wc -l) = 3 ]
     old=$(invocations dmiod)
@@ -51,7 +47,7 @@ const UPGRADE_SCRIPT = `${LOAD_SCRIPT}
     sed -i '$d' /etc/dmiod/dmiod.toml
     dpkg --configure dmiod
     dmio version | grep '^dmiod  *${NEXT_VERSION}'
-    [ /proc/$(systemctl show -P MainPID dmiod)/exe -ef /usr/lib/dmiod/node ]
+    [ /proc/$(systemctl show -P MainPID dmiod)/exe -ef /usr/bin/node ]
     wait_for_writes
     touch /run/stop; wait $fio
     invocations $untouched | cmp - /run/untouched
@@ -66,7 +62,6 @@ it('upgrades under a busy filesystem, refuses removal while mounted, and keeps t
   buildNextPackage(guest.shareDir);
   const { code, console } = await guest.boot(`
     export DEBIAN_FRONTEND=noninteractive
-    /usr/lib/dmiod/node --version | grep '^v24\\.'
     dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null
     dmio attach data /dev/nbd0 --persistent
     systemctl start dmiod-attach@data

@@ -1,50 +1,36 @@
 #!/bin/bash
 # Usage: build.sh DIR
 #
-# Builds the Debian 12 guest of the VM tests for user-mode-linux, in about 60 s and 1 GiB. The results are:
+# Builds the Debian 13 guest of the VM tests for user-mode-linux, in about two minutes and 1 GiB. The results are:
 #
-#   DIR/uml        Debian 12's kernel
-#   DIR/newer      a newer kernel that is three times faster, if it can be downloaded
-#   DIR/root.img   an ext4 root filesystem with systemd, udev, LVM, cryptsetup, mdadm, both kernels' modules and other tools
+#   DIR/newer      a recent kernel, if it can be downloaded
+#   DIR/uml        Debian 12's kernel, which is three times slower, for the tests of that kernel's faults
+#   DIR/root.img   an ext4 root filesystem with systemd, udev, Node.js, LVM, cryptsetup, mdadm, both kernels' modules and
+#                  other tools. Its /var/cache/runtime has the packages of Node.js and OpenSSL, for a reinstallation.
 #
-# Requires root, mmdebstrap, e2fsprogs, kmod and gcc. Uses the host's Debian mirror if apt has one, and otherwise
-# deb.debian.org. The host's package lists need not be up to date.
+# Requires root, mmdebstrap, e2fsprogs, kmod and gcc.
 set -eu
 guest=$(realpath -m "$1")
 work=$guest.new
 rm -rf "$work" && mkdir -p "$work" && cd "$work"
 root=$work/rootfs
-packages=systemd-sysv,udev,dbus,kmod,e2fsprogs,xfsprogs,btrfs-progs,dosfstools,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,libstdc++6,libgcc-s1,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq,lvm2,cryptsetup,mdadm,initramfs-tools-core,iproute2,sqlite3
-
-known=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE) $(COMPONENT)' 'Created-By: Packages' | sed -n 's/ bookworm main$//p' | sed q)
-mirror=${known:-http://deb.debian.org/debian}
+packages=systemd-sysv,systemd-cryptsetup,udev,dbus,kmod,nodejs,e2fsprogs,xfsprogs,btrfs-progs,dosfstools,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq,lvm2,cryptsetup,mdadm,initramfs-tools-core,iproute2,sqlite3
+runtime='nodejs libnode115 libuv1t64 libssl3t64 openssl-provider-legacy'
+mirror=http://deb.debian.org/debian
 # Since 6.16, user-mode-linux can use seccomp instead of ptrace, which is much faster. This kernel comes from Debian's
-# next release and needs the libc of Debian 13. If Debian removes this version, all tests fall back to Debian 12's
-# kernel until the next two lines are updated.
-newer_deb=${mirror%/}/pool/main/u/user-mode-linux/user-mode-linux_7.2um1_amd64.deb
+# next release. If Debian removes this version, all tests fall back to Debian 12's kernel until these two lines are updated.
+newer_deb=$mirror/pool/main/u/user-mode-linux/user-mode-linux_7.2um1_amd64.deb
 newer_sum=f947c9244fd79d481299df2ad68961f6b3b7703bff38c4b0e726f861161da62c
-cat > "$work/fetch-newer" <<G
-#!/bin/sh
-set -e
-cd "\$1/tmp"
-echo "deb $mirror trixie main" > trixie.list
-mkdir -p lists/partial
-chroot "\$1" sh -e -c 'cd /tmp
-  /usr/lib/apt/apt-helper download-file $newer_deb kernel.deb SHA256:$newer_sum
-  set -- -qq -o Dir::Etc::SourceList=/tmp/trixie.list -o Dir::Etc::SourceParts=/dev/null -o Dir::State::Lists=/tmp/lists
-  apt-get "\$@" update
-  apt-get "\$@" download libc6'
-mv kernel.deb libc6_*.deb "$work"
-rm -r lists trixie.list
-G
-chmod +x "$work/fetch-newer"
-# The kernels are downloaded by the new system's apt, because its package lists are current.
+
+# Debian 12 is a source only for its kernel. For every other package, apt prefers the higher version of Debian 13.
 mmdebstrap --quiet --variant=minbase --include=$packages --mode=root \
   --dpkgopt='path-exclude=/usr/share/man/*' --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
   --aptopt='Acquire::Languages "none"' --aptopt='Acquire::Retries "5"' \
-  --customize-hook='cd "$1/tmp" && chroot "$1" sh -c "cd /tmp && apt-get download -qq user-mode-linux" && dpkg -x user-mode-linux_*.deb '"$work/uml && rm user-mode-linux_*.deb" \
-  --customize-hook="$work/fetch-newer \"\$1\" || true" \
-  bookworm "$root" "deb $mirror bookworm main" "deb $mirror bookworm-updates main"
+  --chrooted-customize-hook="mkdir /var/cache/runtime && cd /var/cache/runtime && \
+    apt-get -qq -o APT::Sandbox::User=root download $runtime user-mode-linux/bookworm" \
+  trixie "$root" "deb $mirror trixie main" "deb $mirror bookworm main"
+dpkg -x "$root"/var/cache/runtime/user-mode-linux_*.deb uml
+rm "$root"/var/cache/runtime/user-mode-linux_*.deb
 
 # Copies the block device and filesystem modules from the unpacked kernel package in $1 into the guest.
 copy_modules() {
@@ -57,22 +43,21 @@ copy_modules() {
 }
 copy_modules uml
 
-if ls libc6_*.deb > /dev/null 2>&1; then
+if /usr/lib/apt/apt-helper -qq -o Acquire::Retries=5 download-file $newer_deb kernel.deb SHA256:$newer_sum; then
   dpkg -x kernel.deb package
-  dpkg -x libc6_*.deb libc
   copy_modules package
+  # This kernel needs the libc of Debian 13, which the host may not have.
   mkdir newer
-  cp -L libc/usr/lib/x86_64-linux-gnu/libc.so.6 newer/
-  cp -L libc/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2 newer/ld.so
+  cp -L "$root/usr/lib/x86_64-linux-gnu/libc.so.6" newer/
+  cp -L "$root/usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2" newer/ld.so
   # Patch the executable to use the new loader, by a path relative to DIR. The host kernel must execute it directly:
   # when started through ld.so, user-mode-linux mistakes the loader's memory for its own.
   perl -pe 's|/lib64/ld-linux-x86-64\.so\.2\0|"newer/ld.so" . "\0" x 17|e' package/usr/bin/linux.uml > newer/linux.uml
   chmod +x newer/linux.uml
-  rm -r package libc kernel.deb libc6_*.deb
+  rm -r package kernel.deb
 else
   echo "cannot download the newer kernel; all tests will use Debian 12's slower kernel" >&2
 fi
-rm fetch-newer
 
 echo guest > "$root/etc/hostname"
 echo 0123456789abcdef0123456789abcdef > "$root/etc/machine-id"
@@ -85,7 +70,8 @@ cat > "$root/usr/local/sbin/guest-run" <<'G'
 # Runs /host/job.sh and writes its exit code to /host/rc. Then shuts down normally if /host/orderly exists, and
 # forces a power-off otherwise.
 export PATH=/usr/local/sbin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
-mountpoint -q /host || mount -t hostfs none /host -o "$(sed -n 's/.*\bguest\.share=\([^ ]*\).*/\1/p' /proc/cmdline)"
+# hostfs does not take its path through the mount API that mount(8) prefers.
+mountpoint -q /host || LIBMOUNT_FORCE_MOUNT2=always mount -t hostfs none /host -o "$(sed -n 's/.*\bguest\.share=\([^ ]*\).*/\1/p' /proc/cmdline)"
 cd /host
 bash ./job.sh
 rc=$?
@@ -123,7 +109,7 @@ mkdir -p "$root/etc/systemd/system/systemd-udev-trigger.service.d"
 printf '[Service]\nExecStart=\nExecStart=udevadm trigger --action=add --subsystem-match=block\n' > "$root/etc/systemd/system/systemd-udev-trigger.service.d/disks.conf"
 # Create fewer unused nbd devices than the default of 16, because udev processes each one at boot.
 echo 'options nbd nbds_max=4' > "$root/etc/modprobe.d/nbd.conf"
-# Node.js 24 maps an io_uring in every thread, and the guest kernel fails with "Bad page map" when such a process
+# Node.js maps an io_uring in every thread, and the guest kernel fails with "Bad page map" when such a process
 # forks. This preload library marks those mappings MADV_DONTFORK, since children do not use them. The daemon's own
 # rings are never inherited.
 gcc -shared -fPIC -nostdlib -O2 -x c -o "$root/usr/lib/uring-dontfork.so" - <<'G'
