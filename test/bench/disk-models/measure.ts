@@ -17,7 +17,7 @@ function buildScript({ stacks, workloads }: Selection): string {
     { echo "Linux $(uname -r)"; dpkg-query -Wf '\${Package} \${Version}\\n' lvm2 mdadm; } > versions
     mount -t tmpfs -o size=2G tmpfs /mnt
     cd /mnt
-    /host/node /host/tree/dist/test/bench/disk-models/main.js '${JSON.stringify({ stacks, workloads })}' /host/trials.json`;
+    node /host/tree/dist/test/bench/disk-models/main.js '${JSON.stringify({ stacks, workloads })}' /host/trials.json`;
 }
 
 /**

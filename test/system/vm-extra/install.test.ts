@@ -1,6 +1,5 @@
-// Tests `npm run install:system` and `npm run uninstall:system` in a user-mode-linux guest, after
-// purging the Debian package. `shareTree` provides the built repository, Node.js and npm under
-// /host.
+// Tests the scripts of `npm run install:system` and `npm run uninstall:system` in a user-mode-linux
+// guest, after purging the Debian package. They run on a Node.js outside the PATH of systemd.
 //
 // The guest's script stops at the first failed command. `fails COMMAND` requires a failure,
 // `refused CODE COMMAND` requires that exit code, and `legs_equal` compares the first /root/size
@@ -15,21 +14,19 @@ it('installs, reinstalls under a mounted device, refuses to uninstall while in u
   guest.shareTree();
   const { code, console } = await guest.boot(`
     dpkg --purge dmiod
-    mkdir -p /opt/tools
-    ln -s /host/node /opt/tools/node
-    printf '#!/bin/sh\\nexec /host/node /host/npm/bin/npm-cli.js "$@"\\n' > /opt/tools/npm
-    chmod +x /opt/tools/npm
+    mkdir /opt/tools; mv /usr/bin/node /opt/tools/
     PATH=/usr/local/bin:$PATH:/opt/tools
     cd /host/tree
     echo INSTALL
-    npm run install:system
+    node scripts/install-system.js
     [ "$(type -P dmio)" = /usr/local/bin/dmio ]
     pages='share/man/man1/dmio.1 share/man/man8/dmiod.8'
-    for path in lib/dmiod/node bin/dmiod $pages share/bash-completion/completions/dmio; do
+    for path in bin/dmiod $pages share/bash-completion/completions/dmio; do
       [ -s /usr/local/$path ]
     done
     fails systemctl is-active dmiod
     systemctl enable --now dmiod
+    [ /proc/$(systemctl show -P MainPID dmiod)/exe -ef /opt/tools/node ]
     grep /usr/local/bin/dmiod /etc/systemd/system/dmiod.service
     dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null
     dmio attach data /dev/nbd0 --persistent
@@ -39,19 +36,19 @@ it('installs, reinstalls under a mounted device, refuses to uninstall while in u
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt; cp -r /usr/lib/systemd /mnt
     echo '# mine' >> /etc/dmiod/dmiod.toml
     echo AGAIN
-    npm run install:system >/dev/null
+    node scripts/install-system.js >/dev/null
     grep '# mine' /etc/dmiod/dmiod.toml
     systemctl restart dmiod
     sync -f /mnt
     diff -r /usr/lib/systemd /mnt/systemd
     echo UNINSTALL
-    refused 1 npm run uninstall:system
+    refused 1 node scripts/uninstall-system.js
     systemctl stop dmiod
-    refused 1 npm run uninstall:system
+    refused 1 node scripts/uninstall-system.js
     systemctl start dmiod
     dmio attached | grep /mnt
     umount /mnt
-    npm run uninstall:system
+    node scripts/uninstall-system.js
     [ ! -e /sys/block/nbd0/pid ]
     hash -r
     fails type -P dmio
@@ -64,7 +61,7 @@ it('installs, reinstalls under a mounted device, refuses to uninstall while in u
     legs_equal
     e2fsck -fn /dev/ubdb
     echo PURGE
-    npm run uninstall:system -- --purge >/dev/null
+    node scripts/uninstall-system.js --purge >/dev/null
     for path in /etc/dmiod /var/lib/dmiod /run/dmiod; do [ ! -e $path ]; done
   `);
   expect(console).not.toContain('FAILED');

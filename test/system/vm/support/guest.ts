@@ -13,7 +13,6 @@ import {
   openSync,
   readdirSync,
   readFileSync,
-  realpathSync,
   rmSync,
   writeFileSync,
 } from 'node:fs';
@@ -218,14 +217,13 @@ export class Guest {
   }
 
   /**
-   * Makes a built copy of the repository available as /host/tree, with the host's Node.js and npm
-   * as /host/node and /host/npm. The copy omits development dependencies and its build script does
-   * nothing, because checking a thousand files through hostfs takes the guest minutes.
+   * Makes a built copy of the repository available as /host/tree, without the development
+   * dependencies.
    */
   shareTree(): void {
     const tree = join(this.shareDir, 'tree');
     mkdirSync(tree);
-    const excluded = new Set(['.git', 'var', 'node_modules', 'package.json']);
+    const excluded = new Set(['.git', 'var', 'node_modules']);
     for (const entry of readdirSync(ROOT)) {
       if (!excluded.has(entry)) copySparse(join(ROOT, entry), join(tree, entry));
     }
@@ -233,15 +231,6 @@ export class Guest {
       mkdirSync(dirname(join(tree, dir)), { recursive: true });
       copySparse(join(ROOT, dir), join(tree, dir));
     }
-    const manifest = readFileSync(join(ROOT, 'package.json'), 'utf8');
-    const built = manifest.replace(/"build": "[^"]*"/, '"build": "true"');
-    if (built === manifest) throw new Error('package.json has no script "build"');
-    writeFileSync(join(tree, 'package.json'), built);
-    copySparse(process.execPath, join(this.shareDir, 'node'));
-    // npm passes its own path to the scripts that it runs.
-    const npm = process.env['npm_execpath'];
-    if (npm === undefined) throw new Error('npm_execpath is not set. Start the tests through npm.');
-    copySparse(dirname(dirname(realpathSync(npm))), join(this.shareDir, 'npm'));
   }
 
   /**
