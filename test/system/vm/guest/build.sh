@@ -43,7 +43,7 @@ copy_modules() {
 }
 copy_modules uml
 
-if /usr/lib/apt/apt-helper -qq -o Acquire::Retries=5 download-file $newer_deb kernel.deb SHA256:$newer_sum; then
+if /usr/lib/apt/apt-helper -qq -o Acquire::Retries=5 -o APT::Sandbox::User=root download-file $newer_deb kernel.deb SHA256:$newer_sum; then
   dpkg -x kernel.deb package
   copy_modules package
   # This kernel needs the libc of Debian 13, which the host may not have.
