@@ -48,7 +48,7 @@ interface LateDiskOptions {
 /**
  * Returns how long devices wait for their legs: BOOT_WAIT_MS the first time that systemd starts the
  * daemon in a boot, and otherwise 0, because clients are waiting after a restart.
- * @param dir systemd's RUNTIME_DIRECTORY, which is empty after a boot
+ * @param dir systemd's RUNTIME_DIRECTORY. It survives a soft reboot, so dmiod-shutdown.service deletes the marker.
  */
 export async function chooseLegWaitMs(dir: string | undefined): Promise<number> {
   if (dir === undefined) return 0;
