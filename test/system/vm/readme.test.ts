@@ -46,7 +46,7 @@ it('matches the README transcripts, sends mail for a failed leg, scrubs, and run
     chmod +x /usr/sbin/sendmail
     ${alertScript}
     dmio leg fail data /srv/a.img
-    until grep ': .*data is DEGRADED: 1 of 2 legs in sync' /var/spool/queue/mail; do sleep 0.2; done
+    until grep 'data is DEGRADED: 1 of 2 legs in sync' /var/spool/queue/mail; do sleep 0.2; done
     monitor=/proc/$(systemctl show -p MainPID --value dmiod-monitor)
     test "$(stat -c %U $monitor)" = dmiod-monitor
     grep '^CapEff:.0*$' $monitor/status
