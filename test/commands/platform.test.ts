@@ -19,7 +19,7 @@ const PLATFORMS = [
   ['RISC-V', override('process', 'arch', 'riscv64'), /x86-64 or arm64 .* on riscv64\./],
   ['Node.js 20.18', override('process.versions', 'node', '20.18.3'), /20\.19 or later .* 20\.18/],
   ...(process.arch === 'x64'
-    ? [['a CPU without SSE4.1', '--no-enable-sse4-1', /SSE4\.1 .* x86-64-v2/] as const]
+    ? [['a CPU without SSE4.1', '--no-enable-sse4-1', /lacks SSE4\.1, .* x86-64-v2/] as const]
     : []),
 ] as const;
 

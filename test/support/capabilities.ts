@@ -6,6 +6,8 @@
  * fails, environment.ts skips the tests, and closing-line-reporter.ts lists the reason.
  */
 
+import koffi from 'koffi';
+
 import { errnoName } from '../../core/base/errno.ts';
 import { hasCapSysAdmin } from '../../daemon/nbd/attach/nbd-client.ts';
 import { probeRing } from '../../daemon/engine/uring/probe.ts';
@@ -103,11 +105,9 @@ export function needs(...capabilities: readonly Capability[]): void {
  */
 export async function withEnforcedFileModes<T>(action: () => Promise<T>): Promise<T> {
   const uid = process.geteuid?.() ?? 0;
-  try {
-    process.seteuid?.(65534);
-  } catch {
-    // The probe has shown that file modes apply if this process cannot change its user.
-    return action();
-  }
-  return action().finally(() => process.seteuid?.(uid));
+  // Debian 13's Node.js disables process.seteuid, because its libuv may use io_uring.
+  const seteuid = koffi.load(null).func('int seteuid(uint32_t uid)');
+  // The probe has shown that file modes apply if this process cannot change its user.
+  if (seteuid(65534) !== 0) return action();
+  return action().finally(() => void seteuid(uid));
 }

@@ -1,4 +1,6 @@
 // Tests reading the PID, user and groups of a Unix socket client from the kernel.
+import koffi from 'koffi';
+
 import { systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { needs } from '../../support/capabilities.ts';
 import { runProgram } from '../../support/process/run.ts';
@@ -22,6 +24,12 @@ function expectPeerCredentials(groups: readonly number[], afterConnect?: () => v
   expect(all).toEqual(new Set([...groups, process.getgid?.()]));
 }
 
+/** Calls setgroups(2). Debian 13's Node.js disables process.setgroups, because its libuv may use io_uring. */
+function setGroups(groups: readonly number[]): void {
+  const setgroups = koffi.load(null).func('int setgroups(size_t count, const uint32_t *groups)');
+  if (setgroups(groups.length, Uint32Array.from(groups)) !== 0) throw new Error('setgroups failed');
+}
+
 const ownGroups = process.getgroups?.() ?? [];
 
 it('reports the PID, user and groups of the peer', () => expectPeerCredentials(ownGroups));
@@ -29,13 +37,13 @@ it('reports the PID, user and groups of the peer', () => expectPeerCredentials(o
 describe('a peer that changes its groups', () => {
   needs('setgroups');
 
-  afterEach(() => process.setgroups?.(ownGroups));
+  afterEach(() => setGroups(ownGroups));
 
   it.each([[], [7], Array.from({ length: 100 }, (_, i) => 1000 + i), [2 ** 32 - 2]])(
     'has the groups that it had when it connected',
     (...groups) => {
-      process.setgroups?.(groups);
-      expectPeerCredentials(groups, () => process.setgroups?.([]));
+      setGroups(groups);
+      expectPeerCredentials(groups, () => setGroups([]));
     },
   );
 });
