@@ -74,7 +74,7 @@ function buildPackageTree(source: string): string {
   // debhelper's code manages services only on the real root, so redirect that code to the sandbox.
   for (const path of SCRIPTS.map((name) => join(tree, 'DEBIAN', name))) {
     const script = readFileSync(path, 'utf8')
-      .replaceAll('[ -z "${DPKG_ROOT:-}" ] && ', '')
+      .replaceAll(/\[ -z "\$\{?DPKG_ROOT[^"]*" \] && /g, '')
       .replaceAll('-d /run/systemd/system', '-d "$DPKG_ROOT/run/systemd/system"');
     writeFileSync(path, script);
   }
