@@ -36,8 +36,9 @@ function findLimitThatLeaves(pid: number, count: number): number {
 }
 
 it('keeps enough file descriptors for commands when devices exhaust the limit', async () => {
-  const dir = await recordDevices(40);
-  const ulimitWrapper = ['sh', '-c', 'ulimit -n 72; exec "$@"', 'sh'];
+  const dir = await recordDevices(120);
+  // Node.js 20 opens all modules of the daemon at once, for which it needs about 80 descriptors.
+  const ulimitWrapper = ['sh', '-c', 'ulimit -n 128; exec "$@"', 'sh'];
   const daemon = startWithWrapper(ulimitWrapper, dir, ...DAEMON_ARGS);
   await daemon.waitUntil(() => isReady(daemon));
   expect(dmio(dir, 'ls').stdout).toMatch(/ failed /);
