@@ -7,6 +7,7 @@ import {
   ON_BOTH_ENGINES,
   SUITE_DIRS,
   SYSTEM_SUITES,
+  TOO_SLOW_FOR_CI,
   TOO_SLOW_FOR_QUICK,
   WITH_CURRENT_CLIENTS,
 } from './dist/test/support/suites.js';
@@ -56,9 +57,14 @@ const PROJECTS = {
   ...Object.fromEntries(SYSTEM_SUITES.map((name) => [name, [defineProject(matchSuites(name))]])),
   quick: [defineProject([...matchSuites('quick'), ...excludeFiles(TOO_SLOW_FOR_QUICK)])],
   integration: [
-    defineProject([...matchSuites('integration'), ...matchFiles(TOO_SLOW_FOR_QUICK)]),
+    defineProject([
+      ...matchSuites('integration'),
+      ...matchFiles(TOO_SLOW_FOR_QUICK),
+      ...excludeFiles(TOO_SLOW_FOR_CI),
+    ]),
     defineProject(matchFiles(ON_BOTH_ENGINES.map((name) => `integration/${name}`)), 'node'),
   ],
+  slow: [defineProject(matchFiles(TOO_SLOW_FOR_CI))],
   clients: [defineProject([...matchSuites('clients'), ...matchFiles(WITH_CURRENT_CLIENTS)])],
   all: [defineProject(matchSuites(...Object.keys(SUITE_DIRS).filter((name) => !hasSetup(name))))],
   long: [defineProject(matchSuites('quick', 'integration'))],

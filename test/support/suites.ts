@@ -58,6 +58,26 @@ export const TOO_SLOW_FOR_QUICK = [
   'unit/repository/jest-run',
 ];
 
+/**
+ * The files of `integration` that form the soak's suite `slow` instead, so that CI stays below an hour. A
+ * file may be listed only if it is not the sole end-to-end test of a feature.
+ */
+export const TOO_SLOW_FOR_CI = [
+  'integration/bench',
+  'integration/departure-unwritable',
+  'integration/frozen-filesystem',
+  'integration/fstab-legs',
+  'integration/model-witness',
+  'integration/mounted-legs',
+  'integration/outdating',
+  'integration/peer-advice',
+  'integration/proportional-work',
+  'integration/recovery-page',
+  'integration/roles',
+  'integration/sim/exhaustive',
+  'integration/slow-bad-sector',
+];
+
 /** The files of other suites that the suite `clients` repeats, because they run the distribution's NBD programs. */
 export const WITH_CURRENT_CLIENTS = [
   'integration/interop/*',

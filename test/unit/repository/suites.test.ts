@@ -6,6 +6,7 @@ import { ROOT } from '../../support/root.ts';
 import {
   ON_BOTH_ENGINES,
   SUITE_DIRS,
+  TOO_SLOW_FOR_CI,
   TOO_SLOW_FOR_QUICK,
   WITH_CURRENT_CLIENTS,
 } from '../../support/suites.ts';
@@ -27,7 +28,7 @@ it('repeats only existing files on the node engine', () => {
 
 it('lists only existing files as too slow', () => {
   const isMissing = (name: string) => !files.includes(`${name}.test.ts`);
-  expect(TOO_SLOW_FOR_QUICK.filter(isMissing)).toEqual([]);
+  expect([...TOO_SLOW_FOR_QUICK, ...TOO_SLOW_FOR_CI].filter(isMissing)).toEqual([]);
 });
 
 it('repeats only existing files with the current clients', () => {
