@@ -91,7 +91,7 @@ const HIDDEN_FILESYSTEMS = `
   pid=$(systemctl show -P MainPID vfat)
   umount /mnt
   dmio status --check
-  cksum /proc/$pid/root/srv/file; fails touch /proc/$pid/root/srv/file
+  fails cksum /proc/$pid/root/srv/file; fails touch /proc/$pid/root/srv/file
   expect_condition "^filesystem-failed: .*process $pid (sleep)"
   systemctl stop vfat
 
