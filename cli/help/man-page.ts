@@ -61,7 +61,6 @@ const FILES = [
     "Control socket of the daemon, accessible to root and the socket's group.",
   ],
   ['/etc/dmiod/dmiod.toml', 'Optional configuration file of the daemon; see dmiod.toml(5).'],
-  ['/etc/dmiod/leg-sizes', 'Sizes of disk legs, with which udev recognizes an enlarged disk.'],
   ['/etc/dmiod/monitor', 'Options for dmiod-monitor.service, in the form OPTIONS="...".'],
   ['/etc/dmiod/webhook', 'Webhook URLs for dmiod-monitor.service, one per line. Use mode 0600.'],
   ['/usr/share/doc/dmiod', 'Tutorial, how-to guides and troubleshooting.'],

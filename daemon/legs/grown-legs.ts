@@ -2,7 +2,7 @@
  * Keeps track of the metadata on legs that have been enlarged.
  *
  * If a leg grows, its metadata stays at the old end. The device record
- * stores that position, and so does state/leg-sizes.ts for the disks of a host with udev. Without
+ * stores that position, and so does the label of a disk. Without
  * them, `dmio assemble` cannot always find the metadata (legs/former-end.ts). Removing a
  * device with a grown leg therefore requires `--force`, and creating a device also searches the
  * recorded positions for existing metadata.

@@ -36,7 +36,6 @@ import {
 } from '../../core/mirror/format/read.ts';
 import { planAssemblyWithBitmaps, loadMirrorBitmap } from '../../core/mirror/assemble/load.ts';
 import type { MergedBitmap } from '../../core/mirror/format/bitmap-format.ts';
-import { listLegSizes } from '../state/leg-sizes.ts';
 import { readRange } from './sector-io.ts';
 
 type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
@@ -59,16 +58,14 @@ function toPromise<T>(task: Task<T>): Promise<T> {
 
 /**
  * Returns the size in sectors that a device had when its superblock was placed, or the current size if
- * no superblock is found. Like systemd/udev/dmiod-probe, this function tries the current size, and then
- * the smaller sizes that this host has listed. The largest match wins, because a superblock at a
- * smaller size is part of the mirror's data.
- * @param moreSizes further sizes to try
+ * no superblock is found. Tries the current size, and then the smaller ones of `moreSizes`. The largest
+ * match wins, because a superblock at a smaller size is part of the mirror's data.
  */
 export async function findMetadataEnd(
   device: BlockDevice,
   moreSizes: readonly number[] = [],
 ): Promise<number> {
-  const sizes = [...new Set([...(await listLegSizes()), ...moreSizes])];
+  const sizes = [...new Set(moreSizes)];
   const former = sizes.filter((sectors) => sectors < device.sectors).sort((a, b) => b - a);
   for (const sectors of former.length === 0 ? [] : [device.sectors, ...former]) {
     const { a, b } = locateSuperblocks(sectors);

@@ -23,7 +23,6 @@ import { withTimeout } from '../host/os/timing.ts';
 import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
-import { addLegSizes } from './leg-sizes.ts';
 import { legKeySchema, type LegKey } from './leg-keys.ts';
 import { storedOptionsSchema } from '../../core/control/option-schema.ts';
 import type { GivenOptions } from '../../core/control/options.ts';
@@ -76,7 +75,6 @@ export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
 export interface LegIdentities {
   readonly keys: ReadonlyMap<string, LegKey>;
   readonly writeStamps: ReadonlyMap<string, WriteStamp>;
-  isOpenDisk?(path: string): boolean;
 }
 
 /** What a forwarder knows about its mirror. `holderId` and `epoch` are its pointer (core/handover). */
@@ -545,9 +543,6 @@ export class DeviceRecordWriter {
         this.onFileChange(file);
       };
       await this.store.runInOrder(file.name, () => this.file.replace(bytes.toString(), onReplaced));
-      // The mirror runs without the list, and `dmio doctor` reports a list that cannot be written.
-      const disks = file.legs.filter(({ path }) => this.identities.isOpenDisk?.(path) === true);
-      await addLegSizes(disks.map(({ deviceSectors }) => deviceSectors)).catch(() => undefined);
       this.setHealth(null);
       return ERRNO.OK;
     } catch (error) {

@@ -149,7 +149,6 @@ function listSystemFiles(prefix) {
     relocate('dmiod.sysusers', `${prefix}/lib/sysusers.d/dmiod.conf`),
     relocate('udev/64-0-dmiod.rules', `${config}/udev/rules.d/64-0-dmiod.rules`),
     relocate('udev/initramfs-hook', `${initramfs}/hooks/dmiod`, 0o755),
-    relocate('udev/initramfs-release-legs', `${initramfs}/scripts/local-bottom/dmiod`, 0o755),
   ];
 }
 

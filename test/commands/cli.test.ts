@@ -241,7 +241,7 @@ describe('without the nbd kernel driver', () => {
     const names =
       'node,native calls,kernel,nbd module,nbd-client,jq,blkid,privileges,I/O flusher,io_uring,open files,locked memory,systemd,memory protection,error recovery,daemon';
     // The udev and LVM checks depend on what is installed. test/system/vm-extra/host.test.ts covers them.
-    const common = checks.filter(({ name }) => !['udev rules', 'leg sizes', 'LVM'].includes(name));
+    const common = checks.filter(({ name }) => !['udev rules', 'LVM'].includes(name));
     expect(common.map(({ name }) => name).join()).toBe(names);
     for (const { verdict, finding, remedy } of checks) {
       expect(['ok', 'warn', 'bad']).toContain(verdict);

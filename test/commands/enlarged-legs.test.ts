@@ -1,15 +1,13 @@
 // Tests legs that were enlarged without `dmio resize`, so that their superblocks are no longer at the
 // end. The scenario "old" in test/system/vm-extra/host.test.ts covers the boot of a host with such disks.
-import { execFileSync, spawn } from 'node:child_process';
+import { spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdirSync, readFileSync, statSync, truncateSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
+import { mkdirSync, truncateSync } from 'node:fs';
 
 import {
   MIB,
   createSparseFile,
   expectPattern,
-  expectRefused,
   kill,
   ok,
   overwrite,
@@ -22,20 +20,8 @@ import {
 } from '../support/daemon/in-process.ts';
 import { needs } from '../support/capabilities.ts';
 import { runProgram } from '../support/process/run.ts';
-import { ROOT } from '../support/root.ts';
 
 const IMAGES = ['a.img', 'b.img'];
-
-beforeEach(() => (process.env['DMIOD_LEG_SIZES'] = path('leg-sizes')));
-afterEach(() => delete process.env['DMIOD_LEG_SIZES']);
-
-/** Returns the leg UUID that udev's probe finds in an image, if any. */
-function probe(image: string): string | undefined {
-  const args = [path(image), String(statSync(path(image)).size / 512)];
-  const options = { encoding: 'utf8', env: process.env } as const;
-  const output = execFileSync(join(ROOT, 'systemd/udev/dmiod-probe'), args, options);
-  return /DMIOD_LEG_UUID=(.*)/.exec(output)?.[1];
-}
 
 /** Enlarges an image. The added space is not blank, so that no search can find the superblock. */
 function enlarge(image: string, bytes: number): void {
@@ -46,39 +32,6 @@ function enlarge(image: string, bytes: number): void {
 async function countModifiedLegs(): Promise<number> {
   return (await ok('events --json')).split('"leg-modified"').length - 1;
 }
-
-describe('an enlarged leg whose former size is listed', () => {
-  beforeEach(async () => {
-    await start();
-    await ok('create data --mirror a.img b.img --size 16M');
-    await write(7, 0, 1);
-    await ok('remove data');
-    mkdirSync(path('leg-sizes'));
-    for (const sectors of [100, statSync(path('a.img')).size / 512, 2 ** 16, 2 ** 40])
-      writeFileSync(path(`leg-sizes/${sectors}`), '');
-  });
-
-  it('is a leg for udev and for every command, until its superblock is erased', async () => {
-    const uuid = probe('a.img');
-    enlarge('a.img', 2 ** 36 + 512);
-    expect(probe('a.img')).toBe(uuid);
-    expect(await ok('examine a.img')).toContain(uuid);
-    await ok('verify a.img');
-    await expectRefused(5, 'belongs to mirror data', 'create new --mirror a.img c.img --size 1M');
-    await ok('assemble --scan a.img b.img');
-    await expectPattern(7, 0, 1);
-    await ok('remove data --force');
-    await ok('zero-superblock a.img');
-    expect(probe('a.img')).toBeUndefined();
-  });
-
-  it('is not mistaken for a disk that contains its image', () => {
-    const padding = Buffer.alloc(2 ** 25 - statSync(path('a.img')).size);
-    const disk = Buffer.concat([padding, readFileSync(path('a.img')), padding]);
-    writeFileSync(path('disk'), disk);
-    expect(probe('disk')).toBeUndefined();
-  });
-});
 
 describe('disks that are enlarged while the host is off', () => {
   needs('loop devices');
@@ -123,17 +76,13 @@ describe('disks that are enlarged while the host is off', () => {
     await ok('scrub data');
   }
 
-  it('stay hidden, start without a resync, and can be resized', async () => {
+  it('start without a resync, and can be resized', async () => {
     await createAndEnlarge('');
-    expect(IMAGES.map(probe)).not.toContain(undefined);
     await start();
     expect(await countModifiedLegs()).toBe(0);
     await ok('resize data');
     expect((await status()).sizeBytes).toBeGreaterThan(15 * MIB);
     await expectEqualLegs();
-    await stop();
-    enlarge('a.img', 32 * MIB);
-    expect(probe('a.img')).toBeDefined();
   });
 
   it.each([

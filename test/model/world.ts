@@ -86,7 +86,6 @@ export class World {
     const { dir } = this;
     const environment = [
       ...this.storage.interceptor.environment,
-      `DMIOD_LEG_SIZES=${dir}/state/leg-sizes`,
       `NODE_COMPILE_CACHE=${ROOT}/node_modules/.cache/model-test`,
     ];
     const options = { ...setup, dir, programs, environment };

@@ -3,9 +3,8 @@
  * a remedy for each problem. The checks change nothing, and each returns its result instead of
  * throwing.
  */
-import { accessSync, constants, existsSync } from 'node:fs';
+import { existsSync } from 'node:fs';
 import { release } from 'node:os';
-import { dirname } from 'node:path';
 import { errnoName } from '../../../core/base/errno.ts';
 import { formatBytes } from '../../../core/base/units.ts';
 import type { MemoryProtection, WitnessCheck } from '../../../core/control/status.ts';
@@ -16,7 +15,6 @@ import { probeUring } from '../../../daemon/engine/uring/select-engine.ts';
 import { openssl } from '../../../daemon/host/data-path/openssl.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../../../daemon/host/os/syscalls.ts';
 import { describeError } from '../../../daemon/host/os/system-error.ts';
-import { getLegSizesDir } from '../../../daemon/state/leg-sizes.ts';
 import { loadConfig } from '../../../daemon/service/config/load.ts';
 import { toWitness } from '../../../daemon/service/config/peers.ts';
 import { checkWitness } from '../../../daemon/witness/check.ts';
@@ -66,7 +64,7 @@ export async function runHostChecks(installsLvmFilter = false): Promise<readonly
       'set LimitMEMLOCK=infinity in the unit, or run: ulimit -l unlimited',
     ),
     checkSystemd(),
-    ...(isUdevRunning() ? [checkUdevRules(), checkLegSizes()] : []),
+    ...(isUdevRunning() ? [checkUdevRules()] : []),
     ...checkLvm(),
   ];
 }
@@ -78,19 +76,6 @@ export async function checkDefaultWitness(): Promise<readonly WitnessCheck[]> {
   } catch {
     return [];
   }
-}
-
-/** Warns if udev would not recognize a disk leg after an enlargement. */
-function checkLegSizes(): HostCheck {
-  const name = 'leg sizes';
-  const dir = getLegSizesDir();
-  try {
-    accessSync(dirname(dir), constants.W_OK);
-  } catch (error) {
-    const finding = `cannot update ${dir} (${describeError(error)}), so udev may not hide an enlarged disk`;
-    return makeCheck(name, 'warn', finding, `make ${dirname(dir)} writable, and run this as root`);
-  }
-  return makeCheck(name, 'ok', dir, null);
 }
 
 /** Warns if this Node.js cannot be used for TLS. `checkPlatform` has already accepted its version. */

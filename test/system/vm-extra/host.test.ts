@@ -79,12 +79,6 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
     finish: `
       echo A REMOVED LEG STAYS HIDDEN UNTIL ITS SUPERBLOCK IS ERASED
       dmio leg remove vm $B; settle; hidden $B; [ ! -e /dev/guest ]
-      echo THE INITRAMFS RELEASES AN ENLARGED LEG ONCE IT HAS THE LIST OF SIZES
-      mkdir -p /run/root/etc/dmiod; mv /etc/dmiod/leg-sizes /run/root/etc/dmiod
-      cp $B /root/large.img; truncate -s 64M /root/large.img; loop=$(losetup --find --partscan --show /root/large.img)
-      udevadm settle; grep '^md' /proc/mdstat; vgchange -qay guest --devices \${loop}p1; [ -e /dev/guest/root ]
-      rootmnt=/run/root /usr/share/initramfs-tools/scripts/local-bottom/dmiod
-      [ ! -e /dev/guest/root ]; fails grep '^md' /proc/mdstat; losetup -d $loop
       dmio zero-superblock $B; udevadm settle
       [ -z "$(property $B DMIOD_LEG_UUID)" ]
       lsblk --noheadings --raw --output=TYPE $B | grep -x part
@@ -177,8 +171,6 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
     check: 'hidden $A; hidden $B; verify',
     finish: `
       fails has_event leg-modified
-      cp -a $A /run/initrd/dev; cp -rL --parents /etc/dmiod/leg-sizes /run/initrd
-      chroot /run/initrd /usr/lib/dmiod/dmiod-probe $A $(blockdev --getsz $A) | grep DMIOD_LEG_UUID
       echo A SCAN FINDS THE LEGS
       dmio detach old --unmount --persistent; dmio remove old --force
       dmio assemble --scan; in_sync old; dmio remove old --force
