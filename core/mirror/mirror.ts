@@ -380,15 +380,17 @@ export class MirrorDevice {
   }
 
   /**
-   * Returns an in-sync leg whose slot is zero in `tried`, ignoring its out-of-sync bits, or null.
-   * On an in-sync leg such a bit records a read error or a failed repair, so the readable part of the
-   * region is still correct. A leg that misses an acknowledged write does not stay in sync.
+   * Returns the in-sync leg of the best rank whose slot is zero in `tried`, or null. Out-of-sync bits are
+   * ignored. On an in-sync leg such a bit records a read error or a failed repair, so the readable part of
+   * the region is still correct. A leg that misses an acknowledged write does not stay in sync.
    */
   chooseFallbackLeg(tried: Uint8Array): Leg | null {
+    let best: Leg | null = null;
     for (const leg of this.legs) {
-      if (leg.state === 'in-sync' && tried[leg.slot] === 0) return leg;
+      if (leg.state !== 'in-sync' || tried[leg.slot] !== 0) continue;
+      if (best === null || leg.rank < best.rank) best = leg;
     }
-    return null;
+    return best;
   }
 
   /** Flushes all active legs. `done` receives 0 or an errno. */
@@ -538,8 +540,8 @@ export class MirrorDevice {
 
   /**
    * Requests an update after metadata has moved. It is a barrier, because marks in the new bitmap
-   * count only once the superblocks lead to that bitmap. The new generation makes a leg that misses
-   * the update resync.
+   * count only once the superblocks lead to that bitmap. The new generation tells assembly that a
+   * leg without the update may have another layout.
    */
   onLayoutChanged(): void {
     this.updateQueue.advanceGeneration();

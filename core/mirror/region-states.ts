@@ -38,6 +38,7 @@ export abstract class TrackedLeg {
    * marked as out of sync, because the last copy must never be overwritten (invariant I10).
    */
   readonly unreadableRegions: ReadonlyRegionBitset;
+  abstract readonly rank: number;
   abstract readonly metadata: { requireWipe(): void };
   abstract markForeign(): void;
   abstract get state(): LegState;
@@ -49,6 +50,11 @@ export abstract class TrackedLeg {
     this.corruptRegions = new RegionBitset(regions);
     this.unreadableRegions = new RegionBitset(regions);
   }
+}
+
+/** Returns the legs with the preferred one first (`Leg.rank`). Legs of equal rank keep their order. */
+export function sortByRank<T extends TrackedLeg>(legs: readonly T[]): T[] {
+  return [...legs].sort((a, b) => a.rank - b.rank);
 }
 
 /** Grants write access to a bitmap that this file has created. */
@@ -133,11 +139,11 @@ export class RegionStates {
   }
 
   /**
-   * Makes the first in-sync leg serve the dirty regions, because a read-only mirror cannot resync them.
+   * Makes the preferred in-sync leg serve the dirty regions, because a read-only mirror cannot resync them.
    * The other legs have all flushed writes too, so they still serve what that leg cannot read, as in md.
    */
   onUncleanReadOnlyStart(dirty: ReadonlyRegionBitset): void {
-    const [, ...others] = this.legs.filter(({ state }) => state === 'in-sync');
+    const [, ...others] = sortByRank(this.legs).filter(({ state }) => state === 'in-sync');
     for (const leg of others) edit(leg.outOfSync).addAll(dirty);
   }
 

@@ -131,18 +131,6 @@ it('takes no dirty block from a leg that was also changed in a clean region', as
   await expectPattern(8, 10, 1);
 });
 
-it('takes no dirty block from a leg that contradicts a checksum in a later region', async () => {
-  await restart();
-  // The first block has no checksum yet when the daemon dies. The second keeps its checksum.
-  await expectIo('data', 'write -P 8 3M 4k', 'write -P 7 7M 4k');
-  await kill();
-  change('a.img', 3);
-  change('a.img', 7);
-  await start();
-  await expectIo('data', 'read -P 8 3M 4k');
-  await expectHealthy();
-});
-
 it('takes nothing from a leg on which Btrfs has committed a later transaction', async () => {
   const superblock = Buffer.alloc(68 * 1024);
   superblock.write('_BHRfS_M\x07', 0x10040);

@@ -16,6 +16,7 @@ import type { BlockDevice } from '../../block/device.ts';
 import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import { planAssembly, type NativeAssembly, type NativeLegPlan } from './select-superblock.ts';
+import { computeRank } from './leg-order.ts';
 import type { NativeLegInput } from './no-divergent-writes.ts';
 import { countRegions } from '../format/describe.ts';
 import { readBitmap } from '../format/read.ts';
@@ -59,7 +60,10 @@ export interface MirrorLoadOptions {
  * The region states and out-of-sync bitmaps, merged from the in-sync legs
  * (`loadMirrorBitmap`).
  */
-export type LoadedBitmap = Pick<MergedBitmap, 'states' | 'unzeroed' | 'getOutOfSync' | 'sequence'>;
+export type LoadedBitmap = Pick<
+  MergedBitmap,
+  'states' | 'unzeroed' | 'getOutOfSync' | 'sequence' | 'sequenceBySlot'
+>;
 
 export interface NativeLoadOptions extends MirrorLoadOptions {
   readonly bitmap: LoadedBitmap;
@@ -128,10 +132,10 @@ export function loadMirrorBitmap(
   devices: readonly BlockDevice[],
 ): Task<MergedBitmap> {
   const { authoritative, legs } = assembly;
-  const inSyncLegs = legs.flatMap(({ state, input, deviceSectors }) => {
+  const inSyncLegs = legs.flatMap(({ state, input, deviceSectors, entry }) => {
     if (state !== 'in-sync') return [];
     assert(input !== null, 'an in-sync leg is missing');
-    return [{ device: getItem(devices, input), deviceSectors }];
+    return [{ device: getItem(devices, input), deviceSectors, slot: entry.slot }];
   });
   const geometry = { ...authoritative, regions: countRegions(authoritative) };
   return readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly));
@@ -158,7 +162,7 @@ export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOpti
       ...computeOutOfSync(plan, bitmap, authoritative),
       canResyncFromBitmap,
       deviceSectors,
-      wasContradicted: plan.wasContradicted,
+      rank: computeRank(plan, assembly.legs, bitmap.sequenceBySlot),
       wasActive: isActiveState(plan.entry.state),
       hasChecksums: hasValidChecksums(plan),
       oldMetadata: plan.onDisk?.superblock.oldMetadata ?? null,
@@ -198,6 +202,7 @@ export function buildReadOnlyOptions(
   const legs = options.assembly.legs.map((plan) => ({
     ...buildLegOptions(plan, options),
     deviceSectors: plan.deviceSectors,
+    rank: computeRank(plan, options.assembly.legs, bitmap?.sequenceBySlot ?? new Map()),
     hasChecksums: hasValidChecksums(plan),
   }));
   return {

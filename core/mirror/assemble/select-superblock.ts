@@ -52,11 +52,11 @@
  *      d. Y diverged, but the bitmaps prove that its branch wrote nothing (`isUnwrittenBranch`).
  * 3. Plan each leg from its entry in the selected leg table and from the relation of its own
  *    superblock to the selected one (`NEXT_STATE`, `planPresentLeg`).
- * 4. Refuse if an in-sync leg disagrees with the selected superblock about the data size or the
- *    region size.
- * 5. If the plan has an in-sync leg, return the plan. Otherwise, if the selected update never
- *    committed, discard that update and repeat from step 2. Otherwise refuse, because the present
- *    legs may be missing acknowledged writes.
+ * 4. Refuse if an in-sync leg of the selected generation disagrees with the selected superblock about
+ *    the data size or the region size.
+ * 5. If the plan has an in-sync leg of the selected generation, return the plan. Otherwise, if the
+ *    selected update never committed, discard that update and repeat from step 2. Otherwise refuse,
+ *    because the present legs may be missing acknowledged writes.
  *
  * INVARIANTS (numbered as in ../invariants.md)
  *
@@ -70,8 +70,9 @@
  *
  * This module enforces the following:
  *
- * I7   A leg is planned as in-sync only if the authoritative superblock lists the leg as in-sync
- *      and the leg's own superblock has the same generation. Every plan has at least one such leg.
+ * I7   A leg is planned as in-sync only if the authoritative superblock lists the leg as in-sync,
+ *      and the leg either has the same generation or has merely missed an update that a crash
+ *      interrupted (`hasMissedOnlyInterruptedUpdates`). Every plan has a leg of the first kind.
  * I11  Branches that may both have acknowledged writes are never merged automatically.
  * D1   A present leg needs a full resync if bits that the leg depends on may have been cleared.
  * I16  An input without a valid superblock is excluded, and does not block the other legs.
@@ -108,8 +109,9 @@
  *     A     R1/11   6           A in-sync, B in-sync, C failed
  *     B, C  R1/10   5           A in-sync, B in-sync, C in-sync
  *
- * If all three legs are present, A is authoritative (case a). B is one generation behind and
- * becomes resyncing, and C becomes stale. A bitmap resync is enough for both.
+ * If all three legs are present, A is authoritative (case a). B stays in-sync although it is one
+ * generation behind, because it has every acknowledged write (I5). C becomes stale, and a bitmap
+ * resync is enough for it.
  *
  * Suppose instead that A is absent after the crash. B and C assemble as in-sync, which is correct
  * because R1/11 never committed, so no write that missed C was acknowledged. The mirror accepts new
@@ -195,8 +197,8 @@ export interface NativeLegPlan {
   readonly isRolledBack: boolean;
   /** Set by the caller if the leg's data has changed behind its checksums, which are then computed again. */
   readonly hasOutdatedChecksums?: boolean;
-  /** Set by the caller. See `Leg.wasContradicted`. */
-  readonly wasContradicted?: boolean | undefined;
+  /** Set by the caller to put an in-sync leg last in the order of the legs (leg-order.ts). */
+  readonly isLastChoice?: boolean | undefined;
   /** The update that the next leg table records as this leg's last update. */
   readonly lastUpdate: UpdateId;
   readonly entry: LegEntry;
@@ -233,11 +235,11 @@ export type NativeAssembly =
 
 type Relation =
   /**
-   * The leg's superblock is known to the authoritative one (see "knows" above) and has the same
-   * generation: the leg saw every state change.
+   * The leg's superblock is known to the authoritative one (see "knows" above), and the leg saw every
+   * state change that has committed.
    */
   | 'current'
-  /** The leg's superblock is known, but belongs to another (normally an earlier) generation. */
+  /** The leg's superblock is known, but the leg has missed a change of its own state, or a committed update. */
   | 'outdated'
   /** The leg's superblock is known, but the leg is active and has lost an update that it stored. */
   | 'rolled-back'
@@ -312,8 +314,10 @@ export function planAssembly(inputs: readonly NativeLegInput[]): NativeAssembly 
     const selected = selectSuperblock(candidates, present, inputs);
     if (selected === null) return refuse(describeSplitBrain(inputs, candidates), true, true);
     const assembly = buildAssembly(inputs, probed, discarded, selected);
-    const inSync = probed.filter(({ input }) =>
-      assembly.legs.some((leg) => leg.input === input && leg.state === 'in-sync'),
+    const inSync = probed.filter(
+      ({ input, superblock }) =>
+        superblock.generation === selected.superblock.generation &&
+        assembly.legs.some((leg) => leg.input === input && leg.state === 'in-sync'),
     );
     const mismatched = inSync.find(
       ({ superblock }) => !hasSameGeometry(superblock, selected.superblock),
@@ -556,12 +560,12 @@ function isSupersededByAge(
 /**
  * Returns true if there is proof that the selected update never committed, so that assembly may
  * fall back to another superblock. The proof is a present leg that the update lists as in-sync and
- * that is only one step behind. A leg that is further behind proves nothing, because that leg may
- * have been rolled back.
+ * that has missed only that update. A leg that lacks an update which it is known to have stored proves
+ * nothing, because that leg was rolled back.
  *
  * For example, A is the only in-sync leg at R1/10, generation 5, and the failed leg B is re-added.
  * Update R1/11, generation 6, lists B as resyncing and reaches only B before a crash. R1/11 is
- * selected first but leaves no in-sync leg, because A is a generation behind. R1/11 is therefore
+ * selected first, but no in-sync leg holds it. R1/11 is therefore
  * discarded, and R1/10 becomes authoritative. If A held R1/8, assembly would be refused.
  */
 function canDiscardUpdate(
@@ -573,18 +577,20 @@ function canDiscardUpdate(
   // a failure notice, which is written only after the commit (../superblock/mark-faulty.ts).
   if (isConfirmed || !isActiveState(findLegEntry(selected, selected.legUuid)?.state)) return false;
   return candidates.some(({ superblock }) => {
-    if (findLegEntry(selected, superblock.legUuid)?.state !== 'in-sync') return false;
+    const entry = findLegEntry(selected, superblock.legUuid);
+    if (entry?.state !== 'in-sync') return false;
     if (superblock.run === selected.run) {
       const hasLowerGeneration = superblock.generation < selected.generation;
       const isEarlierAttempt = superblock.sequence === selected.sequence && hasLowerGeneration;
       return isEarlierAttempt || superblock.sequence === selected.sequence - 1;
     }
     const isFirstUpdate = selected.sequence === selected.firstSequence;
-    const isAtStartGeneration = isFirstUpdate && superblock.generation === selected.startGeneration;
-    // Either the leg still has the generation from which the selected incarnation started, or the
-    // leg holds a different update with the same parent, as after two interrupted activations.
+    const isAsAtStart =
+      superblock.generation === selected.startGeneration || descendsFrom(superblock, entry.last);
+    // Either the leg is still as the selected incarnation found it, or the leg holds a different
+    // update with the same parent, as after two interrupted activations.
     return (
-      (isAtStartGeneration && knowsUpdate(selected, superblock)) ||
+      (isFirstUpdate && isAsAtStart && knowsUpdate(selected, superblock)) ||
       isAbortedUpdate(selected, superblock, present)
     );
   });
@@ -605,6 +611,34 @@ function getLastStoredUpdate(
   return { run, sequence };
 }
 
+/**
+ * Returns true if a leg of an older generation has been in sync throughout, and a crash explains why it
+ * lacks the selected update. The leg must hold the last update that `entry` records for it.
+ *
+ * Such a leg has every acknowledged write (I5), and its bitmap has every dirty bit that a write has relied
+ * on (D3). md likewise keeps a disk whose event counter is one behind. The generations can differ by more
+ * here, because each further crash can interrupt the first update of another incarnation.
+ *
+ * The size of the mirror may differ too. A growth or a shrink has prepared all active legs before its
+ * update begins (../growing.md).
+ */
+function hasMissedOnlyInterruptedUpdates(
+  onLeg: Superblock,
+  entry: LegEntry,
+  { superblock: selected, isConfirmed }: ProbedSuperblock,
+): boolean {
+  const ownEntry = findLegEntry(onLeg, onLeg.legUuid);
+  return (
+    !isConfirmed &&
+    entry.state === 'in-sync' &&
+    ownEntry?.state === 'in-sync' &&
+    ownEntry.changedGeneration === entry.changedGeneration &&
+    onLeg.generation >= selected.clearedGeneration &&
+    onLeg.regionSectors === selected.regionSectors &&
+    canHoldMirror(onLeg.deviceSectors, selected)
+  );
+}
+
 function classifyLeg(
   onLeg: Superblock,
   entry: LegEntry,
@@ -619,7 +653,8 @@ function classifyLeg(
       isSameAttempt(onLeg, authoritative) ||
       descendsFrom(onLeg, getLastStoredUpdate(entry, selected));
     if (isActiveState(entry.state) && !hasLastStoredUpdate) return 'rolled-back';
-    return onLeg.generation === authoritative.generation ? 'current' : 'outdated';
+    if (onLeg.generation === authoritative.generation) return 'current';
+    return hasMissedOnlyInterruptedUpdates(onLeg, entry, selected) ? 'current' : 'outdated';
   }
   if (isUnwrittenBranch(onLeg, authoritative, inputs)) return 'diverged-unwritten';
   // A superblock that predates the history may be an old image, whichever rule superseded it, so

@@ -139,15 +139,12 @@ export class LegComparison {
    * Returns the index of the leg to copy from when any leg's data would be valid, as after a crash.
    * All reads must have succeeded.
    *
-   * A leg that has contradicted a checksum is chosen only if all have. Among the others, this returns the
-   * first leg that agrees with another leg, so that one corrupt leg does not overwrite the rest, or else
-   * the first leg. A leg whose data is merely a resync copy of another leg (`Leg.hasVote` is false) does
-   * not count toward such a pair.
+   * This is the first leg that agrees with another leg, so that one corrupt leg does not overwrite the
+   * rest, or else the first leg. A leg whose data is merely a resync copy of another leg (`Leg.hasVote` is
+   * false) does not count toward such a pair.
    */
   chooseSourceIndex(): number {
     const { legs } = this;
-    const hasChoice = legs.some((leg) => !leg.wasContradicted);
-    const isEligible = (leg: Leg): boolean => !hasChoice || !leg.wasContradicted;
     const bytes = sectorsToBytes(this.sectors);
     const agreesWithAnother = (leg: Leg, i: number): boolean =>
       legs.some(
@@ -157,11 +154,7 @@ export class LegComparison {
           other.hasVote &&
           isEqual(this.getBuffer(i), this.getBuffer(j), 0, bytes),
       );
-    const legIndex =
-      legs.length < 3
-        ? -1
-        : legs.findIndex((leg, i) => isEligible(leg) && agreesWithAnother(leg, i));
-    return legIndex >= 0 ? legIndex : legs.findIndex(isEligible);
+    return legs.length < 3 ? 0 : Math.max(0, legs.findIndex(agreesWithAnother));
   }
 
   /**

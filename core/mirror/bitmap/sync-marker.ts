@@ -6,11 +6,17 @@
  * and the older data even matches its checksums. Every bitmap sector has a sequence number, however
  * (../format.md). Soon after a FLUSH or FUA write, the mirror therefore rewrites one block of the bitmap,
  * the "marker". No request waits for that write.
+ *
+ * A marker is written twice in a row. A leg that lacks only one bitmap write may have been interrupted by the
+ * power cut, and has to stay in sync. A leg that lacks both had reported the first as durable, because the
+ * second would not have started otherwise.
  */
 
 import type { Clock, Timer } from '../../base/ports.ts';
 
-/** The pause after a bitmap write, in multiples of its duration. Markers thus take 2% of a disk's time. */
+/** The number of bitmap writes that make up one marker. */
+export const WRITES_PER_MARKER = 2;
+/** The pause after a bitmap write, in multiples of its duration. Markers thus take 4% of a disk's time. */
 const PAUSE_FACTOR = 50;
 /** The limits of that pause, as fractions of the cleaner's delay: 0.2 and 1 second by default. */
 const MIN_PAUSE = 1 / 25;

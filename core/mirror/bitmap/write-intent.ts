@@ -36,7 +36,7 @@ import { DIRTY_STATE, RegionDirtyState } from './dirty-state.ts';
 import { BitmapCleaner } from './lazy-clear.ts';
 import type { BitmapContext, DirtyBitWaiter } from '../state.ts';
 import { DEFAULT_IDLE_MS, IdleTimer, NO_IDLE_TASK } from './idle-timer.ts';
-import { SyncMarker } from './sync-marker.ts';
+import { SyncMarker, WRITES_PER_MARKER } from './sync-marker.ts';
 import { UnzeroedMap } from './unzeroed-map.ts';
 
 interface Barrier {
@@ -79,6 +79,7 @@ export class DirtyLog {
   private isWriting = false;
   private mayClear = false;
   private cursor = 0;
+  private remainingMarkerWrites = 0;
   private onIdle: (() => void) | null = null;
 
   constructor(mirror: BitmapContext, initial: DirtyLogOptions | null) {
@@ -206,7 +207,7 @@ export class DirtyLog {
     // Each failed FUA write would make the resync rewrite the lost writes again.
     if (legs.filter(({ state }) => state === 'in-sync').length < 2 || regionStates.hasLostWrites())
       return;
-    this.pendingBlocks.setRange(0, 0);
+    this.remainingMarkerWrites = WRITES_PER_MARKER;
     this.writeNext();
   }
 
@@ -408,7 +409,12 @@ export class DirtyLog {
    * order, so that none is starved.
    */
   private writeNext(): void {
-    if (this.isWriting || this.pendingBlocks.count === 0) return;
+    if (this.isWriting) return;
+    if (this.remainingMarkerWrites > 0) {
+      this.remainingMarkerWrites -= 1;
+      this.pendingBlocks.setRange(0, 0);
+    }
+    if (this.pendingBlocks.count === 0) return;
     const blocks: number[] = [];
     while (blocks.length < MAX_BATCH_BLOCKS && this.pendingBlocks.count > 0) {
       let block = this.pendingBlocks.next(this.cursor);

@@ -5,7 +5,7 @@
  *
  * One rule decides what a block contains, given the data of all legs that have a current copy:
  *
- * 1. Data that matches a checksum is correct.
+ * 1. Data that matches a checksum is correct. If several versions do, the preferred leg's wins (`Leg.rank`).
  * 2. Otherwise, if the block has a checksum and its region is not suspect, or if it is listed as
  *    bad, all copies are corrupt. The checksum stays, so that the corruption is never certified.
  * 3. Otherwise the data is correct if all legs agree.
@@ -19,6 +19,7 @@ import { computeBlockChecksum } from '../../base/nh.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Leg } from '../legs/leg.ts';
 import { isEqual, isZero } from '../background/compare-bytes.ts';
+import { sortByRank } from '../region-states.ts';
 import type { ChecksumContext, ComparedLegs, Settlement } from '../state.ts';
 import { CHECKSUM, CHECKSUM_BLOCK_BYTES, CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 import type { ChecksumCache } from './cache.ts';
@@ -40,8 +41,9 @@ export const NO_COPY = {
   UNDECIDED: -2,
 } as const;
 
+/** Returns the legs with a current copy of the region, the preferred one first. */
 export function listCurrentLegs({ legs }: ChecksumContext, region: number): Leg[] {
-  return legs.filter((leg) => leg.state === 'in-sync' || leg.canRead(region, region));
+  return sortByRank(legs).filter((leg) => leg.state === 'in-sync' || leg.canRead(region, region));
 }
 
 function getBlockOffset({ sector }: ComparedLegs, block: number): number {

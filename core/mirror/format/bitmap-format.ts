@@ -129,7 +129,8 @@ export class MergedBitmap {
   private readonly validSectors: Uint8Array;
   private readonly slots: readonly number[];
   private badSectorCount = 0;
-  private highestSequence = 0;
+  /** For each leg, the number of its valid sectors with region states, and their highest sequence number. */
+  private readonly progressByLeg = new Map<number, { sectors: number; sequence: number }>();
 
   /** `slots` lists the slots whose out-of-sync bitmaps are loaded. All other slots are ignored. */
   constructor(regions: number, mirrorUuid: string, slots: readonly number[], isZeroing = false) {
@@ -156,7 +157,17 @@ export class MergedBitmap {
   /** The highest sequence number in the sectors with region states, or null if one of them is invalid. */
   get sequence(): number | null {
     const isComplete = !this.validSectors.subarray(0, this.layout.stateSectors).includes(0);
-    return isComplete ? this.highestSequence : null;
+    const sequences = [...this.progressByLeg.values()].map(({ sequence }) => sequence);
+    return isComplete ? Math.max(...sequences) : null;
+  }
+
+  /** The same for each single leg, by slot. A leg with an invalid sector of region states has no entry. */
+  get sequenceBySlot(): ReadonlyMap<number, number> {
+    return new Map(
+      [...this.progressByLeg].flatMap(([slot, { sectors, sequence }]) =>
+        sectors === this.layout.stateSectors ? [[slot, sequence]] : [],
+      ),
+    );
   }
 
   /**
@@ -170,16 +181,18 @@ export class MergedBitmap {
   }
 
   /**
-   * Merges the sector at `bytes[offset]`, which was read from position `index` of a leg's bitmap
-   * area. Returns false and ignores the sector if the sector is invalid.
+   * Merges the sector at `bytes[offset]`, which was read from position `index` of the bitmap area of
+   * the leg in `slot`. Returns false and ignores the sector if the sector is invalid.
    */
-  mergeSector(bytes: Uint8Array, offset: number, index: number): boolean {
+  mergeSector(bytes: Uint8Array, offset: number, index: number, slot = 0): boolean {
     if (!isValidBitmapSector(bytes, offset, index, this.mirrorTag)) return false;
     this.validSectors[index] = 1;
     const payloadOffset = getPayloadOffset(offset);
     if (index < this.layout.stateSectors) {
       const header = new DataView(bytes.buffer, bytes.byteOffset + offset, BITMAP_HEADER_BYTES);
-      this.highestSequence = Math.max(this.highestSequence, header.getUint32(12, true));
+      const { sectors = 0, sequence = 0 } = this.progressByLeg.get(slot) ?? {};
+      const highest = Math.max(sequence, header.getUint32(12, true));
+      this.progressByLeg.set(slot, { sectors: sectors + 1, sequence: highest });
       this.mergeStates(bytes, payloadOffset, index);
     } else this.mergeOutOfSync(bytes, payloadOffset, index);
     return true;

@@ -181,6 +181,9 @@ export function chooseCopies(
   return isCurrentNewer ? atCurrentEnd : atOldEnd;
 }
 
+/** A leg whose bitmap is read. `slot` is needed only for `MergedBitmap.sequenceBySlot`. */
+type BitmapSource = MetadataLocation & { readonly slot?: number };
+
 /**
  * Reads the bitmaps of `legs` and merges them into their union, in which a region is dirty or out
  * of sync if any leg says so. There must be at least one leg, and the superblocks of all legs must
@@ -192,7 +195,7 @@ export function chooseCopies(
  */
 export function* readBitmap(
   client: DmIoClient,
-  legs: readonly MetadataLocation[],
+  legs: readonly BitmapSource[],
   geometry: Pick<Superblock, 'mirrorUuid' | 'isZeroing'> & { readonly regions: number },
   slots: readonly number[],
 ): Task<MergedBitmap> {
@@ -207,7 +210,7 @@ export function* readBitmap(
 
 function* readBitmapRange(
   client: DmIoClient,
-  leg: MetadataLocation,
+  leg: BitmapSource,
   bitmap: MergedBitmap,
   { first, end, step }: { readonly first: number; readonly end: number; readonly step: number },
 ): Task {
@@ -216,7 +219,8 @@ function* readBitmapRange(
     const count = Math.min(step, end - at);
     const { errno, bytes } = yield* readSectors(client, leg.device, start + at, count);
     if (errno === ERRNO.OK) {
-      for (let i = 0; i < count; i += 1) bitmap.mergeSector(bytes, i * SECTOR_SIZE, at + i);
+      for (let i = 0; i < count; i += 1)
+        bitmap.mergeSector(bytes, i * SECTOR_SIZE, at + i, leg.slot);
     } else if (count > UNIT_SECTORS) {
       const chunk = { first: at, end: at + count, step: UNIT_SECTORS };
       yield* readBitmapRange(client, leg, bitmap, chunk);

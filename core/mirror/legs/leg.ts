@@ -98,7 +98,8 @@ export interface MirrorLegOptions {
    */
   readonly hasVote?: boolean;
   readonly needsScrub?: boolean | undefined;
-  readonly wasContradicted?: boolean | undefined;
+  /** See `Leg.rank`. Defaults to 0. */
+  readonly rank?: number;
   readonly hasForeignData?: boolean | undefined;
   readonly replaces?: number | null;
   readonly reason?: LegReason;
@@ -192,11 +193,8 @@ class MutableLeg extends TrackedLeg {
   readonly corruptBlocks: ReadonlySet<number> = this.corruptSectors;
   /** True once an event has reported that a resync rejected data of this leg by its checksum. */
   hasReportedResyncMismatch = false;
-  /**
-   * True once data of this leg has contradicted a checksum. Another program may have changed the leg, so
-   * the resync prefers other legs for the blocks that no checksum decides.
-   */
-  wasContradicted: boolean;
+  /** Where in-sync legs differ after a crash, the lowest rank is preferred (../assemble/leg-order.ts). */
+  readonly rank: number;
 
   // Re-adds and requests in flight.
 
@@ -233,7 +231,7 @@ class MutableLeg extends TrackedLeg {
     this.health = new LegHealth(options);
     this.metadata = new LegMetadataState(options);
     this.hasVote = state === 'in-sync' && (options.hasVote ?? true);
-    this.wasContradicted = options.wasContradicted ?? false;
+    this.rank = options.rank ?? 0;
     this.needsScrub = options.needsScrub ?? false;
     this.hasForeignData = state !== 'in-sync' && options.hasForeignData === true;
     this.hasChecksums = options.hasChecksums ?? false;
@@ -445,7 +443,6 @@ class MutableLeg extends TrackedLeg {
   }
 
   recordCorruptBlock(sector: number): void {
-    this.wasContradicted = true;
     if (this.corruptSectors.size < MAX_CORRUPT_BLOCKS) this.corruptSectors.add(sector);
   }
 
@@ -470,7 +467,6 @@ class MutableLeg extends TrackedLeg {
 
   markResyncMismatchReported(): void {
     this.hasReportedResyncMismatch = true;
-    this.wasContradicted = true;
   }
 
   validateChecksums(): void {

@@ -25,7 +25,9 @@ const MAX_BAD_BLOCKS = 64;
  * are tried again, down to a single block. The size doubles again after each completed chunk.
  *
  * A hard disk blocks for 7 to 120 seconds in each failed read. After such a slow error, the rest of the
- * region is therefore read in checksum blocks, so that each bad one fails only once.
+ * region is therefore read in checksum blocks, so that each bad one fails only once. The same happens before
+ * a leg of a worse rank replaces the source of an inconsistent region, so that the leg supplies no more
+ * than the preferred leg cannot read.
  */
 export class CopySourceSelector {
   chunkSectors = 0;
@@ -114,6 +116,11 @@ export class CopySourceSelector {
     for (;;) {
       this.chunkSectors = this.getChunkSectors(remainingSectors);
       const leg = this.chooseLeg(region, isInconsistent);
+      if (isInconsistent && this.chunkSectors > CHECKSUM_BLOCK_SECTORS && this.isOutranked(leg)) {
+        this.maxSectors = CHECKSUM_BLOCK_SECTORS;
+        this.halveChunk(this.chunkSectors);
+        continue;
+      }
       const isBlockLost = this.sawSlowError && this.isLostAsWhole(remainingSectors);
       const minSectors =
         this.sawCorruption || isBlockLost ? CHECKSUM_BLOCK_SECTORS : this.mirror.blockSectors;
@@ -121,6 +128,12 @@ export class CopySourceSelector {
       if (this.sawSlowError) this.maxSectors = Math.min(this.maxSectors, CHECKSUM_BLOCK_SECTORS);
       this.halveChunk(this.chunkSectors);
     }
+  }
+
+  /** Returns true if an in-sync leg of a better rank has failed on this chunk, but is reachable. */
+  private isOutranked(source: Leg | null): boolean {
+    if (source === null || !this.sawIoError) return false;
+    return this.mirror.legs.some(({ state, rank }) => state === 'in-sync' && rank < source.rank);
   }
 
   /**

@@ -32,6 +32,7 @@ import { BioVec } from '../../block/bio.ts';
 import { runTaskNow, type Task } from '../../block/task.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 import { isMediaErrno, isTruncatedErrno, type Leg } from '../legs/leg.ts';
+import { sortByRank } from '../region-states.ts';
 import type { ResyncContext, Settlement } from '../state.ts';
 import { isEqual } from '../background/compare-bytes.ts';
 import type { LegComparison } from '../background/compare.ts';
@@ -298,7 +299,7 @@ export class RegionCopy {
   private *compareChunk({ plan, targets }: Copying, sector: number): Task<ChunkResult> {
     const { mirror, io } = this;
     const sectors = this.sources.getChunkSectors(this.countRemainingSectors(plan, sector));
-    const inSyncLegs = mirror.legs.filter((leg) => leg.state === 'in-sync');
+    const inSyncLegs = sortByRank(mirror.legs).filter((leg) => leg.state === 'in-sync');
     const comparison = yield* io.readAll(inSyncLegs, sector, sectors);
     yield* io.loadChecksums(sector, sectors);
     // Report a truncated leg now, because `copyChunk` might extend it with a write (invariant I15).
@@ -329,8 +330,8 @@ export class RegionCopy {
   }
 
   /**
-   * Returns the content that all compared legs will get. This is the data of one leg, except for the
-   * blocks in which another leg matches the checksum. If there are such blocks, the chunk has no `source`.
+   * Returns the content that all compared legs will get. This is the data of the preferred leg, except for the
+   * blocks in which only another leg matches the checksum. If there are such blocks, the chunk has no `source`.
    */
   private mergeCopies(comparison: LegComparison): DataChunk {
     const { sector, sectors } = comparison;
@@ -342,8 +343,6 @@ export class RegionCopy {
     const merged = this.io.acquireBuffer();
     merged.set(data.subarray(0, bytes));
     this.settlement.chooseBlocks(comparison, merged);
-    // A checksum in this very chunk has contradicted the source, so choose again.
-    if (comparison.chooseSourceIndex() !== index) return this.mergeCopies(comparison);
     return isEqual(merged, data, 0, bytes)
       ? chunk
       : { sector, sectors, data: merged, source: null };

@@ -104,8 +104,6 @@ interface TrackedLeg {
   state: LegState;
   /** True if the leg still received data at the last update, although `state` is `failed`. */
   isEvacuating: boolean;
-  /** True until the leg stores an update, if the leg was recorded as in-sync before this start. */
-  wasInSyncBeforeStart: boolean;
   /** The generation at which `state` last changed. */
   changedGeneration: number;
   /**
@@ -208,7 +206,6 @@ export class LegSuperblockStore implements SuperblockStore {
         changedGeneration,
         clearedWhenLeft,
         isEvacuating: false,
-        wasInSyncBeforeStart: state === 'in-sync' && onDisk !== null,
         ...location,
       });
     }
@@ -285,7 +282,6 @@ export class LegSuperblockStore implements SuperblockStore {
       this.trackedLegs.set(getUuid(leg), {
         state,
         isEvacuating: false,
-        wasInSyncBeforeStart: false,
         changedGeneration: generation,
         clearedWhenLeft: clearedGeneration,
         lastUpdate: NO_UPDATE,
@@ -519,12 +515,10 @@ export class LegSuperblockStore implements SuperblockStore {
 
   /**
    * Returns true for a resyncing leg that may still list itself as in-sync, and from which the mirror may
-   * rightly be started. Either the mirror has suspended I/O for that leg (../legs/fencing.ts), or a crash
-   * has left the leg one update behind.
+   * rightly be started, because the mirror has suspended I/O for that leg (../legs/fencing.ts).
    */
   private isReturning(leg: Leg): boolean {
-    if (leg.state !== 'resyncing') return false;
-    return leg.metadata.mayStartAlone || this.getTracked(leg).wasInSyncBeforeStart;
+    return leg.state === 'resyncing' && leg.metadata.mayStartAlone;
   }
 
   /**
@@ -592,7 +586,6 @@ export class LegSuperblockStore implements SuperblockStore {
       const tracked = this.getTracked(leg);
       tracked.lastUpdate = this.lastUpdate;
       tracked.copy = otherCopy(tracked.copy);
-      tracked.wasInSyncBeforeStart = false;
       leg.onSuperblockStored();
       const isRecordedResyncing = leg.state === 'resyncing' && tracked.state === 'resyncing';
       if (isRecordedResyncing) leg.metadata.ruleOutStartAlone();

@@ -288,7 +288,8 @@ function serializeBitmap(map: MergedBitmap, assembly: MirrorAssembly): ProposedP
   const outOfSync = listOutOfSyncSlots(assembly).map(
     (slot) => [slot, map.getOutOfSync(slot).toWords()] as const,
   );
-  return { states: map.states, unzeroed: map.unzeroed, sequence: map.sequence, outOfSync };
+  const { states, unzeroed, sequence, sequenceBySlot } = map;
+  return { states, unzeroed, sequence, sequenceBySlot, outOfSync };
 }
 
 /**

@@ -42,6 +42,7 @@ export interface ProposedPlan {
     readonly states: Uint8Array;
     readonly unzeroed?: Uint8Array | undefined;
     readonly sequence: number | null;
+    readonly sequenceBySlot: ReadonlyMap<number, number>;
     /** For each leg, by its slot number, the out-of-sync bitmap (`RegionBitset.toWords`). */
     readonly outOfSync: readonly (readonly [slot: number, words: Uint32Array])[];
   } | null;
@@ -161,9 +162,10 @@ function deserializeBitmap({
   unzeroed,
   outOfSync,
   sequence,
+  sequenceBySlot,
 }: NonNullable<MirrorPlan['bitmap']>): LoadedBitmap {
   const bySlot = new Map(outOfSync);
   const getOutOfSync = (slot: number): RegionBitset =>
     RegionBitset.fromWords(states.length, bySlot.get(slot) ?? new Uint32Array(0));
-  return { states, unzeroed, getOutOfSync, sequence };
+  return { states, unzeroed, getOutOfSync, sequence, sequenceBySlot };
 }

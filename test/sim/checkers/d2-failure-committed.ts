@@ -72,7 +72,9 @@ function findDisksListedByLaggingLegs({
   const assembly = native.planAssembly(disks.map((_, disk) => disk));
   if (assembly.kind === 'refused') return [];
   return assembly.legs.flatMap(({ entry, onDisk, state, input: listedBy }) => {
-    const isLagging = entry.state === 'in-sync' && state !== 'in-sync';
+    const hasNewest =
+      state === 'in-sync' && onDisk?.superblock.generation === assembly.authoritative.generation;
+    const isLagging = entry.state === 'in-sync' && !hasNewest;
     if (!isLagging || onDisk === null || listedBy === null) return [];
     return assembly.legs.flatMap(({ entry: { uuid }, input: disk }) =>
       disk !== null && findLegEntry(onDisk.superblock, uuid)?.state === 'in-sync'

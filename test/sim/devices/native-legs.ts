@@ -429,8 +429,8 @@ export class NativeLegs {
     this.recencies = sequences.map((own) => assessRecency(own, sequences));
     const legs = assembly.legs.map((leg, i) => {
       const recency = at(this.recencies, i);
-      if (recency === 'current') return leg;
-      return { ...leg, state: 'resyncing', canResyncFromBitmap: recency === 'behind' } as const;
+      if (recency !== 'rolled-back') return leg;
+      return { ...leg, state: 'resyncing', canResyncFromBitmap: false } as const;
     });
     return { ...assembly, legs };
   }

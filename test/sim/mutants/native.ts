@@ -34,7 +34,6 @@ import { SHRINK_MUTANTS } from './shrink.ts';
 import { runDegradedGrow } from '../scenarios/degraded-grow.ts';
 import { RegionStates } from '../../../core/mirror/region-states.ts';
 import { runGrow } from '../scenarios/grow.ts';
-import { runInterruptedStarts } from '../scenarios/interrupted-starts.ts';
 import { runLastCopy } from '../scenarios/last-copy.ts';
 import { runLateLeg } from '../scenarios/late-leg.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
@@ -112,11 +111,6 @@ function ignoreBitmapChecksums(): void {
 export const NATIVE_MUTANTS: readonly Mutant[] = [
   ...AREA_MUTANTS,
   ...SHRINK_MUTANTS,
-  mutantFactory(runInterruptedStarts)(
-    'leave a leg two updates behind while it lists itself as in-sync',
-    3,
-    () => patchMethod(LegSuperblockStore.prototype, 'isReturning', () => false),
-  ),
   splitBrainMutant('trust a torn or corrupt superblock', 1171, ignoreSuperblockChecksums),
   defineMutant('trust a corrupt bitmap sector', 198, ignoreBitmapChecksums),
   splitBrainMutant('merge the two sides of a split brain', 370, () =>

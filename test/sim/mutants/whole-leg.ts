@@ -1,21 +1,24 @@
 // Mutants (injected bugs, see inject.ts) for the choice of the source after a crash (I19).
-import { LegComparison } from '../../../core/mirror/background/compare.ts';
 import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
 import { SyncMarker } from '../../../core/mirror/bitmap/sync-marker.ts';
-import { runHonestCrashes, runLostTail, runReplayedJournal } from '../scenarios/whole-leg.ts';
+import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
+import { runHonestCrashes, runLostTail } from '../scenarios/whole-leg.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
 export const WHOLE_LEG_MUTANTS: readonly Mutant[] = [
   mutantFactory(runLostTail)('a flush leaves no marker on the legs', 4, () => {
     patchMethod(SyncMarker.prototype, 'schedule', () => undefined);
   }),
-  mutantFactory(runReplayedJournal)(
-    'a leg that has contradicted a checksum stays the source',
-    3,
-    () => {
-      patchMethod(LegComparison.prototype, 'chooseSourceIndex', () => 0);
-    },
-  ),
+  mutantFactory(runLostTail)('a marker is written only once', 1, () => {
+    patchMethod<{ remainingMarkerWrites: number }>(
+      DirtyLog.prototype,
+      'writeMarker',
+      (log, call) => {
+        call();
+        log.remainingMarkerWrites = Math.max(0, log.remainingMarkerWrites - 1);
+      },
+    );
+  }),
   mutantFactory(runHonestCrashes)(
     'the sequence number of the bitmap restarts with the mirror',
     3,

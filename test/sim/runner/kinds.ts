@@ -66,7 +66,7 @@ import {
   runSnapshots,
   runSnapshotWindows,
 } from '../snapshots/scenario.ts';
-import { runHonestCrashes, runLostTail, runReplayedJournal } from '../scenarios/whole-leg.ts';
+import { runHonestCrashes, runLostTail } from '../scenarios/whole-leg.ts';
 import type { Trace } from '../harness/simulation.ts';
 import {
   runFlushAcrossPromotion,
@@ -150,7 +150,6 @@ export const SCENARIO_KINDS = {
   'snapshot-unzeroed': scriptedKind(0, 20, (seed, trace) => runSnapshots(seed, trace, 'unzeroed')),
   'snapshot-windows': scriptedKind(0, 20, runSnapshotWindows),
   'lost-tail': scriptedKind(1, 200, runLostTail),
-  'replayed-journal': scriptedKind(0, 100, runReplayedJournal),
   'honest-crashes': scriptedKind(0, 300, runHonestCrashes),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),

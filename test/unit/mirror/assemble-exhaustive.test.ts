@@ -52,8 +52,8 @@ interface Counts {
  * Assembles all legs of `state` and adds the outcome to `counts`. Every refusal other than a split
  * brain is counted as `noInSyncLeg`, without further checks.
  * @throws Error if assembly reports a split brain that cannot have happened, discards an
- *   incarnation that may have acknowledged writes, reports a leg as rolled back, or treats a leg
- *   with an old generation as in sync.
+ *   incarnation that may have acknowledged writes, reports a leg as rolled back, treats a leg
+ *   that may have missed writes as in sync, or resyncs a leg that is listed as in sync.
  */
 function checkAssembly(state: ModelState, counts: Counts, plan: typeof planAssembly): void {
   const { legs, incarnations } = state;
@@ -79,14 +79,20 @@ function checkAssembly(state: ModelState, counts: Counts, plan: typeof planAssem
     throw new Error(
       `assembly discarded incarnation ${lost.label} for ${assembly.authoritative.run}`,
     );
-  // The model never restores a leg from an old image, so no leg may be reported as rolled back. An
-  // in-sync leg must have the current generation, which shows that it has seen every change of the
-  // leg states.
-  for (const { state: now, onDisk, isRolledBack } of assembly.legs) {
+  // The model never restores a leg from an old image, and never completes a resync.
+  for (const { state: now, entry, onDisk, isRolledBack } of assembly.legs) {
     if (isRolledBack) throw new Error('assembly wrongly reported a rolled-back leg');
+    if (onDisk === null) continue;
+    const onLeg = findIncarnation(state, onDisk.superblock);
+    // A leg is on another branch if different legs were absent at two interrupted starts.
+    const isOnSameBranch = onLeg !== undefined && hasAncestor(selected, onLeg.label);
+    if (isOnSameBranch && entry.state === 'in-sync' && now !== 'in-sync')
+      throw new Error(`a crash alone has made leg ${entry.slot} ${now}`);
     if (now !== 'in-sync') continue;
-    if (onDisk?.superblock.generation !== assembly.authoritative.generation)
-      throw new Error('an in-sync leg has an old generation');
+    const missed = acknowledging.find(
+      ({ label, slots }) => !slots.includes(entry.slot) || !hasAncestor(onLeg, label),
+    );
+    if (missed !== undefined) throw new Error(`an in-sync leg has missed ${missed.label}`);
   }
 }
 

@@ -23,5 +23,5 @@ it('refuses exactly the legs that are missing writes which this host acknowledge
   exploreIncarnations(createInitialState(LEGS), listTwoHostSteps(LEGS), INCARNATIONS, (state) =>
     checkRollbackGuard(state, counts),
   );
-  expect(counts).toEqual({ started: 218_049, refused: 37_533 });
+  expect(counts).toEqual({ started: 239_733, refused: 39_243 });
 });

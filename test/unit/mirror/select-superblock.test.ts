@@ -411,6 +411,53 @@ describe('assembly scenarios', () => {
     });
   });
 
+  describe('a leg that has missed the update that a crash interrupted', () => {
+    const last = makeUpdateId(1, 9);
+    const inSync = (slot: number, overrides: Partial<LegEntry> = {}) =>
+      makeLegEntry(slot, 'in-sync', { last, ...overrides });
+    const newer = (overrides: Partial<Superblock>) =>
+      makeSuperblock(0, { legs: [inSync(0), inSync(1)], ...overrides });
+    const older = (overrides: Partial<Superblock> = {}) =>
+      makeSuperblock(1, { sequence: 9, generation: 4, ...overrides });
+    const thirdStart = {
+      run: makeIncarnationId(3),
+      sequence: 11,
+      firstSequence: 11,
+      generation: 6,
+      startGeneration: 5,
+      history: [makeUpdateId(2, 10), last],
+    };
+
+    it.each<[string, Partial<Superblock>]>([
+      ['the cleaner', {}],
+      ['two starts in a row', thirdStart],
+      ['a growth', { dataSectors: 1200 }],
+      ['a shrink', { dataSectors: 800 }],
+    ])('stays in sync after %s', (_, overrides) => {
+      expect(summarize(assemble(newer(overrides), older()))).toMatch(/^0:in-sync\+ 1:in-sync/);
+    });
+
+    it('stays in sync if the update records the failure of another leg', () => {
+      const legs = [inSync(0), inSync(1), makeLegEntry(2, 'failed', { changedGeneration: 5 })];
+      expect(summarize(assemble(newer({ legs }), older()))).toBe(
+        '0:in-sync+ 1:in-sync+ 2:missing+',
+      );
+    });
+
+    it('resyncs if the update promotes that leg', () => {
+      const promoted = newer({ legs: [inSync(0), inSync(1, { changedGeneration: 5 })] });
+      const resyncing = older({ legs: [inSync(0), makeLegEntry(1, 'resyncing')] });
+      expect(summarize(assemble(promoted, resyncing))).toBe('0:in-sync+ 1:resyncing+');
+    });
+
+    it('is the source if two interrupted starts have reached only a resyncing leg', () => {
+      const legs = [makeLegEntry(0, 'resyncing', { last }), inSync(1)];
+      expect(summarize(assemble(newer({ ...thirdStart, legs }), older({ legs })))).toBe(
+        '0:resyncing+ 1:in-sync+',
+      );
+    });
+  });
+
   it('requires a full resync of a leg that is older than the last update it is known to have stored', () => {
     // No bits have been cleared and no leg has changed state, so only the update ID reveals the
     // rollback.
@@ -425,7 +472,7 @@ describe('assembly scenarios', () => {
     const old = (generation: number): Superblock =>
       makeSuperblock(1, { sequence: 8, generation, clearedGeneration: 1 });
     expect(summarize(assemble(withLastUpdate(8), old(5)))).toBe('0:in-sync+ 1:in-sync+');
-    expect(summarize(assemble(withLastUpdate(8), old(4)))).toBe('0:in-sync+ 1:resyncing+');
+    expect(summarize(assemble(withLastUpdate(8), old(4)))).toBe('0:in-sync+ 1:in-sync+');
     expect(summarize(assemble(withLastUpdate(9), old(5)))).toBe('0:in-sync+ 1:resyncing');
     expect(summarize(assemble(withLastUpdate(9), old(4)))).toBe('0:in-sync+ 1:resyncing');
     // Both superblock copies of leg 0 hold update 10, which proves that leg 1 stored that update
