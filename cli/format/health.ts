@@ -6,7 +6,7 @@ import {
   formatHeadline,
   needsAttention,
 } from '../../core/control/redundancy.ts';
-import type { Condition, DeviceStatus } from '../../core/control/status.ts';
+import type { Advice, Condition, DeviceStatus } from '../../core/control/status.ts';
 import { wrapWords, type Line } from './text.ts';
 
 /** Returns the headline of each device that needs attention, or one line that says that none does. */
@@ -31,12 +31,18 @@ function markHeadline(device: DeviceStatus): Line {
  * is wrapped to `columns`. A command is never wrapped, so that it can be pasted.
  */
 export function formatHealthBlock(device: DeviceStatus, columns: number): Line[] {
-  const paragraphs = device.conditions.flatMap(({ message, action, command }, i) => [
+  const paragraphs = device.conditions.flatMap((condition, i) => [
     ...(i > 0 ? [''] : []),
-    ...wrapWords(`${startSentence(message)}.`, columns, '  '),
-    ...(command === null ? [] : [...wrapWords(`${action}, run:`, columns, '  '), `    ${command}`]),
+    ...formatAdviceLines(condition, columns),
   ]);
   return [markHeadline(device), ...paragraphs];
+}
+
+export function formatAdviceLines({ message, action, command }: Advice, columns: number): string[] {
+  return [
+    ...wrapWords(`${startSentence(message)}.`, columns, '  '),
+    ...(command === null ? [] : [...wrapWords(`${action}, run:`, columns, '  '), `    ${command}`]),
+  ];
 }
 
 /** Returns the headline and one condition, by default the worst, on a single line. */

@@ -32,7 +32,7 @@ import {
   type Line,
 } from './text.ts';
 import { formatScrubSummary } from './scrub-resync.ts';
-import { formatHealthBlock, formatHealthLines } from './health.ts';
+import { formatAdviceLines, formatHealthBlock, formatHealthLines } from './health.ts';
 import { formatOptionArgs } from '../../core/control/options.ts';
 
 /** Shown in place of a value that is null in the JSON output. */
@@ -79,6 +79,7 @@ export function formatStatus(
       ...formatHealthBlock(device, columns),
       '',
       ...formatTable(device, isVerbose, columns),
+      ...(device.labelAdvice ? ['', ...formatAdviceLines(device.labelAdvice, columns)] : []),
     ],
   );
   if (devices.length > 1 && troubled.length === 0) blocks.unshift(formatHealthLines(devices));

@@ -17,6 +17,8 @@ export interface BlockDevice extends ExtentSource {
   readonly name: string;
   /** The capacity in 512-byte sectors. */
   readonly sectors: number;
+  /** For a view that omits the start of a larger device (offset-device.ts), the omitted sectors. */
+  readonly offsetSectors?: number | undefined;
   readonly limits: QueueLimits;
   readonly loop: Loop;
 

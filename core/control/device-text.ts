@@ -7,7 +7,7 @@ import type { StorePlace } from '../base/snapshots.ts';
 import { formatBytes } from '../base/units.ts';
 import { shellQuote } from './shell-quote.ts';
 import { snapshotError } from './snapshots.ts';
-import type { Advice, DeviceReason, DeviceStatus } from './status.ts';
+import type { Advice, DeviceReason, DeviceStatus, LegStatus } from './status.ts';
 import { isLegUri, isPeerLeg, listPeerHosts } from './leg-name.ts';
 
 /**
@@ -28,6 +28,28 @@ export function advise(message: string, ...remedy: [] | [action: string, command
 /** Returns the advice on one line, without a final period, so that the command can be pasted. */
 export function formatAdvice({ message, action, command }: Advice): string {
   return command === null ? message : `${message}. ${action}, run: ${command}`;
+}
+
+/**
+ * Says which disks of a mirror have no label, or returns null if there are none. The command rewrites one
+ * disk, so it is offered only while that leaves a leg in sync and no resync is needed already.
+ */
+export function adviseOnPlainDisks(name: string, legs: readonly LegStatus[]): Advice | null {
+  const plain = legs.filter(({ label }) => label === 'absent' || label === 'no-room');
+  if (plain.length === 0) return null;
+  const list = (some: readonly LegStatus[]): string => some.map(({ leg }) => leg).join(' and ');
+  const full = plain.filter(({ label }) => label === 'no-room');
+  const message =
+    `${list(plain)} ${plain.length === 1 ? 'is a plain disk' : 'are plain disks'} without a label, which a system without dmiod can mount` +
+    (full.length === 0 ? '' : `. The mirror leaves no room for a label on ${list(full)}`);
+  const next = plain.find(({ label }) => label === 'absent');
+  if (next === undefined || legs.length < 2 || legs.some(({ state }) => state !== 'in-sync'))
+    return advise(message);
+  return advise(
+    message,
+    `To rewrite ${next.leg} with a label, which takes a full resync`,
+    `dmio leg replace ${[name, next.leg, next.leg].map(shellQuote).join(' ')}`,
+  );
 }
 
 export function describeDeviceReason(reason: DeviceReason, name: string): string {

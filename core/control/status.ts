@@ -129,6 +129,11 @@ export interface LegStatus extends Omit<MirrorLegStatus, 'outOfSyncBytes' | 'rea
   readonly reason: string | null;
   /** The typed form of `reason`. */
   readonly cause: LegReason | null;
+  /**
+   * Set for an active disk. A disk without a label is a plain image, which other systems can mount.
+   * `no-room` means that the disk is too small to get a label.
+   */
+  readonly label?: 'present' | 'absent' | 'no-room' | undefined;
 }
 
 /** The running scrub, or the last scrub since the device was started. */
@@ -240,6 +245,8 @@ export interface DeviceStatus {
    * if there are none.
    */
   readonly grownLegs?: readonly string[];
+  /** Names the disks without a label, and how to give them one. This does not affect the health. */
+  readonly labelAdvice?: Advice;
   /**
    * The space by which the snapshot store can grow on the legs as they are. Absent if the device has
    * no store, or if all legs are files, which dmiod extends.

@@ -61,6 +61,8 @@ import { isPowerOfTwo } from '../base/units.ts';
 export interface ServerInfo extends Partial<SessionIds> {
   readonly sizeBytes: number;
   readonly transmissionFlags: number;
+  /** Set if a dmiod exports a block device of its host. */
+  readonly isDisk?: true;
   /**
    * The server's own name for the export (INFO_NAME), or the requested name if the server sent
    * none. Control characters from the server are escaped.
@@ -212,6 +214,7 @@ export class ClientHandshake {
    * Undefined until the server acknowledges WRITER. See `ServerInfo.owner`.
    */
   private owner: Owner | null | undefined;
+  private isDisk = false;
   private sessionIds: SessionIds | undefined;
   private serverId: string | undefined;
   private readonly buffer = new Uint8Array(MAX_REPLY_BYTES);
@@ -617,6 +620,9 @@ export class ClientHandshake {
           this.sessionIds = { sessionId, verifier };
         return;
       }
+      case INFO.DISK:
+        this.isDisk = this.owner !== undefined;
+        return;
       case INFO.OWNER:
         if (this.owner !== undefined) this.onOwner(lengthBytes);
         return;
@@ -674,6 +680,7 @@ export class ClientHandshake {
       ...(this.owner !== undefined && { owner: this.owner }),
       ...(this.serverId !== undefined && { serverId: this.serverId }),
       ...this.sessionIds,
+      ...(this.isDisk && { isDisk: true }),
     };
     this.transition('TRANSMISSION', 0);
   }

@@ -90,6 +90,8 @@ export interface ClientPolicy {
   readonly serverId?: string | undefined;
   /** Returns the IDs to announce to a mirror that has been admitted. */
   identifySession?(target: NegotiableExport): SessionIds;
+  /** Returns true if the export is a block device of this host, to which a mirror gives a label. */
+  isDisk?(target: NegotiableExport): boolean;
   /**
    * Returns true if a mirror owns the export or is taking it over, or if another client is the writer of an
    * exclusive device. The export is then read-only for clients that did not send WRITER.

@@ -645,6 +645,7 @@ export class ServerHandshake<E extends NegotiableExport> {
       const needsTakeover = isOwned(owner) && owner.activation !== activation;
       const ids = this.policy.identifySession?.(found);
       if (ids !== undefined) this.sink.write(reply.infoSession(this.option, ids));
+      if (this.policy.isDisk?.(found) === true) this.sink.write(reply.infoDisk(this.option));
       this.negotiatedOptions = {
         ...this.negotiatedOptions,
         activation,

@@ -121,6 +121,11 @@ export function infoOwner(option: number, owner: Owner): Uint8Array {
   return optionReply(option, REPLY.INFO, data);
 }
 
+/** Returns the INFO reply which tells a mirror that the export is a whole block device. */
+export function infoDisk(option: number): Uint8Array {
+  return infoText(option, INFO.DISK, '');
+}
+
 export function infoSession(option: number, { sessionId, verifier = '' }: SessionIds): Uint8Array {
   const data = Uint8Array.of(0, 0, ...(encodeUtf8(sessionId + verifier) ?? []));
   new DataView(data.buffer).setUint16(0, INFO.SESSION);

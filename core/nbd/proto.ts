@@ -103,7 +103,7 @@ export const REPLY = {
 export type ReplyType = (typeof REPLY)[keyof typeof REPLY];
 
 /**
- * "NBD_REP_INFO" information types (u16). OWNER and SESSION are dmiod extensions that are sent only
+ * "NBD_REP_INFO" information types (u16). OWNER, SESSION and DISK are dmiod extensions that are sent only
  * after WRITER.
  */
 export const INFO = {
@@ -113,6 +113,7 @@ export const INFO = {
   BLOCK_SIZE: 3,
   OWNER: 0x444d,
   SESSION: 0x444e,
+  DISK: 0x444f,
 } as const;
 export type InfoType = (typeof INFO)[keyof typeof INFO];
 

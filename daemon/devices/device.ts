@@ -39,7 +39,11 @@ import { saveWriteStamps } from '../legs/inspect/write-stamps.ts';
 import { describeDefinition } from './failed-device.ts';
 import type { DeviceContext } from './context.ts';
 import type { TakenOver } from '../../core/base/reasons.ts';
-import { describeDeviceReason, deviceReasonFields } from '../../core/control/device-text.ts';
+import {
+  adviseOnPlainDisks,
+  describeDeviceReason,
+  deviceReasonFields,
+} from '../../core/control/device-text.ts';
 import { describeLegRecovery, legReasonFields } from '../../core/control/leg-text.ts';
 import { mergeOptions, withDefaults } from '../../core/control/options.ts';
 import type { SnapshotStatus } from '../../core/base/snapshots.ts';
@@ -48,6 +52,7 @@ import type { DeviceKind } from '../../core/control/commands.ts';
 import { listPeerAliases } from '../nbd/remote/peers.ts';
 import { StandingReporter } from './standing-reporter.ts';
 import { StateCatchUp } from './state-catch-up.ts';
+import { findLabelState } from '../legs/label.ts';
 
 /**
  * core/control/commands.ts says which commands each state accepts. The health of a mirror is not part
@@ -283,6 +288,8 @@ export class Device {
         ? { ...this.definition.options, checksums: 'on' }
         : mergeOptions(this.definition.options, { checksums: 'off' }),
     );
+    const legStatuses = legs.map((leg) => this.completeLegStatus(leg));
+    const labelAdvice = this.kind === 'mirror' ? adviseOnPlainDisks(this.name, legStatuses) : null;
     const grownLegs = this.resizesInFlight > 0 ? [] : listGrownLegs(this);
     const spareBytes = runtimeStatus.snapshots === null ? undefined : computeSpareBytes(this);
     return {
@@ -312,7 +319,8 @@ export class Device {
       transfers: [],
       conditions: [],
       regionMap,
-      legs: legs.map((leg) => this.completeLegStatus(leg)),
+      legs: legStatuses,
+      ...(labelAdvice !== null && { labelAdvice }),
       ...(grownLegs.length > 0 && { grownLegs }),
       ...(spareBytes !== undefined && { spareBytes }),
       ...deviceReasonFields(cause, this.name),
@@ -349,8 +357,12 @@ export class Device {
     const cause = this.removedDisks.wasRemoved(leg)
       ? ({ code: 'disk-removed' } as const)
       : status.cause;
+    const { spec } = this.definition;
+    const isActive = spec.kind === 'mirror' && isActiveState(status.state);
+    const label = isActive ? findLabelState(this.currentLegs, leg, spec) : undefined;
     return {
       ...status,
+      ...(label !== undefined && { label }),
       ...legReasonFields(cause),
       note: recovery === null ? null : describeLegRecovery(recovery, this.name, leg),
       recovery,

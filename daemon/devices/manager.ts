@@ -199,6 +199,14 @@ export class DeviceManager {
     return this.verifiers.get(device);
   }
 
+  /** Returns true if `name` is a linear device on a disk. */
+  exportsDisk(name: string): boolean {
+    const device = this.devices.findRunning(name);
+    return (
+      device?.kind === 'linear' && device.currentLegs.isDisk(device.definition.spec.legs[0] ?? '')
+    );
+  }
+
   isExclusive(name: string): boolean {
     return this.devices.findRunning(name)?.definition.options.exclusive === true;
   }

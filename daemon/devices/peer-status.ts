@@ -158,6 +158,7 @@ const leg = fields<LegStatus>({
   healedBlocks: amount,
   needsScrub: mark,
   noDiscards: z.enum(['unsupported', 'other-leg']).optional().catch(undefined),
+  label: z.enum(['present', 'absent', 'no-room']).optional().catch(undefined),
   note: text.nullable(),
   recovery: coded<LegRecovery>({
     retrying: { inSeconds: amount, ...attempts },
@@ -287,6 +288,9 @@ export const servedStatusSchema = fields<ServedStatus>({
   conditions: list(condition),
   onPeerLoss: code(),
   grownLegs: list(text).optional(),
+  labelAdvice: z
+    .object({ message: text, action: text.nullable(), command: text.nullable() })
+    .optional(),
   spareBytes: z.number().optional(),
   options,
   waitsFor: list(text),

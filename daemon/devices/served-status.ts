@@ -78,6 +78,7 @@ export async function fetchServedStatus(
     legs: served.legs,
     ...(served.zeroing && { zeroing: served.zeroing }),
     ...(served.grownLegs && { grownLegs: served.grownLegs }),
+    ...(served.labelAdvice && { labelAdvice: served.labelAdvice }),
     ...(served.spareBytes !== undefined && { spareBytes: served.spareBytes }),
   };
 }

@@ -1,6 +1,6 @@
 /**
  * Implements `dmio zero-superblock`, which turns a leg into an ordinary file or disk, like `mdadm
- * --zero-superblock`. Only the two superblock copies are overwritten, so the data stays.
+ * --zero-superblock`. Only the two superblock copies and the MBR of a label are overwritten, so the data stays.
  */
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -15,6 +15,7 @@ import { eraseLegMetadata, readLegDump } from '../legs/metadata-io.ts';
 import { openLeg } from '../legs/open-leg.ts';
 import { NODE_CLOCK, createNodeLoop } from '../host/os/timing.ts';
 import { findFile } from '../legs/timeouts.ts';
+import { releaseDisk } from '../legs/label.ts';
 
 const FORCE_HINT = 'To erase it anyway, use --force';
 
@@ -47,6 +48,7 @@ export async function zeroSuperblock(leg: string, force: boolean): Promise<strin
     if (dump !== null) checkErasable(leg, describeLeg(dump), force);
     await findFile(device)?.allowWrites();
     await eraseLegMetadata([{ device, deviceSectors }]);
+    if (dump?.superblock?.dataOffsetSectors !== undefined) await releaseDisk(device);
     return dump?.superblock?.mirrorName ?? null;
   } finally {
     await device.close();

@@ -1,5 +1,6 @@
 /**
  * Finds the metadata of legs that have been enlarged, on a host that has no record of their former sizes.
+ * A label lists that size, but files, most exports and plain disks have none.
  *
  * The superblock is the last block of a leg, and the space that is added to a file or a thin volume reads as zeros. The
  * superblock of an enlarged leg is therefore its last block that is not zero. The search never looks further back,
@@ -15,6 +16,7 @@ import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { isZero } from '../../core/mirror/background/compare-bytes.ts';
 import { findMetadataEnd, readLegsMetadata } from './metadata-io.ts';
 import { readRange } from './sector-io.ts';
+import { getWholeDevice } from '../../core/block/offset-device.ts';
 
 const CHUNK_SECTORS = sectorsFloor(2 ** 20);
 /** Limits the zeros that are read, so that a blank disk does not delay a failover. Holes do not count. */
@@ -52,10 +54,11 @@ export async function findAtFormerEnds(
 }
 
 /** Like `findMetadataEnd`, but also takes the last block that is not zero for a superblock. */
-export async function searchMetadataEnd(device: BlockDevice): Promise<number> {
-  const listed = await findMetadataEnd(device);
-  const end = listed < device.sectors ? 0 : await findEndOfData(device).catch(() => 0);
-  if (end === 0) return listed;
+export async function searchMetadataEnd(view: BlockDevice): Promise<number> {
+  const device = getWholeDevice(view);
+  // Search even if a label lists a size, because that label may be part of the data of a plain leg.
+  const end = await findEndOfData(device).catch(() => 0);
+  if (end === 0) return findMetadataEnd(device);
   // A superblock can end with a block of zeros, and the former size need not have been a multiple of 4 KiB.
   const sizes = Array.from({ length: SUPERBLOCK_SECTORS }, (_, extra) => end + extra);
   return findMetadataEnd(device, sizes);

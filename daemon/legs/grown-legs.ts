@@ -63,7 +63,7 @@ export async function checkNoGrownLegs(device: RecordedDevice): Promise<void> {
     ...leg,
     sectors: await queryLegSectors(currentLegs, leg.path),
   }));
-  const grown = (await Promise.all(queries)).find(hasGrown);
+  const grown = (await Promise.all(queries)).find((leg) => needsRecord(currentLegs, leg));
   if (grown === undefined) return;
   throw new ControlError(
     'would-lose-data',
@@ -78,7 +78,14 @@ export async function checkNoGrownLegs(device: RecordedDevice): Promise<void> {
  * removal must not wait for a leg, so this function performs no I/O, like `listGrownLegs`.
  */
 export function listGrowthWarnings(device: RecordedDevice): readonly string[] {
-  return listKnownSizes(device).filter(hasGrown).map(describeGrowth);
+  return listKnownSizes(device)
+    .filter((leg) => needsRecord(device.currentLegs, leg))
+    .map(describeGrowth);
+}
+
+/** Returns true if only the device record says where the metadata is. A label says so too. */
+function needsRecord(legs: OpenLegs, leg: LegSizes): boolean {
+  return hasGrown(leg) && legs.getDataOffset(leg.path) === 0;
 }
 
 function describeGrowth({ path, recordedSectors }: LegSizes): string {
@@ -96,6 +103,7 @@ export function listGrownLegs(device: RecordedDevice): readonly string[] {
   const { spec } = device.recordWriter.current;
   if (spec.kind !== 'mirror') return [];
   return listKnownSizes(device)
+    .map((leg) => omitLabel(device.currentLegs, leg))
     .filter((leg) => hasGrown(leg) && chooseMetadataEnd(leg, spec) === leg.sectors)
     .map(({ path }) => path);
 }
@@ -113,13 +121,20 @@ export function computeSpareBytes(
   const fixed = currentLegs.openPaths.filter((path) => !canExtend(device, path));
   const capacities = fixed.map((path) => {
     const sectors = getKnownSectors(currentLegs, path);
-    if (currentLegs.isReadOnly) return sectors;
+    if (currentLegs.isReadOnly) return sectors - currentLegs.getDataOffset(path);
     const recordedSectors = mirror?.legs.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
-    return computeDefaultCapacity(currentLegs, path, { recordedSectors, sectors }, spec);
+    const leg = omitLabel(currentLegs, { path, recordedSectors, sectors });
+    return computeDefaultCapacity(currentLegs, path, leg, spec);
   });
   if (capacities.length === 0)
     return spec.legs.every((path) => isLegFile(device, path)) ? undefined : 0;
   return sectorsToBytes(Math.max(0, Math.min(...capacities) - spec.sectors));
+}
+
+/** Converts the sizes of a whole disk to those from which the layout is computed. */
+function omitLabel(legs: OpenLegs, { path, recordedSectors, sectors }: LegSizes): LegSizes {
+  const offset = legs.getDataOffset(path);
+  return { path, recordedSectors: recordedSectors - offset, sectors: sectors - offset };
 }
 
 function hasGrown({ recordedSectors, sectors }: LegSizes): boolean {

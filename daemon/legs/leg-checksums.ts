@@ -12,7 +12,11 @@ import { sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { Extent, EXTENT_FLAG } from '../../core/block/extent.ts';
 import type { LegMetadataDump } from '../../core/mirror/format/describe.ts';
-import { locateChecksums, type SectorRange } from '../../core/mirror/format/layout.ts';
+import {
+  getLayoutSectors,
+  locateChecksums,
+  type SectorRange,
+} from '../../core/mirror/format/layout.ts';
 import { REGION_STATE } from '../../core/mirror/format/bitmap-format.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import {
@@ -25,6 +29,7 @@ import { isZero } from '../../core/mirror/background/compare-bytes.ts';
 import { PatchedDevice } from './patched-device.ts';
 import { readRange } from './sector-io.ts';
 import { readLegDump } from './metadata-io.ts';
+import { viewFrom } from '../../core/block/offset-device.ts';
 
 interface VerifyResult {
   /** The number of bytes that match a checksum, or that are known to be corrupt. */
@@ -95,8 +100,10 @@ export class LegChecksums {
   static open(device: BlockDevice, leg: LegMetadataDump): LegChecksums | null {
     const { superblock } = leg;
     if (superblock?.hasChecksums !== true) return null;
-    const area = locateChecksums(superblock.deviceSectors, superblock);
-    return area === null ? null : new LegChecksums(device, superblock, area, leg);
+    const area = locateChecksums(getLayoutSectors(superblock), superblock);
+    return area === null
+      ? null
+      : new LegChecksums(viewFrom(device, superblock.dataOffsetSectors), superblock, area, leg);
   }
 
   /**

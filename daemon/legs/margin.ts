@@ -4,6 +4,7 @@
  * and never to a size that the operator or existing data requires.
  */
 import {
+  LABEL_SECTORS,
   computeGrownCapacity,
   chooseMetadataEnd,
   UNIT_SECTORS,
@@ -37,7 +38,9 @@ export function computeDefaultCapacity(
   spec: MirrorSpec,
 ): number {
   const capacity = computeGrownCapacity(leg, spec);
-  const sectors = capacity - computeMarginSectors(legs, path, capacity);
+  // A plain disk also keeps the room that it needs to get a label later.
+  const labelSectors = legs.isDisk(path) ? LABEL_SECTORS - legs.getDataOffset(path) : 0;
+  const sectors = capacity - labelSectors - computeMarginSectors(legs, path, capacity);
   if (sectors > spec.sectors) return sectors;
   return chooseMetadataEnd(leg, spec) === leg.recordedSectors ? spec.sectors : capacity;
 }

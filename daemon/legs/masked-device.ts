@@ -13,12 +13,14 @@ import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import { readLegDump } from './metadata-io.ts';
 import { ProxyBlockDevice } from './proxy-device.ts';
 import { submitOneRequest } from './sector-io.ts';
+import { viewFrom } from '../../core/block/offset-device.ts';
 
 /**
- * Returns the view, which can only be read, or `device` itself if all of the leg is zeroed.
+ * Returns the view, which can only be read, or just the leg's data area if all of it is zeroed.
  * @param superblock the leg's own superblock
  */
-export function maskUnzeroed(device: BlockDevice, superblock: Superblock): BlockDevice {
+export function maskUnzeroed(leg: BlockDevice, superblock: Superblock): BlockDevice {
+  const device = viewFrom(leg, superblock.dataOffsetSectors);
   if (!superblock.isZeroing) return device;
   const { dataSectors, regionSectors, deviceSectors } = superblock;
   let loading: Promise<UnzeroedMap> | undefined;

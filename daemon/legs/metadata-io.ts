@@ -27,7 +27,11 @@ import {
   formatNativeLegs,
   type FormatSpec,
 } from '../../core/mirror/format/write.ts';
-import { locateSuperblocks, type MetadataLocation } from '../../core/mirror/format/layout.ts';
+import {
+  locateAtRecordedEnd,
+  locateSuperblocks,
+  type MetadataLocation,
+} from '../../core/mirror/format/layout.ts';
 import {
   toLegMetadata,
   probeSuperblocks,
@@ -37,6 +41,8 @@ import {
 import { planAssemblyWithBitmaps, loadMirrorBitmap } from '../../core/mirror/assemble/load.ts';
 import type { MergedBitmap } from '../../core/mirror/format/bitmap-format.ts';
 import { readRange } from './sector-io.ts';
+import { getOffsetSectors, getWholeDevice } from '../../core/block/offset-device.ts';
+import { readLabelSizes, writeLabel } from '../../core/mirror/format/label.ts';
 
 type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
@@ -56,38 +62,48 @@ function toPromise<T>(task: Task<T>): Promise<T> {
   return new Promise((done) => runTaskNow(task, done));
 }
 
+/** Runs a task that accesses one device. */
+export function runOnDevice<T>(
+  device: BlockDevice,
+  start: (client: DmIoClient, device: BlockDevice) => Task<T>,
+): Promise<T> {
+  return toPromise(start(createIoClient([device]), device));
+}
+
 /**
- * Returns the size in sectors that a device had when its superblock was placed, or the current size if
- * no superblock is found. Tries the current size, and then the smaller ones of `moreSizes`. The largest
- * match wins, because a superblock at a smaller size is part of the mirror's data.
+ * Returns the size in sectors that the whole device had when its superblock was placed, or the current size if
+ * no superblock is found. Tries the current size, and then the smaller ones that the label and `moreSizes`
+ * list. The largest match wins, because a superblock at a smaller size is part of the mirror's data.
  */
 export async function findMetadataEnd(
-  device: BlockDevice,
+  view: BlockDevice,
   moreSizes: readonly number[] = [],
 ): Promise<number> {
-  const sizes = [...new Set(moreSizes)];
-  const former = sizes.filter((sectors) => sectors < device.sectors).sort((a, b) => b - a);
-  for (const sectors of former.length === 0 ? [] : [device.sectors, ...former]) {
-    const { a, b } = locateSuperblocks(sectors);
+  const device = getWholeDevice(view);
+  const current = device.sectors + getOffsetSectors(device);
+  const sizes = [...new Set([...(await runOnDevice(device, readLabelSizes)), ...moreSizes])];
+  const former = sizes.filter((sectors) => sectors < current).sort((a, b) => b - a);
+  for (const sectors of former.length === 0 ? [] : [current, ...former]) {
+    const { a, b } = locateSuperblocks(sectors - getOffsetSectors(device));
     for (const sector of b < 0 ? [] : [a, b]) {
       const block = await readRange(device, sector, sector + 1).catch(() => null);
       if (block !== null && isSuperblockFor(block, sectors)) return sectors;
     }
   }
-  return device.sectors;
+  return current;
 }
 
 /**
  * Reads the superblocks and the bitmap of a device. A device without metadata is not an error: the
  * result then has a null superblock.
- * @param deviceSectors the size of the device when the metadata was placed at its end
+ * @param deviceSectors the size of the whole device when the metadata was placed at its end
  */
 export async function readLegDump(
   device: BlockDevice,
   deviceSectors: number,
 ): Promise<LegMetadataDump> {
   const dump = await toPromise(
-    dumpLegMetadata(createIoClient([device]), { device, deviceSectors }),
+    dumpLegMetadata(createIoClient([device]), locateAtRecordedEnd(device, deviceSectors)),
   );
   checkKnownFormat(device, toLegMetadata(dump.copies));
   return dump;
@@ -100,7 +116,7 @@ function checkKnownFormat({ name }: BlockDevice, found: LegMetadata | undefined)
 /** Returns the last superblock of a leg that was removed from its mirror, or otherwise null. */
 export async function readRemovedSuperblock(device: BlockDevice): Promise<Superblock | null> {
   const client = createIoClient([device]);
-  const leg = { device, deviceSectors: await findMetadataEnd(device) };
+  const leg = locateAtRecordedEnd(device, await findMetadataEnd(device));
   const found = toLegMetadata(
     await toPromise(readSuperblocks(client, leg, decodeRemovedSuperblock)),
   );
@@ -114,13 +130,7 @@ export async function readLegsMetadata(
 ): Promise<readonly LegMetadata[]> {
   if (legs.length === 0) return [];
   const client = createIoClient(legs.map(({ device }) => device));
-  const candidates = await Promise.all(
-    legs.map(async ({ otherSectors = [], ...leg }) => ({
-      ...leg,
-      otherSectors: [...otherSectors, await findMetadataEnd(leg.device)],
-    })),
-  );
-  const found = (await toPromise(probeSuperblocks(client, candidates))).map(toLegMetadata);
+  const found = (await toPromise(probeSuperblocks(client, legs))).map(toLegMetadata);
   for (const [i, { device }] of legs.entries()) checkKnownFormat(device, found[i]);
   return found;
 }
@@ -146,11 +156,15 @@ export function readMirrorBitmap(
 }
 
 /**
- * Writes the metadata of a new mirror to its legs.
+ * Writes the labels and the other metadata of a new mirror to its legs.
  * @throws ControlError with code `io`, in which case only some of the legs may have been formatted
  */
 export async function formatLegs(spec: FormatSpec): Promise<void> {
   const client = createIoClient(spec.legs.map(({ device }) => device));
+  for (const leg of spec.legs.filter(({ device }) => getOffsetSectors(device) > 0)) {
+    const sizes = [getWholeDevice(leg.device).sectors];
+    checkWritten([await toPromise(writeLabel(client, leg.device, sizes))], [leg], 'written');
+  }
   checkWritten(await toPromise(formatNativeLegs(client, spec)), spec.legs, 'written');
 }
 

@@ -39,6 +39,7 @@ import type { OpenPurpose, RequireAll } from './open-purpose.ts';
 import { LegTimeouts, TimedFile } from './timeouts.ts';
 import { createWriter, releaseLegs, type MirrorWriter } from './writer.ts';
 import { isUnconfirmedKey, type LegKey } from '../state/leg-keys.ts';
+import { viewFrom } from '../../core/block/offset-device.ts';
 
 export interface OpenLegsOptions {
   readonly purpose: OpenPurpose;
@@ -76,6 +77,8 @@ interface Leg {
   open?: LegDevice | undefined;
   /** The control thread's view of `open`, if that is a file or disk. */
   timed?: TimedFile;
+  /** The sectors in front of the mirror's data, which `getBlockDevice` omits. */
+  dataOffsetSectors?: number;
   missing?: Absence | undefined;
   /** An error that `readFromUsableLegs` has yet to act on. */
   readError?: OpenError | undefined;
@@ -196,6 +199,22 @@ export class OpenLegs {
     return device instanceof FileDevice && !device.canExtend;
   }
 
+  /** Returns true if the open leg is a block device of this host, or of a dmiod that exports it. */
+  isDisk(path: string): boolean {
+    const device = this.devices.get(path);
+    if (device instanceof RemoteLeg) return device.spec.serverInfo.isDisk === true;
+    return device?.storage.isDisk === true;
+  }
+
+  getDataOffset(path: string): number {
+    return this.legs.get(path)?.dataOffsetSectors ?? 0;
+  }
+
+  /** Says where the data of the leg starts, once its superblock has been read or its layout chosen. */
+  setDataOffset(path: string, sectors = 0): void {
+    this.getLeg(path).dataOffsetSectors = sectors;
+  }
+
   isOpen(path: string): boolean {
     return this.legs.get(path)?.open !== undefined;
   }
@@ -206,15 +225,15 @@ export class OpenLegs {
 
   /**
    * Returns a device through which the control thread can read and write the leg, or undefined if
-   * the leg is not open. The leg timeout applies to a file or disk.
+   * the leg is not open. The device starts at the data offset. The leg timeout applies to a file or disk.
    */
   getBlockDevice(path: string): BlockDevice | undefined {
     const leg = this.legs.get(path);
     if (leg?.open === undefined) return undefined;
     const { open } = leg;
-    if (open instanceof RemoteLeg) return open;
+    if (open instanceof RemoteLeg) return viewFrom(open, leg.dataOffsetSectors);
     if (leg.timed?.file !== open) leg.timed = new TimedFile(open);
-    return leg.timed;
+    return viewFrom(leg.timed, leg.dataOffsetSectors);
   }
 
   /** Like `getBlockDevice`, but returns a placeholder that fails all I/O if the leg is not open. */
@@ -301,6 +320,7 @@ export class OpenLegs {
       throw new ControlError('busy', `leg ${path} was removed, but ${reason}`);
     }
     this.timeouts.reset(path);
+    this.setDataOffset(path, 0);
     await this.openOrSkip(path, purpose, { ...known, readOnly: false });
   }
 

@@ -66,17 +66,24 @@ export function submitBlockCommand(
 export class ProxyBlockDevice implements BlockDevice {
   readonly name: string;
   readonly sectors: number;
+  readonly offsetSectors: number | undefined;
   readonly limits: QueueLimits;
   readonly loop: Loop;
   private readonly send: (command: BlockCommand) => Promise<BlockResult>;
 
   constructor(
     name: string,
-    { sectors, limits, loop }: Pick<BlockDevice, 'sectors' | 'limits' | 'loop'>,
+    {
+      sectors,
+      offsetSectors,
+      limits,
+      loop,
+    }: Pick<BlockDevice, 'sectors' | 'offsetSectors' | 'limits' | 'loop'>,
     send: (command: BlockCommand) => Promise<BlockResult>,
   ) {
     this.name = name;
     this.sectors = sectors;
+    this.offsetSectors = offsetSectors;
     this.limits = limits;
     this.loop = loop;
     this.send = send;

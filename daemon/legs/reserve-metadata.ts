@@ -43,10 +43,12 @@ export async function extendForMetadata(
   }
 }
 
-/** Returns the leg if it is an open regular file, and otherwise undefined. */
+/** Returns the leg if it is an open regular file, or undefined. The image of a labeled disk counts as a disk. */
 export function getExtendableFile(legs: OpenLegs, path: string): FileDevice | undefined {
   const device = legs.devices.get(path);
-  return device instanceof FileDevice && device.canExtend ? device : undefined;
+  return device instanceof FileDevice && device.canExtend && legs.getDataOffset(path) === 0
+    ? device
+    : undefined;
 }
 
 /**

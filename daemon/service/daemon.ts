@@ -232,6 +232,7 @@ export class Daemon {
       limits,
       serverId,
       getVerifier: (name) => this.manager.getVerifier(name),
+      isDisk: (name) => this.manager.exportsDisk(name),
       ownerStore: store.owners,
       onPeerAdmitted: (name, writer) => recordContact(getHostName(), name, writer),
       writerStore: store.clients,

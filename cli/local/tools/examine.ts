@@ -99,6 +99,12 @@ function formatSummaryRows(path: string, description: LegDescription): Rows {
       'Data:',
       `${formatBytes(superblock.dataBytes)} (leg size ${formatBytes(superblock.deviceBytes)})`,
     ],
+    [
+      'Data offset:',
+      superblock.dataOffsetBytes === 0
+        ? '0 (no label)'
+        : `${formatBytes(superblock.dataOffsetBytes)} (behind the label)`,
+    ],
     ...(superblock.snapshotStoreBytes === 0
       ? []
       : [['Snapshots:', `store of ${formatBytes(superblock.snapshotStoreBytes)} after the data`]]),

@@ -40,6 +40,8 @@ import {
   type Superblock,
 } from '../format/superblock.ts';
 import { showsNoMissedWrites, listNotInSyncSlots } from './no-divergent-writes.ts';
+import { viewFrom } from '../../block/offset-device.ts';
+import { locateAtRecordedEnd } from '../format/layout.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
@@ -108,10 +110,10 @@ export function* planAssemblyWithBitmaps(
     const device = devices[i];
     if (input.metadata.kind !== 'superblock' || device === undefined) continue;
     const { superblock } = input.metadata;
-    const { deviceSectors } = superblock;
+    const location = locateAtRecordedEnd(device, superblock.deviceSectors);
     const geometry = { ...superblock, regions: countRegions(superblock) };
     const slots = listNotInSyncSlots(superblock);
-    const bitmap = yield* readBitmap(client, [{ device, deviceSectors }], geometry, slots);
+    const bitmap = yield* readBitmap(client, [location], geometry, slots);
     const hasNoMissedWrites = showsNoMissedWrites(superblock, bitmap);
     inputsWithEvidence[i] = { ...input, hasNoMissedWrites };
   }
@@ -135,7 +137,7 @@ export function loadMirrorBitmap(
   const inSyncLegs = legs.flatMap(({ state, input, deviceSectors, entry }) => {
     if (state !== 'in-sync') return [];
     assert(input !== null, 'an in-sync leg is missing');
-    return [{ device: getItem(devices, input), deviceSectors, slot: entry.slot }];
+    return [{ ...locateAtRecordedEnd(getItem(devices, input), deviceSectors), slot: entry.slot }];
   });
   const geometry = { ...authoritative, regions: countRegions(authoritative) };
   return readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly));
@@ -298,11 +300,12 @@ function isZeroWhereUnwritten(
 }
 
 function buildLegOptions(
-  { entry, input, state }: NativeLegPlan,
+  { entry, input, state, onDisk }: NativeLegPlan,
   { devices, names }: MirrorLoadOptions,
 ): MirrorLegOptions {
   const { uuid, slot, errors, writeMostly, failedByHand, hasVote, replaces } = entry;
-  const device = input === null ? null : (devices[input] ?? null);
+  const found = input === null ? undefined : devices[input];
+  const device = found === undefined ? null : viewFrom(found, onDisk?.superblock.dataOffsetSectors);
   assert(input === null || device !== null, 'a leg with metadata has no device');
   const name = input === null ? entry.name : (names[input] ?? entry.name);
   const flags = { writeMostly, failedByHand, hasVote, replaces, needsScrub: entry.needsScrub };

@@ -142,7 +142,7 @@
  */
 
 import { isActiveState, type LegState } from '../legs/leg.ts';
-import { canHoldMirror, locateChecksums } from '../format/layout.ts';
+import { getLayoutSectors, canHoldMirror, locateChecksums } from '../format/layout.ts';
 import {
   findLegEntry,
   knowsUpdate,
@@ -635,7 +635,7 @@ function hasMissedOnlyInterruptedUpdates(
     ownEntry.changedGeneration === entry.changedGeneration &&
     onLeg.generation >= selected.clearedGeneration &&
     onLeg.regionSectors === selected.regionSectors &&
-    canHoldMirror(onLeg.deviceSectors, selected)
+    canHoldMirror(getLayoutSectors(onLeg), selected)
   );
 }
 
@@ -723,7 +723,7 @@ function chooseDeviceSectors(
   { superblock }: ProbedSuperblock,
   authoritative: Superblock,
 ): number {
-  const { deviceSectors } = superblock;
+  const { deviceSectors, dataOffsetSectors = 0 } = superblock;
   const currentSectors = Math.max(deviceSectors, input?.sectors ?? 0);
   // A leg that was inactive during a growth has not been checked for the space for its checksums.
   const state = findLegEntry(authoritative, superblock.legUuid)?.state;
@@ -733,8 +733,8 @@ function chooseDeviceSectors(
     !isActiveState(state);
   const fits = (sectors: number): boolean =>
     needsChecksumSpace
-      ? locateChecksums(sectors, authoritative) !== null
-      : canHoldMirror(sectors, authoritative);
+      ? locateChecksums(sectors - dataOffsetSectors, authoritative) !== null
+      : canHoldMirror(sectors - dataOffsetSectors, authoritative);
   return [deviceSectors, currentSectors].find(fits) ?? 0;
 }
 

@@ -27,6 +27,7 @@ import {
   type Superblock,
   type DecodedSuperblock,
 } from './superblock.ts';
+import { getOffsetSectors } from '../../block/offset-device.ts';
 
 /**
  * The out-of-sync bitmaps of an examined leg are read only if they fit into 32 MiB, because the leg
@@ -64,7 +65,9 @@ interface SuperblockDescription {
   readonly run: string;
   readonly clean: boolean;
   readonly writtenAt: string;
-  /** The size of the device, which is the plain image at the start of the leg. */
+  /** The position of the data on the leg: 1 MiB behind a label, and otherwise 0. */
+  readonly dataOffsetBytes: number;
+  /** The size of the device, which is the image at the start of the data. */
   readonly dataBytes: number;
   /** The size of the snapshot store that follows the image, or 0. */
   readonly snapshotStoreBytes: number;
@@ -99,7 +102,7 @@ export interface LegMetadataDump {
   readonly superblock: Superblock | null;
   readonly isRemoved: boolean;
   readonly bitmap: MergedBitmap | null;
-  /** The size from which the superblocks and the bitmap were located. */
+  /** The size of the whole device from which the superblocks and the bitmap were located. */
   readonly deviceSectors: number;
 }
 
@@ -114,7 +117,7 @@ export function* dumpLegMetadata(client: DmIoClient, leg: MetadataLocation): Tas
   const isRemoved = copies.a.kind === 'none' && copies.b.kind === 'none';
   if (isRemoved) copies = yield* readSuperblocks(client, leg, decodeRemovedSuperblock);
   const newer = pickNewerCopy(copies.a, copies.b);
-  const { deviceSectors } = leg;
+  const deviceSectors = leg.deviceSectors + getOffsetSectors(leg.device);
   if (newer.kind !== 'valid')
     return { copies, isRemoved, superblock: null, bitmap: null, deviceSectors };
   const { superblock } = newer;
@@ -165,6 +168,7 @@ function describeSuperblock(superblock: Superblock): SuperblockDescription {
     run: superblock.run,
     clean: superblock.clean,
     writtenAt: formatIsoTime(superblock.writtenAtMs),
+    dataOffsetBytes: sectorsToBytes(superblock.dataOffsetSectors ?? 0),
     dataBytes: sectorsToBytes(imageSectors),
     snapshotStoreBytes: sectorsToBytes(superblock.dataSectors - imageSectors),
     deviceBytes: sectorsToBytes(superblock.deviceSectors),

@@ -8,6 +8,10 @@
  * `end` is the device size rounded down to a unit (4 KiB), so the superblocks can be found from the
  * device size alone. The bitmap area and the two superblock copies together are the trailer.
  *
+ * On a disk, a label precedes all this (label.ts). The mirror sees such a disk through a view that starts
+ * behind the label, and the positions and device sizes in this file refer to that view. A *recorded* size, in
+ * a superblock, a label or a device record, is always that of the whole disk.
+ *
  * The bitmap area holds one state byte per region (the write-intent bitmap), followed by one
  * out-of-sync bitmap per slot.
  *
@@ -17,9 +21,12 @@
 
 import { assert } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
+import { getOffsetSectors } from '../../block/offset-device.ts';
 
 /** The alignment of every part of the trailer: 4 KiB. */
 export const UNIT_SECTORS = 8;
+/** The size of a label, and thus the sector at which the data of a labeled disk starts: 1 MiB. */
+export const LABEL_SECTORS = 2048;
 /** The data sectors that one sector of checksums covers: 128 blocks of 4 KiB, with 4 bytes each. */
 export const DATA_PER_CHECKSUM_SECTOR = 1024;
 export const SUPERBLOCK_BYTES = 8192;
@@ -57,6 +64,19 @@ export interface MetadataLocation {
 
 export function locateAtDeviceEnd(device: BlockDevice): MetadataLocation {
   return { device, deviceSectors: device.sectors };
+}
+
+/** Returns the location that a recorded size stands for. `device` can be any view of the disk. */
+export function locateAtRecordedEnd(device: BlockDevice, diskSectors: number): MetadataLocation {
+  return { device, deviceSectors: diskSectors - getOffsetSectors(device) };
+}
+
+/** Returns the size from which the layout of a leg is computed: the recorded size without the label. */
+export function getLayoutSectors(recorded: {
+  readonly deviceSectors: number;
+  readonly dataOffsetSectors?: number | undefined;
+}): number {
+  return recorded.deviceSectors - (recorded.dataOffsetSectors ?? 0);
 }
 
 export function canHoldSuperblocks({ device, deviceSectors }: MetadataLocation): boolean {

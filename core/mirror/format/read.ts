@@ -16,6 +16,7 @@ import { DmIoRequest } from '../../dm-io/request.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import type { LegMetadata, Superblock } from './superblock.ts';
 import {
+  locateAtRecordedEnd,
   locateAtDeviceEnd,
   canHoldSuperblocks,
   locateBitmap,
@@ -32,6 +33,7 @@ import {
   pickNewerCopy,
   type DecodedSuperblock,
 } from './superblock.ts';
+import { getOffsetSectors } from '../../block/offset-device.ts';
 
 const BITMAP_CHUNK_SECTORS = 2048;
 
@@ -91,15 +93,15 @@ export function* readSuperblocks(
   if (!canHoldSuperblocks(leg)) return { a: { kind: 'none' }, b: { kind: 'none' } };
   const { device, deviceSectors } = leg;
   const { a, b } = locateSuperblocks(deviceSectors);
+  const diskSectors = deviceSectors + getOffsetSectors(device);
   const both = yield* readSectors(client, device, b, 2 * SUPERBLOCK_SECTORS);
   function* readCopy(sector: number): Task<DecodedSuperblock> {
-    if (both.errno === ERRNO.OK)
-      return decode(both.bytes, sectorsToBytes(sector - b), deviceSectors);
+    if (both.errno === ERRNO.OK) return decode(both.bytes, sectorsToBytes(sector - b), diskSectors);
     const { errno, bytes } =
       both.errno === ERRNO.ETIMEDOUT
         ? both
         : yield* readSectors(client, device, sector, SUPERBLOCK_SECTORS);
-    if (errno === ERRNO.OK) return decode(bytes, 0, deviceSectors);
+    if (errno === ERRNO.OK) return decode(bytes, 0, diskSectors);
     const isUnreachable = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
     const reason = `cannot be read: ${errnoName(errno)}`;
     return { kind: 'invalid', reason, isUnreadable: true, isUnreachable };
@@ -125,7 +127,7 @@ export function toLegMetadata(copies: SuperblockCopies): LegMetadata {
 
 export interface LegCandidate {
   readonly device: BlockDevice;
-  /** The size of the device when it was last known to be a leg. */
+  /** The size of the whole device when it was last known to be a leg. */
   readonly knownSectors?: number | undefined;
   /**
    * The last known sizes of the other legs. The superblock is also sought at these sizes, because
@@ -146,9 +148,10 @@ function* probeCandidate(
   client: DmIoClient,
   { device, knownSectors = 0, otherSectors = [] }: LegCandidate,
 ): Task<SuperblockCopies> {
-  const isEarlierSize = (sectors: number): boolean => sectors > 0 && sectors < device.sectors;
-  const readAt = (deviceSectors: number): Task<SuperblockCopies> =>
-    readSuperblocks(client, { device, deviceSectors });
+  const isEarlierSize = (sectors: number): boolean =>
+    sectors > 0 && sectors < device.sectors + getOffsetSectors(device);
+  const readAt = (diskSectors: number): Task<SuperblockCopies> =>
+    readSuperblocks(client, locateAtRecordedEnd(device, diskSectors));
   let best = yield* readSuperblocks(client, locateAtDeviceEnd(device));
   if (isEarlierSize(knownSectors)) best = chooseCopies(best, yield* readAt(knownSectors));
   for (const sectors of otherSectors.filter(isEarlierSize).reverse()) {

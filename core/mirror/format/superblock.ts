@@ -24,6 +24,8 @@ import {
   utf8Length,
 } from './bytes.ts';
 import {
+  getLayoutSectors,
+  LABEL_SECTORS,
   computeBitmapLayout,
   locateBitmap,
   MAX_BITMAP_REGIONS,
@@ -127,8 +129,10 @@ export interface Superblock {
    * clients see. Otherwise 0. The mirror itself treats the store as ordinary data.
    */
   readonly originSectors: number;
-  /** The size of this leg's device when the metadata was placed at its end. */
+  /** The size of this leg's whole device when the metadata was placed at its end. */
   readonly deviceSectors: number;
+  /** `LABEL_SECTORS` if a label precedes the data. Undefined means 0. */
+  readonly dataOffsetSectors?: number | undefined;
   readonly regionSectors: number;
   /** The progress or result of the last scrub, or null if there has been no scrub. */
   readonly scrub: ScrubCheckpoint | null;
@@ -165,7 +169,7 @@ export const NO_OPTION_CODES: readonly number[] = new Array<number>(16).fill(0);
 /** The fields of a superblock that are the same on every leg. */
 export type CommonSuperblock = Omit<
   Superblock,
-  'legUuid' | 'slot' | 'deviceSectors' | 'oldMetadata' | 'hasChecksums'
+  'legUuid' | 'slot' | 'deviceSectors' | 'dataOffsetSectors' | 'oldMetadata' | 'hasChecksums'
 >;
 
 /**
@@ -284,9 +288,16 @@ const FLAG_LOST_WRITES = 4;
 const FLAG_CHECKSUMS = 8;
 const FLAG_BAD_BLOCKS = 16;
 const FLAG_ZEROING = 32;
+const FLAG_LABEL = 64;
 /** Every other flag names a feature that a reader must know. */
 const KNOWN_FLAGS =
-  FLAG_CLEAN | FLAG_ZEROED | FLAG_LOST_WRITES | FLAG_CHECKSUMS | FLAG_BAD_BLOCKS | FLAG_ZEROING;
+  FLAG_CLEAN |
+  FLAG_ZEROED |
+  FLAG_LOST_WRITES |
+  FLAG_CHECKSUMS |
+  FLAG_BAD_BLOCKS |
+  FLAG_ZEROING |
+  FLAG_LABEL;
 const BAD_RANGE_COUNT_OFFSET = SUPERBLOCK_BYTES - 4;
 const BAD_RANGE_BYTES = 12;
 const CONTENT_TAG_OFFSET = 138;
@@ -373,7 +384,8 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   const zeroed = superblock.zeroed ? FLAG_ZEROED : 0;
   const zeroing = superblock.isZeroing ? FLAG_ZEROING : 0;
   const checksums = superblock.hasChecksums ? FLAG_CHECKSUMS : 0;
-  view.setUint32(20, clean | lost | zeroed | zeroing | checksums, true);
+  const label = superblock.dataOffsetSectors === LABEL_SECTORS ? FLAG_LABEL : 0;
+  view.setUint32(20, clean | lost | zeroed | zeroing | checksums | label, true);
   putHex(block, 24, superblock.mirrorUuid);
   putHex(block, 40, superblock.legUuid);
   putU64(view, 56, superblock.sequence);
@@ -382,7 +394,7 @@ export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offs
   putU64(view, 80, superblock.dataSectors);
   putU64(view, ORIGIN_OFFSET, superblock.originSectors);
   putU64(view, 88, superblock.deviceSectors);
-  putU64(view, 96, locateBitmap(superblock.deviceSectors, regions));
+  putU64(view, 96, locateBitmap(getLayoutSectors(superblock), regions));
   view.setUint32(104, superblock.regionSectors, true);
   view.setUint32(108, regions, true);
   view.setUint16(112, superblock.slot, true);
@@ -650,7 +662,7 @@ export function setContentTag(block: Uint8Array, deviceSectors: number, tag: num
 }
 
 /**
- * Decodes and validates the superblock at `bytes[offset]`. `deviceSectors` is the device size from
+ * Decodes and validates the superblock at `bytes[offset]`. `deviceSectors` is the size of the whole device from
  * which the caller computed the superblock's location. It must match the size that the superblock
  * records, except in a mirror state file.
  */
@@ -733,13 +745,19 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
   const regionSectors = view.getUint32(104, true);
   const regions = view.getUint32(108, true);
   const legUuid = getUuid(block, 40);
+  if (legUuid !== NO_LEG_UUID && recordedSectors !== deviceSectors)
+    return invalid(
+      `the superblock was written for a device of ${recordedSectors} sectors, ` +
+        `but this device has ${deviceSectors}`,
+    );
+  const flags = view.getUint32(20, true);
+  const dataOffsetSectors = (flags & FLAG_LABEL) === 0 ? 0 : LABEL_SECTORS;
   const geometryError = validateGeometry(
     dataSectors,
     regionSectors,
     regions,
-    recordedSectors,
+    recordedSectors - dataOffsetSectors,
     readU64(96),
-    legUuid === NO_LEG_UUID ? recordedSectors : deviceSectors,
   );
   if (geometryError !== null) return invalid(geometryError);
   const slot = view.getUint16(112, true);
@@ -758,7 +776,6 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
     return invalid('the leg table in the superblock has an invalid entry');
   const badBlocks = decodeBadBlocks(view, legCount, dataSectors);
   if (badBlocks === null) return invalid('the bad block list in the superblock is invalid');
-  const flags = view.getUint32(20, true);
   return {
     kind: 'valid',
     superblock: {
@@ -781,6 +798,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       dataSectors,
       originSectors: readU64(ORIGIN_OFFSET),
       deviceSectors: recordedSectors,
+      ...(dataOffsetSectors > 0 && { dataOffsetSectors }),
       regionSectors,
       scrub: decodeScrub(view, regions),
       hasChecksums: (flags & FLAG_CHECKSUMS) !== 0,
@@ -798,21 +816,15 @@ function validateGeometry(
   dataSectors: number,
   regionSectors: number,
   regions: number,
-  recordedSectors: number,
+  layoutSectors: number,
   bitmapSector: number,
-  deviceSectors: number,
 ): string | null {
-  if (recordedSectors !== deviceSectors)
-    return (
-      `the superblock was written for a device of ${recordedSectors} sectors, ` +
-      `but this device has ${deviceSectors}`
-    );
   if (dataSectors === 0 || !isPowerOfTwo(regionSectors))
     return 'the data size is 0, or the region size is not a power of two';
   if (regions !== Math.ceil(dataSectors / regionSectors) || regions > MAX_BITMAP_REGIONS) {
     return `${regions} regions of ${regionSectors} sectors do not match the data size of ${dataSectors} sectors`;
   }
-  if (bitmapSector !== locateBitmap(recordedSectors, regions) || bitmapSector < dataSectors) {
+  if (bitmapSector !== locateBitmap(layoutSectors, regions) || bitmapSector < dataSectors) {
     return (
       `the write-intent bitmap (${computeBitmapLayout(regions).totalSectors} sectors) ` +
       `has an invalid location, sector ${bitmapSector}`

@@ -6,7 +6,7 @@
  * A "region" of a `DmIoRequest` is one range of sectors on one device, as in the kernel's dm-io.
  */
 
-import { getItem } from '../../base/assert.ts';
+import { assert, getItem } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, SECTOR_SIZE, sectorsFloor } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
@@ -15,6 +15,7 @@ import type { Task } from '../../block/task.ts';
 import { DmIoRequest } from '../../dm-io/request.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import {
+  getLayoutSectors,
   locateAtDeviceEnd,
   canHoldSuperblocks,
   locateBitmap,
@@ -39,6 +40,7 @@ import {
   type Superblock,
   type SuperblockCopy,
 } from './superblock.ts';
+import { getOffsetSectors } from '../../block/offset-device.ts';
 
 const CHUNK_SECTORS = 2048;
 const NO_ERRORS = { read: 0, write: 0, flush: 0, resync: 0 };
@@ -121,7 +123,8 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
     ...(spec.firstUnzeroedRegion !== undefined && { isZeroing: true }),
     writtenAtMs: spec.nowMs,
     dataSectors: spec.dataSectors,
-    deviceSectors: leg.device.sectors,
+    deviceSectors: leg.device.sectors + getOffsetSectors(leg.device),
+    dataOffsetSectors: leg.device.offsetSectors,
     originSectors: spec.originSectors ?? 0,
     regionSectors: spec.regionSectors,
     scrub: null,
@@ -137,7 +140,7 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
 }
 
 /**
- * Writes the metadata of a new mirror to all legs: erases any old superblocks, writes the bitmaps,
+ * Writes the metadata of a new mirror to all legs, which have their labels already: erases any old superblocks, writes the bitmaps,
  * and writes the new superblocks last. Only superblock copy B is written, and nothing is rolled
  * back after an error. Every region is marked as never written, and a leg that is not in sync gets
  * all of its out-of-sync bits set.
@@ -221,7 +224,11 @@ export function writeSuperblocks(
   const request = createFuaWrite(bytes);
   for (const [i, { device, copy, superblock }] of writes.entries()) {
     encodeSuperblock(superblock, bytes, i * SUPERBLOCK_BYTES);
-    const sector = locateSuperblocks(superblock.deviceSectors)[copy];
+    assert(
+      (superblock.dataOffsetSectors ?? 0) === getOffsetSectors(device),
+      'a superblock describes another layout than its leg has',
+    );
+    const sector = locateSuperblocks(getLayoutSectors(superblock))[copy];
     request.addRegion(device, sector, SUPERBLOCK_SECTORS, i * SUPERBLOCK_SECTORS);
   }
   return submitRequest(client, request);
@@ -263,10 +270,11 @@ export function* retireSuperblocks(client: DmIoClient, leg: MetadataLocation): T
   if (!canHoldSuperblocks(leg)) return ERRNO.OK;
   const { b } = locateSuperblocks(deviceSectors);
   const { errno, bytes } = yield* readSectors(client, device, b, 2 * SUPERBLOCK_SECTORS);
+  const diskSectors = deviceSectors + getOffsetSectors(device);
   // Write from a separate buffer, because a read that timed out may still modify `bytes`.
   const retired = new Uint8Array(2 * SUPERBLOCK_BYTES);
   for (const offset of errno === ERRNO.OK ? [0, SUPERBLOCK_BYTES] : []) {
-    if (decodeSuperblock(bytes, offset, deviceSectors).kind !== 'valid') continue;
+    if (decodeSuperblock(bytes, offset, diskSectors).kind !== 'valid') continue;
     retired.set(bytes.subarray(offset, offset + SUPERBLOCK_BYTES), offset);
     markRemoved(retired, offset);
   }

@@ -19,6 +19,7 @@ import { SYNC_OPERATIONS, SyncLatency, createFloats } from './sync-latency.ts';
 import { applyLegEvent, isActiveState } from './leg-state.ts';
 import type { LegEvent, LegMembership } from './leg-state.ts';
 import type { LegErrors, LegState } from '../../base/status.ts';
+import { getOffsetSectors } from '../../block/offset-device.ts';
 
 export { isActiveState, type LegState };
 
@@ -107,7 +108,7 @@ export interface MirrorLegOptions {
   readonly errors?: LegErrors;
   readonly uuid?: string;
   /**
-   * The size of the device when the metadata was written at its end. Defaults to the current size.
+   * The size of the whole device when the metadata was written at its end. Defaults to the current size.
    */
   readonly deviceSectors?: number;
   /** True if the leg is in sync and its stored checksums are valid. Defaults to false. */
@@ -151,10 +152,12 @@ class MutableLeg extends TrackedLeg {
    */
   device: BlockDevice | null = null;
   /**
-   * The size of the device when the metadata was written at its end. The device may have grown
+   * The size of the whole device when the metadata was written at its end. The device may have grown
    * since.
    */
-  deviceSectors: number;
+  diskSectors: number;
+  /** The size of the label that the leg's latest device omits, or 0. */
+  dataOffsetSectors = 0;
   /** How long the mirror waits for a request to this leg. 0 means forever. */
   timeoutMs = DEFAULT_LEG_TIMEOUT_MS;
   /** Statistics of all bios sent to the leg, including those of resync and scrub. */
@@ -225,7 +228,7 @@ class MutableLeg extends TrackedLeg {
     this.writeMostly = options.writeMostly ?? false;
     this.replaces = options.replaces ?? -1;
     if (device !== null) this.attachDevice(device);
-    this.deviceSectors = options.deviceSectors ?? device?.sectors ?? 0;
+    this.diskSectors = options.deviceSectors ?? (device?.sectors ?? 0) + this.dataOffsetSectors;
     const phase = isActiveState(state) ? state : 'inactive';
     this.currentMembership = { phase, state, failedByHand, promotionGeneration: 0 };
     this.health = new LegHealth(options);
@@ -260,6 +263,7 @@ class MutableLeg extends TrackedLeg {
    */
   attachDevice(device: BlockDevice): void {
     this.device = device;
+    this.dataOffsetSectors = getOffsetSectors(device);
     if (device.remote !== undefined) device.remote.isTimeoutDeferred = true;
   }
 
@@ -275,9 +279,14 @@ class MutableLeg extends TrackedLeg {
     this.device = null;
   }
 
-  /** Records that the leg's metadata is at the end of the first `deviceSectors` of the device. */
-  placeMetadata(deviceSectors: number): void {
-    this.deviceSectors = deviceSectors;
+  /** `diskSectors` without the label, from which the positions of the metadata on `device` follow. */
+  get deviceSectors(): number {
+    return this.diskSectors - this.dataOffsetSectors;
+  }
+
+  /** Records that the leg's metadata is at the end of the first `diskSectors` of the whole device. */
+  placeMetadata(diskSectors: number): void {
+    this.diskSectors = diskSectors;
   }
 
   /** Switches to a trailer at the new end of a device that has grown. */
@@ -286,13 +295,13 @@ class MutableLeg extends TrackedLeg {
     oldMetadata: SectorRange,
     checksumMove: ChecksumMove | null,
   ): void {
-    this.deviceSectors = deviceSectors;
+    this.diskSectors = deviceSectors + this.dataOffsetSectors;
     this.metadata.onTrailerMoved(oldMetadata, checksumMove);
   }
 
   /** Returns to the trailer at `deviceSectors`, because the new one could not be recorded. */
   undoTrailerMove(deviceSectors: number): void {
-    this.deviceSectors = deviceSectors;
+    this.diskSectors = deviceSectors + this.dataOffsetSectors;
     this.metadata.forgetOldMetadata();
     this.metadata.endChecksumMove();
   }

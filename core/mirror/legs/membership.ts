@@ -288,12 +288,12 @@ export function reAddLeg(
   // old position, even if the device has grown since, unless the mirror has outgrown that position.
   if (!isUnchanged) {
     if (leg.deviceSectors < device.sectors) leg.metadata.onTrailerAbandoned(leg.deviceSectors);
-    leg.placeMetadata(device.sectors);
+    leg.placeMetadata(device.sectors + leg.dataOffsetSectors);
   } else if (
     leg.metadata.hasMissedGrowth &&
     computeDataSectors(leg.deviceSectors, mirror.regionSectors) < mirror.sectors
   )
-    leg.placeMetadata(device.sectors);
+    leg.placeMetadata(device.sectors + leg.dataOffsetSectors);
   for (const region of leg.health.unansweredRegions)
     mirror.regionStates.onRepairableReadError(leg, region, region);
   leg.reAdd(isUnchanged);

@@ -18,7 +18,8 @@
  * 1. Read the legs' superblocks, and stop if there was a takeover (`checkTakeover`).
  * 2. In the first commit only, make the superblocks found at assembly durable
  *    (`rewriteLoadedCopies`).
- * 3. Erase the old superblocks of legs with unknown contents (`wipeLegs`).
+ * 3. Erase the old superblocks of legs with unknown contents (`wipeLegs`). Write the labels of these legs,
+ *    and of those whose metadata moves (labels.ts).
  * 4. If a leg has just begun to resync or to need a full resync, store the bitmap of the regions
  *    that it has missed. With an outdated bitmap, a resync after a crash would skip regions
  *    (bitmap-barrier.ts).
@@ -31,6 +32,7 @@
  *    to a later assembly that the update reached all active legs.
  * 8. Try to write the update to the failed legs too, so that they no longer list themselves as
  *    in-sync (mark-faulty.ts).
+ * 9. Repair the labels of the legs that have stored their first update.
  *
  * Failing a leg in step 6 changes the leg states, so the update queue keeps its waiters blocked
  * until another update has recorded that failure (invariant D2 in ../invariants.md).
@@ -78,6 +80,7 @@ import {
   type SuperblockCopy,
   isNewerFormat,
 } from '../format/superblock.ts';
+import { LabelWriter } from './labels.ts';
 
 interface LoadedSuperblock {
   readonly superblock: Superblock;
@@ -185,6 +188,7 @@ export class LegSuperblockStore implements SuperblockStore {
   private loadedCopies: readonly LoadedSuperblock[];
   private readonly trackedLegs = new Map<string, TrackedLeg>();
   private readonly failureNotices = new FailureNotices(this.trackedLegs);
+  private readonly labels = new LabelWriter();
   private readonly bitmapBarrier = new BitmapBarrier();
   /** The update that is being written, or else the one that was last attempted. */
   private common: CommonSuperblock | null = null;
@@ -347,6 +351,7 @@ export class LegSuperblockStore implements SuperblockStore {
     if (rewriteErrno !== ERRNO.OK) return rewriteErrno;
 
     yield* this.wipeLegs(plan.legsToWipe);
+    yield* this.labels.prepare(mirror, filterStillAttached(recipients), plan.legsToWipe);
 
     const bitmapErrno = yield* awaitCallbackNow<number>((done) =>
       this.bitmapBarrier.write(mirror, plan.pendingBitmaps, done),
@@ -367,6 +372,7 @@ export class LegSuperblockStore implements SuperblockStore {
       assert(mirror.updateQueue.blocksWrites, 'D2: a leg missed an update, but writes do not wait');
       this.failureNotices.publish(common);
     }
+    yield* this.labels.update(mirror, filterStillAttached(recipients));
     return ERRNO.OK;
   }
 
@@ -437,13 +443,12 @@ export class LegSuperblockStore implements SuperblockStore {
     if (this.loadedCopies.length === 0) return ERRNO.OK;
     const mirror = this.attachedMirror;
     const rewrites = mirror.legs.flatMap((leg) => {
-      const { uuid, deviceSectors, reAddCount } = leg;
+      const { uuid, diskSectors, reAddCount } = leg;
       // Superblocks are stored at the end of the device. Skip a leg whose metadata moves because
       // the device has grown: the next update then overwrites neither of the old copies. Such a leg has
       // missed a growth of the mirror, so it is never in sync.
       const found = this.loadedCopies.find(
-        ({ superblock }) =>
-          superblock.legUuid === uuid && superblock.deviceSectors === deviceSectors,
+        ({ superblock }) => superblock.legUuid === uuid && superblock.deviceSectors === diskSectors,
       );
       // Skip a leg that has been re-added since assembly, because the superblock copy loaded at
       // assembly no longer applies to that leg.

@@ -63,7 +63,7 @@ export function buildLineage(
       ? [{ uuid: other.uuid, changedGeneration: getChangedGeneration(other) }]
       : [],
   );
-  const deviceSectors = leg?.deviceSectors ?? 0;
+  const deviceSectors = leg?.diskSectors ?? 0;
   return {
     mirrorUuid,
     legUuid,

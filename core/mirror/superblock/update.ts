@@ -186,10 +186,11 @@ export function toLegEntryFields(
 
 /** Returns the superblock for one leg: `common` plus the leg's own fields. */
 export function buildLegSuperblock(common: CommonSuperblock, leg: Leg): Superblock {
-  const { uuid: legUuid, slot, deviceSectors, declaresChecksums: hasChecksums } = leg;
+  const { uuid: legUuid, slot, diskSectors: deviceSectors, declaresChecksums: hasChecksums } = leg;
+  const dataOffsetSectors = leg.dataOffsetSectors || undefined;
   const { oldMetadata } = leg.metadata;
   assert(legUuid !== null, 'a superblock for a leg without a uuid');
-  return { ...common, legUuid, slot, deviceSectors, oldMetadata, hasChecksums };
+  return { ...common, legUuid, slot, deviceSectors, dataOffsetSectors, oldMetadata, hasChecksums };
 }
 
 /**
@@ -209,6 +210,6 @@ export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
     state: leg.isEvacuating ? 'failed' : leg.state,
     reason: leg.health.reason,
     errors: leg.health.getPersistentErrors(),
-    ...(leg.uuid !== null && { uuid: leg.uuid, deviceSectors: leg.deviceSectors }),
+    ...(leg.uuid !== null && { uuid: leg.uuid, deviceSectors: leg.diskSectors }),
   };
 }

@@ -37,6 +37,7 @@ import {
 } from './spec.ts';
 import { planTrustedLegs } from '../start-plan/load.ts';
 import { planNativeMirror, planToSpec } from '../start-plan/plan.ts';
+import { locateContent } from '../../legs/label.ts';
 
 export interface CreateResult {
   readonly device: Device;
@@ -133,6 +134,8 @@ async function prepareMirror(opened: Omit<Creation, 'marked'>): Promise<Prepared
   const creation = { ...opened, marked };
   if (legs.isReadOnly && marked.length > 0) return adoptReadOnlyMirror(creation);
   if (!legs.isReadOnly) legs.checkNotInUse();
+  for (const path of legs.isReadOnly ? [] : legs.openPaths)
+    await locateContent(legs, path, marked.find((leg) => leg.path === path)?.metadata);
   const source = marked.find(({ path }) => path === listSpecPaths(request)[0]);
   const wasReopened = await keepSourceBlockSize(request, legs, source?.metadata);
   // `marked` refers to the open devices, so it is outdated if legs have been reopened.

@@ -6,6 +6,7 @@ import { stackLimits } from '../../../core/block/limits.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { encodeSafetyOptions, mergeOptions } from '../../../core/control/options.ts';
 import {
+  LABEL_SECTORS,
   chooseRegionSectors as chooseNativeRegionSectors,
   locateBitmap,
   MAX_LOGICAL_BLOCK_BYTES,
@@ -57,6 +58,8 @@ import {
   MIN_STORE_BYTES,
 } from '../../../core/control/snapshots.ts';
 import { BLOCK_BYTES } from '../../../core/snapshot/layout.ts';
+import { getOffsetSectors, getWholeDevice } from '../../../core/block/offset-device.ts';
+import { chooseDataOffset } from '../../legs/label.ts';
 
 /** What the creation leaves to the running mirror, because zeroing it would take too long. */
 interface Unerased {
@@ -92,9 +95,14 @@ async function startsEmpty({ request, legs }: Creation): Promise<boolean> {
   return true;
 }
 
-/** Returns the size in sectors that dmiod may choose for a new mirror on the leg. */
+/**
+ * Returns the size in sectors that dmiod may choose for a new mirror on the leg. Every disk gets room for a
+ * label, even one that stays plain for now.
+ */
 function computeCapacity(legs: OpenLegs, path: string, region: number, isEmpty: boolean): number {
-  const capacity = computeDataSectors(legs.getBlockDeviceOrAbsent(path).sectors, region);
+  const { sectors } = getWholeDevice(legs.getBlockDeviceOrAbsent(path));
+  const labelSectors = legs.isDisk(path) ? LABEL_SECTORS : legs.getDataOffset(path);
+  const capacity = computeDataSectors(sectors - labelSectors, region);
   return capacity - (isEmpty ? computeMarginSectors(legs, path, capacity) : 0);
 }
 
@@ -203,7 +211,6 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
   const { request, legs, marked, undoLog } = creation;
   const { mirror = [], sizeBytes } = request;
   const options = mergeOptions({ checksums: 'on' }, request.options);
-  const blocks = legs.getBlockDevices(listSpecPaths(request));
   // Without an explicit size, and always with `--from`, the whole of a regular file without
   // metadata counts as data.
   const isAllData = (path: string): boolean =>
@@ -219,7 +226,10 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
   const origin = inherited?.origin ?? buildNativeSpec(creation, fullDataLegs, isEmpty);
   const decided = await decideLegs(creation, origin);
   const spec = inherited?.spec ?? (await reserveStore(creation, origin));
+  const overwritten = isEmpty ? mirror : request.assumeClean ? [] : mirror.slice(1);
+  for (const path of overwritten) legs.setDataOffset(path, chooseNewOffset(creation, path, spec));
   for (const path of mirror) await extendForMetadata(legs, path, spec, fullDataLegs.has(path));
+  const blocks = legs.getBlockDevices(mirror);
   checkLegsFitMetadata(spec, blocks, options.checksums === 'on');
   if (erasesLegs(request)) {
     // The zeroing cannot be undone, so check first that the legs suit a mirror of this geometry.
@@ -229,12 +239,13 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
   }
   await legs.takeOver();
   const unerased = await eraseOldContent(creation, spec);
-  for (const device of blocks.values())
-    await undoLog.save(
-      device,
-      locateBitmap(device.sectors, countSpecRegions(spec)),
-      device.sectors,
-    );
+  for (const device of blocks.values()) {
+    const bitmapSector = locateBitmap(device.sectors, countSpecRegions(spec));
+    await undoLog.save(device, bitmapSector, device.sectors);
+    // Zeroed legs keep their labels, because the old start of a disk would describe data that is gone.
+    if (!erasesLegs(request))
+      await undoLog.save(getWholeDevice(device), 0, getOffsetSectors(device));
+  }
   const zeroed =
     erasesLegs(request) || areAllCreated(creation) || (await areAllEmptyExports(request, blocks));
   const verdicts = zeroed ? afterZeroing(decided) : decided;
@@ -260,6 +271,15 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
   const proposed = await planNativeMirror(blocks, { mirrorUuid: null, record: null });
   const plan = approvePlan(proposed, verdicts, { isReadOnly: false });
   return { spec: planToSpec(plan), plan: { ...plan, inheritedStore: inherited?.start } };
+}
+
+/**
+ * Returns the data offset of a leg that keeps no data. Only existing data of a given size can deprive a disk
+ * of its label. Otherwise a disk without room for it is too small.
+ */
+function chooseNewOffset({ request, legs }: Creation, path: string, spec: MirrorSpec): number {
+  if (request.from !== undefined) return chooseDataOffset(legs, path, spec);
+  return legs.isDisk(path) ? LABEL_SECTORS : 0;
 }
 
 /**
@@ -352,7 +372,9 @@ function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): num
  */
 function checkLegsFitMetadata(spec: MirrorSpec, legs: LegDevices, hasChecksums: boolean): void {
   const { sectors, regionSectors: region } = spec;
-  for (const [name, { sectors: legSectors, limits }] of legs) {
+  for (const [name, device] of legs) {
+    const { sectors: legSectors, limits } = device;
+    const wholeSectors = getWholeDevice(device).sectors;
     if (limits.logicalBlockSize > MAX_LOGICAL_BLOCK_BYTES) {
       throw new ControlError(
         'bad-leg',
@@ -360,14 +382,16 @@ function checkLegsFitMetadata(spec: MirrorSpec, legs: LegDevices, hasChecksums: 
           `a mirror supports at most ${MAX_LOGICAL_BLOCK_BYTES}. Use a leg with smaller blocks`,
       );
     }
-    if (legSectors < sectors) throw legTooSmallError(name, legSectors, sectors);
+    if (wholeSectors < sectors) throw legTooSmallError(name, wholeSectors, sectors);
     const capacity = hasChecksums
       ? computeDataSectors(legSectors, region)
       : locateBitmap(legSectors, countSpecRegions(spec));
     if (capacity >= sectors) continue;
-    const requiredBytes = sectorsToBytes(computeMinLegSectors(sectors, region));
+    const requiredBytes = sectorsToBytes(
+      computeMinLegSectors(sectors, region) + getOffsetSectors(device),
+    );
     const suffix = ` plus the metadata (${requiredBytes} bytes in total). Use a smaller --size or a larger leg`;
-    throw legTooSmallError(name, legSectors, sectors, suffix);
+    throw legTooSmallError(name, wholeSectors, sectors, suffix);
   }
 }
 

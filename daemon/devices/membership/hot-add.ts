@@ -4,7 +4,7 @@
  *
  * 1. Open and lock the leg.
  * 2. Let `decideLeg` choose a bitmap resync, a full resync or a refusal (legs/inspect/added-leg.ts).
- * 3. Extend a leg file if the metadata needs space, or if the snapshot store has grown without the leg.
+ * 3. Choose the layout. Extend a leg file if the metadata needs space, or if the snapshot store has grown without the leg.
  * 4. Take the leg from any previous user: make a remote leg's NBD server reject other hosts, and erase
  *    other mirrors' metadata.
  * 5. List the leg in this device's record, and pass the leg to the mirror.
@@ -28,6 +28,7 @@ import {
 } from '../../legs/inspect/added-leg.ts';
 import type { AddInitiator } from '../../legs/inspect/decide.ts';
 import {
+  locateMetadata,
   findLegsWithMetadata,
   type LegWithMetadata,
   readOneLegMetadata,
@@ -45,11 +46,16 @@ import type { ExternalWriteDetector } from './write-detector.ts';
 import { isDiskGone } from '../../host/files/block-device-info.ts';
 import { FileDevice } from '../../host/files/file-device.ts';
 import { ProxyBlockDevice } from '../../legs/proxy-device.ts';
+import { getWholeDevice } from '../../../core/block/offset-device.ts';
+import { chooseDataOffset } from '../../legs/label.ts';
+import type { MirrorSpec } from '../../state/spec/spec.ts';
 
 export interface AddLegRequest {
   readonly path: string;
   readonly initiator: AddInitiator;
   readonly create: boolean;
+  /** True to rewrite a plain disk with a label, although it still has the leg's superblock. */
+  readonly relabels?: boolean;
   /**
    * `re-add` re-adds the inactive leg that has this path. `moved` means
    * that no leg has this path, but the device there may be an inactive leg whose path has changed.
@@ -191,13 +197,14 @@ export class LegHotAdder {
    * Performs steps 3 to 5. The mirror's own checks (`check-leg`) run before anything on the leg is
    * overwritten.
    */
-  private async commit(request: AddLegRequest, validated: ValidatedLeg): Promise<LegInfo> {
+  private async commit(request: AddLegRequest, accepted: ValidatedLeg): Promise<LegInfo> {
     const { runner, currentLegs, legList } = this.context;
     const { path, initiator, mode } = request;
+    const { spec } = await requireMirrorStatus(this.context);
+    const validated = this.chooseLayout(request, accepted, spec);
     const { leg, metadata, foreignMetadata } = validated;
     // Extend a new or replaced file to hold the metadata, because the file may be exactly as large
     // as the data.
-    const { spec } = await requireMirrorStatus(this.context);
     if (metadata.kind === 'none') await extendForMetadata(currentLegs, path, spec, false);
     if (leg !== null && validated.isReplacement !== true)
       await extendReturningLeg(this.context, path, spec, metadata);
@@ -218,8 +225,10 @@ export class LegHotAdder {
       this.context.publish({ kind: 'leg-modified', leg: path, hasIntactLeg: true });
     }
     await eraseLegMetadata(foreignMetadata);
+    const open = currentLegs.devices.get(path);
+    if (open instanceof RemoteLeg && foreignMetadata.length > 0) open.forgetFingerprints();
     try {
-      const info = await this.attachToMirror(request, validated, block.sectors);
+      const info = await this.attachToMirror(request, validated, getWholeDevice(block).sectors);
       await legList.refresh();
       await reprobeLegs([currentLegs.devices.get(path)]);
       return info;
@@ -230,6 +239,29 @@ export class LegHotAdder {
       if (!(error instanceof LegNotPersistedError)) await legList.refresh();
       throw error;
     }
+  }
+
+  /**
+   * Gives a disk whose whole content is going to be replaced a label, if there is room. Unless the leg keeps its
+   * superblocks, they join the metadata that is erased before the mirror writes any data. Otherwise a power cut
+   * could leave a superblock that describes the former layout.
+   */
+  private chooseLayout(
+    { path, relabels }: AddLegRequest,
+    leg: ValidatedLeg,
+    spec: MirrorSpec,
+  ): ValidatedLeg {
+    const { currentLegs } = this.context;
+    const { onDisk } = leg;
+    const offset = chooseDataOffset(currentLegs, path, spec);
+    const gainsLabel = relabels === true && offset > currentLegs.getDataOffset(path);
+    if (leg.isSameLeg === true && !gainsLabel) return leg;
+    currentLegs.setDataOffset(path, offset);
+    if (onDisk === undefined || onDisk.kind === 'none') return leg;
+    const foreignMetadata = [
+      locateMetadata(path, currentLegs.getBlockDeviceOrAbsent(path), onDisk),
+    ];
+    return { ...leg, kind: 'full-resync', metadata: { kind: 'none' }, foreignMetadata };
   }
 
   /**
@@ -258,11 +290,15 @@ export class LegHotAdder {
   ): Promise<LegInfo> {
     const { runner, currentLegs, legList } = this.context;
     const device = currentLegs.getHandle(path);
+    const dataOffsetSectors = currentLegs.getDataOffset(path);
     if (typeof mode === 'object') {
       const uuid = randomUUID();
       await this.externalWrites.onLegAdded(path);
       await legList.add({ uuid, path, deviceSectors: sectors });
-      return this.awaitAttach(path, runner.call('add-leg', { ...mode, uuid, device }));
+      return this.awaitAttach(
+        path,
+        runner.call('add-leg', { ...mode, uuid, device, dataOffsetSectors }),
+      );
     }
     assert(leg !== null, 'the leg is neither new nor known');
     if (mode === 'moved' && metadata.kind === 'superblock') {
@@ -276,6 +312,7 @@ export class LegHotAdder {
       runner.call('re-add-leg', {
         leg,
         device,
+        dataOffsetSectors,
         isSame: kind === 'bitmap-resync',
         isReplacement,
         found: metadata,

@@ -16,7 +16,7 @@ import { matchLegName, checkNoDuplicateLegs, isUnknownPath } from '../../legs/na
 import { pathMayExist } from '../../legs/open-leg.ts';
 import { tagReleasedDisk } from '../../legs/content-tag.ts';
 import { findDisk, getLegLink, sightDisk, type SoughtLeg } from '../../legs/find-disk.ts';
-import { LegHotAdder, LegNotPersistedError } from './hot-add.ts';
+import { type AddLegRequest, LegHotAdder, LegNotPersistedError } from './hot-add.ts';
 import { LEG_DRAIN_TIMEOUT_MS } from './detached-legs.ts';
 import type { AddInitiator } from '../../legs/inspect/decide.ts';
 import { requireMirrorStatus, type LegContext } from './context.ts';
@@ -24,6 +24,7 @@ import { ExternalWriteDetector } from './write-detector.ts';
 import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import { describeLegRecovery } from '../../../core/control/leg-text.ts';
 import { SerialQueue, withTimeout } from '../../host/os/timing.ts';
+import { findLabelState } from '../../legs/label.ts';
 
 const RESOLVE_NAME_TIMEOUT_MS = 2000;
 
@@ -113,18 +114,21 @@ export class LegManager {
    */
   async fail(legName: string, signal?: AbortSignal): Promise<LegInfo> {
     const leg = await this.resolveLegName(legName);
-    return this.runExclusive(async () => {
-      const info = await this.context.runner.call('fail-leg', { leg });
-      // The operator may modify the leg as soon as the command returns, so first save the leg's
-      // timestamp or write counter, which will reveal such writes.
-      await this.externalWrites.waitForStamp(info.leg);
-      return info;
-    }, signal);
+    return this.runExclusive(() => this.failLocked(leg), signal);
+  }
+
+  private async failLocked(leg: string): Promise<LegInfo> {
+    const info = await this.context.runner.call('fail-leg', { leg });
+    // The operator may modify the leg as soon as the command returns, so first save the leg's
+    // timestamp or write counter, which will reveal such writes.
+    await this.externalWrites.waitForStamp(info.leg);
+    return info;
   }
 
   /**
    * Adds a new leg, which then gets a full resync. A device that replaces an inactive leg of the same
-   * name is re-added in its place instead, because two legs cannot have one name.
+   * name is re-added in its place instead, because two legs cannot have one name. A plain disk that replaces
+   * itself is failed first, and returns with a label.
    * @throws ControlError with code `exists`; with code `would-lose-data` if the leg contains data
    *   and `force` is not set; with code `busy`; with
    *   code `bad-leg`; with code `io`; any error from opening the leg
@@ -278,7 +282,7 @@ export class LegManager {
     if (this.unpersistedLegs.has(path)) {
       await this.waitForRelease(path, () => runner.call('wait-for-commit', null));
     }
-    const { legs: currentLegs } = await requireMirrorStatus(this.context);
+    const { legs: currentLegs, spec } = await requireMirrorStatus(this.context);
     const replacedLeg =
       options.replaces === null
         ? null
@@ -286,7 +290,8 @@ export class LegManager {
     const replaces = replacedLeg?.leg ?? null;
     const initiator = force ? 'force' : 'operator';
     const old = currentLegs.find(({ leg }) => leg === replaces);
-    if (old?.leg === path && !isActiveState(old.state)) {
+    const needsLabel = findLabelState(openLegs, path, spec) === 'absent';
+    if (old?.leg === path && (needsLabel || !isActiveState(old.state))) {
       if (writeMostly && !old.writeMostly) {
         const reason = `a new leg under the name ${path} keeps the settings of the old one`;
         throw new ControlError(
@@ -294,9 +299,10 @@ export class LegManager {
           `--write-mostly: ${reason}. Remove the leg, and add it again`,
         );
       }
+      if (isActiveState(old.state)) await this.failLocked(path);
       await this.checkNotDuplicate(path);
       const isMissing = create && !isLegUri(path) && !(await pathMayExist(path));
-      const info = await this.reAddAt(path, initiator, create);
+      const info = await this.reAddAt({ path, initiator, create, relabels: true });
       return { ...info, isCreated: isMissing, replaces: null, warnings: [] };
     }
     await checkNotAlreadyLeg(name, path, currentLegs);
@@ -344,12 +350,12 @@ export class LegManager {
         'no-leg',
         `leg ${path}: ${describeLegRecovery({ code: 'needs-path' }, name, path)}`,
       );
-    return this.reAddAt(path, initiator, create);
+    return this.reAddAt({ path, initiator, create });
   }
 
-  private reAddAt(path: string, initiator: AddInitiator, create: boolean): Promise<LegInfo> {
-    const result = this.hotAdder.hotAdd({ path, initiator, create, mode: 're-add' });
-    this.reAdding = { path, ended: Promise.allSettled([result]) };
+  private reAddAt(request: Omit<AddLegRequest, 'mode'>): Promise<LegInfo> {
+    const result = this.hotAdder.hotAdd({ ...request, mode: 're-add' });
+    this.reAdding = { path: request.path, ended: Promise.allSettled([result]) };
     return result.finally(() => (this.reAdding = null));
   }
 

@@ -93,7 +93,9 @@ export async function measureLegs(
   for (const leg of open) await leg.refreshSize();
   const legs = spec.legs.map((path) => {
     const sectors = currentLegs.getBlockDevice(path)?.sectors ?? 0;
-    const recordedSectors = states.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
+    const diskSectors = states.find((leg) => leg.path === path)?.deviceSectors;
+    const recordedSectors =
+      diskSectors === undefined ? sectors : diskSectors - currentLegs.getDataOffset(path);
     return { path, recordedSectors, sectors };
   });
   const capacities = legs.map((leg) =>

@@ -75,6 +75,8 @@ export async function planTrustedLegs(
 ): Promise<MirrorPlan> {
   for (;;) {
     const plan = await read();
+    for (const { path, onDisk } of plan.legs)
+      if (onDisk !== null) legs.setDataOffset(path, onDisk.superblock.dataOffsetSectors);
     const verdicts = await decideStartingLegs({
       purpose: { kind, isReadOnly: legs.isReadOnly },
       adoptedLeg,

@@ -48,6 +48,7 @@ import type {
   ProposedPlan,
 } from '../../engine/running-device/mirror-plan.ts';
 import type { MirrorSpec } from '../../state/spec/spec.ts';
+import { getWholeDevice } from '../../../core/block/offset-device.ts';
 
 type LegDevices = ReadonlyMap<string, BlockDevice>;
 
@@ -138,7 +139,8 @@ async function readLegInputs(
     if (first !== undefined) throw new ControlError('io', `leg ${first.path} ${first.reason}`);
   }
   const found = searchesFormerEnds ? await findAtFormerEnds([...devices.values()], atEnds) : atEnds;
-  return [...devices].map(([name, { sectors }], i) => {
+  return [...devices].map(([name, device], i) => {
+    const { sectors } = getWholeDevice(device);
     return { name, metadata: found[i] ?? { kind: 'none' }, sectors };
   });
 }

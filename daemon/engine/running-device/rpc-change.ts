@@ -9,6 +9,7 @@ import type { ChangeFailure } from '../../../core/mirror/change.ts';
 import { toMirrorSettings, type BuiltDevice } from './build-device.ts';
 import { ioSuspendedError } from './peer-loss.ts';
 import { defineCall } from './call.ts';
+import { getWholeDevice } from '../../../core/block/offset-device.ts';
 
 export const CHANGE_CALLS = {
   /** Applies all options of the device, or none. Does not wait for the superblock update. */
@@ -44,7 +45,7 @@ export const CHANGE_CALLS = {
   >((parts, { sectors, originSectors, deviceSectors }, reply) => {
     const { mirror, linear } = parts;
     for (const device of [linear?.leg, ...(mirror?.legs ?? []).map((leg) => leg.device)])
-      device?.extendTo?.(deviceSectors.get(device.name) ?? 0);
+      if (device) getWholeDevice(device).extendTo?.(deviceSectors.get(device.name) ?? 0);
     const onGrown = (): void => adoptSize(parts, sectors);
     if (mirror === null) {
       onGrown();

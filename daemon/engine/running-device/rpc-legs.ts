@@ -58,6 +58,7 @@ import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-sto
 import { checkNewLegSize } from './small-leg.ts';
 import { defineCall, type RpcReply } from './call.ts';
 import type { LegStanding, MirrorVersion } from '../../../core/handover/outdating.ts';
+import { getWholeDevice, viewFrom } from '../../../core/block/offset-device.ts';
 
 /** The name, slot, state and out-of-sync byte count of a leg. */
 export type LegInfo = Omit<LegReport, 'name'>;
@@ -344,15 +345,16 @@ export const LEG_CALLS = {
   'add-leg': defineCall<
     {
       device: LegHandle;
+      dataOffsetSectors: number;
       writeMostly: boolean;
       replaces: string | null;
       uuid: string;
     },
     LegInfo
-  >((parts, { device, writeMostly, replaces, uuid }, reply) => {
+  >((parts, { device, dataOffsetSectors, writeMostly, replaces, uuid }, reply) => {
     const mirror = requireMirror(parts);
     const replaced = checkCanAddLeg(mirror, device.path, replaces);
-    const attached = attach(parts, mirror, device);
+    const attached = attach(parts, mirror, device, dataOffsetSectors);
     const options = { name: device.path, writeMostly, replaces: replaced, uuid };
     const leg = addLeg(mirror, { ...options, device: attached }, (errno) => respond(errno));
     const respond = createLegReplier(mirror, leg, reply);
@@ -394,7 +396,8 @@ export const LEG_CALLS = {
         // superblock updates. In that case, the leg deliberately remains recorded as in sync.
         if (errno !== 0 && !mirror.updateQueue.isSuspended) throw commitFailedError(mirror, errno);
         checkLegIdle(leg);
-        const detached = leg.device === null ? null : captureRemoteState(leg.device);
+        const detached =
+          leg.device === null ? null : captureRemoteState(getWholeDevice(leg.device));
         leg.detachDevice();
         reply.done(detached);
       });
@@ -416,6 +419,7 @@ export const LEG_CALLS = {
     {
       leg: string;
       device: LegHandle;
+      dataOffsetSectors: number;
       isSame: boolean;
       /** True if the device is another file or disk, which must not inherit the leg's errors. */
       isReplacement: boolean;
@@ -424,24 +428,30 @@ export const LEG_CALLS = {
       readErrors: readonly ReadError[];
     },
     LegInfo
-  >((parts, { leg: name, device, isSame, isReplacement, found, readErrors }, reply) => {
-    const mirror = requireMirror(parts);
-    const leg = requireLeg(mirror, name);
-    checkLegIdle(leg);
-    const store = requireLegSuperblocks(parts);
-    const reason = store.findFullResyncReason(leg, found);
-    if (isSame && reason !== null) {
-      const message = `the mirror has changed while leg ${name} was inspected: ${reason}`;
-      throw new ControlError('busy', `${message}. Run the command again`);
-    }
-    const attached = attach(parts, mirror, device);
-    if (reason === null) store.adoptSuperblock(leg, found);
-    leg.rename(device.path);
-    if (isReplacement) leg.health.clearErrorCounts();
-    reAddLeg(mirror, leg, attached, isSame, (errno) => respond(errno));
-    const respond = createLegReplier(mirror, leg, reply);
-    repairReadErrors(mirror, leg, readErrors);
-  }),
+  >(
+    (
+      parts,
+      { leg: name, device, dataOffsetSectors, isSame, isReplacement, found, readErrors },
+      reply,
+    ) => {
+      const mirror = requireMirror(parts);
+      const leg = requireLeg(mirror, name);
+      checkLegIdle(leg);
+      const store = requireLegSuperblocks(parts);
+      const reason = store.findFullResyncReason(leg, found);
+      if (isSame && reason !== null) {
+        const message = `the mirror has changed while leg ${name} was inspected: ${reason}`;
+        throw new ControlError('busy', `${message}. Run the command again`);
+      }
+      const attached = attach(parts, mirror, device, dataOffsetSectors);
+      if (reason === null) store.adoptSuperblock(leg, found);
+      leg.rename(device.path);
+      if (isReplacement) leg.health.clearErrorCounts();
+      reAddLeg(mirror, leg, attached, isSame, (errno) => respond(errno));
+      const respond = createLegReplier(mirror, leg, reply);
+      repairReadErrors(mirror, leg, readErrors);
+    },
+  ),
   /** Reports the blocks that the inspection before the start could not read. */
   'report-leg-read-errors': defineCall<{ leg: string; readErrors: readonly ReadError[] }, null>(
     (parts, { leg, readErrors }, reply) => {
@@ -560,8 +570,13 @@ export function requireLeg(mirror: MirrorDevice, nameOrSlot: string): Leg {
   });
 }
 
-function attach(parts: BuiltDevice, mirror: MirrorDevice, device: LegHandle): BlockDevice {
-  const attached = parts.attach(device);
+function attach(
+  parts: BuiltDevice,
+  mirror: MirrorDevice,
+  device: LegHandle,
+  dataOffsetSectors: number,
+): BlockDevice {
+  const attached = viewFrom(parts.attach(device), dataOffsetSectors);
   checkLegFits(mirror, attached);
   return attached;
 }

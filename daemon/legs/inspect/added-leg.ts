@@ -30,6 +30,7 @@ import { examineHead } from './modified.ts';
 import { classifySuperblock, readOneLegMetadata, type LegWithMetadata } from './superblocks.ts';
 import { hasUntrackedData, readTrackedRegions } from './untracked-data.ts';
 import { classifyStamp, compareWithBaseline, isAsLeft, type LegBaseline } from './write-stamps.ts';
+import { locateContent } from '../label.ts';
 
 const OVERWRITE_HINT = 'adding it would overwrite its contents. To add it anyway, use --force';
 
@@ -67,6 +68,10 @@ export interface AcceptedLeg {
   readonly suspicion?: Suspicion | undefined;
   /** True if another file or disk takes the place of an inactive leg. */
   readonly isReplacement?: boolean;
+  /** True if the device has the superblock of the inactive leg. */
+  readonly isSameLeg?: boolean;
+  /** What the device of a returning leg holds, even if `metadata` does not trust it. */
+  readonly onDisk?: LegMetadata;
   /** The metadata that describes a returning leg. A new leg has none. */
   readonly metadata: LegMetadata;
   /** The blocks of a returning leg that must be rewritten. */
@@ -86,6 +91,7 @@ export async function decideNewLeg(
   marked: readonly LegWithMetadata[],
 ): Promise<AcceptedLeg> {
   const current = listCurrentLegs(marked, mirror.uuid);
+  await locateContent(mirror.legs, path, marked[0]?.metadata);
   const leg = inspectLeg(path, {
     ...createContentProbes(mirror.legs, path, () => mirror.openReference()),
     superblock: () => classifySuperblock(path, marked[0]?.metadata),
@@ -111,16 +117,19 @@ export async function decideReturningLeg(
 ): Promise<AcceptedLeg> {
   const { legs } = mirror;
   const { history } = former;
-  const device = legs.getBlockDeviceOrAbsent(path);
+  const whole = legs.getBlockDeviceOrAbsent(path);
   const waitForBadSectors = <T>(mayWait: boolean, read: () => Promise<T>): Promise<T> =>
     legs.timeouts.extendDuring((one) => one === path && mayWait && !mirror.isAwaited(), read);
   // An operator waits for a slow disk only once its superblock has shown that the disk is not dead.
   const onDisk = await waitForBadSectors(by === 'automatic', () =>
-    readOneLegMetadata(device, history.deviceSectors),
+    readOneLegMetadata(whole, history.deviceSectors),
   );
   const current = listCurrentLegs([{ path, metadata: onDisk }], mirror.uuid);
   const superblock = onDisk.kind === 'superblock' ? onDisk.superblock : undefined;
   const isSameLeg = superblock?.legUuid === history.legUuid;
+  if (isSameLeg) legs.setDataOffset(path, superblock.dataOffsetSectors);
+  else if (onDisk.kind !== 'invalid') await locateContent(legs, path, onDisk);
+  const device = legs.getBlockDeviceOrAbsent(path);
   const image = isSameLeg
     ? createPatchedImage(device, superblock, async () => [await openReferenceImage(mirror)])
     : new LegImage(device, superblock?.deviceSectors ?? device.sectors);
@@ -140,12 +149,14 @@ export async function decideReturningLeg(
     }
     throw toError(mirror.name, leg, verdict.reason);
   }
-  const hasLostData = device instanceof RemoteLeg && !device.isContentUnchanged;
+  const hasLostData = whole instanceof RemoteLeg && !whole.isContentUnchanged;
   const hasOtherKey = leg.facts.superblock !== 'own' && (legs.keys.get(path) ?? '') !== former.key;
   const isReplacement = verdict.kind === 'full-resync' && (onDisk.kind === 'none' || hasOtherKey);
   return {
     ...verdict,
     isReplacement,
+    isSameLeg,
+    onDisk,
     readErrors: image.readErrors,
     metadata: hasLostData ? { kind: 'none' } : onDisk,
     foreignMetadata: [],

@@ -8,6 +8,7 @@
  * only if the rest of the head matches the checksums. Otherwise the read fails, and its fact is unknown.
  */
 import {
+  getLayoutSectors,
   locateChecksums,
   UNIT_SECTORS,
   type SectorRange,
@@ -76,5 +77,5 @@ async function readChecksums(donor: LegImage, offsetSectors: number): Promise<Bu
 
 function findChecksumArea(superblock: Superblock | null): SectorRange | null {
   if (superblock?.hasChecksums !== true) return null;
-  return locateChecksums(superblock.deviceSectors, superblock);
+  return locateChecksums(getLayoutSectors(superblock), superblock);
 }

@@ -12,7 +12,7 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
+import { LABEL_SECTORS, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { getImageSectors } from '../../../core/mirror/format/superblock.ts';
 import type { MirrorSpec } from '../../state/spec/spec.ts';
 import type { OpenLegs } from '../open-legs.ts';
@@ -25,6 +25,7 @@ import type { LegInspection } from './inspect.ts';
 import type { Content } from './probe.ts';
 import type { LegWithMetadata } from './superblocks.ts';
 import { describeMigration } from '../../../core/control/device-text.ts';
+import { getWholeDevice } from '../../../core/block/offset-device.ts';
 
 /**
  * The part of a leg beyond the end of the device can have terabytes, so only this much at each end
@@ -163,11 +164,12 @@ function describeEnlarging(
     : [];
   for (const [path, leg] of devices) {
     // A file needs no space for the metadata, because the command extends it.
+    const labelSectors = legs.isDisk(path) ? LABEL_SECTORS : 0;
     const needed =
       findFile(leg)?.canExtend === true
         ? sectors
-        : computeMinLegSectors(sectors, spec.regionSectors);
-    if (leg.sectors >= needed) continue;
+        : computeMinLegSectors(sectors, spec.regionSectors) + labelSectors;
+    if (getWholeDevice(leg).sectors >= needed) continue;
     if (path === source) return undefined;
     steps.push(`enlarge ${path} to at least ${sectorsToBytes(needed)} bytes`);
   }

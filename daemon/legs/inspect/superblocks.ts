@@ -7,7 +7,11 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import { hasNotDiverged, type LegLineage } from '../../../core/mirror/superblock/lineage.ts';
 import { formatIsoTime } from '../../../core/mirror/format/bytes.ts';
-import { locateAtDeviceEnd, type MetadataLocation } from '../../../core/mirror/format/layout.ts';
+import {
+  locateAtRecordedEnd,
+  locateAtDeviceEnd,
+  type MetadataLocation,
+} from '../../../core/mirror/format/layout.ts';
 import {
   matchesLegName,
   type LegMetadata,
@@ -15,11 +19,12 @@ import {
   type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
-import { findAtFormerEnds, searchMetadataEnd } from '../former-end.ts';
+import { searchMetadataEnd } from '../former-end.ts';
 import type { FormattedSizes } from '../grown-legs.ts';
-import { readLegsMetadata } from '../metadata-io.ts';
+import { findMetadataEnd, readLegsMetadata } from '../metadata-io.ts';
 import type { OpenLegs } from '../open-legs.ts';
 import type { Finding } from './inspect.ts';
+import { getWholeDevice } from '../../../core/block/offset-device.ts';
 
 type FoundSuperblock = Extract<LegMetadata, { kind: 'superblock' }>;
 
@@ -54,10 +59,20 @@ export async function findLegsWithMetadata(
   return named.flatMap(({ path, device }, i) => {
     const metadata = found[i];
     if (metadata === undefined || metadata.kind === 'none') return [];
-    const { deviceSectors } =
-      metadata.kind === 'superblock' ? metadata.superblock : locateAtDeviceEnd(device);
-    return [{ path, device, deviceSectors, metadata }];
+    return [locateMetadata(path, device, metadata)];
   });
+}
+
+export function locateMetadata(
+  path: string,
+  device: BlockDevice,
+  metadata: LegWithMetadata['metadata'],
+): LegWithMetadata {
+  const location =
+    metadata.kind === 'superblock'
+      ? locateAtRecordedEnd(device, metadata.superblock.deviceSectors)
+      : locateAtDeviceEnd(device);
+  return { path, ...location, metadata };
 }
 
 /**
@@ -68,9 +83,12 @@ export async function readOneLegMetadata(
   device: BlockDevice,
   knownSectors?: number,
 ): Promise<LegMetadata> {
-  const atEnd = await readLegsMetadata([{ device, knownSectors }]);
-  const [found = { kind: 'none' } as const] =
-    device instanceof RemoteLeg ? await findAtFormerEnds([device], atEnd) : atEnd;
+  const [atEnd] = await readLegsMetadata([{ device, knownSectors }]);
+  if (atEnd !== undefined && atEnd.kind !== 'none') return atEnd;
+  const findEnd = getWholeDevice(device) instanceof RemoteLeg ? searchMetadataEnd : findMetadataEnd;
+  const [found = { kind: 'none' } as const] = await readLegsMetadata([
+    { device, otherSectors: [await findEnd(device)] },
+  ]);
   return found;
 }
 

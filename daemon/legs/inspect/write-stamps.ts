@@ -114,9 +114,10 @@ export async function saveWriteStamps(
     if (isStamped || device === undefined || device instanceof RemoteLeg) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
     const reader = legs.getBlockDevice(path) ?? device;
-    const content = await readContentDigests(reader, deviceSectors || reader.sectors).catch(
-      () => null,
-    );
+    const content = await readContentDigests(
+      reader,
+      deviceSectors === 0 ? reader.sectors : deviceSectors - legs.getDataOffset(path),
+    ).catch(() => null);
     if (content !== null) legs.setWriteStamp(path, { key: '', written: '', ...stamp, content });
     else if (stamp !== null) legs.setWriteStamp(path, stamp);
   }

@@ -566,6 +566,11 @@ export class RemoteLeg implements BlockDevice {
     return this.device.exportFingerprints();
   }
 
+  /** Keeps the `remembered` fingerprints from the I/O thread, which does not see the writes of this thread. */
+  forgetFingerprints(): void {
+    this.spec = { ...this.spec, savedFingerprints: [] };
+  }
+
   get remote(): RemoteControl {
     return this.device;
   }

@@ -82,6 +82,8 @@ export interface NbdServerOptions {
   /** See `ClientPolicy.serverId`. */
   readonly serverId?: string;
   readonly getVerifier?: (name: string) => string | undefined;
+  /** See `ClientPolicy.isDisk`. */
+  readonly isDisk?: (name: string) => boolean;
   /** Returns true if the device admits only one writer at a time. */
   readonly isExclusive?: (name: string) => boolean;
   /**
@@ -260,6 +262,7 @@ export class NbdServer {
         sessionId: randomBytes(8).toString('hex'),
         verifier: this.options.getVerifier?.(name),
       }),
+      isDisk: ({ name }) => this.options.isDisk?.(name) === true,
       isReserved: ({ name }) =>
         this.owners.isReserved(name) ||
         this.clients.isLockedOut(name, connection.identity) ||
