@@ -85,8 +85,8 @@ describe.each<[string, string, Change]>([
   ],
   [
     'an unknown feature',
-    'the required features 0x80000040',
-    (a) => setSuperblockField(a, FLAGS_OFFSET, 0x80000041),
+    'the required features 0x80000080',
+    (a) => setSuperblockField(a, FLAGS_OFFSET, 0x80000081),
   ],
 ])('a leg with %s', (_, format, change) => {
   it('keeps its mirror from starting without it', async () => {
