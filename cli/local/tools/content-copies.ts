@@ -80,10 +80,11 @@ function findTwin(copy: UdevDevice, legs: readonly UdevDevice[]): string | undef
  * Returns the report for one copy. Erasing a copy is suggested only while the mirror is in sync,
  * because the copy may otherwise be one of its legs under a new name, or the only good data. It is
  * never suggested for a copy with a `twin`, because a clone looks like a second path to the leg itself.
+ * Nor is it suggested for a visible loop device, which can be a view of the data on a leg.
  */
 function describeCopy(
   { name, state }: Mirror,
-  { path, sysfsDir, properties }: UdevDevice,
+  { path, disk: whole, sysfsDir, properties }: UdevDevice,
   twin: string | undefined,
   root: string,
 ): ContentCopy | null {
@@ -107,9 +108,11 @@ function describeCopy(
   const steps = mounts.length === 0 ? '' : 'save the files that you need, unmount it, and ';
   const remedy = properties.has('DMIOD_NAME')
     ? `To avoid that, run: dmio detach ${disk}`
-    : state === 'in-sync'
-      ? `Disconnect it. To erase it instead, ${steps}run: ${erase}`
-      : `Disconnect it, but do not erase it until ${name} is in sync`;
+    : whole.startsWith('/dev/loop')
+      ? `To disconnect it, ${steps}run: losetup -d ${whole}`
+      : state === 'in-sync'
+        ? `Disconnect it. To erase it instead, ${steps}run: ${erase}`
+        : `Disconnect it, but do not erase it until ${name} is in sync`;
   return { name, path, isHidden, finding, remedy };
 }
 

@@ -67,6 +67,17 @@ it('never suggests erasing a disk that may be a second path to a leg', () => {
   });
 });
 
+it('never suggests erasing a loop device, which may show the data of a labeled disk', () => {
+  addDevice('nbd100', 'DMIOD_NAME=data', 'ID_FS_UUID=one');
+  addDevice('leg', 'DMIOD_LEG_UUID=x', 'ID_FS_UUID=mirror');
+  addDevice('other', 'DMIOD_LEG_UUID=y', 'ID_FS_UUID=mirror');
+  addDevice('loop3', 'ID_FS_UUID=one');
+  expect(listRemedies('in-sync', ['/dev/nbd100'])).toEqual({
+    '/dev/loop3': 'To disconnect it, run: losetup -d /dev/loop3',
+  });
+  expect(listRemedies('in-sync', [])).toEqual({});
+});
+
 // A kernel with CONFIG_ACORN_PARTITION_POWERTEC takes one in 256 XFS superblocks for a partition table,
 // because that format has only an 8-bit checksum. Some of its partitions then cover the whole disk.
 it('ignores the partitions on a path of a multipath device', () => {
