@@ -30,7 +30,7 @@ async function passesCheck(host: Host): Promise<boolean> {
 
 function areLegsEqual({ guest, mirrorBytes }: Host): boolean {
   const legs = [guest.disk('disk0'), guest.disk('disk1')];
-  return spawnSync('cmp', [`--bytes=${mirrorBytes}`, ...legs]).status === 0;
+  return spawnSync('cmp', ['--ignore-initial=1M', `--bytes=${mirrorBytes}`, ...legs]).status === 0;
 }
 
 /**

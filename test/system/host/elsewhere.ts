@@ -1,7 +1,6 @@
-// Events in which the host is switched off, and its disks are mounted in another machine that has no dmiod.
-// Even a read-only mount replays the journal. If an in-sync leg is unchanged, the host must boot without help.
-// Otherwise it may need the one command that `dmio status` prints.
-import { createHash, randomUUID } from 'node:crypto';
+// Events in which the host is switched off, and its disks are connected to another machine that has no dmiod.
+// That machine cannot mount the disks, but can read the data behind their labels. The host must then boot without help.
+import { createHash } from 'node:crypto';
 import { readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -9,52 +8,33 @@ import { Guest } from '../vm/support/guest.ts';
 import { checkFilesystem } from './checks.ts';
 import { KERNEL, type Host } from './host.ts';
 
-/** Which disks are mounted, and how. `all` stands for all in-sync disks. */
-export const ELSEWHERE_VARIANTS = ['1-ro', '1-rw', '2-ro', '2-rw', 'all-ro', 'all-rw'];
-
 /** Writes files whose metadata is only in the journal at first, and lists their hashes in /host/synced. */
 const WRITE_FILES = `
-  cd /srv/data; rm -rf synced rescued; mkdir synced
+  cd /srv/data; rm -rf synced; mkdir synced
   head -c 1M /dev/urandom | split -b 40000 - synced/
   sync synced/* synced .; sha256sum synced/* > /host/synced`;
 const CHECK_FILES = 'sha256sum --quiet --check /host/synced';
-const ADOPTION = /dmio assemble .* --adopt .*/g;
 
-/** Switches the host off with `stop`, mounts its disks elsewhere, and boots the host again. */
-export async function mountElsewhere(
-  host: Host,
-  variant: string,
-  stop: () => Promise<void>,
-): Promise<void> {
-  const [which, mode = ''] = variant.split('-');
+/** Switches the host off with `stop`, reads its in-sync disks elsewhere, and boots the host again. */
+export async function readElsewhere(host: Host, stop: () => Promise<void>): Promise<void> {
   const inSync = [1, 2].filter((n) => !host.kernelArgs.has(`guest.pulled${n}`));
-  const disks = which === 'all' ? inSync : [Number(which)];
-  const mountsAll = inSync.every((n) => disks.includes(n));
-  // An operator would use the emergency shell, in which the test cannot run commands.
-  if (mountsAll) await host.run(`sed -i '\\|/srv/data|s/defaults/nofail/' /etc/fstab; sync -f /`);
   await host.run(WRITE_FILES);
   await stop();
 
-  const before = inSync.map((n) => hashDisk(host, n));
-  const note = randomUUID();
-  const scripts = disks.map(
+  const before = hashDisks(host);
+  // The files are read from a copy, because the mount has to replay the journal after a crash.
+  const scripts = inSync.map(
     (n) => `
-    mount -o ${mode} /dev/ubd${n === 1 ? 'b' : 'c'} /mnt
-    ${inSync.includes(n) ? `(cd /mnt; ${CHECK_FILES})` : ''}
-    ${mode === 'rw' ? `echo ${note} > /mnt/rescued` : ''}
-    umount /mnt`,
+    disk=/dev/ubd${n === 1 ? 'b' : 'c'}
+    fails mount $disk /mnt
+    dd if=$disk of=/root/copy bs=1M skip=1 conv=sparse status=none
+    mount -o loop /root/copy /mnt; (cd /mnt; ${CHECK_FILES}); umount /mnt`,
   );
   await runElsewhere(host, scripts.join(''));
-  const changed = inSync.filter((n, i) => hashDisk(host, n) !== before[i]);
-  host.log(`of the in-sync disks [${inSync.join()}], the mount has changed [${changed.join()}]`);
+  if (hashDisks(host) !== before) throw new Error('the other machine has changed a disk');
 
-  await host.powerOn(async () => {
-    if (mountsAll) await adoptIfAsked(host, changed.length === inSync.length);
-  });
-  // What was written elsewhere stays only if no unchanged leg was left.
-  const checkNote =
-    mountsAll && mode === 'rw' ? `grep -x ${note} rescued` : 'fails test -e rescued';
-  await host.run(`cd /srv/data; ${CHECK_FILES}; ${checkNote}`);
+  await host.powerOn();
+  await host.run(`cd /srv/data; ${CHECK_FILES}`);
 }
 
 /** Checks the filesystem and the synced files once more, after the resync. */
@@ -64,10 +44,10 @@ export async function checkAfterElsewhere(host: Host): Promise<void> {
   await host.startDatabase();
 }
 
-function hashDisk({ guest }: Host, n: number): string {
-  return createHash('sha1')
-    .update(readFileSync(guest.disk(`disk${n - 1}`)))
-    .digest('hex');
+function hashDisks({ guest }: Host): string {
+  const hash = createHash('sha1');
+  for (const disk of ['disk0', 'disk1']) hash.update(readFileSync(guest.disk(disk)));
+  return hash.digest('hex');
 }
 
 /** Runs a script in another guest, which has the host's two disks. */
@@ -87,20 +67,4 @@ async function runElsewhere(host: Host, script: string): Promise<void> {
   } finally {
     await other.destroy();
   }
-}
-
-/** Waits until the filesystem is mounted, and runs the command that adopts a leg if the status prints one. */
-async function adoptIfAsked(host: Host, wereAllChanged: boolean): Promise<void> {
-  await host.run(
-    `until mountpoint -q /srv/data || grep -q -e --adopt <(dmio status data); do sleep 1; done`,
-  );
-  const { output } = await host.attempt('dmio status data');
-  const [command, ...others] = new Set(output.match(ADOPTION));
-  if (command !== undefined) {
-    if (!wereAllChanged) throw new Error(`an in-sync leg is unchanged, but:\n${output}`);
-    if (others.length > 0) throw new Error(`the status prints several commands:\n${output}`);
-    await host.run(command);
-  }
-  await host.run(`systemctl start srv-data.mount
-    sed -i '\\|/srv/data|s/nofail/defaults/' /etc/fstab; sync -f /; systemctl daemon-reload`);
 }

@@ -1,5 +1,5 @@
 // The things that happen to the host. To add one, add an entry to EVENTS.
-import { checkAfterElsewhere, ELSEWHERE_VARIANTS, mountElsewhere } from './elsewhere.ts';
+import { checkAfterElsewhere, readElsewhere } from './elsewhere.ts';
 import { STALL_LIMIT_MS, type Host } from './host.ts';
 
 type Step = (host: Host, variant: string) => Promise<unknown>;
@@ -75,11 +75,10 @@ function waitForDatabaseError(host: Host): Promise<void> {
 
 function defineElsewhere(stop: (host: Host) => Promise<void>): HostEvent {
   return {
-    variants: ELSEWHERE_VARIANTS,
-    begin: (host, variant) => mountElsewhere(host, variant, () => stop(host)),
+    begin: (host) => readElsewhere(host, () => stop(host)),
     cleanUp: checkAfterElsewhere,
     excludes: [
-      // The event writes to /etc/fstab and to the mirror.
+      // The event needs a working mirror and root filesystem.
       ...[
         'full-root',
         'read-only-root',
@@ -201,7 +200,6 @@ export const EVENTS: Readonly<Record<string, HostEvent>> = {
     },
     excludes: ['memory', 'pull-both-disks', 'outage', 'attach', 'reboot', 'read-only-root'],
   },
-  // The events below can interrupt the resync that follows these two.
   'shutdown-elsewhere': defineElsewhere((host) => host.shutDown()),
   'crash-elsewhere': defineElsewhere((host) => host.cutPower()),
   signal: {

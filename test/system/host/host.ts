@@ -83,10 +83,9 @@ export class Host {
     await this.startDatabase();
   }
 
-  /** Boots the guest, requires that the boot or `intervene` has mounted the filesystem, and starts the database. */
-  async powerOn(intervene?: () => Promise<void>): Promise<void> {
+  /** Boots the guest, requires that the boot has mounted the filesystem, and starts the database. */
+  async powerOn(): Promise<void> {
     this.startKernel();
-    await intervene?.();
     await this.run('mountpoint /srv/data');
     await this.startDatabase();
   }

@@ -6,8 +6,8 @@ import { join } from 'node:path';
 import { ROOT } from '../../support/root.ts';
 
 /** The commit of the previous release. After a release, pin the commit of that release. */
-const COMMIT = '7adf16775c43d1096fd9246cff64914cb8465fb5';
-export const EARLIER_VERSION = '1.0.0-rc.1';
+const COMMIT = '50a7505f880e92e416b84b9b7486192204832c46';
+export const EARLIER_VERSION = '1.0.0-rc.2';
 
 const DIR = join(ROOT, 'var/upgrade', COMMIT);
 export const EARLIER_BIN = join(DIR, 'dist/bin');

@@ -1,4 +1,5 @@
 // Upgrades the Debian package of the earlier version in a guest, while fio verifies its writes to a filesystem.
+// Then gives the disks labels, after which the earlier version must refuse them.
 import { copyFileSync } from 'node:fs';
 import { join } from 'node:path';
 
@@ -10,8 +11,9 @@ import { EARLIER_PACKAGE, EARLIER_VERSION } from './earlier.ts';
 let guest: Guest;
 afterEach(() => guest.destroy());
 
-it('upgrades and downgrades under a mounted filesystem', async () => {
-  guest = new Guest('upgrade');
+it('upgrades, downgrades and labels the disks under a mounted filesystem', async () => {
+  // The margin of 0.5% that the earlier version leaves on these disks has room for a label.
+  guest = new Guest('upgrade', { legBytes: 256 * 2 ** 20 });
   guest.sharePackage();
   copyFileSync(EARLIER_PACKAGE, join(guest.shareDir, 'earlier.deb'));
   const { code, console } = await guest.boot(`${LOAD_SCRIPT}
@@ -34,12 +36,27 @@ it('upgrades and downgrades under a mounted filesystem', async () => {
     [ /proc/$(systemctl show -P MainPID dmiod)/exe -ef /usr/bin/node ]
     install earlier ${EARLIER_VERSION}; wait_for_writes
     install dmiod ${VERSION}; wait_for_writes
+    for disk in /dev/ubdb /dev/ubdc; do
+      fails is_labeled $disk; lsblk -dno FSTYPE $disk | grep -x dmiod_member
+      dmio wait data --in-sync; dmio status data | tee /run/status
+      $(grep -x " *dmio leg replace data $disk $disk" /run/status || echo false)
+      dmio wait data --in-sync; is_labeled $disk; wait_for_writes
+    done
     touch /run/stop; wait $fio
     hash_snapshot > /run/hash-after; cmp /run/hash /run/hash-after
     umount /mnt; e2fsck -fn /dev/nbd0
     mount /dev/nbd0 /mnt; cmp /usr/bin/perl /mnt/perl; umount /mnt
     dmio scrub data
-    dmesg > /run/dmesg; fails grep -i 'i/o error' /run/dmesg`);
+    dmesg > /run/dmesg; fails grep -i 'i/o error' /run/dmesg
+
+    dmio detach data --persistent; systemctl stop dmiod.socket dmiod
+    md5sum /dev/ubd[bc] > /run/disks
+    dpkg -i /host/earlier.deb; systemctl start dmiod
+    refused 12 dmio status data --check | tee /run/status
+    tr -s ' \\n' ' ' < /run/status | grep '/dev/ubd[bc] has the required features 0x40, which'
+    fails dmio create new --mirror /dev/ubdb /dev/ubdc --force
+    md5sum --check /run/disks
+    install dmiod ${VERSION}; dmio wait data --in-sync; dmio scrub data`);
   expect(console).not.toMatch(/FAILED|EXT4-fs error/);
   expect(code).toBe(0);
 });

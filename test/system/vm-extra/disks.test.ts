@@ -106,11 +106,10 @@ const REUSE = `
   shows gone HEALTHY; dmio scrub gone
   dmio attach gone; mount /dev/dmiod/gone /srv/gone; verify gone
 
-  step CLONE
-  sync; dd if=/dev/dmiod/gone of=/root/clone bs=1M conv=sparse status=none
-  clone=$(losetup --find --show /root/clone); udevadm settle
-  refused 1 dmio doctor --check | grep "^BAD *copy *$clone has the same UUID"
-  suggested gone "Warning: $clone has the same UUID"; udevadm settle
+  step A VIEW OF A LEG
+  sync; view=$(losetup -r -o 1M --find --show /dev/ubdg); udevadm settle
+  refused 1 dmio doctor --check | grep "^BAD *copy *$view has the same UUID"
+  suggested gone "Warning: $view has the same UUID"; udevadm settle
   fails grep Warning <(dmio status); verify gone
 
   step LVM
@@ -133,7 +132,6 @@ const PREPARE_BOOT = `
   mirror old /dev/ubdb /dev/ubdc --persistent; format old
   fstab old defaults UUID=$(blkid -po value -s UUID /dev/dmiod/old)
   dmio leg replace old /dev/ubdc /dev/ubdd | grep 'dmio zero-superblock /dev/ubdc'
-  shows old 'Warning: /dev/ubdc is not a leg of old'
   store old new
 
   step LEGS ON LUKS
@@ -186,7 +184,7 @@ const SECOND_BOOT = `
 
   step THE REPLACED DISK IS RELEASED
   [ $(fs_type /dev/ubdc) = dmiod_member ]
-  suggested old 'Warning: /dev/ubdc is not a leg of old'
+  ${quoteManual('reference/host.md', 'A disk that has left its mirror', 'old').replaceAll('sdc', 'ubdc')}
   [ -z "$(fs_type /dev/ubdc)" ]; fails grep Warning <(dmio status old); verify old new
 
   step THE LATE ADDRESS WORKS

@@ -20,6 +20,8 @@ interface Scenario {
   readonly beforeReboot?: string;
   /** Runs on the host between the boots, with $A and $B set to the disks' backing files. */
   readonly whileOff?: string;
+  /** Runs at the start of the second boot. */
+  readonly afterReboot?: string;
   /** Runs at the end of the second boot. */
   readonly finish?: string;
 }
@@ -27,7 +29,7 @@ interface Scenario {
 /**
  * Shell functions for the scenarios.
  *
- * - `create` creates the mirror $NAME from $A and $B.
+ * - `create` creates the mirror $NAME. $A stays plain, and $B gets a label.
  * - `settle` requires udev's queue to drain, even after new events for all disks.
  * - `add_mount SOURCE` adds an ordinary fstab line for /srv/$NAME, and mounts it.
  * - `store` writes a file to /srv/$NAME, and `verify` reads it back from the mirror.
@@ -35,7 +37,10 @@ interface Scenario {
  * - `has_event KIND` requires that the mirror has had such an event.
  */
 const HELPERS = `
-create() { dmio create $NAME --mirror $A $B --assume-clean "$@" > /dev/null; }
+create() {
+  dmio create $NAME --mirror $A $B --from $A > /dev/null; dmio wait $NAME --in-sync
+  fails is_labeled $A; is_labeled $B
+}
 settle() { udevadm trigger --subsystem-match=block; udevadm settle --timeout=60; }
 property() { udevadm info --query=property --value --property=$2 $1; }
 add_mount() { mkdir /srv/$NAME; echo "$1 /srv/$NAME ext4 defaults 0 2" >> /etc/fstab; mount /srv/$NAME; }
@@ -78,21 +83,21 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       nbdcopy "nbd+unix:///vm?socket=/run/dmiod/nbd.sock" /run/copy; cmp -n 32M /run/copy /root/vm.img; rm /run/copy`,
     finish: `
       echo A REMOVED LEG STAYS HIDDEN UNTIL ITS SUPERBLOCK IS ERASED
-      dmio leg remove vm $B; settle; hidden $B; [ ! -e /dev/guest ]
-      dmio zero-superblock $B; udevadm settle
-      [ -z "$(property $B DMIOD_LEG_UUID)" ]
-      lsblk --noheadings --raw --output=TYPE $B | grep -x part
+      dmio leg remove vm $A; settle; hidden $A; [ ! -e /dev/guest ]
+      dmio zero-superblock $A; udevadm settle
+      [ -z "$(property $A DMIOD_LEG_UUID)" ]
+      lsblk --noheadings --raw --output=TYPE $A | grep -x part
       until [ -e /dev/guest/root ]; do sleep 0.2; done; udevadm settle
       vgchange -qan guest; mdadm -q --stop --scan
       echo AN ADDED LEG IS HIDDEN AT ONCE
-      dmio leg add vm $B --force; hidden $B`,
+      dmio leg add vm $A --force; hidden $A`,
   },
   lvm: {
     setUp: `
       create; dmio attach lvm --persistent
       vgcreate -q vg /dev/dmiod/lvm
       refused 1 dmio doctor --check > /run/doctor
-      grep "^BAD *LVM .*$A, $B" /run/doctor
+      grep "^BAD *LVM .*: $A " /run/doctor
       eval "$(sed -n 's/^BAD *LVM .* -> run: //p' /run/doctor)"
       dmio doctor --check | grep '^ok *LVM'
       lvcreate -qy -n lv -L 16M vg; mkfs.ext4 -q /dev/vg/lv
@@ -132,14 +137,13 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       fails systemctl is-enabled dmiod-attach@parts
       for path in /dev/dmiod/parts /dev/dmiod/parts-part2 /dev/disk/by-label/files; do [ ! -L $path ]; done`,
   },
-  // One leg is mounted when the daemon starts, and the other is modified while the guest is off.
-  // The mirror has no checksums, which could otherwise reveal the writes. During the same start, a
-  // process that the daemon cannot identify holds a leg of the mirror "vm".
+  // The plain disk is mounted when the daemon starts, and is modified while the guest is off. During
+  // the same start, a process that the daemon cannot identify holds a leg of the mirror "vm".
   alone: {
     setUp: `
-      create --checksums off; dmio attach alone; mkfs.ext4 -q /dev/dmiod/alone; dmio detach alone`,
+      create; dmio attach alone; mkfs.ext4 -q /dev/dmiod/alone; dmio detach alone`,
     beforeReboot: `
-      systemctl stop dmiod.socket dmiod; mount -t ext4 $B /mnt; touch /mnt/stray
+      systemctl stop dmiod.socket dmiod; mount -t ext4 -o ro,noload $A /mnt
       udevadm settle --timeout=60
       coproc perl -e 'use Fcntl; sysopen(F, "/dev/ubdc", O_RDONLY | O_EXCL) or die $!; $| = 1; print "held\\n"; <STDIN>'
       holder=$COPROC_PID; read -ru \${COPROC[0]}
@@ -147,27 +151,35 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       refused 10 dmio status vm --check; kill $holder; wait $holder || true
       dmio leg re-add vm /dev/ubdc || true; dmio wait vm --in-sync
       refused 10 dmio status alone --check
-      dmio status -v alone | tr -s ' \\n' ' ' | grep -o "$B is in use (mounted on /mnt)"
-      umount /mnt; dmio leg re-add alone $B || true; dmio wait alone --in-sync
-      has_event leg-modified
+      dmio status -v alone | tr -s ' \\n' ' ' | grep -o "$A is in use (mounted on /mnt)"
+      umount /mnt; dmio wait alone --in-sync
       systemctl -q enable --now dmiod-monitor
       until [ -s /var/lib/dmiod-monitor/devices ]; do sleep 0.2; done`,
     whileOff: `debugfs -w -R 'mkdir stray' $A`,
+    afterReboot: `
+      refused 10 dmio status alone --check; has_event leg-modified
+      until grep "leg $A was modified" <(journalctl -b -u dmiod-monitor -o cat); do sleep 1; done
+      debugfs -R ls $A | grep stray
+      dmio leg re-add alone $A; dmio wait alone --in-sync`,
     check: 'hidden $A; hidden $B',
     finish: `
-      dmio events alone | grep "leg $A was modified outside the mirror"
-      until grep "leg $A was modified" <(journalctl -b -u dmiod-monitor -o cat); do sleep 1; done
       dmio scrub alone
       dmio attach alone --read-only; mount -o ro /dev/dmiod/alone /mnt; [ ! -e /mnt/stray ]; umount /mnt`,
   },
-  // A disk that ext4 fills is converted in place, and its UUID= line stays in /etc/fstab. Both disks
-  // are enlarged while the guest is off, by more than a search for the superblock would read.
+  // A disk that ext4 fills becomes a mirror in place. Both disks are enlarged while the guest is off, by
+  // more than a search for the superblock would read. udev then recognizes only the labeled one.
   old: {
     setUp: `
       mkfs.ext4 -q $A; udevadm settle; add_mount UUID=$(blkid -po value -s UUID $A); store
       ${CONVERSION_RECIPE ?? 'false'}
+      sed -i 's|^UUID=.* /srv/old|/dev/dmiod/old /srv/old|' /etc/fstab
       dmio wait old --in-sync`,
     whileOff: 'truncate -s 400M $A $B',
+    afterReboot: `
+      hidden $B; [ $(property $A ID_FS_TYPE) = ext4 ]
+      cp -a $B /run/initrd/dev
+      chroot /run/initrd /usr/lib/dmiod/dmiod-probe $B $(blockdev --getsz $B) | grep DMIOD_LEG_UUID
+      in_sync old; dmio resize old; dmio wait old --in-sync`,
     check: 'hidden $A; hidden $B; verify',
     finish: `
       fails has_event leg-modified
@@ -175,8 +187,8 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
       dmio detach old --unmount --persistent; dmio remove old --force
       dmio assemble --scan; in_sync old; dmio remove old --force
       echo WITHOUT ITS SUPERBLOCK THE DISK IS MOUNTED DIRECTLY AGAIN
-      dmio zero-superblock $A; udevadm settle; mount /srv/old
-      [ $(findmnt -no SOURCE /srv/old) = $A ]; cmp /srv/old/file /usr/bin/bash
+      dmio zero-superblock $A; udevadm settle; mount UUID=$(property $A ID_FS_UUID) /srv/old
+      cmp /srv/old/file /usr/bin/bash
       echo A PHYSICAL VOLUME FITS AFTER THE SUGGESTED COMMAND
       dmio zero-superblock $B; wipefs -qa $B
       truncate -s 32M /root/pv.img; pv=$(losetup --find --show /root/pv.img)
@@ -191,7 +203,7 @@ const SCENARIOS: Readonly<Record<string, Scenario>> = {
     setUp: `
       mkfs.ext4 -q $A; NAME=store add_mount $A
       printf ',24M\\n,\\n' | sfdisk -q $B; udevadm settle; truncate -s 15M /srv/store/leg
-      A=/srv/store/leg B=\${B}2 create
+      dmio create mixed --mirror /srv/store/leg \${B}2 --assume-clean
       dmio attach mixed --persistent; mkfs.ext4 -q /dev/dmiod/mixed
       add_mount /dev/dmiod/mixed; store`,
     check: `
@@ -273,11 +285,11 @@ it('keeps the host away from legs and uses the mirrors, across a daemon restart 
 
   const second = await guest.boot(
     `set -E; ${HELPERS}
-    dmio wait alone --in-sync
+    ${INITRAMFS_SCRIPT}
+    ${runStep('afterReboot')}
     ${checkAll}
     fails grep 'EXT4-fs.*recover' <(dmesg)
     fails grep 'ordering cycle' <(journalctl -b -o cat)
-    ${INITRAMFS_SCRIPT}
     ${runStep('finish')}`,
   );
   expect(second.console).not.toMatch(/FAILED|I\/O error/);

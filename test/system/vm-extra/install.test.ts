@@ -59,7 +59,7 @@ it('installs, reinstalls under a mounted device, refuses to uninstall while in u
     [ -e /etc/dmiod/dmiod.toml ]
     [ -e /var/lib/dmiod ]
     legs_equal
-    e2fsck -fn /dev/ubdb
+    e2fsck -fn '/dev/ubdb?offset=1048576'
     echo PURGE
     node scripts/uninstall-system.js --purge >/dev/null
     for path in /etc/dmiod /var/lib/dmiod /run/dmiod; do [ ! -e $path ]; done

@@ -92,7 +92,7 @@ it('mounts a filesystem from fstab at boot, and leaves it and its mirror clean a
     systemctl stop dmiod-attach@data
     [ ! -e /sys/block/nbd100/pid ]
     legs_equal
-    e2fsck -fn /dev/ubdb`,
+    e2fsck -fn '/dev/ubdb?offset=1048576'`,
   );
   expect(first.console + second.console).not.toMatch(/FAILED|I\/O error|EXT4-fs error/);
   expect(second.code).toBe(0);

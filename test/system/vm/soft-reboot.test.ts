@@ -56,7 +56,7 @@ it('mounts the filesystem again with a new daemon, and waits for late legs, at e
     fi
     systemctl stop dmiod-attach@data
     fails mountpoint /srv/data
-    e2fsck -fn /dev/ubdb
+    e2fsck -fn '/dev/ubdb?offset=1048576'
     dmesg > /run/dmesg; fails grep -E 'I/O error|EXT4-fs .nbd.*recover' /run/dmesg`);
   expect(code).toBe(0);
 });

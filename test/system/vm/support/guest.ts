@@ -302,8 +302,9 @@ function listProductionPackages(): readonly string[] {
  * - `refused CODE COMMAND` requires the command to exit with CODE.
  * - `in_sync [NAME]` is `dmio status --check` that accepts warnings, such as `legs-grown`, but no slow leg.
  * - `attach [OPTION...]` attaches the device `data` as /dev/nbd0 and stores its size in /root/size.
- * - `legs_equal [LEG LEG]` compares the first /root/size bytes of the legs, and so excludes the
- *   metadata, which differs. It compares hashes because `cmp` is three times slower in the guest.
+ * - `is_labeled DISK` succeeds if the disk has a label.
+ * - `legs_equal [LEG LEG]` compares /root/size bytes of data on the legs, and so excludes the labels and
+ *   the metadata. It compares hashes because `cmp` is three times slower in the guest.
  */
 const PRELUDE = `set -eu -o pipefail
 refused() {
@@ -311,7 +312,10 @@ refused() {
   "\${@:2}" || code=$?
   [ $code = $1 ] || { echo "FAILED: exit code $code instead of $1: \${*:2}"; exit 1; }
 }
-sum_of() { dd if=$1 bs=1M count=$(cat /root/size) iflag=count_bytes status=none | sha256sum; }
+is_labeled() { cmp -s -n 8 -i 4096:0 $1 <(echo DMIOLABL); }
+sum_of() {
+  dd if=$1 bs=1M skip=$(is_labeled $1 && echo 1 || echo 0) count=$(cat /root/size) iflag=count_bytes status=none | sha256sum
+}
 legs_equal() {
   local a b
   a=$(sum_of \${1:-/dev/ubdb})

@@ -1,0 +1,70 @@
+// Connects labeled disks to a system that has never had dmiod. That system must not use their content by itself, but
+// must be able to read it as docs/tasks/recovery.md and docs/tasks/migration.md describe.
+import { readFileSync, rmSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { sectionToScript } from '../../support/repository/console-blocks.ts';
+import { ROOT } from '../../support/root.ts';
+import { ALLOW_SMALL_XFS, Guest } from './support/guest.ts';
+
+/** Returns the commands in a section of a page in docs/tasks, for the disk with ext4. */
+function readCommands(page: string, title: string): string {
+  const text = readFileSync(join(ROOT, 'docs/tasks', page), 'utf8');
+  return sectionToScript(text, title).replaceAll('/dev/sdb', '/dev/ubdb');
+}
+
+/** The type that blkid reports for the content of each of the disks /dev/ubdb to /dev/ubdf. */
+const CONTENTS = 'declare -A types=([b]=ext4 [c]=xfs [d]=btrfs [e]=LVM2_member [f]=crypto_LUKS)';
+
+const FILL_MIRRORS = `${CONTENTS}; ${ALLOW_SMALL_XFS}
+  for x in \${!types[@]}; do dmio create $x --mirror /dev/ubd$x --size 48M; dmio attach $x; done
+  mkdir /root/tree; cp /usr/bin/dash /root/tree
+  mkfs.ext4 -q -d /root/tree /dev/dmiod/b
+  mkfs.xfs -q /dev/dmiod/c
+  mkfs.btrfs -q --mixed /dev/dmiod/d
+  vgcreate -q vg /dev/dmiod/e; lvcreate -qy -n lv -L 8M vg
+  cryptsetup -q luksFormat --pbkdf pbkdf2 --pbkdf-force-iterations 1000 --luks2-keyslots-size 1M /dev/dmiod/f /etc/hostname`;
+
+/** udev's probe must find a leg on an enlarged disk that has a bad sector in any part of its label. */
+const PROBE_BAD_SECTORS = `
+  dmio detach d; dmio remove d
+  dmsetup create large --table $'0 131072 linear /dev/ubdd 0\\n131072 8192 zero'
+  dmsetup create bad --table '0 139264 dust /dev/mapper/large 0 512'; dmsetup message bad 0 enable
+  for sector in 0 8 100 1024; do
+    udevadm settle; dmsetup message bad 0 addbadblock $sector; blockdev --flushbufs /dev/mapper/bad
+    fails dd if=/dev/mapper/bad of=/dev/null skip=$sector count=1 status=none
+    /usr/lib/dmiod/dmiod-probe /dev/mapper/bad 139264 | grep DMIOD_LEG_UUID
+    dmsetup message bad 0 removebadblock $sector
+  done`;
+
+const USE_WITHOUT_DMIOD = `${CONTENTS}
+  fails command -v dmio
+  modprobe -a xfs btrfs; udevadm settle
+  vgchange -ay; btrfs device scan
+  [ -z "$(pvs --noheadings; btrfs filesystem show --all-devices)" ]
+  for x in \${!types[@]}; do
+    disk=/dev/ubd$x
+    [ "$(blkid -p -o value -s TYPE -s PTTYPE $disk)" = PMBR ]
+    [ "$(lsblk --noheadings --raw --output TYPE,FSTYPE $disk)" = 'disk ' ]
+    fails mount -t ext4,xfs,btrfs $disk /mnt
+    fails cryptsetup isLuks $disk
+    [ $(blkid -p --offset 1M -o value -s TYPE $disk) = \${types[$x]} ]
+  done
+  fails pvcreate /dev/ubde < /dev/null
+
+  mkdir /rescue
+  ${readCommands('recovery.md', 'Mount a leg without dmiod')}
+  cmp /rescue/files/dash /usr/bin/dash
+  ${readCommands('migration.md', 'Stop using dmiod on a labeled disk')}
+  udevadm settle; mount /dev/ubdb1 /mnt; cmp /mnt/dash /usr/bin/dash`;
+
+let guest: Guest;
+afterEach(() => guest.destroy());
+
+it('keeps a system without dmiod from using ext4, XFS, Btrfs, LVM and LUKS on a disk, but lets it read the data', async () => {
+  guest = new Guest('label', { legBytes: 64 * 2 ** 20, disks: 5 });
+  expect((await guest.boot(FILL_MIRRORS + PROBE_BAD_SECTORS, { orderly: true })).code).toBe(0);
+  // Without its copy-on-write file, the guest starts from the image that lacks dmiod.
+  rmSync(guest.root);
+  expect((await guest.boot(USE_WITHOUT_DMIOD)).code).toBe(0);
+});
