@@ -103,8 +103,7 @@ describe('a mirror of two disks', () => {
     async (signal) => {
       await daemon.stop(signal);
       await inLiveSystem(async () => {
-        // A careless mount would have to replay the journal.
-        expect((await shell.run('mount -o ro /dev/sdb /mnt')).code).not.toBe(0);
+        expect((await shell.run('mount -o ro,noload /dev/sdb /mnt')).code).not.toBe(0);
         await rescueWithDmiod();
         await follow('Mount a leg without dmiod');
         expect(await shell.ok('ls /rescue/files')).toBe('lost+found\nold\n');
@@ -132,26 +131,14 @@ describe('a mirror of two disks', () => {
     expect(sandbox.getStatus('data').legs.map(({ state }) => state)).toEqual(['stale', 'in-sync']);
   });
 
-  async function bootAfterMounting(...legs: readonly string[]): Promise<void> {
-    await daemon.stop();
-    for (const leg of legs) await shell.ok(`mount -o ro ${leg} /mnt; umount /mnt`);
-    daemon = await startDaemon(sandbox.dir);
-  }
-
-  it('discards the journal replay on one leg, and keeps its snapshots', async () => {
-    await bootAfterMounting('/dev/sdb');
-    await follow('If you have written to a leg');
-    await shell.ok('cmp -n 24M crashed b.disk; cmp -n 24M crashed c.disk');
-    expect(sandbox.ok('snapshot', 'ls')).toContain('first');
-  });
-
-  it('continues with the printed command after a journal replay on both legs', async () => {
-    await bootAfterMounting('/dev/sdb', '/dev/sdc');
-    const { state, conditions } = sandbox.getStatus('data');
-    expect(state).toBe('failed');
-    await shell.ok(conditions[0]?.command ?? 'false');
-    await follow('If you have written to a leg');
-    await shell.ok('cmp -n 24M b.disk c.disk; e2fsck -fn b.disk');
+  it('keeps what was written behind the label of the adopted disk', async () => {
+    await shell.ok(`dmio remove data
+      mount -o loop,offset=1M /dev/sdb /mnt; echo outside >/mnt/outside; umount /mnt`);
+    await follow('Write to a disk without dmiod');
+    await shell.ok('dmio scrub data; cmp -i 1M -n 24M b.disk c.disk');
+    expect(await shell.ok(`debugfs -R 'cat outside' 'c.disk?offset=1048576'`)).toContain(
+      'outside\n',
+    );
     expect(sandbox.ok('snapshot', 'ls')).not.toContain('first');
   });
 });
