@@ -48,7 +48,7 @@ export type LegReason =
   | { readonly code: 'no-space-for-checksums' }
   /** The leg was replaced with an older copy of itself. */
   | { readonly code: 'rolled-back' }
-  /** Another program wrote to the leg while the mirror was stopped, so the leg needs a full resync. */
+  /** Another program wrote to the leg while the mirror was stopped, so the mirror has left the leg out. */
   | { readonly code: 'modified-externally' }
   /**
    * Another program appears to have written to every in-sync leg while the mirror was stopped. No

@@ -387,13 +387,18 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     );
   if (recovery?.code === 'needs-path')
     return advise('the path of one leg is unknown', 'To re-add it', formatReAdd('PATH'));
-  if (recovery?.code === 'needs-confirmation') return reAdd(what, 'If it belongs to this mirror');
   const isRetried = recovery?.code === 'retrying' || recovery?.code === 'gave-up';
   const error = isRetried ? recovery.lastError : null;
   if (error?.code === 'unsupported')
     return advise(`leg ${leg} cannot be re-added: ${error.message}`);
   const refusal = error?.refusal;
   const why = refusal?.code === 're-add-refused' ? refusal.reason : null;
+  if (why === 'modified' || (why === null && cause?.code === 'modified-externally'))
+    return reAdd(
+      `leg ${leg} was modified outside dmiod, for example by a mount. First copy any files that exist only there`,
+      'To overwrite the leg',
+    );
+  if (recovery?.code === 'needs-confirmation') return reAdd(what, 'If it belongs to this mirror');
   if (why === 'blank') {
     const command = `dmio leg replace ${name} ${shellQuote(leg)} ${shellQuote(leg)}`;
     return { ...advise(`leg ${leg} is blank`, 'To use it', command), remedy: 're-add' };
@@ -409,12 +414,6 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     const message = `leg ${leg} cannot be checked for other data. If its disk works, run: ${formatReAdd(leg)}`;
     return adviseReplacing(name, leg, message);
   }
-  if (why === 'in-fstab')
-    return reAdd(
-      `leg ${leg} was changed outside dmiod, and may have newer files if /etc/fstab has mounted it in place of the ` +
-        `mirror. Mount the leg read-only to copy them, and use /dev/dmiod/${name} in /etc/fstab`,
-      'To overwrite the leg afterward',
-    );
   if (why === 'not-the-leg')
     return advise(
       `leg ${leg} may be another file or disk`,
@@ -423,10 +422,7 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     );
   if (error?.code === 'would-lose-data') {
     const { disk, link } = refusal?.code === 'leg-moved' ? refusal : { disk: leg, link: leg };
-    // After a crash, the mirror can start from a reused disk, so the other data may be the real data.
-    const message =
-      `leg ${disk} contains other data. Check that the mirror has the data that you expect. ` +
-      `If that data is on the leg instead, run: dmio remove ${name} && dmio assemble --force ${shellQuote(disk)}`;
+    const message = `leg ${disk} contains other data, or has lost its superblock or label`;
     return advise(message, 'To overwrite the leg', `${formatReAdd(link)} --force`);
   }
   const outlook =

@@ -132,7 +132,7 @@ export const EVENT_TYPES: {
   ),
   'leg-modified': define(0x49, 'warn', 'alert', ({ leg, hasIntactLeg }) =>
     hasIntactLeg
-      ? `leg ${leg} was modified outside the mirror, or has lost writes. A full resync from the other legs overwrites it`
+      ? `leg ${leg} was modified outside the mirror, or has lost writes. The mirror continues from the other legs`
       : `leg ${leg} may have been modified outside the mirror, like every in-sync leg. Where the legs differ, a resync overwrites all but one of them`,
   ),
   'resync-started': define(0x03, 'info', 'quiet', () => 'resync started'),

@@ -72,7 +72,7 @@ export function describeLegReason(reason: LegReason): string {
     case 'rolled-back':
       return 'rolled back to an older copy, so a full resync is needed';
     case 'modified-externally':
-      return 'modified outside dmiod, so a full resync is needed';
+      return 'modified outside dmiod';
     case 'possibly-modified-externally':
       return 'possibly modified outside dmiod, so all regions are checked';
     case 'missed-writes':

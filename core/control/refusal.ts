@@ -84,9 +84,8 @@ export type LegRefusalReason =
   | 'current-leg'
   | 'foreign-superblock'
   | 'has-data'
-  | 'newer-writes'
   | 'not-the-leg'
-  | 'in-fstab'
+  | 'modified'
   // A new disk has the leg's name. Only an operator can say that it is meant for the mirror.
   | 'blank'
   // The leg cannot be part of a new mirror.
@@ -94,7 +93,5 @@ export type LegRefusalReason =
   | 'not-identical'
   // A mirror cannot start from the leg.
   | 'in-use'
-  | 'no-source'
   | 'stale'
-  | 'ambiguous'
   | 'modified-source';

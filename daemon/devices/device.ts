@@ -480,7 +480,7 @@ export class Device {
 
   /**
    * Closes the legs once all their I/O has completed. Call
-   * this after `shutDown`. The timestamps or write counters of the legs are first saved in the
+   * this after `shutDown`. The write stamps of the legs are first saved in the
    * device record, so that the next start can detect writes by other programs.
    * @param onIdle called when the I/O has completed
    */

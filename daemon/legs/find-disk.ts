@@ -76,7 +76,7 @@ export async function sightDisk(
     if (!path.startsWith('/dev/')) continue;
     const stats = await stat(path, { bigint: true }).catch(() => null);
     if (stats === null || (stats.isBlockDevice() && !hasMedium(stats.rdev))) continue;
-    const key = (await readPathIdentity(path))?.key ?? stats.rdev;
+    const key = (await readPathIdentity(path)) ?? stats.rdev;
     return { id: `${path} ${key}`, isLinked: path === link };
   }
   return null;

@@ -26,7 +26,6 @@ import {
 } from '../../core/mirror/checksums/block-checksum.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT } from '../../core/mirror/checksums/table.ts';
 import { isZero } from '../../core/mirror/background/compare-bytes.ts';
-import { PatchedDevice } from './patched-device.ts';
 import { readRange } from './sector-io.ts';
 import { readLegDump } from './metadata-io.ts';
 import { viewFrom } from '../../core/block/offset-device.ts';
@@ -55,15 +54,6 @@ interface ChecksumUnit {
 /** One read fetches 1 MiB of checksums, which covers 1 GiB of data. */
 const UNITS_PER_READ = 256;
 const EMPTY_UNIT = Buffer.alloc(CHECKSUMS_PER_UNIT * 4);
-
-/**
- * The first 2 MiB contain the partition table, and the superblock of a filesystem on the whole
- * device or in the first partition.
- */
-const HEAD_BLOCKS = 512;
-export const HEAD_SECTORS = HEAD_BLOCKS * CHECKSUM_BLOCK_SECTORS;
-
-export type BlockMatch = 'same' | 'new' | 'overwritten';
 
 type BlockPredicate = (block: number) => boolean;
 
@@ -180,113 +170,8 @@ export class LegChecksums {
     return (extent.flags & EXTENT_FLAG.ZERO) !== 0 && extent.sectors === sectors;
   }
 
-  /**
-   * Returns true if a block that overlaps the range does not match its valid checksum.
-   * @param isSkipped selects regions that are not compared
-   * @throws ControlError with code `io`
-   */
-  async hasMismatch(range: SectorRange, isSkipped?: (region: number) => boolean): Promise<boolean> {
-    const regionBlocks = (this.metadata.superblock?.regionSectors ?? 1) / CHECKSUM_BLOCK_SECTORS;
-    const end = Math.min(this.blocks, (range.firstSector + range.sectors) / CHECKSUM_BLOCK_SECTORS);
-    for (let block = Math.floor(range.firstSector / CHECKSUM_BLOCK_SECTORS); block < end;) {
-      const unit = Math.floor(block / CHECKSUMS_PER_UNIT);
-      const checksums = await this.readUnits(unit, 1);
-      const blocks: number[] = [];
-      for (; block < Math.min(end, (unit + 1) * CHECKSUMS_PER_UNIT); block += 1) {
-        if (this.isBad(block) || isSkipped?.(Math.floor(block / regionBlocks)) === true) continue;
-        if (this.hasValidChecksum(checksums, block)) blocks.push(block);
-      }
-      if (!(await this.matchAll(blocks, checksums))) return true;
-    }
-    return false;
-  }
-
-  /**
-   * Compares each block of `data`, which begins at the aligned `sector`, with its checksum, even in a dirty
-   * region. The result for a block that differs is `new` if the checksum knows of no earlier data.
-   * @throws ControlError with code `io`
-   */
-  async compare(data: Buffer, sector: number): Promise<BlockMatch[]> {
-    const first = sector / CHECKSUM_BLOCK_SECTORS;
-    const end = Math.min(this.blocks, first + Math.floor(data.length / CHECKSUM_BLOCK_BYTES));
-    const results: BlockMatch[] = [];
-    let checksums: Buffer = EMPTY_UNIT;
-    for (let block = first; block < end; block += 1) {
-      if (block === first || block % CHECKSUMS_PER_UNIT === 0)
-        checksums = await this.readUnits(Math.floor(block / CHECKSUMS_PER_UNIT), 1);
-      const stored = getStoredChecksum(checksums, block);
-      if (stored === computeChecksum(data, first, block)) results.push('same');
-      else
-        results.push(
-          stored === CHECKSUM.UNKNOWN || stored === CHECKSUM.ZEROS ? 'new' : 'overwritten',
-        );
-    }
-    return results;
-  }
-
-  /** Reads the ascending `blocks`, which belong to one unit, and compares them with its checksums. */
-  private async matchAll(blocks: readonly number[], checksums: Buffer): Promise<boolean> {
-    const [first] = blocks;
-    if (first === undefined) return true;
-    const end = (blocks.at(-1) ?? first) + 1;
-    const data = await readRange(
-      this.device,
-      first * CHECKSUM_BLOCK_SECTORS,
-      end * CHECKSUM_BLOCK_SECTORS,
-    );
-    return blocks.every(
-      (block) =>
-        computeChecksum(data, first, block) === getStoredChecksum(checksums, block) ||
-        this.isBad(block),
-    );
-  }
-
-  /**
-   * Searches for a block that does not match its valid checksum, or holds data although the mirror knows
-   * it to be zeros that were never written. Begins at `fromSector`, wraps around at the end, skips holes, and
-   * reads at most `maxSectors`.
-   * @throws ControlError with code `io`
-   */
-  async findUnexpectedData(
-    fromSector: number,
-    maxSectors: number,
-  ): Promise<'found' | 'none' | 'unfinished'> {
-    let remainingSectors = maxSectors;
-    for await (const { first, checksums } of this.iterateUnits(
-      () => undefined,
-      (from, end) => this.mayHoldData(from, end),
-      Math.floor(fromSector / CHECKSUM_BLOCK_SECTORS / CHECKSUMS_PER_UNIT),
-    )) {
-      if (remainingSectors <= 0) return 'unfinished';
-      remainingSectors -= CHECKSUMS_PER_UNIT * CHECKSUM_BLOCK_SECTORS;
-      const end = Math.min(this.blocks, first + CHECKSUMS_PER_UNIT);
-      const data = await readRange(
-        this.device,
-        first * CHECKSUM_BLOCK_SECTORS,
-        end * CHECKSUM_BLOCK_SECTORS,
-      );
-      for (let block = first; block < end; block += 1) {
-        const expected = this.getExpectedChecksum(checksums, block);
-        if (expected !== null && computeChecksum(data, first, block) !== expected) return 'found';
-      }
-    }
-    return 'none';
-  }
-
-  /** Returns the checksum that the block's data must have, or null if that is unknown. */
-  private getExpectedChecksum(checksums: Buffer, block: number): number | null {
-    if (this.isBad(block)) return null;
-    if (this.hasValidChecksum(checksums, block)) return getStoredChecksum(checksums, block);
-    const { superblock, bitmap } = this.metadata;
-    if (superblock?.zeroed !== true) return null;
-    const region = Math.floor((block * CHECKSUM_BLOCK_SECTORS) / superblock.regionSectors);
-    return bitmap?.states[region] === REGION_STATE.NEVER_WRITTEN ? CHECKSUM.ZEROS : null;
-  }
-
-  /** Returns true for a listed bad block or a substituted block, whose mismatch is no sign of a write. */
   private isBad(block: number): boolean {
     const sector = block * CHECKSUM_BLOCK_SECTORS;
-    if (this.device instanceof PatchedDevice && this.device.badBlocks.has(sector)) return true;
     return (this.metadata.superblock?.badBlocks ?? []).some(
       ({ firstSector, sectors }) => firstSector <= sector && sector < firstSector + sectors,
     );
@@ -325,18 +210,14 @@ export class LegChecksums {
   /**
    * Yields the units that contain a checksum, and the empty units that `isWanted` selects.
    * @param isWanted tests whether any block from `first` up to `end` (exclusive) is of interest
-   * @param firstUnit the unit at which to begin. The units before it come last.
    */
   private async *iterateUnits(
     onProgress: (block: number) => void,
     isWanted: (first: number, end: number) => boolean = () => false,
-    firstUnit = 0,
   ): AsyncGenerator<ChecksumUnit> {
     const units = Math.ceil(this.blocks / CHECKSUMS_PER_UNIT);
-    for (let done = 0; done < units;) {
-      const from = (firstUnit + done) % units;
-      const count = Math.min(UNITS_PER_READ, units - from, units - done);
-      done += count;
+    for (let from = 0; from < units; from += UNITS_PER_READ) {
+      const count = Math.min(UNITS_PER_READ, units - from);
       onProgress(from * CHECKSUMS_PER_UNIT);
       const sector = this.area.firstSector + from * SECTORS_PER_UNIT;
       const isEmpty = this.isHole(sector, count * SECTORS_PER_UNIT);

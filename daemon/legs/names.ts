@@ -29,11 +29,7 @@ export async function matchLegName(legs: readonly string[], name: string): Promi
     (await findUniqueMatch(paths, name, resolveSymlinks)) ??
     // If resolving symlinks finds no unique leg, compare identities, which also matches hard links
     // and other device nodes of the same disk.
-    (await findUniqueMatch(
-      paths,
-      name,
-      async (path) => (await readPathIdentity(path))?.key ?? null,
-    )) ??
+    (await findUniqueMatch(paths, name, readPathIdentity)) ??
     name
   );
 }

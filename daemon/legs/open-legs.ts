@@ -189,16 +189,6 @@ export class OpenLegs {
     this.getLeg(path).writeStamp = stamp;
   }
 
-  /** Keeps the daemon from overwriting the leg by itself, even after /etc/fstab has been corrected. */
-  markAsInFstab(path: string): void {
-    this.extendWriteStamp(path, { wasInUse: true, wasInFstab: true });
-  }
-
-  isOpenDisk(path: string): boolean {
-    const device = this.devices.get(path);
-    return device instanceof FileDevice && !device.canExtend;
-  }
-
   /** Returns true if the open leg is a block device of this host, or of a dmiod that exports it. */
   isDisk(path: string): boolean {
     const device = this.devices.get(path);
@@ -528,10 +518,6 @@ export class OpenLegs {
     return leg;
   }
 
-  private extendWriteStamp(path: string, fields: Partial<WriteStamp>): void {
-    this.setWriteStamp(path, { key: '', written: '', ...this.getLeg(path).writeStamp, ...fields });
-  }
-
   private collect<T>(pick: (leg: Leg) => T | undefined): ReadonlyMap<string, T> {
     const all = [...this.legs].map(([path, leg]) => [path, pick(leg)] as const);
     return new Map(all.filter((entry): entry is [string, T] => entry[1] !== undefined));
@@ -590,7 +576,6 @@ export class OpenLegs {
       });
     } catch (error) {
       if (!(error instanceof OpenError)) throw error;
-      if (error.code === 'held') this.extendWriteStamp(path, { wasInUse: true });
       await this.skipOrThrow(path, error, purpose);
     }
   }

@@ -24,7 +24,6 @@ import { DEFAULT_LEG_TIMEOUT_MS } from '../../core/mirror/legs/leg.ts';
 import { BACKGROUND_TIMEOUT_FACTOR } from '../../core/mirror/legs/timeout.ts';
 import { FileDevice, type CallTimeouts } from '../host/files/file-device.ts';
 import { OpenError } from '../host/files/open-error.ts';
-import { PatchedDevice } from './patched-device.ts';
 import { ProxyBlockDevice, submitBlockCommand, type BlockResult } from './proxy-device.ts';
 
 /**
@@ -187,8 +186,6 @@ export class TimedFile implements BlockDevice {
 
 /** Returns the file or disk that reads the same as `device`, or undefined if there is none. */
 export function findFile(device: BlockDevice): FileDevice | undefined {
-  if (device instanceof PatchedDevice)
-    return device.badBlocks.size === 0 ? findFile(device.original) : undefined;
   if (device instanceof TimedFile) return device.file;
   return device instanceof FileDevice ? device : undefined;
 }

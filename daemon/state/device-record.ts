@@ -47,7 +47,7 @@ export type ListedLeg = Readonly<z.infer<typeof listedLegSchema>>;
 /** The fields of a running mirror's leg that the device record stores. */
 type KnownLeg = Pick<LegRecord, 'uuid' | 'path' | 'deviceSectors'>;
 
-/** Hashes of the start and the end of the first `sectors` sectors of a leg (legs/inspect/modified.ts). */
+/** Hashes of the start and the end of the first `sectors` sectors of a leg (legs/inspect/write-stamps.ts). */
 const contentDigestsSchema = z.strictObject({
   head: z.string(),
   tail: z.string(),
@@ -56,16 +56,17 @@ const contentDigestsSchema = z.strictObject({
 export type ContentDigests = Readonly<z.infer<typeof contentDigestsSchema>>;
 
 /**
- * A "write stamp": the identity (`key`) and the mtime or write counters (`written`) of a leg after
- * the mirror's last write to it. A leg that was active when the mirror stopped also has `content`.
- * If such a disk has no usable counters, `key` and `written` are empty. `wasInUse` means that another
- * program has been seen to hold the leg since, for example by mounting it. `wasInFstab` means that
- * /etc/fstab may have mounted the leg in place of the mirror (legs/inspect/fstab-entry.ts).
+ * A "write stamp" (legs/inspect/write-stamps.ts): the identity (`key`) and the mtime (`written`) of a file after
+ * the mirror's last write to it. Both are empty for a disk. A plain leg that was active when the mirror stopped
+ * also has `content`. `wasModified` means that the mirror has left the leg out because of an outside write.
+ * 1.0.0-rc.2 stores that as `wasInFstab`, and also stores `wasInUse`, which is ignored.
  */
 const writeStampSchema = z.strictObject({
   key: z.string(),
   written: z.string(),
   content: contentDigestsSchema.optional(),
+  takenAtMs: count.optional(),
+  wasModified: z.literal(true).optional(),
   wasInUse: z.literal(true).optional(),
   wasInFstab: z.literal(true).optional(),
 });

@@ -40,7 +40,7 @@ it('overwrites a file that appears at the path of a missing leg only on a manual
   const getNote = async (): Promise<string> => (await status('data')).legs[1]?.note ?? '';
   await waitUntil(async () => (await getNote()).includes('failed: '));
   expect(await getNote()).toContain(
-    `leg ${path('b.img')} is not the file or disk that was previously at this path`,
+    `leg ${path('b.img')} holds unidentified data, but not the superblock of the leg`,
   );
   expect(readLegData('b.img', 16 * MIB).equals(foreignBytes)).toBe(true);
 
@@ -113,7 +113,7 @@ describe('a leg whose filesystem has no UUID and has changed since the leg left 
     for (let i = 0; i < 2; i += 1) {
       await expectRefused(
         5,
-        'contains a filesystem (minix) that does not match',
+        "contains a filesystem (minix), but not the leg's superblock",
         'leg re-add data b.img',
       );
     }

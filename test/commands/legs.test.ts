@@ -114,7 +114,6 @@ describe('a re-added leg', () => {
     await ok('leg fail data b.img');
     writeExternally();
     expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(DEVICE_BYTES);
-    expect(log.lines).toContain('modified while it was out of the mirror');
     await waitForSync();
     // The mirror's own writes to the leg must not count as an external modification.
     await ok('leg fail data b.img');

@@ -198,8 +198,9 @@ it.each([
   if (isLost) rmSync('state/events');
   overwrite('b.img', 0, 'stray');
   await start();
+  await ok('leg re-add data b.img');
   await waitForSync();
-  expect(await runMonitor()).toEqual(['leg-modified', 'leg-in-sync']);
+  expect(await runMonitor()).toEqual(['leg-modified', 'leg-missing', 'leg-in-sync']);
   expect(await runMonitor()).toEqual([]);
 });
 

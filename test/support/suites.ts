@@ -66,7 +66,6 @@ export const TOO_SLOW_FOR_CI = [
   'integration/bench',
   'integration/departure-unwritable',
   'integration/frozen-filesystem',
-  'integration/fstab-legs',
   'integration/model-witness',
   'integration/mounted-legs',
   'integration/outdating',

@@ -4,7 +4,6 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { ControlError } from '../../../core/control/error.ts';
 import { NO_REMOTE_STATE, type DetachedRemoteState } from '../../engine/running-device/rpc-legs.ts';
 import type { LegContext } from './context.ts';
-import type { ExternalWriteDetector } from './write-detector.ts';
 
 /** How long a command waits for the old requests on a leg to complete. */
 export const LEG_DRAIN_TIMEOUT_MS = 5000;
@@ -18,12 +17,10 @@ export interface DetachedLeg extends FormerLeg {
 /** Detaches the inactive legs of one mirror. */
 export class LegDetacher {
   private readonly context: LegContext;
-  private readonly externalWrites: ExternalWriteDetector;
   private readonly remoteStates = new Map<string, DetachedRemoteState>();
 
-  constructor(context: LegContext, externalWrites: ExternalWriteDetector) {
+  constructor(context: LegContext) {
     this.context = context;
-    this.externalWrites = externalWrites;
   }
 
   /**
@@ -34,10 +31,9 @@ export class LegDetacher {
   async detachAndClose(leg: string): Promise<DetachedLeg> {
     const { runner, currentLegs } = this.context;
     const history = await runner.call('leg-history', { leg });
-    const key = currentLegs.keys.get(leg) ?? '';
     const remoteState = await this.detach(leg);
-    const baseline = await this.externalWrites.close(leg);
-    return { leg, key, history, remoteState, baseline };
+    await currentLegs.closeOne(leg);
+    return { leg, history, remoteState };
   }
 
   /**

@@ -45,10 +45,10 @@ import { extendReturningLeg } from './missed-growth.ts';
 import type { ExternalWriteDetector } from './write-detector.ts';
 import { isDiskGone } from '../../host/files/block-device-info.ts';
 import { FileDevice } from '../../host/files/file-device.ts';
-import { ProxyBlockDevice } from '../../legs/proxy-device.ts';
 import { getWholeDevice } from '../../../core/block/offset-device.ts';
 import { chooseDataOffset } from '../../legs/label.ts';
 import type { MirrorSpec } from '../../state/spec/spec.ts';
+import { markAsModified, wasLeftOut } from '../../legs/inspect/write-stamps.ts';
 
 export interface AddLegRequest {
   readonly path: string;
@@ -95,7 +95,7 @@ export class LegHotAdder {
     this.isAwaited = isAwaited;
     this.context = context;
     this.externalWrites = externalWrites;
-    this.detachedLegs = new LegDetacher(context, externalWrites);
+    this.detachedLegs = new LegDetacher(context);
   }
 
   /**
@@ -181,16 +181,7 @@ export class LegHotAdder {
     }
     const former =
       known ?? (await this.detachedLegs.detachAndClose(await identifyMovedLeg(context, path)));
-    const accepted = await decideReturningLeg(mirror, path, initiator, former);
-    const { suspicion } = accepted;
-    if (suspicion !== undefined) {
-      const message = `the leg ${suspicion === 'modified' ? 'was' : 'may have been'} modified while it was out of the mirror`;
-      context.environment.log.warn(
-        { device: context.name, leg: path },
-        `${message}, so it needs a full resync`,
-      );
-    }
-    return { ...accepted, leg: former.leg };
+    return { ...(await decideReturningLeg(mirror, path, initiator, former)), leg: former.leg };
   }
 
   /**
@@ -221,9 +212,6 @@ export class LegHotAdder {
       await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');
     await currentLegs.allowWrites([path]);
-    if (validated.suspicion !== undefined) {
-      this.context.publish({ kind: 'leg-modified', leg: path, hasIntactLeg: true });
-    }
     await eraseLegMetadata(foreignMetadata);
     const open = currentLegs.devices.get(path);
     if (open instanceof RemoteLeg && foreignMetadata.length > 0) open.forgetFingerprints();
@@ -255,7 +243,7 @@ export class LegHotAdder {
     const { onDisk } = leg;
     const offset = chooseDataOffset(currentLegs, path, spec);
     const gainsLabel = relabels === true && offset > currentLegs.getDataOffset(path);
-    if (leg.isSameLeg === true && !gainsLabel) return leg;
+    if (leg.isReplacement === false && !gainsLabel) return leg;
     currentLegs.setDataOffset(path, offset);
     if (onDisk === undefined || onDisk.kind === 'none') return leg;
     const foreignMetadata = [
@@ -285,7 +273,7 @@ export class LegHotAdder {
 
   private async attachToMirror(
     { path, mode }: AddLegRequest,
-    { leg, kind, metadata, isReplacement = false, readErrors = [] }: ValidatedLeg,
+    { leg, kind, metadata, isReplacement = false }: ValidatedLeg,
     sectors: number,
   ): Promise<LegInfo> {
     const { runner, currentLegs, legList } = this.context;
@@ -293,7 +281,6 @@ export class LegHotAdder {
     const dataOffsetSectors = currentLegs.getDataOffset(path);
     if (typeof mode === 'object') {
       const uuid = randomUUID();
-      await this.externalWrites.onLegAdded(path);
       await legList.add({ uuid, path, deviceSectors: sectors });
       return this.awaitAttach(
         path,
@@ -316,12 +303,11 @@ export class LegHotAdder {
         isSame: kind === 'bitmap-resync',
         isReplacement,
         found: metadata,
-        readErrors,
       }),
     );
     // The mirror sees a re-add, but the incidents of the old disk must not pass to the new one.
     if (isReplacement) this.context.publish({ kind: 'leg-added', leg: path });
-    if (mode === 'moved') this.externalWrites.onLegRemoved(leg);
+    if (mode === 'moved') this.externalWrites.forgetStamp(leg);
     return info;
   }
 
@@ -355,34 +341,23 @@ function formatCommand(
 
 function describeMirror(context: LegContext, isAwaited: () => boolean): RunningMirror {
   const { name, runner, currentLegs: legs } = context;
-  const listInSyncLegs = async (): Promise<readonly string[]> =>
-    (await requireMirrorStatus(context)).legs.flatMap(({ leg, state }) =>
-      state === 'in-sync' ? [leg] : [],
-    );
   return {
     name,
     uuid: context.mirrorUuid,
     legs,
     isAwaited,
     onSplitBrain: (leg) => context.publish({ kind: 'split-brain', leg }),
-    saveRecord: context.saveRecord,
-    async openReference() {
-      const [leg] = await listInSyncLegs();
-      if (leg === undefined) throw new Error(`device ${name} currently has no in-sync leg`);
-      // The bios go through the I/O thread, which may own the connections of a remote leg.
-      return new ProxyBlockDevice(leg, legs.getBlockDeviceOrAbsent(leg), (order) =>
-        runner.call('submit-leg-bio', { leg, order }),
-      );
+    async onOutsideWrite(leg) {
+      if (wasLeftOut(legs.writeStamps.get(leg))) return;
+      markAsModified(legs, leg);
+      context.publish({ kind: 'leg-modified', leg, hasIntactLeg: true });
+      await context.saveRecord();
     },
     async isBitmapComplete(leg, found) {
       const why = await runner.call('find-full-resync-reason', { leg, found });
       if (why !== null)
         context.environment.log.info({ device: name, leg, why }, 'leg needs a full resync');
       return why === null;
-    },
-    async listLegSizes() {
-      const states = await runner.call('get-leg-states', null);
-      return states?.legs.flatMap(({ deviceSectors }) => deviceSectors ?? []) ?? [];
     },
   };
 }

@@ -14,7 +14,6 @@ import { validateNewLegPath } from '../../host/files/open-file.ts';
 import type { LegInfo } from '../../engine/running-device/rpc-legs.ts';
 import { matchLegName, checkNoDuplicateLegs, isUnknownPath } from '../../legs/names.ts';
 import { pathMayExist } from '../../legs/open-leg.ts';
-import { tagReleasedDisk } from '../../legs/content-tag.ts';
 import { findDisk, getLegLink, sightDisk, type SoughtLeg } from '../../legs/find-disk.ts';
 import { type AddLegRequest, LegHotAdder, LegNotPersistedError } from './hot-add.ts';
 import { LEG_DRAIN_TIMEOUT_MS } from './detached-legs.ts';
@@ -107,7 +106,7 @@ export class LegManager {
 
   /**
    * Marks a leg as failed at the operator's request, which also excludes the leg from automatic
-   * re-adds. Then waits briefly for the leg's timestamp or write counter to be saved, so that later
+   * re-adds. Then waits briefly for the leg's write stamp to be saved, so that later
    * writes by other programs can be detected.
    * @throws ControlError with code `no-leg`; with code `would-lose-data` if the leg holds the last
    *   good copy; with code `io`
@@ -120,7 +119,7 @@ export class LegManager {
   private async failLocked(leg: string): Promise<LegInfo> {
     const info = await this.context.runner.call('fail-leg', { leg });
     // The operator may modify the leg as soon as the command returns, so first save the leg's
-    // timestamp or write counter, which will reveal such writes.
+    // write stamp, which will reveal such writes.
     await this.externalWrites.waitForStamp(info.leg);
     return info;
   }
@@ -202,7 +201,7 @@ export class LegManager {
   onMirrorEvent({ kind, leg }: MirrorEvent): void {
     if (leg === null) return;
     if (kind === 'leg-failed') this.externalWrites.onLegFailed(leg);
-    else if (kind === 'leg-re-added') this.externalWrites.onLegActive(leg);
+    else if (kind === 'leg-re-added') this.externalWrites.forgetStamp(leg);
     else if (kind === 'leg-removed') this.onLegRemoved(leg);
   }
 
@@ -215,9 +214,8 @@ export class LegManager {
    * examining that leg. The leg is then closed after the re-add, which the mirror refuses.
    */
   private onLegRemoved(leg: string): void {
-    this.externalWrites.onLegRemoved(leg);
-    const { currentLegs, environment } = this.context;
-    const needsTag = currentLegs.isOpenDisk(leg);
+    this.externalWrites.forgetStamp(leg);
+    const { currentLegs } = this.context;
     let warnings: readonly string[] = [];
     const isUnpersisted = this.unpersistedLegs.delete(leg);
     const close = async (): Promise<void> => {
@@ -225,7 +223,6 @@ export class LegManager {
       if (isUnpersisted) return currentLegs.rollBackOne(leg);
       await currentLegs.closeOne(leg);
       warnings = await currentLegs.releaseClaims([leg]);
-      if (needsTag) await tagReleasedDisk(leg, environment);
     };
     const closed = close();
     closed.then(() => this.context.legList.refresh()).catch(() => undefined);

@@ -8,7 +8,6 @@ import { assert } from '../../../core/base/assert.ts';
 import { pickReadOnlyOptionCodes } from '../../../core/control/options.ts';
 import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
 import type { LegVerdict, Suspicion } from '../../legs/inspect/decide.ts';
-import type { StartVerdict } from '../../legs/inspect/starting-legs.ts';
 import type {
   MirrorPlan,
   PlannedLeg,
@@ -26,14 +25,10 @@ interface StartMode {
  *
  * In a writable mirror, a leg stays in sync under suspicion only if it shows no write, as after `touch`.
  * A scrub then checks all of it. Where no checksums exist, the regions become dirty and the first leg wins.
- * After a possible journal replay, all regions become dirty, so that the replayed blocks do not count as bad.
  */
 export function approvePlan(
   proposed: ProposedPlan,
-  verdicts: ReadonlyMap<
-    string,
-    LegVerdict & Partial<Pick<StartVerdict, 'wasContradicted' | 'readErrors'>>
-  >,
+  verdicts: ReadonlyMap<string, LegVerdict>,
   { isReadOnly, recordedUuid }: StartMode,
 ): MirrorPlan {
   const getVerdict = ({ path }: PlannedLeg): LegVerdict => {
@@ -48,11 +43,7 @@ export function approvePlan(
   );
   const suspectSources = suspects.filter((leg) => getVerdict(leg).kind === 'in-sync');
   const isTrusted = suspectSources.length === 0;
-  const hasChecksums = suspectSources.some(
-    (leg) =>
-      leg.onDisk?.superblock.hasChecksums === true &&
-      getSuspicion(getVerdict(leg)) !== 'maybe-replayed',
-  );
+  const hasChecksums = suspectSources.some(({ onDisk }) => onDisk?.superblock.hasChecksums);
   const { assembly, bitmap } = proposed;
 
   const adopted = proposed.legs.find(
@@ -78,11 +69,6 @@ export function approvePlan(
   );
   return {
     ...plan,
-    legs: plan.legs.map((leg) => ({
-      ...leg,
-      wasContradicted: verdicts.get(leg.path)?.wasContradicted,
-      readErrors: verdicts.get(leg.path)?.readErrors,
-    })),
     approval: {
       isReadOnly,
       suspectLegs: suspects.map(({ path }) => path),
@@ -111,9 +97,16 @@ function applyVerdict(leg: PlannedLeg, verdict: LegVerdict, hasChecksums: boolea
     const entry = hasChecksums ? ({ ...leg.entry, needsScrub: true } as const) : leg.entry;
     return { ...leg, entry, reason: { code: 'possibly-modified-externally' } };
   }
-  if (verdict.kind === 'bitmap-resync') return { ...leg, state: 'resyncing' };
-  const code = getSuspicion(verdict) === 'rolled-back' ? 'rolled-back' : 'modified-externally';
-  return { ...requireFullResync(leg), reason: leg.reason ?? { code } };
+  return { ...requireFullResync(leg), reason: { code: 'rolled-back' } };
+}
+
+/**
+ * Returns the plan of a leg that is missing because it shows an outside write. The superblocks then record that
+ * the leg needs a full resync.
+ * @param path where the leg was found
+ */
+export function planModifiedLeg(leg: PlannedLeg, path: string): PlannedLeg {
+  return { ...requireFullResync(leg), path, reason: { code: 'modified-externally' } };
 }
 
 /**

@@ -11,10 +11,10 @@ import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
-import type { StartPurpose } from '../../legs/inspect/decide.ts';
-import { decideStartingLegs } from '../../legs/inspect/starting-legs.ts';
+import { checkContestedLegs, decideStartingLegs } from '../../legs/inspect/starting-legs.ts';
 import { probeLeg } from '../../legs/inspect/inspect.ts';
 import { formatGptRelocation } from '../../legs/inspect/size-rule.ts';
+import { markAsModified } from '../../legs/inspect/write-stamps.ts';
 import { findLegsWithMetadata } from '../../legs/inspect/superblocks.ts';
 import { readRemovedSuperblock } from '../../legs/metadata-io.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
@@ -32,7 +32,7 @@ import {
   planRecordedMirror,
   planFromStateFile,
 } from './plan.ts';
-import { approvePlan } from './approve.ts';
+import { approvePlan, planModifiedLeg } from './approve.ts';
 
 /** The device record of a mirror. `mirror` holds the leg states that this host last stored. */
 interface MirrorRecord extends DeviceRecord {
@@ -67,33 +67,40 @@ export async function loadRecordedMirror(
  * @throws ControlError as `read` or `decideStartingLegs`
  */
 export async function planTrustedLegs(
-  kind: StartPurpose['kind'],
+  kind: 'assemble' | 'restart',
   legs: OpenLegs,
   record: DeviceRecord | null,
   read: () => Promise<ProposedPlan>,
   adoptedLeg?: string,
 ): Promise<MirrorPlan> {
+  const { isReadOnly } = legs;
+  /** The path of each leg that shows an outside write, by its UUID. */
+  const modified = new Map<string | undefined, string>();
   for (;;) {
     const plan = await read();
     for (const { path, onDisk } of plan.legs)
       if (onDisk !== null) legs.setDataOffset(path, onDisk.superblock.dataOffsetSectors);
-    const verdicts = await decideStartingLegs({
-      purpose: { kind, isReadOnly: legs.isReadOnly },
-      adoptedLeg,
-      legs,
-      record,
-      authoritative: plan.assembly.authoritative,
-      planned: plan.legs,
-    });
-    const leftOut = [...verdicts].filter(([, verdict]) => verdict.kind === 'leave-out');
-    if (leftOut.length === 0)
-      return approvePlan(plan, verdicts, {
-        isReadOnly: legs.isReadOnly,
-        recordedUuid: record?.mirrorUuid,
+    const { authoritative } = plan.assembly;
+    const bitmapSequences = plan.bitmap?.sequenceBySlot;
+    const mirror = { adoptedLeg, legs, record, authoritative, planned: plan.legs, bitmapSequences };
+    if (kind === 'restart') await checkContestedLegs(mirror);
+    const verdicts = await decideStartingLegs(mirror);
+    if ([...verdicts.values()].every((verdict) => verdict.kind !== 'leave-out')) {
+      const planned = plan.legs.map((leg) => {
+        const path = modified.get(leg.uuid);
+        return path === undefined ? leg : planModifiedLeg(leg, path);
       });
-    for (const [path, verdict] of leftOut) {
-      if ('reason' in verdict && verdict.reason === 'in-fstab') legs.markAsInFstab(path);
-      await legs.markMissing(path, verdict.note);
+      const recordedUuid = record?.mirrorUuid;
+      return approvePlan({ ...plan, legs: planned }, verdicts, { isReadOnly, recordedUuid });
+    }
+    for (const { path, uuid } of plan.legs) {
+      const verdict = verdicts.get(path);
+      if (verdict?.kind !== 'leave-out') continue;
+      if (verdict.reason === 'modified') {
+        markAsModified(legs, path);
+        modified.set(uuid, path);
+        await legs.markMissing(path, `${path} was modified outside dmiod`);
+      } else await legs.markMissing(path, `the label of ${path} has been overwritten`);
     }
   }
 }

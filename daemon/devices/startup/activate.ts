@@ -67,7 +67,7 @@ type PersistMode = 'new' | 'required' | 'optional';
 /**
  * Opens the legs and starts a recorded device. A mirror can start with missing legs if an in-sync
  * leg is present, and a leg that exceeds its timeout counts as missing. Legs that another program
- * has modified since the device stopped are resynced. On failure, the legs are closed again.
+ * has modified since the device stopped are left out. On failure, the legs are closed again.
  * @throws ControlError if the device cannot start. Once the legs have been opened, the error is a
  *   StartError, which also lists the missing legs.
  */
@@ -187,7 +187,7 @@ export async function activateDevice(
   if (predecessor !== undefined) {
     const recordWriter = await replaceForwarder(predecessor, { definition, legs, plan }, context);
     const { exported, runner } = predecessor;
-    return startDevice({ definition, exported, runner, legs, recordWriter }, plan, context);
+    return startDevice({ definition, exported, runner, legs, recordWriter }, context);
   }
 
   // 2. Build the device in the thread that will perform the I/O. Nothing runs yet.
@@ -215,7 +215,7 @@ export async function activateDevice(
 
   // 4. Export and start the device.
   context.exports.add(exported);
-  const device = startDevice({ definition, exported, runner, legs, recordWriter }, plan, context);
+  const device = startDevice({ definition, exported, runner, legs, recordWriter }, context);
   if (pendingStamps.length > 0) void forgetStampsOnceLoaded(device, pendingStamps);
   return device;
 }
@@ -240,11 +240,7 @@ async function replaceForwarder(
 }
 
 /** Starts a built device and the management of its legs, and reports the legs that start inactive. */
-function startDevice(
-  options: DeviceOptions,
-  plan: MirrorPlan | null,
-  context: DeviceContext,
-): Device {
+function startDevice(options: DeviceOptions, context: DeviceContext): Device {
   const {
     runner,
     definition: { name },
@@ -253,10 +249,6 @@ function startDevice(
   // own. The call fails if the device has already stopped.
   const initialStatus = runner.call('status', null).catch(() => null);
   runner.start();
-  for (const { path: leg, readErrors = [] } of plan?.legs ?? []) {
-    if (readErrors.length > 0)
-      runner.call('report-leg-read-errors', { leg, readErrors }).catch(() => undefined);
-  }
   const device = new Device(options, context);
   void initialStatus.then((status) => {
     for (const leg of status?.legs.filter(({ state }) => !isActiveState(state)) ?? []) {

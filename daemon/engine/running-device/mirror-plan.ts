@@ -23,16 +23,11 @@ import {
   type LoadedMirrorOptions,
 } from '../../../core/mirror/assemble/load.ts';
 import { RegionBitset } from '../../../core/mirror/bitset.ts';
-import type { ReadError } from '../../legs/patched-device.ts';
 
 export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
 /** What the superblocks say about a leg, together with the path and the details that the daemon knows. */
-export type PlannedLeg = NativeLegPlan &
-  LegRecord & {
-    /** The blocks that the inspection could not read. */
-    readonly readErrors?: readonly ReadError[] | undefined;
-  };
+export type PlannedLeg = NativeLegPlan & LegRecord;
 
 /** The start that the metadata proposes. The legs' content has not been inspected, so it must not run. */
 export interface ProposedPlan {
@@ -150,7 +145,7 @@ function applyLegRecords(
     const known = plan.legs[i];
     assert(known !== undefined, 'the mirror has a leg that the plan lacks');
     const { path, reason, writeMostly, failedByHand } = known;
-    const detail = missing.get(path);
+    const detail = reason?.code === 'modified-externally' ? undefined : missing.get(path);
     const unavailable = detail === undefined ? null : ({ code: 'unavailable', detail } as const);
     const reasonField = reason === null ? {} : { reason: unavailable ?? reason };
     return { ...leg, ...reasonField, name: path, writeMostly, failedByHand };

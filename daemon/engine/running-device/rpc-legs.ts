@@ -45,13 +45,6 @@ import {
   listAwaitedLegs,
   survivesTakeover,
 } from './peer-loss.ts';
-import {
-  submitBlockCommand,
-  type BlockResult,
-  type BlockCommand,
-} from '../../legs/proxy-device.ts';
-import { locateChecksums, UNIT_SECTORS } from '../../../core/mirror/format/layout.ts';
-import type { ReadError } from '../../legs/patched-device.ts';
 import type { LegHandle } from '../../legs/open-leg.ts';
 import { describeDeviceReason } from '../../../core/control/device-text.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
@@ -188,14 +181,6 @@ export const LEG_CALLS = {
       reply.done(null);
     });
   }),
-  /** Submits one bio directly to a leg (legs/proxy-device.ts). */
-  'submit-leg-bio': defineCall<{ leg: string; order: BlockCommand }, BlockResult>(
-    (parts, { leg, order }, reply) => {
-      const { device } = requireLeg(requireMirror(parts), leg);
-      if (device === null) throw new ControlError('no-leg', `leg ${leg} is not open`);
-      submitBlockCommand(device, order, (result) => reply.done(result));
-    },
-  ),
   /**
    * Fails a leg at an operator's request, which also prevents its automatic re-add. Rejects with
    * code `would-lose-data` if the leg has the only up-to-date copy of some data, or if the other
@@ -425,61 +410,26 @@ export const LEG_CALLS = {
       isReplacement: boolean;
       /** The metadata found on the device. */
       found: LegMetadata;
-      readErrors: readonly ReadError[];
     },
     LegInfo
-  >(
-    (
-      parts,
-      { leg: name, device, dataOffsetSectors, isSame, isReplacement, found, readErrors },
-      reply,
-    ) => {
-      const mirror = requireMirror(parts);
-      const leg = requireLeg(mirror, name);
-      checkLegIdle(leg);
-      const store = requireLegSuperblocks(parts);
-      const reason = store.findFullResyncReason(leg, found);
-      if (isSame && reason !== null) {
-        const message = `the mirror has changed while leg ${name} was inspected: ${reason}`;
-        throw new ControlError('busy', `${message}. Run the command again`);
-      }
-      const attached = attach(parts, mirror, device, dataOffsetSectors);
-      if (reason === null) store.adoptSuperblock(leg, found);
-      leg.rename(device.path);
-      if (isReplacement) leg.health.clearErrorCounts();
-      reAddLeg(mirror, leg, attached, isSame, (errno) => respond(errno));
-      const respond = createLegReplier(mirror, leg, reply);
-      repairReadErrors(mirror, leg, readErrors);
-    },
-  ),
-  /** Reports the blocks that the inspection before the start could not read. */
-  'report-leg-read-errors': defineCall<{ leg: string; readErrors: readonly ReadError[] }, null>(
-    (parts, { leg, readErrors }, reply) => {
-      const mirror = requireMirror(parts);
-      repairReadErrors(mirror, requireLeg(mirror, leg), readErrors);
-      reply.done(null);
-    },
-  ),
+  >((parts, { leg: name, device, dataOffsetSectors, isSame, isReplacement, found }, reply) => {
+    const mirror = requireMirror(parts);
+    const leg = requireLeg(mirror, name);
+    checkLegIdle(leg);
+    const store = requireLegSuperblocks(parts);
+    const reason = store.findFullResyncReason(leg, found);
+    if (isSame && reason !== null) {
+      const message = `the mirror has changed while leg ${name} was inspected: ${reason}`;
+      throw new ControlError('busy', `${message}. Run the command again`);
+    }
+    const attached = attach(parts, mirror, device, dataOffsetSectors);
+    if (reason === null) store.adoptSuperblock(leg, found);
+    leg.rename(device.path);
+    if (isReplacement) leg.health.clearErrorCounts();
+    reAddLeg(mirror, leg, attached, isSame, (errno) => respond(errno));
+    const respond = createLegReplier(mirror, leg, reply);
+  }),
 };
-
-/** Treats the read errors of an inspection like the mirror's own, so that the blocks are rewritten (I20). */
-function repairReadErrors(mirror: MirrorDevice, leg: Leg, readErrors: readonly ReadError[]): void {
-  const area = locateChecksums(leg.deviceSectors, {
-    dataSectors: mirror.sectors,
-    regionSectors: mirror.regionSectors,
-  });
-  for (const { sector, errno } of readErrors) {
-    const offset = sector - (area?.firstSector ?? Infinity);
-    if (sector < mirror.sectors) {
-      const sectors = Math.min(UNIT_SECTORS, mirror.sectors - sector);
-      const region = mirror.sectorToRegion(sector);
-      mirror.legErrors.handleReadError(leg, sector, sectors, errno);
-      // Report the repair even if the region needed a resync anyway.
-      if (leg.outOfSync.test(region)) leg.health.awaitRepair(region, errno);
-    } else if (offset >= 0 && offset < (area?.sectors ?? 0) && leg.hasChecksums)
-      mirror.checksums?.onUnreadable(leg, { firstSector: offset, sectors: UNIT_SECTORS }, errno);
-  }
-}
 
 function requireLegSuperblocks({ legSuperblocks }: BuiltDevice): LegSuperblockStore {
   assert(legSuperblocks !== null, 'a read-only mirror cannot re-add a leg');

@@ -14,7 +14,7 @@ import { assert } from '../../../core/base/assert.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { readLegsMetadata } from '../metadata-io.ts';
 import { ProxyBlockDevice, submitBlockCommand } from '../proxy-device.ts';
-import { readPartitions } from './signatures.ts';
+import { readPartitions } from './partitions.ts';
 
 export interface CurrentLeg {
   readonly path: string;
@@ -39,7 +39,7 @@ export function listCurrentLegs(
 
 /** Returns the superblock of a partition of `device` that is a current leg. Ignores what cannot be read. */
 export async function findCurrentPartition(device: BlockDevice): Promise<Superblock | undefined> {
-  const partitions = await readPartitions(device, device.limits.logicalBlockSize).catch(() => []);
+  const partitions = await readPartitions(device).catch(() => []);
   for (const [from, to] of partitions) {
     const sectors = Math.min(to, device.sectors) - from;
     const partition = new ProxyBlockDevice(

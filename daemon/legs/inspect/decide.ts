@@ -5,8 +5,8 @@
  * Each purpose has an ordered list of rules over the facts in facts.ts. The first rule that applies gives
  * the verdict, so a rule can assume that none above it has applied. The last rule always applies.
  *
- * Without `--force`, an `unknown` fact permits no more than its worst known value would. The rules
- * `best-remaining-source`, `adopted`, `repair-by-operator` and `chosen-by-operator` explain the exceptions.
+ * An `unknown` fact never permits overwriting a device that lacks the leg's superblock, unless `--force` is
+ * given. It is no evidence against a leg either, so that a bad sector costs no redundancy.
  */
 import { assert } from '../../../core/base/assert.ts';
 import type { LegRefusalReason } from '../../../core/control/refusal.ts';
@@ -22,12 +22,9 @@ export interface CreatePurpose {
   readonly isReadOnly: boolean;
 }
 
-/**
- * An operator has named the legs for `assemble`, whereas a `restart` takes them from the device record.
- * Only the rule `all-sources-changed` treats a read-only mirror differently.
- */
+/** A read-only mirror starts even if every leg was modified, because it overwrites nothing. */
 export interface StartPurpose {
-  readonly kind: 'assemble' | 'restart';
+  readonly kind: 'start';
   readonly isReadOnly: boolean;
 }
 
@@ -43,28 +40,15 @@ interface AddPurpose {
 export type LegPurpose = CreatePurpose | StartPurpose | AddPurpose;
 
 /**
- * Why a leg's data may not be what the mirror left there. A re-add uses the suspicion only for its
- * warning, and reports every changed stamp as `modified`.
+ * What speaks against a leg's data, from the least to the most:
  *
- * - `behind`: the leg may have lost its last writes, all of which are in dirty regions.
- * - `touched`: the stamp allows for a write, but the examined content is intact.
- * - `maybe-replayed`: a mount may have replayed the journal, in the same way on every in-sync leg.
- * - `unchecked`: the leg cannot be read or probed.
+ * - `touched`: the modification time of a file has changed, and not all of its data could be verified.
  * - `rolled-back`: the leg has lost writes that it had reported as durable.
- * - `modified`: the content shows a write by another program, or corruption that looks like one.
+ * - `modified`: the leg shows a write by another program, or corruption that looks like one.
  */
-export type Suspicion = Exclude<(typeof DOUBT_ORDER)[number], 'none'>;
-
-/** What speaks against a leg's data, from the least to the most. */
-export const DOUBT_ORDER = [
-  'none',
-  'behind',
-  'touched',
-  'maybe-replayed',
-  'unchecked',
-  'rolled-back',
-  'modified',
-] as const;
+const DOUBT_ORDER = ['none', 'touched', 'rolled-back', 'modified'] as const;
+type Doubt = (typeof DOUBT_ORDER)[number];
+export type Suspicion = Exclude<Doubt, 'none'>;
 
 /**
  * - `in-sync`: the leg's data is the mirror's. With a suspicion, a scrub or a resync compares all regions.
@@ -100,13 +84,38 @@ export function decideLeg(facts: LegFacts, purpose: LegPurpose): LegDecision | Q
         return applyFirstRule(CREATE_RULES, is, purpose);
       case 'add':
         return applyFirstRule(ADD_RULES, is, purpose);
-      case 'assemble':
-      case 'restart':
+      case 'start':
         return applyFirstRule(START_RULES, is, purpose);
       case 're-add':
         return applyFirstRule(RE_ADD_RULES, is, purpose);
     }
   });
+}
+
+/**
+ * Returns the verdict on each present leg of a mirror that starts, or the next fact that a verdict depends on,
+ * with the index of its leg.
+ */
+export function decideStart(
+  legs: readonly LegFacts[],
+  purpose: StartPurpose,
+): readonly LegDecision[] | (Question & { readonly leg: number }) {
+  const ranks: number[] = [];
+  for (const [leg, facts] of legs.entries()) {
+    const rank = evaluate(facts, (is) =>
+      is('state', 'in-sync') ? DOUBT_ORDER.indexOf(assessDoubt(is)) : Infinity,
+    );
+    if (typeof rank !== 'number') return { ...rank, leg };
+    ranks.push(rank);
+  }
+  const verdicts: LegDecision[] = [];
+  for (const [leg, facts] of legs.entries()) {
+    const hasBetterPeer = ranks[leg] === Math.min(...ranks) ? 'no' : 'yes';
+    const verdict = decideLeg({ ...facts, hasBetterPeer }, purpose);
+    if (verdict.kind === 'ask') return { ...verdict, leg };
+    verdicts.push(verdict);
+  }
+  return verdicts;
 }
 
 function applyFirstRule<P>(rules: readonly Rule<P>[], is: Is, purpose: P): LegDecision {
@@ -275,13 +284,11 @@ export const ADD_RULES: readonly Rule<AddPurpose>[] = [
 
 // A mirror that starts.
 //
-// A superblock survives wipefs, and usually mkfs and pvcreate too, so it does not prove that a disk still
-// belongs to the mirror. The signatures decide instead: a leg stays in sync only with those of the
-// reference, and no resync destroys a signature that the reference lacks.
+// Nothing that a power cut can produce counts against a leg here. The mirror itself orders such legs.
 //
-// Each in-sync leg is a consistent image, but a mixture of their blocks need not be. If a mount has replayed
-// the journal on leg A, then A's empty journal and B's old inodes together have lost the files. A leg with
-// more doubt than another is therefore the source of nothing.
+// Each in-sync leg is a consistent image, but after an outside write a mixture of their blocks need not be. If a
+// mount has replayed the journal on leg A, then A's empty journal and B's old inodes together have lost the
+// files. A leg with more doubt than another is therefore the source of nothing.
 
 export const START_RULES: readonly Rule<StartPurpose>[] = [
   {
@@ -304,48 +311,17 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     verdict: refuse('stale'),
   },
   {
-    // After `dmio remove`, every in-sync disk was given a new filesystem.
-    name: 'all-sources-reused',
-    when: (is) => is('tag', 'reused') && isSource(is) && is('reference', 'none'),
-    verdict: refuse('no-source'),
-  },
-  {
-    // After `dmio remove`, this disk was given a new filesystem, which a resync would destroy.
-    name: 'reused',
-    when: (is) => is('tag', 'reused'),
-    verdict: leaveOut('has-data'),
-  },
-  {
-    // blkid fails on a leg that is about to be resynced, so nobody knows what the resync would destroy.
-    // An inactive leg is probed again at its re-add.
-    name: 'unprobed-target',
-    when: (is) => isUnprobed(is) && !isSource(is) && !is('state', 'inactive'),
-    verdict: leaveOut('unchecked'),
-  },
-  {
-    // After a crash, one leg has ext4 and the other XFS, and nothing shows which was reformatted.
-    name: 'ambiguous-sources',
-    when: (is) => differsFromReference(is) && isSource(is) && is('reference', 'equal'),
-    verdict: refuse('ambiguous'),
-  },
-  {
-    // The leg has a filesystem or a partition that the reference lacks.
-    name: 'foreign-signature',
-    when: (is) => differsFromReference(is) && is('contentMatch', 'foreign', 'unknown'),
-    verdict: leaveOut('has-data'),
-  },
-  {
-    // wipefs was run on an in-sync leg, so the disk may be meant for something else now. A leg that is not
-    // a source may lack signatures, because its resync restores them.
-    name: 'wiped-source',
-    when: (is) => differsFromReference(is) && isSource(is),
-    verdict: leaveOut('has-data'),
-  },
-  {
     // The operator has repaired the filesystem on this leg in a live system, and wants to keep the result.
     name: 'adopted',
     when: (is) => is('adoption', 'this-leg'),
-    verdict: (is) => ({ kind: 'adopt', suspicion: findSuspicion(is) }),
+    verdict: (is) => ({ kind: 'adopt', suspicion: hasChangedData(is) ? 'modified' : undefined }),
+  },
+  {
+    // The disk has been wiped or given a new filesystem, so it may be meant for something else now.
+    name: 'overwritten-label',
+    when: (is) =>
+      is('label', 'overwritten') && (is('adoption', 'other-leg') || is('hasBetterPeer', 'yes')),
+    verdict: leaveOut('has-data'),
   },
   {
     // The adopted leg can differ from this one anywhere.
@@ -356,126 +332,52 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
   {
     // The usual case, after a clean stop or a crash.
     name: 'intact-source',
-    when: (is) => assessDoubt(is) === 'none' && isSource(is),
+    when: (is) => assessDoubt(is) === 'none' && is('state', 'in-sync'),
     verdict: IN_SYNC,
   },
   {
     // The leg had failed or was resyncing, and only the mirror has written to it.
     name: 'intact-target',
-    when: (is) => assessDoubt(is) === 'none' && is('bitmap', 'complete'),
-    verdict: BITMAP_RESYNC,
-  },
-  {
-    // The leg was restored from an old image of itself.
-    name: 'older-than-the-bitmap',
     when: (is) => assessDoubt(is) === 'none',
-    verdict: FULL_RESYNC,
+    verdict: resyncAsNeeded,
   },
   {
-    // The power failed during a bitmap write, or the disk has lost its last second.
-    name: 'behind',
-    when: (is) => assessDoubt(is) === 'behind' && !isSource(is),
-    verdict: { kind: 'bitmap-resync', suspicion: 'behind' },
+    // The disk has ignored flushes before a power cut.
+    name: 'rolled-back',
+    when: (is) => assessDoubt(is) === 'rolled-back' && is('hasBetterPeer', 'yes'),
+    verdict: { kind: 'full-resync', suspicion: 'rolled-back' },
   },
   {
-    // `mount -a` has found this leg in place of the stopped mirror, so the leg may have the newest files.
-    name: 'mounted-by-mistake',
-    when: (is, { isReadOnly }) =>
-      !isReadOnly &&
-      !isSource(is) &&
-      !is('state', 'inactive') &&
-      mayHaveOutsideChanges(is) &&
-      !is('fstab', 'none'),
-    verdict: (is) => leaveOut(is('fstab', 'listed') ? 'in-fstab' : 'unchecked'),
-  },
-  {
-    // The leg was mounted, repaired by fsck or rolled back, and another leg was not.
-    name: 'doubtful-target',
-    when: (is) => !isSource(is),
-    verdict: (is) => ({ kind: 'full-resync', suspicion: findSuspicion(is) }),
-  },
-  {
-    // The newer leg was mounted elsewhere. This one lacks nothing that the crash cannot explain.
-    name: 'unchanged-source',
-    when: (is) => assessDoubt(is) === 'behind',
-    verdict: IN_SYNC,
+    // The leg was mounted, and another leg was not. The leg may have the only copy of new files.
+    name: 'outside-write',
+    when: (is) => is('hasBetterPeer', 'yes'),
+    verdict: leaveOut('modified'),
   },
   {
     // Every in-sync leg was mounted. The checksums would undo a part of each leg's changes, and would
     // turn the filesystem's superblock into a bad block, so the operator has to adopt one leg. A read-only
     // mirror repairs nothing, and is the way to rescue the data if the changes are really corruption.
     name: 'all-sources-changed',
-    when: (is, { isReadOnly }) => !isReadOnly && wasChanged(is),
+    when: (is, { isReadOnly }) => !isReadOnly && assessDoubt(is) !== 'touched',
     verdict: refuse('modified-source'),
   },
   {
-    // An unreadable disk appears at boot before the intact one, which it would later overwrite. Only an
-    // operator may choose that disk, with `dmio assemble`. An export has no stamp, and is exempt.
-    name: 'better-source-may-be-absent',
-    when: (is, { kind }) =>
-      kind === 'restart' &&
-      assessDoubt(is) !== 'touched' &&
-      assessDoubt(is) !== 'maybe-replayed' &&
-      is('kind', 'local') &&
-      is('peer', 'absent'),
-    verdict: refuse('unchecked'),
-  },
-  {
-    // Every in-sync leg was touched or is damaged, but none shows a write. The best of them stay in
-    // sync despite unknown facts, because a bad sector must not keep a mirror from starting.
+    // All leg files were touched or enlarged, and none shows a write. A time alone must not stop a mirror.
     name: 'best-remaining-source',
     when: always,
     verdict: (is) => ({ kind: 'in-sync', suspicion: findSuspicion(is) }),
   },
 ];
 
-/** The evidence that a leg still has the mirror's signatures, from the best to the worst. */
-export const EVIDENCE_ORDER = ['unchanged', 'unproven', 'written', 'reused'] as const;
-
-/**
- * What a leg's own facts say at a start. The in-sync legs with the least doubt are the sources, and the
- * source with the best evidence is the reference.
- */
-export interface LegRank {
-  readonly kind: 'rank';
-  readonly doubt: (typeof DOUBT_ORDER)[number];
-  readonly evidence: (typeof EVIDENCE_ORDER)[number];
+/** A leg that was restored from an old image of itself lacks more than the bitmaps list. */
+function resyncAsNeeded(is: Is): LegVerdict {
+  return is('bitmap', 'complete') ? BITMAP_RESYNC : FULL_RESYNC;
 }
 
-/** Returns the rank of a leg, or the next fact that the rank depends on. */
-export function rankLeg(facts: LegFacts): LegRank | Question {
-  return evaluate<LegRank>(facts, (is) => ({
-    kind: 'rank',
-    doubt: assessDoubt(is),
-    evidence: assessEvidence(is),
-  }));
-}
-
-function assessDoubt(is: Is): LegRank['doubt'] {
-  const written =
-    wasWrittenWhileStopped(is) && !wasWrittenByAnotherDaemon(is) ? classifyWrite(is) : null;
-  if (written === 'modified') return written;
+function assessDoubt(is: Is): Doubt {
+  if (showsOutsideWrite(is)) return 'modified';
   if (is('state', 'in-sync') && is('recency', 'rolled-back')) return 'rolled-back';
-  if (isUnprobed(is)) return 'unchecked';
-  return written ?? (is('state', 'in-sync') && is('recency', 'behind') ? 'behind' : 'none');
-}
-
-/**
- * Returns true if a source was written or rolled back. Without a changed stamp, a leg that nobody has mounted is
- * merely corrupt, unless that would have had to strike the heads of several disks.
- */
-function wasChanged(is: Is): boolean {
-  if (assessDoubt(is) !== 'modified') return assessDoubt(is) === 'rolled-back';
-  if (is('stamp', 'changed', 'held') || is('mount', 'possible', 'unknown')) return true;
-  // For raw data, a head that differs from the digest of a clean stop is the only sign that a write leaves.
-  if (is('mount', 'no-content') && is('stamp', 'unusable')) return true;
-  return is('head', 'modified') && !is('peer', 'none');
-}
-
-/** Returns true if the leg's content shows a write by another program, or cannot be checked for one. */
-function mayHaveOutsideChanges(is: Is): boolean {
-  if (!wasWrittenWhileStopped(is) || wasWrittenByAnotherDaemon(is)) return false;
-  return classifyWrite(is) === 'modified' || classifyWrite(is) === 'unchecked';
+  return is('stamp', 'changed') && is('body', 'unknown') ? 'touched' : 'none';
 }
 
 function findSuspicion(is: Is): Suspicion | undefined {
@@ -483,74 +385,21 @@ function findSuspicion(is: Is): Suspicion | undefined {
   return doubt === 'none' ? undefined : doubt;
 }
 
-/** Returns what the content says about a leg to which another program may have written. */
-function classifyWrite(is: Is): Suspicion {
-  if (is('head', 'modified') || is('crashEvidence', 'found')) return 'modified';
-  if (is('head', 'intact') && is('crashEvidence', 'ambiguous')) return 'maybe-replayed';
-  if (is('head', 'unknown') || is('crashEvidence', 'unknown') || is('body', 'unknown'))
-    return 'unchecked';
-  return is('body', 'modified') ? 'modified' : 'touched';
-}
-
-function assessEvidence(is: Is): LegRank['evidence'] {
-  if (is('tag', 'reused')) return 'reused';
-  if (wasWrittenWhileStopped(is)) return 'written';
-  return is('tag', 'as-left') ? 'unchanged' : 'unproven';
-}
-
-/** Returns true if the leg is adopted, or else is in sync and no such leg has less doubt. */
-function isSource(is: Is): boolean {
-  if (!is('adoption', 'none')) return is('adoption', 'this-leg');
-  return is('state', 'in-sync') && (assessDoubt(is) === 'none' || !is('peer', 'better'));
-}
-
-/** Returns true if only blkid can tell whether the leg still has the mirror's signatures. */
-function needsProbe(is: Is): boolean {
-  const evidence = assessEvidence(is);
-  return evidence === 'unproven' || evidence === 'written';
-}
-
-/** Returns true if the leg's signatures matter but cannot be read. */
-function isUnprobed(is: Is): boolean {
-  return needsProbe(is) && is('signature', 'unknown');
-}
-
-/** Returns true if the leg's signatures have been read, and are not known to equal the reference's. */
-function differsFromReference(is: Is): boolean {
-  return needsProbe(is) && !is('signature', 'unknown') && !is('contentMatch', 'same');
-}
-
 /**
- * Returns true if anything may have written to the leg since this daemon left it. A usable stamp decides
- * alone: a change without a write is corruption, which a scrub repairs without discarding the whole leg.
+ * Returns true if another program has written to the leg. The data behind a label cannot be written by accident,
+ * and is not examined. Neither is that of a file with an unchanged stamp: a change without a write is corruption,
+ * which the mirror repairs.
  */
-function wasWrittenWhileStopped(is: Is): boolean {
+function showsOutsideWrite(is: Is): boolean {
+  if (!is('label', 'none')) return is('label', 'overwritten');
+  if (is('stamp', 'same', 'left-out')) return is('stamp', 'left-out');
+  return is('head', 'modified') || (is('stamp', 'changed', 'late') && is('body', 'modified'));
+}
+
+/** Returns true if the data of an adopted leg, with or without a label, is not what the mirror left there. */
+function hasChangedData(is: Is): boolean {
   if (is('stamp', 'same')) return false;
-  return is('stamp', 'changed') || cannotRuleOutWrite(is);
-}
-
-/**
- * Returns true if the writes stem from a dmiod, which has tracked them in the bitmaps. The head is checked
- * too, because the superblocks can also look newer after a failed write to the state file.
- */
-function wasWrittenByAnotherDaemon(is: Is): boolean {
-  return (
-    !is('state', 'inactive') &&
-    is('hasRunElsewhere', 'yes') &&
-    is('head', 'intact', 'no-baseline') &&
-    is('crashEvidence', 'none')
-  );
-}
-
-/** Returns true if the leg counts as written by another program, although no changed stamp proves that. */
-function cannotRuleOutWrite(is: Is): boolean {
-  // A program that has held the leg may have written beyond the head.
-  if (is('stamp', 'held')) return true;
-  if (is('head', 'modified', 'unknown')) return true;
-  if (!is('stamp', 'same') && !is('crashEvidence', 'none')) return true;
-  // A crash of a mirror without checksums leaves neither a baseline nor a stamp. The write-intent bitmap
-  // then decides alone, because every such crash would otherwise cost a full resync.
-  return is('head', 'no-baseline') && is('stamp', 'unusable');
+  return (is('label', 'none') && showsOutsideWrite(is)) || is('body', 'modified');
 }
 
 // An inactive leg that returns to a running mirror. The device at its path may be another one by now.
@@ -564,173 +413,70 @@ export const RE_ADD_RULES: readonly Rule<AddPurpose>[] = [
   },
   CURRENT_LEG,
   {
-    // The path now leads to an outdated leg of another mirror, or the leg has run alone (a split brain).
-    name: 'foreign-superblock',
-    when: (is, { by }) => by !== 'force' && is('superblock', 'foreign'),
-    verdict: refuse('foreign-superblock'),
-  },
-  {
-    // The mirror was started from an old clone of its other leg, so this leg has the newer data.
-    name: 'newer-than-the-mirror',
-    when: (is, { by }) => by !== 'force' && is('superblock', 'own') && is('newerWrites', 'yes'),
-    verdict: refuse('newer-writes'),
-  },
-  {
-    // A disk that is still broken answers some probes from the page cache. A full resync would discard
-    // the out-of-sync bitmap, which is enough once the disk works again, so the daemon tries later.
-    name: 'still-unreadable',
-    when: (is, { by }) =>
-      by === 'automatic' &&
-      is('superblock', 'own') &&
-      (is('newerWrites', 'unknown') ||
-        is('head', 'unknown') ||
-        (!is('stamp', 'same') && is('crashEvidence', 'unknown'))),
-    verdict: refuse('unchecked'),
-  },
-  {
-    // blkid fails, so the daemon cannot tell whether the resync would destroy a filesystem.
-    name: 'unprobed',
-    when: (is, { by }) => assessReturn(is, by) === 'unknown',
-    verdict: refuse('unchecked'),
-  },
-  {
     // The usual case: a cable was loose, or a server has restarted.
     name: 'unchanged',
-    when: (is, { by }) => assessReturn(is, by) === 'unchanged' && is('bitmap', 'complete'),
-    verdict: BITMAP_RESYNC,
+    when: (is) => is('superblock', 'own') && assessDoubt(is) === 'none' && is('exportData', 'kept'),
+    verdict: resyncAsNeeded,
   },
   {
-    // The leg was restored from an old image of itself, or the mirror has shrunk without it.
-    name: 'older-than-the-bitmap',
-    when: (is, { by }) => assessReturn(is, by) === 'unchanged',
+    // The server of an export has lost writes that it had reported as durable.
+    name: 'rolled-back',
+    when: (is) => is('superblock', 'own') && assessDoubt(is) === 'none',
     verdict: FULL_RESYNC,
   },
 
-  // The leg's data cannot be trusted. The remaining rules decide whether it may be overwritten.
+  // The device is not as the mirror left it. Only an operator may give up what it holds.
   {
-    // Without --force, `other-data` refuses such a disk. On the leg itself, the partitions are the mirror's data.
+    // On the leg itself, the partitions are the mirror's data.
     ...CURRENT_PARTITION,
     when: (is, purpose) =>
-      purpose.by === 'force' && !is('superblock', 'own') && CURRENT_PARTITION.when(is, purpose),
+      purpose.by === 'force' && !isStillTheLeg(is) && CURRENT_PARTITION.when(is, purpose),
   },
   {
-    // The operator resolves a split brain, or gives up whatever else is on the leg.
+    // The operator resolves a split brain, or gives up whatever else is on the device.
     name: 'forced',
     when: (_, { by }) => by === 'force',
-    verdict: overwriteReturningLeg,
+    verdict: FULL_RESYNC,
   },
   {
-    // The failed disk has been given a new filesystem.
+    // The path now leads to an outdated leg of another mirror, or the leg has run alone (a split brain).
+    name: 'foreign-superblock',
+    when: (is) => is('superblock', 'foreign'),
+    verdict: refuse('foreign-superblock'),
+  },
+  {
+    // Someone has mounted the leg, so it may have the only copy of new files.
+    name: 'outside-write',
+    when: (is, { by }) => by === 'automatic' && isStillTheLeg(is),
+    verdict: refuse('modified'),
+  },
+  {
+    // The operator has copied those files, or does not need them.
+    name: 'discarded-write',
+    when: isStillTheLeg,
+    verdict: FULL_RESYNC,
+  },
+  {
+    // The failed disk has been given a new filesystem, or another disk has received its name.
     name: 'other-data',
-    when: (is) => identifyContent(is) === 'other',
-    verdict: refuse('has-data'),
+    when: (is) => is('superblock', 'own') || !is('signature', 'none'),
+    verdict: (is) => (is('superblock', 'own') ? refuse('has-data') : refuseSignature(is)),
   },
   {
-    // A bad sector in the head makes the probes fail, and only a resync rewrites that sector. The leg's
-    // own superblock and the operator's request are then enough.
-    name: 'repair-by-operator',
-    when: (is, { by }) =>
-      by === 'operator' &&
-      is('superblock', 'own') &&
-      identifyContent(is) === 'unknown' &&
-      is('head', 'unknown'),
-    verdict: overwriteReturningLeg,
-  },
-  {
-    // blkid fails for any other reason, so the leg may hold anything.
-    name: 'unidentified-content',
-    when: (is) => identifyContent(is) === 'unknown',
-    verdict: refuse('unchecked'),
-  },
-
-  // The leg has no signature, or only those of the mirror.
-  {
-    // The operator has put a new disk in place of the failed one. This rule also accepts a leg whose
-    // `newerWrites` a bad sector has left unknown, for the reason given in `repair-by-operator`.
+    // The operator has put a new disk in place of the failed one.
     name: 'chosen-by-operator',
     when: (_, { by }) => by === 'operator',
-    verdict: overwriteReturningLeg,
+    verdict: FULL_RESYNC,
   },
   {
-    // As at a start, the leg may have the newest files, which only an operator can give up.
-    name: 'mounted-by-mistake',
-    when: (is) => is('superblock', 'own') && showsMount(is) && !is('fstab', 'none'),
-    verdict: (is) => refuse(is('fstab', 'listed') ? 'in-fstab' : 'unchecked'),
-  },
-  {
-    // The same disk returns after someone has mounted it, or the same file after a truncation.
-    name: 'same-device',
-    when: (is) => isIdentifiedBySuperblock(is) || is('key', 'same'),
-    verdict: overwriteReturningLeg,
-  },
-  {
-    // A new disk has received the name of the failed one, but may be meant for something else.
-    name: 'other-blank-device',
-    when: (is) => is('signature', 'none') && is('sample', 'zeros'),
-    verdict: refuse('blank'),
-  },
-  {
-    // Another disk has received that name, and holds a backup or data without a signature.
+    // That disk may be meant for something else, or hold data without a signature.
     name: 'other-device',
     when: always,
-    verdict: refuse('not-the-leg'),
+    verdict: (is) => refuse(is('sample', 'zeros') ? 'blank' : 'not-the-leg'),
   },
 ];
 
-/** Returns `unchanged` if the leg's data is what its superblock describes, and may be resynced. */
-function assessReturn(is: Is, by: AddInitiator): 'unchanged' | 'changed' | 'unknown' {
-  if (!isIdentifiedBySuperblock(is) || !is('newerWrites', 'no')) return 'changed';
-  if (wasWrittenWhileInactive(is)) return 'changed';
-  if (is('kind', 'export')) return 'unchanged';
-
-  // Unless the stamp or the tag rules it out, the leg may have been reused under its superblock.
-  if (!is('stamp', 'same') && !is('tag', 'as-left'))
-    return is('contentMatch', 'same') && is('untrackedHead', 'no') ? 'unchanged' : 'changed';
-
-  // Even a disk that is as the mirror left it loses a signature only at an operator's request. After a crash,
-  // the mirror may have started from a reformatted disk, and this leg then has the only real data.
-  if (by !== 'automatic' || is('signature', 'none')) return 'unchanged';
-  if (is('signature', 'unknown') || is('contentMatch', 'unknown')) return 'unknown';
-  return is('contentMatch', 'foreign') ? 'changed' : 'unchanged';
-}
-
-/** Returns true if the leg has its own superblock, and is not an export that has lost data under it. */
-function isIdentifiedBySuperblock(is: Is): boolean {
-  return is('superblock', 'own') && is('exportData', 'kept');
-}
-
-/**
- * Returns true if the leg may have changed since it failed. A failing disk can change without a write, so
- * the head counts even if the stamp is the same.
- */
-function wasWrittenWhileInactive(is: Is): boolean {
-  return is('stamp', 'changed') || (is('superblock', 'own') && cannotRuleOutWrite(is));
-}
-
-/** Returns true if a write to an inactive leg is likely, and not merely impossible to rule out. */
-function showsMount(is: Is): boolean {
-  if (is('stamp', 'same')) return false;
-  return is('stamp', 'changed', 'held') || is('head', 'modified') || is('crashEvidence', 'found');
-}
-
-/** Returns what a full resync would destroy: no signature, a `copy` of the mirror, or `other` data. */
-function identifyContent(is: Is): 'no-signature' | 'copy' | 'other' | 'unknown' {
-  if (is('signature', 'none')) return 'no-signature';
-  if (is('signature', 'unknown') || is('formatMatch', 'unknown')) return 'unknown';
-  if (is('formatMatch', 'other')) return 'other';
-  // A format without a UUID does not identify the data, so the first sectors must be equal. They change
-  // during use, so they are not compared if the device is known to be the leg. An export counts as known,
-  // because an administrator chooses its name, whereas the kernel renumbers disks.
-  if (is('formatMatch', 'same-format') && is('kind', 'local') && !is('key', 'same')) {
-    if (is('startMatch', 'unknown')) return 'unknown';
-    if (is('startMatch', 'different')) return 'other';
-  }
-  if (is('partitionMatch', 'unknown')) return 'unknown';
-  return is('partitionMatch', 'foreign') ? 'other' : 'copy';
-}
-
-/** Returns a full resync, with a suspicion if another program may have written to the leg. */
-function overwriteReturningLeg(is: Is): LegVerdict {
-  if (!wasWrittenWhileInactive(is)) return FULL_RESYNC;
-  return { kind: 'full-resync', suspicion: is('stamp', 'changed') ? 'modified' : 'unchecked' };
+/** A superblock survives wipefs and mkfs, so it identifies a labeled disk only together with the label. */
+function isStillTheLeg(is: Is): boolean {
+  return is('superblock', 'own') && !is('label', 'overwritten');
 }

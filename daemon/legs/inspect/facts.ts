@@ -3,14 +3,10 @@
  * decision asks for them one at a time, and inspect.ts runs the probes. A failed probe yields `unknown`.
  */
 
-/**
- * The values of each fact. The "reference" is the leg whose content counts as the mirror's, and a
- * "signature" is what blkid recognizes, such as a filesystem or a partition table.
- */
+/** The values of each fact. A "signature" is what blkid recognizes, such as a filesystem or a partition table. */
 export const FACT_VALUES = {
   // What the leg is.
 
-  kind: ['local', 'export'],
   /**
    * `own` fits the history of this leg in this mirror, and `foreign` includes a split brain. A bad sector
    * makes a superblock `damaged`, whereas `unknown` means that the leg does not respond.
@@ -22,11 +18,6 @@ export const FACT_VALUES = {
   hasCurrentPartition: ['no', 'yes'],
   /** Whether the mirror's bitmaps list every write since the superblock that is now on the leg. */
   bitmap: ['complete', 'incomplete'],
-  /**
-   * The persistent key, compared with that of the leg that was at this path. The key is a disk's WWID or
-   * serial number, or a file's inode number and birth time. A leg without one is `unknown`.
-   */
-  key: ['same', 'other', 'unknown'],
 
   // What the leg holds.
 
@@ -34,47 +25,19 @@ export const FACT_VALUES = {
   /** Samples of the raw content. */
   sample: ['zeros', 'data', 'unknown'],
 
-  // How the leg compares with the reference.
+  // Whether another program has written to the leg since the mirror left it (outside-writes.ts).
 
-  /** The signature of the leg as a whole. `same-format` applies to a format that has no UUID. */
-  formatMatch: ['same-uuid', 'same-format', 'other', 'unknown'],
-  /** The first 68 KiB, byte by byte. */
-  startMatch: ['equal', 'different', 'unknown'],
-  /** `foreign` if the leg has a partition, or a signature in one, that the reference lacks. */
-  partitionMatch: ['known', 'foreign', 'unknown'],
+  /** The label at the start of a disk. A plain leg has `none`. */
+  label: ['none', 'intact', 'overwritten'],
   /**
-   * All signatures of the leg and of its partitions. `foreign` if the reference lacks one of them. The
-   * reference itself is `same`, and an absent reference counts as blank.
+   * The modification time of a file, compared with its write stamp (write-stamps.ts). `late`: no stamp exists,
+   * and the time is later than a crash explains. `left-out`: an earlier start has found an outside write.
    */
-  contentMatch: ['same', 'fewer', 'foreign', 'unknown'],
-
-  // Whether another program has written to the leg since the mirror left it.
-
-  /**
-   * The write stamp: a file's timestamp or a disk's write counter. `held`: another program has had the
-   * leg open. `unusable`: a reboot has reset the counter. `none`: a crash has left no stamp.
-   */
-  stamp: ['same', 'changed', 'held', 'unusable', 'none'],
-  /**
-   * The first 2 MiB and the other ranges that a mount changes (volumes.ts), compared with the digest in this
-   * host's stamp, or with the checksums on the leg.
-   */
-  head: ['intact', 'no-baseline', 'modified', 'unknown'],
-  /** As much of the other data as a start has time to read. */
+  stamp: ['same', 'changed', 'late', 'left-out', 'none'],
+  /** The first 2 MiB of a plain leg. `intact` means that nothing there contradicts the checksums. */
+  head: ['intact', 'modified', 'unknown'],
+  /** All data, as far as a start has time to read it. `intact` means that every block has been verified. */
   body: ['intact', 'modified', 'unknown'],
-  /**
-   * Evidence of a write after an unclean stop, which dirty regions hide from `head` (leg-image.ts).
-   * `ambiguous`: either every in-sync leg was mounted, or the crash came within seconds of an unmount.
-   */
-  crashEvidence: ['none', 'ambiguous', 'found', 'unknown'],
-  /**
-   * Whether the leg has the signatures with which the mirror left it. A daemon that gives up a disk stores a
-   * hash of their UUIDs in the superblock (../content-tag.ts), and a disk that no longer matches is `reused`.
-   * An unchanged stamp or digest also proves `as-left`.
-   */
-  tag: ['as-left', 'none', 'reused'],
-  /** Whether an entry of /etc/fstab may have mounted the leg while the mirror was stopped (fstab-entry.ts). */
-  fstab: ['none', 'listed', 'unknown'],
 
   // For a new mirror.
 
@@ -92,23 +55,14 @@ export const FACT_VALUES = {
    * could not be opened, because an unidentified process holds it.
    */
   state: ['in-sync', 'resyncing', 'inactive', 'contested'],
-  /** Whether an in-sync leg has the last bitmap writes (core/mirror/bitmap/sync-marker.ts). */
-  recency: ['current', 'behind', 'rolled-back'],
+  /** `rolled-back` if an in-sync leg has lost a durable bitmap write (core/mirror/bitmap/sync-marker.ts). */
+  recency: ['current', 'rolled-back'],
   /** The leg that the operator has named with `--adopt`. */
   adoption: ['none', 'this-leg', 'other-leg'],
   /** `running` if the superblock of a contested leg has an update that the open legs lack. */
   holder: ['idle', 'running', 'unknown'],
-  /** Whether the superblocks suggest that a daemon has run the mirror since the state file was written. */
-  hasRunElsewhere: ['no', 'yes'],
-  /**
-   * `better`: another in-sync leg has less doubt (`rankLeg`). `absent`: none has, but one is missing.
-   * `none`: this is the only in-sync leg.
-   */
-  peer: ['better', 'absent', 'no-better', 'none'],
-  /** `ruled-out`: the leg's filesystems show that nobody has mounted them. `no-content`: blkid finds nothing. */
-  mount: ['ruled-out', 'no-content', 'possible', 'unknown'],
-  /** Whether the reference has better evidence (`rankLeg`) than this leg. `none`: no leg qualifies. */
-  reference: ['better', 'equal', 'none'],
+  /** Whether another in-sync leg has less doubt. `decideStart` determines this fact. */
+  hasBetterPeer: ['no', 'yes'],
 
   // For a re-add.
 
@@ -117,13 +71,6 @@ export const FACT_VALUES = {
    * because its image was replaced. A local leg counts as `kept`.
    */
   exportData: ['kept', 'lost', 'unknown'],
-  /**
-   * Whether the leg has writes that the mirror lacks, because the mirror was started from a clone. The
-   * superblocks can then be equal, so the probe looks for data that the mirror's bitmaps do not explain.
-   */
-  newerWrites: ['no', 'yes', 'unknown'],
-  /** Whether the first 2 MiB have such data. Unlike `head`, this needs neither a digest nor checksums. */
-  untrackedHead: ['no', 'yes', 'unknown'],
 } as const;
 
 export type FactName = keyof typeof FACT_VALUES;

@@ -3,31 +3,16 @@
  * the probes of a leg's content and the messages that several commands share.
  */
 import { assert } from '../../../core/base/assert.ts';
-import { sectorsFloor } from '../../../core/base/units.ts';
-import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import type { LegRefusalReason, Refusal } from '../../../core/control/refusal.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import type { OpenLegs } from '../open-legs.ts';
-import { readRange } from '../sector-io.ts';
 import { findCurrentPartition } from './current-leg.ts';
 import { decideLeg, type LegDecision, type LegPurpose } from './decide.ts';
-import {
-  FACT_VALUES,
-  type FactName,
-  type FactValue,
-  type LegFacts,
-  type Question,
-} from './facts.ts';
+import { FACT_VALUES, type FactName, type FactValue, type LegFacts } from './facts.ts';
 import { probeContent, type Content } from './probe.ts';
-import {
-  findForeignSignature,
-  listPartitionSignatures,
-  listSignatures,
-  type Signature,
-} from './signatures.ts';
 
 /** The value of a fact, optionally with a note that describes the finding in an error message. */
 export type Finding<F extends FactName> = FactValue<F> | readonly [FactValue<F>, note: string];
@@ -40,14 +25,14 @@ export interface LegInspection {
   readonly facts: LegFacts;
   /** The notes of the findings. `error` is the message of the last probe that failed. */
   readonly notes: Partial<Record<FactName | 'error', string>>;
-  /** Gathers facts until `rule` asks no more questions, and returns its result. */
-  resolve<T extends { kind: string }>(rule: (facts: LegFacts) => T | Question): Promise<T>;
+  /** Runs the probe of one fact, and adds the result to `facts`. */
+  gather(fact: FactName): Promise<void>;
   decide(purpose: LegPurpose): Promise<LegDecision>;
 }
 
 /** Returns the inspection of a leg, which runs a probe only when its fact is needed. */
 export function inspectLeg(path: string, probes: Probes): LegInspection {
-  const facts: LegFacts = { kind: isLegUri(path) ? 'export' : 'local' };
+  const facts: LegFacts = {};
   const notes: LegInspection['notes'] = {};
   async function gather(fact: FactName): Promise<void> {
     const probe = probes[fact];
@@ -62,16 +47,14 @@ export function inspectLeg(path: string, probes: Probes): LegInspection {
       notes.error = describeError(error);
     }
   }
-  const isQuestion = (result: { kind: string }): result is Question => result.kind === 'ask';
-  const resolve: LegInspection['resolve'] = async (rule) => {
-    for (let result = rule(facts); ; result = rule(facts)) {
-      if (!isQuestion(result)) return result;
+  async function decide(purpose: LegPurpose): Promise<LegDecision> {
+    for (;;) {
+      const result = decideLeg(facts, purpose);
+      if (result.kind !== 'ask') return result;
       await gather(result.fact);
     }
-  };
-  const decide = (purpose: LegPurpose) =>
-    resolve<LegDecision>((known) => decideLeg(known, purpose));
-  return { path, facts, notes, resolve, decide };
+  }
+  return { path, facts, notes, gather, decide };
 }
 
 /** Returns a function that calls `compute` at most once. */
@@ -84,75 +67,28 @@ export function once<T>(compute: () => Promise<T>): () => Promise<T> {
  * Returns the signature of an open leg, or undefined if it has none or was just created.
  * @throws Error if the leg cannot be read or blkid fails
  */
-export async function probeLeg(
-  legs: OpenLegs,
-  path: string,
-  device = legs.getBlockDeviceOrAbsent(path),
-): Promise<Content | undefined> {
-  return legs.created.includes(path) ? undefined : probeContent(device);
+export async function probeLeg(legs: OpenLegs, path: string): Promise<Content | undefined> {
+  return legs.created.includes(path) ? undefined : probeContent(legs.getBlockDeviceOrAbsent(path));
 }
 
-/**
- * Returns the probes that identify the content of an open leg and compare it with the reference.
- * @param device the view of the leg through which to read
- */
+/** Returns the probes that find out what overwriting an open leg would destroy. */
 export function createContentProbes(
   legs: OpenLegs,
   path: string,
-  getReference: () => Promise<BlockDevice>,
-  device = legs.getBlockDeviceOrAbsent(path),
-  getContent = once(() => probeLeg(legs, path, device)),
+  getContent = () => probeLeg(legs, path),
 ): Probes {
-  const compare = async (list: typeof listSignatures) =>
-    compareSignatures(
-      await list(device, legs.blockBytes),
-      await list(await getReference(), legs.blockBytes),
-    );
   return {
     async signature() {
       const content = await getContent();
       return content === undefined ? 'none' : ['found', content.description];
     },
     async hasCurrentPartition() {
-      const found = await findCurrentPartition(device);
+      const found = await findCurrentPartition(legs.getBlockDeviceOrAbsent(path));
       return found === undefined
         ? 'no'
         : ['yes', `mirror ${found.mirrorName} (UUID ${found.mirrorUuid})`];
     },
-    async formatMatch() {
-      const own = await getContent();
-      const other = await probeContent(await getReference());
-      if (own?.id !== other?.id) return 'other';
-      if (own?.id !== undefined) return 'same-uuid';
-      return own?.description === other?.description ? 'same-format' : 'other';
-    },
-    startMatch: async () =>
-      (await haveEqualHeads(device, await getReference())) ? 'equal' : 'different',
-    async partitionMatch() {
-      const finding = await compare(listPartitionSignatures);
-      return typeof finding === 'string' ? 'known' : finding;
-    },
-    contentMatch: () => compare(listSignatures),
   };
-}
-
-/** Returns the fact `contentMatch` for a leg with the signatures `own`. */
-export function compareSignatures(
-  own: readonly Signature[],
-  wanted: readonly Signature[],
-): 'same' | 'fewer' | readonly ['foreign', string] {
-  const foreign = findForeignSignature(own, wanted);
-  if (foreign !== undefined) return ['foreign', foreign.description];
-  return findForeignSignature(wanted, own) === undefined ? 'same' : 'fewer';
-}
-
-/** Two legs that agree in this many sectors have the same superblock of any common filesystem. */
-const HEAD_SECTORS = sectorsFloor(68 * 1024);
-
-/** Returns true if the first 68 KiB of the two devices are identical. */
-export async function haveEqualHeads(one: BlockDevice, other: BlockDevice): Promise<boolean> {
-  const sectors = Math.min(HEAD_SECTORS, one.sectors, other.sectors);
-  return (await readRange(one, 0, sectors)).equals(await readRange(other, 0, sectors));
 }
 
 /**

@@ -39,7 +39,6 @@ export async function decideNewLegs(mirror: NewMirror): Promise<ReadonlyMap<stri
   const [first = ''] = paths;
   const isRetry = isPartiallyCreated(marked, paths);
   const current = mirror.replacesMirror ? [] : listCurrentLegs(marked);
-  const getFirst = () => Promise.resolve(legs.getBlockDeviceOrAbsent(first));
   const verdicts = new Map<string, LegVerdict>();
   const refusals: { readonly order: number; readonly error: ControlError }[] = [];
   for (const path of paths) {
@@ -47,7 +46,7 @@ export async function decideNewLegs(mirror: NewMirror): Promise<ReadonlyMap<stri
     const sizeRule = new SizeRule(mirror, path, getContent);
     const metadata = marked.find((leg) => leg.path === path)?.metadata;
     const leg = inspectLeg(path, {
-      ...createContentProbes(legs, path, getFirst, legs.getBlockDeviceOrAbsent(path), getContent),
+      ...createContentProbes(legs, path, getContent),
       superblock: () => (isRetry ? 'none' : classifySuperblock(path, metadata)),
       isCurrentElsewhere: () => (current.some((found) => found.path === path) ? 'yes' : 'no'),
       hasEmptyLeg: () => (emptyLegs.length > 0 ? 'yes' : 'no'),

@@ -26,7 +26,6 @@ export interface Content {
   readonly description: string;
   /** The UUID or serial number, which all copies of the content share; undefined if the format has none. */
   readonly id: string | undefined;
-  readonly label?: string | undefined;
   /** Where the content ends on the device, or undefined if that cannot be determined. */
   readonly extent: Extent | undefined;
 }
@@ -79,27 +78,17 @@ const KINDS = new Map([
  * Returns the content of the device, or undefined if it has no known signature.
  * @throws Error if the device cannot be read or blkid fails
  */
-export function probeContent(device: BlockDevice): Promise<Content | undefined> {
-  return probePartition(device, 0, device.sectors);
-}
-
-/** Like `probeContent`, for the sector range [from, to). */
-export async function probePartition(
-  device: BlockDevice,
-  from: number,
-  to: number,
-): Promise<Content | undefined> {
-  const chunks = await readNonZeroChunks(device, from, to, {
+export async function probeContent(device: BlockDevice): Promise<Content | undefined> {
+  const sample = await readNonZeroChunks(device, 0, device.sectors, {
     startSectors: SAMPLE_START_SECTORS,
     endSectors: SAMPLE_END_SECTORS,
   });
-  if (chunks.length === 0) return undefined;
-  const sample = chunks.map(({ sector, bytes }) => ({ sector: sector - from, bytes }));
+  if (sample.length === 0) return undefined;
   const head = sample.find(({ sector }) => sector === 0)?.bytes ?? Buffer.alloc(0);
   const extra = findExtraSignature(head);
   if (extra !== undefined) return extra;
-  const file = from === 0 ? findFile(device) : undefined;
-  const found = await (file?.runCall(runBlkid) ?? runBlkidOnSample(sample, to - from));
+  const file = findFile(device);
+  const found = await (file?.runCall(runBlkid) ?? runBlkidOnSample(sample, device.sectors));
   if (found === 'nothing') return undefined;
   if (found === 'ambivalent') {
     return { description: 'a mix of conflicting signatures', id: undefined, extent: undefined };
@@ -159,8 +148,6 @@ function describeTags(tags: BlkidTags, head: Buffer, logicalBlockBytes: number):
   return {
     description: `${kind ?? 'a volume'} (${format})`,
     id: tags.get('UUID') ?? tags.get('PTUUID'),
-    // blkid puts a backslash before each space and shell character.
-    label: tags.get('LABEL')?.replace(/\\(.)/g, '$1'),
     extent: isHybrid ? undefined : readExtent(format, head, logicalBlockBytes),
   };
 }

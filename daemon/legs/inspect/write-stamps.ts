@@ -1,79 +1,70 @@
 /**
- * Reveals writes that other programs made to a leg while the mirror was not using it.
+ * Remembers how the mirror has left a plain leg, so that later writes by other programs can be detected.
  *
- * A leg may be mounted for inspection, repaired by fsck, or restored from a backup. The mirror's
- * bitmaps do not record such writes, so a bitmap resync would leave the legs different. However,
- * the writes do change the timestamp of a file, or the kernel's write counter of a disk. That value
- * and the leg's key are saved in the device record as a "write stamp". A stamp is taken after the
- * mirror's last write to a leg: when the leg fails, and for all active legs when the device stops.
+ * A "write stamp" holds the identity and the modification time of a file, and is saved in the device record. A
+ * stamp is taken after the mirror's last write to a leg: when the leg fails, and for all active legs when the
+ * device stops. At a stop, a plain file or disk also gets digests of its first 2 MiB and of its superblocks, which
+ * need no checksums.
  *
- * After the daemon is killed, the active legs have no stamps, and only the write-intent bitmap says
- * where they may differ. Comparing the timestamps of the legs would not help, because a resync or
- * repair writes to only one leg, and filesystems persist timestamps much later than data.
- *
- * A disk's counter is useless after a reboot, and that of a partition covers the whole disk. NBD
- * exports have no counter at all. Such a leg is judged by its first 2 MiB instead (modified.ts).
+ * A crash leaves no stamps. The time in the superblock then takes their place.
  */
+import { createHash } from 'node:crypto';
+import { fstat } from 'node:fs';
+import { uptime } from 'node:os';
+import { promisify } from 'node:util';
 import type { BlockDevice } from '../../../core/block/device.ts';
+import { locateSuperblocks } from '../../../core/mirror/format/layout.ts';
+import type { Superblock } from '../../../core/mirror/format/superblock.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
-import type { FileDevice } from '../../host/files/file-device.ts';
-import { RemoteLeg } from '../../nbd/remote/leg.ts';
-import type { DeviceRecordWriter, WriteStamp } from '../../state/device-record.ts';
-import { readLegIdentity, type LegIdentity } from '../identity.ts';
+import { FileDevice } from '../../host/files/file-device.ts';
+import type { ContentDigests, DeviceRecordWriter, WriteStamp } from '../../state/device-record.ts';
+import { identifyFile } from '../identity.ts';
+import type { LegDevice } from '../open-leg.ts';
 import type { OpenLegs } from '../open-legs.ts';
+import { readRange } from '../sector-io.ts';
 import type { FactValue } from './facts.ts';
-import { readContentDigests } from './modified.ts';
-import { hasPartitions } from './signatures.ts';
+import { HEAD_SECTORS } from './unexpected-data.ts';
 
-/** A leg's identity before it was closed, for comparison with the file or disk found when it is reopened. */
-export interface LegBaseline {
-  readonly identity: LegIdentity | undefined;
-  /** True if other programs had the opportunity to write to the leg since `identity` was read. */
-  readonly wasUnlocked: boolean;
-}
+/** A mirror that is being written updates its superblocks about every 10 seconds. */
+const MAX_SUPERBLOCK_AGE_MS = 60_000;
 
 /**
- * Returns whether `current` is the file or disk of the baseline, unmodified and not shrunk (`same`), or
- * modified (`changed`). Returns undefined if neither is certain.
+ * Returns the fact `stamp`.
+ * @param stamps the stamps among which a file finds its own by its identity, because legs can swap paths
+ * @param atPath the stamp for the leg's path
+ * @param superblock the leg's own superblock
  */
-export function compareWithBaseline(
-  { identity, wasUnlocked }: LegBaseline,
-  current: LegIdentity,
-): 'same' | 'changed' | undefined {
-  if (identity === undefined || identity.key === null || identity.key !== current.key)
-    return undefined;
-  if (wasUnlocked && (identity.written === null || current.written === null)) return undefined;
-  if (wasUnlocked && identity.written !== current.written) return 'changed';
-  return current.sectors < identity.sectors ? undefined : 'same';
-}
-
-/** Returns the fact `stamp` for a leg that cannot be compared with its stamp, or has none. */
-export function classifyStamp(stamp: WriteStamp | undefined): FactValue<'stamp'> {
-  if (stamp === undefined) return 'none';
-  return stamp.wasInUse === true ? 'held' : 'unusable';
-}
-
-/**
- * Returns true if the write stamps prove that no other program has changed the signature of a leg.
- * A leg that cannot be read yields false.
- * @param reader the view of the leg through which to read
- */
-export async function isAsLeft(
-  leg: FileDevice,
+export async function classifyStamp(
+  device: LegDevice | undefined,
   stamps: readonly WriteStamp[],
-  reader: BlockDevice,
-): Promise<boolean> {
-  try {
-    const now = await readLegIdentity(leg);
-    if (stamps.some(({ key, written }) => key === now.key && written === now.written)) return true;
-    if (stamps.every(({ content }) => content === undefined)) return false;
-    const { head } = await readContentDigests(reader);
-    // The digest does not cover the signatures in partitions.
-    return stamps.some(({ content }) => content?.head === head) && !(await hasPartitions(reader));
-  } catch {
-    return false;
-  }
+  atPath: WriteStamp | undefined,
+  superblock: Superblock | undefined,
+): Promise<FactValue<'stamp'>> {
+  // A daemon has used the leg since such a stamp was taken, on another host or without saving the record.
+  const isOutdated = ({ takenAtMs = Infinity }: WriteStamp): boolean =>
+    (superblock?.writtenAtMs ?? 0) > takenAtMs;
+  if (atPath !== undefined && wasLeftOut(atPath) && !isOutdated(atPath)) return 'left-out';
+  const now = await readFileTime(device).catch(() => null);
+  if (now === null) return 'none';
+  const stamp = stamps.find(({ key }) => key === now.key);
+  if (stamp?.written === now.written) return 'same';
+  if (stamp !== undefined && !isOutdated(stamp)) return 'changed';
+  if (superblock === undefined) return 'none';
+  // A power cut can keep the time of the mirror's last write on one leg and lose it on another.
+  const bootMs = Date.now() - uptime() * 1000;
+  const explainedMs = Math.max(superblock.writtenAtMs + MAX_SUPERBLOCK_AGE_MS, bootMs);
+  return Number(now.written) / 1e6 > explainedMs ? 'late' : 'none';
+}
+
+/** Keeps the daemon from overwriting the leg by itself, even if the evidence cannot be found again. */
+export function markAsModified(legs: OpenLegs, path: string): void {
+  legs.setWriteStamp(path, { key: '', written: '', takenAtMs: Date.now(), wasModified: true });
+}
+
+/** Returns true if the stamp stems from `markAsModified`. */
+export function wasLeftOut(stamp: WriteStamp | undefined): boolean {
+  return (stamp?.wasModified ?? stamp?.wasInFstab) === true;
 }
 
 /**
@@ -91,7 +82,7 @@ export function restoreInactiveStamps(
     const stamp = left[path];
     if (stamp === undefined || (isActiveState(state) && !legs.isReadOnly)) continue;
     if (!legs.isOpen(path) || suspects.includes(path))
-      legs.setWriteStamp(path, { ...legs.writeStamps.get(path), ...stamp });
+      legs.setWriteStamp(path, { ...stamp, ...legs.writeStamps.get(path) });
   }
 }
 
@@ -111,13 +102,13 @@ export async function saveWriteStamps(
     const device = legs.devices.get(path);
     // A read-only mirror cannot resync a modified leg, so a new stamp must not erase the evidence.
     const isStamped = (!isActiveState(state) || legs.isReadOnly) && legs.writeStamps.has(path);
-    if (isStamped || device === undefined || device instanceof RemoteLeg) continue;
+    if (isStamped || !(device instanceof FileDevice)) continue;
     const stamp = await readWriteStamp(device).catch(() => null);
-    const reader = legs.getBlockDevice(path) ?? device;
-    const content = await readContentDigests(
-      reader,
-      deviceSectors === 0 ? reader.sectors : deviceSectors - legs.getDataOffset(path),
-    ).catch(() => null);
+    const reader = legs.getBlockDeviceOrAbsent(path);
+    const content =
+      legs.getDataOffset(path) > 0
+        ? null
+        : await readContentDigests(reader, deviceSectors || reader.sectors).catch(() => null);
     if (content !== null) legs.setWriteStamp(path, { key: '', written: '', ...stamp, content });
     else if (stamp !== null) legs.setWriteStamp(path, stamp);
   }
@@ -125,17 +116,36 @@ export async function saveWriteStamps(
 }
 
 /**
- * Returns the stamp of a leg that the mirror no longer writes to, or null if the leg has no
- * reliable stamp.
+ * Returns the stamp of a file that the mirror no longer writes to, or null for a disk.
+ * @throws Error if the file cannot be synced. Its time may then still change, or revert after a reboot.
  */
 export async function readWriteStamp(device: FileDevice): Promise<WriteStamp | null> {
-  // Fsync a regular file (`canExtend`) before reading its timestamp. The timestamp is otherwise
-  // persisted long after the data, so a power failure could restore an older one. An fsync error on
-  // a failed disk is ignored.
-  if (device.canExtend) await device.fsync().catch(() => undefined);
-  const { key, written, isShared } = await readLegIdentity(device);
-  // Use a disk's write counter as a stamp only if the mirror used direct I/O, because a disk counts
-  // buffered writes only at writeback, perhaps 30 seconds later.
-  const isAllCounted = device.canExtend || device.isDirect;
-  return isShared || !isAllCounted || key === null || written === null ? null : { key, written };
+  if (device.canExtend) await device.fsync();
+  const time = await readFileTime(device);
+  return time && { ...time, takenAtMs: Date.now() };
+}
+
+async function readFileTime(device: LegDevice | undefined): Promise<WriteStamp | null> {
+  if (!(device instanceof FileDevice) || !device.canExtend) return null;
+  const stats = await device.runCall((fd) => promisify(fstat)(fd, { bigint: true }));
+  return { key: identifyFile(stats), written: String(stats.mtimeNs) };
+}
+
+/**
+ * Returns hashes of the first 2 MiB of a leg and of the superblocks that were placed for a size of `sectors`.
+ * @throws ControlError with code `io`
+ */
+export async function readContentDigests(
+  device: BlockDevice,
+  sectors: number,
+): Promise<ContentDigests> {
+  const hashRange = async (from: number, to: number): Promise<string> =>
+    createHash('sha256')
+      .update(await readRange(device, from, to))
+      .digest('hex');
+  return {
+    head: await hashRange(0, Math.min(HEAD_SECTORS, sectors)),
+    tail: await hashRange(Math.max(0, locateSuperblocks(sectors).b), sectors),
+    sectors,
+  };
 }

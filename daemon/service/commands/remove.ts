@@ -7,7 +7,6 @@ import { checkNoClients, listOutOfSyncLegs } from '../../devices/close.ts';
 import type { Device } from '../../devices/device.ts';
 import { FailedDevice } from '../../devices/failed-device.ts';
 import type { DeviceManager } from '../../devices/manager.ts';
-import { tagReleasedDisk } from '../../legs/content-tag.ts';
 import { releaseLegs, createWriter } from '../../legs/writer.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { isManagedExternally, type DeviceRecord } from '../../state/device-record.ts';
@@ -98,9 +97,6 @@ function checkNotAttached(name: string, attachments: Attachments): void {
 
 async function removeRunning(manager: DeviceManager, device: Device): Promise<Removed> {
   const { name, currentLegs, recordWriter } = device;
-  const { environment } = manager.context;
-  const isTagged = device.kind === 'mirror';
-  const disks = currentLegs.openPaths.filter((leg) => isTagged && currentLegs.isOpenDisk(leg));
   const flushError = await manager.stop(device);
   const record = recordWriter.current;
   const lastState = record.mirror;
@@ -110,7 +106,6 @@ async function removeRunning(manager: DeviceManager, device: Device): Promise<Re
     manager.devices.set(name, new FailedDevice(name, error, record));
     throw error;
   }
-  await Promise.all(disks.map((disk) => tagReleasedDisk(disk, environment)));
   return { lastState, warnings: await currentLegs.releaseClaims(), flushError };
 }
 

@@ -81,8 +81,7 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    `${DEGRADED} contains other data. Check that the mirror has the data that you expect. ` +
-      'If that data is on the leg instead, run: dmio remove data && dmio assemble --force /srv/b.img. ' +
+    `${DEGRADED} contains other data, or has lost its superblock or label. ` +
       `To overwrite the leg, run: ${RE_ADD} --force`,
     degraded({
       recovery: {

@@ -4,6 +4,7 @@ import {
   ADD_RULES,
   CREATE_RULES,
   decideLeg,
+  decideStart,
   RE_ADD_RULES,
   START_RULES,
   type CreatePurpose,
@@ -35,9 +36,7 @@ const PURPOSES: readonly LegPurpose[] = [
     .flatMap((purpose) => BOOLEANS.map((assumeClean) => ({ ...purpose, assumeClean })))
     .flatMap((purpose) => BOOLEANS.map((hasExplicitSize) => ({ ...purpose, hasExplicitSize })))
     .flatMap((purpose) => BOOLEANS.map((isReadOnly) => ({ ...purpose, isReadOnly }))),
-  ...(['assemble', 'restart'] as const).flatMap((kind) =>
-    BOOLEANS.map((isReadOnly) => ({ kind, isReadOnly })),
-  ),
+  ...BOOLEANS.map((isReadOnly) => ({ kind: 'start', isReadOnly }) as const),
   ...INITIATORS.map((by) => ({ kind: 'add', by }) as const),
   ...INITIATORS.map((by) => ({ kind: 're-add', by }) as const),
 ];
@@ -55,26 +54,15 @@ function listCases(purpose: LegPurpose, facts: LegFacts = {}): Case[] {
 const CASES = PURPOSES.flatMap((purpose) => listCases(purpose));
 
 const isForced = ({ purpose }: Case): boolean => 'by' in purpose && purpose.by === 'force';
-const isStart = ({ purpose }: Case): boolean => !('by' in purpose);
 const isTrusted = ({ verdict }: Case): boolean =>
   verdict.kind === 'bitmap-resync' || verdict.kind === 'in-sync';
-/** Nothing is written to an inactive leg before its re-add. */
-const isOverwritten = ({ verdict, facts }: Case): boolean =>
-  verdict.kind === 'full-resync' && facts.state !== 'inactive';
-const getPermission = (one: Case): number => (isTrusted(one) ? 2 : Number(isOverwritten(one)));
-
-const countUnknown = ({ facts }: Case): number =>
-  Object.values(facts).filter((value) => value === 'unknown').length;
-
-/** The exceptions that decide.ts describes. */
-const isBestSource = ({ facts, verdict }: Case): boolean =>
-  verdict.kind === 'in-sync' && verdict.suspicion !== undefined && facts.peer !== 'better';
-const isRepair = ({ purpose, facts, verdict }: Case): boolean =>
-  purpose.kind === 're-add' &&
-  purpose.by === 'operator' &&
-  facts.superblock === 'own' &&
-  verdict.kind === 'full-resync' &&
-  (facts.head === 'unknown' || facts.newerWrites === 'unknown');
+const isOverwritten = ({ verdict }: Case): boolean => verdict.kind === 'full-resync';
+/** True if the daemon decides without an operator, and may write to the leg. */
+const isAutomatic = ({ purpose, facts }: Case): boolean =>
+  purpose.kind === 'start'
+    ? !purpose.isReadOnly && facts.adoption === 'none'
+    : purpose.by === 'automatic' && purpose.kind === 're-add';
+const isUsed = (one: Case): boolean => isTrusted(one) || isOverwritten(one);
 
 /** Checks that `isSelected` applies to some cases, and that `holds` is true for all of them. */
 function expectAll(isSelected: (one: Case) => boolean, holds: (one: Case) => boolean): void {
@@ -87,7 +75,7 @@ describe('for all purposes and facts', () => {
   it.each([
     ['create', CREATE_RULES],
     ['add', ADD_RULES],
-    ['restart', START_RULES],
+    ['start', START_RULES],
     ['re-add', RE_ADD_RULES],
   ] as const)('each rule for a %s has its own name and decides some case', (kind, rules) => {
     const used = CASES.filter(({ purpose }) => purpose.kind === kind).map(
@@ -96,25 +84,24 @@ describe('for all purposes and facts', () => {
     expect([...new Set(used)].sort()).toEqual(rules.map(({ name }) => name).sort());
   });
 
-  it('an unknown fact permits no more than any known value, unless --force is given', () => {
+  it("no device without the leg's superblock is overwritten on an unknown fact, unless --force is given", () => {
     expectAll(
-      (one) => getPermission(one) > 0 && !isForced(one) && !isBestSource(one) && !isRepair(one),
-      (one) =>
-        (Object.keys(one.facts) as FactName[])
-          .filter((fact) => one.facts[fact] === 'unknown')
-          .flatMap((fact) => FACT_VALUES[fact].map((value) => ({ ...one.facts, [fact]: value })))
-          .flatMap((facts) => listCases(one.purpose, facts))
-          .filter((other) => countUnknown(other) < countUnknown(one))
-          // A leg with fewer signatures cannot be a source, but a resync destroys nothing on it.
-          .filter((other) => !(isOverwritten(one) && other.facts.contentMatch === 'fewer'))
-          .every((other) => getPermission(other) >= getPermission(one)),
+      (one) => isUsed(one) && 'by' in one.purpose && !isForced(one),
+      ({ facts }) => facts.superblock === 'own' || !Object.values(facts).includes('unknown'),
     );
   });
 
-  it('an existing mirror trusts no leg on an unknown fact if it has a better leg, even with --force', () => {
+  it('a leg that cannot be read is treated like an intact one, unless its time has changed', () => {
+    const FACTS: readonly FactName[] = ['head', 'body'];
+    const listUnknown = ({ facts }: Case) => FACTS.filter((fact) => facts[fact] === 'unknown');
     expectAll(
-      (one) => one.purpose.kind !== 'create' && isTrusted(one) && !isBestSource(one),
-      ({ facts }) => !Object.values(facts).includes('unknown'),
+      (one) => listUnknown(one).length > 0 && one.facts.stamp !== 'changed',
+      (one) =>
+        listUnknown(one).every(
+          (fact) =>
+            JSON.stringify(decideLeg({ ...one.facts, [fact]: 'intact' }, one.purpose)) ===
+            JSON.stringify(one.verdict),
+        ),
     );
   });
 
@@ -122,58 +109,53 @@ describe('for all purposes and facts', () => {
     expectAll(
       (one) => one.purpose.kind === 're-add' && isTrusted(one),
       ({ facts }) =>
-        facts.exportData === 'kept' &&
-        facts.stamp !== 'changed' &&
-        facts.stamp !== 'held' &&
-        facts.superblock === 'own' &&
-        facts.newerWrites === 'no' &&
-        facts.bitmap === 'complete',
+        facts.exportData === 'kept' && facts.superblock === 'own' && facts.bitmap === 'complete',
     );
   });
 
-  it('a starting mirror trusts a written leg only if another daemon has tracked the writes', () => {
+  it('the daemon by itself neither trusts nor overwrites a leg that shows an outside write', () => {
     expectAll(
-      (one) => isStart(one) && isTrusted(one) && !isBestSource(one),
+      (one) => isAutomatic(one) && isUsed(one),
       ({ facts }) =>
-        facts.head !== 'modified' &&
-        facts.tag !== 'reused' &&
-        (facts.hasRunElsewhere === 'yes' || (facts.stamp !== 'changed' && facts.stamp !== 'held')),
+        facts.label === 'intact' ||
+        (facts.label === 'none' && facts.stamp === 'same') ||
+        (facts.label === 'none' &&
+          facts.stamp !== 'left-out' &&
+          facts.head !== 'modified' &&
+          facts.body !== 'modified'),
     );
   });
 
-  it('a changed or rolled-back leg is the source of a writable mirror only by adoption', () => {
+  it('a rolled-back leg is the source of a writable mirror only by adoption', () => {
     expectAll(
-      (one) =>
-        isStart(one) &&
-        isTrusted(one) &&
-        'isReadOnly' in one.purpose &&
-        !one.purpose.isReadOnly &&
-        one.facts.mount !== 'ruled-out' &&
-        one.facts.mount !== 'no-content',
+      (one) => isAutomatic(one) && one.facts.state === 'in-sync' && isTrusted(one),
+      ({ facts }) => facts.recency === 'current',
+    );
+  });
+
+  it('a time alone never stops a mirror', () => {
+    expectAll(
+      ({ verdict }) => 'reason' in verdict && verdict.reason === 'modified-source',
       ({ facts }) =>
-        facts.adoption === 'none' &&
-        facts.head !== 'modified' &&
-        facts.body !== 'modified' &&
-        facts.crashEvidence !== 'found' &&
-        facts.recency !== 'rolled-back',
+        Object.values(facts).some((value) =>
+          ['modified', 'overwritten', 'left-out', 'rolled-back'].includes(value),
+        ),
     );
   });
 
-  it('only a blank leg or a copy of the mirror is overwritten without --force', () => {
+  it('the data on a labeled disk is read only for an adoption', () => {
     expectAll(
-      (one) => isOverwritten(one) && !isForced(one) && !isRepair(one),
-      (one) => {
-        const { signature, contentMatch, formatMatch, partitionMatch, startMatch, tag } = one.facts;
-        // A leg that only the bitmap keeps from being trusted is a copy of the mirror.
-        if (one.facts.bitmap === 'incomplete')
-          return (
-            decideLeg({ ...one.facts, bitmap: 'complete' }, one.purpose).kind === 'bitmap-resync'
-          );
-        if (isStart(one))
-          return contentMatch === 'same' || contentMatch === 'fewer' || tag === 'as-left';
-        const isCopy = formatMatch?.startsWith('same') === true && startMatch !== 'different';
-        return signature === 'none' || (isCopy && partitionMatch !== 'foreign');
-      },
+      ({ facts }) =>
+        facts.label === 'intact' && facts.stamp === 'none' && facts.adoption !== 'this-leg',
+      ({ facts }) => facts.head === undefined && facts.body === undefined,
+    );
+  });
+
+  it("without --force, a command overwrites only a device that has the leg's superblock or no signature", () => {
+    expectAll(
+      (one) => isOverwritten(one) && 'by' in one.purpose && !isForced(one),
+      ({ facts }) =>
+        facts.superblock === 'own' ? facts.label !== 'overwritten' : facts.signature === 'none',
     );
   });
 
@@ -190,7 +172,7 @@ describe('for all purposes and facts', () => {
     expectAll(
       (one) =>
         one.purpose.kind === 're-add' && one.purpose.by === 'automatic' && isOverwritten(one),
-      ({ facts }) => facts.superblock === 'own' || facts.key === 'same',
+      ({ facts }) => facts.superblock === 'own',
     );
   });
 
@@ -216,22 +198,27 @@ describe('for all purposes and facts', () => {
   });
 });
 
-const START = {
+const AFTER_CRASH = {
   state: 'in-sync',
-  hasRunElsewhere: 'no',
-  kind: 'local',
   adoption: 'none',
   recency: 'current',
-  crashEvidence: 'none',
+  label: 'none',
+  stamp: 'none',
+  head: 'intact',
 } as const;
-const AFTER_CRASH = { ...START, stamp: 'none', head: 'intact', tag: 'none' } as const;
-const WRITTEN = { ...AFTER_CRASH, stamp: 'changed', head: 'modified', signature: 'found' } as const;
-const OWN = { kind: 'local', superblock: 'own', exportData: 'kept', newerWrites: 'no' } as const;
-const UNTOUCHED = { ...OWN, stamp: 'same', head: 'intact', bitmap: 'complete' } as const;
+const WRITTEN = { ...AFTER_CRASH, head: 'modified' } as const;
+const TOUCHED = { ...AFTER_CRASH, stamp: 'changed', body: 'unknown' } as const;
+const RETURNED = {
+  ...AFTER_CRASH,
+  state: 'inactive',
+  superblock: 'own',
+  exportData: 'kept',
+  bitmap: 'complete',
+} as const;
 const NEW_LEG = { superblock: 'none', hasCurrentPartition: 'no' } as const;
-const BLANK = { ...NEW_LEG, stamp: 'none', signature: 'none' } as const;
+const BLANK = { ...NEW_LEG, signature: 'none' } as const;
 const FORCE = { ...CREATE, by: 'force' } as const;
-const RESTART = { kind: 'restart', isReadOnly: false } as const;
+const START = { kind: 'start', isReadOnly: false } as const;
 const reAdd = (by: (typeof INITIATORS)[number]): LegPurpose => ({ kind: 're-add', by });
 
 // prettier-ignore
@@ -243,36 +230,42 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['data without a signature', CREATE, { ...NEW_LEG, signature: 'none', sample: 'data' }, 'refuse has-data'],
   ['a filesystem that does not fit', { ...FORCE, role: 'from' }, { superblock: 'none', overhang: 'content' }, 'refuse too-large'],
   ['an added leg on which blkid fails', { kind: 'add', by: 'operator' }, { ...BLANK, signature: 'unknown' }, 'refuse unchecked'],
-  ['a leg after a clean stop', RESTART, { ...START, stamp: 'same', tag: 'as-left' }, 'in-sync'],
-  ['a leg after a crash', RESTART, { ...AFTER_CRASH, signature: 'found', contentMatch: 'same' }, 'in-sync'],
-  ['two filesystems after a crash', RESTART, { ...AFTER_CRASH, signature: 'found', contentMatch: 'foreign', reference: 'equal' }, 'refuse ambiguous'],
-  ['an unreadable leg after a crash', RESTART, { ...AFTER_CRASH, signature: 'unknown', peer: 'better' }, 'leave-out unchecked'],
-  ['a leg that was mounted', RESTART, { ...WRITTEN, contentMatch: 'same', peer: 'better', fstab: 'none' }, 'full-resync'],
-  ['a leg that /etc/fstab has mounted', RESTART, { ...WRITTEN, contentMatch: 'same', peer: 'better', fstab: 'listed' }, 'leave-out in-fstab'],
-  ['a leg with a new filesystem', RESTART, { ...WRITTEN, contentMatch: 'foreign', peer: 'better' }, 'leave-out has-data'],
-  ['a modified leg whose peer is absent', RESTART, { ...WRITTEN, contentMatch: 'same', peer: 'absent' }, 'refuse modified-source'],
-  ['the same leg, adopted by an operator', { ...RESTART, kind: 'assemble' }, { ...WRITTEN, contentMatch: 'same', adoption: 'this-leg' }, 'adopt'],
-  ['a leg without the last bitmap write', RESTART, { ...AFTER_CRASH, tag: 'as-left', recency: 'behind', peer: 'better' }, 'bitmap-resync'],
-  ['the same leg, if the other was mounted', RESTART, { ...AFTER_CRASH, tag: 'as-left', recency: 'behind', peer: 'no-better' }, 'in-sync'],
-  ['a leg that has lost durable writes', RESTART, { ...AFTER_CRASH, tag: 'as-left', recency: 'rolled-back', peer: 'better' }, 'full-resync'],
-  ['a held leg with a newer superblock', RESTART, { state: 'contested', holder: 'running' }, 'refuse in-use'],
-  ['an untouched leg', reAdd('operator'), UNTOUCHED, 'bitmap-resync'],
-  ['an untouched leg with another filesystem', reAdd('automatic'), { ...UNTOUCHED, signature: 'found', contentMatch: 'foreign', formatMatch: 'other' }, 'refuse has-data'],
-  ['an old image of the leg', reAdd('operator'), { ...UNTOUCHED, bitmap: 'incomplete' }, 'full-resync'],
+  ['a leg after a crash', START, AFTER_CRASH, 'in-sync'],
+  ['a corrupt file with an unchanged time', START, { ...WRITTEN, stamp: 'same' }, 'in-sync'],
+  ['a leg with a bad sector in its head', START, { ...AFTER_CRASH, head: 'unknown' }, 'in-sync'],
+  ['a large file with a late time', START, { ...TOUCHED, stamp: 'late' }, 'in-sync'],
+  ['an adopted leg', START, { ...WRITTEN, adoption: 'this-leg' }, 'adopt'],
+  ['a held leg with a newer superblock', START, { state: 'contested', holder: 'running' }, 'refuse in-use'],
+  ['an untouched leg', reAdd('automatic'), RETURNED, 'bitmap-resync'],
+  ['an old image of the leg', reAdd('automatic'), { ...RETURNED, bitmap: 'incomplete' }, 'full-resync'],
+  ['a mounted leg', reAdd('automatic'), { ...RETURNED, head: 'modified' }, 'refuse modified'],
+  ['a mounted leg, for an operator', reAdd('operator'), { ...RETURNED, head: 'modified' }, 'full-resync'],
+  ['a wiped label', reAdd('operator'), { ...RETURNED, label: 'overwritten' }, 'refuse has-data'],
   ['a split brain', reAdd('operator'), { superblock: 'foreign', isCurrentElsewhere: 'no' }, 'refuse foreign-superblock'],
-  ['an unreadable leg', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'refuse unchecked'],
-  ['an unreadable leg whose first blocks are cached', reAdd('automatic'), { ...UNTOUCHED, head: 'unknown', signature: 'none' }, 'refuse unchecked'],
-  ['an unreadable leg, for an operator', reAdd('operator'), { ...UNTOUCHED, head: 'unknown', signature: 'unknown' }, 'full-resync'],
-  ['a replaced disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'data' }, 'refuse not-the-leg'],
-  ['a new disk', reAdd('automatic'), { ...BLANK, key: 'other', sample: 'zeros' }, 'refuse blank'],
-  ['a replaced disk, for an operator', reAdd('operator'), BLANK, 'full-resync'],
-  ['a leg without superblock and key', reAdd('automatic'), { ...BLANK, key: 'unknown', sample: 'data' }, 'refuse not-the-leg'],
+  ['a replaced disk', reAdd('automatic'), { ...BLANK, sample: 'data' }, 'refuse not-the-leg'],
+  ['a new disk', reAdd('automatic'), { ...BLANK, sample: 'zeros' }, 'refuse blank'],
+  ['a new disk, for an operator', reAdd('operator'), BLANK, 'full-resync'],
 ];
 
 it.each(EXAMPLES)('decides on %s', (_, purpose, facts, expected) => {
   const verdict = decideLeg(facts, purpose);
   const detail = 'reason' in verdict ? verdict.reason : 'fact' in verdict ? verdict.fact : '';
   expect(`${verdict.kind} ${detail}`.trim()).toBe(expected);
+});
+
+const ROLLED_BACK = { ...AFTER_CRASH, recency: 'rolled-back' } as const;
+
+it.each([
+  ['one modified leg', [WRITTEN, AFTER_CRASH], ['leave-out', 'in-sync']],
+  ['two modified legs', [WRITTEN, WRITTEN], ['refuse', 'refuse']],
+  ['one touched leg', [AFTER_CRASH, TOUCHED], ['in-sync', 'leave-out']],
+  ['two touched legs', [TOUCHED, TOUCHED], ['in-sync', 'in-sync']],
+  ['a touched and a modified leg', [TOUCHED, WRITTEN], ['in-sync', 'leave-out']],
+  ['a rolled-back leg', [ROLLED_BACK, AFTER_CRASH], ['full-resync', 'in-sync']],
+  ['a rolled-back and a modified leg', [ROLLED_BACK, WRITTEN], ['refuse', 'leave-out']],
+  ['a modified source and a stale leg', [WRITTEN, RETURNED], ['refuse', 'bitmap-resync']],
+])('decides on a start with %s', (_, legs, kinds) => {
+  expect(decideStart(legs, START)).toMatchObject(kinds.map((kind) => ({ kind })));
 });
 
 it('runs each probe once and only if it is needed, and takes a failure for unknown', async () => {

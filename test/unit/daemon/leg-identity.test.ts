@@ -102,8 +102,13 @@ describe('legs written to while the daemon was down', () => {
     await host.restart('data');
   }
 
-  it.each([0, 1])('are resynced from the other leg if only leg %d was modified', async (i) => {
+  it.each([0, 1])('are left out until the operator re-adds them (leg %d)', async (i) => {
     await restartAfterWrites(i);
+    const { legManager } = host.manager.devices.getRunning('data');
+    const modified = legs[i] ?? '';
+    await expect(legManager.reAdd(modified, 'automatic')).rejects.toThrow(/modified outside dmiod/);
+    expect(readData(modified)[4096]).toBe(i + 1);
+    await legManager.reAdd(modified, 'operator');
     await host.waitForSync('data');
     for (const leg of legs) expect(readData(leg).equals(Buffer.alloc(MIB))).toBe(true);
     // The state after the resync is recorded too, so the next start needs no resync.
@@ -129,12 +134,13 @@ describe('legs written to while the daemon was down', () => {
   });
 });
 
-it('marks an externally modified leg of a read-only mirror as stale', async () => {
+it('leaves an externally modified leg out of a read-only mirror', async () => {
   const config = { mirror: legs, sizeBytes: MIB, assumeClean: true, readOnly: true };
   await host.create('data', config);
   await host.stop();
+  writeFileSync(legs[0], 'stray', { flag: 'r+' });
   utimesSync(legs[0], 1, 1);
   await host.restart('data');
   const status = await host.getStatus('data');
-  expect(status.legs.map(({ state }) => state)).toEqual(['stale', 'in-sync']);
+  expect(status.legs.map(({ state }) => state)).toEqual(['missing', 'in-sync']);
 });
