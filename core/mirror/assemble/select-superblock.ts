@@ -235,8 +235,8 @@ export type NativeAssembly =
 
 type Relation =
   /**
-   * The leg's superblock is known to the authoritative one (see "knows" above), and the leg saw every
-   * state change that has committed.
+   * The leg saw every state change that has committed. Its superblock is known to the authoritative one
+   * (see "knows" above), or is an interrupted update on a side branch.
    */
   | 'current'
   /** The leg's superblock is known, but the leg has missed a change of its own state, or a committed update. */
@@ -317,6 +317,7 @@ export function planAssembly(inputs: readonly NativeLegInput[]): NativeAssembly 
     const inSync = probed.filter(
       ({ input, superblock }) =>
         superblock.generation === selected.superblock.generation &&
+        knowsUpdate(selected.superblock, superblock) &&
         assembly.legs.some((leg) => leg.input === input && leg.state === 'in-sync'),
     );
     const mismatched = inSync.find(
@@ -612,8 +613,8 @@ function getLastStoredUpdate(
 }
 
 /**
- * Returns true if a leg of an older generation has been in sync throughout, and a crash explains why it
- * lacks the selected update. The leg must hold the last update that `entry` records for it.
+ * Returns true if a leg that lacks the selected update has been in sync throughout, and a crash explains
+ * the difference. The leg's superblock must descend from the last update that `entry` records for it.
  *
  * Such a leg has every acknowledged write (I5), and its bitmap has every dirty bit that a write has relied
  * on (D3). md likewise keeps a disk whose event counter is one behind. The generations can differ by more
@@ -657,6 +658,9 @@ function classifyLeg(
     return hasMissedOnlyInterruptedUpdates(onLeg, entry, selected) ? 'current' : 'outdated';
   }
   if (isUnwrittenBranch(onLeg, authoritative, inputs)) return 'diverged-unwritten';
+  // Two crashes can each have interrupted an update with the same parent, on different legs.
+  const isSibling = isOneUpdatePastFork(onLeg, authoritative) && descendsFrom(onLeg, entry.last);
+  if (isSibling && hasMissedOnlyInterruptedUpdates(onLeg, entry, selected)) return 'current';
   // A superblock that predates the history may be an old image, whichever rule superseded it, so
   // the leg needs a full resync. The exception is a leg that was in sync and is now inactive,
   // because `planPresentLeg` detects a rollback of that leg from the last update in the leg table.

@@ -82,13 +82,10 @@ function checkAssembly(state: ModelState, counts: Counts, plan: typeof planAssem
   // The model never restores a leg from an old image, and never completes a resync.
   for (const { state: now, entry, onDisk, isRolledBack } of assembly.legs) {
     if (isRolledBack) throw new Error('assembly wrongly reported a rolled-back leg');
-    if (onDisk === null) continue;
-    const onLeg = findIncarnation(state, onDisk.superblock);
-    // A leg is on another branch if different legs were absent at two interrupted starts.
-    const isOnSameBranch = onLeg !== undefined && hasAncestor(selected, onLeg.label);
-    if (isOnSameBranch && entry.state === 'in-sync' && now !== 'in-sync')
+    if (entry.state === 'in-sync' && now !== 'in-sync')
       throw new Error(`a crash alone has made leg ${entry.slot} ${now}`);
-    if (now !== 'in-sync') continue;
+    if (now !== 'in-sync' || onDisk === null) continue;
+    const onLeg = findIncarnation(state, onDisk.superblock);
     const missed = acknowledging.find(
       ({ label, slots }) => !slots.includes(entry.slot) || !hasAncestor(onLeg, label),
     );
