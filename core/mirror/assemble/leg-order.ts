@@ -14,9 +14,9 @@
 import type { NativeLegPlan } from './select-superblock.ts';
 
 /**
- * Returns the number of in-sync legs that are preferred to `leg`, or 0 if `leg` is not in sync. In order of
- * priority, a leg is preferred if it is not the caller's last choice, has a newer bitmap, or has a newer
- * superblock. A damaged bitmap is evidence neither for nor against a leg, and counts as the newest.
+ * Returns the number of in-sync legs that are preferred to `leg`, or 0 if `leg` is not in sync. The newer
+ * bitmap decides, and then the newer superblock. A damaged bitmap is evidence neither for nor against a
+ * leg, and counts as the newest.
  */
 export function computeRank(
   leg: NativeLegPlan,
@@ -28,8 +28,6 @@ export function computeRank(
   const getBitmapSequence = ({ entry }: NativeLegPlan): number =>
     bitmapSequenceBySlot.get(entry.slot) ?? newest;
   const isPreferred = (other: NativeLegPlan): boolean => {
-    if ((other.isLastChoice === true) !== (leg.isLastChoice === true))
-      return leg.isLastChoice === true;
     if (getBitmapSequence(other) !== getBitmapSequence(leg))
       return getBitmapSequence(other) > getBitmapSequence(leg);
     return (other.onDisk?.superblock.sequence ?? 0) > (leg.onDisk?.superblock.sequence ?? 0);

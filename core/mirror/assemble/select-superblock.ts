@@ -197,8 +197,6 @@ export interface NativeLegPlan {
   readonly isRolledBack: boolean;
   /** Set by the caller if the leg's data has changed behind its checksums, which are then computed again. */
   readonly hasOutdatedChecksums?: boolean;
-  /** Set by the caller to put an in-sync leg last in the order of the legs (leg-order.ts). */
-  readonly isLastChoice?: boolean | undefined;
   /** The update that the next leg table records as this leg's last update. */
   readonly lastUpdate: UpdateId;
   readonly entry: LegEntry;

@@ -23,21 +23,16 @@ const MIN_PAUSE = 1 / 25;
 const MAX_PAUSE = 1 / 5;
 
 /**
- * How a leg's bitmap compares with the newest one on any in-sync leg:
- *
- * - `behind`: the leg lacks the last bitmap write, which a crash may have interrupted.
- * - `rolled-back`: the leg lacks a bitmap write that it has reported as durable.
+ * Returns true if the in-sync leg in `slot` lacks a bitmap write that it has reported as durable. A crash can
+ * interrupt only the last write. A damaged bitmap is evidence neither for nor against a leg.
+ * @param sequenceBySlot see `MergedBitmap.sequenceBySlot`
  */
-export type Recency = 'current' | 'behind' | 'rolled-back';
-
-/**
- * Compares the `MergedBitmap.sequence` of one in-sync leg with those of all. A damaged bitmap (null) is
- * evidence neither for nor against a leg, so the resync compares that leg as after any crash.
- */
-export function assessRecency(own: number | null, all: readonly (number | null)[]): Recency {
-  const lag = own === null ? 0 : Math.max(own, ...all.filter((other) => other !== null)) - own;
-  if (lag === 0) return 'current';
-  return lag === 1 ? 'behind' : 'rolled-back';
+export function hasLostBitmapWrite(
+  slot: number,
+  sequenceBySlot: ReadonlyMap<number, number>,
+): boolean {
+  const own = sequenceBySlot.get(slot);
+  return own !== undefined && Math.max(...sequenceBySlot.values()) - own > 1;
 }
 
 /** Decides when a marker is due. */

@@ -10,7 +10,7 @@ import { advise, formatAdvice } from '../../../core/control/device-text.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { NativeLegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
-import { assessRecency } from '../../../core/mirror/bitmap/sync-marker.ts';
+import { hasLostBitmapWrite } from '../../../core/mirror/bitmap/sync-marker.ts';
 import { hasMissedUpdate, type Superblock } from '../../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
@@ -172,9 +172,7 @@ class StartInspector {
   private findRecency({ entry }: ProposedLeg): FactValue<'recency'> {
     const { authoritative, bitmapSequences } = this.mirror;
     if (authoritative.clean || bitmapSequences === undefined) return 'current';
-    const own = bitmapSequences.get(entry.slot) ?? null;
-    const recency = assessRecency(own, [...bitmapSequences.values()]);
-    return recency === 'rolled-back' ? recency : 'current';
+    return hasLostBitmapWrite(entry.slot, bitmapSequences) ? 'rolled-back' : 'current';
   }
 
   private toError(inspections: readonly LegInspection[]): ControlError {
