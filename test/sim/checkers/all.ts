@@ -31,6 +31,7 @@ import { zeroesChecker } from './i17-zeroes.ts';
 import { resourcesChecker } from './i18-resources.ts';
 import { readRepairChecker } from './i20-read-repair.ts';
 import { rebuildProgressChecker } from './i21-rebuild-progress.ts';
+import { powerCutChecker } from './i23-power-cut.ts';
 import { memoryChecker } from './memory.ts';
 import { checksumsChecker } from './s1-checksums.ts';
 import { checksumCoverageChecker } from './s3-checksum-coverage.ts';
@@ -63,6 +64,7 @@ export const CHECKERS: readonly Checker[] = [
   resourcesChecker,
   readRepairChecker,
   rebuildProgressChecker,
+  powerCutChecker,
   memoryChecker,
   answeredOnceChecker,
   noIoAfterCloseChecker,

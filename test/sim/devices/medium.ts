@@ -48,6 +48,10 @@ export class Medium {
   /** Only changes at or after this sector increase `metadataVersion`. */
   watchFrom = Infinity;
   private watchedChanges = 0;
+  /** True once a scenario has changed the content other than by a write or a power cut. */
+  wasTamperedWith = false;
+  /** The same for the sectors from `watchFrom` on. */
+  wasMetadataTamperedWith = false;
 
   constructor(sectors: number, blockSectors: number, fill: SectorValue) {
     this.sectors = sectors;
@@ -72,6 +76,13 @@ export class Medium {
     if (end > this.watchFrom) this.watchedChanges += 1;
   }
 
+  /** Like `countChange`, for a change that neither a write nor a power cut has made. */
+  private countTampering(end: number): void {
+    this.countChange(end);
+    this.wasTamperedWith = true;
+    this.wasMetadataTamperedWith ||= end > this.watchFrom;
+  }
+
   /**
    * Zeroes the durable and visible content from `sector` to the end. Leaves the cached versions
    * alone, unlike `discardFrom`.
@@ -92,6 +103,7 @@ export class Medium {
       this.versions.delete(block);
       this.lostBlocks.delete(block);
     }
+    this.countTampering(Infinity);
     this.clearFrom(sector);
   }
 
@@ -100,7 +112,7 @@ export class Medium {
    * block.
    */
   corruptSector(sector: number, value: SectorValue): void {
-    this.countChange(sector + 1);
+    this.countTampering(sector + 1);
     this.durable[sector] = value;
     this.visible[sector] = value;
     this.versions.delete(Math.floor(sector / this.blockSectors));
@@ -115,7 +127,7 @@ export class Medium {
 
   /** Replaces the whole content with `image` and empties the cache. */
   restoreImage(image: Uint32Array): void {
-    this.countChange(Infinity);
+    this.countTampering(Infinity);
     this.versions.clear();
     this.lostBlocks.clear();
     this.durable.set(image);
@@ -176,6 +188,7 @@ export class Medium {
   corruptBlock(block: number, values: readonly SectorValue[]): void {
     this.versions.delete(block);
     this.lostBlocks.delete(block);
+    this.countTampering((block + 1) * this.blockSectors);
     this.persist(block, values);
     this.setVisible(block, values);
   }
@@ -253,7 +266,7 @@ export class Medium {
   overwrite(value: SectorValue, end = this.sectors): void {
     this.versions.clear();
     this.lostBlocks.clear();
-    this.countChange(end);
+    this.countTampering(end);
     this.durable.fill(value, 0, end);
     this.visible.fill(value, 0, end);
   }

@@ -15,10 +15,8 @@
  */
 
 import { Prng } from '../../support/util/prng.ts';
-import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { Loop } from '../../../core/block/loop.ts';
-import { assessRecency, type Recency } from '../../../core/mirror/bitmap/sync-marker.ts';
 import { runTaskNow, type Task } from '../../../core/block/task.ts';
 import {
   planAssembly,
@@ -57,15 +55,15 @@ import {
   showsNoMissedWrites,
   listNotInSyncSlots,
 } from '../../../core/mirror/assemble/no-divergent-writes.ts';
+import type { LegDecision } from '../../../daemon/legs/inspect/decide.ts';
 import { at } from '../util/at.ts';
 import { createSimLoop, type SimClock } from '../harness/clock.ts';
 import { ZEROS, type SectorValue } from '../model/content.ts';
 import type { SimDisk } from './disk.ts';
+import { LegDecider, readOwnBitmap, type Assembled } from './leg-decision.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { SimOptions } from '../harness/options.ts';
-
-type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
 /** The options with which to start the assembled mirror, or the reason why assembly was refused. */
 export type NativeStartResult =
@@ -94,9 +92,9 @@ interface DecodedBitmapSector {
 
 /** The metadata on all simulated disks. The constructor formats the initial legs. */
 export class NativeLegs {
-  /** Whether assembly compares the sequence numbers of the bitmaps, and the last result for each leg. */
-  comparesRecency = false;
-  recencies: readonly Recency[] = [];
+  readonly decider: LegDecider;
+  /** The daemon's verdicts in the last assembly, by leg name, including those on legs that were left out. */
+  readonly verdicts = new Map<string, LegDecision>();
   /** The disks that the operator wants to re-add at the next start. */
   readonly reAddRequests = new Set<number>();
   readonly mirrorUuid = makeUuid(0xf00);
@@ -123,6 +121,7 @@ export class NativeLegs {
     this.disks = disks;
     this.clock = clock;
     this.prng = prng;
+    this.decider = new LegDecider(options.hasPlainLegs === true);
     this.bitFlipPrng = new Prng(options.seed + 2 ** 52 + 2 ** 22);
     this.allDisks = disks.map((_, i) => i);
     this.metadataCaches = disks.map(() => ({ version: -1, visible: null, durable: null }));
@@ -204,19 +203,10 @@ export class NativeLegs {
   ): boolean {
     if (metadata.kind !== 'superblock') return false;
     const { superblock } = metadata;
-    const { medium, raw } = at(this.disks, disk);
-    const regions = Math.ceil(superblock.dataSectors / superblock.regionSectors);
-    const bitmap = new MergedBitmap(
-      regions,
-      this.mirrorUuid,
-      listNotInSyncSlots(superblock),
-      superblock.isZeroing,
-    );
+    const { medium } = at(this.disks, disk);
     const values = isDurable ? medium.durable : medium.visible;
-    const first = locateBitmap(superblock.deviceSectors, regions);
-    const bytes = raw.readBytes(values, first, bitmap.sectorsToRead);
-    for (let i = 0; i < bitmap.sectorsToRead; i += 1) bitmap.mergeSector(bytes, i * SECTOR_SIZE, i);
-    bitmap.finish();
+    const slots = listNotInSyncSlots(superblock);
+    const bitmap = readOwnBitmap(at(this.disks, disk), superblock, values, slots);
     return showsNoMissedWrites(superblock, bitmap);
   }
 
@@ -372,14 +362,17 @@ export class NativeLegs {
   }
 
   /**
-   * Opens the present disks in random order, assembles them with the real code, and runs the clock
-   * until that has finished. Then discards all timers. A successful assembly also applies and
-   * clears `reAddRequests`.
+   * Opens the present disks in random order, assembles them with the real code and the daemon's rules,
+   * and runs the clock until that has finished. Then discards all timers. A successful assembly also
+   * applies and clears `reAddRequests`.
    */
   assemble(present: readonly number[]): NativeStartResult {
     const order = shuffled(present, this.prng);
     let result: NativeStartResult = { kind: 'refused', reason: 'assembly never completed' };
-    this.probeAndAssemble(this.openAll(order), order, (outcome) => {
+    const client = new DmIoClient(this.openAll(order));
+    const devices = order.map((i) => at(this.disks, i));
+    this.verdicts.clear();
+    runTaskNow(this.probeAndAssemble(client, devices), (outcome) => {
       result = outcome;
     });
     this.runUntilIdle();
@@ -387,75 +380,37 @@ export class NativeLegs {
     return result;
   }
 
-  private probeAndAssemble(
-    loop: Loop,
-    order: readonly number[],
-    done: (result: NativeStartResult) => void,
-  ): void {
-    const client = new DmIoClient(loop);
-    const devices = order.map((i) => at(this.disks, i));
+  /** Like the daemon, plans again without the legs that a verdict leaves out. */
+  private *probeAndAssemble(
+    client: DmIoClient,
+    devices: readonly SimDisk[],
+  ): Task<NativeStartResult> {
     const candidates = devices.map((device) => ({ device, knownSectors: device.formattedSectors }));
-    runTaskNow(probeSuperblocks(client, candidates), (legs) => {
-      const inputs = legs.map((copies, i) => {
-        const { name, sectors } = at(devices, i);
-        return { name, metadata: toLegMetadata(copies), sectors };
-      });
-      runTaskNow(planAssemblyWithBitmaps(client, inputs, devices), (planned) => {
-        if (planned.kind === 'refused') done(planned);
-        else if (!this.comparesRecency) this.loadBitmap(client, planned, devices, done);
-        else {
-          runTaskNow(this.demoteOlderLegs(client, planned, devices), (assembly) =>
-            this.loadBitmap(client, assembly, devices, done),
-          );
-        }
-      });
+    const inputs = (yield* probeSuperblocks(client, candidates)).map((copies, i) => {
+      const { name, sectors } = at(devices, i);
+      return { name, metadata: toLegMetadata(copies), sectors };
     });
-  }
+    const planned = yield* planAssemblyWithBitmaps(client, inputs, devices);
+    if (planned.kind === 'refused') return planned;
+    const bitmap = yield* loadMirrorBitmap(client, planned, devices);
 
-  /** Gives the fact `recency` the effect that it has in the daemon (daemon/legs/inspect/decide.ts). */
-  private *demoteOlderLegs(
-    client: DmIoClient,
-    assembly: Assembled,
-    devices: readonly SimDisk[],
-  ): Task<Assembled> {
-    const sequences: (number | null)[] = [];
-    for (const leg of assembly.legs) {
-      const isCompared = leg.state === 'in-sync' && !assembly.isClean;
-      const alone = { ...assembly, legs: [leg] };
-      sequences.push(
-        isCompared ? (yield* loadMirrorBitmap(client, alone, devices)).sequence : null,
-      );
-    }
-    this.recencies = sequences.map((own) => assessRecency(own, sequences));
-    const legs = assembly.legs.map((leg, i) => {
-      const recency = at(this.recencies, i);
-      if (recency !== 'rolled-back') return leg;
-      return { ...leg, state: 'resyncing', canResyncFromBitmap: false } as const;
-    });
-    return { ...assembly, legs };
-  }
+    const verdicts = this.decider.decideStart(planned, bitmap, devices);
+    for (const [name, verdict] of verdicts) this.verdicts.set(name, verdict);
+    const refusal = [...verdicts.values()].find(({ kind }) => kind === 'refuse');
+    if (refusal !== undefined) return { kind: 'refused', reason: `refused by ${refusal.rule}` };
+    const kept = devices.filter(({ name }) => verdicts.get(name)?.kind !== 'leave-out');
+    if (kept.length < devices.length) return yield* this.probeAndAssemble(client, kept);
 
-  /**
-   * Reads the legs' bitmaps, builds the options for a new incarnation, applies `reAddRequests`, and
-   * passes the result to `done`.
-   */
-  private loadBitmap(
-    client: DmIoClient,
-    assembly: Assembled,
-    devices: readonly SimDisk[],
-    done: (result: NativeStartResult) => void,
-  ): void {
-    runTaskNow(loadMirrorBitmap(client, assembly, devices), (bitmap) => {
-      const parts = buildNativeOptions({
-        assembly,
-        bitmap,
-        devices,
-        names: devices.map(({ name }) => name),
-        run: this.genIncarnationId(),
-        wallClockMs: () => this.clock.nowMs(),
-      });
-      done({ kind: 'assembled', assembly, parts: this.applyReAdds(parts) });
+    const assembly = this.decider.approve(planned, devices, verdicts);
+    const parts = buildNativeOptions({
+      assembly,
+      bitmap,
+      devices,
+      names: devices.map(({ name }) => name),
+      run: this.genIncarnationId(),
+      wallClockMs: () => this.clock.nowMs(),
     });
+    return { kind: 'assembled', assembly, parts: this.applyReAdds(parts) };
   }
 
   /** Marks the stale legs in `reAddRequests` as resyncing, and clears the requests. */

@@ -145,6 +145,11 @@ export interface SimOptions {
   readonly spares: number;
   /** If present, the mirror and its legs grow during the run. */
   readonly grow?: GrowConfig;
+  /**
+   * Whether the legs have no label, so that a start compares their heads with the checksums. A simulated leg
+   * is smaller than the head, so any corrupt block then passes for an outside write.
+   */
+  readonly hasPlainLegs?: boolean;
   /** Whether the mirror keeps data checksums. */
   keepsChecksums?: boolean;
   /** Whether client reads are verified against the checksums. */
@@ -395,7 +400,8 @@ export function genLegChangeOptions(seed: number): SimOptions {
 export function genChecksumOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 25);
   const base = prng.ratio(1, 2) ? genOptions(seed) : genLegChangeOptions(seed);
-  return withChecksums(prng.ratio(1, 2) ? base : withMetadataFaults(base), prng);
+  const options = withChecksums(prng.ratio(1, 2) ? base : withMetadataFaults(base), prng);
+  return { ...options, hasPlainLegs: seed % 3 !== 0 };
 }
 
 /**

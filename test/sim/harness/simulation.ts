@@ -38,6 +38,7 @@ import { CHECKERS } from '../checkers/all.ts';
 import { isFlushOrFua } from '../checkers/d8-writeback-error.ts';
 import { checkEjection, isAnchorOutOfSync, isAnchorStalled } from '../checkers/i10-last-copy.ts';
 import { checkLegRead } from '../checkers/i07-stale-never-served.ts';
+import { checkLegsStayInSync } from '../checkers/i23-power-cut.ts';
 import { NbdFrontend } from '../clients/frontend.ts';
 import { SimClock } from './clock.ts';
 import { FIRST_TAG, ZEROS } from '../model/content.ts';
@@ -196,7 +197,7 @@ export class Simulation {
     this.native = new NativeLegs(options, this.disks, this.clock, metaPrng);
     const { clients } = options;
     this.frontend = clients === undefined ? null : new NbdFrontend(this, clients);
-    this.daemon = this.createDaemon();
+    this.daemon = this.createDaemon(null);
   }
 
   /** Starts the mirror and, if there are NBD clients, the export. */
@@ -526,7 +527,7 @@ export class Simulation {
    */
   restart(present: readonly boolean[]): void {
     this.present = present;
-    this.daemon = this.createDaemon();
+    this.daemon = this.createDaemon(this.daemon);
     this.start();
   }
 
@@ -557,13 +558,14 @@ export class Simulation {
    * each bio to a leg, and that fail the run if the mirror reports that the whole device has
    * failed.
    */
-  private createDaemon(): SimDaemon {
+  private createDaemon(previous: SimDaemon | null): SimDaemon {
     this.step += 1;
     this.origins = Array.from({ length: CLIENT_COUNT }, () => new IoOrigin());
     this.unreportedErrors.clear();
     this.unrecordedLossStep = -1;
     const { trustedLegs, start, summary } = assembleMirror(this);
     this.log(() => `START ${summary}`);
+    if (previous !== null) checkLegsStayInSync(this, previous, start);
     this.trackInitialLegs(start);
     for (const [i, disk] of this.disks.entries()) {
       disk.onSubmit = (bio): void => {

@@ -10,6 +10,7 @@ import type { SuperblockStore } from '../../../core/mirror/superblock/store.ts';
 import { at } from '../util/at.ts';
 import { CHECKERS } from '../checkers/all.ts';
 import { checkLegRead } from '../checkers/i07-stale-never-served.ts';
+import { checkVerdicts } from '../checkers/i23-power-cut.ts';
 import { FOREIGN_TAG } from '../model/content.ts';
 import type { DaemonStart } from './daemon.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
@@ -76,8 +77,11 @@ export function assembleMirror(sim: Simulation): StartupResult {
     for (const i of all) if (!present.includes(i)) at(sim.disks, i).overwrite(FOREIGN_TAG, false);
     result = native.assemble(present);
   }
+  checkVerdicts(sim, native.verdicts);
   if (result.kind === 'refused') throw new SimFailure('I10', result.reason);
-  sim.present = all.map((i) => present.includes(i));
+  const isLeftOut = (i: number): boolean =>
+    native.verdicts.get(at(sim.disks, i).name)?.kind === 'leave-out';
+  sim.present = all.map((i) => present.includes(i) && !isLeftOut(i));
   const { parts, assembly } = result;
   // Record that ancestry was lost if a leg's newest superblock was unreadable, because assembly
   // then used an older superblock.

@@ -66,7 +66,7 @@ import {
   runSnapshots,
   runSnapshotWindows,
 } from '../snapshots/scenario.ts';
-import { runHonestCrashes, runLostTail } from '../scenarios/whole-leg.ts';
+import { runHonestCrashes, runLostDirtyBit, runLostTail } from '../scenarios/whole-leg.ts';
 import type { Trace } from '../harness/simulation.ts';
 import {
   runFlushAcrossPromotion,
@@ -121,7 +121,10 @@ export const SCENARIO_KINDS = {
   'native-grow': swarmKind(1, 40, (seed) => genGrowOptions(seed)),
   'native-sums': swarmKind(2, 25, genChecksumOptions),
   'grow-sums': swarmKind(1, 10, (seed) =>
-    genGrowOptions(seed, withChecksums(genOptions(seed), new Prng(seed + 2 ** 46))),
+    genGrowOptions(seed, {
+      ...withChecksums(genOptions(seed), new Prng(seed + 2 ** 46)),
+      hasPlainLegs: seed % 3 !== 0,
+    }),
   ),
   'live-options': swarmKind(0, 20, genLiveChangeOptions),
   remote: swarmKind(3, 250, (seed) => genRemoteOptions(seed)),
@@ -150,6 +153,7 @@ export const SCENARIO_KINDS = {
   'snapshot-unzeroed': scriptedKind(0, 20, (seed, trace) => runSnapshots(seed, trace, 'unzeroed')),
   'snapshot-windows': scriptedKind(0, 20, runSnapshotWindows),
   'lost-tail': scriptedKind(1, 200, runLostTail),
+  'lost-dirty-bit': scriptedKind(0, 100, runLostDirtyBit),
   'honest-crashes': scriptedKind(0, 300, runHonestCrashes),
   apart: scriptedKind(0, 600, runSplitBrain),
   growth: scriptedKind(0, GROW_CASES, runGrow),

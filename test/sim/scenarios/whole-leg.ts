@@ -5,7 +5,7 @@ import { CHECKSUM_BLOCK_SECTORS } from '../../../core/mirror/checksums/block-che
 import { Prng } from '../../support/util/prng.ts';
 import { fail, readVisible } from '../checkers/checker.ts';
 import { wholeLegChecker } from '../checkers/i19-whole-leg.ts';
-import { smallMirrorOptions } from '../harness/options.ts';
+import { smallMirrorOptions, type SimOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Simulation, Trace } from '../harness/simulation.ts';
 import { at } from '../util/at.ts';
@@ -13,18 +13,24 @@ import { at } from '../util/at.ts';
 const REGIONS = 4;
 const REGION_SECTORS = 2 * CHECKSUM_BLOCK_SECTORS;
 
-function run(seed: number, trace: Trace, body: (sim: Simulation, prng: Prng) => void): SimResult {
+function run(
+  seed: number,
+  trace: Trace,
+  body: (sim: Simulation, prng: Prng) => void,
+  overrides: Partial<SimOptions> = {},
+): SimResult {
   const prng = new Prng(seed + 2 ** 45);
   const options = {
-    ...smallMirrorOptions({ seed, legs: prng.between(2, 3) }),
+    ...smallMirrorOptions({ seed, legs: overrides.legs ?? prng.between(2, 3) }),
     sectors: REGIONS * REGION_SECTORS,
     regionSectors: REGION_SECTORS,
     zeroed: true,
     keepsChecksums: true,
     cleanAfterMs: 5000,
+    hasPlainLegs: seed % 2 === 0,
+    ...overrides,
   };
   return runScenario(options, trace, (sim) => {
-    sim.native.comparesRecency = true;
     sim.start();
     body(sim, prng);
   });
@@ -38,17 +44,20 @@ function writeDurably(sim: Simulation, region: number, usesFua: boolean): void {
   while (sim.inFlightOps.size > 0) sim.advance();
 }
 
-/** Restarts the mirror, and checks that every leg ends with the content that `source` has now. */
-function expectSource(sim: Simulation, source: number): void {
+/** Restarts the mirror, and checks that every leg ends with the content that each sector's source has now. */
+function expectSource(sim: Simulation, getSource: (sector: number) => number): void {
   const sectors = Array.from({ length: sim.options.sectors }, (_, sector) => sector);
-  const expected = sectors.map((sector) => readVisible(sim, source, sector));
+  const expected = sectors.map((sector) => readVisible(sim, getSource(sector), sector));
   sim.areCheckersPaused = true;
   sim.restart(sim.present);
   sim.advanceTime(10_000);
   for (const leg of sim.disks.keys()) {
     const wrong = sectors.find((sector) => readVisible(sim, leg, sector) !== expected[sector]);
     if (wrong !== undefined)
-      fail(wholeLegChecker, `sector ${wrong} of leg ${leg} does not come from leg ${source}`);
+      fail(
+        wholeLegChecker,
+        `sector ${wrong} of leg ${leg} does not come from leg ${getSource(wrong)}`,
+      );
   }
 }
 
@@ -72,8 +81,32 @@ export function runLostTail(seed: number, trace: Trace = null): SimResult {
     sim.advanceTime(250);
     sim.crash(true);
     medium.restoreImage(older);
-    expectSource(sim, (liar + 1) % sim.disks.length);
+    expectSource(sim, () => (liar + 1) % sim.disks.length);
   });
+}
+
+/**
+ * One disk loses a write together with its dirty bit. A crash explains that too, so the disk stays in sync, but
+ * supplies only what the other disk cannot read. With checksums, each version of the data matches its own.
+ */
+export function runLostDirtyBit(seed: number, trace: Trace = null): SimResult {
+  const body = (sim: Simulation, prng: Prng): void => {
+    const liar = prng.below(2);
+    const [older, newer] = [at(sim.disks, liar), at(sim.disks, 1 - liar)];
+    writeDurably(sim, 0, true);
+    sim.advanceTime(20_000);
+    const image = older.medium.captureImage();
+    sim.writeRegion(0);
+    sim.advanceTime(1500);
+    sim.crash(false);
+    older.medium.restoreImage(image);
+    const hasBadSector = prng.ratio(1, 2);
+    if (hasBadSector) newer.faults.addBadBlocks(0, CHECKSUM_BLOCK_SECTORS - 1);
+    expectSource(sim, (sector) =>
+      hasBadSector && sector < CHECKSUM_BLOCK_SECTORS ? liar : 1 - liar,
+    );
+  };
+  return run(seed, trace, body, { legs: 2, keepsChecksums: seed % 3 !== 0 });
 }
 
 /** The power fails at random points, also during a start and after a leg has rejected a bitmap write. */
@@ -93,8 +126,6 @@ export function runHonestCrashes(seed: number, trace: Trace = null): SimResult {
       sim.crash(true);
       faults.clear();
       sim.restart(sim.present);
-      if (sim.native.recencies.includes('rolled-back'))
-        fail(wholeLegChecker, 'a disk that has lost no durable write counts as rolled back');
     }
     sim.readAll();
   });
