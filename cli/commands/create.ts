@@ -89,8 +89,11 @@ export function addCreate(program: Command): void {
 
         To mirror existing data, unmount it and name its leg with --from. That leg becomes leg 0, and
         the mirror keeps its data and sector size. An image file grows to hold the metadata. On a disk,
-        the metadata takes about 0.1% at the end, and the command explains how to free that space if
+        the mirror needs 1 MiB and about 0.1% at the end, and the command explains how to free that space if
         necessary. Other leg files that do not exist are created.
+
+        A disk that keeps no data gets a label, and its data starts at 1 MiB, so that other programs
+        cannot mount it by accident.
 
         With --forward, the device passes its clients' requests to a mirror that another host serves, so
         that a virtual machine can migrate between the hosts. "dmio move" later moves the mirror here.

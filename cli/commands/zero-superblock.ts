@@ -21,6 +21,9 @@ export function addZeroSuperblock(program: Command): void {
         disk with the data that it had, and can no longer be assembled. To erase that data too, run
         wipefs -a first.
 
+        A disk with a label loses its protective partition table, so that other programs see a blank disk.
+        Its data stays at 1 MiB, where "dmio create --from" and "losetup -o 1M" find it.
+
         The command refuses a leg that is in use or belongs to a device of the daemon, even with
         --force. It also works without the daemon.
       `),

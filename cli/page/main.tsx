@@ -53,6 +53,7 @@ function HealthAlert({ device }: { readonly device: DeviceStatus }) {
           )}
         </div>
       ))}
+      {device.labelAdvice && <p>{startSentence(formatAdvice(device.labelAdvice))}</p>}
     </Alert>
   );
 }

@@ -96,15 +96,16 @@ function describeGrowth({ path, recordedSectors }: LegSizes): string {
 }
 
 /**
- * Returns the open legs on which `dmio resize` would move the metadata to the end. Performs no I/O,
+ * Returns the open legs without a label on which `dmio resize` would move the metadata to the end. Performs no I/O,
  * so for a file or an export, it sees only the size that was read at the start or by a resize.
  */
 export function listGrownLegs(device: RecordedDevice): readonly string[] {
   const { spec } = device.recordWriter.current;
   if (spec.kind !== 'mirror') return [];
   return listKnownSizes(device)
-    .map((leg) => omitLabel(device.currentLegs, leg))
-    .filter((leg) => hasGrown(leg) && chooseMetadataEnd(leg, spec) === leg.sectors)
+    .filter(
+      (leg) => needsRecord(device.currentLegs, leg) && chooseMetadataEnd(leg, spec) === leg.sectors,
+    )
     .map(({ path }) => path);
 }
 
@@ -120,21 +121,16 @@ export function computeSpareBytes(
   if (spec.kind !== 'mirror') return undefined;
   const fixed = currentLegs.openPaths.filter((path) => !canExtend(device, path));
   const capacities = fixed.map((path) => {
+    const offset = currentLegs.getDataOffset(path);
     const sectors = getKnownSectors(currentLegs, path);
-    if (currentLegs.isReadOnly) return sectors - currentLegs.getDataOffset(path);
+    if (currentLegs.isReadOnly) return sectors - offset;
     const recordedSectors = mirror?.legs.find((leg) => leg.path === path)?.deviceSectors ?? sectors;
-    const leg = omitLabel(currentLegs, { path, recordedSectors, sectors });
+    const leg = { recordedSectors: recordedSectors - offset, sectors: sectors - offset };
     return computeDefaultCapacity(currentLegs, path, leg, spec);
   });
   if (capacities.length === 0)
     return spec.legs.every((path) => isLegFile(device, path)) ? undefined : 0;
   return sectorsToBytes(Math.max(0, Math.min(...capacities) - spec.sectors));
-}
-
-/** Converts the sizes of a whole disk to those from which the layout is computed. */
-function omitLabel(legs: OpenLegs, { path, recordedSectors, sectors }: LegSizes): LegSizes {
-  const offset = legs.getDataOffset(path);
-  return { path, recordedSectors: recordedSectors - offset, sectors: sectors - offset };
 }
 
 function hasGrown({ recordedSectors, sectors }: LegSizes): boolean {

@@ -164,10 +164,13 @@ describe('a new disk', () => {
     expect(readMib(b, 1).equals(content)).toBe(true);
   });
 
-  it('is too small without room for the label', async () => {
-    const disk = createDisk('a');
-    await start();
-    await expectRefused(1, /too small/, `create data --mirror ${disk} --size 7M`);
+  it('names a loop device in the advice for content that is too large', async () => {
+    const [a] = await createMirror();
+    await ok('remove data');
+    runProgram('mkfs.ext4', '-qF', '-E', `offset=${MIB}`, a, '6M');
+    await ok(`zero-superblock ${a}`);
+    const advice = /resize2fs LOOP 4096K. LOOP is the output of: losetup .* -o 1M /;
+    await expectRefused(5, advice, `create data --mirror ${a} --from ${a} --size 4M`);
   });
 
   it('is assembled from an image in a file', async () => {
@@ -262,7 +265,7 @@ describe('a plain disk', () => {
     expectMib(a, 2, 7);
     expectMib(a, 3, 0);
     await ok('scrub data');
-    await expectRefused(1, /already part of/, `leg replace data ${a} ${a}`);
+    await expectRefused(5, /already part of/, `leg replace data ${a} ${a}`);
   });
 
   it('gets a label through the dmiod that exports it', async () => {

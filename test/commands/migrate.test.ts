@@ -296,7 +296,7 @@ describe('migrating a disk', () => {
     expect(await ok(create, '--shrink')).toContain('shrank the filesystem');
     await waitForSync();
     await ok('remove data');
-    for (const leg of [old, added])
+    for (const leg of [old, `${added}?offset=${2 ** 20}`])
       shell(`e2fsck -fn ${leg}; debugfs -R 'dump data copy' ${leg}; cmp copy files/data`);
   });
 

@@ -166,8 +166,8 @@ describe('a new mirror on disks', () => {
     },
   );
 
-  it.each(['--from DISK', '--size 65400K'])('has no margin with %s', async (options) => {
+  it.each(['--from DISK', '--size 64376K'])('has no margin with %s', async (options) => {
     await ok(`create data --mirror DISK ${options}`.replaceAll('DISK', createDisk('a', 64 * MIB)));
-    expect((await status()).sizeBytes).toBeGreaterThanOrEqual(65400 * 1024);
+    expect((await status()).sizeBytes).toBeGreaterThanOrEqual(64376 * 1024);
   });
 });

@@ -44,13 +44,18 @@ async function exportFile(name: string, ...more: readonly string[]): Promise<str
 }
 
 /** Checks that `create` needs `--force`, and then leaves zeros in the files `a` and `b`. */
-async function expectErased(args: string): Promise<void> {
+async function expectErased(args: string, offsetBytes = 0): Promise<void> {
   await expectRefused(5, /unidentified data.*--force/, `create data --mirror ${args}`);
   await ok(`create data --mirror ${args} --force`);
   const { state, sizeBytes } = await status();
   const zeros = Buffer.alloc(Number(sizeBytes));
   expect(state).toBe('in-sync');
-  for (const file of ['a', 'b']) expect(readLegData(file, zeros.length).equals(zeros)).toBe(true);
+  for (const file of ['a', 'b'])
+    expect(
+      readLegData(file, offsetBytes + zeros.length)
+        .subarray(offsetBytes)
+        .equals(zeros),
+    ).toBe(true);
   await expectIo('data', 'write -P 1 4k 4k', 'read -P 0 8k 1M');
   await ok('scrub data');
 }
@@ -158,7 +163,7 @@ describe('used disks', () => {
   });
 
   it('are zeroed, and a backup reads only what was written since', async () => {
-    await expectErased(disks.join(' '));
+    await expectErased(disks.join(' '), MIB);
     const { readBytes } = JSON.parse(await ok('backup data backups --json')) as {
       readBytes: number;
     };

@@ -7,7 +7,7 @@ import { Client, IoError } from './client.ts';
 import { SECTOR_BYTES } from './content.ts';
 import type { Device } from './device.ts';
 import type { Host } from './host.ts';
-import { readLeg } from './storage/legs.ts';
+import { getDataOffsetBytes, readLeg } from './storage/legs.ts';
 import { check } from './violation.ts';
 import type { Backup, World } from './world.ts';
 
@@ -15,7 +15,7 @@ import type { Backup, World } from './world.ts';
 export async function verifyDevice(device: Device): Promise<void> {
   const data = await Client.use(device, (client) => client.readAll(device.content, device.sectors));
   for (const leg of device.legs) {
-    const copy = (await readLeg(leg)).subarray(0, data.length);
+    const copy = (await readLeg(leg)).subarray(getDataOffsetBytes(leg)).subarray(0, data.length);
     if (copy.equals(data)) continue;
     const sector = Math.floor(data.findIndex((byte, i) => byte !== copy[i]) / SECTOR_BYTES);
     check(false, `${device.name} is healthy, but ${leg.label} differs at sector ${sector}`);

@@ -227,7 +227,7 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
   const decided = await decideLegs(creation, origin);
   const spec = inherited?.spec ?? (await reserveStore(creation, origin));
   const overwritten = isEmpty ? mirror : request.assumeClean ? [] : mirror.slice(1);
-  for (const path of overwritten) legs.setDataOffset(path, chooseNewOffset(creation, path, spec));
+  for (const path of overwritten) legs.setDataOffset(path, chooseDataOffset(legs, path, spec));
   for (const path of mirror) await extendForMetadata(legs, path, spec, fullDataLegs.has(path));
   const blocks = legs.getBlockDevices(mirror);
   checkLegsFitMetadata(spec, blocks, options.checksums === 'on');
@@ -271,15 +271,6 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
   const proposed = await planNativeMirror(blocks, { mirrorUuid: null, record: null });
   const plan = approvePlan(proposed, verdicts, { isReadOnly: false });
   return { spec: planToSpec(plan), plan: { ...plan, inheritedStore: inherited?.start } };
-}
-
-/**
- * Returns the data offset of a leg that keeps no data. Only existing data of a given size can deprive a disk
- * of its label. Otherwise a disk without room for it is too small.
- */
-function chooseNewOffset({ request, legs }: Creation, path: string, spec: MirrorSpec): number {
-  if (request.from !== undefined) return chooseDataOffset(legs, path, spec);
-  return legs.isDisk(path) ? LABEL_SECTORS : 0;
 }
 
 /**
@@ -372,9 +363,7 @@ function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): num
  */
 function checkLegsFitMetadata(spec: MirrorSpec, legs: LegDevices, hasChecksums: boolean): void {
   const { sectors, regionSectors: region } = spec;
-  for (const [name, device] of legs) {
-    const { sectors: legSectors, limits } = device;
-    const wholeSectors = getWholeDevice(device).sectors;
+  for (const [name, { sectors: legSectors, limits }] of legs) {
     if (limits.logicalBlockSize > MAX_LOGICAL_BLOCK_BYTES) {
       throw new ControlError(
         'bad-leg',
@@ -382,16 +371,14 @@ function checkLegsFitMetadata(spec: MirrorSpec, legs: LegDevices, hasChecksums: 
           `a mirror supports at most ${MAX_LOGICAL_BLOCK_BYTES}. Use a leg with smaller blocks`,
       );
     }
-    if (wholeSectors < sectors) throw legTooSmallError(name, wholeSectors, sectors);
+    if (legSectors < sectors) throw legTooSmallError(name, legSectors, sectors);
     const capacity = hasChecksums
       ? computeDataSectors(legSectors, region)
       : locateBitmap(legSectors, countSpecRegions(spec));
     if (capacity >= sectors) continue;
-    const requiredBytes = sectorsToBytes(
-      computeMinLegSectors(sectors, region) + getOffsetSectors(device),
-    );
+    const requiredBytes = sectorsToBytes(computeMinLegSectors(sectors, region));
     const suffix = ` plus the metadata (${requiredBytes} bytes in total). Use a smaller --size or a larger leg`;
-    throw legTooSmallError(name, wholeSectors, sectors, suffix);
+    throw legTooSmallError(name, legSectors, sectors, suffix);
   }
 }
 

@@ -70,6 +70,11 @@ export class SizeRule {
     this.wholeSectors = getImageSectors(former?.dataSectors ?? this.device.sectors, former);
   }
 
+  /** The path at which other programs find the content. */
+  private get contentPath(): string {
+    return this.mirror.legs.getDataOffset(this.path) === 0 ? this.path : 'LOOP';
+  }
+
   private get neededSectors(): number {
     const endBytes = this.content?.extent?.endBytes;
     if (endBytes === undefined) return this.wholeSectors;
@@ -96,7 +101,7 @@ export class SizeRule {
   private describeCopying(): string {
     const steps = describeMigration({
       name: this.mirror.name,
-      leg: this.path,
+      leg: this.contentPath,
       blockBytes: this.mirror.legs.blockBytes ?? this.device.limits.logicalBlockSize,
       legBytes: sectorsToBytes(this.device.sectors),
       sizeBytes: sectorsToBytes(this.wholeSectors),
@@ -106,7 +111,7 @@ export class SizeRule {
 
   /** Returns the error for the refusal `too-large`. */
   toError({ facts, notes }: LegInspection): ControlError {
-    const { mirror, path, content } = this;
+    const { mirror, path, content, contentPath } = this;
     const sizeBytes = sectorsToBytes(mirror.spec.sectors);
     const assumed = `so all ${sectorsToBytes(this.wholeSectors)} bytes of the leg are assumed to be in use`;
     let finding = `cannot be checked for existing data (${notes.error}), ${assumed}`;
@@ -114,14 +119,17 @@ export class SizeRule {
     if (content !== undefined) {
       const size = content.extent ? `${content.extent.endBytes} bytes` : `unknown size, ${assumed}`;
       finding = `contains ${content.description} of ${size}`;
-      alternatives = describeAlternatives(mirror, content, path, sizeBytes);
+      alternatives = describeAlternatives(mirror, content, contentPath, sizeBytes);
     } else if (facts.tail === 'data') {
       finding = `contains unidentified data, ${assumed}`;
       if (path !== mirror.from)
         alternatives =
           '. If the data at the end of the leg is not needed, specify the device size explicitly';
     }
-    const canShrink = content?.extent?.shrinkWith === 'resize2fs' && !isLegUri(path);
+    const isPlain = contentPath === path;
+    const disk = isLegUri(path) ? 'UNDERLYING_DEVICE' : shellQuote(path);
+    if (!isPlain) alternatives += `. LOOP is the output of: losetup --find --show -o 1M ${disk}`;
+    const canShrink = content?.extent?.shrinkWith === 'resize2fs' && isPlain && !isLegUri(path);
     return new ControlError(
       'would-lose-data',
       `leg ${path} ${finding}, but the device would have only ${sizeBytes} ` +

@@ -65,12 +65,16 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
     legs.push(await world.createLeg(prng, { isShared, isDirect }, legs));
   const sizeBytes = 2 * MIB + prng.pick([256 * KIB, 516 * KIB, MIB]);
   const [source] = prng.ratio(1, 2) ? legs : [];
-  const usedLegs = legs.filter((leg) => leg !== source && prng.ratio(1, 3));
+  // Disks that start as copies of the source stay plain, so that they can get a label later.
+  const copies = source !== undefined && prng.ratio(1, 3) ? legs.slice(1) : [];
+  const usedLegs = legs.filter((leg) => leg !== source && copies.length === 0 && prng.ratio(1, 3));
   const args = {
     sizeBytes,
     regionSizeBytes: prng.pick([64 * KIB, 512 * KIB]),
     ...(prng.ratio(1, 3) && { snapshotSpaceBytes: 2 * MIB, chunkSizeBytes: 4 * KIB }),
-    ...(source !== undefined && { from: source.name, force: prng.ratio(1, 2) }),
+    ...(source !== undefined &&
+      copies.length === 0 && { from: source.name, force: prng.ratio(1, 2) }),
+    ...(copies.length > 0 && { assumeClean: true, force: true }),
     ...(usedLegs.length > 0 && { force: true }),
   };
   const options = { ...getHostOptions(isDirect), verifyReads: prng.ratio(3, 4) };
@@ -89,7 +93,7 @@ async function planMirror({ world, device, prng }: Context): Promise<Plan> {
         device.restartRecording();
         return;
       }
-      await writeLeg(source, 0, data);
+      for (const leg of [source, ...copies]) await writeLeg(leg, 0, data);
       for (let sector = 0; sector < data.length / SECTOR_BYTES; sector += 1)
         device.content.onAcknowledged(sector, [tag], true);
       device.restartRecording();

@@ -9,7 +9,7 @@ import { Client } from '../client.ts';
 import { corruptData } from '../content.ts';
 import type { Device } from '../device.ts';
 import type { Undo } from '../storage/filesystem.ts';
-import { corruptSector, writeLeg, type Leg } from '../storage/legs.ts';
+import { getDataOffsetBytes, corruptSector, writeLeg, type Leg } from '../storage/legs.ts';
 import type { World } from '../world.ts';
 import { setOptions } from './devices.ts';
 import { isActive, isInSync } from './legs.ts';
@@ -129,7 +129,7 @@ function planDamage(
       content.addDamage(damage);
       // The mirror repairs whole regions, so a lost block can keep it from repairing another.
       for (const other of content.damage) other.isRepairable &&= isRepairable;
-      for (const leg of legs) await damageLeg(leg, sector);
+      for (const leg of legs) await damageLeg(leg, sector + getDataOffsetBytes(leg) / 512);
       await host.call('resume', { name });
       if (legs.length === device.legs.length) device.lostBlock = damage;
     },

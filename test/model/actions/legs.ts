@@ -71,6 +71,25 @@ export const LEG_ACTIONS = {
       return old && context.device.legs.length < MAX_LEGS ? planAddLeg(context, old) : null;
     },
   },
+  'label a disk': {
+    commands: ['leg-replace'],
+    needsAllLegs: true,
+    weight: 10,
+    needs: 'mirror',
+    plan: (context) => {
+      const { world, device } = context;
+      const plain = device.status?.legs.filter(({ label }) => label === 'absent') ?? [];
+      const leg = pickLeg(context, (one) => plain.some(({ leg: name }) => name === one.name));
+      if (leg === undefined || world.isBlocked(leg)) return null;
+      return {
+        ...planReAdd(device, leg, false, true),
+        partialEffects: { [`leg ${leg.label}`]: 'failed-manually' },
+        claims: ['legs', 'faults'],
+        // An interruption can leave the disk without a superblock, so that it returns only with --force.
+        verify: (hasSucceeded) => hasSucceeded || world.changedLegs.add(leg),
+      };
+    },
+  },
   'leg fail': {
     commands: ['leg-fail'],
     weight: 5,

@@ -153,6 +153,12 @@ export async function readLeg({ file, disk }: Leg): Promise<Buffer> {
   return disk === undefined ? readFile(file?.path ?? '') : Buffer.from(disk.data);
 }
 
+/** Returns the position of the data on a disk that is a leg, as flag 64 of its superblock gives it. */
+export function getDataOffsetBytes({ kind, disk }: Leg): number {
+  const flags = kind === 'disk' ? (disk?.data.readUInt32LE(FIXED_LEG_BYTES - 8192 + 20) ?? 0) : 0;
+  return (flags & 64) === 0 ? 0 : 2 ** 20;
+}
+
 /** Writes to a leg durably, as another program would. Creates a leg file if necessary. */
 export async function writeLeg(leg: Leg, offset: number, data: Uint8Array): Promise<void> {
   if (leg.kind === 'remote' || leg.kind === 'fuse') return leg.disk?.data.set(data, offset);

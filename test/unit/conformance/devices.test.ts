@@ -26,6 +26,7 @@ import { createTempDir } from '../../support/util/temp-dir.ts';
 import { suite } from './block-device.ts';
 import type { DeviceFactory } from './block-device.ts';
 import type { DeviceTraits } from './checks.ts';
+import { viewFrom } from '../../../core/block/offset-device.ts';
 
 const SECTORS = 1024;
 
@@ -154,4 +155,13 @@ suite(
     return { device, close: () => expect(disk.inFlight).toBe(0) };
   },
   WRITABLE_TRAITS,
+);
+
+suite(
+  'a view behind an offset',
+  async (options) => {
+    const whole = await fileFactory()(options);
+    return { ...whole, device: viewFrom(whole.device, 8) };
+  },
+  DISK_TRAITS,
 );
