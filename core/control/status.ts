@@ -246,7 +246,7 @@ export interface DeviceStatus {
    */
   readonly grownLegs?: readonly string[];
   /** Names the disks without a label, and how to give them one. This does not affect the health. */
-  readonly labelAdvice?: Advice;
+  readonly labelAdvice?: Omit<Advice, 'remedy'>;
   /**
    * The space by which the snapshot store can grow on the legs as they are. Absent if the device has
    * no store, or if all legs are files, which dmiod extends.

@@ -1,6 +1,6 @@
 /**
- * Decides which legs get a label (core/mirror/format/label.ts), and checks the label of a leg. The mirror
- * itself writes the label, before it stores a superblock on the leg.
+ * Decides which legs get a label (core/mirror/format/label.ts), and checks the label of a leg. The running
+ * mirror keeps the labels up to date (core/mirror/superblock/labels.ts).
  */
 import { errnoName } from '../../core/base/errno.ts';
 import type { BlockDevice } from '../../core/block/device.ts';

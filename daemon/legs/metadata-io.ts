@@ -161,11 +161,18 @@ export function readMirrorBitmap(
  */
 export async function formatLegs(spec: FormatSpec): Promise<void> {
   const client = createIoClient(spec.legs.map(({ device }) => device));
-  for (const leg of spec.legs.filter(({ device }) => getOffsetSectors(device) > 0)) {
-    const sizes = [getWholeDevice(leg.device).sectors];
-    checkWritten([await toPromise(writeLabel(client, leg.device, sizes))], [leg], 'written');
-  }
+  for (const { device } of spec.legs) await writeNewLabel(device);
   checkWritten(await toPromise(formatNativeLegs(client, spec)), spec.legs, 'written');
+}
+
+/**
+ * Writes the label of a leg that has no superblock. Does nothing if `device` is a plain leg.
+ * @throws ControlError with code `io`
+ */
+export async function writeNewLabel(device: BlockDevice): Promise<void> {
+  if (getOffsetSectors(device) === 0) return;
+  const task = writeLabel(createIoClient([device]), device, [getWholeDevice(device).sectors]);
+  checkWritten([await toPromise(task)], [device], 'written');
 }
 
 /**

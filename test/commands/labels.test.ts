@@ -322,6 +322,7 @@ describe('a plain disk', () => {
   it('survives a power cut at each write of its conversion', async () => {
     const [a, b] = await createFromPlainDisk();
     await write(8, 2, 1);
+    const plain = readFileSync('a').subarray(0, 3 * MIB);
     const cuts: string[] = [];
     // eslint-disable-next-line @typescript-eslint/unbound-method -- called with its object below
     const { submit } = FileDevice.prototype;
@@ -331,20 +332,26 @@ describe('a plain disk', () => {
       submit.call(this, bio);
     };
     await followLabelAdvice().finally(() => (FileDevice.prototype.submit = submit));
-    expect(cuts.length).toBeGreaterThan(10);
 
+    let state: string | undefined;
     for (const cut of cuts) {
+      // Other programs find either the label or the whole plain image.
+      const image = readFileSync(`${cut}/a`);
+      if (image[0] === 7) expect(image.subarray(0, 3 * MIB).equals(plain)).toBe(true);
       await stop();
       restoreHost(cut, { a, b });
       await start();
       await expectIo('data', 'read -P 7 0 2M', 'read -P 8 2M 1M');
-      const [leg] = (await status()).legs;
-      if (leg?.state !== 'in-sync' && leg?.state !== 'resyncing') await followLegAdvice();
+      [state] = await listStates();
+      if (state !== 'in-sync' && state !== 'resyncing') await followLegAdvice();
       await waitForSync();
       if ((await listLabels())[0] !== 'present') await followLabelAdvice();
       const data = (file: string): Buffer => readFileSync(file).subarray(MIB, 5 * MIB);
       expect({ cut, isEqual: data('a').equals(data('b')) }).toEqual({ cut, isEqual: true });
+      // The rest is an ordinary resync.
+      if (state === 'resyncing') break;
     }
+    expect(state).toBe('resyncing');
   }, 120_000);
 
   /** Runs the command for the inactive leg, and repeats it with `--force` if it asks for that. */

@@ -2,7 +2,7 @@
  * Keeps the labels of the active legs up to date (../format/label.ts).
  *
  * A label is checked, and rewritten if necessary, with the first update that a device receives and whenever
- * its metadata moves. That covers a new disk, a damaged label and a growth. A leg with an overwritten label
+ * its metadata moves. That covers a damaged label and a growth. A leg with an overwritten label
  * becomes active only if the operator has asked for that.
  *
  * A label lists a new place of the metadata before a superblock is stored there. An old superblock, however,

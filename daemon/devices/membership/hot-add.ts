@@ -6,7 +6,7 @@
  * 2. Let `decideLeg` choose a bitmap resync, a full resync or a refusal (legs/inspect/added-leg.ts).
  * 3. Choose the layout. Extend a leg file if the metadata needs space, or if the snapshot store has grown without the leg.
  * 4. Take the leg from any previous user: make a remote leg's NBD server reject other hosts, and erase
- *    other mirrors' metadata.
+ *    other mirrors' metadata. Give a disk its label.
  * 5. List the leg in this device's record, and pass the leg to the mirror.
  *
  * Steps 1 and 2 do not change the content of an existing leg. `LegManager` runs only
@@ -34,7 +34,7 @@ import {
   readOneLegMetadata,
 } from '../../legs/inspect/superblocks.ts';
 import { sightDisk } from '../../legs/find-disk.ts';
-import { eraseLegMetadata } from '../../legs/metadata-io.ts';
+import { writeNewLabel, eraseLegMetadata } from '../../legs/metadata-io.ts';
 import { preallocateLegs } from '../../legs/preallocate.ts';
 import { extendForMetadata } from '../../legs/reserve-metadata.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
@@ -213,8 +213,11 @@ export class LegHotAdder {
     await this.claim(path, leg === null || initiator === 'force');
     await currentLegs.allowWrites([path]);
     await eraseLegMetadata(foreignMetadata);
+    const isOverwritten = metadata.kind === 'none';
+    // The resync starts at once, and must not shift the data below a filesystem that others can still find.
+    if (isOverwritten) await writeNewLabel(block);
     const open = currentLegs.devices.get(path);
-    if (open instanceof RemoteLeg && foreignMetadata.length > 0) open.forgetFingerprints();
+    if (isOverwritten && open instanceof RemoteLeg) open.forgetFingerprints();
     try {
       const info = await this.attachToMirror(request, validated, getWholeDevice(block).sectors);
       await legList.refresh();
