@@ -250,6 +250,73 @@ describe('a damaged label', () => {
   });
 });
 
+describe('an overwritten label', () => {
+  needs('loop devices');
+
+  const REUSES = {
+    'mkfs.ext4': 'mkfs.ext4 -qF -E nodiscard DISK 4M',
+    mkswap: 'mkswap -f DISK 4096',
+    wipefs: 'wipefs -a DISK',
+    sfdisk: 'echo 2048,2048 | sfdisk --no-reread --no-tell-kernel -X dos DISK',
+  };
+
+  /** Runs a program on the disk, and returns what the disk holds then. */
+  function reuse(disk: string, program: keyof typeof REUSES): Buffer {
+    runProgram('sh', '-c', `${REUSES[program].replace('DISK', disk)} && sync ${disk}`);
+    return readFileSync(disk);
+  }
+
+  it.each(Object.keys(REUSES) as (keyof typeof REUSES)[])(
+    'keeps the daemon from writing to the disk after %s',
+    async (program) => {
+      const [a] = await createMirror();
+      await stop();
+      const content = reuse(a, program);
+      await start();
+      await write(8, 1, 1);
+      await expectRefused(5, /--force/, `leg re-add data ${a}`);
+      expect(readFileSync('a').equals(content)).toBe(true);
+      await ok(`leg re-add data ${a} --force`);
+      await waitForSync();
+      await restart();
+      expect(await listStates()).toEqual(['in-sync', 'in-sync']);
+      expect(probe(a)).toBe('PTTYPE="PMBR"');
+      expectMib(a, 1, 7);
+    },
+  );
+
+  it('protects a disk that had failed before', async () => {
+    const [a] = await createMirror();
+    await ok(`leg fail data ${a}`);
+    await stop();
+    const content = reuse(a, 'mkfs.ext4');
+    await start();
+    await write(8, 1, 1);
+    await expectRefused(5, /has lost its label/, `leg re-add data ${a}`);
+    await stop();
+    expect(readFileSync('a').equals(content)).toBe(true);
+  });
+
+  it('on every disk leaves the data to --read-only and --adopt', async () => {
+    const [a, b] = await createMirror();
+    await ok('remove data');
+    const contents = [reuse(a, 'wipefs'), reuse(b, 'wipefs')];
+    await expectRefused(5, /--adopt/, `assemble ${a} ${b}`);
+    await ok(`assemble ${a} ${b} --read-only`);
+    await expectPattern(7, 0, 1);
+    await ok('remove data');
+    expect(contents.map((content, i) => content.equals(readFileSync(i ? 'b' : 'a')))).toEqual([
+      true,
+      true,
+    ]);
+    await ok(`assemble ${a} ${b} --adopt ${b}`);
+    await write(8, 1, 1);
+    await restart();
+    await expectPattern(7, 0, 1);
+    expect([probe(a), probe(b)]).toEqual(['', 'PTTYPE="PMBR"']);
+  });
+});
+
 describe('a plain disk', () => {
   needs('loop devices');
 

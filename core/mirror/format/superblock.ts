@@ -300,7 +300,6 @@ const KNOWN_FLAGS =
   FLAG_LABEL;
 const BAD_RANGE_COUNT_OFFSET = SUPERBLOCK_BYTES - 4;
 const BAD_RANGE_BYTES = 12;
-const CONTENT_TAG_OFFSET = 138;
 const HISTORY_OFFSET = 144;
 const OPTIONS_OFFSET = 344;
 const CHECKSUM_COVERED_OFFSET = 360;
@@ -637,28 +636,6 @@ export function decodeRemovedSuperblock(
 export function isSuperblockFor(block: Uint8Array, deviceSectors: number): boolean {
   const hasMagic = [MAGIC, REMOVED_MAGIC].includes(getText(block, 0, MAGIC.length));
   return hasMagic && getU64(new DataView(block.buffer, block.byteOffset), 88) === deviceSectors;
-}
-
-/** Returns the content tag (../format.md) of one encoded superblock, or 0 if that copy is not valid. */
-export function getContentTag(block: Uint8Array, deviceSectors: number): number {
-  if (decodeSuperblock(block, 0, deviceSectors).kind !== 'valid') return 0;
-  return new DataView(block.buffer, block.byteOffset).getUint16(CONTENT_TAG_OFFSET, true);
-}
-
-/**
- * Stores a content tag in one encoded superblock, which may be marked as removed. Returns false, and
- * changes nothing, if that copy is not valid.
- */
-export function setContentTag(block: Uint8Array, deviceSectors: number, tag: number): boolean {
-  const isRemoved = decodeRemovedSuperblock(block, 0, deviceSectors).kind === 'valid';
-  if (!isRemoved && decodeSuperblock(block, 0, deviceSectors).kind !== 'valid') return false;
-  const view = new DataView(block.buffer, block.byteOffset);
-  putText(block, 0, MAGIC.length, MAGIC);
-  view.setUint16(CONTENT_TAG_OFFSET, tag, true);
-  view.setUint32(CRC_OFFSET, 0, true);
-  view.setUint32(CRC_OFFSET, crc32c(block), true);
-  if (isRemoved) markRemoved(block, 0);
-  return true;
 }
 
 /**

@@ -28,7 +28,6 @@ import {
 } from '../../legs/inspect/added-leg.ts';
 import type { AddInitiator } from '../../legs/inspect/decide.ts';
 import {
-  locateMetadata,
   findLegsWithMetadata,
   type LegWithMetadata,
   readOneLegMetadata,
@@ -193,7 +192,7 @@ export class LegHotAdder {
     const { path, initiator, mode } = request;
     const { spec } = await requireMirrorStatus(this.context);
     const validated = this.chooseLayout(request, accepted, spec);
-    const { leg, metadata, foreignMetadata } = validated;
+    const { leg, metadata, oldMetadata } = validated;
     // Extend a new or replaced file to hold the metadata, because the file may be exactly as large
     // as the data.
     if (metadata.kind === 'none') await extendForMetadata(currentLegs, path, spec, false);
@@ -212,7 +211,7 @@ export class LegHotAdder {
       await preallocateLegs(currentLegs, [path]);
     await this.claim(path, leg === null || initiator === 'force');
     await currentLegs.allowWrites([path]);
-    await eraseLegMetadata(foreignMetadata);
+    await eraseLegMetadata(oldMetadata);
     const isOverwritten = metadata.kind === 'none';
     // The resync starts at once, and must not shift the data below a filesystem that others can still find.
     if (isOverwritten) await writeNewLabel(block);
@@ -233,9 +232,9 @@ export class LegHotAdder {
   }
 
   /**
-   * Gives a disk whose whole content is going to be replaced a label, if there is room. Unless the leg keeps its
-   * superblocks, they join the metadata that is erased before the mirror writes any data. Otherwise a power cut
-   * could leave a superblock that describes the former layout.
+   * Gives a disk whose whole content is going to be replaced a label, if there is room. Only a returning leg
+   * keeps its superblocks. Any others are erased before the mirror writes data, because a power cut could
+   * otherwise leave a superblock that describes the former layout.
    */
   private chooseLayout(
     { path, relabels }: AddLegRequest,
@@ -243,16 +242,12 @@ export class LegHotAdder {
     spec: MirrorSpec,
   ): ValidatedLeg {
     const { currentLegs } = this.context;
-    const { onDisk } = leg;
     const offset = chooseDataOffset(currentLegs, path, spec);
     const gainsLabel = relabels === true && offset > currentLegs.getDataOffset(path);
-    if (leg.isReplacement === false && !gainsLabel) return leg;
+    const isIntact = leg.isReplacement === false && leg.metadata.kind === 'superblock';
+    if (isIntact && !gainsLabel) return { ...leg, oldMetadata: [] };
     currentLegs.setDataOffset(path, offset);
-    if (onDisk === undefined || onDisk.kind === 'none') return leg;
-    const foreignMetadata = [
-      locateMetadata(path, currentLegs.getBlockDeviceOrAbsent(path), onDisk),
-    ];
-    return { ...leg, kind: 'full-resync', metadata: { kind: 'none' }, foreignMetadata };
+    return { ...leg, kind: 'full-resync', metadata: { kind: 'none' } };
   }
 
   /**

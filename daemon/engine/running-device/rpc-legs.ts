@@ -417,6 +417,11 @@ export const LEG_CALLS = {
     const leg = requireLeg(mirror, name);
     checkLegIdle(leg);
     const store = requireLegSuperblocks(parts);
+    assert(
+      found.kind !== 'superblock' ||
+        (found.superblock.dataOffsetSectors ?? 0) === dataOffsetSectors,
+      'a leg returns with a superblock that describes another layout',
+    );
     const reason = store.findFullResyncReason(leg, found);
     if (isSame && reason !== null) {
       const message = `the mirror has changed while leg ${name} was inspected: ${reason}`;

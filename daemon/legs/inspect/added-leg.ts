@@ -17,7 +17,12 @@ import {
   type LegInspection,
 } from './inspect.ts';
 import { createWriteProbes } from './outside-writes.ts';
-import { classifySuperblock, readOneLegMetadata, type LegWithMetadata } from './superblocks.ts';
+import {
+  locateMetadata,
+  classifySuperblock,
+  readOneLegMetadata,
+  type LegWithMetadata,
+} from './superblocks.ts';
 import { classifyStamp } from './write-stamps.ts';
 
 const OVERWRITE_HINT = 'adding it would overwrite its contents. To add it anyway, use --force';
@@ -49,12 +54,10 @@ export interface AcceptedLeg {
   readonly kind: LegVerdict['kind'];
   /** True if another file or disk takes the place of an inactive leg, and false if the leg itself returns. */
   readonly isReplacement?: boolean;
-  /** What the device of a returning leg holds, even if `metadata` does not trust it. */
-  readonly onDisk?: LegMetadata;
   /** The metadata that describes a returning leg. A new leg has none. */
   readonly metadata: LegMetadata;
-  /** The metadata of another mirror, which must be erased. */
-  readonly foreignMetadata: readonly LegWithMetadata[];
+  /** The superblocks on the device, which must be erased first unless the leg keeps them. */
+  readonly oldMetadata: readonly LegWithMetadata[];
 }
 
 /**
@@ -79,7 +82,7 @@ export async function decideNewLeg(
     if (current.length > 0) throw currentLegError(current, mirror.name);
     throw existingDataError(leg, verdict.reason, OVERWRITE_HINT);
   }
-  return { ...verdict, metadata: { kind: 'none' }, foreignMetadata: marked };
+  return { ...verdict, metadata: { kind: 'none' }, oldMetadata: marked };
 }
 
 /**
@@ -138,7 +141,7 @@ export async function decideReturningLeg(
     ...verdict,
     isReplacement: !isSameLeg,
     metadata: hasLostData ? { kind: 'none' } : onDisk,
-    foreignMetadata: [],
+    oldMetadata: onDisk.kind === 'none' ? [] : [locateMetadata(path, whole, onDisk)],
   };
 }
 
