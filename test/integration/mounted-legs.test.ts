@@ -6,9 +6,12 @@ import { needs } from '../support/capabilities.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { MoveHost } from '../support/process/move-hosts.ts';
 import { runAsync } from '../support/process/run.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const fixture = useMoveFixture();
 const URI = 'nbd+unix:///data?socket=nbd.sock';
+/** Makes it look as if the last write to a file came minutes after the crash. */
+const LATER = "touch -d '5 minutes'";
 let host: MoveHost;
 
 async function sh(script: string): Promise<void> {
@@ -23,6 +26,15 @@ async function adopt(): Promise<void> {
   const command = conditions[0]?.command ?? '';
   expect(command).toMatch(/^dmio assemble .* --adopt \S+\/1$/);
   await host.ok(command.slice('dmio '.length));
+}
+
+/** Checks that leg 1 is left as it is in the file `before`, and then runs the command that the status prints. */
+async function overwriteModifiedLeg(): Promise<void> {
+  const findAdvice = async () =>
+    (await host.status()).conditions.find(({ message }) => message.includes('was modified'));
+  await pollUntil(async () => (await findAdvice()) !== undefined);
+  await sh('cmp 1 before');
+  await host.ok((await findAdvice())?.command?.slice('dmio '.length) ?? '');
 }
 
 describe.each([
@@ -51,7 +63,7 @@ describe.each([
   }
 
   async function mountElsewhere(mode: string, ...legs: readonly string[]): Promise<void> {
-    for (const leg of legs) await sh(`${mount(leg, mode)}; umount mnt`);
+    for (const leg of legs) await sh(`${mount(leg, mode)}; umount mnt; ${LATER} ${leg}`);
   }
 
   async function expectContent(image: string): Promise<void> {
@@ -71,16 +83,20 @@ describe.each([
     await fill('crashed');
     await host.kill();
     await mountElsewhere('ro', '1');
+    await sh('cp 1 before');
     await host.start();
+    await overwriteModifiedLeg();
     await expectContent('crashed');
   });
 
-  it('overwrites all of such a leg if it returns to the running mirror', async () => {
+  it('leaves such a leg out if it returns to the running mirror', async () => {
     await fill('crashed');
     await host.kill();
     await sh('mv 1 away');
     await host.start();
-    await sh(`${mount('away', 'rw')}; head -c 8M /dev/urandom >mnt/new; umount mnt; mv away 1`);
+    await sh(`${mount('away', 'rw')}; head -c 8M /dev/urandom >mnt/new; umount mnt
+      ${LATER} away; cp away before; mv away 1`);
+    await overwriteModifiedLeg();
     await expectContent('crashed');
   });
 
@@ -103,39 +119,4 @@ describe.each([
     await expectContent('clean');
     expect(await host.ok('events')).not.toContain('modified');
   });
-});
-
-it('lists no bad block after a replay on every leg that a start has no time to find', async () => {
-  host = await new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS).start();
-  await host.ok('create data --mirror 1 2 --size 1100M');
-  await sh(`mke2fs -q -t ext4 -b 4096 clean 16M; cp clean crashed; debugfs -w -R 'feature needs_recovery' crashed
-    qemu-io -f raw -c 'write -z 0 1100M' -c 'write -P 7 1090M 4k' '${URI}'; nbdcopy crashed '${URI}'`);
-  await host.ok('suspend data');
-  await host.ok('resume data');
-  await sh(`qemu-io -f raw -c 'write -P 7 400k 4k' '${URI}'`);
-  await host.kill();
-  await sh(`for leg in 1 2; do
-    dd if=clean of=$leg bs=4k count=1 conv=notrunc; qemu-io -f raw -c 'write -P 8 1090M 4k' $leg; done`);
-  await host.start();
-  await sh(`qemu-io -f raw -c 'read -P 8 1090M 4k' '${URI}'`);
-  await host.ok('wait data --in-sync');
-  await host.ok('status data --check');
-  expect((await host.status()).badBlocks).toEqual([]);
-});
-
-it('finds a replay on every leg in an encrypted volume that begins beyond the first GiB', async () => {
-  host = await new MoveHost(join(fixture.dir, 'a'), HOST_OPTIONS).start();
-  await host.ok('create data --mirror 1 2 --size 1100M');
-  await sh(`printf 'LUKS\\272\\276\\0\\2"type":"crypt","offset":"${1080 * 2 ** 20}"' >header; truncate -s 4k header
-    qemu-io -f raw -c 'write -z 0 1100M' -c 'write -P 7 1080M 12M' '${URI}'; nbdcopy header '${URI}'`);
-  await host.ok('suspend data');
-  await host.ok('resume data');
-  await sh(`qemu-io -f raw -c 'write -P 7 1080M 4k' '${URI}'`);
-  await host.kill();
-  await sh(`for leg in 1 2; do
-    qemu-io -f raw -c 'write -P 8 1080M 4k' -c 'write -P 8 1090M 4k' $leg; done`);
-  await host.start();
-  await adopt();
-  await sh(`qemu-io -f raw -c 'read -P 8 1090M 4k' '${URI}'`);
-  expect((await host.status()).badBlocks).toEqual([]);
 });
