@@ -80,13 +80,14 @@ describe('if every leg was changed', () => {
     await expectHealthy();
   });
 
-  it('overwrites a leg that was absent at the adoption', async () => {
+  it('takes nothing from a leg that was absent at the adoption', async () => {
     renameSync('b.img', 'away');
     await start();
     await runPrintedCommand();
     await stop();
     renameSync('away', 'b.img');
-    await start('re-add-delay = 0.1');
+    await start();
+    await ok('leg re-add data b.img');
     await expectHealthy();
     await expectContentOfA();
   });
