@@ -2,6 +2,7 @@
 import { execFileSync } from 'node:child_process';
 
 import {
+  DEVICE_BYTES,
   dmio,
   expectIo,
   kill,
@@ -110,7 +111,10 @@ describe('a block that is corrupt on the last leg', () => {
   });
 });
 
-it('is in sync only after a scrub has checked legs that were touched', async () => {
+it('is in sync only after a scrub has checked touched legs that a start cannot verify', async () => {
+  // The last sector is not part of a whole block, and thus has no checksum.
+  await ok(`resize data ${DEVICE_BYTES + 512}`);
+  await expectIo('data', `write -P 7 ${DEVICE_BYTES} 512`);
   await stop();
   execFileSync('touch', ['a.img', 'b.img']);
   await start();

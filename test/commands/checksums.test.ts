@@ -362,15 +362,7 @@ it('keeps checksums across a crash, a leg replacement and a resize', async () =>
   }
 });
 
-it.each([
-  // Each row has the end of the title, the number of the block to corrupt, and the scrub's output.
-  ['at its start, as by a mount, and fully resyncs the leg', 0, /no mismatches/],
-  [
-    'elsewhere, and repairs the block in a scrub',
-    600,
-    /a\.img differs from b\.img; a\.img is correct, repaired/,
-  ],
-])('detects an external write to a failed leg %s', async (_, block, expectedOutput) => {
+it('takes a change to a failed file for corruption if its time is the same, and repairs it in a scrub', async () => {
   await start();
   await create('--checksums', 'on');
   await write(7, 0, 3);
@@ -379,12 +371,14 @@ it.each([
   expect(await ok('verify b.img')).toMatch(/3 MiB of 16 MiB covered by checksums, no corruption/);
   // Restore the modification time, so that only the content reveals the write.
   execFileSync('touch', ['-r', 'b.img', 'then']);
-  corruptBlock('b.img', block);
+  corruptBlock('b.img', 0);
   execFileSync('touch', ['-r', 'then', 'b.img']);
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg re-add data b.img');
   await waitForSync();
-  expect(stripDir(await ok('scrub data --repair'))).toMatch(expectedOutput);
+  expect(stripDir(await ok('scrub data --repair'))).toMatch(
+    /a\.img differs from b\.img; a\.img is correct, repaired/,
+  );
   expect(readLegData('b.img', 3 * MIB).every((byte) => byte === 7)).toBe(true);
 });
 

@@ -56,13 +56,13 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
     });
 
     it.each([
-      ['reformatted', () => reformat('a.img'), 'missing'],
-      ['modified', () => overwrite('a.img', 0, 'mounted'), 'stale'],
-    ])('never reads a leg that was %s', async (_, damage, state) => {
+      ['reformatted', () => reformat('a.img')],
+      ['modified', () => overwrite('a.img', 0, 'mounted')],
+    ])('never reads a leg that was %s', async (_, damage) => {
       damage();
       await startReadOnly();
       for (let starts = 0; starts < 3; starts += 1) {
-        expect(await legStates()).toEqual([`a.img ${state}`, 'b.img in-sync']);
+        expect(await legStates()).toEqual(['a.img missing', 'b.img in-sync']);
         await expectPattern(7, 0, 8);
         await expectUnhealthy();
         await restart();
@@ -75,7 +75,7 @@ describe.each(['assemble a.img b.img', 'create data --mirror a.img b.img'])(
       overwrite('a.img', 4 * MIB, 'written');
       await start();
       await restart();
-      expect(await legStates()).toEqual(['a.img stale', 'b.img in-sync']);
+      expect(await legStates()).toEqual(['a.img missing', 'b.img in-sync']);
     });
 
     it('reads corrupt blocks from the other leg, reports them, and repairs nothing', async () => {

@@ -1,15 +1,11 @@
 // Tests that a bad sector in the ranges which the daemon inspects costs a leg neither its place in the mirror
 // nor a full resync. test/integration/slow-bad-sector.test.ts covers disks that report the error late.
-import { readFileSync } from 'node:fs';
-
 import { locateChecksums } from '../../core/mirror/format/layout.ts';
 import {
   createSparseFile,
   expectIo,
-  legStates,
   MIB,
   ok,
-  overwrite,
   path,
   readLegData,
   reAddLeg,
@@ -66,15 +62,4 @@ it('re-adds such a leg with a bitmap resync, even if it has missed a write to th
   expect((await reAddLeg(disk.uri)).outOfSyncBytes).toBe(65536);
   await expectRepaired(disk);
   expect((await status()).conditions).toMatchObject([{ code: 'leg-repaired' }]);
-});
-
-it('leaves a leg alone that has also been changed, because the bad sector may hide a new signature', async () => {
-  const disk = await createMirror(2);
-  await ok('remove data');
-  overwrite('a.img', 8192, 'another filesystem');
-  disk.damage();
-  const before = readFileSync('a.img');
-  await ok('assemble', disk.uri, 'b.img');
-  expect(await legStates()).toEqual([expect.stringMatching(/ missing$/), 'b.img in-sync']);
-  expect(readFileSync('a.img').equals(before)).toBe(true);
 });

@@ -271,7 +271,7 @@ export class LegHotAdder {
 
   private async attachToMirror(
     { path, mode }: AddLegRequest,
-    { leg, kind, metadata, isReplacement = false }: ValidatedLeg,
+    { leg, kind, metadata, isReplacement = false, hasUnreadableHead = false }: ValidatedLeg,
     sectors: number,
   ): Promise<LegInfo> {
     const { runner, currentLegs, legList } = this.context;
@@ -301,6 +301,7 @@ export class LegHotAdder {
         isSame: kind === 'bitmap-resync',
         isReplacement,
         found: metadata,
+        hasUnreadableHead,
       }),
     );
     // The mirror sees a re-add, but the incidents of the old disk must not pass to the new one.

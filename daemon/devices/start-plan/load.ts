@@ -88,7 +88,8 @@ export async function planTrustedLegs(
     if ([...verdicts.values()].every((verdict) => verdict.kind !== 'leave-out')) {
       const planned = plan.legs.map((leg) => {
         const path = modified.get(leg.uuid);
-        return path === undefined ? leg : planModifiedLeg(leg, path);
+        if (path !== undefined) return planModifiedLeg(leg, path);
+        return { ...leg, hasUnreadableHead: verdicts.get(leg.path)?.hasUnreadableHead };
       });
       const recordedUuid = record?.mirrorUuid;
       return approvePlan({ ...plan, legs: planned }, verdicts, { isReadOnly, recordedUuid });

@@ -187,7 +187,7 @@ export async function activateDevice(
   if (predecessor !== undefined) {
     const recordWriter = await replaceForwarder(predecessor, { definition, legs, plan }, context);
     const { exported, runner } = predecessor;
-    return startDevice({ definition, exported, runner, legs, recordWriter }, context);
+    return startDevice({ definition, exported, runner, legs, recordWriter }, plan, context);
   }
 
   // 2. Build the device in the thread that will perform the I/O. Nothing runs yet.
@@ -215,7 +215,7 @@ export async function activateDevice(
 
   // 4. Export and start the device.
   context.exports.add(exported);
-  const device = startDevice({ definition, exported, runner, legs, recordWriter }, context);
+  const device = startDevice({ definition, exported, runner, legs, recordWriter }, plan, context);
   if (pendingStamps.length > 0) void forgetStampsOnceLoaded(device, pendingStamps);
   return device;
 }
@@ -240,7 +240,11 @@ async function replaceForwarder(
 }
 
 /** Starts a built device and the management of its legs, and reports the legs that start inactive. */
-function startDevice(options: DeviceOptions, context: DeviceContext): Device {
+function startDevice(
+  options: DeviceOptions,
+  plan: MirrorPlan | null,
+  context: DeviceContext,
+): Device {
   const {
     runner,
     definition: { name },
@@ -249,6 +253,8 @@ function startDevice(options: DeviceOptions, context: DeviceContext): Device {
   // own. The call fails if the device has already stopped.
   const initialStatus = runner.call('status', null).catch(() => null);
   runner.start();
+  for (const { path: leg, hasUnreadableHead } of plan?.legs ?? [])
+    if (hasUnreadableHead) runner.call('repair-leg-head', { leg }).catch(() => undefined);
   const device = new Device(options, context);
   void initialStatus.then((status) => {
     for (const leg of status?.legs.filter(({ state }) => !isActiveState(state)) ?? []) {

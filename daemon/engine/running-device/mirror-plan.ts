@@ -27,7 +27,11 @@ import { RegionBitset } from '../../../core/mirror/bitset.ts';
 export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
 /** What the superblocks say about a leg, together with the path and the details that the daemon knows. */
-export type PlannedLeg = NativeLegPlan & LegRecord;
+export type PlannedLeg = NativeLegPlan &
+  LegRecord & {
+    /** True if the inspection has met a read error in the first 2 MiB. */
+    readonly hasUnreadableHead?: boolean | undefined;
+  };
 
 /** The start that the metadata proposes. The legs' content has not been inspected, so it must not run. */
 export interface ProposedPlan {

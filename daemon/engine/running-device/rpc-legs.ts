@@ -9,7 +9,7 @@
  */
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { assert } from '../../../core/base/assert.ts';
-import { errnoName } from '../../../core/base/errno.ts';
+import { ERRNO, errnoName } from '../../../core/base/errno.ts';
 import type { CommonSuperblock } from '../../../core/mirror/format/superblock.ts';
 import { MirrorStateFile } from '../../../core/mirror/superblock/state-file.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -45,6 +45,7 @@ import {
   listAwaitedLegs,
   survivesTakeover,
 } from './peer-loss.ts';
+import { HEAD_SECTORS } from '../../legs/inspect/unexpected-data.ts';
 import type { LegHandle } from '../../legs/open-leg.ts';
 import { describeDeviceReason } from '../../../core/control/device-text.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
@@ -410,9 +411,11 @@ export const LEG_CALLS = {
       isReplacement: boolean;
       /** The metadata found on the device. */
       found: LegMetadata;
+      hasUnreadableHead: boolean;
     },
     LegInfo
-  >((parts, { leg: name, device, dataOffsetSectors, isSame, isReplacement, found }, reply) => {
+  >((parts, args, reply) => {
+    const { leg: name, device, dataOffsetSectors, isSame, isReplacement, found } = args;
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, name);
     checkLegIdle(leg);
@@ -433,8 +436,19 @@ export const LEG_CALLS = {
     if (isReplacement) leg.health.clearErrorCounts();
     reAddLeg(mirror, leg, attached, isSame, (errno) => respond(errno));
     const respond = createLegReplier(mirror, leg, reply);
+    if (args.hasUnreadableHead) repairHead(mirror, leg);
+  }),
+  'repair-leg-head': defineCall<{ leg: string }, null>((parts, { leg }, reply) => {
+    const mirror = requireMirror(parts);
+    repairHead(mirror, requireLeg(mirror, leg));
+    reply.done(null);
   }),
 };
+
+/** Rewrites the head of a leg, which an inspection could not read, like any range with a read error (I20). */
+function repairHead(mirror: MirrorDevice, leg: Leg): void {
+  mirror.legErrors.handleReadError(leg, 0, Math.min(HEAD_SECTORS, mirror.sectors), ERRNO.EIO);
+}
 
 function requireLegSuperblocks({ legSuperblocks }: BuiltDevice): LegSuperblockStore {
   assert(legSuperblocks !== null, 'a read-only mirror cannot re-add a leg');

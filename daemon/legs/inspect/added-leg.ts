@@ -54,6 +54,8 @@ export interface AcceptedLeg {
   readonly kind: LegVerdict['kind'];
   /** True if another file or disk takes the place of an inactive leg, and false if the leg itself returns. */
   readonly isReplacement?: boolean;
+  /** True if the inspection has met a read error in the first 2 MiB. */
+  readonly hasUnreadableHead?: boolean;
   /** The metadata that describes a returning leg. A new leg has none. */
   readonly metadata: LegMetadata;
   /** The superblocks on the device, which must be erased first unless the leg keeps them. */
@@ -140,6 +142,7 @@ export async function decideReturningLeg(
   return {
     ...verdict,
     isReplacement: !isSameLeg,
+    hasUnreadableHead: leg.facts.head === 'unknown',
     metadata: hasLostData ? { kind: 'none' } : onDisk,
     oldMetadata: onDisk.kind === 'none' ? [] : [locateMetadata(path, whole, onDisk)],
   };

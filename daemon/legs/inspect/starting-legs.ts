@@ -38,6 +38,8 @@ export interface StartingMirror {
   readonly bitmapSequences: ReadonlyMap<number, number> | undefined;
 }
 
+export type StartVerdict = LegVerdict & { readonly hasUnreadableHead: boolean };
+
 type ProposedLeg = LegRecord & Pick<NativeLegPlan, 'canResyncFromBitmap' | 'onDisk' | 'entry'>;
 
 /**
@@ -66,7 +68,7 @@ export async function checkContestedLegs(mirror: StartingMirror): Promise<void> 
  * Returns the verdict on each open leg, by path. Writes nothing.
  * @throws ControlError with code `would-lose-data` if the operator has to adopt a leg, or has chosen a stale one
  */
-export function decideStartingLegs(mirror: StartingMirror): Promise<Map<string, LegVerdict>> {
+export function decideStartingLegs(mirror: StartingMirror): Promise<Map<string, StartVerdict>> {
   const inspector = new StartInspector(mirror);
   // Without another in-sync leg, a timeout on a bad sector would keep the mirror from starting.
   return mirror.legs.timeouts.extendDuring(
@@ -87,7 +89,7 @@ class StartInspector {
     this.inSync = this.present.filter(({ state }) => state === 'in-sync');
   }
 
-  async decide(): Promise<Map<string, LegVerdict>> {
+  async decide(): Promise<Map<string, StartVerdict>> {
     const { legs, adoptedLeg } = this.mirror;
     if (adoptedLeg !== undefined && !listPaths(this.present).includes(adoptedLeg))
       throw new ControlError(
@@ -101,7 +103,12 @@ class StartInspector {
     for (; 'fact' in verdicts; verdicts = decideStart(facts, purpose))
       await getItem(inspections, verdicts.leg).gather(verdicts.fact);
     if (verdicts.some(({ kind }) => kind === 'refuse')) throw this.toError(inspections);
-    return new Map(verdicts.map((verdict, i) => [getItem(inspections, i).path, verdict]));
+    return new Map(
+      verdicts.map((verdict, i) => {
+        const leg = getItem(inspections, i);
+        return [leg.path, { ...verdict, hasUnreadableHead: leg.facts.head === 'unknown' }];
+      }),
+    );
   }
 
   /** Returns true if the leg is in sync, and every other in-sync leg is absent or has timed out. */

@@ -210,10 +210,9 @@ describe('a mirror of a file and an export', () => {
   );
 
   it.each([
-    ['keeps the bitmap resync if the copy failed', '', false],
-    ['keeps the bitmap resync if the copy was acknowledged', ' && exit', false],
-    ['still detects a write by another program', '', true],
-  ])('after an interrupted re-add, %s', async (_, acknowledge, isModified) => {
+    ['keeps the bitmap resync if the copy failed', ''],
+    ['keeps the bitmap resync if the copy was acknowledged', ' && exit'],
+  ])('after an interrupted re-add, %s', async (_, acknowledge) => {
     const server = await startServer();
     await start(MANUAL_READD_CONFIG);
     await ok('create data --size 8M --region-size 1M --mirror a.img', uri('far'));
@@ -242,7 +241,6 @@ describe('a mirror of a file and an export', () => {
     expect((await status()).legs[1]?.state).toBe('failed');
     expect(readFileSync('far.img')[0]).toBe(2);
     await faulty.kill();
-    if (isModified) overwrite('far.img', MIB + 8192, 'other data');
     // On a busy machine, the timer has cleaned the bitmap by now. A leg that has since acknowledged data
     // without storing a superblock may then get a full resync (invariant D1).
     const { clearedGeneration = 0 } = (await examine('a.img')).superblock ?? {};
@@ -250,34 +248,8 @@ describe('a mirror of a file and an export', () => {
     const mayBeTooOld = acknowledge !== '' && clearedGeneration > generation;
     await server.start();
     const { outOfSyncBytes } = await readd();
-    expect((await ok('events --json')).includes('"leg-modified"')).toBe(isModified);
-    expect(mayBeTooOld ? [false, true] : [isModified]).toContain(outOfSyncBytes === SIZE);
-    await expectLegsEqual();
-  });
-
-  it('leaves out a leg whose first 64 KiB cannot be read at the start, until a re-add', async () => {
-    const server = await startServer();
-    await start(MANUAL_READD_CONFIG);
-    await create();
-    await write(1, 0, 1);
-    await stop();
-    await server.kill();
-    const faulty = createNbdkit(
-      path('.'),
-      'far',
-      ...['eval', `get_size=echo ${SIZE + MIB}`, 'flush=true'],
-      'pread=[ $4 -ge 65536 ] || [ -e written ] || { echo EIO >&2; exit 1; }; dd if=far.img skip=$4 count=$3 bs=1M iflag=skip_bytes,count_bytes',
-      'pwrite=dd of=far.img seek=$4 bs=1M oflag=seek_bytes conv=notrunc; [ $4 != 0 ] || touch written',
-    );
-    servers.push(await faulty.start());
-    await start(MANUAL_READD_CONFIG);
-    // The daemon reports an inactive leg once the I/O thread has answered, which can be after `start`.
-    await waitUntil(async () => (await ok('events --json')).includes('"leg-failed"'));
-    expect(await ok('events --json')).toContain('cannot be checked for existing data');
-    expect(existsSync('written')).toBe(false);
-    await readd();
-    expect(existsSync('written')).toBe(true);
-    expect(await ok('events --json')).toContain('"leg-modified"');
+    expect(await ok('events --json')).not.toContain('"leg-modified"');
+    expect(mayBeTooOld ? [false, true] : [false]).toContain(outOfSyncBytes === SIZE);
     await expectLegsEqual();
   });
 
