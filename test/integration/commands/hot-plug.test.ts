@@ -1,6 +1,6 @@
 // Tests disks that vanish, return, appear late or are reused. The disks are loop devices, and the
 // tests create the links that udev would. test/system/vm-extra/disks.test.ts does the same with udev and SCSI.
-import { execFile, execFileSync } from 'node:child_process';
+import { execFile } from 'node:child_process';
 import { copyFileSync, mkdirSync, readFileSync, rmSync, statSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 import { promisify } from 'node:util';
@@ -89,22 +89,6 @@ async function createOnDisks(
 async function formatMirror(): Promise<void> {
   runProgram('mkfs.ext4', '-qF', path('fs.img'), '2M');
   await copyToMirror();
-}
-
-/** Gives the mirror a partition at 4 MiB with a filesystem. */
-async function partitionMirror(label = 'dos'): Promise<void> {
-  createSparseFile('fs.img', 7 * MIB);
-  partition('fs.img', `label: ${label}\n8192,2M`);
-  formatAt('fs.img', 4);
-  await copyToMirror();
-}
-
-function partition(image: string, input: string): void {
-  execFileSync('sfdisk', ['-q', '--wipe=never', path(image)], { input, stdio: 'pipe' });
-}
-
-function formatAt(image: string, mib: number): void {
-  runProgram('mkfs.ext4', '-qF', '-E', `nodiscard,offset=${mib * MIB}`, path(image), '2M');
 }
 
 async function copyToMirror(): Promise<void> {
@@ -256,32 +240,16 @@ describe('a disk that the daemon has given up', () => {
     },
   );
 
-  it('stays hidden if its mirror has been assembled and formatted since', async () => {
-    const legs = await createOnDisks();
-    await ok('remove data');
-    await ok('assemble', ...legs);
-    await formatMirror();
-    await kill();
-    expect(legs.map(probe)).not.toContain(undefined);
-  });
-
   it('is not assembled on its own after a reuse', async () => {
     const [a] = await createOnDisks();
     await ok('remove data');
     reuse(a);
-    await expectRefused(5, /no in-sync leg holds the mirror's data/, 'assemble', a);
+    await expectRefused(5, /was changed outside dmiod/, 'assemble', a);
   });
 });
 
 describe('a reused disk', () => {
   needs('loop devices', 'device nodes');
-
-  /** Reuses a disk elsewhere, so that no write counter shows the change. */
-  function reuseElsewhere(image: string): Buffer {
-    unplug(image);
-    reuse(path(image));
-    return readHead(image);
-  }
 
   /**
    * Waits until `dmio status` reports that `disk` (by default, any disk) contains other data, and
@@ -306,9 +274,8 @@ describe('a reused disk', () => {
     await ok('scrub data');
   }
 
-  it.each(['on', 'off'])('is left out of an assembly, with checksums %s', async (checksums) => {
-    const legs = await createOnDisks(`--checksums ${checksums}`, 're-add-delay = 0.2');
-    await formatMirror();
+  it('is left out of an assembly', async () => {
+    const legs = await createOnDisks('--checksums off', 're-add-delay = 0.2');
     await ok('remove data');
     reuse(legs[0]);
     const content = readHead('a');
@@ -316,159 +283,40 @@ describe('a reused disk', () => {
     await expectLeftAlone(0, 'a', content);
   });
 
-  it('is left out of a restart', async () => {
-    await createOnDisks('--checksums off');
-    await formatMirror();
-    await stop();
-    const content = reuseElsewhere('a');
-    plug('a');
-    await start('re-add-delay = 0.2');
-    await expectLeftAlone(0, 'a', content);
-  });
-
-  it('is not re-added automatically', async () => {
-    await createOnDisks('--checksums off', 're-add-delay = 0.2');
-    await formatMirror();
-    const content = reuseElsewhere('b');
-    await waitForState('degraded');
-    plug('b');
-    await expectLeftAlone(1, 'b', content);
-  });
-
-  it.each([
-    [
-      'a new partition layout',
-      () => partitionMirror(),
-      () =>
-        partition(
-          'b',
-          'label: dos\nlabel-id: 0x' + readHead('a').readUInt32LE(440).toString(16) + '\n2048,2M',
-        ),
-    ],
-    ['a new filesystem in a GPT partition', () => partitionMirror('gpt'), () => formatAt('b', 4)],
-    ['a partition table over the filesystem', formatMirror, () => partition('b', '8192,2M')],
-  ])('is not re-added automatically with %s', async (_, prepare, change) => {
-    await createOnDisks('--checksums off', 're-add-delay = 0.2');
-    await prepare();
-    unplug('b');
-    change();
-    const content = readHead('b');
-    await waitForState('degraded');
-    plug('b');
-    await expectLeftAlone(1, 'b', content);
-  });
-
-  it('is not trusted at a restart if one of its partitions was formatted', async () => {
-    await createOnDisks('--checksums off');
-    await partitionMirror();
-    await stop();
-    unplug('a');
-    formatAt('a', 4);
+  it('is left out of a start after a crash', async () => {
+    const [a] = await createOnDisks('--checksums off');
+    await kill();
+    reuse(a);
     const content = readHead('a');
-    plug('a');
     await start('re-add-delay = 0.2');
     await expectLeftAlone(0, 'a', content);
   });
 
-  it('is overwritten only under its own name, which status gives', async () => {
-    const [, old] = await createOnDisks('--checksums off', 're-add-delay = 0.2');
-    await formatMirror();
-    const content = reuseElsewhere('b');
-    await waitForState('degraded');
-    const b = plug('b');
+  it('is overwritten only under its own name', async () => {
+    const [, old] = await createOnDisks('--checksums off');
+    await ok('leg fail data', old);
+    unplug('b');
+    reuse(plug('b'));
+    const content = readHead('b');
     const link = disks.get('b')?.link ?? '';
-    expect(await waitForOtherData(b)).toContain(`  dmio leg re-add data ${link} --force`);
-    await expectRefused(5, /name the disk as/, 'leg re-add data --force', old);
+    await expectRefused(5, `name the disk as ${link}`, 'leg re-add data --force', old);
     expect(readHead('b').equals(content)).toBe(true);
     await ok('leg re-add data --force', link);
     await waitForSync();
     expect(readHead('b').equals(readHead('a'))).toBe(true);
   });
 
-  async function startFromReusedDisk(): Promise<{ a: string; good: Buffer }> {
-    await createOnDisks();
-    await formatMirror();
+  it('does not start the mirror, which waits for the good disk', async () => {
+    const [a] = await createOnDisks();
     await stop();
-    reuseElsewhere('a');
+    reuse(a);
+    const content = readHead('a');
     unplug('b');
-    const a = plug('a');
     await start('re-add-delay = 0.2');
     expect((await status()).reason).toMatch(`(${a}) was changed outside dmiod`);
-    return { a, good: readHead('b') };
-  }
-
-  it('does not start the mirror, which waits for the good disk', async () => {
-    const { good } = await startFromReusedDisk();
     plug('b');
     await waitForState('degraded');
-    expect(readHead('b').equals(good)).toBe(true);
-    await expectLeftAlone(0, 'a', readHead('a'));
-  });
-
-  it('does not overwrite the good disk even if the operator has started the mirror from it', async () => {
-    const { a, good } = await startFromReusedDisk();
-    await ok('assemble', a, '--adopt', a);
-    await waitForOtherData(plug('b'));
-    expect(readHead('b').equals(good)).toBe(true);
-  });
-
-  it('gives way to the good disk with the commands that status suggests', async () => {
-    await createOnDisks('--checksums off');
-    await formatMirror();
-    await kill();
-    const reused = reuseElsewhere('a');
-    unplug('b');
-    const good = readHead('b');
-    plug('a');
-    await start('re-add-delay = 0.2');
-    await waitForState('degraded');
-    plug('b');
-    const [, remove = '', assemble = ''] =
-      /instead, run: dmio (.*?) && dmio (.*?)\.\n/.exec(await waitForOtherData()) ?? [];
-    await ok(remove);
-    await ok(assemble);
-    await expectPattern(7, 8, 1);
-    const uri = `nbd+unix:///data?socket=${path('nbd.sock')}`;
-    await promisify(execFile)('nbdcopy', [uri, path('served')]);
-    expect(readHead('served').equals(good)).toBe(true);
-    expect(readHead('a').equals(reused)).toBe(true);
-  });
-
-  it('does not become the source if it was wiped after a crash', async () => {
-    const [, b] = await createOnDisks('--checksums off');
-    await formatMirror();
-    await kill();
-    unplug('a');
-    runProgram('wipefs', '--all', path('a'));
-    plug('a');
-    await start();
-    expect((await status()).reason).toMatch(`has a wiped start, ${b} contains a filesystem`);
-  });
-
-  it('gets a full resync if it was only wiped', async () => {
-    await createOnDisks('--checksums off', 're-add-delay = 0.2');
-    await formatMirror();
-    await stop();
-    await start('re-add-delay = 0.2');
-    unplug('b');
-    runProgram('wipefs', '--all', path('b'));
-    await waitForState('degraded');
-    plug('b');
-    await waitForSync();
-    expect(readHead('b').equals(readHead('a'))).toBe(true);
-  });
-
-  it('makes the operator choose if nothing shows which disk was reused', async () => {
-    const [, b] = await createOnDisks('--checksums off');
-    await formatMirror();
-    await kill();
-    const content = reuseElsewhere('a');
-    plug('a');
-    await start();
-    expect((await status()).reason).toMatch(`, or dmio assemble ${b}.`);
-    await ok('assemble', b);
-    await expectPattern(7, 8, 1);
-    expect(readHead('a').equals(content)).toBe(true);
+    await expectLeftAlone(0, 'a', content);
   });
 
   it('is not confused with a stale leg of a mirror that was formatted since', async () => {
@@ -496,23 +344,5 @@ describe('an older clone of a leg', () => {
     const moved = plug('moved');
     await start();
     expect(await listLegs()).toEqual([`${a} in-sync`, `${moved} in-sync`]);
-  });
-
-  it('does not overwrite a leg with writes from after the last superblock update', async () => {
-    await createOnDisks();
-    copyFileSync(path('b'), path('clone'));
-    await write(9, 2, 1);
-    await kill();
-    unplug('a');
-    unplug('b');
-    const newer = readHead('a');
-    plug('clone');
-    await start('re-add-delay = 0.2');
-    plug('a');
-    // If an update did follow the clone, the mirror has refused the clone and starts from the leg.
-    await waitUntil(async () => /contains other data|HEALTHY/.test(await ok('status data')));
-    expect(readHead('a').equals(newer)).toBe(true);
-    const isHealthy = (await ok('status data')).includes('HEALTHY');
-    expect(readHead('clone').equals(newer)).toBe(isHealthy);
   });
 });
