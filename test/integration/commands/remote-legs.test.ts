@@ -37,7 +37,6 @@ import {
   restart,
   dmio,
   ok,
-  overwrite,
   expectRefused,
   waitForSync,
   status,
