@@ -59,7 +59,7 @@ it('re-adds such a leg with a bitmap resync, even if it has missed a write to th
   await ok('leg fail data', disk.uri);
   await expectIo('data', 'write -P 8 0 4k');
   disk.damage();
-  expect((await reAddLeg(disk.uri)).outOfSyncBytes).toBe(65536);
+  expect((await reAddLeg(disk.uri)).outOfSyncBytes).toBe(2 * MIB);
   await expectRepaired(disk);
   expect((await status()).conditions).toMatchObject([{ code: 'leg-repaired' }]);
 });

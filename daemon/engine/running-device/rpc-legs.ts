@@ -434,9 +434,9 @@ export const LEG_CALLS = {
     if (reason === null) store.adoptSuperblock(leg, found);
     leg.rename(device.path);
     if (isReplacement) leg.health.clearErrorCounts();
+    if (args.hasUnreadableHead) repairHead(mirror, leg);
     reAddLeg(mirror, leg, attached, isSame, (errno) => respond(errno));
     const respond = createLegReplier(mirror, leg, reply);
-    if (args.hasUnreadableHead) repairHead(mirror, leg);
   }),
   'repair-leg-head': defineCall<{ leg: string }, null>((parts, { leg }, reply) => {
     const mirror = requireMirror(parts);
@@ -447,7 +447,9 @@ export const LEG_CALLS = {
 
 /** Rewrites the head of a leg, which an inspection could not read, like any range with a read error (I20). */
 function repairHead(mirror: MirrorDevice, leg: Leg): void {
-  mirror.legErrors.handleReadError(leg, 0, Math.min(HEAD_SECTORS, mirror.sectors), ERRNO.EIO);
+  const sectors = Math.min(HEAD_SECTORS, mirror.sectors);
+  mirror.legErrors.handleReadError(leg, 0, sectors, ERRNO.EIO);
+  if (!leg.isActive) mirror.legErrors.rewriteAfterReAdd(leg, 0, sectors, ERRNO.EIO);
 }
 
 function requireLegSuperblocks({ legSuperblocks }: BuiltDevice): LegSuperblockStore {
