@@ -52,8 +52,8 @@ it('upgrades, downgrades and labels the disks under a mounted filesystem', async
     dmio detach data --persistent; systemctl stop dmiod.socket dmiod
     md5sum /dev/ubd[bc] > /run/disks
     dpkg -i /host/earlier.deb; systemctl start dmiod
-    refused 12 dmio status data --check | tee /run/status
-    tr -s ' \\n' ' ' < /run/status | grep '/dev/ubd[bc] has the required features 0x40, which'
+    refused 12 dmio status data --check > /run/status
+    tr -s ' \\n' ' ' < /run/status | grep '/dev/ubd[bc] has the required features 0x00000040, which'
     fails dmio create new --mirror /dev/ubdb /dev/ubdc --force
     md5sum --check /run/disks
     install dmiod ${VERSION}; dmio wait data --in-sync; dmio scrub data`);
