@@ -100,7 +100,7 @@ const REUSE = `
   wipefs -qa /dev/ubdh; echo ,16M | sfdisk -q /dev/ubdh; udevadm settle
   mkfs.ext4 -q /dev/ubdh1; mount /dev/ubdh1 /mnt; cp /usr/bin/dash /mnt/precious; umount /mnt
   dmio assemble --scan
-  shows gone 'ubdh contains a partition table'
+  shows gone 'ubdh contains other data'
   mount /dev/ubdh1 /mnt; cmp /mnt/precious /usr/bin/dash; umount /mnt
   suggested gone 'contains other data'
   shows gone HEALTHY; dmio scrub gone
