@@ -28,6 +28,8 @@ import { HEAD_SECTORS } from './unexpected-data.ts';
 
 /** A mirror that is being written updates its superblocks about every 10 seconds. */
 const MAX_SUPERBLOCK_AGE_MS = 60_000;
+/** The coarsest resolution of a modification time, which is that of FAT. */
+const MTIME_RESOLUTION_MS = 2000;
 
 /**
  * Returns the fact `stamp`.
@@ -42,8 +44,8 @@ export async function classifyStamp(
   superblock: Superblock | undefined,
 ): Promise<FactValue<'stamp'>> {
   // A daemon has used the leg since such a stamp was taken, on another host or without saving the record.
-  const isOutdated = ({ takenAtMs = Infinity }: WriteStamp): boolean =>
-    (superblock?.writtenAtMs ?? 0) > takenAtMs;
+  const isOutdated = (stamp: WriteStamp): boolean =>
+    (superblock?.writtenAtMs ?? 0) > getStampTimeMs(stamp);
   if (atPath !== undefined && wasLeftOut(atPath) && !isOutdated(atPath)) return 'left-out';
   const now = await readFileTime(device).catch(() => null);
   if (now === null) return 'none';
@@ -55,6 +57,15 @@ export async function classifyStamp(
   const bootMs = Date.now() - uptime() * 1000;
   const explainedMs = Math.max(superblock.writtenAtMs + MAX_SUPERBLOCK_AGE_MS, bootMs);
   return Number(now.written) / 1e6 > explainedMs ? 'late' : 'none';
+}
+
+/**
+ * Returns a time by which the mirror had stopped writing to the leg. An ordinary stamp has no `takenAtMs`, because
+ * 1.0.0-rc.2 would refuse the device record after a downgrade.
+ */
+function getStampTimeMs({ takenAtMs, written, wasInFstab }: WriteStamp): number {
+  if (wasInFstab === true) return Infinity;
+  return takenAtMs ?? Number(written) / 1e6 + MTIME_RESOLUTION_MS;
 }
 
 /** Keeps the daemon from overwriting the leg by itself, even if the evidence cannot be found again. */
@@ -121,8 +132,7 @@ export async function saveWriteStamps(
  */
 export async function readWriteStamp(device: FileDevice): Promise<WriteStamp | null> {
   if (device.canExtend) await device.fsync();
-  const time = await readFileTime(device);
-  return time && { ...time, takenAtMs: Date.now() };
+  return readFileTime(device);
 }
 
 async function readFileTime(device: LegDevice | undefined): Promise<WriteStamp | null> {
