@@ -25,6 +25,8 @@ import { dumpLegMetadata, type LegMetadataDump } from '../../core/mirror/format/
 import {
   eraseSuperblocks,
   formatNativeLegs,
+  planChecksumWithdrawal,
+  writeSuperblocks,
   type FormatSpec,
 } from '../../core/mirror/format/write.ts';
 import {
@@ -173,6 +175,19 @@ export async function writeNewLabel(device: BlockDevice): Promise<void> {
   if (getOffsetSectors(device) === 0) return;
   const task = writeLabel(createIoClient([device]), device, [getWholeDevice(device).sectors]);
   checkWritten([await toPromise(task)], [device], 'written');
+}
+
+/**
+ * Makes the superblock of a returning leg stop declaring checksums (`planChecksumWithdrawal`).
+ * @throws ControlError with code `io`
+ */
+export async function withdrawChecksums(device: BlockDevice, metadata: LegMetadata): Promise<void> {
+  for (const write of planChecksumWithdrawal(device, metadata))
+    checkWritten(
+      await toPromise(writeSuperblocks(createIoClient([device]), [write])),
+      [device],
+      'written',
+    );
 }
 
 /**

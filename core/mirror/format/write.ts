@@ -37,6 +37,7 @@ import {
   markRemoved,
   NO_OPTION_CODES,
   type LegEntry,
+  type LegMetadata,
   type Superblock,
   type SuperblockCopy,
 } from './superblock.ts';
@@ -232,6 +233,21 @@ export function writeSuperblocks(
     request.addRegion(device, sector, SUPERBLOCK_SECTORS, i * SUPERBLOCK_SECTORS);
   }
   return submitRequest(client, request);
+}
+
+/**
+ * Returns the writes, to be made one after the other, that withdraw the checksums of a leg before its re-add.
+ * The mirror writes data and bitmaps to such a leg at once, without checksums. If a crash came before the leg's next
+ * superblock, that data would pass for a write by another program. Each write changes only one sector of a copy.
+ */
+export function planChecksumWithdrawal(
+  device: BlockDevice,
+  metadata: LegMetadata,
+): SuperblockWrite[] {
+  if (metadata.kind !== 'superblock' || !metadata.superblock.hasChecksums) return [];
+  const superblock = { ...metadata.superblock, hasChecksums: false };
+  const copies = metadata.isConfirmed === true ? (['a', 'b'] as const) : [metadata.copy];
+  return copies.map((copy) => ({ device, copy, superblock }));
 }
 
 function createFuaWrite(bytes: Uint8Array): DmIoRequest {

@@ -303,6 +303,8 @@ export class LegSuperblockStore implements SuperblockStore {
     // An evacuating leg has not left yet. It receives data but no superblock, so once bits have been
     // cleared, the leg cannot be told apart from an older image of itself (invariant D1).
     if (leg.isEvacuating) tracked.clearedWhenLeft = clearedGeneration;
+    // A resyncing leg receives data without checksums, so a later failure notice must not declare any.
+    if (state === 'resyncing' || leg.hasUnrecordedReAdd) tracked.hasChecksums = false;
     tracked.isEvacuating = leg.isEvacuating;
     tracked.state = state;
   }

@@ -33,7 +33,7 @@ import {
   readOneLegMetadata,
 } from '../../legs/inspect/superblocks.ts';
 import { sightDisk } from '../../legs/find-disk.ts';
-import { writeNewLabel, eraseLegMetadata } from '../../legs/metadata-io.ts';
+import { withdrawChecksums, writeNewLabel, eraseLegMetadata } from '../../legs/metadata-io.ts';
 import { preallocateLegs } from '../../legs/preallocate.ts';
 import { extendForMetadata } from '../../legs/reserve-metadata.ts';
 import { RemoteLeg } from '../../nbd/remote/leg.ts';
@@ -270,7 +270,7 @@ export class LegHotAdder {
   }
 
   private async attachToMirror(
-    { path, mode }: AddLegRequest,
+    { path, mode, initiator }: AddLegRequest,
     { leg, kind, metadata, isReplacement = false, hasUnreadableHead = false }: ValidatedLeg,
     sectors: number,
   ): Promise<LegInfo> {
@@ -291,6 +291,17 @@ export class LegHotAdder {
       // The next start finds a disk that udev has linked even under the old name in the record.
       const disk = await sightDisk({ uuid, path: leg, deviceSectors });
       if (disk?.isLinked !== true) await legList.add({ uuid, path, deviceSectors });
+    }
+    // The checksums remain if they may be the only evidence of an outside write that the operator discards.
+    // They also remain on an export, because the I/O thread would take this write for a replaced image.
+    const isIntact = kind === 'bitmap-resync' || initiator === 'automatic';
+    if (isIntact && !(currentLegs.devices.get(path) instanceof RemoteLeg)) {
+      const block = currentLegs.getBlockDeviceOrAbsent(path);
+      await withdrawChecksums(block, metadata).catch((error: unknown) => {
+        // The failed write may have changed the modification time.
+        this.externalWrites.onLegFailed(path);
+        throw error;
+      });
     }
     const info = await this.awaitAttach(
       path,

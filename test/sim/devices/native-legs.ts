@@ -15,6 +15,7 @@
  */
 
 import { Prng } from '../../support/util/prng.ts';
+import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { runTaskNow, type Task } from '../../../core/block/task.ts';
@@ -26,10 +27,11 @@ import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { UnzeroedMap } from '../../../core/mirror/bitmap/unzeroed-map.ts';
 import { STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
-import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
+import { formatNativeLegs, planChecksumWithdrawal } from '../../../core/mirror/format/write.ts';
 import {
   locateBitmap,
   computeBitmapLayout,
+  SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
   locateSuperblocks,
 } from '../../../core/mirror/format/layout.ts';
@@ -47,6 +49,7 @@ import {
   type NativeMirrorOptions,
 } from '../../../core/mirror/assemble/load.ts';
 import {
+  encodeSuperblock,
   isBeyondHistory,
   listsSelfInSync,
   type DecodedSuperblock,
@@ -401,7 +404,7 @@ export class NativeLegs {
     const kept = devices.filter(({ name }) => verdicts.get(name)?.kind !== 'leave-out');
     if (kept.length < devices.length) return yield* this.probeAndAssemble(client, kept);
 
-    const assembly = this.decider.approve(planned, devices, verdicts);
+    const assembly = this.prepareReAdds(this.decider.approve(planned, devices, verdicts), devices);
     const parts = buildNativeOptions({
       assembly,
       bitmap,
@@ -411,6 +414,37 @@ export class NativeLegs {
       wallClockMs: () => this.clock.nowMs(),
     });
     return { kind: 'assembled', assembly, parts: this.applyReAdds(parts) };
+  }
+
+  /** Makes the writes with which the daemon prepares a re-add. They take no time. */
+  withdrawChecksums(index: number): void {
+    const disk = at(this.disks, index);
+    const { medium, raw } = disk;
+    for (const { copy, superblock } of planChecksumWithdrawal(disk, this.readMetadata(index))) {
+      const words = new Uint32Array(SUPERBLOCK_BYTES / 4);
+      encodeSuperblock(superblock, new Uint8Array(words.buffer), 0);
+      const first = locateSuperblocks(superblock.deviceSectors)[copy];
+      for (let offset = 0; offset < SUPERBLOCK_SECTORS; offset += medium.blockSectors) {
+        const block = (first + offset) / medium.blockSectors;
+        const intern = (_: unknown, i: number): SectorValue =>
+          raw.intern(words, ((offset + i) * SECTOR_SIZE) / 4);
+        medium.writeToCache(block, Array.from({ length: medium.blockSectors }, intern));
+        medium.flushRange(block, block);
+      }
+    }
+  }
+
+  /** Withdraws the checksums of the stale legs in `reAddRequests`, also in the superblocks that a start rewrites. */
+  private prepareReAdds(assembly: Assembled, devices: readonly SimDisk[]): Assembled {
+    const legs = assembly.legs.map((leg) => {
+      if (leg.state !== 'stale' || leg.input === null || leg.onDisk === null) return leg;
+      const index = getDiskIndex(at(devices, leg.input).name);
+      if (!this.reAddRequests.has(index)) return leg;
+      this.withdrawChecksums(index);
+      const superblock = { ...leg.onDisk.superblock, hasChecksums: false };
+      return { ...leg, onDisk: { ...leg.onDisk, superblock } };
+    });
+    return { ...assembly, legs };
   }
 
   /** Marks the stale legs in `reAddRequests` as resyncing, and clears the requests. */

@@ -200,6 +200,7 @@ export class LegOperator {
         `re-add ${leg.name}, ${leg.outOfSync.count} out of sync, unchanged ${String(isUnchanged)}`,
     );
     sim.attached.add(leg.name);
+    sim.native.withdrawChecksums(index);
     this.reAddCount += 1;
     const reAddSerial = this.reAddCount;
     reAddLeg(sim.daemon.mirror, leg, disk, isUnchanged, (errno) => {

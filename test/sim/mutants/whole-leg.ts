@@ -6,6 +6,7 @@ import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { CopySourceSelector } from '../../../core/mirror/resync/copy-source.ts';
 import { LegDecider, type Assembled } from '../devices/leg-decision.ts';
+import { NativeLegs } from '../devices/native-legs.ts';
 import { runPowerCuts } from '../scenarios/power-cuts.ts';
 import { runHonestCrashes, runLostDirtyBit, runLostTail } from '../scenarios/whole-leg.ts';
 import { defineMutant, mutantFactory, patchMethod, type Mutant } from './inject.ts';
@@ -46,6 +47,9 @@ export const WHOLE_LEG_MUTANTS: readonly Mutant[] = [
   defineMutant('resync such a leg after a random crash', 4, resyncLegsOfOlderGeneration),
   powerCutMutant('resync a leg that has missed an interrupted bitmap write', 0, doubleBitmapLag),
   defineMutant('distrust such a leg after a random crash', 5, doubleBitmapLag),
+  powerCutMutant('re-add a leg whose superblock still declares checksums', 12, () => {
+    patchMethod(NativeLegs.prototype, 'withdrawChecksums', () => undefined);
+  }),
   orderMutant('prefer the first leg to the one with the newer bitmap', 1, () => {
     patchMethod<{ legs: { rank: number }[] }>(MirrorDevice.prototype, 'start', ({ legs }, call) => {
       for (const leg of legs) leg.rank = 0;

@@ -189,6 +189,9 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
       'memory depends on that lock',
   },
   'native-sums': {
+    '149':
+      'I23: a leg is resynced because two crashes have left it with another interrupted update',
+    '7100098': 'I23: a plain leg counts as modified after a crash during its re-add',
     '239': 'S3: a second leg gets a zeroed checksum area although the first has checksums already',
     '585139192':
       'S3: a power cut during the scan leaves a checksum on only some legs, and the next scan skips the block',

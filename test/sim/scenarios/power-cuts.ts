@@ -170,6 +170,7 @@ class PowerCutExplorer {
     if (sim.disks.length > STABLE_LEGS.length) {
       this.runCommand((done) => failLeg(sim.daemon.mirror, at(sim.daemon.mirror.legs, 2), done));
       this.write(HOT_BLOCK, REQ_FLAG.FUA);
+      this.wait(IDLE_MS);
       this.reAdd(2);
     }
     this.write(HOT_BLOCK);
@@ -201,6 +202,10 @@ class PowerCutExplorer {
       const isExcused = leg === faultyLeg && (isAbsent || (isLeftOut && !at(sim.present, leg)));
       if (!isExcused && !getInSyncLegs(sim).includes(leg))
         fail(powerCutChecker, `leg ${leg} does not start in sync`);
+    }
+    for (const [name, { kind, rule }] of sim.native.verdicts) {
+      if (kind === 'leave-out' && fault !== 'corrupt block')
+        fail(powerCutChecker, `the rule ${rule} leaves out ${name}`);
     }
     this.readAll();
     if (fault === 'late disk') {
@@ -268,6 +273,7 @@ class PowerCutExplorer {
         powerCutChecker,
         `the re-add of leg ${index} ends with ${verdict.rule}: ${verdict.kind}`,
       );
+    sim.native.withdrawChecksums(index);
     superblockStore.adoptSuperblock(leg, metadata);
     this.runCommand((done) => reAddLeg(mirror, leg, disk, true, done));
     this.runUntil(() => leg.membership.phase === 'in-sync');
