@@ -6,6 +6,7 @@ import {
   linkSync,
   mkdirSync,
   readdirSync,
+  readFileSync,
   rmdirSync,
   rmSync,
   statSync,
@@ -22,7 +23,7 @@ import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts
 import { MoveHost, waitForProgress } from '../support/process/move-hosts.ts';
 import { getPeerAddress } from '../support/process/peers.ts';
 import { QemuIo } from '../support/process/qemu-io.ts';
-import { runSync } from '../support/process/run.ts';
+import { runProgram, runSync } from '../support/process/run.ts';
 import { pollUntil } from '../support/util/poll.ts';
 
 const MIB = 2 ** 20;
@@ -225,6 +226,47 @@ describe('in a directory to which other users can write', () => {
       const { stderr } = await a.dmio(`create ${name} --on a b --size 32M`);
       expect(stderr.replace(/\s+/g, ' ')).toContain('cannot be opened safely');
       expect(statSync(victim).size).toBe(0);
+    }
+  });
+});
+
+describe('a volume on disks', () => {
+  needs('loop devices');
+
+  const disks: string[] = [];
+  // The kernel detaches a loop device that is still open when it is closed.
+  afterEach(() => runProgram('losetup', '--detach', ...disks));
+
+  it('gives a new disk a label, and a plain one after a move', async () => {
+    const hosts = await startHosts();
+    const [a, b] = hosts;
+    for (const host of hosts) {
+      const image = join(host.dir, 'loop.img');
+      writeFileSync(image, Buffer.alloc(host === a ? MIB : 0, 7));
+      truncateSync(image, 8 * MIB);
+      const disk = runProgram('losetup', '--find', '--show', image);
+      disks.push(disk);
+      await host.ok(`create loop --linear ${disk}`);
+    }
+    await a.ok(
+      'create data --mirror peer://a/loop peer://b/loop --from peer://a/loop --on-peer-loss wait-for-fence',
+    );
+    await a.ok('wait data --in-sync');
+    await b.ok('create data --forward a');
+    await b.ok('move data');
+    const { legs, labelAdvice } = await a.status();
+    expect(legs.map(({ label }) => label)).toEqual(['absent', 'present']);
+    await a.ok(labelAdvice?.command?.replace('dmio ', '') ?? 'no command');
+    await a.ok('wait data --in-sync');
+    await a.ok('move data');
+    await runIo(b, 'read -P 7 0 1M');
+    for (const { dir } of hosts) {
+      const image = readFileSync(join(dir, 'loop.img'));
+      expect([image[0], image.toString('latin1', 4096, 4104), image[MIB]]).toEqual([
+        0,
+        'DMIOLABL',
+        7,
+      ]);
     }
   });
 });

@@ -33,13 +33,13 @@ import { runTaskNow } from '../../block/task.ts';
 
 /**
  * Completes `common`, the superblock fields that describe the whole mirror, with placeholders for
- * the fields that describe one leg: an all-zero leg UUID, slot 0 and the smallest possible leg
- * size.
+ * the fields that describe one leg: an all-zero leg UUID, slot 0 and the smallest possible
+ * plain leg.
  */
 export function toStateFileSuperblock(common: CommonSuperblock): Superblock {
   const deviceSectors = computeMinLegSectors(common.dataSectors, common.regionSectors);
   const legFields = { legUuid: NO_LEG_UUID, slot: 0, oldMetadata: null, hasChecksums: false };
-  return { ...common, ...legFields, deviceSectors };
+  return { ...common, ...legFields, deviceSectors, dataOffsetSectors: undefined };
 }
 
 /**
