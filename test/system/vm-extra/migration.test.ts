@@ -24,7 +24,7 @@ it('moves a filesystem from md to dmiod, and keeps its sector size', async () =>
     [ $(blockdev --getss /dev/dmiod/data) = 512 ]
     cmp /srv/data/perl /usr/bin/perl
     dmio scrub data; in_sync
-    fails mdadm --examine /dev/sdb; fails mdadm --examine /dev/sdc
+    fails grep 'Array UUID' <(mdadm --examine /dev/sd[bc])
 
     echo LVM IN A PARTITION
     dmio doctor --install-lvm-filter
