@@ -38,6 +38,7 @@ export function formatHealthBlock(device: DeviceStatus, columns: number): Line[]
   return [markHeadline(device), ...paragraphs];
 }
 
+/** Returns what has happened, wrapped to `columns`, and the command on a line of its own. */
 export function formatAdviceLines({ message, action, command }: Advice, columns: number): string[] {
   return [
     ...wrapWords(`${startSentence(message)}.`, columns, '  '),

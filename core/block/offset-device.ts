@@ -55,7 +55,7 @@ class OffsetDevice implements BlockDevice {
   submit(bio: Bio): void {
     (this.idleBios.pop() ?? new ShiftedBio(this, this.idleBios)).start(bio);
   }
-  /* eslint-enable no-restricted-syntax */
+  /* eslint-enable no-restricted-syntax -- end of the allocations */
 
   get sectors(): number {
     return Math.max(0, this.whole.sectors - this.offsetSectors);

@@ -391,7 +391,6 @@ describe('a plain disk', () => {
     await write(8, 2, 1);
     const plain = readFileSync('a').subarray(0, 3 * MIB);
     const cuts: string[] = [];
-    // eslint-disable-next-line @typescript-eslint/unbound-method -- called with its object below
     const { submit } = FileDevice.prototype;
     FileDevice.prototype.submit = function (bio) {
       if (isWriteOp(bio.op) && [a, b].includes(this.name))

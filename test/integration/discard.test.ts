@@ -133,11 +133,15 @@ function readDiscardedSectors({ path }: Disk): number {
   );
 }
 
-/** Checks that each disk holds the byte 7, except for zeros in the bytes [start, end). */
-function expectZerosOnlyIn(disks: readonly Disk[], start: number, end: number): void {
+/** Checks that each disk holds the byte 7, except for zeros in the bytes [start, end) after `offset`. */
+function expectZerosOnlyIn(disks: readonly Disk[], start: number, end: number, offset = MIB): void {
   const expected = Buffer.alloc(DATA_BYTES, 7).fill(0, start, end);
   for (const { image } of disks)
-    expect(readFileSync(image).subarray(0, DATA_BYTES).equals(expected)).toBe(true);
+    expect(
+      readFileSync(image)
+        .subarray(offset, offset + DATA_BYTES)
+        .equals(expected),
+    ).toBe(true);
 }
 
 describeOnEachEngine((engine) => {
@@ -169,16 +173,16 @@ describeOnEachEngine((engine) => {
 
     it('keeps the legs identical, and then ends the discards', async () => {
       const disks = [createSsd('a'), await createSsdThatKeepsData('b')];
-      // With equal content, creation needs no zeroing, which would already end the discards.
+      // With equal content, creation needs no zeroing, which would already end the discards. The disks stay plain.
       for (const { image } of disks)
         writeFileSync(image, Buffer.alloc(DISK_BYTES, 7), { flag: 'r+' });
       await createMirror(engine, disks, '--assume-clean');
       expect(listMissingDiscards()).toEqual([undefined, undefined]);
       expectIo('discard 512 10M');
-      expectZerosOnlyIn(disks, 512, 512 + 10 * MIB);
+      expectZerosOnlyIn(disks, 512, 512 + 10 * MIB, 0);
       expect(listMissingDiscards()).toEqual(['other-leg', 'unsupported']);
       expectIo('discard 11M 1M');
-      expectZerosOnlyIn(disks, 512, 512 + 10 * MIB);
+      expectZerosOnlyIn(disks, 512, 512 + 10 * MIB, 0);
     });
   });
 });

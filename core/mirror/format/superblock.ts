@@ -723,20 +723,12 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
   const regions = view.getUint32(108, true);
   const legUuid = getUuid(block, 40);
   if (legUuid !== NO_LEG_UUID && recordedSectors !== deviceSectors)
-    return invalid(
-      `the superblock was written for a device of ${recordedSectors} sectors, ` +
-        `but this device has ${deviceSectors}`,
-    );
+    return wrongDeviceSize(recordedSectors, deviceSectors);
   const flags = view.getUint32(20, true);
   const dataOffsetSectors = (flags & FLAG_LABEL) === 0 ? 0 : LABEL_SECTORS;
-  const geometryError = validateGeometry(
-    dataSectors,
-    regionSectors,
-    regions,
-    recordedSectors - dataOffsetSectors,
-    readU64(96),
-  );
-  if (geometryError !== null) return invalid(geometryError);
+  const layoutSectors = recordedSectors - dataOffsetSectors;
+  const error = validateGeometry(dataSectors, regionSectors, regions, layoutSectors, readU64(96));
+  if (error !== null) return invalid(error);
   const slot = view.getUint16(112, true);
   const legCount = view.getUint16(114, true);
   const historyLength = view.getUint16(136, true);
@@ -848,6 +840,13 @@ function decodeUpdateId(block: Uint8Array, view: DataView, offset: number): Upda
 
 function invalid(reason: string): DecodedSuperblock {
   return { kind: 'invalid', reason };
+}
+
+function wrongDeviceSize(recordedSectors: number, deviceSectors: number): DecodedSuperblock {
+  return invalid(
+    `the superblock was written for a device of ${recordedSectors} sectors, ` +
+      `but this device has ${deviceSectors}`,
+  );
 }
 
 function newerFormat(reason: string): DecodedSuperblock {

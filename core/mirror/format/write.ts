@@ -141,7 +141,8 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
 }
 
 /**
- * Writes the metadata of a new mirror to all legs, which have their labels already: erases any old superblocks, writes the bitmaps,
+ * Writes the metadata of a new mirror to all legs, which have their labels already: erases
+ * any old superblocks, writes the bitmaps,
  * and writes the new superblocks last. Only superblock copy B is written, and nothing is rolled
  * back after an error. Every region is marked as never written, and a leg that is not in sync gets
  * all of its out-of-sync bits set.

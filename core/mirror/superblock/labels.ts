@@ -16,6 +16,7 @@ import { writeLabel } from '../format/label.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { SuperblockContext } from '../state.ts';
 
+/** Writes the labels of one mirror's legs during its superblock updates. */
 export class LabelWriter {
   /** For each device, the size of the disk for which its label was last written. */
   private readonly listedSectors = new WeakMap<BlockDevice, number>();

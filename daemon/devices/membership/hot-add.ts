@@ -4,7 +4,8 @@
  *
  * 1. Open and lock the leg.
  * 2. Let `decideLeg` choose a bitmap resync, a full resync or a refusal (legs/inspect/added-leg.ts).
- * 3. Choose the layout. Extend a leg file if the metadata needs space, or if the snapshot store has grown without the leg.
+ * 3. Choose the layout. Extend a leg file if the metadata needs space, or if the snapshot store has
+ *    grown without the leg.
  * 4. Take the leg from any previous user: make a remote leg's NBD server reject other hosts, and erase
  *    other mirrors' metadata. Give a disk its label.
  * 5. List the leg in this device's record, and pass the leg to the mirror.

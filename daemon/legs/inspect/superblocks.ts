@@ -63,6 +63,7 @@ export async function findLegsWithMetadata(
   });
 }
 
+/** Adds the place from which `metadata` was read, or the end of the device if it is damaged. */
 export function locateMetadata(
   path: string,
   device: BlockDevice,
