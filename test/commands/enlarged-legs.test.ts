@@ -47,7 +47,10 @@ describe('disks that are enlarged while the host is off', () => {
     disconnectDisks();
   });
 
-  /** Creates a mirror of a plain and a labeled disk with 7 in its first MiB, ends the daemon with `end`, and enlarges the disks. */
+  /**
+   * Creates a mirror of a plain and a labeled disk with 7 in its first MiB, ends the daemon with `end`, and
+   * enlarges the disks.
+   */
   async function createAndEnlarge(end = stop): Promise<void> {
     for (const image of IMAGES) createSparseFile(image, 8 * MIB);
     connectDisks();
