@@ -1,5 +1,5 @@
 // Tests how legs are recognized without the daemon, and how writes to a single leg are detected
-// when no timestamp or write counter is available. test/system/vm-extra/host.test.ts covers the same on a host
+// when no timestamp is available. test/system/vm-extra/host.test.ts covers the same on a host
 // with udev, and with real reboots.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
@@ -30,6 +30,7 @@ import {
   start,
   stop,
   waitForSync,
+  waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
 import { runProgram } from '../support/process/run.ts';
@@ -97,16 +98,20 @@ describe('a leg that was written on its own', () => {
     overwrite('a.img', 1024, 'stray');
     await start();
     expect(await listModifiedLegs()).toEqual([path('a.img')]);
+    await ok('leg re-add data a.img');
     await waitForSync();
     await expectPattern(7, 0, 1);
     expectEqualData('a.img', 'b.img');
   });
 
-  it('raises an event when it is re-added', async () => {
+  it('raises an event when the daemon refuses to re-add it', async () => {
     await startFilledMirror();
-    await ok('leg fail data b.img');
-    overwrite('b.img', 4 * MIB, 'stray');
-    await ok('leg re-add data b.img');
+    await stop();
+    renameSync('b.img', 'away');
+    await start('re-add-delay = 0.1');
+    overwrite('away', 4 * MIB, 'stray');
+    renameSync('away', 'b.img');
+    await waitUntil(async () => (await listModifiedLegs()).length > 0);
     expect(await listModifiedLegs()).toEqual([path('b.img')]);
   });
 });
@@ -190,7 +195,6 @@ describe('disks whose kernel names have changed', () => {
     mkdirSync('/dev/disk/by-id', { recursive: true });
     for (const [i, content] of order.map((image) => readFileSync(path(image))).entries()) {
       const disk = disks[i] ?? '';
-      // Write to the image, so that the disk's write counter does not change.
       writeFileSync(path(images[i] ?? ''), content, { flag: 'r+' });
       runProgram('blockdev', '--flushbufs', disk);
       const probed = runProgram(join(ROOT, 'systemd/udev/dmiod-probe'), disk, '16384');
@@ -222,7 +226,7 @@ describe('disks whose kernel names have changed', () => {
   });
 });
 
-describe('disks without checksums whose write counters were reset', () => {
+describe('plain disks without checksums', () => {
   needs('loop devices');
 
   const images = ['a.img', 'b.img'];
@@ -235,8 +239,12 @@ describe('disks without checksums whose write counters were reset', () => {
 
   afterEach(() => runProgram('losetup', '--detach', ...disks));
 
-  it.each([[[]], [[0]], [[1]]])('are resynced only if written: %j', async (written: number[]) => {
-    for (const image of images) createSparseFile(image, 8 * MIB);
+  it.each([[[]], [[0]], [[1]]])('are left out only if written: %j', async (written: number[]) => {
+    for (const image of images) {
+      createSparseFile(image, 8 * MIB);
+      // A disk whose data is kept gets no label.
+      overwrite(image, 0, 'data');
+    }
     connectDisks();
     await start();
     await ok('create data --assume-clean --checksums off --mirror a.img.disk b.img.disk');
@@ -258,14 +266,12 @@ describe('disks without checksums whose write counters were reset', () => {
     await ok('leg re-add data 1');
     await waitForSync();
     await stop();
-    // A new loop device has a new disk sequence number, like a disk after a reboot.
     runProgram('losetup', '--detach', ...disks);
     for (const i of written) overwrite(images[i] ?? '', 1024, 'stray');
     connectDisks();
     await start();
-    expect((await listModifiedLegs()).slice(1)).toEqual(
-      written.map((i) => path(`${images[i]}.disk`)),
-    );
+    expect(await listModifiedLegs()).toEqual(written.map((i) => path(`${images[i]}.disk`)));
+    for (const i of written) await ok(`leg re-add data ${i}`);
     await waitForSync();
     await expectPattern(7, 0, 1);
     await ok('scrub data');

@@ -18,10 +18,10 @@ import { createTempDir } from '../support/util/temp-dir.ts';
 const dir = createTempDir();
 const loops: string[] = [];
 
-/** Creates a 16 MiB loop device with 4096-byte sectors, and returns its path. */
+/** Creates a 17 MiB loop device with 4096-byte sectors, and returns its path. */
 function createLoopDevice(name: string): string {
   const path = join(dir, name);
-  createSparseFile(path, 16 * 2 ** 20);
+  createSparseFile(path, 17 * 2 ** 20);
   const device = runProgram('losetup', '-f', '--show', '--sector-size', '4096', path);
   loops.push(device);
   return device;
@@ -68,8 +68,10 @@ describe('a re-added disk', () => {
   /**
    * Re-adds the disk, waits for the resync, and returns the number of bytes that were out of sync.
    */
-  function reAddLeg(disk: string): number {
-    const report = JSON.parse(expectDmio(0, 'leg', 're-add', 'data', disk, '--json')) as LegReport;
+  function reAddLeg(disk: string, ...options: readonly string[]): number {
+    const report = JSON.parse(
+      expectDmio(0, 'leg', 're-add', 'data', disk, '--json', ...options),
+    ) as LegReport;
     expectDmio(0, 'wait', 'data', '--in-sync', '--timeout', '50');
     return report.outOfSyncBytes;
   }
@@ -77,11 +79,11 @@ describe('a re-added disk', () => {
   /** Removes the mirror, and then checks that `disk` and the file leg have identical contents. */
   function expectLegsEqual(disk: string): void {
     expectDmio(0, 'remove', 'data');
-    expect(runSync(dir, 'cmp', '-n', '15M', file, disk)).toMatchObject({ code: 0 });
+    expect(runSync(dir, 'cmp', '-n', '15M', '-i', '0:1M', file, disk)).toMatchObject({ code: 0 });
   }
 
   it.each(['closed in between', 'kept open'])(
-    'gets a bitmap resync if unmodified and a full resync otherwise, when it was %s',
+    'gets a bitmap resync, unless its label was overwritten, when it was %s',
     async (variant) => {
       const disk = createLoopDevice(variant);
       await createMirrorWith(disk);
@@ -98,8 +100,8 @@ describe('a re-added disk', () => {
           expectDmio(1, 'leg', 're-add', 'data', disk);
           runProgram('blockdev', '--setrw', disk);
         }
-        if (isWritten) runProgram('dd', 'if=/dev/zero', `of=${disk}`, 'bs=1M', 'seek=4', 'count=8');
-        expect(reAddLeg(disk)).toBe(outOfSyncBytes);
+        if (isWritten) runProgram('dd', 'if=/dev/zero', `of=${disk}`, 'bs=1M', 'count=8');
+        expect(reAddLeg(disk, ...(isWritten ? ['--force'] : []))).toBe(outOfSyncBytes);
       }
       expectLegsEqual(disk);
     },

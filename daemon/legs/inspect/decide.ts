@@ -42,7 +42,7 @@ export type LegPurpose = CreatePurpose | StartPurpose | AddPurpose;
 /**
  * What speaks against a leg's data, from the least to the most:
  *
- * - `touched`: the modification time of a file has changed, and not all of its data could be verified.
+ * - `touched`: a write is possible. Usually the time of a file has changed, and not all of its data was verified.
  * - `rolled-back`: the leg has lost writes that it had reported as durable.
  * - `modified`: the leg shows a write by another program, or corruption that looks like one.
  */
@@ -375,7 +375,7 @@ function resyncAsNeeded(is: Is): LegVerdict {
 }
 
 function assessDoubt(is: Is): Doubt {
-  if (showsOutsideWrite(is)) return 'modified';
+  if (showsOutsideWrite(is)) return isCorruptLastFile(is) ? 'touched' : 'modified';
   if (is('state', 'in-sync') && is('recency', 'rolled-back')) return 'rolled-back';
   return is('stamp', 'changed') && is('body', 'unknown') ? 'touched' : 'none';
 }
@@ -394,6 +394,12 @@ function showsOutsideWrite(is: Is): boolean {
   if (!is('label', 'none')) return is('label', 'overwritten');
   if (is('stamp', 'same', 'left-out')) return is('stamp', 'left-out');
   return is('head', 'modified') || (is('stamp', 'changed', 'late') && is('body', 'modified'));
+}
+
+/** Returns true if the time of the only in-sync file shows no write. One corrupt block must not stop its mirror. */
+function isCorruptLastFile(is: Is): boolean {
+  if (!is('label', 'none') || !is('state', 'in-sync')) return false;
+  return is('stamp', 'early') && is('isOnlySource', 'yes');
 }
 
 /** Returns true if the data of an adopted leg, with or without a label, is not what the mirror left there. */

@@ -30,10 +30,11 @@ export const FACT_VALUES = {
   /** The label at the start of a disk. A plain leg has `none`. */
   label: ['none', 'intact', 'overwritten'],
   /**
-   * The modification time of a file, compared with its write stamp (write-stamps.ts). `late`: no stamp exists,
-   * and the time is later than a crash explains. `left-out`: an earlier start has found an outside write.
+   * The modification time of a file, compared with its write stamp (write-stamps.ts). Without a stamp, the time
+   * is `early` if it is close to that of the superblock, and `late` if no crash explains it. `left-out` means
+   * that an earlier inspection has found an outside write.
    */
-  stamp: ['same', 'changed', 'late', 'left-out', 'none'],
+  stamp: ['same', 'changed', 'early', 'late', 'left-out', 'none'],
   /** The first 2 MiB of a plain leg. `intact` means that nothing there contradicts the checksums. */
   head: ['intact', 'modified', 'unknown'],
   /** All data, as far as a start has time to read it. `intact` means that every block has been verified. */
@@ -61,6 +62,8 @@ export const FACT_VALUES = {
   adoption: ['none', 'this-leg', 'other-leg'],
   /** `running` if the superblock of a contested leg has an update that the open legs lack. */
   holder: ['idle', 'running', 'unknown'],
+  /** Whether the authoritative superblock lists no other leg as in sync. */
+  isOnlySource: ['no', 'yes'],
   /** Whether another in-sync leg has less doubt. `decideStart` determines this fact. */
   hasBetterPeer: ['no', 'yes'],
 

@@ -135,6 +135,7 @@ class StartInspector {
           throw error;
         }),
       stamp: () => this.readStamp(leg),
+      isOnlySource: () => (this.listRecordedSources().length === 1 ? 'yes' : 'no'),
       recency: () => this.findRecency(leg),
       adoption() {
         if (adoptedLeg === undefined) return 'none';
@@ -168,7 +169,7 @@ class StartInspector {
     if (leg.state !== 'in-sync') return undefined;
     const peers: Peer[] = [];
     for (const other of this.inSync.filter((one) => one !== leg)) {
-      const isUntouched = ['same', 'none'].includes(await this.readStamp(other));
+      const isUntouched = ['same', 'early', 'none'].includes(await this.readStamp(other));
       peers.push({ path: other.path, superblock: other.onDisk?.superblock, isUntouched });
     }
     // After a crash, two touched legs can differ although neither was written.
@@ -180,6 +181,12 @@ class StartInspector {
     const { authoritative, bitmapSequences } = this.mirror;
     if (authoritative.clean || bitmapSequences === undefined) return 'current';
     return hasLostBitmapWrite(entry.slot, bitmapSequences) ? 'rolled-back' : 'current';
+  }
+
+  /** Returns the legs, present or not, that the authoritative superblock lists as in sync. */
+  private listRecordedSources(): readonly ProposedLeg[] {
+    const { planned } = this.mirror;
+    return planned.filter(({ entry }) => entry.state === 'in-sync');
   }
 
   private toError(inspections: readonly LegInspection[]): ControlError {
@@ -199,11 +206,9 @@ class StartInspector {
 
   /** Returns the error for a mirror of which every in-sync leg was changed. */
   private toAdoptionError(chosen: string): ControlError {
-    const { planned, authoritative } = this.mirror;
+    const { authoritative } = this.mirror;
     const changed = listPaths(this.inSync);
-    const wasInSync = ({ uuid }: LegRecord): boolean =>
-      authoritative.legs.some((leg) => leg.uuid === uuid && leg.state === 'in-sync');
-    const absent = listPaths(planned.filter((leg) => leg.state === 'missing' && wasInSync(leg)));
+    const absent = listPaths(this.listRecordedSources().filter(({ state }) => state === 'missing'));
     const words = ['dmio', 'assemble', ...listPaths(this.present), '--adopt', chosen];
     const sentences = [
       `every available in-sync leg (${changed.join(', ')}) was changed outside dmiod, for example by a mount`,

@@ -53,10 +53,11 @@ export async function classifyStamp(
   if (stamp?.written === now.written) return 'same';
   if (stamp !== undefined && !isOutdated(stamp)) return 'changed';
   if (superblock === undefined) return 'none';
-  // A power cut can keep the time of the mirror's last write on one leg and lose it on another.
+  const writtenMs = Number(now.written) / 1e6;
+  if (writtenMs <= superblock.writtenAtMs + MAX_SUPERBLOCK_AGE_MS) return 'early';
+  // A power cut can keep the time of the first write after a pause on one leg, and lose it on another.
   const bootMs = Date.now() - uptime() * 1000;
-  const explainedMs = Math.max(superblock.writtenAtMs + MAX_SUPERBLOCK_AGE_MS, bootMs);
-  return Number(now.written) / 1e6 > explainedMs ? 'late' : 'none';
+  return writtenMs > bootMs ? 'late' : 'none';
 }
 
 /**

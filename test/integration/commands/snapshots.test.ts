@@ -597,6 +597,7 @@ describe('with the default engine', () => {
     await stop();
     overwrite('b.img', 0, 'outside');
     await start();
+    await ok('leg re-add data b.img');
     await waitForSync();
     await expectIo('data@mon', 'read -P 1 0 2M');
     await stop();
@@ -616,18 +617,21 @@ describe('with the default engine', () => {
   it.each([
     ['touched', (leg: string) => utimesSync(leg, 1, 1)],
     ['enlarged', (leg: string) => truncateSync(leg, 40 * MIB)],
-  ])('keeps the snapshots, with all blocks changed, if the leg files were %s', async (_, edit) => {
-    await createWithSnapshot();
-    await stop();
-    for (const leg of ['a.img', 'b.img']) edit(leg);
-    await start();
-    expect(await listKinds()).toEqual(['snapshot mon']);
-    expect((await listEvents()).map(({ kind }) => kind)).toContain('checkpoints-suspect');
-    await waitForSync();
-    await kill();
-    await start();
-    await expectSnapshotIntact([[0, 16]]);
-  });
+  ])(
+    'keeps the snapshots if the leg files were %s, and a start has verified them',
+    async (_, edit) => {
+      await createWithSnapshot();
+      await stop();
+      for (const leg of ['a.img', 'b.img']) edit(leg);
+      await start();
+      expect(await listKinds()).toEqual(['snapshot mon']);
+      expect((await listEvents()).map(({ kind }) => kind)).not.toContain('checkpoints-suspect');
+      await waitForSync();
+      await kill();
+      await start();
+      await expectSnapshotIntact([[0, 16]]);
+    },
+  );
 
   it.each([
     ['data', 8],

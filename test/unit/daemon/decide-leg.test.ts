@@ -115,7 +115,7 @@ describe('for all purposes and facts', () => {
 
   it('the daemon by itself neither trusts nor overwrites a leg that shows an outside write', () => {
     expectAll(
-      (one) => isAutomatic(one) && isUsed(one),
+      (one) => isAutomatic(one) && isUsed(one) && one.facts.isOnlySource !== 'yes',
       ({ facts }) =>
         facts.label === 'intact' ||
         (facts.label === 'none' && facts.stamp === 'same') ||
@@ -234,6 +234,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a corrupt file with an unchanged time', START, { ...WRITTEN, stamp: 'same' }, 'in-sync'],
   ['a leg with a bad sector in its head', START, { ...AFTER_CRASH, head: 'unknown' }, 'in-sync'],
   ['a large file with a late time', START, { ...TOUCHED, stamp: 'late' }, 'in-sync'],
+  ['a corrupt last file after a crash', START, { ...WRITTEN, stamp: 'early', isOnlySource: 'yes' }, 'in-sync'],
   ['an adopted leg', START, { ...WRITTEN, adoption: 'this-leg' }, 'adopt'],
   ['a held leg with a newer superblock', START, { state: 'contested', holder: 'running' }, 'refuse in-use'],
   ['an untouched leg', reAdd('automatic'), RETURNED, 'bitmap-resync'],
