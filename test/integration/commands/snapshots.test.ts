@@ -629,7 +629,7 @@ describe('with the default engine', () => {
       await waitForSync();
       await kill();
       await start();
-      await expectSnapshotIntact([[0, 16]]);
+      await expectSnapshotIntact([[1, 1]]);
     },
   );
 

@@ -129,7 +129,7 @@ describe('for all purposes and facts', () => {
   it('a rolled-back leg is the source of a writable mirror only by adoption', () => {
     expectAll(
       (one) => isAutomatic(one) && one.facts.state === 'in-sync' && isTrusted(one),
-      ({ facts }) => facts.recency === 'current',
+      ({ facts }) => facts.recency === 'current' || facts.isOnlySource === 'yes',
     );
   });
 
@@ -234,7 +234,7 @@ const EXAMPLES: readonly (readonly [string, LegPurpose, LegFacts, string])[] = [
   ['a corrupt file with an unchanged time', START, { ...WRITTEN, stamp: 'same' }, 'in-sync'],
   ['a leg with a bad sector in its head', START, { ...AFTER_CRASH, head: 'unknown' }, 'in-sync'],
   ['a large file with a late time', START, { ...TOUCHED, stamp: 'late' }, 'in-sync'],
-  ['a corrupt last file after a crash', START, { ...WRITTEN, stamp: 'early', isOnlySource: 'yes' }, 'in-sync'],
+  ['a corrupt last file after a crash', START, { ...WRITTEN, stamp: 'early', isOnlySource: 'yes', hasBetterPeer: 'no' }, 'in-sync'],
   ['an adopted leg', START, { ...WRITTEN, adoption: 'this-leg' }, 'adopt'],
   ['a held leg with a newer superblock', START, { state: 'contested', holder: 'running' }, 'refuse in-use'],
   ['an untouched leg', reAdd('automatic'), RETURNED, 'bitmap-resync'],

@@ -272,9 +272,9 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'unit/daemon/files/open',
       'refuses to follow a symbolic link that another user owns',
     ],
-    'a leg that was mounted or restored outside the mirror is resynced': [
+    'a leg that was written outside the mirror is neither trusted nor overwritten': [
       'unit/daemon/leg-identity',
-      'are resynced from the other leg if only leg %d was modified',
+      'are left out until the operator re-adds them (leg %d)',
     ],
     'a mirror does not start from legs that are missing writes acknowledged by this host': [
       'unit/mirror/rollback-guard',
