@@ -53,7 +53,7 @@ it('upgrades, downgrades and labels the disks under a mounted filesystem', async
     md5sum /dev/ubd[bc] > /run/disks
     dpkg -i /host/earlier.deb; systemctl start dmiod
     refused 12 dmio status data --check; dmio status data > /run/status
-    tr -s ' \\n' ' ' < /run/status | grep '/dev/ubd[bc] has the required features 0x00000040, which'
+    tr -s ' \\n' ' ' < /run/status | grep -o '/dev/ubd[bc] has the required features 0x00000040, which'
     fails dmio create new --mirror /dev/ubdb /dev/ubdc --force
     md5sum --check /run/disks
     install dmiod ${VERSION}; dmio wait data --in-sync; dmio scrub data`);
