@@ -181,8 +181,12 @@ export async function writeNewLabel(device: BlockDevice): Promise<void> {
  * Makes the superblock of a returning leg stop declaring checksums (`planChecksumWithdrawal`).
  * @throws ControlError with code `io`
  */
-export async function withdrawChecksums(device: BlockDevice, metadata: LegMetadata): Promise<void> {
-  for (const write of planChecksumWithdrawal(device, metadata))
+export async function withdrawChecksums(
+  device: BlockDevice,
+  metadata: LegMetadata,
+  nowMs: number,
+): Promise<void> {
+  for (const write of planChecksumWithdrawal(device, metadata, nowMs))
     checkWritten(
       await toPromise(writeSuperblocks(createIoClient([device]), [write])),
       [device],

@@ -36,7 +36,7 @@ describe('disks that are enlarged while the host is off', () => {
   needs('loop devices');
 
   let disks: string[] = [];
-  /** Connects the images to new loop devices, whose write counters are new as after a reboot. */
+  /** Connects the images to new loop devices, as after a reboot. */
   function connectDisks(): void {
     disks = IMAGES.map((image) => runProgram('losetup', '--find', '--show', path(image)));
     IMAGES.forEach((image, i) => runProgram('ln', '-sf', disks[i] ?? '', path(`${image}.disk`)));

@@ -1,6 +1,10 @@
 // Tests what the daemon makes of a leg file whose data or modification time has changed outside the mirror.
 import { copyFileSync, readFileSync, renameSync, rmSync, utimesSync } from 'node:fs';
 
+import { openFileDevice } from '../../daemon/host/files/open-file.ts';
+import { createNodeLoop } from '../../daemon/host/os/timing.ts';
+import { readOneLegMetadata } from '../../daemon/legs/inspect/superblocks.ts';
+import { withdrawChecksums } from '../../daemon/legs/metadata-io.ts';
 import {
   expectEqualData,
   expectPattern,
@@ -9,6 +13,7 @@ import {
   MIB,
   ok,
   overwrite,
+  path,
   restart,
   start,
   startMirror,
@@ -130,6 +135,21 @@ describe('a leg that was absent after a crash', () => {
     await waitForSync();
     expectEqualData(...LEGS);
   });
+});
+
+it('does not suspect a file whose re-add a crash has interrupted at its first write', async () => {
+  await startMirror();
+  await write(7, 0, 8);
+  await ok('leg fail data a.img');
+  await stop();
+  const options = { loop: createNodeLoop(), readOnly: false, exclusive: true };
+  const device = await openFileDevice(path('a.img'), options);
+  // An automatic re-add comes 10 seconds after the failure.
+  await withdrawChecksums(device, await readOneLegMetadata(device), Date.now() + 10_000);
+  await device.close();
+  await start();
+  expect(await legStates()).toEqual(['a.img stale', 'b.img in-sync']);
+  expect(await ok('events')).not.toContain('modified');
 });
 
 it('gives a modified leg a full resync even if the state directory has been lost since', async () => {

@@ -240,13 +240,15 @@ export function writeSuperblocks(
  * Returns the writes, to be made one after the other, that withdraw the checksums of a leg before its re-add.
  * The mirror writes data and bitmaps to such a leg at once, without checksums. If a crash came before the leg's next
  * superblock, that data would pass for a write by another program. Each write changes only one sector of a copy.
+ * @param writtenAtMs the present time, which explains the new modification time of a file
  */
 export function planChecksumWithdrawal(
   device: BlockDevice,
   metadata: LegMetadata,
+  writtenAtMs: number,
 ): SuperblockWrite[] {
   if (metadata.kind !== 'superblock' || !metadata.superblock.hasChecksums) return [];
-  const superblock = { ...metadata.superblock, hasChecksums: false };
+  const superblock = { ...metadata.superblock, hasChecksums: false, writtenAtMs };
   const copies = metadata.isConfirmed === true ? (['a', 'b'] as const) : [metadata.copy];
   return copies.map((copy) => ({ device, copy, superblock }));
 }

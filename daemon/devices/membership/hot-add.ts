@@ -298,7 +298,7 @@ export class LegHotAdder {
     const isIntact = kind === 'bitmap-resync' || initiator === 'automatic';
     if (isIntact && !(currentLegs.devices.get(path) instanceof RemoteLeg)) {
       const block = currentLegs.getBlockDeviceOrAbsent(path);
-      await withdrawChecksums(block, metadata).catch((error: unknown) => {
+      await withdrawChecksums(block, metadata, Date.now()).catch((error: unknown) => {
         // The failed write may have changed the modification time.
         this.externalWrites.onLegFailed(path);
         throw error;

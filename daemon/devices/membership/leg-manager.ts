@@ -463,10 +463,9 @@ export class LegManager {
   /** Says what becomes of a disk that leaves the mirror. Says nothing about a file or an export. */
   private describeRemovedDisk(leg: string | null): readonly string[] {
     if (leg?.startsWith('/dev/') !== true) return [];
-    const copy = `${leg} keeps a copy of the data, with the same UUIDs`;
-    const wipe = `wipefs -a ${shellQuote(leg)}`;
+    const disk = shellQuote(leg);
     return [
-      `${copy}, so udev goes on hiding it. To erase and release it once it has left the mirror, run: ${wipe} && dmio zero-superblock ${shellQuote(leg)}`,
+      `${leg} keeps a copy of the data. To give up that copy once the disk has left the mirror, run: dmio zero-superblock ${disk} && wipefs -a ${disk}`,
     ];
   }
 

@@ -169,7 +169,7 @@ export async function writeLeg(leg: Leg, offset: number, data: Uint8Array): Prom
   await runOrThrow('sync', [...(leg.kind === 'disk' ? [] : ['-f']), path]);
 }
 
-/** Changes a sector durably, and without a trace in the modification time or the write counter. */
+/** Changes a sector durably, and without a trace in the modification time. */
 export async function corruptSector(
   leg: Leg,
   sector: number,

@@ -420,7 +420,7 @@ export class NativeLegs {
   withdrawChecksums(index: number): void {
     const disk = at(this.disks, index);
     const { medium, raw } = disk;
-    for (const { copy, superblock } of planChecksumWithdrawal(disk, this.readMetadata(index))) {
+    for (const { copy, superblock } of planChecksumWithdrawal(disk, this.readMetadata(index), 0)) {
       const words = new Uint32Array(SUPERBLOCK_BYTES / 4);
       encodeSuperblock(superblock, new Uint8Array(words.buffer), 0);
       const first = locateSuperblocks(superblock.deviceSectors)[copy];
