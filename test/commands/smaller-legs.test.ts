@@ -131,7 +131,8 @@ it('resyncs a leg that is restored to its state before the shrink', async () => 
   await ok('resize data --snapshot-space 2M');
   await expectIo('data', 'write -P 1 0 1M');
   await stop();
-  copyFileSync('old', 'b');
+  // A new file has no write stamp, like a restored disk.
+  renameSync('old', 'b');
   await start(CONFIG);
   await waitForSync();
   expect(readLegData('b', MIB).equals(Buffer.alloc(MIB, 1))).toBe(true);
