@@ -50,6 +50,8 @@ export type LegReason =
   | { readonly code: 'rolled-back' }
   /** Another program wrote to the leg while the mirror was stopped, so the mirror has left the leg out. */
   | { readonly code: 'modified-externally' }
+  /** The same, but that program wrote to the label of the disk. */
+  | { readonly code: 'label-overwritten' }
   /**
    * Another program appears to have written to every in-sync leg while the mirror was stopped. No
    * leg is more trustworthy than the others, so the whole mirror is resynced.

@@ -398,6 +398,12 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
       `leg ${leg} was modified outside dmiod, for example by a mount. First copy any files that exist only there`,
       'To overwrite the leg',
     );
+  if (error === null && cause?.code === 'label-overwritten')
+    return advise(
+      `the label of leg ${leg} has been overwritten, so the disk may contain other data`,
+      'To overwrite the leg',
+      `${formatReAdd(leg)} --force`,
+    );
   if (recovery?.code === 'needs-confirmation') return reAdd(what, 'If it belongs to this mirror');
   if (why === 'blank') {
     const command = `dmio leg replace ${name} ${shellQuote(leg)} ${shellQuote(leg)}`;

@@ -73,6 +73,8 @@ export function describeLegReason(reason: LegReason): string {
       return 'rolled back to an older copy, so a full resync is needed';
     case 'modified-externally':
       return 'modified outside dmiod';
+    case 'label-overwritten':
+      return 'its label has been overwritten';
     case 'possibly-modified-externally':
       return 'possibly modified outside dmiod, so all regions are checked';
     case 'missed-writes':

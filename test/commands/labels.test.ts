@@ -276,6 +276,7 @@ describe('an overwritten label', () => {
       await write(8, 1, 1);
       await expectRefused(5, /--force/, `leg re-add data ${a}`);
       expect(readFileSync('a').equals(content)).toBe(true);
+      expect((await status()).conditions[0]?.command).toBe(`dmio leg re-add data ${a} --force`);
       await ok(`leg re-add data ${a} --force`);
       await waitForSync();
       await restart();
@@ -284,6 +285,25 @@ describe('an overwritten label', () => {
       expectMib(a, 1, 7);
     },
   );
+
+  it('is not the result of a disk ID, which Windows writes unasked', async () => {
+    const [a] = await createMirror();
+    await stop();
+    runProgram('sh', '-c', `printf 1234 | dd of=${a} bs=1 seek=440 conv=fsync status=none`);
+    await start();
+    expect(await listStates()).toEqual(['in-sync', 'in-sync']);
+  });
+
+  it('on every disk leads to advice that adopts a disk with intact data', async () => {
+    const [a, b] = await createMirror();
+    await restart();
+    await stop();
+    reuse(a, 'mkfs.ext4');
+    runProgram('sh', '-c', `printf x | dd of=${a} bs=1M seek=1 conv=fsync status=none`);
+    reuse(b, 'wipefs');
+    await start();
+    expect((await status()).conditions[0]?.command).toMatch(new RegExp(`--adopt ${b}$`));
+  });
 
   it('protects a disk that had failed before', async () => {
     const [a] = await createMirror();

@@ -1,5 +1,5 @@
 // Tests the margin on new disks, the refusal of a smaller leg with its advice, and shrinking the snapshot store.
-import { copyFileSync, statSync } from 'node:fs';
+import { copyFileSync, renameSync, statSync } from 'node:fs';
 
 import { needs } from '../support/capabilities.ts';
 import {

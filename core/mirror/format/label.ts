@@ -25,7 +25,7 @@ const MAGIC = 'DMIOLABL';
 const VERSION = 1;
 const RECORD_SECTORS = [8, 1024];
 const FIELD = { CRC: 8, VERSION: 12, DATA_OFFSET: 16, SIZES: [24, 32] } as const;
-const MBR = { ENTRY: 446, SIGNATURE: 510 } as const;
+const MBR = { DISK_ID: 440, ENTRY: 446, SIGNATURE: 510 } as const;
 /** One partition of type 0xEE, from LBA 1 and of the greatest length, as in front of a GPT. */
 const PROTECTIVE_ENTRY = [0, 0, 2, 0, 0xee, 0xff, 0xff, 0xff, 1, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
 
@@ -51,6 +51,8 @@ export function* readLabel(client: DmIoClient, device: BlockDevice): Task<Label 
   const isReadable = (sector: number): boolean =>
     !unreadable.includes(sector - (sector % UNIT_SECTORS));
   const sizes = RECORD_SECTORS.flatMap((sector) => decodeRecord(getSector(found, sector)));
+  // Windows gives a disk an ID when it first sees the disk.
+  found.fill(0, MBR.DISK_ID, MBR.ENTRY);
   const expected = encodeLabel([]);
   const differing = [...Array(LABEL_SECTORS).keys()].filter(
     (sector) =>

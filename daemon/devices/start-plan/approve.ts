@@ -14,6 +14,9 @@ import type {
   ProposedPlan,
 } from '../../engine/running-device/mirror-plan.ts';
 
+/** Where a leg was found, and why the mirror starts without it. */
+export type LeftOutLeg = Pick<PlannedLeg, 'path' | 'reason'>;
+
 interface StartMode {
   readonly isReadOnly: boolean;
   /** The UUID in the device record, if the device has one. See `restrictToReading`. */
@@ -103,10 +106,9 @@ function applyVerdict(leg: PlannedLeg, verdict: LegVerdict, hasChecksums: boolea
 /**
  * Returns the plan of a leg that is missing because it shows an outside write. The superblocks then record that
  * the leg needs a full resync.
- * @param path where the leg was found
  */
-export function planModifiedLeg(leg: PlannedLeg, path: string): PlannedLeg {
-  return { ...requireFullResync(leg), path, reason: { code: 'modified-externally' } };
+export function planLeftOutLeg(leg: PlannedLeg, { path, reason }: LeftOutLeg): PlannedLeg {
+  return { ...requireFullResync(leg), path, reason };
 }
 
 /**

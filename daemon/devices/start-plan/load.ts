@@ -32,7 +32,7 @@ import {
   planRecordedMirror,
   planFromStateFile,
 } from './plan.ts';
-import { approvePlan, planModifiedLeg } from './approve.ts';
+import { approvePlan, planLeftOutLeg, type LeftOutLeg } from './approve.ts';
 
 /** The device record of a mirror. `mirror` holds the leg states that this host last stored. */
 interface MirrorRecord extends DeviceRecord {
@@ -74,8 +74,7 @@ export async function planTrustedLegs(
   adoptedLeg?: string,
 ): Promise<MirrorPlan> {
   const { isReadOnly } = legs;
-  /** The path of each leg that shows an outside write, by its UUID. */
-  const modified = new Map<string | undefined, string>();
+  const leftOutByUuid = new Map<string | undefined, LeftOutLeg>();
   for (;;) {
     const plan = await read();
     for (const { path, onDisk } of plan.legs)
@@ -87,8 +86,8 @@ export async function planTrustedLegs(
     const verdicts = await decideStartingLegs(mirror);
     if ([...verdicts.values()].every((verdict) => verdict.kind !== 'leave-out')) {
       const planned = plan.legs.map((leg) => {
-        const path = modified.get(leg.uuid);
-        if (path !== undefined) return planModifiedLeg(leg, path);
+        const leftOut = leftOutByUuid.get(leg.uuid);
+        if (leftOut !== undefined) return planLeftOutLeg(leg, leftOut);
         return { ...leg, hasUnreadableHead: verdicts.get(leg.path)?.hasUnreadableHead };
       });
       const recordedUuid = record?.mirrorUuid;
@@ -97,11 +96,11 @@ export async function planTrustedLegs(
     for (const { path, uuid } of plan.legs) {
       const verdict = verdicts.get(path);
       if (verdict?.kind !== 'leave-out') continue;
-      if (verdict.reason === 'modified') {
-        markAsModified(legs, path);
-        modified.set(uuid, path);
-        await legs.markMissing(path, `${path} was modified outside dmiod`);
-      } else await legs.markMissing(path, `the label of ${path} has been overwritten`);
+      // An overwritten label needs no mark, because the re-add finds it again.
+      if (verdict.reason === 'modified') markAsModified(legs, path);
+      const code = verdict.reason === 'modified' ? 'modified-externally' : 'label-overwritten';
+      leftOutByUuid.set(uuid, { path, reason: { code } });
+      await legs.markMissing(path, `${path} was modified outside dmiod`);
     }
   }
 }

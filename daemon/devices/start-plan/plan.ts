@@ -417,7 +417,7 @@ function checkNotRolledBack(
   const quote = ({ input }: NativeLegPlan): string => shellQuote(getInputPath(paths, input) ?? '');
   const [source] = present.filter(({ state }) => state === 'in-sync').map(quote);
   const advice = advise(
-    `${problem}, and no other leg has them. The disks have lost writes, or these are old copies of the legs`,
+    `${problem}, and no other leg has them. The disks have lost writes, or these are old copies of the legs. An adoption can drop the snapshots`,
     'To continue from the older data',
     `dmio assemble ${present.map(quote).join(' ')} --adopt ${source}`,
   );

@@ -23,6 +23,7 @@ import { createWriter } from '../../legs/writer.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import {
   getOptionCodes,
+  isLeftOut,
   keepsExternalWrites,
   type MirrorPlan,
 } from '../../engine/running-device/mirror-plan.ts';
@@ -348,7 +349,7 @@ function restoreMissingLegKeys(
 
 function listModifiedLegEvents(legs: readonly LegRecord[]): readonly EventData[] {
   return legs.flatMap(({ path: leg, reason }) => {
-    const hasIntactLeg = reason?.code === 'modified-externally' || reason?.code === 'rolled-back';
+    const hasIntactLeg = isLeftOut(reason) || reason?.code === 'rolled-back';
     const isModified = hasIntactLeg || reason?.code === 'possibly-modified-externally';
     return isModified ? [{ kind: 'leg-modified', leg, hasIntactLeg } as const] : [];
   });

@@ -64,7 +64,7 @@ export interface MirrorPlan extends ProposedPlan {
     readonly suspectLegs: readonly string[];
     /** The path of the leg whose content the operator has chosen, with `dmio assemble --adopt`. */
     readonly adoptedLeg: string | undefined;
-    /** True if the content of that leg shows a write by another program, or has space that was not zeroed yet. */
+    /** True if another program may have changed the content of that leg, or if the leg has space that was not zeroed yet. */
     readonly keepsChangedContent: boolean;
   };
   /** True if the mirror was just created with space for a snapshot store, which is unformatted. */
@@ -77,6 +77,11 @@ export interface MirrorPlan extends ProposedPlan {
 export function keepsExternalWrites({ legs, approval }: MirrorPlan): boolean {
   if (approval.adoptedLeg !== undefined) return true;
   return legs.some(({ reason }) => reason?.code === 'possibly-modified-externally');
+}
+
+/** Returns true if a leg is missing because the start has left it out. */
+export function isLeftOut(reason: LegRecord['reason']): boolean {
+  return reason?.code === 'modified-externally' || reason?.code === 'label-overwritten';
 }
 
 /** Returns the bytes of the safety options on the legs, or no bytes if the device is not a mirror. */
@@ -149,7 +154,7 @@ function applyLegRecords(
     const known = plan.legs[i];
     assert(known !== undefined, 'the mirror has a leg that the plan lacks');
     const { path, reason, writeMostly, failedByHand } = known;
-    const detail = reason?.code === 'modified-externally' ? undefined : missing.get(path);
+    const detail = isLeftOut(reason) ? undefined : missing.get(path);
     const unavailable = detail === undefined ? null : ({ code: 'unavailable', detail } as const);
     const reasonField = reason === null ? {} : { reason: unavailable ?? reason };
     return { ...leg, ...reasonField, name: path, writeMostly, failedByHand };

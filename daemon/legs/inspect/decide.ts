@@ -314,7 +314,10 @@ export const START_RULES: readonly Rule<StartPurpose>[] = [
     // The operator has repaired the filesystem on this leg in a live system, and wants to keep the result.
     name: 'adopted',
     when: (is) => is('adoption', 'this-leg'),
-    verdict: (is) => ({ kind: 'adopt', suspicion: hasChangedData(is) ? 'modified' : undefined }),
+    verdict: (is) => ({
+      kind: 'adopt',
+      suspicion: mayHaveChangedData(is) ? 'modified' : undefined,
+    }),
   },
   {
     // The disk has been wiped or given a new filesystem, so it may be meant for something else now.
@@ -402,10 +405,10 @@ function isCorruptLastFile(is: Is): boolean {
   return is('stamp', 'early') && is('isOnlySource', 'yes');
 }
 
-/** Returns true if the data of an adopted leg, with or without a label, is not what the mirror left there. */
-function hasChangedData(is: Is): boolean {
+/** Returns true unless the data of an adopted leg, with or without a label, is provably as the mirror left it. */
+function mayHaveChangedData(is: Is): boolean {
   if (is('stamp', 'same')) return false;
-  return (is('label', 'none') && showsOutsideWrite(is)) || is('body', 'modified');
+  return (is('label', 'none') && showsOutsideWrite(is)) || !is('body', 'intact');
 }
 
 // An inactive leg that returns to a running mirror. The device at its path may be another one by now.

@@ -102,7 +102,7 @@ class StartInspector {
     let verdicts = decideStart(facts, purpose);
     for (; 'fact' in verdicts; verdicts = decideStart(facts, purpose))
       await getItem(inspections, verdicts.leg).gather(verdicts.fact);
-    if (verdicts.some(({ kind }) => kind === 'refuse')) throw this.toError(inspections);
+    if (verdicts.some(({ kind }) => kind === 'refuse')) throw await this.toError(inspections);
     return new Map(
       verdicts.map((verdict, i) => {
         const leg = getItem(inspections, i);
@@ -189,7 +189,7 @@ class StartInspector {
     return planned.filter(({ entry }) => entry.state === 'in-sync');
   }
 
-  private toError(inspections: readonly LegInspection[]): ControlError {
+  private async toError(inspections: readonly LegInspection[]): Promise<ControlError> {
     const { adoptedLeg } = this.mirror;
     if (adoptedLeg !== undefined) {
       const sources = listPaths(this.inSync).join(' or ');
@@ -198,9 +198,11 @@ class StartInspector {
         `cannot adopt ${adoptedLeg}, because it is not in sync. Adopt ${sources} instead`,
       );
     }
-    // Suggest a leg that has lost no writes.
+    // Suggest a leg that has lost no writes, and if possible one of which only the label was overwritten.
     const sources = inspections.filter(({ facts }) => facts.state === 'in-sync');
-    const chosen = sources.find(({ facts }) => facts.recency !== 'rolled-back');
+    for (const leg of sources) if (leg.facts.head === undefined) await leg.gather('head');
+    const complete = sources.filter(({ facts }) => facts.recency !== 'rolled-back');
+    const chosen = complete.find(({ facts }) => facts.head === 'intact') ?? complete[0];
     return this.toAdoptionError((chosen ?? getItem(sources, 0)).path);
   }
 
@@ -215,6 +217,8 @@ class StartInspector {
     ];
     if (absent.length > 0)
       sentences.push(`If ${absent.join(' or ')} is unchanged, connect it, and the mirror starts`);
+    if (changed.length > 1)
+      sentences.push('Before you choose, dmio verify shows what has changed on each leg');
     const snapshots = authoritative.originSectors > 0 ? ' and drops all snapshots' : '';
     sentences.push(
       `Adopting one leg keeps its content, even where that fails the checksums, but overwrites the other legs${snapshots}`,

@@ -254,6 +254,17 @@ it.each(EXAMPLES)('decides on %s', (_, purpose, facts, expected) => {
   expect(`${verdict.kind} ${detail}`.trim()).toBe(expected);
 });
 
+it.each([
+  ['intact', undefined],
+  ['unknown', 'modified'],
+] as const)(
+  'keeps the snapshots of an adopted disk only if all data is verified (%s)',
+  (body, suspicion) => {
+    const facts = { ...AFTER_CRASH, label: 'intact', adoption: 'this-leg', body } as const;
+    expect(decideLeg(facts, START)).toMatchObject({ kind: 'adopt', suspicion });
+  },
+);
+
 const ROLLED_BACK = { ...AFTER_CRASH, recency: 'rolled-back' } as const;
 
 it.each([
