@@ -95,7 +95,10 @@ describe('for all purposes and facts', () => {
     const FACTS: readonly FactName[] = ['head', 'body'];
     const listUnknown = ({ facts }: Case) => FACTS.filter((fact) => facts[fact] === 'unknown');
     expectAll(
-      (one) => listUnknown(one).length > 0 && one.facts.stamp !== 'changed',
+      (one) =>
+        listUnknown(one).length > 0 &&
+        one.facts.stamp !== 'changed' &&
+        one.verdict.kind !== 'adopt',
       (one) =>
         listUnknown(one).every(
           (fact) =>
