@@ -4,11 +4,12 @@
  * The work is divided into lanes that never wait for each other. An unmount, a resize or a snapshot
  * can hang on a suspended mirror, and only the `record` and `role` lanes can end that suspension.
  */
+import { ControlError } from '../../core/control/error.ts';
 import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 
 import type { CheckpointInfo } from '../../core/control/snapshots.ts';
-import type { DeviceStatus } from '../../core/control/status.ts';
+import type { DeviceStatus, LegReport } from '../../core/control/status.ts';
 import { REPLICA_LABEL } from '../../core/control/transfers.ts';
 import { isPrimary } from '../../core/failover/protocol.ts';
 import type { Api } from '../api/client.ts';
@@ -485,8 +486,23 @@ export class LocalVolume implements protocol.Ports {
     }
     const report = await (kind === 'retire'
       ? protocol.retireLeg(this, id).then(() => undefined)
-      : this.context.daemon.call(kind, { name: this.name, leg: this.toLegUri(view.volume, leg) }));
+      : this.attachLeg(kind, this.toLegUri(view.volume, leg)));
     log.info({ volume: this.name, leg: id, outOfSyncBytes: report?.outOfSyncBytes }, kind);
+  }
+
+  /**
+   * Adds or re-adds a leg. A crash at the start of a full resync can leave a leg file with the volume's filesystem
+   * but without a superblock. Such a file can hold nothing else, and no mirror starts from it.
+   */
+  private async attachLeg(command: 'leg-add' | 'leg-re-add', leg: string): Promise<LegReport> {
+    const { daemon } = this.context;
+    try {
+      return await daemon.call(command, { name: this.name, leg });
+    } catch (error) {
+      const refusal = error instanceof ControlError ? error.refusal : undefined;
+      if (refusal?.code !== 're-add-refused' || refusal.reason !== 'has-data') throw error;
+      return daemon.call(command, { name: this.name, leg, force: true });
+    }
   }
 
   /** Fails until the agents of all legs have grown their files. */

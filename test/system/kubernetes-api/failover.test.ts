@@ -5,6 +5,7 @@ import { join } from 'node:path';
 import { ACCEPT_DATA_LOSS } from '../../../kubernetes/api/resources.ts';
 import { needs } from '../../support/capabilities.ts';
 import { findFreePort } from '../../support/process/nbd-servers.ts';
+import { runProgram } from '../../support/process/run.ts';
 import { pauseProcess } from '../../support/process/test-process.ts';
 import {
   CUSTOM,
@@ -152,6 +153,18 @@ describe('a volume', () => {
     expect((await cluster.readVolume('torn')).spec.createMarker).toBe('');
     await fill(await first.use('torn'), 1);
     await finish(first, 'torn');
+  });
+
+  it('resyncs a leg that has its filesystem but has lost its superblock', async () => {
+    const { first, second } = await createInUse('erased');
+    await second.kill();
+    const [file = ''] = second.listLegFiles('erased');
+    const { size } = statSync(file);
+    truncateSync(file, 0);
+    runProgram('mke2fs', '-qF', file, '1M');
+    truncateSync(file, size);
+    await second.powerOn();
+    await finish(first, 'erased');
   });
 
   it('names the remedy if its only leg has a new address', async () => {
