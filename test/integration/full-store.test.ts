@@ -107,8 +107,10 @@ describe('after a sync has failed on a full store', () => {
     // Stopping the daemon closes the loop devices, which drops their page cache. The checks below
     // therefore see the bytes that are really in the store.
     expect(await daemon.stop()).toBe(0);
-    const stored = sandbox.readLegData('store/a', sizeBytes ?? 0);
-    expect(stored.equals(sandbox.readLegData('store/b', sizeBytes ?? 0))).toBe(true);
+    const readBehindLabel = (image: string): Buffer =>
+      sandbox.readLegData(image, MIB + (sizeBytes ?? 0)).subarray(MIB);
+    const stored = readBehindLabel('store/a');
+    expect(stored.equals(readBehindLabel('store/b'))).toBe(true);
     expect(stored.subarray(8 * MIB, 8 * MIB + 65536).every((byte) => byte === 3)).toBe(true);
     for (const disk of disks) sandbox.ok('verify', disk);
   }, 250_000);
