@@ -1,4 +1,5 @@
 // The commands that create, change and inspect a device as a whole.
+import { existsSync } from 'node:fs';
 import { writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -347,7 +348,11 @@ export const DEVICE_ACTIONS = {
     weight: 20,
     needs: 'failed',
     needsAllLegs: true,
-    plan: ({ device: { name, host } }) => ({ run: () => host.call('resume', { name }) }),
+    plan: ({ device: { name, host } }) => ({
+      // A removal that failed after deleting the record can only be finished.
+      refusals: existsSync(join(host.stateDir, 'devices', `${name}.json`)) ? [] : ['io'],
+      run: () => host.call('resume', { name }),
+    }),
   },
   suspend: {
     commands: ['suspend', 'resume'],
