@@ -113,8 +113,9 @@ function planDamage(
   if (isTaken || !device.isOpen || !device.is('option checksums', 'on')) return null;
   const needed = isRepairable ? legs : device.legs.filter((leg) => isActive(device, leg));
   if (legs.length === 0 || needed.some((leg) => world.isFaulty(leg))) return null;
-  // Until the resync after a crash has settled a region, its checksums prove nothing (docs/reference/failures.md).
-  const isSettled = device.status?.state !== 'resyncing' || device.status.checksumCoverage === 1;
+  // Until a region has been settled after a crash, its checksums prove nothing (docs/reference/failures.md).
+  // A degraded mirror does that without a resync.
+  const isSettled = device.status?.state === 'in-sync' || device.status?.checksumCoverage === 1;
   const damage = { sector, isRepairable, isDetectable: isRepairable || isSettled };
   return {
     text: `sector ${sector} on ${legs.map(({ label }) => label).join(' ')}`,
