@@ -381,6 +381,8 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     ...advise(message, action, formatReAdd(leg)),
     remedy: 're-add',
   });
+  const overwrite = (message: string, path = leg): Advice =>
+    advise(message, 'To overwrite the leg', `${formatReAdd(path)} --force`);
   if (recovery?.code === 'read-only')
     return advise(
       `${what}. To re-add it, first remove the device and start it without the read-only option`,
@@ -398,12 +400,8 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
       `leg ${leg} was modified outside dmiod, for example by a mount. First copy any files that exist only there`,
       'To overwrite the leg',
     );
-  if (error === null && cause?.code === 'label-overwritten')
-    return advise(
-      `the label of leg ${leg} has been overwritten, so the disk may contain other data`,
-      'To overwrite the leg',
-      `${formatReAdd(leg)} --force`,
-    );
+  if (refusal === undefined && cause?.code === 'label-overwritten')
+    return overwrite(`the label of leg ${leg} has been overwritten, so it may contain other data`);
   if (recovery?.code === 'needs-confirmation') return reAdd(what, 'If it belongs to this mirror');
   if (why === 'blank') {
     const command = `dmio leg replace ${name} ${shellQuote(leg)} ${shellQuote(leg)}`;
@@ -420,16 +418,10 @@ function adviseOnLeg(name: string, { leg, state, reason, cause, recovery }: LegS
     const message = `leg ${leg} cannot be checked for other data. If its disk works, run: ${formatReAdd(leg)}`;
     return adviseReplacing(name, leg, message);
   }
-  if (why === 'not-the-leg')
-    return advise(
-      `leg ${leg} may be another file or disk`,
-      'To overwrite it',
-      `${formatReAdd(leg)} --force`,
-    );
+  if (why === 'not-the-leg') return overwrite(`leg ${leg} may be another file or disk`);
   if (error?.code === 'would-lose-data') {
     const { disk, link } = refusal?.code === 'leg-moved' ? refusal : { disk: leg, link: leg };
-    const message = `leg ${disk} contains other data, or has lost its superblock or label`;
-    return advise(message, 'To overwrite the leg', `${formatReAdd(link)} --force`);
+    return overwrite(`leg ${disk} contains other data, or has lost its superblock or label`, link);
   }
   const outlook =
     recovery.code === 'gave-up'

@@ -64,7 +64,7 @@ export interface MirrorPlan extends ProposedPlan {
     readonly suspectLegs: readonly string[];
     /** The path of the leg whose content the operator has chosen, with `dmio assemble --adopt`. */
     readonly adoptedLeg: string | undefined;
-    /** True if another program may have changed the content of that leg, or if the leg has space that was not zeroed yet. */
+    /** True if another program may have written to that leg, or if the leg has space that was not zeroed yet. */
     readonly keepsChangedContent: boolean;
   };
   /** True if the mirror was just created with space for a snapshot store, which is unformatted. */

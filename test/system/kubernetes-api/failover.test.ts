@@ -1,5 +1,5 @@
 // Failover and the replacement of legs, with real daemons and agents.
-import { existsSync, rmSync, statSync, truncateSync } from 'node:fs';
+import { existsSync, readFileSync, rmSync, statSync, truncateSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ACCEPT_DATA_LOSS } from '../../../kubernetes/api/resources.ts';
@@ -164,6 +164,8 @@ describe('a volume', () => {
     runProgram('mke2fs', '-qF', file, '1M');
     truncateSync(file, size);
     await second.powerOn();
+    await getCluster().waitUntilHealthy('erased');
+    expect(readFileSync(file).subarray(0, 4096)).toEqual(Buffer.alloc(4096, 1));
     await finish(first, 'erased');
   });
 
