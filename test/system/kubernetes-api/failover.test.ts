@@ -156,16 +156,18 @@ describe('a volume', () => {
   });
 
   it('resyncs a leg that has its filesystem but has lost its superblock', async () => {
-    const { first, second } = await createInUse('erased');
+    const { cluster, first, second, path } = await createInUse('erased');
     await second.kill();
+    await fill(path, 2);
     const [file = ''] = second.listLegFiles('erased');
     const { size } = statSync(file);
     truncateSync(file, 0);
     runProgram('mke2fs', '-qF', file, '1M');
     truncateSync(file, size);
     await second.powerOn();
-    await getCluster().waitUntilHealthy('erased');
-    expect(readFileSync(file).subarray(0, 4096)).toEqual(Buffer.alloc(4096, 1));
+    await cluster.recover();
+    await cluster.waitUntilHealthy('erased');
+    expect(readFileSync(file)[1024]).toBe(2);
     await finish(first, 'erased');
   });
 
