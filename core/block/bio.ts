@@ -112,6 +112,22 @@ export class Bio implements Completion {
   }
 
   /**
+   * Points the bio at the memory that the first `count` entries of `vecs` describe. The entries are
+   * copied, so their owner may reuse them while the bio is in flight.
+   */
+  copyVecs(vecs: readonly BioVec[], count: number): void {
+    for (let i = 0; i < count; i += 1) {
+      const { page, offset, length } = vecs[i]!;
+      const own = this.ownVec(i);
+      own.page = page;
+      own.offset = offset;
+      own.length = length;
+    }
+    this.vecs = this.ownVecs;
+    this.vecCount = count;
+  }
+
+  /**
    * Notifies and detaches `counter`, if set, and then calls `owner.endIo`. Only the loop, or code
    * that runs inside another completion callback, may call this. Other code uses `loop.defer(bio)`.
    */

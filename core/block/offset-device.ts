@@ -88,8 +88,8 @@ class ShiftedBio extends Bio {
     this.flags = original.flags;
     this.sector = original.op === REQ_OP.FLUSH ? 0 : original.sector + this.view.offsetSectors;
     this.sectors = original.sectors;
-    this.vecs = original.vecs;
-    this.vecCount = original.vecCount;
+    // If dm-io abandons the original, its owner reuses the vector array while this bio is in flight.
+    this.copyVecs(original.vecs, original.vecCount);
     this.bufferRef = original.bufferRef;
     this.error = 0;
     this.view.whole.submit(this);
@@ -101,7 +101,6 @@ class ShiftedBio extends Bio {
     this.releaseCounter();
     original.error = this.error;
     this.original = null;
-    this.vecs = this.ownVecs;
     this.bufferRef = null;
     this.idle.push(this);
     original.complete();

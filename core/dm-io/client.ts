@@ -426,15 +426,7 @@ class DmIoBio extends Bio implements InFlightBio {
     this.abandonedOn = device;
     this.request = null;
     this.bufferRef?.pin();
-    if (this.vecs === this.ownVecs) return;
-    for (let i = 0; i < this.vecCount; i += 1) {
-      const shared = this.vecs[i]!;
-      const own = this.ownVec(i);
-      own.page = shared.page;
-      own.offset = shared.offset;
-      own.length = shared.length;
-    }
-    this.vecs = this.ownVecs;
+    this.copyVecs(this.vecs, this.vecCount);
   }
 }
 

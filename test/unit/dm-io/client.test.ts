@@ -4,7 +4,8 @@
 //
 // A request has one region (a range of sectors) per device. `abandon` gives up on a hung device,
 // and fails that device's regions with the given errno. The errno 110 is ETIMEDOUT.
-import type { Bio } from '../../../core/block/bio.ts';
+import { BioVec, type Bio } from '../../../core/block/bio.ts';
+import { viewFrom } from '../../../core/block/offset-device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
@@ -58,6 +59,28 @@ it('fails the regions of an abandoned device, and sends it no bios for requests 
     [...writes, flush].map(() => [110, 0]),
   );
 });
+
+it.each([0, 8])(
+  'keeps the memory of an abandoned read at offset %i when the owner reuses its vectors',
+  (offsetSectors) => {
+    const client = new DmIoClient(fixture.scheduler.loop);
+    const disk = fixture.createDisk(16);
+    const held: Bio[] = [];
+    disk.submit = (bio) => void held.push(bio);
+    const view = viewFrom(disk, offsetSectors);
+    const page = makePattern(8);
+    const vec = new BioVec(page, 0, page.length);
+    const request = fixture.createRequest(REQ_OP.READ, 0, page);
+    request.memory.setVecs([vec], 1);
+    request.owner = { dmIoDone: () => (vec.page = makePattern(1)) };
+    request.addRegion(view, 0, 8);
+    client.submit(request);
+    client.abandon(view, 110);
+    fixture.scheduler.drain();
+    expect(vec.page).not.toBe(page);
+    expect(held[0]?.vecs[0]?.page).toBe(page);
+  },
+);
 
 describe('a device', () => {
   it('that completes a bio twice triggers an assertion', () => {
