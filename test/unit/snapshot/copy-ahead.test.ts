@@ -111,15 +111,15 @@ function toBlockDevice({ mirror, loop }: NativeFixture): BlockDevice {
   };
 }
 
-// The limits include the mirror's own bitmap and superblock writes.
+// The limits include the mirror's own bitmap and superblock writes, and two writes per sync marker.
 describe('a sequential writer on a large mirror', () => {
   it('needs few syncs and seeks, and no slot, in space that was never written', () => {
     const f = new LargeFixture();
     f.takeSnapshot();
     f.stream(0, 128);
     const { syncs, seeks } = f.stream(128, 640);
-    expect(syncs).toBeLessThanOrEqual(5);
-    expect(seeks).toBeLessThanOrEqual(8);
+    expect(syncs).toBeLessThanOrEqual(7);
+    expect(seeks).toBeLessThanOrEqual(12);
     expect(f.usedMib).toBe(0);
   });
 
@@ -129,8 +129,8 @@ describe('a sequential writer on a large mirror', () => {
     f.takeSnapshot();
     f.stream(0, 128);
     const { syncs, seeks } = f.stream(128, 640);
-    expect(syncs).toBeLessThanOrEqual(8);
-    expect(seeks).toBeLessThanOrEqual(13);
+    expect(syncs).toBeLessThanOrEqual(10);
+    expect(seeks).toBeLessThanOrEqual(15);
     expect(f.usedMib).toBeGreaterThan(640);
     expect(f.usedMib).toBeLessThanOrEqual(640 + 64);
     f.native.advanceTime(10_000);
