@@ -200,7 +200,7 @@ it.each([
   await start();
   await ok('leg re-add data b.img');
   await waitForSync();
-  expect(await runMonitor()).toEqual(['leg-modified', 'leg-missing', 'leg-in-sync']);
+  expect(await runMonitor()).toEqual(['leg-modified', 'leg-failed', 'leg-in-sync']);
   expect(await runMonitor()).toEqual([]);
 });
 
