@@ -37,6 +37,11 @@ function describeIoError(leg: Leg, kind: LegErrorKind, errno: number): LegReason
   return flushErrno === 0 ? ioErrorReason(kind, errno) : ioErrorReason('flush', flushErrno);
 }
 
+/** Returns false if a remote leg has merely not answered a read, which says nothing about its sectors. */
+function mayBeBadSector(leg: Leg, errno: number): boolean {
+  return isMediaErrno(errno) || leg.device?.remote === undefined;
+}
+
 /** Applies the error policy to the legs of one mirror. */
 export class LegErrorHandler {
   private readonly mirror: LegErrorContext;
@@ -202,7 +207,7 @@ export class LegErrorHandler {
       return;
     }
     if (errno === ERRNO.EILSEQ) mirror.regionStates.onCorruption(leg, first, last);
-    if (isNew && !isLeftToScrub) leg.health.awaitRepair(first, errno);
+    if (isNew && !isLeftToScrub && mayBeBadSector(leg, errno)) leg.health.awaitRepair(first, errno);
     const { maxReadErrors = MAX_READ_ERRORS_PER_HOUR } = mirror.settings;
     const exceedsLimit =
       isNew &&
@@ -227,7 +232,7 @@ export class LegErrorHandler {
     const first = mirror.sectorToRegion(sector);
     const last = mirror.sectorToRegion(sector + sectors - 1);
     if (isMediaErrno(errno)) leg.health.awaitRepair(first, errno);
-    if (isMediaErrno(errno) || leg.device?.remote === undefined) {
+    if (mayBeBadSector(leg, errno)) {
       mirror.regionStates.onRepairableReadError(leg, first, last);
       mirror.dirtyLog.scheduleCleaner();
     } else if (sector + sectors > mirror.blockSectors) {

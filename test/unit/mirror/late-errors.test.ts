@@ -74,3 +74,17 @@ it.each(['before', 'after'])(
     expect(events.map(({ kind }) => kind)).not.toContain('leg-repaired');
   },
 );
+
+it('reports no bad sector if a remote leg that is still in sync has not answered a read', () => {
+  const { a, mirror, submit, events, advanceSeconds } = startFaultyFixture();
+  const leg = at(mirror.legs, 0);
+  const complete = interceptNext(a, REQ_OP.READ);
+  submit(REQ_OP.READ, REGION_SECTORS);
+  Object.assign(a, { remote: {} });
+  complete(ERRNO.ETIMEDOUT);
+  Object.assign(a, { remote: undefined });
+  advanceSeconds(5);
+  expect(leg.health.errors.read).toBe(1);
+  expect(leg.outOfSync.count).toBe(0);
+  expect(events.map(({ kind }) => kind)).not.toContain('leg-repaired');
+});
