@@ -63,7 +63,10 @@ const AGE_DISKS = `
     ${followStatus('Replace a failed disk')}
 
     dmsetup load DISK1 --table '0 163840 dust /dev/mapper/base1 2048 512'; dmsetup resume DISK1
-    ${followStatus('Grow a mirror')}
+    ${readCommands('tasks/recipes.md', 'Grow a mirror')}
+    dmio wait data --in-sync
+    dmio status --check
+    read_file
     [ $(findmnt --bytes --noheadings --output SIZE /srv/data) -gt $((48 << 20)) ]
     dmio scrub data`;
 
