@@ -9,7 +9,7 @@ import { getHealthyLegs } from './redundancy.ts';
 import { shellQuote } from './shell-quote.ts';
 import type { Advice, DeviceStatus, LegStatus } from './status.ts';
 
-/** What the peers have just answered about one device (daemon/devices/peer-facts.ts). */
+/** What the peers have just answered about one device (daemon/devices/peers/facts.ts). */
 export interface PeerFacts {
   /** The hosts that the device needs and that do not answer, each with the error, which names the host. */
   readonly silentHosts: ReadonlyMap<string, string>;

@@ -738,7 +738,7 @@ function encodeHandoverRequest(exportName: string, message: Uint8Array): Uint8Ar
 
 /**
  * Returns the data of a HANDOVER option that only the host `peerName` accepts. The request "volume" changes
- * nothing, succeeds for every device name, and is known to 1.0.0-rc.1 (daemon/devices/peer-messages.ts).
+ * nothing, succeeds for every device name, and is known to 1.0.0-rc.1 (daemon/devices/peers/messages.ts).
  */
 function encodePeerCheck(exportName: string, peerName: string): Uint8Array {
   const message = JSON.stringify({ to: peerName, request: { action: 'volume' } });

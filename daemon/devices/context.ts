@@ -12,7 +12,7 @@ import type { EngineName } from '../engine/uring/select-engine.ts';
 import type { StateStore } from '../state/store.ts';
 import type { ReAddPolicy } from './membership/auto-re-add.ts';
 import type { AccessRules } from '../nbd/server/access.ts';
-import type { ServingState } from './peer-messages.ts';
+import type { ServingState } from './peers/messages.ts';
 
 export interface ForwardingHost {
   /** Returns the `[device.NAME]` section of this host. */

@@ -26,7 +26,7 @@ import {
 } from '../state/device-record.ts';
 import { RemoteLeg } from '../nbd/remote/leg.ts';
 import { computeSpareBytes, listGrownLegs } from '../legs/grown-legs.ts';
-import { extendPeerLegs } from './peer-legs.ts';
+import { extendPeerLegs } from './peers/legs.ts';
 import { PersistedLegList } from './membership/context.ts';
 import { TruncationWatcher } from './membership/truncation-watch.ts';
 import { RemovedDiskWatcher } from './membership/removed-disks.ts';

@@ -41,8 +41,8 @@ import {
   selectStates,
   type HostState,
   type ServingState,
-} from './peer-messages.ts';
-import { MAX_PEER_ITEMS } from './peer-status.ts';
+} from './peers/messages.ts';
+import { MAX_PEER_ITEMS } from './peers/status.ts';
 import { getHostName, listOtherPeers } from '../nbd/remote/peers.ts';
 import { buildOptions, parseOptions, type GivenOptions } from '../../core/control/options.ts';
 import { withTimeout } from '../host/os/timing.ts';

@@ -51,7 +51,7 @@ import { BACKUP_LABEL } from '../../core/control/transfers.ts';
 import { isSnapshot } from '../../core/snapshot/checkpoints.ts';
 import { withTimeout } from '../host/os/timing.ts';
 import type { PeerFacts } from '../../core/control/peer-text.ts';
-import { gatherPeerFacts } from './peer-facts.ts';
+import { gatherPeerFacts } from './peers/facts.ts';
 import { fetchServedStatus } from './served-status.ts';
 import { WriteVerifiers } from '../../core/remote/write-verifiers.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';

@@ -6,9 +6,9 @@ import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { Advice, Condition, DeviceStatus } from '../../core/control/status.ts';
 import { describeError } from '../host/os/system-error.ts';
 import type { Forwarding } from './forwarding.ts';
-import { describeSilentServer, findSilence } from './peer-facts.ts';
-import { ask, NoAnswerError } from './peer-messages.ts';
-import type { ServedStatus } from './peer-status.ts';
+import { describeSilentServer, findSilence } from './peers/facts.ts';
+import { ask, NoAnswerError } from './peers/messages.ts';
+import type { ServedStatus } from './peers/status.ts';
 
 /**
  * Adds the state of the mirror on the serving host to `local`. The name, the role, the clients and the

@@ -8,7 +8,7 @@ import { withTimeout } from '../host/os/timing.ts';
 import type { ReportedLeg } from '../engine/running-device/rpc-legs.ts';
 import type { Runner } from '../engine/running-device/runner.ts';
 import type { DeviceDefinition } from '../state/device-record.ts';
-import { ask } from './peer-messages.ts';
+import { ask } from './peers/messages.ts';
 
 const RETRY_MS = 1000;
 /** How long a command waits for a host that may be silent. The report is repeated afterward. */

@@ -21,7 +21,7 @@ import type { Device } from '../devices/device.ts';
 import type { Forwarding } from '../devices/forwarding.ts';
 import { createRevokedError } from '../devices/handover/take.ts';
 import type { DeviceManager } from '../devices/manager.ts';
-import { ask } from '../devices/peer-messages.ts';
+import { ask } from '../devices/peers/messages.ts';
 import type { Heartbeats } from './heartbeats.ts';
 
 /** The heartbeats after which a host gives up on a silent peer. A crashed daemon is back sooner. */

@@ -14,7 +14,7 @@ import { withTimeout } from '../host/os/timing.ts';
 import { getHostName, getWitness } from '../nbd/remote/peers.ts';
 import { connectWitness } from './etcd.ts';
 import type { DeviceManager } from '../devices/manager.ts';
-import type { PeerAnswer, PeerRequest } from '../devices/peer-messages.ts';
+import type { PeerAnswer, PeerRequest } from '../devices/peers/messages.ts';
 import { Heartbeats } from './heartbeats.ts';
 import { findWatchedUuid, VolumeWatch, type WatchContext } from './volume-watch.ts';
 

@@ -8,7 +8,7 @@ import { plainText } from '../../cli/format/text.ts';
 import { hasControlChars } from '../../core/base/control-chars.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { renderMetricsPage } from '../../daemon/devices/monitoring/metrics.ts';
-import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peer-messages.ts';
+import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peers/messages.ts';
 import { describeHealth } from '../../daemon/service/systemd-status.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { startPair } from '../support/process/move-hosts.ts';

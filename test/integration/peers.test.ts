@@ -4,7 +4,7 @@ import { join } from 'node:path';
 import fc from 'fast-check';
 
 import { formatPeerUri, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
-import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peer-messages.ts';
+import { ask, decodeAnswer, encodeMessage } from '../../daemon/devices/peers/messages.ts';
 import { connectNbd } from '../../daemon/nbd/remote/connect.ts';
 import { IS_LONG_RUN, SEED } from '../support/long-run.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';

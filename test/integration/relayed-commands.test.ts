@@ -1,7 +1,7 @@
 // Tests that a forwarding host gives the answers of the serving host, and that neither trusts the other.
 import { call } from '../../cli/client/connection.ts';
-import { ask } from '../../daemon/devices/peer-messages.ts';
-import { parseRelayedResult } from '../../daemon/devices/peer-results.ts';
+import { ask } from '../../daemon/devices/peers/messages.ts';
+import { parseRelayedResult } from '../../daemon/devices/peers/results.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../support/process/move-fixture.ts';
 import { startPair } from '../support/process/move-hosts.ts';
 import { joinPeers } from '../support/process/peers.ts';

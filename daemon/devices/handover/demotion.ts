@@ -10,7 +10,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import { Device } from '../device.ts';
 import type { DeviceManager } from '../manager.ts';
-import { ask, type ServingState } from '../peer-messages.ts';
+import { ask, type ServingState } from '../peers/messages.ts';
 import { describeError } from '../../host/os/system-error.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import type { DeviceRecord } from '../../state/device-record.ts';

@@ -17,7 +17,7 @@ import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';
 import type { Device } from '../device.ts';
 import type { DeviceManager } from '../manager.ts';
-import { NoAnswerError } from '../peer-messages.ts';
+import { NoAnswerError } from '../peers/messages.ts';
 import { isLegMoving, letLegLeave } from './outdating.ts';
 import { PeerWatch, RESTART_WAIT_MS, type Target } from './peer-watch.ts';
 

@@ -20,7 +20,7 @@ import { isUnconfirmedKey } from '../../state/leg-keys.ts';
 import type { DeviceContext } from '../context.ts';
 import { Device } from '../device.ts';
 import { defineForwarder, openNoLegs } from '../forwarding.ts';
-import { ask, type PeerRequest, type ServingState } from '../peer-messages.ts';
+import { ask, type PeerRequest, type ServingState } from '../peers/messages.ts';
 import { listGrownLegs } from '../../legs/grown-legs.ts';
 
 /** @throws ControlError if the mirror cannot move now, with the remedy for this host */

@@ -3,7 +3,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { decideMark, type StandingReport } from '../../../core/handover/outdating.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import type { DeviceManager } from '../manager.ts';
-import type { PeerRequest } from '../peer-messages.ts';
+import type { PeerRequest } from '../peers/messages.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
 

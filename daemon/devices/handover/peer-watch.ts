@@ -9,7 +9,7 @@ import {
   NoAnswerError,
   type PeerAnswer,
   type PeerRequest,
-} from '../peer-messages.ts';
+} from '../peers/messages.ts';
 
 /** A host is given up if it has answered nothing for this long. */
 const SILENCE_MS = 8000;

@@ -12,7 +12,7 @@ import { openMirror, planPresentLegs, type OpenedMirror } from '../startup/assem
 import type { DeviceContext } from '../context.ts';
 import type { Device } from '../device.ts';
 import { defineForwarder, openNoLegs, type Forwarding } from '../forwarding.ts';
-import type { ServingState } from '../peer-messages.ts';
+import type { ServingState } from '../peers/messages.ts';
 import { activateDevice } from '../startup/activate.ts';
 
 /** Returns the reason why a host whose right to write has been revoked cannot serve the volume. */

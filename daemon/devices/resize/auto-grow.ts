@@ -10,7 +10,7 @@ import { BLOCK_SECTORS, roundUp } from '../../../core/snapshot/layout.ts';
 import { NO_LONGER_FULL } from '../../../core/snapshot/space.ts';
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
 import { findLegHost } from '../../legs/extendable.ts';
-import { fetchSpareBytes } from '../peer-legs.ts';
+import { fetchSpareBytes } from '../peers/legs.ts';
 import { getReserveBytes } from '../../host/os/filesystem.ts';
 import type { Device } from '../device.ts';
 import { listActiveLegs } from './grow.ts';

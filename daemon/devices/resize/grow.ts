@@ -22,7 +22,7 @@ import { findLegHost, isLegFile } from '../../legs/extendable.ts';
 import type { LegDevice } from '../../legs/open-leg.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
 import { computeDefaultCapacity } from '../../legs/margin.ts';
-import { extendPeerLegs, MIN_SPARE_BYTES } from '../peer-legs.ts';
+import { extendPeerLegs, MIN_SPARE_BYTES } from '../peers/legs.ts';
 
 /**
  * Checks that the device record can be written, by saving it. A resize has to store the new position of

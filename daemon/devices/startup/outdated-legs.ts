@@ -3,7 +3,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { isOutdated } from '../../../core/handover/outdating.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
 import { parsePeerUri } from '../../../core/nbd/uri.ts';
-import { ask } from '../peer-messages.ts';
+import { ask } from '../peers/messages.ts';
 import type { ProposedPlan } from '../../engine/running-device/mirror-plan.ts';
 
 /**

@@ -21,7 +21,7 @@ import {
   NoAnswerError,
   selectStates,
   type HostState,
-} from '../../devices/peer-messages.ts';
+} from '../../devices/peers/messages.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { createWriter } from '../../legs/writer.ts';
 import { getHostName, listOtherPeers } from '../../nbd/remote/peers.ts';

@@ -7,7 +7,7 @@ import type { ExportOwners } from '../../nbd/server/owners.ts';
 import type { ClientStatus } from '../../../core/control/clients.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { DeviceManager } from '../../devices/manager.ts';
-import { identifyAll } from '../../devices/peer-messages.ts';
+import { identifyAll } from '../../devices/peers/messages.ts';
 import { checkNotForwarded } from '../../devices/gate.ts';
 import type { Handlers } from './handler.ts';
 

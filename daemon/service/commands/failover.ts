@@ -20,7 +20,7 @@ import type { FailoverReport } from '../../../core/control/status.ts';
 import { formatPeerUri, parsePeerUri } from '../../../core/nbd/uri.ts';
 import { isOwned } from '../../../core/nbd/writer.ts';
 import type { Device } from '../../devices/device.ts';
-import { hasMetSinceBoot } from '../../devices/peer-facts.ts';
+import { hasMetSinceBoot } from '../../devices/peers/facts.ts';
 import {
   ask,
   CHANGE_TIMEOUT,
@@ -30,8 +30,8 @@ import {
   type HostState,
   type PeerAnswer,
   type PeerRequest,
-} from '../../devices/peer-messages.ts';
-import { MAX_PEER_ITEMS } from '../../devices/peer-status.ts';
+} from '../../devices/peers/messages.ts';
+import { MAX_PEER_ITEMS } from '../../devices/peers/status.ts';
 import { resumeFailedDevice } from '../../devices/startup/restart.ts';
 import { DeviceQueue } from '../../host/os/device-queue.ts';
 import { describeError, toErrorInfo } from '../../host/os/system-error.ts';

@@ -10,7 +10,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { isLegDeviceName, toLegDeviceName } from '../../../core/control/leg-name.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import type { DeviceManager } from '../../devices/manager.ts';
-import type { PeerAnswer, PeerRequest } from '../../devices/peer-messages.ts';
+import type { PeerAnswer, PeerRequest } from '../../devices/peers/messages.ts';
 import { hasData } from '../../legs/erase.ts';
 import { pathMayExist } from '../../legs/open-leg.ts';
 import { openErrorToControlError } from '../../host/files/classify-open-error.ts';
@@ -18,7 +18,7 @@ import { deleteLegPath, extendLegPath, syncLegDirectory } from '../../host/files
 import { resolveTrustedPath } from '../../host/files/trusted-path.ts';
 import { getReserveBytes, makeDirectory } from '../../host/os/filesystem.ts';
 import { requirePeers } from '../../nbd/remote/peers.ts';
-import { MIN_SPARE_BYTES } from '../../devices/peer-legs.ts';
+import { MIN_SPARE_BYTES } from '../../devices/peers/legs.ts';
 import { resizeDevice } from '../../devices/resize/resize.ts';
 import { create } from './create.ts';
 import type { Call } from './handler.ts';

@@ -5,8 +5,8 @@ import {
   encodeMessage,
   type PeerAnswer,
   type PeerRequest,
-} from '../../devices/peer-messages.ts';
-import { isLegUsable } from '../../devices/peer-facts.ts';
+} from '../../devices/peers/messages.ts';
+import { isLegUsable } from '../../devices/peers/facts.ts';
 import type { PeerSender } from '../../nbd/server/forwarding.ts';
 import { toErrorInfo } from '../../host/os/system-error.ts';
 import { hasContact } from '../../nbd/remote/contacts.ts';

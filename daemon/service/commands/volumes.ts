@@ -15,7 +15,7 @@ import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { isActiveState } from '../../../core/mirror/legs/leg-state.ts';
 import { formatPeerUri, parsePeerUri } from '../../../core/nbd/uri.ts';
 import type { Device } from '../../devices/device.ts';
-import { ask, CHANGE_TIMEOUT, type PeerAnswer } from '../../devices/peer-messages.ts';
+import { ask, CHANGE_TIMEOUT, type PeerAnswer } from '../../devices/peers/messages.ts';
 import { getExtendableFile } from '../../legs/reserve-metadata.ts';
 import { describeError, toErrorInfo } from '../../host/os/system-error.ts';
 import { getHostName, listOtherPeers, requirePeers } from '../../nbd/remote/peers.ts';

@@ -10,7 +10,7 @@ import { ROOT } from '../root.ts';
 const DECLARATIONS: Readonly<Record<string, Readonly<Record<string, string>>>> = {
   'core/control/reply.ts': { ReplyError: 'dmio error' },
   'daemon/nbd/attach/attach-state.ts': { attachStateSchema: 'state attached' },
-  'daemon/devices/peer-messages.ts': {
+  'daemon/devices/peers/messages.ts': {
     envelopeSchema: 'peer request',
     errorSchema: 'peer refusal',
     ANSWERS: 'peer answer',

@@ -23,7 +23,7 @@ export function formatPeersSection(keyDir: string, directory = 'legs'): string {
   return `[peers]\nhosts = { ${hosts} }\nkey-file = "${keyFile}"\ndirectory = "${directory}"\n`;
 }
 
-/** Lets this process send requests as the host "d", with `ask` of daemon/devices/peer-messages.ts. */
+/** Lets this process send requests as the host "d", with `ask` of daemon/devices/peers/messages.ts. */
 export function joinPeers(keyDir: string): void {
   const { peers } = parseConfig(join(keyDir, 'dmiod.toml'), formatPeersSection(keyDir));
   setPeers(peers && { ...toPeers(peers, 'd'), keys: loadPeerKeys(peers['key-file']) }, '');

@@ -5,7 +5,7 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { call } from '../../../cli/client/connection.ts';
-import { ask, CHANGE_TIMEOUT } from '../../../daemon/devices/peer-messages.ts';
+import { ask, CHANGE_TIMEOUT } from '../../../daemon/devices/peers/messages.ts';
 import { WriteOracle } from '../../support/nbd/tagged-writer.ts';
 import { runProgram } from '../../support/process/run.ts';
 import { HOST_OPTIONS, useMoveFixture } from '../../support/process/move-fixture.ts';

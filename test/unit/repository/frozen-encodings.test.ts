@@ -11,7 +11,7 @@ import {
   decodeAnswer,
   decodeRequest,
   encodeMessage,
-} from '../../../daemon/devices/peer-messages.ts';
+} from '../../../daemon/devices/peers/messages.ts';
 import { legLabelSchema, volumeSchema } from '../../../kubernetes/api/resources.ts';
 import { hashBytes } from '../../support/formats/fixture.ts';
 import { makeLegEntry, makeSuperblock, makeUpdateId } from '../mirror/superblock-builders.ts';

@@ -2,22 +2,22 @@
  * Asks the other hosts why a volume is in trouble, so that its status shows the present cause
  * (core/control/peer-text.ts). A volume without such trouble causes no message.
  */
-import { ControlError } from '../../core/control/error.ts';
-import { findPeerHost, listPeerHosts } from '../../core/control/leg-name.ts';
-import { NO_PEER_FACTS, type PeerFacts } from '../../core/control/peer-text.ts';
-import { getHealthyLegs } from '../../core/control/redundancy.ts';
-import type { DeviceStatus } from '../../core/control/status.ts';
-import { isOutdated } from '../../core/handover/outdating.ts';
-import { parsePeerUri } from '../../core/nbd/uri.ts';
-import { withTimeout } from '../host/os/timing.ts';
-import { findAtFormerEnds } from '../legs/former-end.ts';
-import { readOneLegMetadata } from '../legs/inspect/superblocks.ts';
-import { hasContact } from '../nbd/remote/contacts.ts';
-import { getHostName } from '../nbd/remote/peers.ts';
-import type { OutdatedMarks } from '../state/outdated-marks.ts';
-import type { Device } from './device.ts';
-import { ask, NoAnswerError } from './peer-messages.ts';
-import type { ServedStatus } from './peer-status.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { findPeerHost, listPeerHosts } from '../../../core/control/leg-name.ts';
+import { NO_PEER_FACTS, type PeerFacts } from '../../../core/control/peer-text.ts';
+import { getHealthyLegs } from '../../../core/control/redundancy.ts';
+import type { DeviceStatus } from '../../../core/control/status.ts';
+import { isOutdated } from '../../../core/handover/outdating.ts';
+import { parsePeerUri } from '../../../core/nbd/uri.ts';
+import { withTimeout } from '../../host/os/timing.ts';
+import { findAtFormerEnds } from '../../legs/former-end.ts';
+import { readOneLegMetadata } from '../../legs/inspect/superblocks.ts';
+import { hasContact } from '../../nbd/remote/contacts.ts';
+import { getHostName } from '../../nbd/remote/peers.ts';
+import type { OutdatedMarks } from '../../state/outdated-marks.ts';
+import type { Device } from '../device.ts';
+import { ask, NoAnswerError } from './messages.ts';
+import type { ServedStatus } from './status.ts';
 
 /** Two rounds of requests must fit in the time for which a forwarding host waits for the status. */
 const QUICK = { timeoutMs: 2000 };

@@ -9,28 +9,28 @@
  */
 import * as z from 'zod';
 
-import { escapeControlChars } from '../../core/base/control-chars.ts';
-import { SECTOR_SIZE } from '../../core/base/units.ts';
-import { ControlError, isErrorCode } from '../../core/control/error.ts';
-import { VERSION } from '../../core/control/version.ts';
-import { assert } from '../../core/base/assert.ts';
-import { validateDeviceName } from '../../core/control/name.ts';
-import { formatPeerUri, parseNbdUri, parsePeerUri } from '../../core/nbd/uri.ts';
-import { UNREACHABLE_WRITER_NUMBER } from '../../core/nbd/writer.ts';
-import { describeError } from '../host/os/system-error.ts';
+import { escapeControlChars } from '../../../core/base/control-chars.ts';
+import { SECTOR_SIZE } from '../../../core/base/units.ts';
+import { ControlError, isErrorCode } from '../../../core/control/error.ts';
+import { VERSION } from '../../../core/control/version.ts';
+import { assert } from '../../../core/base/assert.ts';
+import { validateDeviceName } from '../../../core/control/name.ts';
+import { formatPeerUri, parseNbdUri, parsePeerUri } from '../../../core/nbd/uri.ts';
+import { UNREACHABLE_WRITER_NUMBER } from '../../../core/nbd/writer.ts';
+import { describeError } from '../../host/os/system-error.ts';
 import {
   connectNbd,
   ConnectRefusedError,
   getConnectTimeoutMs,
   type NbdConnection,
-} from '../nbd/remote/connect.ts';
-import { getHostName, isPeerName, requirePeers } from '../nbd/remote/peers.ts';
-import { accessRulesSchema } from '../nbd/server/access.ts';
-import { historySchema } from '../state/incident-log.ts';
-import { entriesSchema } from '../state/transfer-log.ts';
-import { markSchema, VERSION_FIELDS } from '../state/outdated-marks.ts';
-import { LEG_STANDINGS } from '../../core/handover/outdating.ts';
-import { MAX_PEER_ITEMS, peerText as text, servedStatusSchema } from './peer-status.ts';
+} from '../../nbd/remote/connect.ts';
+import { getHostName, isPeerName, requirePeers } from '../../nbd/remote/peers.ts';
+import { accessRulesSchema } from '../../nbd/server/access.ts';
+import { historySchema } from '../../state/incident-log.ts';
+import { entriesSchema } from '../../state/transfer-log.ts';
+import { markSchema, VERSION_FIELDS } from '../../state/outdated-marks.ts';
+import { LEG_STANDINGS } from '../../../core/handover/outdating.ts';
+import { MAX_PEER_ITEMS, peerText as text, servedStatusSchema } from './status.ts';
 
 const id = z.string().regex(/^[0-9a-f]{16}$/);
 const host = text.refine(isPeerName);
@@ -192,7 +192,7 @@ const ANSWERS = {
   'use-admission': z.object({ isGranted: z.boolean() }),
   check: stateSchema,
   status: z.object({ status: servedStatusSchema }),
-  // The sender validates `value`, whose schema depends on the command (peer-results.ts).
+  // The sender validates `value`, whose schema depends on the command (results.ts).
   command: z.object({
     value: z.unknown().optional(),
     failure: z.object({ code: text, message: text }).optional(),

@@ -1,7 +1,7 @@
 // Extends the leg files that peers manage for a volume (daemon/service/commands/leg-files.ts).
-import { formatBytes, sectorsToBytes } from '../../core/base/units.ts';
-import { ControlError } from '../../core/control/error.ts';
-import { ask, CHANGE_TIMEOUT } from './peer-messages.ts';
+import { formatBytes, sectorsToBytes } from '../../../core/base/units.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { ask, CHANGE_TIMEOUT } from './messages.ts';
 
 /** Leg files are sparse, so a host counts as full only if it cannot hold this much of the added size. */
 export const MIN_SPARE_BYTES = 2 ** 30;

@@ -7,12 +7,12 @@
  */
 import * as z from 'zod';
 
-import type { CorruptRanges, LegReason } from '../../core/base/reasons.ts';
-import type { SnapshotIntent, StorePlace } from '../../core/base/snapshots.ts';
-import type { ResyncStatus, ZeroingStatus } from '../../core/base/status.ts';
-import { HEALTH_EXIT_CODES } from '../../core/control/conditions.ts';
-import { buildOptions, withDefaults } from '../../core/control/options.ts';
-import type { SnapshotSummary } from '../../core/control/snapshots.ts';
+import type { CorruptRanges, LegReason } from '../../../core/base/reasons.ts';
+import type { SnapshotIntent, StorePlace } from '../../../core/base/snapshots.ts';
+import type { ResyncStatus, ZeroingStatus } from '../../../core/base/status.ts';
+import { HEALTH_EXIT_CODES } from '../../../core/control/conditions.ts';
+import { buildOptions, withDefaults } from '../../../core/control/options.ts';
+import type { SnapshotSummary } from '../../../core/control/snapshots.ts';
 import type {
   Condition,
   DeviceReason,
@@ -23,8 +23,8 @@ import type {
   LegStatus,
   ScrubMismatch,
   ScrubStatus,
-} from '../../core/control/status.ts';
-import type { TransferStatus } from '../../core/control/transfers.ts';
+} from '../../../core/control/status.ts';
+import type { TransferStatus } from '../../../core/control/transfers.ts';
 
 /** These keys describe the forwarding host, so a peer has no say in them. */
 type LocalKey =
@@ -271,7 +271,7 @@ const options = z
 const deviceState = z.enum(['starting', 'in-sync', 'degraded', 'resyncing', 'suspended', 'failed']);
 const resync = fields<ResyncStatus>({ ...progress, paused: flag });
 
-/** The parts of a status that the results of commands contain too (peer-results.ts). */
+/** The parts of a status that the results of commands contain too (results.ts). */
 export const PEER_SCHEMAS = {
   ...{ text, flag, amount, time, deviceState, legState },
   ...{ condition, options, resync, scrub, storeUsage },

@@ -1,15 +1,15 @@
 /*
  * Validates the result of a command that the serving host has run for a forwarding host. As in
- * peer-status.ts, each schema copies only the keys that it names. A result can name only the devices of the
+ * status.ts, each schema copies only the keys that it names. A result can name only the devices of the
  * command, and the other host's URIs and device nodes are dropped, because they mean nothing here.
  */
 import * as z from 'zod';
 
-import type { ClientsReport, ClientStatus } from '../../core/control/clients.ts';
-import type { CommandResults, RelayedCommandName } from '../../core/control/commands.ts';
-import type { CheckpointInfo, SnapshotCreateReport } from '../../core/control/snapshots.ts';
-import { MAX_CHECKPOINTS } from '../../core/snapshot/checkpoints.ts';
-import { code, fields, PEER_SCHEMAS } from './peer-status.ts';
+import type { ClientsReport, ClientStatus } from '../../../core/control/clients.ts';
+import type { CommandResults, RelayedCommandName } from '../../../core/control/commands.ts';
+import type { CheckpointInfo, SnapshotCreateReport } from '../../../core/control/snapshots.ts';
+import { MAX_CHECKPOINTS } from '../../../core/snapshot/checkpoints.ts';
+import { code, fields, PEER_SCHEMAS } from './status.ts';
 
 const { text, flag, amount, time, deviceState, legState } = PEER_SCHEMAS;
 const { condition, options, resync, scrub, storeUsage } = PEER_SCHEMAS;
