@@ -12,8 +12,8 @@ import { runTaskNow, type Task } from '../../core/block/task.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { unknownFormatError } from '../../core/control/formats.ts';
 import { DmIoClient } from '../../core/dm-io/client.ts';
-import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
-import type { NativeLegInput } from '../../core/mirror/assemble/no-divergent-writes.ts';
+import type { AssemblyPlan } from '../../core/mirror/assemble/select-superblock.ts';
+import type { LegInput } from '../../core/mirror/assemble/no-divergent-writes.ts';
 import {
   decodeRemovedSuperblock,
   isNewerFormat,
@@ -24,7 +24,7 @@ import {
 import { dumpLegMetadata, type LegMetadataDump } from '../../core/mirror/format/describe.ts';
 import {
   eraseSuperblocks,
-  formatNativeLegs,
+  writeInitialMetadata,
   planChecksumWithdrawal,
   writeSuperblocks,
   type FormatSpec,
@@ -46,7 +46,7 @@ import { readRange } from './sector-io.ts';
 import { getOffsetSectors, getWholeDevice } from '../../core/block/offset-device.ts';
 import { readLabelSizes, writeLabel } from '../../core/mirror/format/label.ts';
 
-type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
+type MirrorAssembly = Extract<AssemblyPlan, { kind: 'assembled' }>;
 
 /**
  * Limits the bios in flight for one operation. With many legs, further requests wait for a free
@@ -143,9 +143,9 @@ export async function readLegsMetadata(
  * `planAssemblyWithBitmaps`.
  */
 export function assembleLegs(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   devices: readonly BlockDevice[],
-): Promise<NativeAssembly> {
+): Promise<AssemblyPlan> {
   return toPromise(planAssemblyWithBitmaps(createIoClient(devices), inputs, devices));
 }
 
@@ -164,7 +164,7 @@ export function readMirrorBitmap(
 export async function formatLegs(spec: FormatSpec): Promise<void> {
   const client = createIoClient(spec.legs.map(({ device }) => device));
   for (const { device } of spec.legs) await writeNewLabel(device);
-  checkWritten(await toPromise(formatNativeLegs(client, spec)), spec.legs, 'written');
+  checkWritten(await toPromise(writeInitialMetadata(client, spec)), spec.legs, 'written');
 }
 
 /**

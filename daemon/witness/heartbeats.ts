@@ -8,7 +8,12 @@
 import { randomBytes } from 'node:crypto';
 
 import { getHostName, listOtherPeers } from '../nbd/remote/peers.ts';
-import { ask, NoAnswerError, type PeerAnswer, type PeerRequest } from '../devices/peers/messages.ts';
+import {
+  ask,
+  NoAnswerError,
+  type PeerAnswer,
+  type PeerRequest,
+} from '../devices/peers/messages.ts';
 
 /** Fills a jumbo frame, so that a link which drops only large packets counts as failed. */
 const PADDING = ' '.repeat(9000);

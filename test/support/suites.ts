@@ -38,7 +38,7 @@ export const TOO_SLOW_FOR_QUICK = [
   'commands/live-changes',
   'commands/maintenance',
   'commands/migrate',
-  'commands/native-legs',
+  'commands/leg-metadata',
   'commands/network',
   'commands/newer-formats',
   'commands/on-peer-loss',

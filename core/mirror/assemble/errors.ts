@@ -8,7 +8,7 @@
 
 import { getItem } from '../../base/assert.ts';
 import { sectorsToBytes } from '../../base/units.ts';
-import type { NativeLegInput } from './no-divergent-writes.ts';
+import type { LegInput } from './no-divergent-writes.ts';
 import { formatIsoTime } from '../format/bytes.ts';
 import {
   knowsUpdate,
@@ -33,7 +33,7 @@ export interface ProbedSuperblock {
  * same leg UUID. `probed` holds the valid superblocks among `inputs`.
  */
 export function validateInputs(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   probed: readonly ProbedSuperblock[],
 ): string | null {
   const [first] = probed;
@@ -69,7 +69,7 @@ export function describeMissingSuperblock(metadata: LegMetadata): string {
   return metadata.kind === 'none' ? 'no dmiod superblock' : 'metadata';
 }
 
-function getInputName(inputs: readonly NativeLegInput[], input: number): string {
+function getInputName(inputs: readonly LegInput[], input: number): string {
   return getItem(inputs, input).name;
 }
 
@@ -78,7 +78,7 @@ function getInputName(inputs: readonly NativeLegInput[], input: number): string 
  * parts of the mirror ran separately.
  */
 export function describeSplitBrain(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   probed: readonly ProbedSuperblock[],
 ): string {
   // Name each branch by its newest superblock: drop every superblock that is a strict ancestor of
@@ -102,7 +102,7 @@ export function describeSplitBrain(
 
 /** Explains a refusal because two in-sync legs record different mirror or region sizes. */
 export function describeGeometryMismatch(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   a: ProbedSuperblock,
   b: ProbedSuperblock,
 ): string {
@@ -122,7 +122,7 @@ export function describeGeometryMismatch(
  * names those legs.
  */
 export function describeNoInSyncLeg(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   selected: ProbedSuperblock,
 ): string {
   const inSyncLegs = selected.superblock.legs.filter(({ state }) => state === 'in-sync');

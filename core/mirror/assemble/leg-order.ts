@@ -11,7 +11,7 @@
  * stay in sync (../bitmap/sync-marker.ts).
  */
 
-import type { NativeLegPlan } from './select-superblock.ts';
+import type { LegPlan } from './select-superblock.ts';
 
 /**
  * Returns the number of in-sync legs that are preferred to `leg`, or 0 if `leg` is not in sync. The newer
@@ -19,15 +19,15 @@ import type { NativeLegPlan } from './select-superblock.ts';
  * leg, and counts as the newest.
  */
 export function computeRank(
-  leg: NativeLegPlan,
-  legs: readonly NativeLegPlan[],
+  leg: LegPlan,
+  legs: readonly LegPlan[],
   bitmapSequenceBySlot: ReadonlyMap<number, number>,
 ): number {
   if (leg.state !== 'in-sync') return 0;
   const newest = Math.max(0, ...bitmapSequenceBySlot.values());
-  const getBitmapSequence = ({ entry }: NativeLegPlan): number =>
+  const getBitmapSequence = ({ entry }: LegPlan): number =>
     bitmapSequenceBySlot.get(entry.slot) ?? newest;
-  const isPreferred = (other: NativeLegPlan): boolean => {
+  const isPreferred = (other: LegPlan): boolean => {
     if (getBitmapSequence(other) !== getBitmapSequence(leg))
       return getBitmapSequence(other) > getBitmapSequence(leg);
     return (other.onDisk?.superblock.sequence ?? 0) > (leg.onDisk?.superblock.sequence ?? 0);

@@ -5,7 +5,7 @@
  *
  * 1. `planAssemblyWithBitmaps` selects the authoritative superblock and plans each leg's state.
  * 2. `loadMirrorBitmap` reads the write-intent bitmap from the in-sync legs.
- * 3. `buildNativeOptions` creates the superblock store, the bitmap store and the options of each
+ * 3. `buildWritableOptions` creates the superblock store, the bitmap store and the options of each
  *    leg.
  *
  * A read-only mirror stores nothing, and uses `buildReadOnlyOptions` instead.
@@ -15,9 +15,9 @@ import { assert, getItem } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import type { Task } from '../../block/task.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
-import { planAssembly, type NativeAssembly, type NativeLegPlan } from './select-superblock.ts';
+import { planAssembly, type AssemblyPlan, type LegPlan } from './select-superblock.ts';
 import { computeRank } from './leg-order.ts';
-import type { NativeLegInput } from './no-divergent-writes.ts';
+import type { LegInput } from './no-divergent-writes.ts';
 import { countRegions } from '../format/describe.ts';
 import { readBitmap } from '../format/read.ts';
 import { MirrorStateFile } from '../superblock/state-file.ts';
@@ -25,7 +25,7 @@ import { RollbackGuardStore } from '../superblock/rollback-guard.ts';
 import { LegSuperblockStore, type InitialLegInfo } from '../superblock/leg-store.ts';
 import type { MirrorIdentity } from '../superblock/update.ts';
 import { NullSuperblockStore } from '../superblock/store.ts';
-import { NativeBitmapStore } from '../bitmap/native-store.ts';
+import { LegBitmapStore } from '../bitmap/leg-store.ts';
 import type { DirtyLogOptions } from '../bitmap/store.ts';
 import { isActiveState } from '../legs/leg.ts';
 import type { MirrorLegOptions } from '../legs/leg.ts';
@@ -43,7 +43,7 @@ import { showsNoMissedWrites, listNotInSyncSlots } from './no-divergent-writes.t
 import { viewFrom } from '../../block/offset-device.ts';
 import { locateAtRecordedEnd } from '../format/layout.ts';
 
-type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
+type Assembled = Extract<AssemblyPlan, { kind: 'assembled' }>;
 
 export interface MirrorLoadOptions {
   readonly assembly: Assembled;
@@ -67,7 +67,7 @@ export type LoadedBitmap = Pick<
   'states' | 'unzeroed' | 'getOutOfSync' | 'sequence' | 'sequenceBySlot'
 >;
 
-export interface NativeLoadOptions extends MirrorLoadOptions {
+export interface WritableLoadOptions extends MirrorLoadOptions {
   readonly bitmap: LoadedBitmap;
 }
 
@@ -87,7 +87,7 @@ export type LoadedMirrorOptions = Pick<
   | 'checksumCoveredSectors'
   | 'badBlocks'
 >;
-export type NativeMirrorOptions = LoadedMirrorOptions & {
+export type WritableMirrorOptions = LoadedMirrorOptions & {
   readonly superblockStore: LegSuperblockStore;
 };
 
@@ -100,9 +100,9 @@ export type NativeMirrorOptions = LoadedMirrorOptions & {
  */
 export function* planAssemblyWithBitmaps(
   client: DmIoClient,
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   devices: readonly BlockDevice[],
-): Task<NativeAssembly> {
+): Task<AssemblyPlan> {
   const assembly = planAssembly(inputs);
   if (assembly.kind === 'assembled' || assembly.isSplitBrain !== true) return assembly;
   const inputsWithEvidence = [...inputs];
@@ -146,14 +146,14 @@ export function loadMirrorBitmap(
 /**
  * Returns the options for a writable mirror. Performs no I/O.
  */
-export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOptions {
+export function buildWritableOptions(options: WritableLoadOptions): WritableMirrorOptions {
   const { assembly, bitmap } = options;
   const { authoritative } = assembly;
   const superblockStore = new LegSuperblockStore(
     buildIdentity(options),
     assembly.legs.map(toInitialLegInfo),
   );
-  const store = new NativeBitmapStore(countRegions(authoritative), authoritative.mirrorUuid, {
+  const store = new LegBitmapStore(countRegions(authoritative), authoritative.mirrorUuid, {
     sequence: bitmap.sequence ?? 0,
     beforeWrite: (proceed) => superblockStore.checkRemoteTakeover(proceed),
   });
@@ -256,7 +256,7 @@ function buildBaseOptions(
  * A later assembly relies on that to recognize that the leg has changed sides
  * (`isContinuouslyInSync`).
  */
-function getResyncingGeneration({ onDisk, state }: NativeLegPlan): number {
+function getResyncingGeneration({ onDisk, state }: LegPlan): number {
   if (state !== 'resyncing') return 0;
   assert(onDisk !== null, 'a resyncing leg has no superblock');
   return onDisk.superblock.generation;
@@ -266,7 +266,7 @@ function getResyncingGeneration({ onDisk, state }: NativeLegPlan): number {
  * Returns true if the mirror can use the data checksums stored on this leg. A leg whose own
  * superblock does not list it as in-sync keeps its checksums only for `dmio verify`.
  */
-function hasValidChecksums({ state, onDisk, hasOutdatedChecksums }: NativeLegPlan): boolean {
+function hasValidChecksums({ state, onDisk, hasOutdatedChecksums }: LegPlan): boolean {
   return (
     hasOutdatedChecksums !== true &&
     state === 'in-sync' &&
@@ -279,7 +279,7 @@ function hasValidChecksums({ state, onDisk, hasOutdatedChecksums }: NativeLegPla
  * Returns what the superblock store needs to know about a leg. Each leg has two superblock copies,
  * A and B. For a missing leg, copy B counts as the newest, so that the first write goes to copy A.
  */
-function toInitialLegInfo({ entry, lastUpdate, onDisk }: NativeLegPlan): InitialLegInfo {
+function toInitialLegInfo({ entry, lastUpdate, onDisk }: LegPlan): InitialLegInfo {
   return { entry, lastUpdate, copy: onDisk?.copy ?? 'b', onDisk };
 }
 
@@ -288,10 +288,7 @@ function toInitialLegInfo({ entry, lastUpdate, onDisk }: NativeLegPlan): Initial
  * regions. That holds if the leg was in-sync at an update in the mirror's own history. A leg that
  * was still resyncing, that ran separately, or that has missed some zeroing may hold anything in those regions.
  */
-function isZeroWhereUnwritten(
-  { onDisk, hasKnownHistory }: NativeLegPlan,
-  dataSectors: number,
-): boolean {
+function isZeroWhereUnwritten({ onDisk, hasKnownHistory }: LegPlan, dataSectors: number): boolean {
   if (!hasKnownHistory || onDisk === null) return false;
   const { superblock } = onDisk;
   return (
@@ -300,7 +297,7 @@ function isZeroWhereUnwritten(
 }
 
 function buildLegOptions(
-  { entry, input, state, onDisk }: NativeLegPlan,
+  { entry, input, state, onDisk }: LegPlan,
   { devices, names }: MirrorLoadOptions,
 ): MirrorLegOptions {
   const { uuid, slot, errors, writeMostly, failedByHand, hasVote, replaces } = entry;
@@ -331,7 +328,7 @@ function buildLegOptions(
  * The field is also omitted for an in-sync leg, which needs no copy.
  */
 function computeOutOfSync(
-  plan: NativeLegPlan,
+  plan: LegPlan,
   bitmap: LoadedBitmap,
   { zeroed, dataSectors }: Superblock,
 ): Pick<MirrorLegOptions, 'outOfSync'> {

@@ -26,7 +26,7 @@ import {
   type LegMetadata,
 } from '../format/superblock.ts';
 
-export interface NativeLegInput {
+export interface LegInput {
   /** The path or URI as the user gave it. */
   readonly name: string;
   readonly metadata: LegMetadata;
@@ -68,7 +68,7 @@ export function listNotInSyncSlots({ legs }: Superblock): number[] {
 export function isUnwrittenBranch(
   other: Superblock,
   candidate: Superblock,
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
 ): boolean {
   return inputs.some(({ metadata, hasNoMissedWrites: hasEvidence }) => {
     if (metadata.kind !== 'superblock' || hasEvidence !== true) return false;
@@ -105,7 +105,7 @@ function hasAllWritesOf(candidate: Superblock, other: Superblock): boolean {
  *   that `entryInOther` records for the leg.
  * - The leg moved from the candidate's branch to the other branch. Each entry records the
  *   generation (the superblock's event counter) at which the leg became in-sync. After such a move,
- *   that number would be higher in `entryInOther` (`buildNativeOptions` ensures this).
+ *   that number would be higher in `entryInOther` (`buildWritableOptions` ensures this).
  */
 export function isContinuouslyInSync(
   entryInOther: LegEntry | undefined,

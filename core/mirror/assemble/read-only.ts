@@ -9,7 +9,7 @@ import {
   type MirrorIdentity,
   type MirrorSize,
 } from '../superblock/update.ts';
-import { planAssembly, type NativeAssembly } from './select-superblock.ts';
+import { planAssembly, type AssemblyPlan } from './select-superblock.ts';
 
 /**
  * Plans the assembly of a mirror whose legs have no metadata. `common` is the superblock from the
@@ -19,7 +19,7 @@ import { planAssembly, type NativeAssembly } from './select-superblock.ts';
 export function planAssemblyFromStateFile(
   common: CommonSuperblock,
   presentLegs: readonly { readonly uuid: string; readonly name: string }[],
-): NativeAssembly {
+): AssemblyPlan {
   const fileSuperblock = toStateFileSuperblock(common);
   return planAssembly(
     presentLegs.map(({ uuid, name }) => {

@@ -167,10 +167,10 @@ import {
   isContinuouslyInSync,
   isUnwrittenBranch,
   wasRolledBack,
-  type NativeLegInput,
+  type LegInput,
 } from './no-divergent-writes.ts';
 
-export interface NativeLegPlan {
+export interface LegPlan {
   /** The index of the leg in the inputs, or null if the leg is missing. */
   readonly input: number | null;
   /** The state in which the leg starts. The state is never 'failed' (see `NEXT_STATE`). */
@@ -204,14 +204,14 @@ export interface NativeLegPlan {
   readonly onDisk: { readonly superblock: Superblock; readonly copy: SuperblockCopy } | null;
 }
 
-export type NativeAssembly =
+export type AssemblyPlan =
   | {
       readonly kind: 'assembled';
       /** The authoritative superblock, and the index of the input that holds it. */
       readonly authoritative: Superblock;
       readonly authoritativeInput: number;
       /** One plan per entry of the authoritative leg table, in table order. */
-      readonly legs: readonly NativeLegPlan[];
+      readonly legs: readonly LegPlan[];
       /** True if the in-sync legs are identical, even in regions that the bitmap marks dirty. */
       readonly isClean: boolean;
       /**
@@ -294,7 +294,7 @@ function buildStateRow(state: LegState): Readonly<Record<Relation, LegState>> {
  * Selects the authoritative superblock and returns a plan for every leg, or a refusal. The function
  * performs no I/O and keeps no state. The design comment above describes the steps.
  */
-export function planAssembly(inputs: readonly NativeLegInput[]): NativeAssembly {
+export function planAssembly(inputs: readonly LegInput[]): AssemblyPlan {
   const probed: ProbedSuperblock[] = [];
   for (const [input, { metadata }] of inputs.entries()) {
     if (metadata.kind !== 'superblock') continue;
@@ -342,7 +342,7 @@ function hasSameGeometry(a: Superblock, b: Superblock): boolean {
 function selectSuperblock(
   candidates: readonly ProbedSuperblock[],
   present: readonly Superblock[],
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
 ): ProbedSuperblock | null {
   let best: ProbedSuperblock | null = null;
   for (const candidate of candidates) {
@@ -643,7 +643,7 @@ function classifyLeg(
   entry: LegEntry,
   selected: ProbedSuperblock,
   wasDiscarded: boolean,
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
 ): Relation {
   const authoritative = selected.superblock;
   if (wasDiscarded) return 'uncommitted';
@@ -674,11 +674,11 @@ function classifyLeg(
  * leg, so the caller must check for one.
  */
 function buildAssembly(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   probed: readonly ProbedSuperblock[],
   discarded: readonly ProbedSuperblock[],
   selected: ProbedSuperblock,
-): Extract<NativeAssembly, { kind: 'assembled' }> {
+): Extract<AssemblyPlan, { kind: 'assembled' }> {
   const authoritative = selected.superblock;
   const legs = authoritative.legs.map((entry) => {
     const leg = probed.find(({ superblock }) => superblock.legUuid === entry.uuid);
@@ -721,7 +721,7 @@ function buildAssembly(
  * the mirror has outgrown that size, the metadata must move to the current end of the device.
  */
 function chooseDeviceSectors(
-  input: NativeLegInput | undefined,
+  input: LegInput | undefined,
   { superblock }: ProbedSuperblock,
   authoritative: Superblock,
 ): number {
@@ -744,7 +744,7 @@ function chooseDeviceSectors(
  * Returns the plan for a leg that is absent, unreadable or too small. A bitmap resync stays
  * possible for now, because the leg's superblock is checked when the leg returns.
  */
-function planMissingLeg(entry: LegEntry): NativeLegPlan {
+function planMissingLeg(entry: LegEntry): LegPlan {
   const base = { input: null, entry, lastUpdate: entry.last, onDisk: null, deviceSectors: 0 };
   const isRolledBack = false;
   return {
@@ -776,7 +776,7 @@ function planPresentLeg(
   { input, superblock, copy }: ProbedSuperblock,
   selected: ProbedSuperblock,
   relation: Relation,
-): Omit<NativeLegPlan, 'deviceSectors'> {
+): Omit<LegPlan, 'deviceSectors'> {
   const authoritative = selected.superblock;
   const isInactive = !isActiveState(entry.state);
   // Keep an inactive leg stale if it was failed manually, because only the operator may re-add such
@@ -844,6 +844,6 @@ function hasFailureNotice(superblock: Superblock, { state, changedGeneration }: 
   return isInactiveInBoth && ownEntry.changedGeneration === changedGeneration;
 }
 
-function refuse(reason: string, wouldLoseData: boolean, isSplitBrain?: true): NativeAssembly {
+function refuse(reason: string, wouldLoseData: boolean, isSplitBrain?: true): AssemblyPlan {
   return { kind: 'refused', reason, wouldLoseData, ...(isSplitBrain && { isSplitBrain }) };
 }

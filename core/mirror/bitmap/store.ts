@@ -1,6 +1,6 @@
 /*
  * The interface between the write-intent bitmap of a RAID 1 mirror (`DirtyLog` in write-intent.ts)
- * and its persistent storage. native-store.ts implements the on-disk format.
+ * and its persistent storage. leg-store.ts implements the on-disk format.
  *
  * A block is the unit in which a store writes these bitmaps.
  */

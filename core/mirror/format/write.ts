@@ -150,7 +150,10 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
  * A crash can leave superblocks on only some legs. When the creation is retried, the caller
  * recognizes those superblocks by their sequence number of 1 and starts over.
  */
-export function* formatNativeLegs(client: DmIoClient, spec: FormatSpec): Task<readonly number[]> {
+export function* writeInitialMetadata(
+  client: DmIoClient,
+  spec: FormatSpec,
+): Task<readonly number[]> {
   const legs = spec.legs.map(({ device }) => locateAtDeviceEnd(device));
   const eraseErrnos = yield* eraseSuperblocks(client, legs);
   if (hasError(eraseErrnos)) return eraseErrnos;

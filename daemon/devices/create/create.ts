@@ -36,7 +36,7 @@ import {
   chooseDeviceSectors,
 } from './spec.ts';
 import { planTrustedLegs } from '../start-plan/load.ts';
-import { planNativeMirror, planToSpec } from '../start-plan/plan.ts';
+import { planWritableMirror, planToSpec } from '../start-plan/plan.ts';
 import { locateContent } from '../../legs/label.ts';
 
 export interface CreateResult {
@@ -156,7 +156,7 @@ async function adoptReadOnlyMirror({ request, legs, marked }: Creation): Promise
   }
   const known = { mirrorUuid: null, record: null, searchesFormerEnds: true };
   const plan = await planTrustedLegs('assemble', legs, null, () =>
-    planNativeMirror(legs.getBlockDevices(listSpecPaths(request)), known),
+    planWritableMirror(legs.getBlockDevices(listSpecPaths(request)), known),
   );
   return { spec: planToSpec(plan), plan };
 }

@@ -7,7 +7,7 @@ import { ControlError } from '../../../core/control/error.ts';
 import { encodeSafetyOptions, mergeOptions } from '../../../core/control/options.ts';
 import {
   LABEL_SECTORS,
-  chooseRegionSectors as chooseNativeRegionSectors,
+  chooseRegionSectors as chooseDefaultRegionSectors,
   locateBitmap,
   MAX_LOGICAL_BLOCK_BYTES,
   computeMinLegSectors,
@@ -34,7 +34,7 @@ import type { MirrorSpec } from '../../state/spec/spec.ts';
 import { dryRunBuild } from '../startup/start-runtime.ts';
 import {
   newIncarnationId,
-  planNativeMirror,
+  planWritableMirror,
   planToSpec,
   planNewMirror,
 } from '../start-plan/plan.ts';
@@ -81,7 +81,7 @@ export async function formatMirror(creation: Creation): Promise<PreparedMirror> 
   const newStoreBytes = chooseNewStoreBytes(creation, isEmpty);
   const request = { ...creation.request, snapshotSpaceBytes: newStoreBytes };
   if (newStoreBytes === undefined) checkNoStoreOptions(request);
-  return { ...(await formatNativeMirror({ ...creation, request }, isEmpty)), newStoreBytes };
+  return { ...(await formatWritableMirror({ ...creation, request }, isEmpty)), newStoreBytes };
 }
 
 /** Returns true if the mirror keeps no data, so that a store and a margin can take the end of the legs. */
@@ -207,7 +207,7 @@ function areAllCreated({ request, legs }: Creation): boolean {
  * after all checks have passed. Only the first leg starts in sync, unless the legs are zeroed or
  * declared to be identical. Checksums are on unless the request specifies otherwise.
  */
-async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise<PreparedMirror> {
+async function formatWritableMirror(creation: Creation, isEmpty: boolean): Promise<PreparedMirror> {
   const { request, legs, marked, undoLog } = creation;
   const { mirror = [], sizeBytes } = request;
   const options = mergeOptions({ checksums: 'on' }, request.options);
@@ -223,7 +223,7 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
         )
       : [],
   );
-  const origin = inherited?.origin ?? buildNativeSpec(creation, fullDataLegs, isEmpty);
+  const origin = inherited?.origin ?? buildSpecWithMetadata(creation, fullDataLegs, isEmpty);
   const decided = await decideLegs(creation, origin);
   const spec = inherited?.spec ?? (await reserveStore(creation, origin));
   const overwritten = isEmpty ? mirror : request.assumeClean ? [] : mirror.slice(1);
@@ -268,7 +268,7 @@ async function formatNativeMirror(creation: Creation, isEmpty: boolean): Promise
       return { name, uuid: randomUUID(), device, inSync, writeMostly };
     }),
   });
-  const proposed = await planNativeMirror(blocks, { mirrorUuid: null, record: null });
+  const proposed = await planWritableMirror(blocks, { mirrorUuid: null, record: null });
   const plan = approvePlan(proposed, verdicts, { isReadOnly: false });
   return { spec: planToSpec(plan), plan: { ...plan, inheritedStore: inherited?.start } };
 }
@@ -327,7 +327,7 @@ type LegDevices = ReadonlyMap<string, BlockDevice>;
  *   size is available for data
  * @throws ControlError with code `bad-leg` if the metadata leaves no space for data
  */
-function buildNativeSpec(
+function buildSpecWithMetadata(
   { request, legs: open }: Creation,
   fullDataLegs: ReadonlySet<string>,
   isEmpty: boolean,
@@ -354,7 +354,7 @@ function buildNativeSpec(
 }
 
 function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): number {
-  return chooseRegionSectors(regionSizeBytes, sectors, chooseNativeRegionSectors(sectors));
+  return chooseRegionSectors(regionSizeBytes, sectors, chooseDefaultRegionSectors(sectors));
 }
 
 /**

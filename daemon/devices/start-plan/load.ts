@@ -28,7 +28,7 @@ import type { DeviceRecord } from '../../state/device-record.ts';
 import type { DeviceContext } from '../context.ts';
 import {
   listExcludedInputs,
-  planNativeMirror,
+  planWritableMirror,
   planRecordedMirror,
   planFromStateFile,
 } from './plan.ts';
@@ -108,7 +108,7 @@ export async function planTrustedLegs(
 /**
  * Plans the restart of a read-only mirror. Such a device has a UUID of its own and no rollback check, so
  * the UUIDs of the legs must show that these are still the same mirror's in-sync legs.
- * @throws ControlError as `planNativeMirror` or `planFromRecord`, or with code `would-lose-data`
+ * @throws ControlError as `planWritableMirror` or `planFromRecord`, or with code `would-lose-data`
  */
 async function planReadOnlyRestart(
   record: MirrorRecord,
@@ -118,7 +118,7 @@ async function planReadOnlyRestart(
   const recorded = record.mirror.legs;
   const hasSuperblocks = recorded.some(({ deviceSectors = 0 }) => deviceSectors > 0);
   if (!hasSuperblocks) return planFromRecord(record, legs, context);
-  const plan = await planNativeMirror(requireOpenLegs(record, legs), {
+  const plan = await planWritableMirror(requireOpenLegs(record, legs), {
     mirrorUuid: null,
     record: null,
     onUnreadable: legs.onUnreadable,
@@ -282,7 +282,7 @@ export async function planNamedLegs(
     searchesFormerEnds: true,
     onUnreadable: legs.onUnreadable,
   };
-  const plan = await planNativeMirror(blocks, known).catch(async (error: unknown) => {
+  const plan = await planWritableMirror(blocks, known).catch(async (error: unknown) => {
     if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;
     const message = error.message + (await describeRemovedLegs(blocks));
     throw new ControlError(error.code, message, error.refusal);

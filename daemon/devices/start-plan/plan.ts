@@ -19,8 +19,8 @@ import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
 import { listOutOfSyncSlots } from '../../../core/mirror/assemble/load.ts';
-import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
-import type { NativeLegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
+import type { LegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
+import type { LegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import {
   countRegions,
@@ -78,17 +78,17 @@ interface KnownMirrorState {
  *   `would-lose-data` if they are stale, rolled back (restored from an older image) or have a split
  *   brain
  */
-export async function planNativeMirror(
+export async function planWritableMirror(
   devices: LegDevices,
   known: KnownMirrorState,
 ): Promise<ProposedPlan> {
-  return buildNativePlan(await readLegInputs(devices, known), devices, known);
+  return buildAssembledPlan(await readLegInputs(devices, known), devices, known);
 }
 
 /**
- * Like `planNativeMirror`, for legs whose paths come from a device record instead of an operator.
+ * Like `planWritableMirror`, for legs whose paths come from a device record instead of an operator.
  * That record may be outdated.
- * @throws ControlError as `planNativeMirror`, and with code `would-lose-data` if the superblocks
+ * @throws ControlError as `planWritableMirror`, and with code `would-lose-data` if the superblocks
  *   list an in-sync leg that the record does not know, because the known legs may have missed
  *   writes
  */
@@ -98,7 +98,7 @@ export async function planRecordedMirror(
 ): Promise<ProposedPlan> {
   const inputs = await readLegInputs(devices, known);
   const unknown = findUnrecordedLegs(inputs, known);
-  if (unknown.length === 0) return buildNativePlan(inputs, devices, known);
+  if (unknown.length === 0) return buildAssembledPlan(inputs, devices, known);
   // Refuse to start if the superblocks list an in-sync leg that the device record does not. The
   // local legs have been sought by now (daemon/devices/startup/newer-legs.ts), but the operator must specify an export,
   // because superblocks are untrusted input and a server that they name is never contacted automatically.
@@ -118,7 +118,7 @@ export async function planRecordedMirror(
 async function readLegInputs(
   devices: LegDevices,
   { record, searchesFormerEnds = false, onUnreadable }: Omit<KnownMirrorState, 'mirrorUuid'>,
-): Promise<readonly NativeLegInput[]> {
+): Promise<readonly LegInput[]> {
   const lengths = new Map(record?.legs.map((leg) => [leg.path, leg.deviceSectors]));
   const otherSectors = [...new Set(lengths.values())].filter((sectors) => sectors !== undefined);
   const candidates = [...devices].map(([path, device]) => ({
@@ -145,7 +145,7 @@ async function readLegInputs(
   });
 }
 
-function isLegOfMirror({ mirrorUuid }: KnownMirrorState, { metadata }: NativeLegInput): boolean {
+function isLegOfMirror({ mirrorUuid }: KnownMirrorState, { metadata }: LegInput): boolean {
   return metadata.kind === 'superblock' && metadata.superblock.mirrorUuid === mirrorUuid;
 }
 
@@ -155,7 +155,7 @@ function isLegOfMirror({ mirrorUuid }: KnownMirrorState, { metadata }: NativeLeg
  * that superblock is older than the record, because `checkNotRolledBack` refuses such legs.
  */
 function findUnrecordedLegs(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   known: KnownMirrorState,
 ): readonly string[] {
   const { record } = known;
@@ -184,10 +184,10 @@ function findUnrecordedLegs(
  * another mirror's disk at a leg's path must not prevent the start.
  */
 function invalidateForeignLegs(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   known: KnownMirrorState,
-): readonly NativeLegInput[] {
-  const belongsToMirror = (input: NativeLegInput): boolean => isLegOfMirror(known, input);
+): readonly LegInput[] {
+  const belongsToMirror = (input: LegInput): boolean => isLegOfMirror(known, input);
   if (!inputs.some(belongsToMirror)) return inputs;
   return inputs.map((input) => {
     if (input.metadata.kind !== 'superblock' || belongsToMirror(input)) return input;
@@ -203,9 +203,9 @@ function invalidateForeignLegs(
  * that was used elsewhere cannot prevent the other legs from starting.
  */
 function invalidateInactiveLegs(
-  inputs: readonly NativeLegInput[],
+  inputs: readonly LegInput[],
   { record, device = '' }: KnownMirrorState,
-): readonly NativeLegInput[] {
+): readonly LegInput[] {
   const inactive = record?.legs.filter(({ state }) => !isActiveState(state)) ?? [];
   return inputs.map((input) => {
     if (input.metadata.kind !== 'superblock') return input;
@@ -227,7 +227,7 @@ const NO_IN_SYNC_LEG_HINT =
  * @throws ControlError with code `bad-leg` if a superblock demands more than
  *   `MAX_METADATA_MEMORY_BYTES`
  */
-function checkMetadataMemory(inputs: readonly NativeLegInput[]): void {
+function checkMetadataMemory(inputs: readonly LegInput[]): void {
   for (const { name, metadata } of inputs) {
     if (metadata.kind !== 'superblock') continue;
     const { superblock } = metadata;
@@ -246,10 +246,10 @@ function checkMetadataMemory(inputs: readonly NativeLegInput[]): void {
  * Selects the authoritative superblock, checks it against what the daemon knows, reads the bitmaps,
  * and returns the plan. If the legs are refused, tries once more without those that the record
  * lists as inactive.
- * @throws ControlError as `planNativeMirror`
+ * @throws ControlError as `planWritableMirror`
  */
-async function buildNativePlan(
-  inputs: readonly NativeLegInput[],
+async function buildAssembledPlan(
+  inputs: readonly LegInput[],
   devices: LegDevices,
   known: KnownMirrorState,
 ): Promise<ProposedPlan> {
@@ -414,7 +414,7 @@ function checkNotRolledBack(
     );
   }
   if (isAdoption) return;
-  const quote = ({ input }: NativeLegPlan): string => shellQuote(getInputPath(paths, input) ?? '');
+  const quote = ({ input }: LegPlan): string => shellQuote(getInputPath(paths, input) ?? '');
   const [source] = present.filter(({ state }) => state === 'in-sync').map(quote);
   const advice = advise(
     `${problem}, and no other leg has them. The disks have lost writes, or these are old copies of the legs. An adoption can drop the snapshots`,

@@ -8,26 +8,23 @@
  */
 import { assert } from '../../../core/base/assert.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
-import type {
-  NativeAssembly,
-  NativeLegPlan,
-} from '../../../core/mirror/assemble/select-superblock.ts';
+import type { AssemblyPlan, LegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import type { RollbackGuardStore } from '../../../core/mirror/superblock/rollback-guard.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
 import {
   buildReadOnlyOptions,
   withRollbackGuard,
-  buildNativeOptions,
+  buildWritableOptions,
   type LoadedBitmap,
   type LoadedMirrorOptions,
 } from '../../../core/mirror/assemble/load.ts';
 import { RegionBitset } from '../../../core/mirror/bitset.ts';
 
-export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
+export type MirrorAssembly = Extract<AssemblyPlan, { kind: 'assembled' }>;
 
 /** What the superblocks say about a leg, together with the path and the details that the daemon knows. */
-export type PlannedLeg = NativeLegPlan &
+export type PlannedLeg = LegPlan &
   LegRecord & {
     /** True if the inspection has met a read error in the first 2 MiB. */
     readonly hasUnreadableHead?: boolean | undefined;
@@ -133,7 +130,7 @@ export function loadMirrorFromPlan(plan: MirrorPlan, open: MirrorDevices): Loade
     return { ...loaded, legs, legSuperblocks: null, rollbackGuard: null };
   }
   assert(bitmap !== null, 'a writable mirror has no bitmap');
-  const parts = buildNativeOptions({ ...options, bitmap });
+  const parts = buildWritableOptions({ ...options, bitmap });
   const legSuperblocks = parts.superblockStore;
   const rollbackGuard = withRollbackGuard(legSuperblocks, stateFile, assembly.authoritative);
   const legs = applyLegRecords(plan, parts, open.missing);

@@ -9,7 +9,7 @@ import { getItem } from '../../../core/base/assert.ts';
 import { advise, formatAdvice } from '../../../core/control/device-text.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
-import type { NativeLegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
+import type { LegPlan } from '../../../core/mirror/assemble/select-superblock.ts';
 import { hasLostBitmapWrite } from '../../../core/mirror/bitmap/sync-marker.ts';
 import { hasMissedUpdate, type Superblock } from '../../../core/mirror/format/superblock.ts';
 import type { LegRecord } from '../../../core/mirror/superblock/update.ts';
@@ -40,7 +40,7 @@ export interface StartingMirror {
 
 export type StartVerdict = LegVerdict & { readonly hasUnreadableHead: boolean };
 
-type ProposedLeg = LegRecord & Pick<NativeLegPlan, 'canResyncFromBitmap' | 'onDisk' | 'entry'>;
+type ProposedLeg = LegRecord & Pick<LegPlan, 'canResyncFromBitmap' | 'onDisk' | 'entry'>;
 
 /**
  * Checks that no other daemon runs the mirror from a leg that could not be opened. The daemon's sandbox

@@ -5,7 +5,7 @@
  * in sync.
  */
 
-import { listInSyncDisks } from '../devices/native-legs.ts';
+import { listInSyncDisks } from '../devices/formatted-legs.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
 

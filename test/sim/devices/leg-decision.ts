@@ -8,7 +8,7 @@
 
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { LoadedBitmap } from '../../../core/mirror/assemble/load.ts';
-import type { NativeAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
+import type { AssemblyPlan } from '../../../core/mirror/assemble/select-superblock.ts';
 import { hasLostBitmapWrite } from '../../../core/mirror/bitmap/sync-marker.ts';
 import { UnzeroedMap } from '../../../core/mirror/bitmap/unzeroed-map.ts';
 import { MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
@@ -31,7 +31,7 @@ import { encodeSector, isRaw } from '../model/content.ts';
 import { at } from '../util/at.ts';
 import type { SimDisk } from './disk.ts';
 
-export type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
+export type Assembled = Extract<AssemblyPlan, { kind: 'assembled' }>;
 
 /** The decisions about the legs of one simulated mirror. */
 export class LegDecider {

@@ -49,7 +49,7 @@ import { createDisk } from '../devices/create-disk.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimFailure } from './failure.ts';
 import { ReferenceModel } from '../model/model.ts';
-import { NativeLegs } from '../devices/native-legs.ts';
+import { FormattedLegs } from '../devices/formatted-legs.ts';
 import type { RemoteSite } from '../net/remote-leg.ts';
 import { ClientOp, PagePool } from '../model/client-op.ts';
 import type { SimOptions } from './options.ts';
@@ -94,7 +94,7 @@ export class Simulation {
   readonly model: ReferenceModel;
   readonly disks: readonly SimDisk[];
   /** The on-leg metadata. */
-  readonly native: NativeLegs;
+  readonly native: FormattedLegs;
   /** The leg states that a restart would find. */
   readonly durable = new DurableState(this);
   /** The server of each disk, or null for a local disk. */
@@ -194,7 +194,7 @@ export class Simulation {
     this.present = options.latencyUs.map(() => true);
     const metaPrng = new Prng(options.seed + 2 ** 46);
     this.remoteSites = this.disks.map((disk, i) => createRemoteSite(this, disk, i));
-    this.native = new NativeLegs(options, this.disks, this.clock, metaPrng);
+    this.native = new FormattedLegs(options, this.disks, this.clock, metaPrng);
     const { clients } = options;
     this.frontend = clients === undefined ? null : new NbdFrontend(this, clients);
     this.daemon = this.createDaemon(null);

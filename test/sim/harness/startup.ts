@@ -17,7 +17,7 @@ import { getDiskIndex } from '../util/disk-index.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimFailure } from './failure.ts';
 import { adoptMirrorSize, recordLegSize } from './grow.ts';
-import { listInSyncDisks } from '../devices/native-legs.ts';
+import { listInSyncDisks } from '../devices/formatted-legs.ts';
 import { RemoteSite } from '../net/remote-leg.ts';
 import type { Simulation } from './simulation.ts';
 

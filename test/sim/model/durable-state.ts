@@ -5,7 +5,7 @@
 
 import { at } from '../util/at.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
-import { listInSyncDisks } from '../devices/native-legs.ts';
+import { listInSyncDisks } from '../devices/formatted-legs.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
 /** The path and state of a leg as a restart would find them. */

@@ -3,7 +3,7 @@
 
 import {
   planAssembly,
-  type NativeAssembly,
+  type AssemblyPlan,
 } from '../../../core/mirror/assemble/select-superblock.ts';
 
 type Inputs = Parameters<typeof planAssembly>[0];
@@ -15,7 +15,7 @@ function listSuperblocks(inputs: Inputs) {
 }
 
 /** Resolves a split brain by the counters, as if each superblock descended from all the others. */
-export function planTooLeniently(inputs: Inputs): NativeAssembly {
+export function planTooLeniently(inputs: Inputs): AssemblyPlan {
   const assembly = planAssembly(inputs);
   if (assembly.kind === 'assembled') return assembly;
   const history = listSuperblocks(inputs);
@@ -32,7 +32,7 @@ export function planTooLeniently(inputs: Inputs): NativeAssembly {
 }
 
 /** Reports a split brain for any superblocks of different incarnations. */
-export function planTooStrictly(inputs: Inputs): NativeAssembly {
+export function planTooStrictly(inputs: Inputs): AssemblyPlan {
   if (new Set(listSuperblocks(inputs).map(({ run }) => run)).size <= 1) return planAssembly(inputs);
   return { kind: 'refused', reason: 'split brain', isSplitBrain: true };
 }

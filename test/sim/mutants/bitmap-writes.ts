@@ -1,7 +1,7 @@
 // Mutants (injected bugs, see inject.ts) for the order and the errors of bitmap writes.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
-import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
+import { LegBitmapStore } from '../../../core/mirror/bitmap/leg-store.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { convergenceChecker } from '../checkers/i09-convergence.ts';
@@ -80,6 +80,6 @@ export const BITMAP_WRITE_MUTANTS: readonly Mutant[] = [
       ),
   ),
   mutantFactory(runCrashAfterFailedBitmapWrite)('ignore a failed bitmap write', 4, () =>
-    patchMethod(NativeBitmapStore.prototype, 'getTargetErrno', () => 0),
+    patchMethod(LegBitmapStore.prototype, 'getTargetErrno', () => 0),
   ),
 ];

@@ -27,7 +27,7 @@ import { genGrowOptions } from '../harness/grow.ts';
 import { ChecksumWriteback } from '../../../core/mirror/checksums/writeback.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { DROPPED_WRITE_MUTANTS } from './dropped-writes.ts';
-import { reuseNativeMutant } from './native.ts';
+import { reuseMetadataMutant } from './metadata.ts';
 import {
   genLiveChangeOptions,
   genSingleLegOptions,
@@ -267,7 +267,7 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
     patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
   ),
   // With checksums, this bug makes the mirror trust a checksum before the data is durable.
-  reuseNativeMutant('clear dirty bits before the flush', 2),
+  reuseMetadataMutant('clear dirty bits before the flush', 2),
   mutantFactory(runCorruption)('accept any data as matching its checksum', 1, () =>
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
   ),

@@ -8,7 +8,7 @@ import { BITMAP_WRITE_MUTANTS } from './bitmap-writes.ts';
 import { WHOLE_LEG_MUTANTS } from './whole-leg.ts';
 import { ZEROING_MUTANTS } from './zeroing.ts';
 import { CLIENT_MUTANTS } from './clients.ts';
-import { NATIVE_MUTANTS } from './native.ts';
+import { METADATA_MUTANTS } from './metadata.ts';
 import { FAULT_MUTANTS } from './faults.ts';
 import { HARD_DISK_MUTANTS } from './hard-disks.ts';
 import { RESYNC_MUTANTS } from './resync.ts';
@@ -47,7 +47,7 @@ export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
     ...FAULT_MUTANTS,
     ...HARD_DISK_MUTANTS,
   ],
-  native: [...NATIVE_MUTANTS, ...BITMAP_WRITE_MUTANTS, ...WHOLE_LEG_MUTANTS, ...ZEROING_MUTANTS],
+  native: [...METADATA_MUTANTS, ...BITMAP_WRITE_MUTANTS, ...WHOLE_LEG_MUTANTS, ...ZEROING_MUTANTS],
   snapshots: SNAPSHOT_MUTANTS,
   sums: CHECKSUM_MUTANTS,
   'two-hosts': TWO_HOST_MUTANTS,

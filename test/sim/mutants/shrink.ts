@@ -1,5 +1,5 @@
 // Mutants (injected bugs, see inject.ts) for core/mirror/shrink.ts. They are part of the `native` suite.
-import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
+import { LegBitmapStore } from '../../../core/mirror/bitmap/leg-store.ts';
 import { runShrink } from '../scenarios/shrink.ts';
 import { mutantFactory, patchMethod, type Mutant } from './inject.ts';
 
@@ -8,8 +8,8 @@ export const SHRINK_MUTANTS: readonly Mutant[] = [
     'write the smaller bitmap without out-of-sync bits, as a growth does',
     11,
     () =>
-      patchMethod<NativeBitmapStore, [number]>(
-        NativeBitmapStore.prototype,
+      patchMethod<LegBitmapStore, [number]>(
+        LegBitmapStore.prototype,
         'writeCopy',
         (store, call, [regions]) => {
           store.resize(regions);

@@ -1,12 +1,12 @@
 // Mutants (injected bugs, see inject.ts) for the states and the order of the legs after a crash (I19, I23).
 import type { LoadedBitmap } from '../../../core/mirror/assemble/load.ts';
-import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
+import { LegBitmapStore } from '../../../core/mirror/bitmap/leg-store.ts';
 import { SyncMarker } from '../../../core/mirror/bitmap/sync-marker.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { CopySourceSelector } from '../../../core/mirror/resync/copy-source.ts';
 import { LegDecider, type Assembled } from '../devices/leg-decision.ts';
-import { NativeLegs } from '../devices/native-legs.ts';
+import { FormattedLegs } from '../devices/formatted-legs.ts';
 import { runPowerCuts } from '../scenarios/power-cuts.ts';
 import { runHonestCrashes, runLostDirtyBit, runLostTail } from '../scenarios/whole-leg.ts';
 import { defineMutant, mutantFactory, patchMethod, type Mutant } from './inject.ts';
@@ -48,7 +48,7 @@ export const WHOLE_LEG_MUTANTS: readonly Mutant[] = [
   powerCutMutant('resync a leg that has missed an interrupted bitmap write', 0, doubleBitmapLag),
   defineMutant('distrust such a leg after a random crash', 5, doubleBitmapLag),
   powerCutMutant('re-add a leg whose superblock still declares checksums', 12, () => {
-    patchMethod(NativeLegs.prototype, 'withdrawChecksums', () => undefined);
+    patchMethod(FormattedLegs.prototype, 'withdrawChecksums', () => undefined);
   }),
   orderMutant('prefer the first leg to the one with the newer bitmap', 1, () => {
     patchMethod<{ legs: { rank: number }[] }>(MirrorDevice.prototype, 'start', ({ legs }, call) => {
@@ -76,7 +76,7 @@ export const WHOLE_LEG_MUTANTS: readonly Mutant[] = [
     'the sequence number of the bitmap restarts with the mirror',
     3,
     () => {
-      patchMethod<{ sequence: number }>(NativeBitmapStore.prototype, 'attach', (self, call) => {
+      patchMethod<{ sequence: number }>(LegBitmapStore.prototype, 'attach', (self, call) => {
         self.sequence = 0;
         call();
       });

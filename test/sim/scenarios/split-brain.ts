@@ -12,7 +12,7 @@ import { checkSplitBrain, type Partition } from '../checkers/i11-split-brain.ts'
 import { Prng } from '../../support/util/prng.ts';
 import { at } from '../util/at.ts';
 import { SimFailure } from '../harness/failure.ts';
-import { listInSyncDisks } from '../devices/native-legs.ts';
+import { listInSyncDisks } from '../devices/formatted-legs.ts';
 import { smallMirrorOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';

@@ -31,7 +31,7 @@ import { enlargeLegs, growMirror } from '../harness/grow.ts';
 import { LegOperator } from '../faults/leg-operator.ts';
 import { NetworkFaults } from '../net/faults.ts';
 import { MetadataFaults } from '../faults/metadata-faults.ts';
-import type { NativeLegs } from '../devices/native-legs.ts';
+import type { FormattedLegs } from '../devices/formatted-legs.ts';
 import type { SimOptions } from '../harness/options.ts';
 import { STEP_KINDS, restorePrngs, type StepKind, type ActionScript } from '../runner/script.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
@@ -444,7 +444,7 @@ class SwarmScenario {
    * mode is `broken`. A spare's old image may hold arbitrary data, even in a mirror that was
    * created on zeroed legs.
    */
-  private rollBackSpares(native: NativeLegs): void {
+  private rollBackSpares(native: FormattedLegs): void {
     const { sim, options } = this;
     const { spareRollbacks } = this.prngs;
     if (options.atlas === 'broken') return;

@@ -33,7 +33,7 @@ import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import {
   planAssemblyWithBitmaps,
-  buildNativeOptions,
+  buildWritableOptions,
   loadMirrorBitmap,
 } from '../../../core/mirror/assemble/load.ts';
 import { isActiveState, type Leg } from '../../../core/mirror/legs/leg.ts';
@@ -42,7 +42,7 @@ import {
   ejectStoppingLeg,
   reAddLeg,
 } from '../../../core/mirror/legs/membership.ts';
-import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
+import { writeInitialMetadata } from '../../../core/mirror/format/write.ts';
 import { locateAtDeviceEnd, computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { toLegMetadata, probeSuperblocks } from '../../../core/mirror/format/read.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
@@ -53,7 +53,7 @@ import { describeDivergence } from '../../../daemon/legs/inspect/superblocks.ts'
 import { at } from '../util/at.ts';
 import { SimClock } from '../harness/clock.ts';
 import { SimFailure } from '../harness/failure.ts';
-import { makeUuid } from '../devices/native-legs.ts';
+import { makeUuid } from '../devices/formatted-legs.ts';
 import { LegClient, LegServer } from '../net/leg-server.ts';
 import { toSimFailure, type SimResult } from '../harness/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';
@@ -473,7 +473,7 @@ class MirrorInstance {
         nowMs: 0,
         legs,
       };
-      runTaskNow(formatNativeLegs(this.client, spec), () => this.start(links));
+      runTaskNow(writeInitialMetadata(this.client, spec), () => this.start(links));
     });
   }
 
@@ -547,7 +547,7 @@ class MirrorInstance {
         }
         runTaskNow(loadMirrorBitmap(client, planned, devices), (bitmap) => {
           if (abortIfDisconnected()) return;
-          const parts = buildNativeOptions({
+          const parts = buildWritableOptions({
             assembly: planned,
             bitmap,
             devices,

@@ -29,7 +29,7 @@ import { computeLayout, findEndSector, getHeaderSector } from '../../../core/sna
 import type { SnapshotOptions } from '../../../core/snapshot/store.ts';
 import type { Done } from '../../../core/snapshot/task.ts';
 import type { SimDisk } from '../devices/disk.ts';
-import { makeUuid } from '../devices/native-legs.ts';
+import { makeUuid } from '../devices/formatted-legs.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { toSimFailure, type SimResult } from '../harness/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';

@@ -22,7 +22,7 @@ import { SnapshotLayer } from '../../../core/snapshot/layer.ts';
 import { findEndSector, getHeaderSector, roundUp } from '../../../core/snapshot/layout.ts';
 import type { SnapshotOptions } from '../../../core/snapshot/store.ts';
 import type { Done } from '../../../core/snapshot/task.ts';
-import { makeUuid } from '../devices/native-legs.ts';
+import { makeUuid } from '../devices/formatted-legs.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { toSimFailure, type SimResult } from '../harness/scenario.ts';
 import type { Trace } from '../harness/simulation.ts';

@@ -15,7 +15,7 @@ import { REQ_FLAG } from '../../../core/block/op.ts';
 import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
 import { ejectLegManually } from '../../../core/mirror/legs/membership.ts';
 import { SimDisk } from '../devices/disk.ts';
-import { NativeLegs } from '../devices/native-legs.ts';
+import { FormattedLegs } from '../devices/formatted-legs.ts';
 import { createSimLoop, SimClock } from '../harness/clock.ts';
 import { SimDaemon } from '../harness/daemon.ts';
 import { SimFailure } from '../harness/failure.ts';
@@ -88,7 +88,7 @@ export class SimStack {
   readonly disks: readonly SimDisk[];
   private readonly prng: Prng;
   private readonly options: SimOptions;
-  private readonly native: NativeLegs | null;
+  private readonly native: FormattedLegs | null;
   private daemon: SimDaemon | null = null;
 
   /**
@@ -127,7 +127,7 @@ export class SimStack {
       };
       return new SimDisk(options, this.clock, new Prng(seed + 2 ** 41 + index));
     });
-    this.native = legs === 0 ? null : new NativeLegs(this.options, this.disks, this.clock, prng);
+    this.native = legs === 0 ? null : new FormattedLegs(this.options, this.disks, this.clock, prng);
   }
 
   /** Starts a daemon, and returns the device on which the layer is to be opened. */

@@ -1,6 +1,6 @@
 // Tests whether the superblock of a leg that returns to a running mirror fits the mirror's history.
 //
-// NativeFixture is an in-memory mirror with superblocks. Its `start` restarts the mirror from the
+// MirrorFixture is an in-memory mirror with superblocks. Its `start` restarts the mirror from the
 // listed legs.
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
@@ -10,7 +10,7 @@ import { toLegMetadata, probeSuperblocks } from '../../../core/mirror/format/rea
 import { classifySuperblock } from '../../../daemon/legs/inspect/superblocks.ts';
 import { at } from '../../sim/util/at.ts';
 import { makeUuid } from '../mirror/superblock-builders.ts';
-import { NativeFixture } from '../mirror/native-fixture.ts';
+import { MirrorFixture } from '../mirror/mirror-fixture.ts';
 import { runTaskNow } from '../../../core/block/task.ts';
 
 /**
@@ -18,7 +18,7 @@ import { runTaskNow } from '../../../core/block/task.ts';
  * @throws Error if the leg has no valid superblock.
  */
 function readSuperblock(
-  fixture: NativeFixture,
+  fixture: MirrorFixture,
   leg: number,
 ): Extract<LegMetadata, { kind: 'superblock' }> {
   const results: LegMetadata[] = [];
@@ -34,7 +34,7 @@ function readSuperblock(
 
 /** Returns `own`, or the reason why the superblock `found` does not fit the history of the leg. */
 function classify(
-  fixture: NativeFixture,
+  fixture: MirrorFixture,
   leg: number,
   found = readSuperblock(fixture, leg),
 ): string {
@@ -43,7 +43,7 @@ function classify(
 }
 
 it('identifies a leg by its superblock', () => {
-  const fixture = new NativeFixture(10);
+  const fixture = new MirrorFixture(10);
   expect(classify(fixture, 0)).toBe('own');
   expect(classify(fixture, 0, readSuperblock(fixture, 1))).toContain(
     'foreign: is a different leg of this mirror',
@@ -51,7 +51,7 @@ it('identifies a leg by its superblock', () => {
 });
 
 it('accepts a leg that was the only one to receive the last superblock update', () => {
-  const fixture = new NativeFixture(10);
+  const fixture = new MirrorFixture(10);
   fixture.write(3, 1);
   // The next superblock update reaches only leg 0, and then the host crashes.
   at(fixture.legs, 1).heldArea = 'superblock';
@@ -66,7 +66,7 @@ it('accepts a leg that was the only one to receive the last superblock update', 
 });
 
 it('refuses a leg that continued alone after the state from which the mirror was restarted', () => {
-  const fixture = new NativeFixture(10);
+  const fixture = new MirrorFixture(10);
   const rolledBack = at(fixture.legs, 0);
   expect(fixture.write(1, 1)).toBe(0);
   const earlierImage = fixture.readImage(rolledBack);
@@ -84,7 +84,7 @@ it('refuses a leg that continued alone after the state from which the mirror was
 });
 
 it('refuses a leg that is newer than the clone from which the mirror was started', () => {
-  const fixture = new NativeFixture(10);
+  const fixture = new MirrorFixture(10);
   const cloned = at(fixture.legs, 0);
   expect(fixture.write(1, 1)).toBe(0);
   const clone = fixture.readImage(cloned);
@@ -96,7 +96,7 @@ it('refuses a leg that is newer than the clone from which the mirror was started
 });
 
 it('tells an interrupted update after the fork point from a committed one', () => {
-  const fixture = new NativeFixture(10);
+  const fixture = new MirrorFixture(10);
   fixture.stop();
   fixture.start([0]);
   const found = readSuperblock(fixture, 1);
@@ -110,7 +110,7 @@ it('tells an interrupted update after the fork point from a committed one', () =
 });
 
 it('requires a full resync of a leg whose superblock predates a shrink', () => {
-  const fixture = new NativeFixture(10);
+  const fixture = new MirrorFixture(10);
   const metadata = readSuperblock(fixture, 1);
   const leg = at(fixture.mirror.legs, 1);
   expect(fixture.store?.findFullResyncReason(leg, metadata)).toBeNull();

@@ -2,7 +2,7 @@
  * Tests when a mirror writes its per-block data checksums to the legs, and when the checksums
  * remain valid across restarts, crashes and leg failures.
  *
- * The tests use `NativeFixture`, a mirror on in-memory legs with real on-disk metadata. One region
+ * The tests use `MirrorFixture`, a mirror on in-memory legs with real on-disk metadata. One region
  * is one 4 KiB block, so region and block numbers are equal. Calling `start` without `stop`
  * simulates a crash. A stored checksum of 0 means unknown.
  *
@@ -25,7 +25,7 @@ import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { removeLeg } from '../../../core/mirror/legs/membership.ts';
 import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS, type NativeLeg } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS, type FixtureLeg } from './mirror-fixture.ts';
 
 const REGIONS = 300;
 /**
@@ -39,8 +39,8 @@ const checksumForFill = (fill: number, block: number): number =>
 
 /** Returns the checksums that `leg` stores for the given blocks. */
 function readChecksums(
-  fixture: NativeFixture,
-  leg: NativeLeg,
+  fixture: MirrorFixture,
+  leg: FixtureLeg,
   blocks: readonly number[],
 ): number[] {
   const area = locateChecksums(leg.sectors, {
@@ -57,7 +57,7 @@ function readChecksums(
  * Returns, for superblock copies A and B of `leg`, whether the copy declares the leg's checksums
  * valid. An invalid copy gives false.
  */
-function readChecksumFlags(leg: NativeLeg): boolean[] {
+function readChecksumFlags(leg: FixtureLeg): boolean[] {
   const { a, b } = locateSuperblocks(leg.sectors);
   return [a, b].map((sector) => {
     const bytes = new Uint8Array(8192);
@@ -68,8 +68,8 @@ function readChecksumFlags(leg: NativeLeg): boolean[] {
 }
 
 /** Returns a mirror in which block 5 is filled with the byte 3 and its region is clean again. */
-function createWrittenFixture(): NativeFixture {
-  const fixture = new NativeFixture(REGIONS, { checksums: true });
+function createWrittenFixture(): MirrorFixture {
+  const fixture = new MirrorFixture(REGIONS, { checksums: true });
   fixture.write(5, 3);
   fixture.advanceTime(BITMAP_CLEAN_MS);
   return fixture;
@@ -77,7 +77,7 @@ function createWrittenFixture(): NativeFixture {
 
 describe('a mirror with checksums', () => {
   it('has stored the checksums on both legs by the time a region is clean', () => {
-    const fixture = new NativeFixture(REGIONS, { checksums: true });
+    const fixture = new MirrorFixture(REGIONS, { checksums: true });
     fixture.write(5, 3);
     fixture.write(200, 4);
     fixture.advanceTime(BITMAP_CLEAN_MS);
@@ -103,7 +103,7 @@ describe('a mirror with checksums', () => {
   });
 
   it('writes pending checksums when it stops', () => {
-    const fixture = new NativeFixture(REGIONS, { checksums: true });
+    const fixture = new MirrorFixture(REGIONS, { checksums: true });
     fixture.advanceTime(BITMAP_CLEAN_MS);
     fixture.write(5, 3);
     expect(fixture.stop()).toBe(0);
@@ -112,7 +112,7 @@ describe('a mirror with checksums', () => {
   });
 
   it('recomputes the checksums of dirty regions after a crash', () => {
-    const fixture = new NativeFixture(REGIONS, { checksums: true });
+    const fixture = new MirrorFixture(REGIONS, { checksums: true });
     fixture.write(5, 3);
     fixture.write(6, 3);
     fixture.advanceTime(BITMAP_CLEAN_MS);
@@ -141,7 +141,7 @@ describe('a mirror with checksums', () => {
   });
 
   it('keeps a leg in sync if its checksum writes fail, and marks its checksums as invalid', () => {
-    const fixture = new NativeFixture(REGIONS, { checksums: true });
+    const fixture = new MirrorFixture(REGIONS, { checksums: true });
     fixture.advanceTime(BITMAP_CLEAN_MS);
     const [first, second] = fixture.legs;
     at(fixture.legs, 1).failureRule = { op: REQ_OP.WRITE, area: 'checksums' };
@@ -187,15 +187,15 @@ describe('a mirror with checksums', () => {
   });
 });
 
-const getCoverage = ({ mirror }: NativeFixture): number | null =>
+const getCoverage = ({ mirror }: MirrorFixture): number | null =>
   getMirrorStatus(mirror).checksumCoverage;
 
-const countChecksumBios = ({ submitted }: NativeFixture): number =>
+const countChecksumBios = ({ submitted }: MirrorFixture): number =>
   submitted.filter(({ leg, area }) => leg === 0 && area === 'checksums').length;
 
 /** Returns a mirror on zeroed legs whose checksums are valid, with an empty log of bios. */
-function createZeroedFixture(regions: number, options: NativeFixture['mirrorOptions'] = {}) {
-  const fixture = new NativeFixture(regions, { checksums: true, zeroed: true });
+function createZeroedFixture(regions: number, options: MirrorFixture['mirrorOptions'] = {}) {
+  const fixture = new MirrorFixture(regions, { checksums: true, zeroed: true });
   fixture.stop();
   fixture.mirrorOptions = options;
   fixture.start();
@@ -281,11 +281,11 @@ describe('a partial write', () => {
 
 describe('the checksum coverage', () => {
   it('is null without checksums', () => {
-    expect(getCoverage(new NativeFixture(REGIONS))).toBeNull();
+    expect(getCoverage(new MirrorFixture(REGIONS))).toBeNull();
   });
 
   it('counts only written data, and survives a restart while data is unreadable', () => {
-    const fixture = new NativeFixture(REGIONS, { zeroed: true, legs: 1 });
+    const fixture = new MirrorFixture(REGIONS, { zeroed: true, legs: 1 });
     const leg = at(fixture.legs, 0);
     fixture.write(5, 3);
     fixture.stop();
@@ -310,7 +310,7 @@ describe('a verified read', () => {
   const BLOCKS = 3072;
 
   /** Returns a restarted mirror with three units of checksums, and a function that counts reads. */
-  function createColdFixture(): [NativeFixture, (block: number, sectors: number) => number[]] {
+  function createColdFixture(): [MirrorFixture, (block: number, sectors: number) => number[]] {
     const fixture = createZeroedFixture(BLOCKS, { verifyReads: true });
     for (const block of [5, 6, 2047, 2048]) fixture.write(block, 3);
     fixture.stop();

@@ -14,7 +14,7 @@ import { at } from '../../sim/util/at.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { submitToMirror, createMirror } from '../../support/fakes/mirror.ts';
-import { NativeFixture } from './native-fixture.ts';
+import { MirrorFixture } from './mirror-fixture.ts';
 
 const PENDING = -1;
 
@@ -53,7 +53,7 @@ describe('a superblock update that records one leg failure and fails on a second
    * calls `resume`. `result` is the live result of the operation that `start` submitted.
    */
   function failTwoLegs(start: Start) {
-    const fixture = new NativeFixture(16, { legs: 3 });
+    const fixture = new MirrorFixture(16, { legs: 3 });
     expect(fixture.write(0)).toBe(ERRNO.OK);
     const survivor = at(fixture.legs, 2);
     at(fixture.legs, 0).failureRule = { op: REQ_OP.WRITE, area: 'anywhere' };
@@ -93,7 +93,7 @@ describe('a superblock update that records one leg failure and fails on a second
     const { fixture, result, resume } = failTwoLegs(writeFua);
     if (result.errno === PENDING) resume();
     expect(result.errno).toBe(ERRNO.OK);
-    const rebooted = new NativeFixture(16, { legs: 3 });
+    const rebooted = new MirrorFixture(16, { legs: 3 });
     rebooted.stop();
     for (const [i, leg] of rebooted.legs.entries()) {
       rebooted.restoreImage(leg, fixture.readImage(at(fixture.legs, i)));

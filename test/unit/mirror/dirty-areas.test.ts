@@ -5,14 +5,14 @@ import { Prng } from '../../support/util/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { EXTENT_FLAG, type Extent } from '../../../core/block/extent.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { NativeFixture } from './native-fixture.ts';
+import { MirrorFixture } from './mirror-fixture.ts';
 
 const LARGE_REGIONS = 2 ** 20;
 const REGION_BYTES = 4096;
 
 /** Returns a mirror with LARGE_REGIONS regions whose legs log their bios but keep no data. */
-function createLargeMirror(): NativeFixture {
-  const fixture = new NativeFixture(LARGE_REGIONS, { zeroed: true });
+function createLargeMirror(): MirrorFixture {
+  const fixture = new MirrorFixture(LARGE_REGIONS, { zeroed: true });
   for (const [i, leg] of fixture.legs.entries()) {
     const submit = leg.submit.bind(leg);
     leg.submit = (bio: Bio): void => {
@@ -37,7 +37,7 @@ interface Costs {
 
 /** Writes the regions that `nextRegion` returns, at `rate` writes per second. */
 function runLoad(
-  fixture: NativeFixture,
+  fixture: MirrorFixture,
   { rate, seconds }: { rate: number; seconds: number },
   nextRegion: () => number,
 ): Costs {
@@ -57,7 +57,7 @@ function runLoad(
   };
 }
 
-function randomRegions({ regions }: NativeFixture): () => number {
+function randomRegions({ regions }: MirrorFixture): () => number {
   const prng = new Prng(1);
   return () => prng.below(regions);
 }
@@ -99,7 +99,7 @@ describe('a large mirror', () => {
 });
 
 it('does not enlarge the areas for many writes that wait for the same region', () => {
-  const fixture = new NativeFixture(4096);
+  const fixture = new MirrorFixture(4096);
   for (const leg of fixture.legs) leg.heldArea = 'bitmap';
   for (let i = 0; i < 64; i += 1) {
     const waiter = { firstRegion: 7, lastRegion: 7, onMarkedDirty: (): void => undefined };
@@ -112,8 +112,8 @@ describe('enlarged areas', () => {
   const REGIONS = 4096;
 
   /** Returns a mirror on which 200 random writes have enlarged the areas. */
-  function createLoadedMirror(): NativeFixture {
-    const fixture = new NativeFixture(REGIONS, { zeroed: true });
+  function createLoadedMirror(): MirrorFixture {
+    const fixture = new MirrorFixture(REGIONS, { zeroed: true });
     runLoad(fixture, { rate: 200, seconds: 1 }, randomRegions(fixture));
     expect(fixture.mirror.dirtyLog.dirtyCount).toBeGreaterThan(REGIONS / 2);
     return fixture;

@@ -1,7 +1,7 @@
 // Tests assembly after subsets of a three-leg mirror were activated separately. Each activation (an
 // incarnation) uses some of the legs, may write, and ends with a clean stop or a crash. When all
 // legs are finally assembled, either every leg must end up with every write, or assembly must
-// report a split brain. The tests run the real mirror code on in-memory legs (`NativeFixture`).
+// report a split brain. The tests run the real mirror code on in-memory legs (`MirrorFixture`).
 //
 // A branch is a series of incarnations that each continue from the previous one. A split brain
 // means that assembly refuses the legs because two branches may each have writes that the other
@@ -9,7 +9,7 @@
 import { Prng } from '../../support/util/prng.ts';
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 
 const LEGS = [0, 1, 2];
 const SUBSETS = [[0], [1], [2], [0, 1], [0, 2], [1, 2], LEGS];
@@ -37,7 +37,7 @@ const INCARNATIONS: readonly Incarnation[] = SUBSETS.flatMap((present) =>
  * those that are refused. Write number n fills region n with the byte n.
  */
 class Scenario {
-  private readonly fixture = new NativeFixture(REGIONS, { legs: LEGS.length });
+  private readonly fixture = new MirrorFixture(REGIONS, { legs: LEGS.length });
   private writes = 0;
 
   constructor(incarnations: readonly Incarnation[]) {
@@ -156,7 +156,7 @@ describe('three legs that were activated separately', () => {
 });
 
 it('keeps a manually failed leg inactive when a branch without writes is merged', () => {
-  const fixture = new NativeFixture(REGIONS, { legs: 3 });
+  const fixture = new MirrorFixture(REGIONS, { legs: 3 });
   expect(fixture.stop()).toBe(0);
   const failLastLeg = (): void => {
     expect(failLeg(fixture.mirror, at(fixture.mirror.legs, 2), () => undefined)).toBe(true);

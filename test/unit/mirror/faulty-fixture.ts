@@ -1,5 +1,5 @@
 // A test fixture: a mirror on in-memory legs, with helpers that inject I/O errors and delays. The
-// legs have no on-disk metadata, so tests that restart a mirror use native-fixture.ts instead.
+// legs have no on-disk metadata, so tests that restart a mirror use mirror-fixture.ts instead.
 // Nothing happens until the fixture runs its manual event loop or advances its manual clock.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';

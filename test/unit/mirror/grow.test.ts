@@ -6,13 +6,13 @@ import type { ChangeFailure } from '../../../core/mirror/change.ts';
 import { computeMinLegSectors, locateChecksums } from '../../../core/mirror/format/layout.ts';
 import { failLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS, type NativeLeg } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS, type FixtureLeg } from './mirror-fixture.ts';
 
 const SMALL_REGIONS = 16;
 const GROWN_SECTORS = 4 * computeMinLegSectors(SMALL_REGIONS * REGION_SECTORS, REGION_SECTORS);
 
 function enlarge(
-  leg: NativeLeg,
+  leg: FixtureLeg,
   dataSectors = GROWN_SECTORS,
   regionSectors = REGION_SECTORS,
 ): void {
@@ -24,7 +24,7 @@ function enlarge(
  * may run. Returns the result, and the sectors that the legs transferred while clients were paused.
  */
 function grow(
-  fixture: NativeFixture,
+  fixture: MirrorFixture,
   sectors = GROWN_SECTORS,
   whileRunning = (): void => undefined,
 ) {
@@ -58,7 +58,7 @@ function grow(
 }
 
 /** Returns, for each leg, whether the space that the growth has added reads as zeros. */
-function findZeroedLegs(fixture: NativeFixture): boolean[] {
+function findZeroedLegs(fixture: MirrorFixture): boolean[] {
   fixture.advanceTime(60_000);
   return fixture.legs.map((leg) =>
     fixture
@@ -69,7 +69,7 @@ function findZeroedLegs(fixture: NativeFixture): boolean[] {
 }
 
 it('zeroes the old checksums of a leg that was enlarged and re-added with a full resync', () => {
-  const fixture = new NativeFixture(SMALL_REGIONS, { checksums: true });
+  const fixture = new MirrorFixture(SMALL_REGIONS, { checksums: true });
   const { mirror } = fixture;
   const [leg, device] = [at(mirror.legs, 0), at(fixture.legs, 0)];
   expect(fixture.write(0)).toBe(0);
@@ -84,7 +84,7 @@ it('zeroes the old checksums of a leg that was enlarged and re-added with a full
 });
 
 it('keeps the old size if the old metadata cannot be zeroed, and zeroes it after a restart', () => {
-  const fixture = new NativeFixture(SMALL_REGIONS, { checksums: true });
+  const fixture = new MirrorFixture(SMALL_REGIONS, { checksums: true });
   const { mirror } = fixture;
   const [leg, device] = [at(mirror.legs, 1), at(fixture.legs, 1)];
   expect(fixture.write(0)).toBe(0);
@@ -104,7 +104,7 @@ it('keeps the old size if the old metadata cannot be zeroed, and zeroes it after
 
 it.each([1, 2])('moves overlapping checksums on %i legs while clients write and read', (legs) => {
   const options = { legs, checksums: true, zeroed: true, regionSectors: 1024 };
-  const fixture = new NativeFixture(4096, options);
+  const fixture = new MirrorFixture(4096, options);
   const { mirror } = fixture;
   mirror.reconfigure({ ...mirror.settings, verifyReads: true });
   const written = Array.from({ length: 128 }, (_, i) => i * 4096 + 5);
@@ -136,7 +136,7 @@ it.each([1, 2])('moves overlapping checksums on %i legs while clients write and 
 
 it('transfers no checksums while clients are paused', () => {
   const countPausedSectors = (checksums: boolean): number => {
-    const fixture = new NativeFixture(2 ** 15, { checksums, zeroed: true });
+    const fixture = new MirrorFixture(2 ** 15, { checksums, zeroed: true });
     fixture.advanceTime(10_000);
     const { failure, pausedSectors } = grow(fixture, fixture.dataSectors + 2048);
     expect(failure).toBeNull();

@@ -1,19 +1,19 @@
 // When clients stop writing without a FLUSH, the bitmap cleaner flushes the legs, so that the mirror
 // soon notices a leg that has lost its cache.
 import { REQ_OP } from '../../../core/block/op.ts';
-import { NativeFixture } from './native-fixture.ts';
+import { MirrorFixture } from './mirror-fixture.ts';
 
 const FAILING_FLUSH = { op: REQ_OP.FLUSH, area: 'anywhere' } as const;
 
-function createWrittenMirror(): NativeFixture {
-  const fixture = new NativeFixture(8);
+function createWrittenMirror(): MirrorFixture {
+  const fixture = new MirrorFixture(8);
   fixture.advanceTime(10_000);
   fixture.write(0);
   fixture.submitted = [];
   return fixture;
 }
 
-function countFlushes({ submitted }: NativeFixture): number {
+function countFlushes({ submitted }: MirrorFixture): number {
   return submitted.filter(({ leg, op }) => leg === 0 && op === REQ_OP.FLUSH).length;
 }
 

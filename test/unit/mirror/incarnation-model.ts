@@ -16,8 +16,8 @@
 // of a leg's state. In the model, it increases with every update.
 import {
   planAssembly,
-  type NativeAssembly,
-  type NativeLegPlan,
+  type AssemblyPlan,
+  type LegPlan,
 } from '../../../core/mirror/assemble/select-superblock.ts';
 import {
   hasMissedUpdate,
@@ -168,7 +168,7 @@ export const assembleModel = (
   legs: ModelState['legs'],
   present: readonly number[],
   plan = planAssembly,
-): NativeAssembly =>
+): AssemblyPlan =>
   plan(
     present.map((i) => {
       const superblock = at(legs, i);
@@ -217,10 +217,7 @@ export function createInitialState(slots: readonly number[], inSyncSlots = slots
  * recorded as missing, and a change of state is stamped with `generation`. This imitates
  * assemble/load.ts and superblock/leg-store.ts in core/mirror.
  */
-function buildEntry(
-  { entry: old, lastUpdate, state: now }: NativeLegPlan,
-  generation: number,
-): LegEntry {
+function buildEntry({ entry: old, lastUpdate, state: now }: LegPlan, generation: number): LegEntry {
   const state = now === 'failed' ? 'missing' : now;
   const isInactive = state === 'stale' || state === 'missing';
   const wasActive = old.state === 'in-sync' || old.state === 'resyncing';

@@ -2,7 +2,7 @@
 // host could start the mirror), it suspends client I/O and superblock updates. I/O resumes when the
 // leg returns, or when the leg is abandoned because its host is confirmed as fenced.
 //
-// `NativeFixture` runs the mirror on in-memory legs. Its `read` and `write` return the errno, or -1
+// `MirrorFixture` runs the mirror on in-memory legs. Its `read` and `write` return the errno, or -1
 // while the request is pending.
 //
 // To fence a host means to make sure that it can no longer write to the mirror. `abandonLegs` gives
@@ -12,11 +12,11 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { failLeg, reAddLeg, waitForCommit } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture } from './native-fixture.ts';
+import { MirrorFixture } from './mirror-fixture.ts';
 
 /** Starts a mirror in which all legs except leg 0 are shared, and completes one write. */
-function createFixture(legs = 2): NativeFixture {
-  const fixture = new NativeFixture(8, { legs });
+function createFixture(legs = 2): MirrorFixture {
+  const fixture = new MirrorFixture(8, { legs });
   fixture.mirrorOptions = { onPeerLoss: 'wait-for-fence', isShared: (leg) => leg !== 'leg0' };
   fixture.start();
   expect(fixture.write(1)).toBe(0);
@@ -24,7 +24,7 @@ function createFixture(legs = 2): NativeFixture {
 }
 
 /** Makes every later write to the leg, whether of data or metadata, fail with EIO. */
-function failLegWrites(fixture: NativeFixture, leg: number): void {
+function failLegWrites(fixture: MirrorFixture, leg: number): void {
   at(fixture.legs, leg).failureRule = { op: REQ_OP.WRITE, area: 'anywhere' };
 }
 
@@ -32,7 +32,7 @@ function failLegWrites(fixture: NativeFixture, leg: number): void {
  * Re-adds a leg with a bitmap resync and runs the loop. Unless `clearsFault` is false, first lets
  * writes to the leg succeed again. Returns a live array of the errnos passed to the callback.
  */
-function reAdd(fixture: NativeFixture, leg: number, clearsFault = true): readonly number[] {
+function reAdd(fixture: MirrorFixture, leg: number, clearsFault = true): readonly number[] {
   const errnos: number[] = [];
   const device = at(fixture.legs, leg);
   if (clearsFault) device.failureRule = null;
@@ -44,10 +44,10 @@ function reAdd(fixture: NativeFixture, leg: number, clearsFault = true): readonl
 }
 
 /** Returns the comma-separated names of the lost legs for which I/O is suspended. */
-const formatAwaitedLegs = ({ mirror }: NativeFixture): string =>
+const formatAwaitedLegs = ({ mirror }: MirrorFixture): string =>
   mirror.peerLossGate.awaitedLegs.map(({ name }) => name).join();
 /** Counts the superblock writes to a leg since the test last reset `fixture.submitted`. */
-const countSuperblockWrites = ({ submitted }: NativeFixture, legIndex: number): number =>
+const countSuperblockWrites = ({ submitted }: MirrorFixture, legIndex: number): number =>
   submitted.filter(
     ({ leg, op, area }) => leg === legIndex && op === REQ_OP.WRITE && area === 'superblock',
   ).length;

@@ -1,7 +1,7 @@
 // Tests assembly with a leg that was rolled back, that is, restored from an old image. If that leg
 // is then started alone, both it and the other legs may hold writes that the other side does not
 // have. Assembling all legs must either bring every write to every leg or report a split brain. The
-// tests run the real mirror code on in-memory legs (`NativeFixture`).
+// tests run the real mirror code on in-memory legs (`MirrorFixture`).
 //
 // A region is the range of the mirror that one bitmap entry covers. A region is marked as clean
 // some time after its last write. A stale leg is present but has missed writes.
@@ -10,7 +10,7 @@ import { STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
 import { DIRTY_STATE } from '../../../core/mirror/bitmap/dirty-state.ts';
 import { MAX_HISTORY } from '../../../core/mirror/format/superblock.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 
 /**
  * What happens to the whole mirror after the image is taken. Each word is one activation, which may
@@ -23,11 +23,11 @@ const HISTORIES = ['ws', 'wk', 's ws', 'ws s', 'wk ws', 'wk s', 'ws k'];
  * each start.
  */
 class Scenario {
-  private readonly fixture: NativeFixture;
+  private readonly fixture: MirrorFixture;
   private writes = 0;
 
   constructor(legs: number) {
-    this.fixture = new NativeFixture(8, { legs });
+    this.fixture = new MirrorFixture(8, { legs });
     this.fixture.reAddsStaleLegs = true;
   }
 
@@ -177,7 +177,7 @@ describe('a leg restored from an image that was taken during continuous writes',
    * stay idle long enough to become clean. The fill byte starts at `first` and increases with each
    * write.
    */
-  function writeFor(fixture: NativeFixture, seconds: number, first: number): void {
+  function writeFor(fixture: MirrorFixture, seconds: number, first: number): void {
     for (let i = 0; i < seconds; i += 1) {
       expect(fixture.write(1 + ((first + i) % 6), first + i)).toBe(0);
       fixture.advanceTime(1000);
@@ -189,7 +189,7 @@ describe('a leg restored from an image that was taken during continuous writes',
    * and the metadata `seconds` later. In between, this function writes FAR_REGION through the
    * mirror and advances the clock.
    */
-  function copyLiveLeg(fixture: NativeFixture, leg: number, seconds: number): Uint8Array {
+  function copyLiveLeg(fixture: MirrorFixture, leg: number, seconds: number): Uint8Array {
     const copy = fixture.readImage(at(fixture.legs, leg));
     // The image misses this write. After a long enough delay, the copied bitmap does not show it
     // either.
@@ -206,7 +206,7 @@ describe('a leg restored from an image that was taken during continuous writes',
     [1, 0],
     [1, 15],
   ])('gets a full resync and loses no data (leg %d, image taken over %d s)', (leg, seconds) => {
-    const fixture = new NativeFixture(FAR_REGION + 1);
+    const fixture = new MirrorFixture(FAR_REGION + 1);
     writeFor(fixture, 10, 1);
     const copy = copyLiveLeg(fixture, leg, seconds);
     writeFor(fixture, 15, 40);

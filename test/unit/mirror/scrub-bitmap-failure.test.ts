@@ -1,18 +1,18 @@
-// Tests a repairing scrub while the write-intent bitmap cannot be written. NativeFixture provides a
+// Tests a repairing scrub while the write-intent bitmap cannot be written. MirrorFixture provides a
 // mirror on in-memory legs with a simulated clock.
 //
 // A region is the range of the mirror that one bitmap entry covers.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 
 /**
  * Corrupts region 3 on leg 0 while the region is clean. Then runs a scrub that repairs from leg 1,
  * while bitmap writes fail on both legs. The returned fixture has logged only the bios of the
  * scrub.
  */
-function scrubWithUnwritableBitmap(): NativeFixture {
-  const fixture = new NativeFixture(10, { legs: 2 });
+function scrubWithUnwritableBitmap(): MirrorFixture {
+  const fixture = new MirrorFixture(10, { legs: 2 });
   fixture.write(3, 1);
   // Wait until the region is marked as clean. Like any write, the repair then has to mark the
   // region as dirty first, which needs a bitmap write.

@@ -1,10 +1,10 @@
 // Tests how a scrub of a two-leg mirror uses checksums to decide which leg is corrupt, since two
-// legs cannot form a majority. `NativeFixture` runs the mirror on in-memory legs, where one region
+// legs cannot form a majority. `MirrorFixture` runs the mirror on in-memory legs, where one region
 // is one 4 KiB checksum block.
 import { locateChecksums } from '../../../core/mirror/format/layout.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 
 /** Long enough for the mirror to write pending checksums and clear its write-intent bits. */
 const BITMAP_CLEAN_MS = 12_000;
@@ -13,8 +13,8 @@ const BITMAP_CLEAN_MS = 12_000;
  * Returns a mirror in which regions 5, 6 and 7 are filled with their own numbers and have stored
  * checksums.
  */
-function createFixture(legs = 2, verifyReads = false): NativeFixture {
-  const fixture = new NativeFixture(300, { legs, checksums: true });
+function createFixture(legs = 2, verifyReads = false): MirrorFixture {
+  const fixture = new MirrorFixture(300, { legs, checksums: true });
   if (verifyReads) {
     fixture.mirrorOptions = { verifyReads };
     fixture.stop();
@@ -26,7 +26,7 @@ function createFixture(legs = 2, verifyReads = false): NativeFixture {
 }
 
 /** Fills a region of one leg with the byte `fill`, bypassing the mirror and its checksums. */
-function corruptRegion(fixture: NativeFixture, leg: number, region: number, fill = 99): void {
+function corruptRegion(fixture: MirrorFixture, leg: number, region: number, fill = 99): void {
   at(fixture.legs, leg).overwriteAt(region * REGION_SECTORS, new Uint8Array(4096).fill(fill));
   fixture.drain();
 }
@@ -35,7 +35,7 @@ function corruptRegion(fixture: NativeFixture, leg: number, region: number, fill
  * Overwrites the whole checksum area of a leg with the byte `fill`. Zero makes every checksum
  * unknown.
  */
-function corruptChecksums(fixture: NativeFixture, leg: number, fill: number): void {
+function corruptChecksums(fixture: MirrorFixture, leg: number, fill: number): void {
   const device = at(fixture.legs, leg);
   const area = locateChecksums(device.sectors, {
     dataSectors: fixture.dataSectors,
@@ -51,7 +51,7 @@ function corruptChecksums(fixture: NativeFixture, leg: number, fill: number): vo
  * With "majority", it repairs from the leg that matches the checksum. `right` is the leg found to
  * be correct, or null if undecided.
  */
-function runScrub(fixture: NativeFixture, repair: ScrubRepair = 'none') {
+function runScrub(fixture: MirrorFixture, repair: ScrubRepair = 'none') {
   expect(fixture.mirror.scrub.start(repair, true)).toBeNull();
   fixture.drain();
   fixture.advanceTime(1000);
@@ -63,7 +63,7 @@ function runScrub(fixture: NativeFixture, repair: ScrubRepair = 'none') {
 }
 
 /** Returns the first byte of `region` on each leg. */
-const readFirstBytes = (fixture: NativeFixture, region: number): number[] =>
+const readFirstBytes = (fixture: MirrorFixture, region: number): number[] =>
   fixture.legs.map((leg) =>
     at(fixture.readImage(leg, fixture.dataSectors), region * REGION_SECTORS * 512),
   );
@@ -157,13 +157,13 @@ describe('a block for which no leg matches the checksum', () => {
 
 describe('repeated corruption on a leg', () => {
   /** Corrupts regions 5 to 7 of leg 0, and lets client reads find the first two. */
-  function createRottenFixture(): NativeFixture {
+  function createRottenFixture(): MirrorFixture {
     const fixture = createFixture(2, true);
     for (const region of [5, 6, 7]) corruptRegion(fixture, 0, region);
     for (const region of [5, 5, 6, 6]) expect(fixture.read(region)).toBe(0);
     return fixture;
   }
-  const getFlags = ({ mirror }: NativeFixture): boolean[] =>
+  const getFlags = ({ mirror }: MirrorFixture): boolean[] =>
     mirror.legs.map((leg) => leg.needsScrub);
 
   it('starts a scrub that repairs the rest, even if the mirror restarts first', () => {
@@ -201,7 +201,7 @@ it('requires a scrub of a leg that was absent when known mismatches seemed to be
 
 describe('after a crash', () => {
   /** Returns a mirror whose scrub has started, but has not reached the corrupt region 7. */
-  function startPausedScrub(repair: ScrubRepair): NativeFixture {
+  function startPausedScrub(repair: ScrubRepair): MirrorFixture {
     const fixture = createFixture();
     corruptRegion(fixture, 1, 7);
     fixture.mirror.scrub.pause(() => undefined);

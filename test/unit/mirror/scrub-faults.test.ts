@@ -1,14 +1,14 @@
-// Tests a scrub of a mirror without checksums while other things go wrong. NativeFixture provides a
+// Tests a scrub of a mirror without checksums while other things go wrong. MirrorFixture provides a
 // mirror on in-memory legs with a simulated clock, in which a region is one 4 KiB block.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 import { editable } from '../../support/editable.ts';
 
 /** Returns a mirror whose clean region 3 holds the byte 1, except on leg 0. */
-function createFixture(): NativeFixture {
-  const fixture = new NativeFixture(10);
+function createFixture(): MirrorFixture {
+  const fixture = new MirrorFixture(10);
   fixture.write(3, 1);
   fixture.advanceTime(20_000);
   at(fixture.legs, 0).overwriteAt(3 * REGION_SECTORS, new Uint8Array(4096).fill(9));
@@ -52,7 +52,7 @@ it('remembers earlier mismatches after a scrub that skipped their region', () =>
 });
 
 it('ejects a leg that has become a different export, instead of rewriting its blocks', () => {
-  const fixture = new NativeFixture(10);
+  const fixture = new MirrorFixture(10);
   const replaced = at(fixture.legs, 1);
   const submit = replaced.submit.bind(replaced);
   replaced.submit = (bio) => {

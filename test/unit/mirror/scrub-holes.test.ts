@@ -12,7 +12,7 @@ import {
   type ExtentSource,
   type ZeroQuery,
 } from '../../../core/block/extent.ts';
-import { type NativeLeg, NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { type FixtureLeg, MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 import { HoleMap } from '../../../daemon/host/os/hole-map.ts';
 import { at } from '../../sim/util/at.ts';
 
@@ -22,7 +22,7 @@ const REGIONS = 1000;
  * Makes `leg` report, as a file does, that only `dataRegion` is allocated. -1 means that the whole
  * leg is a hole.
  */
-function addAllocationMap(leg: NativeLeg, dataRegion: number): void {
+function addAllocationMap(leg: FixtureLeg, dataRegion: number): void {
   const getAllocation = (sector: number, sectors: number, extent: Extent): void => {
     const first = dataRegion * REGION_SECTORS;
     if (sector >= first + REGION_SECTORS || dataRegion < 0)
@@ -38,7 +38,7 @@ function addAllocationMap(leg: NativeLeg, dataRegion: number): void {
  * Like `addAllocationMap`, but `leg` answers asynchronous queries, as an NBD server does. A reply
  * ends at `dataRegion`.
  */
-function addZeroQuery(leg: NativeLeg, dataRegion: number): void {
+function addZeroQuery(leg: FixtureLeg, dataRegion: number): void {
   const queryZeroes = (query: ZeroQuery): void => {
     const { sector, sectors } = query;
     query.count = 0;
@@ -56,7 +56,7 @@ it.each([
 ])(
   'skips holes on %s regardless of the rate limit, but compares a hole with data',
   (_, addHoleSupport) => {
-    const fixture = new NativeFixture(REGIONS);
+    const fixture = new MirrorFixture(REGIONS);
     const [a, b] = fixture.legs;
     if (a === undefined || b === undefined) throw new Error('the fixture must have two legs');
     addHoleSupport(a, -1);
@@ -91,7 +91,7 @@ describe('never-written space with corruption in its first sector', () => {
   /** Returns a server without holes, whose first query ends as specified. */
   const server =
     (first: 'succeeds' | 'fails' | 'hangs') =>
-    (leg: NativeLeg): ExtentSource => {
+    (leg: FixtureLeg): ExtentSource => {
       let queries = 0;
       const queryZeroes = (query: ZeroQuery): void => {
         const outcome = queries++ === 0 ? first : 'succeeds';
@@ -118,7 +118,7 @@ describe('never-written space with corruption in its first sector', () => {
     ['is read where a query has timed out', server('hangs'), [0]],
   ])('%s', (_, createSource, mismatches) => {
     const regions = (3 * MAX_QUERY_SECTORS) / regionSectors + 1;
-    const fixture = new NativeFixture(regions, { zeroed: true, regionSectors });
+    const fixture = new MirrorFixture(regions, { zeroed: true, regionSectors });
     const leg = at(fixture.legs, 1);
     addAllocationMap(at(fixture.legs, 0), -1);
     Object.assign(leg, createSource(leg));

@@ -1,5 +1,5 @@
 // Tests the progress that a scrub reports, and that a scrub resumes from its checkpoint after a
-// restart. `NativeFixture` runs the mirror on in-memory legs with real metadata. The progress of a
+// restart. `MirrorFixture` runs the mirror on in-memory legs with real metadata. The progress of a
 // resync is tested in test/sim/scenarios/slow-resync.ts.
 //
 // A region (4 KiB here) is the unit in which a scrub advances.
@@ -7,7 +7,7 @@ import { formatScrubSummary } from '../../../cli/format/scrub-resync.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 import { editable } from '../../support/editable.ts';
 
 const REGIONS = 400;
@@ -18,7 +18,7 @@ const REGION_BYTES = REGION_SECTORS * 512;
  * number. The reads for later regions may still be in flight.
  * @throws Error if the scrub does not get that far in 100,000 runs of the loop.
  */
-function scrubUntil(fixture: NativeFixture, regions: number): number {
+function scrubUntil(fixture: MirrorFixture, regions: number): number {
   for (let turn = 0; turn < 100_000; turn += 1) {
     const doneRegions = (fixture.mirror.scrub.status()?.doneBytes ?? 0) / REGION_BYTES;
     if (doneRegions >= regions) return doneRegions;
@@ -32,7 +32,7 @@ function scrubUntil(fixture: NativeFixture, regions: number): number {
  * scrub resumes from the checkpoint (the saved position) of an unfinished scrub with the same
  * repair mode, if there is one.
  */
-function startScrub(fixture: NativeFixture, repair: ScrubRepair = 'none'): void {
+function startScrub(fixture: MirrorFixture, repair: ScrubRepair = 'none'): void {
   fixture.submitted = [];
   expect(fixture.mirror.scrub.start(repair, false)).toBeNull();
 }
@@ -41,7 +41,7 @@ function startScrub(fixture: NativeFixture, repair: ScrubRepair = 'none'): void 
  * Starts or resumes a scrub, runs it to the end, and returns the number of regions that it read
  * from leg 0.
  */
-function scrubAndCountReads(fixture: NativeFixture, repair: ScrubRepair = 'none'): number {
+function scrubAndCountReads(fixture: MirrorFixture, repair: ScrubRepair = 'none'): number {
   startScrub(fixture, repair);
   fixture.drain();
   expect(fixture.mirror.scrub.status()).toMatchObject({ state: 'done' });
@@ -49,7 +49,7 @@ function scrubAndCountReads(fixture: NativeFixture, repair: ScrubRepair = 'none'
 }
 
 /** Starts the mirror again, and returns the region at which its scrub has continued. */
-function restartAndContinue(fixture: NativeFixture): number {
+function restartAndContinue(fixture: MirrorFixture): number {
   let firstRegion = NaN;
   fixture.mirrorOptions = {
     onEvent: (event) => {
@@ -66,7 +66,7 @@ function restartAndContinue(fixture: NativeFixture): number {
 
 describe('a scrub', () => {
   it('resumes after a clean restart with its counters and repair mode', () => {
-    const fixture = new NativeFixture(REGIONS, { legs: 3 });
+    const fixture = new MirrorFixture(REGIONS, { legs: 3 });
     at(fixture.legs, 1).overwrite(new Uint8Array(512).fill(9));
     startScrub(fixture, 'majority');
     scrubUntil(fixture, 150);
@@ -85,7 +85,7 @@ describe('a scrub', () => {
   });
 
   it('resumes after a crash from its last periodic checkpoint, and never from a later position', () => {
-    const fixture = new NativeFixture(REGIONS);
+    const fixture = new MirrorFixture(REGIONS);
     startScrub(fixture);
     scrubUntil(fixture, 100);
     fixture.clock.advance(61_000);
@@ -98,7 +98,7 @@ describe('a scrub', () => {
   });
 
   it('remembers the source leg of a repair across a restart', () => {
-    const fixture = new NativeFixture(REGIONS, { legs: 3 });
+    const fixture = new MirrorFixture(REGIONS, { legs: 3 });
     startScrub(fixture, { fromLeg: 2 });
     scrubUntil(fixture, 50);
     expect(fixture.stop()).toBe(0);
@@ -110,7 +110,7 @@ describe('a scrub', () => {
 });
 
 it('counts regions that are current on only one leg as skipped, and records no date', () => {
-  const fixture = new NativeFixture(10);
+  const fixture = new MirrorFixture(10);
   fixture.mirrorOptions = { wallClockMs: () => 5000 };
   const mirror = fixture.start();
   editable(at(mirror.legs, 0).outOfSync).setRange(3, 5);
@@ -129,7 +129,7 @@ it('counts regions that are current on only one leg as skipped, and records no d
 });
 
 it('starts again after a restart if it has skipped regions', () => {
-  const fixture = new NativeFixture(REGIONS);
+  const fixture = new MirrorFixture(REGIONS);
   const outOfSync = editable(at(fixture.mirror.legs, 0).outOfSync);
   outOfSync.setRange(3, 3);
   startScrub(fixture);

@@ -1,7 +1,7 @@
 // Tests repairs by a scrub. In a repair by majority, each leg that "has a vote" counts for its own
 // data, and the data with a majority overwrites the other copies. A leg that was resynced from
 // another leg is no independent evidence, because it may have copied corruption. Such a leg has no
-// vote until a scrub has found or made the legs identical. `NativeFixture` runs the mirror on
+// vote until a scrub has found or made the legs identical. `MirrorFixture` runs the mirror on
 // in-memory legs, and calling `start` without `stop` simulates a crash.
 //
 // A region is the range of the mirror that one bitmap entry covers. A clean region has no recent
@@ -10,7 +10,7 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 
 const REGIONS = 10;
 const TOTAL_SECTORS = REGIONS * REGION_SECTORS;
@@ -19,15 +19,15 @@ const TOTAL_SECTORS = REGIONS * REGION_SECTORS;
  * Returns a mirror in which every region has been written and is clean again, so that a crash
  * causes no resync.
  */
-function createWrittenFixture(legs: number): NativeFixture {
-  const fixture = new NativeFixture(REGIONS, { legs });
+function createWrittenFixture(legs: number): MirrorFixture {
+  const fixture = new MirrorFixture(REGIONS, { legs });
   for (let region = 0; region < REGIONS; region += 1) fixture.write(region, 1);
   fixture.advanceTime(20_000);
   return fixture;
 }
 
 /** Fills the data area of a leg with the byte 9, without the mirror's knowledge. */
-function corruptLeg(fixture: NativeFixture, leg: number): void {
+function corruptLeg(fixture: MirrorFixture, leg: number): void {
   at(fixture.legs, leg).overwrite(new Uint8Array(TOTAL_SECTORS * 512).fill(9));
   fixture.drain();
 }
@@ -36,7 +36,7 @@ function corruptLeg(fixture: NativeFixture, leg: number): void {
  * Fails a leg, re-adds it with a full resync from the other legs, and asserts that the resync has
  * ended two seconds later.
  */
-function resyncLeg(fixture: NativeFixture, index: number): void {
+function resyncLeg(fixture: MirrorFixture, index: number): void {
   const leg = at(fixture.mirror.legs, index);
   ejectLegManually(fixture.mirror, leg);
   fixture.drain();
@@ -50,20 +50,20 @@ function resyncLeg(fixture: NativeFixture, index: number): void {
  * the legs, "majority" to repair by vote, or `{ fromLeg }` to repair from that leg. In the status,
  * `mismatchedSectors` counts the differences found, and `mismatchedBytes` those that remain.
  */
-function runScrub(fixture: NativeFixture, repair: ScrubRepair): object | null {
+function runScrub(fixture: MirrorFixture, repair: ScrubRepair): object | null {
   expect(fixture.mirror.scrub.start(repair, true)).toBeNull();
   fixture.drain();
   return fixture.mirror.scrub.status();
 }
 
 /** Returns the data of each leg as a hex string. */
-function readContents(fixture: NativeFixture): readonly string[] {
+function readContents(fixture: MirrorFixture): readonly string[] {
   return fixture.legs.map((leg) =>
     Buffer.from(fixture.readImage(leg, TOTAL_SECTORS)).toString('hex'),
   );
 }
 
-it.each<[string, (fixture: NativeFixture) => void]>([
+it.each<[string, (fixture: MirrorFixture) => void]>([
   ['the daemon keeps running', () => undefined],
   ['the daemon is restarted', (fixture) => expect(fixture.stop()).toBe(0)],
   ['the daemon is killed', () => undefined],
@@ -139,7 +139,7 @@ it('refuses a repair by majority if only one leg has a vote', () => {
 });
 
 it.each([
-  ['stopped', (fixture: NativeFixture) => fixture.stop()],
+  ['stopped', (fixture: MirrorFixture) => fixture.stop()],
   ['killed', () => undefined],
 ])('reports a mismatch until a complete scrub finds none, even if the daemon was %s', (_, stop) => {
   const fixture = createWrittenFixture(2);

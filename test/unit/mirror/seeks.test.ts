@@ -7,7 +7,7 @@ import { planTransfers } from '../../../core/mirror/background/transfer-plan.ts'
 import { getChecksumArea } from '../../../core/mirror/checksums/io.ts';
 import { addLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture, NativeLeg } from './native-fixture.ts';
+import { MirrorFixture, FixtureLeg } from './mirror-fixture.ts';
 import { makeUuid } from './superblock-builders.ts';
 
 const MIB = 2 ** 20;
@@ -19,9 +19,9 @@ const UNIT_DATA_SECTORS = 4 * MIB_SECTORS;
 const UNIT_SECTORS = 8;
 
 /** Returns a mirror with empty caches, in which the first block of every 4 MiB has been written. */
-function createMirror(regions = REGIONS): NativeFixture {
+function createMirror(regions = REGIONS): MirrorFixture {
   const options = { zeroed: true, checksums: true, regionSectors: REGION_SECTORS };
-  const fixture = new NativeFixture(regions, options);
+  const fixture = new MirrorFixture(regions, options);
   fixture.mirrorOptions = { readPolicy: { kind: 'least-pending' }, verifyReads: true };
   for (let sector = 0; sector < fixture.dataSectors; sector += UNIT_DATA_SECTORS)
     fixture.writeSectors(sector, 8, 1);
@@ -30,28 +30,28 @@ function createMirror(regions = REGIONS): NativeFixture {
 }
 
 /** Returns a mirror in which every block has a checksum, because a scrub has filled in those of the zeros. */
-function createFullMirror(): NativeFixture {
+function createFullMirror(): MirrorFixture {
   const fixture = createMirror();
   scrub(fixture);
   restart(fixture);
   return fixture;
 }
 
-function restart(fixture: NativeFixture): void {
+function restart(fixture: MirrorFixture): void {
   expect(fixture.stop()).toBe(0);
   fixture.start();
   fixture.submitted = [];
 }
 
-function scrub(fixture: NativeFixture): void {
+function scrub(fixture: MirrorFixture): void {
   expect(fixture.mirror.scrub.start('none', true)).toBeNull();
   fixture.drain();
   expect(fixture.mirror.scrub.status()).toMatchObject({ state: 'done', mismatchedSectors: 0 });
 }
 
 /** Starts to rebuild the mirror from leg 0 onto a new leg 2, whose data stays unstored. */
-function startRebuild(fixture: NativeFixture): void {
-  const device = new NativeLeg(fixture, 2);
+function startRebuild(fixture: MirrorFixture): void {
+  const device = new FixtureLeg(fixture, 2);
   const submit = device.submit.bind(device);
   device.submit = (bio): void => {
     if (bio.op !== REQ_OP.WRITE || bio.sector >= fixture.dataSectors) {
@@ -74,7 +74,7 @@ function startRebuild(fixture: NativeFixture): void {
   fixture.drain();
 }
 
-function delayWrites({ legs, clock }: NativeFixture, delayMs: number): void {
+function delayWrites({ legs, clock }: MirrorFixture, delayMs: number): void {
   const device = at(legs, 0);
   const submit = device.submit.bind(device);
   device.submit = (bio): void => {
@@ -84,7 +84,7 @@ function delayWrites({ legs, clock }: NativeFixture, delayMs: number): void {
 }
 
 /** Reads `sectors` at each of the `starts`, with `depth` reads in flight. */
-function read(fixture: NativeFixture, starts: number[], sectors: number, depth: number): void {
+function read(fixture: MirrorFixture, starts: number[], sectors: number, depth: number): void {
   const remaining = starts.values();
   const errnos: number[] = [];
   const readNext = (buffer: Uint8Array): void => {
@@ -105,17 +105,17 @@ function read(fixture: NativeFixture, starts: number[], sectors: number, depth: 
   expect(errnos).toEqual(starts.map(() => ERRNO.OK));
 }
 
-function readAll(fixture: NativeFixture, sectors: number, depth: number): void {
+function readAll(fixture: MirrorFixture, sectors: number, depth: number): void {
   const starts = Array.from({ length: fixture.dataSectors / sectors }, (_, i) => i * sectors);
   read(fixture, starts, sectors, depth);
 }
 
-function listBios({ submitted }: NativeFixture, leg: number, op: ReqOp, area = 'data') {
+function listBios({ submitted }: MirrorFixture, leg: number, op: ReqOp, area = 'data') {
   return submitted.filter((bio) => bio.leg === leg && bio.op === op && bio.area === area);
 }
 
 /** Counts the seeks to the data and the checksums. Those within the other metadata do not grow with the data. */
-function countSeeks({ submitted }: NativeFixture, leg: number): number {
+function countSeeks({ submitted }: MirrorFixture, leg: number): number {
   const bios = submitted.filter((bio) => bio.leg === leg && bio.op !== REQ_OP.FLUSH);
   return bios.filter(({ area, sector }, i) => {
     const previous = bios[i - 1];
@@ -125,7 +125,7 @@ function countSeeks({ submitted }: NativeFixture, leg: number): number {
 }
 
 describe('a mirror of 256 MiB', () => {
-  let fixture: NativeFixture;
+  let fixture: MirrorFixture;
   beforeAll(() => {
     fixture = createFullMirror();
   });

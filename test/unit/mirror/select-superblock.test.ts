@@ -21,7 +21,7 @@
 // but has missed writes and is not being resynced yet. A branch is a series of incarnations that
 // each continue from the previous one. A rolled-back leg was restored from an old image.
 import { planAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
-import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
+import type { LegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
 import {
   MAX_HISTORY,
@@ -38,7 +38,7 @@ import {
 
 const STATES: readonly LegState[] = ['in-sync', 'resyncing', 'failed', 'missing', 'stale'];
 /** Wraps a superblock as an assembly input whose device is named /dev/SLOT. */
-const toInput = (sb: Superblock): NativeLegInput => ({
+const toInput = (sb: Superblock): LegInput => ({
   name: `/dev/${sb.slot}`,
   metadata: { kind: 'superblock', superblock: sb, copy: 'a' },
 });
@@ -295,7 +295,7 @@ describe('assembly scenarios', () => {
 
   it('says so if a blank disk has the name of the leg that is needed', () => {
     const legs = [changedEntry(0, 'in-sync', 1), changedEntry(1, 'failed', 5)];
-    const blank: NativeLegInput = { name: 'leg0', metadata: { kind: 'none' } };
+    const blank: LegInput = { name: 'leg0', metadata: { kind: 'none' } };
     const result = planAssembly([blank, toInput(makeSuperblock(1, { legs }))]);
     expect(result.kind === 'refused' && result.reason).toContain(
       'The disk that is now at leg0 has no dmiod superblock',
@@ -308,8 +308,8 @@ describe('assembly scenarios', () => {
     expect(summarize(assemble(makeSuperblock(0), makeSuperblock(0)))).toMatch(
       /have the same leg UUID/,
     );
-    const none: NativeLegInput = { name: '/x', metadata: { kind: 'none' } };
-    const bad: NativeLegInput = { name: '/y', metadata: { kind: 'invalid', reason: 'torn' } };
+    const none: LegInput = { name: '/x', metadata: { kind: 'none' } };
+    const bad: LegInput = { name: '/y', metadata: { kind: 'invalid', reason: 'torn' } };
     expect(planAssembly([none, bad])).toEqual({
       kind: 'refused',
       reason: 'no leg has a valid superblock (/x: no dmiod superblock; /y: torn)',
@@ -318,7 +318,7 @@ describe('assembly scenarios', () => {
   });
 
   it('excludes a device with damaged metadata and assembles a degraded mirror', () => {
-    const bad: NativeLegInput = { name: '/y', metadata: { kind: 'invalid', reason: 'torn' } };
+    const bad: LegInput = { name: '/y', metadata: { kind: 'invalid', reason: 'torn' } };
     const result = planAssembly([bad, toInput(makeSuperblock(0))]);
     expect(summarize(result)).toBe('0:in-sync+ 1:missing+');
     expect(result).toMatchObject({ excluded: [{ input: 0, reason: 'torn' }] });

@@ -10,7 +10,7 @@ import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeFixture } from './native-fixture.ts';
+import { MirrorFixture } from './mirror-fixture.ts';
 import { encodeSuperblock } from '../../../core/mirror/format/superblock.ts';
 import { locateSuperblocks, SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
 import { setSuperblockField } from '../../support/formats/fixture.ts';
@@ -24,10 +24,10 @@ const SUPERBLOCK_REFRESH_MS = 15_000;
  * stopping the first. `fixture.mirror` is the second mirror.
  */
 function startTwice(): {
-  readonly fixture: NativeFixture;
-  readonly first: NativeFixture['mirror'];
+  readonly fixture: MirrorFixture;
+  readonly first: MirrorFixture['mirror'];
 } {
-  const fixture = new NativeFixture(8);
+  const fixture = new MirrorFixture(8);
   expect(fixture.write(1)).toBe(0);
   const first = fixture.mirror;
   fixture.start();
@@ -86,7 +86,7 @@ it('detects a takeover even if the other host started with only one of the legs'
 });
 
 it('detects a takeover by a host that writes a newer format', () => {
-  const fixture = new NativeFixture(8);
+  const fixture = new MirrorFixture(8);
   expect(fixture.write(1)).toBe(0);
   const block = new Uint8Array(SUPERBLOCK_BYTES);
   encodeSuperblock(makeSuperblock(1), block, 0);

@@ -9,25 +9,25 @@ import { addLeg } from '../../../core/mirror/legs/membership.ts';
 import { isTooSlow } from '../../../core/mirror/zeroing/policy.ts';
 import { at } from '../../sim/util/at.ts';
 import { Prng } from '../../support/util/prng.ts';
-import { NativeFixture, NativeLeg } from './native-fixture.ts';
+import { MirrorFixture, FixtureLeg } from './mirror-fixture.ts';
 import { makeUuid } from './superblock-builders.ts';
 
 const MIB = 2048;
 const REGION = 8 * MIB;
 
-function createUnzeroedMirror(): NativeFixture {
-  const fixture = new NativeFixture(16, { zeroed: true, isUnzeroed: true, regionSectors: REGION });
+function createUnzeroedMirror(): MirrorFixture {
+  const fixture = new MirrorFixture(16, { zeroed: true, isUnzeroed: true, regionSectors: REGION });
   // This write ends the first batch of the background work.
   expect(fixture.writeSectors(0, 8, 1)).toBe(ERRNO.OK);
   fixture.submitted = [];
   return fixture;
 }
 
-function countFlushes({ submitted }: NativeFixture): number {
+function countFlushes({ submitted }: MirrorFixture): number {
   return submitted.filter(({ leg, op }) => leg === 0 && op === REQ_OP.FLUSH).length;
 }
 
-const countZeroed = (fixture: NativeFixture): number =>
+const countZeroed = (fixture: MirrorFixture): number =>
   fixture.countDataSectors(0, REQ_OP.WRITE_ZEROES);
 
 it('reads unzeroed space without any I/O', () => {
@@ -104,13 +104,13 @@ it('reports that no leg accepts the zeros, until the background work succeeds ag
 });
 
 it('copies the written regions to a new leg first, and has it in sync before the others are zeroed', () => {
-  const fixture = new NativeFixture(1000, { zeroed: true });
+  const fixture = new MirrorFixture(1000, { zeroed: true });
   fixture.mirrorOptions = { isZeroingTooSlow: () => true };
   expect(fixture.stop()).toBe(0);
   fixture.start();
   for (const region of [500, 999]) fixture.write(region);
   fixture.submitted = [];
-  const device = new NativeLeg(fixture, 2);
+  const device = new FixtureLeg(fixture, 2);
   const request = { name: 'leg2', device, writeMostly: false, replaces: null, uuid: makeUuid(7) };
   addLeg(fixture.mirror, request, () => undefined);
   let unzeroedAtPromotion = 0;

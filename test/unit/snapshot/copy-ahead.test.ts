@@ -17,7 +17,7 @@ import {
   unwrap,
 } from '../../support/fakes/snapshot-layer.ts';
 import { sendBio } from '../../support/util/submit-bio.ts';
-import { NativeFixture } from '../mirror/native-fixture.ts';
+import { MirrorFixture } from '../mirror/mirror-fixture.ts';
 
 const MIB_SECTORS = 2048;
 const REGION_SECTORS = 8 * MIB_SECTORS;
@@ -28,7 +28,7 @@ const QUEUE_MIB = 8;
 
 /** A layer on a mirror, which counts what a hard disk pays for on the first leg. The legs keep no data. */
 class LargeFixture {
-  readonly native = new NativeFixture(2 * ORIGIN_REGIONS, {
+  readonly native = new MirrorFixture(2 * ORIGIN_REGIONS, {
     zeroed: true,
     regionSectors: REGION_SECTORS,
   });
@@ -99,7 +99,7 @@ class LargeFixture {
   }
 }
 
-function toBlockDevice({ mirror, loop }: NativeFixture): BlockDevice {
+function toBlockDevice({ mirror, loop }: MirrorFixture): BlockDevice {
   const target = new MirrorTarget(mirror);
   return {
     name: 'data',

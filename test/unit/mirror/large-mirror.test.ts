@@ -12,7 +12,7 @@ import { runTaskNow } from '../../../core/block/task.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { planAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
 import { countRegions } from '../../../core/mirror/format/describe.ts';
-import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
+import { writeInitialMetadata } from '../../../core/mirror/format/write.ts';
 import {
   locateAtDeviceEnd,
   chooseRegionSectors,
@@ -72,7 +72,7 @@ it.each([
       return { name: `leg${i}`, uuid: makeUuid(i), device, inSync: inSync || i === 0 };
     });
     const specFields = { regionSectors: REGION_SECTORS, zeroed: true, nowMs: 0, legs: legSpecs };
-    runTaskNow(formatNativeLegs(client, { ...identity, ...specFields }), (errnos) =>
+    runTaskNow(writeInitialMetadata(client, { ...identity, ...specFields }), (errnos) =>
       expect(errnos).toEqual(legs.map(() => 0)),
     );
     runUntilIdle(loop);

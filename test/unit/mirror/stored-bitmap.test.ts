@@ -1,6 +1,6 @@
 // Counts the I/O that the native write-intent bitmap (the one stored at the end of each leg) costs
 // and saves: metadata writes per client write, and the data that a resync has to copy.
-// `NativeFixture` runs a real mirror on in-memory legs and logs every bio in `submitted`.
+// `MirrorFixture` runs a real mirror on in-memory legs and logs every bio in `submitted`.
 //
 // A region is the range of the mirror that one bitmap entry covers. `write` takes a region number
 // and returns the errno.
@@ -9,15 +9,15 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import { addLeg, ejectLegManually } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
 import { makeUuid } from './superblock-builders.ts';
-import { NativeLeg, NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+import { FixtureLeg, MirrorFixture, REGION_SECTORS } from './mirror-fixture.ts';
 
 /** Returns the number of logged writes to the metadata of leg 0. */
-const countMetadataWrites = ({ submitted }: NativeFixture): number =>
+const countMetadataWrites = ({ submitted }: MirrorFixture): number =>
   submitted.filter(({ leg, op, area }) => leg === 0 && op === REQ_OP.WRITE && area !== 'data')
     .length;
 
 /** Returns true if the two legs have identical data areas. */
-function areEqual(fixture: NativeFixture, first: NativeLeg, second: NativeLeg): boolean {
+function areEqual(fixture: MirrorFixture, first: FixtureLeg, second: FixtureLeg): boolean {
   const [a, b] = [first, second].map((leg) =>
     Buffer.from(fixture.readImage(leg, fixture.dataSectors)),
   );
@@ -26,7 +26,7 @@ function areEqual(fixture: NativeFixture, first: NativeLeg, second: NativeLeg): 
 
 describe('metadata writes', () => {
   it('number less than 1% of 10,000 random client writes, including those that clear bits', () => {
-    const fixture = new NativeFixture(1000);
+    const fixture = new MirrorFixture(1000);
     const prng = new Prng(1);
     fixture.submitted = [];
     for (let i = 1; i <= 10_000; i += 1) {
@@ -38,7 +38,7 @@ describe('metadata writes', () => {
   });
 
   it('are limited to the two superblock copies, every 10 seconds, while one region is rewritten', () => {
-    const fixture = new NativeFixture(1000);
+    const fixture = new MirrorFixture(1000);
     for (let i = 0; i < 10; i += 1) fixture.write(7);
     fixture.submitted = [];
     for (let i = 0; i < 100; i += 1) {
@@ -58,10 +58,10 @@ describe('regions that were never written', () => {
    * known to contain only zeros. In the returned fixture, `submitted` holds only the bios since the
    * addition.
    */
-  function addForeignLeg(zeroed: boolean): NativeFixture {
-    const fixture = new NativeFixture(100, { zeroed });
+  function addForeignLeg(zeroed: boolean): MirrorFixture {
+    const fixture = new MirrorFixture(100, { zeroed });
     for (const region of WRITTEN) fixture.write(region, 5);
-    const foreignLeg = new NativeLeg(fixture, 2);
+    const foreignLeg = new FixtureLeg(fixture, 2);
     foreignLeg.overwrite(new Uint8Array(foreignLeg.sectors * 512).fill(0xee));
     fixture.submitted = [];
     const errnos: number[] = [];
@@ -86,7 +86,7 @@ describe('regions that were never written', () => {
   /**
    * Returns the number of logged data sectors that were read from legs 0 and 1, the resync sources.
    */
-  const countSectorsRead = (fixture: NativeFixture): number =>
+  const countSectorsRead = (fixture: MirrorFixture): number =>
     fixture.countDataSectors(0, REQ_OP.READ) + fixture.countDataSectors(1, REQ_OP.READ);
 
   it('are resynced with WRITE_ZEROES instead of being read, if the mirror was created zeroed', () => {
@@ -105,7 +105,7 @@ describe('regions that were never written', () => {
 
 // Snapshots are meant to build on this behavior (core/mirror/format.md, "Room for snapshots").
 it('marks regions written after a leg left as out of sync, but not earlier ones, even across a crash', () => {
-  const fixture = new NativeFixture(4000, { legs: 3 });
+  const fixture = new MirrorFixture(4000, { legs: 3 });
   for (const region of [1, 2000]) fixture.write(region);
   fixture.advanceTime(20_000);
   ejectLegManually(fixture.mirror, at(fixture.mirror.legs, 2));

@@ -21,13 +21,13 @@ import type { Loop } from '../../../core/block/loop.ts';
 import { runTaskNow, type Task } from '../../../core/block/task.ts';
 import {
   planAssembly,
-  type NativeAssembly,
+  type AssemblyPlan,
 } from '../../../core/mirror/assemble/select-superblock.ts';
-import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
+import type { LegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
 import { UnzeroedMap } from '../../../core/mirror/bitmap/unzeroed-map.ts';
 import { STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
-import { formatNativeLegs, planChecksumWithdrawal } from '../../../core/mirror/format/write.ts';
+import { writeInitialMetadata, planChecksumWithdrawal } from '../../../core/mirror/format/write.ts';
 import {
   locateBitmap,
   computeBitmapLayout,
@@ -44,9 +44,9 @@ import {
 import { getPayloadOffset, MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import {
   planAssemblyWithBitmaps,
-  buildNativeOptions,
+  buildWritableOptions,
   loadMirrorBitmap,
-  type NativeMirrorOptions,
+  type WritableMirrorOptions,
 } from '../../../core/mirror/assemble/load.ts';
 import {
   encodeSuperblock,
@@ -69,11 +69,11 @@ import { SimFailure } from '../harness/failure.ts';
 import type { SimOptions } from '../harness/options.ts';
 
 /** The options with which to start the assembled mirror, or the reason why assembly was refused. */
-export type NativeStartResult =
+export type StartResult =
   | {
       readonly kind: 'assembled';
       readonly assembly: Assembled;
-      readonly parts: NativeMirrorOptions;
+      readonly parts: WritableMirrorOptions;
     }
   | { readonly kind: 'refused'; readonly reason: string };
 
@@ -94,7 +94,7 @@ interface DecodedBitmapSector {
 }
 
 /** The metadata on all simulated disks. The constructor formats the initial legs. */
-export class NativeLegs {
+export class FormattedLegs {
   readonly decider: LegDecider;
   /** The daemon's verdicts in the last assembly, by leg name, including those on legs that were left out. */
   readonly verdicts = new Map<string, LegDecision>();
@@ -111,7 +111,7 @@ export class NativeLegs {
   private readonly allDisks: readonly number[];
   /** This cache and the next two fields are invalidated whenever a superblock changes. */
   private readonly metadataCaches: MetadataCache[];
-  private readonly decisions = new Map<string, NativeAssembly>();
+  private readonly decisions = new Map<string, AssemblyPlan>();
   private trustedCache: readonly number[] | null = null;
   private decisionVersion = -1;
   /** Chooses which set bit of a bitmap sector to flip. */
@@ -143,7 +143,7 @@ export class NativeLegs {
     let result = -1;
     const incarnation = this.genIncarnationId();
     runTaskNow(
-      formatNativeLegs(new DmIoClient(loop), {
+      writeInitialMetadata(new DmIoClient(loop), {
         uuid: this.mirrorUuid,
         name: 'sim',
         run: incarnation,
@@ -172,7 +172,7 @@ export class NativeLegs {
    * Returns what an assembly of these disks would decide, from their visible or durable content and
    * without any I/O.
    */
-  planAssembly(disks: readonly number[], isDurable = false): NativeAssembly {
+  planAssembly(disks: readonly number[], isDurable = false): AssemblyPlan {
     const assembly = this.planFromSuperblocks(disks, isDurable);
     // Plan the assembly again with the bitmaps only if the superblocks suggest a split brain. A
     // decision that uses the bitmaps is not cached, because nothing would invalidate it when a
@@ -188,7 +188,7 @@ export class NativeLegs {
     );
   }
 
-  private buildInputs(disks: readonly number[], isDurable: boolean): readonly NativeLegInput[] {
+  private buildInputs(disks: readonly number[], isDurable: boolean): readonly LegInput[] {
     return disks.map((i) => {
       const { sectors } = at(this.disks, i);
       return { name: `leg${i}`, metadata: this.readMetadata(i, isDurable), sectors };
@@ -199,11 +199,7 @@ export class NativeLegs {
    * Returns whether the disk's bitmaps prove that the legs which its superblock lists as not in
    * sync have not missed any write.
    */
-  private hasNoMissedWrites(
-    disk: number,
-    { metadata }: NativeLegInput,
-    isDurable: boolean,
-  ): boolean {
+  private hasNoMissedWrites(disk: number, { metadata }: LegInput, isDurable: boolean): boolean {
     if (metadata.kind !== 'superblock') return false;
     const { superblock } = metadata;
     const { medium } = at(this.disks, disk);
@@ -214,7 +210,7 @@ export class NativeLegs {
   }
 
   /** Plans an assembly from the superblocks alone, and caches the result. */
-  private planFromSuperblocks(disks: readonly number[], isDurable: boolean): NativeAssembly {
+  private planFromSuperblocks(disks: readonly number[], isDurable: boolean): AssemblyPlan {
     this.invalidateIfChanged();
     const key = `${disks.join()}${isDurable ? ' durable' : ''}`;
     const cached = this.decisions.get(key);
@@ -369,9 +365,9 @@ export class NativeLegs {
    * and runs the clock until that has finished. Then discards all timers. A successful assembly also
    * applies and clears `reAddRequests`.
    */
-  assemble(present: readonly number[]): NativeStartResult {
+  assemble(present: readonly number[]): StartResult {
     const order = shuffled(present, this.prng);
-    let result: NativeStartResult = { kind: 'refused', reason: 'assembly never completed' };
+    let result: StartResult = { kind: 'refused', reason: 'assembly never completed' };
     const client = new DmIoClient(this.openAll(order));
     const devices = order.map((i) => at(this.disks, i));
     this.verdicts.clear();
@@ -384,10 +380,7 @@ export class NativeLegs {
   }
 
   /** Like the daemon, plans again without the legs that a verdict leaves out. */
-  private *probeAndAssemble(
-    client: DmIoClient,
-    devices: readonly SimDisk[],
-  ): Task<NativeStartResult> {
+  private *probeAndAssemble(client: DmIoClient, devices: readonly SimDisk[]): Task<StartResult> {
     const candidates = devices.map((device) => ({ device, knownSectors: device.formattedSectors }));
     const inputs = (yield* probeSuperblocks(client, candidates)).map((copies, i) => {
       const { name, sectors } = at(devices, i);
@@ -405,7 +398,7 @@ export class NativeLegs {
     if (kept.length < devices.length) return yield* this.probeAndAssemble(client, kept);
 
     const assembly = this.prepareReAdds(this.decider.approve(planned, devices, verdicts), devices);
-    const parts = buildNativeOptions({
+    const parts = buildWritableOptions({
       assembly,
       bitmap,
       devices,
@@ -448,7 +441,7 @@ export class NativeLegs {
   }
 
   /** Marks the stale legs in `reAddRequests` as resyncing, and clears the requests. */
-  private applyReAdds(parts: NativeMirrorOptions): NativeMirrorOptions {
+  private applyReAdds(parts: WritableMirrorOptions): WritableMirrorOptions {
     const legs = parts.legs.map((leg) => {
       const isReAdded = leg.state === 'stale' && this.reAddRequests.has(getDiskIndex(leg.name));
       return isReAdded ? { ...leg, state: 'resyncing' as const } : leg;
@@ -611,7 +604,7 @@ export class NativeLegs {
  * in the order in which they were passed to the assembly.
  */
 export function listInSyncDisks(
-  assembly: NativeAssembly,
+  assembly: AssemblyPlan,
   disks: readonly number[],
 ): readonly number[] {
   if (assembly.kind === 'refused') return [];

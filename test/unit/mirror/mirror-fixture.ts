@@ -10,8 +10,8 @@ import { MemoryDevice } from '../../../core/block/memory-device.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { runTaskNow } from '../../../core/block/task.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
-import type { NativeAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
-import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
+import type { AssemblyPlan } from '../../../core/mirror/assemble/select-superblock.ts';
+import { writeInitialMetadata } from '../../../core/mirror/format/write.ts';
 import {
   locateAtDeviceEnd,
   locateBitmap,
@@ -22,7 +22,7 @@ import { toLegMetadata, probeSuperblocks } from '../../../core/mirror/format/rea
 import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import {
   planAssemblyWithBitmaps,
-  buildNativeOptions,
+  buildWritableOptions,
   loadMirrorBitmap,
 } from '../../../core/mirror/assemble/load.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
@@ -31,7 +31,7 @@ import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { makeIncarnationId, makeUuid } from './superblock-builders.ts';
 
-type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
+type Assembled = Extract<AssemblyPlan, { kind: 'assembled' }>;
 
 /** The size of a region, the range that one bitmap entry covers: one 4 KiB block. */
 export const REGION_SECTORS = 8;
@@ -49,7 +49,7 @@ interface SubmittedBio {
 }
 
 /** An in-memory leg that logs each bio in the fixture, and can fail or hold back selected bios. */
-export class NativeLeg extends MemoryDevice {
+export class FixtureLeg extends MemoryDevice {
   /** Bios with this operation and area fail with EIO. Null means that no bio fails. */
   failureRule: {
     readonly op: ReqOp;
@@ -61,9 +61,9 @@ export class NativeLeg extends MemoryDevice {
   heldArea: DiskArea | null = null;
   readonly held: Bio[] = [];
   private readonly leg: number;
-  private readonly fixture: NativeFixture;
+  private readonly fixture: MirrorFixture;
 
-  constructor(fixture: NativeFixture, leg: number) {
+  constructor(fixture: MirrorFixture, leg: number) {
     super(
       fixture.loop,
       computeMinLegSectors(fixture.dataSectors, fixture.regionSectors),
@@ -122,14 +122,14 @@ export class NativeLeg extends MemoryDevice {
  * superblocks declare that unwritten regions read as zeros (`zeroed`), whether the mirror has yet to make that
  * true (`isUnzeroed`), and whether the mirror keeps data `checksums`.
  */
-export class NativeFixture {
+export class MirrorFixture {
   readonly loop = createManualLoop();
   readonly clock = new ManualClock();
   readonly regions: number;
   /** With a size other than REGION_SECTORS, `read`, `write` and `submit` address 4 KiB blocks. */
   readonly regionSectors: number;
   readonly dataSectors: number;
-  readonly legs: readonly NativeLeg[];
+  readonly legs: readonly FixtureLeg[];
   /** The bios that the legs have received. Tests reset this log before the step they measure. */
   submitted: SubmittedBio[] = [];
   /** The mirror that the methods operate on. Each `start` replaces it. */
@@ -165,7 +165,7 @@ export class NativeFixture {
     this.keepsChecksums = checksums;
     this.regions = regions;
     this.dataSectors = regions * regionSectors;
-    this.legs = Array.from({ length: legs }, (_, i) => new NativeLeg(this, i));
+    this.legs = Array.from({ length: legs }, (_, i) => new FixtureLeg(this, i));
     const errnos: number[] = [];
     const spec = {
       uuid: makeUuid(0xabc),
@@ -183,7 +183,7 @@ export class NativeFixture {
         inSync: true,
       })),
     };
-    runTaskNow(formatNativeLegs(new DmIoClient(this.loop), spec), (result) =>
+    runTaskNow(writeInitialMetadata(new DmIoClient(this.loop), spec), (result) =>
       errnos.push(...result),
     );
     runUntilIdle(this.loop);
@@ -228,12 +228,12 @@ export class NativeFixture {
   private loadMirror(
     client: DmIoClient,
     assembly: Assembled,
-    devices: readonly NativeLeg[],
+    devices: readonly FixtureLeg[],
     created: MirrorDevice[],
   ): void {
     runTaskNow(loadMirrorBitmap(client, assembly, devices), (bitmap) => {
       this.incarnationCount += 1;
-      const parts = buildNativeOptions({
+      const parts = buildWritableOptions({
         assembly,
         bitmap,
         devices,
@@ -342,14 +342,14 @@ export class NativeFixture {
   }
 
   /** Returns a copy of the first `sectors` sectors of a leg, by default all data and metadata. */
-  readImage(leg: NativeLeg, sectors = leg.sectors): Uint8Array {
+  readImage(leg: FixtureLeg, sectors = leg.sectors): Uint8Array {
     const bytes = new Uint8Array(sectors * 512);
     leg.peek(bytes, 0);
     return bytes;
   }
 
   /** Rolls a leg back to an image from `readImage`, runs the loop, and clears `submitted`. */
-  restoreImage(leg: NativeLeg, image: Uint8Array): void {
+  restoreImage(leg: FixtureLeg, image: Uint8Array): void {
     leg.overwrite(image);
     this.drain();
     this.submitted = [];

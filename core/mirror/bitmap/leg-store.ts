@@ -45,7 +45,7 @@ import type { BitmapStoreContext } from '../state.ts';
 const UNIT_BYTES = sectorsToBytes(UNIT_SECTORS);
 const STATES_PER_UNIT = UNIT_SECTORS * STATES_PER_SECTOR;
 
-interface NativeStoreOptions {
+interface LegBitmapStoreOptions {
   /** The highest sequence number on the in-sync legs. */
   readonly sequence?: number;
   /**
@@ -56,8 +56,8 @@ interface NativeStoreOptions {
 }
 
 /** Encodes blocks of the bitmap area from the mirror's current state and writes them. */
-export class NativeBitmapStore implements BitmapStore, DmIoOwner {
-  private readonly beforeWrite: Required<NativeStoreOptions>['beforeWrite'];
+export class LegBitmapStore implements BitmapStore, DmIoOwner {
+  private readonly beforeWrite: Required<LegBitmapStoreOptions>['beforeWrite'];
   private layout: BitmapLayout;
   private readonly mirrorUuid: string;
   private readonly mirrorTag: number;
@@ -103,7 +103,7 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   constructor(
     regions: number,
     mirrorUuid: string,
-    { beforeWrite, sequence = 0 }: NativeStoreOptions,
+    { beforeWrite, sequence = 0 }: LegBitmapStoreOptions,
   ) {
     // Start again from 0 long before the 32 bits overflow.
     this.sequence = sequence < 2 ** 31 ? sequence : 0;

@@ -8,7 +8,7 @@
 // incarnation is one activation of the mirror. A failure notice is a superblock written to an
 // ejected leg that records the failure of that leg. A suite is a group of mutants with a common
 // default scenario.
-import { NativeLegs } from '../devices/native-legs.ts';
+import { FormattedLegs } from '../devices/formatted-legs.ts';
 import { planTooLeniently, planTooStrictly } from './assembly.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { LegErrorHandler } from '../../../core/mirror/legs/errors.ts';
@@ -16,7 +16,7 @@ import { FailureNotices } from '../../../core/mirror/superblock/mark-faulty.ts';
 import { Growth } from '../../../core/mirror/grow.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
 import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
-import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
+import { LegBitmapStore } from '../../../core/mirror/bitmap/leg-store.ts';
 import { RegionBitset } from '../../../core/mirror/bitset.ts';
 import { BitmapCleaner } from '../../../core/mirror/bitmap/lazy-clear.ts';
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
@@ -108,7 +108,7 @@ function ignoreBitmapChecksums(): void {
   );
 }
 
-export const NATIVE_MUTANTS: readonly Mutant[] = [
+export const METADATA_MUTANTS: readonly Mutant[] = [
   ...AREA_MUTANTS,
   ...SHRINK_MUTANTS,
   splitBrainMutant('trust a torn or corrupt superblock', 1171, ignoreSuperblockChecksums),
@@ -117,14 +117,14 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     replaceAssembly(planTooLeniently),
   ),
   splitBrainMutant('assume that a diverged leg has no writes, regardless of the bitmaps', 370, () =>
-    patchMethod(NativeLegs.prototype, 'hasNoMissedWrites', () => true),
+    patchMethod(FormattedLegs.prototype, 'hasNoMissedWrites', () => true),
   ),
   defineMutant('report a split brain for any superblocks of different incarnations', 8, () =>
     replaceAssembly(planTooStrictly),
   ),
   splitBrainMutant('start a returning leg with an empty out-of-sync bitmap', 8, () =>
     patchMethod<{ layout: { regions: number } }>(
-      NativeBitmapStore.prototype,
+      LegBitmapStore.prototype,
       'computeOutOfSync',
       ({ layout }) => new RegionBitset(layout.regions),
     ),
@@ -158,7 +158,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     commitOutdatedUpdates,
   ),
   defineMutant('ignore a bitmap write that failed on a leg', 18, () =>
-    patchMethod(NativeBitmapStore.prototype, 'handleErrors', () => 0),
+    patchMethod(LegBitmapStore.prototype, 'handleErrors', () => 0),
   ),
   defineMutant('ignore a superblock write that failed on a leg', 186, () =>
     patchMethod(LegSuperblockStore.prototype, 'failLeg', () => undefined),
@@ -294,8 +294,8 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
  * Returns the native mutant called `bug` with another seed, for use in another suite.
  * Throws if there is no such mutant.
  */
-export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
-  const mutant = NATIVE_MUTANTS.find((candidate) => candidate.bug === bug);
+export function reuseMetadataMutant(bug: string, killingSeed: number): Mutant {
+  const mutant = METADATA_MUTANTS.find((candidate) => candidate.bug === bug);
   if (mutant === undefined) throw new Error(`the native suite has no mutant called "${bug}"`);
   return { ...mutant, killingSeed };
 }
@@ -303,12 +303,12 @@ export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
 /** Makes the checkers see the decisions of `plan`, and the daemon obey its refusals. */
 function replaceAssembly(plan: typeof planTooStrictly): void {
   patchMethod<{ buildInputs(...args: readonly unknown[]): Parameters<typeof plan>[0] }>(
-    NativeLegs.prototype,
+    FormattedLegs.prototype,
     'planAssembly',
     (legs, _, args) => plan(legs.buildInputs(...args)),
   );
-  patchMethod<NativeLegs, [readonly number[]]>(
-    NativeLegs.prototype,
+  patchMethod<FormattedLegs, [readonly number[]]>(
+    FormattedLegs.prototype,
     'assemble',
     (legs, call, [disks]) => {
       const assembly = legs.planAssembly(disks);
