@@ -78,3 +78,28 @@ export function toErrorInfo(error: unknown): ErrorInfo {
   const { code, message, refusal } = error;
   return { code, message, ...(refusal && { refusal }) };
 }
+
+/** Returns true if the operating system has reported the error, as opposed to a refusal or a bug in dmiod. */
+export function isSystemError(error: unknown): boolean {
+  return typeof getErrorField(error, 'errno') === 'number';
+}
+
+/**
+ * Returns a handler for `catch` that yields `fallback` for an expected error, and throws any other error again.
+ *
+ * @param expected the codes of system errors or of ControlErrors, or a predicate such as `isSystemError`
+ * @example const info = await stat(path).catch(fallBackOn(['ENOENT'], null));
+ */
+export function fallBackOn<const T>(
+  expected: readonly string[] | ((error: unknown) => boolean),
+  fallback: T,
+): (error: unknown) => T {
+  return (error) => {
+    const isExpected =
+      typeof expected === 'function'
+        ? expected(error)
+        : expected.includes(getErrorCode(error) ?? '');
+    if (!isExpected) throw error;
+    return fallback;
+  };
+}
