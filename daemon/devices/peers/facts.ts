@@ -2,6 +2,7 @@
  * Asks the other hosts why a volume is in trouble, so that its status shows the present cause
  * (core/control/peer-text.ts). A volume without such trouble causes no message.
  */
+import type { DeviceKind } from '../../../core/control/commands.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { findPeerHost, listPeerHosts } from '../../../core/control/leg-name.ts';
 import { NO_PEER_FACTS, type PeerFacts } from '../../../core/control/peer-text.ts';
@@ -12,12 +13,23 @@ import { parsePeerUri } from '../../../core/nbd/uri.ts';
 import { withTimeout } from '../../host/os/timing.ts';
 import { findAtFormerEnds } from '../../legs/former-end.ts';
 import { readOneLegMetadata } from '../../legs/inspect/superblocks.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
 import { hasContact } from '../../nbd/remote/contacts.ts';
 import { getHostName } from '../../nbd/remote/peers.ts';
+import type { DeviceDefinition } from '../../state/device-record.ts';
 import type { OutdatedMarks } from '../../state/outdated-marks.ts';
-import type { Device } from '../device.ts';
 import { ask, NoAnswerError } from './messages.ts';
 import type { ServedStatus } from './status.ts';
+
+/** The parts of a running device that this module reads. */
+interface Device {
+  readonly name: string;
+  readonly kind: DeviceKind;
+  readonly definition: DeviceDefinition;
+  readonly currentLegs: OpenLegs;
+  readonly forwarding: { readonly lastSilence: string | null } | null;
+  readonly standings: { readonly lastErrors: ReadonlyMap<string, string> };
+}
 
 /** Two rounds of requests must fit in the time for which a forwarding host waits for the status. */
 const QUICK = { timeoutMs: 2000 };

@@ -1,4 +1,4 @@
-// Dispatches the requests of other hosts (devices/peer-messages.ts).
+// Dispatches the requests of other hosts (devices/peers/messages.ts).
 import { ControlError, isSystemError } from '../../../core/control/error.ts';
 import {
   decodeRequest,

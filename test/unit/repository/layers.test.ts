@@ -87,6 +87,7 @@ const DAEMON_LAYERS = Object.entries({
   devices: [
     'monitoring',
     'membership',
+    'peers',
     '.',
     'start-plan',
     'startup',
