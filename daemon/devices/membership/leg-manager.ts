@@ -452,17 +452,21 @@ export class LegManager {
     // Take the leg out of `unpersistedLegs`, so that the removal does not delete its file. A leg in
     // that set can still be in the mirror if it has become the last copy of some data.
     this.unpersistedLegs.delete(leg);
+    const diskNotes = this.describeRemovedDisk(leg);
     const warnings = await this.waitForRelease(leg, () => runner.call('remove-leg', { leg }));
     return {
       leg,
       isReleased: warnings !== null,
-      warnings: [...(warnings ?? []), ...this.describeRemovedDisk(leg)],
+      warnings: [...(warnings ?? []), ...diskNotes],
     };
   }
 
-  /** Says what becomes of a disk that leaves the mirror. Says nothing about a file or an export. */
+  /**
+   * Says what becomes of a disk that leaves the mirror. Says nothing about a file or an export, or about a disk
+   * that is not open as this leg, because its path may lead to any other disk by now.
+   */
   private describeRemovedDisk(leg: string | null): readonly string[] {
-    if (leg?.startsWith('/dev/') !== true) return [];
+    if (leg?.startsWith('/dev/') !== true || !this.context.currentLegs.isOpen(leg)) return [];
     const disk = shellQuote(leg);
     return [
       `${leg} keeps a copy of the data. To give up that copy once the disk has left the mirror, run: dmio zero-superblock ${disk} && wipefs -a ${disk}`,
